@@ -1,6 +1,9 @@
 //! Dynamic provisioning of local PersistentVolumes.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use super::{PVC_MOUNT, Unmounter, mounts_under, resize, run, shell, start_shell};
 use crate::{cluster::Cluster, linux, pods::probe};
@@ -114,6 +117,61 @@ fn fs_group_applies_to_existing_files_unless_another_pod_uses_them() {
     cluster.kubectl(&["delete", "pods", "--all", "--timeout=60s"]);
     start_shell(&cluster, &image, "after", &with_group);
     assert_eq!(shell(&cluster, "after", "cat /data/dir/x; stat -c '%g %a' /data/dir/x"), "kept\n4321 660");
+}
+
+/// A loop device, which is detached on drop.
+struct Disk(String);
+
+impl Disk {
+    fn blank(file: &Path) -> Self {
+        std::fs::File::create(file).and_then(|file| file.set_len(16 << 20)).expect("create file");
+        let output = Command::new("losetup").args(["--find", "--show"]).arg(file).output().expect("run losetup");
+        assert!(output.status.success(), "{output:?}");
+        Self(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        // The test may be panicking already.
+        let _ = Command::new("losetup").args(["--detach", &self.0]).status();
+    }
+}
+
+#[test]
+fn blank_disk_is_formatted_once_and_one_with_a_partition_table_never() {
+    test_support::require_root!();
+    let cluster = Cluster::up();
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    let disk = Disk::blank(&cluster.data().join("disk"));
+    let mounts = Unmounter(cluster.data().join("agent/kubelet/mounts"));
+    let write_sector = |sector: &[u8]| std::fs::write(&disk.0, sector).expect("write to the disk");
+
+    // An MBR with one Linux partition.
+    let mut mbr = [0; 512];
+    mbr[446..462].copy_from_slice(&[0, 0, 2, 0, 0x83, 0, 9, 0, 1, 0, 0, 0, 8, 0, 0, 0]);
+    mbr[510..].copy_from_slice(&[0x55, 0xaa]);
+    write_sector(&mbr);
+
+    let common = "accessModes: [ReadWriteOnce], storageClassName: ''";
+    let any_node = "{nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/os, operator: Exists}]}]}";
+    cluster.apply(&format!(
+        "apiVersion: v1\nkind: PersistentVolume\nmetadata: {{name: disk}}\n\
+         spec: {{{common}, capacity: {{storage: 16Mi}}, local: {{path: {}}}, nodeAffinity: {{required: {any_node}}}}}\n---\n{}",
+        disk.0,
+        pvc(common)
+    ));
+    cluster.apply(&probe("writes", "Never", &["write", "/data/x", "kept"], PVC_MOUNT));
+    cluster.wait_for_events(&["writes FailedMount: MountVolume.MountDevice failed for volume \"disk\" : mount failed"]);
+    assert!(std::fs::read(&disk.0).expect("read the disk").starts_with(&mbr));
+
+    write_sector(&[0; 512]);
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/writes");
+    cluster.kubectl(&["delete", "pod/writes", "--timeout=60s"]);
+    assert_eq!(mounts_under(&mounts.0), 0);
+
+    run(&cluster, "reads", &["cat", "/data/x"]);
+    assert_eq!(cluster.kubectl(&["logs", "reads"]).trim(), "kept");
 }
 
 #[test]

@@ -30,6 +30,10 @@ pub enum Error {
     BinarySecret { name: String, key: String },
     #[error("invalid NFS server {0:?}")]
     NfsServer(String),
+    #[error("invalid fsType {0:?}")]
+    FsType(String),
+    #[error("cannot mount unformatted disk {} as we are manipulating it in read-only mode", .0.display())]
+    ReadOnlyBlank(PathBuf),
     #[error("this volume requires a node that runs as root")]
     NotRoot,
     #[error("{} is still mounted", .0.display())]
@@ -37,7 +41,7 @@ pub enum Error {
     #[error("failed to run {program}: install {package} on the node")]
     NotInstalled { program: &'static str, package: &'static str },
     #[error("{program} failed: {output}")]
-    Command { program: &'static str, output: String },
+    Command { program: &'static str, exit_code: Option<i32>, output: String },
     #[error("failed to allocate the volume: {0}")]
     Space(#[from] OverBudget),
     #[error("failed to {action} {}: {source}", path.display())]

@@ -33,7 +33,11 @@ struct Expander<'a> {
 
 /// Expands the volume whenever its PVC requires it, until the volume is released.
 pub(super) async fn follow(context: &Context, mount: &Mount, spec: &VolumeSpec) {
-    let Some(name) = spec.claim.as_ref().filter(|_| !spec.read_only && !matches!(spec.source, Source::Nfs(_))) else {
+    let Some(name) = spec
+        .claim
+        .as_ref()
+        .filter(|_| !spec.read_only && !matches!(spec.source, Source::Nfs(_) | Source::Device { .. }))
+    else {
         return;
     };
     let changed = Arc::new(Notify::new());
@@ -126,7 +130,7 @@ impl Expander<'_> {
                 let budget = self.context.config.eviction.disk_budget();
                 image::expand(path, bytes.unsigned_abs(), &location.target, budget).await?;
             }
-            Source::Nfs(_) => {}
+            Source::Nfs(_) | Source::Device { .. } => {}
         }
 
         self.bytes = Some(bytes);

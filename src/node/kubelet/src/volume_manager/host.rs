@@ -13,6 +13,8 @@ pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Appended to `PATH`, which lacks these directories under some init systems and after `su`.
 const SYSTEM_PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
 
+pub(super) const MOUNT: Program = Program { name: "mount", package: "util-linux" };
+
 /// A program of the host, and the package that provides it.
 #[derive(Clone, Copy)]
 pub(super) struct Program {
@@ -31,16 +33,20 @@ impl Program {
         let mut command = Command::new(program);
         command.args(arguments).env_clear().env("PATH", path).stdin(Stdio::null()).kill_on_drop(true);
 
+        let mut exit_code = None;
         let output = match tokio::time::timeout(OPERATION_TIMEOUT, command.output()).await {
             Ok(Ok(output)) if output.status.success() => return Ok(()),
-            Ok(Ok(output)) => format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()),
+            Ok(Ok(output)) => {
+                exit_code = output.status.code();
+                format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())
+            }
             Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(Error::NotInstalled { program, package });
             }
             Ok(Err(error)) => error.to_string(),
             Err(_elapsed) => format!("timed out after {OPERATION_TIMEOUT:?}"),
         };
-        Err(Error::Command { program, output })
+        Err(Error::Command { program, exit_code, output })
     }
 }
 

@@ -19,13 +19,12 @@ use rustix::fs::{FallocateFlags, fallocate, major, minor};
 
 use super::{
     Error,
-    host::{self, Program},
+    host::{self, MOUNT, Program},
 };
 use crate::volumes::STAGING_EXTENSION;
 
 const MKFS: Program = Program { name: "mkfs.ext4", package: "e2fsprogs" };
 const RESIZE2FS: Program = Program { name: "resize2fs", package: "e2fsprogs" };
-const MOUNT: Program = Program { name: "mount", package: "util-linux" };
 const LOSETUP: Program = Program { name: "losetup", package: "util-linux" };
 
 /// No blocks are reserved for root. Discards and lazy initialization would punch holes in the image.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::{
     Error, Mount, Phase, Source, VolumeSpec, csi_requests,
     csi_volume::CsiVolume,
-    expansion, host, image, nfs,
+    device, expansion, host, image, nfs,
     record::{CsiSettings, Record},
     spec::VolumeId,
 };
@@ -98,7 +98,7 @@ impl Lifecycle {
         let plugin = match spec.source {
             Source::Csi(_) => "csi",
             Source::Nfs(_) => "nfs",
-            Source::Image { .. } => "local-volume",
+            Source::Image { .. } | Source::Device { .. } => "local-volume",
         };
         self.context.metrics.volume_set_up(plugin, result.is_ok(), started_at.elapsed());
         Some(result)
@@ -167,6 +167,7 @@ impl Lifecycle {
             Source::Image { path, bytes } => {
                 image::stage(path, *bytes, staging, self.context.config.eviction.disk_budget()).await
             }
+            Source::Device { path, fs_type } => device::stage(spec, path, fs_type.as_deref(), staging).await,
             Source::Nfs(_) => Ok(()),
         }
     }
@@ -177,7 +178,7 @@ impl Lifecycle {
             Source::Csi(source) => {
                 self.csi(&source.driver, &source.volume_handle)?.publish(spec, source, settings).await
             }
-            Source::Image { .. } => {
+            Source::Image { .. } | Source::Device { .. } => {
                 image::publish(&location.staging.clone().unwrap_or_default(), &location.target).await
             }
             Source::Nfs(source) => nfs::publish(spec, source, &location.target).await,
@@ -191,7 +192,7 @@ impl Lifecycle {
                 !self.csi(&source.driver, &source.volume_handle)?.supports(Capability::VolumeMountGroup)
                     && csi_requests::allows_fs_group(spec, source, &settings.driver)
             }
-            Source::Image { .. } => is_only_user,
+            Source::Image { .. } | Source::Device { .. } => is_only_user,
             Source::Nfs(_) => false,
         })
     }

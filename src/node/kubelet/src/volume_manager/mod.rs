@@ -1,4 +1,4 @@
-//! Mounts the volumes that have a filesystem or a device of their own: CSI volumes, NFS exports and local filesystem images.
+//! Mounts the volumes that have a filesystem or a device of their own: CSI volumes, NFS exports, and local images and disks.
 //!
 //! ```text
 //!   attached ─► record ─► stage ─► publish ─► fsGroup ─► ready ─► unpublish ─► unstage ─► record deleted
@@ -12,6 +12,7 @@
 
 mod csi_requests;
 mod csi_volume;
+mod device;
 mod error;
 mod expansion;
 mod host;

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{Config, pod::traits::PodExt};
 
-/// The directory for the mount points of NFS exports and images, in the kubelet's root directory.
+/// The directory for the mount points of NFS exports, images and devices, in the kubelet's root directory.
 pub const MOUNTS_DIR: &str = "mounts";
 
 /// A volume as one Pod uses it.
@@ -37,15 +37,29 @@ pub enum Source {
         path: PathBuf,
         bytes: u64,
     },
+    /// A block device with a filesystem, or a blank one.
+    Device {
+        path: PathBuf,
+        fs_type: Option<String>,
+    },
 }
 
 /// Identifies a volume on the node. It is a part of the [record](super::record)'s format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum VolumeId {
-    Csi { driver: String, handle: String },
-    Nfs { server: String, path: String },
-    Image { name: String },
+    Csi {
+        driver: String,
+        handle: String,
+    },
+    Nfs {
+        server: String,
+        path: String,
+    },
+    /// A local PV with a filesystem of its own, in an image or on a device.
+    Image {
+        name: String,
+    },
 }
 
 /// The identity and paths of a mount. It is a part of the [record](super::record)'s format.
@@ -111,7 +125,7 @@ impl Source {
         match self {
             Self::Csi(source) => source.read_only == Some(true),
             Self::Nfs(source) => source.read_only == Some(true),
-            Self::Image { .. } => false,
+            Self::Image { .. } | Self::Device { .. } => false,
         }
     }
 }
@@ -145,7 +159,7 @@ impl VolumeSpec {
             Source::Nfs(nfs) => {
                 (VolumeId::Nfs { server: nfs.server.clone(), path: nfs.path.clone() }, own_target, None)
             }
-            Source::Image { .. } => {
+            Source::Image { .. } | Source::Device { .. } => {
                 (VolumeId::Image { name: name.clone() }, own_target, Some(own_dir.join("plugins").join(name)))
             }
             // These are upstream's paths, which drivers and backup tools parse.

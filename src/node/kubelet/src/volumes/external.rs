@@ -152,6 +152,10 @@ async fn resolve_claim(
             return check_type(source.path, source.type_.unwrap_or_default()).await.map(on_host);
         }
         Backing::Local(path) if is_block => return check_type(path, "BlockDevice".to_owned()).await.map(on_host),
+        Backing::Local(path) if !is_provisioned && check_type(path.clone(), "BlockDevice".to_owned()).await.is_ok() => {
+            let fs_type = pv.local.as_ref().and_then(|local| local.fs_type.clone());
+            Source::Device { path: path.into(), fs_type: fs_type.filter(|name| !name.is_empty()) }
+        }
         Backing::Local(path) => {
             let dir = if is_provisioned {
                 context.local_volumes.ensure_dir(&path, Owners::applicable(pod).group).await.map_err(report_lost)?
