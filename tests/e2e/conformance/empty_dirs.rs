@@ -20,7 +20,8 @@ fn volumes_are_world_writable_and_preserve_file_modes() {
         check(
             "EmptyDir volumes volume on tmpfs should have the correct mode",
             "stat -c %a /tmpfs; stat -fc %T /tmpfs",
-            "777 tmpfs",
+            // Kubernetes leaves the sticky bit of a new tmpfs set.
+            "1777 tmpfs",
         ),
     ];
 

@@ -45,6 +45,11 @@ exec httpd -f -p 8080 -h /tmp";
     ];
     let list = list.each_ref().map(|(name, script, probes)| (*name, *script, probes.as_str()));
     cluster.apply(&pod("healthy", &image, "Always", "exec sleep 100000", &containers(&image, &list)));
+    cluster.wait_for("condition=Ready", "pod/healthy");
+    for (container, probe) in [("http", "/healthz http"), ("tcp", "tcp:8080"), ("exec", r#"exec "cat /tmp/health""#)] {
+        let case = case(&format!("should *not* be restarted with a {probe} liveness probe"));
+        checklist.record(&case, restarts(&cluster, "pod/healthy", container), "0");
+    }
 
     // These containers stay healthy for one second after each start.
     let http = "touch /tmp/healthz; httpd -p 8080 -h /tmp; sleep 1; rm /tmp/healthz; exec sleep 100000";
@@ -56,12 +61,6 @@ exec httpd -f -p 8080 -h /tmp";
     ];
     let list = list.each_ref().map(|(name, script, probes)| (*name, *script, probes.as_str()));
     cluster.apply(&pod("sick", &image, "Always", "exec sleep 100000", &containers(&image, &list)));
-
-    cluster.wait_for("condition=Ready", "pod/healthy");
-    for (container, probe) in [("http", "/healthz http"), ("tcp", "tcp:8080"), ("exec", r#"exec "cat /tmp/health""#)] {
-        let case = case(&format!("should *not* be restarted with a {probe} liveness probe"));
-        checklist.record(&case, restarts(&cluster, "pod/healthy", container), "0");
-    }
 
     // The first restart is immediate. The next two follow backoffs of 10 s and 20 s.
     let counts = [1, 2, 3].map(|count| {
