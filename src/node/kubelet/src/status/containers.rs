@@ -73,7 +73,9 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         status.image_id = newest.image_id.clone();
         status.user = newest.user.as_deref().map(user);
         status.container_id = Some(format!("{}://{}", inputs.runtime_name, newest.id));
-        status.restart_count = i32::try_from(newest.restart_count).unwrap_or(i32::MAX);
+        // While a container waits, clients take `lastState` for the run that the count refers to.
+        let restart_count = newest.restart_count.saturating_sub((newest.phase == Phase::Created).into());
+        status.restart_count = i32::try_from(restart_count).unwrap_or(i32::MAX);
         let state = state(pod, newest, inputs);
         let previous = instances.next().map(|previous| self::state(pod, previous, inputs));
         status.last_state = Some(previous.or(status.last_state).unwrap_or_default());

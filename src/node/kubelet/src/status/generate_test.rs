@@ -57,6 +57,16 @@ fn forced_restart_keeps_pod_running() {
 }
 
 #[test]
+fn restart_is_counted_once_the_container_has_started() {
+    let restart_count = |phase| {
+        let containers = vec![container("c", "s", 1, phase), container("c", "s", 0, Phase::Exited)];
+        let observed = ObservedPod { sandboxes: vec![sandbox("s", 0, true)], containers };
+        status(&pod("Always"), &observed, &[]).container_statuses.expect("is set")[0].restart_count
+    };
+    assert_eq!([Phase::Created, Phase::Running, Phase::Exited].map(restart_count), [0, 1, 1]);
+}
+
+#[test]
 fn exited_ephemeral_container_stays_terminated() {
     let containers = vec![container("c", "s", 0, Phase::Running), container("d", "s", 0, Phase::Exited)];
     let observed = ObservedPod { sandboxes: vec![sandbox("s", 0, true)], containers };
