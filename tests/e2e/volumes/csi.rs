@@ -140,6 +140,23 @@ fn volume_is_attached_staged_once_for_linux_and_wasm_pods_and_released() {
 }
 
 #[test]
+fn attachment_is_deleted_when_a_late_csidriver_needs_none() {
+    test_support::require_root!();
+    let site = Site::new("", "Filesystem");
+    let _driver = Driver::start(site.dir());
+    let cluster = &site.cluster;
+    cluster.kubectl(&["delete", "csidriver", NAME]);
+    cluster.apply(&linux::pod("p", &site.image, "Always", "sleep 1000", PVC_MOUNT));
+    let attachment = site.set_attachment(json!({"attached": false}));
+    cluster.wait_for("jsonpath={.status.volumesInUse}", "node/node");
+
+    cluster.apply(&format!("{{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {{name: {NAME}}}, spec: {{attachRequired: false}}}}"));
+    cluster.wait_for("condition=Ready", "pod/p");
+    cluster.wait_for("delete", &attachment);
+    cluster.kubectl(&["delete", "pod/p", "--timeout=60s"]);
+}
+
+#[test]
 fn block_volume_is_mapped_and_expanded_online() {
     test_support::require_root!();
     let site = Site::new("attachRequired: false", "Block");
@@ -252,6 +269,26 @@ fn inline_volume_gets_the_identity_secret_and_token_of_its_pod() {
 
     cluster.apply(&probe("persistent", "Never", &["env"], PVC_MOUNT));
     cluster.wait_for_events(&["volume mode \"Persistent\" not supported by driver"]);
+}
+
+#[test]
+fn pod_whose_volumes_the_driver_rejects_can_be_deleted() {
+    test_support::require_root!();
+    let site = Site::new("attachRequired: false, volumeLifecycleModes: [Persistent, Ephemeral]", "Filesystem");
+    let driver = Driver::start(site.dir());
+    driver.reject_volumes();
+    let cluster = &site.cluster;
+    let inline = PVC_MOUNT.replace("persistentVolumeClaim: {claimName: data}", &format!("csi: {{driver: {NAME}}}"));
+    cluster.apply(&probe("staged", "Never", &["env"], PVC_MOUNT));
+    cluster.apply(&probe("inline", "Never", &["env"], &inline));
+    cluster.wait_for_events(&[
+        "staged FailedMount: MountVolume.MountDevice failed for volume \"disk\" : rpc error: code = InvalidArgument",
+        "inline FailedMount: MountVolume.SetUp failed for volume \"d\" : rpc error: code = InvalidArgument",
+    ]);
+
+    cluster.kubectl(&["delete", "pods", "--all", "--timeout=30s"]);
+    assert!(driver.requests::<NodeUnpublishVolumeRequest>().is_empty());
+    assert!(driver.requests::<NodeUnstageVolumeRequest>().is_empty());
 }
 
 #[test]

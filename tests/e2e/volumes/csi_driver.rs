@@ -3,7 +3,10 @@
 use std::{
     path::{Path, PathBuf},
     process::Command,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use mount_utils::mounts::is_mount_point;
@@ -25,6 +28,7 @@ struct State {
     images: PathBuf,
     requests: Requests,
     is_hung: watch::Sender<bool>,
+    rejects_volumes: AtomicBool,
 }
 
 impl Driver {
@@ -34,6 +38,7 @@ impl Driver {
             images: kubelet_dir.to_owned(),
             requests: Requests::default(),
             is_hung: watch::Sender::default(),
+            rejects_volumes: AtomicBool::new(false),
         });
         let shared = state.clone();
         let socket = kubelet_dir.join("plugins_registry/loop.sock");
@@ -48,6 +53,11 @@ impl Driver {
     /// Holds back all responses, or releases them.
     pub fn set_hung(&self, is_hung: bool) {
         self.state.is_hung.send_replace(is_hung);
+    }
+
+    /// Fails every further operation on a volume with `InvalidArgument`.
+    pub fn reject_volumes(&self) {
+        self.state.rejects_volumes.store(true, Ordering::Relaxed);
     }
 }
 
@@ -141,6 +151,10 @@ impl State {
     }
 
     fn run(&self, volume: &str, path: &str, script: &str) -> Result<(), Status> {
+        if self.rejects_volumes.load(Ordering::Relaxed) {
+            return Err(Status::invalid_argument("malformed volume ID"));
+        }
+
         let script = format!("device() {{ losetup -nO NAME -j $image; }}; {script}");
         let output = Command::new("sh")
             .args(["-ec", &script])

@@ -52,8 +52,12 @@ impl<'a> CsiVolume<'a> {
         }
 
         let is_attachable = is_persistent && driver.attach_required != Some(false);
-        let publish_context = if is_attachable { Some(self.wait_for_attachment().await?) } else { None };
-        Ok(CsiSettings { driver, publish_context })
+        if !is_attachable {
+            // An earlier attempt waited for an attachment if the CSIDriver did not exist yet.
+            self.context.volume_manager.unmark_in_use(self.location);
+            return Ok(CsiSettings { driver, publish_context: None });
+        }
+        Ok(CsiSettings { driver, publish_context: Some(self.wait_for_attachment().await?) })
     }
 
     async fn wait_for_attachment(&self) -> Result<BTreeMap<String, String>, Error> {
@@ -174,7 +178,8 @@ impl<'a> CsiVolume<'a> {
         Ok(self.driver.client.call(request, host::OPERATION_TIMEOUT).await.map_err(RpcError)?)
     }
 
-    fn staging(&self) -> Option<&Path> {
+    /// Returns the staging path, if the volume is staged before it is published.
+    pub fn staging(&self) -> Option<&Path> {
         self.location.staging.as_deref().filter(|_| self.supports(Capability::StageUnstageVolume))
     }
 

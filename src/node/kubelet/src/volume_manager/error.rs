@@ -73,4 +73,14 @@ impl Error {
             _ => None,
         }
     }
+
+    /// Whether a driver has rejected the call. After a timeout or a similar error, the operation may still be running.
+    pub(super) fn is_final(&self) -> bool {
+        use tonic::Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable, Unknown};
+
+        // tonic reports a connection that broke during the call as `Unknown`.
+        let is_uncertain =
+            |code| matches!(code, Aborted | Cancelled | DeadlineExceeded | ResourceExhausted | Unavailable | Unknown);
+        self.code().is_some_and(|code| !is_uncertain(code))
+    }
 }

@@ -6,7 +6,7 @@ use plugin_api::csi::Capability;
 use tokio::time::Instant;
 
 use super::{
-    Error, Mount, Phase, Source, VolumeSpec, csi_requests,
+    Error, Mount, Phase, Source, VolumeSpec, VolumeState, csi_requests,
     csi_volume::CsiVolume,
     device, expansion, host, image, nfs,
     record::{CsiSettings, Record},
@@ -124,17 +124,27 @@ impl Lifecycle {
             return Err(Error::SinglePod);
         }
 
+        let is_untouched = self.record.is_none();
         let record = Record { location: mount.location.clone(), csi: settings, is_complete: false };
         self.save(record.clone()).await?;
         volume.users.insert(target.to_owned());
 
         let settings = record.csi.clone().unwrap_or_default();
-        if !volume.is_staged {
-            self.stage(spec, &settings).await.map_err(|error| Error::Staging(Box::new(error)))?;
+        if !volume.is_staged
+            && let Err(error) = self.stage(spec, &settings).await
+        {
+            if is_untouched && error.is_final() {
+                self.discard_record(&mut volume).await;
+            }
+            return Err(Error::Staging(Box::new(error)));
         }
+
         let published = self.publish(spec, &settings).await;
         // Publishing may have failed because the driver lost its staged mount. Staging is idempotent, so it is repeated.
         volume.is_staged = published.is_ok();
+        if is_untouched && published.as_ref().is_err_and(Error::is_final) && !self.is_staged_by_driver(spec) {
+            self.discard_record(&mut volume).await;
+        }
         published?;
 
         if let Some(group) = FsGroup::of(&spec.pod)
@@ -143,6 +153,33 @@ impl Lifecycle {
             host::blocking("apply fsGroup to", target, move |target| group.apply(target)).await?;
         }
         self.save(Record { is_complete: true, ..record }).await
+    }
+
+    fn is_staged_by_driver(&self, spec: &VolumeSpec) -> bool {
+        let Source::Csi(source) = &spec.source else { return false };
+        self.csi(&source.driver, &source.volume_handle).map_or(true, |csi| csi.staging().is_some())
+    }
+
+    /// Undoes an attempt whose first call the driver rejected. The driver would reject the teardown too, and the Pod could never be
+    /// deleted.
+    async fn discard_record(&mut self, volume: &mut VolumeState) {
+        let Some(record) = &self.record else { return };
+        let location = &record.location;
+        let discard = async {
+            host::remove_mount_point(&location.target, location.target_parents()).await?;
+            if let Some(staging) = location.staging.as_ref().filter(|_| volume.users.len() == 1) {
+                host::remove_mount_point(staging, location.staging_parents()).await?;
+            }
+            record.delete(&self.context.config.root_dir).await
+        };
+
+        match discard.await {
+            Ok(()) => {
+                volume.users.remove(&location.target);
+                self.record = None;
+            }
+            Err(error) => tracing::warn!(%error, "failed to clean up after a rejected mount"),
+        }
     }
 
     /// Only the first write must succeed, so that a node with a full disk can repeat its mounts after a reboot.

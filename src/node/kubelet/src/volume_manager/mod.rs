@@ -217,6 +217,10 @@ impl VolumeManager {
         self.in_use.send_if_modified(|in_use| in_use.insert(location.target.clone(), name).is_none());
     }
 
+    fn unmark_in_use(&self, location: &Location) {
+        self.in_use.send_if_modified(|in_use| in_use.remove(&location.target).is_some());
+    }
+
     fn insert(&self, location: Location) -> Arc<Mount> {
         let mut mounts = self.mounts.lock();
         let is_same_volume = |other: &Location| other.volume == location.volume && other.staging == location.staging;
@@ -244,7 +248,7 @@ impl VolumeManager {
             }
         }
 
-        self.in_use.send_if_modified(|in_use| in_use.remove(mount.path()).is_some());
+        self.unmark_in_use(&mount.location);
         mount.phase.send_replace(Phase::Removed);
     }
 }
