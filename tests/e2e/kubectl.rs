@@ -152,6 +152,12 @@ fn label_annotate_patch_edit_diff_and_delete_work() {
         String::from_utf8_lossy(&deleted.stderr).trim(),
         r#"Error from server (NotFound): configmaps "c" not found"#
     );
+
+    let without_namespace = cluster.try_kubectl(&["get", "--raw", "/api/v1/configmaps/c"]);
+    assert_eq!(
+        String::from_utf8_lossy(&without_namespace.stderr).trim(),
+        "Error from server (NotFound): the server could not find the requested resource"
+    );
 }
 
 #[test]

@@ -159,7 +159,7 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
         }
     }
 
-    if !resource.namespaced && !info.namespace.is_empty() && resource.name != "namespaces" {
+    if !is_scope_valid(&resource, info) {
         return Err(fail::no_resource().into());
     }
     if !info.subresource.is_empty() {
@@ -221,6 +221,15 @@ pub async fn handle_object_subresource(
         "update" => update::update(core, context, resource, Some(&subresource), request).await,
         "patch" => patch::patch(core, context, resource, Some(&subresource), request).await,
         _ => Err(fail::no_method().into()),
+    }
+}
+
+/// Returns whether the path exists in the resource's scope. Without a namespace, a namespaced resource has only its collection.
+fn is_scope_valid(resource: &Resource, info: &RequestInfo) -> bool {
+    if resource.namespaced {
+        !info.namespace.is_empty() || info.name.is_empty() || matches!(info.verb.as_str(), "list" | "watch")
+    } else {
+        info.namespace.is_empty() || resource.name == "namespaces"
     }
 }
 
