@@ -53,6 +53,27 @@ fn provisioned_volume_outlives_pods_and_is_deleted_with_its_pvc() {
 }
 
 #[test]
+fn immediate_binding_provisions_without_a_pod_once_a_node_is_usable() {
+    let cluster = Cluster::up();
+    cluster.wait_for("create", "storageclass/local");
+    cluster.kubectl(&["taint", "nodes", "--all", "busy:NoSchedule"]);
+    cluster.apply(
+        "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: now}, provisioner: coracle.dev/local}",
+    );
+    cluster.apply(&pvc("accessModes: [ReadWriteOnce], storageClassName: now"));
+    cluster.wait_for_events(&[
+        "data ProvisioningFailed: failed to provision volume with StorageClass \"now\": no ready node",
+    ]);
+
+    cluster.kubectl(&["taint", "nodes", "--all", "busy-"]);
+    cluster.wait_for("jsonpath={.status.phase}=Bound", "pvc/data");
+    // No Pod has made the node create the directory.
+    let (volume, _) = volume(&cluster);
+    cluster.kubectl(&["delete", "pvc", "data", "--timeout=60s"]);
+    cluster.wait_for("delete", &volume);
+}
+
+#[test]
 fn unsupported_access_mode_fails_provisioning() {
     let cluster = Cluster::up();
     cluster.import("probe.wasm", "coracle.local/probe:v1");

@@ -71,7 +71,13 @@ pub fn start(context: &Context) {
     let node_queue = provision_queue.clone();
     let node_reclaim_queue = reclaim_queue.clone();
     let volume_cache = volumes.clone();
+    let claim_cache = claims.clone();
     nodes.on_change(move |change| {
+        let eligibility = |node: &Arc<Node>| plan::accepts_any_volume(node).then(|| node.labels().clone());
+        if change.old.as_ref().and_then(eligibility) != change.new.as_ref().and_then(eligibility) {
+            enqueue_unbound(&claim_cache, &node_queue);
+        }
+
         let relevant_state = |node: &Arc<Node>| (plan::volumes_dir(node).is_some(), readiness(node) == "True");
         if change.old.as_ref().map(relevant_state) != change.new.as_ref().map(relevant_state) {
             node_queue.add(Work::Class);
@@ -84,8 +90,9 @@ pub fn start(context: &Context) {
     let claim_cache = claims.clone();
     classes.on_change(move |_| {
         class_queue.add(Work::Class);
-        let selected = claim_cache.list().into_iter().filter(|claim| plan::selected_node(claim).is_some());
-        selected.for_each(|claim| class_queue.add(Work::Claim(Key::of(&*claim))));
+        let affected =
+            claim_cache.list().into_iter().filter(|claim| is_unbound(claim) || plan::selected_node(claim).is_some());
+        affected.for_each(|claim| class_queue.add(Work::Claim(Key::of(&*claim))));
     });
 
     let claim_queue = provision_queue.clone();
@@ -143,7 +150,17 @@ fn claim_of(volume: &PersistentVolume) -> Option<Key> {
 }
 
 fn awaits_k3s_class(claim: &PersistentVolumeClaim) -> bool {
-    class_of_claim(claim) == Some(K3S_CLASS) && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_none())
+    class_of_claim(claim) == Some(K3S_CLASS) && is_unbound(claim)
+}
+
+fn is_unbound(claim: &PersistentVolumeClaim) -> bool {
+    claim.spec.as_ref().is_some_and(|spec| spec.volume_name.as_deref().is_none_or(str::is_empty))
+}
+
+fn enqueue_unbound(claims: &Informer<PersistentVolumeClaim>, queue: &Queue<Work>) {
+    for claim in claims.list().iter().filter(|claim| is_unbound(claim)) {
+        queue.add(Work::Claim(Key::of(&**claim)));
+    }
 }
 
 impl Provisioner {
@@ -173,7 +190,13 @@ impl Provisioner {
     async fn provision(&self, key: &Key) -> Result<(), SyncError> {
         let Some(claim) = self.claims.cache().get(key) else { return Ok(()) };
         let class = class_of_claim(&claim).and_then(|name| self.classes.cache().get(&Key::new("", name)));
-        let node = plan::selected_node(&claim).and_then(|name| self.nodes.get(&Key::new("", name.as_str())));
+        let node = match (plan::selected_node(&claim), &class) {
+            (Some(name), _) => self.nodes.get(&Key::new("", name.as_str())),
+            (None, Some(class)) if plan::is_immediate(class) && is_unbound(&claim) => {
+                plan::choose_node(class, self.nodes.list(), |name| self.volumes.cache().by_index(BY_NODE, name).len())
+            }
+            (None, _) => None,
+        };
         let failed = |cause: &str| {
             let class = class_of_claim(&claim).unwrap_or_default();
             let message = format!("failed to provision volume with StorageClass {class:?}: {cause}");

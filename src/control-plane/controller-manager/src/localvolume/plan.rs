@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use component_helpers::expansion::{STORAGE, storage_bytes};
 use component_helpers::local_volumes::{DIRECTORY, ENFORCE_SIZE, IMAGE_SUFFIX, NODE, PROVISIONED_BY, PROVISIONER};
-use component_helpers::storage::topology_allows;
+use component_helpers::{storage::topology_allows, taints::tolerates_all};
 use k8s_openapi::{
     api::{
         core::v1::{
@@ -20,6 +20,7 @@ use kube::ResourceExt;
 
 use crate::{
     framework::object_reference,
+    nodelifecycle::plan::readiness,
     persistentvolume::plan::{DEFAULT_CLASS, PROVISIONERS, SELECTED_NODE},
 };
 
@@ -92,7 +93,28 @@ pub fn class_named(name: &str) -> StorageClass {
     }
 }
 
-/// Returns the action for a PVC, given its StorageClass and selected node if they exist.
+/// Whether a node can take a volume for Pods that do not exist yet, and so have no known tolerations.
+pub fn accepts_any_volume(node: &Node) -> bool {
+    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    volumes_dir(node).is_some() && readiness(node) == "True" && tolerates_all(&[], taints, &["NoSchedule", "NoExecute"])
+}
+
+/// Chooses the node for a volume of a StorageClass with `Immediate` binding: the one with the fewest local volumes.
+pub fn choose_node(
+    class: &StorageClass,
+    nodes: Vec<Arc<Node>>,
+    volumes_on: impl Fn(&str) -> usize,
+) -> Option<Arc<Node>> {
+    let candidates = nodes.into_iter().filter(|node| accepts_any_volume(node) && topology_allows(class, node.labels()));
+    candidates.min_by_key(|node| (volumes_on(&node.name_any()), node.name_any()))
+}
+
+/// Whether the provisioner, and not the scheduler, chooses the node of a class's volumes.
+pub fn is_immediate(class: &StorageClass) -> bool {
+    class.provisioner == PROVISIONER && class.volume_binding_mode.as_deref() != Some(WAIT_FOR_FIRST_CONSUMER)
+}
+
+/// Returns the action for a PVC, given its StorageClass and its selected or [chosen](choose_node) node, if they exist.
 pub fn provision(claim: &PersistentVolumeClaim, class: Option<&StorageClass>, node: Option<&Node>) -> ProvisionAction {
     let Some(spec) = &claim.spec else { return ProvisionAction::Skip };
     let requested =
@@ -106,7 +128,15 @@ pub fn provision(claim: &PersistentVolumeClaim, class: Option<&StorageClass>, no
         return ProvisionAction::Reject(cause);
     }
 
-    let Some(selected) = selected_node(claim) else { return ProvisionAction::Skip };
+    let selected = match (selected_node(claim), node) {
+        (Some(selected), _) => selected.clone(),
+        (None, _) if !is_immediate(class) => return ProvisionAction::Skip,
+        (None, Some(chosen)) => chosen.name_any(),
+        (None, None) => {
+            let cause = "no ready node without taints provides local volumes in the allowed topologies";
+            return ProvisionAction::Reject(cause.to_owned());
+        }
+    };
     let Some((node, volumes_dir)) = node.and_then(|node| Some((node, volumes_dir(node)?))) else {
         return ProvisionAction::Reschedule(format!("node {selected:?} does not provide local volumes"));
     };
@@ -131,10 +161,6 @@ fn unsupported_feature(spec: &PersistentVolumeClaimSpec, class: &StorageClass) -
         (spec.selector.is_some(), "a selector on the claim"),
         (spec.data_source.is_some() || spec.data_source_ref.is_some(), "a data source"),
         (spec.volume_attributes_class_name.as_ref().is_some_and(|name| !name.is_empty()), "a volume attributes class"),
-        (
-            class.volume_binding_mode.as_deref() != Some(WAIT_FOR_FIRST_CONSUMER),
-            "a storage class without volumeBindingMode WaitForFirstConsumer",
-        ),
         (
             !class.parameters.iter().flatten().all(is_known),
             "a storage class with parameters other than enforceSize (true or false)",
@@ -315,10 +341,12 @@ mod tests {
         };
 
         let spec = |field: &str, value: Value| json!({"spec": {field: value}});
+        let unselected = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
+        let immediate = json!({"volumeBindingMode": "Immediate"});
         let node_selector_for = json!([{"matchLabelExpressions": [{"key": "zone", "values": ["b"]}]}]);
         for (overrides, class, expected) in [
             (json!({}), json!({}), "create"),
-            (json!({"metadata": {"annotations": {SELECTED_NODE: null}}}), json!({}), "skip"),
+            (unselected.clone(), json!({}), "skip"),
             (json!({"metadata": {"annotations": {PROVISIONERS[1]: "other"}}}), json!({}), "skip"),
             (json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}), json!({}), "skip"),
             (spec("volumeName", json!("v")), json!({}), "skip"),
@@ -336,7 +364,7 @@ mod tests {
                 json!({}),
                 "reject: a data source",
             ),
-            (json!({}), json!({"volumeBindingMode": "Immediate"}), "reject: a storage class without"),
+            (unselected.clone(), immediate.clone(), "create"),
             (json!({}), json!({"parameters": {"a": "b"}}), "reject: a storage class with parameters"),
             (json!({}), json!({"mountOptions": ["ro"]}), "reject: a storage class with mountOptions"),
             (json!({}), json!({"allowVolumeExpansion": true}), "create"),
@@ -351,6 +379,31 @@ mod tests {
         for node in [None, Some(&node(json!({})))] {
             assert_eq!(decide(json!({}), json!({}), node), "reschedule: node \"n1\" does not provide local volumes");
         }
+        assert!(decide(unselected, immediate, None).starts_with("reject: no ready node"));
+    }
+
+    #[test]
+    fn immediate_binding_chooses_the_usable_node_with_the_fewest_volumes() {
+        let named = |name: &str, overrides: Value| {
+            let mut node = json!(node(json!({DIRECTORY: "/v"})));
+            let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+            json_patch::merge(&mut node, &json!({"metadata": {"name": name}, "status": ready}));
+            json_patch::merge(&mut node, &overrides);
+            Arc::new(from_value::<Node>(node).expect("a node"))
+        };
+        let nodes = vec![
+            named("down", json!({"status": null})),
+            named("elsewhere", json!({"metadata": {"labels": {"zone": "b"}}})),
+            named("full", json!({})),
+            named("no-volumes", json!({"metadata": {"annotations": null}})),
+            named("tainted", json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}})),
+            named("usable", json!({})),
+        ];
+        let zone = json!([{"matchLabelExpressions": [{"key": "zone", "values": ["a"]}]}]);
+        let class = storage_class(json!({"allowedTopologies": zone}));
+
+        let chosen = choose_node(&class, nodes, |name| usize::from(name == "full"));
+        assert_eq!(chosen.expect("a node").name_any(), "usable");
     }
 
     #[test]
