@@ -187,18 +187,23 @@ fn node_stats(api: &Api, now: Timestamp, time: Time) -> NodeStats {
     let cpu = Cpu { time: Some(time.clone()), usage_nano_cores: rate, usage_core_nano_seconds: Some(busy) };
 
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let bytes = |name: &str| node::meminfo(&meminfo, name).unwrap_or(0);
+    let memory = node_memory(&meminfo, time);
+
+    NodeStats { node_name: api.context.config.node_name.clone(), usage: ResourceUsage { cpu, memory } }
+}
+
+/// Sets every field, because Go clients of the Summary API dereference them unchecked.
+fn node_memory(meminfo: &str, time: Time) -> Memory {
+    let bytes = |name: &str| node::meminfo(meminfo, name).unwrap_or(0);
     let available = bytes("MemAvailable");
     let used = Some(bytes("MemTotal").saturating_sub(available));
-    let memory = Memory {
+    Memory {
         time: Some(time),
         available_bytes: Some(available),
         usage_bytes: used,
         working_set_bytes: used,
-        rss_bytes: None,
-    };
-
-    NodeStats { node_name: api.context.config.node_name.clone(), usage: ResourceUsage { cpu, memory } }
+        rss_bytes: Some(bytes("AnonPages")),
+    }
 }
 
 /// Returns the total busy time of all CPUs since boot, in nanoseconds.
@@ -221,6 +226,13 @@ mod tests {
             cpu: Some(v1::CpuUsage { usage_core_nano_seconds: value(nanoseconds), ..Default::default() }),
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn node_memory_has_usage_and_rss() {
+        let meminfo = "MemTotal: 10 kB\nMemAvailable: 6 kB\nAnonPages: 3 kB\n";
+        let memory = node_memory(meminfo, Time(Timestamp::UNIX_EPOCH));
+        assert_eq!((memory.usage_bytes, memory.rss_bytes), (Some(4096), Some(3072)));
     }
 
     #[test]
