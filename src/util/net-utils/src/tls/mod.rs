@@ -1,6 +1,7 @@
 //! rustls configuration for servers and clients. A client verifies its server against a [`TrustBundle`], pins the
 //! CA's hash, or skips verification.
 
+mod signature;
 mod trust;
 
 use std::{
@@ -194,12 +195,7 @@ impl ServerCertVerifier for InsecureVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls12_signature(
-            message,
-            certificate,
-            signed,
-            &PROVIDER.signature_verification_algorithms,
-        )
+        signature::verify_tls12(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -208,12 +204,7 @@ impl ServerCertVerifier for InsecureVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(
-            message,
-            certificate,
-            signed,
-            &PROVIDER.signature_verification_algorithms,
-        )
+        signature::verify_tls13(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
