@@ -5,7 +5,7 @@
 #   setup.sh rocksdb a prebuilt RocksDB for the dev profile, if conda-forge is available
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
-#   setup.sh test    also nextest, containerd, runc, etcd, oras, Vault, MinIO, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
+#   setup.sh test    also nextest, containerd, runc, etcd, oras, Vault, MinIO, nginx, Pebble, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
 #   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime, nginx and Valkey
 #   setup.sh verify  cargo-deny, lychee, actionlint, shellcheck and the examples' linters
 #   setup.sh dist ARCH     for another architecture: GCC, Rust's target, libseccomp and QEMU
@@ -58,6 +58,8 @@ packages() {
         command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
         command -v mariadb-install-db >/dev/null || missing+=(mariadb-server-core mariadb-client-core)
         command -v nats-server >/dev/null || [ -x /usr/sbin/nats-server ] || missing+=(nats-server)
+        # The ACME server of the automatic HTTPS tests.
+        command -v pebble >/dev/null || missing+=(pebble)
         # The dashboard's browser test.
         command -v chromium >/dev/null || missing+=(chromium)
     elif [ "$1" = bench ]; then
@@ -336,6 +338,7 @@ case ${1:-} in
         python_packages test
         kubernetes_clients
         etcd_tools
+        nginx_binary
         optional_tool oras 'oras>=1.2'
         optional_tool vault 'vault>=1.15'
         optional_tool minio minio-server

@@ -9,8 +9,10 @@
 //! then the first [`Route`] of that virtual host that matches. It never falls back to a less specific host, so a route that applies
 //! to several hosts, such as an Ingress's default backend, is repeated in each.
 
+mod access;
 mod backend;
 mod certificate;
+mod downgrade;
 mod filter;
 #[cfg(test)]
 mod fuzz;
@@ -20,17 +22,24 @@ mod route;
 pub mod secret;
 mod source_filter;
 mod status;
+mod traffic;
 mod validation;
 
-pub use backend::{Backend, BackendProtocol, ServiceBackend, ServicePort};
-pub use certificate::{Certificate, InvalidCertificate};
-pub use filter::{Header, HeaderModifier, PathModifier, Redirect, UrlRewrite};
-pub use host::{Host, Protocol, VirtualHost};
+pub use access::*;
+pub use backend::*;
+pub use certificate::*;
+pub use filter::{DirectResponse, Header, HeaderModifier, PathModifier, Redirect, UrlRewrite};
+pub use host::*;
 pub use path::{decode_path, normalize_path};
 pub use route::{FieldMatch, Match, PathMatch, Route, Timeouts, ValueMatch};
 pub use source_filter::{SourceFilter, SourceRange};
 pub use status::{PortStatus, ProxyStatus};
+pub use traffic::{CookieAffinity, Mirror, Retry};
 pub use validation::{InvalidRoute, compile_regex, parse_header_name, parse_header_value};
+
+/// The label that the controller sets on a Node outside its node selector, to stop the node's proxy. The API server denies such a node
+/// the Secrets, whether or not it has the label.
+pub const EXCLUDED_NODE_LABEL: &str = "coracle.dev/ingress-excluded";
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

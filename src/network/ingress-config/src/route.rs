@@ -2,18 +2,49 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Backend, HeaderModifier, Redirect, SourceFilter, UrlRewrite, is_default};
+use crate::{
+    Backend, BasicAuth, CookieAffinity, Cors, DirectResponse, ExternalAuth, HeaderModifier, Mirror, RateLimit,
+    Redirect, Retry, SourceFilter, UrlRewrite, is_default,
+};
 
-/// One match and its action. An HTTPRoute rule with several matches becomes several routes.
+/// One match and its action. An HTTPRoute rule with several matches becomes several routes. A route of a TLS, TCP or UDP virtual host
+/// has only `owner`, `source_filters` and `backends`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct Route {
+    /// `KIND/NAMESPACE/NAME` of the object that defines the route, for metrics and access logs.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub owner: String,
     /// The requests that the route applies to.
     #[serde(rename = "match")]
     pub matches: Match,
     /// A client that fails any of them gets 403. Since format version 2.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub source_filters: Vec<SourceFilter>,
+    /// A request whose client did not use HTTPS is redirected with status 308, after the source filters.
+    #[serde(skip_serializing_if = "is_default")]
+    pub requires_https: bool,
+    /// A client without valid credentials gets 401.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub basic_auth: Option<BasicAuth>,
+    /// Checked after `basic_auth`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external_auth: Option<ExternalAuth>,
+    /// Whether it suffices to pass one of the allow-lists, `basic_auth` and `external_auth`. Deny-lists always apply.
+    #[serde(skip_serializing_if = "is_default")]
+    pub satisfy_any: bool,
+    /// Checked before authentication.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate_limit: Option<RateLimit>,
+    /// A larger request body gets 413.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_body_bytes: Option<u64>,
+    /// Also applies to the proxy's own responses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cors: Option<Cors>,
+    /// The `Strict-Transport-Security` header of responses over HTTPS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hsts: Option<String>,
     /// Applied before the backend's modifier.
     #[serde(skip_serializing_if = "is_default")]
     pub request_headers: HeaderModifier,
@@ -23,6 +54,9 @@ pub struct Route {
     /// If set, the proxy responds itself and does not use the backends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub redirect: Option<Redirect>,
+    /// Like `redirect`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub direct_response: Option<DirectResponse>,
     /// Changes to the forwarded request's host and path.
     #[serde(skip_serializing_if = "is_default")]
     pub rewrite: UrlRewrite,
@@ -32,23 +66,34 @@ pub struct Route {
     /// Requests get 500 if no backend has a positive weight.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backends: Vec<Backend>,
+    /// Without it, requests are balanced one by one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub affinity: Option<CookieAffinity>,
+    /// They get the request after all filters.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mirrors: Vec<Mirror>,
+    /// Applies to requests whose body can be replayed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry: Option<Retry>,
 }
 
 impl Route {
     /// Returns a route that takes the same requests and responds with 500.
     #[must_use]
     pub fn closed(&self) -> Self {
-        Self { matches: self.matches.clone(), ..Self::default() }
+        Self { owner: self.owner.clone(), matches: self.matches.clone(), ..Self::default() }
     }
 
     /// Whether the route serves nobody. It exists so that its requests do not reach a broader route.
     pub fn is_closed(&self) -> bool {
-        self.redirect.is_none() && self.backends.iter().all(|backend| backend.service.is_none())
+        self.redirect.is_none()
+            && self.direct_response.is_none()
+            && self.backends.iter().all(|backend| backend.service.is_none())
     }
 
     /// Whether the route rejects some or all of the requests that it matches.
     pub fn is_restricted(&self) -> bool {
-        !self.source_filters.is_empty() || self.is_closed()
+        !self.source_filters.is_empty() || self.basic_auth.is_some() || self.external_auth.is_some() || self.is_closed()
     }
 }
 
@@ -118,4 +163,10 @@ pub struct Timeouts {
     /// For one attempt on one endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backend_request_millis: Option<u64>,
+    /// For a connection to one endpoint. It replaces the proxy's default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connect_millis: Option<u64>,
+    /// For a pause in the request's body, and for the response headers after it. It replaces the proxy's default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stall_millis: Option<u64>,
 }

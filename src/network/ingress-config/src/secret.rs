@@ -2,20 +2,22 @@
 //!
 //! The data key names the format version, and a proxy reads the latest one that it knows.
 //!
-//! | Key | Written | Content |
+//! | Key | Written | Adds |
 //! |---|---|---|
-//! | `v1.json` | Always | Routes with source filters are [closed](crate::Route::closed) |
-//! | `v2.json` | If a route has source filters | All routes |
+//! | `v1.json` | For HTTP and HTTPS on the nodes' addresses | |
+//! | `v2.json` | The same, if it differs from `v1.json` | Source filters |
+//! | `v3.json` | If it differs from `v2.json` | Everything else |
 //!
-//! An older proxy therefore rejects the requests that it cannot filter. A new field in `v1.json` would instead make it keep the last
-//! version that it could decode, which has no filter.
+//! In an older version, the routes that it cannot express are [closed](crate::Route::closed), so an older proxy rejects their requests.
+//! A new field in `v1.json` would instead make it keep the last version that it could decode, which has no restriction. If all versions
+//! together exceed the limit of a Secret, the older ones have no routes.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::{ByteString, api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use sha2::{Digest, Sha256};
 
-use crate::{Host, VirtualHost};
+use crate::{Host, Protocol, VirtualHost, downgrade};
 
 /// The namespace of the Secrets.
 pub const NAMESPACE: &str = "coracle-system";
@@ -25,6 +27,7 @@ pub const LABEL: &str = "coracle.dev/virtual-host";
 const HOST_ANNOTATION: &str = "coracle.dev/host";
 const KEY_V1: &str = "v1.json";
 const KEY_V2: &str = "v2.json";
+const KEY_V3: &str = "v3.json";
 /// Kubernetes' limit on the data of a Secret.
 const MAX_BYTES: usize = 1024 * 1024;
 
@@ -40,7 +43,7 @@ pub struct TooLarge {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The Secret has only other format versions.
-    #[error("the Secret has no key {KEY_V1} or {KEY_V2}; upgrade this node")]
+    #[error("the Secret has no key {KEY_V1}, {KEY_V2} or {KEY_V3}; upgrade this node")]
     UnsupportedVersion,
     /// Only the position is reported, because serde's message could quote a private key.
     #[error("{key} is invalid at line {line}, column {column}")]
@@ -55,8 +58,11 @@ pub enum DecodeError {
 }
 
 /// The name of a virtual host's Secret.
-pub fn name(port: u16, host: &Host) -> String {
-    format!("ingress-{port}-{}", hex::encode(&Sha256::digest(host.to_string())[..16]))
+pub fn name(virtual_host: &VirtualHost) -> String {
+    let VirtualHost { port, protocol, host, gateway, .. } = virtual_host;
+    let transport = if *protocol == Protocol::Udp { "udp-" } else { "" };
+    let identity = gateway.as_ref().map_or_else(|| host.to_string(), |gateway| format!("{gateway}/{host}"));
+    format!("ingress-{transport}{port}-{}", hex::encode(&Sha256::digest(identity)[..16]))
 }
 
 /// Encodes a virtual host. Equal inputs give equal Secrets.
@@ -64,16 +70,22 @@ pub fn name(port: u16, host: &Host) -> String {
 /// # Errors
 /// Fails if the result exceeds the size limit of a Secret.
 pub fn encode(virtual_host: &VirtualHost) -> Result<Secret, TooLarge> {
-    let VirtualHost { port, host, .. } = virtual_host;
-    let data = encode_data(virtual_host);
-    let bytes = data.values().map(|json| json.0.len()).sum();
+    let host = &virtual_host.host;
+    let version_2 = downgrade::to_version_2(virtual_host);
+    let mut data = encode_versions(virtual_host, version_2.as_ref());
+    if size(&data) > MAX_BYTES {
+        let empty = version_2.map(|full| VirtualHost::new(full.port, full.protocol, full.host));
+        data = encode_versions(virtual_host, empty.as_ref());
+    }
+
+    let bytes = size(&data);
     if bytes > MAX_BYTES {
         return Err(TooLarge { host: host.clone(), bytes });
     }
 
     let metadata = ObjectMeta {
         namespace: Some(NAMESPACE.to_owned()),
-        name: Some(name(*port, host)),
+        name: Some(name(virtual_host)),
         labels: Some([(LABEL.to_owned(), "true".to_owned())].into()),
         annotations: Some([(HOST_ANNOTATION.to_owned(), host.to_string())].into()),
         ..ObjectMeta::default()
@@ -81,20 +93,23 @@ pub fn encode(virtual_host: &VirtualHost) -> Result<Secret, TooLarge> {
     Ok(Secret { metadata, data: Some(data), type_: Some(LABEL.to_owned()), ..Secret::default() })
 }
 
-fn encode_data(virtual_host: &VirtualHost) -> BTreeMap<String, ByteString> {
-    let entry = |key: &str, content: &VirtualHost| {
-        let json = serde_json::to_vec(content).expect("a virtual host has no map or fallible field");
-        (key.to_owned(), ByteString(json))
-    };
-    if virtual_host.routes.iter().all(|route| route.source_filters.is_empty()) {
-        return [entry(KEY_V1, virtual_host)].into();
+/// Encodes each version that differs from the previous one, or has none.
+fn encode_versions(latest: &VirtualHost, version_2: Option<&VirtualHost>) -> BTreeMap<String, ByteString> {
+    let version_1 = version_2.map(downgrade::to_version_1);
+    let mut data = BTreeMap::new();
+    let mut previous = None;
+    for (key, version) in [(KEY_V1, version_1.as_ref()), (KEY_V2, version_2), (KEY_V3, Some(latest))] {
+        if version != previous {
+            let json = serde_json::to_vec(&version).expect("a virtual host has no map or fallible field");
+            data.insert(key.to_owned(), ByteString(json));
+        }
+        previous = version;
     }
+    data
+}
 
-    let mut version_1 = virtual_host.clone();
-    for route in version_1.routes.iter_mut().filter(|route| !route.source_filters.is_empty()) {
-        *route = route.closed();
-    }
-    [entry(KEY_V1, &version_1), entry(KEY_V2, virtual_host)].into()
+fn size(data: &BTreeMap<String, ByteString>) -> usize {
+    data.values().map(|json| json.0.len()).sum()
 }
 
 /// Decodes a virtual host, without validating its routes and certificates.
@@ -102,7 +117,7 @@ fn encode_data(virtual_host: &VirtualHost) -> BTreeMap<String, ByteString> {
 /// # Errors
 /// Fails if the Secret has no well-formed data in a supported version.
 pub fn decode(secret: &Secret) -> Result<VirtualHost, DecodeError> {
-    let latest = [KEY_V2, KEY_V1].into_iter().find_map(|key| Some((key, secret.data.as_ref()?.get(key)?)));
+    let latest = [KEY_V3, KEY_V2, KEY_V1].into_iter().find_map(|key| Some((key, secret.data.as_ref()?.get(key)?)));
     let (key, json) = latest.ok_or(DecodeError::UnsupportedVersion)?;
     serde_json::from_slice(&json.0).map_err(|error| DecodeError::Malformed {
         key,
@@ -120,6 +135,7 @@ mod tests {
 
     const SAMPLE_V1: &str = include_str!("../samples/v1.json");
     const SAMPLE_V2: &str = include_str!("../samples/v2.json");
+    const SAMPLE_V3: &str = include_str!("../samples/v3.json");
 
     fn secret(key: &str, json: &str) -> Secret {
         Secret { data: Some([(key.to_owned(), ByteString(json.into()))].into()), ..Secret::default() }
@@ -155,10 +171,67 @@ mod tests {
     }
 
     #[test]
+    fn version_3_sample_round_trips_and_closes_what_version_1_cannot_express() {
+        let virtual_host = decode(&secret("v3.json", SAMPLE_V3)).expect("decodes");
+        virtual_host.routes.iter().try_for_each(Route::validate).expect("valid routes");
+
+        let data = encode(&virtual_host).expect("encodes").data.expect("data");
+
+        let version = |key: &str| serde_json::from_slice::<Value>(&data[key].0).expect("JSON");
+        assert_eq!(data.keys().collect::<Vec<_>>(), ["v1.json", "v3.json"]);
+        assert_eq!(version("v3.json"), serde_json::from_str::<Value>(SAMPLE_V3).expect("JSON"));
+        let closed = |prefix: &str| json!({"match": {"path": {"prefix": prefix}}});
+        let backend = json!({"weight": 1, "service": {"namespace": "shop", "name": "web", "port": 80}});
+        let served = json!({"match": {"path": {"prefix": "/"}}, "backends": [backend]});
+        let routes = json!([closed("/basic"), closed("/external"), closed("/verified"), closed("/direct"), served]);
+        assert_eq!(
+            version("v1.json"),
+            json!({"port": 443, "protocol": "HTTPS", "host": {"exact": "shop.example"}, "routes": routes})
+        );
+    }
+
+    #[test]
+    fn older_proxies_get_no_route_of_a_host_that_validates_clients() {
+        let mut sample: Value = serde_json::from_str(SAMPLE_V1).expect("JSON");
+        sample["clientValidation"] =
+            json!({"caBundle": "", "crls": "", "mode": "required", "forwardsCertificate": false});
+        let virtual_host = decode(&secret("v3.json", &sample.to_string())).expect("decodes");
+
+        let data = encode(&virtual_host).expect("encodes").data.expect("data");
+
+        assert!(serde_json::from_slice::<VirtualHost>(&data["v1.json"].0).expect("JSON").routes.is_empty());
+    }
+
+    #[test]
+    fn transports_and_gateways_have_secrets_of_their_own() {
+        let tcp = VirtualHost::new(53, Protocol::Tcp, Host::Any);
+        let udp = VirtualHost::new(53, Protocol::Udp, Host::Any);
+        let dedicated = VirtualHost { gateway: Some("a/b".into()), ..VirtualHost::new(53, Protocol::Http, Host::Any) };
+
+        let secrets = [tcp, udp, dedicated].map(|virtual_host| encode(&virtual_host).expect("encodes"));
+
+        assert_eq!(
+            secrets.iter().map(|secret| &secret.metadata.name).collect::<std::collections::BTreeSet<_>>().len(),
+            3
+        );
+        assert!(secrets.iter().all(|secret| secret.data.iter().flat_map(BTreeMap::keys).eq(["v3.json"])));
+    }
+
+    #[test]
+    fn large_virtual_host_is_kept_whole_in_the_latest_version() {
+        let mut virtual_host = decode(&secret("v3.json", SAMPLE_V3)).expect("decodes");
+        let route = virtual_host.routes.pop().expect("a route");
+        let count = (MAX_BYTES - 4096) / (serde_json::to_vec(&route).expect("JSON").len() + 1);
+        virtual_host.routes = vec![route; count];
+
+        assert_eq!(decode(&encode(&virtual_host).expect("encodes")), Ok(virtual_host));
+    }
+
+    #[test]
     fn unknown_versions_and_fields_are_rejected() {
         let with_unknown_field = SAMPLE_V1.replace("timeouts", "retries");
 
-        assert_eq!(decode(&secret("v3.json", SAMPLE_V1)), Err(DecodeError::UnsupportedVersion));
+        assert_eq!(decode(&secret("v4.json", SAMPLE_V1)), Err(DecodeError::UnsupportedVersion));
         assert!(matches!(decode(&secret("v1.json", &with_unknown_field)), Err(DecodeError::Malformed { .. })));
     }
 
