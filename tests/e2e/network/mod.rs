@@ -1,5 +1,6 @@
 //! Tests of the kernel datapath. They run in a [`lab`] of network namespaces and require root.
 
+mod acme;
 mod autoscaling;
 mod blocks;
 mod cloud_provider;
@@ -11,6 +12,7 @@ mod failover;
 mod gateway;
 mod host_network;
 pub mod ingress;
+mod ingress_nodes;
 pub mod lab;
 mod local_calls;
 mod matrix;

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use claim::{Claimant, Gate};
 pub use local_server::LocalServer;
 pub use network::{
-    ingress::IngressPorts,
+    ingress::IngressConfig,
     teardown::{HostNetwork, TeardownError},
 };
 use node_client::offline_cache::{self, LineCodec, OfflineCache, SERVER_WAIT};
@@ -98,8 +98,8 @@ pub struct Config {
     pub lan_discovery: bool,
     /// Whether the node serves Services of type LoadBalancer.
     pub load_balancer: bool,
-    /// The ports of the ingress proxy, or `None` if it is disabled.
-    pub ingress: Option<IngressPorts>,
+    /// The options of the ingress proxy, or `None` if it is disabled.
+    pub ingress: Option<IngressConfig>,
     /// Whether the node provisions local PersistentVolumes dynamically.
     pub local_volumes: bool,
     /// The absolute path of the directory for the sockets and mount points of CSI drivers.
@@ -319,9 +319,12 @@ impl Agent {
             tasks,
         );
 
-        let ingress = config.ingress.map(|ports| {
+        if let Some(cache) = cache.clone() {
+            tasks.spawn("ingress-keys", network::erase_ingress_keys(cache, network.serves_ingress.clone()));
+        }
+        let ingress = config.ingress.clone().map(|ingress| {
             let services = cache.as_ref().map_or(api, OfflineCache::read_only_client);
-            network::ingress::start(&network, ports, services, &tunnel, &metrics, tasks)
+            network::ingress::start(&network, ingress, services, &tunnel, &metrics, tasks)
         });
 
         let has_listed_pods = Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods()));

@@ -40,6 +40,8 @@ pub struct Config {
     pub kubelet_tls: Option<Arc<rustls::ClientConfig>>,
     /// Whether kubelets may be behind NAT, and are then reached through the relays of the TLS network backend.
     pub has_kubelet_relays: bool,
+    /// The nodes that may read the ingress proxies' Secrets. `None` selects all.
+    pub ingress_nodes: Option<k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector>,
     /// The external authenticators, and the order of the authorizers.
     pub plugins: Arc<auth_plugins::Plugins>,
     /// The `front-proxy-client` certificate, presented to extension API servers.

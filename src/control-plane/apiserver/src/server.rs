@@ -90,7 +90,7 @@ impl ApiServer {
         let load = || Cacher::start(store.clone(), &tasks, table.stored());
         let cacher = retry_while_unavailable(load).await?;
         let reader: Arc<dyn auth::ObjectReader> = Arc::new(CacheReader::new(cacher.clone()));
-        let authorizers = Arc::new(Authorizers::new(&cacher, config.network.datapath(), config.plugins.clone()));
+        let authorizers = Arc::new(Authorizers::new(&cacher, &config));
         let followed = authorizers.clone();
         tasks.spawn("authorizers", async move {
             tokio::join!(followed.nodes.follow(), followed.rbac.follow());

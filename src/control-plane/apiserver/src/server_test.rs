@@ -90,6 +90,7 @@ impl Cluster {
             seats: 600,
             issuer: issuer.into(),
             kubelet_tls: None,
+            ingress_nodes: None,
             has_kubelet_relays: false,
             default_toleration_seconds: Default::default(),
             plugins: Arc::default(),

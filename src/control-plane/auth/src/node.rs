@@ -22,6 +22,9 @@ pub trait NodeGraph {
     /// Returns whether the requested object is bound to `node`, or is referenced by a Pod that is.
     fn is_related(&self, node: &str, attributes: &Attributes) -> bool;
 
+    /// Returns whether `node` is among those that serve Ingresses and Gateways, for which it reads their TLS keys.
+    fn serves_ingress(&self, node: &str) -> bool;
+
     /// Returns whether nodes currently enforce a NetworkPolicy, for which they watch all Pods.
     fn enforces_network_policy(&self) -> bool;
 }
@@ -63,7 +66,8 @@ impl NodeRequest<'_> {
         let verb = verb.as_str();
         match (api_group.as_str(), resource.as_str()) {
             ("", "secrets") if namespace == INGRESS_NAMESPACE && name.is_empty() => {
-                require(matches!(verb, "list" | "watch"), "")
+                require(matches!(verb, "list" | "watch"), "")?;
+                require(self.graph.serves_ingress(self.node), "the node does not match --ingress-node-selector")
             }
             ("", "secrets" | "configmaps") => {
                 require(matches!(verb, "get" | "list" | "watch"), "can only read resources of this type")?;
@@ -175,6 +179,10 @@ mod tests {
     impl NodeGraph for FakeGraph {
         fn is_related(&self, _node: &str, attributes: &Attributes) -> bool {
             attributes.name == "own"
+        }
+
+        fn serves_ingress(&self, node: &str) -> bool {
+            node == "a"
         }
 
         fn enforces_network_policy(&self) -> bool {

@@ -17,12 +17,13 @@ use std::{net::IpAddr, sync::Arc};
 
 use api_client::Reflector;
 use cluster_network::{ClusterNetwork, Problems, blocks, exposed_ports::ExposedPorts};
-use component_base::Tasks;
+use component_base::{SharedClock, Tasks};
 use event_recorder::{Broadcaster, Source};
 use futures::StreamExt;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::{Api, Client, runtime::watcher};
+use kube::{Api, Client, ResourceExt, runtime::watcher};
+use node_client::offline_cache::OfflineCache;
 use node_peers::Peers;
 use service_traffic::{Registry, demand};
 use tokio::sync::watch;
@@ -48,10 +49,14 @@ pub struct Context {
     pub problems: Problems,
     /// The node's primary blocks, IPv4 first. Empty until they are assigned.
     pub primary_blocks: watch::Receiver<Vec<IpNet>>,
+    /// Whether the node selector of the ingress controller selects this node. True until that is known.
+    pub serves_ingress: watch::Receiver<bool>,
     /// Whether the cluster has any NetworkPolicy. True until that is known.
     pub has_policies: watch::Sender<bool>,
     pub traffic: Registry,
     pub peers: Peers,
+    pub cluster_domain: String,
+    pub clock: SharedClock,
 }
 
 impl Context {
@@ -59,6 +64,7 @@ impl Context {
     pub fn start(config: &Config, client: Client, tasks: &Tasks) -> Self {
         let node = watch::Sender::new(None);
         let primary_blocks = watch::Sender::new(Vec::new());
+        let serves_ingress = watch::Sender::new(true);
         let (traffic, demand_signals) = Registry::new();
         let problems = Problems::default();
         let peers = node_peers::Config {
@@ -79,9 +85,12 @@ impl Context {
             exposed_ports: watch::Sender::default(),
             problems,
             primary_blocks: primary_blocks.subscribe(),
+            serves_ingress: serves_ingress.subscribe(),
             has_policies: watch::Sender::new(true),
             traffic,
             peers: Peers::start(peers, tasks),
+            cluster_domain: config.cluster_domain.clone(),
+            clock: config.clock.clone(),
         };
 
         let (broadcaster, writer) = Broadcaster::new(config.clock.clone());
@@ -90,7 +99,7 @@ impl Context {
         tasks.spawn("network-events", writer);
         tasks.spawn("network-problem-events", conditions::record_events(context.clone(), recorder));
         tasks.spawn("network-conditions", conditions::publish(context.clone(), node.subscribe(), config.clock.clone()));
-        tasks.spawn("network-node", watch_own_node(context.clone(), node, primary_blocks));
+        tasks.spawn("network-node", watch_own_node(context.clone(), node, primary_blocks, serves_ingress));
 
         let client = config.identity.client();
         let node_name = context.node_name.clone();
@@ -103,6 +112,7 @@ async fn watch_own_node(
     context: Context,
     node: watch::Sender<Option<Arc<Node>>>,
     primary_blocks: watch::Sender<Vec<IpNet>>,
+    serves_ingress: watch::Sender<bool>,
 ) {
     let selector = watcher::Config::default().fields(&format!("metadata.name={}", context.node_name));
     let mut updates = Reflector::objects(Api::<Node>::all(context.client), selector).into_applied();
@@ -112,6 +122,19 @@ async fn watch_own_node(
         if !blocks.is_empty() && *primary_blocks.borrow() != blocks {
             primary_blocks.send_replace(blocks);
         }
+
+        let is_selected = !current.labels().contains_key(ingress_config::EXCLUDED_NODE_LABEL);
+        serves_ingress.send_if_modified(|known| std::mem::replace(known, is_selected) != is_selected);
         node.send_replace(Some(current));
+    }
+}
+
+/// Erases the virtual hosts from the offline cache whenever the node stops serving them.
+pub async fn erase_ingress_keys(cache: Arc<OfflineCache>, mut serves_ingress: watch::Receiver<bool>) {
+    while serves_ingress.wait_for(|serves| !serves).await.is_ok() {
+        cache.erase_virtual_hosts();
+        if serves_ingress.wait_for(|serves| *serves).await.is_err() {
+            return;
+        }
     }
 }

@@ -5,10 +5,10 @@ use std::{cell::RefCell, sync::Arc};
 use apimachinery::status::Status;
 use auth::{Attributes, Decision, RbacAuthorizer, node, rbac};
 use auth_plugins::{Authorizer, AuthorizerChain, Plugins, WebhookAuthorizer};
-use cluster_network::Datapath;
 
 use super::node_graph::CachedNodeGraph;
 use crate::{
+    Config,
     cacher::{Cacher, Entry},
     core::Core,
     fail,
@@ -34,8 +34,12 @@ pub struct Evaluation {
 
 impl Authorizers {
     /// Creates authorizers that follow the objects in `cacher`.
-    pub fn new(cacher: &Arc<Cacher>, datapath: Datapath, plugins: Arc<Plugins>) -> Self {
-        Self { plugins, nodes: CachedNodeGraph::new(cacher, datapath), rbac: Indexed::new(cacher) }
+    pub fn new(cacher: &Arc<Cacher>, config: &Config) -> Self {
+        Self {
+            plugins: config.plugins.clone(),
+            nodes: CachedNodeGraph::new(cacher, config),
+            rbac: Indexed::new(cacher),
+        }
     }
 
     /// Starts a check with the current chain.

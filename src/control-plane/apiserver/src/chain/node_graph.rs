@@ -2,10 +2,13 @@
 
 use std::sync::Arc;
 
+use apimachinery::selectors::matches_selector;
 use auth::{Attributes, PodGraph, VolumeGraph, node::NodeGraph};
 use cluster_network::Datapath;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::{
+    Config,
     cacher::{Cacher, Entry},
     indexed::{Index, Indexed},
     keys,
@@ -15,14 +18,21 @@ use crate::{
 pub struct CachedNodeGraph {
     cacher: Arc<Cacher>,
     datapath: Datapath,
+    ingress_nodes: Option<LabelSelector>,
     pods: Indexed<PodGraph>,
     volumes: Indexed<VolumeGraph>,
 }
 
 impl CachedNodeGraph {
     /// Indexes the current contents of `cacher`.
-    pub fn new(cacher: &Arc<Cacher>, datapath: Datapath) -> Self {
-        Self { cacher: cacher.clone(), datapath, pods: Indexed::new(cacher), volumes: Indexed::new(cacher) }
+    pub fn new(cacher: &Arc<Cacher>, config: &Config) -> Self {
+        Self {
+            cacher: cacher.clone(),
+            datapath: config.network.datapath(),
+            ingress_nodes: config.ingress_nodes.clone(),
+            pods: Indexed::new(cacher),
+            volumes: Indexed::new(cacher),
+        }
     }
 
     /// Applies changes as they happen, forever.
@@ -50,6 +60,12 @@ impl NodeGraph for CachedNodeGraph {
             }
             _ => is_referenced(),
         }
+    }
+
+    fn serves_ingress(&self, node: &str) -> bool {
+        let Some(selector) = &self.ingress_nodes else { return true };
+        let entry = self.cacher.resource("", "nodes").and_then(|nodes| nodes.get(&keys::object("", node)));
+        entry.is_some_and(|entry| matches_selector(Some(selector), &entry.labels))
     }
 
     fn enforces_network_policy(&self) -> bool {

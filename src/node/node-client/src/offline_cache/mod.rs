@@ -144,6 +144,12 @@ impl OfflineCache {
         Client::new(tower::service_fn(move |request| cache.clone().handle(request, should_record)), "default")
     }
 
+    /// Erases the ingress proxy's Secrets. They are recorded again from its next list.
+    pub fn erase_virtual_hosts(&self) {
+        // The writer may stop before its clients.
+        let _ = self.writer.send((request::VIRTUAL_HOSTS.to_owned(), ObservedResponse::Erase));
+    }
+
     /// Whether a server has listed the node's Pods since start-up.
     pub fn has_listed_pods(&self) -> bool {
         self.has_listed_pods.load(Ordering::Acquire)

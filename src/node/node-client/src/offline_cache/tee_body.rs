@@ -49,7 +49,7 @@ impl http_body::Body for TeeBody {
                     let chunk = ObservedResponse::WatchData(*watch, bytes.clone());
                     self.send(chunk);
                 }
-                ObservedResponse::WatchStarted(..) | ObservedResponse::WatchData(..) => {}
+                ObservedResponse::WatchStarted(..) | ObservedResponse::WatchData(..) | ObservedResponse::Erase => {}
             }
         }
 

@@ -51,7 +51,7 @@ impl Server {
 
         let items = match request.uri().path() {
             "/api/v1/pods" => self.pods.lock().clone(),
-            "/api/v1/namespaces/d/secrets" => {
+            "/api/v1/namespaces/d/secrets" | "/api/v1/namespaces/coracle-system/secrets" => {
                 json!([{"metadata": {"namespace": "d", "name": "key"}, "data": {"k": "dg=="}}])
             }
             _ => Value::Null,
@@ -174,6 +174,30 @@ async fn read_only_client_is_served_from_the_cache_but_does_not_change_it() {
 
     server.is_up.send_replace(false);
     assert_eq!(count_pods(&Agent::start(dir.path(), &server)).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn erased_virtual_hosts_are_not_served_offline() {
+    let count = async |agent: &Agent| {
+        let selector = kube::api::ListParams::default().labels(ingress_config::secret::LABEL);
+        let secrets = Api::<Secret>::namespaced(agent.cache.client(), ingress_config::secret::NAMESPACE);
+        secrets.list(&selector).await.expect("a response").items.len()
+    };
+
+    for (erases, expected) in [(false, 1), (true, 0)] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let server = Server::new(true);
+        let agent = Agent::start(dir.path(), &server);
+        next_list(&mut agent.pods()).await;
+        assert_eq!(count(&agent).await, 1);
+        if erases {
+            agent.cache.erase_virtual_hosts();
+        }
+        agent.tasks.drain().await;
+
+        server.is_up.send_replace(false);
+        assert_eq!(count(&Agent::start(dir.path(), &server)).await, expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]

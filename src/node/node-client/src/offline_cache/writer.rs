@@ -45,6 +45,8 @@ pub enum ObservedResponse {
     WatchData(u64, Bytes),
     /// The watch ended.
     WatchEnded(u64),
+    /// The node may no longer have the objects.
+    Erase,
 }
 
 /// The task that owns the journal.
@@ -125,6 +127,10 @@ impl Writer {
                 // The watch may have ended because its Pod was deleted.
                 self.should_write |= retention::is_pod_dependency(&key);
                 return self.tracker(&key).end(watch);
+            }
+            ObservedResponse::Erase => {
+                self.trackers.remove(&key);
+                vec![Change::Retain(Default::default())]
             }
             ObservedResponse::Get(text) => Change::from_get(&text).into_iter().collect(),
             ObservedResponse::Token(parameters, text) => {
