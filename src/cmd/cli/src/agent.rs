@@ -104,15 +104,8 @@ pub struct AgentOptions {
     /// Serve Services of type LoadBalancer on the node IP, at the Service's ports. Defaults to true, unless --cloud-provider is set
     #[arg(long, env = "CORACLE_LOAD_BALANCER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
     pub load_balancer: Option<bool>,
-    /// Serve Ingresses and Gateways on this node. Their ports are bound only while they are needed
-    #[arg(long, env = "CORACLE_INGRESS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
-    pub ingress: bool,
-    /// Host port for Ingresses and Gateway listeners on port 80; 0 picks a free port
-    #[arg(long, env = "CORACLE_INGRESS_HTTP_PORT", default_value_t = 80, value_name = "PORT", help_heading = heading::INGRESS)]
-    pub ingress_http_port: u16,
-    /// Host port for Ingresses and Gateway listeners on port 443; 0 picks a free port
-    #[arg(long, env = "CORACLE_INGRESS_HTTPS_PORT", default_value_t = 443, value_name = "PORT", help_heading = heading::INGRESS)]
-    pub ingress_https_port: u16,
+    #[command(flatten)]
+    pub ingress: Box<crate::ingress::ProxyOptions>,
     /// Provision PersistentVolumes for unbound PVCs as directories under --data-dir
     #[arg(long, env = "CORACLE_LOCAL_VOLUMES", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::STORAGE)]
     pub local_volumes: bool,
@@ -416,9 +409,7 @@ async fn config(
         lan_discovery: false,
         load_balancer: options.load_balancer.unwrap_or(registration.cloud_provider.is_none()),
         registration,
-        ingress: options
-            .ingress
-            .then_some(::agent::IngressPorts { http: options.ingress_http_port, https: options.ingress_https_port }),
+        ingress: options.ingress.config(),
         local_volumes: options.local_volumes,
         kubelet_dir: std::path::absolute(&options.kubelet_dir)
             .map_err(|source| CliError::System { action: "resolve --kubelet-dir", source })?,

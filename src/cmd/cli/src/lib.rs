@@ -24,6 +24,7 @@ mod guest_data;
 mod help;
 mod image;
 mod image_options;
+mod ingress;
 mod kubeconfig;
 mod kv;
 mod local_cluster;

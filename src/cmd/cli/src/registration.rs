@@ -122,7 +122,8 @@ fn taint(text: &str) -> Result<Taint, String> {
     Ok(Taint { key: key.to_owned(), value, effect: effect.to_owned(), time_added: None })
 }
 
-fn validate_pair(key: &str, value: &str) -> Result<(), String> {
+/// Validates the key and the value of a label.
+pub fn validate_pair(key: &str, value: &str) -> Result<(), String> {
     for (part, errors) in [("key", names::is_qualified_name(key)), ("value", names::is_label_value(value))] {
         if !errors.is_empty() {
             return Err(format!("invalid {part}: {}", errors.join("; ")));

@@ -21,6 +21,7 @@ use crate::{
     failover::FailoverOptions,
     guest_data::GuestDataOptions,
     help::heading,
+    ingress::ControllerOptions,
     network::{
         NetworkOptions,
         address_tracker::AddressTracker,
@@ -99,10 +100,8 @@ pub struct ServerOptions {
     pub network: NetworkOptions,
     #[command(flatten)]
     pub failover: Box<FailoverOptions>,
-    /// Implement Ingress and the Gateway API. With false, the built-in classes and all their routes are removed. Use
-    /// the same value on all servers
-    #[arg(long, env = "CORACLE_INGRESS_CONTROLLER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
-    pub ingress_controller: bool,
+    #[command(flatten)]
+    pub ingress: Box<ControllerOptions>,
     #[command(flatten)]
     pub audit: AuditOptions,
     #[command(flatten)]
@@ -153,7 +152,8 @@ impl ServerOptions {
             registry_quota: self.registry_quota,
             disk_budget: Default::default(),
             join,
-            ingress_controller: self.ingress_controller,
+            ingress_controller: self.ingress.ingress_controller,
+            ingress: self.ingress.settings()?,
             audit: self.audit.config()?,
             raft_runtime: crate::context::raft_runtime()?,
             snapshots: self.snapshots.schedule(&self.data_dir)?,

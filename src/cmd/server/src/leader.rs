@@ -197,6 +197,7 @@ async fn start_controllers(
         client: as_user(ingress_controller::USER.to_owned(), authenticated),
         clock: config.clock.clone(),
         enabled: config.ingress_controller,
+        settings: config.ingress.clone(),
         virtual_ip,
     };
 

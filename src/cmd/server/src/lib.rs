@@ -76,6 +76,7 @@ pub use credentials::{NodeCredentials, issue_node_credentials};
 pub use failover::FailoverConfig;
 pub use guest_store::Status as GuestStoreStatus;
 pub use identity::{has_state, is_running};
+pub use ingress_controller::{AcmeSettings, Settings as IngressSettings};
 pub use join::{Join, JoinError};
 pub use keyvalue::Limits as KeyValueLimits;
 pub use kubeconfig::servers_of;
@@ -131,6 +132,8 @@ pub struct Config {
     pub failover: FailoverConfig,
     /// Whether to run the ingress controller while this server is the leader.
     pub ingress_controller: bool,
+    /// The options of the ingress controller.
+    pub ingress: IngressSettings,
     /// The audit policy and log, or `None` to disable audit logging.
     pub audit: Option<AuditConfig>,
     /// The schedule of snapshots, or `None` to take none.

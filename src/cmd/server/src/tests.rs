@@ -49,6 +49,7 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         runs_node: false,
         failover: FailoverConfig::default(),
         ingress_controller: true,
+        ingress: crate::IngressSettings::default(),
         audit: None,
         snapshots: None,
         manifests_dir: None,

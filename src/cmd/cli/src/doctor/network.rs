@@ -77,10 +77,13 @@ fn check_ports(installation: &Installation, report: &mut Report) {
     if let Some(node) = &installation.node {
         listeners.push(("--kubelet-listen", node.kubelet_listen.unwrap_or(any(kubelet::config::PORT)), Status::Fail));
         // The node runs without these.
-        let ingress =
-            [("--ingress-http-port", node.ingress_http_port), ("--ingress-https-port", node.ingress_https_port)];
-        listeners
-            .extend(ingress.into_iter().filter(|_| node.ingress).map(|(flag, port)| (flag, any(port), Status::Warn)));
+        let ingress = [
+            ("--ingress-http-port", node.ingress.ingress_http_port),
+            ("--ingress-https-port", node.ingress.ingress_https_port),
+        ];
+        listeners.extend(
+            ingress.into_iter().filter(|_| node.ingress.ingress).map(|(flag, port)| (flag, any(port), Status::Warn)),
+        );
     }
 
     for (flag, address, status) in listeners {

@@ -73,6 +73,7 @@ impl Startup {
                 issuer: ISSUER.to_owned(),
                 kubelet_tls: Some(tls::client(kubelet_client, pki.trust(KeyName::KubeletServing), &[], &config.clock)),
                 has_kubelet_relays: network.cluster.backend == Backend::Tls,
+                ingress_nodes: config.ingress.node_selector.clone(),
                 plugins: self.plugins.clone(),
                 front_proxy: Some(front_proxy),
                 audit: self.auditor.clone(),
