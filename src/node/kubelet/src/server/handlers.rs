@@ -61,6 +61,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/containerLogs/{namespace}/{pod}/{container}", get(container_logs))
         .route("/pods", get(all_pods))
         .route("/pods/", get(all_pods))
+        .route("/runningpods", get(all_pods))
         .route("/runningpods/", get(all_pods))
         .route("/metrics", get(metrics))
         .route("/metrics/resource", get(metrics_resource))
