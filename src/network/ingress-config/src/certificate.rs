@@ -1,23 +1,31 @@
-//! Serving certificates.
+//! Serving certificates, CA bundles and revocation lists.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use rustls::{
+    RootCertStore,
     crypto::ring,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem::PemObject},
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::CertifiedKey,
 };
 use serde::{Deserialize, Serialize};
+use x509_parser::x509::X509Version;
+
+use crate::{ClientValidation, ClientValidationMode};
+
+/// The limit on the CA names that a handshake lists. TLS allows 64 KiB, and small clients accept less.
+const MAX_CA_NAMES_BYTES: usize = 8 * 1024;
 
 /// A certificate chain and its private key, in PEM.
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Certificate {
     chain: String,
     key: String,
 }
 
-/// The reason that a certificate cannot be served. Messages contain no part of the input, so they are safe for statuses and Events.
+/// The reason that a certificate cannot be used. Messages contain no part of the input, so they are safe for statuses and Events.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidCertificate {
     /// The chain is empty or malformed.
@@ -29,6 +37,12 @@ pub enum InvalidCertificate {
     /// The key belongs to another certificate.
     #[error("tls.key does not match the first certificate in tls.crt")]
     KeyMismatch,
+    /// A CA bundle is empty, or one of its certificates is malformed.
+    #[error("ca.crt does not consist of one or more valid PEM certificates")]
+    CaBundle,
+    /// A revocation list is malformed or of an unsupported kind.
+    #[error("ca.crl does not consist of valid PEM revocation lists of version 2")]
+    Crl,
 }
 
 impl Certificate {
@@ -56,12 +70,80 @@ impl Certificate {
         let key = ring::sign::any_supported_type(&key).map_err(|_| InvalidCertificate::Key)?;
 
         let certified = CertifiedKey::new(chain, key);
-        match certified.keys_match() {
-            Ok(()) => Ok(certified),
-            Err(rustls::Error::InconsistentKeys(_)) => Err(InvalidCertificate::KeyMismatch),
-            Err(_) => Err(InvalidCertificate::Chain),
+        let public_key = certified.key.public_key().ok_or(InvalidCertificate::Key)?;
+
+        // `CertifiedKey::keys_match` parses with webpki, which rejects X.509 version 1 and unknown critical extensions.
+        let leaf = certified.cert.first().ok_or(InvalidCertificate::Chain)?;
+        let Ok(([], leaf)) = x509_parser::parse_x509_certificate(leaf) else { return Err(InvalidCertificate::Chain) };
+        if leaf.public_key().raw != public_key.as_ref() {
+            return Err(InvalidCertificate::KeyMismatch);
         }
+        Ok(certified)
     }
+
+    /// Whether the first certificate is X.509 version 1.
+    pub(crate) fn is_version_1(&self) -> bool {
+        let Ok(leaf) = CertificateDer::from_pem_slice(self.chain.as_bytes()) else { return false };
+        x509_parser::parse_x509_certificate(&leaf).is_ok_and(|(_, leaf)| leaf.version() == X509Version::V1)
+    }
+}
+
+impl ClientValidation {
+    /// Checks the CA bundle and the revocation lists.
+    ///
+    /// # Errors
+    /// Fails if a proxy could not load them.
+    pub fn validate(&self) -> Result<(), InvalidCertificate> {
+        self.verifier().map(drop)
+    }
+
+    /// Builds a verifier that rejects invalid certificates in every mode. If there are revocation lists, each issuer in a client's
+    /// chain needs one that has not expired, as in nginx.
+    ///
+    /// # Errors
+    /// Fails like [`Self::validate`].
+    pub fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, InvalidCertificate> {
+        let roots = parse_ca_bundle(&self.ca_bundle)?;
+        let names_bytes: usize = roots.roots.iter().map(|root| root.subject.len()).sum();
+        let crls: Vec<_> = CertificateRevocationListDer::pem_slice_iter(self.crls.as_bytes())
+            .collect::<Result<_, _>>()
+            .map_err(|_| InvalidCertificate::Crl)?;
+        if crls.is_empty() && !self.crls.is_empty() {
+            return Err(InvalidCertificate::Crl);
+        }
+
+        let mut builder = WebPkiClientVerifier::builder_with_provider(roots.into(), ring::default_provider().into())
+            .with_crls(crls)
+            .enforce_revocation_expiration();
+        if self.mode != ClientValidationMode::Required {
+            builder = builder.allow_unauthenticated();
+        }
+        if names_bytes > MAX_CA_NAMES_BYTES {
+            builder = builder.clear_root_hint_subjects();
+        }
+        builder.build().map_err(|_| InvalidCertificate::Crl)
+    }
+}
+
+/// Checks a bundle of CA certificates in PEM.
+///
+/// # Errors
+/// Fails like [`parse_ca_bundle`].
+pub fn validate_ca_bundle(pem: &str) -> Result<(), InvalidCertificate> {
+    parse_ca_bundle(pem).map(drop)
+}
+
+/// Loads a bundle of CA certificates in PEM. Other PEM sections are skipped.
+///
+/// # Errors
+/// Fails if there is no certificate, or one is malformed.
+pub fn parse_ca_bundle(pem: &str) -> Result<RootCertStore, InvalidCertificate> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+        let certificate = certificate.map_err(|_| InvalidCertificate::CaBundle)?;
+        roots.add(certificate).map_err(|_| InvalidCertificate::CaBundle)?;
+    }
+    if roots.is_empty() { Err(InvalidCertificate::CaBundle) } else { Ok(roots) }
 }
 
 /// Omits the chain too, since some tools put the key in the same file.
@@ -80,6 +162,10 @@ mod tests {
         (generated.cert.pem().into(), generated.signing_key.serialize_pem().into())
     }
 
+    fn pem(label: &str, base64: &str) -> String {
+        format!("-----BEGIN {label}-----\n{base64}\n-----END {label}-----\n")
+    }
+
     #[test]
     fn validation_names_the_invalid_part() {
         let (chain, key) = generate();
@@ -88,6 +174,32 @@ mod tests {
         assert_eq!(Certificate::from_pem(b"text", &key), Err(InvalidCertificate::Chain));
         assert_eq!(Certificate::from_pem(&chain, &chain), Err(InvalidCertificate::Key));
         assert_eq!(Certificate::from_pem(&chain, &other_key), Err(InvalidCertificate::KeyMismatch));
+    }
+
+    #[test]
+    fn version_1_certificate_is_accepted_with_its_own_key_only() {
+        let chain = include_bytes!("../samples/version-1.crt");
+        // The Ed25519 key whose seed is all zeros.
+        let key = pem("PRIVATE KEY", &format!("MC4CAQAwBQYDK2VwBCIEI{}", "A".repeat(43)));
+
+        assert_eq!(Certificate::from_pem(chain, key.as_bytes()).map(|one| one.is_version_1()), Ok(true));
+        assert_eq!(Certificate::from_pem(chain, &generate().1), Err(InvalidCertificate::KeyMismatch));
+    }
+
+    #[test]
+    fn client_validation_names_the_invalid_part() {
+        let ca = String::from_utf8(generate().0).expect("PEM");
+
+        for (ca_bundle, crls, expected) in [
+            (ca.clone(), String::new(), Ok(())),
+            (String::new(), String::new(), Err(InvalidCertificate::CaBundle)),
+            (ca.clone() + &pem("CERTIFICATE", "AAAA"), String::new(), Err(InvalidCertificate::CaBundle)),
+            (ca.clone(), ca.clone(), Err(InvalidCertificate::Crl)),
+            (ca.clone(), pem("X509 CRL", "AAAA"), Err(InvalidCertificate::Crl)),
+        ] {
+            let mode = ClientValidationMode::Required;
+            assert_eq!(ClientValidation { ca_bundle, crls, mode, forwards_certificate: false }.validate(), expected);
+        }
     }
 
     #[test]

@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Certificate, Route};
 
-/// The routes of one host on one port. `(port, host)` identifies it, and all virtual hosts of a port have the same protocol.
+/// The routes of one host on one port. `gateway`, `port`, `host` and the transport identify it.
+///
+/// The virtual hosts of a port have [compatible](Protocol::can_share_port) protocols. A TCP or UDP port has one, with [`Host::Any`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct VirtualHost {
@@ -22,16 +24,89 @@ pub struct VirtualHost {
     /// In precedence order. A request that matches none gets 404.
     #[serde(default)]
     pub routes: Vec<Route>,
+    /// `NAMESPACE/NAME` of a Gateway that has an address of its own. The proxy serves such a port on a free host port, which the
+    /// Gateway's Service leads to. `None` stands for the addresses of the nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
+    /// Identifies a Gateway's listener. A request gets 421 if its server name selects another listener than its host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listener: Option<String>,
+    /// A request gets 421 unless its connection was validated with the same settings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_validation: Option<ClientValidation>,
 }
 
-/// The protocol of a listener. Both accept HTTP/1.1 and HTTP/2.
+impl VirtualHost {
+    /// Creates one on the addresses of the nodes, without certificates and routes.
+    pub fn new(port: u16, protocol: Protocol, host: Host) -> Self {
+        Self {
+            port,
+            protocol,
+            host,
+            certificates: Vec::new(),
+            routes: Vec::new(),
+            gateway: None,
+            listener: None,
+            client_validation: None,
+        }
+    }
+}
+
+/// The validation of client certificates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ClientValidation {
+    /// CA certificates in PEM.
+    pub ca_bundle: String,
+    /// Revocation lists in PEM, or empty.
+    pub crls: String,
+    /// The treatment of clients without a valid certificate.
+    pub mode: ClientValidationMode,
+    /// Whether backends get the certificate itself, in `ssl-client-cert`.
+    pub forwards_certificate: bool,
+}
+
+/// The clients that complete a handshake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ClientValidationMode {
+    /// Those with a valid certificate.
+    Required,
+    /// Also those without a certificate.
+    Optional,
+    /// Also those with an invalid one. Backends get the result in `ssl-client-verify`.
+    InsecureFallback,
+}
+
+/// The protocol of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Protocol {
-    /// Cleartext.
+    /// HTTP/1.1 and HTTP/2 in cleartext.
     Http,
-    /// The proxy terminates TLS.
+    /// The same over TLS.
     Https,
+    /// The proxy terminates TLS, and relays the stream.
+    Tls,
+    /// The proxy reads the server name, and relays the encrypted stream.
+    #[serde(rename = "TLS-PASSTHROUGH")]
+    TlsPassthrough,
+    /// The proxy relays the stream.
+    Tcp,
+    /// The proxy relays datagrams.
+    Udp,
+}
+
+impl Protocol {
+    /// Whether the server name of a TLS handshake selects the virtual host.
+    pub fn uses_sni(self) -> bool {
+        matches!(self, Self::Https | Self::Tls | Self::TlsPassthrough)
+    }
+
+    /// Whether listeners with the two protocols can have the same port number.
+    pub fn can_share_port(self, other: Self) -> bool {
+        self == other || self.uses_sni() && other.uses_sni() || (self == Self::Udp) != (other == Self::Udp)
+    }
 }
 
 /// A host pattern, in lower case. The variants are in order of decreasing specificity, and a longer suffix is more specific than a

@@ -11,13 +11,20 @@ pub struct ProxyStatus {
     /// By [`VirtualHost::port`](crate::VirtualHost::port). A port is absent until the proxy has tried to bind it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<u16, PortStatus>,
+    /// The same for UDP.
+    #[serde(default, rename = "udpPorts", skip_serializing_if = "BTreeMap::is_empty")]
+    pub udp_ports: BTreeMap<u16, PortStatus>,
+    /// The listeners of each [`VirtualHost::gateway`](crate::VirtualHost::gateway).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gateways: BTreeMap<String, Self>,
 }
 
 /// The state of one listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PortStatus {
-    /// The port on the node. It differs from the listener port if a flag moves port 80 or 443.
+    /// The port on the node. It differs from the listener port if a flag moves port 80 or 443, and for a Gateway with an
+    /// address of its own. In that case it is 0 if the bind failed.
     pub host_port: u16,
     /// The reason that the bind failed, or `None` if the proxy is listening.
     #[serde(skip_serializing_if = "Option::is_none")]
