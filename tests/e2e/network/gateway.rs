@@ -1,6 +1,9 @@
 //! The built-in Gateway API implementation, as a client outside the cluster sees it.
 
-use std::fs;
+use std::{
+    fs,
+    process::{Child, Stdio},
+};
 
 use serde_json::{Value, json};
 
@@ -10,10 +13,11 @@ use crate::cluster::CRD_HAS_STATUS;
 const IMAGE: &str = "coracle.local/probe-http:v1";
 const GROUP: &str = "gateway.networking.k8s.io";
 /// The kind, plural, version and scope of each CRD.
-const CRDS: [(&str, &str, &str, &str); 4] = [
+const CRDS: [(&str, &str, &str, &str); 5] = [
     ("GatewayClass", "gatewayclasses", "v1", "Cluster"),
     ("Gateway", "gateways", "v1", "Namespaced"),
     ("HTTPRoute", "httproutes", "v1", "Namespaced"),
+    ("TCPRoute", "tcproutes", "v1", "Namespaced"),
     ("ReferenceGrant", "referencegrants", "v1beta1", "Namespaced"),
 ];
 
@@ -54,9 +58,8 @@ rules:
 - matches: [{path: {value: /sleep}}]
   timeouts: {request: 100ms}
   backendRefs: [{name: blue, port: 80}]
-- matches: [{path: {value: /mirrored}}]
-  filters: [{type: RequestMirror, requestMirror: {backendRef: {name: green, port: 80}}}]
-  backendRefs: [{name: blue, port: 80}]";
+- matches: [{path: {value: /invalid}}]
+  backendRefs: [{name: blue, port: 80, filters: [{type: URLRewrite, urlRewrite: {hostname: other.test}}]}]";
 
 /// One cluster serves all steps, because starting it takes most of the time.
 #[test]
@@ -80,6 +83,8 @@ fn gateway_api_routes_requests_while_its_crds_are_installed() {
     access_policy_closes_its_route(&lab);
     newer_objects_lose_conflicts(&lab);
     restart_writes_no_virtual_host(&mut lab);
+    hostless_gateways_share_a_port(&lab);
+    tcp_route_carries_mqtt(&lab);
     removing_a_crd_withdraws_its_objects(&lab);
     disabling_the_controller_withdraws_everything(&mut lab);
 }
@@ -158,7 +163,7 @@ fn filters_and_timeouts_apply(lab: &Lab) {
     assert_response(lab, "-i http://web.test/old/page?a=b", &["location: https://web.test/new/page?a=b", " 301"]);
     assert_response(lab, "http://web.test/sleep/5000", &[" 504"]);
 
-    assert_response(lab, "http://web.test/mirrored", &[" 500"]);
+    assert_response(lab, "http://web.test/invalid", &[" 500"]);
     wait_for_condition(lab, "httproute/web", "parents[0]", "PartiallyInvalid", "True UnsupportedValue");
     wait_for_condition(lab, "httproute/web", "parents[0]", "ResolvedRefs", "False BackendNotFound");
 }
@@ -222,9 +227,9 @@ fn access_policy_closes_its_route(lab: &Lab) {
 }
 
 fn newer_objects_lose_conflicts(lab: &Lab) {
-    apply(lab, "Gateway", "default/second", &format!("gatewayClassName: coracle{GATEWAY}"));
-    wait_for_condition(lab, "gateway/second", "listeners[0]", "Conflicted", "True HostnameConflict");
-    lab.kubectl(&["delete", "gateway", "second"]);
+    apply(lab, "Gateway", "other/second", &format!("gatewayClassName: coracle{GATEWAY}"));
+    lab.poll(|| expect(lab.get(&["gateway", "second", "-n", "other"])["status"].to_string(), "HostnameConflict"));
+    lab.kubectl(&["delete", "gateway", "second", "-n", "other"]);
 
     lab.kubectl(&["create", "ingress", "web", "-n", "other", "--rule=web.test/env*=remote:80"]);
     lab.poll(|| {
@@ -248,6 +253,81 @@ fn restart_writes_no_virtual_host(lab: &mut Lab) {
 fn virtual_host_versions(lab: &Lab) -> Vec<Value> {
     let secrets = lab.get(&["secrets", "-n", "coracle-system"]);
     items(&secrets).iter().map(|secret| secret["metadata"]["resourceVersion"].clone()).collect()
+}
+
+/// The names are in the order of creation, because creation times can be equal.
+fn hostless_gateways_share_a_port(lab: &Lab) {
+    for (name, backend) in [("first", "blue"), ("second", "green")] {
+        let qualified = format!("default/{name}");
+        apply(
+            lab,
+            "Gateway",
+            &qualified,
+            "gatewayClassName: coracle\nlisteners: [{name: http, port: 80, protocol: HTTP}]",
+        );
+        let route =
+            format!("parentRefs: [{{name: {name}}}]\nrules: [{{backendRefs: [{{name: {backend}, port: 80}}]}}]");
+        apply(lab, "HTTPRoute", &qualified, &route);
+        apply(lab, "HTTPRoute", &format!("{qualified}-named"), &format!("{route}\nhostnames: [{name}.example]"));
+        lab.wait_for("condition=Programmed", &format!("gateway/{name}"));
+    }
+
+    wait_for_response(lab, "http://unknown.example/env/NAME", "blue 200");
+    wait_for_response(lab, "http://second.example/env/NAME", "green 200");
+
+    let own_address = lab.field("gateway/second", ".status.addresses[0].value");
+    assert_eq!(own_address, lab.cluster_ip("second-coracle").to_string());
+    let request =
+        format!("curl -sS --max-time 20 --noproxy '*' -H 'Host: first.example' http://{own_address}/env/NAME");
+    lab.poll(|| expect(lab.node(0).try_sh(&request)?, "green"));
+
+    lab.kubectl(&["delete", "gateway", "first"]);
+    wait_for_response(lab, "http://unknown.example/env/NAME", "green 200");
+    lab.wait_for("delete", "service/second-coracle");
+}
+
+/// A process that is killed on drop.
+struct Broker(Child);
+
+impl Drop for Broker {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The broker runs on the router, as a backend outside the cluster.
+fn tcp_route_carries_mqtt(lab: &Lab) {
+    let ip = lab.router.ipv4;
+    let config = lab.dir().join("mosquitto.conf");
+    fs::write(&config, format!("user root\nallow_anonymous true\nlistener 11883 {ip}\n")).expect("write configuration");
+    let mut command = lab.router.command("/usr/sbin/mosquitto");
+    let child = command.arg("-c").arg(&config).stderr(Stdio::null()).spawn();
+    let _broker = Broker(child.expect("run mosquitto; run `scripts/setup.sh test`"));
+
+    let metadata = json!({"name": "broker", "labels": {"kubernetes.io/service-name": "broker"}});
+    let objects = json!([
+        {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"ports": [{"port": 1883}]}},
+        {"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata, "addressType": "IPv4",
+         "ports": [{"port": 11883}], "endpoints": [{"addresses": [ip]}]},
+    ]);
+    lab.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string());
+    apply(
+        lab,
+        "Gateway",
+        "default/mqtt",
+        "gatewayClassName: coracle\nlisteners: [{name: mqtt, port: 1883, protocol: TCP}]",
+    );
+    apply(
+        lab,
+        "TCPRoute",
+        "default/mqtt",
+        "parentRefs: [{name: mqtt}]\nrules: [{backendRefs: [{name: broker, port: 1883}]}]",
+    );
+
+    let url = format!("mqtt://{}:1883/sensor", lab.node(0).ipv4);
+    lab.poll(|| lab.client.try_sh(&format!("mosquitto_pub -L {url} -q 1 --retain -m 21.5")));
+    assert_eq!(lab.client.sh(&format!("mosquitto_sub -L {url} -C 1 -W 20")), "21.5\n");
 }
 
 fn removing_a_crd_withdraws_its_objects(lab: &Lab) {

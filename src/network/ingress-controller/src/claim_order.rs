@@ -6,6 +6,9 @@
 //!
 //! Each ConfigMap holds one range of numbers, so a change rewrites little. They are written in ascending order: after a
 //! crash, every stored claim is still older than every claim that was not stored.
+//!
+//! `v1.json` holds the claims with HTTP and HTTPS, and `v2.json` those with other protocols. An older controller would
+//! fail to decode the latter, and then lose the order of all claims in the same key.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +26,7 @@ use crate::{
 
 const NAME_PREFIX: &str = "ingress-claims-";
 const KEY_V1: &str = "v1.json";
+const KEY_V2: &str = "v2.json";
 const CLAIMS_PER_CONFIG_MAP: u64 = 128;
 
 /// The identity of a claim.
@@ -83,13 +87,15 @@ impl ClaimOrder {
         self.0.get(claim).copied()
     }
 
-    /// Reads the stored order. The claims of a malformed ConfigMap count as new.
+    /// Reads the stored order. The claims in a malformed key count as new.
     pub fn load(stored: &Store<ConfigMap>) -> Self {
         let mut order = BTreeMap::new();
         for (key, config_map) in stored.iter() {
-            match serde_json::from_str::<Vec<Record>>(content(config_map)) {
-                Ok(records) => order.extend(records.into_iter().map(|record| (record.claim, record.seniority))),
-                Err(error) => tracing::warn!(%error, "failed to decode the host claims in ConfigMap {key}"),
+            for json in [KEY_V1, KEY_V2].into_iter().filter_map(|version| config_map.data.as_ref()?.get(version)) {
+                match serde_json::from_str::<Vec<Record>>(json) {
+                    Ok(records) => order.extend(records.into_iter().map(|record| (record.claim, record.seniority))),
+                    Err(error) => tracing::warn!(%error, "failed to decode the host claims in ConfigMap {key}"),
+                }
             }
         }
         Self(order)
@@ -107,16 +113,13 @@ impl ClaimOrder {
         let mut obsolete = (**stored).clone();
         for (index, records) in ranges {
             let name = format!("{NAME_PREFIX}{index}");
-            let json = serde_json::to_string(&records).expect("a record has no map or fallible field");
+            let data = Some(encode(records));
             match obsolete.remove(&ObjectKey::new(NAMESPACE, &name)) {
-                Some(current) if content(&current) == json => {}
-                Some(current) => {
-                    let data = Some([(KEY_V1.to_owned(), json)].into());
-                    writes.push(Write::replace(&ConfigMap { data, ..(*current).clone() }));
-                }
+                Some(current) if current.data == data => {}
+                Some(current) => writes.push(Write::replace(&ConfigMap { data, ..(*current).clone() })),
                 None => {
                     let metadata = json!({"namespace": NAMESPACE, "name": name});
-                    writes.push(Write::create::<ConfigMap>(json!({"metadata": metadata, "data": {KEY_V1: json}})));
+                    writes.push(Write::create::<ConfigMap>(json!({"metadata": metadata, "data": data})));
                 }
             }
         }
@@ -130,8 +133,16 @@ pub fn select(config_map: ConfigMap) -> Option<ConfigMap> {
     trimmed(config_map).filter(|config_map| config_map.name_any().starts_with(NAME_PREFIX))
 }
 
-fn content(config_map: &ConfigMap) -> &str {
-    config_map.data.as_ref().and_then(|data| data.get(KEY_V1)).map_or("", String::as_str)
+fn encode(records: Vec<Record>) -> BTreeMap<String, String> {
+    let to_json = |records: &[Record]| serde_json::to_string(records).expect("a record has no map or fallible field");
+    let (version_1, version_2): (Vec<_>, Vec<_>) =
+        records.into_iter().partition(|record| matches!(record.claim.protocol, Protocol::Http | Protocol::Https));
+
+    let mut data = BTreeMap::from([(KEY_V1.to_owned(), to_json(&version_1))]);
+    if !version_2.is_empty() {
+        data.insert(KEY_V2.to_owned(), to_json(&version_2));
+    }
+    data
 }
 
 #[cfg(test)]

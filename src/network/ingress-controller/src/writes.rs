@@ -13,7 +13,11 @@ use kube::{
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{COMPONENT, snapshot::Store};
+use crate::{
+    COMPONENT,
+    api::{Object, Spec},
+    snapshot::Store,
+};
 
 /// One request. It has no `Debug`, because the body can contain a private key.
 #[derive(Clone, PartialEq)]
@@ -60,6 +64,16 @@ impl Write {
         Self::new::<K>(object.meta(), Action::PatchStatus(status))
     }
 
+    /// Like [`Self::patch_status`], in the version in which the object was read.
+    pub fn patch_served_status<S: Spec>(object: &Object<S>, status: Value) -> Self {
+        let mut write = Self::patch_status(object, status);
+        if !object.api_version.is_empty() {
+            let default = Object::<S>::api_version(&());
+            write.collection_path = write.collection_path.replacen(&*default, &object.api_version, 1);
+        }
+        write
+    }
+
     pub fn delete<K: Resource<DynamicType = ()>>(object: &K) -> Self {
         Self::new::<K>(object.meta(), Action::Delete)
     }
@@ -74,10 +88,12 @@ impl Write {
         }
     }
 
-    /// Sends the request. A missing namespace is created first, so `coracle-system` exists only once it is needed.
+    /// Sends the request. It creates `coracle-system` if that is missing, so the namespace exists only once it is needed.
     pub async fn execute(self, client: Client) -> Result<(), WriteError> {
         let mut result = self.send(&client).await;
-        if !self.key.namespace.is_empty() && result.as_ref().is_err_and(|error| status_code(error) == Some(404)) {
+        if self.key.namespace == secret::NAMESPACE
+            && result.as_ref().is_err_and(|error| status_code(error) == Some(404))
+        {
             result = Self::create::<Namespace>(json!({"metadata": {"name": self.key.namespace}})).send(&client).await;
             if result.is_ok() {
                 result = self.send(&client).await;
@@ -169,8 +185,7 @@ mod tests {
     use super::*;
 
     fn virtual_host(name: &str) -> VirtualHost {
-        let host = Host::Exact(name.to_owned());
-        VirtualHost { port: 80, protocol: Protocol::Http, host, certificates: Vec::new(), routes: Vec::new() }
+        VirtualHost::new(80, Protocol::Http, Host::Exact(name.to_owned()))
     }
 
     fn encoded(name: &str) -> Secret {

@@ -1,4 +1,6 @@
-//! GatewayClass, Gateway and ReferenceGrant.
+//! GatewayClass, Gateway, ListenerSet and ReferenceGrant.
+
+use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::Deserialize;
@@ -6,8 +8,12 @@ use serde_json::{Map, Value};
 
 use super::{Object, Spec, Unsupported};
 
+/// Marks the Services and EndpointSlices that the controller creates for Gateways.
+pub const GATEWAY_LABEL: &str = "coracle.dev/gateway";
+
 pub type GatewayClass = Object<GatewayClassSpec>;
 pub type Gateway = Object<GatewaySpec>;
+pub type ListenerSet = Object<ListenerSetSpec>;
 pub type ReferenceGrant = Object<ReferenceGrantSpec>;
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -28,7 +34,8 @@ pub struct GatewaySpec {
     pub gateway_class_name: String,
     pub listeners: Vec<Listener>,
     pub addresses: Vec<Address>,
-    pub infrastructure: Map<String, Value>,
+    pub infrastructure: Infrastructure,
+    pub tls: GatewayTls,
     pub allowed_listeners: AllowedListeners,
     #[serde(flatten)]
     pub unsupported: Unsupported,
@@ -37,6 +44,82 @@ pub struct GatewaySpec {
 impl Spec for GatewaySpec {
     const KIND: &str = "Gateway";
     const PLURAL: &str = "gateways";
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ListenerSetSpec {
+    pub parent_ref: Reference,
+    pub listeners: Vec<Listener>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+impl Spec for ListenerSetSpec {
+    const KIND: &str = "ListenerSet";
+    const PLURAL: &str = "listenersets";
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Infrastructure {
+    pub labels: BTreeMap<String, String>,
+    pub annotations: BTreeMap<String, String>,
+    pub parameters_ref: Option<Value>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct GatewayTls {
+    pub frontend: FrontendTls,
+    pub backend: BackendTls,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct FrontendTls {
+    pub default: PortTls,
+    pub per_port: Vec<PerPortTls>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct PerPortTls {
+    pub port: u16,
+    pub tls: PortTls,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct PortTls {
+    pub validation: Option<FrontendValidation>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct FrontendValidation {
+    pub ca_certificate_refs: Vec<Reference>,
+    pub mode: Option<String>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BackendTls {
+    pub client_certificate_ref: Option<Reference>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]

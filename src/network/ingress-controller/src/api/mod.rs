@@ -21,6 +21,9 @@ pub const GROUP: &str = "gateway.networking.k8s.io";
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Object<S> {
+    /// The version in which the object was read.
+    #[serde(rename = "apiVersion")]
+    pub api_version: String,
     pub metadata: ObjectMeta,
     pub spec: S,
     pub status: Value,

@@ -1,30 +1,24 @@
-//! Attaches routes to listeners, and merges them into virtual hosts.
+//! Attaches routes to listeners.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use api_client::ObjectKey;
 use ingress_config::Host;
 
 use super::{
-    Problem, Translation,
+    Problem,
     claims::{Claim, Claims, RouteClaim},
     gateway::{Gateway, Gateways},
     hosts,
     listener::Listener,
+    listener_set,
     references::References,
     route::Route,
     source::Source,
-    table::{Origin, Table},
 };
 use crate::api::{GROUP, route::ParentRef};
 
-/// The accepted routes, by Gateway and listener name.
-pub type AttachedRoutes<'a> = BTreeMap<(&'a ObjectKey, &'a str), BTreeSet<&'a Source>>;
-
-/// A route's reference to one of this controller's Gateways.
+/// A route's reference to one of this controller's Gateways, or to a ListenerSet of one.
 pub struct Parent<'a> {
     pub reference: &'a ParentRef,
     gateway: &'a Gateway<'a>,
@@ -53,17 +47,33 @@ pub fn parents<'a>(
 
     let mut parents = Vec::<Parent<'_>>::new();
     for reference in parent_refs {
-        let is_gateway = reference.group.as_deref().is_none_or(|group| group == GROUP)
-            && reference.kind.as_deref().is_none_or(|kind| kind == "Gateway");
-        let key = ObjectKey::new(reference.namespace.as_deref().unwrap_or(route.namespace()), &reference.name);
-        if let Some(gateway) = gateways.get(&key).filter(|_| is_gateway)
+        if let Some((gateway, parent)) = find_parent(route, reference, gateways, references)
             && parents.iter().all(|parent| parent.reference != reference)
         {
-            let attachments = attach(route, &route_hosts, reference, gateway, references);
+            let attachments = attach(route, &route_hosts, reference, gateway, parent, references);
             parents.push(Parent { reference, gateway, attachments });
         }
     }
     parents
+}
+
+/// Returns the Gateway behind a reference, and the object that it names: that Gateway or one of its ListenerSets.
+fn find_parent<'a>(
+    route: &Source,
+    reference: &ParentRef,
+    gateways: &'a Gateways<'a>,
+    references: &References<'_>,
+) -> Option<(&'a Gateway<'a>, &'a Source)> {
+    let key = ObjectKey::new(reference.namespace.as_deref().unwrap_or(route.namespace()), &reference.name);
+    match (reference.group.as_deref().unwrap_or(GROUP), reference.kind.as_deref().unwrap_or("Gateway")) {
+        (GROUP, "Gateway") => gateways.get(&key).map(|gateway| (gateway, &*gateway.owner.source)),
+        (GROUP, "ListenerSet") => {
+            let gateway = gateways.get(&listener_set::parent(references.snapshot().listener_sets.get(&key)?)?)?;
+            let set = gateway.listener_sets.iter().find(|set| set.source.key == key)?;
+            Some((gateway, &set.source))
+        }
+        _ => None,
+    }
 }
 
 fn attach<'a>(
@@ -71,10 +81,10 @@ fn attach<'a>(
     route_hosts: &[Host],
     reference: &ParentRef,
     gateway: &'a Gateway<'a>,
+    name: &Source,
     references: &References<'_>,
 ) -> Result<Vec<Attachment<'a>>, Problem> {
-    let name = &gateway.owner.source;
-    let mut listeners: Vec<&Listener<'_>> = gateway.listeners.iter().collect();
+    let mut listeners: Vec<&Listener<'_>> = gateway.listeners_of(name).collect();
 
     listeners.retain(|listener| {
         reference.section_name.as_ref().is_none_or(|section| *section == listener.spec.name)
@@ -84,7 +94,7 @@ fn attach<'a>(
         return Err(Problem::new("NoMatchingParent", format!("{name} has no listener with this name and port")));
     }
 
-    listeners.retain(|listener| listener.allows(name, route, references));
+    listeners.retain(|listener| listener.allows(route, references));
     if listeners.is_empty() {
         let message =
             format!("the listeners of {name} do not allow {}s of namespace {}", route.kind, route.namespace());
@@ -108,7 +118,20 @@ fn attach<'a>(
 }
 
 impl<'a> Parent<'a> {
-    fn hosts(&self) -> impl Iterator<Item = (&'a Listener<'a>, &Host)> {
+    pub fn gateway(&self) -> &'a Gateway<'a> {
+        self.gateway
+    }
+
+    /// Whether a listener admits the route, whatever the claims to its hosts.
+    pub fn is_attached(&self) -> bool {
+        self.attachments.is_ok()
+    }
+
+    pub fn listeners(&self) -> impl Iterator<Item = &'a Listener<'a>> {
+        self.attachments.iter().flatten().map(|attachment| attachment.listener)
+    }
+
+    pub fn hosts(&self) -> impl Iterator<Item = (&'a Listener<'a>, &Host)> {
         let attachments = self.attachments.iter().flatten();
         attachments.flat_map(|attachment| attachment.hosts.iter().map(|host| (attachment.listener, host)))
     }
@@ -128,8 +151,8 @@ impl<'a> Parent<'a> {
     }
 
     /// Returns the conflict of a route's host. A conflict of the listener itself is reported on the Gateway instead.
-    fn conflict<'c>(&self, listener: &Listener<'_>, host: &Host, claims: &'c Claims<'_>) -> Option<&'c Problem> {
-        claims.conflict(&self.gateway.owner, listener.spec.port, host).filter(|_| listener.host != *host)
+    pub fn conflict<'c>(&self, listener: &Listener<'_>, host: &Host, claims: &'c Claims<'_>) -> Option<&'c Problem> {
+        claims.conflict(&self.gateway.owner, listener.port(), host).filter(|_| listener.host != *host)
     }
 
     /// Returns the reason that the route does not attach, or has lost all of its hosts to older objects.
@@ -137,68 +160,12 @@ impl<'a> Parent<'a> {
         if let Err(problem) = &self.attachments {
             return Some(problem);
         }
+        if claims.own_addresses.contains(&self.gateway.owner.source) {
+            return None;
+        }
+
         let conflicts: Option<Vec<_>> =
             self.hosts().map(|(listener, host)| self.conflict(listener, host, claims)).collect();
         conflicts?.first().copied()
     }
-}
-
-/// Adds the virtual hosts of all listeners. Each has the routes of its own host, then those of less specific hosts on
-/// the same listener.
-pub fn add_all<'a>(
-    gateways: &Gateways<'_>,
-    routes: &'a [Route<'_>],
-    claims: &Claims<'_>,
-    table: &mut Table,
-    output: &mut Translation,
-) -> AttachedRoutes<'a> {
-    let mut attached = AttachedRoutes::new();
-    let mut by_listener = BTreeMap::<(&ObjectKey, &str), BTreeMap<&Host, BTreeSet<usize>>>::new();
-    for (index, route) in routes.iter().enumerate() {
-        for parent in route.active_parents().filter(|parent| parent.rejection(claims).is_none()) {
-            let gateway = &parent.gateway.owner.source.key;
-            for Attachment { listener, .. } in parent.attachments.iter().flatten().filter(|_| !route.is_rejected()) {
-                attached.entry((gateway, &listener.spec.name)).or_default().insert(&route.source);
-            }
-
-            for (listener, host) in parent.hosts() {
-                if let Some(problem) = parent.conflict(listener, host, claims) {
-                    output.warn(&route.source, problem.clone());
-                } else {
-                    by_listener
-                        .entry((gateway, &listener.spec.name))
-                        .or_default()
-                        .entry(host)
-                        .or_default()
-                        .insert(index);
-                }
-            }
-        }
-    }
-
-    for (&key, gateway) in gateways {
-        for listener in &gateway.listeners {
-            let Some(protocol) = gateway.served_protocol(listener, claims) else { continue };
-            let mut by_host = by_listener.remove(&(key, listener.spec.name.as_str())).unwrap_or_default();
-            by_host.entry(&listener.host).or_default();
-
-            for &host in by_host.keys() {
-                let entry = table.entry(listener.spec.port, protocol, host);
-                for certificate in &listener.certificates {
-                    entry.add_certificate(&gateway.owner.source, certificate);
-                }
-                for (distance, pattern) in hosts::covering(host).enumerate() {
-                    for route in by_host.get(&pattern).into_iter().flatten().map(|index| &routes[*index]) {
-                        let origin =
-                            Origin { distance, claim: claims.number(&route.source, listener.spec.port, &pattern) };
-                        let is_closed = gateway.is_restricted || route.is_rejected();
-                        for candidate in &route.candidates {
-                            entry.add_route(origin, &if is_closed { candidate.closed() } else { candidate.clone() });
-                        }
-                    }
-                }
-            }
-        }
-    }
-    attached
 }

@@ -1,24 +1,28 @@
 //! Ownership of ports and hosts. All Ingresses and Gateways share the nodes' addresses, and the oldest claim wins.
 //!
-//! - A port has one protocol.
+//! - The protocols of a port are [compatible](Protocol::can_share_port).
 //! - A host belongs to one Gateway, or to the Ingresses of one namespace.
 //! - A wildcard reserves the hosts that it covers for its namespace.
-//! - The default host reserves nothing. It is shared by all Ingresses and one Gateway.
+//! - The default host reserves nothing. It is shared by all Ingresses and one Gateway. Further Gateways with a listener
+//!   for it can still claim the hostnames of their routes.
 //!
 //! An owner admits other namespaces with [`SHARE_ANNOTATION`]. [`ClaimOrder`] defines the age of a claim.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use ingress_config::{Host, Protocol};
 use kube::{Resource, ResourceExt};
 
-use super::{Problem, hosts, source::Source};
+use super::{Problem, hosts, port::Port, source::Source};
 use crate::claim_order::{ClaimKey, ClaimOrder};
 
 /// A comma-separated list of namespaces, or `*`.
 const SHARE_ANNOTATION: &str = "coracle.dev/share-hosts-with";
 
-/// An Ingress or a Gateway. A Gateway also owns the hosts of its routes.
+/// An Ingress or a Gateway. A Gateway also owns the hosts of its routes and ListenerSets.
 #[derive(Debug)]
 pub struct Owner {
     pub source: Arc<Source>,
@@ -55,7 +59,7 @@ pub struct RouteClaim<'a> {
     pub source: &'a Arc<Source>,
     /// Whether the route only rejects requests.
     pub is_rejected: bool,
-    /// The claim is void unless the Gateway was granted this host.
+    /// The claim is void unless the Gateway [may use](Claims::admits_routes) this host.
     pub listener_host: &'a Host,
 }
 
@@ -107,14 +111,27 @@ pub fn sort_by_seniority(claims: &mut [Claim<'_>], previous: &ClaimOrder) -> Cla
     order
 }
 
+/// The reason that a claim was not granted.
+pub struct Conflict<'a> {
+    pub problem: Problem,
+    /// The owner of the older claim.
+    pub holder: &'a Owner,
+    /// Whether only the default host is taken, so that the port is still usable for named hosts.
+    pub is_for_default_host: bool,
+}
+
 /// The resolved claims.
 #[derive(Default)]
 pub struct Claims<'a> {
-    protocols: BTreeMap<u16, (Protocol, &'a Owner)>,
-    holders: BTreeMap<(u16, Host), &'a Owner>,
-    outcomes: BTreeMap<(Arc<Source>, u16, Host), Result<(), Problem>>,
+    protocols: BTreeMap<Port, (Protocol, &'a Owner)>,
+    /// The protocol of the default host, which its Ingresses and its Gateway must agree on.
+    default_protocols: BTreeMap<Port, (Protocol, &'a Owner)>,
+    holders: BTreeMap<(Port, Host), &'a Owner>,
+    outcomes: BTreeMap<(Arc<Source>, Port, Host), Result<(), Conflict<'a>>>,
     /// The number of each object's claim, which also orders objects of different namespaces.
-    numbers: BTreeMap<(Arc<Source>, u16, Host), u64>,
+    numbers: BTreeMap<(Arc<Source>, Port, Host), u64>,
+    /// The Gateways that also have an address of their own, where nothing conflicts with them.
+    pub own_addresses: BTreeSet<Arc<Source>>,
 }
 
 impl<'a> Claims<'a> {
@@ -122,18 +139,21 @@ impl<'a> Claims<'a> {
     pub fn resolve(requests: Vec<Claim<'a>>, order: &ClaimOrder) -> Self {
         let mut claims = Self::default();
         for claim in requests {
-            let Claim { owner, port, protocol, host, .. } = claim;
-            if claim.route.as_ref().is_some_and(|route| !claims.is_granted(owner, port, route.listener_host)) {
-                continue;
-            }
-
+            let Claim { owner, protocol, host, .. } = claim;
+            let port = Port::new(claim.port, protocol);
             if let Some(seniority) = order.get(&claim.key()) {
                 claims.numbers.entry((claim.object().clone(), port, host.clone())).or_insert(seniority.object);
             }
+            if claim.route.as_ref().is_some_and(|route| !claims.admits_routes(owner, port, route.listener_host)) {
+                continue;
+            }
 
-            let outcome = claims.check(&claim);
+            let outcome = claims.check_protocol(&claim, port).and_then(|()| claims.check_host(&claim, port));
             if outcome.is_ok() {
                 claims.protocols.entry(port).or_insert((protocol, owner));
+                if *host == Host::Any {
+                    claims.default_protocols.entry(port).or_insert((protocol, owner));
+                }
                 if *host != Host::Any || owner.is_gateway() {
                     claims.holders.entry((port, host.clone())).or_insert(owner);
                 }
@@ -143,12 +163,21 @@ impl<'a> Claims<'a> {
         claims
     }
 
-    fn check(&self, &Claim { owner, port, protocol, host, .. }: &Claim<'_>) -> Result<(), Problem> {
-        if let Some((_, holder)) = self.protocols.get(&port).filter(|(held, _)| *held != protocol) {
+    fn check_protocol(&self, &Claim { protocol, host, .. }: &Claim<'_>, port: Port) -> Result<(), Conflict<'a>> {
+        if let Some(&(_, holder)) = self.protocols.get(&port).filter(|(held, _)| !held.can_share_port(protocol)) {
             let message = format!("port {port} is used with another protocol by {}", holder.source);
-            return Err(Problem::new("ProtocolConflict", message));
+            let problem = Problem::new("ProtocolConflict", message);
+            return Err(Conflict { problem, holder, is_for_default_host: false });
         }
 
+        let default = self.default_protocols.get(&port).filter(|(held, _)| *host == Host::Any && *held != protocol);
+        default.map_or(Ok(()), |&(_, holder)| {
+            let message = format!("the default host on port {port} is used with another protocol by {}", holder.source);
+            Err(Conflict { problem: Problem::new("HostnameConflict", message), holder, is_for_default_host: true })
+        })
+    }
+
+    fn check_host(&self, &Claim { owner, host, .. }: &Claim<'_>, port: Port) -> Result<(), Conflict<'a>> {
         let closest = hosts::covering(host).find_map(|pattern| Some((self.holder(port, &pattern)?, pattern)));
         let Some((holder, pattern)) = closest.filter(|(holder, _)| holder.source != owner.source) else {
             return Ok(());
@@ -167,34 +196,48 @@ impl<'a> Claims<'a> {
         if !is_exclusive {
             message += &format!(", whose annotation {SHARE_ANNOTATION} does not list namespace {namespace}");
         }
-        Err(Problem::new("HostnameConflict", message))
+        let problem = Problem::new("HostnameConflict", message);
+        Err(Conflict { problem, holder, is_for_default_host: pattern == Host::Any })
     }
 
-    pub fn is_granted(&self, owner: &Owner, port: u16, host: &Host) -> bool {
-        self.outcome(owner, port, host).is_some_and(Result::is_ok)
+    pub fn is_granted(&self, owner: &Owner, port: impl Into<Port>, host: &Host) -> bool {
+        self.outcome(owner, port.into(), host).is_some_and(Result::is_ok)
+    }
+
+    /// Whether the routes of a Gateway's listener may claim their hostnames.
+    pub fn admits_routes(&self, owner: &Owner, port: Port, listener_host: &Host) -> bool {
+        let outcome = self.outcome(owner, port, listener_host);
+        outcome.is_some_and(|outcome| outcome.as_ref().err().is_none_or(|conflict| conflict.is_for_default_host))
     }
 
     /// Returns the reason that a claim was made and not granted.
-    pub fn conflict(&self, owner: &Owner, port: u16, host: &Host) -> Option<&Problem> {
-        self.outcome(owner, port, host)?.as_ref().err()
+    pub fn conflict(&self, owner: &Owner, port: impl Into<Port>, host: &Host) -> Option<&Problem> {
+        self.outcome(owner, port.into(), host)?.as_ref().err().map(|conflict| &conflict.problem)
     }
 
-    fn outcome(&self, owner: &Owner, port: u16, host: &Host) -> Option<&Result<(), Problem>> {
+    /// Returns `None` if the claim was not made, or is void.
+    pub fn outcome(&self, owner: &Owner, port: Port, host: &Host) -> Option<&Result<(), Conflict<'a>>> {
         self.outcomes.get(&(owner.source.clone(), port, host.clone()))
     }
 
     /// Orders the objects that share a host. The lesser number has the older claim.
-    pub fn number(&self, object: &Arc<Source>, port: u16, host: &Host) -> u64 {
-        self.numbers.get(&(object.clone(), port, host.clone())).copied().unwrap_or(u64::MAX)
+    pub fn number(&self, object: &Arc<Source>, port: impl Into<Port>, host: &Host) -> u64 {
+        self.numbers.get(&(object.clone(), port.into(), host.clone())).copied().unwrap_or(u64::MAX)
     }
 
     /// Returns the first object that was granted a host. Only a Gateway holds the default host.
-    pub fn holder(&self, port: u16, host: &Host) -> Option<&'a Owner> {
-        self.holders.get(&(port, host.clone())).copied()
+    pub fn holder(&self, port: impl Into<Port>, host: &Host) -> Option<&'a Owner> {
+        self.holders.get(&(port.into(), host.clone())).copied()
+    }
+
+    /// Returns the object that holds a host or its closest wildcard, unless it admits `namespace`.
+    pub fn foreign_holder(&self, namespace: &str, port: u16, host: &Host) -> Option<&'a Owner> {
+        let mut named = hosts::covering(host).filter(|pattern| *pattern != Host::Any);
+        named.find_map(|pattern| self.holder(port, &pattern)).filter(|holder| !holder.admits(namespace))
     }
 
     /// Returns every port and host that has a holder.
-    pub fn held(&self) -> impl Iterator<Item = (u16, &Host)> {
+    pub fn held(&self) -> impl Iterator<Item = (Port, &Host)> {
         self.holders.keys().map(|(port, host)| (*port, host))
     }
 }

@@ -8,8 +8,16 @@ use super::Problem;
 use crate::api::items;
 
 /// The condition types that the controller sets. It leaves all others alone.
-const OWN_TYPES: [&str; 6] =
-    ["Accepted", "Programmed", "ResolvedRefs", "Conflicted", "PartiallyInvalid", "OverlappingTLSConfig"];
+const OWN_TYPES: [&str; 8] = [
+    "Accepted",
+    "Programmed",
+    "ResolvedRefs",
+    "Conflicted",
+    "PartiallyInvalid",
+    "OverlappingTLSConfig",
+    "InsecureFrontendValidationMode",
+    "SupportedVersion",
+];
 
 pub struct Condition {
     r#type: &'static str,

@@ -1,18 +1,24 @@
-//! Validates a Gateway on its own.
+//! Validates a Gateway, and decides whether it needs an address of its own.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use api_client::ObjectKey;
-use ingress_config::{Host, Protocol};
+use ingress_config::{Certificate, Host, Protocol};
 use jiff::Timestamp;
 
 use super::{
     Problem, Translation,
     claims::{Claim, Claims, Owner},
     classes::GatewayClasses,
-    gateway_status, hosts,
+    gateway_service::{self, ServiceType},
+    gateway_status, gateway_tls, hosts,
     listener::{self, Listener},
+    listener_set::{self, ListenerSet},
     references::References,
+    source::Source,
 };
 use crate::{
     api::gateway::{self as api, GatewaySpec},
@@ -27,12 +33,17 @@ pub struct Gateway<'a> {
     pub owner: Owner,
     /// The reason that no listener is served.
     pub rejection: Option<Problem>,
-    /// Whether an annotation or a policy restricts access. All routes then respond with 500.
-    pub is_restricted: bool,
+    /// Its own listeners, then those of its ListenerSets.
     pub listeners: Vec<Listener<'a>>,
+    /// Those that refer to the Gateway, whether it allows them or not. They are oldest first.
+    pub listener_sets: Vec<ListenerSet<'a>>,
+    /// The outcome of `spec.tls.backend.clientCertificateRef`, if that is set.
+    pub backend_certificate: Option<Result<&'a Certificate, Problem>>,
+    /// Set if the Gateway requests an address of its own.
+    pub service_type: Option<ServiceType>,
 }
 
-/// Returns this controller's Gateways, and withdraws its status from the others.
+/// Returns this controller's Gateways, and withdraws its status from the others and their ListenerSets.
 pub fn compile_all<'a>(
     snapshot: &'a Snapshot,
     classes: &GatewayClasses<'_>,
@@ -42,93 +53,150 @@ pub fn compile_all<'a>(
 ) -> Gateways<'a> {
     let mut gateways = Gateways::new();
     for (key, object) in snapshot.gateways.iter() {
-        let Some(class_problem) = classes.get(object.spec.gateway_class_name.as_str()) else {
-            if manages_field(&object.metadata, "/f:status/f:listeners") {
-                output.writes.extend(gateway_status::withdraw(object, now));
-            }
-            continue;
-        };
-
-        let owner = Owner::of(&**object);
-        for message in ineffective_fields(&object.spec) {
-            output.warn(&owner.source, Problem::unsupported(message));
+        if let Some(class_problem) = classes.get(object.spec.gateway_class_name.as_str()) {
+            gateways.insert(key, Gateway::compile(object, class_problem.clone(), references, output));
+        } else if manages_field(&object.metadata, "/f:status/f:listeners") {
+            output.writes.extend(gateway_status::withdraw(object, now));
         }
-        let restriction = references.restriction(&**object);
-        let is_restricted = restriction.is_some();
-        if let Some(problem) = restriction {
-            output.warn(&owner.source, problem);
-        }
-
-        let rejection = class_problem.clone().or_else(|| validate(&object.spec).err());
-        let listeners = listener::compile_all(&owner.source, &object.spec.listeners, references);
-        gateways.insert(key, Gateway { object, owner, rejection, is_restricted, listeners });
     }
+
+    listener_set::attach_all(snapshot, &mut gateways, references, now, output);
     gateways
 }
 
-/// Rejects the fields that would change who can connect, such as `addresses` and client certificate validation.
+/// Returns the Gateways that request an address of their own, or whose listeners the nodes' addresses cannot serve.
+/// Routes have no say, so that an address does not come and go with them.
+pub fn own_addresses(
+    gateways: &Gateways<'_>,
+    claims: &Claims<'_>,
+    snapshot: &Snapshot,
+    output: &mut Translation,
+) -> BTreeSet<Arc<Source>> {
+    let needs_address = |gateway: &&Gateway<'_>| {
+        let mut listeners = gateway.valid_listeners();
+        listeners.any(|listener| gateway.service_type.is_some() || gateway.is_displaced(listener, gateways, claims))
+    };
+    let sources = gateways.values().filter(needs_address).map(|gateway| gateway.owner.source.clone());
+    if gateway_service::is_possible(snapshot) {
+        return sources.collect();
+    }
+
+    for source in sources {
+        let message = "the Gateway gets no address of its own, because no node has an internal IP outside loopback";
+        output.warn(&source, Problem::new("AddressNotAssigned", message));
+    }
+    BTreeSet::new()
+}
+
+/// Rejects the fields that would change who can connect, such as `addresses`.
 fn validate(spec: &GatewaySpec) -> Result<(), Problem> {
     let is_automatic = |address: &api::Address| {
         address.value.is_empty() && address.r#type.as_deref().is_none_or(|ty| ty == "IPAddress")
     };
     if !spec.addresses.iter().all(is_automatic) {
-        let message = "spec.addresses is not supported; a Gateway has the addresses of the nodes";
+        let message = "spec.addresses is not supported; a Gateway has the addresses of the nodes or of its Service";
         return Err(Problem::new("UnsupportedAddress", message));
     }
-    if spec.infrastructure.contains_key("parametersRef") {
+    if spec.infrastructure.parameters_ref.is_some() {
         return Err(Problem::new("InvalidParameters", "spec.infrastructure.parametersRef is not supported"));
     }
-    spec.unsupported.check("spec").map_err(|error| Problem::new("Invalid", error.to_string()))
+
+    let fields = spec.unsupported.check("spec").and_then(|()| gateway_tls::check_fields(&spec.tls));
+    fields.map_err(|error| Problem::new("Invalid", error.to_string()))
 }
 
-/// Describes the fields that have no effect, and without which the Gateway still works as specified.
-fn ineffective_fields(spec: &GatewaySpec) -> impl Iterator<Item = String> {
-    let infrastructure = spec.infrastructure.keys().filter(|field| *field != "parametersRef");
-    let infrastructure = infrastructure.map(|field| {
-        format!("spec.infrastructure.{field} has no effect, because no objects are created for a Gateway")
-    });
-    let listener_sets = spec.allowed_listeners.namespaces.from.iter().filter(|from| *from != "None");
-    infrastructure
-        .chain(listener_sets.map(|_| "spec.allowedListeners has no effect: ListenerSet is not supported".into()))
-}
+impl<'a> Gateway<'a> {
+    fn compile(
+        object: &'a api::Gateway,
+        class_problem: Option<Problem>,
+        references: &References<'a>,
+        output: &mut Translation,
+    ) -> Self {
+        let owner = Owner::of(object);
+        let source = &owner.source;
+        let spec = &object.spec;
 
-impl Gateway<'_> {
+        let restriction = references.restriction(object);
+        let service_type = gateway_service::requested_type(object);
+        let ineffective = spec.infrastructure.unsupported.check("spec.infrastructure").err().map(Problem::unsupported);
+        for problem in [restriction.clone(), service_type.clone().err(), ineffective].into_iter().flatten() {
+            output.warn(source, problem);
+        }
+
+        let context = listener::Context { gateway: source, frontend: &spec.tls.frontend, references };
+        let listeners = listener::compile_all(source, &spec.listeners, restriction.is_some(), &context);
+        let backend_certificate =
+            spec.tls.backend.client_certificate_ref.as_ref().map(|reference| {
+                gateway_tls::certificate(source, reference, "InvalidClientCertificateRef", references)
+            });
+        Self {
+            object,
+            owner,
+            rejection: class_problem.or_else(|| validate(spec).err()),
+            listeners,
+            listener_sets: Vec::new(),
+            backend_certificate,
+            service_type: service_type.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the listeners that the Gateway itself or one of its ListenerSets defines.
+    pub fn listeners_of<'s>(&'s self, source: &Source) -> impl Iterator<Item = &'s Listener<'a>> {
+        self.listeners.iter().filter(move |listener| *listener.source == *source)
+    }
+
+    /// Returns the listeners that claim their port and host.
+    pub fn valid_listeners(&self) -> impl Iterator<Item = &Listener<'a>> {
+        self.listeners.iter().filter(|listener| self.rejection.is_none() && listener.valid_protocol().is_some())
+    }
+
     pub fn claims(&self) -> impl Iterator<Item = Claim<'_>> {
-        self.listeners.iter().filter(|_| self.rejection.is_none()).filter_map(|listener| {
+        self.valid_listeners().filter_map(|listener| {
             let port = listener.spec.port;
             let protocol = listener.valid_protocol()?;
             Some(Claim { owner: &self.owner, port, protocol, host: &listener.host, route: None })
         })
     }
 
-    /// Returns the hostnames of invalid listeners whose requests would reach a wildcard that this namespace may use. Such a
-    /// listener may be invalid because it requires client certificates.
-    pub fn unclaimed_hosts(&self, claims: &Claims<'_>) -> Vec<(u16, &Host)> {
+    /// Whether another Gateway keeps a listener from being served as specified on the nodes' addresses. A hostname of
+    /// another namespace does not count: that is a dispute to report.
+    fn is_displaced(&self, listener: &Listener<'_>, gateways: &Gateways<'_>, claims: &Claims<'_>) -> bool {
+        let port = listener.port();
+        if let Some(Err(conflict)) = claims.outcome(&self.owner, port, &listener.host) {
+            let holder = conflict.holder;
+            let is_behind_default = listener.host == Host::Any && claims.holder(port, &Host::Any).is_some();
+            let is_sibling = holder.is_gateway() && holder.source.namespace() == self.owner.source.namespace();
+            return conflict.is_for_default_host || is_behind_default || is_sibling;
+        }
+
+        // A TLS listener must close a connection whose server name matches none of its routes, and not pass it on.
+        let others = gateways.values().filter(|other| other.owner.source != self.owner.source);
+        matches!(listener.protocol, Ok(Protocol::Tls | Protocol::TlsPassthrough))
+            && others.flat_map(Gateway::valid_listeners).any(|other| listener.overlaps(other))
+    }
+
+    /// Returns the invalid listeners whose requests would reach a wildcard that this namespace may use. Such a listener
+    /// may be invalid because it restricts access.
+    pub fn unclaimed_listeners(&self, claims: &Claims<'_>) -> Vec<&Listener<'a>> {
         let is_invalid = |listener: &&Listener<'_>| self.rejection.is_some() || listener.valid_protocol().is_none();
         let named = self.listeners.iter().filter(is_invalid).filter(|listener| listener.host != Host::Any);
 
-        let is_admitted = |(port, host): &(u16, &Host)| {
-            let holder = hosts::covering(host).find_map(|pattern| claims.holder(*port, &pattern));
+        let is_admitted = |listener: &&Listener<'_>| {
+            let holder = hosts::covering(&listener.host).find_map(|pattern| claims.holder(listener.port(), &pattern));
             holder.is_some_and(|holder| holder.admits(self.owner.source.namespace()))
         };
-        named.map(|listener| (listener.spec.port, &listener.host)).filter(is_admitted).collect()
+        named.filter(is_admitted).collect()
     }
 
-    /// Returns a listener's conflict with a sibling or with an older object.
-    pub fn conflict<'c>(&self, listener: &'c Listener<'_>, claims: &'c Claims<'_>) -> Option<&'c Problem> {
-        listener.protocol.as_ref().ok()?;
-        listener.conflict.as_ref().or_else(|| claims.conflict(&self.owner, listener.spec.port, &listener.host))
-    }
-
-    /// Returns a listener's protocol if the proxies are to serve it.
-    pub fn served_protocol(&self, listener: &Listener<'_>, claims: &Claims<'_>) -> Option<Protocol> {
-        let is_granted = claims.is_granted(&self.owner, listener.spec.port, &listener.host);
-        listener.valid_protocol().filter(|_| is_granted && !listener.lacks_certificate())
+    /// Returns the Gateway's [`ingress_config::VirtualHost::gateway`] if it has an address of its own.
+    pub fn own_address_key(&self, claims: &Claims<'_>) -> Option<String> {
+        let source = &self.owner.source;
+        claims.own_addresses.contains(source).then(|| source.key.to_string())
     }
 
     /// Whether requests for `host` select `listener`, and not a more specific one on the same port.
     pub fn selects(&self, listener: &Listener<'_>, host: &Host) -> bool {
-        let siblings = || self.listeners.iter().filter(|other| other.spec.port == listener.spec.port);
+        let siblings = || self.listeners.iter().filter(|other| other.port() == listener.port());
         let closest = hosts::covering(host).find(|pattern| siblings().any(|other| other.host == *pattern));
         closest.as_ref() == Some(&listener.host)
     }

@@ -1,162 +1,135 @@
-//! The status of a Gateway and its listeners.
+//! The status of a Gateway.
 
 use std::collections::BTreeSet;
 
-use ingress_config::Protocol;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    Problem, addresses,
-    attachment::AttachedRoutes,
-    claims::Claims,
+    Problem,
+    addresses::{self, Binding},
     conditions::{self, Condition},
     gateway::Gateway,
-    hosts,
-    listener::Listener,
+    gateway_service::OwnAddress,
+    gateway_tls,
+    listener_status::{Context, Summary},
 };
 use crate::{
-    api::{GROUP, gateway as api, items},
-    snapshot::Snapshot,
+    api::{gateway as api, items},
     writes::Write,
 };
 
 /// The CRD's limit on `status.addresses`.
 const MAX_ADDRESSES: usize = 16;
 
-pub fn update(
-    gateway: &Gateway<'_>,
-    snapshot: &Snapshot,
-    claims: &Claims<'_>,
-    attached_routes: &AttachedRoutes<'_>,
-    now: Timestamp,
-) -> Option<Write> {
-    let object = gateway.object;
-    let mut listeners = Vec::new();
-    let mut invalid = Vec::new();
-    let mut ports = BTreeSet::new();
-    for listener in &gateway.listeners {
-        let name = listener.spec.name.as_str();
-        let state = ListenerState::of(gateway, listener, snapshot, claims);
-        if state.rejection.is_some() || !state.is_published {
-            invalid.push(name);
-        }
-        if state.is_published {
-            ports.insert(listener.spec.port);
-        }
+#[derive(Default)]
+struct Status {
+    conditions: Vec<Condition>,
+    addresses: Vec<Value>,
+    listeners: Vec<Value>,
+    /// `None` without ListenerSets, because older CRDs lack the field.
+    attached_listener_sets: Option<usize>,
+}
 
-        let current = items(&object.status["listeners"]).iter().find(|current| current["name"] == name);
-        let current = current.map_or(&Value::Null, |current| &current["conditions"]);
-        let conditions = state.conditions(gateway, listener, snapshot);
-        let kinds: Vec<Value> = listener.route_kinds.iter().map(|kind| json!({"group": GROUP, "kind": kind})).collect();
-        listeners.push(json!({
-            "name": name, "supportedKinds": kinds,
-            "attachedRoutes": attached_routes.get(&(&gateway.owner.source.key, name)).map_or(0, BTreeSet::len),
-            "conditions": conditions::merge(current, conditions, object.metadata.generation, now),
-        }));
+/// Updates a Gateway and its ListenerSets.
+pub fn update(context: &Context<'_>, own_address: Option<&OwnAddress>) -> Vec<Write> {
+    let Context { gateway, now, .. } = *context;
+    let addresses = addresses_of(context, own_address);
+    let unreachable = unreachable(context, own_address, &addresses);
+
+    let mut writes = Vec::new();
+    let mut attached_listener_sets = None;
+    for set in &gateway.listener_sets {
+        let summary = Summary::of(&set.source, set.current_status(), context);
+        if summary.has_valid() {
+            *attached_listener_sets.get_or_insert(0) += 1;
+        }
+        writes.extend(set.update_status(summary, unreachable.as_ref(), now));
     }
 
-    let ips = addresses::serving(snapshot, &ports).into_iter().take(MAX_ADDRESSES);
-    let addresses: Vec<Value> = ips.map(|(ip, _)| json!({"type": "IPAddress", "value": ip})).collect();
-
-    let accepted = match &gateway.rejection {
-        None if !invalid.is_empty() => {
-            let message = format!("invalid listeners: {}", invalid.join(", "));
-            Condition::new("Accepted", invalid.len() < listeners.len(), "ListenersNotValid", message)
-        }
-        rejection => Condition::unless("Accepted", rejection.as_ref()),
-    };
-    let not_programmed = if ports.is_empty() {
-        Some(Problem::new("Invalid", "no listener can be served"))
-    } else {
-        addresses.is_empty().then(|| Problem::new("AddressNotAssigned", "no ready node serves the listeners' ports"))
-    };
-    write(object, vec![accepted, Condition::unless("Programmed", not_programmed.as_ref())], addresses, listeners, now)
+    let summary = Summary::of(&gateway.owner.source, &gateway.object.status, context);
+    let mut conditions =
+        vec![summary.accepted(gateway.rejection.as_ref()), Condition::unless("Programmed", unreachable.as_ref())];
+    conditions.extend(tls_conditions(gateway));
+    let status = Status { conditions, addresses, listeners: summary.entries, attached_listener_sets };
+    writes.extend(status.write(gateway.object, now));
+    writes
 }
 
 /// Resets the status of a Gateway that this controller no longer serves.
 pub fn withdraw(object: &api::Gateway, now: Timestamp) -> Option<Write> {
-    write(object, ["Accepted", "Programmed"].map(Condition::pending).into(), Vec::new(), Vec::new(), now)
+    let conditions = ["Accepted", "Programmed"].map(Condition::pending).into();
+    Status { conditions, ..Status::default() }.write(object, now)
 }
 
-fn write(
-    object: &api::Gateway,
-    conditions: Vec<Condition>,
-    addresses: Vec<Value>,
-    listeners: Vec<Value>,
-    now: Timestamp,
-) -> Option<Write> {
-    let current = &object.status;
-    let conditions = conditions::merge(&current["conditions"], conditions, object.metadata.generation, now);
-    let non_empty = |list: Vec<Value>| Some(list).filter(|list| !list.is_empty());
-    let status =
-        json!({"conditions": conditions, "addresses": non_empty(addresses), "listeners": non_empty(listeners)});
-
-    let differs =
-        ["conditions", "addresses", "listeners"].iter().any(|field| items(&status[field]) != items(&current[field]));
-    differs.then(|| Write::patch_status(object, status))
-}
-
-struct ListenerState {
-    /// Whether the listener has a virtual host. It keeps that while its port is unavailable, so that the nodes retry.
-    is_published: bool,
-    rejection: Option<Problem>,
-    conflict: Option<Problem>,
-}
-
-impl ListenerState {
-    fn of(gateway: &Gateway<'_>, listener: &Listener<'_>, snapshot: &Snapshot, claims: &Claims<'_>) -> Self {
-        let port = listener.spec.port;
-        let is_published = gateway.served_protocol(listener, claims).is_some();
-        let conflict = gateway.conflict(listener, claims).cloned();
-
-        let bind_failure =
-            addresses::bind_failure(snapshot, port).filter(|_| is_published && !addresses::is_served(snapshot, port));
-        let rejection = listener.protocol.clone().err().or_else(|| conflict.clone());
-        let rejection = rejection.or(bind_failure.map(|message| Problem::new("PortUnavailable", message)));
-        Self { is_published, rejection, conflict }
+/// Returns the Gateway's own address, followed by those of the nodes that serve it.
+fn addresses_of(context: &Context<'_>, own_address: Option<&OwnAddress>) -> Vec<Value> {
+    let gateway = context.gateway;
+    // Clients take the first address that appears. A Gateway that is already in use keeps the nodes' while it waits.
+    if matches!(own_address, Some(Err(_))) && items(&gateway.object.status["addresses"]).is_empty() {
+        return Vec::new();
     }
 
-    fn conditions(&self, gateway: &Gateway<'_>, listener: &Listener<'_>, snapshot: &Snapshot) -> Vec<Condition> {
-        let conflicted = match &self.conflict {
-            Some(conflict) => Condition::new("Conflicted", true, conflict.reason, &conflict.message),
-            None => Condition::new("Conflicted", false, "NoConflicts", ""),
-        };
-        let mut conditions = vec![
-            Condition::unless("Accepted", self.rejection.as_ref()),
-            conflicted,
-            Condition::unless("ResolvedRefs", listener.unresolved.as_ref()),
-            self.programmed(gateway, listener, snapshot),
-        ];
+    let on_nodes =
+        gateway.listeners.iter().filter(|listener| context.usage_of(listener).is_some_and(|usage| usage.is_on_nodes));
+    let ports: BTreeSet<_> = on_nodes.map(|listener| Binding { gateway: None, port: listener.port() }).collect();
+    let nodes = addresses::serving(context.snapshot, &ports).into_iter().map(|(ip, _)| ip);
+    let own = own_address.into_iter().flatten().flatten().map(String::as_str);
 
-        if let Some(other) = gateway.listeners.iter().find(|other| have_overlapping_tls(listener, other)) {
-            let message = format!("the hostname overlaps with that of listener {}", other.spec.name);
-            conditions.push(Condition::new("OverlappingTLSConfig", true, "OverlappingHostnames", message));
-        }
-        conditions
-    }
-
-    fn programmed(&self, gateway: &Gateway<'_>, listener: &Listener<'_>, snapshot: &Snapshot) -> Condition {
-        let port = listener.spec.port;
-        let unresolved = listener.unresolved.as_ref().filter(|_| listener.lacks_certificate());
-        if let Some(problem) = gateway.rejection.as_ref().or(self.rejection.as_ref()).or(unresolved) {
-            return Condition::new("Programmed", false, "Invalid", &problem.message);
-        }
-        if !addresses::is_served(snapshot, port) {
-            return Condition::new("Programmed", false, "Pending", format!("no ready node serves port {port} yet"));
-        }
-
-        let remapped =
-            addresses::remapped(snapshot, port).into_iter().map(|port| format!("served on host port {port}"));
-        let notes: Vec<String> = remapped.chain(addresses::bind_failure(snapshot, port)).collect();
-        Condition::new("Programmed", true, "Programmed", notes.join("; "))
-    }
+    let mut seen = BTreeSet::new();
+    let distinct = own.chain(nodes).filter(|address| seen.insert(*address)).take(MAX_ADDRESSES);
+    let type_of = |address: &str| if address.parse::<std::net::IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
+    distinct.map(|address| json!({"type": type_of(address), "value": address})).collect()
 }
 
-/// Whether a client could reuse a connection to one listener for a host of the other.
-fn have_overlapping_tls(one: &Listener<'_>, other: &Listener<'_>) -> bool {
-    [one, other].iter().all(|listener| listener.protocol == Ok(Protocol::Https))
-        && one.spec.port == other.spec.port
-        && one.host != other.host
-        && hosts::intersection(&one.host, &other.host).is_some()
+/// Returns the reason that the Gateway is not programmed.
+fn unreachable(context: &Context<'_>, own_address: Option<&OwnAddress>, addresses: &[Value]) -> Option<Problem> {
+    let Context { gateway, snapshot, claims, .. } = *context;
+    let published: Vec<_> = (gateway.listeners.iter())
+        .filter(|listener| context.usage_of(listener).is_some_and(|usage| usage.is_on_nodes || usage.is_on_own_address))
+        .collect();
+    if published.is_empty() {
+        return Some(if gateway.valid_listeners().any(|listener| listener.has_automatic_certificates) {
+            Problem::new("Pending", "no listener has a certificate yet")
+        } else {
+            Problem::new("Invalid", "no listener can be served")
+        });
+    }
+    if let Some(Err(problem)) = own_address {
+        return Some(problem.clone());
+    }
+
+    let key = gateway.own_address_key(claims);
+    let mut bindings = published.iter().map(|listener| Binding { gateway: key.as_deref(), port: listener.port() });
+    let is_served = !addresses.is_empty() && bindings.any(|binding| addresses::is_served(snapshot, binding));
+    (!is_served).then(|| Problem::new("AddressNotAssigned", "no ready node serves the listeners' ports"))
+}
+
+/// Returns the conditions that report on `spec.tls`.
+fn tls_conditions(gateway: &Gateway<'_>) -> impl Iterator<Item = Condition> {
+    let resolved = gateway.backend_certificate.as_ref();
+    let resolved = resolved.map(|result| Condition::unless("ResolvedRefs", result.as_ref().err()));
+    let insecure = gateway_tls::has_insecure_fallback(&gateway.object.spec.tls.frontend).then(|| {
+        let message = "clients without a valid certificate can connect";
+        Condition::new("InsecureFrontendValidationMode", true, "ConfigurationChanged", message)
+    });
+    resolved.into_iter().chain(insecure)
+}
+
+impl Status {
+    fn write(self, object: &api::Gateway, now: Timestamp) -> Option<Write> {
+        let current = &object.status;
+        let non_empty = |list: Vec<Value>| Some(list).filter(|list| !list.is_empty());
+        let status = json!({
+            "conditions": conditions::merge(&current["conditions"], self.conditions, object.metadata.generation, now),
+            "addresses": non_empty(self.addresses),
+            "listeners": non_empty(self.listeners),
+            "attachedListenerSets": self.attached_listener_sets,
+        });
+
+        let mut lists = ["conditions", "addresses", "listeners"].into_iter();
+        let differs = lists.any(|field| items(&status[field]) != items(&current[field]))
+            || status["attachedListenerSets"] != current["attachedListenerSets"];
+        differs.then(|| Write::patch_status(object, status))
+    }
 }

@@ -1,23 +1,34 @@
 //! The pure translation of a [`Snapshot`] into virtual hosts, statuses and warnings.
 //!
 //! 1. Ingresses, Gateways and routes are each validated on their own, and routes are attached to listeners.
-//! 2. [`claims`] grants ports and hosts, oldest claim first.
+//! 2. [`claims`] grants ports and hosts, oldest claim first. A Gateway that they do not suffice for gets a
+//!    [Service](gateway_service).
 //! 3. Each object adds its routes and certificates to the [`table`] for the hosts that it was granted.
 //! 4. Statuses are computed, and become writes where they differ from the stored ones.
 
+pub mod acme;
 mod actions;
 mod addresses;
 mod attachment;
+mod backend_tls;
+mod backends;
 mod claims;
 mod classes;
 mod conditions;
 mod gateway;
+mod gateway_hosts;
+mod gateway_service;
 mod gateway_status;
+mod gateway_tls;
 mod hosts;
 mod ingress;
+mod ingress_classes;
 mod ingress_hosts;
 mod listener;
+mod listener_set;
+mod listener_status;
 mod matches;
+mod port;
 mod references;
 mod restricted_paths;
 mod route;
@@ -25,15 +36,28 @@ mod source;
 mod table;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use api_client::ObjectKey;
 use ingress_config::VirtualHost;
 use jiff::Timestamp;
 
-use self::{claims::Claims, references::References, source::Source, table::Table};
-use crate::{claim_order::ClaimOrder, snapshot::Snapshot, writes::Write};
+pub use self::source::Source;
+use self::{
+    claims::Claims,
+    references::References,
+    table::{Key, Table},
+};
+use crate::{
+    acme::Subject,
+    claim_order::ClaimOrder,
+    snapshot::{Referenced, Snapshot},
+    writes::Write,
+};
 
 /// The reason of the Event for requests that are rejected because a restriction cannot be enforced.
 const UNSUPPORTED_RESTRICTION: &str = "UnsupportedRestriction";
@@ -41,15 +65,17 @@ const UNSUPPORTED_RESTRICTION: &str = "UnsupportedRestriction";
 /// The desired state for one snapshot.
 #[derive(Default)]
 pub struct Translation {
-    /// Sorted by port and host. Each fits in a Secret.
+    /// Sorted by address, port and host. Each fits in a Secret.
     pub virtual_hosts: Vec<VirtualHost>,
     /// The order to store, and to pass to the next translation.
     pub claim_order: ClaimOrder,
-    /// Changes to classes and statuses.
+    /// Changes to classes, statuses and the Gateways' Services.
     pub writes: Vec<Write>,
     pub warnings: BTreeSet<Warning>,
-    /// The TLS Secrets that were looked up. The translation is valid only if the snapshot covered them all.
-    pub secrets: BTreeSet<ObjectKey>,
+    /// The Secrets and ConfigMaps that were looked up. The translation is valid only if the snapshot covered them all.
+    pub referenced: Referenced,
+    /// The hosts that need an automatic certificate, each with an object that requests it.
+    pub certificate_requests: BTreeMap<Subject, Arc<Source>>,
 }
 
 /// A Warning Event.
@@ -62,7 +88,7 @@ pub struct Warning {
 
 /// The reason and message of a negative condition or a warning.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Problem {
+pub struct Problem {
     reason: &'static str,
     message: String,
 }
@@ -92,34 +118,40 @@ impl Translation {
 pub fn translate(snapshot: &Snapshot, claim_order: &ClaimOrder, enabled: bool, now: Timestamp) -> Translation {
     let mut output = Translation::default();
     let references = References::new(snapshot);
-    let ingress_classes = classes::ingress_classes(snapshot, enabled, &mut output);
+    let ingress_classes = ingress_classes::compile(snapshot, enabled, &mut output);
     let gateway_classes = classes::gateway_classes(snapshot, enabled, now, &mut output);
 
     let ingresses = ingress::compile_all(snapshot, &ingress_classes, &references, &mut output);
     let gateways = gateway::compile_all(snapshot, &gateway_classes, &references, now, &mut output);
-    let mut routes = route::compile_all(&snapshot.http_routes, &gateways, &references, &mut output);
-    routes.extend(route::compile_all(&snapshot.grpc_routes, &gateways, &references, &mut output));
+    let routes = route::compile_every_kind(snapshot, &gateways, &references, now, &mut output);
 
     let requests = ingresses.iter().flat_map(ingress::Ingress::claims);
     let requests = requests.chain(gateways.values().flat_map(gateway::Gateway::claims));
     let mut requests: Vec<_> = requests.chain(routes.iter().flat_map(route::Route::claims)).collect();
     output.claim_order = claims::sort_by_seniority(&mut requests, claim_order);
-    let claims = Claims::resolve(requests, &output.claim_order);
+    let mut claims = Claims::resolve(requests, &output.claim_order);
+    claims.own_addresses = gateway::own_addresses(&gateways, &claims, snapshot, &mut output);
 
     let mut table = Table::default();
-    let ingress_ports = ingress_hosts::add_all(&ingresses, &claims, &mut table, &mut output);
-    let attached_routes = attachment::add_all(&gateways, &routes, &claims, &mut table, &mut output);
-    let invalid_listeners = gateways.values().flat_map(|gateway| gateway.unclaimed_hosts(&claims));
-    table.finish(claims.held().chain(invalid_listeners), &mut output);
+    let mut ingress_ports = ingress_hosts::add_all(&ingresses, &claims, &references, &mut table, &mut output);
+    let usage = gateway_hosts::add_all(&gateways, &routes, &claims, &references, &mut table, &mut output);
+    for (port, host) in claims.held() {
+        table.reserve(Key { gateway: None, port, host: host.clone() });
+    }
+    table.finish(&mut output);
+    ingress::solver::add_all(&ingresses, &claims, &mut ingress_ports, &mut output);
+    acme::add_challenges(snapshot, &claims, &mut output);
 
     for (ingress, ports) in ingresses.iter().zip(&ingress_ports) {
         ingress.update_status(snapshot, ports, &mut output);
     }
-    for gateway in gateways.values() {
-        output.writes.extend(gateway_status::update(gateway, snapshot, &claims, &attached_routes, now));
+    let own_addresses = gateway_service::reconcile(&gateways, &claims, snapshot, &mut output);
+    for (key, gateway) in &gateways {
+        let context = listener_status::Context { gateway, snapshot, claims: &claims, usage: &usage, now };
+        output.writes.extend(gateway_status::update(&context, own_addresses.get(key)));
     }
     output.writes.extend(routes.iter().filter_map(|route| route.update_status(&claims, now)));
 
-    output.secrets = references.into_secrets();
+    output.referenced = references.into_referenced();
     output
 }

@@ -8,12 +8,15 @@ use std::{
     sync::Arc,
 };
 
-use ingress_config::{Certificate, Host, Match, PathMatch, Protocol, Route, SourceFilter, VirtualHost, normalize_path};
+use ingress_config::{
+    BackendProtocol, Certificate, ClientValidation, Host, Match, PathMatch, Protocol, Route, SourceFilter, VirtualHost,
+    normalize_path,
+};
 use serde::Serialize;
 
-use super::{Problem, Translation, hosts, source::Source};
+use super::{Problem, Translation, hosts, port::Port, source::Source};
 
-/// The limit on a virtual host's routes and certificates in JSON. It leaves 4 KiB of a Secret for the other fields.
+/// The limit on a virtual host's routes, certificates and CAs in JSON. It leaves 4 KiB of a Secret for the other fields.
 const MAX_BYTES: usize = 1020 * 1024;
 
 /// The precedence of a path or gRPC method match. The greater one wins.
@@ -84,7 +87,8 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    pub fn new(source: &Arc<Source>, route: Route, tier: Tier, rank: PathRank, index: usize) -> Rc<Self> {
+    pub fn new(source: &Arc<Source>, mut route: Route, tier: Tier, rank: PathRank, index: usize) -> Rc<Self> {
+        route.owner = format!("{}/{}", source.kind, source.key);
         let match_json = to_json(&route.matches);
         let bytes = list_item_bytes(&route);
         Rc::new(Self { source: source.clone(), route, tier, rank, index, is_placeholder: false, match_json, bytes })
@@ -97,7 +101,20 @@ impl Candidate {
 
     /// Returns a candidate whose requests get 403, unless another route has the same match.
     pub fn placeholder(&self) -> Rc<Self> {
-        Rc::new(Self { is_placeholder: true, ..self.with_route(forbidden(self.route.matches.clone())) })
+        let route = Route { owner: self.route.owner.clone(), ..forbidden(self.route.matches.clone()) };
+        Rc::new(Self { is_placeholder: true, ..self.with_route(route) })
+    }
+
+    /// Returns a candidate that presents `certificate` to those of its backends and mirrors that use TLS.
+    pub fn with_client_certificate(&self, certificate: &Certificate) -> Rc<Self> {
+        let mut route = self.route.clone();
+        let backends = route.backends.iter_mut().filter_map(|backend| backend.service.as_mut());
+        for service in backends.chain(route.mirrors.iter_mut().map(|mirror| &mut mirror.service)) {
+            if service.tls.is_some() || matches!(service.protocol, BackendProtocol::Https | BackendProtocol::H2) {
+                service.tls.get_or_insert_default().client_certificate = Some(certificate.clone());
+            }
+        }
+        Rc::new(self.with_route(route))
     }
 
     fn with_route(&self, route: Route) -> Self {
@@ -120,13 +137,28 @@ fn list_item_bytes(value: &impl Serialize) -> usize {
 }
 
 #[derive(Default)]
-pub struct Table(BTreeMap<(u16, Host), Entry>);
+pub struct Table {
+    entries: BTreeMap<Key, Entry>,
+    reserved: Vec<Key>,
+}
+
+/// The identity of a virtual host.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key {
+    /// As in [`VirtualHost::gateway`].
+    pub gateway: Option<String>,
+    pub port: Port,
+    pub host: Host,
+}
 
 /// A virtual host under construction.
 pub struct Entry {
     protocol: Protocol,
     certificates: Vec<(Arc<Source>, Certificate)>,
     routes: Vec<(Origin, Rc<Candidate>)>,
+    listener: Option<String>,
+    /// The distinct settings. A handshake can satisfy only one.
+    client_validations: Vec<ClientValidation>,
 }
 
 /// The host for which a route was written.
@@ -139,31 +171,69 @@ pub struct Origin {
 }
 
 impl Table {
+    /// Returns a virtual host on the nodes' addresses.
     pub fn entry(&mut self, port: u16, protocol: Protocol, host: &Host) -> &mut Entry {
-        let empty = || Entry { protocol, certificates: Vec::new(), routes: Vec::new() };
-        self.0.entry((port, host.clone())).or_insert_with(empty)
+        self.entry_at(Key { gateway: None, port: Port::new(port, protocol), host: host.clone() }, protocol)
     }
 
-    /// A `reserved` host that is not served, such as one without a certificate, gets an empty virtual host. Otherwise its
-    /// requests would reach the routes of a wildcard, which may be unrestricted or belong to another namespace.
-    pub fn finish<'h>(mut self, reserved: impl Iterator<Item = (u16, &'h Host)>, output: &mut Translation) {
-        for (port, host) in reserved {
-            let served = hosts::covering(host).find_map(|pattern| self.0.get(&(port, pattern)));
+    pub fn entry_at(&mut self, key: Key, protocol: Protocol) -> &mut Entry {
+        let entry = self.entries.entry(key).or_insert_with(|| Entry::new(protocol));
+        // The claims give a host one protocol. Only the default certificate is added without a claim, and it yields.
+        if entry.protocol != protocol {
+            *entry = Entry::new(protocol);
+        }
+        entry
+    }
+
+    /// Gives a host an empty virtual host if it is not served, such as one without a certificate. Otherwise its requests
+    /// would reach the routes of a wildcard, which may be unrestricted or belong to another namespace.
+    pub fn reserve(&mut self, key: Key) {
+        self.reserved.push(key);
+    }
+
+    pub fn finish(mut self, output: &mut Translation) {
+        for key in self.reserved {
+            let served = hosts::covering(&key.host).find_map(|host| self.entries.get(&Key { host, ..key.clone() }));
             if let Some(protocol) = served.map(|entry| entry.protocol) {
-                self.entry(port, protocol, host);
+                self.entries.entry(key).or_insert_with(|| Entry::new(protocol));
             }
         }
 
-        for ((port, host), mut entry) in self.0 {
+        for (Key { gateway, port, host }, mut entry) in self.entries {
+            entry.enforce_client_validation(&host, output);
             entry.enforce_size_limit(&host, output);
-            let certificates = entry.sorted_certificates();
-            let routes = entry.sorted_routes(&host, output);
-            output.virtual_hosts.push(VirtualHost { port, protocol: entry.protocol, host, certificates, routes });
+            let virtual_host = VirtualHost {
+                certificates: entry.sorted_certificates(),
+                routes: entry.sorted_routes(&host, output),
+                port: port.number,
+                protocol: entry.protocol,
+                host,
+                gateway,
+                listener: entry.listener,
+                client_validation: entry.client_validations.pop(),
+            };
+            output.virtual_hosts.push(virtual_host);
         }
     }
 }
 
 impl Entry {
+    fn new(protocol: Protocol) -> Self {
+        Self { protocol, certificates: Vec::new(), routes: Vec::new(), listener: None, client_validations: Vec::new() }
+    }
+
+    /// Sets [`VirtualHost::listener`].
+    pub fn set_listener(&mut self, listener: String) {
+        self.listener = Some(listener);
+    }
+
+    /// A host that gets different settings serves no route.
+    pub fn set_client_validation(&mut self, validation: ClientValidation) {
+        if !self.client_validations.contains(&validation) {
+            self.client_validations.push(validation);
+        }
+    }
+
     pub fn add_route(&mut self, origin: Origin, candidate: &Rc<Candidate>) {
         // A blocked wildcard does not block the more specific hosts.
         if candidate.tier != Tier::BlockedHost || origin.distance == 0 {
@@ -177,13 +247,25 @@ impl Entry {
         }
     }
 
+    /// Removes all routes if the host's client certificates cannot be validated as every object requires.
+    fn enforce_client_validation(&mut self, host: &Host, output: &mut Translation) {
+        let cause = match &self.client_validations[..] {
+            [] => return,
+            [validation] if list_item_bytes(validation) <= MAX_BYTES / 2 => return,
+            [_] => format!("the client CAs of {} exceed {} bytes", hosts::describe(host), MAX_BYTES / 2),
+            _ => format!("the objects of {} validate client certificates differently", hosts::describe(host)),
+        };
+
+        self.client_validations.clear();
+        for (_, candidate) in self.routes.drain(..) {
+            output.warn(&candidate.source, Problem::restriction(&cause));
+        }
+    }
+
     /// Removes the largest objects until the rest fits, so that an oversized object does not displace the others. An
     /// object with a restricted route takes all routes with it, because its requests would reach the remaining ones.
     fn enforce_size_limit(&mut self, host: &Host, output: &mut Translation) {
-        // A Secret with source filters holds two format versions.
-        let has_filters = self.routes.iter().any(|(_, candidate)| !candidate.route.source_filters.is_empty());
-        let limit = if has_filters { MAX_BYTES / 2 } else { MAX_BYTES };
-
+        let limit = MAX_BYTES - self.client_validations.iter().map(list_item_bytes).sum::<usize>();
         let routes = self.routes.iter().map(|(_, candidate)| (&candidate.source, candidate.bytes));
         let certificates = self.certificates.iter().map(|(source, certificate)| (source, list_item_bytes(certificate)));
         let mut sizes = BTreeMap::<Arc<Source>, usize>::new();
@@ -240,8 +322,11 @@ impl Entry {
             if is_conflict && !candidate.is_placeholder && matches!(candidate.tier, Tier::Rule | Tier::DefaultBackend) {
                 let (PathMatch::Exact(path) | PathMatch::Prefix(path) | PathMatch::Regex(path)) =
                     &candidate.route.matches.path;
-                let subject =
-                    if candidate.tier == Tier::Rule { &format!("path {path}") } else { "the default backend" };
+                let subject = match self.protocol {
+                    Protocol::Http | Protocol::Https if candidate.tier == Tier::Rule => &format!("path {path}"),
+                    Protocol::Http | Protocol::Https => "the default backend",
+                    _ => "the traffic",
+                };
                 let message = format!("{subject} of {} is already served by {}", hosts::describe(host), winner.source);
                 output.warn(&candidate.source, Problem::new("RouteConflict", message));
             }

@@ -176,3 +176,21 @@ fn claims_are_deleted_with_the_last_object() {
 
     assert!(cluster.objects.keys().all(|(kind, _)| kind != "ConfigMap"));
 }
+
+#[test]
+fn claims_with_new_protocols_are_stored_apart_from_those_that_older_controllers_read() {
+    let mut cluster = cluster_with_shop();
+    cluster.gateway("a/gw", "[{name: mqtt, port: 1883, protocol: TCP}]");
+
+    let order = cluster.reconcile().claim_order;
+
+    let data = &cluster.get("ConfigMap", "coracle-system/ingress-claims-0")["data"];
+    let protocols = |version: &str| {
+        let records = yaml(data[version].as_str().unwrap());
+        let protocols = items(&records).iter().map(|record| record["claim"]["protocol"].as_str().unwrap().to_owned());
+        Vec::from_iter(protocols.collect::<BTreeSet<_>>())
+    };
+    assert_eq!(protocols("v1.json"), ["HTTP", "HTTPS"]);
+    assert_eq!(protocols("v2.json"), ["TCP"]);
+    assert_eq!(ClaimOrder::load(&cluster.store(crate::claim_order::select)), order);
+}

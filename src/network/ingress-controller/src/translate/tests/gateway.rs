@@ -21,7 +21,29 @@ fn built_in_class_is_created_only_with_the_crd() {
 
     cluster.reconcile();
 
-    assert_eq!(conditions(&cluster.get("GatewayClass", "coracle")["status"]), ["Accepted=True/Accepted"]);
+    assert_eq!(conditions(&cluster.get("GatewayClass", "coracle")["status"])[0], "Accepted=True/Accepted");
+}
+
+#[test]
+fn class_reports_its_features_and_whether_the_crds_are_supported() {
+    for (version, condition, has_features) in [
+        (Some("v1.6.1"), "SupportedVersion=True/SupportedVersion", true),
+        (Some("v1.1.0"), "SupportedVersion=True/SupportedVersion", false),
+        (Some("v1.10.0"), "SupportedVersion=False/UnsupportedVersion", true),
+        (None, "SupportedVersion=False/UnsupportedVersion", true),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.gateway_api_version = version.map(str::to_owned);
+
+        cluster.reconcile();
+
+        let status = &cluster.get("GatewayClass", "coracle")["status"];
+        assert_eq!(conditions(status), ["Accepted=True/Accepted", condition]);
+        let names: Vec<_> = items(&status["supportedFeatures"]).iter().map(|it| it["name"].as_str().unwrap()).collect();
+        assert_eq!(names.contains(&"HTTPRoute"), has_features);
+        // The limits of the CRD.
+        assert!(names.is_sorted_by(|one, other| one < other) && names.len() <= 64);
+    }
 }
 
 #[test]
@@ -48,7 +70,7 @@ fn class_with_parameters_is_rejected_with_its_gateways() {
     cluster.gateway("a/gw", HTTP);
 
     assert!(cluster.reconcile().virtual_hosts.is_empty());
-    assert_eq!(conditions(&cluster.get("GatewayClass", "coracle")["status"]), ["Accepted=False/InvalidParameters"]);
+    assert_eq!(conditions(&cluster.get("GatewayClass", "coracle")["status"])[0], "Accepted=False/InvalidParameters");
     assert_eq!(cluster.gateway_conditions("a/gw", None)[0], "Accepted=False/InvalidParameters");
 }
 
@@ -136,8 +158,8 @@ fn unsupported_gateway_fields_are_rejected() {
     for (patch, reason) in [
         ("{addresses: [{value: 192.0.2.1}]}", "UnsupportedAddress"),
         ("{infrastructure: {parametersRef: {name: x}}}", "InvalidParameters"),
-        ("{tls: {frontend: {default: {}}}}", "Invalid"),
-        ("{listeners: [{name: tcp, port: 80, protocol: TCP}]}", "ListenersNotValid"),
+        ("{tls: {frontend: {default: {validation: {crlRefs: []}}}}}", "Invalid"),
+        ("{listeners: [{name: sctp, port: 80, protocol: SCTP}]}", "ListenersNotValid"),
     ] {
         let mut cluster = Cluster::new();
         json_patch::merge(&mut cluster.gateway("a/gw", HTTP)["spec"], &yaml(patch));
@@ -153,8 +175,8 @@ fn unsupported_gateway_fields_are_rejected() {
 #[test]
 fn ineffective_gateway_fields_are_reported() {
     let mut cluster = Cluster::new();
-    let patch = yaml("{infrastructure: {labels: {a: b}}, allowedListeners: {namespaces: {from: All}}}");
-    json_patch::merge(&mut cluster.gateway("a/gw", HTTP)["spec"], &patch);
+    let patch = yaml("{metadata: {annotations: {coracle.dev/gateway-service: x}}, spec: {infrastructure: {size: 1}}}");
+    json_patch::merge(cluster.gateway("a/gw", HTTP), &patch);
 
     let output = cluster.reconcile();
 
@@ -166,7 +188,7 @@ fn invalid_listeners_do_not_affect_the_valid_one() {
     let mut cluster = Cluster::new();
     cluster.gateway(
         "a/gw",
-        "[{name: ok, port: 80, protocol: HTTP}, {name: udp, port: 53, protocol: UDP},
+        "[{name: ok, port: 80, protocol: HTTP}, {name: sctp, port: 53, protocol: SCTP},
           {name: passthrough, port: 81, protocol: HTTPS, tls: {mode: Passthrough}},
           {name: options, port: 82, protocol: HTTPS, tls: {options: {a.test/ciphers: x}}},
           {name: plain, port: 83, protocol: HTTP}, {name: tls, port: 83, protocol: HTTPS},
@@ -214,7 +236,9 @@ fn listener_without_a_usable_certificate_is_not_programmed() {
 
         let output = cluster.reconcile();
 
-        assert!(output.virtual_hosts.is_empty() && output.secrets.iter().all(|key| key.name == "missing"));
+        assert!(
+            output.virtual_hosts.is_empty() && output.referenced.certificates.iter().all(|key| key.name == "missing")
+        );
         let conditions = cluster.gateway_conditions("a/gw", Some(0));
         assert_eq!(conditions[2..], ["ResolvedRefs=False/InvalidCertificateRef", "Programmed=False/Invalid"]);
         assert_eq!(cluster.get("Gateway", "a/gw")["status"]["listeners"][0]["attachedRoutes"], 1);
@@ -226,7 +250,7 @@ fn secret_in_another_namespace_is_read_only_with_a_grant() {
     let mut cluster = Cluster::new();
     cluster.secret("b/tls", 1);
     cluster.gateway("a/gw", &https("[{namespace: b, name: tls}]"));
-    assert!(cluster.reconcile().secrets.is_empty());
+    assert!(cluster.reconcile().referenced.certificates.is_empty());
     assert_eq!(cluster.gateway_conditions("a/gw", Some(0))[2], "ResolvedRefs=False/RefNotPermitted");
 
     let grant =

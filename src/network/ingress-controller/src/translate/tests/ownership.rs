@@ -115,13 +115,16 @@ fn namespaces_can_each_use_a_copy_of_a_wildcard_certificate() {
 }
 
 #[test]
-fn newer_gateway_loses_only_its_conflicting_listeners() {
+fn newer_gateway_of_another_namespace_loses_only_its_conflicting_listeners() {
     let mut cluster = Cluster::new();
-    cluster.gateway("b/old", "[{name: any, port: 80, protocol: HTTP}, {name: other, port: 443, protocol: HTTP}]");
+    cluster.gateway(
+        "b/old",
+        "[{name: taken, port: 80, protocol: HTTP, hostname: y.test}, {name: other, port: 443, protocol: HTTP}]",
+    );
     cluster.secret("a/tls", 0);
     cluster.gateway(
         "a/new",
-        "[{name: any, port: 80, protocol: HTTP}, {name: named, port: 80, protocol: HTTP, hostname: x.test},
+        "[{name: taken, port: 80, protocol: HTTP, hostname: y.test}, {name: named, port: 80, protocol: HTTP, hostname: x.test},
           {name: tls, port: 443, protocol: HTTPS, hostname: x.test, tls: {certificateRefs: [{name: tls}]}}]",
     );
 

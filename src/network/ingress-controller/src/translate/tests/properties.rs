@@ -152,7 +152,14 @@ proptest! {
         let [sorted, shuffled] = [["u", "v", "w", "x", "y", "z"], names].map(|names| {
             let mut cluster = Cluster::new();
             sites.iter().zip(names).for_each(|((site, namespace), name)| add_site(&mut cluster, namespace, name, site));
-            cluster.reconcile().virtual_hosts
+            // The names themselves are in the result, so each is replaced by its site's position.
+            let rename = |virtual_host: &VirtualHost| {
+                let json = json!(virtual_host).to_string();
+                names.iter().enumerate().fold(json, |json, (index, name)| {
+                    json.replace(&format!("/{name}\""), &format!("/{index}\"")).replace(&format!("/{name}/"), &format!("/{index}/"))
+                })
+            };
+            cluster.reconcile().virtual_hosts.iter().map(rename).collect::<BTreeSet<_>>()
         });
 
         prop_assert_eq!(sorted, shuffled);
