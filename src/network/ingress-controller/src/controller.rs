@@ -8,10 +8,11 @@ use futures::{StreamExt, stream};
 use tokio::task::{JoinError, spawn_blocking};
 
 use crate::{
-    Config,
+    Config, Settings,
+    acme::Issuer,
     claim_order::ClaimOrder,
     snapshot::Snapshot,
-    translate::{Translation, Warning, translate},
+    translate::{Translation, Warning, acme::published_challenges, translate},
     watches::Watches,
     writes::{self, Write},
 };
@@ -21,8 +22,11 @@ const MAX_CONCURRENT_WRITES: usize = 16;
 
 struct Controller {
     config: Config,
+    settings: Arc<Settings>,
     recorder: Recorder,
     watches: Watches,
+    /// `None` while automatic HTTPS is off.
+    issuer: Option<Issuer>,
     /// Loaded once. Afterwards this copy is authoritative, because the cached ConfigMaps lag behind the writes.
     claim_order: Option<Arc<ClaimOrder>>,
     /// The warnings of the previous reconcile, which are not recorded again.
@@ -39,7 +43,11 @@ enum Outcome {
 
 pub async fn run(config: Config, recorder: Recorder) {
     let watches = Watches::start(config.client.clone());
-    let mut controller = Controller { config, recorder, watches, claim_order: None, warnings: BTreeSet::new() };
+    let settings = Arc::new(config.settings.clone());
+    let acme = settings.acme.clone().filter(|_| config.enabled);
+    let issuer = acme.map(|acme| Issuer::start(acme, config.client.clone(), config.clock.clone(), recorder.clone()));
+    let mut controller =
+        Controller { config, settings, recorder, watches, issuer, claim_order: None, warnings: BTreeSet::new() };
     let mut backoff = WRITE_BACKOFF;
 
     loop {
@@ -47,30 +55,53 @@ pub async fn run(config: Config, recorder: Recorder) {
             Outcome::Converged if !controller.config.enabled => return,
             Outcome::Converged | Outcome::Pending => {
                 backoff.reset();
-                controller.watches.changed().await;
+                controller.changed().await;
             }
             Outcome::Failed => {
                 // A change ends the wait, so an object that cannot be written does not delay the others.
-                let _ = tokio::time::timeout(backoff.next_delay(), controller.watches.changed()).await;
+                let _ = tokio::time::timeout(backoff.next_delay(), controller.changed()).await;
             }
         }
     }
 }
 
 impl Controller {
+    async fn changed(&mut self) {
+        let Some(issuer) = &mut self.issuer else { return self.watches.changed().await };
+        tokio::select! {
+            () = self.watches.changed() => {}
+            () = issuer.changed() => {}
+        }
+    }
+
+    /// Returns `None` while any watch is unsynced.
+    fn snapshot(&mut self) -> Option<Snapshot> {
+        let mut snapshot = self.watches.snapshot(self.config.virtual_ip, self.settings.clone())?;
+        if let Some(issuer) = &self.issuer {
+            snapshot.acme = Arc::new(issuer.state()?);
+        }
+        Some(snapshot)
+    }
+
     async fn reconcile(&mut self) -> Outcome {
-        let Some(snapshot) = self.watches.snapshot(self.config.virtual_ip) else { return Outcome::Pending };
+        let Some(snapshot) = self.snapshot() else { return Outcome::Pending };
         let Some(published) = self.watches.published() else { return Outcome::Pending };
         let Some(stored_claims) = self.watches.stored_claims() else { return Outcome::Pending };
         let claim_order = self.claim_order.get_or_insert_with(|| Arc::new(ClaimOrder::load(&stored_claims))).clone();
 
-        let translation = match self.translate(snapshot, claim_order).await {
+        let mut translation = match self.translate(snapshot.clone(), claim_order).await {
             Ok(translation) => translation,
             Err(error) => {
                 tracing::error!(%error, "failed to translate Ingresses and Gateways");
                 return Outcome::Failed;
             }
         };
+        if let Some(issuer) = &mut self.issuer {
+            issuer.set_published(published_challenges(&snapshot, &translation, &published));
+            let requests = translation.certificate_requests.iter();
+            let requests = requests.map(|(subject, source)| (subject, source.reference())).collect();
+            translation.writes.extend(issuer.reconcile(&snapshot.acme, requests));
+        }
         self.record(translation.warnings);
 
         // Claims are stored before their hosts are served. A failure does not hold back the routes, which may carry a new
@@ -91,7 +122,7 @@ impl Controller {
         outcome
     }
 
-    /// Translates off the async runtime. If the objects refer to new Secrets, it translates the same objects again
+    /// Translates off the async runtime. If the objects refer to new Secrets or ConfigMaps, it translates the same objects again
     /// with those. Starting over from a new snapshot would publish nothing for as long as new references keep arriving.
     async fn translate(
         &mut self,
@@ -104,10 +135,10 @@ impl Controller {
             let now = self.config.clock.now();
             let claim_order = claim_order.clone();
             let translation = spawn_blocking(move || translate(&input, &claim_order, enabled, now)).await?;
-            if !self.watches.set_secrets(&translation.secrets) {
+            if !self.watches.set_referenced(&translation.referenced) {
                 return Ok(translation);
             }
-            snapshot.certificates = self.watches.synced_certificates().await;
+            self.watches.sync_referenced(&mut snapshot).await;
         }
     }
 

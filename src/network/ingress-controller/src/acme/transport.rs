@@ -1,0 +1,83 @@
+//! The HTTPS client for the CA.
+
+use std::{io, path::PathBuf, time::Duration};
+
+use bytes::Bytes;
+use component_base::errors::error_chain;
+use futures::future::BoxFuture;
+use http::{Request, Response, Uri};
+use http_body_util::{BodyExt, Limited};
+use instant_acme::{BodyWrapper, BytesResponse, HttpClient};
+use net_utils::tls::{TrustBundle, TrustError};
+use reqwest::redirect::Policy;
+use url::{Host, Url};
+
+use crate::AcmeSettings;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Also bounds the size of a certificate chain.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+
+#[derive(Debug, thiserror::Error)]
+pub enum TransportError {
+    #[error("--acme-directory is not an https:// URL")]
+    Directory,
+    #[error("failed to read --acme-ca-file {}: {cause}", path.display())]
+    CaFile { path: PathBuf, cause: io::Error },
+    #[error("failed to load --acme-ca-file: {0}")]
+    Trust(TrustError),
+    #[error("failed to create the HTTP client: {0}")]
+    Client(reqwest::Error),
+}
+
+pub struct Transport(reqwest::Client);
+
+impl Transport {
+    /// Uses the proxy that the environment names, unless the CA is on this host. Blocks to read the CA certificates.
+    pub fn new(settings: &AcmeSettings) -> Result<Self, TransportError> {
+        // instant-acme panics on a directory that is not a `Uri`.
+        let directory = Url::parse(&settings.directory).ok().filter(|_| settings.directory.parse::<Uri>().is_ok());
+        let directory = directory.filter(|url| url.scheme() == "https").ok_or(TransportError::Directory)?;
+        let is_local = match directory.host() {
+            Some(Host::Ipv4(ip)) => ip.is_loopback(),
+            Some(Host::Ipv6(ip)) => ip.is_loopback(),
+            host => host == Some(Host::Domain("localhost")),
+        };
+
+        let extra_ca = match &settings.ca_file {
+            Some(path) => std::fs::read(path).map_err(|cause| TransportError::CaFile { path: path.clone(), cause })?,
+            None => Vec::new(),
+        };
+        let trust = TrustBundle::system_and(&extra_ca).map_err(TransportError::Trust)?;
+
+        let builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(trust.client_config().with_no_client_auth())
+            .https_only(true)
+            .redirect(Policy::none())
+            .timeout(REQUEST_TIMEOUT);
+        let builder = if is_local { builder.no_proxy() } else { builder };
+        builder.build().map(Self).map_err(TransportError::Client)
+    }
+}
+
+impl HttpClient for Transport {
+    fn request(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> BoxFuture<'static, Result<BytesResponse, instant_acme::Error>> {
+        let client = self.0.clone();
+        Box::pin(async move {
+            let (head, body) = request.into_parts();
+            let Ok(body) = body.collect().await;
+            let request = Request::from_parts(head, body.to_bytes()).try_into().map_err(with_causes)?;
+
+            let response = Response::from(client.execute(request).await.map_err(with_causes)?);
+            Ok(response.map(|body| Limited::new(body, MAX_RESPONSE_BYTES)).into())
+        })
+    }
+}
+
+/// reqwest's own message does not say whether DNS, TCP or TLS failed.
+fn with_causes(error: reqwest::Error) -> instant_acme::Error {
+    instant_acme::Error::Other(error_chain(&error).into())
+}

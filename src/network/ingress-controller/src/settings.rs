@@ -1,0 +1,32 @@
+//! The options that affect every translation.
+
+use std::path::PathBuf;
+
+use api_client::ObjectKey;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+
+/// Cluster-wide options. All servers should have the same.
+#[derive(Debug, Clone, Default)]
+pub struct Settings {
+    /// Further class names to serve, such as `nginx`, unless another controller's IngressClass has the name.
+    pub class_aliases: Vec<String>,
+    /// The TLS Secret for Ingress hosts without a certificate, and for unknown server names.
+    pub default_certificate: Option<ObjectKey>,
+    /// Whether routes may lead to ExternalName Services, and authentication to hosts outside the cluster.
+    pub allows_external_names: bool,
+    /// The nodes that serve Ingresses and Gateways. `None` selects all.
+    pub node_selector: Option<LabelSelector>,
+    /// `None` turns automatic HTTPS off.
+    pub acme: Option<AcmeSettings>,
+}
+
+/// The CA that issues certificates for hosts without one.
+#[derive(Debug, Clone)]
+pub struct AcmeSettings {
+    /// The URL of the ACME directory.
+    pub directory: String,
+    /// The account's email address.
+    pub contact: Option<String>,
+    /// A CA certificate to trust for the directory, besides those of the host.
+    pub ca_file: Option<PathBuf>,
+}
