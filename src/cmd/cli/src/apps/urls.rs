@@ -4,15 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::{
     core::v1::{Node, Service, ServicePort},
-    networking::v1::Ingress,
+    networking::v1::{Ingress, IngressSpec},
 };
 use kube::{Api, Client, api::ListParams};
 
 use super::app::{App, list};
-use crate::{
-    CliError,
-    run::{http_origin, served_at},
-};
+use crate::{CliError, run::Served};
 
 /// The objects that expose apps. Kinds that the user may not list are left out.
 pub struct Routes {
@@ -87,16 +84,29 @@ fn selects(service: &Service, app: &App) -> bool {
 
 fn ingress_urls(ingress: &Ingress, service: &Service) -> Vec<String> {
     let spec = ingress.spec.as_ref().filter(|_| ingress.metadata.namespace == service.metadata.namespace);
-    let Some((spec, (addresses, port))) = spec.zip(served_at(ingress)) else { return Vec::new() };
+    let Some((spec, served)) = spec.zip(Served::of(ingress)) else { return Vec::new() };
 
     let mut urls = Vec::new();
     for rule in spec.rules.iter().flatten() {
-        let Some(host) = rule.host.as_ref().or(addresses.first()) else { continue };
+        let Some(host) = rule.host.as_ref().or(served.addresses.first()) else { continue };
+        let may_use_https = rule.host.is_some() && is_tls_host(spec, host);
+        let origin = if may_use_https { served.origin(host) } else { served.http_origin(host) };
         for path in rule.http.iter().flat_map(|http| &http.paths) {
             if path.backend.service.as_ref().map(|backend| &backend.name) == service.metadata.name.as_ref() {
-                urls.push(http_origin(host, port) + path.path.as_deref().unwrap_or_default().trim_end_matches('/'));
+                urls.push(origin.clone() + path.path.as_deref().unwrap_or_default().trim_end_matches('/'));
             }
         }
     }
     urls
+}
+
+/// Whether the HTTPS port in an Ingress's status applies to `host`. Without `spec.tls`, it stems from automatic certificates.
+fn is_tls_host(spec: &IngressSpec, host: &str) -> bool {
+    let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+    let entries = spec.tls.as_deref().unwrap_or_default();
+    entries.is_empty()
+        || entries.iter().any(|entry| {
+            let names = entry.hosts.as_deref().unwrap_or_default();
+            names.is_empty() || names.iter().any(|name| name == host || Some(name) == wildcard.as_ref())
+        })
 }

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 pub use self::{
     build::BuildError,
     error::RunError,
-    ingress::{http_origin, served_at},
+    ingress::Served,
     logs::copy as copy_log,
     objects::Objects,
     observer::is_app_event,
