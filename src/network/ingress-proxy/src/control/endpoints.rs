@@ -2,27 +2,33 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use ingress_config::ServicePort;
+use ingress_config::{BackendProtocol, ServiceBackend, ServicePort};
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use kube::ResourceExt;
 use service_traffic::ServiceName;
 
-use crate::upstream::{Addresses, Availability};
+use crate::upstream::{Addresses, AffinityKey, Availability};
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// TCP ports as name and number. An unnamed port has an empty name.
-type Ports = Vec<(String, u16)>;
+/// A TCP or UDP port of a Service or an EndpointSlice.
+struct Port {
+    /// Empty for an unnamed port.
+    name: String,
+    number: u16,
+    is_udp: bool,
+}
 
 pub struct ServiceSummary {
-    ports: Ports,
+    ports: Vec<Port>,
+    affinity_key: AffinityKey,
     /// `IPv4` or `IPv6`. A dual-stack Pod is in a slice of each family, and only the primary one is used.
     primary_family: Option<String>,
 }
 
 pub struct SliceSummary {
     family: String,
-    ports: Ports,
+    ports: Vec<Port>,
     ready: Vec<IpAddr>,
     terminating: Vec<IpAddr>,
     has_starting: bool,
@@ -34,10 +40,11 @@ impl ServiceSummary {
         let spec = service.spec.as_ref()?;
         let ports = spec.ports.iter().flatten();
         let ports =
-            ports.filter_map(|port| tcp_port(port.name.as_deref(), port.protocol.as_deref(), port.port)).collect();
+            ports.filter_map(|port| Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port)).collect();
         let primary_family = spec.ip_families.iter().flatten().next().cloned();
         let name = ServiceName { namespace: service.namespace()?, name: service.name_any() };
-        Some((name, Self { ports, primary_family }))
+        let affinity_key = AffinityKey::new(service.metadata.uid.as_deref().unwrap_or_default());
+        Some((name, Self { ports, affinity_key, primary_family }))
     }
 }
 
@@ -50,7 +57,7 @@ impl SliceSummary {
         let family = Some(slice.address_type.clone()).filter(|family| family != "FQDN")?;
         let ports = slice.ports.iter().flatten();
         let ports =
-            ports.filter_map(|port| tcp_port(port.name.as_deref(), port.protocol.as_deref(), port.port?)).collect();
+            ports.filter_map(|port| Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port?)).collect();
         let mut summary = Self { family, ports, ready: Vec::new(), terminating: Vec::new(), has_starting: false };
 
         for endpoint in slice.endpoints.iter().flatten() {
@@ -73,34 +80,44 @@ impl SliceSummary {
     }
 }
 
-fn tcp_port(name: Option<&str>, protocol: Option<&str>, number: i32) -> Option<(String, u16)> {
-    let number = u16::try_from(number).ok().filter(|_| protocol.is_none_or(|protocol| protocol == "TCP"))?;
-    Some((name.unwrap_or_default().to_owned(), number))
+impl Port {
+    fn new(name: Option<&str>, protocol: Option<&str>, number: i32) -> Option<Self> {
+        let is_udp = match protocol {
+            None | Some("TCP") => false,
+            Some("UDP") => true,
+            Some(_) => return None,
+        };
+        Some(Self { name: name.unwrap_or_default().to_owned(), number: number.try_into().ok()?, is_udp })
+    }
 }
 
 pub fn resolve<'a>(
-    port: &ServicePort,
+    backend: &ServiceBackend,
     service: Option<&ServiceSummary>,
     slices: impl Iterator<Item = &'a SliceSummary>,
 ) -> Addresses {
-    let is_selected = |(name, number): &&(String, u16)| match port {
-        ServicePort::Name(selected) => name == selected,
-        ServicePort::Number(selected) => number == selected,
+    let has_protocol = |port: &&Port| port.is_udp == (backend.protocol == BackendProtocol::Udp);
+    let is_selected = |port: &&Port| match &backend.port {
+        ServicePort::Name(name) => port.name == *name,
+        ServicePort::Number(number) => port.number == *number,
     };
-    let Some((service, (port_name, _))) =
-        service.and_then(|service| Some((service, service.ports.iter().find(is_selected)?)))
+    let Some((service, port)) =
+        service.and_then(|service| Some((service, service.ports.iter().filter(has_protocol).find(is_selected)?)))
     else {
         return Addresses { availability: Availability::NoService, ..Addresses::default() };
     };
 
-    let mut addresses = Addresses { availability: Availability::Settled, ..Addresses::default() };
+    let mut addresses =
+        Addresses { availability: Availability::Settled, affinity_key: service.affinity_key, ..Addresses::default() };
     for slice in slices.filter(|slice| service.primary_family.as_ref().is_none_or(|family| *family == slice.family)) {
         if slice.has_starting {
             addresses.availability = Availability::Starting;
         }
-        let Some((_, target)) = slice.ports.iter().find(|(name, _)| name == port_name) else { continue };
-        addresses.ready.extend(slice.ready.iter().map(|ip| SocketAddr::new(*ip, *target)));
-        addresses.terminating.extend(slice.terminating.iter().map(|ip| SocketAddr::new(*ip, *target)));
+        let Some(target) = slice.ports.iter().filter(has_protocol).find(|target| target.name == port.name) else {
+            continue;
+        };
+        addresses.ready.extend(slice.ready.iter().map(|ip| SocketAddr::new(*ip, target.number)));
+        addresses.terminating.extend(slice.terminating.iter().map(|ip| SocketAddr::new(*ip, target.number)));
     }
 
     for list in [&mut addresses.ready, &mut addresses.terminating] {

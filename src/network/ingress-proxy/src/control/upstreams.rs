@@ -11,7 +11,7 @@ use ingress_config::ServiceBackend;
 use service_traffic::{Registry, ServiceName};
 
 use super::endpoints::{ServiceSummary, SliceSummary, resolve};
-use crate::upstream::Upstream;
+use crate::upstream::{Upstream, cluster_service};
 
 pub struct Upstreams {
     /// Routes own the upstreams.
@@ -24,10 +24,11 @@ pub struct Upstreams {
     threads: usize,
     /// The connection limit of each upstream.
     capacity: usize,
+    cluster_domain: String,
 }
 
 impl Upstreams {
-    pub fn new(traffic: Registry, threads: usize, capacity: usize) -> Self {
+    pub fn new(traffic: Registry, threads: usize, capacity: usize, cluster_domain: String) -> Self {
         Self {
             by_service: HashMap::new(),
             services: Indexer::default(),
@@ -36,19 +37,30 @@ impl Upstreams {
             traffic,
             threads,
             capacity,
+            cluster_domain,
         }
     }
 
     /// Returns the upstream of a Service port, and creates it on first use.
+    ///
+    /// An external name that names a Service of the cluster gets that Service's endpoints. The host's resolver does not know such
+    /// names, and the requests must count for that Service, which may be scaled to zero.
     pub fn get(&mut self, service: &ServiceBackend) -> Arc<Upstream> {
-        let key = ServiceName { namespace: service.namespace.clone(), name: service.name.clone() };
+        let target = service.external_name.as_deref().and_then(|name| cluster_service(name, &self.cluster_domain));
+        let external_name = service.external_name.as_deref().filter(|_| target.is_none());
+        let key =
+            target.unwrap_or_else(|| ServiceName { namespace: service.namespace.clone(), name: service.name.clone() });
         let known = self.by_service.entry(key.clone()).or_default();
         if let Some(upstream) = known.iter().filter_map(Weak::upgrade).find(|upstream| upstream.service == *service) {
             return upstream;
         }
 
         let traffic = self.traffic.service(&key);
-        let upstream = Arc::new(Upstream::new(service.clone(), traffic, self.threads, self.capacity));
+        let upstream = Upstream::new(service.clone(), traffic, self.threads, self.capacity);
+        let upstream = match external_name {
+            Some(name) => upstream.with_external_name(name),
+            None => Arc::new(upstream),
+        };
         known.push(Arc::downgrade(&upstream));
         self.refresh(&key);
         upstream
@@ -95,8 +107,9 @@ impl Upstreams {
             return;
         }
 
-        for upstream in self.by_service.get(key).into_iter().flatten().filter_map(Weak::upgrade) {
-            upstream.update(&resolve(&upstream.service.port, self.services.get(key).next(), self.slices.get(key)));
+        let upstreams = self.by_service.get(key).into_iter().flatten().filter_map(Weak::upgrade);
+        for upstream in upstreams.filter(|upstream| !upstream.is_external()) {
+            upstream.update(&resolve(&upstream.service, self.services.get(key).next(), self.slices.get(key)));
         }
     }
 }

@@ -124,13 +124,13 @@ async fn only_idempotent_requests_with_a_replayable_body_are_sent_twice() {
 }
 
 #[tokio::test]
-async fn request_that_crashes_backends_is_sent_at_most_three_times() {
+async fn request_that_crashes_backends_is_sent_at_most_twice() {
     let backends = join_all((0..5).map(|_| crashing())).await;
     let proxy = Proxy::to(&backends.iter().map(|backend| backend.address).collect::<Vec<_>>()).await;
 
     assert_eq!(proxy.client().await.send(Request::put("/"), ".").await.status(), 502);
 
-    assert_eq!(backends.iter().map(Backend::connections).sum::<usize>(), 3);
+    assert_eq!(backends.iter().map(Backend::connections).sum::<usize>(), 2);
 }
 
 #[tokio::test]

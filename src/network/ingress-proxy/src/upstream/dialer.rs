@@ -1,18 +1,24 @@
 //! New connections to endpoints.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc};
 
-use ingress_config::BackendProtocol;
 use node_peers::Outage;
 use rustls::pki_types::ServerName;
 use tokio::{
+    net::UdpSocket,
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
-use tokio_rustls::TlsConnector;
+use tokio_util::sync::CancellationToken;
 
-use super::{Attempt, AttemptError};
+use super::{
+    Attempt, AttemptError, Upstream,
+    tls::{TlsClient, TlsSettings},
+};
 use crate::{Connector, Limits, Stream, proxy::ProxyError};
+
+/// Mirrored requests may use one in this many of the proxy's connections, which leaves the rest to clients' requests.
+const MIRROR_SHARE: usize = 16;
 
 /// A connection's share of the Service's and the proxy's connection limits.
 pub type Permits = [OwnedSemaphorePermit; 2];
@@ -22,41 +28,62 @@ pub type Permits = [OwnedSemaphorePermit; 2];
 pub enum Alpn {
     Http1,
     Http2,
+    /// For a relayed TCP connection.
+    None,
 }
 
 pub struct Dialer {
-    connector: Arc<dyn Connector>,
+    pub(super) connector: Arc<dyn Connector>,
     capacity: Arc<Semaphore>,
-    timeout: Duration,
-    http1_tls: TlsConnector,
-    http2_tls: TlsConnector,
+    pub(super) mirror_capacity: Arc<Semaphore>,
+    /// For the backends without TLS settings.
+    unverified_tls: TlsClient,
 }
 
 impl Dialer {
     pub fn new(connector: Arc<dyn Connector>, limits: &Limits) -> Self {
-        let tls = |protocol: &[u8]| {
-            let mut config = net_utils::tls::insecure_client_config();
-            config.alpn_protocols = vec![protocol.to_vec()];
-            TlsConnector::from(Arc::new(config))
-        };
         Self {
             connector,
             capacity: Arc::new(Semaphore::new(limits.max_connections)),
-            timeout: limits.connect_timeout,
-            http1_tls: tls(b"http/1.1"),
-            http2_tls: tls(b"h2"),
+            mirror_capacity: Arc::new(Semaphore::new(limits.max_connections.div_ceil(MIRROR_SHARE))),
+            unverified_tls: TlsClient::new(net_utils::tls::insecure_client_config(), None),
+        }
+    }
+
+    /// Opens a connection that carries a client's bytes unchanged.
+    pub async fn dial_tcp(&self, attempt: &Attempt<'_>) -> Result<(Stream, Permits), AttemptError> {
+        self.dial(attempt, Alpn::None).await
+    }
+
+    pub fn dial_udp(
+        &self,
+        upstream: &Upstream,
+        address: SocketAddr,
+        closed: &CancellationToken,
+    ) -> io::Result<UdpSocket> {
+        if upstream.is_external() {
+            self.connector.connect_external_udp(address, closed)
+        } else {
+            self.connector.connect_udp(address, closed)
         }
     }
 
     /// Connects to the attempt's endpoint, and ejects the endpoint if that fails.
     pub(super) async fn dial(&self, attempt: &Attempt<'_>, alpn: Alpn) -> Result<(Stream, Permits), AttemptError> {
-        let Attempt { client, upstream, endpoint, .. } = attempt;
+        let Attempt { shared, upstream, endpoint, connect_timeout, .. } = attempt;
+        let tls = match (&upstream.tls, alpn) {
+            (TlsSettings::Invalid, _) => return Err(ProxyError::InvalidBackend.into()),
+            (TlsSettings::Custom(tls), _) => Some(&**tls),
+            // A relayed connection to a TLS port has the client's own handshake.
+            (TlsSettings::Cleartext, _) | (TlsSettings::Unverified, Alpn::None) => None,
+            (TlsSettings::Unverified, _) => Some(&self.unverified_tls),
+        };
         let permits =
             [upstream.reserve()?, self.capacity.clone().try_acquire_owned().map_err(|_| ProxyError::Overloaded)?];
 
         let connected = tokio::select! {
-            connected = timeout(self.timeout, self.connect(attempt, alpn)) => connected,
-            () = upstream.abandoned(endpoint.address, Outage::Unreachable, &client.shared.peers) => {
+            connected = timeout(*connect_timeout, self.connect(attempt, tls, alpn)) => connected,
+            () = upstream.abandoned(endpoint.address, Outage::Unreachable, &shared.peers) => {
                 return Err(AttemptError::Connect(ProxyError::Connect));
             }
         };
@@ -75,17 +102,20 @@ impl Dialer {
         Err(AttemptError::Connect(error))
     }
 
-    async fn connect(&self, attempt: &Attempt<'_>, alpn: Alpn) -> io::Result<Stream> {
-        let stream = self.connector.connect(attempt.endpoint.address).await?;
-        if attempt.upstream.service.protocol != BackendProtocol::Https {
-            return Ok(stream);
-        }
-
-        let name = ServerName::try_from(attempt.upstream.host.as_bytes()).map_err(io::Error::other)?.to_owned();
-        let tls = match alpn {
-            Alpn::Http1 => &self.http1_tls,
-            Alpn::Http2 => &self.http2_tls,
+    async fn connect(&self, attempt: &Attempt<'_>, tls: Option<&TlsClient>, alpn: Alpn) -> io::Result<Stream> {
+        let address = attempt.endpoint.address;
+        let connecting = if attempt.upstream.is_external() {
+            self.connector.connect_external(address)
+        } else {
+            self.connector.connect(address)
         };
-        Ok(Stream::Other(Box::new(tls.connect(name, stream).await?)))
+        let stream = connecting.await?;
+        let Some(tls) = tls else { return Ok(stream) };
+
+        let name = match &tls.server_name {
+            Some(name) => name.clone(),
+            None => ServerName::try_from(attempt.upstream.host.as_bytes()).map_err(io::Error::other)?.to_owned(),
+        };
+        tls.connect(name, alpn, stream).await
     }
 }

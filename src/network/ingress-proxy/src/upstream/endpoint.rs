@@ -10,9 +10,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
 use tokio::time::sleep;
 
-use super::{http1, http2};
+use super::{AffinityKey, affinity::truncate, http1, http2};
 
 /// A connection that is unused for one whole interval is closed, so it is idle for less than two. That is shorter than most
 /// servers' keep-alive timeouts (5 s in Node.js and Apache), which avoids sending a request just as the server closes.
@@ -27,6 +28,8 @@ pub struct Endpoint {
     pools: OnceLock<Box<[CacheAligned<Mutex<Pool>>]>>,
     threads: usize,
     is_ejected: AtomicBool,
+    affinity_key: AffinityKey,
+    affinity_id: OnceLock<u64>,
 }
 
 #[derive(Default)]
@@ -46,8 +49,23 @@ struct Pool {
 
 impl Endpoint {
     /// With zero `threads`, connections are not reused.
-    pub fn new(address: SocketAddr, threads: usize) -> Arc<Self> {
-        Arc::new(Self { address, pools: OnceLock::new(), threads, is_ejected: AtomicBool::new(false) })
+    pub fn new(address: SocketAddr, threads: usize, affinity_key: AffinityKey) -> Arc<Self> {
+        Arc::new(Self {
+            address,
+            pools: OnceLock::new(),
+            threads,
+            is_ejected: AtomicBool::new(false),
+            affinity_key,
+            affinity_id: OnceLock::new(),
+        })
+    }
+
+    /// The endpoint's part of an affinity cookie.
+    pub fn affinity_id(&self) -> u64 {
+        *self.affinity_id.get_or_init(|| {
+            let keyed = Sha256::new().chain_update(self.affinity_key.to_bytes());
+            truncate(keyed.chain_update(self.address.to_string()))
+        })
     }
 
     pub fn take_http1(&self, thread: usize) -> Option<Box<http1::Connection>> {

@@ -1,9 +1,12 @@
 //! Backends: the endpoints of a Service port, load balancing, connection pools, and the HTTP clients.
 
+mod affinity;
 mod dialer;
 mod endpoint;
+mod external_name;
 pub mod http1;
 pub mod http2;
+mod tls;
 
 use std::{
     net::SocketAddr,
@@ -11,6 +14,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
@@ -20,10 +24,17 @@ use node_peers::{Outage, Peers, RESPONSE_TIMEOUT};
 use service_traffic::{Activation, Traffic};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, futures::Notified};
 
-pub use dialer::Dialer;
+pub use affinity::{Affinity, AffinityKey, Session};
+pub use dialer::{Dialer, Permits};
+pub use external_name::cluster_service;
 
-use crate::{downstream::Client, proxy::ProxyError};
+use crate::{Shared, downstream::Client, proxy::ProxyError};
 use endpoint::Endpoint;
+use external_name::ExternalName;
+use tls::TlsSettings;
+
+/// The limit on mirrored requests in flight to one Service port.
+const MAX_MIRRORS: usize = 128;
 
 /// The addresses of a Service port, sorted and without duplicates.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -32,6 +43,7 @@ pub struct Addresses {
     /// Terminating, but still serving.
     pub terminating: Vec<SocketAddr>,
     pub availability: Availability,
+    pub affinity_key: AffinityKey,
 }
 
 /// Decides what happens to a request that finds no usable endpoint.
@@ -49,14 +61,18 @@ pub enum Availability {
 /// A Service port that routes refer to. It outlives changes to the routes, and so do its connections.
 pub struct Upstream {
     pub service: ServiceBackend,
-    /// The Service's DNS name, for requests without a `Host` header and for SNI.
+    /// The Service's DNS name or its external name, for requests without a `Host` header and as the default for SNI.
     pub host: HeaderValue,
     pub traffic: Arc<Traffic>,
+    tls: TlsSettings,
+    /// The source of the endpoints, if they are not those of a Service.
+    external_name: Option<Box<ExternalName>>,
     endpoints: ArcSwap<Endpoints>,
     changed: Notify,
     next: AtomicUsize,
     /// Limits connections and waiting requests, so that one hanging Service cannot use up the proxy's capacity.
     capacity: Arc<Semaphore>,
+    mirror_capacity: Arc<Semaphore>,
     threads: usize,
 }
 
@@ -65,55 +81,90 @@ struct Endpoints {
     ready: Vec<Arc<Endpoint>>,
     terminating: Vec<Arc<Endpoint>>,
     availability: Availability,
+    affinity_key: AffinityKey,
 }
 
 impl Upstream {
     pub fn new(service: ServiceBackend, traffic: Arc<Traffic>, threads: usize, capacity: usize) -> Self {
-        let host = HeaderValue::try_from(format!("{}.{}.svc", service.name, service.namespace));
+        let host = match &service.external_name {
+            Some(name) => name.trim_end_matches('.').to_owned(),
+            None => format!("{}.{}.svc", service.name, service.namespace),
+        };
         Self {
-            host: host.unwrap_or(HeaderValue::from_static("invalid")),
+            host: HeaderValue::try_from(host).unwrap_or(HeaderValue::from_static("invalid")),
+            tls: TlsSettings::load(&service),
+            external_name: None,
             service,
             traffic,
             endpoints: ArcSwap::default(),
             changed: Notify::new(),
             next: AtomicUsize::new(0),
             capacity: Arc::new(Semaphore::new(capacity)),
+            mirror_capacity: Arc::new(Semaphore::new(MAX_MIRRORS)),
             threads,
         }
+    }
+
+    /// Takes the endpoints from DNS lookups of `name` instead of from [`Self::update`].
+    pub fn with_external_name(self, name: &str) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self { external_name: Some(Box::new(ExternalName::new(name, this.clone()))), ..self })
+    }
+
+    pub fn is_external(&self) -> bool {
+        self.external_name.is_some()
     }
 
     /// Replaces the endpoints. Those that stay ready keep their pooled connections.
     pub fn update(&self, addresses: &Addresses) {
         let current = self.endpoints.load();
-        let mut known = current.ready.iter().peekable();
+        let affinity_key = addresses.affinity_key;
+        let mut known = current.ready.iter().filter(|_| current.affinity_key == affinity_key).peekable();
         let ready = addresses.ready.iter().map(|address| {
             while known.next_if(|endpoint| endpoint.address < *address).is_some() {}
             let endpoint = known.next_if(|endpoint| endpoint.address == *address);
-            endpoint.map_or_else(|| Endpoint::new(*address, self.threads), Arc::clone)
+            endpoint.map_or_else(|| Endpoint::new(*address, self.threads, affinity_key), Arc::clone)
         });
         // A terminating endpoint may close an idle connection at any moment, so it gets no pools.
-        let terminating = addresses.terminating.iter().map(|address| Endpoint::new(*address, 0));
+        let terminating = addresses.terminating.iter().map(|address| Endpoint::new(*address, 0, affinity_key));
 
         let availability = addresses.availability;
         self.endpoints.store(Arc::new(Endpoints {
             ready: ready.collect(),
             terminating: terminating.collect(),
             availability,
+            affinity_key,
         }));
         self.changed.notify_waiters();
     }
 
     /// Picks an endpoint by round robin. Endpoints that recently failed to connect or whose node is unreachable come after healthy
     /// ones, and terminating ones come last. A Service that can be woken uses no terminating endpoint, and none during a drain.
-    pub fn pick(&self, excluded: &[SocketAddr], peers: &Peers) -> Option<Arc<Endpoint>> {
+    ///
+    /// The endpoint with the affinity ID `preferred` comes first while it is ready and healthy.
+    pub fn pick(&self, excluded: &[SocketAddr], preferred: Option<u64>, shared: &Shared) -> Option<Arc<Endpoint>> {
+        if let Some(external_name) = &self.external_name {
+            external_name.refresh(&shared.dialer);
+        }
+        self.pick_known(excluded, preferred, &shared.peers)
+    }
+
+    fn pick_known(&self, excluded: &[SocketAddr], preferred: Option<u64>, peers: &Peers) -> Option<Arc<Endpoint>> {
         let activation = self.traffic.activation();
         if activation == Activation::Draining {
             return None;
         }
 
         let endpoints = self.endpoints.load();
-        let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let is_healthy = |one: &Endpoint| !one.is_ejected() && peers.outage(one.address.ip()).is_none();
+        if let Some(id) = preferred
+            && let Some(endpoint) = endpoints.ready.iter().find(|one| one.affinity_id() == id)
+            && is_healthy(endpoint)
+            && !excluded.contains(&endpoint.address)
+        {
+            return Some(endpoint.clone());
+        }
+
+        let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let pick = |from: &[Arc<Endpoint>], allow_unhealthy: bool| {
             let is_usable =
                 |one: &&Arc<Endpoint>| (allow_unhealthy || is_healthy(one)) && !excluded.contains(&one.address);
@@ -152,6 +203,14 @@ impl Upstream {
         .await;
     }
 
+    /// Whether a UDP flow may stay on `address`: the endpoint is ready or still serving, and its node is not lost.
+    pub fn is_serving(&self, address: SocketAddr, peers: &Peers) -> bool {
+        let endpoints = self.endpoints.load();
+        let contains = |list: &[Arc<Endpoint>]| list.binary_search_by_key(&address, |one| one.address).is_ok();
+        (contains(&endpoints.ready) || contains(&endpoints.terminating))
+            && peers.outage(address.ip()) < Some(Outage::Lost)
+    }
+
     pub fn availability(&self) -> Availability {
         self.endpoints.load().availability
     }
@@ -165,15 +224,27 @@ impl Upstream {
     pub fn reserve(&self) -> Result<OwnedSemaphorePermit, ProxyError> {
         self.capacity.clone().try_acquire_owned().map_err(|_| ProxyError::Overloaded)
     }
+
+    /// Reserves capacity for a mirrored request. No client waits for those, so nothing else would limit their number.
+    pub fn reserve_mirror(&self, shared: &Shared) -> Option<Permits> {
+        let reserve = |capacity: &Arc<Semaphore>| capacity.clone().try_acquire_owned().ok();
+        Some([reserve(&self.mirror_capacity)?, reserve(&shared.dialer.mirror_capacity)?])
+    }
 }
 
 /// One try of a request on one endpoint.
 pub struct Attempt<'a> {
-    pub client: &'a Client,
+    pub shared: &'a Shared,
+    /// The index of the thread whose pools are used.
+    pub thread: usize,
+    /// The recipient of interim responses and of an upgraded connection. `None` for the proxy's own requests.
+    pub client: Option<&'a Client>,
     pub upstream: &'a Upstream,
     pub endpoint: Arc<Endpoint>,
     /// A retry opens a new HTTP/1 connection, since the pooled ones may be as stale as the one that failed.
     pub is_retry: bool,
+    /// Includes the TLS handshake.
+    pub connect_timeout: Duration,
 }
 
 #[derive(Debug)]
@@ -191,5 +262,27 @@ pub enum AttemptError {
 impl From<ProxyError> for AttemptError {
     fn from(error: ProxyError) -> Self {
         Self::Fatal(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ingress_config::{BackendProtocol, ServicePort};
+
+    use super::*;
+
+    #[test]
+    fn round_robin_spreads_a_failed_endpoints_share_evenly() {
+        let service = ServiceBackend::new("ns".into(), "web".into(), ServicePort::Number(80), BackendProtocol::Http);
+        let upstream = Upstream::new(service, service_traffic::Registry::new().0.service(&Default::default()), 1, 1);
+        let addresses: Vec<_> = (1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect();
+        let failed = [*addresses.first().expect("three")];
+        upstream.update(&Addresses { ready: addresses, ..Default::default() });
+
+        let ports: Vec<_> = (0..60)
+            .filter_map(|_| Some(upstream.pick_known(&failed, None, &Peers::default())?.address.port()))
+            .collect();
+
+        assert_eq!([1, 2, 3].map(|port| ports.iter().filter(|picked| **picked == port).count()), [0, 30, 30]);
     }
 }

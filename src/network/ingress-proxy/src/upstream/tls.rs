@@ -1,0 +1,197 @@
+//! TLS to backends.
+
+use std::{io, sync::Arc};
+
+use ingress_config::{BackendTls, BackendTrust, InvalidCertificate, ServiceBackend};
+use net_utils::tls::{TrustBundle, TrustError};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme,
+    client::{
+        Resumption,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_name,
+    },
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::ParsedCertificate,
+    sign::SingleCertAndKey,
+};
+use tokio_rustls::TlsConnector;
+use x509_parser::extensions::GeneralName;
+
+use super::dialer::Alpn;
+use crate::Stream;
+
+/// The size of a backend's session cache. It holds tickets for one server name.
+const MAX_SESSIONS: usize = 32;
+
+/// The TLS settings of a Service port.
+pub enum TlsSettings {
+    Cleartext,
+    /// Any certificate is accepted, and none is presented.
+    Unverified,
+    /// It has its own session cache, because a resumed session skips verification and keeps its client certificate.
+    Custom(Box<TlsClient>),
+    /// The settings could not be loaded, so no connection is opened.
+    Invalid,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InvalidTls {
+    #[error("the backend's protocol does not use TLS")]
+    Cleartext,
+    #[error("subject alternative names require a CA")]
+    NamesWithoutCa,
+    #[error("invalid server name {0:?}")]
+    ServerName(String),
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+    #[error(transparent)]
+    ClientCertificate(#[from] InvalidCertificate),
+}
+
+impl TlsSettings {
+    pub fn load(service: &ServiceBackend) -> Self {
+        let loaded = match (service.tls.as_deref(), service.protocol.uses_tls()) {
+            (None, true) => return Self::Unverified,
+            (Some(settings), true) => TlsClient::load(settings),
+            (Some(settings), false) if settings.trust.is_some() => Err(InvalidTls::Cleartext),
+            (_, false) => return Self::Cleartext,
+        };
+
+        match loaded {
+            Ok(client) => Self::Custom(Box::new(client)),
+            Err(error) => {
+                tracing::warn!(%service, %error, "failed to load the TLS settings of a backend");
+                Self::Invalid
+            }
+        }
+    }
+}
+
+pub struct TlsClient {
+    connector: TlsConnector,
+    /// Replaces the backend's DNS name.
+    pub server_name: Option<ServerName<'static>>,
+}
+
+impl TlsClient {
+    pub fn new(config: ClientConfig, server_name: Option<ServerName<'static>>) -> Self {
+        Self { connector: Arc::new(config).into(), server_name }
+    }
+
+    fn load(settings: &BackendTls) -> Result<Self, InvalidTls> {
+        let parse =
+            |name: &String| ServerName::try_from(name.clone()).map_err(|_| InvalidTls::ServerName(name.clone()));
+        let server_name = settings.server_name.as_ref().map(parse).transpose()?;
+
+        let bundle = match &settings.trust {
+            None => None,
+            Some(BackendTrust::System) => Some(TrustBundle::from_pem_or_system(&[])?),
+            Some(BackendTrust::Bundle(pem)) => Some(TrustBundle::from_pem(pem)?),
+        };
+        let verifier: Arc<dyn ServerCertVerifier> = match (bundle, &settings.subject_alt_names[..]) {
+            (None, []) => net_utils::tls::insecure_verifier(),
+            (None, _) => return Err(InvalidTls::NamesWithoutCa),
+            (Some(bundle), []) => bundle,
+            (Some(bundle), names) => Arc::new(AltNameVerifier { bundle, names: names.to_vec() }),
+        };
+
+        let builder = net_utils::tls::client_config(verifier);
+        let mut config = match &settings.client_certificate {
+            Some(identity) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified_key()?)))
+            }
+            None => builder.with_no_client_auth(),
+        };
+        config.resumption = Resumption::in_memory_sessions(MAX_SESSIONS);
+        Ok(Self::new(config, server_name))
+    }
+
+    pub async fn connect(&self, name: ServerName<'static>, alpn: Alpn, stream: Stream) -> io::Result<Stream> {
+        let protocols = match alpn {
+            Alpn::Http1 => vec![b"http/1.1".to_vec()],
+            Alpn::Http2 => vec![b"h2".to_vec()],
+            Alpn::None => Vec::new(),
+        };
+        let handshake = self.connector.with_alpn(protocols).connect(name, stream);
+        Ok(Stream::Other(Box::new(handshake.await?)))
+    }
+}
+
+/// Requires one of several DNS names or URIs instead of the server name.
+#[derive(Debug)]
+struct AltNameVerifier {
+    bundle: Arc<TrustBundle>,
+    names: Vec<String>,
+}
+
+impl AltNameVerifier {
+    fn has_name(&self, certificate: &CertificateDer<'_>) -> Option<bool> {
+        let parsed = ParsedCertificate::try_from(certificate).ok()?;
+        let (_, x509) = x509_parser::parse_x509_certificate(certificate).ok()?;
+        let presented = &x509.subject_alternative_name().ok()??.value.general_names;
+
+        Some(self.names.iter().any(|required| match ServerName::try_from(required.as_str()) {
+            Ok(name) => verify_server_name(&parsed, &name).is_ok(),
+            Err(_) => presented.iter().any(|name| matches_uri_or_wildcard(required, name)),
+        }))
+    }
+}
+
+fn matches_uri_or_wildcard(required: &str, presented: &GeneralName<'_>) -> bool {
+    match (presented, required.strip_prefix("*.")) {
+        (GeneralName::URI(uri), None) => *uri == required,
+        (GeneralName::DNSName(name), Some(domain)) => {
+            name.split_once('.').is_some_and(|(_, parent)| parent.eq_ignore_ascii_case(domain))
+        }
+        _ => false,
+    }
+}
+
+impl ServerCertVerifier for AltNameVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        // The bundle checks the name last, so a mismatch means that the chain is valid.
+        match self.bundle.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
+            Ok(_)
+            | Err(rustls::Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) => {}
+            Err(error) => return Err(error),
+        }
+
+        if self.has_name(end_entity) == Some(true) {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(CertificateError::NotValidForName.into())
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.bundle.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.bundle.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.bundle.supported_verify_schemes()
+    }
+}
