@@ -14,6 +14,8 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::ProxyError;
 use crate::{
+    access::Permit,
+    access_log::Record,
     downstream::InFlight,
     upstream::{http1, http2},
 };
@@ -28,12 +30,27 @@ pub enum Payload {
     Http2(http2::Download),
 }
 
-/// Applies the route's deadline, and keeps the request in flight until it is dropped.
+impl Payload {
+    /// Returns `None` at the end of the body.
+    pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, BoxError>> {
+        Poll::Ready(Ok(match self {
+            Self::Empty => None,
+            Self::Text(text) => Some(mem::take(text)).filter(|text| !text.is_empty()).map(Frame::data),
+            Self::Http1(download) => ready!(download.poll_frame(cx))?,
+            // The hyper error is passed on, so that an HTTP/2 client sees the backend's reset code.
+            Self::Http2(download) => ready!(Pin::new(&mut download.body).poll_frame(cx)).transpose()?,
+        }))
+    }
+}
+
+/// Applies the route's deadline, and keeps the request in flight until it is dropped. That also completes its record.
 pub struct ResponseBody {
     payload: Payload,
     deadline: Option<Pin<Box<Sleep>>>,
     in_flight: InFlight,
     _counted: Option<RequestGuard>,
+    _permits: Vec<Permit>,
+    record: Record,
 }
 
 impl ResponseBody {
@@ -42,6 +59,7 @@ impl ResponseBody {
         deadline: Option<Instant>,
         mut in_flight: InFlight,
         counted: Option<RequestGuard>,
+        record: Record,
     ) -> Self {
         in_flight.set_sending(true);
         Self {
@@ -49,7 +67,15 @@ impl ResponseBody {
             deadline: deadline.map(|deadline| Box::pin(sleep_until(deadline))),
             in_flight,
             _counted: counted,
+            _permits: Vec::new(),
+            record,
         }
+    }
+
+    /// Holds the request's slots in concurrency limits until the body is dropped.
+    #[must_use]
+    pub fn holding(self, permits: Vec<Permit>) -> Self {
+        Self { _permits: permits, ..self }
     }
 }
 
@@ -64,13 +90,8 @@ impl Body for ResponseBody {
         }
 
         this.in_flight.set_sending(false);
-        let frame = match &mut this.payload {
-            Payload::Empty => None,
-            Payload::Text(text) => Some(mem::take(text)).filter(|text| !text.is_empty()).map(Frame::data),
-            Payload::Http1(download) => ready!(download.poll_frame(cx))?,
-            // The hyper error is passed on, so that an HTTP/2 client sees the backend's reset code.
-            Payload::Http2(download) => ready!(Pin::new(&mut download.body).poll_frame(cx)).transpose()?,
-        };
+        let frame = ready!(this.payload.poll_frame(cx))?;
+        this.record.count_bytes(frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len));
         this.in_flight.set_sending(true);
         Poll::Ready(frame.map(Ok))
     }
