@@ -2,44 +2,57 @@
 
 use std::{
     io,
-    net::{IpAddr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     num::NonZeroUsize,
+    path::PathBuf,
+    pin::pin,
     sync::Arc,
     thread,
 };
 
-use cluster_network::{Datapath, blocks};
+use cluster_network::{ClusterNetwork, Datapath, blocks};
 use component_base::{Tasks, metrics::Metrics};
 use futures::{FutureExt, future::BoxFuture};
-use ingress_config::ProxyStatus;
+use ingress_config::{ProxyStatus, SourceRange};
 use ingress_proxy::{Clients, Connector, Limits, Stream};
 use ipnet::IpNet;
 use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
 use node_tunnel::{StreamTunnel, Tunnel};
-use rustix::process::{Resource, getrlimit};
+use rustix::{
+    net::SendFlags,
+    process::{Resource, getrlimit},
+};
 use tokio::{
-    net::{TcpSocket, TcpStream},
+    net::{TcpSocket, UdpSocket, lookup_host},
     sync::watch,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::Context;
 
 /// Each thread has its own connection pools, so more of them mostly add idle connections.
 const MAX_THREADS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
+const MAX_DATAGRAM_BYTES: usize = 65_535;
 
-/// The host ports on which the ingress proxy serves listener ports 80 and 443. Port 0 picks a free port.
-#[derive(Debug, Clone, Copy)]
-pub struct IngressPorts {
-    /// Replaces port 80.
+/// The settings of the node's ingress proxy.
+#[derive(Debug, Clone)]
+pub struct IngressConfig {
+    /// The host port for listener port 80; 0 picks a free port.
     pub http: u16,
-    /// Replaces port 443.
+    /// The host port for listener port 443; 0 picks a free port.
     pub https: u16,
+    /// The proxies in front of this one, whose forwarded headers name the client.
+    pub trusted_proxies: Vec<SourceRange>,
+    /// Whether TCP connections from `trusted_proxies` start with a PROXY protocol header.
+    pub proxy_protocol: bool,
+    /// The file that gets a line of JSON for each request. `-` is standard output.
+    pub access_log: Option<PathBuf>,
 }
 
 /// Returns the status for the Node's annotation. `services` watches Services and EndpointSlices.
 pub fn start(
     context: &Context,
-    ports: IngressPorts,
+    settings: IngressConfig,
     services: kube::Client,
     tunnel: &Tunnel,
     metrics: &Metrics,
@@ -48,7 +61,7 @@ pub fn start(
     let (listen_ip, connector): (IpAddr, Arc<dyn Connector>) = match context.network.datapath() {
         Datapath::Kernel => {
             let blocks = (!context.has_external_cni).then(|| context.primary_blocks.clone());
-            (Ipv6Addr::UNSPECIFIED.into(), Arc::new(KernelConnector { blocks }))
+            (Ipv6Addr::UNSPECIFIED.into(), Arc::new(KernelConnector { blocks, network: context.network }))
         }
         // Pods and Services listen in the host's network namespace, and a wildcard listener would take the port from them.
         Datapath::Userspace => {
@@ -59,8 +72,14 @@ pub fn start(
     let (status, receiver) = watch::channel(ProxyStatus::default());
     let config = ingress_proxy::Config {
         listen_ip,
-        http_port: ports.http,
-        https_port: ports.https,
+        http_port: settings.http,
+        https_port: settings.https,
+        trusted_proxies: settings.trusted_proxies,
+        proxy_protocol: settings.proxy_protocol,
+        access_log: settings.access_log,
+        is_selected: context.serves_ingress.clone(),
+        cluster_domain: context.cluster_domain.clone(),
+        clock: context.clock.clone(),
         threads: thread::available_parallelism().unwrap_or(NonZeroUsize::MIN).min(MAX_THREADS),
         limits: limits(),
         connector,
@@ -85,6 +104,7 @@ fn limits() -> Limits {
 struct KernelConnector {
     /// `None` if CNI plugins own the Pod network, in which case the node has no ingress IP.
     blocks: Option<watch::Receiver<Vec<IpNet>>>,
+    network: ClusterNetwork,
 }
 
 impl KernelConnector {
@@ -92,22 +112,33 @@ impl KernelConnector {
         let blocks = self.blocks.as_ref()?.borrow();
         blocks.iter().copied().map(blocks::ingress_ip).find(|ip| ip.is_ipv4() == endpoint.is_ipv4())
     }
+
+    /// NetworkPolicy always admits a Pod's own node, so a name that resolves to a Pod or a Service must not get the node's address.
+    fn external_source_ip(&self, address: SocketAddr) -> Option<IpAddr> {
+        let is_in_cluster = self.network.pods.contains(address.ip()) || self.network.services.contains(address.ip());
+        self.source_ip(address).filter(|_| is_in_cluster)
+    }
 }
 
 impl Connector for KernelConnector {
     fn connect(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
-        async move {
-            let socket = if endpoint.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            if let Some(ip) = self.source_ip(endpoint) {
-                // The port is then chosen at `connect`, and only has to be unique per endpoint.
-                setsockopt(&socket, IpBindAddressNoPort, &true)?;
-                socket.bind(SocketAddr::new(ip, 0))?;
-            }
-            socket.set_nodelay(true)?;
-            net_utils::keepalive::enable(&socket)?;
-            socket.connect(endpoint).await.map(Stream::Tcp)
-        }
-        .boxed()
+        connect_tcp(self.source_ip(endpoint), endpoint).boxed()
+    }
+
+    fn connect_udp(&self, endpoint: SocketAddr, _: &CancellationToken) -> io::Result<UdpSocket> {
+        connect_udp(self.source_ip(endpoint), endpoint)
+    }
+
+    fn resolve(&self, name: String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
+        resolve(name).boxed()
+    }
+
+    fn connect_external(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
+        connect_tcp(self.external_source_ip(address), address).boxed()
+    }
+
+    fn connect_external_udp(&self, address: SocketAddr, _: &CancellationToken) -> io::Result<UdpSocket> {
+        connect_udp(self.external_source_ip(address), address)
     }
 }
 
@@ -116,16 +147,107 @@ struct UserspaceConnector {
     node_ip: IpAddr,
 }
 
+impl UserspaceConnector {
+    /// Returns a socket whose loopback peer relays to a Pod on another node until `closed`.
+    fn tunnel_udp(&self, pod: SocketAddr, closed: &CancellationToken) -> io::Result<UdpSocket> {
+        let relay = bind_udp(Ipv4Addr::LOCALHOST.into())?;
+        let socket = connect_udp(None, relay.local_addr()?)?;
+        relay.connect(socket.local_addr()?)?;
+
+        let relaying = relay_udp(UdpSocket::from_std(relay)?, self.tunnel.clone(), self.node_ip, pod);
+        tokio::spawn(closed.clone().run_until_cancelled_owned(relaying));
+        Ok(socket)
+    }
+}
+
 impl Connector for UserspaceConnector {
     fn connect(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
         async move {
+            // The tunnel fails its streams when the other node stops responding.
             if self.tunnel.is_remote(endpoint.ip()) {
                 return Ok(Stream::Other(Box::new(self.tunnel.connect_tcp(endpoint, self.node_ip).await?)));
             }
-            let socket = TcpStream::connect(cni::dial_address(endpoint)).await?;
-            socket.set_nodelay(true)?;
-            Ok(Stream::Tcp(socket))
+            connect_tcp(None, cni::dial_address(endpoint)).await
         }
         .boxed()
     }
+
+    fn connect_udp(&self, endpoint: SocketAddr, closed: &CancellationToken) -> io::Result<UdpSocket> {
+        if self.tunnel.is_remote(endpoint.ip()) {
+            return self.tunnel_udp(endpoint, closed);
+        }
+        connect_udp(None, cni::dial_address(endpoint))
+    }
+
+    fn resolve(&self, name: String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
+        resolve(name).boxed()
+    }
+}
+
+async fn connect_tcp(source: Option<IpAddr>, address: SocketAddr) -> io::Result<Stream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(ip) = source {
+        // The port is then chosen at `connect`, and only has to be unique per endpoint.
+        setsockopt(&socket, IpBindAddressNoPort, &true)?;
+        socket.bind(SocketAddr::new(ip, 0))?;
+    }
+    socket.set_nodelay(true)?;
+    net_utils::keepalive::enable(&socket)?;
+    socket.connect(address).await.map(Stream::Tcp)
+}
+
+fn connect_udp(source: Option<IpAddr>, address: SocketAddr) -> io::Result<UdpSocket> {
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = bind_udp(source.unwrap_or(any))?;
+    socket.connect(address)?;
+    UdpSocket::from_std(socket)
+}
+
+fn bind_udp(ip: IpAddr) -> io::Result<std::net::UdpSocket> {
+    let socket = std::net::UdpSocket::bind((ip, 0))?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+/// Relays between a connected socket and a Pod on another node. The proxy's socket reports an error once this has returned.
+async fn relay_udp(socket: UdpSocket, tunnel: Arc<StreamTunnel>, client: IpAddr, pod: SocketAddr) -> io::Result<()> {
+    let reply = |datagram: &[u8]| {
+        // tokio's `try_send` would drop datagrams until the reactor has seen the socket writable. UDP tolerates a failure.
+        let _ = rustix::net::send(&socket, datagram, SendFlags::empty());
+    };
+
+    // The tunnel's flows expire sooner than the proxy's. The next datagram then opens a new one.
+    loop {
+        let first = receive(&socket).await?;
+        let (sender, flow) = tunnel.open_udp(client, pod, reply).ok_or(io::ErrorKind::QuotaExceeded)?;
+        sender.send(&first);
+        drop(first);
+
+        let mut flow = pin!(flow);
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut flow => break,
+                datagram = receive(&socket) => sender.send(&datagram?),
+            }
+        }
+    }
+}
+
+/// Receives a datagram, and holds no buffer while it waits.
+async fn receive(socket: &UdpSocket) -> io::Result<Vec<u8>> {
+    tokio::task::consume_budget().await;
+    loop {
+        socket.readable().await?;
+        let mut buffer = Vec::with_capacity(MAX_DATAGRAM_BYTES);
+        match socket.try_recv_buf(&mut buffer) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            result => return result.map(|_| buffer),
+        }
+    }
+}
+
+/// Uses the host's resolver, which also reads `/etc/hosts`.
+async fn resolve(name: String) -> io::Result<Vec<IpAddr>> {
+    Ok(lookup_host((name, 0)).await?.map(|address| address.ip()).collect())
 }
