@@ -1,25 +1,36 @@
 //! The input of a translation. Objects of busy kinds are reduced to the fields that matter, so that other changes to
 //! them cause no work.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+};
 
 use api_client::ObjectKey;
+use apimachinery::selectors::matches_selector;
 use ingress_config::{Certificate, InvalidCertificate, ProxyStatus};
-use k8s_openapi::api::{
-    core::v1::{Node, Secret, Service},
-    networking::v1::{Ingress, IngressClass},
+use k8s_openapi::{
+    ByteString,
+    api::{
+        core::v1::{ConfigMap, Node, Secret, Service},
+        discovery::v1::EndpointSlice,
+        networking::v1::{Ingress, IngressClass},
+    },
 };
 use kube::{Resource, ResourceExt, api::ObjectMeta};
 
 use crate::{
-    COMPONENT, annotations,
+    COMPONENT, Settings, acme, annotations,
     api::{
-        gateway::{Gateway, GatewayClass, ReferenceGrant},
-        policy::Policy,
-        route::{GrpcRoute, HttpRoute},
+        gateway::{Gateway, GatewayClass, ListenerSet, ReferenceGrant},
+        policy::{BackendTlsPolicy, Policy},
+        route::{GrpcRoute, HttpRoute, TcpRoute, TlsRoute, UdpRoute},
     },
 };
 
+/// Maximum size of the data of a referenced Secret or ConfigMap. A bundle of all public CAs fits.
+pub const MAX_DATA_BYTES: usize = 256 * 1024;
 /// Maximum size of `tls.crt` and `tls.key` together.
 const MAX_CERTIFICATE_BYTES: usize = 64 * 1024;
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
@@ -31,37 +42,64 @@ pub type Store<T> = Arc<BTreeMap<ObjectKey, Arc<T>>>;
 /// The cached state of the cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
+    pub settings: Arc<Settings>,
     pub ingress_classes: Store<IngressClass>,
     pub ingresses: Store<Ingress>,
     /// `None` unless the CRD is installed.
     pub gateway_classes: Option<Store<GatewayClass>>,
+    /// The Gateway API release that the Gateway CRD belongs to.
+    pub gateway_api_version: Option<String>,
     pub gateways: Store<Gateway>,
+    pub listener_sets: Store<ListenerSet>,
     pub http_routes: Store<HttpRoute>,
     pub grpc_routes: Store<GrpcRoute>,
+    pub tls_routes: Store<TlsRoute>,
+    pub tcp_routes: Store<TcpRoute>,
+    pub udp_routes: Store<UdpRoute>,
+    pub backend_tls_policies: Store<BackendTlsPolicy>,
     pub reference_grants: Store<ReferenceGrant>,
     /// By kind.
     pub access_policies: Vec<(&'static str, Store<Policy>)>,
     pub namespace_labels: Store<BTreeMap<String, String>>,
     pub services: Store<ServicePorts>,
+    /// The Services that give Gateways their own addresses. Empty unless a Gateway exists.
+    pub gateway_services: Store<Service>,
+    /// Like `gateway_services`.
+    pub gateway_slices: Store<EndpointSlice>,
+    /// Only those that the node selector matches.
     pub nodes: Store<ProxyNode>,
     pub virtual_ip: Option<String>,
-    /// Only the Secrets that a translation has looked up.
+    /// This and the next two stores cover only the [`Referenced`] objects.
     pub certificates: Store<Result<Certificate, SecretError>>,
+    pub secrets: Store<Result<SecretData, DataTooLarge>>,
+    pub config_maps: Store<Result<BTreeMap<String, String>, DataTooLarge>>,
+    pub acme: Arc<acme::State>,
+}
+
+/// The objects that a translation has looked up. Each has a watch of its own.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Referenced {
+    /// Secrets of which only the certificate is cached.
+    pub certificates: BTreeSet<ObjectKey>,
+    pub secrets: BTreeSet<ObjectKey>,
+    pub config_maps: BTreeSet<ObjectKey>,
 }
 
 /// The parts of a Service that decide whether it is a valid backend.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ServicePorts {
-    pub is_external_name: bool,
+    /// Set only for the type `ExternalName`.
+    pub external_name: Option<String>,
     /// Describes an annotation that restricts access through an ingress controller.
     pub restriction: Option<String>,
-    pub tcp: Vec<TcpPort>,
+    pub tcp: Vec<Port>,
+    pub udp: Vec<Port>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct TcpPort {
+pub struct Port {
     pub name: Option<String>,
-    pub number: i32,
+    pub number: u16,
     pub app_protocol: Option<String>,
 }
 
@@ -69,11 +107,20 @@ impl ServicePorts {
     pub fn of(service: Service) -> Option<Self> {
         let restriction = annotations::service_restriction(service.annotations());
         let spec = service.spec?;
-        let ports = spec.ports.into_iter().flatten();
-        let tcp = ports
-            .filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"))
-            .map(|port| TcpPort { name: port.name, number: port.port, app_protocol: port.app_protocol });
-        Some(Self { is_external_name: spec.type_.as_deref() == Some("ExternalName"), restriction, tcp: tcp.collect() })
+        let is_external = spec.type_.as_deref() == Some("ExternalName");
+        let external_name = is_external.then(|| spec.external_name.unwrap_or_default());
+
+        let mut ports = Self { external_name, restriction, tcp: Vec::new(), udp: Vec::new() };
+        for port in spec.ports.into_iter().flatten() {
+            let list = match port.protocol.as_deref() {
+                None | Some("TCP") => &mut ports.tcp,
+                Some("UDP") => &mut ports.udp,
+                Some(_) => continue,
+            };
+            let Ok(number) = u16::try_from(port.port) else { continue };
+            list.push(Port { name: port.name, number, app_protocol: port.app_protocol });
+        }
+        Some(ports)
     }
 }
 
@@ -82,8 +129,10 @@ impl ServicePorts {
 pub struct ProxyNode {
     /// The external IPs, or the internal IPs if there are none.
     pub ips: Vec<String>,
+    pub internal_ips: Vec<String>,
     pub status: ProxyStatus,
     pub is_control_plane: bool,
+    labels: BTreeMap<String, String>,
 }
 
 impl ProxyNode {
@@ -104,9 +153,18 @@ impl ProxyNode {
         let ips = ["ExternalIP", "InternalIP"].into_iter().map(ips_of).find(|ips| !ips.is_empty())?;
         is_usable.then_some(Self {
             ips,
+            internal_ips: ips_of("InternalIP"),
             status: proxy,
             is_control_plane: node.labels().contains_key(CONTROL_PLANE_LABEL),
+            labels: node.labels().clone(),
         })
+    }
+
+    /// Returns the nodes that are to serve Ingresses and Gateways.
+    pub fn select(nodes: Store<Self>, settings: &Settings) -> Store<Self> {
+        let Some(selector) = &settings.node_selector else { return nodes };
+        let selected = nodes.iter().filter(|(_, node)| matches_selector(Some(selector), &node.labels));
+        Arc::new(selected.map(|(key, node)| (key.clone(), node.clone())).collect())
     }
 }
 
@@ -132,6 +190,35 @@ pub fn certificate_of(secret: &Secret) -> Result<Certificate, SecretError> {
         return Err(SecretError::TooLarge);
     }
     Ok(Certificate::from_pem(chain, key)?)
+}
+
+/// The data of a Secret. `Debug` shows only the keys.
+#[derive(PartialEq)]
+pub struct SecretData(pub BTreeMap<String, ByteString>);
+
+impl fmt::Debug for SecretData {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+/// The data exceeds [`MAX_DATA_BYTES`]. None of it is cached: a CA without its revocation list would admit too much.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DataTooLarge;
+
+pub fn secret_data(secret: Secret) -> Result<SecretData, DataTooLarge> {
+    limited(secret.data, |value| value.0.len()).map(SecretData)
+}
+
+/// `binaryData` is not read.
+pub fn config_map_data(config_map: ConfigMap) -> Result<BTreeMap<String, String>, DataTooLarge> {
+    limited(config_map.data, String::len)
+}
+
+fn limited<V>(data: Option<BTreeMap<String, V>>, size: fn(&V) -> usize) -> Result<BTreeMap<String, V>, DataTooLarge> {
+    let data = data.unwrap_or_default();
+    let bytes: usize = data.iter().map(|(key, value)| key.len() + size(value)).sum();
+    if bytes > MAX_DATA_BYTES { Err(DataTooLarge) } else { Ok(data) }
 }
 
 /// Removes bulky metadata. The controller's own managed fields remain, for [`manages_field`].

@@ -1,20 +1,25 @@
-//! The controller's watches. Gateway API kinds are watched while their CRDs exist, access policies while a Gateway
-//! exists, and a Secret while an object refers to it.
+//! The controller's watches. Gateway API kinds are watched while their CRDs exist, access policies and the Gateways'
+//! own Services while a Gateway exists, and a Secret or ConfigMap while an object refers to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
+    net::IpAddr,
     sync::Arc,
 };
 
 use api_client::ObjectKey;
 use ingress_config::{Certificate, secret};
-use k8s_openapi::api::{
-    core::v1::{ConfigMap, Namespace, Secret},
-    networking::v1::{Ingress, IngressClass},
+use k8s_openapi::{
+    NamespaceResourceScope,
+    api::{
+        core::v1::{ConfigMap, Namespace, Secret, Service},
+        discovery::v1::EndpointSlice,
+        networking::v1::{Ingress, IngressClass},
+    },
 };
 use kube::{
-    Api, Client,
+    Api, Client, Resource, ResourceExt,
     api::{ApiResource, GroupVersionKind},
     runtime::watcher::Config,
 };
@@ -22,16 +27,24 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 use crate::{
+    Settings,
     api::{
         Crd, Object, Spec,
-        gateway::{GatewayClassSpec, GatewaySpec, ReferenceGrantSpec},
-        policy::{ACCESS_POLICY_KINDS, Policy, PolicyKind},
-        route::{GrpcMatch, HttpMatch, RouteSpec},
+        gateway::{GATEWAY_LABEL, GatewayClassSpec, GatewaySpec, ListenerSetSpec, ReferenceGrantSpec},
+        policy::{ACCESS_POLICY_KINDS, BackendTlsPolicySpec, PolicySpec, ResourceKind},
+        route::{GrpcMatch, HttpMatch, RouteSpec, Tcp, Tls, Udp},
     },
     cache::{Cache, OnFailure},
     claim_order,
-    snapshot::{ProxyNode, SecretError, ServicePorts, Snapshot, Store, certificate_of, trimmed},
+    snapshot::{
+        DataTooLarge, ProxyNode, Referenced, SecretData, SecretError, ServicePorts, Snapshot, Store, certificate_of,
+        config_map_data, secret_data, trimmed,
+    },
 };
+
+const BUNDLE_VERSION_ANNOTATION: &str = "gateway.networking.k8s.io/bundle-version";
+/// The versions of the kinds that older releases have only in the experimental channel, in order of preference.
+const GRADUATED_VERSIONS: &[&str] = &["v1", "v1alpha3", "v1alpha2"];
 
 pub struct Watches {
     factory: Factory,
@@ -42,11 +55,15 @@ pub struct Watches {
     http_routes: CustomResources<RouteSpec<HttpMatch>>,
     grpc_routes: CustomResources<RouteSpec<GrpcMatch>>,
     reference_grants: CustomResources<ReferenceGrantSpec>,
-    access_policies: Vec<AccessPolicies>,
+    /// Starts with the Gateway CRD, and outlasts it in order to withdraw statuses.
+    extended_kinds: Option<ExtendedKinds>,
+    gateway_dependents: Option<GatewayDependents>,
     namespace_labels: Cache<BTreeMap<String, String>>,
     services: Cache<ServicePorts>,
     nodes: Cache<ProxyNode>,
-    certificates: BTreeMap<ObjectKey, Cache<Result<Certificate, SecretError>>>,
+    certificates: NamedObjects<Result<Certificate, SecretError>>,
+    secrets: NamedObjects<Result<SecretData, DataTooLarge>>,
+    config_maps: NamedObjects<Result<BTreeMap<String, String>, DataTooLarge>>,
     published: Cache<Secret>,
     stored_claims: Cache<ConfigMap>,
 }
@@ -58,18 +75,21 @@ impl Watches {
         let published = Api::<Secret>::namespaced(factory.client.clone(), secret::NAMESPACE);
         let claims = Api::<ConfigMap>::namespaced(factory.client.clone(), secret::NAMESPACE);
         Self {
-            ingress_classes: factory.all(OnFailure::Block, trimmed),
-            ingresses: factory.all(OnFailure::Block, trimmed),
+            ingress_classes: factory.all(Config::default(), trimmed),
+            ingresses: factory.all(Config::default(), trimmed),
             gateway_classes: CustomResources::start(&factory),
             gateways: CustomResources::start(&factory),
             http_routes: CustomResources::start(&factory),
             grpc_routes: CustomResources::start(&factory),
             reference_grants: CustomResources::start(&factory),
-            access_policies: Vec::new(),
-            namespace_labels: factory.all(OnFailure::Block, |namespace: Namespace| namespace.metadata.labels),
-            services: factory.all(OnFailure::Block, ServicePorts::of),
-            nodes: factory.all(OnFailure::Block, ProxyNode::of),
-            certificates: BTreeMap::new(),
+            extended_kinds: None,
+            gateway_dependents: None,
+            namespace_labels: factory.all(Config::default(), |namespace: Namespace| namespace.metadata.labels),
+            services: factory.all(Config::default(), ServicePorts::of),
+            nodes: factory.all(Config::default(), ProxyNode::of),
+            certificates: NamedObjects(BTreeMap::new()),
+            secrets: NamedObjects(BTreeMap::new()),
+            config_maps: NamedObjects(BTreeMap::new()),
             published: Cache::start(published, Config::default(), OnFailure::Block, &factory.changed, trimmed),
             stored_claims: Cache::start(
                 claims,
@@ -88,60 +108,98 @@ impl Watches {
     }
 
     /// Returns the cached state, or `None` while any watch is unsynced: a partial state would withdraw live routes.
-    pub fn snapshot(&mut self, virtual_ip: Option<std::net::IpAddr>) -> Option<Snapshot> {
+    pub fn snapshot(&mut self, virtual_ip: Option<IpAddr>, settings: Arc<Settings>) -> Option<Snapshot> {
+        // All watches are started before the first unsynced one returns, so that they list concurrently.
         let gateway_classes = self.gateway_classes.sync(&self.factory);
         let gateways = self.gateways.sync(&self.factory);
         let http_routes = self.http_routes.sync(&self.factory);
         let grpc_routes = self.grpc_routes.sync(&self.factory);
         let reference_grants = self.reference_grants.sync(&self.factory);
-        let access_policies = self.sync_access_policies(gateways.as_ref().is_some_and(|all| !all.is_empty()));
+
+        let mut snapshot = Snapshot { gateways: gateways?, ..Snapshot::default() };
+        let extended_kinds = self.sync_extended_kinds(&mut snapshot);
+        self.sync_gateway_dependents(&mut snapshot).and(extended_kinds)?;
+        self.copy_referenced(&mut snapshot)?;
 
         Some(Snapshot {
             ingress_classes: self.ingress_classes.store()?,
             ingresses: self.ingresses.store()?,
-            gateway_classes: self.gateway_classes.objects.is_some().then_some(gateway_classes?),
-            gateways: gateways?,
+            gateway_classes: self.gateway_classes.served_crd().is_some().then_some(gateway_classes?),
+            gateway_api_version: self.gateways.served_crd().and_then(|crd| crd.bundle_version.clone()),
             http_routes: http_routes?,
             grpc_routes: grpc_routes?,
             reference_grants: reference_grants?,
-            access_policies: access_policies?,
             namespace_labels: self.namespace_labels.store()?,
             services: self.services.store()?,
-            nodes: self.nodes.store()?,
+            nodes: ProxyNode::select(self.nodes.store()?, &settings),
             virtual_ip: virtual_ip.map(|ip| ip.to_string()),
-            certificates: self.certificates()?,
+            settings,
+            ..snapshot
         })
     }
 
-    fn sync_access_policies(&mut self, has_gateways: bool) -> Option<Vec<(&'static str, Store<Policy>)>> {
-        if !has_gateways {
-            self.access_policies.clear();
-        } else if self.access_policies.is_empty() {
-            self.access_policies
-                .extend(ACCESS_POLICY_KINDS.iter().map(|kind| AccessPolicies::start(kind, &self.factory)));
+    fn sync_extended_kinds(&mut self, snapshot: &mut Snapshot) -> Option<()> {
+        let factory = &self.factory;
+        if self.gateways.served_crd().is_some() {
+            self.extended_kinds.get_or_insert_with(|| ExtendedKinds::start(factory));
         }
+        let Some(kinds) = &mut self.extended_kinds else { return Some(()) };
 
-        self.access_policies.iter_mut().map(|watch| Some((watch.kind.kind, watch.sync(&self.factory)?))).collect()
+        let listener_sets = kinds.listener_sets.sync(factory);
+        let tls_routes = kinds.tls_routes.sync(factory);
+        let tcp_routes = kinds.tcp_routes.sync(factory);
+        let udp_routes = kinds.udp_routes.sync(factory);
+        let policies = kinds.backend_tls_policies.sync(factory);
+
+        snapshot.listener_sets = listener_sets?;
+        snapshot.tls_routes = tls_routes?;
+        snapshot.tcp_routes = tcp_routes?;
+        snapshot.udp_routes = udp_routes?;
+        // Without a Gateway no policy applies, so a failing list need not stop Ingresses.
+        snapshot.backend_tls_policies = policies.or_else(|| snapshot.gateways.is_empty().then(Store::default))?;
+        Some(())
     }
 
-    fn certificates(&self) -> Option<Store<Result<Certificate, SecretError>>> {
-        let mut certificates = BTreeMap::new();
-        for cache in self.certificates.values() {
-            certificates.extend(cache.store()?.iter().map(|(key, value)| (key.clone(), value.clone())));
+    fn sync_gateway_dependents(&mut self, snapshot: &mut Snapshot) -> Option<()> {
+        if snapshot.gateways.is_empty() {
+            self.gateway_dependents = None;
+            return Some(());
         }
-        Some(Arc::new(certificates))
+
+        let factory = &self.factory;
+        let dependents = self.gateway_dependents.get_or_insert_with(|| GatewayDependents::start(factory));
+        let policies = dependents.access_policies.iter_mut().map(|watch| Some((watch.kind.kind, watch.sync(factory)?)));
+        snapshot.access_policies = policies.collect::<Option<_>>()?;
+        snapshot.gateway_services = dependents.services.store()?;
+        snapshot.gateway_slices = dependents.slices.store()?;
+        Some(())
     }
 
-    /// Waits until the watches of [`Self::set_secrets`] have synced, and returns their certificates.
-    pub async fn synced_certificates(&self) -> Store<Result<Certificate, SecretError>> {
-        loop {
-            if let Some(certificates) = self.certificates() {
-                // The wait may have consumed the notification of another change.
-                self.factory.changed.notify_one();
-                return certificates;
-            }
+    fn copy_referenced(&self, snapshot: &mut Snapshot) -> Option<()> {
+        snapshot.certificates = self.certificates.store()?;
+        snapshot.secrets = self.secrets.store()?;
+        snapshot.config_maps = self.config_maps.store()?;
+        Some(())
+    }
+
+    /// Watches exactly these objects. Returns whether any is new, and was therefore absent from the last snapshot.
+    pub fn set_referenced(&mut self, referenced: &Referenced) -> bool {
+        let Referenced { certificates, secrets, config_maps } = referenced;
+        let has_new = [
+            self.certificates.set(certificates, &self.factory, |secret| Some(certificate_of(&secret))),
+            self.secrets.set(secrets, &self.factory, |secret| Some(secret_data(secret))),
+            self.config_maps.set(config_maps, &self.factory, |config_map| Some(config_map_data(config_map))),
+        ];
+        has_new.contains(&true)
+    }
+
+    /// Waits until the watches of [`Self::set_referenced`] have synced, and puts their objects into `snapshot`.
+    pub async fn sync_referenced(&self, snapshot: &mut Snapshot) {
+        while self.copy_referenced(snapshot).is_none() {
             self.changed().await;
         }
+        // The wait may have consumed the notification of another change.
+        self.factory.changed.notify_one();
     }
 
     /// Returns the Secrets in the namespace of the virtual hosts, or `None` until they have been listed.
@@ -153,20 +211,47 @@ impl Watches {
     pub fn stored_claims(&self) -> Option<Store<ConfigMap>> {
         self.stored_claims.store()
     }
+}
 
-    /// Watches exactly these Secrets. Returns whether any is new, and was therefore absent from the last snapshot.
-    pub fn set_secrets(&mut self, keys: &BTreeSet<ObjectKey>) -> bool {
-        self.certificates.retain(|key, _| keys.contains(key));
-        let has_new = self.certificates.len() < keys.len();
+/// The Gateway API kinds beyond HTTP and gRPC routing.
+struct ExtendedKinds {
+    listener_sets: CustomResources<ListenerSetSpec>,
+    tls_routes: CustomResources<RouteSpec<Tls>>,
+    tcp_routes: CustomResources<RouteSpec<Tcp>>,
+    udp_routes: CustomResources<RouteSpec<Udp>>,
+    backend_tls_policies: CustomResources<BackendTlsPolicySpec>,
+}
 
-        for key in keys {
-            self.certificates.entry(key.clone()).or_insert_with(|| {
-                let api = Api::<Secret>::namespaced(self.factory.client.clone(), &key.namespace);
-                let project = |secret: Secret| Some(certificate_of(&secret));
-                Cache::start(api, by_name(&key.name), OnFailure::AssumeEmpty, &self.factory.changed, project)
-            });
+impl ExtendedKinds {
+    fn start(factory: &Factory) -> Self {
+        let versions = Versions::OneOf(GRADUATED_VERSIONS);
+        Self {
+            listener_sets: CustomResources::start(factory),
+            tls_routes: CustomResources::in_versions(factory, versions, OnFailure::AssumeEmpty),
+            tcp_routes: CustomResources::in_versions(factory, versions, OnFailure::AssumeEmpty),
+            udp_routes: CustomResources::in_versions(factory, versions, OnFailure::AssumeEmpty),
+            // Policies that cannot be listed never count as absent, because their backends would get cleartext.
+            backend_tls_policies: CustomResources::in_versions(factory, versions, OnFailure::Block),
         }
-        has_new
+    }
+}
+
+/// The objects that matter only while a Gateway exists.
+struct GatewayDependents {
+    access_policies: Vec<CustomResources<PolicySpec>>,
+    services: Cache<Service>,
+    slices: Cache<EndpointSlice>,
+}
+
+impl GatewayDependents {
+    fn start(factory: &Factory) -> Self {
+        // Policies that cannot be listed never count as absent, because that would open their targets.
+        let policies = |kind: &ResourceKind| CustomResources::of_kind(factory, *kind, Versions::Any, OnFailure::Block);
+        Self {
+            access_policies: ACCESS_POLICY_KINDS.iter().map(policies).collect(),
+            services: factory.all(Config::default().labels(GATEWAY_LABEL), trimmed),
+            slices: factory.all(Config::default().labels(GATEWAY_LABEL), trimmed),
+        }
     }
 }
 
@@ -177,12 +262,12 @@ struct Factory {
 }
 
 impl Factory {
-    fn all<K, T>(&self, on_failure: OnFailure, project: fn(K) -> Option<T>) -> Cache<T>
+    fn all<K, T>(&self, config: Config, project: fn(K) -> Option<T>) -> Cache<T>
     where
         K: api_client::Object,
         T: PartialEq + Send + Sync + 'static,
     {
-        Cache::start(Api::all(self.client.clone()), Config::default(), on_failure, &self.changed, project)
+        Cache::start(Api::all(self.client.clone()), config, OnFailure::Block, &self.changed, project)
     }
 }
 
@@ -190,11 +275,83 @@ fn by_name(name: &str) -> Config {
     Config::default().fields(&format!("metadata.name={name}"))
 }
 
+/// Single objects, each with a watch of its own.
+struct NamedObjects<T>(BTreeMap<ObjectKey, Cache<T>>);
+
+impl<T: PartialEq + Send + Sync + 'static> NamedObjects<T> {
+    /// Watches exactly `keys`, and returns whether any is new.
+    fn set<K>(&mut self, keys: &BTreeSet<ObjectKey>, factory: &Factory, project: fn(K) -> Option<T>) -> bool
+    where
+        K: api_client::Object + Resource<Scope = NamespaceResourceScope>,
+    {
+        self.0.retain(|key, _| keys.contains(key));
+        let has_new = self.0.len() < keys.len();
+
+        for key in keys {
+            self.0.entry(key.clone()).or_insert_with(|| {
+                let api = Api::<K>::namespaced(factory.client.clone(), &key.namespace);
+                Cache::start(api, by_name(&key.name), OnFailure::AssumeEmpty, &factory.changed, project)
+            });
+        }
+        has_new
+    }
+
+    /// Returns the objects once all watches have synced.
+    fn store(&self) -> Option<Store<T>> {
+        let mut objects = BTreeMap::new();
+        for cache in self.0.values() {
+            objects.extend(cache.store()?.iter().map(|(key, value)| (key.clone(), value.clone())));
+        }
+        Some(Arc::new(objects))
+    }
+}
+
+/// The versions in which the controller can read a kind.
+#[derive(Clone, Copy)]
+enum Versions {
+    Only(&'static str),
+    /// In order of preference.
+    OneOf(&'static [&'static str]),
+    Any,
+}
+
+impl Versions {
+    fn choose(self, served: &[String]) -> Option<&String> {
+        let find = |wanted: &str| served.iter().find(|version| *version == wanted);
+        match self {
+            Self::Only(version) => find(version),
+            Self::OneOf(versions) => versions.iter().copied().find_map(find),
+            Self::Any => served.first(),
+        }
+    }
+}
+
+#[derive(PartialEq)]
+struct CrdInfo {
+    /// Reveals a CRD that was re-created between two snapshots.
+    uid: Option<String>,
+    served_versions: Vec<String>,
+    bundle_version: Option<String>,
+}
+
+impl CrdInfo {
+    fn of(crd: &Crd) -> Self {
+        Self {
+            uid: crd.uid(),
+            served_versions: crd.served_versions().map(str::to_owned).collect(),
+            bundle_version: crd.annotations().get(BUNDLE_VERSION_ANNOTATION).cloned(),
+        }
+    }
+}
+
 /// The objects of a kind whose CRD can come and go.
 struct CustomResources<S> {
-    /// The UID of the CRD while it is served. The UID reveals a CRD that was re-created between two snapshots.
-    crd: Cache<String>,
-    objects: Option<(Arc<String>, Cache<Object<S>>)>,
+    kind: ResourceKind,
+    versions: Versions,
+    on_failure: OnFailure,
+    crd: Cache<CrdInfo>,
+    /// Present while the CRD serves one of `versions`.
+    objects: Option<(Arc<CrdInfo>, Cache<Object<S>>)>,
 }
 
 impl<S> CustomResources<S>
@@ -202,51 +359,53 @@ where
     S: Spec + Clone + Debug + Default + PartialEq + DeserializeOwned + Send + Sync + 'static,
 {
     fn start(factory: &Factory) -> Self {
-        let api = Api::all(factory.client.clone());
-        let config = by_name(&format!("{}.{}", S::PLURAL, S::GROUP));
-        let served_uid =
-            |crd: Crd| crd.metadata.uid.clone().filter(|_| crd.served_versions().any(|it| it == S::VERSION));
-        Self { crd: Cache::start(api, config, OnFailure::Block, &factory.changed, served_uid), objects: None }
+        Self::in_versions(factory, Versions::Only(S::VERSION), OnFailure::AssumeEmpty)
+    }
+
+    fn in_versions(factory: &Factory, versions: Versions, on_failure: OnFailure) -> Self {
+        Self::of_kind(factory, ResourceKind { group: S::GROUP, kind: S::KIND, plural: S::PLURAL }, versions, on_failure)
+    }
+
+    fn of_kind(factory: &Factory, kind: ResourceKind, versions: Versions, on_failure: OnFailure) -> Self {
+        let crd = factory.all(by_name(&format!("{}.{}", kind.plural, kind.group)), |crd| Some(CrdInfo::of(&crd)));
+        Self { kind, versions, on_failure, crd, objects: None }
+    }
+
+    /// Returns the CRD as of the last [`Self::sync`], if its objects are watched.
+    fn served_crd(&self) -> Option<&CrdInfo> {
+        self.objects.as_ref().map(|(crd, _)| &**crd)
     }
 
     /// Starts or stops the watch of the objects, and returns them once they are synced.
     fn sync(&mut self, factory: &Factory) -> Option<Store<Object<S>>> {
-        let uid = self.crd.store()?.values().next().cloned();
-        if self.objects.as_ref().map(|(uid, _)| uid) != uid.as_ref() {
-            tracing::info!(kind = S::KIND, installed = uid.is_some(), "Gateway API CRD changed");
-            self.objects = uid.map(|uid| (uid, factory.all(OnFailure::AssumeEmpty, trimmed)));
-        }
-        self.objects.as_ref().map_or_else(|| Some(Store::default()), |(_, cache)| cache.store())
-    }
-}
-
-/// The policies of one kind, in any version that its CRD serves.
-struct AccessPolicies {
-    kind: &'static PolicyKind,
-    /// The first served version.
-    crd: Cache<String>,
-    objects: Option<(Arc<String>, Cache<Policy>)>,
-}
-
-impl AccessPolicies {
-    fn start(kind: &'static PolicyKind, factory: &Factory) -> Self {
-        let api = Api::all(factory.client.clone());
-        let config = by_name(&format!("{}.{}", kind.plural, kind.group));
-        let version = |crd: Crd| crd.served_versions().next().map(str::to_owned);
-        Self { kind, crd: Cache::start(api, config, OnFailure::Block, &factory.changed, version), objects: None }
-    }
-
-    /// Policies that cannot be listed never count as absent, because that would open their targets.
-    fn sync(&mut self, factory: &Factory) -> Option<Store<Policy>> {
-        let version = self.crd.store()?.values().next().cloned();
-        if self.objects.as_ref().map(|(version, _)| version) != version.as_ref() {
-            self.objects = version.map(|version| {
-                let kind = GroupVersionKind::gvk(self.kind.group, &version, self.kind.kind);
-                let resource = ApiResource::from_gvk_with_plural(&kind, self.kind.plural);
-                let events = api_client::dynamic_watcher::<Policy>(factory.client.clone(), &resource);
-                (version, Cache::from_events(events, OnFailure::Block, &factory.changed, trimmed))
+        let crds = self.crd.store()?;
+        let served = crds.values().find_map(|crd| Some((crd, self.versions.choose(&crd.served_versions)?)));
+        if self.served_crd() != served.map(|(crd, _)| &**crd) {
+            let ResourceKind { group, kind, plural } = self.kind;
+            tracing::info!(kind, installed = served.is_some(), "Gateway API CRD changed");
+            self.objects = served.map(|(crd, version)| {
+                let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), plural);
+                let events = api_client::dynamic_watcher::<Object<S>>(factory.client.clone(), &resource);
+                (crd.clone(), Cache::from_events(events, self.on_failure, &factory.changed, trimmed))
             });
         }
         self.objects.as_ref().map_or_else(|| Some(Store::default()), |(_, cache)| cache.store())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newest_known_version_is_chosen() {
+        let choose = |served: &[&str]| {
+            let served: Vec<_> = served.iter().map(|version| (*version).to_owned()).collect();
+            Versions::OneOf(GRADUATED_VERSIONS).choose(&served).cloned()
+        };
+
+        assert_eq!(choose(&["v1alpha2", "v1alpha3", "v1"]).as_deref(), Some("v1"));
+        assert_eq!(choose(&["v2", "v1alpha2"]).as_deref(), Some("v1alpha2"));
+        assert_eq!(choose(&["v2"]), None);
     }
 }

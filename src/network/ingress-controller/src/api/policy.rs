@@ -1,26 +1,27 @@
-//! The policies with which other Gateway API implementations restrict access to a Gateway or a route.
+//! BackendTLSPolicy, and the policies with which other Gateway API implementations restrict access to a Gateway or a route.
 
 use std::collections::BTreeMap;
 
 use kube::api::ObjectMeta;
 use serde::Deserialize;
+use serde_json::{Map, Value};
 
-use super::{Object, Spec, gateway::Reference};
+use super::{Object, Spec, Unsupported, gateway::Reference};
 
-/// The resource of one kind of policy.
-#[derive(Debug)]
-pub struct PolicyKind {
+/// The names of a custom resource.
+#[derive(Debug, Clone, Copy)]
+pub struct ResourceKind {
     pub group: &'static str,
     pub kind: &'static str,
     pub plural: &'static str,
 }
 
 /// The ClusterRole `coracle:ingress-controller` must allow watching each of these.
-pub const ACCESS_POLICY_KINDS: &[PolicyKind] = &[
-    PolicyKind { group: "gateway.envoyproxy.io", kind: "SecurityPolicy", plural: "securitypolicies" },
-    PolicyKind { group: "gateway.nginx.org", kind: "SnippetsPolicy", plural: "snippetspolicies" },
-    PolicyKind { group: "kuadrant.io", kind: "AuthPolicy", plural: "authpolicies" },
-    PolicyKind { group: "security.istio.io", kind: "AuthorizationPolicy", plural: "authorizationpolicies" },
+pub const ACCESS_POLICY_KINDS: &[ResourceKind] = &[
+    ResourceKind { group: "gateway.envoyproxy.io", kind: "SecurityPolicy", plural: "securitypolicies" },
+    ResourceKind { group: "gateway.nginx.org", kind: "SnippetsPolicy", plural: "snippetspolicies" },
+    ResourceKind { group: "kuadrant.io", kind: "AuthPolicy", plural: "authpolicies" },
+    ResourceKind { group: "security.istio.io", kind: "AuthorizationPolicy", plural: "authorizationpolicies" },
 ];
 
 pub type Policy = Object<PolicySpec>;
@@ -41,7 +42,7 @@ struct TargetSelector {
     match_labels: BTreeMap<String, String>,
 }
 
-/// These names appear only in log messages. A [`PolicyKind`] selects the resource.
+/// These names appear only in log messages. A [`ResourceKind`] selects the resource.
 impl Spec for PolicySpec {
     const KIND: &str = "Policy";
     const PLURAL: &str = "policies";
@@ -63,4 +64,61 @@ impl Policy {
         self.spec.target_ref.iter().chain(&self.spec.target_refs).any(is_named)
             || self.spec.target_selectors.iter().any(is_selected)
     }
+}
+
+pub type BackendTlsPolicy = Object<BackendTlsPolicySpec>;
+
+/// `target_ref` and the aliases are the field names of `v1alpha2`.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BackendTlsPolicySpec {
+    target_ref: Option<PolicyTarget>,
+    target_refs: Vec<PolicyTarget>,
+    #[serde(alias = "tls")]
+    pub validation: BackendValidation,
+    pub options: Map<String, Value>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+impl Spec for BackendTlsPolicySpec {
+    const KIND: &str = "BackendTLSPolicy";
+    const PLURAL: &str = "backendtlspolicies";
+}
+
+impl BackendTlsPolicySpec {
+    pub fn targets(&self) -> impl Iterator<Item = &PolicyTarget> {
+        self.target_ref.iter().chain(&self.target_refs)
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PolicyTarget {
+    #[serde(flatten)]
+    pub object: Reference,
+    /// For a Service, the name of a port.
+    pub section_name: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BackendValidation {
+    #[serde(alias = "caCertRefs")]
+    pub ca_certificate_refs: Vec<Reference>,
+    #[serde(rename = "wellKnownCACertificates", alias = "wellKnownCACerts")]
+    pub well_known_ca_certificates: String,
+    pub hostname: String,
+    pub subject_alt_names: Vec<SubjectAltName>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+/// A union, in which `type` names the field that is set.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct SubjectAltName {
+    pub r#type: String,
+    pub hostname: String,
+    pub uri: String,
 }

@@ -1,4 +1,4 @@
-//! HTTPRoute and GRPCRoute, which differ only in their matches.
+//! The route kinds, which share one type. They differ in their matches, and in the fields that their CRDs allow.
 
 use ingress_config::Header;
 use serde::{Deserialize, Serialize};
@@ -7,6 +7,9 @@ use super::{Object, Spec, Unsupported, gateway::Reference};
 
 pub type HttpRoute = Object<RouteSpec<HttpMatch>>;
 pub type GrpcRoute = Object<RouteSpec<GrpcMatch>>;
+pub type TlsRoute = Object<RouteSpec<Tls>>;
+pub type TcpRoute = Object<RouteSpec<Tcp>>;
+pub type UdpRoute = Object<RouteSpec<Udp>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase", bound(deserialize = "M: Default + Deserialize<'de>"))]
@@ -26,6 +29,33 @@ impl Spec for RouteSpec<HttpMatch> {
 impl Spec for RouteSpec<GrpcMatch> {
     const KIND: &str = "GRPCRoute";
     const PLURAL: &str = "grpcroutes";
+}
+
+/// Stands in for the match of a TLSRoute, whose rules have none.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct Tls;
+
+impl Spec for RouteSpec<Tls> {
+    const KIND: &str = "TLSRoute";
+    const PLURAL: &str = "tlsroutes";
+}
+
+/// Stands in for the match of a TCPRoute, whose rules have none.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct Tcp;
+
+impl Spec for RouteSpec<Tcp> {
+    const KIND: &str = "TCPRoute";
+    const PLURAL: &str = "tcproutes";
+}
+
+/// Stands in for the match of a UDPRoute, whose rules have none.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct Udp;
+
+impl Spec for RouteSpec<Udp> {
+    const KIND: &str = "UDPRoute";
+    const PLURAL: &str = "udproutes";
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -52,6 +82,8 @@ pub struct Rule<M> {
     pub filters: Vec<Filter>,
     pub backend_refs: Vec<BackendRef>,
     pub timeouts: Timeouts,
+    pub retry: Option<Retry>,
+    pub session_persistence: Option<SessionPersistence>,
     #[serde(flatten)]
     pub unsupported: Unsupported,
 }
@@ -109,6 +141,8 @@ pub struct Filter {
     pub response_header_modifier: HeaderFilter,
     pub request_redirect: RedirectFilter,
     pub url_rewrite: RewriteFilter,
+    pub request_mirror: MirrorFilter,
+    pub cors: CorsFilter,
     pub extension_ref: Reference,
 }
 
@@ -183,6 +217,66 @@ pub struct BackendRef {
 pub struct Timeouts {
     pub request: Option<String>,
     pub backend_request: Option<String>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct MirrorFilter {
+    pub backend_ref: BackendRef,
+    pub percent: Option<u32>,
+    pub fraction: Option<Fraction>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct Fraction {
+    pub numerator: u32,
+    pub denominator: Option<u32>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct CorsFilter {
+    pub allow_origins: Vec<String>,
+    pub allow_methods: Vec<String>,
+    pub allow_headers: Vec<String>,
+    pub expose_headers: Vec<String>,
+    pub allow_credentials: bool,
+    pub max_age: Option<u32>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Retry {
+    /// Signed and wide, like `attempts`, because not every release's CRD bounds the values.
+    pub codes: Vec<i64>,
+    pub attempts: Option<i64>,
+    pub backoff: Option<String>,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct SessionPersistence {
+    pub session_name: Option<String>,
+    pub r#type: Option<String>,
+    pub absolute_timeout: Option<String>,
+    pub cookie_config: CookieConfig,
+    #[serde(flatten)]
+    pub unsupported: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct CookieConfig {
+    pub lifetime_type: Option<String>,
     #[serde(flatten)]
     pub unsupported: Unsupported,
 }

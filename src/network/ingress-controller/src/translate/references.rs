@@ -1,23 +1,35 @@
-//! Resolves references to Services, Secrets and namespaces, and from policies.
+//! Resolves references to Services, Secrets, ConfigMaps and namespaces, and from policies.
 
-use std::{cell::RefCell, collections::BTreeSet};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use api_client::ObjectKey;
 use apimachinery::{names, selectors::matches_selector};
-use ingress_config::{BackendProtocol, Certificate, ServicePort};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use base64::{Engine, prelude::BASE64_STANDARD};
+use ingress_config::{BackendProtocol, Certificate, ServiceBackend, ServicePort};
+use k8s_openapi::{ByteString, apimachinery::pkg::apis::meta::v1::LabelSelector};
 use kube::{Resource, ResourceExt};
+use rustls::{
+    RootCertStore,
+    pki_types::{CertificateDer, pem::PemObject},
+};
 
 use super::{Problem, source::Source};
 use crate::{
-    annotations,
+    Settings, annotations,
     api::{GROUP, gateway::Reference},
-    snapshot::{SecretError, Snapshot},
+    snapshot::{DataTooLarge, MAX_DATA_BYTES, Port, Referenced, SecretError, Snapshot},
 };
+
+const CA_KEY: &str = "ca.crt";
+/// The length of a line of PEM (RFC 7468), before base64.
+const PEM_LINE_BYTES: usize = 48;
 
 pub struct References<'a> {
     snapshot: &'a Snapshot,
-    secrets: RefCell<BTreeSet<ObjectKey>>,
+    referenced: RefCell<Referenced>,
 }
 
 /// The reason that a Service port cannot be a backend.
@@ -25,9 +37,9 @@ pub struct References<'a> {
 pub enum BackendError {
     #[error("Service {0} does not exist")]
     NoService(ObjectKey),
-    #[error("Service {0} has no TCP port {1}")]
+    #[error("Service {0} has no {1}")]
     NoPort(ObjectKey, String),
-    #[error("Service {0} has type ExternalName, which is not supported as a backend")]
+    #[error("Service {0} has type ExternalName, which is not enabled for backends")]
     ExternalName(ObjectKey),
     #[error("Service {0} has the unsupported appProtocol {1:?}")]
     AppProtocol(ObjectKey, String),
@@ -41,43 +53,142 @@ pub struct CertificateError<'a> {
     cause: &'a SecretError,
 }
 
+/// The kind of object that holds CA certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CaSource {
+    ConfigMap,
+    Secret,
+}
+
+/// The reason that an object has no usable CA certificates.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to load the CA certificates in {kind:?} {key}: {cause}")]
+pub struct CaError {
+    kind: CaSource,
+    key: ObjectKey,
+    cause: InvalidCa,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InvalidCa {
+    #[error("it does not exist")]
+    NotFound,
+    #[error("its data exceeds the limit of {MAX_DATA_BYTES} bytes")]
+    TooLarge,
+    #[error("it has no key {CA_KEY}")]
+    MissingKey,
+    #[error("{CA_KEY} does not contain valid PEM certificates")]
+    Malformed,
+}
+
 impl<'a> References<'a> {
     pub fn new(snapshot: &'a Snapshot) -> Self {
-        Self { snapshot, secrets: RefCell::default() }
+        Self { snapshot, referenced: RefCell::default() }
     }
 
-    /// Returns the Secrets that [`Self::certificate`] has looked up.
-    pub fn into_secrets(self) -> BTreeSet<ObjectKey> {
-        self.secrets.into_inner()
+    pub fn snapshot(&self) -> &'a Snapshot {
+        self.snapshot
+    }
+
+    pub fn settings(&self) -> &'a Settings {
+        &self.snapshot.settings
+    }
+
+    /// Returns the Secrets and ConfigMaps that were looked up.
+    pub fn into_referenced(self) -> Referenced {
+        self.referenced.into_inner()
     }
 
     /// Returns a Secret's certificate, and records the Secret as one to watch.
     pub fn certificate(&self, key: &ObjectKey) -> Result<&'a Certificate, CertificateError<'a>> {
-        // The key ends up in a URL and a field selector.
-        if names::is_dns1123_label(&key.namespace).is_empty() && names::is_dns1123_subdomain(&key.name).is_empty() {
-            self.secrets.borrow_mut().insert(key.clone());
-        }
+        record(&mut self.referenced.borrow_mut().certificates, key);
 
         let result =
             self.snapshot.certificates.get(key).map_or(Err(&SecretError::NotFound), |result| (**result).as_ref());
         result.map_err(|cause| CertificateError { key: key.clone(), cause })
     }
 
-    /// Checks a Service's port and returns its protocol.
-    pub fn backend_protocol(&self, key: &ObjectKey, port: &ServicePort) -> Result<BackendProtocol, BackendError> {
+    /// Returns a Secret's data unless it exceeds [`MAX_DATA_BYTES`], and records the Secret as one to watch.
+    pub fn secret(&self, key: &ObjectKey) -> Option<&'a BTreeMap<String, ByteString>> {
+        self.secret_entry(key)?.ok()
+    }
+
+    fn secret_entry(&self, key: &ObjectKey) -> Option<Result<&'a BTreeMap<String, ByteString>, &'a DataTooLarge>> {
+        record(&mut self.referenced.borrow_mut().secrets, key);
+        Some((**self.snapshot.secrets.get(key)?).as_ref().map(|data| &data.0))
+    }
+
+    fn config_map_entry(&self, key: &ObjectKey) -> Option<Result<&'a BTreeMap<String, String>, &'a DataTooLarge>> {
+        record(&mut self.referenced.borrow_mut().config_maps, key);
+        Some((**self.snapshot.config_maps.get(key)?).as_ref())
+    }
+
+    /// Returns the certificates in an object's `ca.crt` as PEM, and records the object as one to watch.
+    pub fn ca_bundle(&self, kind: CaSource, key: &ObjectKey) -> Result<String, CaError> {
+        let entry = match kind {
+            CaSource::ConfigMap => {
+                self.config_map_entry(key).map(|data| data.map(|data| data.get(CA_KEY).map(String::as_bytes)))
+            }
+            CaSource::Secret => {
+                self.secret_entry(key).map(|data| data.map(|data| data.get(CA_KEY).map(|pem| pem.0.as_slice())))
+            }
+        };
+        let bundle = match entry {
+            None => Err(InvalidCa::NotFound),
+            Some(Err(DataTooLarge)) => Err(InvalidCa::TooLarge),
+            Some(Ok(None)) => Err(InvalidCa::MissingKey),
+            Some(Ok(Some(pem))) => extract_certificates(pem).ok_or(InvalidCa::Malformed),
+        };
+        bundle.map_err(|cause| CaError { kind, key: key.clone(), cause })
+    }
+
+    /// Resolves a Service's port for HTTP, with the protocol that its `appProtocol` names.
+    pub fn service_backend(&self, key: &ObjectKey, port: &ServicePort) -> Result<ServiceBackend, BackendError> {
+        let (backend, port) = self.backend(key, port, BackendProtocol::Http)?;
+        let app_protocol = port.and_then(|port| port.app_protocol.as_deref());
+        let protocol = BackendProtocol::from_app_protocol(app_protocol)
+            .ok_or_else(|| BackendError::AppProtocol(key.clone(), app_protocol.unwrap_or_default().to_owned()))?;
+        Ok(ServiceBackend { protocol, ..backend })
+    }
+
+    /// Resolves a Service's TCP port, whatever its `appProtocol`.
+    pub fn tcp_backend(&self, key: &ObjectKey, port: &ServicePort) -> Result<ServiceBackend, BackendError> {
+        Ok(self.backend(key, port, BackendProtocol::Http)?.0)
+    }
+
+    /// Like [`Self::tcp_backend`], for a UDP port.
+    pub fn udp_backend(&self, key: &ObjectKey, port: &ServicePort) -> Result<ServiceBackend, BackendError> {
+        Ok(self.backend(key, port, BackendProtocol::Udp)?.0)
+    }
+
+    /// Also returns the entry of `spec.ports`, which an ExternalName Service does not need for a port number.
+    fn backend(
+        &self,
+        key: &ObjectKey,
+        port: &ServicePort,
+        protocol: BackendProtocol,
+    ) -> Result<(ServiceBackend, Option<&'a Port>), BackendError> {
         let service = self.snapshot.services.get(key).ok_or_else(|| BackendError::NoService(key.clone()))?;
-        if service.is_external_name {
+        if service.external_name.is_some() && !self.settings().allows_external_names {
             return Err(BackendError::ExternalName(key.clone()));
         }
 
-        let mut ports = service.tcp.iter();
-        let (found, label) = match port {
-            ServicePort::Number(number) => (ports.find(|port| port.number == i32::from(*number)), number.to_string()),
-            ServicePort::Name(name) => (ports.find(|port| port.name.as_ref() == Some(name)), format!("{name:?}")),
+        let (transport, entries) =
+            if protocol == BackendProtocol::Udp { ("UDP", &service.udp) } else { ("TCP", &service.tcp) };
+        let entry = entries.iter().find(|entry| match port {
+            ServicePort::Number(number) => entry.number == *number,
+            ServicePort::Name(name) => entry.name.as_ref() == Some(name),
+        });
+        let missing = |label: String| BackendError::NoPort(key.clone(), format!("{transport} port {label}"));
+        let port = match (entry, port, service.external_name.is_some()) {
+            (Some(entry), _, true) => ServicePort::Number(entry.number),
+            (Some(_), _, false) | (None, ServicePort::Number(1..), true) => port.clone(),
+            (None, ServicePort::Number(number), _) => return Err(missing(number.to_string())),
+            (None, ServicePort::Name(name), _) => return Err(missing(format!("{name:?}"))),
         };
-        let app_protocol = found.ok_or_else(|| BackendError::NoPort(key.clone(), label))?.app_protocol.as_deref();
-        BackendProtocol::from_app_protocol(app_protocol)
-            .ok_or_else(|| BackendError::AppProtocol(key.clone(), app_protocol.unwrap_or_default().to_owned()))
+
+        let backend = ServiceBackend::new(key.namespace.clone(), key.name.clone(), port, protocol);
+        Ok((ServiceBackend { external_name: service.external_name.clone(), ..backend }, entry))
     }
 
     /// Reports an access restriction on a backend Service, which must then get no requests.
@@ -130,4 +241,28 @@ impl<'a> References<'a> {
         let labels = self.snapshot.namespace_labels.get(&ObjectKey::new("", namespace));
         labels.is_some_and(|labels| matches_selector(selector, labels))
     }
+}
+
+/// Omits an invalid key, because it would end up in a URL and a field selector.
+fn record(keys: &mut BTreeSet<ObjectKey>, key: &ObjectKey) {
+    if names::is_dns1123_label(&key.namespace).is_empty() && names::is_dns1123_subdomain(&key.name).is_empty() {
+        keys.insert(key.clone());
+    }
+}
+
+/// Encodes the certificates again, so that a private key in the same file is not published. Returns `None` if there is no
+/// certificate, or if one cannot be a trust anchor.
+fn extract_certificates(pem: &[u8]) -> Option<String> {
+    let mut bundle = String::new();
+    for certificate in CertificateDer::pem_slice_iter(pem) {
+        let certificate = certificate.ok()?;
+        bundle.push_str("-----BEGIN CERTIFICATE-----\n");
+        for line in certificate.chunks(PEM_LINE_BYTES) {
+            BASE64_STANDARD.encode_string(line, &mut bundle);
+            bundle.push('\n');
+        }
+        bundle.push_str("-----END CERTIFICATE-----\n");
+        RootCertStore::empty().add(certificate).ok()?;
+    }
+    (!bundle.is_empty()).then_some(bundle)
 }

@@ -1,26 +1,37 @@
 //! Tests of the translation, on an in-memory cluster that applies its writes.
 
+mod acme;
+mod backend_tls;
 mod claim_order;
 mod gateway;
+mod gateway_service;
 mod ingress;
+mod listener_set;
+mod listeners;
+mod nginx;
 mod ownership;
 mod properties;
+mod references;
 mod restrictions;
 mod route;
+mod solver;
+mod stream_routes;
+mod traffic;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::LazyLock};
 
+use api_client::ObjectKey;
 use ingress_config::{Certificate, Match, PathMatch, Route, ValueMatch, compile_regex};
 use k8s_openapi::{ByteString, api::core::v1::Namespace};
-use kube::Resource;
+use kube::{Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    COMPONENT,
-    api::items,
-    snapshot::{ProxyNode, ServicePorts, Store, certificate_of, trimmed},
+    COMPONENT, Settings,
+    api::{gateway::GATEWAY_LABEL, items},
+    snapshot::{ProxyNode, ServicePorts, Store, certificate_of, config_map_data, secret_data, trimmed},
     writes::Action,
 };
 
@@ -47,13 +58,23 @@ struct Cluster {
     /// Advances by a second for each new object and each reconcile.
     clock: i64,
     enabled: bool,
+    settings: Settings,
+    acme: Arc<crate::acme::State>,
+    gateway_api_version: Option<String>,
 }
 
 impl Cluster {
     /// A cluster with the Gateway API CRDs, a node that serves ports 80 and 443, and in each of the namespaces `a` and
     /// `b` the Services `one`, `two` and `three`.
     fn new() -> Self {
-        let mut cluster = Self { objects: BTreeMap::new(), clock: 0, enabled: true };
+        let mut cluster = Self {
+            objects: BTreeMap::new(),
+            clock: 0,
+            enabled: true,
+            settings: Settings::default(),
+            acme: Arc::default(),
+            gateway_api_version: Some("v1.6.1".to_owned()),
+        };
         cluster.node("n1", "10.0.0.1", "{80: {hostPort: 80}, 443: {hostPort: 443}}");
         for namespace in ["a", "b"] {
             cluster.add("Namespace", namespace, "{}")["metadata"]["labels"] = json!({"team": namespace});
@@ -75,8 +96,10 @@ impl Cluster {
 
     fn insert(&mut self, kind: &str, key: ObjectKey, mut object: Value) -> &mut Value {
         let namespace = Some(&key.namespace).filter(|namespace| !namespace.is_empty());
-        let metadata =
-            json!({"name": key.name, "namespace": namespace, "generation": 1, "creationTimestamp": self.tick()});
+        let metadata = json!({
+            "name": key.name, "namespace": namespace, "uid": format!("{kind}/{key}"),
+            "generation": 1, "creationTimestamp": self.tick(),
+        });
         json_patch::merge(&mut object, &json!({"metadata": metadata}));
         self.objects.entry((kind.to_owned(), key)).insert_entry(object).into_mut()
     }
@@ -98,6 +121,16 @@ impl Cluster {
         let encode = |text: &str| ByteString(text.into());
         let data = json!({"tls.crt": encode(chain), "tls.key": encode(private_key), "password": encode("hunter2")});
         self.insert("Secret", key(name), json!({"data": data}))
+    }
+
+    fn opaque_secret(&mut self, name: &str, data: &[(&str, &str)]) -> &mut Value {
+        let data: BTreeMap<_, _> = data.iter().map(|(key, value)| (key, ByteString(value.as_bytes().into()))).collect();
+        self.insert("Secret", key(name), json!({"data": data}))
+    }
+
+    fn config_map(&mut self, name: &str, data: &[(&str, &str)]) -> &mut Value {
+        let data: BTreeMap<_, _> = data.iter().copied().collect();
+        self.insert("ConfigMap", key(name), json!({"data": data}))
     }
 
     /// Adds an Ingress with a `Prefix` path for each `(host, path, service)`.
@@ -131,26 +164,38 @@ impl Cluster {
 
     fn snapshot(&self) -> Snapshot {
         Snapshot {
+            settings: Arc::new(self.settings.clone()),
             ingress_classes: self.store(trimmed),
             ingresses: self.store(trimmed),
             gateway_classes: Some(self.store(trimmed)),
+            gateway_api_version: self.gateway_api_version.clone(),
             gateways: self.store(trimmed),
+            listener_sets: self.store(trimmed),
+            tls_routes: self.store(trimmed),
+            tcp_routes: self.store(trimmed),
+            udp_routes: self.store(trimmed),
+            backend_tls_policies: self.store(trimmed),
             http_routes: self.store(trimmed),
             grpc_routes: self.store(trimmed),
             reference_grants: self.store(trimmed),
             access_policies: vec![("Policy", self.store(trimmed))],
             namespace_labels: self.store(|namespace: Namespace| namespace.metadata.labels),
             services: self.store(ServicePorts::of),
-            nodes: self.store(ProxyNode::of),
+            gateway_services: self.store(with_gateway_label),
+            gateway_slices: self.store(with_gateway_label),
+            nodes: ProxyNode::select(self.store(ProxyNode::of), &self.settings),
             virtual_ip: Some("10.0.0.200".to_owned()),
             certificates: self.store(|secret| Some(certificate_of(&secret))),
+            secrets: self.store(|secret| Some(secret_data(secret))),
+            config_maps: self.store(|config_map| Some(config_map_data(config_map))),
+            acme: self.acme.clone(),
         }
     }
 
-    /// Translates and applies the writes until there are none. A class needs two rounds: creation and status. Each
+    /// Translates and applies the writes until there are none. An object needs two rounds: creation and status. Each
     /// round starts from the stored claims, like a new leader.
     fn reconcile(&mut self) -> Translation {
-        for _ in 0..3 {
+        for _ in 0..6 {
             let now = self.tick();
             let stored_claims = self.store(crate::claim_order::select);
             let mut translation = translate(&self.snapshot(), &ClaimOrder::load(&stored_claims), self.enabled, now);
@@ -169,6 +214,11 @@ impl Cluster {
 
     fn apply(&mut self, Write { kind, key, action, .. }: Write) {
         match action {
+            Action::Create(mut object) if kind == "Service" => {
+                let ip = format!("10.96.0.{}", self.clock);
+                json_patch::merge(&mut object, &json!({"spec": {"clusterIP": ip, "clusterIPs": [ip]}}));
+                self.insert(&kind, key, object);
+            }
             Action::Create(object) | Action::Replace(object) => {
                 self.insert(&kind, key, object);
             }
@@ -194,6 +244,10 @@ impl Cluster {
     fn route_conditions(&mut self, name: &str) -> Vec<String> {
         conditions(&self.get("HTTPRoute", name)["status"]["parents"][0])
     }
+}
+
+fn with_gateway_label<K: Resource>(object: K) -> Option<K> {
+    trimmed(object).filter(|object| object.labels().contains_key(GATEWAY_LABEL))
 }
 
 fn ingress_backend(service: &str) -> Value {
@@ -256,9 +310,14 @@ fn has_prefix(path: &str, prefix: &str) -> bool {
 
 /// A model of the proxy.
 impl Translation {
+    /// Returns a virtual host on a TCP port of the nodes' addresses.
     fn virtual_host(&self, port: u16, name: &str) -> Option<&VirtualHost> {
         hosts::covering(&ingress_config::Host::Exact(name.to_owned())).find_map(|host| {
-            self.virtual_hosts.iter().find(|candidate| candidate.port == port && candidate.host == host)
+            let mut on_nodes = self
+                .virtual_hosts
+                .iter()
+                .filter(|candidate| candidate.gateway.is_none() && candidate.protocol != ingress_config::Protocol::Udp);
+            on_nodes.find(|candidate| candidate.port == port && candidate.host == host)
         })
     }
 
