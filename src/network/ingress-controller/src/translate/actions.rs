@@ -1,52 +1,49 @@
-//! Converts the action of a route rule: its filters, timeouts and backends.
+//! Converts the action of a route rule: its filters and backends.
 
 use std::collections::BTreeSet;
 
-use apimachinery::duration::parse_go;
-use ingress_config::{
-    Backend, BackendProtocol, HeaderModifier, PathModifier, Redirect, Route, ServiceBackend, ServicePort, Timeouts,
-    UrlRewrite,
-};
+use ingress_config::{Backend, Cors, HeaderModifier, PathModifier, Redirect, Route, ServiceBackend, UrlRewrite};
 
-use super::{
-    Problem,
-    matches::RuleMatch,
-    references::{BackendError, References},
-    source::Source,
-};
+use super::{Problem, backends::Resolver, traffic};
 use crate::api::route::{self as api, BackendRef, Filter, Rule};
 
 const HEADER_FILTERS: [&str; 2] = ["RequestHeaderModifier", "ResponseHeaderModifier"];
 const EXTENSION_FILTER: &str = "ExtensionRef";
+const MIRROR_FILTER: &str = "RequestMirror";
+const DEFAULT_CORS_MAX_AGE_SECONDS: u32 = 5;
 /// Any other filter may authenticate or authorize requests.
 const UNRESTRICTIVE_FILTERS: [&str; 6] =
     ["RequestHeaderModifier", "ResponseHeaderModifier", "RequestRedirect", "URLRewrite", "RequestMirror", "CORS"];
 
-/// Converts a rule into a route that has the default match. Invalid references are added to `unresolved`, and make
-/// their share of the requests fail.
-pub fn compile<M: RuleMatch>(
-    source: &Source,
-    rule: &Rule<M>,
-    references: &References<'_>,
-    unresolved: &mut Vec<Problem>,
-) -> Result<Route, Problem> {
+/// Converts a rule into a route that has the default match. An invalid backend makes its share of the requests fail, and an
+/// invalid mirror is omitted.
+pub fn compile<M>(rule: &Rule<M>, resolver: &mut Resolver<'_>) -> Result<Route, Problem> {
+    // References come first, so that they are reported for an invalid rule too.
     let mut services = Vec::new();
     for reference in &rule.backend_refs {
-        let service = resolve_service(source, reference, M::IS_GRPC, references)
-            .and_then(|service| unresolved_extension(&reference.filters).map_or(Ok(service), Err));
-        services.push(service.map_err(|problem| unresolved.push(problem)).ok());
+        let service = resolver.resolve(reference);
+        let extension = unresolved_extension(&reference.filters);
+        services.push(service.filter(|_| extension.is_none()));
+        resolver.unresolved.extend(extension);
     }
+    let mirrors =
+        rule.filters.iter().filter(|filter| filter.r#type == MIRROR_FILTER).map(|filter| &filter.request_mirror);
+    let mirrors: Vec<_> = mirrors.map(|mirror| (mirror, resolver.resolve(&mirror.backend_ref))).collect();
 
     rule.unsupported.check("rule").map_err(Problem::unsupported)?;
     let mut route = convert_filters(&rule.filters)?;
-    route.timeouts = convert_timeouts(&rule.timeouts)?;
+    route.timeouts = traffic::convert_timeouts(&rule.timeouts)?;
+    route.retry = rule.retry.as_ref().map(traffic::convert_retry).transpose()?;
+    for (mirror, service) in mirrors {
+        route.mirrors.extend(traffic::convert_mirror(mirror, service)?);
+    }
     for (reference, service) in rule.backend_refs.iter().zip(services) {
         route.backends.push(convert_backend(reference, service)?);
     }
 
     // The specification forbids skipping a custom filter, which might authenticate requests.
     if let Some(problem) = unresolved_extension(&rule.filters) {
-        unresolved.push(problem);
+        resolver.unresolved.push(problem);
         return Ok(Route::default());
     }
     Ok(route)
@@ -65,36 +62,6 @@ fn unresolved_extension(filters: &[Filter]) -> Option<Problem> {
     Some(Problem::new("InvalidKind", format!("the filter {kind} {} is of an unsupported kind", reference.name)))
 }
 
-fn resolve_service(
-    source: &Source,
-    reference: &BackendRef,
-    is_grpc: bool,
-    references: &References<'_>,
-) -> Result<ServiceBackend, Problem> {
-    if !reference.target.is("", "Service") {
-        let message = format!("backendRef {} does not refer to a Service", reference.target.name);
-        return Err(Problem::new("InvalidKind", message));
-    }
-
-    let key = references.permitted(source, "Service", &reference.target)?;
-    if let Some(problem) = references.service_restriction(&key) {
-        return Err(problem);
-    }
-
-    let port = ServicePort::Number(reference.port.unwrap_or_default());
-    let protocol = references.backend_protocol(&key, &port).map_err(|error| {
-        let reason = match error {
-            BackendError::NoService(_) | BackendError::NoPort(..) => "BackendNotFound",
-            BackendError::ExternalName(_) => "InvalidKind",
-            BackendError::AppProtocol(..) => "UnsupportedProtocol",
-        };
-        Problem::new(reason, error.to_string())
-    })?;
-
-    let protocol = if is_grpc && protocol == BackendProtocol::Http { BackendProtocol::H2c } else { protocol };
-    Ok(ServiceBackend { namespace: key.namespace, name: key.name, port, protocol })
-}
-
 fn convert_backend(reference: &BackendRef, service: Option<ServiceBackend>) -> Result<Backend, Problem> {
     reference.unsupported.check("backendRefs").map_err(Problem::unsupported)?;
     let mut types = reference.filters.iter().map(|filter| filter.r#type.as_str());
@@ -106,17 +73,19 @@ fn convert_backend(reference: &BackendRef, service: Option<ServiceBackend>) -> R
     Ok(Backend { weight: reference.weight.unwrap_or(1), service, request_headers, response_headers })
 }
 
+/// Skips the filters that have references.
 fn convert_filters(filters: &[Filter]) -> Result<Route, Problem> {
     let incompatible = |message: String| Err(Problem::new("IncompatibleFilters", message));
     let mut route = Route::default();
     let mut seen = BTreeSet::new();
-    for filter in filters.iter().filter(|filter| filter.r#type != EXTENSION_FILTER) {
+    for filter in filters.iter().filter(|filter| ![EXTENSION_FILTER, MIRROR_FILTER].contains(&filter.r#type.as_str())) {
         let name = filter.r#type.as_str();
         match name {
             "RequestHeaderModifier" => route.request_headers = convert_headers(&filter.request_header_modifier)?,
             "ResponseHeaderModifier" => route.response_headers = convert_headers(&filter.response_header_modifier)?,
             "RequestRedirect" => route.redirect = Some(convert_redirect(&filter.request_redirect)?),
             "URLRewrite" => route.rewrite = convert_rewrite(&filter.url_rewrite)?,
+            "CORS" => route.cors = Some(convert_cors(&filter.cors)?),
             _ => return Err(Problem::unsupported(format!("the filter {name} is not supported"))),
         }
         if !seen.insert(name) {
@@ -165,16 +134,14 @@ fn convert_path(modifier: &api::PathModifier) -> Result<PathModifier, Problem> {
     }
 }
 
-fn convert_timeouts(timeouts: &api::Timeouts) -> Result<Timeouts, Problem> {
-    timeouts.unsupported.check("timeouts").map_err(Problem::unsupported)?;
-    let millis = |text: &str| {
-        let nanos = parse_go(text).and_then(|nanos| u64::try_from(nanos).ok());
-        nanos
-            .map(|nanos| nanos.div_ceil(1_000_000))
-            .ok_or_else(|| Problem::unsupported(format!("invalid timeout {text:?}")))
-    };
-    Ok(Timeouts {
-        request_millis: timeouts.request.as_deref().map(millis).transpose()?,
-        backend_request_millis: timeouts.backend_request.as_deref().map(millis).transpose()?,
+fn convert_cors(filter: &api::CorsFilter) -> Result<Cors, Problem> {
+    filter.unsupported.check("cors").map_err(Problem::unsupported)?;
+    Ok(Cors {
+        allow_origins: filter.allow_origins.clone(),
+        allow_methods: filter.allow_methods.clone(),
+        allow_headers: filter.allow_headers.clone(),
+        expose_headers: filter.expose_headers.clone(),
+        allow_credentials: filter.allow_credentials,
+        max_age_seconds: filter.max_age.unwrap_or(DEFAULT_CORS_MAX_AGE_SECONDS),
     })
 }

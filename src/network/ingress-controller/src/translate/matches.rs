@@ -1,4 +1,4 @@
-//! Converts the matches of HTTPRoute and GRPCRoute rules.
+//! Converts the matches of route rules.
 
 use ingress_config::{FieldMatch, Match, PathMatch, Route, ValueMatch, compile_regex};
 
@@ -6,13 +6,32 @@ use super::{
     Problem,
     table::{self, PathRank},
 };
-use crate::api::route::{self as api, GrpcMatch, HttpMatch};
+use crate::api::route::{self as api, GrpcMatch, HttpMatch, Tcp, Tls, Udp};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RouteKind {
+    Http,
+    Grpc,
+    Tls,
+    Tcp,
+    Udp,
+}
+
+impl RouteKind {
+    /// Whether the proxy sees requests, and not only a stream or datagrams.
+    pub fn has_requests(self) -> bool {
+        matches!(self, Self::Http | Self::Grpc)
+    }
+}
 
 /// The match of a route kind. The default matches every request.
 pub trait RuleMatch: Default {
-    const IS_GRPC: bool;
+    const KIND: RouteKind;
 
-    fn convert(&self) -> Result<(Match, PathRank), Problem>;
+    /// The provided method suits the kinds without matches.
+    fn convert(&self) -> Result<(Match, PathRank), Problem> {
+        Ok((Match::default(), PathRank::of(&PathMatch::default())))
+    }
 
     /// Converts the match and checks that a proxy can apply it.
     fn compile(&self) -> Result<(Match, PathRank), Problem> {
@@ -24,7 +43,7 @@ pub trait RuleMatch: Default {
 }
 
 impl RuleMatch for HttpMatch {
-    const IS_GRPC: bool = false;
+    const KIND: RouteKind = RouteKind::Http;
 
     fn convert(&self) -> Result<(Match, PathRank), Problem> {
         self.unsupported.check("matches").map_err(Problem::unsupported)?;
@@ -44,7 +63,7 @@ impl RuleMatch for HttpMatch {
 }
 
 impl RuleMatch for GrpcMatch {
-    const IS_GRPC: bool = true;
+    const KIND: RouteKind = RouteKind::Grpc;
 
     /// A gRPC request has the path `/SERVICE/METHOD`.
     fn convert(&self) -> Result<(Match, PathRank), Problem> {
@@ -68,6 +87,18 @@ impl RuleMatch for GrpcMatch {
         };
         Ok((Match { path, headers: fields(&self.headers, str::to_ascii_lowercase)?, ..Match::default() }, rank))
     }
+}
+
+impl RuleMatch for Tls {
+    const KIND: RouteKind = RouteKind::Tls;
+}
+
+impl RuleMatch for Tcp {
+    const KIND: RouteKind = RouteKind::Tcp;
+}
+
+impl RuleMatch for Udp {
+    const KIND: RouteKind = RouteKind::Udp;
 }
 
 /// Adapts an expression for a whole service or method name to the middle of a path, where anchors would never match.

@@ -1,21 +1,25 @@
-//! Validates an HTTPRoute or a GRPCRoute, and computes its status.
+//! Validates a route of any kind, and computes its status.
 
-use std::{rc::Rc, sync::Arc};
+use std::{collections::BTreeSet, rc::Rc, sync::Arc};
 
-use ingress_config::{Match, Route as ProxyRoute};
+use api_client::ObjectKey;
+use ingress_config::{Match, Protocol, Route as ProxyRoute};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
     Problem, Translation, UNSUPPORTED_RESTRICTION, actions,
     attachment::{self, Parent},
+    backend_tls::Policies,
+    backends::Resolver,
     claims::{Claim, Claims},
     conditions::{self, Condition},
     gateway::Gateways,
-    matches::RuleMatch,
+    matches::{RouteKind, RuleMatch},
     references::References,
     source::Source,
     table::{Candidate, PathRank, Tier},
+    traffic,
 };
 use crate::{
     CONTROLLER_NAME,
@@ -23,7 +27,7 @@ use crate::{
         Object, Spec, items,
         route::{RouteSpec, Rule},
     },
-    snapshot::Store,
+    snapshot::{Snapshot, Store},
     writes::Write,
 };
 
@@ -34,7 +38,11 @@ pub struct Route<'a> {
     pub source: Arc<Source>,
     /// The `parentRefs` that refer to this controller's Gateways.
     pub parents: Vec<Parent<'a>>,
-    pub candidates: Vec<Rc<Candidate>>,
+    candidates: Vec<Rc<Candidate>>,
+    /// For a TLSRoute on a passthrough listener. Its stream is already encrypted, so no BackendTLSPolicy applies.
+    passthrough_candidates: Vec<Rc<Candidate>>,
+    /// The Services whose BackendTLSPolicies apply to the route.
+    pub policy_targets: BTreeSet<ObjectKey>,
     /// The reason that no parent accepts the route.
     rejection: Option<Problem>,
     /// Whether a filter, an annotation or a policy restricts access. The route then keeps its matches even if it is
@@ -46,11 +54,31 @@ pub struct Route<'a> {
     patch_status: Box<dyn Fn(Value) -> Write + 'a>,
 }
 
+/// Compiles all routes, and updates the statuses of the BackendTLSPolicies that apply to them.
+pub fn compile_every_kind<'a>(
+    snapshot: &'a Snapshot,
+    gateways: &'a Gateways<'a>,
+    references: &References<'_>,
+    now: Timestamp,
+    output: &mut Translation,
+) -> Vec<Route<'a>> {
+    let policies = Policies::new(references);
+    let mut routes = compile_all(&snapshot.http_routes, gateways, references, Some(&policies), output);
+    routes.extend(compile_all(&snapshot.grpc_routes, gateways, references, Some(&policies), output));
+    routes.extend(compile_all(&snapshot.tls_routes, gateways, references, Some(&policies), output));
+    routes.extend(compile_all(&snapshot.tcp_routes, gateways, references, None, output));
+    routes.extend(compile_all(&snapshot.udp_routes, gateways, references, None, output));
+
+    policies.update_statuses(&routes, now, output);
+    routes
+}
+
 /// Compiles every route of a kind. One without a parent here is included, since it may have a status to withdraw.
-pub fn compile_all<'a, M: RuleMatch>(
+fn compile_all<'a, M: RuleMatch>(
     objects: &'a Store<Object<RouteSpec<M>>>,
     gateways: &'a Gateways<'a>,
     references: &References<'_>,
+    policies: Option<&Policies<'_>>,
     output: &mut Translation,
 ) -> Vec<Route<'a>>
 where
@@ -63,15 +91,17 @@ where
             parents: attachment::parents(&source, &spec.parent_refs, &spec.hostnames, gateways, references),
             source,
             candidates: Vec::new(),
+            passthrough_candidates: Vec::new(),
+            policy_targets: BTreeSet::new(),
             rejection: None,
             is_restricted: false,
             invalid_rules: Vec::new(),
             unresolved: Vec::new(),
             current_status: &object.status,
-            patch_status: Box::new(move |status| Write::patch_status(object, status)),
+            patch_status: Box::new(move |status| Write::patch_served_status(object, status)),
         };
         if !route.parents.is_empty() {
-            route.add_rules(spec, references.restriction(object), references, output);
+            route.add_rules(spec, references.restriction(object), references, policies, output);
         }
         route
     };
@@ -85,6 +115,7 @@ impl<'a> Route<'a> {
         spec: &RouteSpec<M>,
         restriction: Option<Problem>,
         references: &References<'_>,
+        policies: Option<&Policies<'_>>,
         output: &mut Translation,
     ) {
         for problem in spec.rules.iter().filter_map(actions::restriction).chain(restriction.clone()) {
@@ -92,11 +123,23 @@ impl<'a> Route<'a> {
             output.warn(&self.source, problem);
         }
 
+        let source = self.source.clone();
+        let mut resolver = Resolver::new(&source, M::KIND, references, policies);
         for (index, rule) in spec.rules.iter().enumerate() {
-            if let Err(Problem { reason, message }) = self.add_rule(rule, references) {
+            if let Err(Problem { reason, message }) = self.add_rule(index, rule, &mut resolver) {
                 let name = rule.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
                 self.invalid_rules.push(Problem::new(reason, format!("spec.rules[{index}]{name}: {message}")));
             }
+        }
+
+        self.unresolved = resolver.unresolved;
+        self.policy_targets = resolver.policy_targets;
+        if M::KIND == RouteKind::Tls
+            && let Some(rule) = spec.rules.first()
+        {
+            let action = actions::compile(rule, &mut Resolver::new(&source, M::KIND, references, None));
+            let rank = PathRank::of(&Match::default().path);
+            self.passthrough_candidates.push(Candidate::new(&source, action.unwrap_or_default(), Tier::Rule, rank, 0));
         }
 
         for problem in self.unresolved.iter().filter(|problem| problem.reason == UNSUPPORTED_RESTRICTION) {
@@ -112,12 +155,26 @@ impl<'a> Route<'a> {
 
     /// Adds a route for each valid match. If the action is invalid, those routes respond with 500: without them,
     /// requests would reach a broader rule that lacks this rule's filters.
-    fn add_rule<M: RuleMatch>(&mut self, rule: &Rule<M>, references: &References<'_>) -> Result<(), Problem> {
+    fn add_rule<M: RuleMatch>(
+        &mut self,
+        index: usize,
+        rule: &Rule<M>,
+        resolver: &mut Resolver<'_>,
+    ) -> Result<(), Problem> {
+        // The alpha versions allow several rules, with nothing to choose between them.
+        if index > 0 && !M::KIND.has_requests() {
+            return Err(Problem::unsupported(format!("only the first rule of a {} is used", self.source.kind)));
+        }
+
         let match_all = [M::default()];
         let entries = if rule.matches.is_empty() { &match_all[..] } else { &rule.matches };
         let matches: Vec<_> = entries.iter().map(M::compile).collect();
 
-        let action = actions::compile(&self.source, rule, references, &mut self.unresolved).and_then(|mut action| {
+        let action = actions::compile(rule, resolver).and_then(|mut action| {
+            if let Some(session) = &rule.session_persistence {
+                let path = if let [Ok((only, _))] = &matches[..] { Some(&only.path) } else { None };
+                action.affinity = Some(traffic::convert_session(session, &self.source, index, path)?);
+            }
             for entry in &matches {
                 action.matches = entry.clone()?.0;
                 action.validate().map_err(Problem::unsupported)?;
@@ -132,6 +189,11 @@ impl<'a> Route<'a> {
             self.candidates.push(Candidate::new(&self.source, route, Tier::Rule, rank, self.candidates.len()));
         }
         action.map(drop)
+    }
+
+    /// Returns the routes for a listener with this protocol.
+    pub fn candidates(&self, protocol: Protocol) -> &[Rc<Candidate>] {
+        if protocol == Protocol::TlsPassthrough { &self.passthrough_candidates } else { &self.candidates }
     }
 
     pub fn is_rejected(&self) -> bool {
@@ -182,7 +244,7 @@ impl<'a> Route<'a> {
 }
 
 /// Combines the first reason with all distinct messages.
-fn summarize(problems: &[Problem]) -> Option<Problem> {
+pub fn summarize(problems: &[Problem]) -> Option<Problem> {
     let mut messages = Vec::new();
     for problem in problems {
         if !messages.contains(&problem.message.as_str()) {

@@ -7,14 +7,14 @@ use super::*;
 const ONE: &str = "backendRefs: [{name: one, port: 80}]";
 
 /// A cluster with the Gateway `a/gw`, which has one listener on port 80 for all hosts.
-fn cluster_with_gateway() -> Cluster {
+pub fn cluster_with_gateway() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.gateway("a/gw", "[{name: web, port: 80, protocol: HTTP}]");
     cluster
 }
 
 /// Returns a route spec with the parent `gw`.
-fn with_rules(rules: &str) -> String {
+pub fn with_rules(rules: &str) -> String {
     format!("{{parentRefs: [{{name: gw}}], rules: {rules}}}")
 }
 
@@ -95,8 +95,10 @@ fn filters_weights_and_timeouts_are_converted() {
     cluster.add("HTTPRoute", "a/web", &with_rules(rules));
 
     let expected = "[
-        {match: {path: {prefix: /old}}, redirect: {statusCode: 302, scheme: https, port: 8443, path: {replaceFullPath: /new}}},
-        {match: {path: {prefix: /}, method: PUT, headers: [{name: x-a, value: {exact: '1'}}],
+        {owner: HTTPRoute/a/web, match: {path: {prefix: /old}},
+         redirect: {statusCode: 302, scheme: https, port: 8443, path: {replaceFullPath: /new}}},
+        {owner: HTTPRoute/a/web,
+         match: {path: {prefix: /}, method: PUT, headers: [{name: x-a, value: {exact: '1'}}],
                  query: [{name: Q, value: {regex: 'a+'}}]},
          timeouts: {requestMillis: 90000, backendRequestMillis: 0},
          requestHeaders: {set: [{name: a, value: b}], remove: [c]},
@@ -184,8 +186,20 @@ fn reference_grant_must_match_in_every_field() {
 #[test]
 fn invalid_rule_responds_with_500_and_is_reported() {
     for (field, message) in [
-        ("filters: [{type: RequestMirror}]", "the filter RequestMirror is not supported"),
-        ("retry: {attempts: 2}", "rule.retry is not supported"),
+        ("filters: [{type: ExternalAuth}]", "the filter ExternalAuth is not supported"),
+        ("filters: [{type: CORS}, {type: CORS}]", "the filter CORS is repeated"),
+        ("filters: [{type: CORS, cors: {privateNetwork: true}}]", "cors.privateNetwork is not supported"),
+        ("filters: [{type: RequestMirror, requestMirror: {percent: 101}}]", "invalid mirror fraction 101/100"),
+        ("hedge: {attempts: 2}", "rule.hedge is not supported"),
+        ("retry: {attempts: 33}", "retry.attempts must be 0 to 32"),
+        ("retry: {codes: [200]}", "the status 200 cannot be retried"),
+        ("sessionPersistence: {type: Header}", "the session persistence type Header is not supported"),
+        ("sessionPersistence: {idleTimeout: 1m}", "sessionPersistence.idleTimeout is not supported"),
+        ("sessionPersistence: {sessionName: 'a;b'}", "invalid sessionName \"a;b\""),
+        (
+            "sessionPersistence: {absoluteTimeout: 1m}",
+            "absoluteTimeout and the lifetimeType Permanent require each other",
+        ),
         ("timeouts: {request: soon}", "invalid timeout \"soon\""),
         (
             "filters: [{type: URLRewrite}, {type: RequestRedirect}]",
@@ -221,11 +235,11 @@ fn invalid_rule_responds_with_500_and_is_reported() {
 fn route_without_a_valid_rule_is_not_accepted() {
     let mut cluster = cluster_with_gateway();
     cluster.add("HTTPRoute", "a/regex", &with_rules("[{matches: [{path: {type: RegularExpression, value: '('}}]}]"));
-    cluster.add("HTTPRoute", "a/cors", &with_rules("[{filters: [{type: CORS}]}]"));
+    cluster.add("HTTPRoute", "a/retry", &with_rules("[{retry: {backoff: soon}}]"));
     cluster.add("HTTPRoute", "a/field", &with_rules("[{}]"))["spec"]["useDefaultGateways"] = "All".into();
 
     assert_eq!(cluster.reconcile().get("http://x/"), "404");
-    for name in ["a/regex", "a/cors", "a/field"] {
+    for name in ["a/regex", "a/retry", "a/field"] {
         assert_eq!(
             cluster.route_conditions(name),
             ["Accepted=False/UnsupportedValue", "ResolvedRefs=True/ResolvedRefs"]
