@@ -4,15 +4,17 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     num::NonZeroUsize,
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
 use cluster_network::Problems;
-use component_base::metrics::Metrics;
+use component_base::{SharedClock, metrics::Metrics};
 use futures::future::BoxFuture;
-use ingress_config::ProxyStatus;
-use tokio::sync::watch;
+use ingress_config::{ProxyStatus, SourceRange};
+use tokio::{net::UdpSocket, sync::watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::Stream;
 
@@ -32,6 +34,18 @@ pub struct Config {
     pub http_port: u16,
     /// The host port for listener port 443; 0 picks a free port.
     pub https_port: u16,
+    /// The proxies in front of this one, whose forwarded headers name the client.
+    pub trusted_proxies: Vec<SourceRange>,
+    /// Whether TCP connections from `trusted_proxies` start with a PROXY protocol header.
+    pub proxy_protocol: bool,
+    /// The file that gets a line of JSON for each request. `-` is standard output.
+    pub access_log: Option<PathBuf>,
+    /// Whether this is an ingress node. While it is not, the proxy has no watches, keys or ports.
+    pub is_selected: watch::Receiver<bool>,
+    /// The source of the access log's timestamps.
+    pub clock: SharedClock,
+    /// The cluster's DNS domain. ExternalName backends in it refer to Services.
+    pub cluster_domain: String,
     /// The number of threads, which start with the first listener.
     pub threads: NonZeroUsize,
     /// Timeouts and the connection limit.
@@ -54,19 +68,39 @@ pub struct Config {
 pub trait Connector: Send + Sync {
     /// Connects to a Pod IP and port from an EndpointSlice. The proxy applies the timeout.
     fn connect(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>>;
+
+    /// Returns a socket that is connected to a Pod IP and UDP port from an EndpointSlice. `closed` is cancelled when the socket is
+    /// no longer used.
+    fn connect_udp(&self, endpoint: SocketAddr, closed: &CancellationToken) -> io::Result<UdpSocket>;
+
+    /// Looks up the name of an ExternalName Service, and returns its IPs in order of preference.
+    fn resolve(&self, name: String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>>;
+
+    /// Like [`Self::connect`], for an address from [`Self::resolve`]. The source is the node's own address.
+    fn connect_external(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
+        self.connect(address)
+    }
+
+    /// Like [`Self::connect_external`], for UDP.
+    fn connect_external_udp(&self, address: SocketAddr, closed: &CancellationToken) -> io::Result<UdpSocket> {
+        self.connect_udp(address, closed)
+    }
 }
 
 /// Timeouts and the connection limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// The limit on client connections, and separately on backend connections. One Service port may use half of the latter.
+    /// TCP and TLS routes may use three quarters of the former. It also limits UDP flows, of which one listener may have half.
     pub max_connections: usize,
-    /// For a client's TLS handshake.
+    /// For a client's TLS handshake, and separately for a PROXY protocol header.
     pub tls_handshake_timeout: Duration,
     /// For a request's head, from its first byte or from the start of the connection.
     pub header_timeout: Duration,
     /// For a client connection between requests.
     pub idle_timeout: Duration,
+    /// For a UDP flow without datagrams in either direction.
+    pub udp_idle_timeout: Duration,
     /// For a pause in a request's body, for the response headers after it, and for a client that does not read its response.
     pub stall_timeout: Duration,
     /// For a connection to one endpoint, including TLS.
@@ -87,6 +121,8 @@ impl Default for Limits {
             tls_handshake_timeout: Duration::from_secs(10),
             header_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(75),
+            // RFC 4787 requires this much of a NAT, so clients send keepalives at least as often.
+            udp_idle_timeout: Duration::from_secs(120),
             stall_timeout: Duration::from_secs(60),
             connect_timeout: Duration::from_secs(3),
             hold_timeout: Duration::from_secs(10),

@@ -1,28 +1,25 @@
 //! Binds and releases host ports, and reports their state.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
+    os::fd::OwnedFd,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use cluster_network::{Problem, ProblemKind};
-use ingress_config::{PortStatus, Protocol, ProxyStatus};
-use tokio::{
-    net::{TcpListener, TcpSocket},
-    task::JoinHandle,
-    time::timeout,
-};
+use ingress_config::{PortStatus, ProxyStatus};
+use net_utils::inherited::Inheritable;
+use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 
+use super::sockets;
 use crate::{
     Config, Shared,
     downstream::{Listener, Server},
+    routing::ListenerKey,
 };
 
-/// The kernel caps this at `net.core.somaxconn`.
-const BACKLOG: u32 = 4096;
 /// How long requests in flight may delay the agent's shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,43 +28,63 @@ pub struct Listeners {
     shared: Arc<Shared>,
     /// Started with the first listener.
     server: Option<Arc<Server>>,
-    /// By listener port.
-    bound: BTreeMap<u16, (Arc<Listener>, JoinHandle<()>)>,
+    bound: BTreeMap<ListenerKey, (Arc<Listener>, JoinHandle<()>)>,
+    /// The error of each listener that could not be bound.
+    failures: BTreeMap<ListenerKey, String>,
 }
 
 impl Listeners {
     pub fn new(config: Config, shared: Arc<Shared>) -> Self {
-        Self { config, shared, server: None, bound: BTreeMap::new() }
+        Self { config, shared, server: None, bound: BTreeMap::new(), failures: BTreeMap::new() }
     }
 
     pub fn has_failures(&self) -> bool {
-        self.config.status.borrow().ports.values().any(|port| port.error.is_some())
+        !self.failures.is_empty()
     }
 
-    /// Listens on exactly `ports`, as far as they can be bound.
-    pub async fn sync(&mut self, ports: &BTreeMap<u16, Protocol>) {
-        self.release_except(ports).await;
+    /// Has exactly these listeners, as far as they can be bound.
+    pub async fn sync(&mut self, keys: &BTreeSet<ListenerKey>) {
+        self.release_except(keys).await;
 
         let mut status = ProxyStatus::default();
-        for (&port, &protocol) in ports {
-            let (host_port, flag) = match port {
-                80 => (self.config.http_port, Some("--ingress-http-port")),
-                443 => (self.config.https_port, Some("--ingress-https-port")),
-                _ => (port, None),
-            };
-            let port_status = match self.listen(port, protocol, host_port).await {
+        let mut failures = BTreeMap::new();
+        for key in keys {
+            let (fixed_port, flag) = self.fixed_port(key);
+            let port_status = match self.listen(key, fixed_port).await {
                 Ok(host_port) => PortStatus { host_port, error: None },
-                Err(error) => PortStatus { host_port, error: Some(bind_message(host_port, flag, &error)) },
+                Err(error) => {
+                    let message = bind_message(key, fixed_port, flag, &error);
+                    failures.insert(key.clone(), message.clone());
+                    PortStatus { host_port: fixed_port.unwrap_or(0), error: Some(message) }
+                }
             };
-            status.ports.insert(port, port_status);
+
+            let scope = match key.gateway() {
+                Some(gateway) => status.gateways.entry(gateway.to_owned()).or_default(),
+                None => &mut status,
+            };
+            let ports = if key.is_udp() { &mut scope.udp_ports } else { &mut scope.ports };
+            ports.insert(key.port(), port_status);
         }
-        self.report(status);
+
+        self.shared.https_host_port.store(status.host_port(443).unwrap_or(0), Ordering::Relaxed);
+        self.report_failures(failures);
+        if *self.config.status.borrow() != status {
+            self.config.status.send_replace(status);
+        }
+    }
+
+    /// Applies a new routing table to the open connections of TCP and TLS routes.
+    pub fn close_unauthorized_relays(&self) {
+        if let Some(server) = &self.server {
+            server.close_unauthorized_relays();
+        }
     }
 
     /// Releases all ports and waits for requests in flight. The status is left alone, so that a restart does not change the
     /// addresses of every Ingress.
     pub async fn shut_down(mut self) {
-        self.release_except(&BTreeMap::new()).await;
+        self.release_except(&BTreeSet::new()).await;
         if let Some(server) = &self.server
             && timeout(SHUTDOWN_TIMEOUT, server.closed()).await.is_err()
         {
@@ -75,96 +92,107 @@ impl Listeners {
         }
     }
 
-    async fn release_except(&mut self, ports: &BTreeMap<u16, Protocol>) {
-        let unneeded = self.bound.extract_if(.., |port, (listener, _)| ports.get(port) != Some(&listener.key.1));
-        for (_, (listener, task)) in unneeded.collect::<Vec<_>>() {
+    /// The host port that a listener must have, and the flag that sets it.
+    fn fixed_port(&self, key: &ListenerKey) -> (Option<u16>, Option<&'static str>) {
+        match key.port() {
+            _ if key.gateway().is_some() => (None, None),
+            80 if !key.is_udp() => (Some(self.config.http_port), Some("--ingress-http-port")),
+            443 if !key.is_udp() => (Some(self.config.https_port), Some("--ingress-https-port")),
+            port => (Some(port), None),
+        }
+    }
+
+    async fn release_except(&mut self, keys: &BTreeSet<ListenerKey>) {
+        // A listener that can use any port moves aside for one that cannot.
+        let fixed: BTreeSet<_> = keys.iter().filter_map(|key| Some((key.is_udp(), self.fixed_port(key).0?))).collect();
+        let unneeded = self.bound.extract_if(.., |key, (listener, _)| {
+            !keys.contains(key) || key.gateway().is_some() && fixed.contains(&(key.is_udp(), listener.host_port))
+        });
+
+        for (key, (listener, task)) in unneeded.collect::<Vec<_>>() {
             // The socket is closed once the task has ended.
             task.abort();
             let _ = task.await;
             self.server.iter().for_each(|server| server.drain(&listener));
-            tracing::info!(port = listener.host_port, "released ingress port");
+            tracing::info!(port = listener.host_port, listener = %key, "released ingress port");
         }
     }
 
-    /// Returns the host port, which the kernel picks if `host_port` is 0.
-    async fn listen(&mut self, port: u16, protocol: Protocol, host_port: u16) -> io::Result<u16> {
-        if let Some((listener, _)) = self.bound.get(&port) {
+    /// Returns the host port, which the kernel picks if `fixed_port` is 0.
+    async fn listen(&mut self, key: &ListenerKey, fixed_port: Option<u16>) -> io::Result<u16> {
+        if let Some((listener, _)) = self.bound.get(key) {
             return Ok(listener.host_port);
         }
 
-        let socket = bind(self.config.listen_ip, host_port)?;
-        let host_port = socket.local_addr()?.port();
+        let (socket, host_port) = sockets::open(key, self.config.listen_ip, fixed_port)?;
         let server = match self.server.clone() {
             Some(server) => server,
             None => Arc::new(Server::start(self.shared.clone(), self.config.threads.get()).await?),
         };
         self.server = Some(server.clone());
 
-        let listener = Arc::new(Listener::new(&self.shared, (port, protocol), host_port));
-        let accepting = listener.clone();
-        let task = tokio::spawn(net_utils::accept_inheritable(socket, move |socket, peer| {
-            if let Err(error) = server.serve(&accepting, socket, peer) {
-                tracing::debug!(%peer, %error, "rejected client connection");
-            }
-        }));
-        self.bound.insert(port, (listener, task));
-        tracing::info!(port = host_port, ?protocol, "listening for ingress traffic");
+        let listener = server.new_listener(key.clone(), host_port);
+        let task = if key.is_udp() {
+            server.serve_udp(&listener, socket.into())?
+        } else {
+            spawn_accept_loop(server, listener.clone(), socket)?
+        };
+        self.bound.insert(key.clone(), (listener, task));
+        tracing::info!(port = host_port, listener = %key, "listening for ingress traffic");
         Ok(host_port)
     }
 
-    fn report(&self, status: ProxyStatus) {
-        let key = |port: u16| format!("ingress/port/{port}");
-        let previous = self.config.status.borrow().clone();
-        if previous == status {
+    fn report_failures(&mut self, failures: BTreeMap<ListenerKey, String>) {
+        if failures == self.failures {
             return;
         }
 
-        for &port in previous.ports.keys().chain(status.ports.keys()) {
-            match status.ports.get(&port).and_then(|port| port.error.clone()) {
-                Some(message) => {
-                    let problem = Problem {
-                        kind: ProblemKind::HostPortConflict,
-                        reason: "IngressPortUnavailable",
-                        message,
-                        object: None,
-                    };
-                    self.config.problems.set(key(port), problem);
-                }
-                None => self.config.problems.clear(&key(port)),
-            }
+        for key in self.failures.keys().filter(|key| !failures.contains_key(key)) {
+            self.config.problems.clear(&key.to_string());
         }
-        self.config.status.send_replace(status);
+        for (key, message) in &failures {
+            let problem = Problem {
+                kind: ProblemKind::HostPortConflict,
+                reason: "IngressPortUnavailable",
+                message: message.clone(),
+                object: None,
+            };
+            self.config.problems.set(key.to_string(), problem);
+        }
+        self.failures = failures;
     }
 }
 
-fn bind(ip: IpAddr, port: u16) -> io::Result<TcpListener> {
-    let (socket, ip) = match ip {
-        IpAddr::V4(_) => (TcpSocket::new_v4()?, ip),
-        IpAddr::V6(_) => match TcpSocket::new_v6() {
-            Ok(socket) => {
-                rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
-                (socket, ip)
-            }
-            Err(_) if ip == Ipv6Addr::UNSPECIFIED => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
-            Err(error) => return Err(error),
-        },
+fn spawn_accept_loop(server: Arc<Server>, listener: Arc<Listener>, socket: OwnedFd) -> io::Result<JoinHandle<()>> {
+    // The accept loop offers the socket under its address, which the next process does not know for a free port.
+    let offer = match listener.key.gateway() {
+        Some(_) => Some(Inheritable::new(listener.key.to_string(), Arc::new(socket.try_clone()?))),
+        None => None,
     };
-    if let Some(listener) = net_utils::inherited::take_listener(SocketAddr::new(ip, port)) {
-        return TcpListener::from_std(listener);
-    }
-
-    socket.set_reuseaddr(true)?;
-    socket.bind(SocketAddr::new(ip, port))?;
-    socket.listen(BACKLOG)
+    let accept_loop = net_utils::accept_inheritable(TcpListener::from_std(socket.into())?, move |socket, peer| {
+        if let Err(error) = server.serve(&listener, socket, peer) {
+            tracing::debug!(%peer, %error, "rejected client connection");
+        }
+    });
+    Ok(tokio::spawn(async move {
+        let _offer = offer;
+        accept_loop.await;
+    }))
 }
 
 /// `flag` moves the port; a Gateway's other ports have none.
-fn bind_message(port: u16, flag: Option<&str>, error: &io::Error) -> String {
+fn bind_message(key: &ListenerKey, fixed_port: Option<u16>, flag: Option<&str>, error: &io::Error) -> String {
+    let transport = if key.is_udp() { "UDP " } else { "" };
+    let Some(port) = fixed_port else {
+        let gateway = key.gateway().unwrap_or_default();
+        return format!("failed to listen on a free {transport}port for Gateway {gateway}: {error}");
+    };
+
     let setting = flag.map_or_else(|| "in the Gateway's listener".to_owned(), |flag| format!("with {flag}"));
     let hint = match error.kind() {
         ErrorKind::AddrInUse => format!("; stop the process that uses it, or choose another port {setting}"),
         ErrorKind::PermissionDenied => format!("; run as root, or choose a port of 1024 or above {setting}"),
         _ => String::new(),
     };
-    format!("failed to listen on port {port} for ingress: {error}{hint}")
+    format!("failed to listen on {transport}port {port} for ingress: {error}{hint}")
 }

@@ -2,13 +2,14 @@
 
 mod endpoints;
 mod listeners;
+mod restrictions;
+mod sockets;
 mod upstreams;
 mod virtual_hosts;
 
 use std::{sync::Arc, time::Duration};
 
 use api_client::{Delta, Reflector};
-use arc_swap::ArcSwap;
 use component_base::Tasks;
 use futures::{StreamExt, stream, stream::BoxStream};
 use ingress_config::secret;
@@ -21,7 +22,7 @@ use service_traffic::ServiceName;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::{Config, Shared, metrics::ProxyMetrics, upstream::Dialer};
+use crate::{Config, Shared};
 pub use endpoints::{ServiceSummary, SliceSummary};
 use listeners::Listeners;
 use upstreams::Upstreams;
@@ -49,7 +50,7 @@ pub trait Source: Send + 'static {
 
 /// The API clients of the proxy's watches.
 pub struct Clients {
-    /// For the virtual hosts, which are always watched.
+    /// For the virtual hosts, which are watched while the node is selected.
     pub secrets: Client,
     /// For Services and EndpointSlices, which are watched only while there is a virtual host.
     pub services: Client,
@@ -61,20 +62,18 @@ pub fn run(clients: Clients, config: Config, tasks: &Tasks) {
 }
 
 pub async fn reconcile(source: impl Source, config: Config, stop: CancellationToken) {
-    let shared = Arc::new(Shared {
-        tracer: crate::tracer::from_env(),
-        routes: ArcSwap::default(),
-        dialer: Dialer::new(config.connector.clone(), &config.limits),
-        peers: config.peers.clone(),
-        limits: config.limits,
-        metrics: ProxyMetrics::register(&config.metrics),
-    });
-    let mut virtual_hosts = VirtualHosts::new(config.problems.clone());
-    let mut upstreams =
-        Upstreams::new(config.traffic.clone(), config.threads.get(), config.limits.max_connections.div_ceil(2));
+    let shared = Arc::new(Shared::new(&config));
+    let mut is_selected = config.is_selected.clone();
+    let mut virtual_hosts = VirtualHosts::new(shared.clone(), config.problems.clone());
+    let mut upstreams = Upstreams::new(
+        config.traffic.clone(),
+        config.threads.get(),
+        config.limits.max_connections.div_ceil(2),
+        config.cluster_domain.clone(),
+    );
     let mut listeners = Listeners::new(config, shared.clone());
 
-    let mut secrets = source.secrets().ready_chunks(MAX_BATCH);
+    let mut secrets = is_selected.borrow_and_update().then(|| source.secrets().ready_chunks(MAX_BATCH));
     let mut services = None;
     let mut bind_retry = interval(BIND_RETRY_INTERVAL);
     bind_retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -82,10 +81,19 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
     loop {
         let changes = tokio::select! {
             () = stop.cancelled() => break,
-            Some(changes) = secrets.next() => changes,
+            Ok(()) = is_selected.changed() => {
+                if *is_selected.borrow_and_update() {
+                    secrets.get_or_insert_with(|| source.secrets().ready_chunks(MAX_BATCH));
+                } else {
+                    secrets = None;
+                    virtual_hosts.clear();
+                }
+                Vec::new()
+            }
+            Some(changes) = async { StreamExt::next(secrets.as_mut()?).await } => changes,
             Some(changes) = async { StreamExt::next(services.as_mut()?).await } => changes,
             _ = bind_retry.tick(), if listeners.has_failures() => {
-                listeners.sync(&shared.routes.load_full().ports()).await;
+                listeners.sync(&shared.routes.load_full().listeners()).await;
                 continue;
             }
         };
@@ -100,12 +108,13 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
         upstreams.refresh_changed();
         let Some(table) = virtual_hosts.take_changed_table() else { continue };
 
-        let ports = table.ports();
+        let keys = table.listeners();
         shared.routes.store(Arc::new(table));
-        listeners.sync(&ports).await;
+        listeners.sync(&keys).await;
+        listeners.close_unauthorized_relays();
 
         upstreams.remove_unused();
-        if ports.is_empty() {
+        if keys.is_empty() {
             services = None;
             upstreams.clear_objects();
         } else if services.is_none() {

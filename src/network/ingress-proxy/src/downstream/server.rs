@@ -8,13 +8,12 @@ use std::{
 };
 
 use futures::future::{AbortHandle, Abortable};
-use http::HeaderValue;
 use parking_lot::Mutex;
-use tokio::{net::TcpStream, time::Instant};
+use tokio::{net::TcpStream, sync::Semaphore, task::JoinHandle, time::Instant};
 use tokio_util::task::TaskTracker;
 
-use super::{Client, Listener, activity::Activity, connection, threads::Thread};
-use crate::Shared;
+use super::{Client, Listener, Peer, activity::Activity, connection, threads::Thread};
+use crate::{Shared, layer4, routing::ListenerKey};
 
 pub struct Server {
     shared: Arc<Shared>,
@@ -22,6 +21,9 @@ pub struct Server {
     connections: Arc<Mutex<Connections>>,
     tasks: TaskTracker,
     started: Instant,
+    /// Relayed connections are never evicted, so they must leave capacity for HTTP.
+    relays: Arc<Semaphore>,
+    udp_flows: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -36,15 +38,37 @@ impl Server {
         for _ in 0..thread_count {
             threads.push(Thread::spawn().await?);
         }
-        Ok(Self { shared, threads, connections: Arc::default(), tasks: TaskTracker::new(), started: Instant::now() })
+
+        let limit = shared.limits.max_connections.min(Semaphore::MAX_PERMITS);
+        Ok(Self {
+            shared,
+            threads,
+            connections: Arc::default(),
+            tasks: TaskTracker::new(),
+            started: Instant::now(),
+            relays: Arc::new(Semaphore::new(limit - limit / 4)),
+            udp_flows: Arc::new(Semaphore::new(limit)),
+        })
+    }
+
+    pub fn new_listener(&self, key: ListenerKey, host_port: u16) -> Arc<Listener> {
+        Arc::new(Listener::new(&self.shared, key, host_port, self.relays.clone()))
+    }
+
+    /// Relays datagrams until the task is aborted.
+    pub fn serve_udp(&self, listener: &Listener, socket: std::net::UdpSocket) -> io::Result<JoinHandle<()>> {
+        let runtime = &self.threads[usize::from(listener.host_port) % self.threads.len()].runtime;
+        let _context = runtime.enter();
+        let socket = layer4::DatagramSocket::new(socket, listener.key.to_string())?;
+        Ok(runtime.spawn(layer4::relay_udp(self.shared.clone(), listener.key.clone(), socket, self.udp_flows.clone())))
     }
 
     /// Serves a connection. At the limit it replaces the one that has waited longest for a request, so that idle and slow clients
-    /// cannot lock others out. It is closed if all have a request in flight.
+    /// cannot lock others out. It is closed if all have a request in flight or are relayed.
     pub fn serve(&self, listener: &Arc<Listener>, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
         // The socket moves to another thread's event loop.
         let socket = socket.into_std()?;
-        let ip = HeaderValue::try_from(peer.ip().to_canonical().to_string()).map_err(io::Error::other)?;
+        let socket_peer = Peer::new(peer.ip())?;
 
         let mut connections = self.connections.lock();
         if connections.open.len() >= self.shared.limits.max_connections {
@@ -61,11 +85,14 @@ impl Server {
             shared: self.shared.clone(),
             listener: listener.clone(),
             thread,
-            peer_ip: peer.ip(),
-            ip,
+            socket_peer,
+            proxied_peer: OnceLock::new(),
+            certificate: OnceLock::new(),
+            relayed_protocol: OnceLock::new(),
             server_name: OnceLock::new(),
             upgraded: Mutex::new(None),
             upgraded_request: Mutex::new(None),
+            upgraded_permits: Mutex::default(),
             activity: Activity::new(self.started),
         });
         let (abort, abort_registration) = AbortHandle::new_pair();
@@ -88,7 +115,17 @@ impl Server {
     pub fn drain(&self, listener: &Arc<Listener>) {
         let connections = self.connections.lock();
         let clients = connections.open.values().filter(|(client, _)| Arc::ptr_eq(&client.listener, listener));
-        clients.for_each(|(client, _)| client.activity.drain());
+        clients.for_each(|(client, _)| client.drain());
+    }
+
+    /// Closes the relayed connections that the current routing table would reject. HTTP requests are checked one by one instead.
+    pub fn close_unauthorized_relays(&self) {
+        let connections = self.connections.lock();
+        for (client, _) in connections.open.values() {
+            if client.relayed_protocol.get().is_some_and(|protocol| layer4::route(client, *protocol).is_none()) {
+                client.drain();
+            }
+        }
     }
 
     /// Waits until all connections have closed.

@@ -11,6 +11,7 @@ use rustls::{
 };
 
 /// One or more certificates, in order of preference.
+#[derive(Clone)]
 pub struct Certificates(Vec<Arc<CertifiedKey>>);
 
 impl Certificates {

@@ -1,27 +1,36 @@
 //! The compiled form of the virtual hosts. A table is immutable, and is replaced as a whole.
 
+mod admission;
+mod backends;
 mod certificates;
 mod filters;
+mod hosts;
+mod listener_key;
 mod matcher;
 mod route;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
 };
 
-use http::request::Parts;
-use ingress_config::{Host, InvalidCertificate, InvalidRoute, Protocol, ServiceBackend, decode_path};
+use http::HeaderMap;
+use ingress_config::{Host, InvalidCertificate, InvalidRoute, Protocol, ServiceBackend};
 
+pub use admission::Admission;
+pub use backends::{Forwarding, Mirror, Timeouts};
 pub use certificates::Certificates;
-pub use filters::{Origin, set_path};
-pub use route::{Route, Timeouts};
+pub use filters::{Origin, set_path, well_known_port};
+pub use hosts::Hosts;
+pub use listener_key::{ListenerKey, ListenerKind};
+pub use route::Route;
 
-use crate::{proxy::ProxyError, upstream::Upstream};
-
-/// A port and the protocol served on it.
-pub type ListenerKey = (u16, Protocol);
+use crate::{
+    Shared,
+    downstream::{Client, ClientCertificate, ClientValidator},
+    upstream::Upstream,
+};
 
 /// The reason that a virtual host cannot be served.
 #[derive(Debug, thiserror::Error)]
@@ -32,50 +41,102 @@ pub enum InvalidVirtualHost {
     Route(#[from] InvalidRoute),
     #[error(transparent)]
     Certificate(#[from] InvalidCertificate),
+    #[error("a TLS, TCP or UDP route has settings that apply only to HTTP")]
+    HttpSettings,
+}
+
+/// The state that compiled routes refer to.
+pub struct Compiler<'a> {
+    /// Returns the shared endpoints of a Service port.
+    pub upstream: &'a mut dyn FnMut(&ServiceBackend) -> Arc<Upstream>,
+    pub shared: &'a Shared,
 }
 
 pub struct VirtualHost {
-    listener: ListenerKey,
+    key: ListenerKey,
+    pub protocol: Protocol,
     host: Host,
+    /// The Gateway's listener.
+    listener: Option<String>,
     certificates: Option<Certificates>,
+    pub client_validator: Option<Arc<ClientValidator>>,
+    /// Whether it stands in for an invalid virtual host.
+    is_closed: bool,
     routes: Vec<Arc<Route>>,
     has_restricted_routes: bool,
 }
 
 impl VirtualHost {
-    /// Compiles a virtual host. `upstream` returns the shared endpoints of a Service port.
     pub fn compile(
         config: &ingress_config::VirtualHost,
-        upstream: &mut dyn FnMut(&ServiceBackend) -> Arc<Upstream>,
+        compiler: &mut Compiler<'_>,
     ) -> Result<Self, InvalidVirtualHost> {
-        let routes = config.routes.iter().map(|route| Route::compile(route, upstream).map(Arc::new));
+        if !is_http(config.protocol) && config.routes.iter().any(has_http_settings) {
+            return Err(InvalidVirtualHost::HttpSettings);
+        }
+
+        let routes = config.routes.iter().map(|route| Route::compile(route, compiler).map(Arc::new));
+        let routes: Vec<_> = routes.collect::<Result<_, _>>()?;
         Ok(Self {
-            listener: (config.port, config.protocol),
+            key: ListenerKey::of(config),
+            protocol: config.protocol,
             host: config.host.clone(),
+            listener: config.listener.clone(),
             certificates: Certificates::load(&config.certificates)?,
-            routes: routes.collect::<Result<_, _>>()?,
-            has_restricted_routes: config.routes.iter().any(ingress_config::Route::is_restricted),
+            client_validator: config.client_validation.as_ref().map(ClientValidator::new).transpose()?.map(Arc::new),
+            is_closed: false,
+            has_restricted_routes: routes.iter().any(|route| route.policy.is_some()),
+            routes,
         })
     }
 
-    /// Returns the first route that matches a request with a normalized path, if it serves the client.
-    pub fn admit(&self, request: &Parts, client: IpAddr) -> Result<&Arc<Route>, ProxyError> {
-        let path = request.uri.path();
-        let route = self.route(request, path).ok_or(ProxyError::NoRoute)?;
-        route.check_access(client)?;
-
-        // `/admin%2Fusers` and `/admin;x` do not match `/admin`, but a broader route's backend may read them that way.
-        if self.has_restricted_routes && path.contains(['%', ';']) {
-            let decoded = decode_path(path).ok_or(ProxyError::InvalidPath)?;
-            if let Some(alias) = self.route(request, &decoded) {
-                alias.check_access(client)?;
-            }
+    /// Creates a virtual host that responds with 500, or closes the connection.
+    pub fn closed(config: &ingress_config::VirtualHost) -> Self {
+        Self {
+            key: ListenerKey::of(config),
+            protocol: config.protocol,
+            host: config.host.clone(),
+            listener: config.listener.clone(),
+            certificates: Certificates::load(&config.certificates).unwrap_or_default(),
+            client_validator: None,
+            is_closed: true,
+            routes: Vec::new(),
+            has_restricted_routes: false,
         }
-        Ok(route)
     }
 
-    fn route(&self, request: &Parts, path: &str) -> Option<&Arc<Route>> {
-        self.routes.iter().find(|route| route.matcher.matches(request, path))
+    /// Like [`Self::closed`], for the same host and certificates.
+    pub fn to_closed(&self) -> Self {
+        Self {
+            key: self.key.clone(),
+            host: self.host.clone(),
+            listener: self.listener.clone(),
+            certificates: self.certificates.clone(),
+            client_validator: None,
+            is_closed: true,
+            routes: Vec::new(),
+            ..*self
+        }
+    }
+
+    /// Replaces the client's own `ssl-client-*` headers. They are removed on every host, because hosts can share a backend.
+    pub fn add_client_headers(&self, client: &Client, headers: &mut HeaderMap) {
+        ClientCertificate::remove_headers(headers);
+        if let Some(validator) = &self.client_validator
+            && let Some(certificate) = client.certificate()
+        {
+            certificate.add_headers(headers, validator.forwards_certificate);
+        }
+    }
+
+    /// The route of a TLS, TCP or UDP virtual host, if it serves the client.
+    pub fn relay_route(&self, client: IpAddr, certificate: Option<&ClientCertificate>) -> Option<&Arc<Route>> {
+        self.routes.first().filter(|route| self.accepts(certificate) && route.admits_connection(client))
+    }
+
+    /// Whether a connection had the validation that this host needs.
+    fn accepts(&self, certificate: Option<&ClientCertificate>) -> bool {
+        self.client_validator.as_ref().is_none_or(|validator| certificate.is_some_and(|one| validator.has_checked(one)))
     }
 }
 
@@ -86,68 +147,40 @@ impl RoutingTable {
     pub fn new<'a>(virtual_hosts: impl IntoIterator<Item = &'a Arc<VirtualHost>>) -> Self {
         let mut listeners = BTreeMap::<_, Hosts>::new();
         for virtual_host in virtual_hosts {
-            listeners.entry(virtual_host.listener).or_default().insert(virtual_host.clone());
+            listeners.entry(virtual_host.key.clone()).or_default().insert(virtual_host.clone());
         }
         Self(listeners)
     }
 
-    /// The ports to listen on. A port has virtual hosts of both protocols only while the controller changes it, and HTTPS wins.
-    pub fn ports(&self) -> BTreeMap<u16, Protocol> {
-        self.0.keys().copied().collect()
+    /// The listeners to bind. A port has conflicting protocols only while the controller changes it, and TLS wins.
+    pub fn listeners(&self) -> BTreeSet<ListenerKey> {
+        let mut keys: Vec<_> = self.0.keys().rev().cloned().collect();
+        keys.dedup_by(|key, winner| key.conflicts_with(winner));
+        keys.into_iter().collect()
     }
 
-    pub fn hosts(&self, listener: ListenerKey) -> Option<&Hosts> {
-        self.0.get(&listener)
+    pub fn hosts(&self, listener: &ListenerKey) -> Option<&Hosts> {
+        self.0.get(listener)
+    }
+
+    /// The HTTPS or HTTP hosts on a port in the scope of another listener.
+    pub fn hosts_at(&self, like: &ListenerKey, port: u16) -> Option<&Hosts> {
+        [ListenerKind::Tls, ListenerKind::Http].into_iter().find_map(|kind| self.0.get(&like.sibling(port, kind)))
     }
 }
 
-/// The virtual hosts of one listener. Lookups take lower-case names without a port.
-#[derive(Default)]
-pub struct Hosts {
-    exact: HashMap<String, Arc<VirtualHost>>,
-    single_label: HashMap<String, Arc<VirtualHost>>,
-    suffix: HashMap<String, Arc<VirtualHost>>,
-    any: Option<Arc<VirtualHost>>,
-    /// The virtual host whose certificate is served to clients without SNI.
-    default_tls: Option<Arc<VirtualHost>>,
+fn is_http(protocol: Protocol) -> bool {
+    matches!(protocol, Protocol::Http | Protocol::Https)
 }
 
-impl Hosts {
-    fn insert(&mut self, virtual_host: Arc<VirtualHost>) {
-        if virtual_host.certificates.is_some() && (self.default_tls.is_none() || virtual_host.host == Host::Any) {
-            self.default_tls = Some(virtual_host.clone());
-        }
-        match virtual_host.host.clone() {
-            Host::Exact(name) => self.exact.insert(name, virtual_host),
-            Host::SingleLabelWildcard(domain) => self.single_label.insert(domain, virtual_host),
-            Host::SuffixWildcard(domain) => self.suffix.insert(domain, virtual_host),
-            Host::Any => self.any.replace(virtual_host),
-        };
-    }
-
-    /// The virtual hosts that match `name`, most specific first.
-    fn matching<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a VirtualHost> {
-        let domains = || name.match_indices('.').filter(|(dot, _)| *dot > 0).map(|(dot, _)| &name[dot + 1..]);
-        let single_label = name.split_once('.').filter(|(label, _)| !label.is_empty()).into_iter();
-
-        (self.exact.get(name).into_iter())
-            .chain(single_label.filter_map(|(_, domain)| self.single_label.get(domain)))
-            .chain(domains().filter_map(|domain| self.suffix.get(domain)))
-            .chain(&self.any)
-            .map(Arc::as_ref)
-    }
-
-    pub fn find(&self, name: &str) -> Option<&VirtualHost> {
-        self.matching(name).next()
-    }
-
-    /// The certificates for a TLS server name.
-    pub fn certificates(&self, server_name: Option<&str>) -> Option<&Certificates> {
-        match server_name {
-            Some(name) => self.matching(name).find_map(|virtual_host| virtual_host.certificates.as_ref()),
-            None => self.default_tls.as_ref()?.certificates.as_ref(),
-        }
-    }
+fn has_http_settings(route: &ingress_config::Route) -> bool {
+    let relayed = ingress_config::Route {
+        owner: route.owner.clone(),
+        source_filters: route.source_filters.clone(),
+        backends: route.backends.clone(),
+        ..Default::default()
+    };
+    *route != relayed
 }
 
 #[cfg(test)]

@@ -2,32 +2,43 @@
 
 use http::Request;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 
 use super::{
     backends::{Backend, serve_echo},
     clients::Client,
+    layer4::assert_closed,
     *,
 };
 
-type Certificate = rcgen::CertifiedKey<rcgen::KeyPair>;
+pub type Certificate = rcgen::CertifiedKey<rcgen::KeyPair>;
 
-fn generate(name: &str) -> Certificate {
+pub fn generate(name: &str) -> Certificate {
     rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate")
 }
 
 fn https_host(host: Value, certificates: &[&Certificate]) -> Secret {
+    encode(tls_host("HTTPS", host, certificates))
+}
+
+pub fn tls_host(protocol: &str, host: Value, certificates: &[&Certificate]) -> Value {
     let pem = |one: &&Certificate| json!({"chain": one.cert.pem(), "key": one.signing_key.serialize_pem()});
     let certificates: Vec<_> = certificates.iter().map(pem).collect();
-    encode(
-        json!({"port": 443, "protocol": "HTTPS", "host": host, "certificates": certificates, "routes": [web_route()]}),
-    )
+    json!({"port": 443, "protocol": protocol, "host": host, "certificates": certificates, "routes": [web_route()]})
+}
+
+pub fn acceptor(certificate: &Certificate) -> TlsAcceptor {
+    let key = PrivateKeyDer::Pkcs8(certificate.signing_key.serialize_der().into());
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(vec![certificate.cert.der().clone()], key));
+    TlsAcceptor::from(Arc::new(config.expect("valid")))
 }
 
 impl Proxy {
     /// An IP as the name sends no SNI.
-    async fn handshake(&self, name: &str, alpn: &str) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn handshake(&self, name: &str, alpn: &str) -> io::Result<TlsStream<TcpStream>> {
         let mut config = net_utils::tls::insecure_client_config();
         config.alpn_protocols = vec![alpn.into()];
         let socket = TcpStream::connect(self.address(443).await).await?;
@@ -91,6 +102,38 @@ async fn host_with_another_certificate_gets_421() {
 }
 
 #[tokio::test]
+async fn host_of_another_listener_gets_421() {
+    let shared = generate("*.test");
+    let proxy = Proxy::to(&[Backend::echo("a").await.address]).await;
+    for (name, listener) in
+        [("a.test", Some("one")), ("b.test", Some("one")), ("c.test", Some("two")), ("d.test", None)]
+    {
+        let mut host = tls_host("HTTPS", json!({"exact": name}), &[&shared]);
+        host["listener"] = json!(listener);
+        proxy.apply(encode(host)).await;
+    }
+    let mut client = Client::http2(proxy.handshake("a.test", "h2").await.expect("handshake")).await;
+
+    for (host, status) in [("a.test", 200), ("b.test", 200), ("c.test", 421), ("d.test", 200)] {
+        assert_eq!(client.send(Request::get("/").header("host", host), "").await.status(), status, "{host}");
+    }
+}
+
+#[tokio::test]
+async fn oversized_client_hello_is_rejected() {
+    let proxy = Proxy::start(Limits { tls_handshake_timeout: TIMEOUT * 2, ..Limits::default() }, 0).await;
+    proxy.apply(https_host(json!("any"), &[&generate(HOST)])).await;
+    let mut socket = TcpStream::connect(proxy.address(443).await).await.expect("connect");
+
+    // Three records of 12 KiB, which start a message of 60 KiB.
+    let mut record = vec![0; 5 + 0x3000];
+    record[..9].copy_from_slice(&[22, 3, 1, 0x30, 0, 1, 0, 0xf0, 0]);
+    socket.write_all(&record.repeat(3)).await.expect("write");
+
+    assert_closed(socket).await;
+}
+
+#[tokio::test]
 async fn silent_client_is_disconnected_at_the_handshake_timeout() {
     let proxy = Proxy::start(Limits { tls_handshake_timeout: Duration::from_millis(50), ..Limits::default() }, 0).await;
     proxy.apply(https_host(json!("any"), &[&generate(HOST)])).await;
@@ -102,12 +145,7 @@ async fn silent_client_is_disconnected_at_the_handshake_timeout() {
 
 #[tokio::test]
 async fn https_backend_is_reached_over_one_pooled_session() {
-    let certificate = generate("pod");
-    let key = PrivateKeyDer::Pkcs8(certificate.signing_key.serialize_der().into());
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(vec![certificate.cert.der().clone()], key));
-    let acceptor = TlsAcceptor::from(Arc::new(config.expect("valid")));
+    let acceptor = acceptor(&generate("pod"));
     let backend = Backend::raw(move |socket| {
         acceptor.accept(socket).then(|stream| serve_echo("tls", stream.expect("handshake"), CancellationToken::new()))
     })
