@@ -18,6 +18,7 @@ const LATEST_MINOR_VERSION: u32 = 6;
 const FIRST_MINOR_VERSION_WITH_FEATURES: u32 = 4;
 
 /// The names of the conformance suite's features. The API requires ascending order.
+/// Retries are omitted, because the standard CRDs drop `retry`.
 const SUPPORTED_FEATURES: &[&str] = &[
     "BackendTLSPolicy",
     "BackendTLSPolicySANValidation",
@@ -55,9 +56,6 @@ const SUPPORTED_FEATURES: &[&str] = &[
     "HTTPRouteRequestPercentageMirror",
     "HTTPRouteRequestTimeout",
     "HTTPRouteResponseHeaderModification",
-    "HTTPRouteRetry",
-    "HTTPRouteRetryBackendTimeout",
-    "HTTPRouteRetryConnectionError",
     "HTTPRouteSchemeRedirect",
     "ListenerSet",
     "ReferenceGrant",
