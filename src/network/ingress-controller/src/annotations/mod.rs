@@ -3,13 +3,19 @@
 //! Objects are often moved here with the annotations that kept them private. Such a restriction is either enforced, or
 //! its routes are not served.
 
+#[cfg(test)]
+mod fuzz;
+pub mod nginx;
 mod table;
 
 use std::collections::BTreeMap;
 
 use ingress_config::{Protocol, SourceFilter, SourceRange};
 
-use self::table::Effect;
+use self::{
+    nginx::{Options, Reader, Resolver},
+    table::Effect,
+};
 
 /// Values that switch a restriction off.
 const DISABLED: [&str; 4] = ["", "false", "off", "none"];
@@ -25,6 +31,8 @@ pub struct Annotations<'a> {
     pub unenforceable: Vec<String>,
     /// Whether one of those applies to whole hosts.
     pub blocks_hosts: bool,
+    /// Describes each invalid annotation that is no restriction. These also keep all routes from being served.
+    pub invalid: Vec<String>,
     /// The keys that have no effect.
     pub ignored: Vec<&'a str>,
     /// The first key that restricts access, enforceably or not.
@@ -32,12 +40,39 @@ pub struct Annotations<'a> {
 }
 
 impl<'a> Annotations<'a> {
-    pub fn compile(annotations: impl IntoIterator<Item = (&'a String, &'a String)>) -> Self {
+    /// Compiles the annotations of an Ingress, which is the only kind for which those of ingress-nginx are implemented.
+    pub fn of_ingress(
+        annotations: &'a BTreeMap<String, String>,
+        resolver: &dyn Resolver,
+        has_nginx_defaults: bool,
+    ) -> (Self, Options) {
+        let reader = Reader::new(annotations);
+        let options = Options::compile(&reader, resolver, has_nginx_defaults);
+        let mut compiled = Self::compile(reader.unread());
+
+        for error in &options.invalid {
+            match table::effect(&format!("{}{}", nginx::PREFIX, error.name)) {
+                None | Some(Effect::Ignored) => compiled.invalid.push(error.to_string()),
+                Some(effect) => {
+                    compiled.unenforceable.push(error.to_string());
+                    compiled.blocks_hosts |= matches!(effect, Effect::UnenforceableOnHost);
+                }
+            }
+        }
+        if !options.invalid.is_empty() {
+            // An error leaves supported annotations unread.
+            compiled.ignored.clear();
+        }
+        (compiled, options)
+    }
+
+    fn compile(annotations: impl IntoIterator<Item = (&'a String, &'a String)>) -> Self {
         let mut compiled = Self {
             source_filters: Vec::new(),
             protocols: vec![Protocol::Http, Protocol::Https],
             unenforceable: Vec::new(),
             blocks_hosts: false,
+            invalid: Vec::new(),
             ignored: Vec::new(),
             first_restriction: None,
         };
@@ -50,9 +85,9 @@ impl<'a> Annotations<'a> {
         compiled
     }
 
-    /// Whether some clients of a served protocol are rejected.
-    pub fn restricts_clients(&self) -> bool {
-        !self.source_filters.is_empty() || !self.unenforceable.is_empty()
+    /// Whether no route may be served.
+    pub fn is_blocked(&self) -> bool {
+        !self.unenforceable.is_empty() || !self.invalid.is_empty()
     }
 
     /// Returns whether the annotation restricts access.

@@ -1,4 +1,4 @@
-//! The annotations of other ingress controllers, and their effects here.
+//! The annotations of other ingress controllers, and their effects here unless [`super::nginx`] reads them.
 
 use ingress_config::Protocol;
 
@@ -65,6 +65,10 @@ const EFFECTS: &[(&str, Effect)] = &[
     ("*/limit-whitelist", Ignored),
     ("*/limit-allowlist", Ignored),
     ("*/rate-limit-whitelist", Ignored),
+    // Tuning of ingress-nginx's authentication
+    ("nginx.ingress.kubernetes.io/auth-cache-*", Ignored),
+    ("nginx.ingress.kubernetes.io/auth-keepalive*", Ignored),
+    ("nginx.ingress.kubernetes.io/auth-tls-error-page", Ignored),
     // Source IPs
     ("*/allowlist-source-range", AllowList),
     ("*/whitelist-source-range", AllowList),
@@ -171,6 +175,7 @@ fn is_listed(list: &str, protocol: Protocol) -> bool {
     let names: &[&str] = match protocol {
         Protocol::Http => &["http", "web", "grpc", "ws"],
         Protocol::Https => &["https", "websecure", "grpcs", "wss"],
+        Protocol::Tls | Protocol::TlsPassthrough | Protocol::Tcp | Protocol::Udp => &[],
     };
     // The AWS Load Balancer Controller has the protocols as keys in JSON.
     list.split([',', '"']).any(|entry| names.contains(&entry.trim()))

@@ -160,7 +160,8 @@ fn invalid_backends_are_reported_and_keep_their_paths() {
         [
             "a/web BackendNotFound: Service a/missing does not exist",
             "a/web BackendNotFound: Service a/udp has no TCP port 80",
-            "a/web UnsupportedBackend: Service a/external has type ExternalName, which is not supported as a backend",
+            "a/web UnsupportedBackend: Service a/external has type ExternalName, which is not enabled for backends; \
+             see --ingress-external-names",
             "a/web UnsupportedBackend: resource backends are not supported",
             "a/web UnsupportedProtocol: Service a/sql has the unsupported appProtocol \"mysql\"; using HTTP/1.1",
         ]
@@ -171,12 +172,12 @@ fn invalid_backends_are_reported_and_keep_their_paths() {
 fn annotations_of_other_controllers_are_reported() {
     let mut cluster = Cluster::new();
     cluster.ingress("a/web", &[("", "/", "one")])["metadata"]["annotations"] =
-        json!({"nginx.ingress.kubernetes.io/proxy-body-size": "8m", "cert-manager.io/issuer": "ca"});
+        json!({"nginx.ingress.kubernetes.io/proxy-buffering": "on", "cert-manager.io/issuer": "ca"});
 
     assert_eq!(
         cluster.reconcile().events(),
         ["a/web UnsupportedAnnotation: annotations of other ingress controllers have no effect: \
-          nginx.ingress.kubernetes.io/proxy-body-size"]
+          nginx.ingress.kubernetes.io/proxy-buffering"]
     );
 }
 
@@ -224,7 +225,7 @@ fn unusable_secrets_are_reported_and_http_still_works() {
             "a/web InvalidCertificate: spec.tls has no secretName for host x.test".to_owned(),
         ]
     );
-    assert_eq!(output.secrets, ["a/large", "a/mismatch", "a/missing", "a/no-key"].map(key).into());
+    assert_eq!(output.referenced.certificates, ["a/large", "a/mismatch", "a/missing", "a/no-key"].map(key).into());
 }
 
 #[test]
@@ -275,4 +276,84 @@ fn status_is_withdrawn_once_when_the_class_changes() {
     cluster.get("Ingress", "a/web")["status"] = foreign.clone();
     cluster.reconcile();
     assert_eq!(cluster.get("Ingress", "a/web")["status"], foreign);
+}
+
+#[test]
+fn alias_is_served_and_its_class_follows_the_option() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/web", &[("x.test", "/", "one")])["spec"]["ingressClassName"] = "traefik".into();
+    let reported = ["a/web IngressClassNotFound: IngressClass \"traefik\" does not exist; use the class coracle, \
+                     or add the name to --ingress-class-aliases"];
+    assert_eq!(cluster.reconcile().events(), reported);
+
+    cluster.settings.class_aliases = vec!["traefik".into()];
+    let output = cluster.reconcile();
+    assert_eq!((output.get("http://x.test/").as_str(), output.events().len()), ("a/one", 0));
+    assert_eq!(cluster.get("IngressClass", "traefik")["spec"]["controller"], crate::CONTROLLER_NAME);
+
+    cluster.remove("IngressClass", "coracle");
+    cluster.reconcile();
+    assert_eq!(cluster.get("IngressClass", "coracle")["metadata"]["annotations"][DEFAULT_CLASS], "true");
+
+    cluster.settings.class_aliases.clear();
+    assert_eq!(cluster.reconcile().events(), reported);
+}
+
+#[test]
+fn alias_does_not_take_the_class_of_another_controller() {
+    let mut cluster = Cluster::new();
+    cluster.settings.class_aliases = vec!["nginx".into()];
+    cluster.add("IngressClass", "nginx", "{controller: k8s.io/ingress-nginx}");
+    cluster.ingress("a/web", &[("x.test", "/", "one")])["spec"]["ingressClassName"] = "nginx".into();
+
+    let output = cluster.reconcile();
+
+    assert!(output.virtual_hosts.is_empty());
+    assert_eq!(output.events(), NONE);
+}
+
+#[test]
+fn default_certificate_serves_hosts_without_one_and_unknown_names() {
+    let mut cluster = Cluster::new();
+    cluster.settings.default_certificate = Some(key("b/default"));
+    cluster.secret("b/default", 1);
+    assert!(cluster.reconcile().virtual_hosts.is_empty(), "no port is bound without an Ingress");
+
+    cluster.secret("a/tls", 0);
+    cluster.ingress("a/web", &["x.test", "y.test", "z.test"].map(|host| (host, "/", "one")))["spec"]["tls"] =
+        yaml("[{hosts: [x.test], secretName: tls}, {hosts: [y.test]}]");
+    let output = cluster.reconcile();
+
+    let certificates = ["x.test", "y.test", "z.test", "unknown.test"].map(|host| output.certificates(host));
+    assert_eq!(certificates, [[0], [1], [1], [1]]);
+    assert_eq!([output.get("https://z.test/"), output.get("https://unknown.test/")], ["a/one", "404"]);
+    assert_eq!(output.events(), NONE);
+}
+
+#[test]
+fn automatic_certificate_is_not_requested_for_a_secret_of_cert_manager() {
+    let mut cluster = Cluster::new();
+    cluster.settings.acme =
+        Some(crate::AcmeSettings { directory: "https://ca.test".into(), contact: None, ca_file: None });
+    let ingress = cluster.ingress("a/web", &[("x.test", "/", "one"), ("y.test", "/", "one")]);
+    ingress["spec"]["tls"] = yaml("[{hosts: [x.test], secretName: pending}]");
+    ingress["metadata"]["annotations"]["cert-manager.io/cluster-issuer"] = "ca".into();
+
+    let requests = cluster.reconcile().certificate_requests;
+
+    assert_eq!(requests.keys().map(|subject| subject.host.as_str()).collect::<Vec<_>>(), ["y.test"]);
+}
+
+#[test]
+fn external_name_is_a_backend_if_allowed() {
+    let mut cluster = Cluster::new();
+    cluster.settings.allows_external_names = true;
+    cluster.add("Service", "a/external", "{type: ExternalName, externalName: example.com}");
+    cluster.ingress("a/web", &[("x.test", "/", "external")]);
+
+    let output = cluster.reconcile();
+
+    let service = output.virtual_hosts[0].routes[0].backends[0].service.as_ref().unwrap();
+    assert_eq!(service.external_name.as_deref(), Some("example.com"));
+    assert_eq!(output.events(), NONE);
 }

@@ -182,7 +182,7 @@ fn ingresses_for_different_entry_points_share_a_path() {
 
 #[test]
 fn oversized_restricted_ingress_does_not_fall_through() {
-    let ranges: Vec<String> = (0..40_000).map(|index| format!("10.{}.{}.0/24", index / 256, index % 256)).collect();
+    let ranges: Vec<String> = (0..65_536).map(|index| format!("100.{}.{}.0/24", index / 256, index % 256)).collect();
 
     let output = cluster_with_ingress(json!({ALLOW_LIST: ranges.join(",")})).reconcile();
 
@@ -207,7 +207,7 @@ fn rejected_route_with_a_restricting_filter_does_not_fall_through() {
     for fields in [
         "filters: [{type: ExternalAuth}], backendRefs: [{name: one, port: 80}]",
         "backendRefs: [{name: one, port: 80, filters: [{type: ExternalAuth}]}]",
-        "filters: [{type: ExtensionRef}], retry: {}",
+        "filters: [{type: ExtensionRef}], hedge: {}",
     ] {
         let mut cluster = cluster_with_route(fields);
 

@@ -1,0 +1,276 @@
+//! Validates Ingresses on their own, and computes their status.
+
+mod canary;
+mod resolver;
+mod rules;
+pub mod solver;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api_client::ObjectKey;
+use ingress_config::{Certificate, Host, Protocol, Route};
+use k8s_openapi::api::networking::v1::{self as api, IngressRule, IngressSpec};
+use kube::ResourceExt;
+use serde_json::{Value, json};
+
+use self::resolver::IngressResolver;
+pub use self::rules::Rule;
+use super::{
+    Problem, Translation, acme, addresses,
+    claims::{Claim, Owner},
+    hosts,
+    ingress_classes::IngressClasses,
+    references::References,
+    source::Source,
+};
+use crate::{
+    annotations::{Annotations, nginx::Options},
+    api::items,
+    snapshot::{Snapshot, manages_field},
+    writes::Write,
+};
+
+pub const HTTP_PORT: u16 = 80;
+pub const HTTPS_PORT: u16 = 443;
+pub const PORTS: [(u16, Protocol); 2] = [(HTTP_PORT, Protocol::Http), (HTTPS_PORT, Protocol::Https)];
+
+/// With one of these, cert-manager creates the Secrets that `spec.tls` names.
+const ISSUER_ANNOTATIONS: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
+
+/// An Ingress that belongs to this controller.
+pub struct Ingress<'a> {
+    object: &'a api::Ingress,
+    spec: &'a IngressSpec,
+    pub owner: Owner,
+    annotations: Annotations<'a>,
+    pub options: Options,
+    /// Whether it only serves challenges of cert-manager.
+    is_solver: bool,
+    /// The hosts that the Ingress claims.
+    pub hosts: BTreeSet<Host>,
+    pub rules: Vec<Rule>,
+    /// The routes for cert-manager's challenges, which are not among `rules`.
+    challenges: Vec<(Host, Route)>,
+    pub certificates: Vec<(Host, &'a Certificate)>,
+    /// The hosts of the entries of `spec.tls`, valid or not.
+    pub tls_hosts: BTreeSet<Host>,
+    /// The hosts of the entries that name no Secret, and so rely on another entry's wildcard certificate.
+    pub hosts_without_secret: BTreeSet<Host>,
+    /// The hosts of the entries whose Secret cert-manager provides.
+    pub cert_manager_hosts: BTreeSet<Host>,
+}
+
+/// Returns this controller's Ingresses, oldest first, and withdraws its status from the others.
+pub fn compile_all<'a>(
+    snapshot: &'a Snapshot,
+    classes: &IngressClasses<'_>,
+    references: &References<'a>,
+    output: &mut Translation,
+) -> Vec<Ingress<'a>> {
+    let mut objects = Vec::new();
+    for object in snapshot.ingresses.values() {
+        if let Some(spec) = object.spec.as_ref().filter(|_| classes.contains(object)) {
+            objects.push((&**object, spec));
+            continue;
+        }
+        if let Some(problem) = classes.missing_class(object) {
+            output.warn(&Source::of(&**object), problem);
+        }
+        if manages_field(&object.metadata, "/f:status/f:loadBalancer/f:ingress") {
+            output.writes.extend(status_write(object, Vec::new()));
+        }
+    }
+
+    let rules = objects.iter().flat_map(|(_, spec)| spec.rules.iter().flatten());
+    let served_hosts = rules.map(rule_host).collect();
+    let new = |(object, spec)| Ingress::new(object, spec, classes, &served_hosts, references);
+    let mut ingresses: Vec<_> = objects.into_iter().map(new).collect();
+    ingresses.sort_by(|one, other| one.owner.source.cmp(&other.owner.source));
+
+    let regex_hosts = regex_hosts(&ingresses);
+    for ingress in &mut ingresses {
+        let own_hosts = regex_hosts.get(ingress.namespace());
+        let uses_regex = |host: &Host| own_hosts.and_then(|hosts| hosts.get(host)).copied();
+        if ingress.is_main() {
+            ingress.add_certificates(references, output);
+        }
+        ingress.add_rules(|host| uses_regex(host) == Some(true), references, output);
+        if ingress.is_main() {
+            ingress.add_www_redirects(|host| uses_regex(host).is_some());
+        }
+        ingress.report_annotations(output);
+    }
+    canary::merge_all(&mut ingresses, output);
+    ingresses
+}
+
+/// Returns the hosts that each namespace has rules for, with whether their paths are regular expressions. As in
+/// ingress-nginx, one Ingress turns those on for its whole host, but here not for other namespaces.
+fn regex_hosts(ingresses: &[Ingress<'_>]) -> BTreeMap<String, BTreeMap<Host, bool>> {
+    let mut namespaces = BTreeMap::<String, BTreeMap<Host, bool>>::new();
+    for ingress in ingresses.iter().filter(|ingress| ingress.is_main()) {
+        let hosts = namespaces.entry(ingress.namespace().to_owned()).or_default();
+        for rule in ingress.spec.rules.iter().flatten() {
+            let mut paths = rule.http.iter().flat_map(|http| &http.paths);
+            let uses_regex = paths.any(|entry| ingress.uses_regex(entry.path.as_deref().unwrap_or_default()));
+            *hosts.entry(rule_host(rule)).or_default() |= uses_regex && !ingress.is_blocked();
+        }
+    }
+    namespaces
+}
+
+fn rule_host(rule: &IngressRule) -> Host {
+    hosts::of_ingress(rule.host.as_deref().unwrap_or_default())
+}
+
+impl Problem {
+    fn invalid_annotation(cause: &str) -> Self {
+        Self::new("InvalidAnnotation", format!("requests are rejected, because {cause}"))
+    }
+}
+
+impl<'a> Ingress<'a> {
+    /// Compiles the annotations. The rules depend on those of other Ingresses, and are added later.
+    fn new(
+        object: &'a api::Ingress,
+        spec: &'a IngressSpec,
+        classes: &IngressClasses<'_>,
+        served_hosts: &BTreeSet<Host>,
+        references: &References<'a>,
+    ) -> Self {
+        let owner = Owner::of(object);
+        let resolver = IngressResolver { source: &owner.source, references, served_hosts };
+        let (annotations, options) =
+            Annotations::of_ingress(object.annotations(), &resolver, classes.has_nginx_defaults(object));
+
+        let mut ingress = Self {
+            object,
+            spec,
+            owner,
+            annotations,
+            options,
+            is_solver: false,
+            hosts: claimed_hosts(spec),
+            rules: Vec::new(),
+            challenges: Vec::new(),
+            certificates: Vec::new(),
+            tls_hosts: BTreeSet::new(),
+            hosts_without_secret: BTreeSet::new(),
+            cert_manager_hosts: BTreeSet::new(),
+        };
+        if solver::is_solver(&ingress) {
+            ingress.is_solver = true;
+            ingress.hosts.clear();
+            ingress.options = Options::default();
+        }
+        ingress
+    }
+
+    pub fn namespace(&self) -> &str {
+        self.owner.source.namespace()
+    }
+
+    /// Whether the Ingress configures its hosts, unlike a canary or a solver.
+    pub fn is_main(&self) -> bool {
+        !self.is_solver && self.options.canary.is_none()
+    }
+
+    /// Whether the annotations keep all routes from being served.
+    pub fn is_blocked(&self) -> bool {
+        self.annotations.is_blocked()
+    }
+
+    /// Whether some clients of a served protocol are meant to be rejected.
+    pub fn restricts_clients(&self) -> bool {
+        let Annotations { source_filters, unenforceable, .. } = &self.annotations;
+        !source_filters.is_empty() || !unenforceable.is_empty() || self.options.authenticates()
+    }
+
+    /// Whether the annotations allow the routes on the port with this protocol.
+    pub fn allows(&self, protocol: Protocol) -> bool {
+        self.annotations.protocols.contains(&protocol)
+    }
+
+    fn report_annotations(&self, output: &mut Translation) {
+        let Annotations { unenforceable, invalid, ignored, .. } = &self.annotations;
+        if !unenforceable.is_empty() {
+            output.warn(&self.owner.source, Problem::restriction(&unenforceable.join("; ")));
+        }
+        if !invalid.is_empty() {
+            output.warn(&self.owner.source, Problem::invalid_annotation(&invalid.join("; ")));
+        }
+        if !ignored.is_empty() {
+            let message = format!("annotations of other ingress controllers have no effect: {}", ignored.join(", "));
+            output.warn(&self.owner.source, Problem::new("UnsupportedAnnotation", message));
+        }
+    }
+
+    fn add_certificates(&mut self, references: &References<'a>, output: &mut Translation) {
+        let has_issuer = ISSUER_ANNOTATIONS.iter().any(|key| self.object.annotations().contains_key(*key));
+        for entry in self.spec.tls.iter().flatten() {
+            let mut hosts: Vec<Host> = entry.hosts.iter().flatten().map(|name| hosts::of_ingress(name)).collect();
+            if hosts.is_empty() {
+                hosts.extend(self.hosts.iter().cloned());
+            }
+            self.tls_hosts.extend(hosts.iter().cloned());
+
+            let Some(name) = entry.secret_name.as_deref().filter(|name| !name.is_empty()) else {
+                self.hosts_without_secret.extend(hosts);
+                continue;
+            };
+            if has_issuer {
+                self.cert_manager_hosts.extend(hosts.iter().cloned());
+            }
+            match references.certificate(&ObjectKey::new(self.namespace(), name)) {
+                Ok(certificate) => self.certificates.extend(hosts.into_iter().map(|host| (host, certificate))),
+                Err(error) => output.warn(&self.owner.source, Problem::new("InvalidCertificate", error.to_string())),
+            }
+        }
+    }
+
+    /// Claims both ports even without TLS, so that no other object receives the HTTPS requests for a host.
+    pub fn claims(&self) -> impl Iterator<Item = Claim<'_>> {
+        let owner = &self.owner;
+        let on_both = move |host| PORTS.map(|(port, protocol)| Claim { owner, port, protocol, host, route: None });
+        self.hosts.iter().flat_map(on_both)
+    }
+
+    /// Lists the nodes that serve `ports`, which are those on which the Ingress has a host.
+    pub fn update_status(&self, snapshot: &Snapshot, ports: &BTreeSet<u16>, output: &mut Translation) {
+        for message in ports.iter().filter_map(|port| addresses::bind_failure(snapshot, *port)) {
+            output.warn(&self.owner.source, Problem::new("PortUnavailable", message));
+        }
+
+        let certificate_error = acme::port_error(snapshot, &self.owner.source, &self.hosts, output);
+        let entries = addresses::serving(snapshot, ports).into_iter().map(|(ip, node)| {
+            let host_ports = ports.iter().filter_map(|port| node.status.host_port(*port));
+            let mut host_ports: Vec<Value> = host_ports.map(|port| json!({"port": port, "protocol": "TCP"})).collect();
+            acme::set_port_error(&mut host_ports, node, certificate_error);
+            json!({"ip": ip, "ports": host_ports})
+        });
+        output.writes.extend(status_write(self.object, entries.collect()));
+    }
+}
+
+fn claimed_hosts(spec: &IngressSpec) -> BTreeSet<Host> {
+    let mut claimed: BTreeSet<Host> = spec.rules.iter().flatten().map(rule_host).collect();
+
+    // A wildcard in `spec.tls` that covers a rule only describes the certificate. Several namespaces commonly have a
+    // copy of one wildcard certificate, and none of them should reserve the whole domain.
+    let covering_rules: BTreeSet<Host> = claimed.iter().flat_map(hosts::covering).collect();
+    let tls_hosts = spec.tls.iter().flatten().flat_map(|entry| entry.hosts.iter().flatten());
+    claimed.extend(tls_hosts.map(|name| hosts::of_ingress(name)).filter(|host| !covering_rules.contains(host)));
+
+    if claimed.is_empty() {
+        claimed.insert(Host::Any);
+    }
+    claimed
+}
+
+fn status_write(object: &api::Ingress, entries: Vec<Value>) -> Option<Write> {
+    if items(&json!(object.status)["loadBalancer"]["ingress"]) == entries {
+        return None;
+    }
+    let entries = Some(entries).filter(|entries| !entries.is_empty());
+    Some(Write::patch_status(object, json!({"loadBalancer": {"ingress": entries}})))
+}

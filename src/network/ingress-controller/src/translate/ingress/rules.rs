@@ -1,0 +1,316 @@
+//! Compiles the paths and the default backend of an Ingress to routes.
+
+use std::fmt::Write;
+
+use ingress_config::{
+    Backend, Host, InvalidRoute, Match, PathMatch, Redirect, Route, ServiceBackend, compile_regex, normalize_path,
+};
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressBackend};
+
+use super::{Ingress, resolver, rule_host, solver};
+use crate::{
+    annotations::nginx,
+    translate::{
+        Problem, Translation, hosts,
+        references::References,
+        restricted_paths,
+        table::{self, PathRank, Tier},
+    },
+};
+
+/// A route of an Ingress for one host, with the facts that decide its precedence.
+#[derive(Clone)]
+pub struct Rule {
+    pub host: Host,
+    pub route: Route,
+    pub tier: Tier,
+    pub rank: PathRank,
+    /// The path in the spec, for the rule that stands for it.
+    pub written_path: Option<String>,
+    /// Whether the redirect to HTTPS does not apply.
+    pub stays_on_http: bool,
+}
+
+impl Rule {
+    pub fn new(host: &Host, route: Route, tier: Tier, rank: PathRank) -> Self {
+        Self { host: host.clone(), route, tier, rank, written_path: None, stays_on_http: false }
+    }
+}
+
+impl Ingress<'_> {
+    /// Adds all routes. `is_regex_host` selects the hosts whose paths are regular expressions.
+    pub(super) fn add_rules(
+        &mut self,
+        is_regex_host: impl Fn(&Host) -> bool,
+        references: &References<'_>,
+        output: &mut Translation,
+    ) {
+        for rule in self.spec.rules.iter().flatten() {
+            let host = rule_host(rule);
+            for entry in rule.http.iter().flat_map(|http| &http.paths) {
+                let service = self.service(&entry.backend, references, output);
+                if let Some(route) = solver::challenge_route(self, &host, entry, service.as_ref()) {
+                    self.challenges.push((host.clone(), route));
+                } else if !self.is_solver {
+                    self.add_path(&host, entry, service, is_regex_host(&host), output);
+                }
+            }
+            self.add_app_root(&host);
+        }
+
+        if let Some(backend) = &self.spec.default_backend {
+            let service = self.service(backend, references, output);
+            self.add_default_backend(service, output);
+        }
+        self.block_hosts(output);
+    }
+
+    fn service(
+        &self,
+        backend: &IngressBackend,
+        references: &References<'_>,
+        output: &mut Translation,
+    ) -> Option<ServiceBackend> {
+        let has_protocol = self.options.backend.protocol.is_some();
+        resolver::service_backend(&self.owner.source, backend, has_protocol, references, output)
+    }
+
+    fn add_path(
+        &mut self,
+        host: &Host,
+        entry: &HTTPIngressPath,
+        service: Option<ServiceBackend>,
+        is_regex_host: bool,
+        output: &mut Translation,
+    ) {
+        let value = entry.path.as_deref().unwrap_or_default();
+        let is_exact = entry.path_type == "Exact";
+        let pattern_prefix = restricted_paths::pattern_prefix(value);
+
+        let uses_regex = self.uses_regex(value);
+        if uses_regex || is_regex_host {
+            match regex(value, entry.path_type == "Prefix", uses_regex) {
+                Ok(path) => {
+                    let route = self.route(path, value, service, output);
+                    self.add_written_rule(host, route, PathRank::Prefix(value.len().max(1)), value);
+                    return;
+                }
+                Err(error) if uses_regex => {
+                    self.block_prefix(
+                        host,
+                        pattern_prefix.unwrap_or(value),
+                        &format!("the path has an {error}"),
+                        output,
+                    );
+                    return;
+                }
+                // This Ingress did not mean the path as an expression.
+                Err(_) => {}
+            }
+        }
+
+        if let Some(prefix) = pattern_prefix.filter(|_| self.restricts_clients() && !is_exact) {
+            let cause = format!("the restricted path {value} is a pattern, which needs {}use-regex", nginx::PREFIX);
+            self.block_prefix(host, prefix, &cause, output);
+            return;
+        }
+
+        let path = if is_exact { table::exact(value) } else { table::prefix(value) };
+        if let Err(error) = (Route { matches: matching(path.clone()), ..Route::default() }).validate() {
+            output.warn(&self.owner.source, Problem::unsupported(error));
+            return;
+        }
+        let rank = PathRank::of(&path);
+        let route = self.route(path, value, service, output);
+        self.add_written_rule(host, route.clone(), rank, value);
+
+        // ingress-nginx and Traefik also match `/admin.php` with `/admin`.
+        let is_string_prefix =
+            entry.path_type == "ImplementationSpecific" && !value.is_empty() && !value.ends_with('/');
+        if is_string_prefix && self.restricts_clients() {
+            let (path, _) = restricted_paths::string_prefix(value);
+            self.add_rule(host, Route { matches: matching(path), ..route }, rank);
+        }
+    }
+
+    /// Whether the annotations make a path a regular expression.
+    pub(super) fn uses_regex(&self, path: &str) -> bool {
+        self.is_main() && (self.options.uses_regex || self.rewrites(path))
+    }
+
+    /// ingress-nginx does not rewrite a path that equals the target, so `rewrite-target: /` leaves `/` alone.
+    fn rewrites(&self, path: &str) -> bool {
+        let path = if path.is_empty() { "/" } else { path };
+        self.options.rewrite.as_ref().is_some_and(|rewrite| rewrite.target != path) && !solver::is_acme_path(path)
+    }
+
+    fn block_prefix(&mut self, host: &Host, prefix: &str, cause: &str, output: &mut Translation) {
+        output.warn(&self.owner.source, Problem::restriction(&format!("{cause}; it blocks {prefix}*")));
+        // It outranks an unrestricted path that equals the prefix.
+        let (path, length) = restricted_paths::string_prefix(prefix);
+        self.add_rule(host, table::forbidden(matching(path)), PathRank::Prefix(length + 1));
+    }
+
+    fn add_rule(&mut self, host: &Host, route: Route, rank: PathRank) {
+        self.rules.push(Rule::new(host, route, Tier::Rule, rank));
+    }
+
+    fn add_written_rule(&mut self, host: &Host, route: Route, rank: PathRank, path: &str) {
+        let rule = Rule::new(host, route, Tier::Rule, rank);
+        self.rules.push(Rule {
+            written_path: Some(path.to_owned()),
+            stays_on_http: solver::is_acme_path(path),
+            ..rule
+        });
+    }
+
+    /// Returns the route for the path that is spelled `written`.
+    fn route(
+        &self,
+        path: PathMatch,
+        written: &str,
+        service: Option<ServiceBackend>,
+        output: &mut Translation,
+    ) -> Route {
+        let mut route = self.forwarding_route(path, written, service);
+        if solver::is_acme_path(written) {
+            route.redirect = None;
+            route.direct_response = None;
+            route.response_headers.set.clear();
+        } else if let Some(rewrite) = self.options.rewrite.as_ref().filter(|_| self.rewrites(written)) {
+            rewrite.apply(&mut route);
+        }
+        self.checked(route, output)
+    }
+
+    fn forwarding_route(&self, path: PathMatch, written: &str, service: Option<ServiceBackend>) -> Route {
+        let mut route = Route { matches: matching(path), ..self.options.route.clone() };
+        route.source_filters.clone_from(&self.annotations.source_filters);
+        route.rewrite.hostname = service.as_ref().and_then(|service| self.options.upstream_host(&service.name));
+        route.backends = vec![self.backend(1, service)];
+
+        if let Some(limit) = &mut route.rate_limit {
+            limit.zone = self.owner.source.key.to_string();
+        }
+        if let Some(affinity) = route.affinity.as_mut().filter(|_| self.options.needs_cookie_path) {
+            let is_literal = nginx::is_cookie_path(written) && restricted_paths::pattern_prefix(written).is_none();
+            affinity.attributes.insert_str(0, &format!("; Path={}", if is_literal { written } else { "/" }));
+        }
+        route
+    }
+
+    /// Applies the annotations for backends. A canary's backends get those of the main Ingress instead.
+    pub(super) fn backend(&self, weight: u32, mut service: Option<ServiceBackend>) -> Backend {
+        if let Some(service) = service.as_mut().filter(|_| self.options.canary.is_none()) {
+            self.options.backend.apply(service);
+        }
+        Backend::new(weight, service)
+    }
+
+    /// A route that cannot be served keeps its match, so that its requests do not reach a broader route.
+    fn checked(&self, route: Route, output: &mut Translation) -> Route {
+        if self.annotations.is_blocked() {
+            return table::forbidden(route.matches);
+        }
+        let Err(error) = route.validate() else { return route };
+        output.warn(
+            &self.owner.source,
+            Problem::invalid_annotation(&format!("the annotations do not fit a path: {error}")),
+        );
+        table::forbidden(route.matches)
+    }
+
+    fn add_app_root(&mut self, host: &Host) {
+        let Some(route) = self.options.app_root.as_ref().filter(|_| !self.annotations.is_blocked()) else { return };
+        let route = Route { source_filters: self.annotations.source_filters.clone(), ..route.clone() };
+        // It precedes the Ingress's own exact match of `/`.
+        self.rules.insert(0, Rule::new(host, route, Tier::Rule, PathRank::Exact));
+    }
+
+    fn add_default_backend(&mut self, service: Option<ServiceBackend>, output: &mut Translation) {
+        let route = self.checked(self.forwarding_route(PathMatch::default(), "/", service), output);
+        let rank = PathRank::of(&route.matches.path);
+        let rule = |host: &Host, tier| Rule::new(host, route.clone(), tier, rank);
+
+        self.rules.extend(self.hosts.iter().map(|host| rule(host, Tier::DefaultBackend)));
+        if self.hosts.insert(Host::Any) {
+            self.rules.push(rule(&Host::Any, Tier::LastResort));
+        }
+    }
+
+    /// Blocks the named hosts to which an unenforceable restriction applies as a whole. That includes a rule without
+    /// paths, whose annotations NGINX applies to the paths of other Ingresses.
+    fn block_hosts(&mut self, output: &mut Translation) {
+        let authenticates = self.options.route.basic_auth.is_some() || self.options.route.external_auth.is_some();
+        if self.annotations.unenforceable.is_empty() && !authenticates {
+            return;
+        }
+
+        for rule in self.spec.rules.iter().flatten() {
+            let host = rule_host(rule);
+            if host != Host::Any && (self.annotations.blocks_hosts || rule.http.is_none()) {
+                if self.annotations.unenforceable.is_empty() {
+                    let cause = format!("the rule for {} has authentication and no paths", hosts::describe(&host));
+                    output.warn(&self.owner.source, Problem::restriction(&cause));
+                }
+                let route = table::forbidden(Match::default());
+                self.rules.push(Rule::new(&host, route, Tier::BlockedHost, PathRank::Exact));
+            }
+        }
+    }
+
+    /// Claims `www.HOST` for each `HOST` and the reverse, unless `has_rules` for it, and redirects its requests.
+    pub(super) fn add_www_redirects(&mut self, has_rules: impl Fn(&Host) -> bool) {
+        if !self.options.redirects_www || self.annotations.is_blocked() {
+            return;
+        }
+
+        for host in self.spec.rules.iter().flatten().map(rule_host) {
+            let Host::Exact(name) = host else { continue };
+            let alias = Host::Exact(name.strip_prefix("www.").map_or_else(|| format!("www.{name}"), str::to_owned));
+            if !has_rules(&alias) {
+                let redirect =
+                    Redirect { status_code: 308, scheme: None, hostname: Some(name), port: None, path: None };
+                let route = Route { redirect: Some(redirect), ..Route::default() };
+                let rule = Rule::new(&alias, route, Tier::Rule, PathRank::of(&PathMatch::default()));
+                // The alias may have no certificate.
+                self.rules.push(Rule { stays_on_http: true, ..rule });
+                self.hosts.insert(alias);
+            }
+        }
+    }
+}
+
+fn matching(path: PathMatch) -> Match {
+    Match { path, ..Match::default() }
+}
+
+/// Returns the equivalent of nginx's `location ~* "^PATH"`. Unless the path `is_expression` or looks like one, its
+/// punctuation is literal, so that a restriction on `/a+b` still covers that path.
+fn regex(path: &str, is_prefix_type: bool, is_expression: bool) -> Result<PathMatch, InvalidRoute> {
+    let is_literal = restricted_paths::pattern_prefix(path).is_none();
+    let normalized = normalize_path(path).filter(|_| is_literal);
+    let path = normalized.as_deref().unwrap_or(path);
+
+    // nginx matches the decoded path, and the proxy the encoded one.
+    let mut pattern = String::new();
+    for byte in path.bytes() {
+        if is_literal && !is_expression && b"$).+]}".contains(&byte) {
+            pattern.extend(['\\', char::from(byte)]);
+        } else if byte.is_ascii_graphic() {
+            pattern.push(char::from(byte));
+        } else {
+            write!(pattern, "%{byte:02X}").expect("writing to a String succeeds");
+        }
+    }
+    // An unbalanced pattern such as `a)|(b` is valid inside a group.
+    compile_regex(&pattern)?;
+
+    // The trailing slash of a `Prefix` is not significant.
+    let pattern = match pattern.strip_suffix('/').filter(|rest| is_prefix_type && is_literal && !rest.is_empty()) {
+        Some(directory) => format!("(?i){directory}(?:/.*)?"),
+        None => format!("(?i)(?:{pattern}).*"),
+    };
+    compile_regex(&pattern)?;
+    Ok(PathMatch::Regex(pattern))
+}
