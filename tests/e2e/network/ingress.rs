@@ -9,6 +9,7 @@ use std::{
     thread,
 };
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
 use super::lab::{Lab, has_condition, items};
@@ -63,6 +64,79 @@ fn run_with_host_creates_and_removes_an_ingress() {
 
     run(&["--node-port", &crate::ports::free_node_port().to_string()]);
     assert_eq!(cluster.kubectl(&["get", "ingresses", "-o", "name"]), "");
+}
+
+#[test]
+fn ingress_nginx_annotations_take_effect() {
+    let port = crate::ports::free_port();
+    let cluster = Cluster::up_with(&["--ingress-http-port", &port.to_string(), "--ingress-class-aliases=nginx"]);
+    cluster.import("probe-http.wasm", WASM_IMAGE);
+    for name in ["stable", "canary"] {
+        cluster.kubectl(&[
+            "run",
+            name,
+            "--image",
+            WASM_IMAGE,
+            &format!("--env=NAME={name}"),
+            "--port=8080",
+            "--expose",
+        ]);
+    }
+    cluster.kubectl(&["create", "service", "clusterip", "down", "--tcp=8080"]);
+    let set_password = |password: &str| {
+        let data = json!({"auth": format!("alice:{{PLAIN}}{password}")});
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "users"}, "stringData": data});
+        cluster.apply(&secret.to_string());
+    };
+    set_password("one");
+
+    let auth_url = |service: &str, status: u16| format!("auth-url=http://{service}.default.svc:8080/status/{status}");
+    for (name, rule, annotations) in [
+        ("open", "/*=stable", ""),
+        ("secure", "/secure*=stable", "force-ssl-redirect=true"),
+        ("moved", "/moved*=stable", "permanent-redirect=https://b.test/new"),
+        ("invalid", "/env/INVALID*=stable", "proxy-body-size=large"),
+        ("allowed", "/env/ALLOWED*=stable", &auth_url("stable", 200)),
+        ("denied", "/env/DENIED*=stable", &auth_url("stable", 403)),
+        ("down", "/env/DOWN*=stable", &auth_url("down", 200)),
+        ("main", "/app/(.+)*=stable", "rewrite-target=/env/$1 auth-type=basic auth-secret=users"),
+        ("canary", "/app/(.+)*=canary", "canary=true canary-by-header=x-canary"),
+    ] {
+        let annotations =
+            annotations.split_whitespace().map(|it| format!("--annotation=nginx.ingress.kubernetes.io/{it}"));
+        let options: Vec<String> = annotations.chain([format!("--rule=a.test{rule}:8080")]).collect();
+        let options = options.iter().map(String::as_str);
+        cluster.kubectl(&["create", "ingress", name, "--class=nginx"].into_iter().chain(options).collect::<Vec<_>>());
+    }
+
+    let expect = |path: &str, headers: &str, status: u16, text: &str| {
+        cluster.poll(|| {
+            let request = format!("GET {path} HTTP/1.0\r\nHost: a.test\r\n{headers}\r\n");
+            let response = exchange((Ipv4Addr::LOCALHOST, port), &request)?;
+            let is_expected = response.starts_with(&format!("HTTP/1.0 {status}")) && response.contains(text);
+            if is_expected { Ok(()) } else { Err(format!("{request}{response}")) }
+        });
+    };
+    let login =
+        |password: &str| format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(format!("alice:{password}")));
+
+    // The canary was created last, so all Ingresses are served once it responds.
+    expect("/app/NAME", &format!("{}X-Canary: always\r\n", login("one")), 200, "\r\n\r\ncanary");
+    expect("/app/NAME", &login("one"), 200, "\r\n\r\nstable");
+    expect("/app/NAME", "X-Canary: always\r\n", 401, "Basic realm=");
+    expect("/secure/a?b", "", 308, "location: https://a.test/secure/a?b\r\n");
+    expect("/moved/a?b", "", 301, "location: https://b.test/new\r\n");
+    expect("/env/ALLOWED", "", 200, "");
+    expect("/env/DENIED", "", 403, "");
+    expect("/env/DOWN", "", 500, "");
+    expect("/env/INVALID", "", 403, "");
+    expect("/env/NAME", "", 200, "\r\n\r\nstable");
+    cluster.wait_for_events(&["invalid InvalidAnnotation: requests are rejected, because the annotation \
+                               nginx.ingress.kubernetes.io/proxy-body-size is invalid"]);
+
+    set_password("two");
+    expect("/app/NAME", &login("one"), 401, "");
+    expect("/app/NAME", &login("two"), 200, "\r\n\r\nstable");
 }
 
 /// Starts two Deployments whose Pods respond with the variable `VERSION`: `wasm` on `n2`, and `linux` on `n1`.
@@ -245,19 +319,22 @@ fn bind(lab: &Lab, node: usize, port: u16) -> Result<TcpListener, String> {
 
 /// Returns the body of a 200, and otherwise the whole response or the error. HTTP/1.0 avoids chunked encoding.
 pub fn request(address: (Ipv4Addr, u16), request_line: &str, host: &str) -> Result<String, String> {
-    let exchange = || {
-        let mut stream = TcpStream::connect_timeout(&address.into(), TIMEOUT)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(
-            format!("{request_line} HTTP/1.0\r\nHost: {host}\r\nX-Forwarded-For: 10.0.0.1\r\n\r\n").as_bytes(),
-        )?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).map(|_| response)
-    };
-
-    let response = exchange().map_err(|error| error.to_string())?;
+    let response =
+        exchange(address, &format!("{request_line} HTTP/1.0\r\nHost: {host}\r\nX-Forwarded-For: 10.0.0.1\r\n\r\n"))?;
     match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.starts_with("HTTP/1.0 200") => Ok(body.to_owned()),
         _ => Err(response),
     }
+}
+
+/// Sends a request on a new connection, and reads until the connection closes.
+fn exchange(address: (Ipv4Addr, u16), request: &str) -> Result<String, String> {
+    let attempt = || {
+        let mut stream = TcpStream::connect_timeout(&address.into(), TIMEOUT)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(request.as_bytes())?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).map(|_| response)
+    };
+    attempt().map_err(|error| error.to_string())
 }
