@@ -123,6 +123,11 @@ impl<'a> Route<'a> {
             output.warn(&self.source, problem);
         }
 
+        // The status of a TLSRoute that is only passed through must not depend on a policy.
+        let terminates = |parent: &Parent<'_>| parent.listeners().any(|it| it.valid_protocol() == Some(Protocol::Tls));
+        let is_terminated = self.parents.iter().any(terminates);
+        let policies = policies.filter(|_| M::KIND != RouteKind::Tls || is_terminated);
+
         let source = self.source.clone();
         let mut resolver = Resolver::new(&source, M::KIND, references, policies);
         for (index, rule) in spec.rules.iter().enumerate() {

@@ -185,3 +185,15 @@ fn stream_is_encrypted_again_only_after_termination() {
     };
     assert_eq!([Protocol::Tls, Protocol::TlsPassthrough, Protocol::Tcp].map(has_tls), [true, false, false]);
 }
+
+#[test]
+fn invalid_policy_does_not_concern_a_passthrough_route() {
+    let mut cluster = cluster_with_route();
+    add_policy(&mut cluster, "tls", "", "caCertificateRefs: [{kind: ConfigMap, name: missing}]");
+    cluster.gateway("a/gw", "[{name: tls, port: 443, protocol: TLS, tls: {mode: Passthrough}}]");
+    cluster.add("TLSRoute", "a/stream", &with_rules("[{backendRefs: [{name: secure, port: 1}]}]"));
+
+    assert_eq!(cluster.reconcile().get("https://x/"), "a/secure");
+    assert_eq!(conditions(&cluster.get("TLSRoute", "a/stream")["status"]["parents"][0]), VALID);
+    assert_eq!(policy_conditions(&mut cluster, "tls"), NONE);
+}
