@@ -47,11 +47,21 @@ pub struct Redirect {
     pub path: Option<PathModifier>,
 }
 
+/// A response that the proxy sends itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct DirectResponse {
+    /// 200 to 599.
+    pub status_code: u16,
+    /// Sent as `text/plain`.
+    pub body: String,
+}
+
 /// Changes to a forwarded request. The default changes nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct UrlRewrite {
-    /// The new `Host` header.
+    /// The new `Host` header, which may have a port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
     /// The change to the path. The query is preserved.
@@ -67,4 +77,7 @@ pub enum PathModifier {
     ReplaceFullPath(String),
     /// Replaces the elements that the route's [`PathMatch::Prefix`](crate::PathMatch::Prefix) matched. May be empty.
     ReplacePrefixMatch(String),
+    /// Replaces the whole path. `$1` to `$9` are the groups of the route's [`PathMatch::Regex`](crate::PathMatch::Regex), and what
+    /// follows a `?` precedes the request's query. A final `?` drops the request's query, as in nginx.
+    Substitute(String),
 }

@@ -2,7 +2,7 @@
 
 use fuzzer::Fuzzer;
 
-use crate::{SourceRange, decode_path, normalize_path};
+use crate::{ExternalAuth, SourceRange, WebOrigin, decode_path, normalize_path, parse_htpasswd};
 
 #[test]
 fn source_ranges() {
@@ -19,9 +19,36 @@ fn source_ranges() {
 fn request_path() {
     Fuzzer::new("request_path", ["/a/./b/../%63", "/a;v=1/%2F%5c%40b%3B", "/%252e%C3%A9\\"]).run_text(|text| {
         let normalized = normalize_path(text).ok_or("the path is rejected")?;
-        let decoded = decode_path(&normalized).ok_or("the decoded path is rejected")?;
-        assert_eq!(normalize_path(&decoded).as_deref(), Some(decoded.as_str()));
-        assert!(!decoded.contains(';'));
+        assert_eq!(normalize_path(&normalized).as_deref(), Some(&*normalized));
+        assert!(decode_path(text).bytes().all(|byte| byte.is_ascii_graphic()));
+        Ok(())
+    });
+}
+
+#[test]
+fn htpasswd() {
+    let seeds = ["a:{PLAIN}b\n# c\r\nd:$apr1$salt$0123456789012345678901:e", "a:$5$rounds=1000$s$0", "a:$2y$05$0"];
+    Fuzzer::new("htpasswd", seeds).run_text(|text| {
+        let users = parse_htpasswd(text).map_err(|error| error.to_string())?;
+        assert!(users.iter().all(|(user, _)| !user.is_empty() && !user.contains(':')));
+        Ok(())
+    });
+}
+
+#[test]
+fn authentication_url() {
+    Fuzzer::new("authentication_url", ["$scheme://${host}:80/a?b=$escaped_request_uri&c=$http_x_y"]).run_text(|text| {
+        let auth = ExternalAuth { url: text.to_owned(), sign_in_url: Some(text.to_owned()), ..ExternalAuth::default() };
+        auth.validate().map_err(|error| error.to_string())?;
+        Ok(())
+    });
+}
+
+#[test]
+fn web_origin() {
+    Fuzzer::new("web_origin", ["https://*.a.test:8443", "http://[::1]", "app://*"]).run_text(|text| {
+        let origin = WebOrigin::parse(text).ok_or("the origin is rejected")?;
+        assert!(origin.covers(&origin));
         Ok(())
     });
 }

@@ -1,4 +1,4 @@
-//! Path normalization, which makes the proxy and the backend agree on the resource that a request names.
+//! The forms of a path that routes are matched against.
 
 use std::{borrow::Cow, fmt::Write};
 
@@ -37,23 +37,25 @@ pub fn normalize_path(path: &str) -> Option<Cow<'_, str>> {
     Some(Cow::Owned(normalized))
 }
 
-/// Returns a normalized path as the most lenient backend reads it: escapes of punctuation are decoded, `\` separates segments, and
-/// `;parameters` are dropped. Returns `None` if [`normalize_path`] rejects the result.
-pub fn decode_path(path: &str) -> Option<String> {
-    let mut pieces = path.split('%');
-    let mut decoded = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let (digits, rest) = piece.split_at_checked(2)?;
-        match u8::from_str_radix(digits, 16).ok()? {
-            b'\\' => decoded.push('/'),
-            byte if byte.is_ascii_punctuation() && byte != b'%' => decoded.push(char::from(byte)),
-            byte => write!(decoded, "%{byte:02X}").ok()?,
-        }
-        decoded.push_str(rest);
-    }
+/// Decodes a path once. Escapes of visible ASCII characters are decoded, all other bytes are escaped in upper case, and a malformed
+/// escape is kept.
+pub fn decode_path(path: &str) -> String {
+    let mut decoded = String::with_capacity(path.len());
+    let mut rest = path.as_bytes();
+    while let [first, tail @ ..] = rest {
+        let mut byte = [*first];
+        let is_escape =
+            *first == b'%' && tail.get(..2).is_some_and(|digits| hex::decode_to_slice(digits, &mut byte).is_ok());
+        rest = if is_escape { &tail[2..] } else { tail };
 
-    let segments: Vec<&str> = decoded.split('/').filter_map(|segment| segment.split(';').next()).collect();
-    normalize_path(&segments.join("/")).map(Cow::into_owned)
+        if byte[0].is_ascii_graphic() {
+            decoded.push(char::from(byte[0]));
+        } else {
+            // Writing to a String cannot fail.
+            let _ = write!(decoded, "%{:02X}", byte[0]);
+        }
+    }
+    decoded
 }
 
 fn normalize_escapes(segment: &str) -> Option<String> {

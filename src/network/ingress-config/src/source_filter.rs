@@ -10,7 +10,7 @@ use crate::InvalidRoute;
 /// The length of the prefix of IPv4-mapped IPv6 addresses, `::ffff:0:0/96`.
 const MAPPED_PREFIX_LENGTH: u8 = 96;
 
-/// A condition on the IP of the TCP peer. Forwarded headers are never consulted.
+/// A condition on the client's IP. Forwarded headers are consulted only if the peer is a trusted proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SourceFilter {
@@ -26,8 +26,7 @@ impl SourceFilter {
 
     /// Whether a client passes. An IPv4-mapped address counts as IPv4, so `::/0` contains no IPv4 client.
     pub fn admits(&self, client: IpAddr) -> bool {
-        let client = client.to_canonical();
-        let contains = |ranges: &[SourceRange]| ranges.iter().any(|range| range.0.contains(&client));
+        let contains = |ranges: &[SourceRange]| ranges.iter().any(|range| range.contains(client));
         match self {
             Self::Allow(ranges) => contains(ranges),
             Self::Deny(ranges) => !contains(ranges),
@@ -52,6 +51,11 @@ impl SourceFilter {
 pub struct SourceRange(IpNet);
 
 impl SourceRange {
+    /// Whether the range contains an IP. An IPv4-mapped address counts as IPv4.
+    pub fn contains(&self, ip: IpAddr) -> bool {
+        self.0.contains(&ip.to_canonical())
+    }
+
     /// Parses IPs and CIDRs that are separated by commas or whitespace.
     ///
     /// # Errors

@@ -3,7 +3,10 @@
 use http::{HeaderName, HeaderValue, Method, header, uri::Authority};
 use regex::bytes::{Regex, RegexBuilder};
 
-use crate::{HeaderModifier, Match, PathMatch, PathModifier, Redirect, Route, ValueMatch, normalize_path};
+use crate::{
+    BasicAuth, Cors, DirectResponse, ExternalAuth, HeaderModifier, Match, PathMatch, PathModifier, RateLimit, Redirect,
+    Retry, Route, ValueMatch, normalize_path,
+};
 
 /// The limit on a compiled regular expression, and on its DFA cache.
 const MAX_REGEX_BYTES: usize = 256 * 1024;
@@ -37,10 +40,24 @@ pub enum InvalidRoute {
     /// There is no prefix to replace.
     #[error("ReplacePrefixMatch requires a PathPrefix match")]
     NoPrefixMatch,
+    /// A line of an htpasswd file is unusable. It is not quoted, because it may hold a password.
+    #[error("invalid htpasswd entry in line {line}: {reason}")]
+    Htpasswd {
+        /// Starts at 1.
+        line: usize,
+        /// The defect.
+        reason: &'static str,
+    },
+    /// An htpasswd file is empty.
+    #[error("the htpasswd file has no users")]
+    NoUsers,
+    /// A template names an nginx variable that the proxy does not provide.
+    #[error("unsupported variable ${0}")]
+    Variable(String),
 }
 
 impl Route {
-    /// Checks the route's expressions, headers, paths and host names.
+    /// Checks the route's expressions, headers, paths, host names, credentials and limits.
     ///
     /// # Errors
     /// Returns the first invalid value.
@@ -51,8 +68,18 @@ impl Route {
             self.backends.iter().flat_map(|backend| [&backend.request_headers, &backend.response_headers]);
         of_backends.chain([&self.request_headers, &self.response_headers]).try_for_each(validate_modifier)?;
 
+        self.basic_auth.iter().try_for_each(BasicAuth::validate)?;
+        self.external_auth.iter().try_for_each(ExternalAuth::validate)?;
+        self.rate_limit.iter().try_for_each(RateLimit::validate)?;
+        self.cors.iter().try_for_each(Cors::validate)?;
+        self.hsts.as_deref().map(parse_header_value).transpose()?;
+
+        self.validate_traffic()?;
+        self.retry.iter().try_for_each(validate_retry)?;
+
+        self.direct_response.iter().try_for_each(validate_direct_response)?;
         self.redirect.iter().try_for_each(validate_redirect)?;
-        self.rewrite.hostname.as_deref().map_or(Ok(()), validate_hostname)?;
+        self.rewrite.hostname.as_deref().map_or(Ok(()), validate_authority)?;
         let redirect_path = self.redirect.iter().flat_map(|redirect| &redirect.path);
         redirect_path.chain(&self.rewrite.path).try_for_each(|path| validate_path_modifier(path, &self.matches.path))
     }
@@ -90,11 +117,11 @@ pub fn parse_header_value(value: &str) -> Result<HeaderValue, InvalidRoute> {
     value.parse().map_err(|_| invalid("header value", value))
 }
 
-fn invalid(field: &'static str, value: &str) -> InvalidRoute {
+pub(crate) fn invalid(field: &'static str, value: &str) -> InvalidRoute {
     InvalidRoute::Value { field, value: value.to_owned() }
 }
 
-fn ensure(valid: bool, field: &'static str, value: &str) -> Result<(), InvalidRoute> {
+pub(crate) fn ensure(valid: bool, field: &'static str, value: &str) -> Result<(), InvalidRoute> {
     if valid { Ok(()) } else { Err(invalid(field, value)) }
 }
 
@@ -123,12 +150,25 @@ fn validate_match(matches: &Match) -> Result<(), InvalidRoute> {
 fn validate_modifier(modifier: &HeaderModifier) -> Result<(), InvalidRoute> {
     let headers = || modifier.set.iter().chain(&modifier.add);
     for name in headers().map(|header| &header.name).chain(&modifier.remove) {
-        let name = parse_header_name(name)?;
-        if FRAMING_HEADERS.contains(&name) {
-            return Err(InvalidRoute::FramingHeader(name));
-        }
+        parse_modifiable_header(name)?;
     }
     headers().try_for_each(|header| parse_header_value(&header.value).map(drop))
+}
+
+pub(crate) fn parse_modifiable_header(name: &str) -> Result<HeaderName, InvalidRoute> {
+    let name = parse_header_name(name)?;
+    if FRAMING_HEADERS.contains(&name) { Err(InvalidRoute::FramingHeader(name)) } else { Ok(name) }
+}
+
+fn validate_retry(retry: &Retry) -> Result<(), InvalidRoute> {
+    retry.codes.iter().try_for_each(|code| ensure(matches!(code, 200..=599), "retry status", &code.to_string()))
+}
+
+fn validate_direct_response(response: &DirectResponse) -> Result<(), InvalidRoute> {
+    let status = response.status_code;
+    ensure(matches!(status, 200..=599), "response status", &status.to_string())?;
+    let allows_body = !matches!(status, 204 | 205 | 304);
+    ensure(allows_body || response.body.is_empty(), "status for a response with a body", &status.to_string())
 }
 
 fn validate_redirect(redirect: &Redirect) -> Result<(), InvalidRoute> {
@@ -144,15 +184,33 @@ fn validate_hostname(name: &str) -> Result<(), InvalidRoute> {
     ensure(name.parse::<Authority>().is_ok_and(|authority| authority.host() == name), "hostname", name)
 }
 
+fn validate_authority(authority: &str) -> Result<(), InvalidRoute> {
+    let without_port = authority.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    validate_hostname(without_port.map_or(authority, |(name, _)| name))
+}
+
 fn validate_path_modifier(modifier: &PathModifier, matched: &PathMatch) -> Result<(), InvalidRoute> {
     let path = match (modifier, matched) {
         (PathModifier::ReplaceFullPath(path), _) | (PathModifier::ReplacePrefixMatch(path), PathMatch::Prefix(_)) => {
             path
         }
+        (PathModifier::Substitute(target), _) => return validate_substitution(target),
         (PathModifier::ReplacePrefixMatch(_), _) => return Err(InvalidRoute::NoPrefixMatch),
     };
-    let is_path_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:@".contains(&byte);
     ensure((path.is_empty() || path.starts_with('/')) && path.bytes().all(is_path_byte), "path", path)
+}
+
+fn validate_substitution(target: &str) -> Result<(), InvalidRoute> {
+    let has_only_groups = target.split('$').skip(1).all(|rest| matches!(rest.as_bytes(), [b'1'..=b'9', ..]));
+    let has_valid_bytes = target.bytes().all(|byte| is_path_byte(byte) || byte == b'?');
+    let path = target.split('?').next().unwrap_or_default();
+    let is_valid_path = path.starts_with(['/', '$']) && normalize_path(&format!("/{path}")).is_some();
+    let has_parent_segment = path.split('/').any(|segment| segment == "..");
+    ensure(has_only_groups && has_valid_bytes && is_valid_path && !has_parent_segment, "rewrite target", target)
+}
+
+fn is_path_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:@".contains(&byte)
 }
 
 #[cfg(test)]
@@ -174,6 +232,21 @@ mod tests {
             (
                 json!({"match": {"path": {"exact": "/a"}}, "rewrite": {"path": {"replacePrefixMatch": "/"}}}),
                 "ReplacePrefixMatch requires a PathPrefix match",
+            ),
+            (json!({"rewrite": {"path": {"substitute": "/$host"}}}), r#"invalid rewrite target "/$host""#),
+            (json!({"rewrite": {"path": {"substitute": "/a b"}}}), r#"invalid rewrite target "/a b""#),
+            (json!({"hsts": "a\nb"}), r#"invalid header value "a\nb""#),
+            (json!({"directResponse": {"statusCode": 101, "body": ""}}), r#"invalid response status "101""#),
+            (json!({"retry": {"codes": [1000]}}), r#"invalid retry status "1000""#),
+            (json!({"rateLimit": {"perSecond": 0}}), r#"invalid rate limit "0""#),
+            (json!({"cors": {"allowOrigins": ["a.test"]}}), r#"invalid CORS origin "a.test""#),
+            (json!({"basicAuth": {"realm": "", "htpasswd": "# nobody"}}), "the htpasswd file has no users"),
+            (json!({"externalAuth": {"url": "http://a/$uri"}}), "unsupported variable $uri"),
+            (json!({"externalAuth": {"url": "ftp://a/"}}), r#"invalid authentication URL "ftp://a/""#),
+            (json!({"externalAuth": {"url": "http://$http_a/"}}), r#"invalid authentication URL "http://$http_a/""#),
+            (
+                json!({"externalAuth": {"url": "http://a", "responseHeaders": ["Host"]}}),
+                "the header host cannot be modified",
             ),
         ];
 
