@@ -5,7 +5,8 @@
 //!
 //!   client ─► downstream ─► proxy ─► upstream ─► Pod
 //!             TLS, hyper,   routing,  balancing,
-//!             timeouts      retries   pooling
+//!             timeouts      access,   pooling
+//!                           retries
 //! ```
 //!
 //! `control` runs on the agent's runtime. Connections are served by the proxy's own threads, so that their load cannot delay the
@@ -15,9 +16,12 @@
 //! The proxy reads only the virtual hosts that the controller publishes, Services and EndpointSlices. Nodes therefore need no access
 //! to the Gateway API or to other namespaces' Secrets.
 
+mod access;
+mod access_log;
 mod config;
 mod control;
 mod downstream;
+mod layer4;
 mod metrics;
 mod proxy;
 mod routing;
@@ -27,7 +31,10 @@ mod tests;
 mod tracer;
 mod upstream;
 
+use std::sync::{Arc, atomic::AtomicU16};
+
 use arc_swap::ArcSwap;
+use ingress_config::SourceRange;
 
 pub use config::{Config, Connector, Limits};
 pub use control::{Clients, run};
@@ -40,5 +47,29 @@ struct Shared {
     peers: node_peers::Peers,
     limits: Limits,
     metrics: metrics::ProxyMetrics,
-    tracer: Option<std::sync::Arc<telemetry::Tracer>>,
+    tracer: Option<Arc<telemetry::Tracer>>,
+    trusted_proxies: Vec<SourceRange>,
+    proxy_protocol: bool,
+    access_log: Option<access_log::AccessLog>,
+    access: access::State,
+    /// The host port of the nodes' listener port 443, or 0 until it is bound.
+    https_host_port: AtomicU16,
+}
+
+impl Shared {
+    fn new(config: &Config) -> Self {
+        Self {
+            routes: ArcSwap::default(),
+            dialer: upstream::Dialer::new(config.connector.clone(), &config.limits),
+            peers: config.peers.clone(),
+            limits: config.limits,
+            metrics: metrics::ProxyMetrics::register(&config.metrics),
+            tracer: tracer::from_env(),
+            trusted_proxies: config.trusted_proxies.clone(),
+            proxy_protocol: config.proxy_protocol,
+            access_log: config.access_log.as_deref().map(|path| access_log::AccessLog::open(path, config)),
+            access: access::State::default(),
+            https_host_port: AtomicU16::default(),
+        }
+    }
 }

@@ -1,18 +1,12 @@
-//! Hop-by-hop and forwarded headers.
+//! Hop-by-hop headers, and those that record the hops.
 
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Version,
-    header::{CONNECTION, CONTENT_TYPE, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE},
+    HeaderMap, HeaderName, HeaderValue, Method, Version,
+    header::{CONNECTION, CONTENT_TYPE, COOKIE, HOST, MAX_FORWARDS, TE, TRANSFER_ENCODING, UPGRADE, VIA},
     request::Parts,
 };
 
 use super::ProxyError;
-use crate::downstream::Client;
-
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// Removes the headers that must not reach a backend. An upgrade request keeps `Upgrade`, and gRPC's `TE: trailers` is kept.
 pub fn sanitize_request(request: &mut Parts) -> Result<(), ProxyError> {
@@ -21,8 +15,7 @@ pub fn sanitize_request(request: &mut Parts) -> Result<(), ProxyError> {
         join_cookies(headers);
     }
 
-    // hyper answers `Expect` itself when the body is first read.
-    let is_unwanted = |name: &HeaderName| is_forwarded(name.as_str()) || name == "expect";
+    let is_unwanted = |name: &HeaderName| is_forwarded(name.as_str());
     if !headers.keys().any(|name| is_hop_by_hop(name.as_str()) || is_unwanted(name)) {
         return Ok(());
     }
@@ -46,13 +39,34 @@ pub fn sanitize_request(request: &mut Parts) -> Result<(), ProxyError> {
     Ok(())
 }
 
-pub fn add_forwarded(headers: &mut HeaderMap, client: &Client, host: Option<&HeaderValue>) {
-    headers.insert(X_FORWARDED_FOR, client.ip.clone());
-    headers.insert(X_REAL_IP, client.ip.clone());
-    headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(client.scheme()));
-    if let Some(host) = host {
-        headers.insert(X_FORWARDED_HOST, host.clone());
+/// Adds this hop to `Via` (RFC 9110, 7.6.3).
+pub fn add_via(request: &mut Parts) {
+    let hop = match request.version {
+        Version::HTTP_10 => const { HeaderValue::from_static("1.0 coracle") },
+        Version::HTTP_2 => const { HeaderValue::from_static("2 coracle") },
+        _ => const { HeaderValue::from_static("1.1 coracle") },
+    };
+    request.headers.append(VIA, hop);
+}
+
+/// Decrements the `Max-Forwards` of an OPTIONS or TRACE request (RFC 9110, 7.6.2). Returns false if it must not be forwarded.
+pub fn count_hop(request: &mut Parts) -> bool {
+    if !matches!(request.method, Method::OPTIONS | Method::TRACE) {
+        return true;
     }
+    let Some(value) = request.headers.get_mut(MAX_FORWARDS) else { return true };
+    match value.to_str().ok().and_then(|hops| hops.parse::<u64>().ok()) {
+        Some(0) => return false,
+        Some(hops) => *value = (hops - 1).into(),
+        None => {}
+    }
+    true
+}
+
+/// Removes a header, and those that differ from it only in `_` for `-`. CGI and WSGI give them the same name.
+pub fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
+    let unify = |byte| if byte == b'_' { b'-' } else { byte };
+    remove_if(headers, |other| other.as_str().bytes().map(unify).eq(name.as_str().bytes().map(unify)));
 }
 
 /// Removes the standard hop-by-hop headers, and those that `Connection` names.
@@ -80,7 +94,8 @@ pub fn is_grpc(request: &Parts) -> bool {
     request.version == Version::HTTP_2 && matches!(subtype(), Some([] | [b'+' | b';', ..]))
 }
 
-fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+/// The elements of a comma-separated header, from all its lines.
+pub fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl DoubleEndedIterator<Item = &'a [u8]> + use<'a> {
     headers
         .get_all(name)
         .into_iter()

@@ -3,12 +3,16 @@
 use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, HeaderValue, request::Parts};
-use ingress_config::{InvalidRoute, Match, PathMatch, ValueMatch, compile_regex, normalize_path, parse_header_name};
-use regex::bytes::Regex;
+use ingress_config::{
+    InvalidRoute, Match, PathMatch, ValueMatch, compile_regex, decode_path, normalize_path, parse_header_name,
+};
+use regex::bytes::{Captures, Regex};
 use url::form_urlencoded;
 
 pub struct Matcher {
     path: PathMatcher,
+    /// For a path with escapes, such as `/%40me`, the form that a backend may equate with it.
+    decoded_path: Option<PathMatcher>,
     method: Option<String>,
     headers: Vec<(HeaderName, ValueMatcher)>,
     query: Vec<(String, ValueMatcher)>,
@@ -37,7 +41,9 @@ impl Matcher {
             PathMatch::Prefix(prefix) => PathMatcher::Prefix(normalize(prefix)?.trim_end_matches('/').to_owned()),
         };
 
-        let mut matcher = Self { path, method: config.method.clone(), headers: Vec::new(), query: Vec::new() };
+        let decoded_path = path.decoded();
+        let mut matcher =
+            Self { path, decoded_path, method: config.method.clone(), headers: Vec::new(), query: Vec::new() };
         for header in &config.headers {
             matcher.headers.push((parse_header_name(&header.name)?, ValueMatcher::compile(&header.value)?));
         }
@@ -49,10 +55,23 @@ impl Matcher {
 
     /// Whether a request matches if it has this normalized path.
     pub fn matches(&self, request: &Parts, path: &str) -> bool {
+        self.path.matches(path) && self.matches_other_conditions(request)
+    }
+
+    /// The same, with the escapes in the route's own path decoded.
+    pub fn matches_decoded(&self, request: &Parts, path: &str) -> bool {
+        self.decoded_path.as_ref().unwrap_or(&self.path).matches(path) && self.matches_other_conditions(request)
+    }
+
+    pub fn has_escapes(&self) -> bool {
+        self.decoded_path.is_some()
+    }
+
+    /// Whether the method, the headers and the query match.
+    pub fn matches_other_conditions(&self, request: &Parts) -> bool {
         let query = || form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
 
-        self.path.matches(path)
-            && self.method.as_ref().is_none_or(|method| request.method == method.as_str())
+        self.method.as_ref().is_none_or(|method| request.method == method.as_str())
             && self.headers.iter().all(|(name, expected)| {
                 joined_values(&request.headers, name).is_some_and(|value| expected.matches(&value))
             })
@@ -61,16 +80,33 @@ impl Matcher {
             })
     }
 
-    /// The part of a matching path that follows the prefix. It is empty or starts with a slash.
+    /// The part of a matching path that follows the prefix, as the client spelled it. It is empty or starts with a slash.
+    /// The path must have no dot segments.
     pub fn after_prefix<'a>(&self, path: &'a str) -> &'a str {
-        match &self.path {
-            PathMatcher::Prefix(prefix) => path.strip_prefix(prefix).unwrap_or_default(),
-            PathMatcher::Whole(_) => "",
-        }
+        let PathMatcher::Prefix(prefix) = &self.path else { return "" };
+        prefix.matches('/').fold(path, |rest, _| {
+            let segment = rest.trim_start_matches('/');
+            &segment[segment.find('/').unwrap_or(segment.len())..]
+        })
+    }
+
+    /// The groups of a regular expression in a normalized path.
+    pub fn captures<'a>(&self, path: &'a str) -> Option<Captures<'a>> {
+        let PathMatcher::Whole(ValueMatcher::Regex(regex)) = &self.path else { return None };
+        regex.captures(path.as_bytes())
     }
 }
 
 impl PathMatcher {
+    fn decoded(&self) -> Option<Self> {
+        let decode = |path: &str| Some(decode_path(path)).filter(|decoded| decoded != path);
+        match self {
+            Self::Whole(ValueMatcher::Exact(path)) => decode(path).map(ValueMatcher::Exact).map(Self::Whole),
+            Self::Whole(ValueMatcher::Regex(_)) => None,
+            Self::Prefix(prefix) => decode(prefix).map(Self::Prefix),
+        }
+    }
+
     fn matches(&self, path: &str) -> bool {
         match self {
             Self::Whole(expected) => expected.matches(path.as_bytes()),

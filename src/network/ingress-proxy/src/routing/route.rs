@@ -1,119 +1,106 @@
-//! A compiled route, and the weighted choice among its backends.
+//! A compiled route.
 
-use std::{
-    net::IpAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::net::IpAddr;
 
-use http::{Response, Uri, header, request::Parts};
-use ingress_config::{InvalidRoute, Redirect, ServiceBackend, SourceFilter};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Response, Uri, header, request::Parts};
+use ingress_config::{InvalidRoute, Redirect, parse_header_value};
 
 use super::{
+    Compiler,
+    backends::{Backend, Forwarding},
     filters::{self, HeaderModifier, Origin, Rewrite},
     matcher::Matcher,
 };
-use crate::{proxy::ProxyError, upstream::Upstream};
-
-/// 2^64 divided by the golden ratio. Its multiples are spread evenly over `u64`, so even a few requests follow the weights.
-const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+use crate::{
+    access::{Cors, Policy},
+    metrics::Observer,
+    proxy::ProxyError,
+};
 
 pub struct Route {
     pub(super) matcher: Matcher,
-    pub timeouts: Timeouts,
-    source_filters: Vec<SourceFilter>,
-    is_closed: bool,
+    pub forwarding: Forwarding,
+    pub observer: Observer,
+    /// `None` if the route serves every request.
+    pub policy: Option<Box<Policy>>,
+    pub cors: Option<Box<Cors>>,
+    pub hsts: Option<HeaderValue>,
+    pub max_body_bytes: Option<u64>,
+    pub(super) rewrite: Rewrite,
+    /// The namespaces and names of the backends.
+    services: Vec<(String, String)>,
     request_headers: HeaderModifier,
     response_headers: HeaderModifier,
-    redirect: Option<Redirect>,
-    rewrite: Rewrite,
-    /// Only those with a positive weight.
-    backends: Vec<Backend>,
-    requests: AtomicU64,
+    local: Option<Box<LocalResponse>>,
 }
 
-pub struct Backend {
-    /// The sum of the weights up to and including this backend.
-    cumulative_weight: u64,
-    /// `None` for an invalid reference.
-    pub upstream: Option<Arc<Upstream>>,
-    request_headers: HeaderModifier,
-    response_headers: HeaderModifier,
-}
-
-#[derive(Clone, Copy)]
-pub struct Timeouts {
-    pub request: Option<Duration>,
-    pub attempt: Option<Duration>,
-    /// Whether the route sets or disables a timeout, which replaces the proxy's default.
-    pub is_explicit: bool,
+/// A response that the proxy sends itself.
+enum LocalResponse {
+    Redirect(Redirect),
+    Direct { status: u16, body: Bytes },
 }
 
 impl Route {
-    pub(super) fn compile(
-        config: &ingress_config::Route,
-        upstream: &mut dyn FnMut(&ServiceBackend) -> Arc<Upstream>,
-    ) -> Result<Self, InvalidRoute> {
+    pub(super) fn compile(config: &ingress_config::Route, context: &mut Compiler<'_>) -> Result<Self, InvalidRoute> {
         config.validate()?;
 
-        let mut backends = Vec::new();
-        let mut cumulative_weight = 0;
-        for backend in config.backends.iter().filter(|backend| backend.weight > 0) {
-            cumulative_weight += u64::from(backend.weight);
-            backends.push(Backend {
-                cumulative_weight,
-                upstream: backend.service.as_ref().map(&mut *upstream),
-                request_headers: HeaderModifier::compile(&backend.request_headers)?,
-                response_headers: HeaderModifier::compile(&backend.response_headers)?,
-            });
-        }
-
-        let duration = |millis: Option<u64>| millis.filter(|millis| *millis > 0).map(Duration::from_millis);
+        let direct = config
+            .direct_response
+            .as_ref()
+            .map(|response| LocalResponse::Direct { status: response.status_code, body: response.body.clone().into() });
+        let services = config.backends.iter().filter_map(|backend| backend.service.as_ref());
         Ok(Self {
             matcher: Matcher::compile(&config.matches)?,
-            timeouts: Timeouts {
-                request: duration(config.timeouts.request_millis),
-                attempt: duration(config.timeouts.backend_request_millis),
-                is_explicit: config.timeouts != ingress_config::Timeouts::default(),
-            },
-            source_filters: config.source_filters.clone(),
-            is_closed: config.is_closed(),
+            forwarding: Forwarding::compile(config, context)?,
+            observer: Observer::new(context.shared, &config.owner),
+            policy: Policy::compile(config, context)?.map(Box::new),
+            cors: config.cors.as_ref().map(Cors::compile).transpose()?.map(Box::new),
+            hsts: config.hsts.as_deref().map(parse_header_value).transpose()?,
+            max_body_bytes: config.max_body_bytes,
+            rewrite: Rewrite::compile(&config.rewrite)?,
+            services: services.map(|service| (service.namespace.clone(), service.name.clone())).collect(),
             request_headers: HeaderModifier::compile(&config.request_headers)?,
             response_headers: HeaderModifier::compile(&config.response_headers)?,
-            redirect: config.redirect.clone(),
-            rewrite: Rewrite::compile(&config.rewrite)?,
-            backends,
-            requests: AtomicU64::new(0),
+            local: config.redirect.clone().map(LocalResponse::Redirect).or(direct).map(Box::new),
         })
     }
 
-    /// Fails unless the route serves this client.
-    pub(super) fn check_access(&self, client: IpAddr) -> Result<(), ProxyError> {
-        if !self.source_filters.iter().all(|filter| filter.admits(client)) {
-            return Err(ProxyError::Forbidden);
-        }
-        if self.is_closed { Err(ProxyError::InvalidBackend) } else { Ok(()) }
+    /// Whether a TCP, TLS or UDP route serves a client.
+    pub(super) fn admits_connection(&self, client: IpAddr) -> bool {
+        self.policy.as_ref().is_none_or(|policy| policy.admits_connection(client))
     }
 
-    /// The response, if the route is a redirect.
-    pub fn redirect(&self, origin: &Origin<'_>, uri: &Uri) -> Result<Option<Response<()>>, ProxyError> {
-        let Some(redirect) = &self.redirect else { return Ok(None) };
-        let location = filters::location(redirect, &self.matcher, origin, uri).ok_or(ProxyError::InvalidHost)?;
+    pub fn rewrites_path(&self) -> bool {
+        self.rewrite.fixed_prefix().is_some()
+    }
 
-        let response = Response::builder().status(redirect.status_code).header(header::LOCATION, location).body(());
+    /// Whether the route has a redirect or a direct response instead of backends.
+    pub fn is_local(&self) -> bool {
+        self.local.is_some()
+    }
+
+    /// Whether the route may stand for the Services of another. The backends of a closed route are unknown.
+    pub(super) fn may_share_service(&self, other: &Self) -> bool {
+        !self.is_local()
+            && (self.services.is_empty() || self.services.iter().any(|service| other.services.contains(service)))
+    }
+
+    /// The redirect or direct response of a [local](Self::is_local) route.
+    pub fn respond(&self, origin: &Origin<'_>, uri: &Uri) -> Result<Response<Bytes>, ProxyError> {
+        let response = match self.local.as_deref().ok_or(ProxyError::InvalidBackend)? {
+            LocalResponse::Redirect(redirect) => {
+                let location = filters::location(redirect, &self.matcher, origin, uri)?;
+                Response::builder().status(redirect.status_code).header(header::LOCATION, location).body(Bytes::new())
+            }
+            LocalResponse::Direct { status, body } => {
+                Response::builder().status(*status).header(header::CONTENT_TYPE, "text/plain").body(body.clone())
+            }
+        };
+
         let mut response = response.map_err(|_| ProxyError::InvalidBackend)?;
         self.response_headers.apply(response.headers_mut());
-        Ok(Some(response))
-    }
-
-    pub fn pick_backend(&self) -> Option<&Backend> {
-        let [_, .., last] = &self.backends[..] else { return self.backends.first() };
-        let fraction = self.requests.fetch_add(1, Ordering::Relaxed).wrapping_mul(GOLDEN_RATIO);
-        let point = (u128::from(fraction) * u128::from(last.cumulative_weight)) >> 64;
-        self.backends.iter().find(|backend| point < backend.cumulative_weight.into())
+        Ok(response)
     }
 
     pub fn filter_request(&self, backend: &Backend, request: &mut Parts) -> Result<(), ProxyError> {
@@ -126,5 +113,15 @@ impl Route {
     pub fn filter_response<B>(&self, backend: &Backend, response: &mut Response<B>) {
         backend.response_headers.apply(response.headers_mut());
         self.response_headers.apply(response.headers_mut());
+    }
+
+    /// Adds the headers that every response gets, including the proxy's errors. `origin` is the request's `Origin` header.
+    pub fn add_security_headers(&self, is_https: bool, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+        if let Some(hsts) = self.hsts.as_ref().filter(|_| is_https) {
+            headers.insert(header::STRICT_TRANSPORT_SECURITY, hsts.clone());
+        }
+        if let Some(cors) = &self.cors {
+            cors.add_headers(origin, headers);
+        }
     }
 }

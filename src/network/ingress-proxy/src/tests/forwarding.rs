@@ -45,7 +45,7 @@ async fn hop_by_hop_headers_are_removed_in_both_directions() {
 
     let mut names: Vec<_> = response.body().lines().filter_map(|line| Some(line.split_once(':')?.0)).collect();
     names.sort_unstable();
-    assert_eq!(names, ["host", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip"]);
+    assert_eq!(names, ["host", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip"]);
     assert!(
         ["connection", "x-inner", "keep-alive"].iter().all(|name| !response.headers().contains_key(*name)),
         "{response:?}"
@@ -53,12 +53,15 @@ async fn hop_by_hop_headers_are_removed_in_both_directions() {
 }
 
 #[tokio::test]
-async fn routes_and_backends_see_the_same_normalized_path() {
+async fn backend_gets_the_clients_path_with_only_dot_segments_resolved() {
     let mut route = web_route();
     route["match"] = json!({"path": {"prefix": "/public"}});
     let proxy = Proxy::serving(Limits::default(), route, &[Backend::echo("a").await.address]).await;
 
-    assert_eq!(proxy.get("//x/../%70ublic/a%2fb?q=%2e//").await.headers()["target"], "/public/a%2Fb?q=%2e//");
+    for path in ["/public/https://a.test/b", "//%70ublic//a%2fb%7e%c3%a9;c\\d?q=%2e//"] {
+        assert_eq!(proxy.get(path).await.headers()["target"], path);
+    }
+    assert_eq!(proxy.get("/x/../%70ublic/%2e/a%2fb?q=/../").await.headers()["target"], "/%70ublic/a%2fb?q=/../");
     assert_eq!(proxy.get("/public/%2e%2e/admin").await.body(), "404 Not Found: no route matches this request\n");
     assert_eq!(proxy.get("/public/..%2fadmin").await.status(), 400);
 }
@@ -74,7 +77,7 @@ async fn malformed_requests_never_reach_the_backend() {
         ("GET http://other.test/ HTTP/1.1\r\nHost: app.test", "404"),
         ("GET http://user@app.test/ HTTP/1.1\r\nHost: app.test", "400"),
         ("GET / HTTP/1.0", "404"),
-        ("OPTIONS * HTTP/1.1\r\nHost: app.test", "400"),
+        ("GET * HTTP/1.1\r\nHost: app.test", "400"),
         ("CONNECT app.test:80 HTTP/1.1\r\nHost: app.test", "501"),
         ("POST / HTTP/1.1\r\nHost: app.test\r\nTransfer-Encoding: gzip, chunked", "501"),
         ("POST / HTTP/1.1\r\nHost: app.test\r\nContent-Length: 1\r\nContent-Length: 2", "400"),
@@ -100,7 +103,7 @@ async fn backend_gets_one_framing_header() {
 
     let hidden = proxy.exchange(&format!("{head}\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\nab")).await;
     assert!(
-        hidden.contains("got-content-length: 2") && !hidden.contains("got-expect") && hidden.ends_with("ab"),
+        hidden.contains("got-content-length: 2") && hidden.contains("got-expect") && hidden.ends_with("ab"),
         "{hidden}"
     );
 
@@ -276,4 +279,54 @@ async fn each_backend_failure_has_its_own_status_and_message() {
         assert_eq!((response.status().as_str(), response.body().trim_end()), (&expected[..3], expected));
         assert!(proxy.metrics.render().contains("ingress_responses_total{code=\"5xx\"} 1\n"));
     }
+}
+
+#[tokio::test]
+async fn hop_is_added_to_via_and_subtracted_from_max_forwards() {
+    let proxy = Proxy::to(&[Backend::echo("a").await.address]).await;
+
+    let request = Request::options("/").header("via", "1.0 edge").header("max-forwards", "3");
+    let options = proxy.client().await.send(request, "").await;
+    let get = proxy.http2_client().await.send(Request::get("/").header("max-forwards", "0"), "").await;
+
+    assert_eq!(options.headers().get_all("got-via").iter().collect::<Vec<_>>(), ["1.0 edge", "1.1 coracle"]);
+    assert_eq!(options.headers()["got-max-forwards"], "2");
+    assert_eq!(["got-via", "got-max-forwards"].map(|name| &get.headers()[name]), ["2 coracle", "0"]);
+}
+
+#[tokio::test]
+async fn requests_for_the_proxy_itself_are_not_forwarded() {
+    let backend = Backend::echo("a").await;
+    let proxy = Proxy::to(&[backend.address]).await;
+
+    for (head, status) in [
+        ("OPTIONS * HTTP/1.1", "200"),
+        ("OPTIONS / HTTP/1.1\r\nMax-Forwards: 0", "200"),
+        ("TRACE / HTTP/1.1\r\nMax-Forwards: 0", "501"),
+    ] {
+        let response = proxy.exchange(&format!("{head}\r\nHost: app.test\r\nConnection: close\r\n\r\n")).await;
+        assert_eq!(response.split(' ').nth(1), Some(status), "{head}: {response}");
+    }
+    assert_eq!(backend.connections(), 0);
+}
+
+#[tokio::test]
+async fn grpc_client_gets_the_proxys_errors_as_grpc_statuses() {
+    let routes = json!([
+        {"match": {"path": {"prefix": "/invalid"}}, "backends": [{"weight": 1}]},
+        prefix_route("/denied", json!({"sourceFilters": [{"allow": []}]})),
+        prefix_route("/private", json!({"basicAuth": {"realm": "", "htpasswd": "a:{PLAIN}b"}})),
+    ]);
+    let proxy = Proxy::with_routes(routes, |_| {}).await;
+    let mut client = proxy.http2_client().await;
+
+    for (path, status) in [("/invalid/M", "14"), ("/denied/M", "7"), ("/private/M", "16"), ("/unknown/M", "12")] {
+        let request = Request::post(path).header("content-type", "application/grpc");
+        let response = client.start(request.body(Default::default()).expect("valid")).await;
+
+        assert_eq!(response.status(), 200);
+        assert_eq!(["content-type", "grpc-status"].map(|name| &response.headers()[name]), ["application/grpc", status]);
+        assert!(response.headers().contains_key("grpc-message") && http_body::Body::is_end_stream(response.body()));
+    }
+    assert!(proxy.metrics.render().contains("ingress_responses_total{code=\"5xx\"} 1\n"));
 }

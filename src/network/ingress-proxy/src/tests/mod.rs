@@ -1,15 +1,30 @@
 //! The proxy between real clients and servers on loopback. Channels replace the API server.
 
 mod activation;
+mod authentication;
+mod backend_tls;
 mod backends;
 mod balancing;
+mod client_certificates;
 mod clients;
 mod control;
+mod cors;
+mod differential;
+mod external_auth;
+mod external_names;
 mod forwarding;
+mod layer4;
 mod limits;
+mod nginx;
+mod observability;
 mod protocols;
+mod proxy_protocol;
+mod route_settings;
 mod source_filters;
 mod tls;
+mod traffic;
+mod trusted_proxies;
+mod wire;
 
 use std::{
     io,
@@ -62,6 +77,40 @@ impl Connector for Loopback {
         }
         .boxed()
     }
+
+    fn connect_udp(&self, endpoint: SocketAddr, _: &CancellationToken) -> io::Result<tokio::net::UdpSocket> {
+        let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+        socket.connect(endpoint)?;
+        socket.set_nonblocking(true)?;
+        tokio::net::UdpSocket::from_std(socket)
+    }
+
+    fn resolve(&self, _: String) -> BoxFuture<'static, io::Result<Vec<std::net::IpAddr>>> {
+        async { Err(io::ErrorKind::NotFound.into()) }.boxed()
+    }
+}
+
+/// A configuration for free ports on loopback.
+pub fn test_config() -> Config {
+    Config {
+        listen_ip: Ipv4Addr::LOCALHOST.into(),
+        http_port: 0,
+        https_port: 0,
+        trusted_proxies: Vec::new(),
+        proxy_protocol: false,
+        access_log: None,
+        cluster_domain: "cluster.local".to_owned(),
+        clock: Arc::new(component_base::SystemClock),
+        is_selected: watch::channel(true).1,
+        threads: NonZeroUsize::new(2).expect("positive"),
+        limits: Limits::default(),
+        connector: Arc::new(Loopback),
+        peers: Default::default(),
+        status: watch::Sender::default(),
+        problems: Problems::default(),
+        metrics: Metrics::default(),
+        traffic: service_traffic::Registry::new().0,
+    }
 }
 
 /// The open watches. Each starts with an empty list.
@@ -101,25 +150,23 @@ struct Proxy {
 
 impl Proxy {
     async fn start(limits: Limits, http_port: u16) -> Self {
-        let watches = Watches::default();
-        let problems = Problems::default();
-        let metrics = Metrics::default();
-        let stop = CancellationToken::new();
-        let (sender, status) = watch::channel(ProxyStatus::default());
+        Self::start_with(|config| {
+            config.limits = limits;
+            config.http_port = http_port;
+        })
+        .await
+    }
+
+    async fn start_with(configure: impl FnOnce(&mut Config)) -> Self {
         let (traffic, demand) = service_traffic::Registry::new();
-        let config = Config {
-            listen_ip: Ipv4Addr::LOCALHOST.into(),
-            http_port,
-            https_port: 0,
-            threads: NonZeroUsize::new(2).expect("positive"),
-            limits,
-            connector: Arc::new(Loopback),
-            peers: Default::default(),
-            status: sender,
-            problems: problems.clone(),
-            metrics: metrics.clone(),
-            traffic: traffic.clone(),
-        };
+        let mut config = Config { traffic: traffic.clone(), ..test_config() };
+        configure(&mut config);
+
+        let watches = Watches::default();
+        let problems = config.problems.clone();
+        let metrics = config.metrics.clone();
+        let status = config.status.subscribe();
+        let stop = CancellationToken::new();
         let task = tokio::spawn(reconcile(watches.clone(), config, stop.clone()));
         until(|| watches.secrets.lock().is_some()).await;
         Self { watches, status, problems, metrics, traffic, demand: demand.into(), stop, task }
@@ -136,6 +183,15 @@ impl Proxy {
 
     async fn to(endpoints: &[SocketAddr]) -> Self {
         Self::serving(Limits::default(), web_route(), endpoints).await
+    }
+
+    /// Serves `HOST` on port 80 with these routes. The Service `web` is an [echo](backends::Backend::echo) server.
+    async fn with_routes(routes: Value, configure: impl FnOnce(&mut Config)) -> Self {
+        let proxy = Self::start_with(configure).await;
+        proxy.apply(http_host(routes)).await;
+        proxy.address(80).await;
+        proxy.set_endpoints(&[(backends::Backend::echo("web").await.address, json!({}))]).await;
+        proxy
     }
 
     async fn apply(&self, secret: Secret) {
@@ -216,6 +272,13 @@ fn http_host(routes: Value) -> Secret {
 
 fn web_route() -> Value {
     route_with_protocol("http")
+}
+
+/// A route to `web` for a path prefix, with further fields.
+fn prefix_route(prefix: &str, mut fields: Value) -> Value {
+    fields["match"] = json!({"path": {"prefix": prefix}});
+    fields["backends"] = web_route()["backends"].take();
+    fields
 }
 
 fn route_with_protocol(protocol: &str) -> Value {

@@ -38,9 +38,20 @@ async fn other_spellings_of_a_restricted_path_are_rejected() {
     let backend = Backend::echo("a").await;
     let proxy = proxy_with(&backend, json!([{"allow": ["192.0.2.1"]}])).await;
 
-    for path in
-        ["//%61dmin/", "/admin%2fusers", "/%2Fadmin", "/.%2Fadmin", "/admin%5Cusers", "/admin;v=1/users", "/%40me"]
-    {
+    for path in [
+        "//%61dmin/",
+        "/admin%2fusers",
+        "/%2Fadmin",
+        "/.%2Fadmin",
+        "/admin%5Cusers",
+        "/admin;v=1/users",
+        "/%40me",
+        "/admin\\users",
+        "/%2561dmin",
+        "/a/%252e%252e/admin",
+        "//host/admin",
+        "/admin%3Fa",
+    ] {
         assert_eq!(proxy.get(path).await.status(), 403, "{path}");
     }
     for path in ["/", "/administrator", "/public%2Fadmin", "/public;admin"] {

@@ -1,5 +1,5 @@
-use http::Request;
-use ingress_config::{Backend, Match, PathMatch, ServicePort};
+use http::{Request, request::Parts};
+use ingress_config::{Host, Match, PathMatch, Protocol};
 use proptest::{
     collection::{btree_map, vec},
     prelude::*,
@@ -8,31 +8,22 @@ use proptest::{
 use serde_json::{Value, json};
 
 use super::*;
+use crate::tests::test_config;
 
-const LISTENER: ListenerKey = (80, Protocol::Http);
-
-fn new_upstream(service: ingress_config::ServiceBackend) -> Upstream {
-    Upstream::new(service, service_traffic::Registry::new().0.service(&Default::default()), 1, 1)
-}
+mod aliases;
 
 fn compile(host: Host, routes: Vec<ingress_config::Route>) -> Arc<VirtualHost> {
-    let config =
-        ingress_config::VirtualHost { port: 80, protocol: Protocol::Http, host, certificates: Vec::new(), routes };
-    Arc::new(VirtualHost::compile(&config, &mut |service| Arc::new(new_upstream(service.clone()))).expect("valid"))
+    let config = ingress_config::VirtualHost { routes, ..ingress_config::VirtualHost::new(80, Protocol::Http, host) };
+    let settings = test_config();
+    let mut upstream = |service: &ServiceBackend| {
+        Arc::new(Upstream::new(service.clone(), settings.traffic.service(&Default::default()), 1, 1))
+    };
+    let mut context = Compiler { upstream: &mut upstream, shared: &Shared::new(&settings) };
+    Arc::new(VirtualHost::compile(&config, &mut context).expect("valid"))
 }
 
 fn route(config: Value) -> Arc<Route> {
     compile(Host::Any, vec![serde_json::from_value(config).expect("a route")]).routes[0].clone()
-}
-
-fn backend(weight: u32, name: String) -> Backend {
-    let service =
-        ServiceBackend { namespace: "ns".into(), name, port: ServicePort::Number(80), protocol: Default::default() };
-    Backend::new(weight, Some(service))
-}
-
-fn picked_service(route: &Route) -> Option<String> {
-    Some(route.pick_backend()?.upstream.as_ref()?.service.name.clone())
 }
 
 fn request(method: &str, target: &str, headers: &[(&str, &str)]) -> Parts {
@@ -92,12 +83,13 @@ proptest! {
         let virtual_hosts: Vec<_> = hosts.iter().map(|(host, paths)| {
             let routes = paths.iter().enumerate().map(|(index, path)| ingress_config::Route {
                 matches: Match { path: path.clone(), ..Match::default() },
-                backends: vec![backend(1, format!("{host}/{index}"))],
+                hsts: Some(format!("{host}/{index}")),
                 ..Default::default()
             });
             compile(host.clone(), routes.collect())
         }).collect();
         let table = RoutingTable::new(&virtual_hosts);
+        let listener = ListenerKey::of(&ingress_config::VirtualHost::new(80, Protocol::Http, Host::Any));
 
         for (name, path) in requests {
             let best = hosts.iter().filter(|(host, _)| host.matches(&name)).max_by_key(|(host, _)| specificity(host));
@@ -105,23 +97,8 @@ proptest! {
                 paths.iter().position(|pattern| model_matches(pattern, &path)).map(|index| format!("{host}/{index}"))
             });
 
-            let found = table.hosts(LISTENER).and_then(|hosts| hosts.find(&name)?.route(&request("GET", &path, &[]), &path));
-            prop_assert_eq!(found.and_then(|route| picked_service(route)), expected, "{}{}", name, path);
-        }
-    }
-
-    #[test]
-    fn backends_get_requests_in_proportion_to_their_weights(weights in vec(prop_oneof![0..10_u32, Just(u32::MAX)], 1..6)) {
-        let backends = weights.iter().enumerate().map(|(index, weight)| backend(*weight, index.to_string())).collect();
-        let virtual_host = compile(Host::Any, vec![ingress_config::Route { backends, ..Default::default() }]);
-
-        let picked: Vec<_> = (0..500).filter_map(|_| picked_service(&virtual_host.routes[0])).collect();
-
-        let total = weights.iter().copied().map(f64::from).sum::<f64>().max(1.0);
-        for (index, weight) in weights.iter().enumerate() {
-            let count = picked.iter().filter(|name| **name == index.to_string()).count() as f64;
-            let tolerance = if *weight == 0 { 0.0 } else { 5.0 };
-            prop_assert!((count - 500.0 * f64::from(*weight) / total).abs() <= tolerance, "backend {} got {}", index, count);
+            let found = table.hosts(&listener).and_then(|hosts| hosts.find(&name)?.route(&request("GET", &path, &[]), &path));
+            prop_assert_eq!(found.and_then(|route| route.hsts.as_ref()?.to_str().ok()), expected.as_deref(), "{}{}", name, path);
         }
     }
 }
@@ -159,13 +136,13 @@ fn prefix_rewrite_replaces_whole_elements_and_keeps_the_query() {
         ("/foo", "", "/foo", "/"),
         ("/foo", "/", "/foo/", "/"),
         ("/", "/xyz", "/bar", "/xyz/bar"),
+        ("/foo/bar", "/xyz", "//%66oo//bar//a%2fb%7e", "/xyz//a%2fb%7e"),
     ] {
         let rewrite = json!({"path": {"replacePrefixMatch": replacement}});
-        let route =
-            route(json!({"match": {"path": {"prefix": prefix}}, "rewrite": rewrite, "backends": [{"weight": 1}]}));
+        let route = route(json!({"match": {"path": {"prefix": prefix}}, "rewrite": rewrite}));
         let mut request = request("GET", &format!("{path}?q=1"), &[]);
 
-        route.filter_request(route.pick_backend().expect("a backend"), &mut request).expect("rewrites");
+        route.rewrite.apply(&route.matcher, &mut request).expect("rewrites");
 
         assert_eq!(request.uri.to_string(), format!("{expected}?q=1"), "{prefix} {replacement} {path}");
     }
@@ -181,11 +158,11 @@ fn redirect_port_defaults_to_the_scheme_and_then_to_the_listener() {
         (json!({"port": 80, "path": {"replaceFullPath": "/new"}}), 8080, "http://a.test/new?q"),
     ] {
         redirect["statusCode"] = 308.into();
-        let origin = Origin { scheme: "http", host: "a.test", port: listener_port };
+        let origin = Origin { scheme: "http", host: "a.test".into(), port: listener_port };
 
-        let response = route(json!({"redirect": redirect})).redirect(&origin, &"/p?q".parse().expect("valid"));
+        let response = route(json!({"redirect": redirect})).respond(&origin, &"/p?q".parse().expect("valid"));
 
-        let response = response.expect("valid").expect("a redirect");
+        let response = response.expect("a redirect");
         assert_eq!(
             (response.status().as_u16(), response.headers()["location"].to_str().expect("ASCII")),
             (308, expected)
@@ -194,14 +171,20 @@ fn redirect_port_defaults_to_the_scheme_and_then_to_the_listener() {
 }
 
 #[test]
-fn round_robin_spreads_a_failed_endpoints_share_evenly() {
-    let upstream = new_upstream(backend(1, "web".into()).service.expect("valid"));
-    let addresses: Vec<_> = (1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect();
-    let failed = [*addresses.first().expect("three")];
-    upstream.update(&crate::upstream::Addresses { ready: addresses, ..Default::default() });
+fn substitution_expands_groups_and_merges_queries() {
+    for (pattern, target, requested, expected) in [
+        ("/api(/|$)(.*)", "/$2", "/api/a/b?q", Some("/a/b?q")),
+        ("/api(/|$)(.*)", "/$2", "/api", Some("/")),
+        ("/api/(.*)", "$1$7", "/api/a", Some("/a")),
+        ("/u/(.*)", "/user?name=$1", "/u/a&admin=1?q", Some("/user?name=a%26admin=1&q")),
+        ("/u/(.*)", "/$1?", "/u/a?q", Some("/a")),
+        ("/files(.*)", "/static/$1", "/files../key", None),
+        ("/(..).*", "/$1", "/%20", None),
+    ] {
+        let route = route(json!({"match": {"path": {"regex": pattern}}, "rewrite": {"path": {"substitute": target}}}));
 
-    let ports: Vec<_> =
-        (0..60).filter_map(|_| Some(upstream.pick(&failed, &Default::default())?.address.port())).collect();
+        let rewritten = route.rewrite.uri(&route.matcher, &requested.parse().expect("valid"));
 
-    assert_eq!([1, 2, 3].map(|port| ports.iter().filter(|picked| **picked == port).count()), [0, 30, 30]);
+        assert_eq!(rewritten.ok().flatten().map(|uri| uri.to_string()).as_deref(), expected, "{requested}");
+    }
 }
