@@ -1,5 +1,7 @@
 //! A streaming request body whose beginning can be sent again.
 
+mod tee;
+
 use std::{
     pin::Pin,
     sync::Arc,
@@ -20,11 +22,16 @@ const MAX_REPLAY_BYTES: usize = 64 * 1024;
 const MAX_REPLAY_CHUNKS: usize = 64;
 
 /// A request without a body allocates nothing.
-pub struct RequestBody(Option<Arc<Mutex<Source>>>);
+pub struct RequestBody {
+    source: Option<Arc<Mutex<Source>>>,
+    is_from_client: bool,
+}
 
 struct Source {
-    incoming: Incoming,
+    input: Input,
     length: Option<u64>,
+    limit: u64,
+    mirrors: Vec<tee::Sender>,
     /// All chunks read so far, or `None` once the body cannot be replayed.
     recorded: Option<Vec<Bytes>>,
     received_bytes: u64,
@@ -34,34 +41,40 @@ struct Source {
     last_progress: Instant,
 }
 
+enum Input {
+    Client(Incoming),
+    Mirror(tee::Receiver),
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     WaitingForBackend,
     WaitingForClient,
     Complete,
-    Failed,
+    Failed(ProxyError),
 }
 
 impl RequestBody {
-    pub fn new(incoming: Incoming) -> Self {
+    /// The body of a client's request. It fails once it exceeds `limit` bytes.
+    pub fn new(incoming: Incoming, limit: Option<u64>) -> Self {
         if incoming.is_end_stream() {
-            return Self(None);
+            return Self { source: None, is_from_client: true };
         }
-        Self(Some(Arc::new(Mutex::new(Source {
-            length: incoming.size_hint().exact(),
-            incoming,
-            recorded: Some(Vec::new()),
-            received_bytes: 0,
-            attempt: 0,
-            state: State::WaitingForBackend,
-            last_progress: Instant::now(),
-        }))))
+
+        let length = incoming.size_hint().exact();
+        Self { source: Some(Source::new(Input::Client(incoming), length, limit)), is_from_client: true }
+    }
+
+    /// The body of a request that the proxy makes itself.
+    pub fn empty() -> Self {
+        Self { source: None, is_from_client: false }
     }
 
     /// Starts reading from the beginning, and invalidates earlier readers. Returns `None` if the beginning has been discarded.
     pub fn reader(&self) -> Option<BodyReader> {
-        let Some(shared) = &self.0 else {
-            return Some(BodyReader { source: None, attempt: 0, next_chunk: 0, remaining: Some(0) });
+        let is_from_client = self.is_from_client;
+        let Some(shared) = &self.source else {
+            return Some(BodyReader { source: None, attempt: 0, next_chunk: 0, remaining: Some(0), is_from_client });
         };
         let mut source = shared.lock();
         source.recorded.as_ref()?;
@@ -71,11 +84,30 @@ impl RequestBody {
             attempt: source.attempt,
             next_chunk: 0,
             remaining: source.length,
+            is_from_client,
         })
     }
 
+    /// Returns a copy for a mirror, which receives the body as the original is read. It fails if it falls too far behind, if the
+    /// original is not read to its end, or if reading has already begun.
+    pub fn tee(&self) -> Self {
+        let Some(shared) = &self.source else { return Self::empty() };
+        let mut source = shared.lock();
+        let (sender, receiver) = tee::channel();
+        if source.received_bytes == 0 {
+            source.mirrors.push(sender);
+        }
+        Self { source: Some(Source::new(Input::Mirror(receiver), source.length, None)), is_from_client: false }
+    }
+
+    /// Whether the body is malformed, incomplete or too large.
     pub fn has_failed(&self) -> bool {
-        self.is_in(State::Failed)
+        self.source.as_ref().is_some_and(|source| matches!(source.lock().state, State::Failed(_)))
+    }
+
+    /// Whether the declared length, or the part that has been read, exceeds the limit.
+    pub fn is_too_large(&self) -> bool {
+        self.is_in(State::Failed(ProxyError::BodyTooLarge))
     }
 
     pub fn is_waiting_for_client(&self) -> bool {
@@ -84,44 +116,80 @@ impl RequestBody {
 
     /// The time at which a part of the body was last forwarded.
     pub fn last_progress(&self) -> Option<Instant> {
-        self.0.as_ref().map(|source| source.lock().last_progress)
+        self.source.as_ref().map(|source| source.lock().last_progress)
     }
 
     fn is_in(&self, state: State) -> bool {
-        self.0.as_ref().is_some_and(|source| source.lock().state == state)
+        self.source.as_ref().is_some_and(|source| source.lock().state == state)
+    }
+}
+
+impl Input {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
+        match self {
+            Self::Client(incoming) => Pin::new(incoming).poll_frame(cx).map_err(|_| ProxyError::InvalidBody),
+            Self::Mirror(receiver) => receiver.poll_receive(cx).map_ok(Frame::data),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Self::Client(incoming) if incoming.is_end_stream())
     }
 }
 
 impl Source {
+    fn new(input: Input, length: Option<u64>, limit: Option<u64>) -> Arc<Mutex<Self>> {
+        let limit = limit.unwrap_or(u64::MAX);
+        let is_too_large = length.is_some_and(|length| length > limit);
+        Arc::new(Mutex::new(Self {
+            input,
+            length,
+            limit,
+            mirrors: Vec::new(),
+            recorded: Some(Vec::new()),
+            received_bytes: 0,
+            attempt: 0,
+            state: if is_too_large { State::Failed(ProxyError::BodyTooLarge) } else { State::WaitingForBackend },
+            last_progress: Instant::now(),
+        }))
+    }
+
     /// Reads from the client. It fails rather than deviate from the declared length, which would desynchronize the backend.
     fn poll_incoming(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
         match self.state {
             State::Complete => return Poll::Ready(None),
-            State::Failed => return Poll::Ready(Some(Err(ProxyError::InvalidBody))),
+            State::Failed(error) => return Poll::Ready(Some(Err(error))),
             State::WaitingForBackend | State::WaitingForClient => self.state = State::WaitingForClient,
         }
 
-        let frame = ready!(Pin::new(&mut self.incoming).poll_frame(cx));
+        let frame = ready!(self.input.poll_frame(cx));
         self.last_progress = Instant::now();
         if let Some(Ok(frame)) = &frame {
             self.record(frame);
         }
 
-        match frame {
-            Some(Ok(frame)) if self.length.is_none_or(|length| self.received_bytes <= length) => {
-                let is_last = self.length.map_or(self.incoming.is_end_stream(), |length| self.received_bytes == length);
-                self.state = if is_last { State::Complete } else { State::WaitingForBackend };
-                Poll::Ready(Some(Ok(frame)))
+        self.state = match &frame {
+            _ if self.received_bytes > self.limit => State::Failed(ProxyError::BodyTooLarge),
+            Some(Ok(_)) if self.length.is_none_or(|length| self.received_bytes <= length) => {
+                let is_last = self.length.map_or(self.input.is_end_stream(), |length| self.received_bytes == length);
+                if is_last { State::Complete } else { State::WaitingForBackend }
             }
-            None if self.length.is_none_or(|length| self.received_bytes == length) => {
-                self.state = State::Complete;
-                Poll::Ready(None)
-            }
-            _ => {
-                self.state = State::Failed;
-                Poll::Ready(Some(Err(ProxyError::InvalidBody)))
-            }
+            None if self.length.is_none_or(|length| self.received_bytes == length) => State::Complete,
+            _ => State::Failed(ProxyError::InvalidBody),
+        };
+        if let State::Failed(error) = self.state {
+            // A retry must not replay the chunk that was rejected.
+            self.recorded = None;
+            self.mirrors.clear();
+            return Poll::Ready(Some(Err(error)));
         }
+
+        let frame = frame.and_then(Result::ok);
+        let data = frame.as_ref().and_then(Frame::data_ref).map_or(&[][..], |data| data);
+        // The HTTP/2 client stops reading at the trailers.
+        let is_last = self.state == State::Complete || frame.as_ref().is_some_and(Frame::is_trailers);
+        self.mirrors.retain(|mirror| mirror.send(data, is_last));
+        Poll::Ready(frame.map(Ok))
     }
 
     fn record(&mut self, frame: &Frame<Bytes>) {
@@ -144,6 +212,14 @@ pub struct BodyReader {
     attempt: u32,
     next_chunk: usize,
     remaining: Option<u64>,
+    is_from_client: bool,
+}
+
+impl BodyReader {
+    /// False for a mirror or a subrequest, whose interim responses and upgrades must not reach the client.
+    pub fn is_from_client(&self) -> bool {
+        self.is_from_client
+    }
 }
 
 impl Body for BodyReader {
