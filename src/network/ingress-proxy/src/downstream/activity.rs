@@ -16,7 +16,7 @@ use std::{
 use futures::task::AtomicWaker;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::Client;
+use super::{Client, http1::Exchange};
 
 /// Only the connection's thread writes these fields, except for `is_draining`.
 pub struct Activity {
@@ -33,6 +33,7 @@ pub struct Activity {
     epoch: Instant,
     /// Wakes the connection's task.
     waker: AtomicWaker,
+    pub(super) exchange: Exchange,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,18 +61,22 @@ impl Activity {
             waiting_since: (epoch.elapsed().as_micros() as u64).into(),
             epoch,
             waker: AtomicWaker::new(),
+            exchange: Exchange::default(),
         }
     }
 
     /// Orders the connections that have no request in flight, oldest first.
     pub fn waiting_since(&self) -> Option<u64> {
-        (self.in_flight.load(Relaxed) == 0).then(|| self.waiting_since.load(Relaxed))
+        (!self.has_request()).then(|| self.waiting_since.load(Relaxed))
     }
 
-    /// Records that bytes arrived. Returns `None` unless they belong to an HTTP/1 head, and otherwise whether they are its first.
-    pub fn record_read(&self) -> Option<bool> {
-        let is_head = self.in_flight.load(Relaxed) == 0 && !self.is_http2.load(Relaxed);
-        is_head.then(|| !self.has_partial_head.swap(true, Relaxed))
+    pub fn has_request(&self) -> bool {
+        self.in_flight.load(Relaxed) > 0
+    }
+
+    /// Records that the first bytes of an HTTP/1 head have arrived.
+    pub fn start_head(&self) {
+        self.has_partial_head.store(true, Relaxed);
     }
 
     pub fn has_partial_head(&self) -> bool {

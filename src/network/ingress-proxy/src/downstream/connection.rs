@@ -9,19 +9,20 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+use futures::TryFutureExt;
 use hyper::{
     server::conn::{http1, http2},
     service::service_fn,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio::{io::AsyncWriteExt, time::timeout};
 
 use super::{
     Client, InFlight,
     activity::{Phase, Watchdog},
-    stream::ClientStream,
-    tls::ALPN_HTTP2,
+    http1::ClientStream,
+    rewind::Rewind,
 };
 use crate::{
     Stream,
@@ -42,42 +43,33 @@ enum End {
 
 /// The rarer protocols are boxed, so that an HTTP/1 connection's task stays small.
 pub async fn serve(client: &Arc<Client>, socket: std::net::TcpStream) -> io::Result<()> {
-    let socket = TcpStream::from_std(socket)?;
-    socket.set_nodelay(true)?;
-
-    let (stream, is_http2) = match &client.listener.tls {
-        Some(acceptor) => Box::pin(handshake(client, acceptor, socket)).await?,
-        None => (Stream::Tcp(socket), false),
-    };
-    let stream = ClientStream::new(stream, client.clone());
-    if is_http2 { Box::pin(serve_http2(client, stream)).await } else { serve_http1(client, stream).await }
-}
-
-/// Returns the TLS session, and whether the client chose HTTP/2.
-async fn handshake(client: &Client, acceptor: &TlsAcceptor, socket: TcpStream) -> io::Result<(Stream, bool)> {
-    let stream = timeout(client.shared.limits.tls_handshake_timeout, acceptor.accept(socket)).await??;
-
-    let (_, session) = stream.get_ref();
-    if let Some(name) = session.server_name() {
-        client.server_name.get_or_init(|| name.to_owned());
+    let Some((stream, is_http2)) = super::accept(client, socket).await? else { return Ok(()) };
+    if is_http2 {
+        return Box::pin(serve_http2(client, Rewind { unread: Bytes::new(), inner: stream })).await;
     }
-    let is_http2 = session.alpn_protocol() == Some(ALPN_HTTP2);
-    Ok((Stream::Other(Box::new(stream)), is_http2))
+    serve_http1(client, stream).await
 }
 
-async fn serve_http1(client: &Arc<Client>, stream: ClientStream) -> io::Result<()> {
-    let owner = client.clone();
-    let service = service_fn(move |request| proxy::handle(InFlight::new(owner.clone()), request));
+async fn serve_http1(client: &Arc<Client>, stream: Stream) -> io::Result<()> {
+    let exchange = &client.activity.exchange;
+    let service = service_fn(move |mut request| {
+        exchange.start(&mut request);
+        proxy::handle(InFlight::new(client.clone()), request).map_ok(move |mut response| {
+            exchange.finish(&mut response);
+            response
+        })
+    });
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_header_size(MAX_HEAD_BYTES)
         .max_buf_size(MAX_BUFFER_BYTES)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(ClientStream::new(stream, &client.activity)), service);
 
     let end = drive(client, Pin::new(&mut connection), http1::Connection::graceful_shutdown).await;
     let http1::Parts { io, read_buf, .. } = connection.into_parts();
-    let mut stream = io.into_inner();
-    stream.unread = read_buf;
+    let is_request_line_too_long = io.inner().is_request_line_too_long();
+    let (inner, unread) = io.into_inner().into_parts();
+    let stream = Rewind { unread: [&read_buf[..], &unread[..]].concat().into(), inner };
 
     let upgraded = client.upgraded.lock().take();
     let error = match (end, upgraded) {
@@ -85,14 +77,14 @@ async fn serve_http1(client: &Arc<Client>, stream: ClientStream) -> io::Result<(
         (End::Closed(Err(error)), _) if error.is_parse_version_h2() && !client.activity.has_served_request() => {
             return Box::pin(serve_http2(client, stream)).await;
         }
-        (End::Closed(Err(_)), _) if stream.is_request_line_too_long() => Some(ProxyError::TargetTooLong),
+        (End::Closed(_), _) if is_request_line_too_long => Some(ProxyError::TargetTooLong),
         (End::TimedOut(Phase::Head), _) if client.activity.has_partial_head() => Some(ProxyError::RequestTimeout),
         (End::Closed(_) | End::TimedOut(_), _) => None,
     };
     timeout(LINGER_TIMEOUT, close(client, stream.inner, error)).await?
 }
 
-async fn serve_http2(client: &Arc<Client>, stream: ClientStream) -> io::Result<()> {
+async fn serve_http2(client: &Arc<Client>, stream: Rewind) -> io::Result<()> {
     client.activity.start_http2();
     let owner = client.clone();
     let service = service_fn(move |request| proxy::handle(InFlight::new(owner.clone()), request));
@@ -143,7 +135,7 @@ where
 /// Relays an upgraded connection, such as a WebSocket, until either side closes or the listener is removed.
 async fn relay(
     client: &Arc<Client>,
-    mut stream: ClientStream,
+    mut stream: Rewind,
     mut backend: Box<upstream::http1::Connection>,
 ) -> io::Result<()> {
     let _in_flight = InFlight::new(client.clone());

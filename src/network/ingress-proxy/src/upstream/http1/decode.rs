@@ -9,7 +9,7 @@ use httparse::Status;
 
 use crate::{
     config::MAX_HEAD_BYTES,
-    proxy::{ProxyError, ProxyError::InvalidResponse, has_token},
+    proxy::{ProxyError, ProxyError::InvalidResponse, has_token, remove_hop_by_hop},
 };
 
 const MAX_HEADERS: usize = 200;
@@ -26,8 +26,12 @@ pub struct HeadScanner {
 }
 
 impl HeadScanner {
-    /// Removes the head of the final response from `input`, and discards interim responses before it.
-    pub fn final_head(&mut self, input: &mut BytesMut) -> Result<Option<Bytes>, ProxyError> {
+    /// Removes the head of the final response from `input`, and passes the interim responses before it to `on_interim`.
+    pub fn final_head(
+        &mut self,
+        input: &mut BytesMut,
+        mut on_interim: impl FnMut(Response<()>),
+    ) -> Result<Option<Bytes>, ProxyError> {
         loop {
             let length = section_length(input, self.scanned.saturating_sub(2));
             if self.skipped + length.unwrap_or(input.len()) > MAX_HEAD_BYTES {
@@ -45,6 +49,7 @@ impl HeadScanner {
                 return Ok(Some(head));
             }
             self.skipped += length;
+            on_interim(interim(&head)?);
         }
     }
 }
@@ -64,29 +69,56 @@ pub struct Head {
     pub keep_alive: bool,
 }
 
-/// Parses a complete head into the empty map `headers`. Header values share the buffer.
-pub fn head(received: &Bytes, method: &Method, mut headers: HeaderMap) -> Result<Head, ProxyError> {
+/// Parses the complete head of a final response into the empty map `headers`. Header values share the buffer.
+pub fn head(received: &Bytes, method: &Method, headers: HeaderMap) -> Result<Head, ProxyError> {
+    let (mut response, is_http11) = parse(received, headers)?;
+    let code = response.status().as_u16();
+    if code < 200 && code != 101 {
+        return Err(InvalidResponse);
+    }
+
+    let headers = response.headers_mut();
+    let decoder = match framing(headers) {
+        framing if method == Method::HEAD || matches!(code, 101 | 204 | 304) => {
+            // These have no body, whatever their headers say. An unusable length is not passed on.
+            if framing.is_err() {
+                headers.remove(header::CONTENT_LENGTH);
+            }
+            BodyDecoder::Length(0)
+        }
+        framing => framing?,
+    };
+    let keep_alive =
+        is_http11 && decoder != BodyDecoder::UntilClose && !has_token(headers, &header::CONNECTION, "close");
+    Ok(Head { response, decoder, keep_alive })
+}
+
+/// Parses an interim response, and removes the headers that must not be relayed with it.
+fn interim(received: &Bytes) -> Result<Response<()>, ProxyError> {
+    let (mut response, _) = parse(received, HeaderMap::new())?;
+    if !response.status().is_informational() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return Err(InvalidResponse);
+    }
+    remove_hop_by_hop(response.headers_mut());
+    response.headers_mut().remove(header::CONTENT_LENGTH);
+    Ok(response)
+}
+
+/// Also returns whether the version is HTTP/1.1.
+fn parse(received: &Bytes, mut headers: HeaderMap) -> Result<(Response<()>, bool), ProxyError> {
     let mut fields = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut parsed = httparse::Response::new(&mut []);
-    let result =
-        httparse::ParserConfig::default().parse_response_with_uninit_headers(&mut parsed, received, &mut fields);
+    // A proxy must remove whitespace before a colon (RFC 9112, 5.1).
+    let result = httparse::ParserConfig::default()
+        .allow_spaces_after_header_name_in_responses(true)
+        .parse_response_with_uninit_headers(&mut parsed, received, &mut fields);
     let (Ok(Status::Complete(_)), Some(code)) = (result, parsed.code) else { return Err(InvalidResponse) };
-    let status = StatusCode::from_u16(code).map_err(|_| InvalidResponse)?;
     append_fields(&mut headers, parsed.headers, received)?;
 
-    let decoder = match framing(&mut headers)? {
-        _ if method == Method::HEAD || matches!(code, 101 | 204 | 304) => BodyDecoder::Length(0),
-        _ if status.is_informational() => return Err(InvalidResponse),
-        decoder => decoder,
-    };
-    let keep_alive = parsed.version == Some(1)
-        && decoder != BodyDecoder::UntilClose
-        && !has_token(&headers, &header::CONNECTION, "close");
-
     let mut response = Response::new(());
-    *response.status_mut() = status;
+    *response.status_mut() = StatusCode::from_u16(code).map_err(|_| InvalidResponse)?;
     *response.headers_mut() = headers;
-    Ok(Head { response, decoder, keep_alive })
+    Ok((response, parsed.version == Some(1)))
 }
 
 fn append_fields(headers: &mut HeaderMap, fields: &[httparse::Header<'_>], buffer: &Bytes) -> Result<(), ProxyError> {
@@ -212,25 +244,29 @@ pub(super) mod tests {
 
     #[derive(Debug, Default, PartialEq)]
     pub struct Decoded {
+        interim: Vec<(StatusCode, HeaderMap)>,
         body: Vec<u8>,
         trailers: usize,
         keep_alive: bool,
     }
 
-    /// Decodes a response to GET that arrives in pieces of `step` bytes, followed by the end of the stream.
-    pub fn decode(wire: &[u8], step: usize) -> Result<Decoded, ProxyError> {
+    /// Decodes a response that arrives in pieces of `step` bytes, followed by the end of the stream.
+    pub fn decode_for(method: &Method, wire: &[u8], step: usize) -> Result<Decoded, ProxyError> {
+        let mut interim = Vec::new();
         let mut pieces = wire.chunks(step);
         let mut input = BytesMut::new();
         let mut scanner = HeadScanner::default();
         let received = loop {
-            match scanner.final_head(&mut input)? {
+            match scanner
+                .final_head(&mut input, |response| interim.push((response.status(), response.headers().clone())))?
+            {
                 Some(received) => break received,
                 None => input.extend_from_slice(pieces.next().ok_or(ProxyError::Closed)?),
             }
         };
 
-        let Head { mut decoder, keep_alive, .. } = head(&received, &Method::GET, HeaderMap::new())?;
-        let mut decoded = Decoded { keep_alive, ..Decoded::default() };
+        let Head { mut decoder, keep_alive, .. } = head(&received, method, HeaderMap::new())?;
+        let mut decoded = Decoded { interim, keep_alive, ..Decoded::default() };
         while decoder.remaining() != Some(0) {
             match decoder.decode(&mut input)? {
                 Some(frame) => {
@@ -247,6 +283,21 @@ pub(super) mod tests {
         Ok(decoded)
     }
 
+    fn decode(wire: &[u8], step: usize) -> Result<Decoded, ProxyError> {
+        decode_for(&Method::GET, wire, step)
+    }
+
+    #[test]
+    fn interim_responses_lose_their_framing_headers() {
+        let wire = "HTTP/1.1 100 Continue\r\nContent-Length: 1\r\n\r\n\
+                    HTTP/1.1 103 Hints\r\nTransfer-Encoding: chunked\r\nLink: a\r\n\r\nHTTP/1.1 204 None\r\n\r\n";
+        let link = HeaderMap::from_iter([(header::LINK, HeaderValue::from_static("a"))]);
+
+        let decoded = decode(wire.as_bytes(), 1).expect("valid");
+
+        assert_eq!(decoded.interim, [(StatusCode::CONTINUE, HeaderMap::new()), (StatusCode::EARLY_HINTS, link)]);
+    }
+
     #[test]
     fn every_framing_is_decoded() {
         let cases = [
@@ -254,7 +305,8 @@ pub(super) mod tests {
             ("HTTP/1.1 200 OK\nContent-Length: 2\nConnection: a, Close\n\nok", "ok", false),
             ("HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok", "ok", false),
             ("HTTP/1.1 200 OK\r\nEmpty:\r\n\r\nuntil close", "until close", false),
-            ("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Hints\r\nLink: a\r\n\r\nHTTP/1.1 204 None\r\n\r\n", "", true),
+            ("HTTP/1.1 200 OK\r\nContent-Length : 2\r\n\r\nok", "ok", true),
+            ("HTTP/1.1 204 None\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", "", true),
             ("HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n", "", true),
             ("HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n2;a=b\r\nok\r\n0\r\n\r\n", "ok", true),
         ];
@@ -263,7 +315,7 @@ pub(super) mod tests {
             for step in [1, 1000] {
                 assert_eq!(
                     decode(wire.as_bytes(), step),
-                    Ok(Decoded { body: body.into(), trailers: 0, keep_alive }),
+                    Ok(Decoded { body: body.into(), keep_alive, ..Decoded::default() }),
                     "{wire}"
                 );
             }
@@ -308,7 +360,7 @@ pub(super) mod tests {
             }
             wire.extend(format!("0\r\n{}\r\n", "Name: value\r\n".repeat(trailers)).bytes());
 
-            prop_assert_eq!(decode(&wire, step), Ok(Decoded { body: chunks.concat(), trailers, keep_alive: true }));
+            prop_assert_eq!(decode(&wire, step), Ok(Decoded { body: chunks.concat(), trailers, keep_alive: true, interim: Vec::new() }));
 
             let position = corruption.0.index(wire.len());
             wire[position] = corruption.1;

@@ -7,24 +7,34 @@ use std::{
     io::{self, Write},
     pin::Pin,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
-use http::{Method, header, request::Parts};
+use http::{Method, Version, header, request::Parts};
 use http_body::Body;
-use tokio::io::AsyncWrite;
+use tokio::{
+    io::AsyncWrite,
+    time::{Sleep, sleep},
+};
 
 use crate::{
     Stream,
+    downstream::RawTarget,
     proxy::{BodyReader, ProxyError},
 };
 
 /// No more of the body is read while this much waits to be written.
 const MAX_BUFFERED_BYTES: usize = 32 * 1024;
+/// How long a body waits for `100 Continue`, which not every backend sends. curl and Go wait as long.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The progress of sending a request.
 pub struct Upload {
     body: BodyReader,
     is_chunked: bool,
+    expects_continue: bool,
+    /// Runs while the body is withheld. The first read of the body makes hyper send `100 Continue` to the client.
+    continue_timer: Option<Pin<Box<Sleep>>>,
     /// The length of the output buffer's prefix that has been written.
     written: usize,
     has_started: bool,
@@ -43,19 +53,31 @@ impl Upload {
     /// Encodes the request's head into `output`.
     pub fn start(head: &Parts, body: BodyReader, output: &mut Vec<u8>) -> Self {
         output.clear();
-        append(output, [head.method.as_str().as_bytes(), b" ", head.uri.path().as_bytes()]);
+        let raw = head.extensions.get::<RawTarget>();
+        let path = head.uri.path();
+        append(
+            output,
+            [head.method.as_str().as_bytes(), b" ", raw.map_or(path.as_bytes(), |raw| raw.restore_path(path))],
+        );
         if let Some(query) = head.uri.query() {
-            append(output, [b"?", query.as_bytes()]);
+            append(output, [b"?", raw.map_or(query.as_bytes(), |raw| raw.restore_query(query))]);
         }
         append(output, [b" HTTP/1.1\r\n"]);
 
         let mut declares_length = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
+        let mut expects_continue = false;
         for (name, value) in &head.headers {
             if name == header::CONTENT_LENGTH {
                 declares_length = true;
+            } else if name == header::EXPECT && value.as_bytes().eq_ignore_ascii_case(b"100-continue") {
+                // It has no meaning without a body, for a mirror, or in HTTP/1.0 (RFC 9110, 10.1.1).
+                expects_continue = body.is_from_client() && !body.is_end_stream() && head.version != Version::HTTP_10;
             } else {
                 append(output, [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"]);
             }
+        }
+        if expects_continue {
+            append(output, [b"expect: 100-continue\r\n"]);
         }
 
         let length = body.size_hint().exact();
@@ -68,7 +90,24 @@ impl Upload {
             None => append(output, [b"transfer-encoding: chunked\r\n"]),
         }
         append(output, [b"\r\n"]);
-        Self { body, is_chunked: length.is_none(), written: 0, has_started: false, state: State::Sending }
+        Self {
+            body,
+            is_chunked: length.is_none(),
+            expects_continue,
+            continue_timer: expects_continue.then(|| Box::pin(sleep(CONTINUE_TIMEOUT))),
+            written: 0,
+            has_started: false,
+            state: State::Sending,
+        }
+    }
+
+    pub fn expects_continue(&self) -> bool {
+        self.expects_continue
+    }
+
+    /// Lets the next [`Self::advance`] send a withheld body.
+    pub fn release_body(&mut self) {
+        self.continue_timer = None;
     }
 
     /// Whether the backend may have received any of the request.
@@ -101,6 +140,11 @@ impl Upload {
 
     /// Encodes the body until it ends or the buffer is full. Trailers are dropped.
     fn buffer_body(&mut self, output: &mut Vec<u8>, cx: &mut Context<'_>) -> Poll<Result<(), ProxyError>> {
+        if let Some(timer) = &mut self.continue_timer {
+            ready!(timer.as_mut().poll(cx));
+            self.release_body();
+        }
+
         while !self.body.is_end_stream() && output.len() < MAX_BUFFERED_BYTES {
             let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose()?;
             let data = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();

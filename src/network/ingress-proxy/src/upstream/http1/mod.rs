@@ -31,6 +31,7 @@ use super::{
 };
 use crate::{
     Stream,
+    downstream::Client,
     proxy::{BodyReader, Payload, ProxyError, remove_hop_by_hop},
 };
 use decode::{BodyDecoder, HeadScanner};
@@ -51,7 +52,7 @@ pub struct Connection {
 
 impl Connection {
     async fn open(attempt: &Attempt<'_>) -> Result<Box<Self>, AttemptError> {
-        let (stream, permits) = attempt.client.shared.dialer.dial(attempt, Alpn::Http1).await?;
+        let (stream, permits) = attempt.shared.dialer.dial(attempt, Alpn::Http1).await?;
         Ok(Box::new(Self { stream, input: BytesMut::new(), output: Vec::new(), _permits: permits }))
     }
 
@@ -61,7 +62,7 @@ impl Connection {
             return None;
         }
         loop {
-            let mut connection = attempt.endpoint.take_http1(attempt.client.thread)?;
+            let mut connection = attempt.endpoint.take_http1(attempt.thread)?;
             let is_idle = if is_idempotent { connection.stream.seems_idle() } else { connection.stream.is_idle() };
             if is_idle {
                 return Some(connection);
@@ -84,9 +85,10 @@ pub async fn send(attempt: Attempt<'_>, head: &mut Parts, body: BodyReader) -> R
         None => Box::pin(Connection::open(&attempt)).await?,
     };
 
+    let client = attempt.client.filter(|_| body.is_from_client());
     let mut upload = Upload::start(head, body, &mut connection.output);
     let mut scanner = HeadScanner::default();
-    let received = poll_fn(|cx| poll_head(&mut connection, &mut upload, &mut scanner, cx)).await?;
+    let received = poll_fn(|cx| poll_head(client, &mut connection, &mut upload, &mut scanner, cx)).await?;
 
     let requested_upgrade = head.headers.remove(header::UPGRADE);
     let mut headers = mem::take(&mut head.headers);
@@ -98,20 +100,32 @@ pub async fn send(attempt: Attempt<'_>, head: &mut Parts, body: BodyReader) -> R
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let protocol =
             requested_upgrade.and(upgrade).filter(|_| upload.is_complete()).ok_or(ProxyError::InvalidResponse)?;
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-        response.headers_mut().insert(header::UPGRADE, protocol);
-        *attempt.client.upgraded.lock() = Some(connection);
+        set_upgrade(&mut response, protocol);
+        *client.ok_or(ProxyError::InvalidResponse)?.upgraded.lock() = Some(connection);
         return Ok(response.map(|()| Payload::Empty));
     }
+    if let Some(protocols) = upgrade.filter(|_| response.status() == StatusCode::UPGRADE_REQUIRED) {
+        set_upgrade(&mut response, protocols);
+    }
+    // A backend that accepts the request without `100 Continue` may read the body while it responds.
+    if response.status().is_success() {
+        upload.release_body();
+    }
 
-    let pool = keep_alive.then_some((attempt.endpoint, attempt.client.thread));
+    let pool = keep_alive.then_some((attempt.endpoint, attempt.thread));
     let mut download = Download { connection: Some(connection), upload, decoder, pool };
     download.release_if_complete();
     Ok(response.map(|()| Payload::Http1(download)))
 }
 
+fn set_upgrade(response: &mut Response<()>, protocols: HeaderValue) {
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    response.headers_mut().insert(header::UPGRADE, protocols);
+}
+
 /// Sends the request while it waits for the head of the final response, which may arrive before the request is complete.
 fn poll_head(
+    client: Option<&Client>,
     connection: &mut Connection,
     upload: &mut Upload,
     scanner: &mut HeadScanner,
@@ -120,7 +134,20 @@ fn poll_head(
     upload.advance(&mut connection.stream, &mut connection.output, cx)?;
 
     loop {
-        if let Some(head) = scanner.final_head(&mut connection.input)? {
+        let mut may_continue = false;
+        let head = scanner.final_head(&mut connection.input, |interim| {
+            if interim.status() == StatusCode::CONTINUE && upload.expects_continue() {
+                may_continue = true;
+            } else if let Some(client) = client {
+                client.send_interim(interim.status(), interim.headers());
+            }
+        })?;
+        if may_continue {
+            upload.release_body();
+            upload.advance(&mut connection.stream, &mut connection.output, cx)?;
+        }
+
+        if let Some(head) = head {
             return Poll::Ready(Ok(head));
         }
         if let Ok(0) | Err(_) = ready!(connection.poll_fill(cx, HEAD_READ_BYTES)) {
@@ -160,6 +187,8 @@ impl Download {
             match ready!(connection.poll_fill(cx, BODY_READ_BYTES)) {
                 Ok(0) => self.decoder.end_of_stream()?,
                 Ok(_) => {}
+                // Many TLS servers close without close_notify. nginx and Go accept that too.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => self.decoder.end_of_stream()?,
                 Err(_) => return Poll::Ready(Err(ProxyError::InvalidResponse)),
             }
         };
