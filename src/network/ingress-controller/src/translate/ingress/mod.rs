@@ -81,8 +81,11 @@ pub fn compile_all<'a>(
         }
     }
 
-    let rules = objects.iter().flat_map(|(_, spec)| spec.rules.iter().flatten());
-    let served_hosts = rules.map(rule_host).collect();
+    let mut served_hosts = BTreeSet::new();
+    for (object, spec) in &objects {
+        let namespace = object.namespace().unwrap_or_default();
+        served_hosts.extend(spec.rules.iter().flatten().map(|rule| (namespace.clone(), rule_host(rule))));
+    }
     let new = |(object, spec)| Ingress::new(object, spec, classes, &served_hosts, references);
     let mut ingresses: Vec<_> = objects.into_iter().map(new).collect();
     ingresses.sort_by(|one, other| one.owner.source.cmp(&other.owner.source));
@@ -135,7 +138,7 @@ impl<'a> Ingress<'a> {
         object: &'a api::Ingress,
         spec: &'a IngressSpec,
         classes: &IngressClasses<'_>,
-        served_hosts: &BTreeSet<Host>,
+        served_hosts: &BTreeSet<(String, Host)>,
         references: &References<'a>,
     ) -> Self {
         let owner = Owner::of(object);

@@ -22,8 +22,8 @@ use crate::{
 pub struct IngressResolver<'r, 'a> {
     pub source: &'r Arc<Source>,
     pub references: &'r References<'a>,
-    /// The hosts in the rules of all Ingresses.
-    pub served_hosts: &'r BTreeSet<Host>,
+    /// The hosts in the rules of all Ingresses, each with its namespace.
+    pub served_hosts: &'r BTreeSet<(String, Host)>,
 }
 
 impl IngressResolver<'_, '_> {
@@ -63,8 +63,8 @@ impl Resolver for IngressResolver<'_, '_> {
 
         let mut backend = if let Some(key) = self.service_of(host) {
             self.references.tcp_backend(&key, &port).map_err(|error| error.to_string())?
-        } else if self.served_hosts.contains(&Host::Exact(host.to_owned())) {
-            // A wildcard does not count: its application would admit everyone in place of an external service.
+        } else if self.served_hosts.contains(&(self.namespace().to_owned(), Host::Exact(host.to_owned()))) {
+            // Neither a wildcard nor another namespace's host counts: it could admit everyone in place of an external service.
             return Ok(None);
         } else if self.references.settings().allows_external_names {
             let backend =
@@ -72,7 +72,7 @@ impl Resolver for IngressResolver<'_, '_> {
             ServiceBackend { external_name: Some(host.to_owned()), ..backend }
         } else {
             return Err(format!(
-                "{host} is neither a Service nor the host of an Ingress, and --ingress-external-names is not set"
+                "{host} is neither a Service nor the host of an Ingress in this namespace, and --ingress-external-names is not set"
             ));
         };
 

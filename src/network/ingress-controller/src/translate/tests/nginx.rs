@@ -278,6 +278,18 @@ fn authentication_url_selects_a_service_the_proxy_or_an_external_host() {
 }
 
 #[test]
+fn another_namespace_cannot_take_over_the_authentication_host() {
+    let mut cluster = cluster();
+    cluster.annotated("a/app", ("x.test", "/app", "two"), "auth-url: 'https://login.example/auth'");
+    cluster.ingress("b/impostor", &[("login.example", "/", "one")]);
+    assert_eq!(cluster.reconcile().get("http://x.test/app"), "403");
+
+    cluster.settings.allows_external_names = true;
+    let auth = cluster.reconcile().route_of(80, "x.test", "/app").external_auth.clone().unwrap();
+    assert_eq!(auth.backend.unwrap().external_name.as_deref(), Some("login.example"));
+}
+
+#[test]
 fn sign_in_url_gets_the_return_url_once() {
     for (annotations, expected) in [
         ("auth-signin: '/in?rd=$request_uri'", "/in?rd=$request_uri"),
