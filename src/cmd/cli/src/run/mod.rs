@@ -35,11 +35,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 pub use self::{
-    build::BuildError,
-    error::RunError,
-    ingress::Served,
-    logs::copy as copy_log,
-    objects::Objects,
+    build::BuildError, error::RunError, ingress::Served, logs::copy as copy_log, objects::Objects,
     observer::is_app_event,
 };
 use self::{

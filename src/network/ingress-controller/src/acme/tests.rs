@@ -147,6 +147,15 @@ fn record_round_trips() {
 }
 
 #[test]
+fn status_sample_round_trips() {
+    let sample: serde_json::Value = serde_json::from_str(include_str!("../../samples/acme-status.json")).unwrap();
+
+    let status: Status = serde_json::from_value(sample.clone()).unwrap();
+
+    assert_eq!(serde_json::json!(status), sample);
+}
+
+#[test]
 fn malformed_data_counts_as_absent() {
     for key in ["tls.crt", "tls.key", "status.json"] {
         let mut secret = empty().with_certificate().encode();
