@@ -7,7 +7,7 @@
 //!   change is timed from sending the EndpointSlice patch.
 //! - **Ingress.** wrk sends requests on 64 keep-alive connections, alternately to the built-in ingress and to Debian's
 //!   nginx in front of the same two Wasm Pods. nginx has one worker per core, upstream keep-alive, the same forwarded
-//!   headers and no access log. Each figure is the median of five rounds of 5 s.
+//!   headers and no access log. TLS is version 1.3, with one P-256 certificate. Each figure is the median of five rounds of 5 s.
 
 mod baseline;
 mod ingress;
