@@ -6,7 +6,7 @@
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
 #   setup.sh test    also nextest, containerd, runc, etcd, oras, Vault, MinIO, nginx, Pebble, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
-#   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime, nginx and Valkey
+#   setup.sh bench   wrk, kubectl, Go and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime, workerd, nginx and Valkey
 #   setup.sh verify  cargo-deny, lychee, actionlint, shellcheck and the examples' linters
 #   setup.sh dist ARCH     for another architecture: GCC, Rust's target, libseccomp and QEMU
 #   setup.sh test-install  debootstrap and systemd-nspawn
@@ -85,7 +85,7 @@ packages() {
     fi
 
     # The toolchain of the Python example.
-    if [ "$1" = test ] || [ "$1" = verify ]; then
+    if [ "$1" = test ] || [ "$1" = verify ] || [ "$1" = bench ]; then
         python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     fi
 
@@ -258,17 +258,42 @@ kubernetes_servers() {
     micromamba create -y -q -p "$PWD/.tools/kubernetes" -c conda-forge kubernetes-server=1.34 etcd
 }
 
-# The major version that Coracle embeds. Neither Debian nor conda-forge has it, so it is compiled unless it is installed.
+# is_wasmtime PROGRAM MAJOR: whether PROGRAM is wasmtime of that major version or a newer one.
+is_wasmtime() {
+    [[ $("$1" --version 2>/dev/null) =~ ^wasmtime\ ([0-9]+)\. ]] && [ "${BASH_REMATCH[1]}" -ge "$2" ]
+}
+
+# At least the major version that Coracle embeds. Neither Debian nor conda-forge has it, so it is compiled unless it is installed.
 wasmtime_cli() {
     local major=48
-    [[ $(.tools/bin/wasmtime --version 2>/dev/null) != "wasmtime $major."* ]] || return 0
+    is_wasmtime .tools/bin/wasmtime $major && return
     mkdir -p .tools/bin
-    if [[ $(wasmtime --version 2>/dev/null) == "wasmtime $major."* ]]; then
+    if is_wasmtime wasmtime $major; then
         ln -sf "$(command -v wasmtime)" .tools/bin/wasmtime
         return
     fi
     log "compiling wasmtime $major, which is slow; to skip this, put its official release in PATH"
     cargo install --locked --force --root .tools "wasmtime-cli@^$major"
+}
+
+# Cloudflare's JavaScript runtime. Its npm package depends on one package per architecture, which contains the binary.
+workerd_binary() {
+    local version=1.20261211.1 platform integrity
+    case $(uname -m) in
+        x86_64) platform=64 integrity=yKgtx8aOxOEKI1M0Oiisq7Yt2EkW6sDOnrATwPi5O+Qo19rPLLLxEEz+8FC8taWOHgjdNbM+QoC1pXtE0TYjYA== ;;
+        aarch64) platform=arm64 integrity=drxdKW9jzxRBLEnBkgXoGzDsM/sUQsgyjMtp3IOQzqepqGi4MdHq8Q36kC0Cjfc3NzW7AfpV2C2upUD4n2PrBg== ;;
+        *) log "workerd has no build for $(uname -m), so \`bench languages\` cannot measure JavaScript"; return ;;
+    esac
+    local dir=workerd/$version
+    local binary=../$dir/node_modules/@cloudflare/workerd-linux-$platform/bin/workerd
+    [ -x .tools/bin/workerd ] && [ "$(readlink .tools/bin/workerd)" = "$binary" ] && return
+
+    log "fetching workerd $version from npm"
+    mkdir -p .tools/bin ".tools/$dir"
+    npm install --loglevel=error --ignore-scripts --no-audit --no-fund --package-lock --prefix ".tools/$dir" "workerd@$version"
+    # npm has verified the download against the checksum that it wrote to the lock file.
+    grep -qF "sha512-$integrity" ".tools/$dir/package-lock.json" || fail "failed to verify workerd $version: its checksum differs"
+    ln -sf "$binary" .tools/bin/workerd
 }
 
 # rust_tool NAME VERSION: prefers conda-forge's binary, because compiling takes several minutes.
@@ -345,7 +370,16 @@ case ${1:-} in
         go_toolchain
         dashboard_libraries
         ;;
-    bench) packages bench; nginx_binary; kubernetes_clients; kubernetes_servers; native_tool valkey-server valkey-server; wasmtime_cli ;;
+    bench)
+        packages bench
+        nginx_binary
+        kubernetes_clients
+        kubernetes_servers
+        native_tool valkey-server valkey-server
+        go_toolchain
+        workerd_binary
+        wasmtime_cli
+        ;;
     verify)
         packages verify
         rust_tool cargo-deny 0.19.0
