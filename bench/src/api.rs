@@ -18,7 +18,7 @@ use crate::{
     cluster::{Cluster, NAMESPACE, core_path, group_path},
     error::BenchError,
     peers::Kubernetes,
-    report::{Report, progress},
+    report::{Better, Report, progress},
     wrk::{self, Target},
 };
 
@@ -88,7 +88,11 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
             throughput.record(report, &format!("API {what}, {}", server.name));
         }
         if let [coracle, peer] = results[..] {
-            report.record(format!("API {what}, Coracle / kube-apiserver"), "", coracle.per_second / peer.per_second);
+            report.record_ratio(
+                format!("API {what}, Coracle / kube-apiserver"),
+                Better::Higher,
+                coracle.per_second / peer.per_second,
+            );
         }
     }
     Ok(())

@@ -9,7 +9,13 @@ use clap::{
 };
 use tempfile::TempDir;
 
-use crate::{components::MAX_COMPONENTS, error::BenchError, healing::Scenario, state::Part};
+use crate::{
+    components::MAX_COMPONENTS,
+    error::BenchError,
+    healing::Scenario,
+    languages::{self, Language},
+    state::Part,
+};
 
 /// A benchmark. The variant names are the command-line values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -28,8 +34,10 @@ pub enum Benchmark {
     Density,
     /// Memory and first-request latency of many different components on one node
     Components,
-    /// Requests per second through a Service, compared with `wasmtime serve`
+    /// Requests per second to one Pod, compared with `wasmtime serve`
     Requests,
+    /// Deploy times and requests per second in Rust, JavaScript, Python and Go, compared with wasmtime and workerd
+    Languages,
     /// Calls per second between two Wasm Pods, through memory and over TCP
     Calls,
     /// MQTT messages per second through a Wasm handler, beside a native subscriber
@@ -68,7 +76,7 @@ pub enum Benchmark {
     Containers,
     /// Services and the ingress proxy, compared with plain DNAT and with nginx
     Network,
-    /// Plots the newest result of `pods` that has several Pod counts
+    /// Plots the newest result of `languages`, and the newest of `pods` that has several Pod counts
     Plot,
     /// Internal: runs the store and its etcd endpoint as the child process of `store`
     #[value(alias = "store-door", hide = true)]
@@ -118,12 +126,15 @@ pub struct Arguments {
     /// Directory for result files
     #[arg(long, default_value = "bench/results", value_name = "DIR")]
     pub results: PathBuf,
-    /// Output of `plot`
+    /// Output of `plot` for `pods`
     #[arg(long, default_value = "docs/reference/pods.svg", value_name = "FILE")]
     pub plot: PathBuf,
+    /// Output of `plot` for `languages`
+    #[arg(long, default_value = "docs/reference/languages.svg", value_name = "FILE")]
+    pub languages_plot: PathBuf,
 
-    /// Number of samples per latency measurement. Defaults to 100 for `first-answer` and `density`, and otherwise to 20. In `state`,
-    /// the number of phases per figure, by default 3
+    /// Number of samples per latency measurement. Defaults to 100 for `first-answer` and `density`, and otherwise to 20. In `state`
+    /// and `languages`, the number of rounds of load per figure, by default 3
     #[arg(long, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     rounds: Option<usize>,
     /// Pod counts for `pods`
@@ -159,7 +170,7 @@ pub struct Arguments {
     /// Idle connections in `overload`
     #[arg(long, default_value_t = 10_000, value_name = "COUNT", help_heading = "Sizes")]
     pub overload_connections: usize,
-    /// Duration of each round of load in `api`, `requests` and `calls`
+    /// Duration of each round of load in `api`, `requests`, `languages` and `calls`
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=50), help_heading = "Sizes")]
     pub load_seconds: u64,
     /// Period over which `idle` measures. `density` and `control-plane` use at most 20 s
@@ -171,6 +182,28 @@ pub struct Arguments {
     /// Manifest that `crds` applies. Defaults to 408 generated CRDs
     #[arg(long, value_name = "FILE", help_heading = "Sizes")]
     pub crd_manifest: Option<PathBuf>,
+
+    /// Projects of `languages`, each in a cluster of its own
+    #[arg(
+        long,
+        default_value = "rust,javascript,python,go,guestbook",
+        value_delimiter = ',',
+        value_name = "NAME,...",
+        help_heading = "Languages"
+    )]
+    pub languages: Vec<Language>,
+    /// Parts of `languages`
+    #[arg(
+        long,
+        default_value = "deploy,requests",
+        value_delimiter = ',',
+        value_name = "NAME,...",
+        help_heading = "Languages"
+    )]
+    pub language_parts: Vec<languages::Part>,
+    /// Directory in which `languages` caches the built projects across runs
+    #[arg(long, default_value = "wasm-examples/target/languages", value_name = "DIR", help_heading = "Languages")]
+    pub build_cache: PathBuf,
 
     /// Parts of `state`
     #[arg(
@@ -243,9 +276,12 @@ pub struct Arguments {
     /// Path to `kubectl`, for `density` and `crds`
     #[arg(long, default_value = ".tools/bin/kubectl", value_name = "FILE", help_heading = "Binaries")]
     pub kubectl: PathBuf,
-    /// Path to `wasmtime`, for `requests`. Defaults to .tools/bin/wasmtime if it exists, and otherwise to the one in $PATH
+    /// Path to `wasmtime`, for `requests` and `languages`. Defaults to .tools/bin/wasmtime if it exists, and otherwise to the one in $PATH
     #[arg(long, value_name = "FILE", help_heading = "Binaries")]
     wasmtime: Option<PathBuf>,
+    /// Path to `workerd`, for `languages`
+    #[arg(long, default_value = ".tools/bin/workerd", value_name = "FILE", help_heading = "Binaries")]
+    pub workerd: PathBuf,
     /// Path to `nginx`, for `network`
     #[arg(long, default_value = ".tools/bin/nginx", value_name = "FILE", help_heading = "Binaries")]
     pub nginx: PathBuf,
@@ -281,7 +317,7 @@ impl Arguments {
         self.rounds.unwrap_or(100)
     }
 
-    /// The number of phases per figure in `state`.
+    /// The number of rounds of load per figure in `state` and `languages`.
     pub fn load_rounds(&self) -> usize {
         self.rounds.unwrap_or(3)
     }

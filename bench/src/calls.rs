@@ -10,7 +10,7 @@ use crate::{
     cluster::{Cluster, Workload},
     error::BenchError,
     load,
-    report::{Report, progress},
+    report::{Better, Report, progress},
     requests::REUSE_SETTINGS,
     wrk::{self, Target},
 };
@@ -62,7 +62,11 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
                 throughput.cpu_per_request * 1e6 / calls,
             );
         }
-        report.record(format!("calls, {setting}, memory / TCP"), "", results[0].per_second / results[1].per_second);
+        report.record_ratio(
+            format!("calls, {setting}, memory / TCP"),
+            Better::Higher,
+            results[0].per_second / results[1].per_second,
+        );
     }
     Ok(())
 }

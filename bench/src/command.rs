@@ -4,6 +4,7 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::Stdio,
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -12,29 +13,42 @@ use tokio::{
     process::{Child, Command},
 };
 
-use crate::{Arguments, deadline::with_deadline, error::BenchError};
+use crate::{
+    Arguments,
+    deadline::{DEADLINE, with_deadline, with_timeout},
+    error::BenchError,
+};
 
 const LOG_TAIL_LINES: usize = 8;
 
 /// Runs a command to its end and returns its stdout. Fails with its stderr.
 pub async fn output(command: &mut Command) -> Result<String, BenchError> {
+    output_within(DEADLINE, command).await
+}
+
+/// Like [`output`], for a command that is known to be slow.
+pub async fn output_within(timeout: Duration, command: &mut Command) -> Result<String, BenchError> {
     let what = format!("{:?}", command.as_std());
     let program = command.as_std().get_program().to_owned();
     let running = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = with_deadline(&what, async { running.await.map_err(BenchError::spawn(program)) }).await?;
+    let output = with_timeout(timeout, &what, async { running.await.map_err(BenchError::spawn(program)) }).await?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     Err(BenchError::Other(format!("failed to run {what}: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }
 
+/// Keeps a Coracle server or agent from using the host's configuration, log directory and kernel datapath.
+pub fn isolate_from_host(command: &mut Command) -> &mut Command {
+    // A server runs in the host's network namespace, unless the caller has created one and passes `--datapath`.
+    command.env("CORACLE_DATAPATH", "userspace").env("CORACLE_CONFIG", "/dev/null");
+    command.env("CORACLE_POD_LOGS_DIR", "data-dir")
+}
+
 /// Spawns a Coracle server, which is killed on drop, and waits until it prints its kubeconfig path.
 pub async fn spawn_server(mut command: Command, stderr: Stdio) -> Result<Child, BenchError> {
     let binary = PathBuf::from(command.as_std().get_program());
-    // A server runs in the host's network namespace, unless the caller has created one and passes `--datapath`.
-    command.env("CORACLE_DATAPATH", "userspace").env("CORACLE_CONFIG", "/dev/null");
-    command.env("CORACLE_POD_LOGS_DIR", "data-dir");
-    command.stdout(Stdio::piped()).stderr(stderr).kill_on_drop(true);
+    isolate_from_host(&mut command).stdout(Stdio::piped()).stderr(stderr).kill_on_drop(true);
     let mut child = command.spawn().map_err(BenchError::spawn(&binary))?;
 
     let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
@@ -49,10 +63,10 @@ pub async fn spawn_server(mut command: Command, stderr: Stdio) -> Result<Child, 
     with_deadline("the server to start", serving).await
 }
 
-/// Writes a token to `file`, with which servers can join the server in `data_dir`.
-pub async fn create_server_token(binary: &Path, data_dir: &Path, file: &Path) -> Result<(), BenchError> {
+/// Writes a token to `file`, with which a `role` (`server` or `agent`) can join the server in `data_dir`.
+pub async fn create_token(binary: &Path, data_dir: &Path, role: &str, file: &Path) -> Result<(), BenchError> {
     let mut create = Command::new(binary);
-    create.args(["token", "create", "--role", "server", "--data-dir"]).arg(data_dir);
+    create.args(["token", "create", "--role", role, "--data-dir"]).arg(data_dir);
     let token = output(create.env("CORACLE_CONFIG", "/dev/null")).await?;
     fs::write(file, token).map_err(BenchError::file(file))
 }

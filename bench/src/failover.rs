@@ -16,7 +16,7 @@ use tokio::process::{Child, Command};
 use crate::{
     Arguments,
     cluster::connect,
-    command::{create_server_token, spawn_server},
+    command::{create_token, spawn_server},
     deadline::with_deadline,
     error::BenchError,
     report::Report,
@@ -66,7 +66,7 @@ impl<'a> Servers<'a> {
         servers.processes.push(Some(first));
 
         let token = servers.dir.path().join("token");
-        create_server_token(&arguments.coracle, &servers.data_dir(0), &token).await?;
+        create_token(&arguments.coracle, &servers.data_dir(0), "server", &token).await?;
         for server in 1..SERVERS {
             let process = servers.start(server, Some(&token)).await?;
             servers.processes.push(Some(process));

@@ -8,6 +8,7 @@
 //! `docs/internals/benchmarks.md` has the methods. Each run prints a table and saves a JSON file that includes a description of the
 //! host, since results are not comparable without it.
 
+mod agent;
 mod api;
 mod api_probe;
 mod arguments;
@@ -30,6 +31,7 @@ mod first_answer;
 mod healing;
 mod idle;
 mod keyvalue;
+mod languages;
 mod load;
 mod machine;
 mod network;
@@ -55,7 +57,7 @@ use std::{process::ExitCode, time::Instant};
 use crate::{
     arguments::{Arguments, Benchmark},
     error::BenchError,
-    report::{Report, progress},
+    report::{Report, progress, stored_runs},
     testbed::{with_any_cluster, with_new_cluster},
 };
 
@@ -70,6 +72,8 @@ fn main() -> ExitCode {
 
     // Fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
+
+    let earlier_runs = stored_runs(&arguments.results);
 
     // A failed benchmark neither stops the others nor loses their results.
     let mut report = Report::new(machine::describe(), &arguments.results);
@@ -87,6 +91,7 @@ fn main() -> ExitCode {
     }
 
     report.print();
+    report.print_regressions(&earlier_runs);
     if failed.is_empty() {
         return ExitCode::SUCCESS;
     }
@@ -115,6 +120,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Pods => pods::measure(arguments, report),
         Benchmark::Density => density::measure(arguments, report),
         Benchmark::Components => components::measure(arguments, report),
+        Benchmark::Languages => languages::measure(arguments, report),
         Benchmark::State => state::measure(arguments, report),
         Benchmark::Scheduling => control_plane::scheduling::measure(arguments, report),
         Benchmark::ControlPlane => control_plane::measure(arguments, report),
@@ -128,7 +134,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Store => block_on(store::measure(arguments, report)),
         Benchmark::Containers => block_on(async { containers::measure(arguments, report) }),
         Benchmark::StoreServer => block_on(store::serve(&arguments.work_dir)),
-        Benchmark::Plot => plot::write(&arguments.results, &arguments.plot),
+        Benchmark::Plot => plot::write(arguments),
     }
 }
 

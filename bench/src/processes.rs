@@ -44,7 +44,7 @@ pub struct Usage {
 }
 
 impl Processes {
-    fn pids(&self) -> Vec<u32> {
+    pub fn pids(&self) -> Vec<u32> {
         let entries = fs::read_dir("/proc").into_iter().flatten();
         let all = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         match self {
@@ -73,6 +73,11 @@ impl Processes {
         self.pids().into_iter().map(cpu).sum()
     }
 
+    /// Like [`Self::cpu`], plus the time of the children that these processes have reaped, such as a compiler.
+    pub fn cpu_with_exited_children(&self) -> f64 {
+        self.pids().into_iter().map(|pid| stat(pid, 14..18)).sum::<u64>() as f64 / TICKS_PER_SECOND
+    }
+
     pub fn usage(&self) -> Usage {
         let mut total = Usage::default();
         for pid in self.pids() {
@@ -95,10 +100,11 @@ impl Processes {
 
     /// Sleeps for `period`, and returns the CPU usage during it as a share of one core.
     pub async fn cpu_share(&self, period: Duration) -> f64 {
-        let before = self.cpu();
+        // Without exited children, the total would drop whenever one exits.
+        let before = self.cpu_with_exited_children();
         let started = Instant::now();
         tokio::time::sleep(period).await;
-        (self.cpu() - before) / started.elapsed().as_secs_f64()
+        (self.cpu_with_exited_children() - before) / started.elapsed().as_secs_f64()
     }
 
     /// Waits for background work to end, but at most for [`DEADLINE`].

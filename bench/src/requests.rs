@@ -1,16 +1,13 @@
-//! `bench requests`: throughput through a Service, alternating with the same guest in `wasmtime serve`.
+//! `bench requests`: the throughput of one Pod, alternating with the same guest in `wasmtime serve`.
 
-use tokio::process::Command;
+use std::net::SocketAddr;
 
 use crate::{
     Arguments,
     cluster::{Cluster, Workload},
-    command,
     error::BenchError,
-    load,
-    peers::{self, Daemon},
-    report::{Report, progress},
-    testbed::free_address,
+    load, peers,
+    report::{Better, Report, progress},
     wrk::{self, Target},
 };
 
@@ -18,39 +15,35 @@ use crate::{
 pub const REUSE_SETTINGS: [(&str, Option<u32>); 2] = [("default settings", None), ("128 per instance", Some(128))];
 
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
-    let version = command::output(Command::new(arguments.wasmtime()).arg("--version")).await?;
-    let peer_name = version.split_whitespace().take(2).collect::<Vec<_>>().join(" ");
     cluster.import(&arguments.guest, &arguments.image).await?;
     let dir = arguments.temp_dir()?;
-    let node = cluster.node_ip().await?;
 
     for (number, (setting, reuse)) in REUSE_SETTINGS.into_iter().enumerate() {
         progress(&format!("requests: {setting}"));
-        let mut workload = Workload::new(&format!("load-{number}"), &arguments.image, arguments.port);
-        let peer_address = free_address()?;
-        let mut serve = Command::new(arguments.wasmtime());
-        serve.args(["serve", "-Scli", "--addr", &peer_address.to_string()]);
+        let app = format!("load-{number}");
+        let mut workload = Workload::new(&app, &arguments.image, arguments.port);
         if let Some(requests) = reuse {
             workload = workload.reuse(requests);
-            serve.args(["--max-instance-reuse-count", &requests.to_string()]);
         }
 
-        let service = cluster.deploy_with_node_port(&workload, node).await?;
-        load::until_ok(service, "/").await?;
-        let mut peer = Daemon::spawn(arguments, dir.path(), "wasmtime", serve.arg(&arguments.guest))?;
-        peer.wait_until(load::until_ok(peer_address, "/")).await?;
+        // The Pod IPs of an existing cluster may be unreachable from this host.
+        let (path, address) = if cluster.installation.is_some() {
+            cluster.deploy(&workload).await?;
+            ("Pod IP", SocketAddr::new(cluster.ready(&app, 1).await?[0].ip()?, arguments.port))
+        } else {
+            ("node port", cluster.deploy_with_node_port(&workload, cluster.node_ip().await?).await?)
+        };
+        load::until_ok(address, "/").await?;
+        let peer = peers::wasmtime_serve(arguments, dir.path(), &arguments.guest, reuse).await?;
 
-        let peer_processes = peers::processes([&peer]);
-        let targets = [(service, &cluster.processes), (peer_address, &peer_processes)]
+        let targets = [(address, &cluster.processes), (peer.address, &peer.processes)]
             .map(|(address, processes)| Target::new(format!("http://{address}/"), processes));
         let results = wrk::compare(&targets, wrk::ROUNDS, arguments.load_seconds).await?;
-        results[0].record(report, &format!("requests, {setting}, Coracle"));
-        results[1].record(report, &format!("requests, {setting}, {peer_name}"));
-        report.record(
-            format!("requests, {setting}, Coracle / wasmtime"),
-            "",
-            results[0].per_second / results[1].per_second,
-        );
+
+        let name = |system: &str| format!("requests to the {path}, {setting}, {system}");
+        results[0].record(report, &name("Coracle"));
+        results[1].record(report, &name(&peer.title));
+        report.record_ratio(name("Coracle / wasmtime"), Better::Higher, results[0].per_second / results[1].per_second);
     }
     Ok(())
 }

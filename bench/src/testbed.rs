@@ -80,7 +80,7 @@ pub fn with_any_cluster(
 }
 
 /// The runtime has one thread, so that the client takes at most one core from the cluster.
-pub fn on_new_thread(work: impl AsyncFnOnce() -> Result<(), BenchError> + Send) -> Result<(), BenchError> {
+pub fn on_new_thread<T: Send>(work: impl AsyncFnOnce() -> Result<T, BenchError> + Send) -> Result<T, BenchError> {
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(BenchError::file("the async runtime"))?.block_on(work())
@@ -203,7 +203,7 @@ impl Testbed<'_> {
         dir: &Path,
     ) -> Result<Child, BenchError> {
         let token = dir.join("token");
-        command::create_server_token(&self.arguments.coracle, first_data_dir, &token).await?;
+        command::create_token(&self.arguments.coracle, first_data_dir, "server", &token).await?;
 
         let name = format!("server-{index}");
         let (log, log_file) = Log::create(self.arguments, dir, &name)?;

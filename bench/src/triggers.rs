@@ -21,7 +21,7 @@ use crate::{
     command::output,
     deadline::{poll, with_deadline},
     error::BenchError,
-    report::{Report, median},
+    report::{Better, Report, median},
     testbed::address_facing,
 };
 
@@ -66,7 +66,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     let native = median(native);
     report.record("MQTT messages, Wasm handler", "1/s", wasm);
     report.record("MQTT messages, mosquitto_sub", "1/s", native);
-    report.record("MQTT messages, Wasm handler / mosquitto_sub", "", wasm / native);
+    report.record_ratio("MQTT messages, Wasm handler / mosquitto_sub", Better::Higher, wasm / native);
     Ok(())
 }
 

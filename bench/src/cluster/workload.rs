@@ -9,6 +9,9 @@ use serde_json::{Value, json};
 use super::{Cluster, core_path, group_path};
 use crate::error::BenchError;
 
+/// The Pod annotation that sets how many requests an instance serves.
+pub const REUSE_ANNOTATION: &str = "coracle.dev/requests-per-instance";
+
 /// A Deployment with one container. Its Pods have the labels `app`, which several Deployments may share, and `deployment`.
 pub struct Workload {
     name: String,
@@ -45,7 +48,7 @@ impl Workload {
 
     /// Lets each instance of the guest serve `requests` requests.
     pub fn reuse(self, requests: u32) -> Self {
-        self.annotation("coracle.dev/requests-per-instance", &requests.to_string())
+        self.annotation(REUSE_ANNOTATION, &requests.to_string())
     }
 
     pub fn service_links(mut self, enabled: bool) -> Self {

@@ -28,7 +28,7 @@ use crate::{
     deadline::with_deadline,
     error::BenchError,
     peers::Kubernetes,
-    report::{Report, progress},
+    report::{Better, Report, progress},
     testbed::{Role, with_testbed},
 };
 
@@ -51,7 +51,11 @@ pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchEr
         peer.start_scheduler(arguments)?;
         let peer_rate =
             measure_on(arguments, &peer.cluster, &format!("kube-scheduler {}", peer.version), report).await?;
-        report.record(format!("scheduling, {} nodes, Coracle / kube-scheduler", arguments.nodes), "", rate / peer_rate);
+        report.record_ratio(
+            format!("scheduling, {} nodes, Coracle / kube-scheduler", arguments.nodes),
+            Better::Higher,
+            rate / peer_rate,
+        );
         Ok(())
     })
 }

@@ -16,7 +16,7 @@ use crate::{
     deadline::poll,
     error::BenchError,
     load,
-    report::Report,
+    report::{Better, Report},
     testbed::NODE_IP,
     wrk::{self, Target, Throughput},
 };
@@ -57,7 +57,7 @@ pub async fn measure(
         let baseline = pair[1].per_second;
         report.record(format!("requests through the built-in ingress{suffix}"), "1/s", built_in);
         report.record(format!("requests through nginx{suffix}"), "1/s", baseline);
-        report.record(format!("ingress / nginx{suffix}"), "", built_in / baseline);
+        report.record_ratio(format!("ingress / nginx{suffix}"), Better::Higher, built_in / baseline);
     }
     Ok(())
 }

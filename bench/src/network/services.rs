@@ -24,7 +24,7 @@ use crate::{
     cluster::{Cluster, from_json},
     deadline::DEADLINE,
     error::BenchError,
-    report::{Report, median, progress},
+    report::{Better, Report, median, progress},
 };
 
 const SERVICES: usize = 5_000;
@@ -68,17 +68,17 @@ pub async fn measure(cluster: &Cluster, image: &str, report: &mut Report) -> Res
     }
     report.record_latencies(format!("endpoint change to first connection, {SERVICES} Services"), &delays);
 
-    let loads: [(&str, &'static str, Load); 3] = [
-        ("TCP throughput", "Gbit/s", tcp::throughput),
-        ("TCP round trip", "µs", tcp::round_trip),
-        ("TCP connect and round trip", "µs", tcp::connect_and_round_trip),
+    let loads: [(&str, &'static str, Better, Load); 3] = [
+        ("TCP throughput", "Gbit/s", Better::Higher, tcp::throughput),
+        ("TCP round trip", "µs", Better::Lower, tcp::round_trip),
+        ("TCP connect and round trip", "µs", Better::Lower, tcp::connect_and_round_trip),
     ];
-    for (what, unit, load) in loads {
+    for (what, unit, better, load) in loads {
         let paths = [(&*client, service), (&baseline.client, baseline.service)];
         let [pods, plain] = compare(load, paths).map_err(failed("generate load"))?;
         report.record(format!("{what}, Pod to Service"), unit, pods);
         report.record(format!("{what}, veth and DNAT"), unit, plain);
-        report.record(format!("{what}, Service / veth"), "", pods / plain);
+        report.record_ratio(format!("{what}, Service / veth"), better, pods / plain);
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! The systems that Coracle is compared with, as child processes on the loopback interface.
 
+mod http;
 mod kubernetes;
 mod valkey;
 
@@ -7,7 +8,11 @@ use std::{path::Path, process::Stdio};
 
 use tokio::process::{Child, Command};
 
-pub use self::{kubernetes::Kubernetes, valkey::Valkey};
+pub use self::{
+    http::{HttpServer, wasmtime_serve, workerd},
+    kubernetes::Kubernetes,
+    valkey::Valkey,
+};
 use crate::{Arguments, command::Log, deadline::with_deadline, error::BenchError, processes::Processes};
 
 /// A peer's process, killed on drop.
@@ -18,7 +23,7 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts `command`, with its log in `--log-dir` or else in `dir`.
+    /// Starts `command`, with its stdout and stderr in a log in `--log-dir` or else in `dir`.
     pub fn spawn(
         arguments: &Arguments,
         dir: &Path,
@@ -26,7 +31,8 @@ impl Daemon {
         command: &mut Command,
     ) -> Result<Self, BenchError> {
         let (log, file) = Log::create(arguments, dir, name)?;
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).kill_on_drop(true);
+        let stdout = file.try_clone().map_err(BenchError::file(log.path()))?;
+        command.stdin(Stdio::null()).stdout(stdout).stderr(file).kill_on_drop(true);
         let child = command.spawn().map_err(BenchError::spawn(command.as_std().get_program()))?;
         Ok(Self { name, child, log })
     }

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     disk::DiskUsage,
     error::BenchError,
-    report::{Report, progress},
+    report::{Better, Report, progress},
 };
 
 const MIB: f64 = (1 << 20) as f64;
@@ -40,7 +40,7 @@ pub async fn measure(setup: &Setup<'_>, report: &mut Report) -> Result<(), Bench
         report.record(format!("{name}, {what}, cluster"), "1/s", large);
         for (other, rate) in [(format!("cluster at {SMALL_MIB} MiB").as_str(), small), (LOCAL_FILE, file)] {
             report.record(format!("{name}, {what}, {other}"), "1/s", rate);
-            report.record(format!("{name}, {what}, cluster / {other}"), "", large / rate);
+            report.record_ratio(format!("{name}, {what}, cluster / {other}"), Better::Higher, large / rate);
         }
     }
 

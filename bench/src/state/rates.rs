@@ -12,7 +12,7 @@ use super::{
 use crate::{
     Arguments,
     error::BenchError,
-    report::{Report, median},
+    report::{Better, Report, median},
 };
 
 /// The number of clients of a concurrent load.
@@ -56,7 +56,7 @@ fn record(report: &mut Report, name: &str, subject: (&str, f64), baseline: (&str
     for (side, rate) in [subject, baseline] {
         report.record(format!("{name}, {side}"), "1/s", rate);
     }
-    report.record(format!("{name}, {} / {}", subject.0, baseline.0), "", subject.1 / baseline.1);
+    report.record_ratio(format!("{name}, {} / {}", subject.0, baseline.0), Better::Higher, subject.1 / baseline.1);
 }
 
 /// Measures `operation` sequentially and concurrently.

@@ -15,7 +15,7 @@ use tokio::{
 use crate::{
     Arguments,
     certificates::{self, Certificates},
-    command::{create_server_token, spawn_server},
+    command::{create_token, spawn_server},
     error::BenchError,
     processes::{Processes, Usage},
     testbed::free_address,
@@ -90,7 +90,7 @@ async fn start_servers(arguments: &Arguments, dir: &Path, count: usize) -> Resul
         ports.push(etcd_address.port());
 
         if server == 0 {
-            create_server_token(&arguments.coracle, &data_dir(0), &token).await?;
+            create_token(&arguments.coracle, &data_dir(0), "server", &token).await?;
         }
     }
 

@@ -1,5 +1,8 @@
 //! Benchmark results, printed as a table and saved as JSON.
 
+mod regressions;
+mod stored;
+
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -9,10 +12,14 @@ use std::{
 use serde::Serialize;
 use serde_json::{Value, json};
 
+pub use self::{
+    regressions::Better,
+    stored::{StoredFigure, StoredRun, stored_runs},
+};
 use crate::error::BenchError;
 
 /// One result. The field names are the keys in the result files.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Measurement {
     what: String,
     unit: &'static str,
@@ -23,6 +30,9 @@ struct Measurement {
     #[serde(skip_serializing_if = "Option::is_none")]
     worst: Option<f64>,
     samples: usize,
+    /// Set only for a ratio against a peer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    better: Option<Better>,
 }
 
 /// The results of one run.
@@ -69,7 +79,13 @@ impl Report {
 
     /// Records a single value.
     pub fn record(&mut self, what: impl Into<String>, unit: &'static str, value: f64) {
-        self.figures.push(Measurement { what: what.into(), unit, value, p99: None, worst: None, samples: 1 });
+        self.figures.push(Measurement { what: what.into(), unit, value, samples: 1, ..Default::default() });
+    }
+
+    /// Records a ratio against a peer or baseline of the same run. Later runs are compared with it by name.
+    pub fn record_ratio(&mut self, what: impl Into<String>, better: Better, value: f64) {
+        let better = Some(better);
+        self.figures.push(Measurement { what: what.into(), value, samples: 1, better, ..Default::default() });
     }
 
     /// Records the median and p99 of latency samples, in milliseconds.
@@ -80,8 +96,8 @@ impl Report {
             unit: "ms",
             value: quantile(&sorted, 0.5),
             p99: Some(quantile(&sorted, 0.99)),
-            worst: None,
             samples: sorted.len(),
+            ..Default::default()
         };
         self.figures.push(figure);
     }
@@ -90,7 +106,14 @@ impl Report {
     pub fn record_rounds(&mut self, what: impl Into<String>, unit: &'static str, values: &[f64]) {
         let value = median(values.iter().copied());
         let worst = values.iter().copied().reduce(f64::max);
-        self.figures.push(Measurement { what: what.into(), unit, value, p99: None, worst, samples: values.len() });
+        self.figures.push(Measurement {
+            what: what.into(),
+            unit,
+            value,
+            worst,
+            samples: values.len(),
+            ..Default::default()
+        });
     }
 
     /// Prints the table.
@@ -102,7 +125,7 @@ impl Report {
 
         let width = self.figures.iter().map(|figure| figure.what.len()).max().unwrap_or_default();
         println!("{:width$}  {:>12}  {:>10}  {:>10}  {:11}  samples", "figure", "median", "p99", "worst", "unit");
-        for Measurement { what, unit, value, p99, worst, samples } in &self.figures {
+        for Measurement { what, unit, value, p99, worst, samples, .. } in &self.figures {
             let [p99, worst] = [p99, worst].map(|cell| cell.map(|value| format!("{value:.2}")).unwrap_or_default());
             println!("{what:width$}  {value:>12.2}  {p99:>10}  {worst:>10}  {unit:11}  {samples}");
         }

@@ -1,0 +1,80 @@
+//! A further node: a `coracle agent` that joins a cluster that `bench` started.
+
+use std::process::Stdio;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::Api;
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+
+use crate::{
+    Arguments,
+    cluster::Cluster,
+    command::{self, Log},
+    deadline::poll,
+    error::BenchError,
+    processes::Processes,
+    testbed::Testbed,
+};
+
+/// A running agent. It is killed on drop, with its container runtime.
+pub struct Agent {
+    pub processes: Processes,
+    pub log: Log,
+    _child: Child,
+    _dir: TempDir,
+}
+
+impl Agent {
+    /// Starts the node `name`, and waits until it is Ready. With the kernel datapath, it runs in the testbed's outside namespace.
+    pub async fn join(
+        arguments: &Arguments,
+        testbed: &Testbed<'_>,
+        cluster: &Cluster,
+        name: &str,
+    ) -> Result<Self, BenchError> {
+        let installation = cluster.installation.as_ref().expect("the testbed has started the cluster");
+        let dir = arguments.temp_dir()?;
+        let token = dir.path().join("token");
+        command::create_token(&arguments.coracle, &installation.data_dir, "agent", &token).await?;
+
+        let mut command = match &testbed.outside {
+            Some(network) => Command::from(network.command(&arguments.coracle)),
+            None => Command::new(&arguments.coracle),
+        };
+        let server = cluster.config.cluster_url.to_string();
+        command.args(["agent", "--node-name", name, "--image-gc-high-threshold", "100"]);
+        command.args(["--join", server.trim_end_matches('/'), "--token-file"]).arg(token);
+        command.arg("--data-dir").arg(dir.path().join("data"));
+        if testbed.outside.is_none() {
+            command.args(["--kubelet-listen", "127.0.0.1:0"]);
+        }
+
+        let (log, log_file) = Log::create(arguments, dir.path(), name)?;
+        command::isolate_from_host(&mut command).stdout(Stdio::null()).stderr(log_file).kill_on_drop(true);
+        let child = command.spawn().map_err(BenchError::spawn(&arguments.coracle))?;
+        let processes = Processes::Trees(child.id().into_iter().collect());
+        let agent = Self { processes, log, _child: child, _dir: dir };
+
+        let nodes = Api::<Node>::all(cluster.client.clone());
+        let ready_node = async || Ok(nodes.get_opt(name).await?.filter(is_ready));
+        poll(&format!("node {name} to be Ready"), ready_node).await.map_err(|error| agent.log.explain(error))?;
+        Ok(agent)
+    }
+}
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        // The runtime outlives its agent by design, even after SIGTERM.
+        for pid in self.processes.pids() {
+            // This fails only if the process has already exited.
+            let _ = command::signal(pid, Signal::KILL);
+        }
+    }
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().filter_map(|status| status.conditions.as_ref()).flatten();
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
