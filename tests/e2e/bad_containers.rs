@@ -148,7 +148,11 @@ fn invalid_images_are_reported_and_leak_nothing() {
 
     cluster.kubectl(&["delete", "pod", "--all", "--timeout=60s"]);
     linux::wait_for_cleanup(&cluster);
-    assert_eq!(images(), before);
+    // A pull outlives its Pod, as in the kubelet, so a retry may still be unpacking.
+    cluster.poll(|| {
+        let changed = Vec::from_iter(images().symmetric_difference(&before).cloned());
+        if changed.is_empty() { Ok(()) } else { Err(format!("the image store has changed: {changed:#?}")) }
+    });
 }
 
 #[test]
