@@ -5,13 +5,10 @@
 
 use wasmtime::{Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
 
-use crate::PoolSize;
+use crate::{PoolSize, pool_size::RESIDENT_BYTES_MIN};
 
 /// Spin's limit. wasmtime's default of 20,000 rejects real programs.
 const TABLE_ELEMENTS_MAX: usize = 100_000;
-/// Resetting dirty pages instead of unmapping them doubles the rate of short requests. Every slot that a large instance has ever
-/// used keeps this much resident, so it covers only what a small request touches.
-const KEEP_RESIDENT_BYTES: usize = 128 << 10;
 
 /// Creates an engine, with fewer slots if the kernel rejects the reservation, as strict overcommit does. Returns the actual size too.
 pub(crate) fn new(mut size: PoolSize) -> wasmtime::Result<(Engine, PoolSize)> {
@@ -26,7 +23,11 @@ pub(crate) fn new(mut size: PoolSize) -> wasmtime::Result<(Engine, PoolSize)> {
     }
 }
 
-fn with_pool(PoolSize { slots, slot_bytes }: PoolSize) -> wasmtime::Result<Engine> {
+fn with_pool(PoolSize { slots, slot_bytes, resident_bytes }: PoolSize) -> wasmtime::Result<Engine> {
+    // Before Linux 6.7 the dirty pages are unknown, and each reset overwrites this much at the start of the memory.
+    let resident_bytes =
+        if PoolingAllocationConfig::is_pagemap_scan_available() { resident_bytes } else { RESIDENT_BYTES_MIN };
+
     let mut pool = PoolingAllocationConfig::new();
     pool.total_memories(slots)
         .max_memory_size(usize::try_from(slot_bytes)?)
@@ -43,7 +44,7 @@ fn with_pool(PoolSize { slots, slot_bytes }: PoolSize) -> wasmtime::Result<Engin
         .table_elements(TABLE_ELEMENTS_MAX)
         .max_core_instance_size(4 << 20)
         .max_component_instance_size(4 << 20)
-        .linear_memory_keep_resident(KEEP_RESIDENT_BYTES)
+        .linear_memory_keep_resident(usize::try_from(resident_bytes)?)
         .table_keep_resident(64 << 10)
         .max_unused_warm_slots(32)
         .pagemap_scan(Enabled::Auto);
@@ -57,6 +58,10 @@ fn with_pool(PoolSize { slots, slot_bytes }: PoolSize) -> wasmtime::Result<Engin
 mod tests {
     use std::{fs::File, os::unix::fs::FileExt};
 
+    use proptest::{
+        prelude::*,
+        test_runner::{Config, RngAlgorithm, TestRng, TestRunner},
+    };
     use wasmtime::{Instance, Module, Store};
 
     use super::*;
@@ -76,7 +81,7 @@ mod tests {
 
     #[test]
     fn small_slot_bounds_accesses_and_growth() {
-        let engine = with_pool(PoolSize { slots: 2, slot_bytes: 1 << 20 }).expect("create engine");
+        let engine = with_pool(PoolSize { slot_bytes: 1 << 20, ..PoolSize::with_slots(2) }).expect("create engine");
         let wasm = wat::parse_str(
             r#"(module (memory 1)
                  (func (export "load") (param i32) (result i32) (i32.load (local.get 0)))
@@ -98,6 +103,54 @@ mod tests {
             // The second slot starts 33 MiB after the first.
             assert_eq!([1 << 20, 33 << 20, u32::MAX].map(|address| call("load", address)), [None; 3]);
         }
+    }
+
+    /// A module with a data segment of `fill` bytes across pages 1 and 2, a table and a global.
+    fn module_with_data(engine: &Engine, fill: char) -> Module {
+        let data = fill.to_string().repeat(100_000);
+        let text = format!(
+            r#"(module (memory (export "memory") 8) (data (i32.const 70000) "{data}")
+                 (table (export "table") 2 funcref) (global (export "global") (mut i32) (i32.const 0)) (func (export "f")))"#
+        );
+        Module::new(engine, wat::parse_str(text).expect("valid module")).expect("compile")
+    }
+
+    #[test]
+    fn no_byte_of_an_instance_is_visible_to_the_next() {
+        const GROWN_BYTES: usize = 32 << 16;
+        let engine =
+            with_pool(PoolSize { resident_bytes: 512 << 10, ..PoolSize::with_slots(1) }).expect("create engine");
+        let modules = ['a', 'b'].map(|fill| (module_with_data(&engine, fill), fill as u8));
+
+        // One slot serves all cases, so each instance follows one of the same or the other module. The writes range from a few pages,
+        // which are reset in place, to more ranges and bytes than that covers.
+        let writes = prop::collection::vec((0..GROWN_BYTES, 1..20_000_usize), 0..120);
+        let mut runner =
+            TestRunner::new_with_rng(Config::with_cases(200), TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+        let result = runner.run(&(0..modules.len(), writes), |(number, writes)| {
+            let (module, fill) = &modules[number];
+            let mut store = Store::new(&engine, ());
+            let instance = Instance::new(&mut store, module, &[]).expect("instantiate");
+            let memory = instance.get_memory(&mut store, "memory").expect("exported memory");
+            let table = instance.get_table(&mut store, "table").expect("exported table");
+            let global = instance.get_global(&mut store, "global").expect("exported global");
+            memory.grow(&mut store, 24).expect("grow");
+
+            let mut pristine = vec![0; GROWN_BYTES];
+            pristine[70_000..170_000].fill(*fill);
+            prop_assert!(memory.data(&store) == pristine);
+            prop_assert!(table.get(&mut store, 1).is_some_and(|element| element.is_null()));
+            prop_assert_eq!(global.get(&mut store).i32(), Some(0));
+
+            for (start, length) in writes {
+                memory.data_mut(&mut store)[start..GROWN_BYTES.min(start + length)].fill(0xff);
+            }
+            let function = instance.get_func(&mut store, "f").expect("exported function");
+            table.set(&mut store, 1, function.into()).expect("set element");
+            global.set(&mut store, 1.into()).expect("set global");
+            Ok(())
+        });
+        result.expect("every instance starts pristine");
     }
 
     #[test]
