@@ -27,7 +27,7 @@ use crate::{
 
 /// The running executable, even if its file has since been replaced. This ensures that the compiler child produces code
 /// that this process can load.
-const SELF_EXE: &str = "/proc/self/exe";
+pub(crate) const SELF_EXE: &str = "/proc/self/exe";
 /// The arguments that make this executable run as the Pod shim.
 const SHIM_ARGUMENTS: [&str; 2] = ["runtime", "pods"];
 
@@ -36,17 +36,9 @@ const SHIM_ARGUMENTS: [&str; 2] = ["runtime", "pods"];
 pub enum Runtime {
     /// Serve the CRI runtime and image services
     Serve(Box<Serve>),
-    /// Compile a WebAssembly module or component to native code
+    /// Compile a WebAssembly module or component to native code, as the job on stdin describes
     #[command(hide = true)]
-    Compile {
-        /// WebAssembly file to compile
-        input: PathBuf,
-        /// File to write the native code to
-        output: PathBuf,
-        /// Maximum size of a linear memory, in bytes
-        #[arg(default_value_t = images::MEMORY_RESERVATION_MAX)]
-        memory_reservation: u64,
-    },
+    Compile,
     /// Compose a Spin component with its dependencies, from stdin to stdout
     #[command(hide = true)]
     Compose,
@@ -184,11 +176,8 @@ impl Runtime {
     pub(crate) fn run(self) -> Result<(), CliError> {
         match self {
             Self::Serve(command) => context::block_on(command.run()),
-            Self::Compile { input, output, memory_reservation } => {
-                let code = images::compile_main(&input, &output, memory_reservation);
-                // The exit code lets the caller distinguish an invalid module from a compiler failure.
-                std::process::exit(code)
-            }
+            // The exit code lets the caller distinguish an invalid module from a compiler failure.
+            Self::Compile => std::process::exit(images::compile_main()),
             Self::Compose => std::process::exit(images::compose_main()),
         }
     }

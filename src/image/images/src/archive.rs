@@ -202,7 +202,7 @@ impl Store {
                 }
 
                 let name = image.parse::<Reference>()?.to_string();
-                let lock = self.lock_for(&name);
+                let lock = self.locks.get(&name);
                 let _importing = lock.lock().await;
                 let tracker = self.track_progress(&name);
                 self.add_wasm(new_image, plan, lease, &tracker.progress()).await

@@ -26,7 +26,8 @@ pub struct Digest(String);
 impl Digest {
     /// Computes the SHA-256 digest of `content`.
     pub fn of(content: &[u8]) -> Self {
-        Self(format!("sha256:{}", hex::encode(Sha256::digest(content))))
+        // ring is twice as fast as `sha2` on a CPU without SHA instructions.
+        Self(format!("sha256:{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, content))))
     }
 
     /// Finalizes a running hash.

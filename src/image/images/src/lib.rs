@@ -16,7 +16,7 @@
 //! kubelet for its archive directory.
 //!
 //! [`blobs`] is the content-addressed store and never exposes a partial file. [`compile`] compiles Wasm binaries in a
-//! low-priority child process. Only that child's output is ever loaded as machine code.
+//! low-priority child process, on this node or on a server. Only that child's output is ever loaded as machine code.
 
 mod archive;
 pub mod blobs;
@@ -26,6 +26,7 @@ mod error;
 mod files;
 mod image_root;
 mod inspect;
+mod keyed_locks;
 mod layers;
 pub mod layout;
 pub mod linux;

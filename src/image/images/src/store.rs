@@ -4,7 +4,7 @@
 //!   ROOT/blobs/sha256/HEX      verified blobs
 //!   ROOT/files/HEX/            files of Wasm images, by image ID
 //!   ROOT/components/HEX/ID/    files of Spin components, by image ID and component ID
-//!   ROOT/compiled/KEY/HEX      machine code, by engine key and binary digest
+//!   ROOT/compiled/KEY/         machine code, by engine key
 //!   ROOT/layers/HEX/           unpacked layers of Linux images, by chain ID
 //!   ROOT/roots/                symlinks to the layer lists of containers
 //!   ROOT/empty/                the lower directory for images without layers
@@ -15,8 +15,8 @@
 //! **Guarantees.** An image enters `images.json` only after all its content is durable. A failed pull or import leaves
 //! nothing behind, except that a pull that stalled or lost its connection keeps its content for a while for the retry.
 //! A crash leaves at most unreferenced content, which [`Store::open`] removes. A layer that a container uses is never
-//! removed. Machine code is loaded only from `compiled/`, which only the store's user can write and which contains only
-//! complete files.
+//! removed. Machine code is loaded only from `compiled/`, which only the store's user can write, and only after its
+//! checksum has been verified.
 
 mod code;
 mod extract;
@@ -49,7 +49,8 @@ pub(crate) use self::{
 use crate::{
     Compiler, ImageError, ImageRecord, WasmImage,
     blobs::{Blobs, Digest, sync_dir},
-    compile::engine_key,
+    compile::{CodeCache, Target},
+    keyed_locks::KeyedLocks,
     layers::Layers,
     linux::{LinuxConfig, LinuxImage},
     manifest::Manifest,
@@ -104,7 +105,7 @@ impl Config {
 pub struct Store {
     pub(crate) config: Config,
     pub(crate) blobs: Blobs,
-    compiled: PathBuf,
+    code: CodeCache,
     pub(crate) layers: Layers,
     /// Tracks the layers that containers use.
     pub(crate) roots: Roots,
@@ -115,7 +116,7 @@ pub struct Store {
     /// The content of interrupted pulls, by full image reference.
     partial_pulls: Mutex<HashMap<String, lease::PartialPull>>,
     /// One lock per image being pulled, layer being unpacked or binary being compiled, to avoid duplicate work.
-    locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    pub(crate) locks: KeyedLocks,
     /// The progress of running pulls, by full image reference.
     pub(crate) pulling: Mutex<HashMap<String, Arc<Progress>>>,
 }
@@ -159,14 +160,12 @@ impl Store {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(ImageError::io("create", root))?;
 
         let blobs = Blobs::open(root)?.with_budget(config.disk_budget);
-        let key = engine_key(config.memory_reservation)
-            .map_err(|error| ImageError::Compile { image: "any".to_owned(), problem: error.to_string() })?;
-        let compiled = root.join("compiled").join(&key);
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&compiled)
-            .map_err(ImageError::io("create", &compiled))?;
+        let open_code = || {
+            let code = CodeCache::new(&code_dir(root), Target::host(config.memory_reservation)?)?;
+            code.create_dir().map(|()| code)
+        };
+        let code =
+            open_code().map_err(|error| ImageError::Compile { image: "any".to_owned(), problem: error.to_string() })?;
 
         let store = Self {
             layers: Layers::open(root.join("layers"))?,
@@ -174,14 +173,14 @@ impl Store {
             index: Mutex::new(Index::read(&root.join("images.json"))?),
             leased: Mutex::default(),
             partial_pulls: Mutex::default(),
-            locks: Mutex::default(),
+            locks: KeyedLocks::default(),
             pulling: Mutex::default(),
             blobs,
-            compiled,
+            code,
             config,
         };
         store.drop_incomplete_images()?;
-        store.remove_unreferenced(&key)?;
+        store.remove_unreferenced()?;
         Ok(store)
     }
 
@@ -270,14 +269,6 @@ impl Store {
         self.config.root.join("components").join(id.hex())
     }
 
-    /// Returns the lock that serializes work on `key`.
-    pub(crate) fn lock_for(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.locks.lock();
-        // Drop locks that only the map references.
-        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        locks.entry(key.to_owned()).or_default().clone()
-    }
-
     /// Updates the index, on disk first, and removes content that is no longer referenced.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Index) -> T) -> Result<T, ImageError> {
         let mut index = self.index.lock();
@@ -333,14 +324,14 @@ impl Store {
     }
 
     /// Removes unreferenced content and code compiled by other engine versions.
-    fn remove_unreferenced(&self, key: &str) -> Result<(), ImageError> {
+    fn remove_unreferenced(&self) -> Result<(), ImageError> {
         let index = self.index.lock();
         let needed: BTreeSet<&str> = index.needed().into_iter().map(Digest::hex).collect();
         let images: BTreeSet<&str> = index.images.keys().map(Digest::hex).collect();
         let root = &self.config.root;
         remove_others(&root.join("blobs/sha256"), |name| needed.contains(name))?;
-        remove_others(&self.compiled, |name| needed.contains(name))?;
-        remove_others(&root.join("compiled"), |name| name == key)?;
+        remove_others(&self.code.dir, |name| needed.contains(CodeCache::binary_of(name)))?;
+        remove_others(&code_dir(root), |name| name == self.code.key)?;
         remove_others(&root.join("files"), |name| images.contains(name))?;
         remove_others(&root.join("components"), |name| images.contains(name))?;
         drop(self.discard(std::iter::empty(), &index));
@@ -358,6 +349,11 @@ impl Store {
         fs::rename(temporary, &destination).map_err(ImageError::io("rename to", &destination))?;
         sync_dir(&self.config.root)
     }
+}
+
+/// Returns the directory of machine code in the store at `root`.
+pub(crate) fn code_dir(root: &Path) -> PathBuf {
+    root.join("compiled")
 }
 
 /// Runs blocking work that borrows its input. On a multi-threaded runtime, other tasks move to another worker

@@ -50,6 +50,7 @@ mod invocation;
 mod linker;
 mod listener;
 mod loader;
+mod machine_code;
 mod memory;
 mod network;
 mod pool_size;

@@ -17,6 +17,7 @@ use crate::{
     http,
     instance::{InstanceState, ModuleState},
     interfaces::{WASI_MODULES, is_provided},
+    machine_code::ComponentCode,
     network,
 };
 
@@ -61,11 +62,15 @@ impl Linkers {
         linker.instantiate_pre(module)
     }
 
-    pub fn link_component(&self, component: &Component) -> wasmtime::Result<component::InstancePre<InstanceState>> {
-        // wasmtime's `define_unknown_imports_as_traps` matches exact names, so it would also replace WASI 0.2.0.
+    pub fn link_component(&self, code: &ComponentCode) -> wasmtime::Result<component::InstancePre<InstanceState>> {
+        let component = &code.component;
         let mut linker = self.components.clone();
         wasm_compat::add_to_linker(&mut linker, component)?;
+        for (name, module) in &code.modules {
+            linker.root().module(name, module)?;
+        }
 
+        // wasmtime's `define_unknown_imports_as_traps` matches exact names, so it would also replace WASI 0.2.0.
         let mut stubs = Stubs { engine: component.engine(), resources: Vec::new() };
         for (name, import) in component.component_type().imports(component.engine()) {
             if is_provided(name) && spin_app::denied_import(name).is_none() {
@@ -88,7 +93,9 @@ pub fn check_types(binary: &[u8]) -> Result<(), LoadError> {
         let engine = Engine::new(&images::engine_config(images::MEMORY_RESERVATION_MAX))?;
         let linkers = Linkers::new(&engine)?;
         match images::layout::detect_format(&binary) {
-            Some(images::Format::Component) => linkers.link_component(&Component::new(&engine, binary)?).map(drop),
+            Some(images::Format::Component) => {
+                linkers.link_component(&ComponentCode::whole(Component::new(&engine, binary)?)).map(drop)
+            }
             _ => linkers.link_module(&Module::new(&engine, binary)?).map(drop),
         }
     };

@@ -11,8 +11,8 @@ use images::Program;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use wasmtime::{
-    Engine, InstancePre, Module, ResourcesRequired,
-    component::{self, Component, types::ComponentItem},
+    Engine, InstancePre,
+    component::{self, types::ComponentItem},
 };
 use wasmtime_wasi::{p2, p3};
 use wasmtime_wasi_http::handler::ProxyPre;
@@ -23,13 +23,14 @@ use crate::{
     instance::{InstanceState, ModuleState},
     interfaces::{Export, has_export, select_export},
     linker::Linkers,
+    machine_code::{ComponentCode, Memories, map_module},
     resident_code::ResidentCode,
 };
 
 const WASM_PAGE_BYTES: u64 = 64 << 10;
 /// The maximum number of loaded handler components.
 const HANDLERS_LOADED_MAX: u64 = 1024;
-/// Each loaded component holds a descriptor. They may take this fraction of the limit on open files.
+/// Each loaded component holds a descriptor, and one for each shared module. The components may take this fraction of the limit on open files.
 const OPEN_FILES_DIVISOR: u64 = 16;
 
 /// A program that is ready to be instantiated.
@@ -47,7 +48,8 @@ pub(crate) struct LinkedProgram {
 }
 
 enum ProgramKind {
-    Command(Arc<CommandPre>),
+    /// With the code, if it is a component.
+    Command(Arc<CommandPre>, Option<ComponentCode>),
     Handler(Arc<HandlerCode>),
 }
 
@@ -75,6 +77,7 @@ pub(crate) struct HandlerPre {
     pub instance: component::InstancePre<InstanceState>,
     /// The same code with its `wasi:http` handler resolved, which saves each request the lookup.
     pub http: Option<ProxyPre<InstanceState>>,
+    code: ComponentCode,
 }
 
 /// A linked command, by WASI version.
@@ -95,14 +98,14 @@ impl LinkedProgram {
 
     /// Returns the resident bytes of the program's code, divided among the containers that hold it.
     pub fn code_share(self: &Arc<Self>) -> u64 {
-        let of_component = |component: &Component| self.resident_code.bytes(component.image_range());
         let bytes = match &self.kind {
-            ProgramKind::Command(command) => match &**command {
-                CommandPre::P1(pre) => self.resident_code.bytes(pre.module().image_range()),
-                CommandPre::P2(pre) => of_component(pre.instance_pre().component()),
-                CommandPre::P3(pre) => of_component(pre.instance_pre().component()),
+            ProgramKind::Command(command, code) => match (&**command, code) {
+                (CommandPre::P1(pre), _) => self.resident_code.bytes([pre.module().image_range()]),
+                (_, code) => self.resident_code.bytes(code.iter().flat_map(ComponentCode::mappings)),
             },
-            ProgramKind::Handler(code) => code.slot.peek().map_or(0, |pre| of_component(pre.instance.component())),
+            ProgramKind::Handler(code) => {
+                code.slot.peek().map_or(0, |pre| self.resident_code.bytes(pre.code.mappings()))
+            }
         };
         bytes.div_ceil(Arc::strong_count(self) as u64)
     }
@@ -110,7 +113,7 @@ impl LinkedProgram {
     /// Returns `None` for a command.
     pub fn handler(&self) -> Option<&Arc<HandlerCode>> {
         match &self.kind {
-            ProgramKind::Command(_) => None,
+            ProgramKind::Command(..) => None,
             ProgramKind::Handler(code) => Some(code),
         }
     }
@@ -121,7 +124,7 @@ impl LinkedProgram {
 
     pub fn command(&self) -> Result<Arc<CommandPre>, LoadError> {
         match &self.kind {
-            ProgramKind::Command(command) => Ok(command.clone()),
+            ProgramKind::Command(command, _) => Ok(command.clone()),
             ProgramKind::Handler(_) => Err(LoadError::NotACommand),
         }
     }
@@ -162,7 +165,7 @@ impl Loader {
     /// Returns the linked component for a request, loading it again if it was idle.
     pub fn handler_pre(&self, code: &HandlerCode) -> Result<Arc<HandlerPre>, LoadError> {
         self.handler_code.get(&code.slot, || {
-            self.link_handler(&self.map_component(&code.path)?, code.entrypoint).map_err(LoadError::Link)
+            self.link_handler(&ComponentCode::map(&self.engine, &code.path)?, code.entrypoint).map_err(LoadError::Link)
         })
     }
 
@@ -187,63 +190,45 @@ impl Loader {
     }
 
     fn load_module(&self, path: &Path) -> Result<LinkedProgram, LoadError> {
-        // SAFETY: only the image store creates a `Program`. The file is its compiler's output, in its own directory, and
-        // is never modified.
-        let module = unsafe {
-            match read_if_noexec(path) {
-                Some(code) => Module::deserialize(&self.engine, code),
-                None => Module::deserialize_file(&self.engine, path),
-            }
-        };
-        let module = module.map_err(|cause| LoadError::Code { path: path.to_owned(), cause })?;
-
+        let module = map_module(&self.engine, path)?;
+        let memories = Memories::from(module.resources_required());
         let exports: Vec<_> = module.exports().map(|export| export.name().to_owned()).collect();
         select_export(&exports)?;
         let command = CommandPre::P1(self.linkers.link_module(&module).map_err(LoadError::Link)?);
 
         Ok(LinkedProgram {
-            kind: ProgramKind::Command(Arc::new(command)),
+            kind: ProgramKind::Command(Arc::new(command), None),
             imports: module.imports().map(|import| format!("{}::{}", import.module(), import.name())).collect(),
-            initial_memory_bytes: initial_memory_bytes(Some(module.resources_required())),
-            slots: slots(Some(module.resources_required())),
+            initial_memory_bytes: initial_memory_bytes(memories),
+            slots: memories.count.max(1),
             resident_code: ResidentCode::default(),
             _counted: Some(self.commands.clone()),
         })
     }
 
-    fn map_component(&self, path: &Path) -> Result<Component, LoadError> {
-        // SAFETY: see `load_module`.
-        let component = unsafe {
-            match read_if_noexec(path) {
-                Some(code) => Component::deserialize(&self.engine, code),
-                None => Component::deserialize_file(&self.engine, path),
-            }
-        };
-        component.map_err(|cause| LoadError::Code { path: path.to_owned(), cause })
-    }
-
     fn load_component(&self, path: &Path) -> Result<LinkedProgram, LoadError> {
-        let component = self.map_component(path)?;
-        let component_type = component.component_type();
+        let code = ComponentCode::map(&self.engine, path)?;
+        let component_type = code.component.component_type();
         let exports: Vec<_> = component_type.exports(&self.engine).map(|(name, _)| name.to_owned()).collect();
         let entrypoint = select_export(&exports)?;
-        let kind = self.link_component(&component, entrypoint, exports, path).map_err(LoadError::Link)?;
-        let imports =
-            component_type.imports(&self.engine).filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_)));
+        let kind = self.link_component(&code, entrypoint, exports, path).map_err(LoadError::Link)?;
+        let imports = component_type
+            .imports(&self.engine)
+            .filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_) | ComponentItem::Module(_)));
 
         Ok(LinkedProgram {
-            _counted: matches!(kind, ProgramKind::Command(_)).then(|| self.commands.clone()),
+            _counted: matches!(kind, ProgramKind::Command(..)).then(|| self.commands.clone()),
             kind,
             imports: imports.map(|(name, _)| name.to_owned()).collect(),
-            initial_memory_bytes: initial_memory_bytes(component.resources_required()),
-            slots: slots(component.resources_required()),
+            initial_memory_bytes: initial_memory_bytes(code.memories),
+            slots: code.memories.count.max(1),
             resident_code: ResidentCode::default(),
         })
     }
 
     fn link_component(
         &self,
-        component: &Component,
+        component: &ComponentCode,
         entrypoint: Export,
         exports: Vec<String>,
         path: &Path,
@@ -259,10 +244,10 @@ impl Loader {
             // `_start` is not a valid name in a component.
             Export::RunP2 | Export::Start => CommandPre::P2(p2::bindings::CommandPre::new(link()?)?),
         };
-        Ok(ProgramKind::Command(Arc::new(command)))
+        Ok(ProgramKind::Command(Arc::new(command), Some(component.clone())))
     }
 
-    fn link_handler(&self, component: &Component, entrypoint: Export) -> wasmtime::Result<HandlerPre> {
+    fn link_handler(&self, component: &ComponentCode, entrypoint: Export) -> wasmtime::Result<HandlerPre> {
         use wasmtime_wasi_http::{p2::bindings::ProxyPre as ProxyPreP2, p3::bindings::ServicePre};
 
         let instance = self.linkers.link_component(component)?;
@@ -271,21 +256,10 @@ impl Loader {
             Export::HttpP3 => Some(ProxyPre::P3(ServicePre::new(instance.clone())?)),
             _ => None,
         };
-        Ok(HandlerPre { instance, http })
+        Ok(HandlerPre { instance, http, code: component.clone() })
     }
 }
 
-fn slots(required: Option<ResourcesRequired>) -> u32 {
-    required.map_or(1, |required| required.num_memories.max(1))
-}
-
-fn initial_memory_bytes(required: Option<ResourcesRequired>) -> u64 {
-    let pages = required.and_then(|required| required.max_initial_memory_size).unwrap_or(0);
-    pages.max(1).saturating_mul(WASM_PAGE_BYTES)
-}
-
-/// Reads compiled code that cannot be mapped as executable, because its file system is mounted `noexec`. A read error is
-/// left to the attempt to map the file, which reports it.
-fn read_if_noexec(path: &Path) -> Option<Vec<u8>> {
-    fs_utils::filesystem::is_noexec(path).then(|| std::fs::read(path).ok()).flatten()
+fn initial_memory_bytes(memories: Memories) -> u64 {
+    memories.initial_pages.max(1).saturating_mul(WASM_PAGE_BYTES)
 }

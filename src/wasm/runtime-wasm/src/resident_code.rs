@@ -21,12 +21,12 @@ const PRESENT: u64 = 1 << 63;
 pub(crate) struct ResidentCode(Mutex<Option<(Instant, u64)>>);
 
 impl ResidentCode {
-    /// Returns the resident bytes of `mapping`, or 0 if the kernel does not report them.
-    pub fn bytes(&self, mapping: Range<*const u8>) -> u64 {
+    /// Returns the resident bytes of `mappings`, or 0 if the kernel does not report them.
+    pub fn bytes(&self, mappings: impl IntoIterator<Item = Range<*const u8>>) -> u64 {
         let mut latest = self.0.lock();
         match *latest {
             Some((measured_at, bytes)) if measured_at.elapsed() < MEASUREMENT_LIFETIME => bytes,
-            _ => latest.insert((Instant::now(), measure(mapping).unwrap_or(0))).1,
+            _ => latest.insert((Instant::now(), mappings.into_iter().flat_map(measure).sum())).1,
         }
     }
 }

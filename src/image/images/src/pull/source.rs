@@ -38,7 +38,7 @@ impl Store {
     ) -> Result<ImageRecord, ImageError> {
         let image: Reference = reference.parse()?;
         let name = image.to_string();
-        let lock = self.lock_for(&name);
+        let lock = self.locks.get(&name);
         let _pulling = lock.lock().await;
 
         let source = self.select_source(&image, credentials.as_ref(), registries).await?;

@@ -1,10 +1,8 @@
-//! The cache of machine code, and the scheduling of compilations.
+//! Schedules the compilation of binaries that have no cached code.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    os::unix::fs::MetadataExt,
-    path::Path,
 };
 
 use futures::future::join_all;
@@ -14,17 +12,12 @@ use wasmtime::{Engine, Precompiled};
 use super::Store;
 use crate::{
     ImageError, Program,
-    blobs::{Digest, sync_dir},
-    compile::CompileError,
+    blobs::Digest,
+    compile::{CompileError, LARGE_BINARY_BYTES, remote},
     image_root,
     layout::Format,
     pull::Progress,
 };
-
-/// The total size of the binaries of one image that are compiled at the same time. Each compiler uses all cores for
-/// function bodies but one core for the rest, so small binaries gain from overlapping. A compiler needs many times its
-/// input in memory, so large ones run alone.
-const CONCURRENT_KIB_MAX: u32 = 16 << 10;
 
 impl Store {
     /// Returns the machine code for each of `binaries`, compiling those that are not cached.
@@ -34,7 +27,8 @@ impl Store {
         binaries: BTreeSet<&Digest>,
         progress: &Progress,
     ) -> BTreeMap<Digest, Result<Program, ImageError>> {
-        let capacity = Semaphore::new(CONCURRENT_KIB_MAX as usize);
+        // A compiler uses all cores for function bodies but one core for the rest, so small binaries gain from overlapping.
+        let capacity = Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from));
         let mut compilations = Vec::new();
         for binary in &binaries {
             compilations.push(self.compiled_program(image, binary, &capacity, progress));
@@ -51,19 +45,22 @@ impl Store {
         progress: &Progress,
     ) -> Result<Program, ImageError> {
         let input = self.blobs.path(binary);
-        let code = self.compiled.join(binary.hex());
+        let code = self.code.path(binary);
         let format = image_root::read_format(&input).map_err(ImageError::io("read", &input))?.ok_or_else(|| {
             ImageError::InvalidWasm { image: image.to_owned(), problem: "missing WebAssembly header".to_owned() }
         })?;
 
-        if !is_trusted_file(&code) {
+        if !self.code.contains(binary) {
             progress.expect_compilation();
-            let _capacity = capacity.acquire_many(weight(&input)).await;
-            let lock = self.lock_for(&code.display().to_string());
+            let _capacity = capacity.acquire().await;
+            let lock = self.locks.get(&code.display().to_string());
             let _compiling = lock.lock().await;
-            let compiled = if is_trusted_file(&code) { Ok(()) } else { self.compile(image, &input, &code).await };
+            let compiled = if self.code.contains(binary) { Ok(()) } else { self.fetch_or_compile(binary).await };
             progress.finish_compilation();
-            compiled?;
+            compiled.map_err(|error| match error {
+                CompileError::Invalid(problem) => ImageError::InvalidWasm { image: image.to_owned(), problem },
+                error => ImageError::Compile { image: image.to_owned(), problem: error.to_string() },
+            })?;
         }
 
         // The compiler converts some modules to components.
@@ -72,29 +69,18 @@ impl Store {
         Ok(if is_component { Program::Component(code) } else { Program::Module(code) })
     }
 
-    async fn compile(&self, image: &str, input: &Path, code: &Path) -> Result<(), ImageError> {
-        let temporary = self.blobs.scratch();
-        let compiled = self.config.compiler.compile(input, temporary.path(), self.config.memory_reservation).await;
-        compiled.map_err(|error| match error {
-            CompileError::Invalid(problem) => ImageError::InvalidWasm { image: image.to_owned(), problem },
-            error => ImageError::Compile { image: image.to_owned(), problem: error.to_string() },
-        })?;
-        fs::rename(temporary.path(), code).map_err(ImageError::io("rename to", code))?;
-        sync_dir(&self.compiled)
+    /// Puts the code of `binary` into the cache, from a server if the binary is large and one has it or compiles it.
+    async fn fetch_or_compile(&self, binary: &Digest) -> Result<(), CompileError> {
+        let is_large = fs::metadata(self.blobs.path(binary)).is_ok_and(|data| data.len() >= LARGE_BINARY_BYTES);
+        // The lock only saves work, so a filesystem that has no locks is no obstacle.
+        let _lock = if is_large { self.code.lock().await.ok() } else { None };
+
+        if is_large
+            && let Some(socket) = &self.config.registries.cluster_socket
+            && remote::fetch(socket, &self.code, &self.blobs, binary).await
+        {
+            return Ok(());
+        }
+        self.code.compile(&self.config.compiler, &self.blobs, binary, None).await
     }
-}
-
-/// Returns the share of [`CONCURRENT_KIB_MAX`] that compiling `input` takes. At most one compiler runs per core.
-fn weight(input: &Path) -> u32 {
-    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-    let kib = fs::metadata(input).map_or(0, |data| data.len() >> 10);
-    let all = u64::from(CONCURRENT_KIB_MAX);
-    kib.clamp(all / cores, all) as u32
-}
-
-/// Returns whether `path` is a regular file that only this user can have written.
-fn is_trusted_file(path: &Path) -> bool {
-    fs::symlink_metadata(path).is_ok_and(|data| {
-        data.is_file() && data.uid() == rustix::process::geteuid().as_raw() && data.mode() & 0o022 == 0
-    })
 }

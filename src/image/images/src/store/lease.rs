@@ -98,7 +98,7 @@ impl Store {
         let in_use = |content: &Digest| needed.contains(content) || leased.contains_key(content);
         for content in content.filter(|content| !in_use(content)) {
             let _ = self.blobs.remove(content);
-            let _ = fs::remove_file(self.compiled.join(content.hex()));
+            self.code.remove(content);
             let _ = fs::remove_dir_all(self.files_dir(content));
             let _ = fs::remove_dir_all(self.components_dir(content));
         }

@@ -74,7 +74,7 @@ impl Store {
         let mut locks = HashMap::new();
         let mut missing = Vec::new();
         for layer in plan.layers.iter().filter(|layer| !self.layers.has(&layer.chain)) {
-            let lock = self.lock_for(layer.chain.as_str()).lock_owned().await;
+            let lock = self.locks.get(layer.chain.as_str()).lock_owned().await;
             if !self.layers.has(&layer.chain) {
                 locks.insert(layer.chain.clone(), lock);
                 missing.push(layer);

@@ -14,6 +14,7 @@ use super::{Lease, NewImage, Store, extract::Extractor, run_blocking};
 use crate::{
     Entry, ImageError, ImageRecord, Interface, Modules, Program, SpinComponent, SpinImage, WasmImage,
     blobs::{Digest, Scratch, sync_dir},
+    compile::CODE_BYTES_PER_WASM_BYTE,
     files, image_root, inspect,
     layout::WasmPlan,
     pull::Progress,
@@ -24,9 +25,6 @@ struct StoredApp {
     app: App,
     binaries: BTreeMap<String, Digest>,
 }
-
-/// An estimate. The ratio is between 1.8 and 3.5 for programs in Rust, Go, JavaScript and Python.
-const CODE_BYTES_PER_WASM_BYTE: u64 = 3;
 
 impl Store {
     /// Adds a Wasm image whose layers are all in the blob store.

@@ -1,7 +1,5 @@
 //! Many Pods on one node.
 
-use sha2::{Digest, Sha256};
-
 use super::*;
 
 const PODS: usize = 150;
@@ -46,7 +44,6 @@ async fn idle_components_are_unloaded_until_their_next_request() {
     let wasm = std::fs::read(guest_file("hello-http")).expect("the guest");
     let mut engines = std::fs::read_dir(node.path("runtime/images/compiled")).expect("the code cache");
     let compiled = engines.next().expect("a directory").expect("an entry").path();
-    let code = |wasm: &[u8]| compiled.join(hex::encode(Sha256::digest(wasm)));
     let open_files = || {
         let files = std::fs::read_dir("/proc/self/fd").expect("the open files").flatten();
         files.filter(|file| file.path().read_link().is_ok_and(|target| target.starts_with(&compiled))).count()
@@ -54,10 +51,9 @@ async fn idle_components_are_unloaded_until_their_next_request() {
 
     let mut ips = Vec::new();
     for number in 0..40 {
-        // A custom section changes the digest but not the code, so the test does not have to compile it.
+        // A custom section changes the digest.
         let variant = [&wasm[..], &[0, 3, 1, b'n', number]].concat();
         let name = format!("variant-{number}");
-        std::fs::copy(code(&wasm), code(&variant)).expect("copy succeeds");
         std::fs::write(node.path("variant.wasm"), variant).expect("write succeeds");
         let image = node.import(&node.path("variant.wasm"), &format!("test.local/{name}:v1")).await.expect("an image");
         let (sandbox, ip) = node.sandbox(&name).await;

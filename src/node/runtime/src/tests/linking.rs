@@ -1,5 +1,7 @@
 //! Selecting and linking programs: entry points, stubs and Wasm features.
 
+use std::os::unix::fs::MetadataExt;
+
 use super::{archives::wasm_image, *};
 
 /// Returns a module that exits with `code`.
@@ -75,6 +77,48 @@ async fn unknown_imports_are_listed_in_one_event_and_do_not_prevent_a_start() {
         assert_eq!(events, [StartEvent { is_warning: true, reason: "UnsupportedImports".to_owned(), message }]);
         assert_eq!(status.exit_code, 0);
     }
+}
+
+/// Returns a command with a large module and a snapshot of `pages`, which the compiler splits. It exits with the snapshot's `status`.
+fn pre_initialized_command(pages: u32, status: u8) -> Vec<u8> {
+    let segments = String::from_iter((0..20).map(|offset| format!(r#"(data (i32.const {offset}) "\{status:02x}")"#)));
+    let padding = "(drop (v128.const i64x2 0 0))".repeat(7000);
+    let text = format!(
+        r#"(component
+            (core module $main (memory {pages}) {segments} (func {padding})
+                (func (export "run") (result i32) (drop (memory.grow (i32.const 1))) (i32.load8_u (i32.const 0))))
+            (core instance $main (instantiate $main))
+            (func $run (result (result)) (canon lift (core func $main "run")))
+            (instance $run (export "run" (func $run)))
+            (export "wasi:cli/run@0.2.0" (instance $run)))"#
+    );
+    wat::parse_str(text).expect("valid WAT")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn components_that_share_a_module_keep_their_own_data_and_memory_limit() {
+    let node = Node::start().await;
+    let (sandbox, _) = node.sandbox("job").await;
+    let resources = v1::LinuxContainerResources { memory_limit_in_bytes: 32 << 20, ..Default::default() };
+
+    // The last one fits its limit only until it grows.
+    for (name, pages, status, exit_code) in [("passes", 1, 0, 0), ("fails", 2, 1, 1), ("grows", 512, 0, 137)] {
+        let image = wasm_image(&node, name, &[("app.wasm", &pre_initialized_command(pages, status))]).await;
+        let config = with_resources(container(name, &image, &[]), resources.clone());
+        let id = node.create(&sandbox, config).await.expect("a container");
+
+        assert_eq!(node.start_container(&id).await.expect("it starts"), [], "{name}");
+        assert_eq!(node.wait_for_exit(&id).await.exit_code, exit_code, "{name}");
+    }
+
+    assert_eq!(module_link_counts(&node.path("runtime/images/compiled")), [3, 3, 3]);
+}
+
+/// Returns the link count of each shared module's code.
+fn module_link_counts(cache: &Path) -> Vec<u64> {
+    let list = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().map(|entry| entry.expect("an entry").path());
+    let modules = list(cache.to_owned()).flat_map(list).flat_map(list);
+    modules.map(|path| std::fs::metadata(path).expect("a file").nlink()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,7 +55,7 @@ impl Node {
 
     /// Restarts as a release whose engine key differs.
     fn upgrade(self) -> Self {
-        fs::rename(&self.store.compiled, self.store.compiled.with_file_name("old")).expect("rename succeeds");
+        fs::rename(&self.store.code.dir, self.store.code.dir.with_file_name("old")).expect("rename succeeds");
         Self::open(self.dir)
     }
 
@@ -339,7 +339,7 @@ async fn import_reports_a_compiling_phase() {
     let node = Node::new();
     let project = project(&SPIN_FILES);
     // The lock holds back one compilation, so that the phase can be observed.
-    let lock = node.store.lock_for(&node.store.compiled.join(digest(COMPONENT).hex()).display().to_string());
+    let lock = node.store.locks.get(&node.store.code.path(&digest(COMPONENT)).display().to_string());
     let held = lock.lock().await;
 
     let mut import = std::pin::pin!(node.import_path(project.path()));

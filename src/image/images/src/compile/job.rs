@@ -1,0 +1,94 @@
+//! The compilation of one binary, in the compiler child.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize};
+use wasmtime::Engine;
+
+use super::{
+    CompileError, Target,
+    code_file::{self, Metadata, Split},
+    split::{SplitComponent, split},
+    target::engine_key,
+};
+use crate::{
+    blobs::Digest,
+    layout::{Format, detect_format},
+};
+
+/// The child reads this from stdin.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Job {
+    pub input: PathBuf,
+    /// The code file to create. Its directory of modules exists.
+    pub output: PathBuf,
+    pub target: Target,
+    /// The caches in which the code of shared modules may be.
+    pub caches: Vec<PathBuf>,
+}
+
+impl Job {
+    pub fn run(&self) -> Result<(), CompileError> {
+        let binary = fs::read(&self.input).map_err(CompileError::io("read", &self.input))?;
+        let program = wasm_compat::upgrade(&binary).map_err(|error| CompileError::Invalid(error.to_string()))?;
+        let engine = Engine::new(&self.target.config()?).map_err(CompileError::Engine)?;
+        let engine_key = engine_key(&engine);
+
+        let whole = |code: wasmtime::Result<Vec<u8>>| code.map(|code| (code, None)).map_err(invalid);
+        let (code, split) = match detect_format(&program) {
+            Some(Format::Module) => whole(engine.precompile_module(&program))?,
+            Some(Format::Component) => {
+                match split(&program).map(|parts| self.compile_parts(&engine, &engine_key, parts)) {
+                    // The whole component may be valid, and otherwise its error has the right offsets.
+                    None | Some(Err(CompileError::Invalid(_))) => whole(engine.precompile_component(&program))?,
+                    Some(result) => result.map(|(code, split)| (code, Some(split)))?,
+                }
+            }
+            None => return Err(CompileError::Invalid("missing WebAssembly header".to_owned())),
+        };
+
+        // The digest is of what was really compiled, so the cache rejects the code of a corrupt binary.
+        let metadata = Metadata { engine_key, binary: Digest::of(&binary), split };
+        code_file::write(&self.output, &code, &metadata).map_err(CompileError::io("write", &self.output))
+    }
+
+    /// Provides the code of the modules, and returns that of the component.
+    fn compile_parts(
+        &self,
+        engine: &Engine,
+        key: &str,
+        parts: SplitComponent,
+    ) -> Result<(Vec<u8>, Split), CompileError> {
+        let component = engine.precompile_component(&parts.component).map_err(invalid)?;
+
+        for (digest, module) in parts.split.modules.iter().zip(&parts.modules) {
+            if !link_module(&self.caches, key, digest, &self.output) {
+                let path = code_file::module_path(&self.output, digest);
+                let code = engine.precompile_module(module).map_err(invalid)?;
+                let metadata = Metadata { engine_key: key.to_owned(), binary: digest.clone(), split: None };
+                code_file::write(&path, &code, &metadata).map_err(CompileError::io("write", &path))?;
+            }
+        }
+        Ok((component, parts.split))
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+fn invalid(error: wasmtime::Error) -> CompileError {
+    CompileError::Invalid(format!("{error:#}"))
+}
+
+/// Gives the component at `code` a hard link to the intact code of `module` that another component in `caches` has, if there is one.
+/// A module is therefore on disk and in memory once, for as long as any image contains it.
+pub(super) fn link_module(caches: &[PathBuf], engine_key: &str, module: &Digest, code: &Path) -> bool {
+    let entries = caches.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    let dirs =
+        entries.filter(|path| path.extension().is_some_and(|extension| extension == code_file::MODULES_EXTENSION));
+    dirs.map(|dir| dir.join(module.hex())).any(|existing| {
+        code_file::open_verified(&existing, engine_key, module).is_some()
+            && fs::hard_link(existing, code_file::module_path(code, module)).is_ok()
+    })
+}

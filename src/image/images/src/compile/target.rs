@@ -1,0 +1,169 @@
+//! The engine settings and CPU features that machine code is valid for.
+
+use std::hash::{Hash, Hasher};
+
+use cranelift_codegen::settings::{Configurable, SetError, SetResult};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use wasmtime::{Config, Engine, WasmBacktraceDetails};
+
+use super::CompileError;
+
+/// The address space per linear memory at which code needs no bounds checks.
+pub const MEMORY_RESERVATION_MAX: u64 = 4 << 30;
+/// The revision of the format of code files, and of how components are split. It is part of the engine key.
+const CACHE_FORMAT: u32 = 1;
+const KEY_BYTES: usize = 16;
+
+/// Returns the wasmtime configuration shared by the compiler and the runtime, for linear memories of up to
+/// `memory_reservation` bytes.
+///
+/// Every setting that affects generated code belongs here. The runtime adds only the instance allocation strategy.
+///
+/// The enabled proposals are the defaults of `wasmtime run`: WebAssembly 3.0, atomics and the async component model.
+/// Shared memories stay disabled, as they are there: their growth bypasses the store's memory limit.
+pub fn engine_config(memory_reservation: u64) -> Config {
+    let mut config = Config::new();
+    // `runtime-wasm` uses epochs to preempt and stop guests.
+    config.epoch_interruption(true);
+    // These default to off without their Cargo features. Naming them turns a dropped feature into a build error.
+    config.wasm_threads(true).wasm_exceptions(true).wasm_component_model_async(true).parallel_compilation(true);
+    // Backtraces use frame pointers. libgcc aborts if a thread unregisters unwind tables while the process exits.
+    config.native_unwind_info(false);
+    // A guest's DWARF stays in the file, and is read only when it traps.
+    config.wasm_backtrace_details(WasmBacktraceDetails::Enable);
+
+    if memory_reservation < MEMORY_RESERVATION_MAX {
+        // A memory that never moves is checked against a constant, instead of a bound that each access must load.
+        config.memory_reservation(memory_reservation).memory_may_move(false);
+    }
+    config
+}
+
+/// The properties in which nodes of one release and architecture differ.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Target {
+    /// See [`engine_config`].
+    pub memory_reservation: u64,
+    /// Cranelift's ISA flags, such as `has_avx2`.
+    pub cpu_features: Vec<String>,
+}
+
+impl Target {
+    /// Returns the target of this host's CPU.
+    pub fn host(memory_reservation: u64) -> Result<Self, CompileError> {
+        let mut flags = EnabledFlags(Vec::new());
+        cranelift_native::infer_native_flags(&mut flags).map_err(CompileError::Host)?;
+        Ok(Self { memory_reservation, cpu_features: flags.0 })
+    }
+
+    /// Returns the compiler's configuration.
+    pub fn config(&self) -> Result<Config, CompileError> {
+        let mut config = engine_config(self.memory_reservation);
+        // An explicit triple turns off the detection of this host's features.
+        let isa = cranelift_native::builder_with_options(false).map_err(CompileError::Host)?;
+        config.target(&isa.triple().to_string()).map_err(CompileError::Engine)?;
+
+        for feature in &self.cpu_features {
+            // Any other flag could remove a mitigation.
+            if !feature.starts_with("has_") {
+                return Err(CompileError::Engine(wasmtime::format_err!("{feature:?} is not a CPU feature")));
+            }
+            // SAFETY: the flag is part of the engine key, and wasmtime loads the code only on a CPU that has the feature.
+            unsafe { config.cranelift_flag_enable(feature) };
+        }
+        Ok(config)
+    }
+
+    /// Returns the engine key of this target in this release.
+    pub fn key(&self) -> Result<String, CompileError> {
+        Ok(engine_key(&Engine::new(&self.config()?).map_err(CompileError::Engine)?))
+    }
+}
+
+/// Returns the name of an engine's code in caches. It covers the wasmtime version, its settings, the CPU features and the ABI adapters.
+pub(super) fn engine_key(engine: &Engine) -> String {
+    let mut hasher = Sha256Hasher(Sha256::new());
+    (engine.precompile_compatibility_hash(), wasm_compat::REVISION, CACHE_FORMAT).hash(&mut hasher);
+    hex::encode(&hasher.0.finalize()[..KEY_BYTES])
+}
+
+/// Nodes choose their targets, so the key must be collision-resistant.
+struct Sha256Hasher(Sha256);
+
+impl Hasher for Sha256Hasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0.clone().finalize().first_chunk().copied().map_or(0, u64::from_le_bytes)
+    }
+}
+
+/// Records the flags that CPU detection enables.
+struct EnabledFlags(Vec<String>);
+
+impl Configurable for EnabledFlags {
+    fn set(&mut self, _name: &str, _value: &str) -> SetResult<()> {
+        Err(SetError::BadType)
+    }
+
+    fn enable(&mut self, name: &str) -> SetResult<()> {
+        self.0.push(name.to_owned());
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host() -> Target {
+        Target::host(MEMORY_RESERVATION_MAX).expect("a supported host")
+    }
+
+    #[test]
+    fn default_proposals_of_wasmtime_compile() {
+        let engine = Engine::new(&engine_config(MEMORY_RESERVATION_MAX)).expect("an engine");
+        for (proposal, text) in [
+            ("atomics", "(module (memory 1) (func (drop (i32.atomic.load (i32.const 0)))))"),
+            ("exceptions", "(module (tag) (func (try_table (catch_all 0) (throw 0))))"),
+            ("gc", "(module (type (struct (field i32))) (func (drop (struct.new_default 0))))"),
+            ("memory64 and multi-memory", "(module (memory i64 1) (memory 1))"),
+            ("tail calls", "(module (func (return_call 0)))"),
+            ("relaxed SIMD", "(module (func (param v128) (drop (i32x4.relaxed_trunc_f32x4_s (local.get 0)))))"),
+        ] {
+            engine.precompile_module(&wat::parse_str(text).expect(proposal)).expect(proposal);
+        }
+
+        let streams = wat::parse_str("(component (type (stream u8)) (type (future)))").expect("valid text");
+        engine.precompile_component(&streams).expect("the async component model");
+    }
+
+    #[test]
+    fn host_target_has_the_key_of_the_runtimes_engine() {
+        let engine = Engine::new(&engine_config(MEMORY_RESERVATION_MAX)).expect("an engine");
+        assert_eq!(host().key().expect("a key"), engine_key(&engine));
+    }
+
+    #[test]
+    fn key_covers_the_memory_reservation_and_the_cpu() {
+        let key = |memory_reservation, features: &[&str]| {
+            let cpu_features = features.iter().map(ToString::to_string).collect();
+            Target { memory_reservation, cpu_features }.key().expect("a key")
+        };
+        let feature = if cfg!(target_arch = "aarch64") { "has_lse" } else { "has_avx" };
+
+        assert_ne!(key(MEMORY_RESERVATION_MAX, &[]), key(512 << 20, &[]));
+        assert_ne!(key(256 << 20, &[]), key(512 << 20, &[]));
+        assert_ne!(key(512 << 20, &[feature]), key(512 << 20, &[]));
+    }
+
+    #[test]
+    fn flags_other_than_cpu_features_are_rejected() {
+        for flag in ["has_wings", "enable_pinned_reg", ""] {
+            assert!(Target { cpu_features: vec![flag.to_owned()], ..host() }.key().is_err(), "{flag}");
+        }
+    }
+}
