@@ -1,11 +1,16 @@
 //! Where a node gets its images: archives, mirrors and credential providers.
 
 mod archives;
+mod compilation;
 mod registries;
 
 use serde_json::{Value, json};
 
 use crate::{cluster::Cluster, registry::digest};
+
+/// A module that exports an empty `_start`.
+const EMPTY_COMMAND: &[u8] =
+    b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x07\x0a\x01\x06_start\0\0\x0a\x04\x01\x02\0\x0b";
 
 /// A Wasm image whose command exits successfully.
 struct Image {
@@ -16,16 +21,13 @@ struct Image {
 impl Image {
     /// `name` makes the manifest unique.
     fn new(name: &str) -> Self {
-        // A module that exports an empty `_start`.
-        let module =
-            b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x07\x0a\x01\x06_start\0\0\x0a\x04\x01\x02\0\x0b";
         let config = json!({"architecture": "wasm", "os": "wasip1", "author": name}).to_string().into_bytes();
         let manifest = json!({
             "schemaVersion": 2, "mediaType": MANIFEST,
             "config": descriptor("application/vnd.wasm.config.v0+json", &config),
-            "layers": [descriptor("application/wasm", module)],
+            "layers": [descriptor("application/wasm", EMPTY_COMMAND)],
         });
-        Self { manifest: manifest.to_string().into_bytes(), blobs: [config, module.to_vec()] }
+        Self { manifest: manifest.to_string().into_bytes(), blobs: [config, EMPTY_COMMAND.to_vec()] }
     }
 
     fn id(&self) -> String {

@@ -92,6 +92,8 @@ pub struct Config {
     pub allowed_unsafe_sysctls: Vec<String>,
     /// The directory or file of static Pod manifests.
     pub static_pod_path: Option<PathBuf>,
+    /// Whether the node downloads the machine code of large Wasm binaries from the servers.
+    pub remote_compilation: bool,
     /// Enables the offline cache, which lets Pods start without an API server.
     pub remember_cluster: bool,
     /// Whether the node searches the local subnets for servers when it reaches none.
@@ -274,9 +276,7 @@ impl Agent {
             Some(_) => None,
             None => {
                 let registry_socket = runtime_root.join(registry_relay::SOCKET);
-                if let Err(error) =
-                    registry_relay::start(&registry_socket, config.identity.clone(), self.gate.clone(), tasks)
-                {
+                if let Err(error) = registry_relay::start(&registry_socket, &config, self.gate.clone(), tasks) {
                     tracing::error!(%error, "this node cannot pull from the cluster registry");
                 }
                 let command = RuntimeCommand {

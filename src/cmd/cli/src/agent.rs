@@ -405,6 +405,7 @@ async fn config(
             .map(std::path::absolute)
             .transpose()
             .map_err(|source| CliError::OptionPath { flag: "--pod-manifest-path", source })?,
+        remote_compilation: options.images.remote_compilation,
         remember_cluster: options.remember_cluster,
         lan_discovery: false,
         load_balancer: options.load_balancer.unwrap_or(registration.cloud_provider.is_none()),

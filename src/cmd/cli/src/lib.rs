@@ -9,6 +9,7 @@ mod auth;
 mod capacity;
 mod certificate;
 mod cluster;
+mod compile_service;
 mod config;
 mod context;
 mod dashboard;

@@ -151,6 +151,7 @@ impl ServerOptions {
             sqlite: self.guest_data.sqlite_limits(),
             registry_quota: self.registry_quota,
             disk_budget: Default::default(),
+            compile_service: Some(crate::compile_service::new(&self.data_dir, None, Default::default())),
             join,
             ingress_controller: self.ingress.ingress_controller,
             ingress: self.ingress.settings()?,

@@ -18,6 +18,8 @@ use raft::Connect;
 use registry::{AccessControl, AccessError, Member, PeerStream, Peers, Registry};
 use tokio::sync::watch;
 
+use crate::NodeService;
+
 /// The resources that contain a Pod spec, including the revisions that a rollback restores.
 const WORKLOADS: [(&str, &str); 10] = [
     ("", "pods"),
@@ -37,9 +39,13 @@ pub fn workload_prefixes() -> Vec<String> {
     WORKLOADS.iter().map(|(group, resource)| keys::prefix(group, resource)).collect()
 }
 
-/// Returns a handle to `api` whose connections also serve the registry.
-pub fn mount(api: &ApiServer, registry: &Arc<Registry>) -> ApiServer {
-    api.with_mount(registry::PATH, registry.router(Arc::new(ApiAccess(api.clone()))))
+/// Returns a handle to `api` whose connections also serve the registry, and `extension` below its path.
+pub fn mount(api: &ApiServer, registry: &Arc<Registry>, extension: Option<NodeService>) -> ApiServer {
+    let mut router = registry.router(Arc::new(ApiAccess(api.clone())));
+    if let Some(extension) = extension {
+        router = extension.add_to(router, api.clone());
+    }
+    api.with_mount(registry::PATH, router)
 }
 
 /// The members of the Raft cluster, as the registry's peers.

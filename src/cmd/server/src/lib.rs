@@ -13,6 +13,7 @@
 //!  cluster_api       the join and membership routes; `single_use_token` enforces `coracle member add` tokens
 //!  alarms            the routes that list and disarm store alarms
 //!  image_registry    connects the cluster registry to the API server's access control
+//!  node_service      routes that only nodes may use, such as the compile service
 //!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
 //!  peer_discovery    finds servers whose address has changed
 //!  kubeconfig        keeps the admin credentials on disk current
@@ -41,6 +42,7 @@ mod listener;
 mod local_node;
 mod network;
 mod node_role;
+mod node_service;
 mod peer_discovery;
 mod peers;
 mod reachability;
@@ -85,6 +87,7 @@ pub use network::{
     HostNetwork, Network, NetworkError, NetworkOptions, migration::migrate_network, parse_cluster_cidr,
     parse_service_cidr,
 };
+pub use node_service::NodeService;
 pub use raft::Member;
 pub use reachability::is_loopback;
 pub use reset::{ResetError, reset_members};
@@ -116,6 +119,8 @@ pub struct Config {
     pub registry_quota: u64,
     /// The free space that the registry and snapshots must leave.
     pub disk_budget: fs_utils::disk_budget::DiskBudget,
+    /// The service that compiles Wasm binaries for nodes. Without it, they compile for themselves.
+    pub compile_service: Option<NodeService>,
     /// The cluster to join. Without it, a server with no stored identity bootstraps a new cluster.
     pub join: Option<Join>,
     /// Additional subject alternative names for the serving certificate.

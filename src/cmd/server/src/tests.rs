@@ -41,6 +41,7 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         sqlite: SqliteLimits::default(),
         registry_quota: 0,
         disk_budget: Default::default(),
+        compile_service: None,
         join: None,
         auth: auth_plugins::Options::default(),
         tls_sans: Vec::new(),

@@ -80,13 +80,15 @@ impl Up {
         let external_ips = self.agent.registration()?.external_ips;
         let addresses = AddressTracker::open(&self.server.data_dir);
         let host = Host { addresses: addresses.clone(), ..self.agent.host()? };
-        let mut config = ::server::Config { disk_budget: eviction.disk_budget(), ..self.server.config(host)? };
+        let agent_dir = self.agent_dir();
+        let disk_budget = eviction.disk_budget();
+        let compile_service = Some(crate::compile_service::new(&self.server.data_dir, Some(&agent_dir), disk_budget));
+        let mut config = ::server::Config { disk_budget, compile_service, ..self.server.config(host)? };
         config.tls_sans.extend(external_ips.iter().map(ToString::to_string));
         if let Some(join) = &mut config.join {
             join.node_name = Some(self.known_node_name()?.unwrap_or_else(node_name::host_name));
         }
 
-        let agent_dir = self.agent_dir();
         tokio::select! {
             () = shutdown.clone() => return Ok(()),
             checked = ::agent::check_copied_data_dir(&agent_dir, default_join_config()) => checked?,

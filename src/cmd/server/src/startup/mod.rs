@@ -162,7 +162,7 @@ pub async fn run(
     let snapshots = startup.snapshot_source(network, registry.clone(), pending_api.clone());
     let api = startup.start_api_server(network, node_address, pending_api, snapshots.clone()).await?;
     migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
-    api_ready.send_replace(Some(image_registry::mount(&api, &registry)));
+    api_ready.send_replace(Some(image_registry::mount(&api, &registry, startup.config.compile_service.clone())));
     startup.tasks.spawn("registry", registry.run_maintenance());
     startup.start_failover(&api, holder, is_new_cluster);
 
