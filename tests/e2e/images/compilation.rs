@@ -51,6 +51,19 @@ fn server_compiles_for_an_agent_unless_that_is_disabled() {
 }
 
 #[test]
+fn compiler_needs_only_an_input_and_an_output() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let compile = |binary: &[u8]| {
+        fs::write(dir.path().join("in"), binary).expect("write binary");
+        coracle().current_dir(&dir).args(["runtime", "compile", "in", "out"]).output().expect("run command")
+    };
+
+    succeeded(compile(super::EMPTY_COMMAND));
+    assert!(fs::read(dir.path().join("out")).expect("read code").starts_with(b"\x7fELF"));
+    assert_eq!(compile(b"\0asm\x01\0\0\0\xff\xff").status.code(), Some(65));
+}
+
+#[test]
 fn node_of_a_server_compiles_for_itself() {
     let cluster = Cluster::up();
     run(&cluster, "app", &large_command(1));

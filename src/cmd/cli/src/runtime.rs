@@ -36,9 +36,23 @@ const SHIM_ARGUMENTS: [&str; 2] = ["runtime", "pods"];
 pub enum Runtime {
     /// Serve the CRI runtime and image services
     Serve(Box<Serve>),
-    /// Compile a WebAssembly module or component to native code, as the job on stdin describes
+    /// Compile a WebAssembly module or component to native code
     #[command(hide = true)]
-    Compile,
+    Compile {
+        /// WebAssembly file to compile
+        input: PathBuf,
+        /// File to write the native code to
+        output: PathBuf,
+        /// Maximum size of a linear memory, in bytes
+        #[arg(default_value_t = images::MEMORY_RESERVATION_MAX)]
+        memory_reservation: u64,
+        /// Cranelift's flags for the features of the CPU, comma-separated. Defaults to those of this host
+        #[arg(long, value_name = "FLAGS")]
+        cpu_features: Option<String>,
+        /// Directory of native code whose shared modules may be reused
+        #[arg(long, value_name = "DIR", allow_hyphen_values = true)]
+        cache: Vec<PathBuf>,
+    },
     /// Compose a Spin component with its dependencies, from stdin to stdout
     #[command(hide = true)]
     Compose,
@@ -176,8 +190,11 @@ impl Runtime {
     pub(crate) fn run(self) -> Result<(), CliError> {
         match self {
             Self::Serve(command) => context::block_on(command.run()),
-            // The exit code lets the caller distinguish an invalid module from a compiler failure.
-            Self::Compile => std::process::exit(images::compile_main()),
+            Self::Compile { input, output, memory_reservation, cpu_features, cache } => {
+                let code = images::compile_main(input, output, memory_reservation, cpu_features.as_deref(), cache);
+                // The exit code lets the caller distinguish an invalid module from a compiler failure.
+                std::process::exit(code)
+            }
             Self::Compose => std::process::exit(images::compose_main()),
         }
     }

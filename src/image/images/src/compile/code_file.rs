@@ -81,10 +81,10 @@ pub(super) fn module_path(code: &Path, module: &Digest) -> PathBuf {
 
 /// Creates a file that only this user can access.
 pub(super) fn create_private(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// Writes a new file and syncs it.
+/// Writes a file and syncs it.
 pub(super) fn write(path: &Path, code: &[u8], metadata: &Metadata) -> io::Result<()> {
     let mut trailer = serde_json::to_vec(metadata)?;
     trailer.extend((trailer.len() as u32).to_le_bytes());

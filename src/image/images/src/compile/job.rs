@@ -1,11 +1,11 @@
 //! The compilation of one binary, in the compiler child.
 
 use std::{
+    ffi::OsString,
     fs,
     path::{Path, PathBuf},
 };
 
-use serde::{Deserialize, Serialize};
 use wasmtime::Engine;
 
 use super::{
@@ -19,11 +19,10 @@ use crate::{
     layout::{Format, detect_format},
 };
 
-/// The child reads this from stdin.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub(super) struct Job {
     pub input: PathBuf,
-    /// The code file to create. Its directory of modules exists.
+    /// The code file to create.
     pub output: PathBuf,
     pub target: Target,
     /// The caches in which the code of shared modules may be.
@@ -31,6 +30,17 @@ pub(super) struct Job {
 }
 
 impl Job {
+    /// Returns the arguments of `coracle runtime` that lead to [`super::compile_main`].
+    pub fn arguments(&self) -> Vec<OsString> {
+        let features = format!("--cpu-features={}", self.target.cpu_features.join(","));
+        let mut arguments = vec!["compile".into(), features.into()];
+        arguments.extend(self.caches.iter().flat_map(|cache| ["--cache".into(), cache.into()]));
+
+        let memory_reservation = self.target.memory_reservation.to_string();
+        arguments.extend(["--".into(), (&self.input).into(), (&self.output).into(), memory_reservation.into()]);
+        arguments
+    }
+
     pub fn run(&self) -> Result<(), CompileError> {
         let binary = fs::read(&self.input).map_err(CompileError::io("read", &self.input))?;
         let program = wasm_compat::upgrade(&binary).map_err(|error| CompileError::Invalid(error.to_string()))?;
@@ -64,6 +74,8 @@ impl Job {
     ) -> Result<(Vec<u8>, Split), CompileError> {
         let component = engine.precompile_component(&parts.component).map_err(invalid)?;
 
+        let dir = code_file::modules_dir(&self.output);
+        fs::create_dir_all(&dir).map_err(CompileError::io("create", &dir))?;
         for (digest, module) in parts.split.modules.iter().zip(&parts.modules) {
             if !link_module(&self.caches, key, digest, &self.output) {
                 let path = code_file::module_path(&self.output, digest);

@@ -24,7 +24,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use self::job::Job;
 pub(crate) use self::{
@@ -58,19 +58,28 @@ impl Compiler {
     async fn compile(&self, job: Job) -> Result<(), CompileError> {
         match self {
             Self::Child(program) => {
-                let encoded =
-                    serde_json::to_vec(&job).map_err(|error| CompileError::io("encode", &job.input)(error.into()))?;
-                run_child(program, &["compile".as_ref()], &encoded).await.map(drop)
+                let arguments = job.arguments();
+                run_child(program, &Vec::from_iter(arguments.iter().map(AsRef::as_ref)), &[]).await.map(drop)
             }
             Self::InProcess => tokio::task::spawn_blocking(move || job.run()).await?,
         }
     }
 }
 
-/// Entry point of the compiler child, which reads its job from stdin. Prints errors to stderr and returns the exit code.
-pub fn compile_main() -> i32 {
+/// Entry point of the compiler child. Without `cpu_features`, it compiles for this host. `caches` are the directories in which the code of
+/// shared modules may be. Prints errors to stderr and returns the exit code.
+pub fn compile_main(
+    input: PathBuf,
+    output: PathBuf,
+    memory_reservation: u64,
+    cpu_features: Option<&str>,
+    caches: Vec<PathBuf>,
+) -> i32 {
     child_main(|| {
-        let job: Result<Job, _> = serde_json::from_reader(std::io::stdin().lock());
-        job.map_err(|error| CompileError::io("read", Path::new("stdin"))(error.into()))?.run()
+        let target = match cpu_features {
+            Some(list) => Target::with_features(memory_reservation, list),
+            None => Target::host(memory_reservation)?,
+        };
+        Job { input, output, target, caches }.run()
     })
 }

@@ -63,10 +63,7 @@ impl CodeId {
             engine_key: engine_key.to_owned(),
             binary: digests.next()?.ok()?,
             module: digests.next().transpose().ok()?,
-            target: Target {
-                memory_reservation: memory_reservation.parse().ok()?,
-                cpu_features: cpu_features.split_terminator(',').map(str::to_owned).collect(),
-            },
+            target: Target::with_features(memory_reservation.parse().ok()?, cpu_features),
         })
     }
 

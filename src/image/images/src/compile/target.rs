@@ -3,7 +3,6 @@
 use std::hash::{Hash, Hasher};
 
 use cranelift_codegen::settings::{Configurable, SetError, SetResult};
-use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use wasmtime::{Config, Engine, WasmBacktraceDetails};
 
@@ -41,7 +40,7 @@ pub fn engine_config(memory_reservation: u64) -> Config {
 }
 
 /// The properties in which nodes of one release and architecture differ.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
     /// See [`engine_config`].
     pub memory_reservation: u64,
@@ -55,6 +54,11 @@ impl Target {
         let mut flags = EnabledFlags(Vec::new());
         cranelift_native::infer_native_flags(&mut flags).map_err(CompileError::Host)?;
         Ok(Self { memory_reservation, cpu_features: flags.0 })
+    }
+
+    /// Returns the target of a comma-separated list of CPU features.
+    pub fn with_features(memory_reservation: u64, list: &str) -> Self {
+        Self { memory_reservation, cpu_features: list.split_terminator(',').map(str::to_owned).collect() }
     }
 
     /// Returns the compiler's configuration.

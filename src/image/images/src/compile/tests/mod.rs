@@ -4,7 +4,7 @@ mod integrity;
 mod service;
 mod sharing;
 
-use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt, sync::Arc};
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
 use component_base::SystemClock;
 use tempfile::TempDir;
