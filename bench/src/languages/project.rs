@@ -23,7 +23,7 @@ const GO_DIR: &str = ".tools/go/bin";
 /// One version of a project, in a temporary directory.
 pub struct Project {
     pub language: Language,
-    /// A text that only this version's responses contain.
+    /// A string that only this version's responses contain.
     pub greeting: &'static str,
     temp_dir: TempDir,
 }
@@ -116,7 +116,7 @@ pub fn with_go(mut command: Command) -> Result<Command, BenchError> {
     Ok(command)
 }
 
-/// Writes the text of `from` to `to`, with replacements. Fails if a text to replace is missing, as it may be after a template changes.
+/// Writes the text of `from` to `to`, with replacements. Fails if a string to replace is missing, as it may be after a template changes.
 pub fn edit(from: &Path, to: &Path, replacements: &[(&str, &str)]) -> Result<(), BenchError> {
     let mut text = fs::read_to_string(from).map_err(BenchError::file(from))?;
     for (old, new) in replacements {
