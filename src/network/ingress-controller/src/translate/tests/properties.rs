@@ -152,12 +152,15 @@ proptest! {
         let [sorted, shuffled] = [["u", "v", "w", "x", "y", "z"], names].map(|names| {
             let mut cluster = Cluster::new();
             sites.iter().zip(names).for_each(|((site, namespace), name)| add_site(&mut cluster, namespace, name, site));
-            // The names themselves are in the result, so each is replaced by its site's position.
+            // The names themselves are in the result, so each is replaced by its site's position. The certificates are set aside,
+            // because their Base64 may contain a name by chance.
             let rename = |virtual_host: &VirtualHost| {
-                let json = json!(virtual_host).to_string();
-                names.iter().enumerate().fold(json, |json, (index, name)| {
+                let mut json = json!(virtual_host);
+                let certificates = json["certificates"].take().to_string();
+                let renamed = names.iter().enumerate().fold(json.to_string(), |json, (index, name)| {
                     json.replace(&format!("/{name}\""), &format!("/{index}\"")).replace(&format!("/{name}/"), &format!("/{index}/"))
-                })
+                });
+                (renamed, certificates)
             };
             cluster.reconcile().virtual_hosts.iter().map(rename).collect::<BTreeSet<_>>()
         });
