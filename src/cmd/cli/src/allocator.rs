@@ -3,7 +3,7 @@
 //! mimalloc also replaces `malloc`, so it serves RocksDB and SQLite. It purges freed pages only while it is being called, so a
 //! process that becomes idle after a burst would keep its peak.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, convert::Infallible, time::Duration};
 
 use tokio::time::Instant;
 
@@ -13,8 +13,8 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(5);
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Purges periodically. Never returns.
-pub async fn purge_periodically() {
+/// Periodically releases the calling thread's empty pages, and returns all free pages to the kernel.
+pub async fn purge_periodically() -> Infallible {
     loop {
         tokio::time::sleep(PURGE_INTERVAL).await;
         mimalloc::collect(true);

@@ -203,9 +203,14 @@ pub fn block_on<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<
     // rustls needs a default provider when more than one is compiled in.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let runtime = start_runtime(&mut Builder::new_multi_thread())?;
-    runtime.spawn(crate::allocator::purge_periodically());
 
-    let result = runtime.block_on(future);
+    // This thread is no worker, so it has no park hook. It purges instead, or the pages that it used at startup would stay resident.
+    let result = runtime.block_on(async {
+        tokio::select! {
+            result = Box::pin(future) => result,
+            never = crate::allocator::purge_periodically() => match never {},
+        }
+    });
     // Do not wait for blocking tasks, such as a pending read.
     runtime.shutdown_background();
     result
