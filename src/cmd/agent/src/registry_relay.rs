@@ -38,6 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const COMPILE_PATH: &str = "/v2/_coracle/code/";
 /// The service's limit. An upload is buffered, which takes far less memory than compiling it.
 const BINARY_BYTES_MAX: usize = 128 << 20;
+/// The reason why a [`RemoteCompilation::DownloadOnly`] node does not upload.
+const RUNS_A_SERVER: &str = "this node runs a server";
 
 /// How this node uses the servers' compile service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,6 +106,8 @@ async fn relay(
     is_offline: bool,
 ) -> Response<Either<Body, Full<Bytes>>> {
     let head = relayed_head(&request, compilation);
+    let is_download_only =
+        compilation == RemoteCompilation::DownloadOnly && request.uri().path().starts_with(COMPILE_PATH);
     // Reading the body first ensures that a runtime which is still uploading receives a rejection.
     let body = read_body(request.into_body(), BINARY_BYTES_MAX).await;
 
@@ -113,6 +117,10 @@ async fn relay(
         // Waiting for a server would delay every Pod of a node that starts offline.
         _ if is_offline => (StatusCode::BAD_GATEWAY, "failed to reach any server".to_owned()),
         (Ok(head), Ok(body)) => match client.send(head.map(|()| Body::from(body))).await {
+            // The runtime would react to this with an upload.
+            Ok(response) if is_download_only && response.status() == StatusCode::NO_CONTENT => {
+                (StatusCode::FORBIDDEN, RUNS_A_SERVER.to_owned())
+            }
             Ok(response) => return response.map(Either::Left),
             Err(kube::Error::Service(error)) => (StatusCode::BAD_GATEWAY, error.to_string()),
             Err(error) => (StatusCode::BAD_GATEWAY, error.to_string()),
@@ -135,7 +143,7 @@ fn relayed_head<B>(request: &Request<B>, compilation: RemoteCompilation) -> Resu
     }
     match (request.method(), path.starts_with(COMPILE_PATH).then_some(compilation)) {
         (_, Some(RemoteCompilation::Disabled)) => return Err("remote compilation is disabled"),
-        (&Method::POST, Some(RemoteCompilation::DownloadOnly)) => return Err("this node runs a server"),
+        (&Method::POST, Some(RemoteCompilation::DownloadOnly)) => return Err(RUNS_A_SERVER),
         (&Method::GET, _) | (&Method::POST, Some(RemoteCompilation::Enabled)) => {}
         _ => return Err(NOT_A_READ),
     }
