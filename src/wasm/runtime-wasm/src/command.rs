@@ -130,12 +130,12 @@ async fn call(
             let start = instance.get_typed_func::<(), ()>(&mut store, "_start")?;
             start.call_async(&mut store, ()).await.map(Ok)
         }
-        CommandPre::P2(pre) => {
+        CommandPre::P2(pre, _) => {
             let mut store = InstanceState::new_store(environment, options)?;
             let command = pre.instantiate_async(&mut store).await?;
             command.wasi_cli_run().call_run(&mut store).await
         }
-        CommandPre::P3(pre) => {
+        CommandPre::P3(pre, _) => {
             let mut store = InstanceState::new_store(environment, options)?;
             let command = pre.instantiate_async(&mut store).await?;
             store.run_concurrent(async |accessor| command.wasi_cli_run().call_run(accessor).await).await?

@@ -48,8 +48,7 @@ pub(crate) struct LinkedProgram {
 }
 
 enum ProgramKind {
-    /// With the code, if it is a component.
-    Command(Arc<CommandPre>, Option<ComponentCode>),
+    Command(Arc<CommandPre>),
     Handler(Arc<HandlerCode>),
 }
 
@@ -83,8 +82,8 @@ pub(crate) struct HandlerPre {
 /// A linked command, by WASI version.
 pub(crate) enum CommandPre {
     P1(InstancePre<ModuleState>),
-    P2(p2::bindings::CommandPre<InstanceState>),
-    P3(p3::bindings::CommandPre<InstanceState>),
+    P2(p2::bindings::CommandPre<InstanceState>, ComponentCode),
+    P3(p3::bindings::CommandPre<InstanceState>, ComponentCode),
 }
 
 impl LinkedProgram {
@@ -99,9 +98,9 @@ impl LinkedProgram {
     /// Returns the resident bytes of the program's code, divided among the containers that hold it.
     pub fn code_share(self: &Arc<Self>) -> u64 {
         let bytes = match &self.kind {
-            ProgramKind::Command(command, code) => match (&**command, code) {
-                (CommandPre::P1(pre), _) => self.resident_code.bytes([pre.module().image_range()]),
-                (_, code) => self.resident_code.bytes(code.iter().flat_map(ComponentCode::mappings)),
+            ProgramKind::Command(command) => match &**command {
+                CommandPre::P1(pre) => self.resident_code.bytes([pre.module().image_range()]),
+                CommandPre::P2(_, code) | CommandPre::P3(_, code) => self.resident_code.bytes(code.mappings()),
             },
             ProgramKind::Handler(code) => {
                 code.slot.peek().map_or(0, |pre| self.resident_code.bytes(pre.code.mappings()))
@@ -113,7 +112,7 @@ impl LinkedProgram {
     /// Returns `None` for a command.
     pub fn handler(&self) -> Option<&Arc<HandlerCode>> {
         match &self.kind {
-            ProgramKind::Command(..) => None,
+            ProgramKind::Command(_) => None,
             ProgramKind::Handler(code) => Some(code),
         }
     }
@@ -124,7 +123,7 @@ impl LinkedProgram {
 
     pub fn command(&self) -> Result<Arc<CommandPre>, LoadError> {
         match &self.kind {
-            ProgramKind::Command(command, _) => Ok(command.clone()),
+            ProgramKind::Command(command) => Ok(command.clone()),
             ProgramKind::Handler(_) => Err(LoadError::NotACommand),
         }
     }
@@ -197,7 +196,7 @@ impl Loader {
         let command = CommandPre::P1(self.linkers.link_module(&module).map_err(LoadError::Link)?);
 
         Ok(LinkedProgram {
-            kind: ProgramKind::Command(Arc::new(command), None),
+            kind: ProgramKind::Command(Arc::new(command)),
             imports: module.imports().map(|import| format!("{}::{}", import.module(), import.name())).collect(),
             initial_memory_bytes: initial_memory_bytes(memories),
             slots: memories.count.max(1),
@@ -217,7 +216,7 @@ impl Loader {
             .filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_) | ComponentItem::Module(_)));
 
         Ok(LinkedProgram {
-            _counted: matches!(kind, ProgramKind::Command(..)).then(|| self.commands.clone()),
+            _counted: matches!(kind, ProgramKind::Command(_)).then(|| self.commands.clone()),
             kind,
             imports: imports.map(|(name, _)| name.to_owned()).collect(),
             initial_memory_bytes: initial_memory_bytes(code.memories),
@@ -240,11 +239,11 @@ impl Loader {
                 let code = HandlerCode { entrypoint, exports, path: path.to_owned(), slot };
                 return Ok(ProgramKind::Handler(Arc::new(code)));
             }
-            Export::RunP3 => CommandPre::P3(p3::bindings::CommandPre::new(link()?)?),
+            Export::RunP3 => CommandPre::P3(p3::bindings::CommandPre::new(link()?)?, component.clone()),
             // `_start` is not a valid name in a component.
-            Export::RunP2 | Export::Start => CommandPre::P2(p2::bindings::CommandPre::new(link()?)?),
+            Export::RunP2 | Export::Start => CommandPre::P2(p2::bindings::CommandPre::new(link()?)?, component.clone()),
         };
-        Ok(ProgramKind::Command(Arc::new(command), Some(component.clone())))
+        Ok(ProgramKind::Command(Arc::new(command)))
     }
 
     fn link_handler(&self, component: &ComponentCode, entrypoint: Export) -> wasmtime::Result<HandlerPre> {

@@ -113,7 +113,7 @@ impl CodeCache {
         }
 
         let path = self.path(binary);
-        let Some(files) = self.verify(&path, binary) else {
+        let Some((_, files)) = self.verify(&path, binary) else {
             if path.exists() {
                 tracing::warn!(%binary, "the machine code is corrupt, or belongs to another binary, engine or user");
             }
@@ -123,15 +123,26 @@ impl CodeCache {
         true
     }
 
-    /// Checks the code at `path` and that of its modules, and returns the versions that they had before.
-    fn verify(&self, path: &Path, binary: &Digest) -> Option<Vec<FileVersion>> {
+    /// Opens the code of `binary` if it and its modules are intact. With `module`, opens only that module's code.
+    pub(super) fn open(&self, binary: &Digest, module: Option<&Digest>) -> Option<File> {
+        let path = self.path(binary);
+        let (file, _) = match module {
+            Some(module) => self.verify(&module_path(&path, module), module)?,
+            None => self.verify(&path, binary)?,
+        };
+        Some(file)
+    }
+
+    /// Checks the code at `path` and that of its modules. Returns the open file, and the versions that all had before.
+    fn verify(&self, path: &Path, binary: &Digest) -> Option<(File, Vec<FileVersion>)> {
         let mut files = vec![FileVersion::of(path)?];
-        for module in self.open_file(path, binary)?.1.modules() {
+        let (file, metadata) = self.open_file(path, binary)?;
+        for module in metadata.modules() {
             let module_path = module_path(path, module);
             files.push(FileVersion::of(&module_path)?);
             self.open_file(&module_path, module)?;
         }
-        Some(files)
+        Some((file, files))
     }
 
     /// Opens a file of code for this engine after verifying it.
@@ -141,7 +152,8 @@ impl CodeCache {
 
     /// Verifies the synced files of `binary` and moves them into the cache.
     pub(super) fn insert(&self, binary: &Digest, staging: &Staging) -> Result<(), CompileError> {
-        let has_modules = self.verify(&staging.code, binary).ok_or(CompileError::Mismatch)?.len() > 1;
+        let (_, files) = self.verify(&staging.code, binary).ok_or(CompileError::Mismatch)?;
+        let has_modules = files.len() > 1;
         let path = self.path(binary);
         let sync = |dir: &Path| File::open(dir).and_then(|dir| dir.sync_all()).map_err(CompileError::io("sync", dir));
 

@@ -25,7 +25,6 @@ use tokio_util::io::ReaderStream;
 use super::{
     CODE_BYTES_PER_WASM_BYTE, CodeCache, CompileError, Compiler,
     cache::remove_entry,
-    code_file::module_path,
     remote::{CHUNK_BYTES, CodeId, TIMEOUT},
 };
 use crate::{
@@ -137,8 +136,8 @@ impl CompileService {
         let cache = cache.ok_or(ServiceError::OtherEngine)?;
         let node_cache = self.config.node_store.as_deref().map(|store| cache.with_root(&crate::store::code_dir(store)));
         let find = || {
-            let Some(code) = open(&cache, &binary, module.as_ref()) else {
-                return open(node_cache.as_ref()?, &binary, module.as_ref());
+            let Some(code) = cache.open(&binary, module.as_ref()) else {
+                return node_cache.as_ref()?.open(&binary, module.as_ref());
             };
             // The time of a binary's own file orders evictions.
             if module.is_none() {
@@ -178,7 +177,7 @@ impl CompileService {
         cache.create_dir()?;
         let compiled = cache.compile(&self.config.compiler, upload.blobs, &binary, node_cache.as_ref()).await;
         // An open file outlives its eviction.
-        let code = open(&cache, &binary, None);
+        let code = cache.open(&binary, None);
         self.trim();
 
         compiled?;
@@ -237,16 +236,6 @@ impl CompileService {
         let share = Space::of(&self.config.dir).map_or(0, |space| space.usable / CACHE_DIVISOR);
         trim_to(&self.code_dir(), share.min(CACHE_BYTES_MAX));
     }
-}
-
-/// Opens the code of a binary whose files are all intact, or that of one of its modules.
-fn open(cache: &CodeCache, binary: &Digest, module: Option<&Digest>) -> Option<File> {
-    let path = cache.path(binary);
-    let (file, metadata) = match module {
-        Some(module) => cache.open_file(&module_path(&path, module), module)?,
-        None => cache.open_file(&path, binary)?,
-    };
-    metadata.modules().iter().all(|module| open(cache, binary, Some(module)).is_some()).then_some(file)
 }
 
 /// Marks a file as used, as far as possible.
