@@ -1,30 +1,58 @@
 #!/usr/bin/env bash
-# Builds a release binary that needs no shared library except glibc, and prints its path.
+# Builds a release binary that needs no shared library except glibc, in the version of target.sh, and prints its path.
+# glibc stays dynamic because a static one cannot load NSS modules, which resolve mDNS names, for example.
 #
 #   build.sh amd64|arm64
 set -euo pipefail
 arch=${1:?usage: build.sh amd64|arm64}
 cd "$(dirname "$0")/.."
 . packaging/target.sh
+
+profile=release
 target_dir=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+binary=$target_dir/$rust_target/$profile/coracle
+link_dir=$target_dir/link-$arch
 
-# A native build has no --target, so that it shares its dependencies with `make release`.
-flags=() binary=$target_dir/release/coracle
-if $is_cross; then
-    flags=(--target "$rust_target") binary=$target_dir/$rust_target/release/coracle
-    suffix=${rust_target//-/_}
-    export "CARGO_TARGET_${suffix^^}_LINKER=$triplet-gcc" "CC_$suffix=$triplet-gcc" "CXX_$suffix=$triplet-g++" \
-        "BINDGEN_EXTRA_CLANG_ARGS_$suffix=-I/usr/$triplet/include" "PKG_CONFIG_LIBDIR_$suffix=$library_dir/pkgconfig"
-fi
+use_toolchain() {
+    local suffix=${rust_target//-/_}
+    export "CARGO_TARGET_${suffix^^}_LINKER=$tool_prefix-gcc" "CC_$suffix=$tool_prefix-gcc" "AR_$suffix=$tool_prefix-ar" \
+        "CXX_$suffix=$PWD/packaging/rocksdb/cxx.sh" "RELEASE_CXX=$tool_prefix-g++" \
+        "BINDGEN_EXTRA_CLANG_ARGS_$suffix=--sysroot='$sysroot'" "PKG_CONFIG_LIBDIR_$suffix=$library_dir/pkgconfig"
+}
 
-# The linker searches this directory first, and finds only static libraries in it. Only the last crate gets the flag.
-archives=$target_dir/static-$arch
-mkdir -p "$archives"
-ln -sf "$("$triplet-g++" -print-file-name=libstdc++.a)" "$library_dir/libseccomp.a" "$archives"
-echo 'GROUP(-lgcc_eh -lgcc)' >"$archives/libgcc_s.a"
+# Sets link_flags, which only the last crate gets.
+prepare_link() {
+    # The linker searches this directory first, and finds only static libraries in it.
+    mkdir -p "$link_dir"
+    ln -sf "$("$tool_prefix-g++" -print-file-name=libstdc++.a)" "$library_dir/libseccomp.a" "$link_dir"
+    echo 'GROUP(-lgcc_eh -lgcc)' >"$link_dir/libgcc_s.a"
 
-cargo rustc --locked --release -p coracle --bin coracle "${flags[@]}" -- -L "native=$archives"
+    # conda-forge's specs would make the binary look for glibc in this checkout first, on every host.
+    sed -n 's/%{!static:-rpath [^}]*}//; /^\*link_command:/,/^$/p' "$("$tool_prefix-gcc" -print-file-name=specs)" >"$link_dir/specs"
 
-libraries=$(other_libraries "$binary")
-[ -z "$libraries" ] || fail "$binary still needs ${libraries//$'\n'/ }"
+    local lld_dir argument
+    lld_dir=$(dirname "$(rustc --print target-libdir)")/bin/gcc-ld
+    local arguments=("-specs=$link_dir/specs" "-B$lld_dir" -fuse-ld=lld "-Wl,--icf=all")
+    # The Raspberry Pi 3 has this CPU.
+    [ "$arch" != arm64 ] || arguments+=("-Wl,--fix-cortex-a53-843419")
+
+    link_flags=(-L "native=$link_dir")
+    for argument in "${arguments[@]}"; do link_flags+=(-C "link-arg=$argument"); done
+}
+
+check_portability() {
+    local libraries glibc
+    libraries=$(other_libraries "$binary")
+    [ -z "$libraries" ] || fail "$binary still needs ${libraries//$'\n'/ }"
+
+    glibc=$(required_glibc "$binary")
+    printf '%s\n' "$glibc" "$oldest_glibc" | sort -V --check=quiet || fail "$binary needs glibc $glibc, which is newer than $oldest_glibc"
+    [[ $(readelf --dynamic "$binary") != *PATH\)* ]] || fail "$binary has a library search path of the build host"
+}
+
+[ -x "$tool_prefix-g++" ] || fail "$tool_prefix-g++ is missing; run scripts/setup.sh dist $arch"
+use_toolchain
+prepare_link
+cargo rustc --locked --profile "$profile" --target "$rust_target" -p coracle --bin coracle -- "${link_flags[@]}"
+check_portability
 echo "$binary"

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Writes the tarball, the Debian package and the SBOM of a binary of this checkout, and updates SHA256SUMS.
+# Writes the tarball, the Debian package, the RPM and the SBOM of a binary of this checkout, and updates SHA256SUMS.
 # The same binary and commit give the same bytes.
 #
 #   package.sh amd64|arm64 BINARY OUTPUT-DIR
+#
+# COMPRESSION=gzip makes larger packages than xz, in much less time.
 set -euo pipefail
 [ $# -eq 3 ] || { echo "usage: package.sh amd64|arm64 BINARY OUTPUT-DIR" >&2; exit 2; }
 arch=$1 binary=$(realpath "$2") output=$(realpath -m "$3")
@@ -15,19 +17,23 @@ export LC_ALL=C SOURCE_DATE_EPOCH
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 tree=$work/tree
+maintainer='The Coracle maintainers <coracle-dev@users.noreply.github.com>'
+# Lets apt and rpm order two builds of one version.
+revision=$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)
+
+compression=${COMPRESSION:-xz}
+case $compression in
+    xz) rpm_payload=w6.xzdio ;;
+    gzip) rpm_payload=w6.gzdio ;;
+    *) fail "unknown compression $compression: use xz or gzip" ;;
+esac
 
 coracle() { env -i QEMU_LD_PREFIX="${QEMU_LD_PREFIX:-}" "${emulator[@]}" "$binary" "$@"; }
 
-# Packed relocations have a version tag without a number.
-glibc_version() {
-    readelf --version-info "$binary" | sed -En 's/GLIBC_ABI_DT_RELR/GLIBC_2.36/; s/.*Name: GLIBC_([0-9.]+).*/\1/p' |
-        sort -V | tail -n 1
-}
-
-# Installs the files that both formats have below their prefix.
+# Installs the files that all formats have below their prefix.
 build_tree() {
     mkdir -p "$tree"/{bin,share/{man/man1,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}}
-    "$triplet-strip" --remove-section=.comment -o "$tree/bin/coracle" "$binary"
+    "$tool_prefix-strip" --remove-section=.comment -o "$tree/bin/coracle" "$binary"
     chmod 755 "$tree/bin/coracle"
 
     install -D -m 644 -t "$tree/lib/systemd/system" scripts/coracle@.service
@@ -43,7 +49,7 @@ build_tree() {
     install -D -m 644 LICENSE "$doc/copyright"
     packaging/sbom.py --target "$rust_target" --version "$version" --binary "$tree/bin/coracle" \
         --libseccomp "$(sed -n 's/^Version: //p' "$library_dir/pkgconfig/libseccomp.pc")" \
-        --gcc "$("$triplet-gcc" -dumpfullversion)" --sbom "$doc/sbom.cdx.json" --licenses "$doc/third-party-licenses"
+        --gcc "$("$tool_prefix-gcc" -dumpfullversion)" --sbom "$doc/sbom.cdx.json" --licenses "$doc/third-party-licenses"
     gzip -9n "$doc/third-party-licenses"
     cp "$doc/sbom.cdx.json" "$output/$name.cdx.json"
 }
@@ -59,40 +65,73 @@ build_tarball() {
         gzip -n >"$output/$name.tar.gz"
 }
 
+# Copies the tree to ROOT/usr. The copies are hard links, so they must be replaced and not written to.
+link_tree_to_usr() {
+    mkdir -p "$1"
+    cp -al "$tree" "$1/usr"
+    sed -i 's|/usr/local/bin/|/usr/bin/|' "$1/usr/lib/systemd/system/coracle@.service"
+}
+
+debian_template() {
+    sed -e "s/@VERSION@/$package_version-$revision/; s/@ARCH@/$arch/; s/@MAINTAINER@/$maintainer/" \
+        -e "s/@DATE@/$(date -Ru -d "@$SOURCE_DATE_EPOCH")/; s|@COPYRIGHT@|$(sed -n 's/^Copyright //p' LICENSE)|" "packaging/debian/$1"
+}
+
 build_deb() {
-    local root=$work/deb depends library
-    mkdir -p "$root/DEBIAN"
-    cp -al "$tree" "$root/usr"
-    sed -i 's|/usr/local/bin/|/usr/bin/|' "$root/usr/lib/systemd/system/coracle@.service"
+    local root=$work/deb doc=$work/deb/usr/share/doc/coracle depends library size
+    link_tree_to_usr "$root"
     mv "$root"/usr/share/zsh/{site-functions,vendor-completions}
+    rm "$doc/copyright"
+    debian_template copyright >"$doc/copyright"
+    debian_template changelog | gzip -9n >"$doc/changelog.Debian.gz"
 
     # A binary that build.sh did not build may need more than glibc.
-    depends="libc6 (>= $(glibc_version))"
+    depends="libc6 (>= $glibc)"
     for library in $(other_libraries "$binary"); do
         library=${library/.so./}
         depends+=", ${library/_/-}"
     done
 
-    # The revision lets apt order two builds of one version.
-    sed -e "s/@VERSION@/$version-$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)/; s/@ARCH@/$arch/; s/@DEPENDS@/$depends/" \
-        -e "s/@SIZE@/$(find "$root/usr" -type f -printf '%s\n' | awk '{ kb += int($1 / 1024) + 1 } END { print kb }')/" \
-        packaging/debian/control >"$root/DEBIAN/control"
+    mkdir "$root/DEBIAN"
+    size=$(find "$root/usr" -type f -printf '%s\n' | awk '{ kb += int($1 / 1024) + 1 } END { print kb }')
+    debian_template control | sed "s/@DEPENDS@/$depends/; s/@SIZE@/$size/" >"$root/DEBIAN/control"
     install -m 755 packaging/debian/{postinst,prerm,postrm} "$root/DEBIAN"
     (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
 
     find "$root" -exec touch -d "@$SOURCE_DATE_EPOCH" {} +
-    dpkg-deb --root-owner-group -Z"${DEB_COMPRESSION:-xz}" --build "$root" "$output/coracle_${version}_$arch.deb" >/dev/null
+    dpkg-deb --root-owner-group -Z"$compression" --build "$root" "$output/coracle_${version}_$arch.deb" >/dev/null
+}
+
+build_rpm() {
+    local root=$work/rpm requirements="glibc >= $glibc" library
+    link_tree_to_usr "$root"
+    mkdir -p "$root/usr/share/licenses/coracle"
+    mv "$root/usr/share/doc/coracle/copyright" "$root/usr/share/licenses/coracle/LICENSE"
+    mv "$root/usr/share/doc/coracle/third-party-licenses.gz" "$root/usr/share/licenses/coracle"
+    for library in $(other_libraries "$binary"); do requirements+=", $library()(64bit)"; done
+
+    # Another HOME keeps the user's macros out, and the database that Debian's rpm creates there.
+    find "$root" -exec touch -d "@$SOURCE_DATE_EPOCH" {} +
+    HOME=$work rpmbuild -bb --quiet --target "$cpu-linux" --define "_rpmdir $output" \
+        --define "_rpmfilename coracle-$package_version-$revision.$cpu.rpm" --define "_binary_payload $rpm_payload" \
+        --define "tree $root" --define "package_version $package_version" --define "revision $revision" \
+        --define "requirements $requirements" --define "maintainer $maintainer" \
+        --define "changelog_date $(date -u -d "@$SOURCE_DATE_EPOCH" '+%a %b %d %Y')" packaging/rpm/coracle.spec >/dev/null
 }
 
 version=$(coracle version) || fail "failed to run $binary as an $arch binary"
 version=${version#coracle v}
+# A tilde sorts a pre-release before its release.
+package_version=${version//-/\~}
 name=coracle-$version-linux-$arch
+glibc=$(required_glibc "$binary")
 mkdir -p "$output"
-rm -f "$output"/coracle-*-linux-"$arch".{tar.gz,cdx.json} "$output"/coracle_*_"$arch".deb
+rm -f "$output"/{coracle-*-linux-"$arch".{tar.gz,cdx.json},coracle_*_"$arch".deb,coracle-*."$cpu".rpm,SHA256SUMS{,.sig}}
 
 build_tree
 build_tarball
 build_deb
+build_rpm
 install -m 755 packaging/install.sh "$output"
-(cd "$output" && sha256sum coracle[-_]* install.sh >SHA256SUMS)
-echo "Packaged Coracle $version for $arch and glibc $(glibc_version) or later in $output"
+packaging/checksums.sh "$output"
+echo "Packaged Coracle $version for $arch and glibc $glibc or later in $output"

@@ -5,11 +5,12 @@
 #   setup.sh rocksdb a prebuilt RocksDB for the dev profile, if conda-forge is available
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
-#   setup.sh test    also nextest, containerd, runc, etcd, oras, Vault, MinIO, nginx, Pebble, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
+#   setup.sh test    also nextest, containerd, runc, etcd, oras, cosign, Vault, MinIO, nginx, Pebble, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
 #   setup.sh bench   wrk, kubectl, Go and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime, workerd, nginx and Valkey
 #   setup.sh verify  cargo-deny, lychee, actionlint, shellcheck and the examples' linters
-#   setup.sh dist ARCH     for another architecture: GCC, Rust's target, libseccomp and QEMU
+#   setup.sh dist ARCH     GCC with an old glibc and rpmbuild; for another architecture also Rust's target, libseccomp and QEMU
 #   setup.sh test-install  debootstrap and systemd-nspawn
+#   setup.sh test-system ARCH  QEMU, kubectl and the tools that build a disk image
 #
 # Tools that are not system packages go to .tools, which git ignores. Downloads from PyPI and npm have pinned checksums, here or
 # in scripts/tools.
@@ -71,12 +72,19 @@ packages() {
     elif [ "$1" = verify ]; then
         command -v shellcheck >/dev/null || missing+=(shellcheck)
     elif [ "$1" = dist ]; then
-        command -v "$triplet-g++" >/dev/null || missing+=("g++-${triplet//_/-}")
+        command -v rpmbuild >/dev/null || missing+=(rpm)
+        command -v openssl >/dev/null || missing+=(openssl)
     elif [ "$1" = test-install ]; then
         command -v debootstrap >/dev/null || missing+=(debootstrap)
         command -v systemd-nspawn >/dev/null || missing+=(systemd-container)
         command -v pgrep >/dev/null || missing+=(procps)
         command -v ip >/dev/null || missing+=(iproute2)
+    elif [ "$1" = test-system ]; then
+        command -v "qemu-system-$cpu" >/dev/null || missing+=("qemu-system-$([ "$arch" = amd64 ] && echo x86 || echo arm)")
+        [ -x /sbin/mke2fs ] || missing+=(e2fsprogs)
+        [ -x /sbin/depmod ] || missing+=(kmod)
+        command -v cpio >/dev/null || missing+=(cpio)
+        command -v fakeroot >/dev/null || missing+=(fakeroot)
     fi
 
     if [ "$1" = test ] || [ "$1" = bench ]; then
@@ -135,6 +143,13 @@ debian_package() {
     (cd "$work" && "${apt[@]}" update && "${apt[@]}" download "$1")
     dpkg-deb -x "$work"/*.deb "$4"
     rm -rf "$work"
+}
+
+release_compiler() {
+    [ -x "$tool_prefix-g++" ] && [ -d "$sysroot" ] && return
+    command -v micromamba >/dev/null || fail "please install micromamba, which fetches the compiler for releases from conda-forge"
+    log "fetching GCC 14 and glibc $oldest_glibc for $arch from conda-forge"
+    micromamba create -y -q -p "$gcc_dir" -c conda-forge "gxx_impl_$conda_platform=14" "sysroot_$conda_platform=$oldest_glibc"
 }
 
 cross_tools() {
@@ -365,6 +380,7 @@ case ${1:-} in
         etcd_tools
         nginx_binary
         optional_tool oras 'oras>=1.2'
+        optional_tool cosign 'cosign>=3'
         optional_tool vault 'vault>=1.15'
         optional_tool minio minio-server
         go_toolchain
@@ -392,9 +408,16 @@ case ${1:-} in
         arch=${2:?usage: setup.sh dist amd64|arm64}
         . packaging/target.sh
         packages dist
+        release_compiler
         dashboard_libraries
         if $is_cross; then cross_tools; fi
         ;;
     test-install) packages test-install ;;
-    *) fail "usage: setup.sh build|rocksdb|guests|client|test|bench|verify|dist|test-install" ;;
+    test-system)
+        arch=${2:?usage: setup.sh test-system amd64|arm64}
+        . packaging/target.sh
+        packages test-system
+        kubernetes_clients
+        ;;
+    *) fail "usage: setup.sh build|rocksdb|guests|client|test|bench|verify|dist|test-install|test-system" ;;
 esac
