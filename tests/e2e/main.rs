@@ -84,6 +84,7 @@ mod static_pods;
 mod streams;
 mod tolerant_decoding;
 mod up_summary;
+mod upgrades;
 mod volumes;
 mod wasm_exec;
 mod watchdog;

@@ -35,8 +35,15 @@ use crate::{
     },
     node_name::{self, host_name},
     registration::RegistrationOptions,
-    reload, restart, shutdown, systemd, values,
+    reload, restart, shutdown, systemd,
+    upgrade::{UpgradeOptions, agent_identity},
+    values,
 };
+
+/// Relative to the working directory.
+pub const DEFAULT_DATA_DIR: &str = "coracle-agent";
+/// How long start-up waits for the kubelet to correct the status of existing Pods.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Arguments of `coracle agent`.
 #[derive(Debug, Args)]
@@ -51,7 +58,7 @@ pub struct Agent {
     #[arg(long, env = "CORACLE_CREDENTIALS", value_name = "DIR", conflicts_with_all = ["join", "token_file"], help_heading = heading::MEMBERSHIP)]
     credentials: Option<PathBuf>,
     /// Directory for the agent's state
-    #[arg(long, env = "CORACLE_DATA_DIR", default_value = "coracle-agent", value_name = "DIR")]
+    #[arg(long, env = "CORACLE_DATA_DIR", default_value = DEFAULT_DATA_DIR, value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
     /// Find servers whose addresses have changed by UDP broadcast on the local subnets, on the API's port number
     #[arg(long, env = "CORACLE_LAN_DISCOVERY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::MEMBERSHIP)]
@@ -67,6 +74,8 @@ pub struct Agent {
     cluster_domain: Option<String>,
     #[command(flatten)]
     pub(crate) options: AgentOptions,
+    #[command(flatten)]
+    upgrades: UpgradeOptions,
     #[command(flatten)]
     _config: ConfigFile,
 }
@@ -204,11 +213,14 @@ impl Agent {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let shutdown = shutdown::listen()?;
         let mut reloads = reload::Requests::listen()?;
+        let upgrades = self.upgrades.open(&self.data_dir)?;
         let addresses = AddressTracker::open(&self.data_dir);
         let config = tokio::select! {
             () = shutdown.clone() => return Ok(()),
             config = self.config(&addresses) => config?,
         };
+        let identity = agent_identity(config.identity.clone());
+        let disk_budget = config.eviction.disk_budget();
         let agent = match ::agent::Agent::start(config, shutdown.clone().boxed()).await {
             Err(AgentError::Cancelled) => return Ok(()),
             started => started?,
@@ -217,11 +229,15 @@ impl Agent {
         print_line("The agent runs");
         systemd::ready();
 
+        let upgrade = async {
+            wait_for_pod_statuses(&agent).await;
+            upgrades.run(identity, disk_budget).await
+        };
         let failed = tokio::select! {
             () = shutdown.clone() => None,
             error = agent.failed() => Some(error.into()),
             () = addresses.changed() => return restart::after(agent.stop(), shutdown).await,
-            () = reloads.next() => return reload::after(agent.stop(), shutdown).await,
+            reason = reloads.next(upgrade) => return reload::after(reason, agent.stop(), shutdown).await,
         };
         systemd::stopping();
         if failed.is_none() && systemd::is_host_stopping().await {
@@ -264,6 +280,13 @@ impl Agent {
             config.cluster_domain.clone_from(domain);
         }
         Ok(config)
+    }
+}
+
+/// Waits until the store no longer has the Pod statuses from before the node stopped.
+pub async fn wait_for_pod_statuses(agent: &::agent::Agent) {
+    if tokio::time::timeout(STATUS_TIMEOUT, agent.readiness_reported()).await.is_err() {
+        tracing::warn!("the status of some Pods is not up to date yet");
     }
 }
 

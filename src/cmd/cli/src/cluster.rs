@@ -202,7 +202,7 @@ pub fn local_server_dir() -> Result<PathBuf, CliError> {
 
 fn local_data_dirs() -> Result<Vec<PathBuf>, CliError> {
     let mut dirs = config::data_dirs(&[Role::Server, Role::Up])?;
-    dirs.push(PathBuf::from("coracle-data"));
+    dirs.push(PathBuf::from(crate::server::DEFAULT_DATA_DIR));
     Ok(dirs)
 }
 

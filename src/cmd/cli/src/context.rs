@@ -41,6 +41,9 @@ pub enum CliError {
     /// `coracle uninstall` failed.
     #[error(transparent)]
     Uninstall(#[from] crate::uninstall::UninstallError),
+    /// `coracle upgrade` failed, or `--upgrade-key` is invalid.
+    #[error(transparent)]
+    Upgrade(#[from] crate::upgrade::UpgradeError),
     /// The Wasm instance pool does not fit.
     #[error(transparent)]
     PoolSize(#[from] ::runtime::PoolSizeError),

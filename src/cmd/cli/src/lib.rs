@@ -55,6 +55,7 @@ mod token;
 mod umask;
 mod uninstall;
 mod up;
+mod upgrade;
 mod values;
 mod version;
 
@@ -130,6 +131,10 @@ enum Command {
     /// Save, list and restore backups of the cluster
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
+    /// Upgrade all hosts to a signed release. A host that does not become healthy goes back by itself
+    ///
+    /// Servers upgrade one at a time, then the agents in batches. Only hosts with --upgrade-key take part.
+    Upgrade(upgrade::Upgrade),
     /// List and rotate certificates, CAs and the service account key
     #[command(subcommand)]
     Certificate(certificate::Certificate),
@@ -173,6 +178,9 @@ pub fn main() -> ExitCode {
     // Checked before anything else is initialized: there is one shim per Pod, so it must stay small.
     if let Some(code) = runtime::run_shim_if_requested(std::env::args_os()) {
         return code;
+    }
+    if let Err(error) = upgrade::launcher::launch(&Vec::from_iter(std::env::args_os().skip(1))) {
+        exit(report_failure(&error));
     }
     exit(run(std::env::args_os()))
 }
@@ -264,6 +272,7 @@ impl Command {
             Self::Network(command) => context::block_on(command.run()),
             Self::Member(command) => context::block_on(command.run()),
             Self::Snapshot(command) => context::block_on(command.run()),
+            Self::Upgrade(command) => context::block_on(command.run()),
             Self::Alarm(command) => context::block_on(command.run()),
             Self::Certificate(command) => context::block_on(command.run()),
             Self::Encryption(command) => context::block_on(command.run()),

@@ -17,7 +17,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{CliError, restart, shutdown::Shutdown, systemd};
+use crate::{CliError, restart, shutdown::Shutdown, systemd, upgrade::trial};
 
 /// The environment variable with the inherited descriptors, as `FD=NAME FD=NAME`.
 pub const FDS_VARIABLE: &str = "CORACLE_INHERITED_FDS";
@@ -31,6 +31,15 @@ const FIRST_REQUEST_DELAY: Duration = Duration::from_millis(100);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 /// New connections wait meanwhile. The ingress proxy takes up to 5 s to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The cause of a reload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    /// A SIGHUP, or the start of an upgrade.
+    Reload,
+    /// The process exits instead of restarting, and its [launcher](trial) passes on the listeners.
+    TrialPassed,
+}
 
 /// The source of reload requests.
 pub struct Requests {
@@ -53,9 +62,17 @@ impl Requests {
         Ok(Self { hangups, had_terminal: io::IsTerminal::is_terminal(&io::stderr()) && has_terminal() })
     }
 
-    /// Waits for a request that the installed binary and configuration can serve. The SIGHUP of a terminal that was closed
-    /// becomes a shutdown instead.
-    pub async fn next(&mut self) {
+    /// Waits for `upgrade` or for a SIGHUP.
+    pub async fn next(&mut self, upgrade: impl Future<Output = Reason>) -> Reason {
+        tokio::select! {
+            reason = upgrade => reason,
+            () = self.hangup() => Reason::Reload,
+        }
+    }
+
+    /// Waits for a SIGHUP that the installed binary and configuration can serve. That of a terminal that was closed becomes a
+    /// shutdown instead.
+    async fn hangup(&mut self) {
         loop {
             self.hangups.recv().await;
             if self.had_terminal && !has_terminal() {
@@ -73,8 +90,13 @@ impl Requests {
 }
 
 /// Has the installed binary parse this process's options, because a failed start after the `exec` cannot be undone.
-async fn check_successor() -> Result<(), CliError> {
-    let mut command = Command::new(restart::installed_binary()?);
+pub async fn check_successor() -> Result<(), CliError> {
+    check(restart::successor()?).await
+}
+
+/// Has `binary` parse this process's options.
+pub async fn check(binary: std::process::Command) -> Result<(), CliError> {
+    let mut command = Command::from(binary);
     command.args(["config", "show"]).args(std::env::args_os().skip(1)).stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(CHECK_TIMEOUT, command.output()).await.map_err(io::Error::from).flatten();
     let output = output.map_err(|source| CliError::System { action: "run the installed binary", source })?;
@@ -98,8 +120,8 @@ fn has_terminal() -> bool {
 /// Stops accepting connections, awaits `stop` and restarts. Returns `Ok` only if shutdown was requested meanwhile.
 ///
 /// # Errors
-/// Fails if the binary cannot be executed.
-pub async fn after(stop: impl Future<Output = ()>, shutdown: Shutdown) -> Result<(), CliError> {
+/// Fails if the binary cannot be executed, and with [`CliError::Exit`] after a trial.
+pub async fn after(reason: Reason, stop: impl Future<Output = ()>, shutdown: Shutdown) -> Result<(), CliError> {
     tracing::warn!("reloading");
     systemd::reloading();
     inherited::hand_over();
@@ -109,6 +131,9 @@ pub async fn after(stop: impl Future<Output = ()>, shutdown: Shutdown) -> Result
     }
     if futures::FutureExt::now_or_never(shutdown).is_some() {
         return Ok(());
+    }
+    if reason == Reason::TrialPassed {
+        return Err(CliError::Exit(trial::PASSED));
     }
 
     let fds = inherited::take_for_successor();

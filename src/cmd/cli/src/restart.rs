@@ -7,7 +7,6 @@
 use std::{
     ffi::OsStr,
     os::unix::{ffi::OsStrExt, process::CommandExt},
-    path::PathBuf,
     process::Command,
     time::Duration,
 };
@@ -15,7 +14,7 @@ use std::{
 use futures::FutureExt;
 use nix::sys::signal::{SigHandler, Signal, signal};
 
-use crate::{CliError, context::current_executable, reload::FDS_VARIABLE, shutdown::Shutdown};
+use crate::{CliError, context::current_executable, reload::FDS_VARIABLE, shutdown::Shutdown, upgrade::launcher};
 
 /// Connections from an address that is gone never finish draining.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,24 +37,35 @@ pub fn now() -> CliError {
 
 /// Like [`now`], with this value of [`FDS_VARIABLE`].
 pub fn with_fds(fds: &str) -> CliError {
-    let path = match installed_binary() {
-        Ok(path) => path,
+    let mut successor = match successor() {
+        Ok(successor) => successor,
         Err(error) => return error,
     };
 
-    // SAFETY: this installs no handler. It keeps a SIGHUP from killing the process before it has installed its own.
-    let _ = unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) };
-    let source = Command::new(path).args(std::env::args_os().skip(1)).env(FDS_VARIABLE, fds).exec();
+    ignore_hangups();
+    let source = successor.args(std::env::args_os().skip(1)).env(FDS_VARIABLE, fds).exec();
     CliError::System { action: "restart in place", source }
 }
 
-/// Returns the path from which this process was started, where an upgrade may have put another binary since.
+/// Keeps a SIGHUP from killing the next binary before it has installed its handler.
+pub fn ignore_hangups() {
+    // SAFETY: this installs no handler.
+    let _ = unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) };
+}
+
+/// Returns a command for the path from which this process was started, where a package may have put another binary since.
 ///
 /// # Errors
 /// Fails if `/proc` is not mounted.
-pub fn installed_binary() -> Result<PathBuf, CliError> {
+pub fn successor() -> Result<Command, CliError> {
+    if let Some(path) = launcher::path() {
+        let mut command = Command::new(path);
+        command.env_remove(launcher::VARIABLE);
+        return Ok(command);
+    }
+
     let executable = current_executable()?;
     let path = executable.as_os_str().as_bytes();
     // The kernel adds this suffix once the file has been replaced.
-    Ok(OsStr::from_bytes(path.strip_suffix(b" (deleted)").unwrap_or(path)).into())
+    Ok(Command::new(OsStr::from_bytes(path.strip_suffix(b" (deleted)").unwrap_or(path))))
 }

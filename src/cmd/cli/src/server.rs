@@ -32,17 +32,23 @@ use crate::{
     reload, restart,
     shutdown::{self, Shutdown},
     snapshot::SnapshotOptions,
-    systemd, values,
+    systemd,
+    upgrade::{UpgradeOptions, server_identity, trial},
+    values,
 };
 
 /// The default port of the API.
 pub const PORT: u16 = 6443;
+/// Relative to the working directory.
+pub const DEFAULT_DATA_DIR: &str = "coracle-data";
 
 /// Arguments of `coracle server`.
 #[derive(Debug, Args)]
 pub struct Server {
     #[command(flatten)]
     pub(crate) options: ServerOptions,
+    #[command(flatten)]
+    upgrades: UpgradeOptions,
     #[command(flatten)]
     _config: ConfigFile,
 }
@@ -51,7 +57,7 @@ pub struct Server {
 #[derive(Debug, Args, Clone)]
 pub struct ServerOptions {
     /// Directory for the cluster's state and keys
-    #[arg(long, env = "CORACLE_DATA_DIR", default_value = "coracle-data", value_name = "DIR")]
+    #[arg(long, env = "CORACLE_DATA_DIR", default_value = DEFAULT_DATA_DIR, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// Address for the API and for Raft peers. Defaults to 127.0.0.1:6443, and in the kernel datapath the API is then also
     /// served on the node IP. With --join, defaults to port 6443 on the local IP of the route to those servers
@@ -150,6 +156,7 @@ impl ServerOptions {
             keyvalue: self.guest_data.keyvalue_limits(),
             sqlite: self.guest_data.sqlite_limits(),
             registry_quota: self.registry_quota,
+            feature_level_max: trial::feature_level_max(),
             disk_budget: Default::default(),
             compile_service: Some(crate::compile_service::new(&self.data_dir, None, Default::default())),
             join,
@@ -226,6 +233,7 @@ impl Server {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let shutdown = shutdown::listen()?;
         let mut reloads = reload::Requests::listen()?;
+        let upgrades = self.upgrades.open(&self.options.data_dir)?;
         let addresses = AddressTracker::open(&self.options.data_dir);
         let config = self.options.config(Host { addresses: addresses.clone(), ..Host::default() })?;
         let Some(server) = start(config, &addresses, &shutdown).await? else { return Ok(()) };
@@ -237,20 +245,22 @@ impl Server {
         print_line(&format!("Coracle serves at {}", server.url()));
         print_line(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
         systemd::ready();
+
+        let identity = server_identity(&server.local_api(), server.admin_kubeconfig(), None);
         let failed = tokio::select! {
-                    () = shutdown.clone() => None,
-                    error = server.failed() => {
-                        if error.is_disk_full() {
-                            return restart::after(server.stop(), shutdown).await;
-                        }
-                        Some(error.into())
-                    }
-                    () = addresses.changed() => return restart::after(server.stop(), shutdown).await,
-                    () = reloads.next() => {
-        server.local_api().resign().await;
-        return reload::after(server.stop(), shutdown).await;
-        }
-                };
+            () = shutdown.clone() => None,
+            error = server.failed() => {
+                if error.is_disk_full() {
+                    return restart::after(server.stop(), shutdown).await;
+                }
+                Some(error.into())
+            }
+            () = addresses.changed() => return restart::after(server.stop(), shutdown).await,
+            reason = reloads.next(upgrades.run(identity, Default::default())) => {
+                server.local_api().resign().await;
+                return reload::after(reason, server.stop(), shutdown).await;
+            }
+        };
         systemd::stopping();
         server.stop().await;
         failed.map_or(Ok(()), Err)

@@ -23,7 +23,7 @@ use scheduler::SchedulerMetrics;
 use tokio::{net::lookup_host, sync::watch};
 
 use crate::{
-    Config, Network, is_loopback,
+    Config, Network, is_loopback, loopback_client,
     network::{cluster_info, dns_service},
 };
 
@@ -62,6 +62,8 @@ pub async fn run(
         term_tasks
             .spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), network.clone(), pki.clone()));
         term_tasks.spawn("dns-service", create_dns_service(fenced.clone(), network.dns_ip()));
+        let upgrades = upgrade::controller::run(loopback_client(&fenced), store.membership(), config.clock.clone());
+        term_tasks.spawn("upgrade", upgrades);
 
         let register = || (WorkqueueMetrics::new(fenced.metrics()), SchedulerMetrics::new(fenced.metrics()));
         let metrics = metrics.get_or_insert_with(register).clone();

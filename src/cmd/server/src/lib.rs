@@ -117,6 +117,8 @@ pub struct Config {
     pub sqlite: SqliteLimits,
     /// The size limit of the cluster registry's blobs on this server, in bytes. 0 means unlimited.
     pub registry_quota: u64,
+    /// Limits the [`raft::LEVEL`] that this server advertises, which keeps the cluster from using newer formats.
+    pub feature_level_max: Option<u32>,
     /// The free space that the registry and snapshots must leave.
     pub disk_budget: fs_utils::disk_budget::DiskBudget,
     /// The service that compiles Wasm binaries for nodes. Without it, they compile for themselves.

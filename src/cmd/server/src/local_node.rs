@@ -51,6 +51,11 @@ impl LocalApi {
         loopback_client(&self.api)
     }
 
+    /// The server's member ID.
+    pub fn member_id(&self) -> u64 {
+        self.store.id()
+    }
+
     /// Exempts the node `name` from the API server's flow control, and labels it as a control plane node.
     pub fn set_local_node(&self, name: &str) {
         self.api.set_local_node(name);

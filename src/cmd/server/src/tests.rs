@@ -40,6 +40,7 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         keyvalue: KeyValueLimits::default(),
         sqlite: SqliteLimits::default(),
         registry_quota: 0,
+        feature_level_max: None,
         disk_budget: Default::default(),
         compile_service: None,
         join: None,

@@ -141,6 +141,11 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("snapshot restore-volumes", &[
         ("Restore the volumes of a node with a new disk", "coracle snapshot restore-volumes /mnt/backup/cluster.snapshot"),
     ]),
+    ("upgrade", &[
+        ("Upgrade all hosts", "coracle upgrade coracle-1.1.0-linux-amd64.tar.gz coracle-1.1.0-linux-arm64.tar.gz"),
+        ("Upgrade between 2 and 6 a.m. UTC", "coracle upgrade --window '0 2 * * *' coracle-1.1.0-linux-arm64.tar.gz"),
+        ("Show the progress", "coracle upgrade --status"),
+    ]),
     ("certificate list", &[
         ("Show when the keys and certificates expire", "coracle certificate list"),
     ]),

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use ::server::snapshot::{self, Bucket, Header, S3Settings, SnapshotError};
 use clap::{Args, Subcommand};
 
-pub use self::options::SnapshotOptions;
+pub use self::{options::SnapshotOptions, save::save_into};
 use crate::{
     CliError,
     cluster::{LocateError, local_server_dir},

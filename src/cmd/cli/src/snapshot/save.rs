@@ -78,8 +78,8 @@ impl Save {
             None => (self.server.snapshot_dir()?, None),
         };
 
-        let (partial, header) = self.download(&dir).await?;
-        let file = file.unwrap_or_else(|| dir.join(snapshot::manual_name(&header, |name| dir.join(name).exists())));
+        let (partial, header) = download(&self.client()?, &dir, self.volumes).await?;
+        let file = file.unwrap_or_else(|| unused_path(&dir, &header));
         partial.persist(&file)?;
         Ok((file.display().to_string(), header))
     }
@@ -89,27 +89,42 @@ impl Save {
             return Err(CliError::SnapshotExists(url.into()));
         }
 
-        let (partial, header) = self.download(&self.server.transfer_dir()).await?;
+        let (partial, header) = download(&self.client()?, &self.server.transfer_dir(), self.volumes).await?;
         Ok((bucket.upload(partial.path(), &header).await?, header))
     }
+}
 
-    async fn download(&self, dir: &Path) -> Result<(PartialFile, Header), CliError> {
-        let request = Request::post(format!("{}?volumes={}", snapshot::PATH, self.volumes)).body(Vec::new())?;
-        let mut body = pin!(self.client()?.request_stream(request).await?);
+/// Saves a snapshot without volumes under a new name in `dir`, and returns its path.
+///
+/// # Errors
+/// Fails if the download does, or the directory is unusable.
+pub async fn save_into(client: &Client, dir: &Path) -> Result<PathBuf, CliError> {
+    let (partial, header) = download(client, dir, false).await?;
+    let file = unused_path(dir, &header);
+    partial.persist(&file)?;
+    Ok(file)
+}
 
-        let mut partial = PartialFile::create(dir, &format!("manual-{}", std::process::id()), DiskBudget::default())?;
-        let mut buffer = vec![0; 256 << 10];
-        loop {
-            match body.read(&mut buffer).await {
-                Ok(0) => break,
-                Ok(count) => partial.write_all(&buffer[..count]).map_err(CliError::file(dir))?,
-                Err(source) => return Err(CliError::System { action: "download the snapshot", source }),
-            }
+fn unused_path(dir: &Path, header: &Header) -> PathBuf {
+    dir.join(snapshot::manual_name(header, |name| dir.join(name).exists()))
+}
+
+async fn download(client: &Client, dir: &Path, volumes: bool) -> Result<(PartialFile, Header), CliError> {
+    let request = Request::post(format!("{}?volumes={volumes}", snapshot::PATH)).body(Vec::new())?;
+    let mut body = pin!(client.request_stream(request).await?);
+
+    let mut partial = PartialFile::create(dir, &format!("manual-{}", std::process::id()), DiskBudget::default())?;
+    let mut buffer = vec![0; 256 << 10];
+    loop {
+        match body.read(&mut buffer).await {
+            Ok(0) => break,
+            Ok(count) => partial.write_all(&buffer[..count]).map_err(CliError::file(dir))?,
+            Err(source) => return Err(CliError::System { action: "download the snapshot", source }),
         }
-
-        let header = snapshot::verify(partial.path())?;
-        Ok((partial, header))
     }
+
+    let header = snapshot::verify(partial.path())?;
+    Ok((partial, header))
 }
 
 /// Returns the directory to save into, and the file unless `path` is that directory.

@@ -145,6 +145,8 @@ impl DataDir {
 
     fn layout(&self, delete_volumes: bool, mount_points: Vec<PathBuf>) -> Layout {
         let mut layout = Layout::default();
+        let upgrades = upgrade::Slots::new(&self.path);
+        layout.owned.extend(upgrades.has_state().then(|| upgrades.dir().to_owned()));
         if self.has_server {
             layout.dirs.extend(SERVER_DIRS.map(|name| self.path.join(name)));
             layout.owned.extend(SERVER_ENTRIES.map(|name| self.path.join(name)));

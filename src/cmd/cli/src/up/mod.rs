@@ -12,14 +12,14 @@ use std::{
 
 use ::agent::{Agent, AgentError, Identity, LocalServer};
 use clap::Args;
-use fs_utils::pid_file::PidFile;
+use fs_utils::{disk_budget::DiskBudget, pid_file::PidFile};
 use futures::FutureExt;
 use tokio::sync::{oneshot, watch};
 
 use self::server::{Serving, State};
 use crate::{
     CliError,
-    agent::{AgentOptions, default_join_config, in_process_config},
+    agent::{AgentOptions, default_join_config, in_process_config, wait_for_pod_statuses},
     capacity,
     config::ConfigFile,
     context::print_line,
@@ -28,6 +28,7 @@ use crate::{
     server::ServerOptions,
     shutdown::{self, Shutdown},
     systemd,
+    upgrade::{UpgradeOptions, Upgrades, server_identity},
 };
 
 /// The agent's subdirectory of the data directory.
@@ -38,8 +39,6 @@ pub const PID_FILE: &str = "agent/agent.lock";
 pub const RUNTIME_PID_FILE: &str = "agent/runtime/runtime.pid";
 /// The start of the line on stdout that reports a completed start-up.
 pub const READY_MESSAGE: &str = "Coracle is up";
-/// How long start-up waits for the kubelet to correct the status of existing Pods.
-const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
 
 /// Arguments of `coracle up`.
 #[derive(Debug, Args)]
@@ -48,6 +47,8 @@ pub struct Up {
     pub(crate) server: ServerOptions,
     #[command(flatten)]
     pub(crate) agent: AgentOptions,
+    #[command(flatten)]
+    upgrades: UpgradeOptions,
     #[command(flatten)]
     _config: ConfigFile,
 }
@@ -75,6 +76,7 @@ impl Up {
     async fn run_roles(&self, shutdown: Shutdown) -> Result<(), CliError> {
         let reloads = reload::Requests::listen()?;
         // Validate before anything is started.
+        let upgrades = self.upgrades.open(&self.server.data_dir)?;
         let (eviction, _) = self.agent.eviction.read()?;
         self.agent.wasm_pool(&capacity::host_limits())?;
         let external_ips = self.agent.registration()?.external_ips;
@@ -101,10 +103,10 @@ impl Up {
         let (keep_server, server_released) = oneshot::channel::<()>();
         let stop_server = server_released.map(drop).boxed().shared();
 
-        let node = Node { up: self, states, addresses, shutdown, progress };
+        let node = Node { up: self, states, addresses, disk_budget, shutdown, progress };
         let (server, node) = tokio::join!(
             server::run(config, self.server.merge_kubeconfig, state, stop_server),
-            node.run(keep_server, reloads)
+            node.run(keep_server, reloads, upgrades)
         );
         server.and(node)
     }
@@ -127,13 +129,19 @@ struct Node<'a> {
     up: &'a Up,
     states: watch::Receiver<State>,
     addresses: AddressTracker,
+    disk_budget: DiskBudget,
     shutdown: Shutdown,
     progress: Progress,
 }
 
 impl Node<'_> {
     /// Runs until shutdown, or until the server has stopped.
-    async fn run(self, keep_server: oneshot::Sender<()>, mut reloads: reload::Requests) -> Result<(), CliError> {
+    async fn run(
+        self,
+        keep_server: oneshot::Sender<()>,
+        mut reloads: reload::Requests,
+        upgrades: Upgrades,
+    ) -> Result<(), CliError> {
         let started = self.addresses.restart_if_changed_during(self.start()).await;
         let Ok(Ok(Some((agent, name)))) = started else {
             self.progress.done();
@@ -141,9 +149,12 @@ impl Node<'_> {
         };
         self.addresses.save();
 
-        let announce = async {
-            self.announce(&agent, &name).await;
-            std::future::pending().await
+        let announce_and_upgrade = async {
+            let Some(serving) = wait_until_serving(self.states.clone()).await else {
+                return std::future::pending().await;
+            };
+            self.announce(&serving, &agent, &name).await;
+            upgrades.run(server_identity(&serving.api, &serving.kubeconfig, Some(&name)), self.disk_budget).await
         };
         let failed = tokio::select! {
             biased;
@@ -156,16 +167,15 @@ impl Node<'_> {
                 agent.stop().await;
                 return result;
             }
-            () = reloads.next() => {
+            reason = reloads.next(announce_and_upgrade) => {
                 self.resign().await;
                 let stop = async {
                     agent.detach().await;
                     drop(keep_server);
                     server_stopped(self.states.clone()).await;
                 };
-                return reload::after(stop, self.shutdown.clone()).await;
+                return reload::after(reason, stop, self.shutdown.clone()).await;
             }
-            never = announce => never,
         };
 
         self.progress.done();
@@ -251,15 +261,10 @@ impl Node<'_> {
         Ok(Some(config))
     }
 
-    /// Reports that start-up is complete, once the API is ready.
-    async fn announce(&self, agent: &Agent, name: &str) {
-        let Some(serving) = wait_until_serving(self.states.clone()).await else { return };
+    /// Reports that start-up is complete.
+    async fn announce(&self, serving: &Serving, agent: &Agent, name: &str) {
         serving.api.set_local_node(name);
-
-        // The store still has the Pod statuses from before the cluster stopped.
-        if tokio::time::timeout(STATUS_TIMEOUT, agent.readiness_reported()).await.is_err() {
-            tracing::warn!("the status of some Pods is not up to date yet");
-        }
+        wait_for_pod_statuses(agent).await;
 
         self.progress.done();
         print_line(&summary(&serving.url, &serving.kubeconfig));

@@ -40,7 +40,7 @@ impl Addresses {
             name: config.name.clone(),
             peer_address: self.advertised.clone(),
             api_address: self.advertised.clone(),
-            ..raft::Server::default()
+            level: config.feature_level_max.map_or(raft::LEVEL, |max| max.min(raft::LEVEL)),
         }
     }
 }

@@ -1,0 +1,245 @@
+//! The binaries that upgrades have installed on a host, and the choice between them.
+//!
+//! ```text
+//! DATA-DIR/upgrade/state.json        the choice; replaced atomically, so every step survives a power cut
+//! DATA-DIR/upgrade/SHA256/coracle    the binary from the package with this checksum
+//! DATA-DIR/upgrade/SHA256/package    that package, during its download
+//! DATA-DIR/upgrade/problem           why the running trial has not passed yet
+//! ```
+//!
+//! The packaged binary reads the state that any later release has written. New fields must be optional, and it drops them.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use fs_utils::files;
+use semver::Version;
+use serde::{Deserialize, Serialize};
+
+use crate::{Outcome, Progress};
+
+const STATE_FILE: &str = "state.json";
+const PROBLEM_FILE: &str = "problem";
+/// A trial that a power cut or a stop has interrupted starts again, unless the new binary seems to be the cause.
+const TRIAL_STARTS_MAX: u32 = 3;
+
+/// The directory of one process's upgrades.
+#[derive(Debug, Clone)]
+pub struct Slots {
+    dir: PathBuf,
+}
+
+/// The content of `state.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct State {
+    /// The packaged binary, as it was at the last start.
+    launcher: Option<FileVersion>,
+    /// The binary that has passed its trial. `None` stands for the packaged one.
+    pub current: Option<Installed>,
+    /// The binary that the next start tries.
+    pub trial: Option<Trial>,
+    /// The result of the latest rollout that has ended on this host.
+    pub last: Option<Progress>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct FileVersion {
+    bytes: u64,
+    modified: i64,
+}
+
+/// A binary in [`Slots`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Installed {
+    /// The checksum of its package.
+    pub sha256: String,
+    /// Its version.
+    pub version: Version,
+}
+
+/// A run of a new binary that is undone unless the host becomes healthy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Trial {
+    /// The ID of the rollout.
+    pub id: String,
+    /// The new binary.
+    pub binary: Installed,
+    /// How often it has been started.
+    pub starts: u32,
+    /// The time in which it must pass.
+    pub timeout_seconds: u64,
+    /// The time for which the host must stay healthy.
+    pub min_ready_seconds: u64,
+    /// The [`raft::LEVEL`] of the previous binary. A server advertises no more during the trial, so no new format is written.
+    pub feature_level: u32,
+    /// The UIDs of the Pods that were Ready before.
+    pub ready_pods: BTreeSet<String>,
+}
+
+impl Slots {
+    /// The name of the directory in the data directory.
+    pub const DIR: &str = "upgrade";
+
+    /// Does not access the disk.
+    pub fn new(data_dir: &Path) -> Self {
+        Self { dir: data_dir.join(Self::DIR) }
+    }
+
+    /// Returns the directory, whether or not it exists.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns whether remote upgrades have ever been enabled.
+    pub fn has_state(&self) -> bool {
+        self.dir.join(STATE_FILE).exists()
+    }
+
+    /// Returns the path of a binary, whether or not it exists.
+    pub fn binary(&self, installed: &Installed) -> PathBuf {
+        self.dir.join(&installed.sha256).join("coracle")
+    }
+
+    /// Returns the default state if there is no file.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or malformed.
+    pub fn load(&self) -> io::Result<State> {
+        match fs::read(self.dir.join(STATE_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(State::default()),
+            read => Ok(serde_json::from_slice(&read?)?),
+        }
+    }
+
+    /// Replaces the state durably.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, which leaves the previous state.
+    pub fn save(&self, state: &State) -> io::Result<()> {
+        files::create_private_dir(&self.dir)?;
+        files::write_private(&self.dir.join(STATE_FILE), &serde_json::to_vec(state)?)
+    }
+
+    /// Leaves a reason for the launcher to report if the trial times out.
+    pub fn set_problem(&self, problem: &str) {
+        // Without the file, the report only has less detail.
+        let _ = fs::write(self.dir.join(PROBLEM_FILE), problem);
+    }
+
+    /// Returns the last argument of [`Self::set_problem`].
+    pub fn problem(&self) -> Option<String> {
+        fs::read_to_string(self.dir.join(PROBLEM_FILE)).ok()
+    }
+
+    /// Deletes all binaries and downloads except `keep`, as far as possible.
+    pub(crate) fn prune(&self, keep: &[Option<&Installed>]) {
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
+            if !keep.iter().flatten().any(|installed| entry.file_name() == *installed.sha256) {
+                // This fails for the two files.
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
+    }
+}
+
+impl State {
+    /// Records the packaged binary, which has `metadata` and `version`. If the host's package has changed since the last start, it
+    /// takes over, unless it is older than the current binary: it might not read the data.
+    pub fn observe_launcher(&mut self, metadata: &fs::Metadata, version: &Version) {
+        let launcher = FileVersion { bytes: metadata.len(), modified: metadata.mtime() };
+        let has_changed = self.launcher.replace(launcher).is_some_and(|previous| previous != launcher);
+        if has_changed && self.current.as_ref().is_none_or(|current| current.version <= *version) {
+            self.current = None;
+            self.end_trial(Outcome::Failed("the host's package was replaced during the upgrade".to_owned()));
+        }
+    }
+
+    /// Counts a start of the trial, and returns it unless it has had too many.
+    pub fn start_trial(&mut self) -> Option<Trial> {
+        let trial = self.trial.as_mut()?;
+        trial.starts = trial.starts.saturating_add(1);
+        if trial.starts > TRIAL_STARTS_MAX {
+            self.end_trial(Outcome::Failed(format!("the trial was interrupted {TRIAL_STARTS_MAX} times")));
+        }
+        self.trial.clone()
+    }
+
+    /// Ends the trial, if there is one. Its binary becomes the current one if it has passed.
+    pub fn end_trial(&mut self, outcome: Outcome) {
+        let Some(Trial { id, binary, .. }) = self.trial.take() else { return };
+        if outcome == Outcome::Upgraded {
+            self.current = Some(binary);
+        }
+        self.last = Some(Progress { id, outcome });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs 1.1.0, and has started a trial of 1.2.0 once.
+    fn sample() -> State {
+        serde_json::from_str(include_str!("../testdata/state-1.json")).expect("the first format is read")
+    }
+
+    fn version(state: &State) -> Option<String> {
+        state.current.as_ref().map(|current| current.version.to_string())
+    }
+
+    #[test]
+    fn only_a_passed_trial_changes_the_binary() {
+        for (outcome, expected) in [(Outcome::Upgraded, "1.2.0"), (Outcome::Failed(String::new()), "1.1.0")] {
+            let mut state = sample();
+            state.end_trial(outcome.clone());
+
+            assert_eq!(version(&state).as_deref(), Some(expected));
+            assert_eq!((state.trial, state.last), (None, Some(Progress { id: "r2".to_owned(), outcome })));
+        }
+    }
+
+    #[test]
+    fn trial_that_is_always_interrupted_fails() {
+        let mut state = sample();
+
+        assert_eq!([(); 3].map(|()| state.start_trial().is_some()), [true, true, false]);
+        assert!(matches!(&state.last, Some(Progress { id, outcome: Outcome::Failed(_) }) if id == "r2"));
+        assert_eq!(version(&state).as_deref(), Some("1.1.0"));
+    }
+
+    #[test]
+    fn changed_package_takes_over_unless_it_is_older() {
+        let package = tempfile::tempfile().and_then(|file| file.metadata()).expect("create file");
+
+        let mut state = sample();
+        state.observe_launcher(&package, &Version::new(1, 0, 5));
+        assert_eq!(version(&state).as_deref(), Some("1.1.0"));
+        // An unchanged package never takes over, which allows a downgrade.
+        state.observe_launcher(&package, &Version::new(2, 0, 0));
+        assert!(state.current.is_some() && state.trial.is_some());
+
+        let mut state = sample();
+        state.observe_launcher(&package, &Version::new(1, 1, 0));
+        assert_eq!((state.current, state.trial), (None, None));
+    }
+
+    #[test]
+    fn pruning_keeps_the_state_and_the_named_binaries() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let slots = Slots::new(dir.path());
+        let state = sample();
+        slots.save(&state).expect("save state");
+        let binaries = [state.current.clone(), state.trial.clone().map(|trial| trial.binary)].map(Option::unwrap);
+        binaries.iter().for_each(|binary| fs::create_dir_all(slots.binary(binary)).expect("create binary"));
+
+        slots.prune(&[state.current.as_ref()]);
+
+        assert_eq!(binaries.map(|binary| slots.binary(&binary).exists()), [true, false]);
+        assert_eq!(slots.load().expect("load state"), state);
+    }
+}

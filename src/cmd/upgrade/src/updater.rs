@@ -1,0 +1,260 @@
+//! A host's side of a rollout: it keeps its report published, and prepares a trial when it has its turn.
+
+use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};
+
+use api_client::{ObjectKey, Reflector};
+use component_base::{Backoff, errors::error_chain};
+use fs_utils::disk_budget::DiskBudget;
+use futures::future::{BoxFuture, OptionFuture};
+use k8s_openapi::api::core::v1::Node;
+use kube::{Api, Client};
+use signature::PublicKeys;
+
+use crate::{
+    HostId, Installed, Outcome, Progress, ReleaseError, Report, Rollout, Slots, Spec, State, Trial,
+    download::{self, DownloadError},
+    health,
+    rollout::named,
+    running_version,
+};
+
+const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+
+/// The error of a callback.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A host as the cluster sees it.
+pub struct Identity {
+    /// Identifies it in the rollout.
+    pub id: HostId,
+    /// The Node that runs in this process.
+    pub node: Option<String>,
+    /// A server's own API, or an agent's connection to the servers.
+    pub client: Client,
+    /// Opens a further connection that reaches the cluster's registry.
+    pub connect: Box<dyn Fn() -> Result<Client, BoxError> + Send + Sync>,
+}
+
+/// Upgrades this host when it has its turn.
+pub struct Updater {
+    /// This host.
+    pub identity: Identity,
+    /// The keys of which one must have signed a release.
+    pub keys: PublicKeys,
+    /// The installed binaries.
+    pub slots: Slots,
+    /// The free space that a download must leave.
+    pub disk_budget: DiskBudget,
+    /// Checks that a new binary runs and accepts this process's options, and that the current one still does.
+    pub preflight: fn(PathBuf) -> BoxFuture<'static, Result<(), BoxError>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum UpdateError {
+    #[error(transparent)]
+    Release(#[from] ReleaseError),
+    #[error("the release has no package for {ARCHITECTURE}")]
+    NoPackage,
+    #[error("failed to connect to the cluster's registry: {0}")]
+    Connect(BoxError),
+    #[error(transparent)]
+    Download(#[from] DownloadError),
+    #[error(transparent)]
+    Preflight(BoxError),
+    #[error("failed to record the upgrade: {0}")]
+    Save(io::Error),
+}
+
+impl Updater {
+    /// Returns once a trial is recorded. The process must then reload, which lets the launcher run it.
+    pub async fn run(&self) {
+        let mut state = self.load_state();
+        let mut view = View::new(&self.identity);
+        loop {
+            let spec = self.wait_for_turn(&mut view, &state).await;
+            let outcome = match self.upgrade(&mut view, &state, &spec).await {
+                Ok(Attempt::Staged) => return,
+                Ok(Attempt::TurnLost) => continue,
+                Ok(Attempt::Unchanged) => Outcome::Upgraded,
+                Err(error) => {
+                    let reason = error_chain(&error);
+                    tracing::error!(reason, "failed to upgrade");
+                    Outcome::Failed(reason)
+                }
+            };
+
+            state.last = Some(Progress { id: spec.id, outcome });
+            self.settle(&state);
+        }
+    }
+
+    fn load_state(&self) -> State {
+        let mut state = self.slots.load().unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read the state of upgrades");
+            State::default()
+        });
+        // Otherwise the launcher would have ended the trial before it started this binary.
+        state.end_trial(Outcome::Failed("the trial could not be started or recorded; is the disk full?".to_owned()));
+        self.settle(&state);
+        state
+    }
+
+    /// Records a state without a trial. The report does not depend on the disk, so that a full one is reported too.
+    fn settle(&self, state: &State) {
+        self.slots.prune(&[state.current.as_ref()]);
+        if let Err(error) = self.slots.save(state) {
+            tracing::warn!(%error, "failed to save the state of upgrades");
+        }
+    }
+
+    async fn wait_for_turn(&self, view: &mut View, state: &State) -> Spec {
+        let report = self.report(state.last.clone());
+        loop {
+            if view.report(&self.identity.id) != Some(&report) {
+                publish(&self.identity, Some(&report)).await;
+            }
+
+            let is_new = |spec: &&Spec| state.last.as_ref().is_none_or(|last| last.id != spec.id);
+            if let Some(spec) = view.turn_of(&self.identity.id).filter(is_new) {
+                return spec.clone();
+            }
+            view.changed().await;
+        }
+    }
+
+    async fn upgrade(&self, view: &mut View, state: &State, spec: &Spec) -> Result<Attempt, UpdateError> {
+        let Identity { id, node, client, .. } = &self.identity;
+        spec.release.verify(&self.keys)?;
+        let package = spec.release.package_for(ARCHITECTURE).ok_or(UpdateError::NoPackage)?;
+        let binary = Installed { sha256: package.sha256, version: package.version };
+        if state.current.as_ref() == Some(&binary) {
+            return Ok(Attempt::Unchanged);
+        }
+
+        self.slots.prune(&[state.current.as_ref(), Some(&binary)]);
+        let turn_lost = async {
+            while view.turn_of(id) == Some(spec) {
+                view.changed().await;
+            }
+        };
+        tokio::select! {
+            prepared = self.prepare(&binary) => prepared?,
+            () = turn_lost => return Ok(Attempt::TurnLost),
+        }
+
+        let ready_pods = match node {
+            Some(node) => retry(|| health::ready_pods(client, node)).await,
+            None => Default::default(),
+        };
+        // The controller does not end the turn of a host that has reported this, so it has to be checked only once more.
+        let upgrading = Progress { id: spec.id.clone(), outcome: Outcome::Upgrading };
+        publish(&self.identity, Some(&self.report(Some(upgrading)))).await;
+        if retry(|| Rollout::get(client)).await.turn_of(id) != Some(spec) {
+            *view = View::new(&self.identity);
+            return Ok(Attempt::TurnLost);
+        }
+
+        tracing::warn!(version = %binary.version, "upgrading");
+        let mut state = state.clone();
+        state.trial = Some(Trial {
+            id: spec.id.clone(),
+            binary,
+            starts: 0,
+            timeout_seconds: spec.timeout_seconds,
+            min_ready_seconds: spec.min_ready_seconds,
+            feature_level: raft::LEVEL,
+            ready_pods,
+        });
+        self.slots.save(&state).map_err(UpdateError::Save)?;
+        Ok(Attempt::Staged)
+    }
+
+    async fn prepare(&self, binary: &Installed) -> Result<(), UpdateError> {
+        let path = self.slots.binary(binary);
+        let client = (self.identity.connect)().map_err(UpdateError::Connect)?;
+        download::install(&client, &binary.sha256, &path, self.disk_budget).await?;
+        (self.preflight)(path).await.map_err(UpdateError::Preflight)
+    }
+
+    fn report(&self, progress: Option<Progress>) -> Report {
+        Report {
+            version: running_version(),
+            architecture: ARCHITECTURE.to_owned(),
+            keys: self.keys.to_pem(),
+            node: self.identity.node.clone(),
+            progress,
+        }
+    }
+}
+
+enum Attempt {
+    Staged,
+    /// The host runs the binary already.
+    Unchanged,
+    TurnLost,
+}
+
+/// Removes the report of a host that has disabled remote upgrades, so that no rollout waits for it.
+pub async fn withdraw(identity: &Identity) {
+    publish(identity, None).await;
+}
+
+async fn publish(identity: &Identity, report: Option<&Report>) {
+    retry(|| Report::write(&identity.client, &identity.id, report)).await;
+}
+
+async fn retry<T, F: Future<Output = kube::Result<T>>>(request: impl Fn() -> F) -> T {
+    let mut backoff = RETRY_BACKOFF;
+    loop {
+        match request().await {
+            Ok(response) => return response,
+            Err(error) => tracing::debug!(%error, "a request for the upgrade failed; retrying"),
+        }
+        backoff.wait().await;
+    }
+}
+
+/// The objects that a host watches. Both stores have at most one entry.
+struct View {
+    rollouts: Reflector<Rollout>,
+    rollout: BTreeMap<ObjectKey, Rollout>,
+    /// For an agent, whose report is on its Node.
+    reports: Option<Reflector<Report>>,
+    report: BTreeMap<ObjectKey, Report>,
+}
+
+impl View {
+    fn new(Identity { id, client, .. }: &Identity) -> Self {
+        let reports = match id {
+            HostId::Server(_) => None,
+            HostId::Agent(name) => {
+                Some(Reflector::new(Api::<Node>::all(client.clone()), named(name), |node| Report::of(&node)))
+            }
+        };
+        Self { rollouts: Rollout::watch(client), rollout: BTreeMap::new(), reports, report: BTreeMap::new() }
+    }
+
+    async fn changed(&mut self) {
+        loop {
+            let has_changed = tokio::select! {
+                Some(delta) = self.rollouts.next() => delta.apply_to(&mut self.rollout),
+                Some(Some(delta)) = OptionFuture::from(self.reports.as_mut().map(Reflector::next)) => delta.apply_to(&mut self.report),
+            };
+            if has_changed {
+                return;
+            }
+        }
+    }
+
+    fn turn_of(&self, host: &HostId) -> Option<&Spec> {
+        self.rollout.values().next()?.turn_of(host)
+    }
+
+    fn report(&self, host: &HostId) -> Option<&Report> {
+        match host {
+            HostId::Server(id) => self.rollout.values().next()?.servers.get(id),
+            HostId::Agent(_) => self.report.values().next(),
+        }
+    }
+}

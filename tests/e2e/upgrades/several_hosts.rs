@@ -1,0 +1,109 @@
+//! Rollouts over servers and agents.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+};
+
+use super::{release, running_release, start, under_traffic, upgrade, wait_for_status};
+use crate::network::lab::{Lab, has_condition, items};
+
+#[test]
+fn three_servers_and_two_agents_upgrade_without_a_failed_request_or_a_lost_write() {
+    let Some(lab) = start(3, 2) else { return };
+    let crashing = release(&lab, "90.0.0", "release", "[ $step != trial ] || exit 3");
+    let good = release(&lab, "91.0.0", "release", "");
+
+    let is_done = AtomicBool::new(false);
+    let write = || {
+        let names = (0..).map(|number| format!("write-{number:05}")).take_while(|_| !is_done.load(Ordering::Relaxed));
+        let create = |name: String| {
+            lab.kubectl(&["create", "configmap", &name, "--namespace=kube-node-lease"]);
+            name
+        };
+        Vec::from_iter(names.map(create))
+    };
+    let (stopped, completed, written) = under_traffic(&lab, 5, || {
+        thread::scope(|scope| {
+            let writer = scope.spawn(write);
+            let stopped = upgrade(&lab, &crashing, &[]);
+            let completed = upgrade(&lab, &good, &[]);
+            is_done.store(true, Ordering::Relaxed);
+            (stopped, completed, writer.join().expect("no write fails"))
+        })
+    });
+
+    let stopped = stopped.expect_err("the release crashes");
+    assert_eq!(stopped.matches(": failed: ").count(), 1, "{stopped}");
+    let completed = completed.unwrap_or_else(|output| panic!("{output}{}", lab.last_logs()));
+    assert!(
+        completed.find("n4: upgrading")
+            > ["n1", "n2", "n3"].map(|name| completed.find(&format!("{name}: upgraded"))).into_iter().max().flatten()
+    );
+    (0..5).for_each(|node| assert_eq!(running_release(&lab, node).as_deref(), Some("91.0.0")));
+
+    let stored = lab.get(&["configmaps", "--namespace=kube-node-lease"]);
+    let stored = items(&stored).iter().filter_map(|map| map["metadata"]["name"].as_str());
+    assert_eq!(Vec::from_iter(stored.filter(|name| name.starts_with("write-"))), written);
+}
+
+#[test]
+fn power_cut_at_each_step_ends_with_the_upgrade() {
+    let Some(mut lab) = start(1, 1) else { return };
+    // The launcher is the parent in the first two steps, and the same process in the last.
+    for (number, (step, process)) in
+        [("preflight", "$PPID"), ("trial", "$PPID"), ("start", "$$")].into_iter().enumerate()
+    {
+        let version = format!("9{number}.0.0");
+        let hook =
+            format!(r#"if [ $step = {step} ] && mkdir "$0.cut" 2>/dev/null; then kill -KILL {process}; exit 1; fi"#);
+        upgrade(&lab, &release(&lab, &version, "release", &hook), &["--detach"]).expect("request upgrade");
+
+        for node in 0..2 {
+            lab.wait_for_exit(node);
+            lab.power_off(node);
+            lab.start_node(node);
+        }
+
+        wait_for_status(&lab, &format!("Upgrade to {version}: Complete"));
+        (0..2).for_each(|node| assert_eq!(running_release(&lab, node), Some(version.clone()), "{step}"));
+        wait_until_healthy(&lab);
+    }
+}
+
+#[test]
+fn agent_goes_back_without_the_cluster_and_an_offline_one_upgrades_later() {
+    let Some(mut lab) = start(1, 1) else { return };
+
+    // This release cuts the agent off, and the test reconnects it only once it has gone back.
+    let hook = r#"[ "$1.$step" != agent.trial ] || ip route add blackhole 192.168.10.1"#;
+    upgrade(&lab, &release(&lab, "90.0.0", "release", hook), &["--detach", "--timeout=30s"]).expect("request upgrade");
+    wait_for_status(&lab, "upgrading n2");
+    lab.poll(|| {
+        let log = std::fs::read_to_string(lab.log_path(1)).expect("read log");
+        if log.contains("going back from version 90.0.0") { Ok(()) } else { Err("the trial continues".to_owned()) }
+    });
+    lab.node(1).sh("ip route delete blackhole 192.168.10.1");
+    wait_for_status(&lab, "Failed: n2 failed: the new binary was not healthy within 30 s");
+    assert_eq!(running_release(&lab, 1), None);
+
+    lab.power_off(1);
+    lab.wait_for("condition=Ready=Unknown", "node/n2");
+    let output = upgrade(&lab, &release(&lab, "91.0.0", "release", ""), &[]).expect("upgrade the server");
+    assert!(output.ends_with("waiting for n2 (offline)\n"), "{output}");
+
+    lab.start_node(1);
+    wait_for_status(&lab, "Upgrade to 91.0.0: Complete");
+    assert_eq!(running_release(&lab, 1).as_deref(), Some("91.0.0"));
+}
+
+fn wait_until_healthy(lab: &Lab) {
+    lab.poll(|| {
+        let objects = lab.get(&["nodes,pods"]);
+        if items(&objects).iter().all(|object| has_condition(object, "Ready")) {
+            Ok(())
+        } else {
+            Err(objects.to_string())
+        }
+    });
+}
