@@ -1,4 +1,4 @@
-//! The system-wide installation: its systemd units, and the files of the Debian package or the install script.
+//! The system-wide installation: its systemd units, and the files of the Debian package, the RPM or the install script.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +16,9 @@ use crate::config::{self, Role};
 pub const STATE_DIR: &str = "/var/lib/coracle";
 const CONFIG_DIR: &str = "/etc/coracle";
 /// Exists while the Debian package is installed or has configuration left.
-const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/coracle.list";
+const DEB_FILE_LIST: &str = "/var/lib/dpkg/info/coracle.list";
+/// Only the RPM has this directory. Querying rpm instead would create its database on hosts that have none.
+const RPM_LICENSE_DIR: &str = "/usr/share/licenses/coracle";
 /// The install script's prefix.
 const PREFIX: &str = "/usr/local";
 /// Has `files`, which lists the installed files relative to [`PREFIX`].
@@ -61,7 +63,8 @@ pub fn removal_steps() -> Result<Vec<Step>, UninstallError> {
     steps.extend([CONFIG_DIR, STATE_DIR].into_iter().filter_map(if_exists).map(Step::DeleteEmptyDir));
 
     // The binary is deleted last, so that a failed run can be repeated.
-    steps.extend(if_exists(PACKAGE_FILE_LIST).map(|_| Step::PurgePackage));
+    steps.extend(if_exists(DEB_FILE_LIST).map(|_| Step::PurgeDeb));
+    steps.extend(if_exists(RPM_LICENSE_DIR).map(|_| Step::EraseRpm));
     let list = Path::new(SHARE_DIR).join("files");
     match fs::read_to_string(&list) {
         Ok(text) => {

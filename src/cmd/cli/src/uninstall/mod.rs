@@ -69,7 +69,7 @@ pub enum UninstallError {
     /// A process has locked the data directory after the previous one was stopped.
     #[error("{0} is locked again; stop the supervisor that restarts Coracle, then repeat this command")]
     Restarted(PathBuf),
-    /// `systemctl` or `dpkg` failed.
+    /// `systemctl`, `dpkg` or `rpm` failed.
     #[error("failed to run `{command}`: {reason}")]
     Command { command: String, reason: String },
     /// An operation on a file, a mount or a process failed.

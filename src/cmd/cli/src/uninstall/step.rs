@@ -41,7 +41,9 @@ pub enum Step {
     /// Deletes Coracle's files in a data directory.
     Delete { dir: DataDir, volumes: bool },
     /// Purges the Debian package.
-    PurgePackage,
+    PurgeDeb,
+    /// Erases the RPM.
+    EraseRpm,
     /// Deletes the installed files that `list` names, and then `list`.
     DeleteListed { list: PathBuf, files: Vec<PathBuf> },
     /// Deletes a file.
@@ -81,7 +83,8 @@ impl Step {
             Self::Delete { dir, volumes } => {
                 return Ok(dir.deletion(*volumes)?.iter().map(Action::to_string).collect());
             }
-            Self::PurgePackage => "Purge the Debian package coracle".to_owned(),
+            Self::PurgeDeb => "Purge the Debian package coracle".to_owned(),
+            Self::EraseRpm => "Erase the RPM coracle".to_owned(),
             Self::DeleteListed { list, files } => {
                 format!("Delete the {} files listed in {}", files.len(), list.display())
             }
@@ -124,7 +127,8 @@ impl Step {
                 kubelet::remove_external_logs(root).map_err(io_error("delete the Pod logs of", root))
             }
             Self::Delete { dir, volumes } => dir.delete(*volumes),
-            Self::PurgePackage => run_command("dpkg", &["--purge", "coracle"]),
+            Self::PurgeDeb => run_command("dpkg", &["--purge", "coracle"]),
+            Self::EraseRpm => run_command("rpm", &["--erase", "coracle"]),
             Self::DeleteListed { list, files } => files.iter().chain([list]).try_for_each(|file| delete_file(file)),
             Self::DeleteFile(path) => delete_file(path),
             Self::DeleteEmptyDir(path) => deletion::delete_if_empty(path),
