@@ -2,7 +2,9 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use crate::{cgroup::CgroupError, connection::CallError, spec::SpecError, validation::UnsupportedField};
+use crate::{
+    cgroup::CgroupError, connection::CallError, kernel::MissingSyscall, spec::SpecError, validation::UnsupportedField,
+};
 
 /// A failed operation on a Linux container or Pod.
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +78,9 @@ pub enum HostError {
     /// The runtime runs as this unprivileged UID.
     #[error("the runtime runs as user {0}, but root is required")]
     NotRoot(u32),
+    /// The kernel is too old.
+    #[error(transparent)]
+    Kernel(#[from] MissingSyscall),
     /// Cgroups are missing or cannot be configured.
     #[error(transparent)]
     Cgroup(#[from] CgroupError),

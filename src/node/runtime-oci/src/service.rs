@@ -18,6 +18,7 @@ use crate::{
     cgroup::{Cgroup, pod::PodCgroups},
     error::{HostError, LinuxError, syscall_error},
     executable::Executable,
+    kernel,
     pod::Pod,
     pod_files,
     shim_spawner::ShimSpawner,
@@ -160,6 +161,7 @@ impl Host {
         if !user.is_root() {
             return Err(HostError::NotRoot(user.as_raw()));
         }
+        kernel::check_syscalls()?;
 
         let cgroup = runtime_cgroup(&config.root)?;
         cgroup.create()?;

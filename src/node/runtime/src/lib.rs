@@ -42,8 +42,8 @@ pub use cni::plugins::Plugins;
 pub use handover::take_over;
 pub use pods::{NetworkConfig, TeardownError, mount_dirs, stored_blocks, teardown};
 pub use runtime_oci::{
-    CgroupError, ShimError, cdi::SPEC_DIRS as CDI_SPEC_DIRS, cgroup_in_use, check_cgroups,
-    run_zygote as run_shim_zygote,
+    CgroupError, ShimError, cdi::SPEC_DIRS as CDI_SPEC_DIRS, cgroup_in_use, check_cgroups, check_syscalls,
+    missing_kernel_options, run_zygote as run_shim_zygote,
 };
 pub use runtime_wasm::{
     HostLimits, LoadError, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, check_exports, check_types,

@@ -14,9 +14,8 @@ use super::{
 };
 use crate::{agent::AgentOptions, capacity};
 
-/// The requirements in `docs/start/install.md`: the version, its purpose, and the severity of an older kernel.
-const KERNELS: [([u32; 2], &str, Status); 2] =
-    [([5, 10], "Coracle", Status::Fail), ([5, 12], "Linux containers", Status::Warn)];
+/// The requirement in `docs/start/install.md`.
+const KERNEL_MIN: [u32; 2] = [5, 10];
 /// An idle node and the default eviction threshold take most of this.
 const MEMORY_MIN: u64 = 256 << 20;
 const OPEN_FILES_MIN: u64 = 8192;
@@ -30,6 +29,7 @@ pub fn check(installation: &Installation, now: Timestamp, report: &mut Report) {
     let Some(node) = &installation.node else { return };
     check_capacity(node, report);
     if installation.runs_linux_containers() {
+        check_containers(report);
         check_cgroups(report);
         check_overlayfs(release.trim(), report);
     } else if node.container_runtime_endpoint.is_none() {
@@ -43,12 +43,13 @@ fn check_kernel(release: &str, report: &mut Report) {
         return report.skip("kernel", format!("failed to parse the kernel version {release:?}"));
     };
 
-    match KERNELS.into_iter().find(|(required, ..)| [major, minor] < *required) {
-        Some(([major, minor], purpose, status)) => report
-            .add("kernel", status, format!("Linux {release} is too old for {purpose}"))
-            .fix(format!("upgrade to Linux {major}.{minor} or later")),
-        None => report.ok("kernel", format!("Linux {release}")),
+    if [major, minor] < KERNEL_MIN {
+        let [major, minor] = KERNEL_MIN;
+        report
+            .add("kernel", Status::Fail, format!("Linux {release} is too old for Coracle"))
+            .fix(format!("upgrade to Linux {major}.{minor} or later"));
     }
+    report.otherwise_ok("kernel", format!("Linux {release}"));
 }
 
 fn check_clock(now: Timestamp, is_synchronized: Option<bool>, report: &mut Report) {
@@ -114,6 +115,22 @@ fn check_capacity(node: &AgentOptions, report: &mut Report) {
     }
 }
 
+fn check_containers(report: &mut Report) {
+    if let Err(error) = runtime::check_syscalls() {
+        report.add_error("containers", Status::Warn, &format_args!("only Wasm containers run, because {error}"));
+    }
+    for option in runtime::missing_kernel_options() {
+        report
+            .add(
+                "containers",
+                Status::Warn,
+                format!("the kernel lacks {}, which {} need", option.feature, option.users),
+            )
+            .fix(format!("use a kernel with {}", option.name));
+    }
+    report.otherwise_ok("containers", "the kernel has the syscalls, namespaces and filters of Linux containers");
+}
+
 fn check_cgroups(report: &mut Report) {
     match runtime::check_cgroups() {
         Ok(()) => report.ok("cgroups", "the memory, cpu and pids controllers are available"),
@@ -153,7 +170,7 @@ mod tests {
             ("6.6.51+rpt-rpi-v8", "ok"),
             ("10.0", "ok"),
             ("5.15.0-1", "ok"),
-            ("5.10.0", "warn"),
+            ("5.10.0", "ok"),
             ("5.4.0", "fail"),
             ("4.19", "fail"),
             ("", "skip"),

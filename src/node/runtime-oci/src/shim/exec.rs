@@ -34,6 +34,7 @@ use super::{
 };
 use crate::{
     cgroup::{Cgroup, CgroupError},
+    kernel::close_range,
     terminal::TERM,
 };
 
@@ -167,7 +168,7 @@ fn confine(spec: &Spec, process: &Process) -> Result<(), ExecError> {
     let groups: Vec<Gid> = user.additional_gids().iter().flatten().map(|group| Gid::from_raw(*group)).collect();
     setgroups(&groups).map_err(failed("set supplementary groups"))?;
     syscalls.set_id(user.uid().into(), user.gid().into()).map_err(failed("set the user"))?;
-    close_on_exec();
+    close_on_exec()?;
     let filter = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
     let no_new_privileges = process.no_new_privileges() == Some(true);
 
@@ -194,8 +195,7 @@ fn confine(spec: &Spec, process: &Process) -> Result<(), ExecError> {
 }
 
 /// Marks all inherited descriptors close-on-exec, so that none leaks into the container.
-fn close_on_exec() {
-    const CLOSE_RANGE_CLOEXEC: u32 = 4;
+fn close_on_exec() -> Result<(), ExecError> {
     // SAFETY: this only sets a flag. No descriptor is closed before exec.
-    unsafe { nix::libc::syscall(nix::libc::SYS_close_range, 3, u32::MAX, CLOSE_RANGE_CLOEXEC) };
+    unsafe { close_range(3, nix::libc::CLOSE_RANGE_CLOEXEC) }.map_err(syscall_failed("mark descriptors close-on-exec"))
 }

@@ -27,7 +27,10 @@ use nix::{
 use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid};
 
 use super::namespaces;
-use crate::message::{PID_NAMESPACE_LINK, Settings};
+use crate::{
+    kernel::close_range,
+    message::{PID_NAMESPACE_LINK, Settings},
+};
 
 /// The mount point for the empty root. `/proc` exists on every host and is accessible to every user.
 const EMPTY_ROOT: &str = "/proc";
@@ -151,7 +154,7 @@ fn isolate(ready: &io::PipeWriter) -> io::Result<()> {
 
     // SAFETY: no inherited descriptor is used again, except descriptor 0, which is closed last.
     unsafe {
-        libc::syscall(libc::SYS_close_range, 1, u32::MAX, 0);
+        close_range(1, 0)?;
         let written = libc::write(0, [0u8].as_ptr().cast(), 1);
         libc::close(0);
         if written == 1 { Ok(()) } else { Err(io::ErrorKind::BrokenPipe.into()) }

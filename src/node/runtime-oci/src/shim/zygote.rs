@@ -9,7 +9,6 @@ use std::{fs::File, io, os::fd::AsFd};
 use component_base::SharedClock;
 use net_utils::seqpacket::{self, PACKET_BYTES_MAX};
 use nix::{
-    libc,
     sys::{
         prctl,
         signal::{SigHandler, Signal, signal},
@@ -18,7 +17,10 @@ use nix::{
 };
 
 use super::{ShimError, failed, run_shim};
-use crate::message::{Settings, decode};
+use crate::{
+    kernel::close_range,
+    message::{Settings, decode},
+};
 
 /// Runs the zygote: forks a shim for each request on stdin, a socket, until the runtime closes it. In a forked child,
 /// this runs the shim and returns when it shuts down. The process must be single-threaded.
@@ -26,7 +28,7 @@ use crate::message::{Settings, decode};
 /// # Errors
 /// Fails if an essential syscall fails.
 pub fn run(clock: SharedClock) -> Result<(), ShimError> {
-    close_inherited_fds();
+    close_inherited_fds()?;
     let runtime =
         rustix::io::fcntl_dupfd_cloexec(io::stdin().as_fd(), 3).map_err(failed("duplicate the runtime socket"))?;
     let dev_null = File::open("/dev/null").map_err(failed("open /dev/null"))?;
@@ -61,9 +63,9 @@ pub fn run(clock: SharedClock) -> Result<(), ShimError> {
 }
 
 /// Closes descriptors that the parent may have leaked.
-fn close_inherited_fds() {
+fn close_inherited_fds() -> Result<(), ShimError> {
     // SAFETY: this process has not opened any descriptor yet.
-    unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0) };
+    unsafe { close_range(3, 0) }.map_err(failed("close inherited descriptors"))
 }
 
 fn set_sigchld(action: SigHandler) -> Result<(), ShimError> {
