@@ -16,6 +16,12 @@ pub enum NetworkError {
     /// An nftables or conntrack operation failed.
     #[error(transparent)]
     Nftables(#[from] nftables::Error),
+    /// The kernel lacks a feature that the Pod links of the userspace datapath use.
+    #[error(
+        "a Linux Pod without hostNetwork needs a kernel with CONFIG_NF_TABLES_INET, CONFIG_NFT_NAT and CONFIG_NFT_MASQ: {0}; \
+         `coracle doctor` names the modules to install"
+    )]
+    NoMasquerading(#[source] nftables::Error),
 }
 
 /// Returns a `map_err` closure for a failure to perform `action`.

@@ -61,7 +61,12 @@ pub fn create(name: &str, ip: Ipv4Addr, namespace: &Namespace) -> Result<u32, Ne
     pod_end.header.index = POD_END_INDEX;
     let info = vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(pod_end)))];
     let request = RouteNetlinkMessage::NewLink(end(name, LinkAttribute::LinkInfo(info)));
-    rtnetlink::execute([(request, NLM_F_CREATE | NLM_F_EXCL)]).map_err(failed(format!("create link {name}")))?;
+    rtnetlink::execute([(request, NLM_F_CREATE | NLM_F_EXCL)]).map_err(|error| match error.raw_os_error() {
+        Some(nix::libc::EOPNOTSUPP) => {
+            failed(format!("create link {name}, which needs a kernel with CONFIG_VETH"))(error)
+        }
+        _ => failed(format!("create link {name}"))(error),
+    })?;
 
     disable_ipv6(name);
     let host_end = bring_up(name)?;

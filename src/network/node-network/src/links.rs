@@ -31,7 +31,8 @@ pub fn vxlan_mac(node_ip: Ipv4Addr) -> [u8; 6] {
 pub fn ensure_host_link(connection: &mut Connection, config: &Config, host: &Snapshot) -> Result<bool, Error> {
     let existing = host.link_named(HOST_LINK);
     if existing.is_none() {
-        create(connection, HOST_LINK, vec![LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)])])?;
+        let attributes = vec![LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)])];
+        create(connection, HOST_LINK, "CONFIG_BRIDGE", attributes)?;
     }
     bring_up(connection, HOST_LINK, existing, discovery::mtu(host, config.node_ip, config.network.backend))
 }
@@ -57,7 +58,8 @@ pub fn ensure_vxlan_link(connection: &mut Connection, config: &Config, host: &Sn
         let mut options = vec![InfoVxlan::Id(VXLAN_ID), InfoVxlan::Port(VXLAN_PORT), InfoVxlan::Learning(false)];
         options.extend(source.map(InfoVxlan::Local));
         let info = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(options))];
-        create(connection, VXLAN_LINK, vec![LinkAttribute::Address(mac.into()), LinkAttribute::LinkInfo(info)])?;
+        let attributes = vec![LinkAttribute::Address(mac.into()), LinkAttribute::LinkInfo(info)];
+        create(connection, VXLAN_LINK, "CONFIG_VXLAN", attributes)?;
     }
     bring_up(connection, VXLAN_LINK, existing, discovery::mtu(host, config.node_ip, config.network.backend))
 }
@@ -70,11 +72,15 @@ pub fn delete(connection: &mut Connection, link: &Link) -> Result<(), Error> {
     }
 }
 
-fn create(connection: &mut Connection, name: &str, attributes: Vec<LinkAttribute>) -> Result<(), Error> {
+/// `option` is the kernel's build option for the link's driver.
+fn create(connection: &mut Connection, name: &str, option: &str, attributes: Vec<LinkAttribute>) -> Result<(), Error> {
     let mut message = named(name);
     message.attributes.extend(attributes);
     let created = connection.request([(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)]);
-    created.map(drop).map_err(Error::host(format!("create link {name}")))
+    created.map(drop).map_err(|error| match error.is(Errno::EOPNOTSUPP) {
+        true => Error::host(format!("create link {name}, which needs a kernel with {option}"))(error),
+        false => Error::host(format!("create link {name}"))(error),
+    })
 }
 
 fn bring_up(connection: &mut Connection, name: &str, existing: Option<&Link>, mtu: u32) -> Result<bool, Error> {

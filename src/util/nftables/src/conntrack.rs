@@ -28,6 +28,8 @@ use crate::{
     response::{Extract, Message},
 };
 
+const KERNEL_OPTION: &str = "CONFIG_NF_CT_NETLINK";
+
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_ID: u16 = 12;
@@ -62,7 +64,7 @@ pub struct Tuple {
 /// # Errors
 /// Fails without `CAP_NET_ADMIN` or `CONFIG_NF_CT_NETLINK`.
 pub fn open_tcp_flows() -> Result<Vec<Flow>, Error> {
-    let failed = |source| Error::Rejected { action: "list conntrack entries".into(), source };
+    let failed = |source| Error::from_subsystem("list conntrack entries", KERNEL_OPTION, source);
     let list = ConntrackMessage::Other { message_type: ConntrackMessageType::Get.into(), attributes: Vec::new() };
     let request = NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0), list);
 
@@ -135,8 +137,7 @@ pub fn delete_flows_of_ips(ips: &BTreeSet<IpAddr>) -> Result<usize, Error> {
 
 /// `filter` only shortens the dump, and kernels before 5.8 ignore it. `matches` also receives the protocol number.
 fn delete(family: Family, filter: Vec<DefaultNla>, mut matches: impl FnMut(u8, &Flow) -> bool) -> Result<usize, Error> {
-    let failed =
-        |error: RequestError| Error::Rejected { action: "delete conntrack entries".into(), source: error.source };
+    let failed = |error: RequestError| Error::from_subsystem("delete conntrack entries", KERNEL_OPTION, error.source);
     let mut connection = Connection::open(NETLINK_NETFILTER).map_err(|error| failed(error.into()))?;
     let list = ConntrackMessage::Other { message_type: ConntrackMessageType::Get.into(), attributes: filter };
 

@@ -25,6 +25,28 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the kernel lacks nftables, a chain type or an expression. A table that refers to an undefined chain or set gets the same
+    /// errno.
+    pub fn is_missing_feature(&self) -> bool {
+        match self {
+            Self::Unsupported(_) => true,
+            Self::PermissionDenied => false,
+            Self::Rejected { source, .. } => {
+                matches!(source.raw_os_error().map(Errno::from_raw), Some(Errno::ENOENT | Errno::EOPNOTSUPP))
+            }
+        }
+    }
+
+    /// For a request to another subsystem of nfnetlink, which the kernel has only with `option`.
+    pub(crate) fn from_subsystem(action: &str, option: &str, source: io::Error) -> Self {
+        // nfnetlink's response for a subsystem that does not exist.
+        let action = match source.kind() {
+            io::ErrorKind::InvalidInput => format!("{action}, which needs a kernel with {option}"),
+            _ => action.to_owned(),
+        };
+        Self::Rejected { action, source }
+    }
+
     pub(crate) fn new(action: impl Into<String>, error: RequestError) -> Self {
         // A kernel without the subsystem or the family rejects the first requests, which are valid on every other kernel.
         let is_basic = error.index.is_none_or(|index| index <= 1);

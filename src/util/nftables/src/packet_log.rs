@@ -27,7 +27,8 @@ impl PacketLog {
     /// # Errors
     /// Fails without `CAP_NET_ADMIN` or `CONFIG_NETFILTER_NETLINK_LOG`, or if another socket has the group.
     pub fn open(group: u16) -> Result<Self, Error> {
-        let failed = |source| Error::Rejected { action: format!("subscribe to NFLOG group {group}"), source };
+        let action = format!("subscribe to NFLOG group {group}");
+        let failed = |source| Error::from_subsystem(&action, "CONFIG_NETFILTER_NETLINK_LOG", source);
         let config = ULogMessage::Config(vec![
             ConfigNla::Cmd(ConfigCmd::Bind),
             ConfigNla::Mode(ConfigMode::new_packet(COPY_BYTES)),

@@ -45,7 +45,10 @@ pub async fn sync_rules() -> Result<(), NetworkError> {
 
     // Checked again, because another runtime may have added a link while the table still existed.
     if has_links()? && !is_installed() {
-        table().commit().await?;
+        table().commit().await.map_err(|error| match error.is_missing_feature() {
+            true => NetworkError::NoMasquerading(error),
+            false => error.into(),
+        })?;
     }
     Ok(())
 }
