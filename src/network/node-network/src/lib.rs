@@ -14,6 +14,7 @@ mod error;
 mod events;
 mod firewall;
 mod forwarding;
+pub mod kernel_features;
 mod links;
 mod lock;
 mod nodes;
@@ -34,6 +35,8 @@ use cluster_network::{ClusterNetwork, Problems, exposed_ports::ExposedPorts};
 use component_base::Tasks;
 use ipnet::IpNet;
 use tokio::sync::watch;
+
+use crate::kernel_features::{FeatureError, Purpose};
 
 pub use addresses::{AddressEvents, HostAddress, HostAddresses};
 pub use discovery::{NodeIps, host_routes, pod_mtu};
@@ -65,14 +68,22 @@ pub struct Config {
 /// On return, [`LINK_LOCAL_IPV4`](cluster_network::node::LINK_LOCAL_IPV4) can be bound. This does not wait for the API server.
 ///
 /// # Errors
-/// Fails without root or nftables, or if another agent uses this network namespace. Lesser faults are recorded in `problems`.
+/// Fails without root, if the kernel rejects the node's table or link, or if another agent uses this network namespace. Lesser
+/// faults are recorded in `problems`, including a missing kernel feature that leaves a part of the datapath working.
 pub async fn start(config: Config, client: kube::Client, problems: Problems, tasks: &Tasks) -> Result<(), Error> {
     nftables::table_names().map_err(Error::Preflight)?;
     let lock = lock::Lock::acquire()?;
 
     let (sender, topology) = watch::channel(None);
     let mut reconciler = reconciler::Reconciler::new(config.clone(), topology, problems.clone())?;
-    reconciler.reconcile().await?;
+    let purposes = Purpose::required(&config.network, config.has_external_cni);
+    if let Err(error) = reconciler.reconcile().await {
+        return Err(match blocking(move || kernel_features::check(&purposes)).await {
+            Err(missing @ FeatureError::Missing(_)) => Error::Kernel { missing, source: error.into() },
+            _ => error,
+        });
+    }
+    tasks.spawn("kernel-features", kernel_features::report(purposes, problems.clone()));
     blocking(conntrack::configure).await;
     let mut firewall = firewall::Firewall::new(config.clone(), problems)?;
     firewall.reconcile().await;

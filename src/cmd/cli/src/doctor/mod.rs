@@ -1,4 +1,4 @@
-//! `coracle doctor`: checks this host and its cluster, and changes nothing.
+//! `coracle doctor`: checks this host and its cluster, and changes nothing, except that the kernel may load modules.
 //!
 //! Where start-up has a check of its own, the doctor calls that one, so that the two cannot disagree.
 
@@ -7,6 +7,7 @@ mod cluster;
 mod data_dir;
 mod host;
 mod installation;
+mod kernel_network;
 mod network;
 mod objects;
 mod report;

@@ -10,6 +10,7 @@ use tokio::net::TcpSocket;
 
 use super::{
     installation::Installation,
+    kernel_network,
     report::{Report, Status},
 };
 use crate::{
@@ -18,10 +19,15 @@ use crate::{
 };
 
 pub fn check(installation: &Installation, report: &mut Report) {
-    match cluster_network(installation) {
-        Ok(Some(network)) => check_datapath(installation, network, report),
+    let network = cluster_network(installation);
+    match &network {
+        Ok(Some(network)) => check_datapath(installation, *network, report),
         Ok(None) => report.skip("datapath", "unknown until this host has joined a cluster"),
-        Err(error) => report.add_error("datapath", Status::Fail, &error),
+        Err(error) => report.add_error("datapath", Status::Fail, error),
+    }
+    if let Some(node) = &installation.node {
+        let has_external_cni = node.host().is_ok_and(|host| host.uses_cni_plugins);
+        kernel_network::check(network.ok().flatten(), has_external_cni, report);
     }
 
     if installation.is_running() {

@@ -9,6 +9,7 @@ use std::{
 use ::agent::pool::Servers;
 use cluster_network::{ClusterNetwork, Datapath, node::FALLBACK_NODE_IP};
 use ipnet::{IpNet, Ipv4Net};
+use node_network::kernel_features::{self, FeatureError, Purpose};
 use rustix::{
     fs::{Access, AtFlags, CWD},
     thread::CapabilitySet,
@@ -35,6 +36,9 @@ pub enum KernelDatapathError {
     /// The kernel lacks nftables, or listing its tables failed.
     #[error(transparent)]
     Nftables(#[from] nftables::Error),
+    /// The kernel lacks other features, or probing them failed.
+    #[error(transparent)]
+    Features(#[from] FeatureError),
 }
 
 /// The host, as seen by a server.
@@ -59,8 +63,9 @@ impl ::server::HostNetwork for Host {
         if !rustix::process::geteuid().is_root() {
             return Datapath::Userspace;
         }
-        match check_privileges() {
-            Ok(()) => Datapath::Kernel,
+        match check_features(&Purpose::basic(self.uses_cni_plugins)) {
+            // The choice is permanent, so an error that may be transient does not make it. The next check reports that error.
+            Ok(()) | Err(KernelDatapathError::Features(FeatureError::Inconclusive { .. })) => Datapath::Kernel,
             Err(reason) => {
                 tracing::warn!("creating a cluster with the userspace datapath, because {reason}");
                 Datapath::Userspace
@@ -69,7 +74,15 @@ impl ::server::HostNetwork for Host {
     }
 
     fn check_kernel_datapath(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        if self.runs_node { Ok(check_kernel_datapath()?) } else { Ok(()) }
+        if self.runs_node { Ok(check_features(&Purpose::basic(self.uses_cni_plugins))?) } else { Ok(()) }
+    }
+
+    fn check_network(
+        &self,
+        network: &ClusterNetwork,
+        current: Option<&ClusterNetwork>,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        if self.runs_node { Ok(check_features(&self.added_purposes(network, current))?) } else { Ok(()) }
     }
 
     fn routes(&self) -> io::Result<Vec<IpNet>> {
@@ -92,16 +105,33 @@ impl ::server::HostNetwork for Host {
     }
 }
 
-/// Checks that this process can run a node of the kernel datapath. Nothing on the host is changed.
+impl Host {
+    /// The purposes that a node has in the kernel datapath of `network`, but not in `current`.
+    fn added_purposes(&self, network: &ClusterNetwork, current: Option<&ClusterNetwork>) -> Vec<Purpose> {
+        let required = |network| Purpose::required(network, self.uses_cni_plugins);
+        let existing =
+            current.filter(|current| current.datapath() == Datapath::Kernel).map(required).unwrap_or_default();
+        required(network).into_iter().filter(|purpose| !existing.contains(purpose)).collect()
+    }
+}
+
+/// Checks that this process has the privileges of the kernel datapath, and the kernel has nftables.
+///
+/// A starting node is not held to more, because it may have run without some other feature before. It reports those that are missing.
 pub fn check_kernel_datapath() -> Result<(), KernelDatapathError> {
     check_privileges()?;
     nftables::table_names()?;
     Ok(())
 }
 
+fn check_features(purposes: &[Purpose]) -> Result<(), KernelDatapathError> {
+    check_privileges()?;
+    Ok(kernel_features::check(purposes)?)
+}
+
 /// UID 0 is not enough: a container drops capabilities and mounts `/proc/sys` read-only, and the capabilities of a user
 /// namespace do not apply to a network namespace that it does not own.
-fn check_privileges() -> Result<(), KernelDatapathError> {
+pub fn check_privileges() -> Result<(), KernelDatapathError> {
     let effective = rustix::thread::capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     if !effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::SYS_ADMIN) {
         return Err(KernelDatapathError::MissingCapabilities);
@@ -161,6 +191,21 @@ pub fn node_ips(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn migration_checks_only_the_features_that_it_adds() {
+        let network = |pods: &str| ClusterNetwork {
+            pods: ::server::parse_cluster_cidr(pods).expect("a CIDR"),
+            services: ::server::parse_service_cidr("10.96.0.0/16").expect("a CIDR"),
+            backend: Default::default(),
+        };
+        let host = Host { uses_cni_plugins: true, ..Host::default() };
+        let added = |from, to| host.added_purposes(&network(to), Some(&network(from)));
+
+        assert_eq!(added("127.64.0.0/12", "10.32.0.0/12"), [Purpose::Datapath]);
+        assert_eq!(added("10.32.0.0/12", "10.48.0.0/12"), []);
+        assert_eq!(added("10.32.0.0/12", "10.32.0.0/12,fd00::/48"), [Purpose::DualStack]);
+    }
 
     #[test]
     fn node_ips_come_from_the_flag_or_the_route_to_the_servers() {

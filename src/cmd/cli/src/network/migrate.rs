@@ -28,12 +28,15 @@ impl Migrate {
             return Err(LocateError::NoServerOrNode(self.data_dir).into());
         }
 
+        let options = ::server::NetworkOptions::from(&self.options);
+        let host = Host { runs_node: node.is_some(), ..Host::default() };
         if is_server {
-            let host = Host { runs_node: node.is_some(), ..Host::default() };
-            let network = ::server::migrate_network(&self.data_dir, &(&self.options).into(), &host)?;
+            let network = ::server::migrate_network(&self.data_dir, &options, &host)?;
             print_line(&format!("At its next start, the cluster uses the {} datapath.", network.cluster.datapath()));
             print_line("Before that, run this on every other server and node:");
             print_line(&format!("  coracle network migrate {} --data-dir DIR", network.flags()));
+        } else {
+            options.check_node(::agent::cached_network(&node_dir).as_ref(), &host)?;
         }
 
         if let Some(node) = node {

@@ -35,8 +35,8 @@ impl Network {
 #[derive(Debug, Args, Clone)]
 #[command(next_help_heading = heading::NETWORKING)]
 pub struct NetworkOptions {
-    /// Implementation of Pod IPs and Services. A new cluster defaults to kernel when started as root, and to userspace
-    /// otherwise
+    /// Implementation of Pod IPs and Services. A new cluster defaults to kernel when started as root on a kernel that
+    /// supports it, and to userspace otherwise
     #[arg(long, env = "CORACLE_DATAPATH", value_name = "DATAPATH", value_parser = datapath())]
     datapath: Option<Datapath>,
     /// Transport between nodes in the kernel datapath: auto (the default: direct routes or VXLAN, unencrypted), vxlan or

@@ -12,8 +12,8 @@ const fn cidr(first: u8, second: u8, prefix_len: u8) -> Ipv4Net {
 pub const DOMAIN: &str = "cluster.local";
 pub const USERSPACE_PODS: Ipv4Net = cidr(127, 64, 12);
 pub const USERSPACE_SERVICES: Ipv4Net = cidr(127, 96, 16);
-const KERNEL_PODS: Ipv4Net = cidr(10, 32, 12);
-const KERNEL_SERVICES: Ipv4Net = cidr(10, 96, 16);
+pub const KERNEL_PODS: Ipv4Net = cidr(10, 32, 12);
+pub const KERNEL_SERVICES: Ipv4Net = cidr(10, 96, 16);
 
 /// The ranges to search when a default is taken, best first. The start of each private range comes last or is left
 /// out, because a host that moves is likely to meet it later: clouds use 10.0.0.0/11, and Docker 172.17.0.0/16.

@@ -40,11 +40,22 @@ pub trait HostNetwork: Send + Sync {
     /// The datapath of a new cluster if no option selects one.
     fn default_datapath(&self) -> Datapath;
 
-    /// Checks that the node that runs beside this server, if there is one, can use the kernel datapath.
+    /// Checks that the node on this host, if there is one, can use the kernel datapath with the default options.
     ///
     /// # Errors
     /// Returns what the host lacks.
     fn check_kernel_datapath(&self) -> Result<(), Box<dyn Error + Send + Sync>>;
+
+    /// Like [`Self::check_kernel_datapath`], with the IP families and the backend of `network`. Kernel features that the
+    /// `current` network needs as well are not checked, because the node already runs with or without them.
+    ///
+    /// # Errors
+    /// Returns what the host lacks.
+    fn check_network(
+        &self,
+        network: &ClusterNetwork,
+        current: Option<&ClusterNetwork>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>>;
 
     /// The CIDRs that the host already uses.
     ///
@@ -75,6 +86,26 @@ impl NetworkOptions {
             None if identity::has_state(data_dir) => self.legacy(),
             None => self.choose(host),
         }
+    }
+
+    /// Checks that a node without a server, whose cached network is `current`, can follow a migration with these options.
+    ///
+    /// # Errors
+    /// Fails if they select the kernel datapath, and the host cannot use it.
+    pub fn check_node(&self, current: Option<&ClusterNetwork>, host: &dyn HostNetwork) -> Result<(), NetworkError> {
+        if self.migrated_datapath(current.map_or(Datapath::Userspace, ClusterNetwork::datapath)) == Datapath::Userspace
+        {
+            return Ok(());
+        }
+
+        // The servers choose the omitted CIDRs. Those are either unchanged or IPv4 only.
+        let kept = current.filter(|current| current.datapath() == Datapath::Kernel);
+        let network = ClusterNetwork {
+            pods: self.pods.or(kept.map(|kept| kept.pods)).unwrap_or(defaults::KERNEL_PODS.into()),
+            services: self.services.or(kept.map(|kept| kept.services)).unwrap_or(defaults::KERNEL_SERVICES.into()),
+            backend: self.backend.or(kept.map(|kept| kept.backend)).unwrap_or_default(),
+        };
+        host.check_network(&network, current).map_err(NetworkError::KernelDatapath)
     }
 
     /// Whether every given option agrees with `network`.
@@ -115,8 +146,7 @@ impl NetworkOptions {
 
     /// Chooses the configuration that `current` is migrated to. Without options, that is the kernel datapath.
     pub(crate) fn change(&self, current: &Network, host: &dyn HostNetwork) -> Result<Network, NetworkError> {
-        let unchanged = (*self != Self::default()).then(|| current.cluster.datapath());
-        let datapath = self.datapath.or_else(|| self.implied_datapath()).or(unchanged).unwrap_or(Datapath::Kernel);
+        let datapath = self.migrated_datapath(current.cluster.datapath());
 
         let mut options = self.clone();
         options.domain.get_or_insert_with(|| current.domain.clone());
@@ -134,6 +164,11 @@ impl NetworkOptions {
             network.node_mask = current.node_mask;
         }
         Ok(network)
+    }
+
+    fn migrated_datapath(&self, current: Datapath) -> Datapath {
+        let unchanged = (*self != Self::default()).then_some(current);
+        self.datapath.or_else(|| self.implied_datapath()).or(unchanged).unwrap_or(Datapath::Kernel)
     }
 
     fn implied_datapath(&self) -> Option<Datapath> {
@@ -168,9 +203,11 @@ impl NetworkOptions {
                 return conflict("--datapath kernel requires --cluster-cidr and --service-cidr outside 127.0.0.0/8");
             }
             Datapath::Kernel => {
-                host.check_kernel_datapath().map_err(NetworkError::KernelDatapath)?;
                 let (pods, services) = self.routed_cidrs(current, host)?;
-                ClusterNetwork { pods, services, backend }
+                let cluster = ClusterNetwork { pods, services, backend };
+                let current = current.map(|current| &current.cluster);
+                host.check_network(&cluster, current).map_err(NetworkError::KernelDatapath)?;
+                cluster
             }
         };
 

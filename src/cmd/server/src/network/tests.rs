@@ -7,6 +7,7 @@ use super::{record::Record, *};
 pub struct TestHost {
     pub is_root: bool,
     pub lacks_nftables: bool,
+    pub lacks_ipv6: bool,
     pub routes: Vec<&'static str>,
     pub api_ip: Option<IpAddr>,
 }
@@ -22,6 +23,15 @@ impl HostNetwork for TestHost {
             (true, true) => Err("no nftables".into()),
             (true, false) => Ok(()),
         }
+    }
+
+    fn check_network(
+        &self,
+        network: &ClusterNetwork,
+        _current: Option<&ClusterNetwork>,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        self.check_kernel_datapath()?;
+        if self.lacks_ipv6 && network.pods.ipv6.is_some() { Err("no IPv6".into()) } else { Ok(()) }
     }
 
     fn routes(&self) -> io::Result<Vec<IpNet>> {
@@ -95,7 +105,8 @@ fn conflicting_options_are_rejected() {
     for (host, given, expected) in [
         (TestHost::default(), "datapath=kernel", "kernel datapath: not root"),
         (TestHost::default(), "pods=10.32.0.0/12", "kernel datapath: not root"),
-        (no_nftables, "", "kernel datapath: no nftables; fix that, or use --datapath userspace"),
+        (TestHost { lacks_ipv6: true, ..root(&[]) }, DUAL_STACK, "kernel datapath: no IPv6"),
+        (no_nftables, "datapath=kernel", "kernel datapath: no nftables; fix that, or use --datapath userspace"),
         (root(&[]), "datapath=kernel pods=127.64.0.0/12", "outside 127.0.0.0/8"),
         (root(&[]), "datapath=userspace pods=10.32.0.0/12 services=10.96.0.0/16", "within 127.64.0.0/10"),
         (root(&[]), "datapath=userspace backend=vxlan", "requires the kernel datapath"),
@@ -213,4 +224,23 @@ fn migration_changes_only_what_the_options_name() {
     let dual_stack = options(DUAL_STACK).change(&kernel, &host).unwrap();
     let error = options("datapath=userspace").change(&dual_stack, &host).unwrap_err();
     assert!(error.to_string().contains("cannot drop IPv6"), "{error}");
+}
+
+#[test]
+fn node_follows_only_a_migration_that_its_host_supports() {
+    let userspace = options("").choose(&TestHost::default()).unwrap().cluster;
+    let kernel = options("").choose(&root(&[])).unwrap().cluster;
+    let no_nftables = TestHost { lacks_nftables: true, ..root(&[]) };
+    let no_ipv6 = TestHost { lacks_ipv6: true, ..root(&[]) };
+
+    for (host, current, given, is_accepted) in [
+        (&no_nftables, Some(&userspace), "", false),
+        (&no_nftables, None, "pods=10.32.0.0/12", false),
+        (&no_nftables, Some(&userspace), "domain=x", true),
+        (&no_nftables, Some(&kernel), "pods=127.64.0.0/12", true),
+        (&no_ipv6, Some(&kernel), "backend=tls", true),
+        (&no_ipv6, Some(&kernel), DUAL_STACK, false),
+    ] {
+        assert_eq!(options(given).check_node(current, host).is_ok(), is_accepted, "{given} from {current:?}");
+    }
 }
