@@ -84,6 +84,7 @@ build_deb() {
     rm "$doc/copyright"
     debian_template copyright >"$doc/copyright"
     debian_template changelog | gzip -9n >"$doc/changelog.Debian.gz"
+    install -D -m 644 packaging/debian/lintian-overrides "$root/usr/share/lintian/overrides/coracle"
 
     # A binary that build.sh did not build may need more than glibc.
     depends="libc6 (>= $glibc)"
@@ -113,7 +114,7 @@ build_rpm() {
     # Another HOME keeps the user's macros out, and the database that Debian's rpm creates there.
     find "$root" -exec touch -d "@$SOURCE_DATE_EPOCH" {} +
     HOME=$work rpmbuild -bb --quiet --target "$cpu-linux" --define "_rpmdir $output" \
-        --define "_rpmfilename coracle-$package_version-$revision.$cpu.rpm" --define "_binary_payload $rpm_payload" \
+        --define "_rpmfilename coracle-$version-$revision.$cpu.rpm" --define "_binary_payload $rpm_payload" \
         --define "tree $root" --define "package_version $package_version" --define "revision $revision" \
         --define "requirements $requirements" --define "maintainer $maintainer" \
         --define "changelog_date $(date -u -d "@$SOURCE_DATE_EPOCH" '+%a %b %d %Y')" packaging/rpm/coracle.spec >/dev/null

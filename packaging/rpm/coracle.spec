@@ -16,6 +16,7 @@ Release: %{revision}
 Summary: Lightweight Kubernetes that runs WebAssembly natively
 License: Apache-2.0
 URL: https://github.com/coracle-dev/coracle
+Packager: %{maintainer}
 AutoReqProv: no
 Requires: %{requirements}
 Recommends: ca-certificates
