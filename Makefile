@@ -1,11 +1,15 @@
 # make run      builds Coracle, starts a cluster and deploys the demo
 # make test     runs the tests that every change must pass
-# make test-full  also runs the long fault, browser and toolchain tests
+# make test-full  also runs the long fault, browser and toolchain tests, and unless ARCHS is empty, `make dist test-system`
 # make build    builds every binary of the workspace
 # make guests   builds the Wasm guests of wasm-examples
 # make release  builds the optimised binary for deployment
-# make dist     builds the release files for ARCHS into DIST; with BINARY, packages that binary instead of compiling
-# make test-install  tests the release files in DIST: docs/start/install.md in a clean Debian system, and the other architecture in QEMU
+# make dist     builds the release files for ARCHS into DIST; with BINARY, packages that binary instead of compiling,
+#               and with SIGNING_KEY, signs their checksums
+# make test-install  runs the next two
+# make test-packages  tests the release files in DIST: docs/start/install.md in clean Debian systems, and the other architecture in QEMU
+# make test-cargo-install  installs the last commit with `cargo install --git` and runs an app with it
+# make test-system  boots Debian under QEMU for ARCHS, and tests the packages in DIST across reboots and a power cut
 # make lint     runs the quick checks: formatting, licences, duplicate dependencies, the docs' links and the linters of other languages
 # make verify   also runs clippy and rustdoc
 # make advisories  checks the dependencies against the RustSec database, which it downloads
@@ -28,7 +32,7 @@ BENCHMARKS ?= size idle first-answer crash pods density components requests lang
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib
 DEV = $(if $(shell test -e "$(PREBUILT_ROCKSDB)/librocksdb.so" && echo found),ROCKSDB_LIB_DIR="$(PREBUILT_ROCKSDB)")
 
-.PHONY: run build release dist guests test test-full test-install fuzz lint verify advisories fix bench clean toolchain dev-toolchain
+.PHONY: run build release dist guests test test-full test-install test-packages test-cargo-install test-system fuzz lint verify advisories fix bench clean toolchain dev-toolchain
 
 run: dev-toolchain
 	@scripts/guests.sh demo
@@ -55,6 +59,7 @@ dist: toolchain
 		binary=$(if $(BINARY),"$(BINARY)",$$(packaging/build.sh $$arch)); \
 		packaging/package.sh $$arch "$$binary" "$(DIST)"; \
 	done
+	@packaging/checksums.sh "$(DIST)" $(if $(SIGNING_KEY),"$(SIGNING_KEY)")
 
 guests:
 	@scripts/setup.sh guests
@@ -67,15 +72,29 @@ test: dev-toolchain guests
 test-full: dev-toolchain guests
 	@scripts/setup.sh test
 	@$(DEV) scripts/test.sh full
+	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)
 
-test-install:
+test-system: guests
+	@set -e; for arch in $(ARCHS); do \
+		scripts/setup.sh test-system $$arch; \
+		tests/system/run.py $$arch "$(DIST)"; \
+	done
+
+test-install: test-packages test-cargo-install
+
+test-packages:
 	@scripts/setup.sh test-install
 	@scripts/guests.sh demo
 	@set -e; for arch in $(ARCHS); do \
 		scripts/setup.sh dist $$arch; \
-		if [ $$arch = "$$(dpkg --print-architecture)" ]; then tests/install/debian.sh "$(DIST)"; \
+		if [ $$arch = "$$(dpkg --print-architecture)" ]; then \
+			for suite in bullseye bookworm; do tests/install/debian.sh $$suite "$(DIST)"; done; \
 		else tests/install/emulated.sh $$arch "$(DIST)"; fi; \
 	done
+
+test-cargo-install: toolchain
+	@scripts/guests.sh demo
+	@tests/install/cargo-install.sh
 
 fuzz: dev-toolchain
 	@$(DEV) FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600) FUZZ_SEED=$(or $(FUZZ_SEED),$$(date +%s)) \
@@ -87,11 +106,11 @@ lint: toolchain
 	@cargo fmt --all --check --manifest-path wasm-examples/Cargo.toml
 	@PATH="$(CARGO_TARGET_DIR)/cargo-deny/bin:$$PATH" cargo deny --locked --log-level error check licenses bans sources
 	@PATH="$(CARGO_TARGET_DIR)/lychee/bin:$$PATH" lychee --offline --include-fragments --no-progress '*.md' 'wasm-examples/*.md' 'wasm-examples/*/*.md' docs
-	@shellcheck -x .ci/run scripts/*.sh scripts/toolchain/* packaging/*.sh packaging/debian/p* tests/*/*.sh
+	@shellcheck -x .ci/run scripts/*.sh scripts/toolchain/* packaging/*.sh packaging/*/*.sh packaging/debian/p* tests/*/*.sh tests/system/guest/*.sh
 	@.tools/bin/actionlint
-	@.tools/venv/bin/ruff check --no-cache --quiet packaging
-	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 packaging
-	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict packaging
+	@.tools/venv/bin/ruff check --no-cache --quiet packaging tests/system
+	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 packaging tests/system
+	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict packaging tests/system
 	@scripts/lint-examples.sh
 	@cd src/cmd/dashboard/web && export PATH="$(CURDIR)/.tools/node/node_modules/.bin:$$PATH" && biome ci --error-on-warnings && tsc
 

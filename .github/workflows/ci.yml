@@ -38,3 +38,5 @@ jobs:
         env:
           TARGET: ${{ matrix.target }}
           CARGO_INCREMENTAL: "0"
+          # The full-system tests need a Debian host and two release builds.
+          ARCHS: ""

@@ -2,15 +2,18 @@
 # Runs the `console` blocks of docs/start/install.md in a minimal Debian system under systemd, and checks their effects.
 # The system has its own namespaces and no network. Needs root.
 #
-#   debian.sh DIST-DIR
+#   debian.sh SUITE DIST-DIR
+#
+# The suite bullseye is Debian 11, which has glibc 2.31.
 set -euo pipefail
 [ "$(id -u)" -eq 0 ] || { echo "debian.sh: requires root" >&2; exit 1; }
 [ -n "${INSTALL_TEST_NAMESPACE:-}" ] || INSTALL_TEST_NAMESPACE=1 exec unshare --mount "$0" "$@"
-dist=$(realpath "$1")
+suite=$1 dist=$(realpath "$2")
 cd "$(dirname "$0")/../.."
 
-base=$(realpath -m "${CARGO_TARGET_DIR:-target}/debian-bookworm")
+base=$(realpath -m "${CARGO_TARGET_DIR:-target}/install-test-$suite")
 arch=$(dpkg --print-architecture)
+cpu=$(uname -m)
 work=$(mktemp -d)
 root=$work/root
 cgroups=() tested_sections=()
@@ -34,7 +37,8 @@ bootstrap() {
     [ ! -d "$base" ] || return 0
     echo "Installing Debian in $base"
     rm -rf "$base.partial"
-    debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,curl,iproute2,nftables,procps bookworm "$base.partial" >/dev/null
+    debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,curl,iproute2,nftables,procps,openssl,rpm \
+        "$suite" "$base.partial" >/dev/null
     mv "$base.partial" "$base"
 }
 
@@ -45,7 +49,7 @@ boot() {
     mount -t overlay overlay -o "lowerdir=$base,upperdir=$work/upper,workdir=$work/overlay" "$root"
     # Hides the host's systemd from systemd-nspawn.
     mount -t tmpfs tmpfs /run
-    cp "$dist"/{*"$arch"*,install.sh,SHA256SUMS} wasm-examples/target/guests/hello-http.wasm "$root/srv"
+    cp "$dist"/{*"$arch"*,*."$cpu".rpm,install.sh,SHA256SUMS} wasm-examples/target/guests/hello-http.wasm "$root/srv"
 
     # Without package lists, apt does not try to download recommended packages.
     rm -rf "$root"/var/lib/apt/lists/* "$root/etc/apt/sources.list"
@@ -97,6 +101,7 @@ follow() {
     [ ${#commands[@]} -gt 0 ] || fail "docs/start/install.md has no commands under \"$1\""
     for command in "${commands[@]}"; do
         command=${command//amd64/$arch}
+        command=${command//x86_64/$cpu}
         echo "# $command"
         inside "$command" || fail "$command"
     done
@@ -125,6 +130,10 @@ expect_reload() {
     inside "timeout 60 sh -c 'while readlink /proc/$1/exe | grep -q deleted; do sleep 1; done'" || fail "the upgrade did not reload the unit"
 }
 
+expect_rejected_tarball() {
+    inside "sh install.sh coracle-*.tar.gz 2>error && exit 1; grep 'is installed' error; rm error" || fail "install.sh ran beside a package"
+}
+
 test_package() {
     follow "Installing the Debian package"
     local url pid
@@ -139,12 +148,65 @@ test_package() {
     inside 'grep -q edited /etc/coracle/config.yaml'
     expect_response "$url"
 
+    expect_rejected_tarball
+
     inside "apt-get remove -y coracle; ! pgrep '^coracle' && ! ip -o link | grep coracle" || fail "apt-get remove left Pods"
     follow "Installing the Debian package"
     expect_response "$url"
 
     follow "Uninstalling"
     expect_pristine "the package"
+}
+
+test_maintainer_scripts() {
+    follow "Installing the Debian package"
+    local url pid
+    url=$(example_url) pid=$(main_pid)
+
+    inside 'printf "#!/bin/sh\nexit 101\n" >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d'
+    follow "Upgrading"
+    inside "readlink /proc/$pid/exe | grep deleted" || fail "an upgrade reloaded the unit against policy-rc.d"
+    inside 'dpkg --remove coracle; systemctl is-active coracle@up' || fail "a removal stopped the unit against policy-rc.d"
+    inside 'rm /usr/sbin/policy-rc.d'
+    follow "Installing the Debian package"
+    expect_reload "$pid"
+
+    # dpkg runs `postinst abort-remove` if prerm fails.
+    inside 'echo false >>/var/lib/dpkg/info/coracle.prerm; ! dpkg --remove coracle' || fail "the removal did not fail"
+    [ "$(main_pid)" != "$pid" ] || fail "the removal did not stop the unit"
+    expect_response "$url"
+    inside 'sed -i /^false/d /var/lib/dpkg/info/coracle.prerm'
+
+    follow "Uninstalling"
+    expect_pristine "a failed removal"
+}
+
+test_rpm() {
+    # The same binary, packaged as if it were of an earlier commit.
+    tar -xzf "$dist"/coracle-*-linux-"$arch".tar.gz -C "$work" --strip-components 2 --wildcards '*/bin/coracle'
+    SOURCE_DATE_EPOCH=1700000000 COMPRESSION=gzip packaging/package.sh "$arch" "$work/coracle" "$root/srv/earlier"
+    cp tests/install/host.spec "$root/srv"
+    inside 'rpmbuild -bb --quiet --define "_rpmdir /srv/host" host.spec; rpm --install host/*/*.rpm'
+
+    inside 'rpm --install earlier/*.rpm; systemctl enable --now coracle@up'
+    local url pid
+    url=$(example_url) pid=$(main_pid)
+    expect_response "$url"
+    expect_rejected_tarball
+
+    inside 'echo "# edited" >>/etc/coracle/config.yaml'
+    follow "Installing the RPM"
+    expect_reload "$pid"
+    expect_response "$url"
+    inside 'rpm --verify coracle; rpm --query coracle | grep -v -- -2023'
+
+    inside 'rpm --erase coracle; grep -q edited /etc/coracle/config.yaml'
+    inside "! pgrep '^coracle' && ! ip -o link | grep coracle && ! ls /etc/systemd/system/*/coracle@*" || fail "rpm --erase left Pods or units"
+    follow "Installing the RPM"
+    expect_response "$url"
+
+    follow "Uninstalling"
+    expect_pristine "the RPM"
 }
 
 test_tarball() {
@@ -223,12 +285,19 @@ test_earlier_release() {
     expect_pristine "the earlier release"
 }
 
+. tests/install/signatures.sh
+
 trap shut_down EXIT
 bootstrap
 boot
 pristine=$(host_state)
+echo "Testing on Debian $suite with $(inside 'getconf GNU_LIBC_VERSION')"
 test_package
+test_maintainer_scripts
+test_rpm
 test_tarball
+test_signing
+test_signature_verification
 test_earlier_release
 test_supervision
 test_host_shutdown
