@@ -13,6 +13,10 @@ const TAGS_MAX: usize = 4000;
 /// The number of uploads, and of manifests, that one garbage collection removes, for the same reason.
 const REMOVALS_MAX: usize = 2000;
 
+/// What follows `ALGORITHM-HEX` in the tags that attach manifests to an image without the referrers API: the index of the
+/// distribution specification's tag schema, and cosign's signatures, attestations and SBOMs.
+const ATTACHMENT_SUFFIXES: [&str; 4] = ["", ".sig", ".att", ".sbom"];
+
 /// The digest and size of a file: a config, a layer or a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Blob {
@@ -95,7 +99,7 @@ impl Repository {
     /// They include the entries of the index that clients maintain for a registry without the referrers API, because a
     /// record of an earlier release has no subject.
     pub fn referrer_candidates(&self, subject: Digest) -> BTreeMap<Digest, &ManifestRecord> {
-        let tag = format!("{}-{:.64}", subject.algorithm().name(), subject.hex());
+        let tag = referrers_tag(subject);
         let listed = self.manifest(&Reference::Tag(tag)).map_or(&[][..], |(_, index)| &index.manifests);
         let is_listed = |digest: &Digest| listed.iter().any(|entry| entry.digest == *digest);
 
@@ -134,8 +138,8 @@ impl Repository {
         Ok(previous.is_some_and(|previous| previous != digest))
     }
 
-    /// Deletes a tag, or a manifest with all its tags. With `released`, the blobs that only the manifest used become
-    /// uploads of that time.
+    /// Deletes a tag, or a manifest with all its tags and those of its attachments. With `released`, the blobs that only the
+    /// manifest used become uploads of that time.
     pub fn delete_manifest(&mut self, reference: &Reference, released: Option<i64>) -> Result<(), Error> {
         let (digest, record) = self.manifest(reference)?;
         let blobs = record.blobs.clone();
@@ -148,6 +152,7 @@ impl Repository {
         self.manifests.remove(&digest);
         let fits_transaction = self.tags.len() + blobs.len() <= TAGS_MAX;
         self.tags.retain(|_, tagged| *tagged != digest);
+        self.untag_attachments(digest);
 
         if let Some(released) = released.filter(|_| fits_transaction) {
             let remaining: HashSet<Digest> = self.blobs().map(|blob| blob.digest).collect();
@@ -156,6 +161,13 @@ impl Repository {
             }
         }
         Ok(())
+    }
+
+    /// Leaves the attachments of a removed manifest to garbage collection, and returns the number of their tags. A tag whose
+    /// subject was never in the repository stays, because cosign can keep signatures in a repository of their own.
+    fn untag_attachments(&mut self, subject: Digest) -> usize {
+        let prefix = referrers_tag(subject);
+        ATTACHMENT_SUFFIXES.iter().filter_map(|suffix| self.tags.remove(&format!("{prefix}{suffix}"))).count()
     }
 
     pub fn delete_blob(&mut self, digest: Digest) -> Result<(), Error> {
@@ -212,12 +224,20 @@ impl Repository {
                 return;
             }
 
-            budget -= unused.len();
-            for digest in &unused {
-                self.manifests.remove(digest);
+            for digest in unused {
+                self.manifests.remove(&digest);
+                budget = budget.saturating_sub(1 + self.untag_attachments(digest));
+                if budget == 0 {
+                    return;
+                }
             }
         }
     }
+}
+
+/// Returns the tag of the index that lists the referrers of `subject` for clients of a registry without the referrers API.
+fn referrers_tag(subject: Digest) -> String {
+    format!("{}-{:.64}", subject.algorithm().name(), subject.hex())
 }
 
 #[cfg(test)]

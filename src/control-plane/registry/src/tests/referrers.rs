@@ -90,6 +90,31 @@ async fn referrer_is_kept_as_long_as_its_subject() {
 }
 
 #[tokio::test]
+async fn signature_tag_is_kept_as_long_as_its_subject() {
+    let cluster = Cluster::new(1).await;
+    let server = &cluster.servers[0];
+    let tag = |layer: &[u8]| format!("{}.sig", digest(&image(layer)).replace(':', "-"));
+    let tags = async || server.call("GET", "/v2/app/tags/list").await.json()["tags"].clone();
+    for name in ["expires", "deleted"] {
+        server.push("app", name, name.as_bytes()).await;
+        server.push("app", &tag(name.as_bytes()), b"signature").await;
+    }
+    server.push("app", &tag(b"in another repository"), b"other signature").await;
+
+    cluster.advance(UNTAGGED_RETENTION);
+    collect(server).await;
+    assert_eq!(tags().await.as_array().unwrap().len(), 5);
+
+    server.call("DELETE", "/v2/app/manifests/expires").await.expect(202);
+    server.call("DELETE", &format!("/v2/app/manifests/{}", digest(&image(b"deleted")))).await.expect(202);
+    collect(server).await;
+    assert_eq!(tags().await, json!([tag(b"in another repository")]));
+
+    collect(server).await;
+    server.call("GET", &format!("/v2/app/manifests/{}", digest(&image(b"signature")))).await.expect(404);
+}
+
+#[tokio::test]
 async fn referrer_of_an_earlier_release_is_found_through_the_tag_schema() {
     let cluster = Cluster::new(1).await;
     let server = &cluster.servers[0];
