@@ -70,41 +70,41 @@ impl<R: Read> Stream<R> {
     }
 
     /// Drains the layer and verifies its size, digest and diff ID.
-    pub fn finish(mut self) -> Result<(), LayerError> {
-        io::copy(&mut self, &mut io::sink())?;
-        let mut source = match self.decoder {
-            Decoder::Plain(source) => source,
-            Decoder::Gzip(decoder) => decoder.into_inner(),
-            Decoder::Zstd(decoder) => decoder.finish(),
-        };
-        io::copy(&mut source, &mut io::sink())?;
+    pub fn finish(&mut self) -> Result<(), LayerError> {
+        io::copy(self, &mut io::sink())?;
+        io::copy(self.packed(), &mut io::sink())?;
 
-        let (_, packed) = source.into_inner().into_inner();
-        if packed.length != self.expected.size {
-            let received = packed.length;
-            let size = self.expected.size;
+        let received = self.packed().length;
+        let size = self.expected.size;
+        if received != size {
             return Err(LayerError::Invalid(format!("ends after {received} of its {size} bytes")));
         }
 
-        for (what, expected, hash) in
-            [("a layer", self.expected.packed, packed.hash), ("the content of a layer", self.expected.diff, self.hash)]
-        {
-            let actual = Digest::from_hasher(hash);
-            if actual != expected {
-                return Err(LayerError::WrongDigest { what, expected, actual });
-            }
-        }
-        Ok(())
+        self.verify_blob()?;
+        check_digest("the content of a layer", &self.expected.diff, &self.hash)
     }
 
-    fn packed(&self) -> &BlobReader<R> {
-        let source = match &self.decoder {
-            Decoder::Plain(source) => source,
-            Decoder::Gzip(decoder) => decoder.get_ref(),
-            Decoder::Zstd(decoder) => decoder.get_ref(),
-        };
-        source.get_ref().get_ref().1
+    /// Drains the blob without decompressing it, and verifies its digest.
+    pub fn verify_blob(&mut self) -> Result<(), LayerError> {
+        // A blob that is too long or unreadable fails the comparison.
+        let _ = io::copy(self.packed(), &mut io::sink());
+        let hash = self.packed().hash.clone();
+        check_digest("a layer", &self.expected.packed, &hash)
     }
+
+    fn packed(&mut self) -> &mut BlobReader<R> {
+        let source = match &mut self.decoder {
+            Decoder::Plain(source) => source,
+            Decoder::Gzip(decoder) => decoder.get_mut(),
+            Decoder::Zstd(decoder) => decoder.get_mut(),
+        };
+        source.get_mut().get_mut().1
+    }
+}
+
+fn check_digest(what: &'static str, expected: &Digest, hash: &Sha256) -> Result<(), LayerError> {
+    let actual = Digest::from_hasher(hash.clone());
+    if actual == *expected { Ok(()) } else { Err(LayerError::WrongDigest { what, expected: expected.clone(), actual }) }
 }
 
 impl<R: Read> Read for Stream<R> {

@@ -64,12 +64,15 @@ pub fn unpack(source: impl Read, expected: LayerDigests, dir: Scratch) -> Result
     let unpacked =
         UnpackedLayer { dir, usage: DiskUsage::default(), tree, whiteouts: Vec::new(), modified: BTreeMap::new() };
     let mut unpacker = Unpacker { unpacked, buffer: vec![0; BUFFER_BYTES] };
-    while let Some(entry) = entries.next_entry()? {
-        unpacker.unpack_entry(&entry, &mut entries)?;
-    }
+    let result = unpacker.unpack_all(&mut entries);
 
-    entries.into_source().into_inner().finish()?;
-    Ok(unpacker.unpacked)
+    let mut stream = entries.into_source().into_inner();
+    let result = result.and_then(|()| stream.finish());
+    if matches!(result, Err(LayerError::Invalid(_))) {
+        // An altered blob usually fails to parse before its end. That is a fault of the registry, and not of the image.
+        stream.verify_blob()?;
+    }
+    result.map(|()| unpacker.unpacked)
 }
 
 struct Unpacker {
@@ -78,6 +81,13 @@ struct Unpacker {
 }
 
 impl Unpacker {
+    fn unpack_all(&mut self, entries: &mut Entries<impl Read>) -> Result<(), LayerError> {
+        while let Some(entry) = entries.next_entry()? {
+            self.unpack_entry(&entry, entries)?;
+        }
+        Ok(())
+    }
+
     fn unpack_entry(&mut self, entry: &Entry, content: &mut impl Read) -> Result<(), LayerError> {
         let path = sanitize_path(&entry.path)?;
         // Entries for the root directory are ignored.
