@@ -133,7 +133,8 @@ async fn relay(
     response
 }
 
-/// Builds the request for the server from an allowed request's method, path and range. No other header is passed on.
+/// Builds the request for the server from an allowed request's method, path and range, and the query of a referrers list.
+/// No other header is passed on.
 fn relayed_head<B>(request: &Request<B>, compilation: RemoteCompilation) -> Result<Request<()>, &'static str> {
     const NOT_A_READ: &str = "only GET requests under /v2/ are relayed";
 
@@ -148,7 +149,9 @@ fn relayed_head<B>(request: &Request<B>, compilation: RemoteCompilation) -> Resu
         _ => return Err(NOT_A_READ),
     }
 
-    let mut relayed = Request::builder().method(request.method()).uri(path);
+    let is_referrers = path.rsplit('/').nth(1) == Some("referrers");
+    let target = request.uri().path_and_query().filter(|_| is_referrers).map_or(path, |target| target.as_str());
+    let mut relayed = Request::builder().method(request.method()).uri(target);
     if let Some(range) = request.headers().get(header::RANGE) {
         relayed = relayed.header(header::RANGE, range);
     }
@@ -179,6 +182,14 @@ mod tests {
         ] {
             assert!(relayed(method, path, RemoteCompilation::Enabled).is_none(), "{method} {path}");
         }
+    }
+
+    #[test]
+    fn query_is_relayed_only_for_referrers() {
+        let target = |path| relayed("GET", path, RemoteCompilation::Enabled).unwrap().uri().to_string();
+
+        assert_eq!(target("/v2/app/referrers/sha256:0?last=1"), "/v2/app/referrers/sha256:0?last=1");
+        assert_eq!(target("/v2/app/manifests/v1?last=1"), "/v2/app/manifests/v1");
     }
 
     #[test]
