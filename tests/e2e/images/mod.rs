@@ -3,6 +3,7 @@
 mod archives;
 mod compilation;
 mod registries;
+mod signatures;
 
 use serde_json::{Value, json};
 

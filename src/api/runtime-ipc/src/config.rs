@@ -30,6 +30,10 @@ pub struct RuntimeConfig {
     pub private_registry_file: Option<PathBuf>,
     /// Whether to never fall back to a registry for which `private_registry_file` lists mirrors.
     pub disable_default_registry_endpoint: bool,
+    /// PEM files with the public keys of which one must have signed an image. If there are none, no signature is required.
+    /// An earlier release rejects the field, so it is omitted when empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub image_signature_key_files: Vec<PathBuf>,
     /// Maximum number of concurrent Wasm instances. `None` selects what the host allows.
     pub max_guests: Option<u32>,
     /// Maximum linear memory of a Wasm instance, in bytes. `None` selects what the address space allows.

@@ -16,6 +16,7 @@
 mod config;
 pub mod deferred_files;
 pub mod handoff;
+pub mod image_signature;
 pub mod import;
 pub mod keyvalue;
 pub mod mesh;

@@ -7,9 +7,11 @@ use std::{
 };
 
 use clap::{ArgAction, Args};
+use component_base::errors::error_chain;
 use images::Registries;
 use kubelet::CredentialProviders;
 use runtime_ipc::RuntimeConfig;
+use signature::PublicKeys;
 
 use crate::{CliError, agent::NodeConfigError, help::heading, values};
 
@@ -31,6 +33,15 @@ pub struct ImageOptions {
     /// Never fall back to a registry for which --private-registry lists mirrors
     #[arg(long, env = "CORACLE_DISABLE_DEFAULT_REGISTRY_ENDPOINT", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
     pub disable_default_registry_endpoint: bool,
+    /// Public key (PEM). If any is given, the node runs only images with a cosign signature by one of the keys
+    #[arg(
+        long,
+        env = "CORACLE_IMAGE_SIGNATURE_KEY",
+        value_name = "FILE",
+        value_delimiter = ',',
+        conflicts_with = "container_runtime_endpoint"
+    )]
+    pub image_signature_key: Vec<PathBuf>,
     /// Directory of image archives to import at start and on change. Defaults to `images` in the agent's data directory
     #[arg(long, env = "CORACLE_IMAGE_ARCHIVE_DIR", value_name = "DIR")]
     pub image_archive_dir: Option<PathBuf>,
@@ -56,7 +67,12 @@ impl ImageOptions {
             Registries { file: private_registry_file.clone(), ..Registries::default() }.validate()?;
         }
 
+        let key_files = self.image_signature_key.iter().map(|file| readable("--image-signature-key", file));
+        let image_signature_key_files = key_files.collect::<Result<Vec<_>, _>>()?;
+        signature_keys(&image_signature_key_files)?;
+
         Ok(RuntimeConfig {
+            image_signature_key_files,
             insecure_registries: self.insecure_registry.clone(),
             registry_ca_files,
             private_registry_file,
@@ -98,6 +114,12 @@ impl ImageOptions {
             )),
         }
     }
+}
+
+/// Reads the files of `--image-signature-key`. Returns `None` if there are none.
+pub fn signature_keys(files: &[PathBuf]) -> Result<Option<PublicKeys>, CliError> {
+    let keys = (!files.is_empty()).then(|| PublicKeys::read(files)).transpose();
+    keys.map_err(|error| CliError::Usage(format!("invalid --image-signature-key: {}", error_chain(&error))))
 }
 
 /// Returns the absolute path of a file that can be opened.

@@ -22,6 +22,7 @@ use crate::{
     capacity::{self, SlotSize},
     context,
     help::heading,
+    image_options::signature_keys,
     shutdown,
 };
 
@@ -116,6 +117,9 @@ struct ConfigFlags {
     /// Never fall back to a registry for which --private-registry lists mirrors
     #[arg(long, help_heading = heading::IMAGES)]
     disable_default_registry_endpoint: bool,
+    /// Public key (PEM). If any is given, only images with a cosign signature by one of the keys are run
+    #[arg(long, value_name = "FILE", help_heading = heading::IMAGES)]
+    image_signature_key: Vec<PathBuf>,
     /// Directory of CNI plugin binaries. Enables CNI Pod networking
     #[arg(long, value_name = "DIR", help_heading = heading::NETWORKING)]
     network_plugin_dir: Option<PathBuf>,
@@ -148,6 +152,7 @@ impl From<ConfigFlags> for RuntimeConfig {
             registries_file: flags.registries,
             private_registry_file: flags.private_registry,
             disable_default_registry_endpoint: flags.disable_default_registry_endpoint,
+            image_signature_key_files: flags.image_signature_key,
             max_guests: flags.max_guests,
             max_guest_memory: flags.max_guest_memory.map(SlotSize::bytes),
             disk_budget: DiskBudget {
@@ -204,6 +209,7 @@ impl Serve {
     async fn run(self) -> Result<(), CliError> {
         let config = self.config_json.map_or_else(|| self.flags.into(), |config| *config);
         let registries = Registries { cluster_socket: self.registry_socket, ..registries(&config)? };
+        let signature_keys = signature_keys(&config.image_signature_key_files)?;
         let pool = PoolSize::choose(&capacity::host_limits(), config.max_guests, config.max_guest_memory)?;
         let network = match (config.network_plugins, config.kernel_pod_mtu) {
             (Some(NetworkPlugins { bin_dir, conf_dir }), _) => NetworkConfig::Plugins(Plugins::new(bin_dir, conf_dir)),
@@ -224,6 +230,7 @@ impl Serve {
             handoff_socket: self.handoff_socket,
             pod_cidr: config.pod_cidr,
             registries,
+            signature_keys,
             compiler: Compiler::Child(SELF_EXE.into()),
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
             cdi_dirs: ::runtime::CDI_SPEC_DIRS.map(PathBuf::from).to_vec(),

@@ -4,6 +4,7 @@ mod contents;
 mod error;
 mod extract;
 mod selection;
+mod signatures;
 
 use std::{
     fs::{self, File},
@@ -13,10 +14,10 @@ use std::{
 
 use image_reference::Reference;
 
-use self::contents::{Contents, descriptor};
+use self::contents::{Contents, Listing, descriptor};
 pub use self::{
     error::ArchiveError,
-    extract::{ExtractedArchive, ExtractedImage},
+    extract::{ExtractedArchive, ExtractedImage, ExtractedSignature},
 };
 use crate::{
     ImageError, ImageRecord, RemoteSources, Store,
@@ -37,7 +38,8 @@ impl Store {
     /// that name.
     ///
     /// # Errors
-    /// Fails if the format is not recognized, a digest does not match, or this node cannot run the image.
+    /// Fails if the format is not recognized, a digest does not match, a required signature is missing, or this node
+    /// cannot run the image.
     pub async fn import(&self, file: &Path, name: &str) -> Result<ImageRecord, ImageError> {
         let reference: Reference = name.parse()?;
         if package::spin_manifest(file).is_some() {
@@ -54,9 +56,9 @@ impl Store {
         }
 
         let mut lease = self.lease();
-        let entries = self.read_archive(file, &mut lease)?;
-        let entry = selection::named(&entries, &reference).map_err(ImageError::archive(file))?;
-        self.import_entry(name, entry, &mut lease).await
+        let listing = self.read_archive(file, &mut lease).map_err(|error| self.report_altered(name, error))?;
+        let entry = selection::named(&listing.entries, &reference).map_err(ImageError::archive(file))?;
+        self.import_entry(name, entry, &listing, &mut lease).await
     }
 
     /// Imports every image that has a name in the archive `file`. Returns the normalized names with the image IDs.
@@ -69,12 +71,12 @@ impl Store {
         }
 
         let mut lease = self.lease();
-        let entries = self.read_archive(file, &mut lease)?;
+        let listing = self.read_archive(file, &mut lease)?;
         let mut imported = Vec::new();
         let mut failures = Vec::new();
-        for (name, entry) in selection::all(&entries).map_err(ImageError::archive(file))? {
+        for (name, entry) in selection::all(&listing.entries).map_err(ImageError::archive(file))? {
             match entry {
-                Ok(entry) => match self.import_entry(&name, entry, &mut lease).await {
+                Ok(entry) => match self.import_entry(&name, entry, &listing, &mut lease).await {
                     Ok(record) => imported.push((name, record.id)),
                     // A fault of this node, such as a full disk, would fail the remaining images too.
                     Err(error @ (ImageError::Io { .. } | ImageError::Compile { .. })) => return Err(error),
@@ -128,13 +130,14 @@ impl Store {
         lease.add(&config.digest);
         self.blobs.put(&config.content)?;
         let parsed: Manifest = serde_json::from_slice(&manifest.content).expect("it was serialized from this type");
-        let names = Names { imported: true, ..Names::new(&name.parse()?, &manifest.digest) };
+        let signatures = self.admit(&manifest.digest, Vec::new()).map_err(|problem| problem.of(name))?;
+        let names = Names { imported: true, signatures, ..Names::new(&name.parse()?, &manifest.digest) };
         let new_image = NewImage { image: name, manifest: &parsed, bytes: &manifest.content, names };
         self.add_imported(new_image, &config.content, lease).await
     }
 
-    /// Copies an archive's blobs into the store, and returns the entries of its index.
-    fn read_archive(&self, file: &Path, lease: &mut Lease<'_>) -> Result<Vec<Descriptor>, ImageError> {
+    /// Copies an archive's blobs into the store, and lists its images.
+    fn read_archive(&self, file: &Path, lease: &mut Lease<'_>) -> Result<Listing, ImageError> {
         run_blocking(|| Contents::read(file, &self.blobs, &mut |digest| lease.add(digest)))
     }
 
@@ -143,12 +146,15 @@ impl Store {
         &self,
         name: &str,
         entry: &Descriptor,
+        listing: &Listing,
         lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
         let entry_digest = Digest::parse(&entry.digest)?;
-        let names = Names { imported: true, ..Names::new(&name.parse()?, &entry_digest) };
+        let mut names = Names { imported: true, ..Names::new(&name.parse()?, &entry_digest) };
         let mut digest = entry_digest;
+        let mut subjects = Vec::new();
         for _ in 0..INDEX_DEPTH_MAX {
+            subjects.push(digest.clone());
             let bytes = self.read_archived(name, &digest)?;
             let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|error| ImageError::Layout {
                 image: name.to_owned(),
@@ -158,6 +164,10 @@ impl Store {
                 digest = manifest.select_digest(name)?;
                 continue;
             }
+
+            // They are stored even if the node has no keys, because no registry may have them when it gets some.
+            let found = signatures::read(&listing.attachments, &subjects, &self.blobs);
+            names.signatures = self.admit(&digest, found).map_err(|problem| problem.of(name))?;
 
             let config = match &manifest.config {
                 Some(config) => self.read_archived(name, &Digest::parse(&config.digest)?)?,

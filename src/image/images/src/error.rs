@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, time::Duration};
 
-use crate::{ArchiveError, SpinError, package::PackageError};
+use crate::{ArchiveError, SignatureError, SpinError, package::PackageError};
 
 /// A failure to pull, import, store or mount an image. Users see the message in Pod events.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +57,22 @@ pub enum ImageError {
         expected: String,
         /// The computed digest.
         actual: String,
+    },
+    /// The node requires signatures, and the image does not satisfy its keys.
+    #[error("image {image} {problem}")]
+    Signature {
+        /// The image reference.
+        image: String,
+        /// Why the image is rejected.
+        problem: SignatureError,
+    },
+    /// The stored image does not satisfy the node's keys, and the pull that could have changed that has failed.
+    #[error("{stored}; {pull}")]
+    StoredSignature {
+        /// Why the stored image is rejected.
+        stored: Box<ImageError>,
+        /// The failure of the pull.
+        pull: Box<ImageError>,
     },
     /// Content exceeds a size limit.
     #[error("{subject} is larger than {limit} bytes")]

@@ -38,13 +38,14 @@ mod pull;
 mod record;
 pub mod registries;
 mod root;
+mod signatures;
 mod spin;
 mod store;
 #[cfg(test)]
 mod testing;
 mod wasm;
 
-pub use archive::{ArchiveError, ExtractedArchive, ExtractedImage};
+pub use archive::{ArchiveError, ExtractedArchive, ExtractedImage, ExtractedSignature};
 pub use compile::{Compiler, MEMORY_RESERVATION_MAX, compile_main, engine_config};
 pub use error::ImageError;
 pub use inspect::{InspectError, Interface, Kind, inspect};
@@ -54,6 +55,7 @@ pub use pull::Phase;
 pub use record::{ImageRecord, Layout};
 pub use registries::{Credentials, InvalidAuth, Registries, Registry};
 pub use root::IdMapping;
+pub use signatures::{Signature, SignatureError};
 pub use spin::{ContentError, RemoteSources, SpinError, compose_main};
 pub use store::{Config, ResolvedImage, Store};
 pub use wasm::{Entry, Modules, Program, SpinComponent, SpinImage, WasmImage};

@@ -1,7 +1,8 @@
 //! Pulls images from a registry.
 //!
-//! The manifest and config are fetched first, and the layers only if this node can run the image. Every download is
-//! verified against its digest. A request is retried after a 429 or 5xx response, and an interrupted download is resumed.
+//! The manifest, any required signatures and the config are fetched first, and the layers only if this node can run the image.
+//! Every download is verified against its digest. A request is retried after a 429 or 5xx response, and an interrupted
+//! download is resumed.
 //! A pull fails if the registry is unreachable or sends nothing within the idle timeout; the kubelet then decides when to
 //! retry.
 
@@ -12,6 +13,7 @@ mod layer;
 mod progress;
 mod redirect;
 mod remote;
+mod signatures;
 mod source;
 mod token;
 
@@ -71,13 +73,20 @@ impl Pull<'_> {
             names.digests.insert(format!("{}/{}@{digest}", cluster::HOST, client.repository));
         }
 
+        let mut indexes = vec![digest];
         for _ in 0..INDEX_DEPTH_MAX {
             if !manifest.is_index() {
                 break;
             }
-            bytes = self.manifest(manifest.select_digest(&image)?.as_str()).await?;
+            let entry = manifest.select_digest(&image)?;
+            bytes = self.manifest(entry.as_str()).await?;
             manifest = self.parse_manifest(&bytes)?;
+            indexes.push(entry);
         }
+
+        let id = Digest::of(&bytes);
+        indexes.retain(|digest| *digest != id);
+        names.signatures = self.verify(&id, &indexes).await?;
 
         let config = match &manifest.config {
             Some(config) => {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{blobs::Digest, linux::LinuxRecord};
+use crate::{Signature, blobs::Digest, linux::LinuxRecord};
 
 /// An image on this node. Its names can move to another image, but its content never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +62,9 @@ pub struct ImageRecord {
     /// The names that an import, and not a pull, gave to this image: tags, and digests that were imported without a tag.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub imported_tags: BTreeSet<String>,
+    /// The image's cosign signatures, by any key. See [`crate::Store::verify`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub signatures: Vec<Signature>,
 }
 
 impl ImageRecord {

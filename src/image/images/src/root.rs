@@ -123,6 +123,7 @@ impl Store {
         owners: Option<IdMapping<'_>>,
     ) -> Result<PathBuf, ImageError> {
         let record = self.status(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
+        self.verify(reference, &record)?;
         let Some(image) = self.linux_image(&record) else {
             let problem = "contains only a Wasm binary and no files to mount".to_owned();
             let no_files = ImageError::Layout { image: reference.to_owned(), problem };

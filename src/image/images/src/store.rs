@@ -38,6 +38,7 @@ use std::{
 use component_base::SharedClock;
 use fs_utils::{DiskUsage, disk_budget::DiskBudget};
 use parking_lot::Mutex;
+use signature::PublicKeys;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use self::index::Index;
@@ -81,6 +82,8 @@ pub struct Config {
     pub disk_budget: DiskBudget,
     /// The settings for downloading the components that a Spin manifest names by URL or package.
     pub registries: crate::Registries,
+    /// If set, only images that one of these keys has signed are added or used.
+    pub signature_keys: Option<PublicKeys>,
 }
 
 impl Config {
@@ -96,6 +99,7 @@ impl Config {
             linux,
             disk_budget: DiskBudget::default(),
             registries: crate::Registries::default(),
+            signature_keys: None,
         }
     }
 }
@@ -197,9 +201,10 @@ impl Store {
     /// Looks up an image and prepares it for its runtime, compiling Wasm binaries that have no cached code.
     ///
     /// # Errors
-    /// Fails if the image is not stored or does not compile.
+    /// Fails if the image is not stored, lacks a required signature or does not compile.
     pub async fn resolve(&self, reference: &str) -> Result<ResolvedImage, ImageError> {
         let record = self.status(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
+        self.verify(reference, &record)?;
         if let Some(image) = self.linux_image(&record) {
             return Ok(ResolvedImage::Linux(image));
         }

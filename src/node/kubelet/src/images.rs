@@ -13,6 +13,7 @@ use image_reference::Reference;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use parking_lot::Mutex;
+use runtime_ipc::image_signature::{REJECTED, VALIDATION_FAILED};
 use tokio::sync::watch;
 
 use crate::{
@@ -32,11 +33,14 @@ use crate::{
 const PROGRESS_INTERVALS: Backoff = Backoff::new(Duration::from_secs(5), Duration::MAX).without_jitter();
 /// How long a pull waits for the import of image archives, which may provide the image.
 const IMPORT_WAIT_MAX: Duration = Duration::from_secs(300);
+/// The interval of checks for an image with pull policy `Never`, which `coracle image import` may add later.
+const IMPORT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// An image failure, reported as the container's waiting reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageError {
-    /// `ErrImagePull`, `ImagePullBackOff`, `ErrImageNeverPull`, `InvalidImageName`, `ImageInspectError`.
+    /// `ErrImagePull`, `ImagePullBackOff`, `ErrImageNeverPull`, `InvalidImageName`, `ImageInspectError`,
+    /// `SignatureValidationFailed`.
     pub reason: &'static str,
     /// The message of the waiting state.
     pub message: String,
@@ -90,6 +94,7 @@ pub struct Images {
 #[derive(Default)]
 struct Failures {
     backoff: KeyedBackoff<BackoffKey>,
+    /// The time of the last failure, and its reason and message.
     last: HashMap<BackoffKey, (Timestamp, String)>,
 }
 
@@ -154,11 +159,19 @@ impl Images {
                 ImageError { reason: "ImageInspectError", message, retry_in: Some(Duration::from_secs(1)) }
             })?;
 
+            // A pull may fetch the signature that the stored image lacks.
+            let rejection = present.as_deref().and_then(signature_problem);
+            if let Some(problem) = rejection.filter(|_| policy == "Never") {
+                let message = format!("Container image \"{requested}\" cannot be used: {VALIDATION_FAILED}: {problem}");
+                self.recorder.container(pod, &container.name, Severity::Warning, "Failed", &*message);
+                return Err(ImageError { reason: VALIDATION_FAILED, message, retry_in: Some(IMPORT_RETRY_DELAY) });
+            }
+
             let own_credentials =
                 || PullSecrets::of(pod, objects).lookup(&reference).iter().filter_map(Credential::id).collect();
-            if let Some(present) = present
-                && (self.records.allows(&present, own_credentials).await
-                    || Box::pin(self.account_has_pulled(pod, &reference, &present)).await)
+            if let Some(present) = present.as_ref().filter(|_| rejection.is_none())
+                && (self.records.allows(present, own_credentials).await
+                    || Box::pin(self.account_has_pulled(pod, &reference, present)).await)
             {
                 let message = format!(
                     "Container image \"{requested}\" already present on machine and can be accessed by the pod"
@@ -170,12 +183,7 @@ impl Images {
             if policy == "Never" {
                 let message = format!("Container image \"{requested}\" is not present with pull policy of Never");
                 self.recorder.container(pod, &container.name, Severity::Warning, "ErrImageNeverPull", &*message);
-                return Err(ImageError {
-                    reason: "ErrImageNeverPull",
-                    message,
-                    // `coracle image import` may add the image later.
-                    retry_in: Some(Duration::from_secs(10)),
-                });
+                return Err(ImageError { reason: "ErrImageNeverPull", message, retry_in: Some(IMPORT_RETRY_DELAY) });
             }
         }
 
@@ -217,7 +225,9 @@ impl Images {
 
     /// Waits until no archive is being imported, unless the image can be used already.
     async fn wait_for_imports(&self, image: &str, policy: &str) {
-        if policy == "Always" || !matches!(self.present(image).await, Ok(Some(_))) {
+        if policy == "Always"
+            || !matches!(self.present(image).await, Ok(Some(found)) if signature_problem(&found).is_none())
+        {
             let mut importing = self.importing.subscribe();
             let _ = tokio::time::timeout(IMPORT_WAIT_MAX, importing.wait_for(|importing| !importing)).await;
         }
@@ -256,7 +266,7 @@ impl Images {
         if let Some((rest, cause)) = waiting {
             let message = format!("Back-off pulling image \"{requested}\"");
             self.recorder.container(pod, &container.name, Severity::Normal, "BackOff", &*message);
-            let message = format!("{message}: ErrImagePull: {cause}");
+            let message = format!("{message}: {cause}");
             return Err(ImageError { reason: "ImagePullBackOff", message, retry_in: Some(rest) });
         }
 
@@ -288,16 +298,28 @@ impl Images {
                 Ok(reference)
             }
             Err(error) => {
-                let cause = wasm_image::explain(&self.client, image, error.to_string()).await;
+                let (reason, cause, message) = match error.signature_problem() {
+                    Some(problem) => (
+                        VALIDATION_FAILED,
+                        format!("{VALIDATION_FAILED}: {problem}"),
+                        format!("image pull failed for {requested} because the signature validation failed: {problem}"),
+                    ),
+                    None => {
+                        let cause = wasm_image::explain(&self.client, image, error.to_string()).await;
+                        ("ErrImagePull", cause.clone(), cause)
+                    }
+                };
+
                 let now = self.clock.now();
                 let mut failures = self.backoff.lock();
                 failures.backoff.next(key.clone(), now, now);
-                failures.last.insert(key, (now, cause.clone()));
+                failures.last.insert(key, (now, format!("{reason}: {message}")));
                 drop(failures);
-                let message = format!("Failed to pull image \"{requested}\": {cause}");
-                self.recorder.container(pod, &container.name, Severity::Warning, "Failed", message);
+
+                let event = format!("Failed to pull image \"{requested}\": {cause}");
+                self.recorder.container(pod, &container.name, Severity::Warning, "Failed", event);
                 // Retry soon so that the status changes to `ImagePullBackOff`, as on upstream's next sync.
-                Err(ImageError { reason: "ErrImagePull", message: cause, retry_in: Some(Duration::from_secs(2)) })
+                Err(ImageError { reason, message, retry_in: Some(Duration::from_secs(2)) })
             }
         }
     }
@@ -367,6 +389,11 @@ impl Images {
         let response = self.client.images.clone().image_status(request).await;
         response.ok().and_then(|response| response.into_inner().image).map_or(0, |image| image.size)
     }
+}
+
+/// Returns why the runtime would not use a stored image.
+fn signature_problem(image: &v1::Image) -> Option<&String> {
+    image.spec.as_ref()?.annotations.get(REJECTED)
 }
 
 /// Returns the default pull policy: `Always` for the mutable `latest` tag.

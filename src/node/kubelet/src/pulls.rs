@@ -12,6 +12,7 @@ use futures::{
     future::{BoxFuture, Shared},
 };
 use parking_lot::Mutex;
+use runtime_ipc::image_signature::VALIDATION_FAILED;
 use tokio::{sync::Notify, task::JoinError};
 
 use crate::{
@@ -26,6 +27,19 @@ type Pull = Shared<BoxFuture<'static, Result<String, AttemptError>>>;
 #[derive(Debug, thiserror::Error)]
 #[error("{}", aggregate(.0))]
 pub struct PullError(Vec<AttemptError>);
+
+impl PullError {
+    /// Returns the runtime's explanation if it rejected the image's signature. CRI identifies that error by its prefix.
+    pub fn signature_problem(&self) -> Option<&str> {
+        self.0
+            .iter()
+            .find_map(|error| match error {
+                AttemptError::Rpc(RpcError(status)) => status.message().strip_prefix(VALIDATION_FAILED),
+                _ => None,
+            })
+            .map(|problem| problem.trim_start_matches([':', ' ']))
+    }
+}
 
 /// A pull that failed with one credential.
 #[derive(Debug, Clone, thiserror::Error)]

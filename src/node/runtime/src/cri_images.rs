@@ -8,6 +8,7 @@ use cri::{
 };
 use fs_utils::DiskUsage;
 use images::{Credentials, ImageRecord, Layout, Phase, Registries, Store};
+use runtime_ipc::image_signature::REJECTED;
 use tonic::{Request, Response, Status};
 
 use crate::pods::{Pods, image_status_error};
@@ -57,7 +58,17 @@ impl ImageService for CriImages {
         } else if let Some(record) = record.clone().filter(|record| verbose && record.layout != Layout::Linux) {
             info.insert(labels::IMAGE_INTERFACES.to_owned(), interfaces(self.pods.images.clone(), record).await?);
         }
-        Ok(Response::new(v1::ImageStatusResponse { image: record.as_ref().map(image), info }))
+
+        let image = record.map(|record| {
+            let rejection = self.pods.images.verify(&name, &record).err();
+            let spec = rejection.map(|error| v1::ImageSpec {
+                image: record.id.to_string(),
+                annotations: [(REJECTED.to_owned(), error.to_string())].into(),
+                ..Default::default()
+            });
+            v1::Image { spec, ..image(&record) }
+        });
+        Ok(Response::new(v1::ImageStatusResponse { image, info }))
     }
 
     async fn pull_image(&self, request: Request<v1::PullImageRequest>) -> RpcResult<v1::PullImageResponse> {

@@ -54,6 +54,10 @@ async fn import(store: Arc<Store>, request: ImportImages) -> Result<ImportedImag
 }
 
 fn fault(error: ImageError) -> Fault {
+    if matches!(error, ImageError::Signature { .. }) {
+        return Fault::new(FaultCode::Invalid, error.to_string());
+    }
+
     let status = image_status_error(error);
     let code = match status.code() {
         Code::InvalidArgument | Code::FailedPrecondition | Code::DataLoss | Code::ResourceExhausted => {

@@ -22,6 +22,7 @@ use net_utils::unix::SocketError;
 use runtime_ipc::handoff::HandoffListener;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::{PoolSize, WasmRuntime};
+use signature::PublicKeys;
 use tokio::{
     net::{TcpListener, UnixListener},
     task::JoinHandle,
@@ -56,6 +57,8 @@ pub struct Config {
     pub pod_cidr: Option<String>,
     /// Registry settings for pulls.
     pub registries: Registries,
+    /// If set, containers run only images that one of these keys has signed.
+    pub signature_keys: Option<PublicKeys>,
     /// How Wasm binaries are compiled.
     pub compiler: Compiler,
     /// The binary and arguments that run [`crate::run_shim_zygote`].
@@ -132,8 +135,14 @@ impl Runtime {
         let idle_timeout = config.registry_idle_timeout.unwrap_or(store.idle_timeout);
         let memory_reservation = config.pool.slot_bytes;
         let registries = config.registries.clone();
-        let store =
-            images::Config { registries, idle_timeout, memory_reservation, disk_budget: config.disk_budget, ..store };
+        let store = images::Config {
+            registries,
+            idle_timeout,
+            memory_reservation,
+            disk_budget: config.disk_budget,
+            signature_keys: config.signature_keys,
+            ..store
+        };
         let images = Arc::new(Store::open(store)?);
         let wasm = WasmRuntime::new(runtime_wasm::Config {
             clock: config.clock.clone(),

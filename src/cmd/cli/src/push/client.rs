@@ -74,6 +74,10 @@ impl RegistryClient {
         let uploads: Vec<_> = payload.blobs.iter().map(|blob| self.push_blob(blob, location, &progress)).collect();
         let uploaded: Vec<bool> = stream::iter(uploads).buffer_unordered(CONCURRENT_BLOBS_MAX).try_collect().await?;
 
+        // Signatures go first, so that no node finds the image without them.
+        for (reference, signature) in &payload.signatures {
+            self.push_manifest(signature, location, reference).await?;
+        }
         for entry in &payload.entries {
             self.push_manifest(entry, location, Digest::of(&entry.content).as_str()).await?;
         }

@@ -24,6 +24,8 @@ pub struct Payload {
     /// The manifests that the root refers to, each after its own entries.
     pub entries: Vec<Manifest>,
     pub root: Manifest,
+    /// The manifests with the image's cosign signatures, each with its tag or digest.
+    pub signatures: Vec<(String, Manifest)>,
 }
 
 /// A file with one or more images. It must outlive its payloads.
@@ -57,7 +59,7 @@ impl From<&Artifact> for Payload {
         };
         let package::Blob { media_type, content, .. } = &artifact.manifest;
         let root = Manifest { media_type: (*media_type).to_owned(), content: content.clone() };
-        Self { blobs: artifact.blobs().map(blob).collect(), entries: Vec::new(), root }
+        Self { blobs: artifact.blobs().map(blob).collect(), entries: Vec::new(), root, signatures: Vec::new() }
     }
 }
 
@@ -88,7 +90,8 @@ impl ImageFile {
         let manifest = |(media_type, content): (String, Vec<u8>)| Manifest { media_type, content: content.into() };
         let mut entries: Vec<Manifest> = image.manifests.into_iter().map(manifest).collect();
         let root = entries.pop().expect("an extracted image has a manifest");
-        Ok(Payload { blobs, entries, root })
+        let signatures = image.signatures.into_iter().map(|it| (it.reference, manifest(it.manifest))).collect();
+        Ok(Payload { blobs, entries, root, signatures })
     }
 }
 

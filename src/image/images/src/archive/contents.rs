@@ -10,7 +10,11 @@ use std::{
 
 use serde::Deserialize;
 
-use super::{ArchiveError, selection::IMAGE_NAME};
+use super::{
+    ArchiveError,
+    selection::IMAGE_NAME,
+    signatures::{Attachment, take_attachments},
+};
 use crate::{
     ImageError,
     blobs::{Blobs, Digest},
@@ -39,6 +43,13 @@ struct DockerImage {
     layers: Vec<String>,
 }
 
+/// The images of an archive, and their signatures.
+#[derive(Debug)]
+pub struct Listing {
+    pub entries: Vec<Descriptor>,
+    pub attachments: Vec<Attachment>,
+}
+
 /// The indexes and files of an OCI layout or Docker archive.
 #[derive(Debug, Default)]
 pub struct Contents {
@@ -52,12 +63,12 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Copies every blob of the directory or archive at `path` into `blobs`, and returns the entries of its index. Blobs
+    /// Copies every blob of the directory or archive at `path` into `blobs`, and lists its images. Blobs
     /// named by digest are verified. `retain` is called with each digest, to protect the blob from garbage collection.
     ///
     /// # Errors
     /// Fails if `path` cannot be read, has no image, or a blob does not match its digest.
-    pub fn read(path: &Path, blobs: &Blobs, retain: &mut dyn FnMut(&Digest)) -> Result<Vec<Descriptor>, ImageError> {
+    pub fn read(path: &Path, blobs: &Blobs, retain: &mut dyn FnMut(&Digest)) -> Result<Listing, ImageError> {
         let mut contents = Self::default();
         if path.is_dir() {
             contents.read_layout_dir(path, blobs, retain)?;
@@ -67,9 +78,11 @@ impl Contents {
 
         let invalid = |name, source| ImageError::archive(path)(ArchiveError::Index { name, source });
         let mut entries = Vec::new();
+        let mut attachments = Vec::new();
         if let Some(index) = &contents.index {
             let index: Manifest = serde_json::from_slice(index).map_err(|error| invalid("index.json", error))?;
             entries = index.manifests;
+            attachments = take_attachments(&mut entries, contents.files.values(), blobs);
         } else if let Some(images) = &contents.docker {
             let images: Vec<DockerImage> =
                 serde_json::from_slice(images).map_err(|error| invalid("manifest.json", error))?;
@@ -81,7 +94,7 @@ impl Contents {
         if entries.is_empty() {
             return Err(ImageError::archive(path)(ArchiveError::Empty));
         }
-        Ok(entries)
+        Ok(Listing { entries, attachments })
     }
 
     /// Stores the OCI manifest that an image of a Docker archive lacks. Returns an index entry for each of its names, or

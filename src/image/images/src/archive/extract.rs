@@ -5,11 +5,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{ArchiveError, Contents, selection};
+use super::{ArchiveError, Contents, Listing, selection, signatures::Attachment};
 use crate::{
     ImageError,
     blobs::{Blobs, Digest},
-    manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest, OCI_INDEX, OCI_MANIFEST},
+    manifest::{INDEX_DEPTH_MAX, Manifest, OCI_INDEX, OCI_MANIFEST},
+    signatures::signature_tag,
 };
 
 /// Bounds the work for an archive whose indexes list each other many times.
@@ -20,7 +21,7 @@ const MANIFESTS_MAX: usize = 1000;
 pub struct ExtractedArchive {
     file: PathBuf,
     blobs: Blobs,
-    entries: Vec<Descriptor>,
+    listing: Listing,
 }
 
 /// One image of an [`ExtractedArchive`].
@@ -30,6 +31,17 @@ pub struct ExtractedImage {
     pub blobs: BTreeMap<Digest, PathBuf>,
     /// The manifests with their media types. An index follows its entries, so the last one is the image's root.
     pub manifests: Vec<(String, Vec<u8>)>,
+    /// The cosign signatures of the manifests.
+    pub signatures: Vec<ExtractedSignature>,
+}
+
+/// A manifest with cosign signatures.
+#[derive(Debug)]
+pub struct ExtractedSignature {
+    /// The tag or digest under which to push it, so that clients find it.
+    pub reference: String,
+    /// Its media type and content.
+    pub manifest: (String, Vec<u8>),
 }
 
 impl ExtractedArchive {
@@ -39,8 +51,8 @@ impl ExtractedArchive {
     /// Fails if `file` is not an image archive, or has content that does not match its digest.
     pub fn open(file: &Path, dir: &Path) -> Result<Self, ImageError> {
         let blobs = Blobs::open(dir)?;
-        let entries = Contents::read(file, &blobs, &mut |_| {})?;
-        Ok(Self { file: file.to_owned(), blobs, entries })
+        let listing = Contents::read(file, &blobs, &mut |_| {})?;
+        Ok(Self { file: file.to_owned(), blobs, listing })
     }
 
     /// Returns the image that an import under `name` selects. A multi-platform image is kept whole if the archive has all
@@ -49,16 +61,32 @@ impl ExtractedArchive {
     /// # Errors
     /// Fails if the archive has no such image, or only a part of it.
     pub fn image(&self, name: &str) -> Result<ExtractedImage, ImageError> {
-        let entry = selection::named(&self.entries, &name.parse()?).map_err(ImageError::archive(&self.file))?;
+        let entry = selection::named(&self.listing.entries, &name.parse()?).map_err(ImageError::archive(&self.file))?;
         let root = Digest::parse(&entry.digest)?;
 
         let mut image = ExtractedImage::default();
         image.add(&self.blobs, &root, INDEX_DEPTH_MAX).map_err(ImageError::archive(&self.file))?;
+
+        let subjects: Vec<Digest> = image.manifests.iter().map(|(_, bytes)| Digest::of(bytes)).collect();
+        for attachment in self.listing.attachments.iter().filter(|attachment| subjects.contains(&attachment.subject)) {
+            image.add_signature(&self.blobs, attachment).map_err(ImageError::archive(&self.file))?;
+        }
         Ok(image)
     }
 }
 
 impl ExtractedImage {
+    fn add_signature(&mut self, blobs: &Blobs, attachment: &Attachment) -> Result<(), ArchiveError> {
+        let Attachment { digest, subject, is_referrer } = attachment;
+        let mut extracted = Self::default();
+        extracted.add(blobs, digest, 1)?;
+
+        let reference = if *is_referrer { digest.to_string() } else { signature_tag(subject) };
+        self.signatures.extend(extracted.manifests.pop().map(|manifest| ExtractedSignature { reference, manifest }));
+        self.blobs.append(&mut extracted.blobs);
+        Ok(())
+    }
+
     /// Adds a manifest and everything that it refers to. Returns whether the last manifest is `digest` itself, and not
     /// one platform of it.
     fn add(&mut self, blobs: &Blobs, digest: &Digest, depth: usize) -> Result<bool, ArchiveError> {

@@ -10,7 +10,7 @@ use crate::manifest::{Descriptor, Manifest};
 /// The annotation in which containerd and Docker store an image's name.
 pub const IMAGE_NAME: &str = "io.containerd.image.name";
 /// The OCI annotation, which is a whole name for Podman and only a tag for most other tools.
-const REF_NAME: &str = "org.opencontainers.image.ref.name";
+pub const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// Annotations of attestations and signatures, which an index lists beside the image that they describe.
 const SUBJECT: [&str; 2] = ["io.containerd.manifest.subject", "vnd.docker.reference.digest"];
 

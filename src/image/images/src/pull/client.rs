@@ -14,11 +14,21 @@ use tokio::net::UnixStream;
 use super::{
     MANIFEST_BYTES_MAX,
     failure::{BoxError, ErrorResponse, RequestError},
-    remote::RemoteClient,
+    remote::{RemoteClient, read_limited},
 };
-use crate::cluster::{HOST, Location};
+use crate::{
+    blobs::Digest,
+    cluster::{HOST, Location},
+};
 
 pub type BlobStream = BoxStream<'static, Result<Bytes, RequestError>>;
+
+/// A response of the referrers API.
+pub struct ReferrersPage {
+    pub index: Bytes,
+    /// The query of the next page, with its `?`.
+    pub next_query: Option<String>,
+}
 
 pub enum Client {
     Remote(Box<RemoteClient>),
@@ -38,6 +48,23 @@ impl Client {
         match self {
             Self::Remote(client) => client.manifest(reference).await,
             Self::Cluster(client) => read_body(check(client.get_manifest(reference).await?).await?).await,
+        }
+    }
+
+    /// Fetches a page of the referrers of `subject`. `query` is empty for the first page.
+    pub async fn referrers(&self, subject: &Digest, query: &str) -> Result<ReferrersPage, RequestError> {
+        let resource = format!("referrers/{subject}{query}");
+        match self {
+            Self::Remote(client) => {
+                let response = client.get(&resource).await?;
+                let next_query = next_query(response.headers());
+                Ok(ReferrersPage { index: read_limited(response, MANIFEST_BYTES_MAX).await?, next_query })
+            }
+            Self::Cluster(client) => {
+                let response = check(client.get(&resource, 0).await.map_err(RequestError::Transport)?).await?;
+                let next_query = next_query(response.headers());
+                Ok(ReferrersPage { index: read_body(response).await?, next_query })
+            }
         }
     }
 
@@ -104,6 +131,14 @@ impl ClusterClient {
         let stream = UnixStream::connect(&self.socket).await?;
         Ok(http1::send(stream, request.body(Empty::<Bytes>::new())?).await?)
     }
+}
+
+/// Returns the query of the `Link` to the next page. The rest of its URL is ignored, so it cannot lead to another server.
+fn next_query(headers: &HeaderMap) -> Option<String> {
+    let links = headers.get_all(header::LINK).iter().flat_map(|value| value.to_str());
+    let mut links = links.flat_map(|value| value.split('<')).filter_map(|link| link.split_once('>'));
+    let (url, _) = links.find(|(_, parameters)| parameters.contains("next"))?;
+    url.find('?').map(|start| url[start..].to_owned())
 }
 
 /// Converts an error response to an error.

@@ -74,7 +74,12 @@ impl RemoteClient {
 
     /// Fetches the repository's list of tags.
     pub async fn tags(&self) -> Result<Bytes, RequestError> {
-        read_message(self.send(Method::GET, "tags/list?n=1000", HeaderMap::new()).await?).await
+        read_message(self.get("tags/list?n=1000").await?).await
+    }
+
+    /// Requests a resource of the repository, which may have a query.
+    pub async fn get(&self, resource: &str) -> Result<Response, RequestError> {
+        self.send(Method::GET, resource, HeaderMap::new()).await
     }
 
     /// Requests an absolute path on the endpoint's host.

@@ -11,7 +11,7 @@ use super::{
     remote::RemoteClient,
 };
 use crate::{
-    Credentials, ImageError, ImageRecord, Registries, Store,
+    Credentials, ImageError, ImageRecord, Registries, SignatureError, Store,
     cluster::{HOST, Location},
     registries::Endpoint,
     store::Lease,
@@ -29,7 +29,8 @@ impl Store {
     /// Pulls `reference` and compiles or unpacks it. Content that is already stored is not fetched again.
     ///
     /// # Errors
-    /// Fails if no registry serves the image, a digest does not match, or this node cannot run the image.
+    /// Fails if no registry serves the image, a digest does not match, a required signature is missing, or this node
+    /// cannot run the image.
     pub async fn pull(
         &self,
         reference: &str,
@@ -41,17 +42,29 @@ impl Store {
         let lock = self.locks.get(&name);
         let _pulling = lock.lock().await;
 
-        let source = self.select_source(&image, credentials.as_ref(), registries).await?;
+        let source = self.select_source(&image, credentials.as_ref(), registries).await;
+        let source = source.map_err(|error| self.explain_stored(&name, error))?;
         let mut lease = self.lease_for(&name);
         let pulled = match source {
-            Source::Local(record) => Ok(*record),
+            Source::Local(record) => self.verify(&name, &record).map(|()| *record),
             Source::Cluster(client) => self.pull_with(Client::Cluster(client), &image, &mut lease).await,
             Source::Endpoints(endpoints) => self.pull_from_any(endpoints, &image, &mut lease).await,
         };
         if pulled.as_ref().is_err_and(is_interruption) {
             self.retain_partial_pull(&name, lease);
         }
-        pulled
+        pulled.map_err(|error| self.explain_stored(&name, error))
+    }
+
+    /// Adds to the error of a pull why the stored image cannot be used, since the pull may have been needed only for that.
+    fn explain_stored(&self, name: &str, error: ImageError) -> ImageError {
+        if matches!(error, ImageError::Signature { .. }) {
+            return error;
+        }
+        match self.status(name).map(|record| self.verify(name, &record)) {
+            Some(Err(stored)) => ImageError::StoredSignature { stored: stored.into(), pull: error.into() },
+            _ => error,
+        }
     }
 
     /// Selects the cluster registry for its own host name and for the images that it mirrors, and otherwise the registry
@@ -129,6 +142,17 @@ impl Store {
                 }
             }
         }
+        // A mirror often lacks the signatures, so the most specific problem is the image's own.
+        let problems = failures.iter().filter_map(|(_, error)| match error {
+            ImageError::Signature { problem, .. } => Some(problem),
+            _ => None,
+        });
+        let was_interrupted = failures.iter().any(|(_, error)| is_interruption(error));
+        if let Some(problem) =
+            problems.max().filter(|problem| **problem != SignatureError::Unsigned || !was_interrupted)
+        {
+            return Err(problem.clone().of(&image.to_string()));
+        }
         if failures.len() == 1 {
             return Err(failures.remove(0).1);
         }
@@ -136,7 +160,7 @@ impl Store {
         let causes = failures.iter().filter_map(|(host, error)| Some(format!("{host}: {}", endpoint_cause(error)?)));
         let image = image.to_string();
         let message = causes.collect::<Vec<_>>().join("; ");
-        Err(if failures.iter().any(|(_, error)| is_interruption(error)) {
+        Err(if was_interrupted {
             ImageError::Connection { image, message }
         } else {
             ImageError::Registry { image, message }
@@ -158,8 +182,10 @@ impl Store {
         image: &Reference,
         lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
-        let tracker = self.track_progress(&image.to_string());
-        Pull { store: self, reference: image, client, progress: tracker.progress() }.run(lease).await
+        let name = image.to_string();
+        let tracker = self.track_progress(&name);
+        let pulled = Pull { store: self, reference: image, client, progress: tracker.progress() }.run(lease).await;
+        pulled.map_err(|error| self.report_altered(&name, error))
     }
 }
 
@@ -180,7 +206,7 @@ fn endpoint_cause(error: &ImageError) -> Option<String> {
         ImageError::Absent { .. } => Some("not found".to_owned()),
         ImageError::Registry { message, .. } | ImageError::Connection { message, .. } => Some(message.clone()),
         ImageError::Stalled { waited, .. } => Some(format!("sent nothing for {} s", waited.as_secs())),
-        ImageError::WrongDigest { .. } => Some(error.to_string()),
+        ImageError::WrongDigest { .. } | ImageError::Signature { .. } => Some(error.to_string()),
         _ => None,
     }
 }

@@ -1,6 +1,7 @@
 //! Tests pulls against a fake registry that can inject faults.
 
 mod protocol;
+mod signatures;
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 

@@ -108,6 +108,7 @@ impl Extractor<'_, '_> {
         let invalid = |source: SpinError| ImageError::Spin { image: image.to_owned(), source };
         let mut dir = AppDir::in_image(root);
         let mut app = dir.load(Path::new(spin::MANIFEST)).map_err(invalid)?;
+        self.store.verify_sources(image, &app)?;
 
         let roots = self.store.blobs.scratch_dir()?;
         let mut writer = RootWriter::default();

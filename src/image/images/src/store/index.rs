@@ -9,7 +9,7 @@ use std::{
 use image_reference::{Reference, normalize};
 use serde::{Deserialize, Serialize};
 
-use crate::{ImageError, ImageRecord, blobs::Digest};
+use crate::{ImageError, ImageRecord, Signature, blobs::Digest};
 
 /// All images, by manifest digest.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,13 +19,15 @@ pub struct Index {
     by_name: HashMap<String, Digest>,
 }
 
-/// The references under which an image is added.
+/// The references under which an image is added, and the signatures that came with them.
 #[derive(Debug, Default)]
 pub struct Names {
     pub tags: BTreeSet<String>,
     pub digests: BTreeSet<String>,
     /// Whether the image is imported from a file.
     pub imported: bool,
+    /// The result of [`crate::Store::admit`], which includes the signatures that are stored already.
+    pub signatures: Vec<Signature>,
 }
 
 impl Names {
@@ -37,7 +39,7 @@ impl Names {
             (Some(tag), None) => BTreeSet::from([format!("{repository}:{tag}")]),
             _ => BTreeSet::new(),
         };
-        Self { tags, digests, imported: false }
+        Self { tags, digests, ..Self::default() }
     }
 }
 
@@ -101,6 +103,7 @@ impl Index {
         entry.tags.extend(names.tags);
         entry.digests.extend(names.digests);
         entry.imported |= names.imported;
+        entry.signatures = names.signatures;
         let entry = entry.clone();
         self.images.retain(|_, image| !image.tags.is_empty() || !image.digests.is_empty());
         entry

@@ -111,6 +111,7 @@ impl Store {
             since: self.config.clock.now().as_second(),
             imported: names.imported,
             imported_tags: Default::default(),
+            signatures: Vec::new(),
         };
         self.change(|index| index.insert(record, names))
     }

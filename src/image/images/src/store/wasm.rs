@@ -39,6 +39,7 @@ impl Store {
         let id = Digest::of(bytes);
         lease.add(&id);
         if let Some(known) = self.lease_complete_image(&id, lease) {
+            self.verify(image, &ImageRecord { signatures: names.signatures.clone(), ..known.clone() })?;
             self.prepare(image, known.clone(), progress).await?;
             return self.change(|index| index.insert(known, names));
         }
@@ -66,6 +67,7 @@ impl Store {
             since: self.config.clock.now().as_second(),
             imported: names.imported,
             imported_tags: BTreeSet::new(),
+            signatures: Vec::new(),
         };
         run_blocking(|| {
             move_into_place(extracted.files, &self.files_dir(&id))?;

@@ -15,6 +15,7 @@ use cri::{
 use images::{Entry, IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
 use runtime_ipc::{
     deferred_files::{DeferredFiles, MANAGED_LOG},
+    image_signature::VALIDATION_FAILED,
     service_env::ServiceEnv,
 };
 use runtime_oci::{ContainerSpec, cdi::ContainerEdits};
@@ -319,6 +320,10 @@ pub(crate) fn image_status_error(error: ImageError) -> Status {
         | ImageError::Package { .. }
         | ImageError::Archive { .. } => Status::failed_precondition(message),
         ImageError::Registry { .. } | ImageError::Connection { .. } => Status::unknown(message),
+        // Upstream's kubelet looks for the prefix only in errors with this code.
+        ImageError::Signature { .. } | ImageError::StoredSignature { .. } => {
+            Status::unknown(format!("{VALIDATION_FAILED}: {message}"))
+        }
         ImageError::Compile { .. } | ImageError::Io { .. } => Status::internal(message),
     }
 }

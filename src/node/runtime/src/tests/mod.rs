@@ -320,6 +320,7 @@ fn default_config(root: &Path, cidr: &str) -> Config {
         network: NetworkConfig::Userspace,
         end_containers: false,
         resume_key: Default::default(),
+        signature_keys: None,
         registry_idle_timeout: Some(Duration::from_millis(300)),
         pool: PoolSize::with_slots(400),
         disk_budget: Default::default(),

@@ -113,6 +113,7 @@ async fn second_runtime_on_same_root_is_rejected() {
         resume_key: Default::default(),
         cdi_dirs: Vec::new(),
         registry_idle_timeout: None,
+        signature_keys: None,
         pool: PoolSize::with_slots(10),
         disk_budget: Default::default(),
         clock: Arc::new(SystemClock),
