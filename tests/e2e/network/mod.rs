@@ -13,6 +13,7 @@ mod gateway;
 mod host_network;
 pub mod ingress;
 mod ingress_nodes;
+mod kernel_features;
 pub mod lab;
 mod local_calls;
 mod matrix;
