@@ -66,6 +66,25 @@ fn running_pod_supports_debug_resize_and_image_update() {
 }
 
 #[test]
+fn resized_pod_keeps_its_limit_when_the_node_restarts() {
+    test_support::require_root!();
+    let (mut cluster, image) = linux::cluster();
+    cluster.apply(&pod("p", &image, "Always", "exec sleep 100000", "    resources: {limits: {memory: 32Mi}}\n"));
+    cluster.wait_for("condition=Ready", "pod/p");
+    let patch = r#"{"spec":{"containers":[{"name":"c","resources":{"limits":{"memory":"128Mi"}}}]}}"#;
+    cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
+    cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.memory}}=128Mi"), "pod/p");
+
+    cluster.stop();
+    cluster.start();
+    cluster.wait_for(&format!("jsonpath={{{STATUS}.restartCount}}=1"), "pod/p");
+    cluster.wait_for("condition=Ready", "pod/p");
+
+    // The container cannot see the Pod's cgroup, so it allocates more than the original limit.
+    cluster.kubectl(&["exec", "p", "--", "busybox", "dd", "if=/dev/zero", "of=/dev/null", "bs=64M", "count=1"]);
+}
+
+#[test]
 fn running_init_container_is_resized() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();

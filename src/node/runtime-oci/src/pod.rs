@@ -127,9 +127,9 @@ impl Pod {
     /// Fails if the kernel rejects a limit.
     pub fn update(&self, update: &v1::LinuxContainerResources) -> Result<(), LinuxError> {
         let mut resources = self.resources.lock();
-        // Until a shim exists there is no cgroup to update.
+        // Until the first Linux container is created there is no cgroup to update.
         if let Ok(cgroups) = self.cgroups()
-            && cgroups.shim().exists()
+            && cgroups.pod.exists()
         {
             cgroups.limit(update).map_err(InvalidRequest::Limit)?;
         }
@@ -293,8 +293,10 @@ impl Pod {
         let cgroups = self.cgroups()?;
         // If the Pod had a shim before, its limits are already set and may have been updated since.
         if !cgroups.shim().exists() {
+            // The lock makes a concurrent update come either before the cgroup exists or after it has these limits.
+            let resources = self.resources.lock();
             cgroups.pod.create_with_controllers().map_err(LinuxError::cgroups_unavailable)?;
-            if let Some(resources) = self.resources.lock().as_ref() {
+            if let Some(resources) = resources.as_ref() {
                 cgroups.limit(resources).map_err(LinuxError::cgroups_unavailable)?;
             }
         }
