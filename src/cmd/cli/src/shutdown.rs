@@ -6,7 +6,7 @@ use futures::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::CliError;
+use crate::{CliError, systemd};
 
 /// The conventional exit code of a command that Ctrl-C has interrupted.
 pub const INTERRUPTED: u8 = 130;
@@ -33,8 +33,9 @@ pub fn listen() -> Result<Shutdown, CliError> {
     Ok(received.boxed().shared())
 }
 
-/// Awaits a step of the shutdown, unless a further signal arrives first.
+/// Awaits a step of the shutdown, unless a further signal arrives first. systemd waits for it, so it must be bounded.
 pub async fn unless_repeated(step: impl Future<Output = ()>) {
+    let step = systemd::with_extended_timeout(step);
     let Ok(repeated) = listen() else { return step.await };
     tokio::select! {
         () = step => {}

@@ -17,6 +17,9 @@ use std::{
 
 /// The environment variable with systemd's notification socket.
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+/// The time that each `EXTEND_TIMEOUT_USEC` message asks for. It also covers the steps after the last message.
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
+const EXTENSION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Whether stderr is connected to the systemd journal.
 pub fn has_journal() -> bool {
@@ -57,6 +60,24 @@ pub async fn with_watchdog<T>(role: impl Future<Output = T>) -> T {
     tokio::select! {
         output = role => output,
         never = feed => never,
+    }
+}
+
+/// Awaits `step` of the shutdown, for longer than `TimeoutStopSec` if necessary. The step needs a timeout of its own.
+pub async fn with_extended_timeout(step: impl Future<Output = ()>) {
+    extend_timeout(std::env::var_os(NOTIFY_SOCKET), step).await;
+}
+
+async fn extend_timeout(socket: Option<OsString>, step: impl Future<Output = ()>) {
+    let extend = async {
+        loop {
+            notify(socket.clone(), &format!("EXTEND_TIMEOUT_USEC={}", TIMEOUT_EXTENSION.as_micros()));
+            tokio::time::sleep(EXTENSION_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        () = step => {}
+        never = extend => never,
     }
 }
 
@@ -106,5 +127,19 @@ mod tests {
         }
 
         notify(None, "READY=1");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_is_extended_until_the_step_ends() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join("notify");
+        let listener = UnixDatagram::bind(&path).expect("a socket");
+        listener.set_nonblocking(true).expect("set non-blocking");
+
+        extend_timeout(Some(path.into()), tokio::time::sleep(EXTENSION_INTERVAL * 5 / 2)).await;
+
+        let mut buffer = [0; 64];
+        let receive = || listener.recv(&mut buffer).ok().map(|length| buffer[..length].to_vec());
+        assert_eq!(std::iter::from_fn(receive).collect::<Vec<_>>(), [b"EXTEND_TIMEOUT_USEC=60000000"; 3]);
     }
 }

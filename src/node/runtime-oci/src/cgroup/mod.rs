@@ -4,6 +4,10 @@
 //! directory in every mounted hierarchy, so that no process stays in a cgroup of whatever started it. Otherwise,
 //! stopping the runtime's systemd service would kill the Pods too.
 //!
+//! For the same reason the Pods are not in the subtree that systemd delegates to the service. On v2 there is another: once a service's
+//! cgroup has controllers enabled for its children, systemd cannot start a process in it, so the service could not restart while it has
+//! Pods. The unit's `Delegate=yes` only makes systemd keep the controllers enabled at the root.
+//!
 //! libcontainer sets a container's initial limits. [`limits`] sets Pod limits and updates both. [`devices`] restricts
 //! device access on cgroup v2, and [`pod`] lays out a Pod's cgroups.
 
