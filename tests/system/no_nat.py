@@ -5,7 +5,7 @@ import re
 from checks import Report, eventually, expect_equal, expect_in
 from cluster import WASM_GREETING, WASM_NODE_PORT, Cluster
 
-MISSING_OPTIONS = {"CONFIG_NFT_NAT", "CONFIG_NFT_MASQ"}
+MISSING_OPTIONS = {"CONFIG_NF_NAT", "CONFIG_NFT_NAT", "CONFIG_NFT_MASQ"}
 
 
 def run(cluster: Cluster, report: Report) -> None:
@@ -23,8 +23,10 @@ def run(cluster: Cluster, report: Report) -> None:
         output = machine.run("! coracle up --datapath kernel --data-dir /srv/rejected")
         expect_in("CONFIG_NFT_NAT", output)
 
-    cluster.start("coracle@up")
+    # In the userspace datapath, the API and the node ports are on the guest's loopback interface, so the clients run there.
+    machine.run("systemctl enable --now coracle@up", timeout=600)
     with report.check("coracle up serves a Wasm Pod"):
         machine.run(f"coracle run hello-http.wasm --detach --node-port {WASM_NODE_PORT}")
-        eventually(lambda: expect_in(WASM_GREETING, cluster.get_node_port(WASM_NODE_PORT)))
+        request = f"busybox wget -qO- http://127.0.0.1:{WASM_NODE_PORT}/"
+        eventually(lambda: expect_in(WASM_GREETING, machine.run(request)))
     check_doctor("while the cluster runs")
