@@ -298,6 +298,7 @@ test_rpm
 test_tarball
 test_signing
 test_signature_verification
+test_remote_upgrade
 test_earlier_release
 test_supervision
 test_host_shutdown

@@ -70,3 +70,29 @@ test_signature_verification() {
     follow "Uninstalling"
     expect_pristine "a signed release"
 }
+
+expect_upgraded_binary() {
+    inside "systemctl is-active coracle@up; readlink /proc/$(main_pid)/exe | grep ^/var/lib/coracle/data/upgrade/" ||
+        fail "the unit does not run the upgraded binary after $1"
+}
+
+test_remote_upgrade() {
+    sign_release release
+    follow "Installing the Debian package"
+    local url pid
+    url=$(example_url) pid=$(main_pid)
+    inside 'echo "upgrade-key: /srv/release.pub" >>/etc/coracle/config.yaml; systemctl reload coracle@up'
+    eventually inside 'coracle upgrade --status | grep enabled'
+
+    inside "coracle upgrade coracle-*-linux-$arch.tar.gz"
+    [ "$(main_pid)" = "$pid" ] || fail "coracle upgrade restarted the unit"
+    expect_upgraded_binary "coracle upgrade"
+    [ -z "$(inside 'dpkg --verify coracle')" ] || fail "coracle upgrade changed a file of the package"
+
+    inside 'systemctl restart coracle@up'
+    expect_upgraded_binary "a restart"
+    expect_response "$url"
+
+    follow "Uninstalling"
+    expect_pristine "coracle upgrade"
+}

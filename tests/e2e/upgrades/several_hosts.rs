@@ -55,8 +55,10 @@ fn power_cut_at_each_step_ends_with_the_upgrade() {
         [("preflight", "$PPID"), ("trial", "$PPID"), ("start", "$$")].into_iter().enumerate()
     {
         let version = format!("9{number}.0.0");
+        // The script's path differs for each host and release, so each is cut once.
+        let marker = format!(r#"{}/cut-$(echo "$0" | tr / -)"#, lab.dir().display());
         let hook =
-            format!(r#"if [ $step = {step} ] && mkdir "$0.cut" 2>/dev/null; then kill -KILL {process}; exit 1; fi"#);
+            format!(r#"if [ $step = {step} ] && mkdir "{marker}" 2>/dev/null; then kill -KILL {process}; exit 1; fi"#);
         upgrade(&lab, &release(&lab, &version, "release", &hook), &["--detach"]).expect("request upgrade");
 
         for node in 0..2 {
@@ -95,6 +97,20 @@ fn agent_goes_back_without_the_cluster_and_an_offline_one_upgrades_later() {
     lab.start_node(1);
     wait_for_status(&lab, "Upgrade to 91.0.0: Complete");
     assert_eq!(running_release(&lab, 1).as_deref(), Some("91.0.0"));
+}
+
+#[test]
+fn release_under_which_pods_do_not_run_is_undone() {
+    let Some(lab) = start(1, 1) else { return };
+    // The Pods' image is unsigned.
+    let hook = format!("export CORACLE_IMAGE_SIGNATURE_KEY={}/release.pub", lab.dir().display());
+
+    let output =
+        upgrade(&lab, &release(&lab, "90.0.0", "release", &hook), &["--timeout=30s"]).expect_err("no Pod runs");
+
+    assert!(output.contains("not healthy within 30 s: Pod default/web-1 is no longer Ready"), "{output}");
+    assert!(!output.contains("n2: "), "{output}");
+    wait_until_healthy(&lab);
 }
 
 fn wait_until_healthy(lab: &Lab) {

@@ -341,3 +341,19 @@ async fn fast_failover_is_enabled_in_a_new_cluster_and_then_follows_the_flag() {
         dir = copy(&dir);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn feature_level_rises_only_once_its_limit_is_lifted() {
+    let clock: SharedClock = Arc::new(SystemClock);
+    let in_trial = tempfile::tempdir().unwrap();
+    let limited = Config { feature_level_max: Some(raft::LEVEL - 1), ..config(&in_trial, clock.clone(), None) };
+    let server = start(limited).await.unwrap();
+    assert_eq!(server.store.members()[0].server.level, raft::LEVEL - 1);
+    server.stop().await;
+
+    let after_trial = copy(&in_trial);
+    let server = start(config(&after_trial, clock, None)).await.unwrap();
+    let mut members = server.store.membership();
+    members.wait_for(|members| members[0].server.level == raft::LEVEL).await.unwrap();
+    server.stop().await;
+}

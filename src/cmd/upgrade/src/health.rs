@@ -52,11 +52,11 @@ async fn wait_for_node(
         Reflector::new(Api::<Node>::all(client.clone()), named(node), |node| is_node_ready(&node).then_some(()));
     let mut pods = Reflector::new(
         Api::<Pod>::all(client.clone()),
-        watcher::Config::default().fields(&running_on(node)),
+        watcher::Config::default().fields(&on_node(node)),
         move |pod| {
             let is_expected =
                 pod.metadata.deletion_timestamp.is_none() && ready_pods.contains(pod.metadata.uid.as_ref()?);
-            (is_expected && !is_pod_ready(&pod)).then_some(())
+            (is_expected && !is_pod_ready(&pod) && !has_finished(&pod)).then_some(())
         },
     );
 
@@ -92,7 +92,7 @@ async fn wait_for_node(
 /// Returns the UIDs of the Ready Pods of a node.
 pub(crate) async fn ready_pods(client: &Client, node: &str) -> kube::Result<BTreeSet<String>> {
     let pods = Api::<Pod>::all(client.clone());
-    let mut parameters = ListParams::default().fields(&running_on(node)).limit(500);
+    let mut parameters = ListParams::default().fields(&on_node(node)).limit(500);
     let mut uids = BTreeSet::new();
     loop {
         let page = pods.list(&parameters).await?;
@@ -104,9 +104,15 @@ pub(crate) async fn ready_pods(client: &Client, node: &str) -> kube::Result<BTre
     }
 }
 
-/// A Pod that has finished will never be Ready again, with any binary.
-fn running_on(node: &str) -> String {
-    format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed")
+fn on_node(node: &str) -> String {
+    format!("spec.nodeName={node}")
+}
+
+/// Whether a Pod has ended by itself. One that always restarts ends only if the node evicts or rejects it.
+fn has_finished(pod: &Pod) -> bool {
+    let restart_policy = pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref());
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    restart_policy != Some("Always") && matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 pub(crate) fn is_node_ready(node: &Node) -> bool {

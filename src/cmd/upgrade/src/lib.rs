@@ -41,7 +41,7 @@ pub use self::{
     window::{Window, WindowError},
 };
 
-/// Returns the version of this build.
+/// Returns the version of this build. Releases for one Kubernetes version differ only in build metadata, which `Ord` compares.
 pub fn running_version() -> Version {
-    apimachinery::VERSION.trim_start_matches('v').parse().expect("Cargo requires a semantic version")
+    apimachinery::VERSION.trim_start_matches('v').parse().expect("Kubernetes clients require a semantic version")
 }

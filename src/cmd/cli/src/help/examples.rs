@@ -142,8 +142,8 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Restore the volumes of a node with a new disk", "coracle snapshot restore-volumes /mnt/backup/cluster.snapshot"),
     ]),
     ("upgrade", &[
-        ("Upgrade all hosts", "coracle upgrade coracle-1.1.0-linux-amd64.tar.gz coracle-1.1.0-linux-arm64.tar.gz"),
-        ("Upgrade between 2 and 6 a.m. UTC", "coracle upgrade --window '0 2 * * *' coracle-1.1.0-linux-arm64.tar.gz"),
+        ("Upgrade all hosts", "coracle upgrade dist/coracle-*-linux-*.tar.gz"),
+        ("Upgrade between 2 and 6 a.m. UTC", "coracle upgrade --window '0 2 * * *' dist/coracle-*-linux-arm64.tar.gz"),
         ("Show the progress", "coracle upgrade --status"),
     ]),
     ("certificate list", &[

@@ -48,7 +48,8 @@ impl Progress {
         print_table(&["NAME", "ROLE", "VERSION", "UPGRADE"], rows);
 
         if let (Some(version), Some(status)) = (rollout.spec.and_then(|spec| spec.release.version()), rollout.status) {
-            print_line(&printable(&format!("\nUpgrade to {version}: {:?}: {}", status.phase, status.message)));
+            print_line("");
+            print_line(&printable(&format!("Upgrade to {version}: {:?}: {}", status.phase, status.message)));
         }
     }
 

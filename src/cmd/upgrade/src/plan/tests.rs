@@ -175,6 +175,19 @@ fn hosts_without_a_key_a_package_or_an_older_version_are_skipped() {
     assert_eq!(cluster.run(), ["a2"]);
 }
 
+#[test]
+fn releases_of_one_kubernetes_version_are_ordered_by_number() {
+    let mut cluster = Cluster::new(0, 2);
+    let release = &mut cluster.spec.release;
+    release.checksums = release.checksums.replace("1.1.0", "1.36.0+coracle.10");
+    release.packages[0] = release.packages[0].replace("1.1.0", "1.36.0+coracle.10");
+    cluster.report("a0").version = "1.36.0+coracle.9".parse().expect("valid version");
+    cluster.report("a1").version = "1.36.0+coracle.11".parse().expect("valid version");
+
+    assert_eq!(cluster.run(), ["a0"]);
+    assert!(crate::running_version().build.starts_with("coracle."));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, rng_seed: RngSeed::Fixed(41), ..ProptestConfig::default() })]
 
