@@ -151,6 +151,8 @@ impl Kubelet {
     /// Reports the node and its Pods as not ready, and stops the containers within `grace`. With `has_peers`, it first lets other
     /// nodes stop sending them traffic.
     pub async fn shut_down_pods(&self, grace: Duration, has_peers: bool) {
+        // Just after its start, the kubelet has not adopted the running Pods, and would skip their hooks.
+        let _ = tokio::time::timeout(shutdown::REPORT_TIMEOUT, self.readiness_reported()).await;
         shutdown::stop_pods(&self.context, &self.pods, grace, has_peers).await;
     }
 }

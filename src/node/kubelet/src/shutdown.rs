@@ -13,8 +13,8 @@ use crate::{
     pods::Pods,
 };
 
-/// The limit on reporting the Pods as not ready. The API may be unavailable.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The limit on reporting the Pods' readiness. The API may be unavailable.
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time that the new statuses get to reach the proxies of other nodes, which do not acknowledge them.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(500);
 /// The time beyond the grace period that the runtime gets to kill the containers.
