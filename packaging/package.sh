@@ -4,7 +4,7 @@
 #
 #   package.sh amd64|arm64 BINARY OUTPUT-DIR
 #
-# COMPRESSION=gzip makes larger packages than xz, in much less time.
+# COMPRESSION=gzip makes larger packages than xz, in much less time. DEB_COMPRESSION is an alias.
 set -euo pipefail
 [ $# -eq 3 ] || { echo "usage: package.sh amd64|arm64 BINARY OUTPUT-DIR" >&2; exit 2; }
 arch=$1 binary=$(realpath "$2") output=$(realpath -m "$3")
@@ -21,11 +21,12 @@ maintainer='The Coracle maintainers <coracle-dev@users.noreply.github.com>'
 # Lets apt and rpm order two builds of one version.
 revision=$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)
 
-compression=${COMPRESSION:-xz}
+compression=${COMPRESSION:-${DEB_COMPRESSION:-xz}}
 case $compression in
     xz) rpm_payload=w6.xzdio ;;
     gzip) rpm_payload=w6.gzdio ;;
-    *) fail "unknown compression $compression: use xz or gzip" ;;
+    none) rpm_payload=w.ufdio ;;
+    *) fail "unknown compression $compression: use xz, gzip or none" ;;
 esac
 
 coracle() { env -i QEMU_LD_PREFIX="${QEMU_LD_PREFIX:-}" "${emulator[@]}" "$binary" "$@"; }
