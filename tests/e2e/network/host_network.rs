@@ -3,15 +3,11 @@
 use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
     process::Output,
-    thread,
     time::Duration,
 };
 
-use nix::libc;
-
 use super::lab::{DUAL_STACK, Host, Kind, Lab, Pod, PodSpec, Protocol, Source};
 use crate::{
-    cluster::start_and_wait,
     doctor,
     poll::{TIMEOUT, poll},
 };
@@ -169,51 +165,6 @@ fn stopping_the_cluster_leaves_nothing_behind() {
     lab.stop_node(0);
 
     assert_eq!(host_state(lab.node(0)), pristine);
-}
-
-#[test]
-fn kernel_without_nftables_is_rejected_with_a_working_alternative() {
-    let Some(lab) = Lab::new(1) else { return };
-
-    let attempt = || {
-        hide_netfilter_from_this_thread();
-        let output = lab.node_command(0).output().expect("run coracle");
-        assert_fails_with(&output, "does not support nftables");
-        assert_fails_with(&output, "--datapath userspace");
-
-        let mut command = lab.node_command(0);
-        command.args(["--datapath", "userspace"]);
-        let mut process = start_and_wait(command, &lab.log_path(0), "Coracle is up");
-        process.kill().expect("kill process");
-        process.wait().expect("wait for process");
-    };
-    thread::scope(|scope| drop(scope.spawn(attempt)));
-}
-
-/// Makes `socket(AF_NETLINK, _, NETLINK_NETFILTER)` fail as it does on a kernel without `CONFIG_NETFILTER_NETLINK`. Child processes
-/// inherit the seccomp filter.
-fn hide_netfilter_from_this_thread() {
-    let instruction = |code: u32, k: u32, jf: u8| libc::sock_filter { code: code as u16, jt: 0, jf, k };
-    let load = |offset: usize| instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset as u32, 0);
-    let skip_unless = |value: i64, count| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, value as u32, count);
-    let argument = |index: usize| std::mem::offset_of!(libc::seccomp_data, args) + index * size_of::<u64>();
-    let mut instructions = [
-        load(std::mem::offset_of!(libc::seccomp_data, nr)),
-        skip_unless(libc::SYS_socket, 5),
-        load(argument(0)),
-        skip_unless(libc::AF_NETLINK.into(), 3),
-        load(argument(2)),
-        skip_unless(libc::NETLINK_NETFILTER.into(), 1),
-        instruction(libc::BPF_RET, libc::SECCOMP_RET_ERRNO | libc::EPROTONOSUPPORT as u32, 0),
-        instruction(libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
-    ];
-
-    let program = libc::sock_fprog { len: instructions.len() as u16, filter: instructions.as_mut_ptr() };
-    // SAFETY: `program` and its instructions outlive the call, and the kernel copies them.
-    let result = unsafe {
-        libc::prctl(libc::PR_SET_SECCOMP, libc::c_ulong::from(libc::SECCOMP_MODE_FILTER), &raw const program)
-    };
-    assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
 }
 
 pub(super) fn host_state(host: &Host) -> String {

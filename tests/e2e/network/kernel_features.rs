@@ -57,6 +57,9 @@ fn old_kernel_without_nftables_runs_wasm_pods_and_names_what_it_lacks() {
         emulate_old_kernel();
         let lacks_nftables = "the kernel lacks nftables (CONFIG_NF_TABLES, CONFIG_NF_TABLES_INET)";
 
+        let error = error_of(&lab, &["up", "--datapath", "kernel"]);
+        assert!(error.contains(lacks_nftables) && error.contains("--datapath userspace"), "{error}");
+
         lab.start(&[]);
         let log = fs::read_to_string(lab.log_path(0)).expect("read the log");
         assert!(log.contains(&format!("with the userspace datapath, because {lacks_nftables}")), "{log}");
