@@ -81,7 +81,7 @@ test_remote_upgrade() {
     follow "Installing the Debian package"
     local url pid
     url=$(example_url) pid=$(main_pid)
-    inside 'echo "upgrade-key: /srv/release.pub" >>/etc/coracle/config.yaml; systemctl reload coracle@up'
+    inside 'echo "upgrade-key-file: /srv/release.pub" >>/etc/coracle/config.yaml; systemctl reload coracle@up'
     eventually inside 'coracle upgrade --status | grep enabled'
 
     inside "coracle upgrade coracle-*-linux-$arch.tar.gz"

@@ -106,7 +106,7 @@ fn node_runs_only_images_that_cosign_signed_with_a_trusted_key() {
     workspace.cosign("import-key-pair --key p384.pem --output-key-prefix p384");
     cluster.stop();
     for key in ["p256.pub", "p384.pub"] {
-        cluster.add_arguments(&["--image-signature-key", &workspace.dir.path().join(key).to_string_lossy()]);
+        cluster.add_arguments(&["--image-signature-key-file", &workspace.dir.path().join(key).to_string_lossy()]);
     }
     cluster.start();
 
@@ -189,7 +189,7 @@ fn unusable_signature_options_are_rejected_at_start() {
     fs::write(dir.path().join("key.pub"), "not a key").expect("write file");
     let agent = |arguments: &[&str]| {
         let mut command = coracle();
-        command.current_dir(&dir).args(["agent", "--image-signature-key", "key.pub"]);
+        command.current_dir(&dir).args(["agent", "--image-signature-key-file", "key.pub"]);
         command.args(arguments).output().expect("run command")
     };
 

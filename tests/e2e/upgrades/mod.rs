@@ -28,7 +28,7 @@ fn start(servers: usize, agents: usize) -> Option<Lab> {
         lab.dir().display()
     ));
     lab.servers = servers;
-    lab.node_flags = vec![format!("--upgrade-key={}", lab.dir().join("release.pub").display())];
+    lab.node_flags = vec![format!("--upgrade-key-file={}", lab.dir().join("release.pub").display())];
     lab.start(&[]);
 
     lab.import("probe-http.wasm", IMAGE);

@@ -103,7 +103,7 @@ fn agent_goes_back_without_the_cluster_and_an_offline_one_upgrades_later() {
 fn release_under_which_pods_do_not_run_is_undone() {
     let Some(lab) = start(1, 1) else { return };
     // The Pods' image is unsigned.
-    let hook = format!("export CORACLE_IMAGE_SIGNATURE_KEY={}/release.pub", lab.dir().display());
+    let hook = format!("export CORACLE_IMAGE_SIGNATURE_KEY_FILE={}/release.pub", lab.dir().display());
 
     let output =
         upgrade(&lab, &release(&lab, "90.0.0", "release", &hook), &["--timeout=30s"]).expect_err("no Pod runs");

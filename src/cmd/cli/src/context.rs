@@ -41,7 +41,7 @@ pub enum CliError {
     /// `coracle uninstall` failed.
     #[error(transparent)]
     Uninstall(#[from] crate::uninstall::UninstallError),
-    /// `coracle upgrade` failed, or `--upgrade-key` is invalid.
+    /// `coracle upgrade` failed, or `--upgrade-key-file` is invalid.
     #[error(transparent)]
     Upgrade(#[from] crate::upgrade::UpgradeError),
     /// The Wasm instance pool does not fit.

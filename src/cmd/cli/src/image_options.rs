@@ -36,12 +36,12 @@ pub struct ImageOptions {
     /// Public key (PEM). If any is given, the node runs only images with a cosign signature by one of the keys
     #[arg(
         long,
-        env = "CORACLE_IMAGE_SIGNATURE_KEY",
+        env = "CORACLE_IMAGE_SIGNATURE_KEY_FILE",
         value_name = "FILE",
         value_delimiter = ',',
         conflicts_with = "container_runtime_endpoint"
     )]
-    pub image_signature_key: Vec<PathBuf>,
+    pub image_signature_key_file: Vec<PathBuf>,
     /// Directory of image archives to import at start and on change. Defaults to `images` in the agent's data directory
     #[arg(long, env = "CORACLE_IMAGE_ARCHIVE_DIR", value_name = "DIR")]
     pub image_archive_dir: Option<PathBuf>,
@@ -67,7 +67,7 @@ impl ImageOptions {
             Registries { file: private_registry_file.clone(), ..Registries::default() }.validate()?;
         }
 
-        let key_files = self.image_signature_key.iter().map(|file| readable("--image-signature-key", file));
+        let key_files = self.image_signature_key_file.iter().map(|file| readable("--image-signature-key-file", file));
         let image_signature_key_files = key_files.collect::<Result<Vec<_>, _>>()?;
         signature_keys(&image_signature_key_files)?;
 
@@ -116,10 +116,10 @@ impl ImageOptions {
     }
 }
 
-/// Reads the files of `--image-signature-key`. Returns `None` if there are none.
+/// Reads the files of `--image-signature-key-file`. Returns `None` if there are none.
 pub fn signature_keys(files: &[PathBuf]) -> Result<Option<PublicKeys>, CliError> {
     let keys = (!files.is_empty()).then(|| PublicKeys::read(files)).transpose();
-    keys.map_err(|error| CliError::Usage(format!("invalid --image-signature-key: {}", error_chain(&error))))
+    keys.map_err(|error| CliError::Usage(format!("invalid --image-signature-key-file: {}", error_chain(&error))))
 }
 
 /// Returns the absolute path of a file that can be opened.

@@ -133,7 +133,7 @@ enum Command {
     Snapshot(snapshot::Snapshot),
     /// Upgrade all hosts to a signed release. A host that does not become healthy goes back by itself
     ///
-    /// Servers upgrade one at a time, then the agents in batches. Only hosts with --upgrade-key take part.
+    /// Servers upgrade one at a time, then the agents in batches. Only hosts with --upgrade-key-file take part.
     Upgrade(upgrade::Upgrade),
     /// List and rotate certificates, CAs and the service account key
     #[command(subcommand)]

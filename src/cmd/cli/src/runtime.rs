@@ -119,7 +119,7 @@ struct ConfigFlags {
     disable_default_registry_endpoint: bool,
     /// Public key (PEM). If any is given, only images with a cosign signature by one of the keys are run
     #[arg(long, value_name = "FILE", help_heading = heading::IMAGES)]
-    image_signature_key: Vec<PathBuf>,
+    image_signature_key_file: Vec<PathBuf>,
     /// Directory of CNI plugin binaries. Enables CNI Pod networking
     #[arg(long, value_name = "DIR", help_heading = heading::NETWORKING)]
     network_plugin_dir: Option<PathBuf>,
@@ -152,7 +152,7 @@ impl From<ConfigFlags> for RuntimeConfig {
             registries_file: flags.registries,
             private_registry_file: flags.private_registry,
             disable_default_registry_endpoint: flags.disable_default_registry_endpoint,
-            image_signature_key_files: flags.image_signature_key,
+            image_signature_key_files: flags.image_signature_key_file,
             max_guests: flags.max_guests,
             max_guest_memory: flags.max_guest_memory.map(SlotSize::bytes),
             disk_budget: DiskBudget {

@@ -14,7 +14,7 @@ const REASON_CHARS_MAX: usize = 500;
 /// A host's part in a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostState {
-    /// It has no `--upgrade-key`.
+    /// It has no `--upgrade-key-file`.
     Disabled,
     /// The release lacks its architecture.
     NoPackage,
@@ -33,7 +33,7 @@ pub enum HostState {
 impl fmt::Display for HostState {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Disabled => write!(formatter, "skipped: no --upgrade-key"),
+            Self::Disabled => write!(formatter, "skipped: no --upgrade-key-file"),
             Self::NoPackage => write!(formatter, "skipped: no package for its architecture"),
             Self::Newer => write!(formatter, "skipped: it runs a newer version"),
             Self::Held(Hold::Node) => write!(formatter, "held by its Node"),

@@ -64,7 +64,7 @@ pub enum ReleaseError {
     #[error("{0} is corrupt: its SHA-256 differs from the one in {CHECKSUMS_FILE}")]
     Corrupt(String),
     /// The signature is malformed, of other checksums, or by another key.
-    #[error("{SIGNATURE_FILE} is not a signature of {CHECKSUMS_FILE} by any key in --upgrade-key")]
+    #[error("{SIGNATURE_FILE} is not a signature of {CHECKSUMS_FILE} by any key in --upgrade-key-file")]
     Signature,
     /// A package has the right checksum, but no usable binary.
     #[error("failed to extract the binary from {name}: {source}")]

@@ -143,7 +143,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ]),
     ("upgrade", &[
         ("Upgrade all hosts", "coracle upgrade dist/coracle-*-linux-*.tar.gz"),
-        ("Upgrade between 2 and 6 a.m. UTC", "coracle upgrade --window '0 2 * * *' dist/coracle-*-linux-arm64.tar.gz"),
+        ("Upgrade between 0:00 and 4:00 UTC", "coracle upgrade --window @daily dist/coracle-*-linux-arm64.tar.gz"),
         ("Show the progress", "coracle upgrade --status"),
     ]),
     ("certificate list", &[

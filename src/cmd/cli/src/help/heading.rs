@@ -21,4 +21,5 @@ pub const NETWORKING: &str = "Networking";
 pub const NODE: &str = "Node";
 pub const SNAPSHOTS: &str = "Scheduled snapshots";
 pub const STORAGE: &str = "Storage";
+pub const UPGRADES: &str = "Remote upgrades";
 pub const WORKLOAD: &str = "Workload";

@@ -68,7 +68,7 @@ pub struct Upgrade {
 /// The reason that an upgrade was not requested, or has not completed.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
-    #[error("--upgrade-key: {0}")]
+    #[error("--upgrade-key-file: {0}")]
     Key(#[source] KeyError),
     #[error(transparent)]
     Release(#[from] ReleaseError),
@@ -76,7 +76,7 @@ pub enum UpgradeError {
     Window(#[from] WindowError),
     #[error("--timeout must be at least a second longer than --min-ready")]
     Timeout,
-    #[error("no host has enabled remote upgrades; set upgrade-key in their configuration, and reload them")]
+    #[error("no host has enabled remote upgrades; set upgrade-key-file in their configuration, and reload them")]
     NotEnabled,
     #[error("{0} does not trust this release: {cause}", cause = ReleaseError::Signature)]
     Untrusted(String),
@@ -161,7 +161,7 @@ fn check_hosts(hosts: &[Host], spec: &Spec) -> Result<(), UpgradeError> {
         let Some(report) = &host.report else {
             if host.is_server() {
                 print_hint(&format!(
-                    "warning: server {name} has no --upgrade-key; upgrade it by hand before the agents"
+                    "warning: server {name} has no --upgrade-key-file; upgrade it by hand before the agents"
                 ));
             }
             continue;

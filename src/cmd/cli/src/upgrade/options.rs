@@ -17,6 +17,7 @@ use super::{UpgradeError, trial};
 use crate::{
     CliError,
     cluster::ClusterOptions,
+    help::heading,
     reload::{self, Reason},
 };
 
@@ -27,8 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct UpgradeOptions {
     /// Public keys (PEM) that sign releases. Setting this lets the cluster's administrator replace this host's binary with any
     /// release that one of them has signed, through `coracle upgrade`
-    #[arg(long, env = "CORACLE_UPGRADE_KEY", value_name = "FILE", value_delimiter = ',', help_heading = None)]
-    upgrade_key: Vec<PathBuf>,
+    #[arg(long, env = "CORACLE_UPGRADE_KEY_FILE", value_name = "FILE", value_delimiter = ',', help_heading = heading::UPGRADES)]
+    upgrade_key_file: Vec<PathBuf>,
 }
 
 /// A role's part in remote upgrades.
@@ -43,7 +44,7 @@ impl UpgradeOptions {
     /// # Errors
     /// Fails if a file is unreadable or has no key.
     pub fn open(&self, data_dir: &Path) -> Result<Upgrades, CliError> {
-        let keys = (!self.upgrade_key.is_empty()).then(|| PublicKeys::read(&self.upgrade_key));
+        let keys = (!self.upgrade_key_file.is_empty()).then(|| PublicKeys::read(&self.upgrade_key_file));
         Ok(Upgrades { keys: keys.transpose().map_err(UpgradeError::Key)?, slots: Slots::new(data_dir) })
     }
 }

@@ -41,7 +41,7 @@ impl Progress {
             let state = match (&rollout.spec, &host.report) {
                 (Some(spec), _) => host_state(host, spec).to_string(),
                 (None, Some(_)) => "enabled".to_owned(),
-                (None, None) => "no --upgrade-key".to_owned(),
+                (None, None) => "no --upgrade-key-file".to_owned(),
             };
             [host.name.clone(), role.to_owned(), version, state]
         });

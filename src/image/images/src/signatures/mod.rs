@@ -38,7 +38,7 @@ pub enum SignatureError {
     #[error("is unsigned; sign it with `cosign sign --key`")]
     Unsigned,
     /// There are signatures, and none verifies with the node's keys.
-    #[error("is signed, but not by a trusted key; see the node's --image-signature-key")]
+    #[error("is signed, but not by a trusted key; see the node's --image-signature-key-file")]
     Untrusted,
     /// A trusted signature is attached to the image, but was made for other content.
     #[error("was altered: its signature is for {signed}, and not for {actual}")]
