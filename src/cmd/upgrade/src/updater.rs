@@ -90,10 +90,15 @@ impl Updater {
     }
 
     fn load_state(&self) -> State {
-        let mut state = self.slots.load().unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to read the state of upgrades");
-            State::default()
-        });
+        let mut state = match self.slots.load() {
+            Ok(state) => state,
+            Err(error) => {
+                // Nothing is deleted, because the state may name the running binary.
+                tracing::warn!(%error, "failed to read the state of upgrades");
+                return State::default();
+            }
+        };
+
         // Otherwise the launcher would have ended the trial before it started this binary.
         state.end_trial(Outcome::Failed("the trial could not be started or recorded; is the disk full?".to_owned()));
         self.settle(&state);
