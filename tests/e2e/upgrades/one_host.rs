@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{release, running_release, start, under_traffic, upgrade, wait_for_status};
+use super::{release, running_release, start, under_traffic, upgrade, upgrade_command, wait_for_status};
 
 #[test]
 fn bad_releases_are_undone_and_a_good_one_stays() {
@@ -63,5 +63,25 @@ fn host_waits_for_holds_and_verifies_the_signature_itself() {
     lab.kubectl(&["label", "pod/web-1", "coracle.dev/hold-upgrade-"]);
 
     wait_for_status(&lab, "Failed: n1 failed: SHA256SUMS.sig is not a signature");
+    assert_eq!(running_release(&lab, 0), None);
+}
+
+#[test]
+fn upgrade_can_be_cancelled_and_a_host_can_opt_out() {
+    let Some(mut lab) = start(1, 0) else { return };
+    let package = release(&lab, "90.0.0", "release", "");
+    lab.kubectl(&["label", "node/n1", "coracle.dev/hold-upgrade=true"]);
+    upgrade(&lab, &package, &["--detach"]).expect("request upgrade");
+    wait_for_status(&lab, "Waiting: waiting for n1 (held by its Node)");
+
+    assert!(upgrade_command(&lab).arg("--cancel").output().expect("run coracle").status.success());
+    wait_for_status(&lab, "enabled");
+
+    lab.kill_node(0);
+    lab.node_flags.clear();
+    lab.start_node(0);
+    wait_for_status(&lab, "no --upgrade-key-file");
+    let output = upgrade(&lab, &package, &[]).expect_err("no host takes part");
+    assert!(output.contains("no host has enabled remote upgrades"), "{output}");
     assert_eq!(running_release(&lab, 0), None);
 }
