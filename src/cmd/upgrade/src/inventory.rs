@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client, ResourceExt, runtime::watcher};
 use raft::Member;
 
-use crate::{HOLD_LABEL, HostId, Report, Rollout, health::is_node_ready};
+use crate::{HOLD_LABEL, HostId, Report, Rollout, health::is_node_ready, watched::Watched};
 
 /// A server or an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,27 +51,6 @@ struct NodeInfo {
     report: Option<Report>,
     is_ready: bool,
     is_held: bool,
-}
-
-/// A watch and its store, which is `None` until the first list.
-struct Watched<V> {
-    reflector: Reflector<V>,
-    store: Option<BTreeMap<ObjectKey, V>>,
-}
-
-impl<V: PartialEq + Send + 'static> Watched<V> {
-    fn new(reflector: Reflector<V>) -> Self {
-        Self { reflector, store: None }
-    }
-
-    async fn changed(&mut self) {
-        while let Some(delta) = self.reflector.next().await {
-            if delta.apply_to(self.store.get_or_insert_default()) {
-                return;
-            }
-        }
-        std::future::pending().await
-    }
 }
 
 /// Keeps an [`Inventory`] current.

@@ -25,6 +25,7 @@ mod release;
 mod rollout;
 mod slots;
 mod updater;
+mod watched;
 mod window;
 
 pub use semver::Version;

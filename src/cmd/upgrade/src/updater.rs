@@ -1,8 +1,8 @@
 //! A host's side of a rollout: it keeps its report published, and prepares a trial when it has its turn.
 
-use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
-use api_client::{ObjectKey, Reflector};
+use api_client::Reflector;
 use component_base::{Backoff, errors::error_chain};
 use fs_utils::disk_budget::DiskBudget;
 use futures::future::{BoxFuture, OptionFuture};
@@ -16,6 +16,7 @@ use crate::{
     health,
     rollout::named,
     running_version,
+    watched::Watched,
 };
 
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
@@ -220,13 +221,11 @@ async fn retry<T, F: Future<Output = kube::Result<T>>>(request: impl Fn() -> F) 
     }
 }
 
-/// The objects that a host watches. Both stores have at most one entry.
+/// The objects that a host watches.
 struct View {
-    rollouts: Reflector<Rollout>,
-    rollout: BTreeMap<ObjectKey, Rollout>,
+    rollout: Watched<Rollout>,
     /// For an agent, whose report is on its Node.
-    reports: Option<Reflector<Report>>,
-    report: BTreeMap<ObjectKey, Report>,
+    report: Option<Watched<Report>>,
 }
 
 impl View {
@@ -237,29 +236,24 @@ impl View {
                 Some(Reflector::new(Api::<Node>::all(client.clone()), named(name), |node| Report::of(&node)))
             }
         };
-        Self { rollouts: Rollout::watch(client), rollout: BTreeMap::new(), reports, report: BTreeMap::new() }
+        Self { rollout: Watched::new(Rollout::watch(client)), report: reports.map(Watched::new) }
     }
 
     async fn changed(&mut self) {
-        loop {
-            let has_changed = tokio::select! {
-                Some(delta) = self.rollouts.next() => delta.apply_to(&mut self.rollout),
-                Some(Some(delta)) = OptionFuture::from(self.reports.as_mut().map(Reflector::next)) => delta.apply_to(&mut self.report),
-            };
-            if has_changed {
-                return;
-            }
+        tokio::select! {
+            () = self.rollout.changed() => {}
+            Some(()) = OptionFuture::from(self.report.as_mut().map(Watched::changed)) => {}
         }
     }
 
     fn turn_of(&self, host: &HostId) -> Option<&Spec> {
-        self.rollout.values().next()?.turn_of(host)
+        self.rollout.single()?.turn_of(host)
     }
 
     fn report(&self, host: &HostId) -> Option<&Report> {
         match host {
-            HostId::Server(id) => self.rollout.values().next()?.servers.get(id),
-            HostId::Agent(_) => self.report.values().next(),
+            HostId::Server(id) => self.rollout.single()?.servers.get(id),
+            HostId::Agent(_) => self.report.as_ref()?.single(),
         }
     }
 }
