@@ -25,7 +25,7 @@ pub const VARIABLE: &str = "CORACLE_LAUNCHER";
 /// Returns `Ok` if this binary is the one to run. `arguments` excludes the program's name.
 ///
 /// # Errors
-/// Fails with [`CliError::Exit`] if the process was told to stop during a trial.
+/// Fails with [`CliError::Exit`] if the process received a stop signal during a trial.
 pub fn launch(arguments: &[OsString]) -> Result<(), CliError> {
     let invocation = Invocation(arguments);
     // A runtime and its helpers must be the binary of their parent.
