@@ -47,8 +47,12 @@ fn write_file(cluster: &Cluster, content: &str) {
     cluster.kubectl(&["delete", "pod/writes", "--timeout=60s"]);
 }
 
+/// Removes all volumes at once, so that a scheduled snapshot cannot copy a partly deleted one.
 fn remove_disk_of(volume: &Path) {
-    fs::remove_dir_all(volume.parent().expect("an ID directory")).expect("remove directory");
+    let disk = volume.parent().expect("an ID directory");
+    let removed = disk.with_extension("removed");
+    fs::rename(disk, &removed).expect("rename directory");
+    fs::remove_dir_all(removed).expect("remove directory");
 }
 
 #[test]
