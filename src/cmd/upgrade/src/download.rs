@@ -67,9 +67,26 @@ pub(crate) async fn install(
     let package = binary.with_file_name("package");
     binary.parent().map_or(Ok(()), files::create_private_dir)?;
 
+    // A partial download is not synced, so a power cut may have damaged it. Verifying it deletes it.
+    if package.exists() {
+        match download_and_unpack(client, sha256, &package, binary, budget).await {
+            Err(DownloadError::Corrupt) => tracing::warn!("the resumed download is corrupt; starting it again"),
+            result => return result,
+        }
+    }
+    download_and_unpack(client, sha256, &package, binary, budget).await
+}
+
+async fn download_and_unpack(
+    client: &Client,
+    sha256: &str,
+    package: &Path,
+    binary: &Path,
+    budget: DiskBudget,
+) -> Result<(), DownloadError> {
     let mut backoff = RETRY_BACKOFF;
     loop {
-        match resume(client, sha256, &package, budget).await {
+        match resume(client, sha256, package, budget).await {
             Ok(()) => break,
             Err(AttemptError::Final(error)) => return Err(error),
             Err(AttemptError::Interrupted(cause)) => tracing::warn!(cause, "failed to download the package; retrying"),
@@ -78,6 +95,7 @@ pub(crate) async fn install(
     }
 
     let sha256 = sha256.to_owned();
+    let package = package.to_owned();
     let binary = binary.to_owned();
     tokio::task::spawn_blocking(move || unpack(&package, &sha256, &binary, budget)).await.map_err(io::Error::other)?
 }
@@ -181,6 +199,20 @@ mod tests {
 
         assert_eq!(fs::read(&binary).expect("read binary"), b"binary");
         assert_eq!(*offsets.lock().expect("not poisoned"), [0, 1000, 2000, package.len()]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn download_that_a_power_cut_has_damaged_starts_again() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let binary = dir.path().join("coracle");
+        let package = tarball("coracle/bin/coracle", b"binary");
+        let sha256 = format!("{:x}", Sha256::digest(&package));
+        let (client, _) = registry(package);
+        fs::write(dir.path().join("package"), [0; CHUNK_BYTES]).expect("write package");
+
+        install(&client, &sha256, &binary, DiskBudget::default()).await.expect("install");
+
+        assert_eq!(fs::read(&binary).expect("read binary"), b"binary");
     }
 
     #[tokio::test(start_paused = true)]
