@@ -20,7 +20,7 @@ use fs_utils::files;
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
-use crate::{Outcome, Progress};
+use crate::{Outcome, Progress, running_version};
 
 const STATE_FILE: &str = "state.json";
 const PROBLEM_FILE: &str = "problem";
@@ -114,6 +114,15 @@ impl Slots {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(State::default()),
             read => Ok(serde_json::from_slice(&read?)?),
         }
+    }
+
+    /// Returns the state that makes the running `executable` the current binary, for when the file is unreadable.
+    pub(crate) fn recover(&self, executable: &Path) -> State {
+        let dir = fs::canonicalize(&self.dir).unwrap_or_else(|_| self.dir.clone());
+        let sha256 = executable.parent().filter(|slot| slot.parent() == Some(&dir)).and_then(Path::file_name);
+        let current = sha256
+            .map(|sha256| Installed { sha256: sha256.to_string_lossy().into_owned(), version: running_version() });
+        State { current, ..State::default() }
     }
 
     /// Replaces the state durably.
@@ -226,6 +235,20 @@ mod tests {
         let mut state = sample();
         state.observe_launcher(&package, &Version::new(1, 1, 0));
         assert_eq!((state.current, state.trial), (None, None));
+    }
+
+    #[test]
+    fn recovered_state_names_the_running_binary() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let slots = Slots::new(dir.path());
+        let running = Installed { version: running_version(), ..sample().current.unwrap() };
+        let executable = slots.binary(&running);
+        fs::create_dir_all(&executable).expect("create binary");
+
+        let through_symlink = dir.path().join("link");
+        std::os::unix::fs::symlink(dir.path(), &through_symlink).expect("create symlink");
+        assert_eq!(Slots::new(&through_symlink).recover(&executable).current, Some(running));
+        assert_eq!(slots.recover(Path::new("/usr/bin/coracle")), State::default());
     }
 
     #[test]

@@ -94,9 +94,9 @@ impl Updater {
         let mut state = match self.slots.load() {
             Ok(state) => state,
             Err(error) => {
-                // Nothing is deleted, because the state may name the running binary.
+                // The file is left as it is until the next upgrade, because the error may be transient.
                 tracing::warn!(%error, "failed to read the state of upgrades");
-                return State::default();
+                return self.slots.recover(&std::env::current_exe().unwrap_or_default());
             }
         };
 
