@@ -19,7 +19,7 @@ use crate::{
     files::read_bounded,
     inspect,
     layout::{Format, SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONFIG, WASM_CONTENT, WASM_LAYER, detect_format},
-    manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST},
+    manifest::{Descriptor, EMPTY_CONFIG, Manifest, OCI_CONFIG, OCI_MANIFEST},
     spin::{self, AppDir, RemoteSources, SpinError},
     store::PROGRAM_BYTES_MAX,
 };
@@ -127,6 +127,14 @@ impl Artifact {
         }
     }
 
+    /// Wraps files that are not an image, each in a layer of `media_type`.
+    pub fn from_files(artifact_type: &str, media_type: &'static str, files: Vec<Bytes>) -> Self {
+        let config = Blob::new(EMPTY_CONFIG, "{}");
+        let layers = Vec::from_iter(files.into_iter().map(|file| Blob::new(media_type, file)));
+        let manifest = manifest_blob(Some(artifact_type), &config, layers.iter().map(Blob::descriptor).collect());
+        Self { manifest, config, layers, interfaces: BTreeMap::new(), app: None }
+    }
+
     /// Returns the blobs that a registry needs before it accepts the manifest.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
         std::iter::once(&self.config).chain(&self.layers)
@@ -185,7 +193,7 @@ impl Artifact {
         });
         let config = Blob::new(OCI_CONFIG, config.to_string());
         layers.push(locked);
-        let manifest = manifest_blob(&config, layers.iter().map(Blob::descriptor).collect());
+        let manifest = manifest_blob(None, &config, layers.iter().map(Blob::descriptor).collect());
         Ok(Self { manifest, config, layers, interfaces, app: Some(app) })
     }
 }
@@ -206,14 +214,15 @@ pub(crate) fn wrap_binary(format: Format, layer: Descriptor) -> (Blob, Blob) {
         "layerDigests": [layer.digest],
     });
     let config = Blob::new(WASM_CONFIG, config.to_string());
-    let manifest = manifest_blob(&config, vec![layer]);
+    let manifest = manifest_blob(None, &config, vec![layer]);
     (config, manifest)
 }
 
-fn manifest_blob(config: &Blob, layers: Vec<Descriptor>) -> Blob {
+fn manifest_blob(artifact_type: Option<&str>, config: &Blob, layers: Vec<Descriptor>) -> Blob {
     let manifest = Manifest {
         schema_version: 2,
         media_type: Some(OCI_MANIFEST.to_owned()),
+        artifact_type: artifact_type.map(str::to_owned),
         config: Some(config.descriptor()),
         layers,
         ..Manifest::default()

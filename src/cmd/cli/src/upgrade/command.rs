@@ -1,15 +1,11 @@
 //! `coracle upgrade`: requests a rollout, which the cluster's leader carries out.
 
-use std::{collections::BTreeMap, num::NonZeroUsize, path::PathBuf, time::Duration};
+use std::{num::NonZeroUsize, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
 use component_base::{Clock, Entropy, OsEntropy, SystemClock};
-use images::{
-    blobs::Digest,
-    package::{Artifact, Blob},
-};
-use serde_json::json;
+use images::package::Artifact;
 use signature::{KeyError, PublicKeys};
 use upgrade::{Hold, Host, HostState, Release, ReleaseError, Rollout, Spec, Window, WindowError, host_state};
 
@@ -114,8 +110,9 @@ impl Upgrade {
             "saved the snapshot {}",
             snapshot::save_into(&client, &self.snapshot_dir).await?.display()
         ));
-        // Moving the tag lets the registry collect the previous release.
-        push::push(&client, &artifact(packages), upgrade::REPOSITORY).await?;
+        // The tag keeps the packages in the registry, and moving it lets the registry collect the previous release.
+        let artifact = Artifact::from_files(ARTIFACT_TYPE, "application/gzip", packages);
+        push::push(&client, &artifact, upgrade::REPOSITORY).await?;
         Rollout::request(&client, Some(&spec)).await?;
 
         print_hint("The upgrade continues without this command. `coracle upgrade --status` shows its progress.");
@@ -178,29 +175,4 @@ fn check_hosts(hosts: &[Host], spec: &Spec) -> Result<(), UpgradeError> {
         }
     }
     Ok(())
-}
-
-/// Wraps the packages in an OCI artifact, whose tag keeps them in the registry.
-fn artifact(packages: Vec<Bytes>) -> Artifact {
-    const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
-    let blob = |media_type, content: Bytes| Blob { media_type, digest: Digest::of(&content), content };
-    let descriptor =
-        |blob: &Blob| json!({"mediaType": blob.media_type, "digest": blob.digest.as_str(), "size": blob.content.len()});
-
-    let config = blob("application/vnd.oci.empty.v1+json", Bytes::from_static(b"{}"));
-    let layers = Vec::from_iter(packages.into_iter().map(|package| blob("application/gzip", package)));
-    let manifest = json!({
-        "schemaVersion": 2,
-        "mediaType": MANIFEST_TYPE,
-        "artifactType": ARTIFACT_TYPE,
-        "config": descriptor(&config),
-        "layers": Vec::from_iter(layers.iter().map(descriptor)),
-    });
-    Artifact {
-        manifest: blob(MANIFEST_TYPE, manifest.to_string().into()),
-        config,
-        layers,
-        interfaces: BTreeMap::new(),
-        app: None,
-    }
 }

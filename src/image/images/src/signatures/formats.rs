@@ -12,7 +12,7 @@ use signature::PublicKeys;
 
 use crate::{
     blobs::Digest,
-    manifest::{Descriptor, Manifest},
+    manifest::{Descriptor, EMPTY_CONFIG, Manifest},
 };
 
 /// The size limit of a signature's layer. A bundle with a certificate and a log entry has about 10 kB.
@@ -31,8 +31,6 @@ pub(super) const IN_TOTO: &str = "application/vnd.in-toto+json";
 /// Distinguishes a signature from attestations, which have the same envelope and may be made with the same key.
 pub(super) const SIGN_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 const PREDICATE_ANNOTATION: &str = "dev.sigstore.bundle.predicateType";
-/// Some registries and clients report the type of a bundle's config as its artifact type.
-const EMPTY_CONFIG: &str = "application/vnd.oci.empty.v1+json";
 
 /// A cosign signature that has not necessarily been verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,6 +115,7 @@ pub fn referrers_tag(subject: &Digest) -> String {
 /// Returns whether an entry in a list of referrers is worth fetching. Nothing in the entry is authenticated.
 pub fn may_be_signature(referrer: &Descriptor) -> bool {
     let artifact_type = referrer.artifact_type.as_deref().unwrap_or_default();
+    // Some registries and clients report the type of a bundle's config as its artifact type.
     let has_type = matches!(artifact_type, "" | SIMPLE_SIGNING_ARTIFACT | EMPTY_CONFIG)
         || artifact_type.starts_with(BUNDLE_PREFIX);
     has_type && referrer.annotations.get(PREDICATE_ANNOTATION).is_none_or(|predicate| predicate == SIGN_PREDICATE)
