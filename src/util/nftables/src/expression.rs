@@ -18,10 +18,8 @@ const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 const NFTA_CT_DREG: u16 = 1;
 const NFTA_CT_KEY: u16 = 2;
 const NFTA_CT_DIRECTION: u16 = 3;
-const NFTA_CT_SREG: u16 = 4;
 const NFT_CT_STATE: u32 = 0;
 const NFT_CT_STATUS: u32 = 2;
-const NFT_CT_MARK: u32 = 3;
 const NFT_CT_PROTO_DST: u32 = 12;
 const NFT_CT_SRC_IP: u32 = 19;
 const NFT_CT_DST_IP: u32 = 20;
@@ -96,7 +94,6 @@ pub fn load(field: Field, register: u32) -> Expressions {
         Field::Iifname => meta(MetaKey::Iifname, register),
         Field::Oifname => meta(MetaKey::Oifname, register),
         Field::Mark => meta(MetaKey::Mark, register),
-        Field::CtMark => ct(NFT_CT_MARK),
         Field::CtState => ct(NFT_CT_STATE),
         Field::CtStatus => ct(NFT_CT_STATUS),
         Field::OriginalSaddr(Family::Ipv4) => ct_original(NFT_CT_SRC_IP),
@@ -138,10 +135,6 @@ pub fn load_constant(value: Vec<u8>, register: u32) -> Expressions {
 
 pub fn store_mark() -> Expressions {
     Expressions::Meta(vec![Meta::Key(MetaKey::Mark), Meta::SourceRegister(FIRST_REGISTER.into())])
-}
-
-pub fn store_ct_mark() -> Expressions {
-    other("ct", [integer(NFTA_CT_SREG, FIRST_REGISTER), integer(NFTA_CT_KEY, NFT_CT_MARK)])
 }
 
 /// Compares only as many bytes as `value` has.

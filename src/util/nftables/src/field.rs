@@ -74,8 +74,6 @@ pub enum Field {
     Oifname,
     /// `meta mark`.
     Mark,
-    /// `ct mark`.
-    CtMark,
     /// `ct state`.
     CtState,
     /// `ct status`.
@@ -128,7 +126,7 @@ impl Field {
             Self::Protocol => 12,
             Self::Sport | Self::Dport | Self::OriginalDport => 13,
             // `nft` has no other 32-bit integer type that may be part of a concatenation.
-            Self::Mark | Self::CtMark | Self::Random(_) => 19,
+            Self::Mark | Self::Random(_) => 19,
             Self::CtState => 26,
             Self::CtStatus => 28,
             Self::SaddrType | Self::DaddrType => 38,

@@ -167,11 +167,6 @@ impl Rule {
         self.load(&[Field::Mark]).bitwise(!bits, 0).push(expression::store_mark())
     }
 
-    /// `ct mark set ct mark | BITS`.
-    pub fn set_ct_mark_bits(self, bits: u32) -> Self {
-        self.load(&[Field::CtMark]).bitwise(!bits, bits).push(expression::store_ct_mark())
-    }
-
     /// `update @SET { KEY }`, or `update @MAP { KEY : DATA }` if `data` is not empty. The set must be
     /// [dynamic](crate::SetSpec::dynamic). An existing element gets a new timeout but keeps its data.
     pub fn update(self, set: &str, key: &[Field], data: &[Field]) -> Self {
