@@ -153,8 +153,11 @@ fn adopt(list: &str) {
         }
     }
 
-    tokio::spawn(async {
-        sleep(CLAIM_TIMEOUT).await;
-        inherited::close_unclaimed();
-    });
+    // During a trial the launcher has copies, so a component that starts late could not bind the port again.
+    if !trial::is_running() {
+        tokio::spawn(async {
+            sleep(CLAIM_TIMEOUT).await;
+            inherited::close_unclaimed();
+        });
+    }
 }
