@@ -16,11 +16,16 @@ from pathlib import Path
 
 import device
 import no_nat
+import upgrade
 from checks import Failure, Report
 from cluster import CHECKOUT, FORWARDED_PORTS, Cluster
 from vm import ARCHITECTURES, Machine, MachineLost
 
-SCENARIOS: dict[str, Callable[[Cluster, Report], None]] = {"device": device.run, "no-nat": no_nat.run}
+SCENARIOS: dict[str, Callable[[Cluster, Report], None]] = {
+    "device": device.run,
+    "no-nat": no_nat.run,
+    "upgrade": upgrade.run,
+}
 GUESTS = ["hello-http.wasm", "probe.wasm"]
 APPLETS = ["cat", "dd", "grep", "head", "httpd", "mknod", "sh", "sleep", "timeout", "tr", "wget"]
 
@@ -55,6 +60,8 @@ def busybox_image(busybox: Path, arch: str, version: str) -> bytes:
 def collect_inputs(inputs: Path, package: Path, image: Path, arch: str) -> None:
     inputs.mkdir()
     shutil.copy(package, inputs)
+    (tarball,) = package.parent.glob(f"coracle-*-linux-{arch}.tar.gz")
+    upgrade.write_releases(inputs, tarball)
     for guest in GUESTS:
         shutil.copy(CHECKOUT / "wasm-examples/target/guests" / guest, inputs)
     for version in ["v1", "v2"]:
