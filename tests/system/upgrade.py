@@ -51,11 +51,9 @@ def run(cluster: Cluster, report: Report) -> None:
         (tarball,) = (cluster.work / "input" / step).glob("*.tar.gz")
         sha256 = hashlib.sha256(tarball.read_bytes()).hexdigest()
         cluster.kubectl("create", "configmap", step)
-        machine.run(f"""
-            coracle upgrade --detach --snapshot-dir /srv {step}/{tarball.name}
-            sha256={sha256}
-            until {has_begun}; do sleep 0.05; done
-        """)
+        # One command, because the download may end before a second one has started.
+        request = f"coracle upgrade --detach --snapshot-dir /srv {step}/{tarball.name}"
+        machine.run(f"sha256={sha256}; {request}; until {has_begun}; do sleep 0.05; done", timeout=UPGRADE_TIMEOUT)
         machine.cut_power()
 
         machine.boot()
