@@ -36,6 +36,13 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
+def has_kvm(cpu: str) -> bool:
+    if platform.machine() != cpu or not os.access("/dev/kvm", os.R_OK | os.W_OK):
+        return False
+    # PVM provides /dev/kvm without hardware virtualisation, and cannot boot a distribution's kernel.
+    return cpu != "x86_64" or not {"vmx", "svm"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
+
+
 class Machine:
     """A guest whose disk persists across boots. It cannot open connections to the host or beyond."""
 
@@ -120,12 +127,12 @@ class Machine:
 
     def _command_line(self, shell_fd: int) -> list[str]:
         cpu, board, model, console = ARCHITECTURES[self.arch]
-        has_kvm = platform.machine() == cpu and os.access("/dev/kvm", os.R_OK | os.W_OK)
+        accelerator, model = ("kvm", "host") if has_kvm(cpu) else ("tcg", model)
         forwards = "".join(f",hostfwd=tcp:127.0.0.1:{host}-:{guest}" for guest, host in self.ports.items())
         options = [
             ("-machine", board),
-            ("-accel", "kvm" if has_kvm else "tcg"),
-            ("-cpu", "host" if has_kvm else model),
+            ("-accel", accelerator),
+            ("-cpu", model),
             ("-smp", "1"),
             ("-m", "2G"),
             ("-display", "none"),
