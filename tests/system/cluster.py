@@ -19,6 +19,11 @@ LINUX_GREETING = "Hello from Linux"
 REQUEST_TIMEOUT = 60
 
 
+def main_pid(unit: str) -> str:
+    """Returns a shell expression for the PID of a unit's main process."""
+    return f"$(systemctl show --property MainPID --value {unit})"
+
+
 class Cluster:
     def __init__(self, machine: Machine, work: Path) -> None:
         self.machine = machine

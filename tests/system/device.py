@@ -6,7 +6,7 @@ import re
 import threading
 
 from checks import Failure, Report, eventually, expect, expect_equal, expect_in
-from cluster import LINUX_GREETING, WASM_GREETING, Cluster
+from cluster import LINUX_GREETING, WASM_GREETING, Cluster, main_pid
 
 PODS = ["web", "client", "stranger", "hello", "hooks"]
 MIB = 1 << 20
@@ -64,12 +64,12 @@ def await_reload(unit: str) -> str:
     """Returns a command that reloads `unit`, and waits until its process has started again and is ready."""
     # `systemctl reload` may return as soon as it has sent the signal. An exec replaces the random bytes in auxv.
     return f"""
-        pid=$(systemctl show --property MainPID --value {unit})
+        pid={main_pid(unit)}
         before=$(cksum </proc/$pid/auxv)
         systemctl reload {unit}
         while [ "$(cksum </proc/$pid/auxv)" = "$before" ]; do sleep 1; done
         until [ "$(systemctl is-active {unit})" = active ]; do sleep 1; done
-        [ "$(systemctl show --property MainPID --value {unit})" = $pid ]
+        [ "{main_pid(unit)}" = $pid ]
     """
 
 
@@ -132,7 +132,7 @@ def check_oom(cluster: Cluster, report: Report) -> None:
             )
 
     with report.check("oom_score_adj protects the node, the runtime and the shims"):
-        pids = "$(systemctl show --property MainPID --value coracle@up) $(pgrep -of 'runtime [s]erve')"
+        pids = f"{main_pid('coracle@up')} $(pgrep -of 'runtime [s]erve')"
         scores = machine.run(f"for pid in {pids} $(pgrep -ox coracle-pod); do cat /proc/$pid/oom_score_adj; done")
         expect_equal(scores.split(), ["-999", "-500", "-998"])
 

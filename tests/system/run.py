@@ -57,11 +57,13 @@ def busybox_image(busybox: Path, arch: str, version: str) -> bytes:
     return tar({"manifest.json": manifest.encode(), "config.json": config.encode(), "layer.tar": layer}, {})
 
 
-def collect_inputs(inputs: Path, package: Path, image: Path, arch: str) -> None:
+def collect_inputs(scenario: str, inputs: Path, package: Path, image: Path, arch: str) -> None:
     inputs.mkdir()
     shutil.copy(package, inputs)
-    (tarball,) = package.parent.glob(f"coracle-*-linux-{arch}.tar.gz")
-    upgrade.write_releases(inputs, tarball)
+    if scenario == "upgrade":
+        (tarball,) = package.parent.glob(f"coracle-*-linux-{arch}.tar.gz")
+        upgrade.write_releases(inputs, tarball)
+
     for guest in GUESTS:
         shutil.copy(CHECKOUT / "wasm-examples/target/guests" / guest, inputs)
     for version in ["v1", "v2"]:
@@ -71,7 +73,7 @@ def collect_inputs(inputs: Path, package: Path, image: Path, arch: str) -> None:
 def run_scenario(name: str, arch: str, package: Path, image: Path) -> bool:
     """Returns whether all checks passed. Otherwise the guest's disk and console log are kept."""
     work = Path(tempfile.mkdtemp(prefix=f"coracle-{name}-{arch}-"))
-    collect_inputs(work / "input", package, image, arch)
+    collect_inputs(name, work / "input", package, image, arch)
     machine = Machine(arch, image, work / "input", work, FORWARDED_PORTS)
     report = Report()
     report.log(f"scenario {name} on {arch}, in {work}")

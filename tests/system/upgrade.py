@@ -6,10 +6,9 @@ import subprocess
 from pathlib import Path
 
 from checks import Report, eventually, expect_equal, expect_in
-from cluster import CHECKOUT, WASM_GREETING, WASM_NODE_PORT, Cluster
+from cluster import CHECKOUT, WASM_GREETING, WASM_NODE_PORT, Cluster, main_pid
 
 SLOTS = "/var/lib/coracle/data/upgrade"
-MAIN_PID = "$(systemctl show --property MainPID --value coracle@up)"
 
 # The command of each step succeeds once the upgrade to the package with the checksum $sha256 has reached it.
 STEPS = {
@@ -72,5 +71,5 @@ def expect_upgrade(cluster: Cluster, sha256: str) -> None:
     machine = cluster.machine
     machine.run(f"sha256={sha256}; until {STEPS['switch']}; do sleep 2; done", timeout=UPGRADE_TIMEOUT)
     eventually(lambda: expect_in(": Complete", machine.run("coracle upgrade --status")))
-    expect_equal(machine.run(f"readlink /proc/{MAIN_PID}/exe"), f"{SLOTS}/{sha256}/coracle")
+    expect_equal(machine.run(f"readlink /proc/{main_pid('coracle@up')}/exe"), f"{SLOTS}/{sha256}/coracle")
     expect_equal(machine.run(f"cd {SLOTS}; ls */*"), f"{sha256}/coracle")
