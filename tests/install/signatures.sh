@@ -87,6 +87,7 @@ test_remote_upgrade() {
     inside "coracle upgrade coracle-*-linux-$arch.tar.gz"
     [ "$(main_pid)" = "$pid" ] || fail "coracle upgrade restarted the unit"
     expect_upgraded_binary "coracle upgrade"
+    [ -z "$(inside "journalctl --unit coracle@up | sed -n '/only permitted for main PID/p'")" ] || fail "the trial notified systemd"
     [ -z "$(inside 'dpkg --verify coracle')" ] || fail "coracle upgrade changed a file of the package"
 
     inside 'systemctl restart coracle@up'

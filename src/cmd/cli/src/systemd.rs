@@ -15,6 +15,8 @@ use std::{
     time::Duration,
 };
 
+use crate::upgrade::trial;
+
 /// The environment variable with systemd's notification socket.
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 /// The time that each `EXTEND_TIMEOUT_USEC` message asks for. It also covers the steps after the last message.
@@ -92,7 +94,8 @@ pub async fn is_host_stopping() -> bool {
 }
 
 fn notify(socket: Option<OsString>, state: &str) {
-    let Some(socket) = socket.filter(|socket| !socket.is_empty()) else { return };
+    // systemd accepts messages only from the main process, which is the launcher during a trial.
+    let Some(socket) = socket.filter(|socket| !socket.is_empty() && !trial::is_running()) else { return };
     if let Err(error) = send(&socket, state) {
         tracing::warn!(%error, ?socket, state, "failed to notify systemd");
     }
