@@ -46,6 +46,17 @@ fn bad_releases_are_undone_and_a_good_one_stays() {
 }
 
 #[test]
+fn hung_trial_does_not_block_a_shutdown() {
+    let Some(mut lab) = start(1, 0) else { return };
+    let stop_launcher_and_hang = "[ $step != trial ] || { trap '' TERM; kill $PPID; exec sleep 600; }";
+    let package = release(&lab, "90.0.0", "release", stop_launcher_and_hang);
+
+    upgrade(&lab, &package, &["--detach", "--timeout=10s"]).expect("request upgrade");
+
+    assert!(lab.wait_for_exit(0).success(), "{}", lab.last_logs());
+}
+
+#[test]
 fn host_waits_for_holds_and_verifies_the_signature_itself() {
     let Some(lab) = start(1, 0) else { return };
     lab.kubectl(&["label", "pod/web-1", "coracle.dev/hold-upgrade=true"]);

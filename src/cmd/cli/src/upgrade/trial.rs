@@ -76,7 +76,8 @@ async fn run_child(mut command: Command, trial: &Trial, slots: &Slots) -> Result
                 // The child has not been reaped, so it exists.
                 let _ = kill_process(pid, Signal::TERM);
             }
-            shutdown::unless_repeated(child.wait().map(drop)).await;
+            // A child that hangs is killed when the launcher exits.
+            shutdown::unless_repeated(tokio::time::timeout(timeout, child.wait()).map(drop)).await;
             return Ok(None);
         }
     };
