@@ -2,7 +2,7 @@
 # Installs the last commit with `cargo install --locked --git`, and checks that the binary serves a Wasm app while the checkout,
 # Cargo's sources and the build directory are hidden. It compiles a release build.
 #
-#   cargo-install.sh
+# Run it with `make test-cargo-install`, which discards the artifacts of earlier commits. Cargo would reuse them.
 set -euo pipefail
 
 # Runs as PID 1 of new namespaces, so the cluster that `coracle run` starts ends with it.
