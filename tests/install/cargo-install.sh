@@ -2,7 +2,7 @@
 # Installs the last commit with `cargo install --locked --git`, and checks that the binary serves a Wasm app while the checkout,
 # Cargo's sources and the build directory are hidden. It compiles a release build.
 #
-# Run it with `make test-cargo-install`, which discards the artifacts of earlier commits. Cargo would reuse them.
+#   cargo-install.sh
 set -euo pipefail
 
 # Runs as PID 1 of new namespaces, so the cluster that `coracle run` starts ends with it.
@@ -29,6 +29,9 @@ build_dir=$(realpath -m "${CARGO_TARGET_DIR:-$checkout/target}/cargo-install")
 work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
 cp "$checkout/wasm-examples/target/guests/hello-http.wasm" "$work"
+
+# Cargo takes the sources of a Git checkout as unchanged, and would reuse the artifacts of an earlier commit.
+(cd "$checkout" && scripts/check-artifacts.sh "$build_dir")
 
 # Outside the checkout, Cargo does not read its configuration.
 cd "$work"
