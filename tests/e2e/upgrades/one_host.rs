@@ -63,7 +63,7 @@ fn host_waits_for_holds_and_verifies_the_signature_itself() {
     upgrade(&lab, &release(&lab, "90.0.0", "release", ""), &["--detach"]).expect("request upgrade");
     wait_for_status(&lab, "Waiting: waiting for n1 (held by Pod default/web-1)");
 
-    // Whoever can write the ConfigMap bypasses the command's check.
+    // A client that writes the ConfigMap bypasses the command's check.
     let map = ["--namespace=kube-system", "configmap/coracle-upgrade"];
     let mut spec: Value = serde_json::from_str(lab.get(&map)["data"]["spec"].as_str().expect("a spec")).expect("JSON");
     let untrusted = release(&lab, "90.0.0", "other", "");
