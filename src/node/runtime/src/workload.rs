@@ -62,6 +62,18 @@ impl Workload {
         }
     }
 
+    /// Continues a container that an earlier runtime has started.
+    ///
+    /// # Errors
+    /// Fails if the container cannot be started.
+    pub fn resume(&self) -> Result<(), Status> {
+        match self {
+            Self::Wasm(container) => container.resume().map_err(wasm_status),
+            // It has outlived that runtime.
+            Self::Linux(_) => Ok(()),
+        }
+    }
+
     /// Stops the container, killing it after `grace`. Resolves once it has exited.
     pub async fn stop(&self, grace: Duration) {
         match self {
@@ -169,7 +181,7 @@ impl Workload {
 
     /// Returns whether the next runtime can continue the container, which it can if no instance outlives a request.
     pub fn is_resumable(&self) -> bool {
-        matches!(self, Self::Wasm(container) if container.is_event_driven())
+        matches!(self, Self::Wasm(container) if container.is_resumable())
     }
 
     /// Returns the listen address if the container is a Wasm HTTP component.

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -13,6 +13,7 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use wasm_capabilities::SchemaFiles;
 
 use crate::{
     command::CommandTrigger,
@@ -52,6 +53,7 @@ pub struct Container {
     pub(crate) environment: Arc<Environment>,
     /// The entrypoint's programs. Holding them keeps them in the loader's cache.
     pub(crate) programs: Box<[Arc<LinkedProgram>]>,
+    pub(crate) schema_files: Box<[SchemaFiles]>,
     pub(crate) triggers: Triggers,
     pub(crate) exec: ExecState,
     termination_log: Option<TerminationLog>,
@@ -73,7 +75,12 @@ impl Container {
         Ok(Self {
             id: spec.id.clone(),
             environment: guests.environment().clone(),
-            programs: guests.programs().cloned().collect(),
+            programs: guests.all().iter().map(|guest| guest.program.clone()).collect(),
+            schema_files: guests
+                .all()
+                .iter()
+                .filter_map(|guest| guest.environment.capabilities.schema_files())
+                .collect(),
             triggers,
             exec: ExecState::new(&spec, guests.is_command()),
             termination_log,
@@ -89,12 +96,24 @@ impl Container {
     /// # Errors
     /// Fails if the container was started before, the port is in use or the node has no free slot.
     pub fn start(&self) -> Result<Vec<StartEvent>, RuntimeError> {
+        self.start_with(|task| self.after_schema_files(task))
+    }
+
+    /// Continues a container of an earlier runtime. Unlike [`Self::start`], this does not interrupt its readiness.
+    ///
+    /// # Errors
+    /// Fails as [`Self::start`] does.
+    pub fn resume(&self) -> Result<(), RuntimeError> {
+        self.start_with(|task| task).map(drop)
+    }
+
+    fn start_with(&self, wrap: impl FnOnce(Task) -> Task) -> Result<Vec<StartEvent>, RuntimeError> {
         let mut started = self.started.lock();
         if *started {
             return Err(RuntimeError::AlreadyStarted);
         }
 
-        let Task { executor, run } = self.triggers.start(self)?;
+        let Task { executor, run } = wrap(self.triggers.start(self)?);
         executor.spawn(self.publish_exit(run));
         *started = true;
         let warnings = std::mem::take(&mut *self.resources().start_warnings.lock());
@@ -168,9 +187,9 @@ impl Container {
         self.resources().watch_health()
     }
 
-    /// Returns whether the container runs no command, and so has no state between requests.
-    pub fn is_event_driven(&self) -> bool {
-        self.triggers.get::<CommandTrigger>().is_none()
+    /// Returns whether the container has no state between requests: it runs neither a command nor a schema file.
+    pub fn is_resumable(&self) -> bool {
+        self.triggers.get::<CommandTrigger>().is_none() && !self.resources().awaits_schema.load(Ordering::Relaxed)
     }
 
     /// Returns the current resource usage.

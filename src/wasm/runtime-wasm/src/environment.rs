@@ -2,7 +2,7 @@
 
 use std::{
     path::Path,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
 use cri::{
@@ -51,6 +51,8 @@ pub(crate) struct ContainerResources {
     pub tracer: Option<Arc<Tracer>>,
     /// Taken when the container starts.
     pub start_warnings: Mutex<Vec<StartEvent>>,
+    /// Whether the container has started, and its schema files have not been applied yet.
+    pub awaits_schema: AtomicBool,
     /// Created on demand, because watching it costs a task and a container event.
     health: OnceLock<watch::Sender<Health>>,
 }
@@ -96,6 +98,7 @@ impl ContainerResources {
             instance_limit,
             tracer: None,
             start_warnings: Mutex::default(),
+            awaits_schema: AtomicBool::new(false),
             health: OnceLock::new(),
         };
 

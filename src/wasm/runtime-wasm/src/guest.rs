@@ -87,12 +87,11 @@ impl Guests {
         }
     }
 
-    pub fn programs(&self) -> impl Iterator<Item = &Arc<LinkedProgram>> {
-        let guests = match self {
+    pub fn all(&self) -> &[Guest] {
+        match self {
             Self::Program(guest) => slice::from_ref(guest),
             Self::Spin { components, .. } => components,
-        };
-        guests.iter().map(|guest| &guest.program)
+        }
     }
 
     /// Returns whether the entrypoint is a command.

@@ -56,6 +56,7 @@ mod network;
 mod pool_size;
 mod resident_code;
 mod runtime;
+mod schema_gate;
 mod service_env;
 mod slice_clock;
 mod spec;

@@ -20,7 +20,9 @@ mod database;
 mod file;
 mod page_buffer;
 mod rpc;
+pub mod schema_record;
 pub mod splitter;
+pub mod statement;
 #[cfg(test)]
 mod tests;
 mod vfs;

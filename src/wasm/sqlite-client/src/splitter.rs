@@ -7,14 +7,6 @@ use std::{iter, mem};
 
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 
-/// Returns the statements of `sql`. Each extends from its first token to its semicolon, which the last may lack.
-pub fn statements(sql: &str) -> Vec<String> {
-    let mut splitter = Splitter::default();
-    let mut statements = splitter.push(sql);
-    statements.extend(splitter.take_rest());
-    statements
-}
-
 /// Yields the words and punctuation of `sql`. Quoted text is represented by its opening quote.
 pub fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
     let mut splitter = Splitter::default();

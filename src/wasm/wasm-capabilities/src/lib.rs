@@ -48,6 +48,7 @@ pub use self::{
     error::ConfigError,
     host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume, WarningRecorder},
     keyvalue::{SessionLeases, TickClaims},
+    sqlite::{SchemaError, SchemaFiles},
 };
 
 // Each line names a field of `Container` and of `CapabilitiesState`, and the `Capability` that it belongs to.
@@ -117,6 +118,11 @@ impl Capabilities {
         host: Arc<dyn Host>,
     ) -> Result<Self, ConfigError> {
         Ok(Self { container: Arc::new(Container::configure(imports, context, host)?) })
+    }
+
+    /// Returns the SQLite schema files to apply before the container is ready, if the component has any.
+    pub fn schema_files(&self) -> Option<SchemaFiles> {
+        SchemaFiles::of(self.container.sqlite.as_ref()?)
     }
 
     /// Builds the state of a new instance. This runs once per request, so it does no I/O.

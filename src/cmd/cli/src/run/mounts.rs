@@ -29,7 +29,7 @@ pub struct MountOptions {
     /// Size of a claim that --volume creates
     #[arg(long, value_name = "QUANTITY", default_value = "1Gi", help_heading = heading::STORAGE)]
     volume_size: String,
-    /// SQL statements that initialize the default SQLite database
+    /// SQL file that runs once on the default SQLite database, before the new version gets traffic
     #[arg(long, value_name = "FILE", value_parser = file_content, help_heading = heading::STORAGE)]
     sqlite_schema: Option<String>,
 }

@@ -91,7 +91,7 @@ impl Pods {
         let log_path = Some(&record.log_path).filter(|path| !path.is_empty()).map(PathBuf::from);
         let workload =
             self.create_wasm(sandbox, &record.id, (config, service_env, deferred), image, network, log_path)?;
-        workload.start().await?;
+        workload.resume()?;
         Ok(workload)
     }
 

@@ -22,24 +22,8 @@ const PRAGMAS: &[&str] = &[
 /// Functions that load code or take a pointer. SQLite also disables them by default.
 const DENIED_FUNCTIONS: &[&str] = &["load_extension", "fts3_tokenizer"];
 
-/// The treatment of `BEGIN`, `COMMIT` and `ROLLBACK`.
-#[derive(Clone, Copy)]
-pub(super) enum Transactions {
-    Allow,
-    /// Skip them, because the host runs the statements in a transaction of its own.
-    Skip,
-}
-
-pub(super) fn install(connection: &Connection, transactions: Transactions) {
-    let authorizer: &Authorizer = match transactions {
-        Transactions::Allow => &(authorize as Authorizer),
-        Transactions::Skip => &(skip_transactions as Authorizer),
-    };
-    authorizer::install(connection, authorizer);
-}
-
-fn skip_transactions(action: c_int, arguments: Arguments<'_>) -> c_int {
-    if action == ffi::SQLITE_TRANSACTION { ffi::SQLITE_IGNORE } else { authorize(action, arguments) }
+pub(super) fn install(connection: &Connection) {
+    authorizer::install(connection, &(authorize as Authorizer));
 }
 
 fn authorize(action: c_int, arguments: Arguments<'_>) -> c_int {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     Error, Sqlite,
     bindings::Value,
     embedded, libsql,
-    schema::Schema,
+    schema::{SchemaFiles, Statement},
     session::{Output, Query},
 };
 use crate::{
@@ -30,56 +30,53 @@ enum Backend {
 }
 
 impl Connection {
-    /// Opens or creates the database `name`. The container's first connection to it applies its schema file.
+    /// Opens or creates the database `name` for the guest, once its schema file has been applied.
     pub(super) async fn open(sqlite: Arc<Sqlite>, name: String) -> Result<Self, Error> {
         sqlite.check_name(&name)?;
+        if let Some(files) = SchemaFiles::of(&sqlite)
+            // Boxed, because every call of a guest would otherwise have the size of this future.
+            && let Err(error) = Box::pin(files.apply(&name)).await
+        {
+            sqlite.host.log(&format!("sqlite: {error}"));
+            return Err(error);
+        }
+        Self::connect(sqlite, name, true).await
+    }
+
+    pub(super) async fn open_for_schema(sqlite: Arc<Sqlite>, name: &str) -> Result<Self, Error> {
+        Self::connect(sqlite, name.to_owned(), false).await
+    }
+
+    async fn connect(sqlite: Arc<Sqlite>, name: String, is_for_guest: bool) -> Result<Self, Error> {
         let permit = timeout(ACQUIRE_TIMEOUT, sqlite.shared.connections.clone().acquire_owned()).await;
         let Ok(Ok(permit)) = permit else { return Err(TooManyConnections.into()) };
 
-        let open = {
-            let sqlite = sqlite.clone();
-            let name = name.clone();
-            move || Self::open_blocking(sqlite, &name, permit)
-        };
-        let (connection, schema) = spawn_blocking(open).await.map_err(|_| Error::Closed)??;
-
-        if let Some(schema) = schema {
-            if let Err(error) = connection.apply(schema).await {
-                sqlite.host.log(&format!("sqlite: {error}"));
-                return Err(error);
-            }
-            sqlite.shared.initialized.lock().insert(name);
-        }
-        Ok(connection)
-    }
-
-    fn open_blocking(
-        sqlite: Arc<Sqlite>,
-        name: &str,
-        permit: OwnedSemaphorePermit,
-    ) -> Result<(Self, Option<Schema>), Error> {
         let host = sqlite.host.clone();
-        let _meter = host.meter_thread();
-        let initialized = sqlite.shared.initialized.lock().contains(name);
-        let schema = match &sqlite.schema_dir {
-            Some(dir) if !initialized => Schema::read(&*host, dir, name)?,
-            _ => None,
+        let backend = match sqlite.servers.get(&name) {
+            Some(server) => Backend::Libsql(libsql::Connection::new(host.clone(), server.clone(), permit)),
+            None => {
+                let owner = sqlite.clone();
+                let open = move |_: &dyn Host| embedded::Connection::open(owner, &name, is_for_guest, permit);
+                Backend::Embedded(sqlite.run_blocking(open).await?)
+            }
         };
-
-        let backend = match sqlite.servers.get(name).cloned() {
-            Some(server) => Backend::Libsql(libsql::Connection::new(host.clone(), server, permit)),
-            None => Backend::Embedded(embedded::Connection::open(sqlite, name, permit)?),
-        };
-        Ok((Self { host, backend }, schema))
+        Ok(Self { host, backend })
     }
 
-    async fn apply(&self, schema: Schema) -> Result<(), Error> {
-        let path = schema.path.clone();
-        let result = match &self.backend {
-            Backend::Embedded(connection) => connection.apply(schema).await,
-            Backend::Libsql(connection) => connection.apply(&schema).await.map_err(Error::from),
-        };
-        result.map_err(|source| Error::ApplySchema { path, source: Box::new(source) })
+    /// Begins the write transaction in which [`Self::run_script`] runs `statements`.
+    pub(super) async fn begin_script(&self, statements: &[Statement]) -> Result<(), Error> {
+        if let Backend::Libsql(connection) = &self.backend {
+            return Ok(connection.begin_script(statements).await?);
+        }
+        self.execute("BEGIN IMMEDIATE".to_owned(), Vec::new()).await.map(drop)
+    }
+
+    /// Runs the statements of a schema file, and discards their rows.
+    pub(super) async fn run_script(&self, statements: Vec<Statement>) -> Result<(), Error> {
+        match &self.backend {
+            Backend::Embedded(connection) => connection.run_script(statements).await,
+            Backend::Libsql(connection) => Ok(connection.run_script(&statements).await?),
+        }
     }
 
     /// Runs one statement to completion.

@@ -22,7 +22,7 @@ use tokio::{
 use super::{
     Error, Location, Sqlite,
     handle::Grant,
-    schema::Schema,
+    schema::Statement,
     session::{LOCK_TIMEOUT, Output, Query, Session},
 };
 use crate::{data_dir::DataDir, database::Registry};
@@ -35,6 +35,8 @@ static WRITE_LOCKS: Registry<(u64, u64, String), Mutex<()>> = Registry::new();
 pub(super) struct Connection {
     sqlite: Arc<Sqlite>,
     name: Arc<str>,
+    /// Only the writes of the guest count as a use of an ephemeral database.
+    is_for_guest: bool,
     slot: Arc<Mutex<SessionSlot>>,
     shared: SharedDatabase,
 }
@@ -76,7 +78,12 @@ impl Drop for CancelOnDrop {
 
 impl Connection {
     /// Opens or creates the database `name`. This blocks.
-    pub(super) fn open(sqlite: Arc<Sqlite>, name: &str, permit: OwnedSemaphorePermit) -> Result<Self, Error> {
+    pub(super) fn open(
+        sqlite: Arc<Sqlite>,
+        name: &str,
+        is_for_guest: bool,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Self, Error> {
         let (session, shared) = match (sqlite.files.get(name), &sqlite.location) {
             (Some((dir, file)), _) => open_file(&sqlite, dir, file.clone(), permit)?,
             (None, Location::Scratch(dir, _) | Location::Dir(dir)) => {
@@ -87,13 +94,13 @@ impl Connection {
             }
         };
         let slot = Arc::new(Mutex::new(SessionSlot { session: Some(session), runtime: Handle::current() }));
-        Ok(Self { sqlite, name: name.into(), slot, shared })
+        Ok(Self { sqlite, name: name.into(), is_for_guest, slot, shared })
     }
 
-    pub(super) async fn apply(&self, schema: Schema) -> Result<(), Error> {
-        let mut slot = self.slot.clone().lock_owned().await;
-        self.lock_for_writing(slot.session()?).await?;
-        run(slot, move |session, cancelled| session.apply(&schema, cancelled)).await.map(drop)
+    /// The connection must be in a write transaction.
+    pub(super) async fn run_script(&self, statements: Vec<Statement>) -> Result<(), Error> {
+        let slot = self.slot.clone().lock_owned().await;
+        run(slot, move |session, cancelled| session.run_script(&statements, &cancelled)).await.map(drop)
     }
 
     pub(super) async fn execute(&self, query: &Arc<Query>) -> Result<Output, Error> {
@@ -113,7 +120,7 @@ impl Connection {
 
             slot = match run(slot, execute).await? {
                 (mut slot, Some(output)) => {
-                    if slot.session()?.has_written {
+                    if self.is_for_guest && slot.session()?.has_written {
                         self.sqlite.report_write(&self.name);
                     }
                     return Ok(output);

@@ -31,10 +31,11 @@ use parking_lot::Mutex;
 use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
 use rusqlite::ErrorCode;
 use spin_app::SqliteDatabase;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, task::spawn_blocking};
 use wasmtime::component::Linker;
 
-use self::cluster::Cluster;
+pub use self::schema::{SchemaError, SchemaFiles};
+use self::{cluster::Cluster, schema::ScriptError};
 use crate::{
     CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, WarningRecorder,
     charge::ChargeError,
@@ -111,6 +112,12 @@ enum Error {
     ReadSchema { path: PathBuf, source: io::Error },
     #[error("failed to apply {}: {source}", .path.display())]
     ApplySchema { path: PathBuf, source: Box<Error> },
+    #[error(transparent)]
+    Script(#[from] ScriptError),
+    #[error("line {line}: {source}")]
+    Statement { line: usize, source: Box<Error> },
+    #[error("{0} (a changed schema file runs again from its first line)")]
+    Rerun(Box<Error>),
     #[error("expected an SQL statement")]
     NoStatement,
     #[error("the statement is nested too deeply")]
@@ -151,6 +158,18 @@ impl Error {
             Self::Cluster(sqlite_client::Error::Full(_))
             | Self::Libsql(libsql::Error::Statement { is_full: true, .. }) => Some(ErrorCode::DiskFull),
             _ => None,
+        }
+    }
+
+    fn is_transient(&self) -> bool {
+        use sqlite_client::Error::{Full, Rejected};
+
+        match self {
+            Self::ApplySchema { source, .. } | Self::Statement { source, .. } => source.is_transient(),
+            Self::Cluster(error) => !matches!(error, Full(_) | Rejected(_)),
+            Self::Libsql(error) => error.is_transient(),
+            Self::Locked | Self::TooManyConnections(_) => true,
+            error => error.code() == Some(ErrorCode::DatabaseBusy),
         }
     }
 }
@@ -214,6 +233,19 @@ impl Capability for Sqlite {
 }
 
 impl Sqlite {
+    /// Runs `work` on a blocking thread, whose CPU time is charged to the container.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Host) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let host = self.host.clone();
+        let metered = move || {
+            let _meter = host.meter_thread();
+            work(&*host)
+        };
+        spawn_blocking(metered).await.map_err(|_| Error::Closed)?
+    }
+
     /// Warns of the container's first write to a database that is deleted with it.
     fn report_write(&self, name: &str) {
         if let Location::Scratch(_, warn) = &self.location

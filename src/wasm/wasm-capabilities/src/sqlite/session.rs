@@ -11,18 +11,17 @@ use std::{
 };
 
 use rusqlite::{
-    Connection, ErrorCode, Statement, fallible_iterator::FallibleIterator, limits::Limit, params_from_iter,
-    types::ValueRef,
+    Connection, ErrorCode, Statement, config::DbConfig, fallible_iterator::FallibleIterator, limits::Limit,
+    params_from_iter, types::ValueRef,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
-    Error,
-    authorizer::{self, Transactions},
+    Error, authorizer,
     bindings::{RowResult, Value},
     handle::Handle,
     heap::{Heap, with_overdraft},
-    schema::Schema,
+    schema,
 };
 use crate::{
     Host,
@@ -114,7 +113,7 @@ impl Session {
         let handle = heap.enter(open)?;
         handle.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
         handle.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, MAX_SQL_BYTES)?;
-        authorizer::install(&handle, Transactions::Allow);
+        authorizer::install(&handle);
         Ok(Self { handle, has_written: false, heap, host: host.clone(), _permit: permit })
     }
 
@@ -164,9 +163,29 @@ impl Session {
         }
     }
 
-    /// Applies `schema`. The session must hold the write lock.
-    pub(super) fn apply(&mut self, schema: &Schema, cancelled: Arc<AtomicBool>) -> Result<(), Error> {
-        self.run(cancelled, |file| schema.apply(file))
+    /// Runs the statements of a schema file in the open transaction.
+    pub(super) fn run_script(
+        &mut self,
+        statements: &[schema::Statement],
+        cancelled: &Arc<AtomicBool>,
+    ) -> Result<(), Error> {
+        for statement in statements {
+            // A short statement ends before the progress handler is called.
+            if cancelled.load(Ordering::Relaxed) {
+                return Err(Error::Closed);
+            }
+
+            let result = self.run(cancelled.clone(), |file| {
+                // Unlike the pragma, this works inside a transaction.
+                file.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, statement.enforces_foreign_keys)?;
+                let mut prepared = prepare(file, &statement.sql)?.0;
+                let mut rows = prepared.raw_query();
+                while rows.next()?.is_some() {}
+                Ok(())
+            });
+            result.map_err(|source| Error::Statement { line: statement.line, source: Box::new(source) })?;
+        }
+        Ok(())
     }
 
     /// Runs `work` within the limits, and then releases the write lock unless a transaction is open.
@@ -217,21 +236,24 @@ fn prepare<'a>(file: &'a Connection, sql: &str) -> Result<(Statement<'a>, bool),
 }
 
 fn read_rows(statement: &mut Statement<'_>, parameters: &[Value], mut charge: Charge) -> Result<Output, Error> {
-    charge.grow(statement.column_names().map(|name| size_of::<String>() + name.len()).sum())?;
-    let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
-
     let mut rows = Vec::new();
     let mut cursor = statement.query(params_from_iter(parameters.iter().map(Value::as_sqlite)))?;
     while let Some(row) = cursor.next()? {
         charge.grow(size_of::<RowResult>())?;
-        let mut values = Vec::with_capacity(columns.len());
-        for index in 0..columns.len() {
+        let count = row.as_ref().column_count();
+        let mut values = Vec::with_capacity(count);
+        for index in 0..count {
             let value = with_overdraft(|| row.get_ref(index))??;
             charge.grow(size_of_value(value))?;
             values.push(Value::from_sqlite(value));
         }
         rows.push(RowResult { values });
     }
+    drop(cursor);
+
+    // Read last, because the first step prepares the statement again if the schema has changed.
+    charge.grow(statement.column_names().map(|name| size_of::<String>() + name.len()).sum())?;
+    let columns = statement.column_names().map(str::to_owned).collect();
     Ok(Output { columns, batch: Batch { rows, charge } })
 }
 

@@ -3,7 +3,7 @@ use std::{fs, os::unix::fs::symlink, sync::atomic::Ordering, time::Duration};
 use futures::future::try_join_all;
 use tokio::time::timeout;
 
-use super::{bindings::Value, connection::Connection, *};
+use super::{bindings::Value, connection::Connection, schema::tests::with_schema, *};
 use crate::{SpinContext, testing::TestContainer};
 
 /// Long enough for a statement that does not block to finish.
@@ -11,7 +11,7 @@ const MOMENT: Duration = Duration::from_millis(100);
 
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
-fn on_volume() -> TestContainer {
+pub(super) fn on_volume() -> TestContainer {
     TestContainer::new().volume("/data", false).annotation(ANNOTATION, "/data")
 }
 
@@ -242,7 +242,7 @@ async fn deep_recursion_does_not_overflow_the_stack() {
     // Each table's foreign key action is compiled inside the previous one's.
     let table = |n: u32| format!("CREATE TABLE t{n} (x PRIMARY KEY REFERENCES t{} ON DELETE CASCADE);", n - 1);
     let container =
-        with_schema(&format!("CREATE TABLE t0 (x PRIMARY KEY); {}", (1..1500).map(table).collect::<String>()));
+        with_schema(format!("CREATE TABLE t0 (x PRIMARY KEY); {}", (1..1500).map(table).collect::<String>()));
     let connection = open(&configure(&container)).await;
 
     let error = error(&connection, "DELETE FROM t0").await;
@@ -311,44 +311,32 @@ async fn connections_are_bounded_across_components() {
     open(&configure(&container)).await;
 }
 
-/// Mounts `sql` as `default.sql`, with the symlinks of a ConfigMap.
-fn with_schema(sql: &str) -> TestContainer {
-    let container = on_volume().volume("/schema", true).annotation(SCHEMA_ANNOTATION, "/schema");
-    fs::create_dir(container.host.path("/schema/..data")).expect("create dir");
-    symlink("..data/default.sql", container.host.path("/schema/default.sql")).expect("create symlink");
-    write_schema(&container, sql);
-    container
-}
-
-fn write_schema(container: &TestContainer, sql: &str) {
-    fs::write(container.host.path("/schema/..data/default.sql"), sql).expect("write schema");
-}
-
 #[tokio::test]
-async fn schema_is_applied_once_for_each_content() {
-    let container = with_schema("BEGIN; CREATE TABLE t (x); INSERT INTO t VALUES (1); COMMIT;");
-    let restart = async || {
-        let sqlite = configure(&container);
-        let (connection, _) = tokio::join!(open(&sqlite), open(&sqlite));
-        run(&connection, "SELECT * FROM t").await
-    };
-    assert_eq!(restart().await, "Integer(1)");
-    assert_eq!(restart().await, "Integer(1)");
-
-    write_schema(&container, "CREATE TABLE IF NOT EXISTS t (x); INSERT INTO t VALUES (2)");
-    assert_eq!(restart().await, "Integer(1) Integer(2)");
-}
-
-#[tokio::test]
-async fn failed_schema_is_reported_and_leaves_no_changes() {
-    let container = with_schema("CREATE TABLE t (x); COMMIT; CREATE TABEL u (x)");
+async fn open_connection_sees_the_columns_that_another_adds_and_drops() {
+    let container = on_volume();
     let sqlite = configure(&container);
-    let error = open_error(&sqlite, "default").await.to_string();
-    assert_eq!(error, "failed to apply /schema/default.sql: near \"TABEL\": syntax error");
-    assert_eq!(*container.host.log.lock(), [format!("sqlite: {error}")]);
+    let reader = open(&sqlite).await;
+    let writer = open(&sqlite).await;
+    run(&reader, "CREATE TABLE t AS SELECT 1 AS a").await;
 
-    write_schema(&container, "CREATE TABLE t (y)");
-    run(&open(&sqlite).await, "SELECT y FROM t").await;
+    for (change, columns, values) in [
+        ("ALTER TABLE t ADD COLUMN b DEFAULT 2", "a b", "Integer(1) Integer(2)"),
+        ("ALTER TABLE t DROP COLUMN a", "b", "Integer(2)"),
+    ] {
+        run(&writer, change).await;
+        let output = reader.execute("SELECT * FROM t".to_owned(), Vec::new()).await.expect("a row");
+        assert_eq!(output.columns.join(" "), columns);
+        assert_eq!(output.batch.rows[0].values.len(), output.columns.len());
+        assert_eq!(run(&reader, "SELECT * FROM t").await, values);
+    }
+}
+
+#[tokio::test]
+async fn math_functions_are_available() {
+    let container = TestContainer::new();
+    let connection = open(&configure(&container)).await;
+    run(&connection, "CREATE TABLE t (x, root AS (sqrt(x)))").await;
+    assert_eq!(run(&connection, "INSERT INTO t VALUES (9) RETURNING root, floor(2.5)").await, "Real(3.0) Real(2.0)");
 }
 
 #[tokio::test]

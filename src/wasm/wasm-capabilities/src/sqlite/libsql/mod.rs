@@ -4,7 +4,6 @@
 //! new baton, with which the next request continues the stream. The server closes an idle stream and rolls back its transaction.
 
 mod hrana;
-mod script;
 mod server;
 #[cfg(test)]
 mod test_server;
@@ -15,6 +14,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::StatusCode;
+use sqlite_client::statement::{is_rollback, starts_with};
 use tokio::{
     runtime::Handle,
     sync::{Mutex, OwnedSemaphorePermit},
@@ -26,8 +26,7 @@ use url::Url;
 use self::hrana::Request;
 pub(super) use self::server::Server;
 use super::{
-    bindings::Value,
-    schema::{self, Schema},
+    schema::Statement,
     session::{Output, Query},
 };
 use crate::{
@@ -56,12 +55,26 @@ pub(super) enum Error {
     InvalidResponse(String),
     #[error("libSQL's protocol cannot transfer an infinite number")]
     Infinite,
+    #[error(
+        "libSQL cannot enforce foreign keys for only a part of a file; move the DELETE on line {0} to a file of its own"
+    )]
+    PartialForeignKeys(usize),
     #[error("{message}")]
     Statement { message: String, is_full: bool },
     #[error("the request to the libSQL server was cancelled")]
     Cancelled,
     #[error(transparent)]
     Memory(#[from] ChargeError),
+}
+
+impl Error {
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Self::Fetch { .. } | Self::StreamClosed | Self::TransactionLost => true,
+            Self::Status { status, .. } => status.is_server_error(),
+            _ => false,
+        }
+    }
 }
 
 /// A guest's connection. Its calls run one at a time, in order.
@@ -114,18 +127,24 @@ impl Connection {
         self.call(Request::Execute { sql: &query.sql, parameters: &query.parameters }).await
     }
 
-    /// Does what [`Schema::apply`] does, in several requests. After an error, close the connection to roll back.
-    pub(super) async fn apply(&self, schema: &Schema) -> Result<(), Error> {
-        self.call(Request::Sequence(schema::BEGIN)).await?;
-        self.call(Request::Execute { sql: schema::RECORD, parameters: &[Value::Blob(schema.digest())] }).await?;
-
-        if self.changes().await == 1 {
-            let statements = script::without_transactions(&schema.sql);
-            if !statements.is_empty() {
-                self.call(Request::Sequence(&statements)).await?;
-            }
+    /// Begins a write transaction. Its foreign key setting cannot change, so it is on only if all of `statements` need it.
+    pub(super) async fn begin_script(&self, statements: &[Statement]) -> Result<(), Error> {
+        if statements.iter().all(|statement| statement.enforces_foreign_keys) {
+            return self.call(Request::Sequence("PRAGMA foreign_keys = ON; BEGIN IMMEDIATE")).await.map(drop);
         }
-        self.call(Request::Sequence("COMMIT")).await.map(drop)
+
+        let may_cascade =
+            |statement: &&Statement| statement.enforces_foreign_keys && starts_with(&statement.sql, &["DELETE"]);
+        if let Some(statement) = statements.iter().find(may_cascade) {
+            return Err(Error::PartialForeignKeys(statement.line));
+        }
+        self.call(Request::Sequence("PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE")).await.map(drop)
+    }
+
+    /// Runs `statements` in one request.
+    pub(super) async fn run_script(&self, statements: &[Statement]) -> Result<(), Error> {
+        let sql: String = statements.iter().map(|statement| statement.sql.as_str()).collect();
+        if sql.is_empty() { Ok(()) } else { self.call(Request::Sequence(&sql)).await.map(drop) }
     }
 
     pub(super) async fn last_insert_rowid(&self) -> i64 {
@@ -139,7 +158,7 @@ impl Connection {
     async fn call(&self, request: Request<'_>) -> Result<Output, Error> {
         let mut stream = self.0.clone().lock_owned().await;
         if stream.transaction == Transaction::Lost {
-            if !matches!(request, Request::Execute { sql, .. } if script::is_rollback(sql)) {
+            if !matches!(request, Request::Execute { sql, .. } if is_rollback(sql)) {
                 return Err(Error::TransactionLost);
             }
             stream.transaction = Transaction::None;

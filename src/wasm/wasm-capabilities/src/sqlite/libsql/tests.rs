@@ -198,6 +198,27 @@ async fn schema_file_runs_once_per_database() {
 }
 
 #[tokio::test]
+async fn schema_file_enforces_foreign_keys_only_if_it_turns_them_on() {
+    let rows = "CREATE TABLE users (id PRIMARY KEY); CREATE TABLE orders (id REFERENCES users ON DELETE CASCADE);
+        INSERT INTO users VALUES (1); INSERT INTO orders VALUES (1);";
+    let rebuild = "CREATE TABLE new AS SELECT * FROM users; DROP TABLE users; ALTER TABLE new RENAME TO users;";
+
+    for (file, orders) in [
+        (format!("{rows} {rebuild}"), "Integer(1)"),
+        (format!("PRAGMA foreign_keys = ON; {rows} {rebuild}"), "Integer(1)"),
+        (format!("PRAGMA foreign_keys = ON; {rows} DELETE FROM users;"), "Integer(0)"),
+    ] {
+        let container = with_schema(client_of(&TestServer::new(), TOKEN), &file);
+        assert_eq!(run(&open(&configure(&container)).await, "SELECT count(*) FROM orders").await, orders, "{file}");
+    }
+
+    let mixed = format!("{rows} PRAGMA foreign_keys = ON; DELETE FROM users;");
+    let container = with_schema(client_of(&TestServer::new(), TOKEN), &mixed);
+    let error = open_error(&configure(&container), "default").await.to_string();
+    assert!(error.contains("libSQL cannot enforce foreign keys for only a part of a file"), "{error}");
+}
+
+#[tokio::test]
 async fn failed_schema_file_leaves_no_trace() {
     let server = TestServer::new();
     let container =

@@ -1,0 +1,11 @@
+CREATE TABLE `orders` (
+	`id` integer PRIMARY KEY NOT NULL,
+	`user_id` integer,
+	FOREIGN KEY (`user_id`) REFERENCES `users`(`id`) ON UPDATE no action ON DELETE cascade
+);
+--> statement-breakpoint
+CREATE INDEX `orders_user` ON `orders` (`user_id`);--> statement-breakpoint
+CREATE TABLE `users` (
+	`id` integer PRIMARY KEY AUTOINCREMENT NOT NULL,
+	`name` text
+);

@@ -1,0 +1,184 @@
+//! Schema files, the equivalent of `spin up --sqlite @FILE`.
+//!
+//! Each content of `NAME.sql` runs once on the database `NAME`, in one transaction that also records its checksum. The runtime
+//! applies the files before the container becomes ready. `open` checks too, for callers that do not wait for readiness.
+
+mod script;
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_file};
+use rustix::{fs::OFlags, io::Errno};
+use sha2::{Digest, Sha256};
+use sqlite_client::schema_record;
+
+use self::script::Script;
+pub(super) use self::script::{ScriptError, Statement};
+use super::{
+    Error, Sqlite,
+    bindings::{RowResult, Value},
+    connection::Connection,
+    session::MAX_SQL_BYTES,
+};
+use crate::Host;
+
+/// The schema files of one component's databases.
+#[derive(Clone)]
+pub struct SchemaFiles {
+    sqlite: Arc<Sqlite>,
+    dir: PathBuf,
+}
+
+/// A schema file was not applied, and its database is unchanged.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct SchemaError(Error);
+
+impl SchemaError {
+    /// Whether the database was unreachable or locked, so that the same file can succeed later.
+    pub fn is_transient(&self) -> bool {
+        self.0.is_transient()
+    }
+}
+
+impl SchemaFiles {
+    /// Returns `None` unless the Pod has schema files.
+    pub(crate) fn of(sqlite: &Arc<Sqlite>) -> Option<Self> {
+        Some(Self { dir: sqlite.schema_dir.clone()?, sqlite: sqlite.clone() })
+    }
+
+    /// Applies the file of each database that the component may open. Dropping the future rolls back the current one.
+    ///
+    /// # Errors
+    /// Fails at the first file that cannot be read or applied.
+    pub async fn apply_all(&self) -> Result<(), SchemaError> {
+        let dir = self.dir.clone();
+        let list = move |host: &dyn Host| list(host, &dir).map_err(|source| Error::ReadSchema { path: dir, source });
+
+        for name in self.sqlite.run_blocking(list).await.map_err(SchemaError)? {
+            if self.sqlite.check_name(&name).is_ok() {
+                self.apply(&name).await.map_err(SchemaError)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the file of the database `name`, if there is one and the container has not done so.
+    pub(super) async fn apply(&self, name: &str) -> Result<(), Error> {
+        if self.sqlite.shared.initialized.lock().contains(name) {
+            return Ok(());
+        }
+
+        let path = self.dir.join(format!("{name}.sql"));
+        let read = {
+            let path = path.clone();
+            move |host: &dyn Host| SchemaFile::read(host, &path).map_err(|source| Error::ReadSchema { path, source })
+        };
+        let Some(file) = self.sqlite.run_blocking(read).await? else { return Ok(()) };
+
+        // The file's pragmas must not reach a connection of the guest.
+        let connection = Connection::open_for_schema(self.sqlite.clone(), name).await?;
+        let result = file.apply(&self.sqlite, &connection).await;
+        result.map_err(|source| Error::ApplySchema { path, source: Box::new(source) })?;
+
+        self.sqlite.shared.initialized.lock().insert(name.to_owned());
+        Ok(())
+    }
+}
+
+struct SchemaFile {
+    sql: String,
+    /// Of the bytes before they are decoded.
+    checksum: Vec<u8>,
+}
+
+impl SchemaFile {
+    /// Returns `None` if the file does not exist. This blocks.
+    fn read(host: &dyn Host, path: &Path) -> io::Result<Option<Self>> {
+        let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidFilename)?;
+        // The files of a ConfigMap are symlinks within the volume.
+        let dir = host.open_dir(dir)?;
+        let dir = ConfinedDir::open(&proc_fd_path(&dir), Symlinks::Beneath)?;
+        let file = match dir.open_at(Path::new(name), OFlags::PATH) {
+            Err(Errno::NOENT) => return Ok(None),
+            file => file?,
+        };
+
+        let limit = u64::from(MAX_SQL_BYTES.unsigned_abs());
+        let bytes = read_regular_file(&proc_fd_path(&file), limit + 1)?;
+        if bytes.len() as u64 > limit {
+            return Err(io::Error::other(format!("the file is larger than {} MiB", limit >> 20)));
+        }
+        Ok(Some(Self { sql: fs_utils::text::decode(&bytes)?, checksum: Sha256::digest(&bytes).to_vec() }))
+    }
+
+    /// Runs the file unless the database records it. After an error, drop the connection to roll back.
+    async fn apply(self, sqlite: &Sqlite, connection: &Connection) -> Result<(), Error> {
+        let Self { sql, checksum } = self;
+        // A restart needs neither the write lock nor free space.
+        if recorded(connection).await?.contains(&checksum) {
+            return Ok(());
+        }
+
+        let script = sqlite.run_blocking(move |_| Ok(Script::parse(&sql)?)).await?;
+        for pragma in &script.format_pragmas {
+            execute(connection, pragma).await?;
+        }
+
+        connection.begin_script(&script.statements).await?;
+        let earlier = recorded(connection).await?;
+        // Another replica had the lock first.
+        if earlier.contains(&checksum) {
+            return Ok(());
+        }
+
+        match connection.run_script(script.statements).await {
+            Err(error) if !earlier.is_empty() && !error.is_transient() => return Err(Error::Rerun(Box::new(error))),
+            result => result?,
+        }
+        execute(connection, schema_record::CREATE).await?;
+        connection.execute(schema_record::INSERT.to_owned(), vec![Value::Blob(checksum)]).await?;
+        execute(connection, "COMMIT").await?;
+
+        // The file has been applied, and must not be reported as failed.
+        if script.has_vacuum
+            && let Err(error) = execute(connection, "VACUUM").await
+        {
+            sqlite.host.log(&format!("sqlite: failed to run the VACUUM of a schema file: {error}"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the checksums of the files that have run on the database.
+async fn recorded(connection: &Connection) -> Result<Vec<Vec<u8>>, Error> {
+    if execute(connection, schema_record::EXISTS).await?.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let values = execute(connection, schema_record::LIST).await?.into_iter().flat_map(|row| row.values);
+    Ok(values.filter_map(|value| if let Value::Blob(checksum) = value { Some(checksum) } else { None }).collect())
+}
+
+async fn execute(connection: &Connection, sql: &str) -> Result<Vec<RowResult>, Error> {
+    Ok(connection.execute(sql.to_owned(), Vec::new()).await?.batch.rows)
+}
+
+/// Returns the stems of the `.sql` files in `dir`, in order. This blocks.
+fn list(host: &dyn Host, dir: &Path) -> io::Result<Vec<String>> {
+    let dir = host.open_dir(dir)?;
+    let mut names = Vec::new();
+    for entry in fs::read_dir(proc_fd_path(&dir))? {
+        let file_name = entry?.file_name();
+        names.extend(file_name.to_str().and_then(|name| name.strip_suffix(".sql")).map(str::to_owned));
+    }
+
+    names.sort();
+    Ok(names)
+}
