@@ -74,6 +74,12 @@ impl Fixture {
         session.finish()
     }
 
+    /// Runs a script that is a file, in any encoding.
+    fn script_file(&self, content: impl AsRef<[u8]>) -> Output {
+        fs::write(self.path("script.sql"), content).expect("write the script");
+        self.command("app").stdin(File::open(self.path("script.sql")).unwrap()).output().expect("run command")
+    }
+
     fn session(&self) -> Session {
         let mut command = self.command("app -o json");
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -141,6 +147,43 @@ fn script_runs_statements_across_lines_and_stops_at_its_first_error() {
     assert_fails(fixture.script(".import x.csv t\nDELETE FROM t;"), "unknown command");
     succeeded(fixture.script("BEGIN; DELETE FROM t; ROLLBACK; VACUUM;\n.quit\nDELETE FROM t;"));
     assert_eq!(fixture.rows("SELECT count(*) FROM t"), json!([[1]]));
+}
+
+#[test]
+fn scripts_written_for_sqlite3_have_the_same_effect() {
+    let fixture = Fixture::new(Cluster::server());
+    let schema = "\u{feff}PRAGMA temp_store = MEMORY;\r\nCREATE TABLE users (id PRIMARY KEY);\r\n\
+        CREATE TABLE orders (user REFERENCES users ON DELETE CASCADE);\r\n\
+        INSERT INTO users VALUES ('é'); INSERT INTO orders VALUES ('é');";
+    succeeded(fixture.script_file(Vec::from_iter(schema.encode_utf16().flat_map(u16::to_le_bytes))));
+    assert_fails(fixture.script_file(b"SELECT 1;\nSELECT '\xe9';"), "line 2 is not valid UTF-8");
+
+    succeeded(fixture.script(
+        "BEGIN; CREATE TABLE new (id PRIMARY KEY, mail); INSERT INTO new (id) SELECT id FROM users;
+        DROP TABLE users; ALTER TABLE new RENAME TO users; COMMIT;",
+    ));
+    assert_eq!(fixture.rows("SELECT user, sqrt(4) FROM orders"), json!([["é", 2.0]]));
+    assert_eq!(fixture.rows("DELETE FROM users; SELECT count(*) FROM orders"), json!([[0]]));
+
+    // `.dump` writes a virtual table in this form.
+    let dump = "BEGIN TRANSACTION; PRAGMA writable_schema=ON;
+        INSERT INTO sqlite_schema VALUES('table','f','f',0,'CREATE VIRTUAL TABLE f USING fts3 (s)');
+        CREATE TABLE IF NOT EXISTS 'f_content'(docid INTEGER PRIMARY KEY, 'c0s');
+        CREATE TABLE IF NOT EXISTS 'f_segments'(blockid INTEGER PRIMARY KEY, block BLOB);
+        CREATE TABLE IF NOT EXISTS 'f_segdir'(level, idx, start_block, leaves_end_block, end_block, root);
+        PRAGMA writable_schema=OFF; COMMIT;";
+    succeeded(fixture.script(&format!("{dump} INSERT INTO f VALUES ('word');")));
+    assert_fails(fixture.script(dump), "already exists");
+    assert_fails(fixture.sql("PRAGMA writable_schema = ON"), "only inside a transaction");
+    assert_eq!(fixture.rows("SELECT s FROM f WHERE s MATCH 'word'"), json!([["word"]]));
+
+    let collation =
+        "CREATE INDEX i ON t (id COLLATE nocase); CREATE TABLE other AS SELECT 7; PRAGMA writable_schema = ON;
+        UPDATE sqlite_schema SET sql = replace(sql, 'nocase', 'own')";
+    fixture.create_file("own.db", "", 1).execute_batch(collation).unwrap();
+    let (_, hints) = succeeded(fixture.run("import app own.db --yes"));
+    assert!(hints.contains("statements on table t can fail: no such collation sequence: own"), "{hints}");
+    assert_eq!(fixture.rows("SELECT * FROM other"), json!([[7]]));
 }
 
 #[test]

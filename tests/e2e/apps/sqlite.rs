@@ -16,7 +16,7 @@ use crate::{
     cluster::{Cluster, guest},
     developer_loop::{deploy, expect_exit, get, run, serve},
     http,
-    ports::free_port,
+    ports::{free_node_port, free_port},
 };
 
 /// Adds a row, and responds with the number of rows before it.
@@ -75,6 +75,40 @@ fn replicas_share_a_database_that_survives_a_redeploy_and_deletion() {
     expect_exit(0, &mut cli(&cluster, &["delete", "app"]));
     assert_eq!(get(deploy(&[]), COUNT), "6");
     assert_eq!(ephemeral_events(&cluster), "");
+}
+
+#[test]
+fn schema_file_runs_before_traffic_and_neither_a_failure_nor_an_import_loses_data() {
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
+    let (project, schema) = project(dir.path());
+    let node_port = free_node_port().to_string();
+    let deploy = |code: i32, sql: &str, version: &str| {
+        fs::write(&schema, sql).unwrap();
+        let arguments = ["--detach", "--node-port", &node_port, "--env", version, "--sqlite-schema", &schema];
+        expect_exit(code, &mut run(&cluster, &project, &arguments))
+    };
+    let sql = |arguments: &[&str]| expect_exit(0, cli(&cluster, &["sql"]).args(arguments));
+    let reset = "DROP TABLE IF EXISTS t; CREATE TABLE t (x UNIQUE);";
+
+    let (url, _) = deploy(0, reset, "VERSION=1");
+    let address: SocketAddr = url.trim().trim_start_matches("http://").parse().unwrap();
+    assert_eq!(sql(&["app", ".schema t"]).0.trim(), "CREATE TABLE t (x UNIQUE);");
+    assert_eq!(get(address, COUNT), "0");
+
+    let (_, stderr) = deploy(1, "DELETE FROM t;\nALTER TABLE t ADD COLUMN x;", "VERSION=2");
+    assert!(stderr.contains("default.sql: line 2: duplicate column name: x"), "{stderr}");
+    assert_eq!(get(address, COUNT), "1");
+
+    let file = dir.path().join("other.db");
+    let rows = "CREATE TABLE t (x UNIQUE); INSERT INTO t VALUES ('a'), ('b'), ('c')";
+    rusqlite::Connection::open(&file).unwrap().execute_batch(rows).unwrap();
+    sql(&["import", "app", file.to_str().unwrap(), "--yes"]);
+    deploy(0, reset, "VERSION=3");
+    assert_eq!(get(address, COUNT), "3");
+
+    let (_, stderr) = sql(&["delete", "app", "--yes"]);
+    assert!(stderr.contains("schema file runs again"), "{stderr}");
 }
 
 #[test]

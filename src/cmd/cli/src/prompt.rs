@@ -5,12 +5,15 @@ use std::{
     ops::ControlFlow,
 };
 
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, BufReader, stdin};
 
 use crate::{
     CliError,
     context::{print_error, print_hint},
 };
+
+/// A script in UTF-16 is decoded in memory.
+const UTF16_BYTES_MAX: u64 = 256 << 20;
 
 /// The command language of a prompt.
 pub trait Interpreter {
@@ -36,25 +39,45 @@ pub async fn run<I: Interpreter>(interpreter: &mut I) -> Result<(), CliError> {
         print_hint(I::GREETING);
     }
 
-    let mut input = BufReader::new(tokio::io::stdin());
-    loop {
+    let read_error = |source| CliError::System { action: "read a command", source };
+    let mut input =
+        if is_interactive { Box::new(BufReader::new(stdin())) } else { script().await.map_err(read_error)? };
+    for number in 1_u64.. {
         if is_interactive {
             let _ = write!(io::stderr(), "{}", interpreter.prompt());
         }
 
-        let mut line = String::new();
-        let read = input.read_line(&mut line).await;
-        if read.map_err(|source| CliError::System { action: "read a command", source })? == 0 {
-            return Ok(());
+        let mut line = Vec::new();
+        if input.read_until(b'\n', &mut line).await.map_err(read_error)? == 0 {
+            break;
         }
+        let line = String::from_utf8(line).map_err(|_| {
+            read_error(io::Error::other(format!("line {number} is not valid UTF-8; save the file as UTF-8")))
+        })?;
 
         match interpreter.run_line(&line).await {
             Ok(ControlFlow::Continue(())) => {}
-            Ok(ControlFlow::Break(())) => return Ok(()),
+            Ok(ControlFlow::Break(())) => break,
             Err(error) if is_interactive => print_error(&error),
             Err(error) => return Err(error),
         }
     }
+    Ok(())
+}
+
+/// Returns standard input, converted to UTF-8 if it is UTF-16, as PowerShell writes it.
+async fn script() -> io::Result<Box<dyn AsyncBufRead + Send + Unpin>> {
+    let mut input = BufReader::new(stdin());
+    // A byte order mark, or half of an ASCII character.
+    if !input.fill_buf().await?.iter().take(2).any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
+        return Ok(Box::new(input));
+    }
+
+    let mut bytes = Vec::new();
+    if input.take(UTF16_BYTES_MAX + 1).read_to_end(&mut bytes).await? as u64 > UTF16_BYTES_MAX {
+        return Err(io::Error::other(format!("UTF-16 input exceeds {} MiB; save it as UTF-8", UTF16_BYTES_MAX >> 20)));
+    }
+    Ok(Box::new(io::Cursor::new(fs_utils::text::decode(&bytes)?)))
 }
 
 /// Prompts for a confirmation. Without a terminal, it returns false.

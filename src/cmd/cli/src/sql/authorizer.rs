@@ -5,6 +5,9 @@ use std::{cell::Cell, ffi::c_int};
 use rusqlite::{Connection, ffi};
 use sqlite_client::authorizer::{self, Arguments, Authorizer};
 
+/// The pragmas that must keep their value, and its spellings.
+const FIXED_PRAGMAS: [(&str, &[&str]); 2] = [("locking_mode", &["normal"]), ("temp_store", &["memory", "2"])];
+
 thread_local! {
     static DENIAL: Cell<Option<Denial>> = const { Cell::new(None) };
 }
@@ -44,13 +47,16 @@ fn authorize(action: c_int, arguments: Arguments<'_>) -> c_int {
 
 fn check(action: c_int, arguments: Arguments<'_>) -> Result<(), Denial> {
     let [first, second] = arguments.map_err(|_| Denial::Encoding)?;
-    let is_fixed = |pragma: &str| ["locking_mode", "temp_store"].iter().any(|name| name.eq_ignore_ascii_case(pragma));
+    let is_any = |text: &str, names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(text));
+    let changes_fixed_setting = |pragma: &str, value: &str| {
+        FIXED_PRAGMAS.iter().any(|(name, values)| name.eq_ignore_ascii_case(pragma) && !is_any(value, values))
+    };
 
     match (action, first, second) {
         // VACUUM attaches a temporary database, and VACUUM INTO its target. A computed file name is `None`.
         (ffi::SQLITE_ATTACH, Some("" | ":memory:"), _) => Ok(()),
         (ffi::SQLITE_ATTACH, ..) => Err(Denial::File),
-        (ffi::SQLITE_PRAGMA, Some(pragma), Some(_)) if is_fixed(pragma) => Err(Denial::Pragma),
+        (ffi::SQLITE_PRAGMA, Some(pragma), Some(value)) if changes_fixed_setting(pragma, value) => Err(Denial::Pragma),
         _ => Ok(()),
     }
 }

@@ -23,8 +23,12 @@ use sqlite_proto::{DATABASE_BYTES_MAX, PAGE_BYTES, Page, page_count};
 use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 
-use super::{LOCK_TIMEOUT, SqlError, progress_bar};
-use crate::{CliError, export_file::journals};
+use super::{LOCK_TIMEOUT, SqlError, progress_bar, schema_record};
+use crate::{
+    CliError,
+    context::{print_hint, printable},
+    export_file::journals,
+};
 
 /// The offset of the header's write and read versions, and their values for a database that is not in WAL mode.
 const FORMAT_VERSIONS: (u64, [u8; 2]) = (18, [1, 1]);
@@ -42,13 +46,15 @@ pub async fn run(database: &Arc<Database>, name: &str, path: &Path, may_replace:
         let source = path.to_owned();
         let target = copy.path().to_owned();
         spawn_blocking(move || prepare(&source, &target)).await.map_err(io::Error::other)??;
-        // This unlinks the file, so that not even SIGKILL leaves it behind.
-        let copy = copy.into_file();
 
         let mut lock = database.lock(LOCK_TIMEOUT).await?;
         if lock.snapshot().size() > 0 && !may_replace {
             return Err(SqlError::NotConfirmed { action: "replace", name: name.to_owned() });
         }
+        schema_record::carry_over(lock.snapshot(), copy.path())?;
+
+        // This unlinks the file, so that not even SIGKILL leaves it behind.
+        let copy = copy.into_file();
         copy.write_all_at(&new_schema_cookie(lock.snapshot()).await?, SCHEMA_COOKIE as u64)?;
         upload(&mut lock, &copy).await
     };
@@ -62,7 +68,36 @@ fn prepare(source: &Path, target: &Path) -> Result<(), SqlError> {
     File::options().write(true).open(target)?.write_all_at(&versions, offset)?;
 
     let copy = open(target, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-    let verdict = copy.query_row("PRAGMA quick_check(1)", [], |row| {
+    match check(&copy, None) {
+        Err(SqlError::Sqlite(error)) if is_statement_error(&error) => check_each_table(&copy),
+        result => result,
+    }
+}
+
+/// Checks the tables of a database that uses a collation or function of its application, except for those that need it.
+fn check_each_table(copy: &Connection) -> Result<(), SqlError> {
+    let mut tables = copy.prepare("SELECT name FROM sqlite_schema WHERE type = 'table'")?;
+    for table in tables.query_map([], |row| row.get::<_, String>(0))? {
+        let table = table?;
+        match check(copy, Some(&table)) {
+            Err(SqlError::Sqlite(error)) if is_statement_error(&error) => {
+                let cause = SqlError::Sqlite(error);
+                print_hint(&format!("warning: statements on table {} can fail: {cause}", printable(&table)));
+            }
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+/// Whether the error is `SQLITE_ERROR`, as for an unknown name, and not one of the file.
+fn is_statement_error(error: &rusqlite::Error) -> bool {
+    error.sqlite_error_code() == Some(ErrorCode::Unknown)
+}
+
+/// Checks one table, or the whole database up to its first fault.
+fn check(copy: &Connection, table: Option<&str>) -> Result<(), SqlError> {
+    let verdict = copy.query_row("SELECT * FROM pragma_quick_check(?)", [table.unwrap_or("1")], |row| {
         Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned())
     })?;
     if verdict == "ok" { Ok(()) } else { Err(SqlError::Corrupt(verdict)) }
@@ -118,7 +153,7 @@ fn copy(source: &Connection, target: &Path) -> rusqlite::Result<()> {
     }
 }
 
-fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+pub(super) fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags(path, flags)?;
     harden(&connection)?;
     Ok(connection)

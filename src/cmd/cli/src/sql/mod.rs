@@ -4,9 +4,11 @@
 
 mod authorizer;
 mod catalog;
+mod dump;
 mod export;
 mod import;
 mod output;
+mod schema_record;
 mod session;
 mod shell;
 
@@ -101,8 +103,10 @@ pub enum SqlError {
     Denied(#[from] Denial),
     #[error("failed to run the statement that ends on line {line}: {source}")]
     Script { line: usize, source: Box<SqlError> },
-    #[error("the SQL contains a NUL character; if the file is UTF-16, convert it to UTF-8")]
+    #[error("the SQL contains a NUL character")]
     Nul,
+    #[error("writable_schema can be turned on only inside a transaction, as in the output of `.dump`")]
+    WritableSchema,
     #[error("unknown command or arguments {0:?}; see .help")]
     UnknownCommand(String),
     #[error("the transaction was rolled back, because the input ended without COMMIT")]
@@ -197,8 +201,16 @@ async fn delete(catalog: &Catalog, name: String, is_confirmed: bool) -> Result<(
         return Err(SqlError::NotConfirmed { action: "delete", name });
     }
 
-    catalog.open(&name).lock(LOCK_TIMEOUT).await?.begin_commit(0).finish().await?;
+    let mut lock = catalog.open(&name).lock(LOCK_TIMEOUT).await?;
+    let had_schema_file = schema_record::exists(lock.snapshot());
+    lock.begin_commit(0).finish().await?;
+
     print_hint(&format!("deleted database {name}"));
+    if had_schema_file {
+        print_hint(
+            "warning: the app's schema file runs again when its next Pod starts; restart the app before you load or import data",
+        );
+    }
     Ok(())
 }
 

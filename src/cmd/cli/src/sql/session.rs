@@ -6,14 +6,15 @@ use std::sync::Arc;
 
 use rusqlite::{
     Batch, ErrorCode, Statement,
+    config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY,
     fallible_iterator::FallibleIterator,
     params_from_iter,
     types::{Value, ValueRef},
 };
-use sqlite_client::{Access, Connection, Database, Error};
+use sqlite_client::{Access, Connection, Database, Error, statement::starts_with};
 use tokio::{runtime::Handle, task::block_in_place};
 
-use super::{LOCK_TIMEOUT, SqlError, authorizer};
+use super::{LOCK_TIMEOUT, SqlError, authorizer, dump};
 
 /// The result of a statement. It has no columns unless the statement is a query.
 ///
@@ -77,15 +78,32 @@ impl Session {
     }
 
     fn attempt(&self, sql: &str, parameters: &[&str]) -> Result<ResultSet, SqlError> {
-        let result = Batch::new(&self.connection, sql).next().and_then(|statement| match statement {
-            Some(statement) => read_rows(statement, parameters),
-            None => Ok(ResultSet::default()),
-        });
+        let result = self.run(sql, parameters);
         self.connection.release();
 
         let cause = self.connection.take_error().map(SqlError::Cluster);
         let cause = cause.or(authorizer::take_denial().map(SqlError::Denied));
-        result.map_err(|error| cause.unwrap_or_else(|| error.into()))
+        result.map_err(|error| cause.unwrap_or(error))
+    }
+
+    fn run(&self, sql: &str, parameters: &[&str]) -> Result<ResultSet, SqlError> {
+        dump::follow_writable_schema(&self.connection, sql)?;
+
+        // Migrations rebuild a table by dropping it, and expect foreign keys to be off, as they are by default in `sqlite3`.
+        let suspends_foreign_keys =
+            starts_with(sql, &["DROP", "TABLE"]) && self.connection.db_config(SQLITE_DBCONFIG_ENABLE_FKEY)?;
+        if suspends_foreign_keys {
+            self.connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
+        }
+
+        let result = Batch::new(&self.connection, sql).next().and_then(|statement| match statement {
+            Some(statement) => read_rows(statement, parameters),
+            None => Ok(ResultSet::default()),
+        });
+        if suspends_foreign_keys {
+            self.connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
+        }
+        Ok(result?)
     }
 }
 
