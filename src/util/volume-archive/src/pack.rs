@@ -42,7 +42,7 @@ struct Packer<'a, W: Write> {
     scratch: &'a Scratch,
     /// The first path of each device and inode that has several.
     hard_links: HashMap<(u64, u64), PathBuf>,
-    /// The SQLite databases that were copied under a lock, and their journals.
+    /// The SQLite databases that were copied between two transactions, and the files that belong to them.
     databases: HashSet<PathBuf>,
     /// Covers all other entries.
     versions: DefaultHasher,
@@ -66,7 +66,7 @@ impl<W: Write> Packer<'_, W> {
     }
 
     fn visit(&mut self, entry: &Entry, parent: Option<&Entry>) -> io::Result<()> {
-        // A journal sorts after its database, with which it was copied.
+        // A journal or WAL sorts after its database, with which it was copied.
         if self.databases.contains(&entry.path) {
             return Ok(());
         }
@@ -103,15 +103,31 @@ impl<W: Write> Packer<'_, W> {
             return Err(io::Error::other(format!("the holes of sparse files exceed {} GiB", HOLE_BYTES_MAX >> 30)));
         }
 
-        // Without the lock or the space for a copy, a database is a file like any other.
-        if sqlite::uses_rollback_journal(&file)
-            && let Ok(copy) = sqlite::copy(entry, parent, self.scratch)
+        // Without a consistent copy, or the space for one, a database is a file like any other.
+        if let Some(mode) = sqlite::journal_mode(&file)
+            && let Ok(copy) = sqlite::copy(entry, parent, mode, self.scratch)
         {
-            self.databases.extend([entry.path.clone(), parent.path.join(sqlite::journal_name(entry))]);
-            self.append_copy(entry, copy.database)?;
-            return copy.journal.map_or(Ok(()), |(entry, copy)| self.append_copy(&entry, copy));
+            return self.append_database(entry, copy);
         }
         self.append_file(entry, file, metadata.len())
+    }
+
+    fn append_database(&mut self, entry: &Entry, copy: sqlite::DatabaseCopy) -> io::Result<()> {
+        self.databases.insert(entry.path.clone());
+        for suffix in sqlite::SUFFIXES {
+            let mut path = entry.path.clone();
+            path.as_mut_os_string().push(suffix);
+            self.databases.insert(path);
+        }
+
+        self.append_copy(entry, copy.database)?;
+        for (entry, copy) in copy.companions {
+            match copy {
+                Some(copy) => self.append_copy(&entry, copy)?,
+                None => self.append_file(&entry, io::empty(), 0)?,
+            }
+        }
+        Ok(())
     }
 
     fn append_copy(&mut self, entry: &Entry, copy: File) -> io::Result<()> {
@@ -120,7 +136,7 @@ impl<W: Write> Packer<'_, W> {
     }
 
     /// Writes exactly `size` bytes, even if the file grows or shrinks.
-    fn append_file(&mut self, entry: &Entry, file: File, size: u64) -> io::Result<()> {
+    fn append_file(&mut self, entry: &Entry, file: impl Read, size: u64) -> io::Result<()> {
         let content = file.chain(io::repeat(0)).take(size);
         self.builder.append_data(&mut header(entry, EntryType::Regular, size), &entry.path, content)
     }

@@ -8,10 +8,13 @@ use std::{
         net::UnixListener,
     },
     path::{Path, PathBuf},
+    sync::mpsc::{self, TryRecvError},
+    thread,
+    time::Duration,
 };
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
-use rusqlite::Connection;
+use rusqlite::{Connection, OpenFlags};
 use tempfile::TempDir;
 
 use super::*;
@@ -54,6 +57,9 @@ impl Volume {
         let outcome = pack(&self.path(""), &scratch, &mut archive);
 
         archive.0.rewind().unwrap();
+        if self.restored("").exists() {
+            fs::remove_dir_all(self.restored("")).unwrap();
+        }
         unpack(archive.0, &self.0.path().join("restored")).unwrap();
         outcome
     }
@@ -110,6 +116,9 @@ fn huge_sparse_file_fails_the_archive() {
     assert!(matches!(volume.copy(|| {}), Outcome::Failed(cause) if cause.contains("sparse files")));
 }
 
+const WAL: &str = "PRAGMA journal_mode = WAL; PRAGMA wal_autocheckpoint = 10";
+const UPDATE: &str = "UPDATE rows SET version = version + 1";
+
 /// Creates a database with one row on each page, all with the same `version`.
 fn create_database(path: PathBuf) -> Connection {
     let database = Connection::open(path).unwrap();
@@ -119,18 +128,113 @@ fn create_database(path: PathBuf) -> Connection {
     database
 }
 
-fn distinct_versions(path: PathBuf) -> i64 {
-    Connection::open(path).unwrap().query_row("SELECT count(DISTINCT version) FROM rows", [], |row| row.get(0)).unwrap()
+/// Returns the version of the rows, which must all have the same.
+fn intact_version(path: PathBuf) -> i64 {
+    let database = Connection::open(path).unwrap();
+    let check: String = database.query_row("PRAGMA integrity_check", [], |row| row.get(0)).unwrap();
+    assert_eq!(check, "ok");
+
+    let sql = "SELECT min(version), max(version) FROM rows";
+    let (min, max): (i64, i64) = database.query_row(sql, [], |row| row.try_into()).unwrap();
+    assert_eq!(min, max);
+    max
 }
 
 #[test]
 fn sqlite_database_is_consistent_and_stays_writable() {
-    let volume = Volume::new();
-    let database = create_database(volume.path("app.db"));
+    for pragmas in ["", WAL, &format!("PRAGMA locking_mode = EXCLUSIVE; {WAL}")] {
+        let volume = Volume::new();
+        let database = create_database(volume.path("app.db"));
+        database.execute_batch(pragmas).unwrap();
 
-    let outcome = volume.copy(|| database.execute_batch("UPDATE rows SET version = version + 1").unwrap());
-    assert_eq!(outcome, Outcome::Consistent);
-    assert_eq!(distinct_versions(volume.restored("app.db")), 1);
+        let outcome = volume.copy(|| database.execute_batch(UPDATE).unwrap());
+        assert_eq!(outcome, Outcome::Consistent, "{pragmas}");
+        assert!(intact_version(volume.restored("app.db")) > 0, "{pragmas}");
+    }
+}
+
+#[test]
+fn wal_keeps_its_commits_but_not_an_open_transaction() {
+    let live = Volume::new();
+    let database = create_database(live.path("app.db"));
+    database.execute_batch(&format!("PRAGMA journal_mode = WAL; {UPDATE}; BEGIN; {UPDATE}")).unwrap();
+    let without_index = Volume::new();
+    for name in ["app.db", "app.db-wal"] {
+        fs::copy(live.path(name), without_index.path(name)).unwrap();
+    }
+
+    for volume in [live, without_index] {
+        assert_eq!(volume.copy(|| {}), Outcome::Consistent);
+        assert_eq!(intact_version(volume.restored("app.db")), 1);
+    }
+}
+
+#[test]
+fn symlink_in_place_of_a_wal_is_not_followed() {
+    let volume = Volume::new();
+    create_database(volume.path("app.db")).execute_batch(WAL).unwrap();
+    let outside = volume.0.path().join("outside");
+    fs::write(&outside, "secret").unwrap();
+    symlink(&outside, volume.path("app.db-wal")).unwrap();
+
+    assert_eq!(volume.copy(|| {}), Outcome::Consistent);
+    assert_eq!(volume.restored("app.db-wal").read_link().unwrap(), outside);
+}
+
+/// Copies a database repeatedly while another thread calls `transaction`, and returns the outcomes. Each copy that is reported
+/// as consistent must be intact, and at least as new as the previous one.
+fn copy_under_writes(volume: &Volume, mut transaction: impl FnMut() + Send) -> Vec<Outcome> {
+    let (running, stopped) = mpsc::channel::<()>();
+    thread::scope(move |scope| {
+        scope.spawn(move || {
+            while stopped.try_recv() == Err(TryRecvError::Empty) {
+                transaction();
+            }
+        });
+
+        let _running = running;
+        let mut previous = 0;
+        let mut outcomes = Vec::new();
+        for _ in 0..10 {
+            let outcome = volume.copy(|| {});
+            if outcome == Outcome::Consistent {
+                let version = intact_version(volume.restored("app.db"));
+                assert!(version >= previous, "{version} follows {previous}");
+                previous = version;
+            }
+            outcomes.push(outcome);
+        }
+        outcomes
+    })
+}
+
+#[test]
+fn wal_database_is_consistent_despite_concurrent_checkpoints() {
+    for checkpoint in ["PASSIVE", "RESTART", "TRUNCATE"] {
+        let volume = Volume::new();
+        let database = create_database(volume.path("app.db"));
+        database.execute_batch(WAL).unwrap();
+        database.busy_timeout(Duration::ZERO).unwrap();
+
+        let sql = format!("{UPDATE}; PRAGMA wal_checkpoint({checkpoint})");
+        let outcomes = copy_under_writes(&volume, move || database.execute_batch(&sql).unwrap());
+        assert!(outcomes.iter().all(|outcome| *outcome == Outcome::Consistent), "{checkpoint}: {outcomes:?}");
+    }
+}
+
+/// SQLite takes no file locks if it is compiled into a Wasm guest.
+#[test]
+fn torn_copy_is_reported_if_the_writer_takes_no_locks() {
+    for pragmas in ["", "PRAGMA journal_mode = TRUNCATE", &format!("PRAGMA locking_mode = EXCLUSIVE; {WAL}")] {
+        let volume = Volume::new();
+        create_database(volume.path("app.db"));
+        let database = Connection::open_with_flags_and_vfs(volume.path("app.db"), OpenFlags::default(), "unix-none");
+        let database = database.unwrap();
+        database.execute_batch(&format!("PRAGMA synchronous = OFF; PRAGMA cache_size = 10; {pragmas}")).unwrap();
+
+        let outcomes = copy_under_writes(&volume, move || database.execute_batch(UPDATE).unwrap());
+        assert!(!outcomes.iter().any(|outcome| matches!(outcome, Outcome::Failed(_))), "{pragmas}: {outcomes:?}");
+    }
 }
 
 #[test]
@@ -145,7 +249,7 @@ fn sqlite_database_of_a_crashed_writer_keeps_its_journal() {
     }
 
     assert_eq!(volume.copy(|| {}), Outcome::Consistent);
-    assert_eq!(distinct_versions(volume.restored("app.db")), 1);
+    assert_eq!(intact_version(volume.restored("app.db")), 0);
 }
 
 proptest! {
