@@ -7,8 +7,9 @@ use component_base::Backoff;
 use http::{Request, Response, header::CONTENT_LENGTH};
 use rusty_s3::{Method, S3Action};
 use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 
-use crate::{Config, Error, Location, Transport, config::is_valid_key};
+use crate::{Config, Error, Location, Transport, config::is_valid_key, xml::element};
 
 const ATTEMPTS: u32 = 4;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -24,12 +25,48 @@ const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 pub struct Client {
     pub(crate) config: Arc<Config>,
     transport: Arc<dyn Transport>,
+    /// The aborts of uploads that were cancelled.
+    pub(crate) aborts: TaskTracker,
+}
+
+/// The body of a successful response.
+#[derive(Clone, Copy)]
+pub(crate) enum Expect {
+    /// Any XML document other than an error, or nothing.
+    Document,
+    /// A document with the ETag of the stored object.
+    Stored,
+    /// This many bytes of object data.
+    Data(usize),
+}
+
+impl Expect {
+    fn data_bytes(self) -> usize {
+        match self {
+            Self::Data(bytes) => bytes,
+            Self::Document | Self::Stored => 0,
+        }
+    }
+
+    /// A slow operation can fail after the server has sent status 200.
+    fn is_success(self, response: &Response<Bytes>) -> bool {
+        let text = || String::from_utf8_lossy(response.body());
+        response.status().is_success()
+            && match self {
+                Self::Data(bytes) if response.body().len() == bytes => true,
+                Self::Data(_) | Self::Document => !text().contains("<Error>"),
+                Self::Stored => !text().contains("<Error>") && element(&text(), "ETag").is_some(),
+            }
+    }
 }
 
 impl Client {
     /// Does not connect yet.
     pub fn new(config: Config, transport: impl Transport + 'static) -> Self {
-        Self { config: Arc::new(config), transport: Arc::new(transport) }
+        // A closed tracker still accepts tasks, and its `wait` returns whenever it has none.
+        let aborts = TaskTracker::new();
+        aborts.close();
+        Self { config: Arc::new(config), transport: Arc::new(transport), aborts }
     }
 
     /// The bucket and prefix.
@@ -44,27 +81,30 @@ impl Client {
 
     /// Sends a request that carries no object data in either direction.
     pub(crate) async fn call<'a>(&self, action: impl S3Action<'a>) -> Result<Response<Bytes>, Error> {
-        self.transfer(action, Bytes::new(), 0).await
+        self.transfer(action, Bytes::new(), Expect::Document).await
     }
 
-    /// Sends `body`, expects `response_bytes` of object data, and returns the response if it has a success status.
+    /// Sends `body`, and returns the response if the request has succeeded.
     pub(crate) async fn transfer<'a>(
         &self,
         mut action: impl S3Action<'a>,
         body: Bytes,
-        response_bytes: usize,
+        expect: Expect,
     ) -> Result<Response<Bytes>, Error> {
-        let seconds = (body.len() + response_bytes) / BYTES_PER_SECOND_MIN;
+        let payload_bytes = body.len() + expect.data_bytes();
+        let seconds = payload_bytes / BYTES_PER_SECOND_MIN;
         let time_limit = BASE_TIMEOUT + Duration::from_secs(seconds as u64);
 
         let mut attempts = 0;
         loop {
             let request = sign(&mut action, body.clone())?;
-            let fetch = self.transport.fetch(request, response_bytes.max(DOCUMENT_BYTES_MAX));
+            let fetch = self.transport.fetch(request, expect.data_bytes().max(DOCUMENT_BYTES_MAX));
             let error = match timeout(time_limit, fetch).await {
-                Ok(Ok(response)) if response.status().is_success() => return Ok(response),
+                Ok(Ok(response)) if expect.is_success(&response) => return Ok(response),
                 Ok(Ok(response)) => Error::from_response(&response),
                 Ok(Err(error)) => Error::Transport(error),
+                // A transfer can stall on a poor link. If even a request without data times out, the server is unreachable.
+                Err(_) if payload_bytes > 0 => Error::Transport(io::ErrorKind::TimedOut.into()),
                 Err(_) => return Err(Error::Transport(io::ErrorKind::TimedOut.into())),
             };
 

@@ -8,6 +8,16 @@ use url::Url;
 const SCHEME: &str = "s3://";
 const DEFAULT_REGION: &str = "us-east-1";
 const KEY_BYTES_MAX: usize = 1024;
+const DEFAULT_DNS_SUFFIX: &str = "amazonaws.com";
+/// The region prefixes and DNS suffixes of the other AWS partitions.
+const PARTITIONS: [(&str, &str); 6] = [
+    ("cn-", "amazonaws.com.cn"),
+    ("eusc-", "amazonaws.eu"),
+    ("us-iso-", "c2s.ic.gov"),
+    ("us-isob-", "sc2s.sgov.gov"),
+    ("us-isof-", "csp.hci.ic.gov"),
+    ("eu-isoe-", "cloud.adc-e.uk"),
+];
 
 /// An invalid setting. No message contains credentials.
 #[derive(Debug, thiserror::Error)]
@@ -109,12 +119,17 @@ impl Config {
         let is_label = !location.bucket.contains(|c: char| c.is_ascii_uppercase() || "._".contains(c));
         let style = if endpoint.is_none() && is_label { UrlStyle::VirtualHost } else { UrlStyle::Path };
 
-        let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+        let endpoint = endpoint.unwrap_or_else(|| aws_endpoint(&region));
         let endpoint = Url::parse(&endpoint).map_err(|_| ConfigError::Endpoint)?;
         let bucket =
             Bucket::new(endpoint, style, location.bucket.clone(), region).map_err(|_| ConfigError::Endpoint)?;
         Ok(Self { location, bucket, credentials })
     }
+}
+
+fn aws_endpoint(region: &str) -> String {
+    let partition = PARTITIONS.iter().find(|(prefix, _)| region.starts_with(prefix));
+    format!("https://s3.{region}.{}", partition.map_or(DEFAULT_DNS_SUFFIX, |(_, suffix)| suffix))
 }
 
 /// URL parsers and servers remove empty and dot segments, so a key with them could leave its prefix.

@@ -5,7 +5,40 @@ use std::io;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 
+use crate::xml::element;
+
 const TEXT_CHARS_MAX: usize = 300;
+const ARCHIVED_CODE: &str = "InvalidObjectState";
+/// The errors that are retried whatever their status, which can be 400 or even 200.
+const TRANSIENT_CODES: &[&str] = &[
+    // The link or the server failed.
+    "BadDigest",
+    "IncompleteBody",
+    "InternalError",
+    "RequestTimeout",
+    "RequestTimeoutException",
+    "ServiceUnavailable",
+    // Another request interfered.
+    "ConditionalRequestConflict",
+    "OperationAborted",
+    "PriorRequestNotComplete",
+    // The request was delayed on its way.
+    "RequestExpired",
+    "RequestTimeTooSkewed",
+    // Throttling.
+    "BandwidthLimitExceeded",
+    "LimitExceededException",
+    "RequestLimitExceeded",
+    "RequestThrottled",
+    "RequestThrottledException",
+    "SlowDown",
+    "ThrottledException",
+    "Throttling",
+    "ThrottlingException",
+    "TooManyRequestsException",
+];
+const CREDENTIAL_CODES: &[&str] =
+    &["ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "SignatureDoesNotMatch", "TokenRefreshRequired"];
 
 /// A failed operation. No message contains credentials or a signed URL.
 #[derive(Debug, thiserror::Error)]
@@ -17,10 +50,12 @@ pub enum Error {
     #[error("failed to reach the S3 server: {0}")]
     Transport(io::Error),
     /// The server returned an error.
-    #[error("the S3 server returned {status}{detail}{}", hint(*status))]
+    #[error("the S3 server returned {status}{detail}{}", hint(*status, code))]
     Rejected {
         /// The HTTP status.
         status: StatusCode,
+        /// S3's error code, or empty.
+        code: String,
         /// The error code and message, each after a colon, if the response has them.
         detail: String,
     },
@@ -37,9 +72,12 @@ impl Error {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Transport(_) => true,
-            Self::Rejected { status, .. } => {
+            Self::Rejected { status, code, .. } => {
                 status.is_server_error()
                     || matches!(*status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
+                    || TRANSIENT_CODES.contains(&code.as_str())
+                    // The server sent its status early, and then broke off.
+                    || (status.is_success() && code.is_empty())
             }
             _ => false,
         }
@@ -50,6 +88,23 @@ impl Error {
         matches!(self, Self::Rejected { status: StatusCode::NOT_FOUND, .. })
     }
 
+    /// Returns whether the object is in an archive storage class, from which it must be restored before it can be read.
+    pub fn is_archived(&self) -> bool {
+        self.code() == Some(ARCHIVED_CODE)
+    }
+
+    /// Returns whether the server rejects the credentials themselves, and so every request.
+    pub fn is_unauthenticated(&self) -> bool {
+        self.code().is_some_and(|code| CREDENTIAL_CODES.contains(&code))
+    }
+
+    pub(crate) fn code(&self) -> Option<&str> {
+        match self {
+            Self::Rejected { code, .. } => Some(code),
+            _ => None,
+        }
+    }
+
     pub(crate) fn from_response(response: &Response<Bytes>) -> Self {
         let body = String::from_utf8_lossy(response.body());
         let mut detail = String::new();
@@ -57,17 +112,15 @@ impl Error {
             detail.push_str(": ");
             detail.extend(text.trim_end_matches('.').chars().filter(|c| !c.is_control()).take(TEXT_CHARS_MAX));
         }
-        Self::Rejected { status: response.status(), detail }
+
+        let code = element(&body, "Code").unwrap_or_default().trim().chars().take(TEXT_CHARS_MAX).collect();
+        Self::Rejected { status: response.status(), code, detail }
     }
 }
 
-/// Returns the raw text of an XML element. Error responses also come from proxies, so they are not parsed strictly.
-pub(crate) fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
-    Some(document.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
-}
-
-fn hint(status: StatusCode) -> &'static str {
+fn hint(status: StatusCode, code: &str) -> &'static str {
     match status {
+        _ if code == ARCHIVED_CODE => "; the object is archived, so restore it in S3 first",
         StatusCode::FORBIDDEN => "; check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, their permissions and the clock",
         StatusCode::MOVED_PERMANENTLY => "; check AWS_REGION",
         StatusCode::PRECONDITION_FAILED => "; the object was replaced while it was read",

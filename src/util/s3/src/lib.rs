@@ -11,6 +11,7 @@ mod objects;
 mod tests;
 mod transport;
 mod upload;
+mod xml;
 
 pub use self::{
     client::Client,

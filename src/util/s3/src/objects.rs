@@ -3,7 +3,7 @@
 use base64::prelude::*;
 use bytes::Bytes;
 use http::{
-    HeaderName, Response, StatusCode,
+    HeaderName, Response,
     header::{CONTENT_LENGTH, ETAG, LAST_MODIFIED},
 };
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
@@ -11,7 +11,7 @@ use md5::{Digest, Md5};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rusty_s3::{S3Action, actions::ListObjectsV2};
 
-use crate::{Client, Error, error::element};
+use crate::{Client, Error, client::Expect, xml::in_aws_namespace};
 
 const PATH_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 
@@ -70,7 +70,7 @@ impl Client {
             action.headers_mut().insert("if-match", etag.as_str());
         }
 
-        let body = self.transfer(action, Bytes::new(), length as usize).await?.into_body();
+        let body = self.transfer(action, Bytes::new(), Expect::Data(length as usize)).await?.into_body();
         if body.len() as u64 == length { Ok(body) } else { Err(Error::Malformed("the requested range")) }
     }
 
@@ -87,14 +87,18 @@ impl Client {
         let key = self.key(to)?;
         let mut action = self.config.bucket.put_object(Some(&self.config.credentials), &key);
         action.headers_mut().insert("x-amz-copy-source", utf8_percent_encode(&source, PATH_ESCAPES).to_string());
-        check_stored(self.call(action).await?)
+        self.transfer(action, Bytes::new(), Expect::Stored).await?;
+        Ok(())
     }
 
     /// Succeeds if the object does not exist.
     pub async fn delete(&self, name: &str) -> Result<(), Error> {
         let key = self.key(name)?;
-        self.call(self.config.bucket.delete_object(Some(&self.config.credentials), &key)).await?;
-        Ok(())
+        match self.call(self.config.bucket.delete_object(Some(&self.config.credentials), &key)).await {
+            // Unlike AWS, Google Cloud Storage reports a missing object.
+            Err(error) if error.is_not_found() && error.code() != Some("NoSuchBucket") => Ok(()),
+            response => response.map(drop),
+        }
     }
 
     /// Lists the objects whose names start with `prefix`, apart from those whose names are invalid, such as directory markers.
@@ -107,8 +111,9 @@ impl Client {
         }
 
         let body = self.call(action).await?.into_body();
-        let listing = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body));
-        let listing = listing.map_err(|_| Error::Malformed("a valid listing"))?;
+        let listing =
+            in_aws_namespace(&body, "ListBucketResult").and_then(|xml| ListObjectsV2::parse_response(&xml).ok());
+        let listing = listing.ok_or(Error::Malformed("a valid listing"))?;
         let objects = listing.contents.into_iter().filter_map(|entry| {
             let name =
                 entry.key.strip_prefix(root).filter(|name| name.starts_with(prefix) && self.key(name).is_ok())?;
@@ -124,19 +129,9 @@ impl Client {
         let checksum = tokio::task::spawn_blocking(move || BASE64_STANDARD.encode(Md5::digest(copy))).await;
         action.headers_mut().insert("content-md5", checksum.map_err(|error| Error::File(error.into()))?);
 
-        let response = self.transfer(action, data, 0).await?;
+        let response = self.transfer(action, data, Expect::Document).await?;
         header(&response, ETAG).map(str::to_owned).ok_or(Error::Malformed("an ETag"))
     }
-}
-
-/// A copy or the completion of an upload can fail after the server has sent status 200.
-pub(crate) fn check_stored(mut response: Response<Bytes>) -> Result<(), Error> {
-    if element(&String::from_utf8_lossy(response.body()), "ETag").is_some() {
-        return Ok(());
-    }
-
-    *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-    Err(Error::from_response(&response))
 }
 
 fn header(response: &Response<Bytes>, name: HeaderName) -> Option<&str> {

@@ -7,7 +7,7 @@ use rusty_s3::actions::CreateMultipartUpload;
 use serde::{Deserialize, Serialize};
 use tokio::{runtime::Handle, task::spawn_blocking};
 
-use crate::{Client, Error, objects::check_stored};
+use crate::{Client, Error, client::Expect, xml::in_aws_namespace};
 
 // The limits of S3.
 const PART_BYTES_MIN: u64 = 5 << 20;
@@ -39,9 +39,23 @@ impl Client {
 
         let mut upload = self.start_upload(name, size).await?;
         let mut guard = AbortOnDrop(Some((self.clone(), upload.clone())));
-        while !self.advance_upload(&mut upload, file).await? {}
+        let sent = async {
+            while !self.advance_upload(&mut upload, file).await? {}
+            Ok(())
+        };
+        let sent = sent.await;
+
+        if sent.is_err() {
+            // If this fails too, only the bucket's lifecycle rules delete the parts.
+            let _ = self.abort_upload(&upload).await;
+        }
         guard.0 = None;
-        Ok(())
+        sent
+    }
+
+    /// Waits until the uploads of all dropped calls of [`Self::put_file`] are aborted. A process calls this before it exits.
+    pub async fn wait_for_aborts(&self) {
+        self.aborts.wait().await;
     }
 
     /// Starts the upload of `size` bytes, which must not be 0. The server stores its parts until it is complete or aborted.
@@ -49,8 +63,9 @@ impl Client {
         let key = self.key(name)?;
         let response =
             self.call(self.config.bucket.create_multipart_upload(Some(&self.config.credentials), &key)).await?;
-        let created = CreateMultipartUpload::parse_response(&String::from_utf8_lossy(response.body()));
-        let id = created.map_err(|_| Error::Malformed("an upload ID"))?.upload_id().to_owned();
+        let created = in_aws_namespace(response.body(), "InitiateMultipartUploadResult")
+            .and_then(|xml| CreateMultipartUpload::parse_response(&xml).ok());
+        let id = created.ok_or(Error::Malformed("an upload ID"))?.upload_id().to_owned();
         Ok(Upload { name: name.to_owned(), id, size, etags: Vec::new() })
     }
 
@@ -65,7 +80,7 @@ impl Client {
             let etags: Vec<&str> = upload.etags.iter().map(String::as_str).collect();
             let action = bucket.complete_multipart_upload(credentials, &key, &upload.id, etags.into_iter());
             let body = action.clone().body();
-            check_stored(self.transfer(action, body.into(), 0).await?)?;
+            self.transfer(action, body.into(), Expect::Stored).await?;
             return Ok(true);
         }
 
@@ -91,8 +106,8 @@ impl Drop for AbortOnDrop {
         if let Some((client, upload)) = self.0.take()
             && let Ok(runtime) = Handle::try_current()
         {
-            // If this fails too, only the bucket's lifecycle rules delete the parts.
-            runtime.spawn(async move { client.abort_upload(&upload).await });
+            let aborts = client.aborts.clone();
+            aborts.spawn_on(async move { client.abort_upload(&upload).await }, &runtime);
         }
     }
 }
