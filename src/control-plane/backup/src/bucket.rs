@@ -8,19 +8,26 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use jiff::SignedDuration;
+use bytes::Bytes;
+use jiff::{SignedDuration, Timestamp};
 use s3::{Client, Config, HostTransport, Location, Object};
 use tokio::{runtime::Handle, task::spawn_blocking};
 
 use crate::{
-    Entry, Header, SnapshotError, directory, env_file,
+    Entry, Header, Inventory, SnapshotError, directory, env_file,
     format::{HEAD_BYTES_MAX, Reader},
+    retention,
 };
 
 /// The size of the ranges of a download.
 const RANGE_BYTES: usize = 4 << 20;
 /// The tolerated difference between the clocks of a cluster's servers.
 const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(1);
+/// Enough for 100,000 volumes.
+const INVENTORY_BYTES_MAX: usize = 8 << 20;
+
+/// An object, with its header or the reason that it has none.
+type Listed = (Object, Result<Header, SnapshotError>);
 
 /// A place for snapshots in S3.
 #[derive(Debug, Clone)]
@@ -36,6 +43,15 @@ pub struct Bucket {
     pub(crate) client: Client,
     /// Set if the location is one snapshot.
     name: Option<String>,
+}
+
+/// A snapshot that has been downloaded.
+#[derive(Debug)]
+pub struct Download {
+    /// Its `s3://` URL.
+    pub url: String,
+    /// The reasons that the user may prefer another snapshot.
+    pub warnings: Vec<String>,
 }
 
 impl S3Settings {
@@ -76,41 +92,86 @@ impl Bucket {
     pub async fn list(&self, verify: bool) -> Result<Vec<Entry>, SnapshotError> {
         let mut entries = Vec::new();
         for (object, mut header) in self.headers("").await? {
-            if verify {
+            if verify && !matches!(header, Err(SnapshotError::Archived)) {
                 let reader = ObjectReader { client: self.client.clone(), object: object.clone(), offset: 0 };
                 header = spawn_blocking(|| reader.verify()).await.map_err(io::Error::other)?;
             }
-            entries.push(Entry { path: self.url(&object.name).into(), size: object.size, header });
+            entries.push(self.entry((object, header)).await?);
         }
         Ok(entries)
     }
 
-    /// Copies the newest snapshot to `out`, and returns its URL.
+    /// Copies the newest snapshot to `out`.
     ///
     /// # Errors
-    /// Also fails if it is unclear which is the newest, as when a later release wrote one of them.
-    pub async fn download_newest(&self, out: &mut (dyn Write + Send)) -> Result<String, SnapshotError> {
+    /// Also fails if the newest is archived, or if it is unclear which that is, as when a later release wrote one of them.
+    pub async fn download_newest(&self, out: &mut (dyn Write + Send)) -> Result<Download, SnapshotError> {
         let mut snapshots = self.headers("").await?;
+        let index = self.find_newest(&snapshots)?;
+        let (object, header) = snapshots.remove(index);
+        let header = header?;
+        for offset in (0..object.size).step_by(RANGE_BYTES) {
+            out.write_all(&self.client.read(&object, offset, RANGE_BYTES).await?)?;
+        }
+
+        // Only a generated name proves that an unreadable snapshot is older.
+        let url = self.url(&object.name);
+        let is_older = |name| directory::parse_file_name(name).is_some_and(|(revision, _)| revision < header.revision);
+        let unknown = snapshots.iter().filter(|(other, _)| !is_older(&other.name));
+        let mut warnings: Vec<_> = unknown
+            .filter_map(|(other, header)| {
+                Some(format!("skipped {}: {}", self.url(&other.name), header.as_ref().err()?))
+            })
+            .collect();
+
+        if retention::inventory_name(&object.name).is_some() {
+            let mut entries = Vec::new();
+            for snapshot in snapshots.into_iter().chain([(object, Ok(header))]) {
+                entries.push(self.entry(snapshot).await?);
+            }
+            warnings.extend(directory::volume_warnings(&entries));
+        }
+        Ok(Download { url, warnings })
+    }
+
+    /// Returns the index of the newest snapshot. Its header is an error only if all are.
+    fn find_newest(&self, snapshots: &[Listed]) -> Result<usize, SnapshotError> {
         if snapshots.iter().any(|(_, header)| matches!(header, Err(SnapshotError::TooNew))) {
             return Err(SnapshotError::TooNew);
         }
-        let not_found = || SnapshotError::NotFound(self.url(self.name.as_deref().unwrap_or_default()));
-        let (object, header) = snapshots.pop().ok_or_else(not_found)?;
-        let created = header?.created;
+
+        let mut readable =
+            snapshots.iter().enumerate().filter_map(|(index, it)| Some((index, &it.0, it.1.as_ref().ok()?)));
+        let Some((index, object, newest)) = readable.next_back() else {
+            return match snapshots.last() {
+                None => Err(SnapshotError::NotFound(self.url(self.name.as_deref().unwrap_or_default()))),
+                Some((object, Err(SnapshotError::Archived))) if self.name.is_none() => {
+                    Err(SnapshotError::NewestArchived(self.url(&object.name)))
+                }
+                Some(_) => Ok(snapshots.len() - 1),
+            };
+        };
 
         // A restore raises the revision. So the snapshots of a rehearsal sort after all that the real cluster saves later.
-        let is_later = |header: &Header| header.created.duration_since(created) > CLOCK_SKEW_MAX;
-        if let Some((later, _)) = snapshots.iter().rfind(|(_, header)| header.as_ref().is_ok_and(is_later)) {
+        let is_later = |created: Timestamp| created.duration_since(newest.created) > CLOCK_SKEW_MAX;
+        if let Some((_, later, _)) = readable.rfind(|(_, _, header)| is_later(header.created)) {
             return Err(SnapshotError::Ambiguous {
                 by_revision: self.url(&object.name),
                 by_time: self.url(&later.name),
             });
         }
 
-        for offset in (0..object.size).step_by(RANGE_BYTES) {
-            out.write_all(&self.client.read(&object, offset, RANGE_BYTES).await?)?;
+        let is_newer = |other: &Object| match directory::parse_file_name(&other.name) {
+            Some((revision, created)) => (revision, created) > (newest.revision, newest.created) || is_later(created),
+            None => other.modified > object.modified,
+        };
+        match snapshots
+            .iter()
+            .rfind(|(other, header)| matches!(header, Err(SnapshotError::Archived)) && is_newer(other))
+        {
+            Some((archived, _)) => Err(SnapshotError::NewestArchived(self.url(&archived.name))),
+            None => Ok(index),
         }
-        Ok(self.url(&object.name))
     }
 
     /// Checks that the bucket is accessible, and returns the snapshot that [`Self::upload`] would replace.
@@ -129,25 +190,50 @@ impl Bucket {
         Ok(self.url(&name))
     }
 
+    /// Waits until each [`Self::upload`] that was dropped has deleted its parts.
+    pub async fn wait_for_aborts(&self) {
+        self.client.wait_for_aborts().await;
+    }
+
     pub(crate) fn url(&self, name: &str) -> String {
         format!("{}{name}", self.client.location())
     }
 
-    /// Returns the snapshots whose names start with `prefix`, from oldest to newest.
-    pub(crate) async fn headers(
-        &self,
-        prefix: &str,
-    ) -> Result<Vec<(Object, Result<Header, SnapshotError>)>, s3::Error> {
+    /// Returns the snapshots whose names start with `prefix`, from oldest to newest. Those of unknown age are first.
+    pub(crate) async fn headers(&self, prefix: &str) -> Result<Vec<Listed>, s3::Error> {
         let mut snapshots = Vec::new();
         for object in self.objects(prefix).await? {
             match self.client.read(&object, 0, HEAD_BYTES_MAX).await {
                 // Its server's retention has deleted it since the listing.
                 Err(error) if error.is_not_found() => {}
+                Err(error) if error.is_archived() => snapshots.push((object, Err(SnapshotError::Archived))),
                 head => snapshots.push((object, Reader::open(Cursor::new(head?)).map(|reader| reader.header))),
             }
         }
-        snapshots.sort_by_key(|(_, header)| header.as_ref().ok().map(Header::order));
+
+        snapshots.sort_by_cached_key(|(object, header)| match header {
+            Ok(header) => Some(header.order()),
+            Err(SnapshotError::Archived) => {
+                directory::parse_file_name(&object.name).map(|(revision, created)| (revision, 0, created))
+            }
+            Err(_) => None,
+        });
         Ok(snapshots)
+    }
+
+    /// Returns the content of a snapshot's inventory file, unless it has none or that is archived.
+    pub(crate) async fn read_inventory(&self, snapshot: &str) -> Result<Option<Bytes>, s3::Error> {
+        let Some(name) = retention::inventory_name(snapshot) else { return Ok(None) };
+        let Some(object) = self.client.head(&name).await? else { return Ok(None) };
+        match self.client.read(&object, 0, INVENTORY_BYTES_MAX).await {
+            Err(error) if error.is_archived() || error.is_not_found() => Ok(None),
+            json => json.map(Some),
+        }
+    }
+
+    async fn entry(&self, (object, header): Listed) -> Result<Entry, s3::Error> {
+        let inventory = self.read_inventory(&object.name).await?.and_then(|json| Inventory::parse(&json));
+        Ok(Entry { path: self.url(&object.name).into(), size: object.size, header, inventory })
     }
 
     /// Longer prefixes are left out, because they may belong to other clusters.

@@ -9,13 +9,16 @@ use std::{
 };
 
 use fs_utils::disk_budget::{BudgetedFile, DiskBudget, Writer};
+use jiff::{Timestamp, civil::DateTime, tz::Offset};
 
-use crate::{Header, SnapshotError, format::Reader};
+use crate::{Header, Inventory, SnapshotError, format::Reader, retention};
 
 /// The directory for snapshots under the data directory, unless another is configured.
 pub const DEFAULT_DIR: &str = "snapshots";
 pub(crate) const MANUAL_PREFIX: &str = "manual-";
+pub(crate) const SCHEDULED_PREFIX: &str = "scheduled-";
 const EXTENSION: &str = "snapshot";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// A snapshot file.
 #[derive(Debug)]
@@ -26,13 +29,41 @@ pub struct Entry {
     pub size: u64,
     /// Its header, which has not been verified.
     pub header: Result<Header, SnapshotError>,
+    /// Only a scheduled snapshot that is incomplete has one.
+    pub inventory: Option<Inventory>,
 }
 
 impl Entry {
     fn read(path: PathBuf) -> Self {
         let size = fs::metadata(&path).map_or(0, |metadata| metadata.len());
-        Self { size, header: open(&path).map(|reader| reader.header), path }
+        let name = path.file_name().and_then(|name| retention::inventory_name(name.to_str()?));
+        let inventory = name.and_then(|name| Inventory::parse(&fs::read(path.with_file_name(name)).ok()?));
+        Self { size, header: open(&path).map(|reader| reader.header), inventory, path }
     }
+
+    /// Returns false if that is unknown, as for a manual snapshot.
+    fn has_consistent_copy(&self, volume: &str) -> bool {
+        if let Some(inventory) = &self.inventory {
+            return inventory.has_consistent_copy(volume);
+        }
+
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        name.starts_with(SCHEDULED_PREFIX)
+            && !name.contains(retention::INCOMPLETE_SUFFIX)
+            && self.header.as_ref().is_ok_and(|header| header.volumes > 0)
+    }
+}
+
+/// Describes each volume of which the last of `entries` has no consistent copy, and names the newest snapshot that has one.
+pub fn volume_warnings(entries: &[Entry]) -> Vec<String> {
+    let Some((Entry { path, inventory: Some(inventory), .. }, older)) = entries.split_last() else { return Vec::new() };
+    let describe = |volume: &String| {
+        let copy = if inventory.missing.contains(volume) { "no copy" } else { "a possibly inconsistent copy" };
+        let better = older.iter().rfind(|entry| entry.has_consistent_copy(volume));
+        let advice = better.map(|entry| format!("; for a consistent one, try {}", entry.path.display()));
+        format!("{} has {copy} of volume {volume}{}", path.display(), advice.unwrap_or_default())
+    };
+    inventory.missing.union(&inventory.changed).map(describe).collect()
 }
 
 /// Lists the snapshots in the directory `path` from oldest to newest, or the file `path` alone.
@@ -89,7 +120,16 @@ pub fn manual_name(header: &Header, exists: impl Fn(&str) -> bool) -> String {
 }
 
 pub(crate) fn file_name(prefix: &str, header: &Header, suffix: &str) -> String {
-    format!("{prefix}{}-{}{suffix}.{EXTENSION}", header.created.strftime("%Y%m%dT%H%M%SZ"), header.revision)
+    format!("{prefix}{}-{}{suffix}.{EXTENSION}", header.created.strftime(TIME_FORMAT), header.revision)
+}
+
+/// Returns the revision and the time, in whole seconds, of a name that [`file_name`] has generated.
+pub(crate) fn parse_file_name(name: &str) -> Option<(u64, Timestamp)> {
+    let parts: Vec<&str> = name.split(['-', '.']).collect();
+    parts.windows(2).rev().find_map(|pair| {
+        let time = DateTime::strptime(TIME_FORMAT, pair[0]).ok()?;
+        Some((pair[1].parse().ok()?, Offset::UTC.to_timestamp(time).ok()?))
+    })
 }
 
 /// A snapshot file that is being written. Dropping it deletes the file, unless it was persisted.
@@ -151,6 +191,17 @@ impl Drop for PartialFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn generated_name_has_the_revision_and_the_time() {
+        let created = "2026-01-02T03:04:05Z".parse().expect("a time");
+        for name in ["manual-20260102T030405Z-7.snapshot", "scheduled-a-1-20260102T030405Z-7-incomplete.snapshot"] {
+            assert_eq!(parse_file_name(name), Some((7, created)), "{name}");
+        }
+        for name in ["", "old.snapshot", "20260102T030405Z.snapshot", "99991231T235959Z-1.snapshot"] {
+            assert_eq!(parse_file_name(name), None, "{name}");
+        }
+    }
 
     #[test]
     fn file_that_expires_during_a_listing_is_omitted_but_an_unreadable_one_is_not() {

@@ -46,12 +46,13 @@ use storage::{DataDirError, StoreError, keyspace};
 
 pub use self::{
     api::{PATH, routes},
-    bucket::{Bucket, S3Settings},
-    directory::{DEFAULT_DIR, Entry, PartialFile, list, manual_name, verify},
+    bucket::{Bucket, Download, S3Settings},
+    directory::{DEFAULT_DIR, Entry, PartialFile, list, manual_name, verify, volume_warnings},
     format::Header,
     probe::find_reachable,
     record::BackupRecord,
     restore::{Restore, Restored},
+    retention::Inventory,
     save::Source,
     schedule::Schedule,
     staging::{finish_interrupted_restore, remove_incomplete_restore},
@@ -119,6 +120,14 @@ pub enum SnapshotError {
     /// There is no snapshot at this URL.
     #[error("no snapshot found at {0}")]
     NotFound(String),
+    /// The object is in a storage class such as Glacier.
+    #[error("the snapshot is archived; restore the object in S3 to read it")]
+    Archived,
+    /// The snapshot at this URL cannot be read, and any readable one is older.
+    #[error(
+        "the newest snapshot, {0}, is archived; restore the object in S3 first, or pass the URL of an older snapshot"
+    )]
+    NewestArchived(String),
     /// Two clusters have used one prefix, or a clock was wrong.
     #[error("{by_revision} has the highest revision, but {by_time} was saved later; pass the URL of one snapshot")]
     Ambiguous {

@@ -70,7 +70,7 @@ impl Schedule {
         events: Recorder,
         stopping: CancellationToken,
     ) -> BoxFuture<'static, ()> {
-        let files = Files { schedule: self, disk_budget, prefix: format!("scheduled-{server}-") };
+        let files = Files { schedule: self, disk_budget, prefix: format!("{}{server}-", directory::SCHEDULED_PREFIX) };
         let uploader = files.schedule.s3.clone().map(|settings| Uploader { files: files.clone(), settings });
         async move {
             let saved = Notify::new();
@@ -153,7 +153,7 @@ impl Files {
         let mut out = CancellableFile { file, stopping: stopping.clone() };
         let problems = snapshot.write_to(&mut out, &stopping)?;
 
-        let suffix = if problems.inventory.missing.is_empty() { "" } else { INCOMPLETE_SUFFIX };
+        let suffix = if problems.inventory.is_complete() { "" } else { INCOMPLETE_SUFFIX };
         let name = directory::file_name(&self.prefix, &snapshot.header, suffix);
         if let Some(path) = retention::inventory_name(&name).map(|name| dir.join(name)) {
             let inventory = serde_json::to_vec(&problems.inventory).map_err(io::Error::from)?;

@@ -23,8 +23,6 @@ use crate::{
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
-/// Enough for 100,000 volumes.
-const INVENTORY_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Clone)]
 pub(crate) struct Uploader {
@@ -92,7 +90,7 @@ impl Uploader {
         let sent = self.send_parts(bucket, &mut upload).await;
         match &sent {
             Ok(()) => tracing::info!(url = bucket.url(&upload.name), "uploaded a snapshot"),
-            Err(SnapshotError::S3(error)) if error.is_transient() => return sent,
+            Err(SnapshotError::S3(error)) if error.is_transient() || error.is_unauthenticated() => return sent,
             // The upload cannot be resumed: its file may have expired, or a lifecycle rule may have aborted it.
             Err(_) => {
                 if let Err(error) = abort(bucket, &upload).await {
@@ -127,16 +125,27 @@ impl Uploader {
     async fn delete_expired(&self, bucket: &Bucket, newest: &str) -> Result<(), SnapshotError> {
         let mut older = Vec::new();
         for (object, header) in bucket.headers(&self.files.prefix).await? {
-            if header.is_ok() && object.name != newest {
-                older.push(candidate(bucket, object.name).await?);
+            if matches!(header, Ok(_) | Err(SnapshotError::Archived)) && object.name != newest {
+                older.push(self.candidate(bucket, object.name).await?);
             }
         }
 
-        let newest = candidate(bucket, newest.to_owned()).await?;
+        let newest = self.candidate(bucket, newest.to_owned()).await?;
         for name in retention::expired(&older, &newest, self.files.schedule.retention) {
             bucket.client.delete(&name).await?;
         }
         Ok(())
+    }
+
+    async fn candidate(&self, bucket: &Bucket, snapshot: String) -> Result<Candidate, SnapshotError> {
+        if let Some(inventory) = bucket.read_inventory(&snapshot).await? {
+            return Ok(Candidate::new(snapshot, Some(&inventory)));
+        }
+
+        // The inventory may be archived. The server retains the same last copies, so it has the inventories that matter.
+        let name = snapshot.clone();
+        let inventory = self.blocking(move |this| this.files.read_inventory(&name)).await?;
+        Ok(Candidate::new(snapshot, inventory.as_deref()))
     }
 
     fn progress_path(&self) -> PathBuf {
@@ -152,17 +161,6 @@ impl Uploader {
     }
 }
 
-/// Reads the inventory of an uploaded snapshot.
-async fn candidate(bucket: &Bucket, snapshot: String) -> Result<Candidate, s3::Error> {
-    let mut inventory = None;
-    if let Some(name) = retention::inventory_name(&snapshot)
-        && let Some(object) = bucket.client.head(&name).await?
-    {
-        inventory = Some(bucket.client.read(&object, 0, INVENTORY_BYTES_MAX).await?);
-    }
-    Ok(Candidate::new(snapshot, inventory.as_deref()))
-}
-
 /// Deletes the parts of an upload, and its inventory unless an earlier attempt has completed it.
 async fn abort(bucket: &Bucket, upload: &Upload) -> Result<(), s3::Error> {
     let aborted = bucket.client.abort_upload(upload).await;
@@ -176,8 +174,11 @@ async fn abort(bucket: &Bucket, upload: &Upload) -> Result<(), s3::Error> {
 
 #[cfg(test)]
 mod tests {
-    use std::num::NonZeroUsize;
+    use std::{collections::BTreeMap, num::NonZeroUsize};
 
+    use bytes::Bytes;
+    use http::{Method, Request, Response};
+    use s3::{Client, Config, HostTransport, Transport};
     use tempfile::TempDir;
     use test_support::{S3Server, s3_server};
 
@@ -196,6 +197,112 @@ mod tests {
             Schedule { dir: dir.path().into(), interval: Duration::MAX, retention, volumes: false, s3: None };
         let files = Files { schedule, disk_budget: Default::default(), prefix: "own-".to_owned() };
         (Uploader { files, settings }, bucket)
+    }
+
+    /// Rejects the requests with `method` whose path contains `pattern`, in ways that MinIO cannot.
+    struct Rejecting {
+        server: HostTransport,
+        method: Method,
+        pattern: &'static str,
+        code: &'static str,
+    }
+
+    #[async_trait::async_trait]
+    impl Transport for Rejecting {
+        async fn fetch(&self, request: Request<Bytes>, limit: usize) -> io::Result<Response<Bytes>> {
+            if request.method() == self.method && request.uri().path().contains(self.pattern) {
+                let body = format!("<Error><Code>{}</Code></Error>", self.code);
+                return Ok(Response::builder().status(403).body(body.into()).unwrap());
+            }
+            self.server.fetch(request, limit).await
+        }
+    }
+
+    fn rejecting(server: &S3Server, method: Method, pattern: &'static str, code: &'static str) -> Client {
+        let variables = BTreeMap::from(server.variables());
+        let config = Config::new("s3://bucket/site".parse().unwrap(), |name| variables.get(name).cloned()).unwrap();
+        let server = HostTransport::new(&config, server.ca_pem.as_bytes()).unwrap();
+        Client::new(config, Rejecting { server, method, pattern, code })
+    }
+
+    fn archiving(server: &S3Server, pattern: &'static str) -> Client {
+        rejecting(server, Method::GET, pattern, "InvalidObjectState")
+    }
+
+    /// Returns the name of an incomplete snapshot.
+    fn name_of(prefix: &str, revision: u64) -> String {
+        format!("{prefix}19700101T000000Z-{revision}-incomplete.snapshot")
+    }
+
+    #[tokio::test]
+    async fn archived_snapshot_is_skipped_unless_it_is_the_newest() {
+        let server = s3_server!();
+        let (_, mut bucket) = uploader(&server, &TempDir::new().unwrap());
+        bucket.client.put("custom.snapshot", snapshot(1, 100).0.into()).await.unwrap();
+        for revision in [9, 10] {
+            bucket.client.put(&name_of("own-", revision), snapshot(revision, 100).0.into()).await.unwrap();
+        }
+
+        for (archived, warnings) in [("Z-9", 0), ("custom", 1)] {
+            bucket.client = archiving(&server, archived);
+            let download = bucket.download_newest(&mut Vec::new()).await.unwrap();
+            assert_eq!(download.url, bucket.url(&name_of("own-", 10)));
+            assert_eq!(download.warnings.len(), warnings, "{download:?}");
+            let entries = bucket.list(true).await.unwrap();
+            assert_eq!(entries.iter().filter(|entry| entry.header.is_ok()).count(), 2);
+        }
+
+        bucket.client = archiving(&server, "Z-10");
+        let error = bucket.download_newest(&mut Vec::new()).await.unwrap_err();
+        assert!(matches!(&error, SnapshotError::NewestArchived(url) if url.contains("Z-10")), "{error}");
+
+        // Without a generated name, the time of the upload decides.
+        bucket.client = archiving(&server, "custom");
+        bucket.client.put("custom.snapshot", snapshot(11, 100).0.into()).await.unwrap();
+        let error = bucket.download_newest(&mut Vec::new()).await.unwrap_err();
+        assert!(matches!(&error, SnapshotError::NewestArchived(url) if url.contains("custom")), "{error}");
+    }
+
+    #[tokio::test]
+    async fn last_consistent_copy_is_retained_and_named_even_if_archived() {
+        for archived in ["nothing", "own-"] {
+            let server = s3_server!();
+            let dir = TempDir::new().unwrap();
+            let (uploader, mut bucket) = uploader(&server, &dir);
+            bucket.client = archiving(&server, archived);
+
+            // Volume a always changes, and b does from revision 9 on.
+            for revision in 7..=12 {
+                let name = name_of("own-", revision);
+                let changed = if revision < 9 { r#"["a"]"# } else { r#"["a", "b"]"# };
+                let inventory = format!(r#"{{"copied": ["a", "b"], "changed": {changed}, "missing": []}}"#);
+                fs::write(dir.path().join(&name), snapshot(revision, 100).0).unwrap();
+                fs::write(dir.path().join(format!("{name}.volumes")), inventory).unwrap();
+                uploader.upload_newest(&bucket).await.unwrap();
+                uploader.delete_expired(&bucket, &name).await.unwrap();
+            }
+
+            let bucket = uploader.settings.open().unwrap();
+            let urls = [8, 11, 12].map(|revision| PathBuf::from(bucket.url(&name_of("own-", revision))));
+            assert_eq!(Vec::from_iter(bucket.list(false).await.unwrap().into_iter().map(|entry| entry.path)), urls);
+            let warnings = bucket.download_newest(&mut Vec::new()).await.unwrap().warnings;
+            assert!(warnings[0].ends_with("a possibly inconsistent copy of volume a"), "{warnings:?}");
+            assert!(warnings[1].ends_with(&format!("try {}", urls[0].display())), "{warnings:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn upload_resumes_after_its_credentials_expire() {
+        let server = s3_server!();
+        let dir = TempDir::new().unwrap();
+        let (uploader, mut bucket) = uploader(&server, &dir);
+        fs::write(dir.path().join("own-1.snapshot"), snapshot(1, 100).0).unwrap();
+        bucket.client = rejecting(&server, Method::PUT, "own-", "ExpiredToken");
+        uploader.upload_newest(&bucket).await.unwrap_err();
+
+        let upload = serde_json::from_slice(&fs::read(uploader.progress_path()).unwrap()).unwrap();
+        uploader.finish(&uploader.settings.open().unwrap(), upload).await.unwrap();
+        assert_eq!(server.names("site"), ["own-1.snapshot"]);
     }
 
     #[tokio::test]

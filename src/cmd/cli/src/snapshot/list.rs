@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use ::server::snapshot::{self, Entry, Header};
+use ::server::snapshot::{self, Entry, Header, SnapshotError};
 use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{LocalServer, blocking};
 use crate::{
     CliError,
-    context::{print_line, printable},
+    context::{print_hint, print_line, printable},
     member::Output,
 };
 
@@ -42,7 +42,14 @@ impl List {
             Output::Table => print_table(&entries),
         }
 
-        match entries.iter().filter(|entry| entry.header.is_err()).count() {
+        for warning in snapshot::volume_warnings(&entries) {
+            print_hint(&printable(&format!("warning: {warning}")));
+        }
+
+        // An archived snapshot is not corrupt. It fails the verification only if no other could be verified.
+        let has_readable = entries.iter().any(|entry| entry.header.is_ok());
+        let errors = entries.iter().filter_map(|entry| entry.header.as_ref().err());
+        match errors.filter(|error| !(has_readable && matches!(error, SnapshotError::Archived))).count() {
             failed @ 1.. if self.verify => Err(CliError::SnapshotVerification { failed, total: entries.len() }),
             _ => Ok(()),
         }
@@ -69,12 +76,15 @@ fn to_json(entry: &Entry) -> Value {
     let mut value = entry.header.as_ref().map_or_else(|error| json!({"error": error.to_string()}), |it| json!(it));
     value["path"] = entry.path.to_string_lossy().into();
     value["size"] = entry.size.into();
+    if let Some(inventory) = &entry.inventory {
+        value["inventory"] = json!(inventory);
+    }
     value
 }
 
 fn print_table(entries: &[Entry]) {
     print_line(&format!("{:<22}{:<18}{:<12}{:<18}PATH", "CREATED", "REVISION", "SIZE", "KEY"));
-    for Entry { path, size, header } in entries {
+    for Entry { path, size, header, .. } in entries {
         let path = printable(&path.to_string_lossy());
         let size = HumanBytes(*size).to_string();
         print_line(&match header {

@@ -41,6 +41,7 @@ pub enum Snapshot {
 
 impl Snapshot {
     pub(crate) async fn run(self) -> Result<(), CliError> {
+        let handles_signals = matches!(self, Self::Save(_));
         let command = async {
             match self {
                 Self::Save(command) => command.run().await,
@@ -53,7 +54,7 @@ impl Snapshot {
         // Dropping a transfer deletes its partial file.
         tokio::select! {
             result = command => result,
-            () = shutdown::listen()? => Err(CliError::Exit(shutdown::INTERRUPTED)),
+            () = shutdown::listen()?, if !handles_signals => Err(CliError::Exit(shutdown::INTERRUPTED)),
         }
     }
 }

@@ -59,8 +59,11 @@ impl Source {
 
         let mut download =
             PartialFile::create(dir, &format!("download-{}", std::process::id()), DiskBudget::default())?;
-        let url = bucket.download_newest(&mut download).await?;
+        let snapshot::Download { url, warnings } = bucket.download_newest(&mut download).await?;
         print_hint(&format!("downloaded {}", printable(&url)));
+        for warning in warnings {
+            print_hint(&printable(&format!("warning: {warning}")));
+        }
         Ok((download.path().to_owned(), Some(download)))
     }
 }

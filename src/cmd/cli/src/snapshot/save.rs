@@ -5,6 +5,7 @@ use std::{
     io::Write,
     path::{Path, PathBuf},
     pin::pin,
+    time::Duration,
 };
 
 use ::server::snapshot::{self, BackupRecord, Bucket, Header, PartialFile, volumes::Volume};
@@ -13,13 +14,18 @@ use fs_utils::disk_budget::DiskBudget;
 use futures::AsyncReadExt;
 use http::Request;
 use kube::Client;
+use tokio::time::timeout;
 
 use super::{LocalServer, warn_about_missing_blobs};
 use crate::{
     CliError,
     cluster::ClusterOptions,
     context::{print_hint, print_line, printable},
+    shutdown,
 };
+
+/// Limits the time for which an interrupted upload delays the exit.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct Save {
@@ -39,9 +45,24 @@ pub struct Save {
 }
 
 impl Save {
+    /// Handles signals itself, because S3 keeps the parts of an upload that is not aborted.
     pub async fn run(self) -> Result<(), CliError> {
         let bucket = self.server.bucket(self.path.as_deref())?;
-        let (location, header) = match &bucket {
+        tokio::select! {
+            result = self.save(bucket.as_ref()) => return result,
+            () = shutdown::listen()? => {}
+        }
+
+        if let Some(bucket) = bucket
+            && timeout(ABORT_TIMEOUT, bucket.wait_for_aborts()).await.is_err()
+        {
+            print_hint("warning: failed to abort the upload, so its parts remain in the bucket");
+        }
+        Err(CliError::Exit(shutdown::INTERRUPTED))
+    }
+
+    async fn save(&self, bucket: Option<&Bucket>) -> Result<(), CliError> {
+        let (location, header) = match bucket {
             Some(bucket) => self.save_to_bucket(bucket).await?,
             None => self.save_to_file().await?,
         };

@@ -6,8 +6,8 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 pub use backup::{
-    BackupRecord, Bucket, DEFAULT_DIR, Entry, Header, PATH, PartialFile, Restored, S3Settings, Schedule, SnapshotError,
-    list, manual_name, verify, volumes,
+    BackupRecord, Bucket, DEFAULT_DIR, Download, Entry, Header, PATH, PartialFile, Restored, S3Settings, Schedule,
+    SnapshotError, list, manual_name, verify, volume_warnings, volumes,
 };
 use component_base::{SharedClock, SharedEntropy};
 

@@ -35,7 +35,6 @@ pub(crate) struct Export {
 #[derive(Default)]
 pub(crate) struct Problems {
     pub warnings: Vec<String>,
-    /// Separates the volumes with any copy from those with none.
     pub inventory: Inventory,
 }
 
@@ -76,12 +75,10 @@ impl Export {
             }
 
             problems.warnings.extend(warning.map(|warning| format!("volume {}: {warning}", volume.claim)));
+            problems.inventory.insert(&volume.name, &outcome);
             if matches!(outcome, Outcome::Failed(_)) {
-                problems.inventory.missing.insert(volume.name.clone());
                 // The node may have failed since it was checked.
                 reachable.retain(|node, is_reachable| *node != volume.node || !*is_reachable);
-            } else {
-                problems.inventory.copied.insert(volume.name.clone());
             }
             frames.finish(outcome)?;
         }
