@@ -10,6 +10,7 @@
 //!  migration    moves key-value data out of the cluster's store
 //!  membership   the group's leader mirrors the cluster's membership
 //!  reset        the offline part of `coracle member reset`
+//!  snapshot     finds the data in a snapshot
 //! ```
 //!
 //! A failure of the guest store does not stop the server.
@@ -21,6 +22,7 @@ mod migration;
 mod records;
 mod replica;
 mod reset;
+mod snapshot;
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use storage::{Alarm, DataDir, Store, StoreError, keyspace::PinnedSnapshot};
 use tokio::{runtime::Handle, sync::watch, time::timeout};
 
-pub use self::{records::PREFIX, reset::Survivor};
+pub use self::{records::PREFIX, reset::Survivor, snapshot::replica_of_snapshot};
 
 /// How long a request or a peer waits for a replica that is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,8 +8,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use component_base::Entropy;
-use encryption::DataKey;
+use encryption::{DataKey, KeyId, Keyring};
 use futures::StreamExt;
+use guest_data::Replica;
 use raft::{RaftStore, Server};
 use secret_encryption::WRAPPED_KEYS;
 use serde::{Deserialize, Serialize};
@@ -60,9 +61,22 @@ pub(crate) fn exist(cluster_store: &RaftStore, revision: Option<u64>) -> Result<
 
 /// Waits until `decrypted`, the cluster's store behind the encryption of Secrets, returns the data encryption key.
 pub(crate) async fn wait_for_data_key(decrypted: &dyn Store) -> Result<DataKey, StoreError> {
-    let record = wait_for(decrypted, &data_key_name()).await;
-    let secret =
-        record.value[..].try_into().map_err(|_| corrupt(&data_key_name(), "it failed to decrypt".to_owned()))?;
+    data_key(&wait_for(decrypted, &data_key_name()).await.value)
+}
+
+/// Reads the data encryption key from a copy of the cluster's store, whose Secrets are encrypted with `keys`.
+pub(crate) fn unwrap_data_key(cluster: &Replica, keys: &Keyring) -> Result<DataKey, StoreError> {
+    let name = data_key_name();
+    let value = cluster.get(&name.clone().into())?.ok_or_else(|| corrupt(&name, "it is missing".to_owned()))?;
+    // The store is plaintext until its first rotation.
+    if KeyId::of(&value).is_none() {
+        return data_key(&value);
+    }
+    data_key(&keys.decrypt(name.as_bytes(), &value).map_err(|error| corrupt(&name, error.to_string()))?)
+}
+
+fn data_key(secret: &[u8]) -> Result<DataKey, StoreError> {
+    let secret = secret.try_into().map_err(|_| corrupt(&data_key_name(), "it failed to decrypt".to_owned()))?;
     Ok(DataKey::new(secret))
 }
 

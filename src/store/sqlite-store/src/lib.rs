@@ -3,6 +3,7 @@
 //! ```text
 //!  layout        the keys and records
 //!  read          heads and pages, from the local replica
+//!  backup        whole databases, from a snapshot
 //!  leader        the calls that only the Raft leader serves, with its state for one term:
 //!    ├─ lock         the write lock of a database
 //!    ├─ lease        read leases
@@ -18,6 +19,7 @@
 //!
 //! The cost of a commit depends on the pages that it changes, and not on the size of the database.
 
+pub mod backup;
 mod change_log;
 mod layout;
 mod leader;

@@ -299,6 +299,47 @@ async fn sample_of_layout_1_keeps_its_pages_and_completes_its_journal() {
     assert_eq!(fixture.content(&head).await, Some(vec![1, 2]));
 }
 
+#[tokio::test]
+async fn backup_from_any_step_of_a_large_commit_has_one_version() {
+    let fixture = Fixture::start(Limits::default()).await;
+    let live = &fixture.service.parts.replica;
+    let copy_dir = tempfile::tempdir().unwrap();
+    let keyspace = storage::Keyspace::open(storage::open_database(copy_dir.path(), &[]).unwrap()).unwrap();
+    let copy = Replica { keyspace, cipher: live.cipher.clone() };
+
+    let mut old = Vec::new();
+    for (byte, pages) in [(1, PART_PAGES_MAX + 1), (2, 2 * PART_PAGES_MAX + 1), (3, 1), (4, 0)] {
+        let before = live.keyspace.revision();
+        let Reply::Committed(version) = fixture.replace("a", 1, pages, byte).await else { panic!("not committed") };
+        let new = vec![byte; pages as usize];
+
+        // Each revision of the commit is copied in turn, and exported.
+        for revision in before + 1..=version {
+            let range = KeyRange::prefix(PREFIX);
+            let kvs =
+                live.keyspace.range(&RangeRequest { revision: Some(revision), ..RangeRequest::new(range.clone()) });
+            let puts = kvs.unwrap().kvs.into_iter().map(|kv| Op::Put { key: kv.key, value: kv.value, lease: 0 });
+            let mut session = copy.keyspace.session();
+            for success in [vec![Op::DeleteRange { range }], puts.collect()] {
+                session.apply(&storage::Command::Txn(Txn { success, ..Txn::default() })).unwrap();
+            }
+            session.commit_synced().unwrap();
+
+            let size = backup::databases(&copy, "a").unwrap().get("app/default").copied().unwrap_or(0);
+            let mut content = vec![0; page_count(size) as usize];
+            let write = |offset: u64, data: &[u8]| {
+                content[offset as usize / PAGE_BYTES] = data[0];
+                Ok::<_, StoreError>(())
+            };
+            backup::export(&copy, "a", "app/default", write).unwrap();
+
+            assert!(content == old || content == new, "a part of transaction {byte}");
+            old = content;
+        }
+        assert_eq!(old, new);
+    }
+}
+
 mod fuzz {
     use super::*;
 
