@@ -7,6 +7,8 @@
 //! | `POST /NAME/archive?id=` | Streams its framed archive. Monitoring roles, which may `get`, cannot read it |
 //! | `POST /NAME/upload?id=&offset=` | Appends to an archive, or returns 409 if the volume has data |
 //! | `POST /NAME/restore?id=&offset=` | Unpacks the archive that ends at `offset` |
+//! | `POST /NAME/upload-replacement?id=&offset=` | Like `upload`, also if the volume has data |
+//! | `POST /NAME/replace?id=&offset=` | Like `restore`, but replaces the data unless a Pod uses it |
 
 use std::{
     io::{self, BufWriter, ErrorKind},
@@ -26,7 +28,7 @@ use component_base::errors::error_chain;
 use component_helpers::local_volumes::PATH;
 use fs_utils::confined_dir::proc_fd_path;
 use serde::Deserialize;
-use tokio::task::spawn_blocking;
+use tokio::{runtime::Handle, task::spawn_blocking};
 use tokio_util::io::{ReaderStream, SyncIoBridge};
 use volume_archive::{FrameWriter, Scratch};
 
@@ -52,6 +54,8 @@ pub(super) fn routes() -> Router<Arc<Api>> {
         .route(&format!("{PATH}/{{name}}/archive"), post(archive))
         .route(&format!("{PATH}/{{name}}/upload"), post(upload))
         .route(&format!("{PATH}/{{name}}/restore"), post(restore))
+        .route(&format!("{PATH}/{{name}}/upload-replacement"), post(upload_replacement))
+        .route(&format!("{PATH}/{{name}}/replace"), post(replace))
 }
 
 async fn list(State(api): ApiState) -> Result<impl IntoResponse> {
@@ -100,6 +104,25 @@ async fn upload(
 async fn restore(State(api): ApiState, Path(name): Path<String>, Query(query): Query<Parameters>) -> Result<()> {
     let volume = find(&api, &query.id, &name)?;
     blocking(move || volume.restore(query.offset)).await
+}
+
+async fn upload_replacement(
+    State(api): ApiState,
+    Path(name): Path<String>,
+    Query(query): Query<Parameters>,
+    bytes: Bytes,
+) -> Result<()> {
+    let volume = find(&api, &query.id, &name)?;
+    blocking(move || volume.upload_replacement(query.offset, &bytes, api.context.config.eviction.disk_budget())).await
+}
+
+async fn replace(State(api): ApiState, Path(name): Path<String>, Query(query): Query<Parameters>) -> Result<()> {
+    let volume = find(&api, &query.id, &name)?;
+    let is_in_use = move |dir: &std::path::Path| {
+        let mounted = Handle::current().block_on(api.context.volume_manager.open_mounted_image(&name));
+        Ok(mounted.map_err(io::Error::other)?.is_some() || api.context.directory_users.is_in_use(dir))
+    };
+    blocking(move || volume.replace(query.offset, is_in_use)).await
 }
 
 fn find(api: &Api, id: &str, name: &str) -> Result<LocalVolume> {

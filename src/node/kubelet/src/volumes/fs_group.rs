@@ -101,7 +101,8 @@ fn names(dir: &OwnedFd) -> io::Result<Vec<OsString>> {
 pub struct DirectoryUsers(Mutex<BTreeMap<String, BTreeSet<PathBuf>>>);
 
 impl DirectoryUsers {
-    pub(super) fn is_in_use(&self, dir: &Path) -> bool {
+    /// Returns whether a Pod uses the directory with this canonical path.
+    pub fn is_in_use(&self, dir: &Path) -> bool {
         self.0.lock().values().any(|dirs| dirs.contains(dir))
     }
 

@@ -1,4 +1,4 @@
-//! Restores a local volume from an archive. The volume appears only when it is complete, and existing data is never replaced.
+//! Restores a local volume from an archive. The volume appears only when it is complete, and existing data is replaced only on request.
 //!
 //! ```text
 //!   <id>/pvc-<PVC UID>.restore/archive       grows with each upload
@@ -8,7 +8,7 @@
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Seek, SeekFrom, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use fs_utils::{
@@ -25,6 +25,7 @@ use super::{
 
 const ARCHIVE: &str = "archive";
 const UNPACKED: &str = "unpacked";
+const REPLACED_IMAGE: &str = "replaced";
 
 /// Unpacking continues after its client has disconnected, and the client's next attempt must not delete its files.
 static RESTORING: Mutex<()> = Mutex::new(());
@@ -39,7 +40,16 @@ impl LocalVolume {
         if self.data().is_some() {
             return Err(io::Error::new(ErrorKind::AlreadyExists, "the volume has data"));
         }
+        self.append(offset, bytes, budget)
+    }
 
+    /// Like [`Self::upload`], for a volume that may have data.
+    pub fn upload_replacement(&self, offset: u64, bytes: &[u8], budget: DiskBudget) -> io::Result<()> {
+        let _exclusive = RESTORING.lock();
+        self.append(offset, bytes, budget)
+    }
+
+    fn append(&self, offset: u64, bytes: &[u8], budget: DiskBudget) -> io::Result<()> {
         if offset == 0 {
             self.create_id_dir()?;
             remove_if_exists(&self.staging())?;
@@ -56,11 +66,38 @@ impl LocalVolume {
     /// Makes the uploaded archive, which must have `size` bytes, the volume's data.
     pub fn restore(&self, size: u64) -> io::Result<()> {
         let _exclusive = RESTORING.lock();
-        let restored = self.unpack(size);
+        let restored = self.unpack(size).and_then(|(root, target)| self.rename(&root, &target, RenameFlags::NOREPLACE));
         restored.and(remove_if_exists(&self.staging()))
     }
 
-    fn unpack(&self, size: u64) -> io::Result<()> {
+    /// Like [`Self::restore`], but atomically replaces the volume's data. `is_in_use` receives the canonical path of its directory.
+    pub fn replace(&self, size: u64, is_in_use: impl FnOnce(&Path) -> io::Result<bool>) -> io::Result<()> {
+        let _exclusive = RESTORING.lock();
+        let replaced = self.unpack(size).and_then(|(root, target)| {
+            // This comes last, because a Pod may have started during the upload.
+            let dir = self.dir();
+            if is_in_use(&fs::canonicalize(&self.id_dir)?.join(dir.file_name().unwrap_or_default()))? {
+                return Err(io::Error::new(ErrorKind::ResourceBusy, "a Pod uses the volume; stop it first"));
+            }
+
+            let flags = if target.try_exists()? { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
+            self.rename(&root, &target, flags)?;
+            // An image takes precedence over a directory, so its removal commits. The next mount moves the files into a new one.
+            if target == dir && self.image().try_exists()? {
+                self.rename(&self.image(), &self.staging().join(REPLACED_IMAGE), RenameFlags::NOREPLACE)?;
+            }
+            Ok(())
+        });
+        replaced.and(remove_if_exists(&self.staging()))
+    }
+
+    fn rename(&self, from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
+        renameat_with(CWD, from, CWD, to, flags)?;
+        File::open(&self.id_dir)?.sync_all()
+    }
+
+    /// Returns the unpacked directory or image, and the path that it must get.
+    fn unpack(&self, size: u64) -> io::Result<(PathBuf, PathBuf)> {
         // Unpacking erases the archive, so a crash must not leave it for another attempt.
         let archive = self.open_archive(size)?;
         fs::remove_file(self.staging().join(ARCHIVE))?;
@@ -74,8 +111,7 @@ impl LocalVolume {
             metadata if metadata.is_file() => self.image(),
             _ => return Err(io::Error::other("the archive has neither a directory nor an image")),
         };
-        renameat_with(CWD, &root, CWD, &target, RenameFlags::NOREPLACE)?;
-        File::open(&self.id_dir)?.sync_all()
+        Ok((root, target))
     }
 
     fn open_archive(&self, expected_size: u64) -> io::Result<File> {
@@ -139,5 +175,31 @@ mod tests {
         assert!(mount("pvc-2").await.is_err(), "the other volumes of the lost disk stay missing");
         let restarted = LocalVolumes::open(root.path(), true, &OsEntropy).unwrap();
         assert_eq!(restarted.provisioning_dir(), volumes.provisioning_dir());
+    }
+
+    #[test]
+    fn data_is_replaced_only_by_a_complete_archive_and_while_it_is_unused() {
+        let source = tempfile::tempdir().unwrap();
+        fs::write(source.path().join("saved"), "").unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let budget = DiskBudget::default();
+        let mut archive = Vec::new();
+        volume_archive::pack(source.path(), &Scratch { dir: root.path().to_owned(), budget }, &mut archive);
+        let volume = LocalVolumes::open(root.path(), true, &OsEntropy).unwrap().get(ID, "pvc-1").unwrap();
+        let replace = |bytes: &[u8], is_in_use| {
+            volume.upload_replacement(0, bytes, budget)?;
+            volume.replace(archive.len() as u64, |_| Ok(is_in_use))
+        };
+
+        fs::create_dir_all(volume.dir()).unwrap();
+        for current in [volume.dir().join("newer"), volume.image()] {
+            fs::write(&current, "").unwrap();
+            assert!(replace(&archive[..512], false).is_err());
+            assert_eq!(replace(&archive, true).unwrap_err().kind(), ErrorKind::ResourceBusy);
+            assert!(current.exists());
+
+            replace(&archive, false).unwrap();
+            assert!(volume.dir().join("saved").exists() && !current.exists() && !volume.staging().exists());
+        }
     }
 }
