@@ -87,6 +87,27 @@ impl Hosts {
         succeeded(shell.output().expect("run shell")).0
     }
 
+    /// Restores one database and one store, and checks that everything else keeps its newer state.
+    fn undo_mistakes(&mut self) {
+        self.run("# coracle sql shop 'DELETE FROM orders'");
+        self.run("# coracle sql shop --database archive 'CREATE TABLE newer AS SELECT 1'");
+        self.run("# coracle sql blog 'INSERT INTO posts VALUES (2)'");
+        self.run(
+            "# coracle kv delete full --store carts; coracle kv set newer 1 --store carts; coracle kv set newer 1",
+        );
+        let others = "# coracle sql blog 'SELECT * FROM posts'; coracle sql shop -d archive .tables; coracle kv list";
+        let before = self.run(others);
+
+        self.run_section("Restoring one database");
+        assert!(self.run("# coracle sql shop 'SELECT sum(item) FROM orders'").contains("15"));
+        assert_eq!(self.run("# coracle kv list --store carts"), "newer");
+        self.run_section("Restoring one key-value store");
+        assert_eq!(self.run("# coracle kv list --store carts"), "full");
+
+        assert_eq!(self.run(others), before);
+        self.servers.retry_kubectl(0, &["get", "secret", "later"]);
+    }
+
     fn assert_restored(&self) {
         for server in self.servers.running() {
             assert_eq!(self.servers.retry_kubectl(server, &["get", "secrets", "-o", "name"]), "secret/saved\n");
@@ -105,6 +126,9 @@ fn documented_commands_back_up_and_restore() {
     let mut hosts = Hosts::new();
     hosts.start(0);
     hosts.servers.create(0, &["secret", "generic", "saved"]);
+    hosts.run("# coracle sql shop 'CREATE TABLE orders (item); INSERT INTO orders VALUES (7), (8)'");
+    hosts.run("# coracle sql blog 'CREATE TABLE posts AS SELECT 1'");
+    hosts.run("# coracle kv set full 1 --store carts");
     let listed = hosts.run_section("Saving a snapshot");
     assert!(listed.ends_with("mnt/backup/cluster.snapshot"), "{listed}");
 
@@ -115,6 +139,7 @@ fn documented_commands_back_up_and_restore() {
     });
 
     hosts.servers.create(0, &["secret", "generic", "later"]);
+    hosts.undo_mistakes();
     hosts.run_section("Restoring on the same host");
     hosts.assert_restored();
     assert!(hosts.servers.data(0).join("server/replaced-1/store").is_dir());
@@ -133,5 +158,7 @@ fn documented_commands_back_up_and_restore() {
     hosts.wait_for_three_voters();
     hosts.assert_restored();
 
+    // This needs a node, so `volumes::backup` runs it.
+    hosts.sections.remove("Restoring one PVC");
     assert_eq!(hosts.sections, BTreeMap::new(), "these commands did not run");
 }

@@ -8,6 +8,7 @@ mod formats;
 mod guest_store;
 mod manifests;
 mod membership;
+mod partial_restore;
 mod registry;
 mod shutdown;
 mod snapshots;

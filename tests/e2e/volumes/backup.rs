@@ -82,6 +82,62 @@ fn volume_that_was_deleted_after_a_snapshot_is_reported_until_it_is_restored() {
     assert_eq!(restore_volumes(&cluster, &file), "default/data: skipped, because it has data");
 }
 
+/// Returns the arguments of `coracle snapshot` that the documentation gives for restoring the PVC `default/data`.
+fn documented_pvc_restore() -> Vec<String> {
+    let page = fs::read_to_string(root().join("docs/operate/backup.md")).expect("read documentation");
+    let line = page.lines().find_map(|line| line.strip_prefix("# coracle snapshot ").filter(|it| it.contains("--pvc")));
+    line.expect("a command").split(' ').map(str::to_owned).collect()
+}
+
+#[test]
+fn one_pvc_is_restored_whether_it_was_changed_deleted_or_created_again() {
+    let cluster = Cluster::up();
+    write_file(&cluster, "saved");
+    let file = save(&cluster);
+    // The newest snapshot has no volumes.
+    succeeded(snapshot(&cluster, &["save"]));
+    let documented = documented_pvc_restore();
+    let restore = || snapshot(&cluster, &documented.iter().map(String::as_str).collect::<Vec<_>>());
+    let content = || fs::read_to_string(volume(&cluster).1.join("x")).expect("read file").trim().to_owned();
+    let delete = || {
+        let (pv, _) = volume(&cluster);
+        cluster.kubectl(&["delete", "pvc/data", "--timeout=60s"]);
+        cluster.wait_for("delete", &pv);
+    };
+    assert_fails(snapshot(&cluster, &["restore-volumes", "--pvc=default/other"]), "only default/data");
+
+    delete();
+    write_file(&cluster, "newer");
+    let output = snapshot(&cluster, &["restore-volumes", &file]);
+    assert!(!output.status.success() && output.stdout.ends_with(b"pass --pvc default/data\n"), "{output:?}");
+    assert_fails(snapshot(&cluster, &["restore-volumes", "--pvc=default/data"]), "pass --yes");
+
+    cluster.apply(&probe("uses", "Never", &["sleep", "1000000"], PVC_MOUNT));
+    cluster.wait_for("condition=Ready", "pod/uses");
+    assert_fails(restore(), "Pods use it: uses");
+    cluster.kubectl(&["delete", "pod/uses", "--now", "--timeout=60s"]);
+    assert_eq!(content(), "newer");
+    assert_eq!(succeeded(restore()).0, "default/data: restored");
+    assert_eq!(content(), "saved");
+
+    // No Pod has used the new PVC, so it has no PV.
+    delete();
+    create_default_pvc(&cluster);
+    succeeded(restore());
+    assert_eq!(content(), "saved");
+
+    // The old PV is retained, and a Pod waits for the PVC.
+    let (retained, dir) = volume(&cluster);
+    fs::write(dir.join("x"), "retained").expect("write file");
+    cluster.kubectl(&["patch", &retained, "-p", r#"{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}"#]);
+    cluster.kubectl(&["delete", "pvc/data", "--timeout=60s"]);
+    cluster.apply(&probe("reads", "Never", &["cat", "/data/x"], PVC_MOUNT));
+    succeeded(restore());
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/reads");
+    assert!(cluster.kubectl(&["logs", "reads"]).contains("saved"));
+    assert_eq!(fs::read_to_string(dir.join("x")).expect("read file"), "retained");
+}
+
 #[test]
 fn stopped_node_costs_a_snapshot_only_its_volumes() {
     let mut cluster = Cluster::split();
@@ -217,6 +273,12 @@ fn sized_volume_is_restored_whether_or_not_it_was_mounted() {
             "saved\n12 34 750\n12 34 750"
         );
         assert!(path.is_file() && !path.with_extension("").exists());
+
+        shell(&cluster, "linux", "echo newer >/data/y");
+        cluster.kubectl(&["delete", "pod/linux", "--now", "--timeout=60s"]);
+        succeeded(snapshot(&cluster, &["restore-volumes", &file, "--pvc=default/data", "--yes"]));
+        start_shell(&cluster, &image, "linux", PVC_MOUNT);
+        assert_eq!(shell(&cluster, "linux", "cat /data/*"), "saved");
         cluster.kubectl(&["delete", "pod/linux", "--now", "--timeout=60s"]);
     }
 }

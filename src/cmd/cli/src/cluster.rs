@@ -105,6 +105,11 @@ impl ClusterOptions {
         Ok(with_retries(Client::try_from(config)?))
     }
 
+    /// Returns the value of `--data-dir`.
+    pub fn data_dir(&self) -> Option<&Path> {
+        self.data_dir.as_deref()
+    }
+
     /// Returns the namespace of the current context, or `default` if there is none.
     pub fn default_namespace(&self) -> String {
         let configured = || {

@@ -29,6 +29,9 @@ pub enum CliError {
     /// `coracle snapshot` failed.
     #[error(transparent)]
     Snapshot(#[from] ::server::snapshot::SnapshotError),
+    /// A restore into a running cluster failed.
+    #[error(transparent)]
+    Restore(#[from] crate::snapshot::RestoreError),
     /// The agent failed.
     #[error(transparent)]
     Agent(#[from] ::agent::AgentError),

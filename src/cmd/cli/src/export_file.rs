@@ -46,6 +46,11 @@ impl ExportFile {
     }
 }
 
+/// Returns the directory for temporary copies of databases. Unlike `/tmp`, `/var/tmp` is not in memory.
+pub fn temp_dir() -> PathBuf {
+    std::env::var_os("TMPDIR").map_or("/var/tmp".into(), PathBuf::from)
+}
+
 /// Returns the paths of a database's write-ahead log and rollback journal.
 pub fn journals(database: &Path) -> [PathBuf; 2] {
     ["-wal", "-journal"].map(|suffix| {

@@ -143,8 +143,8 @@ pub struct Config {
     pub ingress: IngressSettings,
     /// The audit policy and log, or `None` to disable audit logging.
     pub audit: Option<AuditConfig>,
-    /// The schedule of snapshots, or `None` to take none.
-    pub snapshots: Option<snapshot::Schedule>,
+    /// The schedule of snapshots.
+    pub snapshots: snapshot::Scheduling,
     /// The absolute path of a directory of manifests to apply.
     pub manifests_dir: Option<PathBuf>,
     /// The wall clock.

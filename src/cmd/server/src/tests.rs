@@ -53,7 +53,7 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         ingress_controller: true,
         ingress: crate::IngressSettings::default(),
         audit: None,
-        snapshots: None,
+        snapshots: crate::snapshot::Scheduling::Off,
         manifests_dir: None,
         clock,
         entropy: Arc::new(OsEntropy),

@@ -99,6 +99,14 @@ pub(crate) struct Metadata<N = Value> {
     pub volumes: Vec<String>,
 }
 
+impl<N> Metadata<N> {
+    /// Returns the keys of the snapshot's Secrets.
+    pub fn keyring(&self) -> Result<Keyring, SnapshotError> {
+        Keyring::decode(self.encryption_keys.as_bytes())
+            .map_err(|error| SnapshotError::Corrupt(format!("invalid encryption keys: {error}")))
+    }
+}
+
 /// Writes a snapshot. `content` writes everything that follows the metadata.
 pub(crate) fn write(
     out: &mut dyn Write,

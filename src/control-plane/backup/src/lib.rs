@@ -3,12 +3,13 @@
 //! ```text
 //!  format      the file: a readable header, encrypted chunks and a checksum
 //!  save        takes a snapshot of the running server; `api` streams one to a client
-//!  schedule    saves snapshots into a directory at an interval, and deletes old ones
+//!  schedule    saves snapshots into a directory at an interval, and deletes old ones; `default_schedule` does so unconfigured
 //!  uploader    copies scheduled snapshots to S3; `bucket` lists and downloads them
 //!  record      the ConfigMap that names the latest snapshot outside the cluster
 //!  volumes     copies local volumes from their nodes into a snapshot, and back
 //!  directory   names, lists and atomically creates snapshot files
 //!  restore     unpacks a snapshot for a stopped server; `staging` replaces the server's state with the result
+//!  contents    reads single objects, databases and key-value stores from a snapshot
 //!  probe       checks that the servers of the previous cluster are stopped
 //! ```
 //!
@@ -20,6 +21,8 @@
 
 mod api;
 mod bucket;
+mod contents;
+mod default_schedule;
 mod directory;
 mod env_file;
 mod format;
@@ -47,6 +50,8 @@ use storage::{DataDirError, StoreError, keyspace};
 pub use self::{
     api::{PATH, routes},
     bucket::{Bucket, Download, S3Settings},
+    contents::{GuestData, Objects, SnapshotFile},
+    default_schedule::{DEFAULT_INTERVAL, enable_default_schedule},
     directory::{DEFAULT_DIR, Entry, PartialFile, list, manual_name, verify, volume_warnings},
     format::Header,
     probe::find_reachable,
@@ -135,6 +140,33 @@ pub enum SnapshotError {
         by_revision: String,
         /// The URL of one with a later time.
         by_time: String,
+    },
+    /// The snapshot lacks the item that was to be restored.
+    #[error(
+        "the snapshot has no {wanted}, {}; `coracle snapshot list` shows other snapshots to pass",
+        contents::summarize(found)
+    )]
+    NotInSnapshot {
+        /// The item's kind and name.
+        wanted: String,
+        /// The names of the snapshot's items of that kind.
+        found: Vec<String>,
+    },
+    /// The directory for unpacking a part of the snapshot is full or unusable.
+    #[error("failed to unpack the snapshot to {}: {source}; set TMPDIR to use another disk", path.display())]
+    Scratch {
+        /// The file or directory that was written.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// A PVC could not be restored.
+    #[error("failed to restore PVC {name}: {source}")]
+    Claim {
+        /// The PVC as `NAMESPACE/NAME`.
+        name: String,
+        /// The reason.
+        source: volumes::ClaimError,
     },
     /// A request to the API server failed.
     #[error("API request failed: {0}")]

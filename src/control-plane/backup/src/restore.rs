@@ -80,8 +80,7 @@ impl Restore {
         }
 
         let (metadata, content) = reader.decrypt::<N>(find_key(&header, self.key_file.as_deref(), server_dir)?)?;
-        let keys = Keyring::decode(metadata.encryption_keys.as_bytes())
-            .map_err(|error| SnapshotError::Corrupt(format!("invalid encryption keys: {error}")))?;
+        let keys = metadata.keyring()?;
         Staging::check(server_dir)?;
         if !self.force
             && let Some(member) = Handle::current().block_on(find_reachable(&metadata.members))

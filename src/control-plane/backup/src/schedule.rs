@@ -96,12 +96,12 @@ impl Files {
     async fn run(self, source: &Source, saved: &Notify, events: &Recorder, stopping: CancellationToken) {
         let mut backoff = Backoff::new(RETRY_DELAY, self.schedule.interval);
         let started_at = Instant::now();
-        while stopping.run_until_cancelled(self.wait_until_due(source)).await.is_some() {
+        while stopping.run_until_cancelled(self.wait_until_due(source, None)).await.is_some() {
             if self.schedule.volumes {
                 stopping.run_until_cancelled(volumes::wait_for_data(source, started_at + NODES_TIMEOUT)).await;
             }
 
-            match self.save(source, &stopping).await {
+            match self.save(source, u64::MAX, &stopping).await {
                 Ok(problems) => {
                     problems.warnings.into_iter().for_each(|warning| warn(events, "VolumeBackupWarning", warning));
                     saved.notify_one();
@@ -117,14 +117,16 @@ impl Files {
         }
     }
 
-    async fn wait_until_due(&self, source: &Source) {
+    /// `unchanged_at` is a time at which the newest snapshot was still up to date. The interval then counts from there.
+    pub async fn wait_until_due(&self, source: &Source, unchanged_at: Option<Timestamp>) {
         loop {
             let jump = source.clock.jump();
             let mut pki_changes = source.pki.subscribe();
             let revision = source.store.revision();
             let files = self.clone();
             // If the directory is unusable, saving reports it.
-            let Ok(Some((_, newest))) = spawn_blocking(move || files.list().ok()?.pop()).await else { return };
+            let Ok(Some((_, mut newest))) = spawn_blocking(move || files.list().ok()?.pop()).await else { return };
+            newest.created = unchanged_at.unwrap_or(newest.created);
 
             let active_key = source.encryption.active_key();
             let pki_version = source.pki.keyring().version();
@@ -138,19 +140,30 @@ impl Files {
         }
     }
 
-    async fn save(&self, source: &Source, stopping: &CancellationToken) -> Result<Problems, SnapshotError> {
+    /// Fails if the file would be larger than `bytes_max`.
+    pub async fn save(
+        &self,
+        source: &Source,
+        bytes_max: u64,
+        stopping: &CancellationToken,
+    ) -> Result<Problems, SnapshotError> {
         let snapshot =
             stopping.run_until_cancelled(source.take(self.schedule.volumes)).await.ok_or_else(shutting_down)??;
         let files = self.clone();
         let stopping = stopping.clone();
-        spawn_blocking(move || files.write(&snapshot, stopping)).await.map_err(io::Error::other)?
+        spawn_blocking(move || files.write(&snapshot, bytes_max, stopping)).await.map_err(io::Error::other)?
     }
 
     /// Old snapshots are deleted only once the new one is durable.
-    fn write(&self, snapshot: &Snapshot, stopping: CancellationToken) -> Result<Problems, SnapshotError> {
+    fn write(
+        &self,
+        snapshot: &Snapshot,
+        bytes_max: u64,
+        stopping: CancellationToken,
+    ) -> Result<Problems, SnapshotError> {
         let dir = &self.schedule.dir;
         let file = PartialFile::create(dir, &self.prefix, self.disk_budget)?;
-        let mut out = CancellableFile { file, stopping: stopping.clone() };
+        let mut out = CancellableFile { file, bytes: 0, bytes_max, stopping: stopping.clone() };
         let problems = snapshot.write_to(&mut out, &stopping)?;
 
         let suffix = if problems.inventory.is_complete() { "" } else { INCOMPLETE_SUFFIX };
@@ -197,7 +210,7 @@ impl Files {
     }
 }
 
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -238,15 +251,30 @@ fn kube_system() -> ObjectReference {
     }
 }
 
-/// Fails once shutdown begins, so that a large snapshot does not delay it.
+/// Fails once shutdown begins, so that a large snapshot does not delay it, or at the size limit.
 struct CancellableFile {
     file: PartialFile,
+    bytes: u64,
+    bytes_max: u64,
     stopping: CancellationToken,
 }
 
 impl Write for CancellableFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.stopping.is_cancelled() { Err(shutting_down()) } else { self.file.write(bytes) }
+        if self.stopping.is_cancelled() {
+            return Err(shutting_down());
+        }
+        if self.bytes + bytes.len() as u64 > self.bytes_max {
+            let message = format!(
+                "the default schedule may use only {} MiB of the disk; free some space, or set snapshot-interval",
+                self.bytes_max >> 20
+            );
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+        }
+
+        let count = self.file.write(bytes)?;
+        self.bytes += count as u64;
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {

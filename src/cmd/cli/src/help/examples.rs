@@ -116,6 +116,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("kv delete", &[("Delete a key", "coracle kv delete visits")]),
     ("kv export", &[("Export the default store", "coracle kv export entries.db")]),
     ("kv import", &[("Import it into another namespace", "coracle kv import entries.db --namespace staging")]),
+    ("kv restore", &[("Restore a store from the newest snapshot", "coracle kv restore --store carts")]),
     ("sql", &[
         ("Open a prompt on the default database of the app notes", "coracle sql notes"),
         ("List the tables of another of its databases", "coracle sql notes --database archive .tables"),
@@ -124,6 +125,10 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("sql list", &[("List the databases of a namespace", "coracle sql list --namespace shop")]),
     ("sql export", &[("Export an app's default database", "coracle sql export notes notes.db")]),
     ("sql import", &[("Import it into another namespace", "coracle sql import notes notes.db --namespace staging")]),
+    ("sql restore", &[
+        ("Restore an app's database from the newest snapshot", "coracle sql restore notes"),
+        ("Restore it from another one", "coracle sql restore notes /mnt/backup/cluster.snapshot"),
+    ]),
     ("sql delete", &[("Delete a database without confirmation", "coracle sql delete notes --database archive --yes")]),
     ("snapshot save", &[
         ("Save to the snapshot directory of the server on this host", "coracle snapshot save"),
@@ -140,6 +145,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ]),
     ("snapshot restore-volumes", &[
         ("Restore the volumes of a node with a new disk", "coracle snapshot restore-volumes /mnt/backup/cluster.snapshot"),
+        ("Restore one PVC, also a deleted one", "coracle snapshot restore-volumes --pvc shop/uploads"),
     ]),
     ("upgrade", &[
         ("Upgrade all hosts", "coracle upgrade dist/coracle-*-linux-*.tar.gz"),

@@ -59,7 +59,18 @@ pub async fn import(store: &Store, path: &Path) -> Result<usize, KvError> {
         Operation::new(&store.name, &key, Action::Set(value)).validate()?;
     }
 
-    let mut entries = select.query_map([&store.name], read_entry)?;
+    let entries = select.query_map([&store.name], read_entry)?;
+    write_batches(store, entries).await
+}
+
+/// Sets the entries, and returns their number.
+pub async fn write_batches<E>(
+    store: &Store,
+    mut entries: impl Iterator<Item = Result<(String, Bytes), E>>,
+) -> Result<usize, KvError>
+where
+    KvError: From<E>,
+{
     let mut imported = 0;
     loop {
         let batch = next_batch(&mut entries)?;
@@ -68,7 +79,9 @@ pub async fn import(store: &Store, path: &Path) -> Result<usize, KvError> {
         }
 
         let writes = batch.iter().map(|(key, value)| store.write(key, Action::Set(value.clone())));
-        try_join_all(writes).await.map_err(|error| KvError::PartialImport { imported, source: error.into() })?;
+        if let Err(error) = try_join_all(writes).await {
+            return Err(KvError::PartialImport { imported, source: error.into() });
+        }
         imported += batch.len();
     }
 }
@@ -78,9 +91,7 @@ fn read_entry(row: &Row<'_>) -> rusqlite::Result<(String, Bytes)> {
 }
 
 /// With more in flight, writes would time out while they wait for the rate limit.
-fn next_batch(
-    entries: impl Iterator<Item = rusqlite::Result<(String, Bytes)>>,
-) -> rusqlite::Result<Vec<(String, Bytes)>> {
+fn next_batch<E>(entries: impl Iterator<Item = Result<(String, Bytes), E>>) -> Result<Vec<(String, Bytes)>, E> {
     let mut batch = Vec::new();
     let mut bytes = 0;
     for entry in entries.take(BATCH_OPERATIONS_MAX) {

@@ -2,6 +2,7 @@
 
 mod file;
 mod prompt;
+mod restore;
 mod store;
 
 use std::{
@@ -33,7 +34,15 @@ pub struct Kv {
     #[command(flatten)]
     scope: Scope,
     #[command(subcommand)]
-    operation: Option<Operation>,
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Operation(Operation),
+    /// Replace all entries with those that a snapshot has for the store. Nothing else in the cluster changes
+    Restore(crate::snapshot::RestoreOptions),
 }
 
 #[derive(Debug, Subcommand)]
@@ -76,6 +85,8 @@ struct Key {
 pub enum KvError {
     #[error(transparent)]
     Store(#[from] runtime_ipc::keyvalue::Error),
+    #[error(transparent)]
+    Snapshot(#[from] Box<::server::snapshot::SnapshotError>),
     #[error("the server returned a result of the wrong type")]
     UnexpectedOutput,
     #[error("key {0:?} does not exist")]
@@ -93,8 +104,9 @@ pub enum KvError {
 impl Kv {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let mut store = Store::new(self.scope.cluster.client()?, &self.scope.namespace(), self.store);
-        match self.operation {
-            Some(operation) => operation.run(&store).await,
+        match self.command {
+            Some(Command::Operation(operation)) => operation.run(&store).await,
+            Some(Command::Restore(options)) => restore::run(&store, &self.scope, &options).await,
             None => crate::prompt::run(&mut store).await,
         }
     }

@@ -4,13 +4,19 @@ mod list;
 mod options;
 mod restore;
 mod save;
+mod selection;
+mod volumes;
 
 use std::path::{Path, PathBuf};
 
 use ::server::snapshot::{self, Bucket, Header, S3Settings, SnapshotError};
 use clap::{Args, Subcommand};
 
-pub use self::{options::SnapshotOptions, save::save_into};
+pub use self::{
+    options::SnapshotOptions,
+    save::save_into,
+    selection::{Part, RestoreError, RestoreOptions, scratch_dir},
+};
 use crate::{
     CliError,
     cluster::{LocateError, local_server_dir},
@@ -31,12 +37,14 @@ pub enum Snapshot {
     List(list::List),
     /// Restore a snapshot as a cluster with one server
     ///
-    /// Stop all servers first. The data directory may be new. If it has a server's state, that is moved aside.
+    /// Stop all servers first. The data directory may be new. If it has a server's state, that is moved aside. To restore
+    /// less, see `coracle sql restore`, `coracle kv restore` and `coracle snapshot restore-volumes`.
     Restore(restore::Restore),
     /// Restore the local volumes of a snapshot into the running cluster
     ///
-    /// Each volume goes to the node that its PersistentVolume names. A volume that has data there is left as it is.
-    RestoreVolumes(restore::RestoreVolumes),
+    /// Each volume goes to the node that its PersistentVolume names. A volume that has data there is left as it is, unless --pvc
+    /// selects it.
+    RestoreVolumes(volumes::RestoreVolumes),
 }
 
 impl Snapshot {
@@ -109,7 +117,7 @@ impl LocalServer {
 }
 
 /// Runs `work` on another thread, so that this one can handle a signal.
-async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
 ) -> Result<T, SnapshotError> {
     tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)?

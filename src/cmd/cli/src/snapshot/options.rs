@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use ::server::snapshot::{self, S3Settings, Schedule};
+use ::server::snapshot::{self, S3Settings, Schedule, Scheduling};
 use clap::Args;
 
 use crate::{CliError, help::heading, token};
@@ -15,7 +15,8 @@ use crate::{CliError, help::heading, token};
 #[derive(Debug, Args, Clone)]
 #[command(next_help_heading = heading::SNAPSHOTS)]
 pub struct SnapshotOptions {
-    /// Time between scheduled snapshots, such as 12h or 7d. Without it, none are taken
+    /// Time between scheduled snapshots, such as 12h or 7d. 0 turns them off. Defaults to 12h, or to 0 in a cluster that was
+    /// created without this default
     #[arg(long, env = "CORACLE_SNAPSHOT_INTERVAL", value_name = "DURATION", value_parser = interval)]
     snapshot_interval: Option<Duration>,
     /// Number of scheduled snapshots to retain
@@ -36,9 +37,8 @@ pub struct SnapshotOptions {
 }
 
 impl SnapshotOptions {
-    /// Returns the schedule, or `None` if scheduled snapshots are off. Bad credentials are no error here, because they must not
-    /// keep a server from starting.
-    pub fn schedule(&self, data_dir: &Path) -> Result<Option<Schedule>, CliError> {
+    /// Returns the schedule. Bad credentials are no error here, because they must not keep a server from starting.
+    pub fn schedule(&self, data_dir: &Path) -> Result<Scheduling, CliError> {
         let env_file = self.snapshot_s3_env_file.clone();
         let s3 = self.snapshot_s3_url.clone().map(|location| S3Settings { location, env_file });
         if s3.as_ref().is_some_and(S3Settings::is_snapshot) {
@@ -50,13 +50,18 @@ impl SnapshotOptions {
             ));
         }
 
-        Ok(self.snapshot_interval.filter(|interval| !interval.is_zero()).map(|interval| Schedule {
+        let schedule = Schedule {
             dir: self.snapshot_dir.clone().unwrap_or_else(|| data_dir.join(snapshot::DEFAULT_DIR)),
-            interval,
+            interval: self.snapshot_interval.unwrap_or(snapshot::DEFAULT_INTERVAL),
             retention: NonZeroUsize::new(self.snapshot_retention.into()).unwrap_or(NonZeroUsize::MIN),
             volumes: self.snapshot_volumes,
             s3,
-        }))
+        };
+        Ok(match self.snapshot_interval {
+            None => Scheduling::Default(schedule),
+            Some(Duration::ZERO) => Scheduling::Off,
+            Some(_) => Scheduling::Configured(schedule),
+        })
     }
 }
 

@@ -1,22 +1,18 @@
-//! `coracle snapshot restore` and `restore-volumes`.
+//! `coracle snapshot restore`.
 
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use ::server::snapshot::{
-    self, PartialFile,
-    volumes::{self, VolumeResult},
-};
+use ::server::snapshot::{self, PartialFile};
 use clap::Args;
 use component_base::{OsEntropy, SystemClock};
 use fs_utils::disk_budget::DiskBudget;
 
-use super::{LocalServer, blocking, warn_about_missing_blobs};
+use super::{LocalServer, warn_about_missing_blobs};
 use crate::{
     CliError,
-    cluster::ClusterOptions,
     context::{print_hint, print_line, printable},
 };
 
@@ -24,14 +20,14 @@ use crate::{
 const DOWNLOAD_NAME: &str = "downloaded.snapshot";
 
 #[derive(Debug, Args)]
-struct Source {
+pub struct Source {
     /// The snapshot's path or s3:// URL. The URL of a prefix selects its newest snapshot
-    file: PathBuf,
+    pub file: PathBuf,
     /// Copy of a server's server/encryption/keys. Defaults to that file in the data directory
     #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     #[command(flatten)]
-    server: LocalServer,
+    pub(super) server: LocalServer,
 }
 
 #[derive(Debug, Args)]
@@ -43,18 +39,9 @@ pub struct Restore {
     force: bool,
 }
 
-#[derive(Debug, Args)]
-pub struct RestoreVolumes {
-    #[command(flatten)]
-    source: Source,
-    /// Kubeconfig file to use
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
-}
-
 impl Source {
     /// Returns the snapshot's path. One in S3 is downloaded into `dir`, and exists as long as the second value.
-    async fn fetch(&self, dir: &Path) -> Result<(PathBuf, Option<PartialFile>), CliError> {
+    pub async fn fetch(&self, dir: &Path) -> Result<(PathBuf, Option<PartialFile>), CliError> {
         let Some(bucket) = self.server.bucket(Some(&self.file))? else { return Ok((self.file.clone(), None)) };
 
         let mut download =
@@ -102,34 +89,5 @@ impl Restore {
             print_hint(&format!("Once the nodes run, use `coracle snapshot restore-volumes {}`.", file.display()));
         }
         Ok(())
-    }
-}
-
-impl RestoreVolumes {
-    pub async fn run(self) -> Result<(), CliError> {
-        let server = &self.source.server;
-        let client = ClusterOptions::new(self.kubeconfig, server.data_dir.clone()).client()?;
-        let server_dir = snapshot::server_dir(&server.data_dir()?);
-        let (file, _download) = self.source.fetch(&server.transfer_dir()).await?;
-
-        let restoring = blocking(move || {
-            let mut has_failed = false;
-            volumes::restore(&file, self.source.key_file.as_deref(), &server_dir, &client, |claim, result| {
-                has_failed |= matches!(result, VolumeResult::Failed(_));
-                print_line(&printable(&format!("{claim}: {}", describe(result))));
-            })?;
-            Ok(has_failed)
-        });
-        if restoring.await? { Err(CliError::Exit(1)) } else { Ok(()) }
-    }
-}
-
-fn describe(result: VolumeResult) -> String {
-    match result {
-        VolumeResult::Restored { is_consistent: true } => "restored".to_owned(),
-        VolumeResult::Restored { .. } => "restored, but its files changed during the backup; check them".to_owned(),
-        VolumeResult::HasData => "skipped, because it has data".to_owned(),
-        VolumeResult::Deleted => "skipped, because the PersistentVolume was deleted".to_owned(),
-        VolumeResult::Failed(cause) => format!("failed: {cause}"),
     }
 }

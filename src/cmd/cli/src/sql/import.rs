@@ -4,11 +4,10 @@
 //! if the file is in use. The copy is then checked, and streamed to the servers.
 
 use std::{
-    env,
     fs::{self, File},
     io,
     os::unix::{ffi::OsStrExt, fs::FileExt},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
 };
 
@@ -34,12 +33,10 @@ use crate::{
 const FORMAT_VERSIONS: (u64, [u8; 2]) = (18, [1, 1]);
 /// The offset of the header's schema cookie.
 const SCHEMA_COOKIE: usize = 40;
-/// Unlike `/tmp`, it is not in memory.
-const TEMP_DIR: &str = "/var/tmp";
 
 /// Returns the size of the database. Without `may_replace`, it must not exist.
 pub async fn run(database: &Arc<Database>, name: &str, path: &Path, may_replace: bool) -> Result<u64, CliError> {
-    let dir = env::var_os("TMPDIR").map_or(TEMP_DIR.into(), PathBuf::from);
+    let dir = crate::export_file::temp_dir();
     let copy = NamedTempFile::with_prefix_in("coracle-import-", &dir).map_err(CliError::file(&dir))?;
 
     let importing = async {

@@ -8,6 +8,7 @@ mod dump;
 mod export;
 mod import;
 mod output;
+mod restore;
 mod schema_record;
 mod session;
 mod shell;
@@ -26,6 +27,7 @@ use crate::{
     member::Output,
     prompt::confirm,
     shutdown::{self, INTERRUPTED},
+    snapshot::RestoreOptions,
 };
 
 /// How long a command waits for the transactions of other connections.
@@ -74,6 +76,13 @@ enum Operation {
         /// Replace an existing database without confirmation
         #[arg(short, long)]
         yes: bool,
+    },
+    /// Atomically replace a database with its copy in a snapshot. Nothing else in the cluster changes
+    Restore {
+        #[command(flatten)]
+        app: App,
+        #[command(flatten)]
+        options: RestoreOptions,
     },
     /// Delete a database
     Delete {
@@ -164,6 +173,9 @@ impl Sql {
                 let may_replace = *yes || confirm_replacement(catalog, &name).await?;
                 let size = interruptible(import::run(&catalog.open(&name), &name, file, may_replace)).await?;
                 print_hint(&format!("imported {} into database {name}", HumanBytes(size)));
+            }
+            Some(Operation::Restore { app: App { app }, options }) => {
+                interruptible(restore::run(catalog, &self.scope, &name(app), options)).await?;
             }
             Some(Operation::Delete { app: App { app }, yes }) => delete(catalog, name(app), *yes).await?,
         }

@@ -9,6 +9,7 @@ pub use backup::{
     BackupRecord, Bucket, DEFAULT_DIR, Download, Entry, Header, PATH, PartialFile, Restored, S3Settings, Schedule,
     SnapshotError, list, manual_name, verify, volume_warnings, volumes,
 };
+pub use backup::{DEFAULT_INTERVAL, GuestData, Objects, SnapshotFile};
 use component_base::{SharedClock, SharedEntropy};
 
 use crate::{
@@ -16,6 +17,17 @@ use crate::{
     identity::{Identity, SERVER_DIR},
     network::record::Record,
 };
+
+/// Whether a server takes scheduled snapshots.
+#[derive(Debug, Clone)]
+pub enum Scheduling {
+    /// It takes none.
+    Off,
+    /// It follows the operator's schedule.
+    Configured(Schedule),
+    /// It follows this schedule [within tighter limits](Schedule::run_by_default), unless the cluster predates that default.
+    Default(Schedule),
+}
 
 /// Returns the directory of the server's state, which has the default key file.
 pub fn server_dir(data_dir: &Path) -> PathBuf {

@@ -4,6 +4,12 @@ use std::{fs, num::NonZeroUsize, sync::Arc, time::Duration};
 
 use component_base::{Clock, OsEntropy, SharedClock, SystemClock, clock::ManualClock};
 use jiff::SignedDuration;
+use k8s_openapi::api::core::v1::Namespace;
+use kube::{
+    Api, ResourceExt,
+    api::{Patch, PatchParams},
+    runtime::wait::await_condition,
+};
 use storage::{Alarm, AlarmKind, Store};
 use tempfile::TempDir;
 
@@ -49,7 +55,9 @@ async fn schedule_follows_the_clock_and_key_rotations_and_deletes_only_its_own_f
         volumes: false,
         s3: None,
     };
-    let server = start(Config { snapshots: Some(schedule), ..config(&data, manual.clone(), None) }).await.unwrap();
+    let server = start(Config { snapshots: Scheduling::Configured(schedule), ..config(&data, manual.clone(), None) })
+        .await
+        .unwrap();
 
     let start = wait_for_files(&dir, |files| files.len() == 1).await[0].created;
     let first = list(&dir).unwrap().remove(0).path;
@@ -68,6 +76,36 @@ async fn schedule_follows_the_clock_and_key_rotations_and_deletes_only_its_own_f
 
     post(&server, "/coracle/v1/encryption/rotate").await.unwrap();
     wait_for_files(&dir, |newer| newer.last().is_some_and(|file| file.key != files[0].key)).await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cluster_has_default_snapshots_that_follow_its_changes() {
+    let data = TempDir::new().unwrap();
+    let manual = Arc::new(ManualClock::new(SystemClock.now()));
+    let created = manual.now();
+    let dir = data.path().join(DEFAULT_DIR);
+    let retention = NonZeroUsize::new(5).unwrap();
+    let schedule = Schedule { dir: dir.clone(), interval: DEFAULT_INTERVAL, retention, volumes: false, s3: None };
+    let snapshots = Scheduling::Default(schedule);
+    let server = start(Config { snapshots, ..config(&data, manual.clone(), None) }).await.unwrap();
+
+    let namespaces = Api::<Namespace>::all(loopback_client(&server.api));
+    let is_enabled = |namespace: Option<&Namespace>| {
+        namespace.is_some_and(|namespace| namespace.annotations().contains_key("coracle.dev/default-snapshots"))
+    };
+    await_condition(namespaces.clone(), "kube-system", is_enabled).await.unwrap();
+    manual.set(created + HOUR);
+    let first = wait_for_files(&dir, |files| files.len() == 1).await.remove(0);
+    assert_eq!(first.created, created + HOUR, "none is taken at start-up");
+
+    let label = Patch::Merge(serde_json::json!({"metadata": {"labels": {"changed": "true"}}}));
+    namespaces.patch("default", &PatchParams::default(), &label).await.unwrap();
+    manual.set(created + HOUR * 13);
+    wait_for_files(&dir, |files| files.last().is_some_and(|file| file.created == manual.now())).await;
+
+    post(&server, "/coracle/v1/encryption/rotate").await.unwrap();
+    wait_for_files(&dir, |files| files.last().is_some_and(|file| file.key != first.key)).await;
     server.stop().await;
 }
 

@@ -13,6 +13,7 @@ use crate::{
     failover::{self, holder::Holder},
     image_registry, leader, loopback_client,
     peers::REGISTRY_ALPN,
+    snapshot::Scheduling,
 };
 
 impl Startup {
@@ -93,16 +94,20 @@ impl Startup {
         })
     }
 
-    pub(super) fn schedule_snapshots(&self, api: &ApiServer, source: Arc<backup::Source>) {
-        let Some(schedule) = self.config.snapshots.clone() else { return };
+    pub(super) fn schedule_snapshots(&self, api: &ApiServer, source: Arc<backup::Source>, is_new_cluster: bool) {
+        if is_new_cluster {
+            self.tasks.spawn("default-snapshots", backup::enable_default_schedule(loopback_client(api)));
+        }
+
         let server = format!("{}-{}", self.identity.short_cluster_id(), self.identity.id);
-        let task = schedule.run(
-            source,
-            server,
-            self.config.disk_budget,
-            self.event_recorder(api, "snapshots"),
-            self.tasks.stopping(),
-        );
+        let budget = self.config.disk_budget;
+        let events = || self.event_recorder(api, "snapshots");
+        let stopping = self.tasks.stopping();
+        let task = match self.config.snapshots.clone() {
+            Scheduling::Off => return,
+            Scheduling::Configured(schedule) => schedule.run(source, server, budget, events(), stopping),
+            Scheduling::Default(schedule) => schedule.run_by_default(source, server, budget, events(), stopping),
+        };
         self.tasks.spawn_graceful("snapshots", task);
     }
 

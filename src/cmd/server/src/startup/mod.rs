@@ -169,7 +169,7 @@ pub async fn run(
     startup.serve_etcd_api(network).await?;
     let kubeconfig = startup.write_admin_kubeconfig()?;
     startup.run_controllers_while_leader(api.clone(), network, node_address);
-    startup.schedule_snapshots(&api, snapshots);
+    startup.schedule_snapshots(&api, snapshots, is_new_cluster);
     startup.apply_manifests(&api)?;
     Ok(startup.into_server(api, kubeconfig, record.network, is_new_cluster))
 }

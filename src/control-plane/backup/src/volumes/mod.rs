@@ -3,6 +3,7 @@
 //! The data travels through the API server's node proxy, so no node needs the snapshot, its key or access to S3. Volumes are
 //! restored into a running cluster, which also repairs one node without a rollback of the API objects.
 
+mod claim;
 mod restore;
 pub(crate) mod save;
 
@@ -19,7 +20,10 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::{Api, Client, ResourceExt, api::ListParams};
 use tokio::time::{Instant, timeout_at};
 
-pub use self::restore::{VolumeResult, restore};
+pub use self::{
+    claim::{ClaimError, ClaimRestore},
+    restore::{VolumeResult, restore},
+};
 use crate::{SnapshotError, Source};
 
 /// A PVC annotation. With `false`, snapshots leave out its volume.

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeSet,
     io::{self, Read},
-    path::Path,
     time::Duration,
 };
 
@@ -11,7 +10,6 @@ use api_client::Reflector;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, runtime::watcher::Config};
-use serde::de::IgnoredAny;
 use tokio::{
     runtime::Handle,
     time::{Instant, timeout_at},
@@ -19,7 +17,7 @@ use tokio::{
 use volume_archive::{FrameReader, Outcome};
 
 use super::{Volume, describe, paths_on_node};
-use crate::{SnapshotError, directory, restore::find_key};
+use crate::{SnapshotError, SnapshotFile};
 
 /// Below the kubelet's limit for a request body.
 const UPLOAD_BYTES: u64 = 1 << 20;
@@ -36,37 +34,34 @@ pub enum VolumeResult {
     },
     /// The node has data of the volume, which is left as it is.
     HasData,
-    /// The cluster no longer has the PV.
-    Deleted,
     /// The volume still has no data, for this reason.
     Failed(String),
 }
 
-/// Restores the volumes in the snapshot `file`, and calls `report` with the PVC and the result of each. The key is found as in a
-/// [`Restore`](crate::Restore). This must run on one of tokio's blocking threads.
+/// What a node does if it has data of a volume.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Mode {
+    /// It keeps the data, and rejects the archive.
+    Create,
+    /// It replaces the data atomically, unless a Pod uses it.
+    Replace,
+}
+
+/// Restores the volumes in the snapshot `file`, and calls `report` with the PVC and the result of each. Returns the names of the PVs
+/// that the cluster no longer has. This must run on one of tokio's blocking threads.
 ///
 /// # Errors
 /// Fails if the snapshot is unusable, or the PVs cannot be listed.
 pub fn restore(
-    file: &Path,
-    key_file: Option<&Path>,
-    server_dir: &Path,
+    file: &SnapshotFile,
     client: &Client,
     mut report: impl FnMut(&str, VolumeResult),
-) -> Result<(), SnapshotError> {
-    let mut reader = directory::open(file)?;
-    reader.verify()?;
-    if reader.header.volumes == 0 {
-        return Err(SnapshotError::Unavailable(
-            "the snapshot has no volumes; they are saved only with --volumes or the option snapshot-volumes",
-        ));
-    }
-
-    let keys = find_key(&reader.header, key_file, server_dir)?;
-    let (metadata, mut content) = reader.decrypt::<IgnoredAny>(keys)?;
+) -> Result<Vec<String>, SnapshotError> {
+    let (_, metadata, mut content) = file.open()?;
     let volumes = Handle::current().block_on(Volume::list(client))?;
     let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     let mut awaited_nodes = BTreeSet::new();
+    let mut deleted = Vec::new();
 
     for name in &metadata.volumes {
         let archive = FrameReader::new(&mut content);
@@ -74,13 +69,13 @@ pub fn restore(
             if awaited_nodes.insert(&volume.node) {
                 Handle::current().block_on(wait_for_node(client, &volume.node, deadline));
             }
-            report(&volume.claim, send(client, volume, archive)?);
+            report(&volume.claim, send(client, volume, archive, Mode::Create)?);
         } else {
             archive.finish()?;
-            report(name, VolumeResult::Deleted);
+            deleted.push(name.clone());
         }
     }
-    Ok(())
+    Ok(deleted)
 }
 
 /// Waits until the API server can reach the node's kubelet, or until `deadline`. A kubelet listens before it updates its Node, so
@@ -98,7 +93,16 @@ async fn wait_for_node(client: &Client, node: &str, deadline: Instant) {
 }
 
 /// Reads the whole archive, and fails only if that does.
-fn send(client: &Client, volume: &Volume, mut archive: FrameReader<impl Read>) -> io::Result<VolumeResult> {
+pub(super) fn send(
+    client: &Client,
+    volume: &Volume,
+    mut archive: FrameReader<impl Read>,
+    mode: Mode,
+) -> io::Result<VolumeResult> {
+    let (upload, commit) = match mode {
+        Mode::Create => ("upload", "restore"),
+        Mode::Replace => ("upload-replacement", "replace"),
+    };
     let post =
         |action, offset, body| Handle::current().block_on(client.request_text(volume.request(action, offset, body)?));
 
@@ -106,7 +110,7 @@ fn send(client: &Client, volume: &Volume, mut archive: FrameReader<impl Read>) -
     let uploaded = loop {
         let mut bytes = Vec::new();
         let count = archive.by_ref().take(UPLOAD_BYTES).read_to_end(&mut bytes)? as u64;
-        let response = post("upload", size, bytes);
+        let response = post(upload, size, bytes);
         size += count;
         if response.is_err() || count < UPLOAD_BYTES {
             break response;
@@ -118,10 +122,10 @@ fn send(client: &Client, volume: &Volume, mut archive: FrameReader<impl Read>) -
         (Err(kube::Error::Api(status)), _) if status.code == 409 => return Ok(VolumeResult::HasData),
         (_, Outcome::Failed(cause)) => {
             // This frees the space of the partial archive. If it fails, the next attempt does that.
-            let _ = post("upload", 0, Vec::new());
+            let _ = post(upload, 0, Vec::new());
             return Ok(VolumeResult::Failed(format!("this snapshot has no copy of it ({cause}); try an older one")));
         }
-        (uploaded, _) => uploaded.and_then(|_| post("restore", size, Vec::new())),
+        (uploaded, _) => uploaded.and_then(|_| post(commit, size, Vec::new())),
     };
     Ok(match restored {
         Ok(_) => VolumeResult::Restored { is_consistent: outcome == Outcome::Consistent },
