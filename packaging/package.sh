@@ -74,7 +74,7 @@ link_tree_to_usr() {
 }
 
 debian_template() {
-    sed -e "s/@VERSION@/$package_version-$revision/; s/@ARCH@/$arch/; s/@MAINTAINER@/$maintainer/" \
+    sed -e "s/@VERSION@/$version-$revision/; s/@ARCH@/$arch/; s/@MAINTAINER@/$maintainer/" \
         -e "s/@DATE@/$(date -Ru -d "@$SOURCE_DATE_EPOCH")/; s|@COPYRIGHT@|$(sed -n 's/^Copyright //p' LICENSE)|" "packaging/debian/$1"
 }
 
@@ -116,15 +116,15 @@ build_rpm() {
     find "$root" -exec touch -d "@$SOURCE_DATE_EPOCH" {} +
     HOME=$work rpmbuild -bb --quiet --target "$cpu-linux" --define "_rpmdir $output" \
         --define "_rpmfilename coracle-$version-$revision.$cpu.rpm" --define "_binary_payload $rpm_payload" \
-        --define "tree $root" --define "package_version $package_version" --define "revision $revision" \
+        --define "tree $root" --define "package_version $version" --define "revision $revision" \
         --define "requirements $requirements" --define "maintainer $maintainer" \
         --define "changelog_date $(date -u -d "@$SOURCE_DATE_EPOCH" '+%a %b %d %Y')" packaging/rpm/coracle.spec >/dev/null
 }
 
 version=$(coracle version) || fail "failed to run $binary as an $arch binary"
 version=${version#coracle v}
-# A tilde sorts a pre-release before its release.
-package_version=${version//-/\~}
+cargo_version=$(packaging/version.sh)
+[[ $version == *+coracle.1."$cargo_version" ]] || fail "$binary has version $version, but this checkout has $cargo_version"
 name=coracle-$version-linux-$arch
 glibc=$(required_glibc "$binary")
 mkdir -p "$output"

@@ -23,6 +23,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - run: packaging/version.sh "$GITHUB_REF_NAME"
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
       - run: make dist

@@ -85,6 +85,7 @@ mod streams;
 mod tolerant_decoding;
 mod up_summary;
 mod upgrades;
+mod version;
 mod volumes;
 mod wasm_exec;
 mod watchdog;

@@ -33,5 +33,11 @@ pub mod structured;
 pub mod tables;
 pub mod typed_view;
 
-/// The server's `gitVersion`: the Kubernetes version whose API it serves, plus Coracle's own build metadata.
-pub const VERSION: &str = "v1.36.0+coracle.1";
+/// The server's `gitVersion`: the Kubernetes version whose API it serves, with Cargo's version in the build metadata.
+///
+/// Upgrades compare the metadata number by number. The fixed `1` orders every version after `v1.36.0+coracle.1`, which hosts
+/// may still run.
+pub const VERSION: &str = concat!("v1.36.0+coracle.1.", env!("CARGO_PKG_VERSION"));
+
+const _: () =
+    assert!(env!("CARGO_PKG_VERSION_PRE").is_empty(), "in build metadata, a pre-release orders after its release");

@@ -24,3 +24,20 @@ impl Version {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Installed binaries compare versions with `Ord` of `semver::Version`, which includes the build metadata.
+    #[test]
+    fn version_orders_after_earlier_releases_and_by_cargo_version() {
+        let prefix = VERSION.strip_suffix(env!("CARGO_PKG_VERSION")).expect("the version ends with Cargo's");
+        let releases = ["0.1.0", "0.1.9", "0.1.10", "0.2.0", "0.10.0", "1.0.0"].map(|cargo| format!("{prefix}{cargo}"));
+
+        let all = ["v1.36.0+coracle.1"].into_iter().chain(releases.iter().map(String::as_str));
+        let parsed: Vec<upgrade::Version> = all.map(|text| text[1..].parse().expect("a semantic version")).collect();
+        assert!(parsed.is_sorted_by(|earlier, later| earlier < later), "{parsed:?}");
+        assert!(upgrade::running_version() > parsed[0] && upgrade::running_version().pre.is_empty());
+    }
+}

@@ -2,9 +2,6 @@
 
 use serde_json::{Value, json};
 
-/// The Kubernetes version that is served, with Coracle's version as build metadata.
-pub const GIT_VERSION: &str = "v1.36.0+coracle.1";
-
 /// Returns the response body, upstream's `version.Info`.
 pub fn body() -> Value {
     json!({
@@ -14,7 +11,7 @@ pub fn body() -> Value {
         "emulationMinor": "36",
         "minCompatibilityMajor": "1",
         "minCompatibilityMinor": "35",
-        "gitVersion": GIT_VERSION,
+        "gitVersion": apimachinery::VERSION,
         "gitCommit": "",
         "gitTreeState": "clean",
         "buildDate": "1970-01-01T00:00:00Z",

@@ -96,7 +96,7 @@ pub struct Config {
     pub traffic: service_traffic::Registry,
     /// The report for the node's Lease, which is renewed at each notification. `None` if the node does not check its peers.
     pub peer_report: Option<watch::Receiver<api_client::failure_detection::PeerReport>>,
-    /// The reported kubelet version, such as `v1.36.0+coracle.1`.
+    /// The reported kubelet version, such as `v1.36.0+coracle.1.0.1.0`.
     pub version: String,
     /// The size in bytes above which a container log is rotated.
     pub log_bytes_max: u64,

@@ -15,7 +15,7 @@ pub use self::{
     requests::{RequestLabels, Terminated},
     timing::{ExcludedTime, Timing, measure, record_transaction},
 };
-use crate::{core::Core, health, version};
+use crate::{core::Core, health};
 
 type Label = [(&'static str, String); 1];
 
@@ -56,7 +56,7 @@ impl ServerMetrics {
         let Self {
             registry, clients, requests, objects, revision, certificate_expiration, unavailable_services, ..
         } = metrics.clone();
-        registry.register_process(version::GIT_VERSION);
+        registry.register_process(apimachinery::VERSION);
         clients.register(&registry);
         registry.register("apiserver", |registry| {
             registry.register_collector(Box::new(requests.clone()));
