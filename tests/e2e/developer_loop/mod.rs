@@ -1,6 +1,7 @@
 //! `coracle new` and `coracle run`, the examples and the tutorial.
 
 mod examples;
+mod host_cluster;
 mod run;
 mod tutorial;
 mod watch;

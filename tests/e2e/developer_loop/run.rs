@@ -131,6 +131,7 @@ fn failure_of_the_local_cluster_is_reported() {
     let mut command = coracle();
     command.env_remove("KUBECONFIG").env_remove("XDG_DATA_HOME").env("HOME", home.path());
     command.env("CORACLE_LISTEN", taken.local_addr().expect("local address").to_string());
+    command.env("CORACLE_KUBELET_LISTEN", "127.0.0.1:0");
 
     let (_, stderr) = expect_exit(1, command.arg("run").arg(guest("probe-http.wasm")));
     assert!(stderr.contains("failed to start a local cluster") && stderr.contains("in use"), "{stderr}");

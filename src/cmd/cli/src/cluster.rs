@@ -1,35 +1,31 @@
-//! Finding the kubeconfig for an admin subcommand, and building an API client from it.
+//! Selecting the cluster that a subcommand acts on.
+
+mod client;
 
 use std::{
     io,
+    net::SocketAddr,
     path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, LazyLock},
 };
 
-use agent::pool::{Address, ClientCertificate, IdentityError, Pool, PoolConfig, Servers};
 use clap::Args;
-use component_base::OsEntropy;
-use k8s_openapi::ByteString;
-use kube::{
-    Client, Config,
-    config::{Cluster, KubeConfigOptions, Kubeconfig},
-};
-use net_utils::tls::{TrustBundle, TrustError};
-use serde_yaml_ng::Value;
+use component_base::errors::error_chain;
+use kube::{Client, config::Kubeconfig};
+use tower::BoxError;
 
+pub use self::client::{ConnectionSettings, KubeContext};
 use crate::{
     CliError,
     config::{self, Role},
     help::heading,
+    host_cluster::ACCESS_COMMAND,
     local_cluster::LocalCluster,
-    retry::with_retries,
 };
 
-/// The `User-Agent` of admin subcommands.
-const USER_AGENT: &str = "coracle";
-/// How long a client of several servers waits for one of them to be reachable.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default kubeconfig, relative to a home directory.
+pub const HOME_KUBECONFIG: &str = ".kube/config";
+const ADMIN_KUBECONFIG: &str = "admin.kubeconfig";
 
 /// The reason that the target of an admin subcommand was not found.
 #[derive(Debug, thiserror::Error)]
@@ -46,35 +42,88 @@ pub enum LocateError {
     /// The data directory has neither server state nor a node identity.
     #[error("no server or node found in {0}; pass its directory with --data-dir")]
     NoServerOrNode(PathBuf),
+    /// A cluster listens at this address, and none of the user's kubeconfigs trusts its CA.
+    #[error(
+        "a Coracle cluster runs on this host at {0}, but this user has no credentials for it; get them with `{ACCESS_COMMAND}`"
+    )]
+    NoCredentials(SocketAddr),
+    /// The admin kubeconfig at this path belongs to another user.
+    #[error("failed to read {0}: permission denied; get credentials with `{ACCESS_COMMAND}`, and then use --local")]
+    ForeignKubeconfig(PathBuf),
+    /// Nothing selects a cluster, and the local one has never run.
+    #[error("no cluster found; start one with `coracle run`, or select one with --context or --kubeconfig")]
+    NotConfigured,
+    /// No kubeconfig has the context of `--context`.
+    #[error("no context {name:?} in {files}; {}", list_contexts(known))]
+    NoContext { name: String, files: String, known: Vec<String> },
     /// The path of the user's kubeconfig is unknown.
     #[error("neither KUBECONFIG nor HOME is set; set KUBECONFIG to the path of a kubeconfig")]
     HomeUnset,
 }
 
-/// The reason that the certificates in a kubeconfig are unusable.
+fn list_contexts(names: &[String]) -> String {
+    if names.is_empty() { "there are none".to_owned() } else { format!("choose one of {}", names.join(", ")) }
+}
+
+/// A failure to reach the selected cluster, with advice on selecting another.
 #[derive(Debug, thiserror::Error)]
-enum CertificateError {
-    #[error(transparent)]
-    Client(#[from] IdentityError),
-    #[error("certificate-authority-data: {0}")]
-    Ca(#[from] TrustError),
+#[error("{}; {advice}", error_chain(source.as_ref()))]
+struct ConnectError {
+    source: BoxError,
+    advice: String,
+}
+
+/// The options of [`ClusterOptions`] except `--data-dir`, for subcommands that declare that flag themselves.
+#[derive(Debug, Args, Clone, Default)]
+pub struct ClusterSelector {
+    /// Kubeconfig file to use
+    #[arg(long, value_name = "FILE", help_heading = heading::CLUSTER_SELECTION)]
+    pub kubeconfig: Option<PathBuf>,
+    /// Context of the kubeconfig to use instead of its current one
+    #[arg(long, value_name = "NAME", help_heading = heading::CLUSTER_SELECTION)]
+    pub context: Option<String>,
+    /// Use the cluster on this host, whatever KUBECONFIG and the current context select
+    #[arg(long, conflicts_with_all = ["kubeconfig", "context"], help_heading = heading::CLUSTER_SELECTION)]
+    pub local: bool,
+}
+
+impl ClusterSelector {
+    /// Whether a flag names a kubeconfig or a context.
+    pub fn names_a_context(&self) -> bool {
+        self.kubeconfig.is_some() || self.context.is_some()
+    }
 }
 
 /// Options that select the cluster for an admin subcommand.
 #[derive(Debug, Args, Clone)]
 pub struct ClusterOptions {
-    /// Kubeconfig file to use
-    #[arg(long, value_name = "FILE", help_heading = heading::CLUSTER_SELECTION)]
-    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    selector: ClusterSelector,
     /// Data directory of a server on this host, whose admin kubeconfig is used
     #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR", help_heading = heading::CLUSTER_SELECTION)]
     data_dir: Option<PathBuf>,
 }
 
 impl ClusterOptions {
-    /// Builds the options for a subcommand that declares the flags itself.
-    pub fn new(kubeconfig: Option<PathBuf>, data_dir: Option<PathBuf>) -> Self {
-        Self { kubeconfig, data_dir }
+    /// Builds the options for a subcommand that declares `--data-dir` itself.
+    pub fn new(selector: ClusterSelector, data_dir: Option<PathBuf>) -> Self {
+        Self { selector, data_dir }
+    }
+
+    /// Unless a flag selects a cluster, selects the server on this host. The environment's kubeconfigs then have no effect.
+    ///
+    /// # Errors
+    /// Fails if this host has no server in a known data directory.
+    pub fn or_local_server(self) -> Result<Self, CliError> {
+        if self.selector.names_a_context() || self.data_dir.is_some() {
+            return Ok(self);
+        }
+
+        let dir = local_server_dir()?;
+        if !server::has_state(&dir) {
+            return Err(LocateError::NoClusterOnHost.into());
+        }
+        Ok(Self { data_dir: Some(dir), ..self })
     }
 
     /// Builds an API client. If the kubeconfig lists several servers, the client fails over between them.
@@ -82,27 +131,15 @@ impl ClusterOptions {
     /// # Errors
     /// Fails if the kubeconfig is missing or invalid.
     pub fn client(&self) -> Result<Client, CliError> {
-        let (path, text) = self.read()?;
-        match ConnectionSettings::from_kubeconfig(&text).filter(|settings| settings.servers.len() > 1) {
-            Some(settings) => settings.client().map_err(|error| invalid(&path, error)),
-            None => self.direct_client(),
-        }
+        self.client_with_advice(KubeContext::client)
     }
 
-    /// Builds a client of the current context's server. It does not fail over, but it supports protocol upgrades.
+    /// Builds a client of the context's server. It does not fail over, but it supports protocol upgrades.
     ///
     /// # Errors
     /// Fails if the kubeconfig is missing or invalid.
     pub fn direct_client(&self) -> Result<Client, CliError> {
-        let (path, _) = self.read()?;
-        // Unlike parsing the text, this resolves relative certificate paths against the kubeconfig's directory.
-        let kubeconfig = Kubeconfig::read_from(&path).map_err(|error| invalid(&path, error))?;
-        let options = KubeConfigOptions::default();
-        // This does no network I/O, so blocking on it is fine.
-        let config = futures::executor::block_on(Config::from_custom_kubeconfig(kubeconfig, &options));
-        let mut config = config.map_err(|error| invalid(&path, error))?;
-        config.default_retry = false;
-        Ok(with_retries(Client::try_from(config)?))
+        self.client_with_advice(KubeContext::direct_client)
     }
 
     /// Returns the value of `--data-dir`.
@@ -110,73 +147,162 @@ impl ClusterOptions {
         self.data_dir.as_deref()
     }
 
-    /// Returns the namespace of the current context, or `default` if there is none.
+    /// Returns the namespace of the selected context, or `default` if there is none.
     pub fn default_namespace(&self) -> String {
-        let configured = || {
-            let kubeconfig = Kubeconfig::read_from(self.path().ok()?).ok()?;
-            let current = kubeconfig.current_context?;
-            kubeconfig.contexts.into_iter().find(|named| named.name == current)?.context?.namespace
-        };
+        let configured = || self.select().ok()?.entry()?.context?.namespace;
         configured().filter(|namespace| !namespace.is_empty()).unwrap_or_else(|| "default".to_owned())
     }
 
     /// Names the selected cluster for the user.
     ///
     /// # Errors
-    /// Fails if the kubeconfig is missing.
+    /// Fails like [`Self::select`].
     pub fn describe(&self) -> Result<String, CliError> {
-        if self.local_cluster()?.is_some() {
-            return Ok("the local cluster".to_owned());
-        }
-        let (path, text) = self.read()?;
-        let context = Kubeconfig::from_yaml(&text).ok().and_then(|kubeconfig| kubeconfig.current_context);
-        Ok(format!("context {:?} of {}", context.unwrap_or_default(), path.display()))
+        Ok(describe(&self.select()?))
+    }
+
+    /// Returns the flags that select the same cluster in a suggested command, each after a space.
+    pub fn flags(&self) -> String {
+        let values = [
+            ("--kubeconfig", self.selector.kubeconfig.as_deref().map(Path::to_string_lossy)),
+            ("--context", self.selector.context.as_deref().map(Into::into)),
+            ("--data-dir", self.data_dir.as_deref().map(Path::to_string_lossy)),
+        ];
+        let quoted = values
+            .iter()
+            .filter_map(|(flag, value)| Some(format!(" {flag} {}", shlex::try_quote(value.as_ref()?).ok()?)));
+        quoted.chain(self.selector.local.then(|| " --local".to_owned())).collect()
     }
 
     /// Returns the local cluster if these options select it, whether or not it exists yet.
     ///
     /// # Errors
-    /// Fails if no kubeconfig path can be determined.
+    /// Fails like [`Self::select`].
     pub fn local_cluster(&self) -> Result<Option<LocalCluster>, CliError> {
-        let path = self.path()?;
-        Ok(LocalCluster::locate().ok().filter(|local| local.kubeconfig() == path))
+        Ok(local_cluster_of(&self.select()?))
     }
 
-    /// Returns the path and content of the kubeconfig. In order of precedence: `--kubeconfig`, `--data-dir`,
-    /// `KUBECONFIG`, a local server in the configured or default data directory, `~/.kube/config` if it has a current
-    /// context, and the [`LocalCluster`].
+    /// Returns the selected context, whose file need not exist. In order of precedence: `--context`, `--kubeconfig`,
+    /// `--data-dir`, `--local`, `KUBECONFIG`, a server in the configured or default data directory, `~/.kube/config` if it has
+    /// a current context, and [`host_context`].
     ///
     /// # Errors
-    /// Fails if the file is missing or unreadable.
-    pub fn read(&self) -> Result<(PathBuf, String), CliError> {
-        let path = self.path()?;
-        let text = fs_utils::text::read(&path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => invalid(
-                &path,
-                "file not found; select a cluster with --kubeconfig, or with the --data-dir of a server on this host",
-            ),
-            _ => CliError::file(&path)(error),
-        })?;
-        Ok((path, text))
-    }
-
-    fn path(&self) -> Result<PathBuf, CliError> {
-        if let Some(path) = self.kubeconfig.clone() {
-            return Ok(path);
+    /// Fails if a flag names a context or cluster that does not exist, or if the user has no credentials for the cluster.
+    pub fn select(&self) -> Result<KubeContext, CliError> {
+        if let Some(name) = &self.selector.context {
+            return self.find_context(name);
+        }
+        if let Some(path) = self.selector.kubeconfig.clone() {
+            return Ok(KubeContext::current(path));
         }
         if let Some(dir) = &self.data_dir {
-            return admin_kubeconfig(dir);
+            return admin_kubeconfig(dir).map(KubeContext::current);
         }
-        if std::env::var_os("KUBECONFIG").is_some_and(|paths| !paths.is_empty()) {
-            return user_kubeconfig();
-        }
-        if let Some(path) = local_kubeconfig()? {
-            return Ok(path);
+        if self.selector.local {
+            return host_context();
         }
 
+        if let Some(path) = listed_kubeconfigs().into_iter().next() {
+            return Ok(KubeContext::current(path));
+        }
+        if let Some(path) = local_kubeconfig()? {
+            return Ok(KubeContext::current(path));
+        }
         let user = user_kubeconfig()?;
-        Ok(if is_configured(&user) { user } else { LocalCluster::locate()?.kubeconfig() })
+        if is_configured(&user) { Ok(KubeContext::current(user)) } else { host_context() }
     }
+
+    /// Searches `--kubeconfig`, or else the admin kubeconfig of `--data-dir` and the files that kubectl reads.
+    fn find_context(&self, name: &str) -> Result<KubeContext, CliError> {
+        let paths = match &self.selector.kubeconfig {
+            Some(path) => vec![path.clone()],
+            None => {
+                let admin = self.data_dir.iter().map(|dir| dir.join(ADMIN_KUBECONFIG));
+                admin.chain([user_kubeconfig()?]).chain(listed_kubeconfigs().into_iter().skip(1)).collect()
+            }
+        };
+
+        let mut known = Vec::new();
+        for path in paths.iter().filter(|path| path.exists()) {
+            let kubeconfig = Kubeconfig::read_from(path).map_err(|error| invalid(path, error))?;
+            if kubeconfig.contexts.iter().any(|named| named.name == name) {
+                return Ok(KubeContext { path: path.clone(), name: Some(name.to_owned()) });
+            }
+            known.extend(kubeconfig.contexts.into_iter().map(|named| named.name));
+        }
+
+        let files = paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(" or ");
+        Err(LocateError::NoContext { name: name.to_owned(), files, known }.into())
+    }
+
+    /// Adds the advice inside the client, because many callers turn its errors into text.
+    fn client_with_advice(&self, build: fn(&KubeContext) -> Result<Client, CliError>) -> Result<Client, CliError> {
+        let context = self.select()?;
+        if local_cluster_of(&context).is_some() && !context.path.exists() {
+            return Err(LocateError::NotConfigured.into());
+        }
+        let client = context.read().and_then(|_| build(&context)).map_err(|error| match error {
+            CliError::Kubeconfig { path, reason } => invalid(&path, format!("{reason}; {}", self.advice())),
+            error => error,
+        })?;
+
+        let options = self.clone();
+        let advice = Arc::new(LazyLock::new(move || format!("this is {}; {}", describe(&context), options.advice())));
+        let namespace = client.default_namespace().to_owned();
+        let service = tower::service_fn(move |request| {
+            let client = client.clone();
+            let advice = advice.clone();
+            async move {
+                client.send(request).await.map_err(|error| match error {
+                    kube::Error::Service(source) => {
+                        kube::Error::Service(ConnectError { source, advice: String::clone(&advice) }.into())
+                    }
+                    error => error,
+                })
+            }
+        });
+        Ok(Client::new(service, namespace))
+    }
+
+    /// Tells a user whose cluster is unusable how to select another.
+    fn advice(&self) -> String {
+        const OTHER: &str = "select a cluster with --kubeconfig or --context";
+
+        let names_a_file = self.selector.kubeconfig.is_some() || self.data_dir.is_some();
+        if !names_a_file && matches!(host_context(), Err(CliError::Locate(LocateError::NoCredentials(_)))) {
+            format!("{OTHER}, or run `{ACCESS_COMMAND}` and use the one on this host with --local")
+        } else {
+            format!("{OTHER}, or the one on this host with --local")
+        }
+    }
+}
+
+/// Selects the cluster on this host: a server in the configured or default data directory, the user's context for a cluster
+/// that runs in place of the [`LocalCluster`], or else the latter.
+fn host_context() -> Result<KubeContext, CliError> {
+    if let Some(path) = local_kubeconfig()? {
+        return Ok(KubeContext::current(path));
+    }
+    let local = LocalCluster::locate()?;
+    let Some(cluster) = local.conflicting_cluster() else { return Ok(KubeContext::current(local.kubeconfig())) };
+
+    let trusting = listed_kubeconfigs().into_iter().chain(home_kubeconfig()).find_map(|path| {
+        let name = cluster.context_in(&Kubeconfig::read_from(&path).ok()?)?;
+        Some(KubeContext { path, name: Some(name) })
+    });
+    Ok(trusting.ok_or(LocateError::NoCredentials(cluster.address))?)
+}
+
+fn local_cluster_of(context: &KubeContext) -> Option<LocalCluster> {
+    LocalCluster::locate().ok().filter(|local| local.kubeconfig() == context.path)
+}
+
+fn describe(context: &KubeContext) -> String {
+    if local_cluster_of(context).is_some() {
+        return "the local cluster".to_owned();
+    }
+    let name = context.entry().map(|named| named.name).unwrap_or_default();
+    format!("context {name:?} of {}", context.path.display())
 }
 
 /// Whether a kubeconfig selects a cluster. An invalid one counts, so that its error is reported.
@@ -190,7 +316,7 @@ fn is_configured(path: &Path) -> bool {
 /// # Errors
 /// Fails if the configuration file is invalid.
 pub fn local_kubeconfig() -> Result<Option<PathBuf>, CliError> {
-    Ok(local_data_dirs()?.into_iter().map(|dir| dir.join("admin.kubeconfig")).find(|path| path.exists()))
+    Ok(local_data_dirs()?.into_iter().map(|dir| dir.join(ADMIN_KUBECONFIG)).find(|path| path.exists()))
 }
 
 /// Finds the data directory of a local server, like [`local_kubeconfig`], or else that of the [`LocalCluster`]. Returns
@@ -216,11 +342,11 @@ fn local_data_dirs() -> Result<Vec<PathBuf>, CliError> {
 /// # Errors
 /// Fails if the directory contains none.
 pub fn admin_kubeconfig(data_dir: &Path) -> Result<PathBuf, CliError> {
-    let path = data_dir.join("admin.kubeconfig");
+    let path = data_dir.join(ADMIN_KUBECONFIG);
     match path.try_exists() {
         Ok(true) => Ok(path),
         Ok(false) => Err(LocateError::NoCluster(data_dir.to_owned()).into()),
-        Err(error) => Err(CliError::file(&path)(error)),
+        Err(error) => Err(read_error(&path, error)),
     }
 }
 
@@ -229,122 +355,27 @@ pub fn invalid(path: &Path, reason: impl ToString) -> CliError {
     CliError::Kubeconfig { path: path.to_owned(), reason: reason.to_string() }
 }
 
+fn read_error(path: &Path, error: io::Error) -> CliError {
+    if error.kind() == io::ErrorKind::PermissionDenied && path.ends_with(ADMIN_KUBECONFIG) {
+        return LocateError::ForeignKubeconfig(path.to_owned()).into();
+    }
+    CliError::file(path)(error)
+}
+
 /// Returns the path of the user's kubeconfig: the first entry of `KUBECONFIG`, or `~/.kube/config`.
 ///
 /// # Errors
 /// Fails if neither `KUBECONFIG` nor `HOME` is set.
 pub fn user_kubeconfig() -> Result<PathBuf, CliError> {
-    if let Some(paths) = std::env::var_os("KUBECONFIG").filter(|paths| !paths.is_empty())
-        && let Some(first) = std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty())
-    {
-        return Ok(first);
-    }
-    let home = std::env::var_os("HOME").ok_or(LocateError::HomeUnset)?;
-    Ok(PathBuf::from(home).join(".kube/config"))
+    Ok(listed_kubeconfigs().into_iter().next().or_else(home_kubeconfig).ok_or(LocateError::HomeUnset)?)
 }
 
-/// The connection settings in a kubeconfig written by Coracle.
-pub struct ConnectionSettings {
-    /// The servers' addresses.
-    pub servers: Vec<Address>,
-    /// The cluster CA certificate, PEM.
-    pub ca_pem: String,
-    /// The client certificate, PEM.
-    pub certificate: String,
-    /// The client key, PEM.
-    pub key: String,
+/// Returns the entries of `KUBECONFIG`.
+fn listed_kubeconfigs() -> Vec<PathBuf> {
+    let paths = std::env::var_os("KUBECONFIG").unwrap_or_default();
+    std::env::split_paths(&paths).filter(|path| !path.as_os_str().is_empty()).collect()
 }
 
-impl ConnectionSettings {
-    /// Extracts the settings of the current context. Returns `None` unless it uses embedded certificates and a direct
-    /// connection.
-    pub fn from_kubeconfig(text: &str) -> Option<Self> {
-        let kubeconfig = Kubeconfig::from_yaml(text).ok()?;
-        let current = kubeconfig.current_context.as_ref()?;
-        let context = kubeconfig.contexts.iter().find(|named| named.name == *current)?.context.as_ref()?;
-        let cluster = kubeconfig.clusters.iter().find(|named| named.name == context.cluster)?.cluster.as_ref()?;
-        let servers: Vec<Address> = is_direct(cluster)
-            .then(|| server::servers_of(cluster))?
-            .iter()
-            .filter_map(|url| url.parse().ok())
-            .collect();
-
-        // The parsed form hides the client key, so read the user from the raw YAML.
-        let raw: Value = serde_yaml_ng::from_str(text).ok()?;
-        let mut users = raw.get("users")?.as_sequence()?.iter();
-        let user =
-            users.find(|user| user.get("name").and_then(Value::as_str) == context.user.as_deref())?.get("user")?;
-        let field = |name: &str| decode_base64(user.get(name)?.as_str()?);
-        Some(Self {
-            servers,
-            ca_pem: decode_base64(cluster.certificate_authority_data.as_deref()?)?,
-            certificate: field("client-certificate-data")?,
-            key: field("client-key-data")?,
-        })
-    }
-
-    fn client(self) -> Result<Client, CertificateError> {
-        let certificate = Arc::new(ClientCertificate::default());
-        certificate.set(&self.certificate, &self.key)?;
-        let cas = TrustBundle::from_pem(&self.ca_pem)?;
-
-        let pool = Pool::new(PoolConfig {
-            first: self.servers.first().cloned(),
-            servers: Arc::new(Servers::fixed(self.servers)),
-            cas,
-            certificate,
-            token: None,
-            user_agent: USER_AGENT,
-            connect_timeout: FAILOVER_TIMEOUT,
-            entropy: Arc::new(OsEntropy),
-        });
-        Ok(pool.client())
-    }
-}
-
-/// Whether the cluster has no proxy or TLS overrides, which only the standard kube client supports.
-fn is_direct(cluster: &Cluster) -> bool {
-    cluster.proxy_url.is_none() && cluster.tls_server_name.is_none() && cluster.insecure_skip_tls_verify != Some(true)
-}
-
-/// Decodes base64 to a UTF-8 string.
-fn decode_base64(base64: &str) -> Option<String> {
-    let bytes: ByteString = serde_json::from_value(base64.into()).ok()?;
-    String::from_utf8(bytes.0).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse(cluster: &str, user: &str) -> Option<ConnectionSettings> {
-        let text = format!(
-            "apiVersion: v1\nkind: Config\ncurrent-context: c\ncontexts: [{{name: c, context: {{cluster: k, user: u}}}}]\n\
-             clusters: [{{name: k, cluster: {{{cluster}}}}}]\nusers: [{{name: u, user: {{{user}}}}}]\n"
-        );
-        ConnectionSettings::from_kubeconfig(&text)
-    }
-
-    #[test]
-    fn extension_servers_and_embedded_credentials_are_extracted() {
-        let extension = "extensions: [{name: coracle.dev/servers, extension: ['https://a:1', 'https://b:2']}]";
-        let cluster = format!("server: 'https://a:1', certificate-authority-data: eA==, {extension}");
-        let user = "client-certificate-data: eQ==, client-key-data: eg==";
-        let settings = parse(&cluster, user).expect("Coracle kubeconfig");
-        let servers: Vec<String> = settings.servers.iter().map(ToString::to_string).collect();
-        assert_eq!(servers, ["https://a:1", "https://b:2"]);
-        assert_eq!([settings.ca_pem, settings.certificate, settings.key], ["x", "y", "z"]);
-
-        let single =
-            parse("server: 'https://a:1', certificate-authority-data: eA==", user).expect("single-server kubeconfig");
-        assert_eq!(single.servers.len(), 1);
-
-        for (cluster, user) in [
-            ("server: 'https://a:1'", user),
-            (&format!("{cluster}, proxy-url: 'http://p'"), user),
-            (&cluster, "token: t"),
-        ] {
-            assert!(parse(cluster, user).is_none(), "{cluster} {user}: left to the standard client");
-        }
-    }
+fn home_kubeconfig() -> Option<PathBuf> {
+    Some(PathBuf::from(std::env::var_os("HOME")?).join(HOME_KUBECONFIG))
 }

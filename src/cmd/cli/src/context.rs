@@ -11,6 +11,8 @@ use std::{
 use component_base::errors::error_chain;
 use tokio::runtime::{Builder, Handle, Runtime};
 
+use crate::host_cluster::ACCESS_COMMAND;
+
 /// The reason a subcommand failed. Messages name the fix where there is one.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
@@ -141,6 +143,21 @@ pub enum CliError {
         /// The problem with it.
         reason: String,
     },
+    /// `coracle kubeconfig --for-user` failed.
+    #[error(transparent)]
+    ForUser(#[from] crate::kubeconfig::UserError),
+    /// `coracle up` failed beside a cluster that listens at this address.
+    #[error(
+        "failed to start: {0} is already in use by a Coracle cluster on this host; to use that cluster, run \
+         `{ACCESS_COMMAND}`; for a second one, choose other addresses with --listen and --kubelet-listen"
+    )]
+    HostClusterRunning(std::net::SocketAddr),
+    /// The API server did not accept the kubeconfig's credentials.
+    #[error(
+        "the API server rejected the request: {0}; if the credentials have expired, renew them with `{ACCESS_COMMAND}` \
+         on a server, or select another cluster with --context or --local"
+    )]
+    Unauthorized(String),
     /// The API server returned an error status.
     #[error("the API server rejected the request: {0}")]
     Rejected(String),
@@ -169,6 +186,7 @@ pub enum CliError {
 impl From<kube::Error> for CliError {
     fn from(error: kube::Error) -> Self {
         match error {
+            kube::Error::Api(status) if status.code == 401 => Self::Unauthorized(status.message),
             kube::Error::Api(status) => Self::Rejected(status.message),
             kube::Error::Service(error) => Self::Unreachable(error),
             kube::Error::HyperError(_) => Self::Unreachable("the connection was closed".into()),

@@ -6,7 +6,7 @@ mod progress;
 
 use std::{collections::HashMap, path::PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use cri::v1::{
     Image as RuntimeImage, ImageSpec, ImageStatusRequest, ListImagesRequest, RemoveImageRequest,
     image_service_client::ImageServiceClient,
@@ -15,7 +15,7 @@ use runtime_ipc::rpc::CallError;
 
 use crate::{
     CliError,
-    cluster::ClusterOptions,
+    cluster::{ClusterOptions, ClusterSelector},
     config::{self, Role},
     context::print_line,
     local_cluster::LocalCluster,
@@ -92,13 +92,13 @@ pub enum Image {
 
 /// Options that select the cluster registry instead of this host's node.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("selector").args(["kubeconfig", "context", "local"]).multiple(true).requires("cluster"))]
 pub struct Scope {
     /// Use the cluster registry instead of the node's image store
     #[arg(long, conflicts_with = "socket")]
     cluster: bool,
-    /// Kubeconfig file to use with --cluster
-    #[arg(long, value_name = "FILE", requires = "cluster")]
-    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    selector: ClusterSelector,
 }
 
 /// Options that locate the node's CRI socket.
@@ -157,12 +157,12 @@ impl Image {
             Self::Push(command) => command.run().await,
             Self::Inspect(command) => command.run().await,
             Self::Import(command) => command.run().await,
-            Self::List { output, scope: Scope { cluster: true, kubeconfig }, node } => {
-                push::list(&ClusterOptions::new(kubeconfig, node.data_dir), output.is_some()).await
+            Self::List { output, scope: Scope { cluster: true, selector }, node } => {
+                push::list(&ClusterOptions::new(selector, node.data_dir), output.is_some()).await
             }
             Self::List { output, node, .. } => list(output.is_some(), &node).await,
-            Self::Rm { name, scope: Scope { cluster: true, kubeconfig }, node } => {
-                push::remove(&ClusterOptions::new(kubeconfig, node.data_dir), &name).await
+            Self::Rm { name, scope: Scope { cluster: true, selector }, node } => {
+                push::remove(&ClusterOptions::new(selector, node.data_dir), &name).await
             }
             Self::Rm { name, node, .. } => {
                 let image = Some(ImageSpec { image: name.clone(), ..ImageSpec::default() });

@@ -1,19 +1,21 @@
 //! `coracle kubeconfig`: generates a kubeconfig with one context per server, and merges it into the user's.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+mod merge;
+mod user;
+
+use std::path::{Path, PathBuf};
 
 use ::server::Member;
 use clap::Args;
 use fs_utils::files;
 use serde_yaml_ng::{Mapping, Value};
 
+use self::merge::{OtherCluster, merge_into};
+pub use self::user::UserError;
 use crate::{
     CliError,
-    cluster::{ClusterOptions, invalid, user_kubeconfig},
-    context::print_line,
+    cluster::{ClusterOptions, HOME_KUBECONFIG, invalid, user_kubeconfig},
+    context::{print_hint, print_line, printable},
     member,
 };
 
@@ -26,22 +28,38 @@ pub struct Kubeconfig {
     /// Merge into the user's kubeconfig and make it the current context
     #[arg(long, conflicts_with = "output")]
     merge: bool,
+    /// Give a user of this host administrator access: add the cluster to their ~/.kube/config as the current context. Needs root
+    #[arg(long, value_name = "USER", conflicts_with_all = ["output", "merge"])]
+    for_user: Option<String>,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
 
 impl Kubeconfig {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let (path, text) = self.cluster.read()?;
-        let members = member::list(&self.cluster).await?.members;
-        let kubeconfig = serde_yaml_ng::from_str(&text).map_err(|error| invalid(&path, error))?;
-        let kubeconfig = with_contexts(&kubeconfig, &members)
-            .ok_or_else(|| invalid(&path, "the current context, or its cluster or user, is missing"))?;
+        let user = self.for_user.as_deref().map(user::find).transpose()?;
+        // Root's current context may be any other cluster, whose credentials must not be handed out.
+        let cluster = if user.is_some() { self.cluster.or_local_server()? } else { self.cluster };
+
+        let members = member::list(&cluster).await?.members;
+        let context = cluster.select()?;
+        let path = &context.path;
+        let kubeconfig = serde_yaml_ng::from_str(&context.read()?).map_err(|error| invalid(path, error))?;
+        let kubeconfig = with_contexts(&kubeconfig, context.name.as_deref(), &members)
+            .ok_or_else(|| invalid(path, "the current context, or its cluster or user, is missing"))?;
+
+        if let Some(user) = user {
+            user::switch_to(&user)?;
+            let target = user.dir.join(HOME_KUBECONFIG);
+            let name = merge_into(&target, kubeconfig, OtherCluster::Keep)?;
+            print_hint(&printable(&format!("The current context of {} is now {name:?}", target.display())));
+            return Ok(());
+        }
         if self.merge {
-            return merge_into_user_kubeconfig(kubeconfig, &path);
+            return merge_into(&user_kubeconfig()?, kubeconfig, OtherCluster::Replace).map(drop);
         }
 
-        let text = serde_yaml_ng::to_string(&kubeconfig).map_err(|error| invalid(&path, error))?;
+        let text = serde_yaml_ng::to_string(&kubeconfig).map_err(|error| invalid(path, error))?;
         match &self.output {
             Some(file) => files::write_private(file, text.as_bytes()).map_err(CliError::file(file)),
             None => {
@@ -52,9 +70,9 @@ impl Kubeconfig {
     }
 }
 
-/// Reduces a kubeconfig to its current context, and adds one context per server, named `CLUSTER-SERVER`.
-fn with_contexts(kubeconfig: &Value, members: &[Member]) -> Option<Value> {
-    let current = kubeconfig.get("current-context")?.as_str()?;
+/// Reduces a kubeconfig to the context `name` or the current one, and adds one context per server, named `CLUSTER-SERVER`.
+fn with_contexts(kubeconfig: &Value, name: Option<&str>, members: &[Member]) -> Option<Value> {
+    let current = name.or_else(|| kubeconfig.get("current-context")?.as_str())?;
     let context = entry(kubeconfig, "contexts", current)?.get("context")?.clone();
     let cluster_name = context.get("cluster")?.as_str()?;
     let cluster = entry(kubeconfig, "clusters", cluster_name)?.get("cluster")?.clone();
@@ -114,41 +132,7 @@ fn entry<'a>(kubeconfig: &'a Value, list: &str, name: &str) -> Option<&'a Value>
 pub fn merge(source: &Path) -> Result<(), CliError> {
     let new = fs_utils::text::read(source).map_err(CliError::file(source))?;
     let new = serde_yaml_ng::from_str(&new).map_err(|error| invalid(source, error))?;
-    merge_into_user_kubeconfig(new, source)
-}
-
-fn merge_into_user_kubeconfig(new: Value, source: &Path) -> Result<(), CliError> {
-    let target = user_kubeconfig()?;
-    let merged = match fs_utils::text::read(&target) {
-        Ok(text) if !text.trim().is_empty() => {
-            let existing = serde_yaml_ng::from_str(&text).map_err(|error| invalid(&target, error))?;
-            merged(existing, &new).ok_or_else(|| invalid(&target, "not a YAML mapping; the file was left unchanged"))?
-        }
-        Ok(_) => new,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => new,
-        Err(error) => return Err(CliError::file(&target)(error)),
-    };
-    let text = serde_yaml_ng::to_string(&merged).map_err(|error| invalid(source, error))?;
-    let created = target.parent().map_or(Ok(()), fs::create_dir_all);
-    created.and_then(|()| files::write_private(&target, text.as_bytes())).map_err(CliError::file(&target))
-}
-
-/// Returns `existing` with the named entries of `new` added or replaced.
-fn merged(mut existing: Value, new: &Value) -> Option<Value> {
-    let root = existing.as_mapping_mut()?;
-    for list in ["clusters", "users", "contexts"] {
-        let mut entries = root.get(list).and_then(|entries| entries.as_sequence()).cloned().unwrap_or_default();
-        for entry in new.get(list).and_then(|entries| entries.as_sequence()).into_iter().flatten() {
-            entries.retain(|other| other.get("name") != entry.get("name"));
-            entries.push(entry.clone());
-        }
-        root.insert(list.into(), entries.into());
-    }
-
-    if let Some(context) = new.get("current-context") {
-        root.insert("current-context".into(), context.clone());
-    }
-    Some(existing)
+    merge_into(&user_kubeconfig()?, new, OtherCluster::Replace).map(drop)
 }
 
 #[cfg(test)]
@@ -175,7 +159,7 @@ mod tests {
              clusters: [{name: k, cluster: {server: 'https://old:1', certificate-authority-data: c, extensions: [{name: other, extension: 1}]}}], \
              users: [{name: v}, {name: u, user: {token: t}}]}",
         );
-        let generated = with_contexts(&admin, &members).expect("complete kubeconfig");
+        let generated = with_contexts(&admin, None, &members).expect("complete kubeconfig");
         assert_eq!(generated["users"], yaml("[{name: u, user: {token: t}}]"));
         assert_eq!(generated["current-context"], yaml("x"));
 
@@ -196,25 +180,6 @@ mod tests {
             yaml("{server: 'https://10.0.0.4:6443', certificate-authority-data: c}")
         );
         assert_eq!(generated["contexts"][3]["context"], yaml("{cluster: k-b-5, user: u, namespace: n}"));
-        assert!(with_contexts(&yaml("{current-context: q, contexts: []}"), &members).is_none());
-    }
-
-    #[test]
-    fn merge_preserves_other_entries_and_replaces_ours() {
-        let existing = yaml(
-            "{clusters: [{name: a}, {name: coracle, old: true}], contexts: [], current-context: a, preferences: {x: 1}}",
-        );
-        let new = yaml(
-            "{clusters: [{name: coracle}], users: [{name: coracle}], contexts: [{name: coracle}], current-context: coracle}",
-        );
-        let merged = merged(existing, &new).expect("a mapping");
-        assert_eq!(merged["clusters"], yaml("[{name: a}, {name: coracle}]"));
-        assert_eq!(merged["current-context"], yaml("coracle"));
-        assert_eq!(merged["preferences"], yaml("{x: 1}"));
-    }
-
-    #[test]
-    fn non_mapping_kubeconfig_is_not_merged() {
-        assert!(merged(yaml("[1]"), &yaml("{}")).is_none());
+        assert!(with_contexts(&yaml("{current-context: q, contexts: []}"), None, &members).is_none());
     }
 }

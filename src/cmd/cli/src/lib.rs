@@ -23,6 +23,7 @@ mod generated_docs;
 mod guest_api;
 mod guest_data;
 mod help;
+mod host_cluster;
 mod image;
 mod image_options;
 mod ingress;

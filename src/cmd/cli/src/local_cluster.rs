@@ -4,6 +4,7 @@
 use std::{
     fs::{self, File},
     io,
+    net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -23,6 +24,7 @@ use tokio::{
 use crate::{
     CliError,
     context::{current_executable, print_hint},
+    host_cluster::HostCluster,
     process::terminate,
     up::{self, PID_FILE, RUNTIME_PID_FILE},
 };
@@ -39,7 +41,7 @@ pub enum LocalClusterError {
     #[error(
         "failed to start a local cluster: {cause}\n\
          Its log is {log}. It takes the options of `coracle up` from the environment, such as CORACLE_LISTEN. To use \
-         another cluster, set KUBECONFIG."
+         another cluster, pass --context or --kubeconfig."
     )]
     Exited { cause: String, log: PathBuf },
     /// The node did not become schedulable in time.
@@ -72,6 +74,29 @@ impl LocalCluster {
     /// The path of the admin kubeconfig, which exists once the cluster has run.
     pub fn kubeconfig(&self) -> PathBuf {
         self.dir.join("admin.kubeconfig")
+    }
+
+    /// Returns another cluster that runs on this host and has the ports of this one.
+    pub fn conflicting_cluster(&self) -> Option<HostCluster> {
+        if self.is_running() {
+            return None;
+        }
+
+        // An existing cluster may have run on loopback, beside one that listens only on the node IP.
+        let exists = self.kubeconfig().exists();
+        let address = |variable: &str, port: u16| {
+            let configured = std::env::var(variable).ok().and_then(|text| text.parse().ok());
+            configured.or(exists.then_some(SocketAddr::from((Ipv4Addr::LOCALHOST, port))))
+        };
+        let api = address("CORACLE_LISTEN", crate::server::PORT);
+        let kubelet = address("CORACLE_KUBELET_LISTEN", kubelet::config::PORT);
+        // A concurrent `coracle run` may have started this cluster in the meantime.
+        HostCluster::find(api, kubelet).filter(|_| !self.is_running())
+    }
+
+    /// Whether the cluster's server is running or starting.
+    pub fn is_running(&self) -> bool {
+        server::is_running(&self.dir)
     }
 
     /// Starts the cluster unless it is running. Returns whether it was started.

@@ -58,7 +58,7 @@ pub enum AppError {
 /// Options that select a namespace.
 #[derive(Debug, Args)]
 pub struct Scope {
-    /// Namespace. Defaults to that of the kubeconfig's current context
+    /// Namespace. Defaults to that of the kubeconfig's context
     #[arg(short, long, value_parser = values::namespace)]
     namespace: Option<String>,
     #[command(flatten)]

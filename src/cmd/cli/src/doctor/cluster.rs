@@ -19,7 +19,11 @@ use super::{
     objects,
     report::{Report, Status},
 };
-use crate::{CliError, cluster::ClusterOptions, local_cluster::LocalCluster};
+use crate::{
+    CliError,
+    cluster::{ClusterOptions, LocateError},
+    local_cluster::LocalCluster,
+};
 
 /// A server without quorum may never respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -27,7 +31,8 @@ const PAGE_SIZE: u32 = 500;
 /// CAs are not renewed automatically.
 const CA_EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(90 * 24);
 
-pub async fn check(doctor: &Doctor, installation: &Installation, now: Timestamp, report: &mut Report) {
+/// `installation` is `None` if another user runs Coracle on this host.
+pub async fn check(doctor: &Doctor, installation: Option<&Installation>, now: Timestamp, report: &mut Report) {
     let Some((client, version)) = connect(doctor, installation, report).await else { return };
 
     let is_coracle = version.git_version.contains("+coracle");
@@ -65,15 +70,23 @@ pub async fn check(doctor: &Doctor, installation: &Installation, now: Timestamp,
     }
 }
 
-async fn connect(doctor: &Doctor, installation: &Installation, report: &mut Report) -> Option<(Client, Info)> {
-    let has_server = server::has_state(&installation.data_dir);
+async fn connect(doctor: &Doctor, installation: Option<&Installation>, report: &mut Report) -> Option<(Client, Info)> {
+    let is_named = doctor.cluster.names_a_context();
+    let local_server = installation.filter(|installation| !is_named && server::has_state(&installation.data_dir));
     // The user's kubeconfig may belong to another cluster than the directory in question.
-    let data_dir = (has_server || doctor.data_dir.is_some()).then(|| installation.data_dir.clone());
-    let options = ClusterOptions::new(doctor.kubeconfig.clone(), data_dir);
-    let is_expected = has_server || doctor.kubeconfig.is_some();
-    if !is_expected && options.read().is_err() {
-        report.skip("api", "no kubeconfig found; pass --kubeconfig to check a cluster");
-        return None;
+    let data_dir = local_server.map(|installation| installation.data_dir.clone()).or_else(|| doctor.data_dir.clone());
+    let options = ClusterOptions::new(doctor.cluster.clone(), data_dir);
+    let is_expected = local_server.is_some() || is_named;
+    match options.select().and_then(|context| context.read()) {
+        Err(error @ CliError::Locate(LocateError::NoCredentials(_) | LocateError::ForeignKubeconfig(_))) => {
+            report.add_error("api", Status::Fail, &error);
+            return None;
+        }
+        Err(_) if !is_expected => {
+            report.skip("api", "no kubeconfig found; pass --kubeconfig to check a cluster");
+            return None;
+        }
+        _ => {}
     }
 
     let connected = async {
@@ -83,9 +96,9 @@ async fn connect(doctor: &Doctor, installation: &Installation, report: &mut Repo
     };
     let report_error = |error: CliError| {
         let status = if is_expected { Status::Fail } else { Status::Warn };
-        let fix = match has_server && doctor.kubeconfig.is_none() && !installation.is_running() {
-            true => format!("start `{}`", start_command(doctor, installation)),
-            false => {
+        let fix = match local_server.filter(|installation| !installation.is_running()) {
+            Some(installation) => format!("start `{}`", start_command(doctor, installation)),
+            None => {
                 "check the kubeconfig, the servers' logs, this host's clock and the route to the servers".to_owned()
             }
         };

@@ -7,7 +7,15 @@ use std::{
 
 use agent::{DataDir, Identity};
 
-use crate::{CliError, Command, agent::AgentOptions, config::Role, local_cluster::LocalCluster, server::ServerOptions};
+use crate::{
+    CliError, Command,
+    agent::AgentOptions,
+    cluster::admin_kubeconfig,
+    config::Role,
+    host_cluster::HostCluster,
+    local_cluster::LocalCluster,
+    server::{DEFAULT_DATA_DIR, ServerOptions},
+};
 
 /// A role with its options from the configuration file and the environment.
 pub struct Installation {
@@ -85,6 +93,22 @@ impl Installation {
     /// Whether a process holds the data directory.
     pub fn is_running(&self) -> bool {
         server::is_running(&self.data_dir) || self.node_dir().is_some_and(|dir| DataDir::is_in_use(&dir))
+    }
+
+    /// Returns the cluster that runs in place of this installation, unless this user has configured a data directory.
+    pub fn cluster_of_another_user(&self) -> Option<HostCluster> {
+        let local = LocalCluster::locate().ok().filter(|local| local.data_dir() == self.data_dir);
+        if let Some(local) = local {
+            return local.conflicting_cluster();
+        }
+
+        // A start that failed on the port leaves a server's state, but no kubeconfig.
+        let is_unconfigured = self.data_dir == Path::new(DEFAULT_DATA_DIR) && admin_kubeconfig(&self.data_dir).is_err();
+        let is_inaccessible = self.data_dir.try_exists().is_err();
+        if self.is_running() || !(is_unconfigured || is_inaccessible) {
+            return None;
+        }
+        HostCluster::find(self.server.as_ref()?.listen, self.node.as_ref().and_then(|node| node.kubelet_listen))
     }
 
     /// Whether the node can run Linux containers with the built-in runtime.

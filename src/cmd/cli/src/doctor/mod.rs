@@ -21,7 +21,7 @@ use self::{
     installation::Installation,
     report::{Report, Status},
 };
-use crate::{CliError, config::Role, context::print_line, member::Output};
+use crate::{CliError, cluster::ClusterSelector, config::Role, context::print_line, member::Output};
 
 /// Arguments of `coracle doctor`.
 #[derive(Debug, Args)]
@@ -35,9 +35,8 @@ pub struct Doctor {
     /// Configuration file to check. Defaults to /etc/coracle/config.yaml if it exists
     #[arg(long, env = "CORACLE_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Kubeconfig of the cluster to check. Defaults to that of a server on this host, or to the user's
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterSelector,
     /// Also exit with status 1 if there are only warnings
     #[arg(long)]
     strict: bool,
@@ -55,10 +54,21 @@ impl Doctor {
         let mut report = Report::default();
         let now = SystemClock.now();
         let installation = self.check_configuration(&mut report)?;
-        host::check(&installation, now, &mut report);
-        data_dir::check(&installation, &mut report);
-        network::check(&installation, &mut report);
-        cluster::check(&self, &installation, now, &mut report).await;
+        let is_default = self.data_dir.is_none() && self.role.is_none();
+        if let Some(other) = is_default.then(|| installation.cluster_of_another_user()).flatten() {
+            report.skip(
+                "host",
+                format!("Coracle runs at {} from another data directory; check it with `sudo coracle doctor`, or with --data-dir", other.address),
+            );
+            cluster::check(&self, None, now, &mut report).await;
+        } else {
+            let state = if installation.is_running() { "running" } else { "not running" };
+            report.otherwise_ok("configuration", format!("coracle {} is {state}", installation.role.name()));
+            host::check(&installation, now, &mut report);
+            data_dir::check(&installation, &mut report);
+            network::check(&installation, &mut report);
+            cluster::check(&self, Some(&installation), now, &mut report).await;
+        }
 
         match self.output {
             Output::Table => print_line(&report.to_string()),
@@ -76,8 +86,6 @@ impl Doctor {
                 if let Err(error) = installation.validate() {
                     report.add_error("configuration", Status::Fail, &error);
                 }
-                let state = if installation.is_running() { "running" } else { "not running" };
-                report.otherwise_ok("configuration", format!("coracle {} is {state}", installation.role.name()));
                 Ok(installation)
             }
             Err(error) => {

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     CliError,
+    host_cluster::{ACCESS_COMMAND, HostCluster},
     network::host::{Host, check_kernel_datapath},
 };
 
@@ -95,6 +96,11 @@ fn check_ports(installation: &Installation, report: &mut Report) {
     for (flag, address, status) in listeners {
         let Err(error) = try_bind(address) else { continue };
         let fix = match error.kind() {
+            io::ErrorKind::AddrInUse if HostCluster::find(Some(address), Some(address)).is_some() => {
+                format!(
+                    "another Coracle cluster uses it; get access to that one with `{ACCESS_COMMAND}`, or set {flag}"
+                )
+            }
             io::ErrorKind::AddrInUse => {
                 format!("stop the process that `ss -ltnp sport = {}` shows, or set {flag}", address.port())
             }

@@ -175,6 +175,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ]),
     ("kubeconfig", &[
         ("Make the cluster the current context of kubectl", "coracle kubeconfig --merge"),
+        ("As root, give a user access to the cluster on this host", "coracle kubeconfig --for-user alice"),
         ("Write a kubeconfig to copy to another host", "coracle kubeconfig --output admin.kubeconfig"),
     ]),
     ("token create", &[

@@ -102,6 +102,14 @@ fn heading_of_a_flattened_struct_does_not_capture_general_options() {
 }
 
 #[test]
+fn every_client_command_takes_context_and_local() {
+    for (path, command) in visible_commands() {
+        let has = |flag: &str| command.get_arguments().any(|option| option.get_long() == Some(flag));
+        assert!(!has("kubeconfig") || (has("context") && has("local")), "flatten ClusterSelector in `coracle {path}`");
+    }
+}
+
+#[test]
 fn help_subcommand_prints_the_same_as_the_flag() {
     for (path, _) in visible_commands() {
         let path: Vec<&str> = path.split_whitespace().collect();

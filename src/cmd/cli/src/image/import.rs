@@ -16,6 +16,7 @@ use tempfile::NamedTempFile;
 use super::{ImageServiceClient, NodeImageError, NodeSocket, inspect::Report, progress, runtime_error};
 use crate::{
     CliError,
+    cluster::ClusterSelector,
     context::{print_hint, print_line},
     push,
 };
@@ -32,11 +33,14 @@ pub struct Import {
     #[arg(long, value_name = "REFERENCE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
     /// Import on this node only
-    #[arg(long, conflicts_with = "kubeconfig")]
+    #[arg(long, conflicts_with_all = ["kubeconfig", "context"])]
     local: bool,
     /// Kubeconfig for publishing to the cluster registry. Defaults to one that belongs to this node's cluster
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
+    /// Context of the kubeconfig to use for publishing
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
     #[command(flatten)]
     node: NodeSocket,
 }
@@ -65,7 +69,8 @@ impl Import {
 
         if !self.local {
             let names: Vec<&str> = imported.iter().map(|image| image.name.as_str()).collect();
-            push::publish(&path, &names, &socket, self.kubeconfig.as_deref()).await;
+            let selector = ClusterSelector { kubeconfig: self.kubeconfig, context: self.context, local: false };
+            push::publish(&path, &names, &socket, selector).await;
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use super::{client::RegistryClient, payload::ImageFile};
 use crate::{
     CliError,
-    cluster::{ClusterOptions, local_kubeconfig, user_kubeconfig},
+    cluster::{ClusterOptions, ClusterSelector, KubeContext, local_kubeconfig, user_kubeconfig},
     context::print_hint,
     image::NodeImageError,
 };
@@ -28,12 +28,12 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Publishes the images `names` of `file` to the cluster of the node that serves `cri_socket`. A failure is only a warning,
 /// because the import has succeeded and the node may be offline.
-pub async fn publish(file: &Path, names: &[&str], cri_socket: &Path, kubeconfig: Option<&Path>) {
+pub async fn publish(file: &Path, names: &[&str], cri_socket: &Path, selector: ClusterSelector) {
     let warn = |name: &str, error: &CliError| {
         print_hint(&format!("warning: {name} is available on this node only: {error}"));
     };
     let (client, file) =
-        match connect(cri_socket, kubeconfig).await.and_then(|client| Ok((client, ImageFile::open(file)?))) {
+        match connect(cri_socket, selector).await.and_then(|client| Ok((client, ImageFile::open(file)?))) {
             Ok(opened) => opened,
             Err(error) => return names.iter().for_each(|name| warn(name, &error)),
         };
@@ -50,12 +50,13 @@ async fn push(client: &RegistryClient, file: &ImageFile, name: &str) -> Result<(
     client.push(&file.payload(name)?, &Location::of(name)?).await.map(drop)
 }
 
-async fn connect(cri_socket: &Path, kubeconfig: Option<&Path>) -> Result<RegistryClient, CliError> {
-    let kubeconfig = match kubeconfig {
-        Some(path) => path.to_owned(),
-        None => find_kubeconfig(cri_socket).await.ok_or(NodeImageError::NoKubeconfig)?,
+async fn connect(cri_socket: &Path, selector: ClusterSelector) -> Result<RegistryClient, CliError> {
+    let context = if selector.names_a_context() {
+        ClusterOptions::new(selector, None).select()?
+    } else {
+        KubeContext::current(find_kubeconfig(cri_socket).await.ok_or(NodeImageError::NoKubeconfig)?)
     };
-    let client = RegistryClient(ClusterOptions::new(Some(kubeconfig), None).client()?);
+    let client = RegistryClient(context.client()?);
     let ping = tokio::time::timeout(PING_TIMEOUT, client.ping()).await;
     ping.map_err(|elapsed| CliError::Unreachable(elapsed.into()))??;
     Ok(client)

@@ -61,7 +61,7 @@ pub struct Run {
     /// Name of the app's objects. Defaults to the name of the file or directory
     #[arg(long, value_parser = values::app_name)]
     name: Option<String>,
-    /// Namespace to run in. Defaults to that of the kubeconfig's current context
+    /// Namespace to run in. Defaults to that of the kubeconfig's context
     #[arg(short, long, value_parser = values::namespace)]
     namespace: Option<String>,
     #[command(flatten)]
@@ -133,6 +133,9 @@ impl Run {
             return self.print_manifests(&target, &self.build(&project).await?);
         }
 
+        // Fails before the build, which may take minutes.
+        self.cluster.select()?;
+
         let mut connected = None;
         let result = tokio::select! {
             result = self.develop(&project, &target, &mut connected) => result,
@@ -147,7 +150,8 @@ impl Run {
             }
             Some(_) if matches!(result, Err(CliError::Exit(shutdown::INTERRUPTED))) => {
                 print_hint(&format!(
-                    "\n{name} stays in the cluster. Delete it with\n  coracle delete {name} -n {namespace}"
+                    "\n{name} stays in the cluster. Delete it with\n  coracle delete {name} -n {namespace}{}",
+                    self.cluster.flags()
                 ));
                 result
             }

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::{LocalServer, warn_about_missing_blobs};
 use crate::{
     CliError,
-    cluster::ClusterOptions,
+    cluster::{ClusterOptions, ClusterSelector},
     context::{print_hint, print_line, printable},
     shutdown,
 };
@@ -37,9 +37,8 @@ pub struct Save {
     /// Tell `coracle doctor` that the file leaves the servers, as on a workstation or a network share. Implied for S3
     #[arg(long)]
     off_host: bool,
-    /// Kubeconfig file to use
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterSelector,
     #[command(flatten)]
     server: LocalServer,
 }
@@ -90,7 +89,7 @@ impl Save {
     }
 
     fn client(&self) -> Result<Client, CliError> {
-        ClusterOptions::new(self.kubeconfig.clone(), self.server.data_dir.clone()).client()
+        ClusterOptions::new(self.cluster.clone(), self.server.data_dir.clone()).client()
     }
 
     async fn save_to_file(&self) -> Result<(String, Header), CliError> {

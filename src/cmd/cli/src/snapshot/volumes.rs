@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     CliError,
-    cluster::ClusterOptions,
+    cluster::{ClusterOptions, ClusterSelector},
     context::{print_hint, print_line, printable},
     values,
 };
@@ -27,14 +27,13 @@ pub struct RestoreVolumes {
     /// Data directory of the server on this host. Defaults to the one in the configuration file
     #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Kubeconfig file to use
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterSelector,
 }
 
 impl RestoreVolumes {
     pub async fn run(self) -> Result<(), CliError> {
-        let client = ClusterOptions::new(self.kubeconfig, self.data_dir.clone()).client()?;
+        let client = ClusterOptions::new(self.cluster, self.data_dir.clone()).client()?;
         let mut selection = self.options.select(self.data_dir.as_deref(), Part::Volumes).await?;
         match &self.pvc {
             Some(claim) => restore_claim(client, &mut selection, claim).await,

@@ -6,12 +6,15 @@
 mod server;
 
 use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
 
 use ::agent::{Agent, AgentError, Identity, LocalServer};
 use clap::Args;
+use component_base::errors::causes;
 use fs_utils::{disk_budget::DiskBudget, pid_file::PidFile};
 use futures::FutureExt;
 use tokio::sync::{oneshot, watch};
@@ -23,6 +26,8 @@ use crate::{
     capacity,
     config::ConfigFile,
     context::print_line,
+    host_cluster::HostCluster,
+    local_cluster::LocalCluster,
     network::{address_tracker::AddressTracker, host::Host},
     node_name, process, reload, restart,
     server::ServerOptions,
@@ -56,11 +61,34 @@ pub struct Up {
 impl Up {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let shutdown = shutdown::listen()?;
-        self.run_roles(shutdown.clone()).await?;
+        self.check_default_ports()?;
+        self.run_roles(shutdown.clone()).await.map_err(|error| self.explain_conflict(error))?;
         if shutdown.now_or_never().is_some() {
             self.stop_detached_runtime().await?;
         }
         Ok(())
+    }
+
+    /// Rejects a new cluster before it leaves a data directory, which later subcommands would select instead of the running cluster.
+    fn check_default_ports(&self) -> Result<(), CliError> {
+        let has_addresses = self.server.listen.is_some()
+            || !self.server.join.is_empty()
+            || self.agent.kubelet_listen.is_some()
+            || !self.agent.node_ip.is_empty();
+        if has_addresses || ::server::has_state(&self.server.data_dir) {
+            return Ok(());
+        }
+
+        let loopback = |port| Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        conflict(loopback(crate::server::PORT), loopback(kubelet::config::PORT)).map_or(Ok(()), Err)
+    }
+
+    /// Replaces an error whose cause is the cluster of another user, because it would advise stopping that cluster.
+    fn explain_conflict(&self, error: CliError) -> CliError {
+        let is_conflict = causes(&error)
+            .filter_map(|cause| cause.downcast_ref::<io::Error>())
+            .any(|cause| matches!(cause.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied));
+        is_conflict.then(|| conflict(self.server.listen, self.agent.kubelet_listen)).flatten().unwrap_or(error)
     }
 
     /// Stops the Pods if the shutdown has interrupted a reload, during which no agent owns the runtime.
@@ -122,6 +150,13 @@ impl Up {
             None => node_name::stored(&self.agent_dir()),
         }
     }
+}
+
+/// Returns the error for a cluster that has one of these addresses, unless it is the user's own local cluster.
+fn conflict(api: Option<SocketAddr>, kubelet: Option<SocketAddr>) -> Option<CliError> {
+    let cluster = HostCluster::find(api, kubelet)?;
+    let is_own = LocalCluster::locate().is_ok_and(|local| local.is_running());
+    (!is_own).then_some(CliError::HostClusterRunning(cluster.address))
 }
 
 /// The node's half of the process.

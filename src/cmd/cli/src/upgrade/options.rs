@@ -16,7 +16,7 @@ use upgrade::{BoxError, HostId, Identity, Slots, Updater};
 use super::{UpgradeError, trial};
 use crate::{
     CliError,
-    cluster::ClusterOptions,
+    cluster::KubeContext,
     help::heading,
     reload::{self, Reason},
 };
@@ -97,7 +97,7 @@ pub fn agent_identity(node: Arc<::agent::Identity>) -> Identity {
 /// Describes a server, with the Node of `coracle up` if there is one.
 pub fn server_identity(api: &LocalApi, admin_kubeconfig: &Path, node: Option<&str>) -> Identity {
     // The in-process client does not reach the registry.
-    let cluster = ClusterOptions::new(Some(admin_kubeconfig.to_owned()), None);
+    let cluster = KubeContext::current(admin_kubeconfig.to_owned());
     Identity {
         id: HostId::Server(api.member_id()),
         node: node.map(str::to_owned),
