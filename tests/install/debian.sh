@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# Runs the `console` blocks of docs/start/install.md in a minimal Debian system under systemd, and checks their effects.
-# The system has its own namespaces and no network. Needs root.
+# Runs the README's first steps and the `console` blocks of docs/start/install.md in a minimal Debian system under systemd, and
+# checks their effects. The system has its own namespaces and no network. Needs root.
 #
-#   debian.sh SUITE DIST-DIR
+#   debian.sh SUITE DIST-DIR [TEST...]
 #
-# The suite bullseye is Debian 11, which has glibc 2.31.
+# The suite bullseye is Debian 11, which has glibc 2.31. A test is the name of a function, such as test_readme.
 set -euo pipefail
 [ "$(id -u)" -eq 0 ] || { echo "debian.sh: requires root" >&2; exit 1; }
 [ -n "${INSTALL_TEST_NAMESPACE:-}" ] || INSTALL_TEST_NAMESPACE=1 exec unshare --mount "$0" "$@"
 suite=$1 dist=$(realpath "$2")
 cd "$(dirname "$0")/../.."
 
-base=$(realpath -m "${CARGO_TARGET_DIR:-target}/install-test-$suite")
+packages=systemd,systemd-sysv,dbus,curl,iproute2,nftables,procps,openssl,rpm,sudo,gcc,libc6-dev
+base=$(realpath -m "${CARGO_TARGET_DIR:-target}/install-test-$suite-$(cksum <<<$packages | cut -d ' ' -f 1)")
 arch=$(dpkg --print-architecture)
 cpu=$(uname -m)
 work=$(mktemp -d)
@@ -37,8 +38,7 @@ bootstrap() {
     [ ! -d "$base" ] || return 0
     echo "Installing Debian in $base"
     rm -rf "$base.partial"
-    debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,curl,iproute2,nftables,procps,openssl,rpm \
-        "$suite" "$base.partial" >/dev/null
+    debootstrap --variant=minbase --include=$packages "$suite" "$base.partial" >/dev/null
     mv "$base.partial" "$base"
 }
 
@@ -63,7 +63,8 @@ boot() {
     (
         for cgroup in "${cgroups[@]}"; do echo $BASHPID >"$cgroup/cgroup.procs"; done
         exec systemd-nspawn --quiet --boot --directory "$root" --private-network --register=no --keep-unit \
-            --link-journal=no --resolv-conf=off --console=read-only </dev/null >"$work/console" 2>&1
+            --bind-ro "$(rustc --print sysroot):/opt/rust" --link-journal=no --resolv-conf=off --console=read-only \
+            </dev/null >"$work/console" 2>&1
     ) &
     nspawn=$!
     eventually has_init
@@ -132,6 +133,26 @@ expect_reload() {
 
 expect_rejected_tarball() {
     inside "sh install.sh coracle-*.tar.gz 2>error && exit 1; grep 'is installed' error; rm error" || fail "install.sh ran beside a package"
+}
+
+# The user has the host's Rust toolchain, and a copy of the template's crates in place of a network.
+test_readme() {
+    local home=$root/home/alice
+    inside 'useradd --create-home --shell /bin/bash alice
+        printf "Defaults !fqdn\nalice ALL=(ALL) NOPASSWD: ALL\n" >/etc/sudoers.d/alice'
+    cp -r wasm-examples/hello-http "$work/template"
+    mkdir "$home/.cargo"
+    cargo vendor --quiet --manifest-path "$work/template/Cargo.toml" "$home/vendor"
+    printf '[source.crates-io]\nreplace-with = "vendor"\n[source.vendor]\ndirectory = "vendor"\n' >"$home/.cargo/config.toml"
+    cp README.md tests/install/readme.sh "$dist"/coracle_*_"$arch".deb "$home"
+    cp wasm-examples/target/guests/hello-http.wasm "$home/app.wasm"
+
+    inside "chown -R alice: /home/alice
+        runuser --login alice --command 'PATH=/opt/rust/bin:\$PATH ./readme.sh README.md'" || fail "the README"
+
+    inside 'rm -r /home/alice /etc/sudoers.d/alice'
+    follow "Uninstalling"
+    expect_pristine "the README"
 }
 
 test_package() {
@@ -292,6 +313,13 @@ bootstrap
 boot
 pristine=$(host_state)
 echo "Testing on Debian $suite with $(inside 'getconf GNU_LIBC_VERSION')"
+if [ $# -gt 2 ]; then
+    for test in "${@:3}"; do "$test"; done
+    echo "PASSED: ${*:3}"
+    exit
+fi
+
+test_readme
 test_package
 test_maintainer_scripts
 test_rpm
