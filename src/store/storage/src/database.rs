@@ -21,7 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
     DBCompressionType, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, IngestExternalFileOptions, LogLevel, Options,
-    WriteBatch,
+    ReadOptions, ReadTier, WriteBatch,
 };
 
 use crate::{Ballast, DiskLevel, StoreError, ballast::Priority, error::is_out_of_space, sst_probe, wal};
@@ -47,6 +47,8 @@ const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// [`Database::shrink`] adds no more level 0 files than this. RocksDB delays writes at 20 and blocks them at 36, until a
 /// compaction succeeds.
 const MAX_LEVEL0_FILES: u64 = 16;
+/// A flush is assumed to need the memtables' size divided by this for tombstones and indexes.
+const TOMBSTONE_DIVISOR: u64 = 16;
 
 /// A shared handle to an open RocksDB database.
 #[derive(Clone)]
@@ -118,16 +120,23 @@ pub fn open_database_with_ballast(
     // family. That includes the default family, whose buffer would otherwise be 64 MB.
     let families: Arc<[String]> = families.chain([DEFAULT_COLUMN_FAMILY_NAME]).map(str::to_owned).collect();
     let is_low = ballast.level() != DiskLevel::Normal;
+
+    // Recovery writes the WAL's contents to SST files. On a full disk, it does so only if a memtable overflows. If not even
+    // the ballast has space for that, the memtables are made large enough, so that the data can still be read and deleted.
+    let wal_bytes = wal_bytes(path);
+    let loan = ballast.lend(wal_bytes, Priority::Essential);
+    let unflushable = if ballast.has_free(wal_bytes) { 0 } else { usize::try_from(wal_bytes).unwrap_or(0) };
+    let is_low = is_low || unflushable > 0;
     let descriptors = families.iter().map(|name| {
         let mut options = family_options(&cache);
         options.set_disable_auto_compactions(is_low);
+        options.set_write_buffer_size(WRITE_BUFFER_BYTES + unflushable);
         ColumnFamilyDescriptor::new(name, options)
     });
 
-    // Recovery writes the WAL's contents to SST files. On a full disk, it does so only if a memtable overflows.
-    let options = database_options(is_low)?;
-    let wal_bytes = wal::files(path).filter_map(|(_, file)| fs::metadata(file).ok()).map(|file| file.len()).sum();
-    let loan = ballast.lend(wal_bytes, Priority::Essential);
+    let mut options = database_options(is_low)?;
+    options.set_db_write_buffer_size(ALL_WRITE_BUFFERS_BYTES + unflushable);
+    options.set_max_total_wal_size(WAL_BYTES + unflushable as u64);
     let db = DB::open_cf_descriptors(&options, path, descriptors);
     drop(loan);
     let db = db.map_err(|error| map_open_error(path, &error))?;
@@ -147,6 +156,10 @@ pub fn open_database_with_ballast(
     })
 }
 
+fn wal_bytes(path: &Path) -> u64 {
+    wal::files(path).filter_map(|(_, file)| fs::metadata(file).ok()).map(|file| file.len()).sum()
+}
+
 fn database_options(avoid_flush_during_recovery: bool) -> Result<Options, StoreError> {
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -154,8 +167,6 @@ fn database_options(avoid_flush_during_recovery: bool) -> Result<Options, StoreE
     options.set_paranoid_checks(true);
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_track_and_verify_wals_in_manifest(true);
-    options.set_db_write_buffer_size(ALL_WRITE_BUFFERS_BYTES);
-    options.set_max_total_wal_size(WAL_BYTES);
     // Writes reach the file with the next sync, so the kernel does not write the same page back again and again.
     options.set_manual_wal_flush(true);
     options.set_max_background_jobs(2);
@@ -284,6 +295,22 @@ impl Database {
         self.families.iter().map(|family| self.property(family, "rocksdb.cur-size-all-mem-tables")).sum()
     }
 
+    /// Estimates the output of a flush, which omits the values that were overwritten or deleted. It scans the memtables.
+    fn flush_bytes(&self) -> u64 {
+        let mut bytes = self.memtable_bytes() / TOMBSTONE_DIVISOR;
+        for family in self.families.iter() {
+            let mut options = ReadOptions::default();
+            options.set_read_tier(ReadTier::Memtable);
+            let mut cursor = self.db.raw_iterator_cf_opt(self.family(family), options);
+            cursor.seek_to_first();
+            while let Some((key, value)) = cursor.item() {
+                bytes += (key.len() + value.len()) as u64;
+                cursor.next();
+            }
+        }
+        bytes
+    }
+
     /// Returns a numeric property of a column family, or 0 if RocksDB does not report it.
     fn property(&self, family: &str, name: &str) -> u64 {
         self.db.property_int_value_cf(self.family(family), name).ok().flatten().unwrap_or(0)
@@ -300,6 +327,17 @@ impl Database {
     /// Returns the total size of the writes since the database was opened.
     pub fn written_bytes(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the WAL and the SST files, without the unfinished output of a flush or compaction.
+    pub fn file_bytes(&self) -> u64 {
+        let tables = self.families.iter().map(|family| self.property(family, "rocksdb.live-sst-files-size"));
+        wal_bytes(self.path()) + tables.sum::<u64>()
+    }
+
+    /// Returns whether the disk has space to flush the memtables without a loan.
+    pub fn can_flush(&self) -> bool {
+        self.ballast.level() == DiskLevel::Normal && self.ballast.has_free(self.memtable_bytes())
     }
 
     /// Flushes all memtables to SST files and empties the block cache. Blocks until the files are written.
@@ -330,7 +368,8 @@ impl Database {
     /// # Errors
     /// Fails on an I/O error.
     pub fn shrink(&self, live_bytes: impl Fn(&str) -> u64) -> Result<bool, StoreError> {
-        let Some(mut loan) = self.ballast.lend(self.memtable_bytes(), Priority::Optional) else { return Ok(false) };
+        let lend = |bytes| self.ballast.lend(bytes, Priority::Optional);
+        let Some(mut loan) = lend(self.memtable_bytes()).or_else(|| lend(self.flush_bytes())) else { return Ok(false) };
         if self.ballast.level() != DiskLevel::Normal {
             self.set_compactions_paused(true);
         }
@@ -368,10 +407,13 @@ impl Database {
             return;
         }
 
-        let option = [("disable_auto_compactions", if is_paused { "true" } else { "false" })];
+        // The memtables may have been enlarged to open the database.
+        let write_buffer = WRITE_BUFFER_BYTES.to_string();
+        let resumed = [("disable_auto_compactions", "false"), ("write_buffer_size", write_buffer.as_str())];
+        let options: &[(&str, &str)] = if is_paused { &[("disable_auto_compactions", "true")] } else { &resumed };
         for family in self.families.iter() {
             // The option applies even if its file cannot be written, and that file is never read.
-            if let Err(error) = self.db.set_options_cf(self.family(family), &option) {
+            if let Err(error) = self.db.set_options_cf(self.family(family), options) {
                 tracing::debug!(%error, "failed to write RocksDB's options file");
             }
         }

@@ -171,6 +171,32 @@ fn full_disk_during_flush_delays_writes_but_loses_none() {
 }
 
 #[test]
+fn wal_that_exceeds_the_ballast_is_recovered_and_freed_once_its_data_is_deleted() {
+    let disk = SmallDisk::new();
+    let path = disk.path.join("db");
+    let open = || open_database_with_ballast(&path, &[FAMILY], Ballast::reserve(&path, 2 << 20).unwrap()).unwrap();
+    let database = open();
+    // As after a crash during a flush, the WAL has more than one memtable.
+    database.raw().set_options_cf(database.family(FAMILY), &[("write_buffer_size", "8388608")]).unwrap();
+    database.write(batch(&database, 0)).unwrap();
+    database.release_memory().unwrap();
+    (0..400).for_each(|key| database.write(batch(&database, key)).unwrap());
+    database.sync().unwrap();
+    drop(database);
+
+    disk.fill();
+    let database = open();
+    assert!(has_keys(&database, 400));
+    assert!(!database.shrink(|_| u64::MAX).unwrap());
+
+    let mut deletes = WriteBatch::default();
+    (0..400u32).for_each(|key| deletes.delete_cf(database.family(FAMILY), key.to_le_bytes()));
+    database.write_synced(deletes).unwrap();
+    assert!(database.shrink(|_| 0).unwrap());
+    assert!(database.ballast().has_free(4 << 20));
+}
+
+#[test]
 fn level_falls_while_a_flush_or_compaction_is_stuck() {
     let disk = SmallDisk::new();
     let database = disk.database();

@@ -129,6 +129,11 @@ impl Ballast {
         *self.level.borrow()
     }
 
+    /// Returns the bytes that are left of the ballast. May block briefly.
+    pub fn size(&self) -> u64 {
+        self.reserve.as_ref().map_or(0, |reserve| reserve.state.lock().file.size())
+    }
+
     /// Subscribes to the level.
     pub fn level_changes(&self) -> watch::Receiver<DiskLevel> {
         self.level.subscribe()
