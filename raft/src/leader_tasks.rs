@@ -26,7 +26,7 @@ use crate::{
     lease::{LeaseCall, LeaseOp, LeaseRequest},
     network::Response,
     state_machine::LeaseChange,
-    types::{LeaderId, Raft},
+    types::LeaderId,
 };
 
 /// Lease expiry timers.
@@ -198,7 +198,7 @@ pub(crate) async fn run(
                     }
                 },
                 _ = compaction_timer.tick(), if leader_id.is_some() => {
-                    compact(raft, keyspace, compactable_revision).await;
+                    compact(&store, compactable_revision).await;
                     compactable_revision = keyspace.revision();
                 }
                 _ = membership_timer.tick(), if leader_id.is_some() && (learners || joint) => {
@@ -213,7 +213,7 @@ pub(crate) async fn run(
                 Ok(()) = size.changed(), if leader_id.is_some() => {
                     let surplus = keyspace.revision().saturating_sub(limits.revisions);
                     if surplus.saturating_sub(keyspace.compacted_revision()) >= limits.revisions {
-                        compact(raft, keyspace, surplus).await;
+                        compact(&store, surplus).await;
                     }
                 }
             }
@@ -222,11 +222,13 @@ pub(crate) async fn run(
 }
 
 /// Compacts up to `revision`. Writes nothing if there is no new history.
-async fn compact(raft: &Raft, keyspace: &Keyspace, revision: u64) {
+async fn compact(store: &RaftStore, revision: u64) {
+    let keyspace = &store.keyspace;
+    let revision = store.compactable(revision).await;
     let command = Command::Compact { revision };
     if revision > keyspace.compacted_revision()
         && keyspace.check_alarms(&command).is_ok()
-        && let Err(error) = raft.client_write(command).await
+        && let Err(error) = store.raft.client_write(command).await
     {
         tracing::warn!(revision, %error, "failed to compact history");
     }

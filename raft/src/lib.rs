@@ -75,7 +75,7 @@ mod simulation;
 mod tests;
 
 pub use self::{
-    guard::{DeletionFilter, GuardOptions},
+    guard::{AdmissionError, DeletionFilter, Demand, GuardOptions},
     lazy::LazyPrefixes,
     member::{LEVEL, Member, Server},
     network::{Connect, NoPeers, PeerError, PeerStream, RejectReason},

@@ -6,7 +6,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use openraft::async_runtime::watch::WatchReceiver;
-use storage::DiskLevel;
+use storage::{KeyRange, RangeRequest};
 use tokio::time::sleep;
 
 use crate::RaftStore;
@@ -50,7 +50,7 @@ pub(crate) async fn run(store: RaftStore, retained_bytes: u64) {
             }
         }
 
-        if written - released >= MIN_BURST_BYTES && database.ballast().level() == DiskLevel::Normal {
+        if written - released >= MIN_BURST_BYTES && database.can_flush() {
             released = written;
             release_memory(&store).await;
         }
@@ -70,6 +70,24 @@ async fn release_memory(store: &RaftStore) {
 }
 
 impl RaftStore {
+    /// Returns `revision`, or the earlier one that [`crate::Limits::history_holds`] allows a compaction to reach.
+    pub(crate) async fn compactable(&self, revision: u64) -> u64 {
+        let Some(prefix) = self.history_holds.filter(|_| revision > self.keyspace.compacted_revision()) else {
+            return revision;
+        };
+
+        // A key that is written after this read has a later revision.
+        let keyspace = self.keyspace.clone();
+        let request = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::prefix(prefix)) };
+        match self.blocking(move || keyspace.range(&request)).await {
+            Ok(holds) => holds.kvs.iter().map(|kv| kv.mod_revision).fold(revision, u64::min),
+            Err(error) => {
+                tracing::warn!(%error, "failed to read the keys that hold the history");
+                0
+            }
+        }
+    }
+
     /// Requests a purge of the log up to the applied entry `index`. It is skipped while a peer receives a snapshot,
     /// because that peer needs the entries after it.
     pub(crate) async fn purge_log(&self, index: u64) {

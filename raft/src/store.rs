@@ -62,6 +62,8 @@ pub struct Limits {
     pub history: Duration,
     /// Once the history has twice this many revisions, it is compacted to this many, regardless of age.
     pub revisions: u64,
+    /// While a key with this prefix exists, the store does not compact its history beyond that key's last change.
+    pub history_holds: Option<&'static str>,
     /// The keys whose puts a cluster of one member acknowledges before they are on disk. A crash may lose the latest of
     /// them, but never reuses their revisions.
     pub lazy_prefixes: LazyPrefixes,
@@ -77,6 +79,7 @@ impl Limits {
         retained_bytes: 64 << 20,
         history: Duration::from_secs(300),
         revisions: 250_000,
+        history_holds: None,
         lazy_prefixes: &[],
     };
 }
@@ -117,6 +120,8 @@ pub struct RaftStore {
     /// The channel to the group commit task.
     pub(crate) proposals: mpsc::Sender<(Proposal, Completion)>,
     pub(crate) reads: ReadIndexQueues,
+    /// See [`Limits::history_holds`].
+    pub(crate) history_holds: Option<&'static str>,
     tasks: Tasks,
     /// Tracks the users of the database: openraft's log store and state machine, running reads, and peer connections.
     pub(crate) open: TaskTracker,
@@ -208,6 +213,9 @@ impl RaftStore {
             log_end: published.log_end,
             service: published.service,
             ballast: keyspace.database().ballast().clone(),
+            budget: options.guard.disk_budget.map(|disk| guard::Budget::new(disk, options.guard.ballast_bytes)),
+            is_overdrawn: watch::Sender::new(false),
+            cleaning: tokio::sync::Mutex::default(),
             disk_reports: guard::DiskReports::default(),
             is_deletion: options.guard.is_deletion,
             digests: published.digests,
@@ -248,6 +256,7 @@ impl RaftStore {
             lease_calls,
             proposals,
             reads: ReadIndexQueues::default(),
+            history_holds: limits.history_holds,
             tasks,
             open,
         };

@@ -92,7 +92,7 @@ impl Disk {
     fn server_command(&self, arguments: &[&str]) -> Command {
         let mut command = coracle();
         command.args(["server", "--log", "info", "--listen", &format!("127.0.0.1:{}", self.port)]);
-        command.args(["--server-name", &format!("server-{}", self.port)]);
+        command.args(["--server-name", &self.server_name()]);
         command.args(arguments).arg("--data-dir").arg(self.dir.path());
         self.enter(&command)
     }
@@ -113,6 +113,47 @@ impl Disk {
         let mut command = coracle();
         command.args(arguments).arg("--data-dir").arg(self.dir.path());
         output(&mut self.enter(&command))
+    }
+
+    /// Runs `coracle sql` or `coracle kv` against the server on this disk.
+    fn guest_data(&self, arguments: &[&str]) -> Result<String, String> {
+        output(coracle().args(arguments).env("KUBECONFIG", self.path().join("admin.kubeconfig")))
+    }
+
+    fn sql(&self, database: &str, sql: &str) -> Result<String, String> {
+        self.guest_data(&["sql", database, sql])
+    }
+
+    /// Creates a database with a table `t` of 256 rows per MiB.
+    fn create_database(&self, name: &str, mebibytes: u32) -> Result<String, String> {
+        let rows =
+            format!("WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {mebibytes} * 256)");
+        self.sql(name, &format!("CREATE TABLE t AS {rows} SELECT 1 AS v, zeroblob(3900) AS p FROM n"))
+    }
+
+    /// Starts a server that joins the one on `first`.
+    fn join(&self, first: &Self) -> Server {
+        let token = first.coracle(&["member", "add", &self.server_name()]).expect("create token");
+        let file = self.logs.path().join("token");
+        std::fs::write(&file, token).expect("write file");
+        self.server_with(&["--join", &first.url(), "--token-file", &file.to_string_lossy()])
+    }
+
+    fn server_name(&self) -> String {
+        format!("server-{}", self.port)
+    }
+
+    fn available(&self) -> u64 {
+        let stat = rustix::fs::statvfs(self.path()).expect("measure disk");
+        stat.f_bavail * stat.f_frsize
+    }
+
+    /// Uses up all free space except for `bytes`.
+    fn leave_free(&self, bytes: u64) {
+        let mut filler = File::options().create(true).append(true).open(self.path().join("filler")).expect("open file");
+        while self.available() > bytes {
+            filler.write_all(&[7; 64 << 10]).expect("write file");
+        }
     }
 
     /// Waits until the output of a subcommand has `count` occurrences of `text`.
@@ -277,14 +318,8 @@ fn assert_stays_writable(disk: &Disk) {
 fn full_server_leaves_service_unless_the_quorum_needs_it() {
     let [first, second, third] = [(); 3].map(|()| Disk::new("64m"));
     let first_server = first.server();
-    let join = |disk: &Disk| {
-        let token = first.coracle(&["member", "add", &format!("server-{}", disk.port)]).expect("create token");
-        let file = disk.logs.path().join("token");
-        std::fs::write(&file, token).expect("write file");
-        disk.server_with(&["--join", &first.url(), "--token-file", &file.to_string_lossy()])
-    };
-    let _second_server = join(&second);
-    let third_server = join(&third);
+    let _second_server = second.join(&first);
+    let third_server = third.join(&first);
     first.wait_for_output(&["member", "list"], "voter", 2);
 
     // The first server is the leader. The others keep accepting writes while it fills up and leaves.
@@ -324,6 +359,91 @@ fn full_server_leaves_service_unless_the_quorum_needs_it() {
     first.free();
     poll(TIMEOUT, || first.kubectl(&["create", "configmap", "after"])).expect("write after freeing space");
     assert_all_exist(&first, &acknowledged);
+}
+
+#[test]
+fn guest_data_stays_readable_and_deletable_as_the_disk_fills() {
+    let disk = Disk::new("64m");
+    let _server = disk.server();
+    disk.guest_data(&["kv", "set", "key", "value"]).expect("set key");
+    disk.guest_data(&["kv", "set", "doomed", "value"]).expect("set key");
+
+    let mut databases = Vec::new();
+    let error = loop {
+        let name = format!("db{}", databases.len());
+        match disk.create_database(&name, 4) {
+            Ok(_) => databases.push(name),
+            Err(error) => break error,
+        }
+    };
+    assert!(error.contains("no space left on device") && error.contains(&disk.server_name()), "{error}");
+    assert!(databases.len() >= 3, "only {databases:?} fit");
+
+    // A rewrite needs no less space than a new database, but it may find garbage to free.
+    let expected = if disk.sql("db0", "UPDATE t SET v = 2").is_ok() { "2048" } else { "1024" };
+    let assert_readable = || {
+        let sum = disk.sql("db0", "SELECT sum(v) FROM t").expect("read database");
+        assert!(sum.contains(expected), "{sum}");
+        assert_eq!(disk.guest_data(&["kv", "get", "key"]).expect("get key").trim_end(), "value");
+    };
+    assert_readable();
+
+    // The store has left itself the space to compact the remaining databases.
+    for name in databases.drain(2..) {
+        disk.guest_data(&["sql", "delete", &name, "--yes"]).expect("delete database");
+    }
+    poll(TIMEOUT, || disk.create_database("new", 1)).expect("write after deleting databases");
+
+    // A cleanup may free more after another process has taken the rest.
+    let rejected = poll(TIMEOUT, || {
+        fill(&disk);
+        disk.guest_data(&["kv", "set", "other", "value"]).err().ok_or("the write succeeded")
+    });
+    assert!(rejected.expect("reject writes").contains(&disk.server_name()));
+    let alarmed = poll(TIMEOUT, || {
+        fill(&disk);
+        disk.coracle(&["alarm", "list"]).and_then(|list| if list.contains("guest store") { Ok(()) } else { Err(list) })
+    });
+    alarmed.expect("list the alarm");
+    assert_readable();
+    disk.coracle(&["snapshot", "save", &disk.logs.path().to_string_lossy()]).expect("save snapshot");
+
+    disk.sql("db0", "DELETE FROM t WHERE rowid = 1").expect("delete a row");
+    disk.sql("db1", "DROP TABLE t").expect("drop a table");
+    disk.guest_data(&["kv", "delete", "doomed"]).expect("delete key");
+    for name in ["db0", "db1"] {
+        disk.guest_data(&["sql", "delete", name, "--yes"]).expect("delete database");
+    }
+    poll(TIMEOUT, || disk.guest_data(&["kv", "set", "other", "value"])).expect("write after deleting databases");
+}
+
+#[test]
+fn guest_writes_need_space_on_a_quorum() {
+    let disks = [(); 3].map(|()| Disk::new("64m"));
+    let [first, second, third] = &disks;
+    let _servers = [first.server(), second.join(first), third.join(first)];
+    first.wait_for_output(&["member", "list"], "voter", 2);
+    first.sql("shop", "CREATE TABLE t (p)").expect("create database");
+    let insert = |disk: &Disk| disk.sql("shop", "INSERT INTO t VALUES (zeroblob(5000))");
+
+    // One of them is the leader, and may become it again.
+    for disk in &disks {
+        disk.leave_free(3 << 20);
+        insert(disk).expect("write to the quorum");
+        disk.guest_data(&["kv", "set", "key", "value"]).expect("write to the quorum");
+        disk.free();
+    }
+
+    second.leave_free(3 << 20);
+    third.leave_free(3 << 20);
+    let error = poll(TIMEOUT, || insert(first).err().ok_or("the write succeeded")).expect("reject writes");
+    let is_named = |disk: &Disk| error.contains(&disk.server_name());
+    assert_eq!([first, second, third].map(is_named), [false, true, true], "{error}");
+    first.wait_for_output(&["alarm", "list"], "guest store", 2);
+    first.sql("shop", "DELETE FROM t").expect("delete without a quorum that has space");
+
+    third.free();
+    first.create_database("more", 1).expect("write after freeing space");
 }
 
 #[test]

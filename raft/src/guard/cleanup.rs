@@ -10,7 +10,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use storage::{AlarmKind, Command, DiskLevel, StoreError};
 use tokio::time::{Instant, sleep_until};
 
-use super::GuardOptions;
+use super::{GuardOptions, budget::COMPACTION_BYTES_MAX};
 use crate::{
     RaftStore,
     log::{self, LOG},
@@ -28,6 +28,8 @@ const MAX_WRITTEN_BYTES: u64 = 2 << 20;
 const SHRINK_DIVISOR: u64 = 16;
 /// Log entries retained for briefly disconnected peers, which may have no space for a full snapshot either.
 const RETAINED_ENTRIES: u64 = 1000;
+/// How long a cleanup waits for the purge of the log. Raft postpones it while it replicates those entries.
+const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs until the store closes.
 pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
@@ -84,6 +86,55 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     }
 }
 
+/// Purges the log and rewrites the files once, without compacting the history.
+pub(super) async fn rewrite_files(store: &RaftStore) {
+    Progress::default().clean_up(store, false, true).await;
+}
+
+/// Compacts the history up to `revision`, if this member is the leader.
+pub(super) async fn compact_history(store: &RaftStore, revision: u64) {
+    let revision = store.compactable(revision).await;
+    if store.is_leader()
+        && revision > store.keyspace.compacted_revision()
+        && let Err(error) = store.propose(Command::Compact { revision }).await
+        && !matches!(error, StoreError::Compacted { .. })
+    {
+        tracing::warn!(%error, "failed to compact history to free space");
+    }
+}
+
+/// Purges the log up to the entry `applied`, except for what peers may need.
+async fn purge_log(store: &RaftStore, applied: u64) {
+    let members = store.members();
+    let mut retained = if members.len() > 1 { RETAINED_ENTRIES } else { 0 };
+    let Some(budget) = &store.local.budget else {
+        if let Some(index) = applied.checked_sub(retained) {
+            store.purge_log(index).await;
+        }
+        return;
+    };
+
+    // A thousand entries of Pods' data can take a gigabyte.
+    let database = store.keyspace.database();
+    while retained > 0 && log::file_bytes(database, applied.saturating_sub(retained) + 1) > budget.step() {
+        retained /= 2;
+    }
+
+    // Only the leader knows how far the peers are. One that lags would otherwise need a snapshot.
+    let progress = store.raft.data_metrics().borrow_watched().replication.clone().unwrap_or_default();
+    let peers = members.iter().filter(|member| member.id != store.id() && !member.silent && !member.disk_full);
+    let replicated = peers.filter_map(|member| progress.get(&member.id).copied().flatten()).map(|last| last.index);
+    let index = replicated.fold(applied.saturating_sub(retained), u64::min);
+    if index == 0 {
+        return;
+    }
+
+    store.purge_log(index).await;
+    // After a timeout, the next cleanup frees the entries.
+    let wait = store.raft.wait(Some(PURGE_TIMEOUT));
+    let _ = wait.metrics(|now| now.purged.is_some_and(|purged| purged.index >= index), "to purge").await;
+}
+
 /// The state after the last cleanup of the current shortage.
 #[derive(Default)]
 struct Progress {
@@ -117,18 +168,11 @@ impl Progress {
         // While writes continue, watches need the history since the previous cleanup.
         let previous = std::mem::replace(&mut self.revision, keyspace.revision());
         let revision = if is_alarmed { self.revision } else { previous };
-        if store.is_leader()
-            && revision > keyspace.compacted_revision()
-            && let Err(error) = store.propose(Command::Compact { revision }).await
-        {
-            tracing::warn!(%error, "failed to compact history to free space");
-        }
+        compact_history(store, revision).await;
 
+        let _cleaning = store.local.cleaning.lock().await;
         self.index = store.progress().applied;
-        let retained = if store.members().len() > 1 { RETAINED_ENTRIES } else { 0 };
-        if let Some(index) = self.index.checked_sub(retained) {
-            store.purge_log(index).await;
-        }
+        purge_log(store, self.index).await;
 
         self.compacted = keyspace.compacted_revision();
         let previous = self.rewrite.filter(|_| !must_rewrite);
@@ -142,7 +186,9 @@ impl Progress {
 
             let database = keyspace.database();
             let first_entry = metrics.borrow_watched().purged.map_or(0, |purged| purged.index + 1);
-            let live_bytes = |family: &str| if family == LOG { log::file_bytes(database, first_entry) } else { size };
+            let live_bytes = |family: &str| {
+                if family == LOG { log::file_bytes(database, first_entry) } else { size.min(COMPACTION_BYTES_MAX) }
+            };
             // Concurrent writes miss the flush, so they count towards the next cleanup.
             let written = database.written_bytes();
             let has_shrunk = database.shrink(live_bytes)?;

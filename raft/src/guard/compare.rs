@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     GuardOptions,
+    admission::SpaceRequest,
     full_disk::DiskMode,
     verdict::{Verdict, judge},
 };
@@ -44,11 +45,18 @@ pub(crate) struct DigestRequest {
     /// If set, this is a survey by a member whose disk is or was full; see [`super::full_disk`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     disk: Option<DiskMode>,
+    /// If set, this is a request for the peer's disk space; see [`super::admission`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    space: Option<SpaceRequest>,
 }
 
 impl DigestRequest {
     pub(super) fn disk_survey(mode: DiskMode) -> Self {
-        Self { indexes: Vec::new(), suspect: false, disk: Some(mode) }
+        Self { indexes: Vec::new(), suspect: false, disk: Some(mode), space: None }
+    }
+
+    pub(super) fn space(request: SpaceRequest) -> Self {
+        Self { indexes: Vec::new(), suspect: false, disk: None, space: Some(request) }
     }
 }
 
@@ -197,7 +205,7 @@ pub(super) async fn count_in_service(store: &RaftStore, members: &[&Member]) -> 
 
 /// Requests digests from a peer. Returns `None` on any failure or timeout.
 async fn request_digests(store: &RaftStore, member: &Member, indexes: &[u64], suspect: bool) -> Option<DigestResponse> {
-    let request = DigestRequest { indexes: indexes.to_vec(), suspect, disk: None };
+    let request = DigestRequest { indexes: indexes.to_vec(), suspect, disk: None, space: None };
     let pending = async {
         let connection = store.peers.get(member.id, &member.server).connection(Channel::Control).await.ok()?;
         if member.server.level < 1 {
@@ -265,6 +273,9 @@ impl RaftStore {
     pub(crate) async fn digests_for_peer(&self, from: u64, request: DigestRequest) -> Response {
         if let Some(mode) = request.disk {
             return self.respond_to_disk_survey(from, mode);
+        }
+        if let Some(request) = request.space {
+            return self.respond_to_space_request(request).await;
         }
         if let Some(reason) = self.local.service.out_of_service() {
             return Response::Unavailable(reason.to_string());

@@ -44,10 +44,13 @@ struct Survey {
 pub(super) async fn run(store: RaftStore) {
     let ballast = store.keyspace.database().ballast().clone();
     let mut levels = ballast.level_changes();
+    let mut overdrafts = store.local.is_overdrawn.subscribe();
     let mut mode = DiskMode::Normal;
     let mut was_needed = false;
     loop {
-        let level = *levels.borrow_and_update();
+        levels.mark_unchanged();
+        overdrafts.mark_unchanged();
+        let level = store.disk_level();
         let members = store.members();
         let is_voter = members.iter().any(|member| member.voter && member.id == store.id());
         let voters = members.iter().filter(|member| member.voter).count();
@@ -84,6 +87,7 @@ pub(super) async fn run(store: RaftStore) {
         tokio::select! {
             biased;
             changed = levels.changed() => if changed.is_err() { return },
+            changed = overdrafts.changed() => if changed.is_err() { return },
             () = sleep(POLL_INTERVAL), if level >= DiskLevel::Low => {
                 let ballast = ballast.clone();
                 if let Err(error) = store.blocking(move || ballast.regrow()).await {
@@ -185,7 +189,7 @@ impl RaftStore {
     /// Handles the survey of member `from`, which is in `mode`.
     pub(super) fn respond_to_disk_survey(&self, from: u64, mode: DiskMode) -> Response {
         self.local.disk_reports.record(from, mode);
-        if self.keyspace.database().ballast().level() >= DiskLevel::Full
+        if self.disk_level() >= DiskLevel::Full
             || self.local.service.out_of_service().is_some()
             || !self.local.leaving.is_empty()
         {

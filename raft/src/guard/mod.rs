@@ -10,6 +10,8 @@
 //!  quota          raises and disarms the NOSPACE alarm for the quota
 //!  full_disk      takes a member with a full disk out of service, unless the quorum needs it
 //!  disk_alarms    restricts writes while the quorum needs such a member
+//!  budget         this member's share of the disk budget, in a store for Pods' data
+//!  admission      the leader of such a store checks that a quorum has space for a write
 //!  cleanup        frees space
 //!  stale_alarms   disarms the alarms of removed and unreachable members
 //! ```
@@ -24,6 +26,8 @@
 //! Alarms for corruption and the quota are replicated through the Raft log. A full disk is reported to each peer
 //! instead. etcd's tools see both kinds.
 
+mod admission;
+mod budget;
 mod cleanup;
 mod compare;
 mod digests;
@@ -39,7 +43,12 @@ mod verdict;
 
 use std::time::Duration;
 
-pub(crate) use self::{digests::Digests, disk_alarms::DiskReports, metrics::GuardStats, service::ServiceState};
+use fs_utils::disk_budget::DiskBudget;
+
+pub use self::admission::{AdmissionError, Demand};
+pub(crate) use self::{
+    budget::Budget, digests::Digests, disk_alarms::DiskReports, metrics::GuardStats, service::ServiceState,
+};
 use crate::RaftStore;
 
 /// Returns whether a put of this key and value is a step in deleting data, such as marking an object as terminating.
@@ -53,6 +62,8 @@ pub struct GuardOptions {
     pub quota_bytes: u64,
     /// Size of the ballast file; 0 disables it. See [`storage::Ballast::capped_size`].
     pub ballast_bytes: u64,
+    /// Set for a store of Pods' data, which must leave the reserves of the disk. Its writers call [`RaftStore::admit`].
+    pub disk_budget: Option<DiskBudget>,
     /// Selects the puts that are accepted, like deletes, while no quorum has disk space.
     pub is_deletion: DeletionFilter,
     /// Maximum delay between a change and the next digest comparison.
@@ -71,6 +82,7 @@ impl Default for GuardOptions {
         Self {
             quota_bytes: 2 << 30,
             ballast_bytes: 0,
+            disk_budget: None,
             is_deletion: |_, _| false,
             compare_interval: Duration::from_secs(60),
             scrub_interval: Duration::from_secs(6 * 3600),
@@ -90,6 +102,9 @@ pub(crate) fn spawn(store: &RaftStore, guard: GuardOptions) {
     tasks.spawn("raft-full-disk", full_disk::run(store.clone()));
     tasks.spawn("raft-disk-alarms", disk_alarms::run(store.clone()));
     tasks.spawn("raft-cleanup", cleanup::run(store.clone(), guard));
+    if guard.disk_budget.is_some() {
+        tasks.spawn("raft-budget", budget::run(store.clone()));
+    }
     tasks.spawn("raft-gone", stale_alarms::run(store.clone()));
     tasks.spawn("raft-service", service::run(store.clone()));
 }

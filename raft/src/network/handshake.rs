@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     disk::Disk,
-    guard::{DeletionFilter, Digests, DiskReports, GuardStats, ServiceState},
+    guard::{Budget, DeletionFilter, Digests, DiskReports, GuardStats, ServiceState},
     member::RemovedIds,
     types::{DataMetrics, ServerMetrics},
 };
@@ -183,6 +183,12 @@ pub(crate) struct LocalNode {
     pub(crate) service: ServiceState,
     /// The database's ballast.
     pub(crate) ballast: Ballast,
+    /// See [`crate::GuardOptions::disk_budget`].
+    pub(crate) budget: Option<Budget>,
+    /// Whether this member counts as full, because it has exceeded that budget.
+    pub(crate) is_overdrawn: watch::Sender<bool>,
+    /// Held while the files are rewritten to free space.
+    pub(crate) cleaning: tokio::sync::Mutex<()>,
     /// The members whose disk is full.
     pub(crate) disk_reports: DiskReports,
     /// See [`crate::GuardOptions::is_deletion`].

@@ -27,6 +27,7 @@ use crate::{
 const FAST_CHECKS: GuardOptions = GuardOptions {
     quota_bytes: 2 << 30,
     ballast_bytes: 0,
+    disk_budget: None,
     is_deletion: |_, _| false,
     compare_interval: Duration::from_millis(200),
     scrub_interval: Duration::from_secs(3600),

@@ -4,7 +4,7 @@ use std::{fs, path::Path, time::Duration};
 
 use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
-use storage::{KeyRange, RangeRequest, Store, StoreError, WatchRequest};
+use storage::{KeyRange, Op, RangeRequest, Store, StoreError, Txn, WatchRequest};
 
 use super::{SMALL_LIMITS, all, open, put, single_server};
 use crate::{RaftStore, store::Limits};
@@ -96,6 +96,28 @@ async fn old_history_is_compacted_once() {
     let last = store.raft.metrics().borrow_watched().last_log_index;
     tokio::time::sleep(3 * limits.history).await;
     assert_eq!(store.raft.metrics().borrow_watched().last_log_index, last);
+    store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_is_held_until_the_holding_key_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let limits = Limits { history: Duration::from_millis(100), history_holds: Some("hold/"), ..SMALL_LIMITS };
+    let store = RaftStore::open_with_limits(dir.path(), single_server(), limits).await.unwrap();
+    put(&store, "hold/a", "").await.unwrap();
+    let held = store.revision();
+    put(&store, "a", "1").await.unwrap();
+
+    let mut compactions = store.keyspace.compactions();
+    let compaction = compactions.wait_for(|compacted| *compacted >= held);
+    let compacted = *tokio::time::timeout(Duration::from_secs(30), compaction).await.expect("compact").unwrap();
+    assert_eq!(compacted, held);
+    assert_eq!(store.compactable(store.revision()).await, held);
+
+    let delete = Op::DeleteRange { range: KeyRange::key("hold/a") };
+    store.txn(Txn { success: vec![delete], ..Txn::default() }).await.unwrap();
+    let compaction = compactions.wait_for(|compacted| *compacted == store.revision());
+    tokio::time::timeout(Duration::from_secs(30), compaction).await.expect("compact the rest").unwrap();
     store.close().await;
 }
 

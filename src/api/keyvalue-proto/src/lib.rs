@@ -310,7 +310,7 @@ pub struct KeyPage {
 }
 
 /// The rejection of one operation. It is a code instead of a message to keep session records small.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct Failure {
     /// The cause.
     #[prost(enumeration = "Reason", tag = "1")]
@@ -318,6 +318,9 @@ pub struct Failure {
     /// The exceeded quota, if any.
     #[prost(uint64, tag = "2")]
     pub limit: u64,
+    /// Replaces the message of the reason, unless it is empty. It is not part of session records.
+    #[prost(string, tag = "3")]
+    pub message: String,
 }
 
 /// The cause of a [`Failure`].
@@ -332,7 +335,7 @@ pub enum Reason {
     KeyQuota = 2,
     /// All namespaces together would exceed the cluster's quota.
     TotalQuota = 3,
-    /// The store's remaining space is reserved for API objects.
+    /// The servers' remaining space is reserved.
     StoreFull = 4,
     /// The value to increment is not a counter.
     NotACounter = 5,
@@ -344,6 +347,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let limit = self.limit;
         match self.reason() {
+            _ if !self.message.is_empty() => formatter.write_str(&self.message),
             Reason::Unknown => write!(formatter, "rejected for unknown reason {}", self.reason),
             Reason::ByteQuota => write!(
                 formatter,
@@ -358,7 +362,7 @@ impl fmt::Display for Failure {
                 "quota exceeded: all namespaces may store {limit} bytes; delete keys or raise --keyvalue-total-quota"
             ),
             Reason::StoreFull => {
-                formatter.write_str("the cluster's store is nearly full; free disk space or raise --store-quota")
+                formatter.write_str("no space left on device: free disk space on the servers, or delete keys")
             }
             Reason::NotACounter => formatter.write_str("the value is not a counter"),
             Reason::Overflow => formatter.write_str("the counter would overflow"),

@@ -11,7 +11,7 @@ use http::{Response, StatusCode};
 use raft::RaftStore;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use storage::{Alarm, Store};
+use storage::{Alarm, AlarmKind, Store};
 
 /// The response body of the alarm routes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +73,18 @@ pub fn routes(cluster: RaftStore, guests: Arc<GuestStore>) -> Router {
 }
 
 async fn list(State(stores): State<Stores>) -> Response<Body> {
-    alarm_response(stores.alarms().into_iter().map(|(_, _, description)| description).collect())
+    // The guest store rejects writes long before it raises an alarm itself.
+    let without_space = match stores.guests.servers_without_space().await {
+        Ok(members) => members,
+        Err(error) => return respond::status(&fail::store(&error)),
+    };
+    let no_space = |member| ActiveAlarm { member, alarm: AlarmKind::NoSpace.name().to_owned(), guest_store: true };
+
+    let mut alarms: Vec<ActiveAlarm> = without_space.into_iter().map(no_space).collect();
+    alarms.extend(stores.alarms().into_iter().map(|(_, _, description)| description));
+    alarms.sort_by_key(|alarm| (alarm.guest_store, alarm.member));
+    alarms.dedup();
+    alarm_response(alarms)
 }
 
 /// Disarms all alarms and returns them.

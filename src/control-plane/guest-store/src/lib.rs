@@ -28,7 +28,7 @@ use std::{sync::Arc, time::Duration};
 
 use component_base::{SharedEntropy, Tasks, metrics::Metrics};
 use fs_utils::disk_budget::DiskBudget;
-use guest_data::{Namespaces, Replica};
+use guest_data::{Disks, Namespaces, Replica};
 use raft::{PeerError, PeerStream, RaftStore};
 use secret_encryption::Encryption;
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,8 @@ pub use self::{records::PREFIX, reset::Survivor, snapshot::replica_of_snapshot};
 
 /// How long a request or a peer waits for a replica that is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// A server is out of space once it has less than this to spare, which is what the largest Raft entry needs.
+const ALARM_SPARE_BYTES: u64 = 2 << 20;
 
 /// The configuration and dependencies of a server's part of the guest store.
 pub struct Config {
@@ -64,7 +66,7 @@ pub struct Config {
     pub keyvalue: keyvalue::Limits,
     /// The quotas of SQLite databases.
     pub sqlite: sqlite_store::Limits,
-    /// The free space that a growing database must leave.
+    /// The free space that guests' writes must leave.
     pub disk_budget: DiskBudget,
     /// The source of keys, nonces and session IDs.
     pub entropy: SharedEntropy,
@@ -96,7 +98,10 @@ enum State {
     Open(RaftStore),
     Serving(Arc<Services>),
     /// The replica is opened again after a delay.
-    Failed(String),
+    Failed {
+        cause: String,
+        is_disk_full: bool,
+    },
 }
 
 impl State {
@@ -104,7 +109,7 @@ impl State {
         match self {
             Self::Open(store) => Some(store),
             Self::Serving(services) => Some(&services.store),
-            Self::Closed | Self::Failed(_) => None,
+            Self::Closed | Self::Failed { .. } => None,
         }
     }
 }
@@ -137,6 +142,7 @@ impl GuestStore {
         let unmigrated = keyvalue::Service::new(keyvalue::Parts {
             store: Arc::new(config.cluster_store.clone()),
             replica: config.cluster_replica(),
+            disks: Disks::default(),
             store_quota: config.store_quota,
             revision_offset: 0,
             namespaces: config.namespaces(),
@@ -196,9 +202,18 @@ impl GuestStore {
     /// Returns the reason that this server's replica is unusable, unless that is the lack of a leader.
     pub fn local_failure(&self) -> Option<String> {
         match &*self.state.borrow() {
-            State::Failed(cause) => Some(cause.clone()),
+            State::Failed { cause, .. } => Some(cause.clone()),
             state => state.store()?.out_of_service().borrow().as_deref().map(str::to_owned),
         }
+    }
+
+    /// Returns the IDs of the servers whose lack of disk space makes the group reject writes, or keeps this replica closed.
+    pub async fn servers_without_space(&self) -> Result<Vec<u64>, StoreError> {
+        if matches!(*self.state.borrow(), State::Failed { is_disk_full: true, .. }) {
+            return Ok(vec![self.config.cluster_store.id()]);
+        }
+        let Some(store) = self.store() else { return Ok(Vec::new()) };
+        store.voters_without_space(ALARM_SPARE_BYTES).await
     }
 
     /// Returns `None` if the group does not exist.
@@ -290,7 +305,7 @@ impl GuestStore {
     /// Returns the state once it is ready or has failed, or after [`START_TIMEOUT`].
     async fn wait_for(&self, is_ready: fn(&State) -> bool) -> State {
         let mut state = self.state.subscribe();
-        let is_final = |state: &State| is_ready(state) || matches!(state, State::Failed(_));
+        let is_final = |state: &State| is_ready(state) || matches!(state, State::Failed { .. });
         let _ = timeout(START_TIMEOUT, state.wait_for(is_final)).await;
         state.borrow().clone()
     }
@@ -316,7 +331,7 @@ fn in_guest_store(error: StoreError) -> StoreError {
 
 fn unavailable(state: &State) -> StoreError {
     StoreError::Unavailable(match state {
-        State::Failed(cause) => cause.clone(),
+        State::Failed { cause, .. } => cause.clone(),
         _ => "the guest store is starting".to_owned(),
     })
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use component_base::Backoff;
 use futures::FutureExt;
-use guest_data::{Cipher, Replica, blocking};
+use guest_data::{Cipher, Disks, Replica, blocking};
 use raft::RaftStore;
 use storage::{Ballast, DataDirError, StoreError};
 use tokio::time::sleep;
@@ -27,6 +27,7 @@ const RESIGN_INTERVAL: Duration = Duration::from_secs(1);
 /// and a follower that restarts should not need a snapshot of all databases.
 const LIMITS: raft::Limits = raft::Limits {
     history: Duration::from_secs(5),
+    history_holds: Some(sqlite_store::JOURNALS),
     retained_entries: 100_000,
     retained_bytes: 128 << 20,
     ..raft::Limits::DEFAULT
@@ -61,7 +62,8 @@ pub(crate) async fn run(this: Arc<GuestStore>) {
             tracing::error!("{failure}");
         }
 
-        this.state.send_replace(State::Failed(failure.clone()));
+        let is_disk_full = matches!(error, ReplicaError::Store(StoreError::DiskFull(_)));
+        this.state.send_replace(State::Failed { cause: failure.clone(), is_disk_full });
         last_failure = failure;
         if stopping.run_until_cancelled(backoff.wait()).await.is_none() {
             return;
@@ -136,6 +138,11 @@ async fn open(config: &Config) -> Result<RaftStore, ReplicaError> {
             // The services have quotas of their own.
             quota_bytes: 0,
             ballast_bytes: Ballast::capped_size(config.data_dir.path(), BALLAST_BYTES),
+            disk_budget: Some(config.disk_budget),
+            // Deleting rows or a database takes puts, and the page store admits its own. Nothing is served without the marker.
+            is_deletion: |key, _| {
+                key.starts_with(sqlite_store::PREFIX.as_bytes()) || key == migration::MIGRATED.as_bytes()
+            },
             ..raft::GuardOptions::default()
         },
     };
@@ -148,10 +155,16 @@ async fn serve(this: &GuestStore, store: &RaftStore) -> Result<(), StoreError> {
     let key = records::wait_for_data_key(&*config.encryption.wrap(Arc::new(config.cluster_store.clone()))).await?;
     let cipher = Arc::new(Cipher { key, entropy: config.entropy.clone() });
     let replica = Replica { keyspace: store.keyspace().clone(), cipher: Some(cipher) };
+    let admitting = store.clone();
+    let disks = Disks::new(move |demand| {
+        let store = admitting.clone();
+        async move { store.admit(demand).await }.boxed()
+    });
 
     let keyvalue = keyvalue::Service::new(keyvalue::Parts {
         store: Arc::new(store.clone()),
         replica: replica.clone(),
+        disks: disks.clone(),
         store_quota: 0,
         revision_offset: created,
         namespaces: config.namespaces(),
@@ -163,7 +176,7 @@ async fn serve(this: &GuestStore, store: &RaftStore) -> Result<(), StoreError> {
         replica: replica.clone(),
         namespaces: config.namespaces(),
         limits: config.sqlite,
-        disk_budget: config.disk_budget,
+        disks,
         metrics: this.sqlite_metrics.clone(),
     });
     let services = Arc::new(Services { store: store.clone(), keyvalue, sqlite });

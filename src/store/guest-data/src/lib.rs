@@ -1,14 +1,17 @@
 //! A server's view of the data of Wasm guests, which the key-value and SQLite services share.
 //!
 //! The data is in a [`Replica`] of the guest store. It belongs to [`Namespaces`], which are in the cluster's store. The two are
-//! separate Raft groups, so either replica can lag behind the other.
+//! separate Raft groups, so either replica can lag behind the other. Each write needs space on the servers' [`Disks`].
 
+mod disks;
 mod namespaces;
 mod replica;
 
+pub use raft::{AdmissionError, Demand};
 use storage::StoreError;
 
 pub use self::{
+    disks::{Disks, Purpose, Reservation},
     namespaces::{Deletions, Namespaces},
     replica::{Cipher, Replica, decode},
 };

@@ -27,7 +27,7 @@ mod writer;
 use std::sync::Arc;
 
 use component_base::SharedEntropy;
-use guest_data::{Namespaces, Replica};
+use guest_data::{Disks, Namespaces, Replica};
 use keyvalue_proto::{Reply, Request};
 use parking_lot::Mutex;
 use storage::SharedStore;
@@ -60,6 +60,8 @@ pub struct Parts {
     pub store: SharedStore,
     /// This server's replica of it.
     pub replica: Replica,
+    /// Admits the writes.
+    pub disks: Disks,
     /// The store's size limit in bytes, or 0. The last quarter is reserved for API objects.
     pub store_quota: u64,
     /// Added to the store's revisions in sessions, so that they keep increasing when the data moves to another store.
@@ -78,6 +80,7 @@ pub struct Parts {
 pub struct Service {
     store: SharedStore,
     replica: Replica,
+    disks: Disks,
     namespaces: Namespaces,
     revision_offset: u64,
     store_quota: u64,
@@ -94,10 +97,11 @@ pub struct Service {
 impl Service {
     /// Creates the service. It accepts writes only while [`Service::run_writer`] runs.
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { store, replica, store_quota, revision_offset, namespaces, limits, entropy, metrics } = parts;
+        let Parts { store, replica, disks, store_quota, revision_offset, namespaces, limits, entropy, metrics } = parts;
         Arc::new(Self {
             store,
             replica,
+            disks,
             namespaces,
             revision_offset,
             store_quota,

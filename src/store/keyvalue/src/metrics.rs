@@ -46,7 +46,7 @@ impl ServiceMetrics {
             Reply::Results(results) => {
                 self.operations.get_or_create(&kind).inc_by(results.outcomes.len() as u64);
                 for outcome in &results.outcomes {
-                    if let Some(Output::Failed(failure)) = outcome.output {
+                    if let Some(Output::Failed(failure)) = &outcome.output {
                         reject(label(failure.reason()));
                     }
                 }

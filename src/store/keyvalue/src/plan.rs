@@ -2,6 +2,8 @@
 //!
 //! A full store rejects every transaction that contains a put. Deletes then run without a session record, which is safe
 //! as long as no key can be re-created between two attempts. They delete the usage record instead of updating it.
+//!
+//! Puts are rejected much earlier, once the disks have no space for them. Deletes then still get a session record.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -90,13 +92,13 @@ impl Planner {
     }
 
     /// Plans `requests` in order. With `collect`, also deletes some data of deleted namespaces. That requires a sync of the namespaces
-    /// since the previous plan.
-    pub fn plan(&mut self, requests: &[Request], collect: bool) -> Result<Plan, StoreError> {
+    /// since the previous plan. Without `has_space`, puts are rejected.
+    pub fn plan(&mut self, requests: &[Request], collect: bool, has_space: bool) -> Result<Plan, StoreError> {
         let service = self.service.clone();
         let mut overlay = Overlay { replica: &service.replica, changes: BTreeMap::new() };
         // First, so that no request writes to a namespace that this transaction considers deleted.
         let more_garbage = collect && self.collect_garbage(&mut overlay)?;
-        let replies = requests.iter().map(|request| self.plan_batch(&mut overlay, request));
+        let replies = requests.iter().map(|request| self.plan_batch(&mut overlay, request, has_space));
         let replies = replies.collect::<Result<_, _>>()?;
 
         let operations = overlay.changes.into_iter().map(|(key, value)| match value {
@@ -132,7 +134,12 @@ impl Planner {
         Ok(None)
     }
 
-    fn plan_batch(&mut self, overlay: &mut Overlay<'_>, request: &Request) -> Result<Reply, StoreError> {
+    fn plan_batch(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        request: &Request,
+        has_space: bool,
+    ) -> Result<Reply, StoreError> {
         let uid = &request.namespace_uid;
         if self.service.namespaces.is_deleted(&request.namespace, uid)? {
             return Ok(namespace_deleted(request));
@@ -155,21 +162,23 @@ impl Planner {
             return Ok(throttled);
         }
 
+        let store_full = self.is_store_full();
         let mut batch = Batch {
             overlay,
             uid,
             limits: &self.service.limits,
-            store_full: self.is_store_full(),
+            rejects_puts: store_full || !has_space,
             other_bytes: self.total().bytes - before.usage.bytes,
             usage: before.usage,
             cost: 0,
         };
         let outcomes = request.operations.iter().map(|operation| batch.apply(operation).map(Outcome::from));
         let record = SessionRecord { sequence: session.sequence, outcomes: outcomes.collect::<Result<_, _>>()? };
-        let Batch { usage, store_full, cost, .. } = batch;
+        let Batch { usage, cost, .. } = batch;
         self.service.write_limiter.charge(&request.namespace, cost + KEY_COST + record.encoded_len() as u64);
 
-        if store_full {
+        // A guest that keeps retrying must not fill the disk with the records of batches that had no effect.
+        if store_full || record.outcomes.iter().all(is_rejected_as_full) {
             if let Some(namespace) = self.namespaces.get_mut(uid).filter(|namespace| namespace.usage != usage) {
                 namespace.usage = usage;
                 overlay.changes.insert(layout::usage(uid), None);
@@ -212,7 +221,7 @@ struct Batch<'a, 'b> {
     overlay: &'a mut Overlay<'b>,
     uid: &'a str,
     limits: &'a Limits,
-    store_full: bool,
+    rejects_puts: bool,
     /// The usage of all other namespaces.
     other_bytes: u64,
     usage: Usage,
@@ -262,7 +271,7 @@ impl Batch<'_, '_> {
     fn check_quotas(&self, usage: Usage) -> Option<Output> {
         let limits = self.limits;
         let grows = usage.bytes > self.usage.bytes;
-        if self.store_full {
+        if self.rejects_puts {
             Some(failed(Reason::StoreFull, 0))
         } else if usage.keys > self.usage.keys && exceeds(usage.keys, limits.namespace_keys) {
             Some(failed(Reason::KeyQuota, limits.namespace_keys))
@@ -318,7 +327,11 @@ fn exceeds(value: u64, limit: u64) -> bool {
 }
 
 fn failed(reason: Reason, limit: u64) -> Output {
-    Output::Failed(Failure { reason: reason.into(), limit })
+    Output::Failed(Failure { reason: reason.into(), limit, message: String::new() })
+}
+
+fn is_rejected_as_full(outcome: &Outcome) -> bool {
+    matches!(&outcome.output, Some(Output::Failed(failure)) if failure.reason() == Reason::StoreFull)
 }
 
 fn results(outcomes: Vec<Outcome>) -> Reply {

@@ -6,8 +6,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use guest_data::{Deletions, blocking};
-use keyvalue_proto::{BATCH_BYTES_MAX, Reply, Request};
+use guest_data::{AdmissionError, Deletions, Purpose, Reservation, blocking};
+use keyvalue_proto::{Action, BATCH_BYTES_MAX, Output, Reason, Reply, Request};
 use storage::{KeyRange, Op, SharedStore, StoreError, Txn};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -23,6 +23,9 @@ use crate::{
 const ROUND_OPERATIONS_MAX: usize = 256;
 /// Delay after a store error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The message of a put that the cluster's store rejects, before the data has moved to the guest store.
+const CLUSTER_STORE_FULL: &str = "the cluster's store is nearly full; free disk space or raise --store-quota";
 
 /// A write batch that waits for its round.
 pub(crate) struct Job {
@@ -116,6 +119,13 @@ impl Writer {
     }
 
     async fn commit(&mut self, requests: Vec<Request>) -> Result<Vec<Reply>, StoreError> {
+        let (_reservation, shortage) = match self.admit(&requests).await {
+            Ok(reservation) => (reservation, None),
+            Err(error @ AdmissionError::NoSpace(_)) => (None, Some(error.to_string())),
+            Err(AdmissionError::Store(error)) => return Err(error),
+        };
+        let has_space = shortage.is_none();
+
         // Planning changes the planner's state, so it is put back only once the transaction has committed.
         let mut planner = match self.planner.take() {
             Some(planner) => planner,
@@ -124,7 +134,7 @@ impl Writer {
         let collect = self.has_garbage && self.sync_namespaces().await;
         // The few point reads of a lone operation take less time than waking another thread and being woken by it.
         let is_lone = !collect && matches!(&requests[..], [request] if request.operations.len() == 1);
-        let plan = move || planner.plan(&requests, collect).map(|plan| (plan, planner));
+        let plan = move || planner.plan(&requests, collect, has_space).map(|plan| (plan, planner));
         let (Plan { operations, mut replies, more_garbage }, planner) =
             if is_lone { plan()? } else { blocking(plan).await? };
 
@@ -136,12 +146,30 @@ impl Writer {
         self.planner = Some(planner);
         self.has_garbage = more_garbage;
 
+        let shortage = shortage.as_deref().or((self.service.store_quota > 0).then_some(CLUSTER_STORE_FULL));
         for reply in &mut replies {
-            if let Reply::Results(results) = reply {
-                results.revision = self.service.revision();
+            let Reply::Results(results) = reply else { continue };
+            results.revision = self.service.revision();
+            for outcome in &mut results.outcomes {
+                if let Some(Output::Failed(failure)) = &mut outcome.output
+                    && failure.reason() == Reason::StoreFull
+                {
+                    failure.message = shortage.unwrap_or_default().to_owned();
+                }
             }
         }
         Ok(replies)
+    }
+
+    /// Admits a round to the disks, unless it only deletes.
+    async fn admit(&mut self, requests: &[Request]) -> Result<Option<Reservation>, AdmissionError> {
+        let mut operations = requests.iter().flat_map(|request| &request.operations);
+        if operations.all(|operation| matches!(operation.action, Some(Action::Delete(())))) {
+            return Ok(None);
+        }
+
+        let bytes = requests.iter().map(Request::size).sum::<usize>() as u64;
+        self.service.disks.admit(bytes, Purpose::Grow).await.map(Some)
     }
 
     /// Returns `false` if the cluster's store is unavailable. That postpones the garbage collection, but fails no write.

@@ -17,8 +17,12 @@ use prost::Message;
 use sqlite_proto::TransactionId;
 use storage::KeyRange;
 
+/// The prefix of all keys of the service.
+pub const PREFIX: &str = "/coracle/sqlite/";
 pub(crate) const HEADS: &str = "/coracle/sqlite/heads/";
-pub(crate) const JOURNALS: &str = "/coracle/sqlite/journals/";
+/// The prefix of the journals. The store must not compact its history beyond one, because readers need the pages that its
+/// transaction overwrites.
+pub const JOURNALS: &str = "/coracle/sqlite/journals/";
 const DATA: &str = "/coracle/sqlite/data/";
 
 /// The number of clients whose latest commit a head records.

@@ -135,8 +135,8 @@ impl Leader {
             }
         }
 
-        // The previous holder may have left a commit unfinished.
-        let recover = |mut writer: Writer| async move { writer.recover().await.map(|()| Reply::Done(())) };
+        // The previous holder may have left a commit unfinished. If that has no space, the database can still be deleted.
+        let recover = |mut writer: Writer| async move { writer.recover().await.map(|_| Reply::Done(())) };
         let recovered = self.write(&database, deadline, recover).await?;
         if recovered != Reply::Done(()) {
             return Ok(recovered);

@@ -35,15 +35,18 @@ mod writer;
 
 use std::sync::Arc;
 
-use fs_utils::disk_budget::DiskBudget;
 use futures::future::BoxFuture;
-use guest_data::{Namespaces, Replica, blocking};
+use guest_data::{Disks, Namespaces, Replica, blocking};
 use parking_lot::Mutex;
 use sqlite_proto::{Call, Reply, Request};
 use storage::{SharedStore, StoreError};
 
 use self::{layout::Keys, leader::Leader};
-pub use self::{metrics::ServiceMetrics, quota::Limits};
+pub use self::{
+    layout::{JOURNALS, PREFIX},
+    metrics::ServiceMetrics,
+    quota::Limits,
+};
 
 /// The dependencies of a [`Service`].
 pub struct Parts {
@@ -53,8 +56,8 @@ pub struct Parts {
     pub namespaces: Namespaces,
     /// The quotas.
     pub limits: Limits,
-    /// The free space that a growing database must leave.
-    pub disk_budget: DiskBudget,
+    /// Admits the writes. The store must accept every put below [`PREFIX`] that it has admitted, even during an alarm.
+    pub disks: Disks,
     /// The counters, which outlive the service.
     pub metrics: ServiceMetrics,
 }

@@ -3,7 +3,7 @@
 use guest_data::{Replica, decode};
 use prost::Message;
 use sqlite_proto::{Page, Pages, Read, Reply};
-use storage::{KeyRange, RangeRequest, StoreError};
+use storage::{KeyRange, KeyValue, RangeRequest, StoreError};
 
 use crate::layout::{Journal, Keys, StoredHead};
 
@@ -48,14 +48,20 @@ pub(crate) fn pages(replica: &Replica, keys: &Keys, read: Read) -> Result<Option
     // The history is short, but a page that has not changed needs none. So an idle database is readable indefinitely.
     let numbers = read.first..read.first + read.count;
     let request = RangeRequest::new(keys.pages(numbers.clone()));
+    let is_of_version =
+        |kvs: &[KeyValue]| kvs.len() == numbers.len() && kvs.iter().all(|kv| kv.mod_revision <= read.version);
     let mut kvs = replica.range(&request)?;
-    if kvs.len() != numbers.len() || kvs.iter().any(|kv| kv.mod_revision > read.version) {
-        kvs = match replica.range(&RangeRequest { revision: Some(read.version), ..request }) {
-            Err(StoreError::Compacted { .. }) => return Ok(None),
-            kvs => kvs?,
+    if !is_of_version(&kvs) {
+        // Likewise, the oldest revision in the history has the pages that changed only after it.
+        let mut revision = read.version;
+        kvs = loop {
+            match replica.range(&RangeRequest { revision: Some(revision), ..request.clone() }) {
+                Err(StoreError::Compacted { compacted, .. }) => revision = compacted,
+                kvs => break kvs?,
+            }
         };
     }
 
-    let is_complete = kvs.len() == numbers.len();
+    let is_complete = is_of_version(&kvs);
     Ok(is_complete.then(|| numbers.zip(kvs).map(|(number, kv)| Page { number, data: kv.value }).collect()))
 }

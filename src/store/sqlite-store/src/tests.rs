@@ -1,13 +1,16 @@
 //! The service on a real single-member store, driven with the protocol's messages.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use component_base::OsEntropy;
 use encryption::DataKey;
 use faulty_store::FaultyStore;
 use futures::{FutureExt, StreamExt};
-use guest_data::Cipher;
+use guest_data::{AdmissionError, Cipher, Demand};
 use prost::Message;
 use raft::RaftStore;
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -20,7 +23,6 @@ use tokio::task::JoinHandle;
 use super::*;
 
 const NAMESPACES: &str = "/registry/core/namespaces/";
-const PREFIX: &str = "/coracle/sqlite/";
 /// Has one key and its encrypted value in hex per line. It must never change.
 const LAYOUT_SAMPLE: &str = include_str!("../testdata/layout-1.txt");
 
@@ -34,6 +36,16 @@ struct Fixture {
 impl Fixture {
     /// Starts a service with the namespaces `a` and `b`, whose UIDs are their names.
     async fn start(limits: Limits) -> Self {
+        Self::with_disks(limits, Disks::default()).await
+    }
+
+    /// Starts a service whose disks have space for the demands that `fits` accepts.
+    async fn with_space(fits: impl Fn(Demand) -> bool + Send + Sync + 'static) -> Self {
+        let admit = move |demand| if fits(demand) { Ok(()) } else { Err(AdmissionError::NoSpace("full".to_owned())) };
+        Self::with_disks(Limits::default(), Disks::new(move |demand| std::future::ready(admit(demand)).boxed())).await
+    }
+
+    async fn with_disks(limits: Limits, disks: Disks) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = faulty_store::open_single_member(dir.path(), 0).await;
         let cipher = Cipher { key: DataKey::new(&[7; DataKey::BYTES]), entropy: Arc::new(OsEntropy) };
@@ -41,7 +53,7 @@ impl Fixture {
             replica: Replica { keyspace: store.keyspace().clone(), cipher: Some(Arc::new(cipher)) },
             namespaces: Namespaces { store: Arc::new(store.clone()), prefix: NAMESPACES.to_owned() },
             limits,
-            disk_budget: DiskBudget::default(),
+            disks,
             metrics: ServiceMetrics::default(),
         });
 
@@ -252,6 +264,109 @@ async fn quotas_reject_only_growth_and_name_their_flag() {
 
     assert!(matches!(fixture.replace("a", 1, 3, 3).await, Reply::Committed(_)));
     assert!(matches!(fixture.replace("b", 1, 3, 3).await, Reply::Committed(_)));
+}
+
+#[tokio::test]
+async fn version_older_than_the_history_is_readable_while_the_history_has_its_pages() {
+    let fixture = Fixture::start(Limits::default()).await;
+    fixture.replace("a", 1, 3, 1).await;
+    let old = fixture.head("a").await;
+    fixture.replace("b", 1, 1, 9).await;
+    fixture.store.compact(fixture.store.revision()).await.unwrap();
+
+    fixture.replace("a", 1, 2, 2).await;
+    assert_eq!(fixture.content(&old).await, Some(vec![1; 3]));
+}
+
+#[tokio::test]
+async fn transaction_is_rejected_unless_its_roll_forward_fits_beside_the_others() {
+    let spare = Arc::new(AtomicU64::new(u64::MAX));
+    let limit = spare.clone();
+    let fixture = Fixture::with_space(move |demand| demand.bytes <= limit.load(Ordering::Relaxed)).await;
+    let pages = 4 * PART_PAGES_MAX;
+    fixture.replace("a", 1, pages, 1).await;
+    let stored = fixture.stored_keys().await;
+
+    spare.store(9 << 20, Ordering::Relaxed);
+    assert!(matches!(fixture.replace("a", 1, pages, 2).await, Reply::Full(_)));
+    assert_eq!(fixture.stored_keys().await, stored, "the staged parts are discarded at once");
+    let retry = parts(1, fixture.head("a").await.version, pages, 2).pop().unwrap();
+    assert!(matches!(fixture.call("a", retry).await, Reply::Full(_)));
+    assert_eq!(fixture.content(&fixture.head("a").await).await, Some(vec![1; pages as usize]));
+
+    spare.store(11 << 20, Ordering::Relaxed);
+    let [stage, commit] = parts(2, 0, 2 * PART_PAGES_MAX, 3).try_into().unwrap();
+    assert_eq!(fixture.call("b", stage).await, Reply::Done(()));
+    assert!(matches!(fixture.replace("a", 1, pages, 2).await, Reply::Full(_)));
+    assert!(matches!(fixture.call("b", commit).await, Reply::Committed(_)));
+    assert!(matches!(fixture.replace("a", 1, pages, 2).await, Reply::Committed(_)));
+}
+
+#[tokio::test]
+async fn reserves_are_only_for_small_rewrites_and_transactions_that_free_more_than_they_write() {
+    let has_spare = Arc::new(AtomicU64::new(1));
+    let flag = has_spare.clone();
+    let fixture = Fixture::with_space(move |demand| demand.may_overdraw || flag.load(Ordering::Relaxed) > 0).await;
+    fixture.replace("a", 1, 6 * PART_PAGES_MAX, 1).await;
+    has_spare.store(0, Ordering::Relaxed);
+
+    let steps = [(6 * PART_PAGES_MAX, false), (5 * PART_PAGES_MAX, false), (2 * PART_PAGES_MAX, true)];
+    for (pages, is_admitted) in steps.into_iter().chain([(3, true), (3, true), (4, false), (0, true)]) {
+        let reply = fixture.replace("a", 1, pages, 2).await;
+        assert_eq!(matches!(reply, Reply::Committed(_)), is_admitted, "{pages} pages: {reply:?}");
+    }
+}
+
+/// Commits 1 page, and then 4 parts of which the disks take only 2 out of the journal. Returns the suspended commit, and the
+/// number of writes that the disks still admit.
+async fn suspend_commit() -> (Fixture, Call, Arc<AtomicU64>) {
+    let admissions = Arc::new(AtomicU64::new(1 + 4 + 2));
+    let left = admissions.clone();
+    let take = move |_| left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+    let mut fixture = Fixture::with_space(take).await;
+    fixture.replace("a", 1, 1, 1).await;
+
+    let mut calls = parts(2, fixture.head("a").await.version, 4 * PART_PAGES_MAX, 2);
+    let commit = calls.pop().unwrap();
+    for stage in calls {
+        assert_eq!(fixture.call("a", stage).await, Reply::Done(()));
+    }
+    for _ in 0..2 {
+        let reply = loop {
+            match fixture.call_once("a", commit.clone()).await {
+                Reply::Busy(()) => {}
+                reply => break reply,
+            }
+        };
+        assert!(matches!(reply, Reply::Unavailable(_)), "{reply:?}");
+        fixture.new_term(Arc::new(fixture.store.clone())).await;
+    }
+    (fixture, commit, admissions)
+}
+
+#[tokio::test]
+async fn suspended_commit_leaves_the_old_version_readable_and_finishes_once_there_is_space() {
+    let (fixture, commit, admissions) = suspend_commit().await;
+    let leader = fixture.service.leader.lock().clone().unwrap();
+    for _ in 0..2 {
+        assert!(maintenance::discard_abandoned(&leader).await.unwrap());
+    }
+    assert_eq!(fixture.content(&fixture.head("a").await).await, Some(vec![1]));
+    assert!(matches!(fixture.replace("a", 3, 1, 3).await, Reply::Full(_)));
+
+    admissions.store(u64::MAX, Ordering::Relaxed);
+    assert!(matches!(fixture.call("a", commit).await, Reply::Committed(_)));
+    assert_eq!(fixture.content(&fixture.head("a").await).await, Some(vec![2; 4 * PART_PAGES_MAX as usize]));
+}
+
+#[tokio::test]
+async fn database_with_a_suspended_commit_can_be_deleted_without_space() {
+    let (fixture, commit, _) = suspend_commit().await;
+    assert!(matches!(fixture.call("a", Call::Lock(Begin::default())).await, Reply::Head(_)));
+    assert!(matches!(fixture.replace("a", 3, 0, 0).await, Reply::Committed(_)));
+
+    assert_eq!(fixture.stored_keys().await.len(), 1, "only the head");
+    assert_eq!(fixture.call("a", commit).await, Reply::Conflict(()));
 }
 
 #[tokio::test]

@@ -11,16 +11,18 @@
 //!
 //! Readers see the transaction from step 4. Until then they have the old version, whose pages they read from the store's history.
 //!
+//! Every part is admitted together with the space for step 3, so a transaction that does not fit is rejected before step 2. If
+//! something else takes that space, step 3 is suspended. The old version then stays readable, and the database can be deleted.
+//!
 //! The entries need no comparisons: the store is fenced by the term, and the writer continues after a failure only once the outcome
 //! is in the local replica.
 
-use std::{ops::Range, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use fs_utils::{disk_budget, filesystem::Space};
-use guest_data::{Replica, blocking, decode};
+use guest_data::{AdmissionError, Purpose, Replica, Reservation, blocking, decode};
 use prost::Message;
-use sqlite_proto::{PART_PAGES_MAX, Page, Pages, Reply, TransactionId, Write, page_count};
+use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, Page, Pages, Reply, TransactionId, Write, page_count};
 use storage::{KeyRange, Op, StoreError, Txn};
 use tokio::{
     sync::OwnedMutexGuard,
@@ -33,12 +35,21 @@ use crate::{
     read,
 };
 
+/// The size of a full part.
+const PART_BYTES: u64 = PART_PAGES_MAX as u64 * PAGE_BYTES as u64;
+/// An upper bound of the size of a page's tombstone, for a database name of usual length.
+const TOMBSTONE_BYTES: u64 = 256;
+
 /// The records of a database, as its writer last stored or read them.
 #[derive(Default)]
 pub(crate) struct WriterState {
     freshness: Freshness,
     head: StoredHead,
     journal: Option<Journal>,
+    /// The disk space for rolling the journal forward.
+    promise: Option<Reservation>,
+    /// The latest transaction whose parts were discarded for lack of space, and the message for its client's retry.
+    rejected: Option<(TransactionId, String)>,
     /// Whether no part was added since the last check for an abandoned journal.
     is_journal_idle: bool,
 }
@@ -59,6 +70,13 @@ impl WriterState {
     }
 }
 
+/// How far an attempt to finish a commit got.
+pub(crate) enum Progress {
+    Done,
+    /// The disks have no space for the rest. Contains the message for the user.
+    Suspended(String),
+}
+
 /// Exclusive write access to a database.
 pub(crate) struct Writer {
     leader: Arc<Leader>,
@@ -72,9 +90,9 @@ impl Writer {
     }
 
     /// Loads the records if necessary, and completes an interrupted commit or discard.
-    pub async fn recover(&mut self) -> Result<(), StoreError> {
+    pub async fn recover(&mut self) -> Result<Progress, StoreError> {
         self.load().await?;
-        let Some(journal) = self.state.journal.clone() else { return Ok(()) };
+        let Some(journal) = self.state.journal.clone() else { return Ok(Progress::Done) };
         if journal.is_committed {
             return self.roll_forward(journal).await;
         }
@@ -85,34 +103,54 @@ impl Writer {
         if blocking(move || replica.keys(first_part, 1)).await?.count == 0 {
             self.discard_journal().await?;
         }
-        Ok(())
+        Ok(Progress::Done)
     }
 
     pub async fn stage(&mut self, namespace: String, write: Write) -> Result<Reply, StoreError> {
-        if let Some(reply) = self.admit(&write).await? {
+        if let Some(reply) = self.prepare(&write).await? {
             return Ok(reply);
         }
-
-        // Otherwise this is a retry.
-        if write.part == self.staged_parts() {
-            self.append(namespace, write, false).await?;
+        if write.size == 0 {
+            return Ok(Reply::Rejected("a deletion has only one part".to_owned()));
         }
+        // This is a retry.
+        if write.part < self.staged_parts() {
+            return Ok(Reply::Done(()));
+        }
+
+        let _reservation = match self.reserve(&write, true).await? {
+            Ok(reservation) => reservation,
+            Err(message) => return Ok(Reply::Full(message)),
+        };
+        self.append(namespace, write, false).await?;
         Ok(Reply::Done(()))
     }
 
     pub async fn commit(&mut self, namespace: String, write: Write) -> Result<Reply, StoreError> {
-        if let Some(reply) = self.admit(&write).await? {
+        if let Some(reply) = self.prepare(&write).await? {
             return Ok(reply);
+        }
+        if let Some(suspended) = self.state.journal.clone().filter(|journal| journal.is_committed) {
+            // The deletion takes the place of that transaction, which no reader has seen.
+            let journal = Journal { namespace, transaction: write.transaction, size: 0, ..suspended };
+            self.apply(vec![self.put_record(self.keys().journal(), &journal)]).await?;
+            self.state.journal = Some(journal.clone());
+            return self.finish(journal).await;
         }
         if write.part != self.staged_parts() {
             return Ok(Reply::Rejected("the commit is not the last part of its transaction".to_owned()));
         }
 
         let truncated = page_count(write.size)..page_count(self.state.head.record.size);
-        if write.part > 0 || truncated.len() > PART_PAGES_MAX as usize {
+        let is_large = write.part > 0 || truncated.len() > PART_PAGES_MAX as usize;
+        let reservation = match self.reserve(&write, is_large).await? {
+            Ok(reservation) => reservation,
+            Err(message) => return Ok(Reply::Full(message)),
+        };
+        if is_large {
             let journal = self.append(namespace, write, true).await?;
-            self.roll_forward(journal).await?;
-            return Ok(Reply::Committed(self.state.head.version));
+            drop(reservation);
+            return self.finish(journal).await;
         }
 
         let numbers = write.pages.iter().map(|page| page.number).collect();
@@ -125,7 +163,9 @@ impl Writer {
 
     /// Discards a journal that has not grown since the previous call. Returns whether a journal remains.
     pub async fn discard_abandoned(&mut self) -> Result<bool, StoreError> {
-        self.recover().await?;
+        if let Progress::Suspended(_) = self.recover().await? {
+            return Ok(true);
+        }
         if std::mem::replace(&mut self.state.is_journal_idle, true) {
             self.discard_journal().await?;
         }
@@ -136,8 +176,7 @@ impl Writer {
     pub async fn purge(&mut self) -> Result<(), StoreError> {
         self.load().await?;
         self.database.changes.lock().clear();
-        let size = self.state.journal.as_ref().map_or(0, |journal| journal.size).max(self.state.head.record.size);
-        self.delete_pages(0..page_count(size)).await?;
+        self.truncate(0).await?;
         self.discard_journal().await?;
 
         self.apply(vec![delete(self.keys().head())]).await?;
@@ -146,8 +185,8 @@ impl Writer {
     }
 
     /// Prepares for storing `write`, or returns the reply that makes that unnecessary or impossible.
-    async fn admit(&mut self, write: &Write) -> Result<Option<Reply>, StoreError> {
-        self.recover().await?;
+    async fn prepare(&mut self, write: &Write) -> Result<Option<Reply>, StoreError> {
+        let progress = self.recover().await?;
         let head = &self.state.head;
         if let Some(version) = head.version_of(write.transaction) {
             return Ok(Some(Reply::Committed(version)));
@@ -157,36 +196,72 @@ impl Writer {
             return Ok(Some(if may_have_committed { Reply::Expired(()) } else { Reply::Conflict(()) }));
         }
 
-        // Another transaction has discarded this one's earlier parts.
         let is_own_journal =
             self.state.journal.as_ref().is_some_and(|journal| journal.transaction == write.transaction);
+        if let Progress::Suspended(message) = progress {
+            return Ok(match write.size {
+                _ if is_own_journal => Some(suspended(&message)),
+                0 => None,
+                _ => Some(Reply::Full(message)),
+            });
+        }
+
+        // This transaction's earlier parts were discarded, usually by another one.
         if write.part > if is_own_journal { self.staged_parts() } else { 0 } {
-            return Ok(Some(Reply::Conflict(())));
+            let rejected = self.state.rejected.clone().filter(|(transaction, _)| *transaction == write.transaction);
+            return Ok(Some(rejected.map_or(Reply::Conflict(()), |(_, message)| Reply::Full(message))));
         }
         if !is_own_journal {
             self.discard_journal().await?;
         }
-
-        Ok(self.reserve(write).await?.err().map(Reply::Full))
+        Ok(None)
     }
 
-    /// Checks the disk and the quotas, and returns the message for the user if one is exhausted.
-    async fn reserve(&self, write: &Write) -> Result<Result<(), String>, StoreError> {
-        let parts = &self.leader.parts;
-        if parts.replica.is_full() {
-            return Ok(Err("the disks of the cluster's servers are full".to_owned()));
+    /// Checks the quotas and the disks. If one is exhausted, discards the transaction and returns the message for the user.
+    async fn reserve(
+        &mut self,
+        write: &Write,
+        is_large: bool,
+    ) -> Result<Result<Option<Reservation>, String>, StoreError> {
+        // Deleting a database always works.
+        if write.size == 0 {
+            return Ok(Ok(None));
         }
 
-        // Deleting rows also changes pages, so only growth is limited.
-        if write.size > self.state.head.record.size
-            && let Ok(space) = Space::of(parts.replica.keyspace.database().path())
-            && let Err(error) = parts.disk_budget.check(disk_budget::Writer::PodData, space, write.encoded_len() as u64)
-        {
-            return Ok(Err(format!("failed to extend the database on the server: {error}")));
+        let reserved = self.leader.usage().await?.lock().reserve(self.keys(), write.size, self.leader.parts.limits);
+        let rejection = match reserved {
+            Err(error) => Ok(error.to_string()),
+            Ok(()) => match self.admit(write, is_large).await {
+                Ok(reservation) => return Ok(Ok(Some(reservation))),
+                Err(error @ AdmissionError::NoSpace(_)) => Ok(error.to_string()),
+                Err(AdmissionError::Store(error)) => Err(error),
+            },
+        };
+
+        // After any other error, the client repeats this part.
+        if let Ok(message) = &rejection {
+            self.state.rejected = Some((write.transaction, message.clone()));
+            self.discard_journal().await?;
+        }
+        self.update_usage().await?;
+        rejection.map(Err)
+    }
+
+    async fn admit(&mut self, write: &Write, is_large: bool) -> Result<Reservation, AdmissionError> {
+        let disks = &self.leader.parts.disks;
+        let old_size = self.state.head.record.size;
+        let bytes = write.encoded_len() as u64;
+        if !is_large {
+            // The server cannot tell a `DELETE` from an `UPDATE`.
+            let purpose = if write.size <= old_size { Purpose::Essential } else { Purpose::Grow };
+            return disks.admit(bytes, purpose).await;
         }
 
-        let reserved = self.leader.usage().await?.lock().reserve(self.keys(), write.size, parts.limits);
-        Ok(reserved.map_err(|error| error.to_string()))
+        // All pages by which the file grows are still to come, so a large import fails at its first part.
+        let staged = (u64::from(write.part) * PART_BYTES + bytes).max(write.size.saturating_sub(old_size));
+        self.state.promise = Some(disks.promise(staged));
+        let purpose = if write.size + staged <= old_size { Purpose::Shrink } else { Purpose::Grow };
+        disks.admit(bytes, purpose).await
     }
 
     async fn load(&mut self) -> Result<(), StoreError> {
@@ -204,7 +279,7 @@ impl Writer {
         let keys = self.keys().clone();
         let (head, journal) =
             blocking(move || Ok((read::head(&replica, &keys)?, read::journal(&replica, &keys)?))).await?;
-        *self.state = WriterState { freshness: Freshness::Current, head, journal, is_journal_idle: false };
+        *self.state = WriterState { freshness: Freshness::Current, head, journal, ..WriterState::default() };
         self.database.leases.lock().end_commit();
         self.update_usage().await
     }
@@ -221,27 +296,52 @@ impl Writer {
             self.put_record(self.keys().part(part), &Pages { pages }),
             self.put_record(self.keys().journal(), &journal),
         ];
+        // After a failure, there may be no journal whose end would release the promise.
+        let promise = self.state.promise.take();
         self.apply(operations).await?;
+        self.state.promise = promise;
         self.state.journal = Some(journal.clone());
         self.state.is_journal_idle = false;
         Ok(journal)
     }
 
-    async fn roll_forward(&mut self, journal: Journal) -> Result<(), StoreError> {
+    /// Rolls a journal forward that has just been committed, and returns the reply to its client.
+    async fn finish(&mut self, journal: Journal) -> Result<Reply, StoreError> {
+        Ok(match self.roll_forward(journal).await? {
+            Progress::Done => Reply::Committed(self.state.head.version),
+            Progress::Suspended(message) => suspended(&message),
+        })
+    }
+
+    async fn roll_forward(&mut self, journal: Journal) -> Result<Progress, StoreError> {
         self.database.changes.lock().clear();
-        for key in (0..journal.parts).map(|part| self.keys().part(part)).collect::<Vec<_>>() {
+        let disks = self.leader.parts.disks.clone();
+        for part in 0..journal.parts {
             let replica = self.replica().clone();
+            let key = self.keys().part(part);
             let part_key = key.clone();
             // An earlier attempt may have moved the part.
             let Some(value) = blocking(move || replica.get(&part_key)).await? else { continue };
+            if journal.size == 0 {
+                self.apply(vec![delete(key)]).await?;
+                continue;
+            }
 
+            self.state.promise = Some(disks.promise(u64::from(journal.parts - part) * PART_BYTES));
+            let _reservation = match disks.admit(value.len() as u64, Purpose::Essential).await {
+                Ok(reservation) => reservation,
+                Err(error @ AdmissionError::NoSpace(_)) => return Ok(Progress::Suspended(error.to_string())),
+                Err(AdmissionError::Store(error)) => return Err(error),
+            };
             let mut operations = self.put_pages(decode::<Pages>(&key, value)?.pages);
             operations.push(delete(key));
             self.apply(operations).await?;
         }
-        self.delete_pages(page_count(journal.size)..page_count(self.state.head.record.size)).await?;
+        self.state.promise = None;
+        self.truncate(page_count(journal.size)).await?;
 
-        self.publish(vec![delete(self.keys().journal())], journal.namespace, journal.size, journal.transaction).await
+        self.publish(vec![delete(self.keys().journal())], journal.namespace, journal.size, journal.transaction).await?;
+        Ok(Progress::Done)
     }
 
     /// Writes the next head together with `operations`, once no read lease covers the current one.
@@ -282,10 +382,20 @@ impl Writer {
         self.update_usage().await
     }
 
-    /// Deletes pages in small entries, because the store holds the old values of an entry in memory.
-    async fn delete_pages(&mut self, numbers: Range<u32>) -> Result<(), StoreError> {
-        for first in numbers.clone().step_by(PART_PAGES_MAX as usize) {
-            let range = self.keys().pages(first..numbers.end.min(first + PART_PAGES_MAX));
+    /// Deletes the pages from `start` on, in small entries, because the store holds the old values of an entry in memory.
+    async fn truncate(&mut self, start: u32) -> Result<(), StoreError> {
+        // An unfinished commit may have extended the file. The pages are deleted from the end, so the rest has no gaps.
+        let known_end = start.max(page_count(self.state.head.record.size));
+        let replica = self.replica().clone();
+        let beyond = self.keys().pages(known_end..u32::MAX);
+        let extension = blocking(move || replica.keys(beyond, 1)).await?.count;
+        let end = known_end.saturating_add(u32::try_from(extension).unwrap_or(u32::MAX));
+
+        let disks = self.leader.parts.disks.clone();
+        for first in (start..end).step_by(PART_PAGES_MAX as usize).rev() {
+            // Tombstones are written even without space. The attempt frees that of the earlier ones in the WAL.
+            let _reservation = disks.admit(u64::from(PART_PAGES_MAX) * TOMBSTONE_BYTES, Purpose::Essential).await;
+            let range = self.keys().pages(first..end.min(first.saturating_add(PART_PAGES_MAX)));
             self.apply(vec![Op::DeleteRange { range }]).await?;
         }
         Ok(())
@@ -299,7 +409,12 @@ impl Writer {
         Ok(response.revision)
     }
 
-    async fn update_usage(&self) -> Result<(), StoreError> {
+    /// Updates the share of the quotas and of the disks that the database takes.
+    async fn update_usage(&mut self) -> Result<(), StoreError> {
+        if self.state.journal.is_none() {
+            self.state.promise = None;
+        }
+
         let staged = self.state.journal.as_ref().map_or(0, |journal| journal.size);
         let mut usage = self.leader.usage().await?.lock();
         usage.set(self.keys(), self.state.head.record.size.max(staged));
@@ -326,6 +441,11 @@ impl Writer {
     fn replica(&self) -> &Replica {
         &self.leader.parts.replica
     }
+}
+
+/// Returns the reply to a transaction that has passed the point of no return, and has no space to finish.
+fn suspended(message: &str) -> Reply {
+    Reply::Unavailable(format!("the commit will finish once there is space: {message}"))
 }
 
 fn delete(key: Bytes) -> Op {

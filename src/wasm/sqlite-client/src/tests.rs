@@ -52,7 +52,7 @@ impl Cluster {
             replica: Replica { keyspace: store.keyspace().clone(), cipher: None },
             namespaces: Namespaces { store: Arc::new(store.clone()), prefix: "/namespaces/".to_owned() },
             limits,
-            disk_budget: Default::default(),
+            disks: Default::default(),
             metrics: Default::default(),
         });
         let term = Term { store: Arc::new(store.clone()), confirm: Box::new(|| async { Ok(()) }.boxed()) };

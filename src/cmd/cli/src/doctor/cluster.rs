@@ -226,6 +226,7 @@ fn check_guest_store(status: &GuestStoreStatus, members: &[Member], report: &mut
 fn check_alarms(alarms: &Alarms, report: &mut Report) {
     for alarm in &alarms.alarms {
         let (status, fix) = match (alarm.alarm.as_str(), alarm.member) {
+            ("NOSPACE", _) if alarm.guest_store => (Status::Fail, "free disk space, or delete databases or keys"),
             ("NOSPACE", _) => (Status::Fail, "delete objects, free disk space or raise --store-quota"),
             ("CORRUPT", 0) => (Status::Fail, "restore a backup, or accept the data with `coracle alarm disarm`"),
             _ => (Status::Warn, "check that server's log and disk"),

@@ -34,7 +34,7 @@ async fn sample_keeps_its_values_session_and_usage() {
     }
     fixture.restart_with_limits(Limits { namespace_keys: 3, ..Limits::default() }).await;
 
-    let not_a_counter = Output::Failed(Failure { reason: Reason::NotACounter.into(), limit: 0 });
+    let not_a_counter = Output::Failed(Failure { reason: Reason::NotACounter.into(), ..Failure::default() });
     let replayed = outputs(fixture.send(SESSION, sample_batch()).await);
     assert_eq!(replayed, [Output::Empty(()), Output::Boolean(true), Output::Number(-42), not_a_counter]);
 

@@ -46,7 +46,7 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let store = faulty_store::open_single_member(dir.path(), store_quota).await;
         let metrics = Metrics::new();
-        let service = new_service(&store, limits, store_quota, &metrics);
+        let service = new_service(&store, limits, store_quota, Disks::default(), &metrics);
 
         let mut fixture = Self { store, service, metrics, tasks: Vec::new(), dir };
         fixture.create_namespace("a", "uid-a").await;
@@ -69,7 +69,7 @@ impl Fixture {
     }
 
     async fn restart_with_limits(&mut self, limits: Limits) {
-        self.service = new_service(&self.store, limits, 0, &Metrics::new());
+        self.service = new_service(&self.store, limits, 0, Disks::default(), &Metrics::new());
         self.restart().await;
     }
 
@@ -128,10 +128,11 @@ impl Fixture {
     }
 }
 
-fn new_service(store: &RaftStore, limits: Limits, store_quota: u64, metrics: &Metrics) -> Arc<Service> {
+fn new_service(store: &RaftStore, limits: Limits, store_quota: u64, disks: Disks, metrics: &Metrics) -> Arc<Service> {
     Service::new(Parts {
         store: Arc::new(store.clone()),
         replica: Replica { keyspace: store.keyspace().clone(), cipher: None },
+        disks,
         store_quota,
         revision_offset: 0,
         namespaces: Namespaces { store: Arc::new(store.clone()), prefix: NAMESPACES.to_owned() },

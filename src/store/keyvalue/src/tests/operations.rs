@@ -27,7 +27,7 @@ fn random_write(random: &mut StdRng) -> Operation {
 /// Applies a write to a map that may hold `keys_max` keys.
 fn apply_to_model(model: &mut BTreeMap<Bytes, Bytes>, operation: &Operation, keys_max: u64) -> Output {
     let key = layout::entry("uid-a", &operation.bucket, &operation.key);
-    let failed = |reason: Reason, limit| Output::Failed(Failure { reason: reason.into(), limit });
+    let failed = |reason: Reason, limit| Output::Failed(Failure { reason: reason.into(), limit, ..Failure::default() });
     let (value, output) = match operation.action.clone().unwrap() {
         Action::Set(value) => (value, Output::Empty(())),
         Action::Swap(swap) if swap.expected.as_ref() == model.get(&key) => (swap.value, Output::Boolean(true)),

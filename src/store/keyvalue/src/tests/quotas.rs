@@ -1,6 +1,7 @@
 //! Quotas, rate limits and a full store.
 
-use futures::future::join_all;
+use futures::{FutureExt, future::join_all};
+use guest_data::AdmissionError;
 
 use super::*;
 use crate::{layout::Usage, plan::Planner};
@@ -64,6 +65,33 @@ async fn deletes_work_during_a_nospace_alarm_and_usage_stays_exact() {
     assert_eq!(guest.get("0000").await.unwrap(), "value");
     let usage = Planner::load(fixture.service.clone()).unwrap().total();
     assert_eq!(usage, Usage { bytes: entry_size("value"), keys: 1 });
+}
+
+#[tokio::test]
+async fn low_disk_rejects_puts_with_its_cause_and_deletes_apply_once() {
+    let mut fixture = Fixture::start().await;
+    let guest = fixture.guest("a");
+    guest.fill(0..2, "value").await;
+    let disks = Disks::new(|_| async { Err(AdmissionError::NoSpace("server 2 is full".to_owned())) }.boxed());
+    fixture.service = new_service(&fixture.store, Limits::default(), 0, disks, &Metrics::new());
+    fixture.restart().await;
+
+    let set = || Operation::new(BUCKET, "0000", Action::Set("other".into()));
+    let batch = || vec![set(), Operation::new(BUCKET, "0001", Action::Delete(()))];
+    let session = Session { id: 1, sequence: 1, since: 0 };
+    let rejected = outputs(fixture.send(session, batch()).await);
+    let [Output::Failed(failure), Output::Empty(())] = &rejected[..] else { panic!("{rejected:?}") };
+    assert!(failure.to_string().contains("server 2 is full"), "{failure}");
+
+    let revision = fixture.store.revision();
+    fixture.send(Session { id: 2, ..session }, vec![set()]).await;
+    assert_eq!(fixture.store.revision(), revision, "a rejected batch was recorded");
+
+    fixture.restart_with_limits(Limits::default()).await;
+    guest.set("0001", "again").await.unwrap();
+    fixture.send(session, batch()).await;
+    assert_eq!(guest.get("0000").await.unwrap(), "value");
+    assert_eq!(guest.get("0001").await.unwrap(), "again");
 }
 
 #[tokio::test]
