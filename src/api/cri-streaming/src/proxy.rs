@@ -3,21 +3,25 @@
 //! Runtimes support SPDY and the WebSocket subprotocols up to v4, so those connections are relayed unchanged. The newer
 //! WebSocket subprotocols of `kubectl` are translated to SPDY.
 
-use std::io;
+use std::{io, time::Duration};
 
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use net_utils::relay;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy};
+use tokio_util::sync::CancellationToken;
 
 use crate::{
-    command::{self, Client, RemoteStreams, StreamOptions, Streams, V4, V5},
-    mux::ConnectionTask,
+    command::{self, Client, Output, RemoteStreams, StreamOptions, Streams, V4, V5},
+    mux::{CHUNK_BYTES_MAX, ConnectionTask, ReadHalf},
     port_forward,
     spdy::Session,
     upgrade::{self, error_response, request_upgrade, spdy_request_headers},
     websocket,
 };
+
+/// How long an output may stay open and idle after the exit status. Runtimes normally close it at once.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Proxies an exec or attach request to `url`, which the runtime issued. Returns the response for the client.
 pub async fn proxy_command<B>(mut request: Request<B>, url: &str, options: StreamOptions) -> Response<String> {
@@ -101,7 +105,8 @@ fn client_response(headers: &HeaderMap) -> Response<String> {
     response
 }
 
-/// Copies each stream until the runtime's output ends or either side disconnects.
+/// Copies each stream until the runtime's output ends or either side disconnects. The exit status is sent last, because
+/// some clients stop reading at it.
 async fn translate(client: Client, remote: RemoteStreams, runtime: ConnectionTask) {
     let Client { streams: Streams { stdin, stdout, stderr, sizes }, error_stream, connection_task, .. } = client;
     let upstream = async {
@@ -111,11 +116,21 @@ async fn translate(client: Client, remote: RemoteStreams, runtime: ConnectionTas
     };
 
     let downstream = async {
+        let exited = CancellationToken::new();
+        let mut status = Vec::new();
+        let mut remote_status = remote.error_stream;
+        let read_status = async {
+            // An error only means that the runtime has disconnected.
+            let _ = remote_status.read_to_end(&mut status).await;
+            exited.cancel();
+        };
+
         tokio::join!(
-            copy_stream(remote.stdout, stdout),
-            copy_stream(remote.stderr, stderr),
-            copy_stream(Some(remote.error_stream), Some(error_stream))
+            read_status,
+            copy_output(remote.stdout, stdout, &exited),
+            copy_output(remote.stderr, stderr, &exited)
         );
+        copy_stream(Some(status.as_slice()), Some(error_stream)).await;
     };
 
     tokio::select! {
@@ -127,6 +142,29 @@ async fn translate(client: Client, remote: RemoteStreams, runtime: ConnectionTas
     drop(remote.session);
     // All streams are dropped now, so both connections close.
     tokio::join!(connection_task.closed(), runtime.closed());
+}
+
+/// Copies an output until EOF, or until the command has `exited` and the output is idle.
+async fn copy_output(from: Option<ReadHalf>, to: Option<Output>, exited: &CancellationToken) {
+    let (Some(mut from), Some(mut to)) = (from, to) else { return };
+    let mut buffer = vec![0; CHUNK_BYTES_MAX];
+    loop {
+        // The timer runs per read, so a slow client loses nothing.
+        let idle = async {
+            exited.cancelled().await;
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
+        };
+        let read = tokio::select! {
+            biased;
+            read = from.read(&mut buffer) => read,
+            () = idle => return,
+        };
+
+        let Ok(length @ 1..) = read else { return };
+        if to.write_all(&buffer[..length]).await.is_err() {
+            return;
+        }
+    }
 }
 
 async fn copy_stream(from: Option<impl AsyncRead + Unpin>, to: Option<impl AsyncWrite + Unpin>) {

@@ -33,6 +33,9 @@ use crate::{
     upgrade::{request_upgrade, spdy_request_headers},
 };
 
+/// The size of each output of the commands `flood` and `leak`. The latter never closes its stdout.
+const FLOOD_BYTES: usize = 100;
+
 /// A fake runtime whose command echoes stdin, and whose Pod ports are loopback ports.
 struct Echo {
     /// The number of running commands.
@@ -62,6 +65,22 @@ impl StreamingRuntime for Echo {
                 let mut bytes = Vec::new();
                 stdin.ok_or_else(|| Status::internal("no stdin"))?.read_to_end(&mut bytes).await?;
                 self.bytes_read.send_replace(bytes.len());
+                return Ok(0);
+            }
+
+            if request.cmd[0] == "flood" || request.cmd[0] == "leak" {
+                let mut stdout = stdout.ok_or_else(|| Status::internal("no stdout"))?;
+                let mut stderr = stderr.ok_or_else(|| Status::internal("no stderr"))?;
+                for _ in 0..FLOOD_BYTES {
+                    stdout.write_all(b"o").await?;
+                    stderr.write_all(b"e").await?;
+                }
+                if request.cmd[0] == "leak" {
+                    tokio::spawn(async move {
+                        let _open = stdout;
+                        std::future::pending::<()>().await;
+                    });
+                }
                 return Ok(0);
             }
 
@@ -156,12 +175,15 @@ async fn websocket(url: &str, protocol: &str) -> Result<Client, Response<String>
     Ok(WebSocketStream::from_raw_socket(connection, Role::Client, None).await)
 }
 
-/// Collects the data of each channel until the server sends a close frame.
+/// Collects the data of each channel until the server sends a close frame. No output may follow the status.
 async fn read_channels(client: &mut Client) -> [Vec<u8>; 4] {
     let mut channels = [const { Vec::new() }; 4];
     while let Some(Ok(message)) = client.next().await {
         match message {
-            Message::Binary(bytes) => channels[usize::from(bytes[0])].extend_from_slice(&bytes[1..]),
+            Message::Binary(bytes) => {
+                assert!(bytes[0] == 3 || channels[3].is_empty(), "channel {} follows the status", bytes[0]);
+                channels[usize::from(bytes[0])].extend_from_slice(&bytes[1..]);
+            }
             Message::Close(frame) => {
                 assert_eq!(frame.expect("a reason").code, 1000.into());
                 return channels;
@@ -186,6 +208,28 @@ async fn v5_exec_closes_stdin_and_reports_exit_code() {
     let [_, stdout, stderr, error_stream] = read_channels(&mut client).await;
     assert_eq!((stdout.len(), stderr.as_slice()), (300_000, b"done".as_slice()));
     assert_eq!(status(&error_stream)["details"]["causes"], json!([{"reason": "ExitCode", "message": "3"}]));
+}
+
+#[tokio::test]
+async fn status_follows_all_output() {
+    let node = Node::start().await;
+    for protocol in [V5, V4].repeat(10) {
+        let mut client = websocket(&node.exec("flood", ALL), protocol).await.expect("agreed");
+        let [_, stdout, stderr, error_stream] = read_channels(&mut client).await;
+        assert_eq!([stdout.len(), stderr.len()], [FLOOD_BYTES; 2]);
+        assert_eq!(status(&error_stream)["status"], "Success");
+    }
+}
+
+#[tokio::test]
+async fn v5_session_ends_although_an_output_stays_open() {
+    let node = Node::start().await;
+    let mut client = websocket(&node.exec("leak", ALL), V5).await.expect("agreed");
+
+    let channels = tokio::time::timeout(Duration::from_secs(20), read_channels(&mut client)).await;
+
+    let [_, stdout, _, error_stream] = channels.expect("no timeout");
+    assert_eq!((stdout.len(), &status(&error_stream)["status"]), (FLOOD_BYTES, &json!("Success")));
 }
 
 #[tokio::test]
