@@ -196,7 +196,14 @@ fn find_own_route(
     } else {
         find_at(host.port.unwrap_or(well_known_port(scheme))).ok_or(ProxyError::NoRoute)?
     };
-    virtual_host.admit(head, scheme == "https")
+    let admission = virtual_host.admit(head, scheme == "https")?;
+
+    // A route that also matches the protected request is the application's, which may respond to any path with 200. The controller
+    // checks this too, but it does not know the variables' values, and its updates of two ports are not atomic.
+    if host.name == variables.host && admission.route.matches(variables.request) {
+        return Err(ProxyError::NoRoute);
+    }
+    Ok(admission)
 }
 
 /// Adds the parameter that returns the client to its page, unless the URL has one.

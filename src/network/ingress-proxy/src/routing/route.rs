@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, Uri, header, request::Parts};
-use ingress_config::{InvalidRoute, Redirect, parse_header_value};
+use ingress_config::{InvalidRoute, Redirect, normalize_path, parse_header_value};
 
 use super::{
     Compiler,
@@ -69,6 +69,11 @@ impl Route {
     /// Whether a TCP, TLS or UDP route serves a client.
     pub(super) fn admits_connection(&self, client: IpAddr) -> bool {
         self.policy.as_ref().is_none_or(|policy| policy.admits_connection(client))
+    }
+
+    /// Whether the route would take a request if no other one preceded it.
+    pub fn matches(&self, request: &Parts) -> bool {
+        normalize_path(request.uri.path()).is_some_and(|path| self.matcher.matches(request, &path))
     }
 
     pub fn rewrites_path(&self) -> bool {

@@ -181,11 +181,29 @@ async fn own_route_serves_subrequests_only_if_it_needs_no_other_access() {
 }
 
 #[tokio::test]
+async fn subrequest_does_not_reach_a_route_that_also_matches_the_request() {
+    let (service, _) = auth_service().await;
+    let with_url = |prefix, url| prefix_route(prefix, json!({"externalAuth": {"url": url}}));
+    let routes = json!([
+        with_url("/admin", "http://$host/oauth2/auth"),
+        with_url("/app/admin", "http://$host/app/oauth2/auth"),
+        prefix_route("/app", json!({})),
+        web_route(),
+    ]);
+    let proxy = start(routes, service.address).await;
+
+    for (path, status) in [("/admin", 500), ("/app/admin", 500), ("/%61pp/admin", 500), ("/app", 200)] {
+        assert_eq!(proxy.get(path).await.status(), status, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn https_url_is_looked_up_on_the_https_port_for_a_plain_request() {
     let (service, _) = auth_service().await;
     let admin = prefix_route("/admin", json!({"externalAuth": {"url": "https://$http_host/oauth2/auth"}}));
     let proxy = start(json!([admin, web_route()]), service.address).await;
-    let routes = json!([{"backends": [{"weight": 1, "service": auth_backend()}]}]);
+    let backends = json!([{"weight": 1, "service": auth_backend()}]);
+    let routes = json!([{"match": {"path": {"prefix": "/oauth2"}}, "backends": backends}]);
     proxy.apply(encode(json!({"port": 443, "protocol": "HTTPS", "host": {"exact": HOST}, "routes": routes}))).await;
     proxy.address(443).await;
 
