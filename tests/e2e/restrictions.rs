@@ -2,6 +2,8 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use serde_json::json;
+
 use crate::{cluster::Cluster, http, ports::free_port};
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
@@ -48,6 +50,50 @@ fn restricted_ingress_paths_do_not_reach_a_broader_route() {
         wait_for_response(&cluster, proxy, &format!("{name}.test"), "/", (200, "probe"));
     }
     cluster.wait_for_events(&["login UnsupportedRestriction: requests are rejected, because the annotation"]);
+}
+
+#[test]
+fn ingress_routes_deny_their_paths_while_they_exist() {
+    let proxy = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+    let mut cluster =
+        Cluster::up_with(&["--ingress-http-port", &proxy.port().to_string(), "--ingress-class-aliases=traefik"]);
+    cluster.import("probe-http.wasm", IMAGE);
+    deploy(&cluster, "default");
+    cluster.kubectl(&["create", "ingress", "open", "--class=traefik", "--rule=a.test/*=web:8080"]);
+    wait_for_response(&cluster, proxy, "a.test", "/env/OWNER", (200, "default"));
+
+    let restrict = |cluster: &Cluster, group: &str, path: &str| {
+        let route = json!({"match": format!("Host(`a.test`) && PathPrefix(`{path}`)"), "middlewares": [{"name": "a"}]});
+        let object = json!({
+            "apiVersion": format!("{group}/v1alpha1"), "kind": "IngressRoute",
+            "metadata": {"name": "admin"}, "spec": {"routes": [route]},
+        });
+        cluster.apply(&object.to_string());
+        wait_for_response(cluster, proxy, "a.test", &format!("{path}ER"), (403, "restricted"));
+    };
+    for (group, path) in [("traefik.io", "/env/OWN"), ("traefik.containo.us", "/env/OTH")] {
+        let name = format!("ingressroutes.{group}");
+        let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+        let crd = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
+            "spec": {
+                "group": group, "scope": "Namespaced", "names": {"kind": "IngressRoute", "plural": "ingressroutes"},
+                "versions": [{"name": "v1alpha1", "served": true, "storage": true, "schema": schema}],
+            },
+        });
+        cluster.apply(&crd.to_string());
+        cluster.wait_until_established(&format!("crd/{name}"));
+        restrict(&cluster, group, path);
+    }
+    cluster.wait_for_events(&["admin UnsupportedRestriction: requests are rejected"]);
+
+    cluster.stop();
+    cluster.start();
+    restrict(&cluster, "traefik.containo.us", "/env/LAT");
+    wait_for_response(&cluster, proxy, "a.test", "/env/OWNER", (403, "restricted"));
+
+    cluster.kubectl(&["delete", "ingressroutes.traefik.io", "admin"]);
+    wait_for_response(&cluster, proxy, "a.test", "/env/OWNER", (200, "default"));
 }
 
 #[test]

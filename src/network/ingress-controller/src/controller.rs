@@ -42,7 +42,7 @@ enum Outcome {
 }
 
 pub async fn run(config: Config, recorder: Recorder) {
-    let watches = Watches::start(config.client.clone());
+    let watches = Watches::start(config.client.clone(), &config.settings);
     let settings = Arc::new(config.settings.clone());
     let acme = settings.acme.clone().filter(|_| config.enabled);
     let issuer = acme.map(|acme| Issuer::start(acme, config.client.clone(), config.clock.clone(), recorder.clone()));

@@ -5,6 +5,9 @@ use std::path::PathBuf;
 use api_client::ObjectKey;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
+/// The class alias with which the restrictions of IngressRoutes are kept.
+pub(crate) const TRAEFIK_ALIAS: &str = "traefik";
+
 /// Cluster-wide options. All servers should have the same.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {

@@ -26,6 +26,7 @@ use crate::{
         gateway::{Gateway, GatewayClass, ListenerSet, ReferenceGrant},
         policy::{BackendTlsPolicy, Policy},
         route::{GrpcRoute, HttpRoute, TcpRoute, TlsRoute, UdpRoute},
+        traefik::IngressRoute,
     },
 };
 
@@ -60,6 +61,8 @@ pub struct Snapshot {
     pub reference_grants: Store<ReferenceGrant>,
     /// By kind.
     pub access_policies: Vec<(&'static str, Store<Policy>)>,
+    /// By API group. Empty without the class alias `traefik`.
+    pub ingress_routes: Vec<Store<IngressRoute>>,
     pub namespace_labels: Store<BTreeMap<String, String>>,
     pub services: Store<ServicePorts>,
     /// The Services that give Gateways their own addresses. Empty unless a Gateway exists.

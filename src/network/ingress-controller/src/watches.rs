@@ -1,5 +1,6 @@
 //! The controller's watches. Gateway API kinds are watched while their CRDs exist, access policies and the Gateways'
-//! own Services while a Gateway exists, and a Secret or ConfigMap while an object refers to it.
+//! own Services while a Gateway exists, and a Secret or ConfigMap while an object refers to it. Traefik's IngressRoutes are
+//! watched only with the class alias `traefik`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,9 +34,11 @@ use crate::{
         gateway::{GATEWAY_LABEL, GatewayClassSpec, GatewaySpec, ListenerSetSpec, ReferenceGrantSpec},
         policy::{ACCESS_POLICY_KINDS, BackendTlsPolicySpec, PolicySpec, ResourceKind},
         route::{GrpcMatch, HttpMatch, RouteSpec, Tcp, Tls, Udp},
+        traefik::{INGRESS_ROUTE_KINDS, IngressRouteSpec},
     },
     cache::{Cache, OnFailure},
     claim_order,
+    settings::TRAEFIK_ALIAS,
     snapshot::{
         DataTooLarge, ProxyNode, Referenced, SecretData, SecretError, ServicePorts, Snapshot, Store, certificate_of,
         config_map_data, secret_data, trimmed,
@@ -58,6 +61,7 @@ pub struct Watches {
     /// Starts with the Gateway CRD, and outlasts it in order to withdraw statuses.
     extended_kinds: Option<ExtendedKinds>,
     gateway_dependents: Option<GatewayDependents>,
+    ingress_routes: Vec<CustomResources<IngressRouteSpec>>,
     namespace_labels: Cache<BTreeMap<String, String>>,
     services: Cache<ServicePorts>,
     nodes: Cache<ProxyNode>,
@@ -69,11 +73,18 @@ pub struct Watches {
 }
 
 impl Watches {
-    pub fn start(client: Client) -> Self {
+    pub fn start(client: Client, settings: &Settings) -> Self {
         let factory = Factory { client, changed: Arc::default() };
         // Without a label selector, so that a Secret whose label was removed is repaired.
         let published = Api::<Secret>::namespaced(factory.client.clone(), secret::NAMESPACE);
         let claims = Api::<ConfigMap>::namespaced(factory.client.clone(), secret::NAMESPACE);
+
+        // IngressRoutes that cannot be listed never count as absent, because that would open their paths.
+        let has_traefik_alias = settings.class_aliases.iter().any(|alias| alias == TRAEFIK_ALIAS);
+        let ingress_routes = INGRESS_ROUTE_KINDS.into_iter().filter(|_| has_traefik_alias);
+        let ingress_routes =
+            ingress_routes.map(|kind| CustomResources::of_kind(&factory, kind, Versions::Any, OnFailure::Block));
+
         Self {
             ingress_classes: factory.all(Config::default(), trimmed),
             ingresses: factory.all(Config::default(), trimmed),
@@ -84,6 +95,7 @@ impl Watches {
             reference_grants: CustomResources::start(&factory),
             extended_kinds: None,
             gateway_dependents: None,
+            ingress_routes: ingress_routes.collect(),
             namespace_labels: factory.all(Config::default(), |namespace: Namespace| namespace.metadata.labels),
             services: factory.all(Config::default(), ServicePorts::of),
             nodes: factory.all(Config::default(), ProxyNode::of),
@@ -115,6 +127,7 @@ impl Watches {
         let http_routes = self.http_routes.sync(&self.factory);
         let grpc_routes = self.grpc_routes.sync(&self.factory);
         let reference_grants = self.reference_grants.sync(&self.factory);
+        let ingress_routes: Vec<_> = self.ingress_routes.iter_mut().map(|watch| watch.sync(&self.factory)).collect();
 
         let mut snapshot = Snapshot { gateways: gateways?, ..Snapshot::default() };
         let extended_kinds = self.sync_extended_kinds(&mut snapshot);
@@ -129,6 +142,7 @@ impl Watches {
             http_routes: http_routes?,
             grpc_routes: grpc_routes?,
             reference_grants: reference_grants?,
+            ingress_routes: ingress_routes.into_iter().collect::<Option<_>>()?,
             namespace_labels: self.namespace_labels.store()?,
             services: self.services.store()?,
             nodes: ProxyNode::select(self.nodes.store()?, &settings),
@@ -382,7 +396,7 @@ where
         let served = crds.values().find_map(|crd| Some((crd, self.versions.choose(&crd.served_versions)?)));
         if self.served_crd() != served.map(|(crd, _)| &**crd) {
             let ResourceKind { group, kind, plural } = self.kind;
-            tracing::info!(kind, installed = served.is_some(), "Gateway API CRD changed");
+            tracing::info!(group, kind, installed = served.is_some(), "watched CRD changed");
             self.objects = served.map(|(crd, version)| {
                 let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), plural);
                 let events = api_client::dynamic_watcher::<Object<S>>(factory.client.clone(), &resource);

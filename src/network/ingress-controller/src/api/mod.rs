@@ -6,6 +6,7 @@
 pub mod gateway;
 pub mod policy;
 pub mod route;
+pub mod traefik;
 
 use std::{borrow::Cow, collections::BTreeMap};
 

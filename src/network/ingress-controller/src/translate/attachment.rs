@@ -36,21 +36,16 @@ struct Attachment<'a> {
 pub fn parents<'a>(
     route: &Arc<Source>,
     parent_refs: &'a [ParentRef],
-    hostnames: &[String],
+    route_hosts: &[Host],
     gateways: &'a Gateways<'a>,
     references: &References<'_>,
 ) -> Vec<Parent<'a>> {
-    let mut route_hosts: Vec<Host> = hostnames.iter().map(|name| hosts::of_gateway(name)).collect();
-    if route_hosts.is_empty() {
-        route_hosts.push(Host::Any);
-    }
-
     let mut parents = Vec::<Parent<'_>>::new();
     for reference in parent_refs {
         if let Some((gateway, parent)) = find_parent(route, reference, gateways, references)
             && parents.iter().all(|parent| parent.reference != reference)
         {
-            let attachments = attach(route, &route_hosts, reference, gateway, parent, references);
+            let attachments = attach(route, route_hosts, reference, gateway, parent, references);
             parents.push(Parent { reference, gateway, attachments });
         }
     }

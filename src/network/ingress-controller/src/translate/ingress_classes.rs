@@ -8,10 +8,10 @@ use kube::ResourceExt;
 use serde_json::json;
 
 use super::{Problem, Translation, source::Source};
-use crate::{CLASS_NAME, CONTROLLER_NAME, snapshot::Snapshot, writes::Write};
+use crate::{CLASS_NAME, CONTROLLER_NAME, settings::TRAEFIK_ALIAS, snapshot::Snapshot, writes::Write};
 
 const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
-const LEGACY_ANNOTATION: &str = "kubernetes.io/ingress.class";
+pub const LEGACY_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// Marks a class that was created for an alias, and is deleted with it.
 const ALIAS_LABEL: &str = "coracle.dev/class-alias";
 /// The alias whose Ingresses get the defaults of ingress-nginx.
@@ -37,6 +37,28 @@ impl IngressClasses<'_> {
     /// Whether an Ingress of this controller gets the HTTPS redirect and HSTS by default.
     pub fn has_nginx_defaults(&self, ingress: &Ingress) -> bool {
         self.has_nginx_alias && class_name(ingress).or(self.default) == Some(NGINX_ALIAS)
+    }
+
+    /// Whether an Ingress has Traefik's class or one of its annotations.
+    pub fn is_for_traefik(&self, ingress: &Ingress) -> bool {
+        class_name(ingress).or(self.default) == Some(TRAEFIK_ALIAS)
+            || ingress.annotations().keys().any(|key| key.starts_with("traefik."))
+    }
+
+    pub fn is_own(&self, name: &str) -> bool {
+        self.names.contains(name)
+    }
+
+    pub fn is_foreign(&self, name: &str) -> bool {
+        self.foreign.as_ref().is_some_and(|foreign| foreign.contains(name))
+    }
+
+    /// Whether no controller serves an Ingress. Another one may serve those without a class.
+    pub fn is_orphan(&self, ingress: &Ingress) -> bool {
+        match class_name(ingress).or(self.default) {
+            Some(_) => self.missing_class(ingress).is_some(),
+            None => self.foreign.as_ref().is_some_and(BTreeSet::is_empty),
+        }
     }
 
     /// Reports an Ingress whose class does not exist.

@@ -60,7 +60,7 @@ pub fn add_all(
     let mut ports = vec![BTreeSet::new(); ingresses.len()];
 
     // HTTPS comes first, because redirects on port 80 depend on it.
-    let https = Port::collect(ingresses, HTTPS_PORT, Protocol::Https, claims, output);
+    let https = Port::collect(ingresses, HTTPS_PORT, Protocol::Https, claims, table, output);
     let mut scopes = BTreeMap::new();
     for (&host, members) in &https.members {
         let Some(scope) = https.add_https_host(host, references, table, output) else { continue };
@@ -72,7 +72,7 @@ pub fn add_all(
     }
     https.add_default_certificate(references, table);
 
-    let http = Port::collect(ingresses, HTTP_PORT, Protocol::Http, claims, output);
+    let http = Port::collect(ingresses, HTTP_PORT, Protocol::Http, claims, table, output);
     for (&host, members) in &http.members {
         http.add_http_host(host, scopes.get(host).copied(), table, output);
         for index in members {
@@ -88,6 +88,7 @@ impl<'a> Port<'a> {
         number: u16,
         protocol: Protocol,
         claims: &'a Claims<'a>,
+        table: &mut Table,
         output: &mut Translation,
     ) -> Self {
         let mut port = Self {
@@ -111,10 +112,10 @@ impl<'a> Port<'a> {
 
             for (position, rule) in ingress.rules.iter().enumerate().filter(|(_, rule)| conflict(&rule.host).is_none())
             {
-                let candidate =
-                    Candidate::new(&ingress.owner.source, rule.route.clone(), rule.tier, rule.rank, position);
+                let candidate = ingress.candidate(position, rule, rule.route.clone());
                 port.routes.entry(&rule.host).or_default().push((index, SharedRule { rule, position, candidate }));
             }
+            ingress.drop_rules(number, |host| claims.conflict(&ingress.owner, number, host).is_some(), table);
             for (host, certificate) in ingress.certificates.iter().filter(|(host, _)| conflict(host).is_none()) {
                 port.certificates.entry(host).or_default().push((index, *certificate));
             }
@@ -231,7 +232,7 @@ impl<'a> Port<'a> {
         }
 
         let route = Route { requires_https, hsts: has_hsts.then(|| https.hsts_header.clone()), ..rule.route.clone() };
-        Candidate::new(&ingress.owner.source, route, rule.tier, rule.rank, *position)
+        ingress.candidate(*position, rule, route)
     }
 
     /// Relays the host's TLS connections to the backend of its shortest path, if an Ingress asks for that.

@@ -3,7 +3,8 @@
 //! 1. Ingresses, Gateways and routes are each validated on their own, and routes are attached to listeners.
 //! 2. [`claims`] grants ports and hosts, oldest claim first. A Gateway that they do not suffice for gets a
 //!    [Service](gateway_service).
-//! 3. Each object adds its routes and certificates to the [`table`] for the hosts that it was granted.
+//! 3. Each object adds its routes and certificates to the [`table`] for the hosts that it was granted. A restricted
+//!    route that is not served is added too, and denies its requests.
 //! 4. Statuses are computed, and become writes where they differ from the stored ones.
 
 pub mod acme;
@@ -15,6 +16,7 @@ mod backends;
 mod claims;
 mod classes;
 mod conditions;
+mod dropped_parents;
 mod gateway;
 mod gateway_hosts;
 mod gateway_service;
@@ -36,6 +38,7 @@ mod source;
 mod table;
 #[cfg(test)]
 mod tests;
+mod traefik;
 mod traffic;
 
 use std::{
@@ -121,7 +124,8 @@ pub fn translate(snapshot: &Snapshot, claim_order: &ClaimOrder, enabled: bool, n
     let ingress_classes = ingress_classes::compile(snapshot, enabled, &mut output);
     let gateway_classes = classes::gateway_classes(snapshot, enabled, now, &mut output);
 
-    let ingresses = ingress::compile_all(snapshot, &ingress_classes, &references, &mut output);
+    let mut table = Table::default();
+    let ingresses = ingress::compile_all(snapshot, &ingress_classes, &references, &mut table, &mut output);
     let gateways = gateway::compile_all(snapshot, &gateway_classes, &references, now, &mut output);
     let routes = route::compile_every_kind(snapshot, &gateways, &references, now, &mut output);
 
@@ -132,13 +136,14 @@ pub fn translate(snapshot: &Snapshot, claim_order: &ClaimOrder, enabled: bool, n
     let mut claims = Claims::resolve(requests, &output.claim_order);
     claims.own_addresses = gateway::own_addresses(&gateways, &claims, snapshot, &mut output);
 
-    let mut table = Table::default();
     let mut ingress_ports = ingress_hosts::add_all(&ingresses, &claims, &references, &mut table, &mut output);
     let usage = gateway_hosts::add_all(&gateways, &routes, &claims, &references, &mut table, &mut output);
     for (port, host) in claims.held() {
         table.reserve(Key { gateway: None, port, host: host.clone() });
     }
-    table.finish(&mut output);
+    dropped_parents::add_all(&routes, &claims, &mut table);
+    traefik::deny_ingress_routes(snapshot, &ingress_classes, &claims, &mut table, &mut output);
+    table.finish(&claims, &mut output);
     ingress::solver::add_all(&ingresses, &claims, &mut ingress_ports, &mut output);
     acme::add_challenges(snapshot, &claims, &mut output);
 

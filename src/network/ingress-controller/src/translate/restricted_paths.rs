@@ -5,6 +5,8 @@
 
 use ingress_config::{PathMatch, normalize_path};
 
+use super::table::PathRank;
+
 const MAX_PREFIX_BYTES: usize = 256;
 
 /// Returns the literal start of a path that is a regular expression or a glob, and `None` for a plain path.
@@ -45,6 +47,12 @@ pub fn string_prefix(prefix: &str) -> (PathMatch, usize) {
     // A normalized path is ASCII. Matching only the start of a long one keeps the expression within the size limit.
     let escaped: String = normalized.bytes().take(MAX_PREFIX_BYTES).map(escape).collect();
     (PathMatch::Regex(format!("(?i){escaped}.*")), normalized.len())
+}
+
+/// Like [`string_prefix`], with a rank that beats an unrestricted path that equals the prefix.
+pub fn blocked_prefix(prefix: &str) -> (PathMatch, PathRank) {
+    let (path, length) = string_prefix(prefix);
+    (path, PathRank::Prefix(length + 1))
 }
 
 fn escape(byte: u8) -> String {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, rc::Rc, sync::Arc};
 
 use api_client::ObjectKey;
-use ingress_config::{Match, Protocol, Route as ProxyRoute};
+use ingress_config::{Host, Match, Protocol, Route as ProxyRoute};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -14,11 +14,13 @@ use super::{
     backends::Resolver,
     claims::{Claim, Claims},
     conditions::{self, Condition},
+    dropped_parents,
     gateway::Gateways,
+    hosts,
     matches::{RouteKind, RuleMatch},
     references::References,
     source::Source,
-    table::{Candidate, PathRank, Tier},
+    table::{Candidate, PathRank, Protection, Tier},
     traffic,
 };
 use crate::{
@@ -38,6 +40,11 @@ pub struct Route<'a> {
     pub source: Arc<Source>,
     /// The `parentRefs` that refer to this controller's Gateways.
     pub parents: Vec<Parent<'a>>,
+    /// Whether one of the other `parentRefs` belongs to no controller.
+    pub has_dangling_parent: bool,
+    /// Never empty.
+    pub hosts: Vec<Host>,
+    has_requests: bool,
     candidates: Vec<Rc<Candidate>>,
     /// For a TLSRoute on a passthrough listener. Its stream is already encrypted, so no BackendTLSPolicy applies.
     passthrough_candidates: Vec<Rc<Candidate>>,
@@ -87,8 +94,17 @@ where
     let mut compile = |object: &'a Object<RouteSpec<M>>| {
         let source = Source::of(object);
         let spec = &object.spec;
+        let mut hosts: Vec<Host> = spec.hostnames.iter().map(|name| hosts::of_gateway(name)).collect();
+        if hosts.is_empty() {
+            hosts.push(Host::Any);
+        }
+
+        let is_dangling = |parent| dropped_parents::is_dangling(parent, source.namespace(), references.snapshot());
         let mut route = Route {
-            parents: attachment::parents(&source, &spec.parent_refs, &spec.hostnames, gateways, references),
+            parents: attachment::parents(&source, &spec.parent_refs, &hosts, gateways, references),
+            has_dangling_parent: spec.parent_refs.iter().any(is_dangling),
+            hosts,
+            has_requests: M::KIND.has_requests(),
             source,
             candidates: Vec::new(),
             passthrough_candidates: Vec::new(),
@@ -102,6 +118,9 @@ where
         };
         if !route.parents.is_empty() {
             route.add_rules(spec, references.restriction(object), references, policies, output);
+        } else if route.has_dangling_parent {
+            // The route may be meant for another controller, so its problems are not reported.
+            route.add_rules(spec, references.restriction(object), references, None, &mut Translation::default());
         }
         route
     };
@@ -191,7 +210,9 @@ impl<'a> Route<'a> {
         let fallback = self.is_restricted.then(|| (Match::default(), PathRank::Regex));
         for (matches, rank) in matches.into_iter().filter_map(|entry| entry.ok().or_else(|| fallback.clone())) {
             let route = ProxyRoute { matches, ..action.clone().unwrap_or_default() };
-            self.candidates.push(Candidate::new(&self.source, route, Tier::Rule, rank, self.candidates.len()));
+            let protection = Protection { is_restricted: self.is_restricted, ..Protection::default() };
+            let index = self.candidates.len();
+            self.candidates.push(Candidate::with_protection(&self.source, route, Tier::Rule, rank, index, protection));
         }
         action.map(drop)
     }
@@ -199,6 +220,12 @@ impl<'a> Route<'a> {
     /// Returns the routes for a listener with this protocol.
     pub fn candidates(&self, protocol: Protocol) -> &[Rc<Candidate>] {
         if protocol == Protocol::TlsPassthrough { &self.passthrough_candidates } else { &self.candidates }
+    }
+
+    /// Returns the routes as a listener would get them, or none unless the route restricts HTTP requests.
+    pub fn restricted_candidates(&self) -> Vec<Rc<Candidate>> {
+        let candidates = self.candidates.iter().filter(|_| self.is_restricted && self.has_requests);
+        candidates.map(|candidate| if self.is_rejected() { candidate.closed() } else { candidate.clone() }).collect()
     }
 
     pub fn is_rejected(&self) -> bool {

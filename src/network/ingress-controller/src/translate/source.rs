@@ -7,9 +7,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::{Resource, ResourceExt};
 
+use crate::api::{Object, Spec};
+
 /// An object that contributes to the configuration. The order is that of precedence: by creation time, then
 /// alphabetically by `namespace/name`.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Source {
     pub created: Option<Timestamp>,
     qualified_name: String,
@@ -33,6 +35,15 @@ impl Source {
             uid: object.uid(),
             generation: object.meta().generation,
         })
+    }
+
+    /// Like [`Self::of`], for a kind that exists in several groups.
+    pub fn of_served<S: Spec>(object: &Object<S>) -> Arc<Self> {
+        let mut source = Self::of(object);
+        if !object.api_version.is_empty() {
+            Arc::make_mut(&mut source).api_version.clone_from(&object.api_version);
+        }
+        source
     }
 
     pub fn namespace(&self) -> &str {

@@ -20,6 +20,7 @@ pub use self::{
     redirects::{AppliesTo, Https, Rewrite},
     tls::BackendOptions,
     traffic::is_cookie_path,
+    url::Url,
 };
 
 /// Looks up the objects that the annotations of one Ingress name.

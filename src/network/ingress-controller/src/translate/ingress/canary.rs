@@ -6,19 +6,30 @@ use std::collections::BTreeSet;
 
 use ingress_config::{Backend, Host, PathMatch};
 
-use super::{Ingress, rules::Rule};
+use super::{Ingress, PORTS, rules::Rule};
 use crate::{
     annotations::nginx::Canary,
-    translate::{Problem, Translation, hosts, table::Tier},
+    translate::{
+        Problem, Translation, hosts,
+        table::{HostSelector, Table, Tier},
+    },
 };
 
 /// `ingresses` are oldest first. A canary is left without routes, and with only the hosts on which it gets requests.
-pub fn merge_all(ingresses: &mut [Ingress<'_>], output: &mut Translation) {
+pub fn merge_all(ingresses: &mut [Ingress<'_>], table: &mut Table, output: &mut Translation) {
     let mut divided = BTreeSet::new();
     for index in 0..ingresses.len() {
         let Some(policy) = ingresses[index].options.canary.clone() else { continue };
         let rules = std::mem::take(&mut ingresses[index].rules);
         ingresses[index].hosts.clear();
+
+        // Without a main Ingress, the requests of a restricted path would reach a broader route.
+        for (position, rule) in rules.iter().enumerate().filter(|(_, rule)| rule.written_path.is_some()) {
+            let placeholder = ingresses[index].candidate(position, rule, rule.route.clone()).placeholder();
+            for (port, _) in PORTS {
+                table.add_dropped(Some(port.into()), HostSelector::Host(rule.host.clone()), &placeholder);
+            }
+        }
 
         for rule in rules.into_iter().filter(|rule| !rule.route.backends.is_empty()) {
             let main = find_main(ingresses, &ingresses[index], &rule);

@@ -5,7 +5,10 @@ mod resolver;
 mod rules;
 pub mod solver;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use api_client::ObjectKey;
 use ingress_config::{Certificate, Host, Protocol, Route};
@@ -22,6 +25,8 @@ use super::{
     ingress_classes::IngressClasses,
     references::References,
     source::Source,
+    table::{Candidate, HostSelector, Protection, Table, Tier},
+    traefik,
 };
 use crate::{
     annotations::{Annotations, nginx::Options},
@@ -46,6 +51,7 @@ pub struct Ingress<'a> {
     pub options: Options,
     /// Whether it only serves challenges of cert-manager.
     is_solver: bool,
+    is_for_traefik: bool,
     /// The hosts that the Ingress claims.
     pub hosts: BTreeSet<Host>,
     pub rules: Vec<Rule>,
@@ -60,18 +66,24 @@ pub struct Ingress<'a> {
     pub cert_manager_hosts: BTreeSet<Host>,
 }
 
-/// Returns this controller's Ingresses, oldest first, and withdraws its status from the others.
+/// Returns this controller's Ingresses, oldest first, and withdraws its status from the others. The routes of those
+/// that no controller serves are added to `table` as dropped.
 pub fn compile_all<'a>(
     snapshot: &'a Snapshot,
     classes: &IngressClasses<'_>,
     references: &References<'a>,
+    table: &mut Table,
     output: &mut Translation,
 ) -> Vec<Ingress<'a>> {
     let mut objects = Vec::new();
+    let mut orphans = Vec::new();
     for object in snapshot.ingresses.values() {
         if let Some(spec) = object.spec.as_ref().filter(|_| classes.contains(object)) {
             objects.push((&**object, spec));
             continue;
+        }
+        if let Some(spec) = object.spec.as_ref().filter(|_| classes.is_orphan(object)) {
+            orphans.push((&**object, spec));
         }
         if let Some(problem) = classes.missing_class(object) {
             output.warn(&Source::of(&**object), problem);
@@ -103,7 +115,17 @@ pub fn compile_all<'a>(
         }
         ingress.report_annotations(output);
     }
-    canary::merge_all(&mut ingresses, output);
+    canary::merge_all(&mut ingresses, table, output);
+
+    for mut orphan in orphans.into_iter().map(new) {
+        let own_hosts = regex_hosts.get(orphan.namespace());
+        let uses_regex = |host: &Host| own_hosts.and_then(|hosts| hosts.get(host)) == Some(&true);
+        // Its other problems are reported once it has a class.
+        orphan.add_rules(uses_regex, references, &mut Translation::default());
+        for (port, _) in PORTS {
+            orphan.drop_rules(port, |_| true, table);
+        }
+    }
     ingresses
 }
 
@@ -153,6 +175,7 @@ impl<'a> Ingress<'a> {
             annotations,
             options,
             is_solver: false,
+            is_for_traefik: classes.is_for_traefik(object),
             hosts: claimed_hosts(spec),
             rules: Vec::new(),
             challenges: Vec::new(),
@@ -194,6 +217,32 @@ impl<'a> Ingress<'a> {
         self.annotations.protocols.contains(&protocol)
     }
 
+    /// Returns the candidate for the rule at `position`, with `route` in place of the rule's own.
+    pub fn candidate(&self, position: usize, rule: &Rule, route: Route) -> Rc<Candidate> {
+        let protection = Protection {
+            is_restricted: self.restricts_clients(),
+            is_for_traefik: self.is_for_traefik,
+            traefik_priority: rule.traefik_priority,
+        };
+        Candidate::with_protection(&self.owner.source, route, rule.tier, rule.rank, position, protection)
+    }
+
+    /// Records that the rules for the selected hosts are not served on a port.
+    pub fn drop_rules(&self, port: u16, is_selected: impl Fn(&Host) -> bool, table: &mut Table) {
+        for (position, rule) in self.rules.iter().enumerate() {
+            if rule.tier == Tier::LastResort || !is_selected(&rule.host) {
+                continue;
+            }
+
+            let mut candidate = self.candidate(position, rule, rule.route.clone());
+            // A route does not show that its host requires client certificates.
+            if self.options.client_validation.is_some() && rule.route.redirect.is_none() {
+                candidate = candidate.forbidden();
+            }
+            table.add_dropped(Some(port.into()), HostSelector::Host(rule.host.clone()), &candidate);
+        }
+    }
+
     fn report_annotations(&self, output: &mut Translation) {
         let Annotations { unenforceable, invalid, ignored, .. } = &self.annotations;
         if !unenforceable.is_empty() {
@@ -202,6 +251,11 @@ impl<'a> Ingress<'a> {
         if !invalid.is_empty() {
             output.warn(&self.owner.source, Problem::invalid_annotation(&invalid.join("; ")));
         }
+
+        let has_effect = |key: &str| {
+            self.restricts_clients() && [traefik::PRIORITY_ANNOTATION, traefik::PATH_MATCHER_ANNOTATION].contains(&key)
+        };
+        let ignored: Vec<&str> = ignored.iter().copied().filter(|key| !has_effect(key)).collect();
         if !ignored.is_empty() {
             let message = format!("annotations of other ingress controllers have no effect: {}", ignored.join(", "));
             output.warn(&self.owner.source, Problem::new("UnsupportedAnnotation", message));

@@ -6,6 +6,7 @@ use ingress_config::{
     Backend, Host, InvalidRoute, Match, PathMatch, Redirect, Route, ServiceBackend, compile_regex, normalize_path,
 };
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressBackend};
+use kube::ResourceExt;
 
 use super::{Ingress, resolver, rule_host, solver};
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
         references::References,
         restricted_paths,
         table::{self, PathRank, Tier},
+        traefik,
     },
 };
 
@@ -29,11 +31,13 @@ pub struct Rule {
     pub written_path: Option<String>,
     /// Whether the redirect to HTTPS does not apply.
     pub stays_on_http: bool,
+    /// Set for the rules that stem from a path.
+    pub traefik_priority: Option<i64>,
 }
 
 impl Rule {
     pub fn new(host: &Host, route: Route, tier: Tier, rank: PathRank) -> Self {
-        Self { host: host.clone(), route, tier, rank, written_path: None, stays_on_http: false }
+        Self { host: host.clone(), route, tier, rank, written_path: None, stays_on_http: false, traefik_priority: None }
     }
 }
 
@@ -52,7 +56,13 @@ impl Ingress<'_> {
                 if let Some(route) = solver::challenge_route(self, &host, entry, service.as_ref()) {
                     self.challenges.push((host.clone(), route));
                 } else if !self.is_solver {
+                    let first = self.rules.len();
                     self.add_path(&host, entry, service, is_regex_host(&host), output);
+
+                    let priority = traefik::ingress_priority(self.object.annotations(), rule.host.as_deref(), entry);
+                    for added in &mut self.rules[first..] {
+                        added.traefik_priority = Some(priority);
+                    }
                 }
             }
             self.add_app_root(&host);
@@ -87,6 +97,15 @@ impl Ingress<'_> {
         let is_exact = entry.path_type == "Exact";
         let pattern_prefix = restricted_paths::pattern_prefix(value);
 
+        let matcher = self.object.annotations().get(traefik::PATH_MATCHER_ANNOTATION);
+        if self.restricts_clients() && matcher.is_some_and(|matcher| matcher == "PathRegexp") {
+            let cause = format!("the restricted path {value} needs Traefik's PathRegexp");
+            output.warn(&self.owner.source, Problem::restriction(&cause));
+            let (path, rank) = traefik::path_regex(value);
+            self.add_rule(host, table::forbidden(matching(path)), rank);
+            return;
+        }
+
         let uses_regex = self.uses_regex(value);
         if uses_regex || is_regex_host {
             match regex(value, entry.path_type == "Prefix", uses_regex) {
@@ -117,17 +136,21 @@ impl Ingress<'_> {
 
         let path = if is_exact { table::exact(value) } else { table::prefix(value) };
         if let Err(error) = (Route { matches: matching(path.clone()), ..Route::default() }).validate() {
-            output.warn(&self.owner.source, Problem::unsupported(error));
+            if self.restricts_clients() {
+                let valid_start = value.split('%').next().unwrap_or_default();
+                self.block_prefix(host, valid_start, &format!("the Ingress has an {error}"), output);
+            } else {
+                output.warn(&self.owner.source, Problem::unsupported(error));
+            }
             return;
         }
         let rank = PathRank::of(&path);
         let route = self.route(path, value, service, output);
         self.add_written_rule(host, route.clone(), rank, value);
 
-        // ingress-nginx and Traefik also match `/admin.php` with `/admin`.
-        let is_string_prefix =
-            entry.path_type == "ImplementationSpecific" && !value.is_empty() && !value.ends_with('/');
-        if is_string_prefix && self.restricts_clients() {
+        // ingress-nginx also matches `/admin.php` with `/admin`, and Traefik does so even for the type `Prefix`.
+        let is_string_prefix = entry.path_type == "ImplementationSpecific" || self.is_for_traefik && !is_exact;
+        if is_string_prefix && !value.is_empty() && !value.ends_with('/') && self.restricts_clients() {
             let (path, _) = restricted_paths::string_prefix(value);
             self.add_rule(host, Route { matches: matching(path), ..route }, rank);
         }
@@ -146,9 +169,8 @@ impl Ingress<'_> {
 
     fn block_prefix(&mut self, host: &Host, prefix: &str, cause: &str, output: &mut Translation) {
         output.warn(&self.owner.source, Problem::restriction(&format!("{cause}; it blocks {prefix}*")));
-        // It outranks an unrestricted path that equals the prefix.
-        let (path, length) = restricted_paths::string_prefix(prefix);
-        self.add_rule(host, table::forbidden(matching(path)), PathRank::Prefix(length + 1));
+        let (path, rank) = restricted_paths::blocked_prefix(prefix);
+        self.add_rule(host, table::forbidden(matching(path)), rank);
     }
 
     fn add_rule(&mut self, host: &Host, route: Route, rank: PathRank) {

@@ -1,8 +1,10 @@
 //! Tests of the translation, on an in-memory cluster that applies its writes.
 
 mod acme;
+mod auth_routes;
 mod backend_tls;
 mod claim_order;
+mod dropped_routes;
 mod gateway;
 mod gateway_service;
 mod ingress;
@@ -16,6 +18,7 @@ mod restrictions;
 mod route;
 mod solver;
 mod stream_routes;
+mod traefik;
 mod traffic;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::LazyLock};
@@ -179,6 +182,7 @@ impl Cluster {
             grpc_routes: self.store(trimmed),
             reference_grants: self.store(trimmed),
             access_policies: vec![("Policy", self.store(trimmed))],
+            ingress_routes: vec![self.store(trimmed)],
             namespace_labels: self.store(|namespace: Namespace| namespace.metadata.labels),
             services: self.store(ServicePorts::of),
             gateway_services: self.store(with_gateway_label),

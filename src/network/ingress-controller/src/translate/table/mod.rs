@@ -1,5 +1,10 @@
 //! Collects the routes and certificates of each virtual host, and puts them in precedence order.
 
+mod auth_routes;
+mod candidate;
+mod dropped;
+mod priorities;
+
 use std::{
     borrow::Cow,
     cmp::Reverse,
@@ -9,12 +14,16 @@ use std::{
 };
 
 use ingress_config::{
-    BackendProtocol, Certificate, ClientValidation, Host, Match, PathMatch, Protocol, Route, SourceFilter, VirtualHost,
-    normalize_path,
+    Certificate, ClientValidation, Host, Match, PathMatch, Protocol, Route, SourceFilter, VirtualHost, normalize_path,
 };
 use serde::Serialize;
 
-use super::{Problem, Translation, hosts, port::Port, source::Source};
+use self::{candidate::Role, dropped::DroppedRoute};
+pub use self::{
+    candidate::{Candidate, Protection},
+    dropped::HostSelector,
+};
+use super::{Problem, Translation, claims::Claims, hosts, port::Port, source::Source};
 
 /// The limit on a virtual host's routes, certificates and CAs in JSON. It leaves 4 KiB of a Secret for the other fields.
 const MAX_BYTES: usize = 1020 * 1024;
@@ -70,59 +79,6 @@ pub enum Tier {
     LastResort,
 }
 
-/// A route with the facts that decide its precedence. One is shared by all virtual hosts that contain the route.
-#[derive(Debug)]
-pub struct Candidate {
-    source: Arc<Source>,
-    route: Route,
-    tier: Tier,
-    rank: PathRank,
-    /// The position within the source.
-    index: usize,
-    /// Whether the route only stands in for one that is not served on this port.
-    is_placeholder: bool,
-    /// Equal for routes that match the same requests.
-    match_json: String,
-    bytes: usize,
-}
-
-impl Candidate {
-    pub fn new(source: &Arc<Source>, mut route: Route, tier: Tier, rank: PathRank, index: usize) -> Rc<Self> {
-        route.owner = format!("{}/{}", source.kind, source.key);
-        let match_json = to_json(&route.matches);
-        let bytes = list_item_bytes(&route);
-        Rc::new(Self { source: source.clone(), route, tier, rank, index, is_placeholder: false, match_json, bytes })
-    }
-
-    /// Returns a candidate of the same precedence whose requests get 500.
-    pub fn closed(&self) -> Rc<Self> {
-        Rc::new(self.with_route(self.route.closed()))
-    }
-
-    /// Returns a candidate whose requests get 403, unless another route has the same match.
-    pub fn placeholder(&self) -> Rc<Self> {
-        let route = Route { owner: self.route.owner.clone(), ..forbidden(self.route.matches.clone()) };
-        Rc::new(Self { is_placeholder: true, ..self.with_route(route) })
-    }
-
-    /// Returns a candidate that presents `certificate` to those of its backends and mirrors that use TLS.
-    pub fn with_client_certificate(&self, certificate: &Certificate) -> Rc<Self> {
-        let mut route = self.route.clone();
-        let backends = route.backends.iter_mut().filter_map(|backend| backend.service.as_mut());
-        for service in backends.chain(route.mirrors.iter_mut().map(|mirror| &mut mirror.service)) {
-            if service.tls.is_some() || matches!(service.protocol, BackendProtocol::Https | BackendProtocol::H2) {
-                service.tls.get_or_insert_default().client_certificate = Some(certificate.clone());
-            }
-        }
-        Rc::new(self.with_route(route))
-    }
-
-    fn with_route(&self, route: Route) -> Self {
-        let bytes = list_item_bytes(&route);
-        Self { source: self.source.clone(), route, match_json: self.match_json.clone(), bytes, ..*self }
-    }
-}
-
 /// Returns a route that responds with 403.
 pub fn forbidden(matches: Match) -> Route {
     Route { matches, source_filters: vec![SourceFilter::DENY_ALL], ..Route::default() }
@@ -140,6 +96,7 @@ fn list_item_bytes(value: &impl Serialize) -> usize {
 pub struct Table {
     entries: BTreeMap<Key, Entry>,
     reserved: Vec<Key>,
+    dropped: Vec<DroppedRoute>,
 }
 
 /// The identity of a virtual host.
@@ -152,6 +109,7 @@ pub struct Key {
 }
 
 /// A virtual host under construction.
+#[derive(Clone)]
 pub struct Entry {
     protocol: Protocol,
     certificates: Vec<(Arc<Source>, Certificate)>,
@@ -191,20 +149,28 @@ impl Table {
         self.reserved.push(key);
     }
 
-    pub fn finish(mut self, output: &mut Translation) {
-        for key in self.reserved {
+    pub fn finish(mut self, claims: &Claims<'_>, output: &mut Translation) {
+        for key in std::mem::take(&mut self.reserved) {
             let served = hosts::covering(&key.host).find_map(|host| self.entries.get(&Key { host, ..key.clone() }));
             if let Some(protocol) = served.map(|entry| entry.protocol) {
                 self.entries.entry(key).or_insert_with(|| Entry::new(protocol));
             }
         }
 
+        self.deny_dropped(claims);
+        for (Key { host, .. }, entry) in &mut self.entries {
+            entry.enforce_client_validation(host, output);
+            entry.sort_routes();
+            entry.enforce_traefik_priorities(output);
+            entry.enforce_size_limit(host, output);
+            entry.remove_duplicates(host, output);
+        }
+        self.deny_without_auth_route(claims, output);
+
         for (Key { gateway, port, host }, mut entry) in self.entries {
-            entry.enforce_client_validation(&host, output);
-            entry.enforce_size_limit(&host, output);
             let virtual_host = VirtualHost {
                 certificates: entry.sorted_certificates(),
-                routes: entry.sorted_routes(&host, output),
+                routes: entry.routes.iter().map(|(_, candidate)| candidate.route.clone()).collect(),
                 port: port.number,
                 protocol: entry.protocol,
                 host,
@@ -299,27 +265,43 @@ impl Entry {
         self.certificates.drain(..).map(|(_, certificate)| certificate).collect()
     }
 
-    /// Sorts by the Gateway API's precedence, of which Ingress's is a special case, and omits duplicate matches.
-    fn sorted_routes(&mut self, host: &Host, output: &mut Translation) -> Vec<Route> {
+    /// Sorts by the Gateway API's precedence, of which Ingress's is a special case.
+    fn sort_routes(&mut self) {
         self.routes.sort_by_cached_key(|(origin, candidate)| {
             let matches = &candidate.route.matches;
             let specificity = (candidate.rank, matches.method.is_some(), matches.headers.len(), matches.query.len());
             let age = (origin.claim, candidate.source.clone(), candidate.index);
-            (candidate.tier, origin.distance, Reverse(specificity), candidate.is_placeholder, age)
+            (candidate.tier, origin.distance, Reverse(specificity), candidate.role, age)
         });
+    }
 
-        let mut winners = HashMap::<&str, &Candidate>::new();
-        let mut routes = Vec::new();
-        for (origin, candidate) in &self.routes {
-            let Some(winner) = winners.get(candidate.match_json.as_str()) else {
-                winners.insert(&candidate.match_json, candidate);
-                routes.push(candidate.route.clone());
+    /// Keeps the first route of each match. If it lacks the restrictions of an equal one, its requests get 403.
+    fn remove_duplicates(&mut self, host: &Host, output: &mut Translation) {
+        let sorted = std::mem::take(&mut self.routes);
+        let mut positions = HashMap::<&str, usize>::new();
+        for (origin, candidate) in &sorted {
+            let position = *positions.entry(&candidate.match_json).or_insert(self.routes.len());
+            let Some((winner_origin, winner)) = self.routes.get_mut(position) else {
+                if candidate.role == Role::Dropped {
+                    output
+                        .warn(&candidate.source, Problem::restriction("this object restricts them and is not served"));
+                    self.routes.push((*origin, candidate.forbidden()));
+                } else {
+                    self.routes.push((*origin, candidate.clone()));
+                }
                 continue;
             };
 
-            let is_conflict =
-                origin.distance == 0 && winner.tier == candidate.tier && winner.source != candidate.source;
-            if is_conflict && !candidate.is_placeholder && matches!(candidate.tier, Tier::Rule | Tier::DefaultBackend) {
+            let is_rival = winner.tier == candidate.tier
+                && winner.source != candidate.source
+                && candidate.role != Role::Placeholder
+                && matches!(candidate.tier, Tier::Rule | Tier::DefaultBackend);
+            if is_rival && winner_origin.distance == origin.distance && winner.bypasses(candidate) {
+                let cause = format!("{} restricts access to the same path", candidate.source);
+                output.warn(&winner.source, Problem::restriction(&cause));
+                *winner = winner.forbidden();
+            }
+            if is_rival && origin.distance == 0 && candidate.role == Role::Served {
                 let (PathMatch::Exact(path) | PathMatch::Prefix(path) | PathMatch::Regex(path)) =
                     &candidate.route.matches.path;
                 let subject = match self.protocol {
@@ -331,6 +313,5 @@ impl Entry {
                 output.warn(&candidate.source, Problem::new("RouteConflict", message));
             }
         }
-        routes
     }
 }
