@@ -6,6 +6,7 @@ mod indexes;
 mod plan;
 mod pod;
 mod policy;
+mod workload;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -17,6 +18,7 @@ use k8s_openapi::api::{
     core::v1::Pod,
 };
 use parking_lot::Mutex;
+use runtime_ipc::sqlite;
 use serde_json::json;
 
 use self::{
@@ -183,6 +185,15 @@ impl Controller {
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
         let candidates = self.pods.cache().claimable(&key.namespace, uid);
         let pods = self.pods.claim_with(&self.jobs, &*job, &selector, candidates, Some(pod::FINALIZER)).await?;
+        let job = match workload::name_to_record(&job, !pods.is_empty()) {
+            Some(name) => {
+                let version = &job.metadata.resource_version;
+                let metadata = json!({"resourceVersion": version, "annotations": {sqlite::JOB_ANNOTATION: name}});
+                self.jobs.patch(&key, &json!({"metadata": metadata})).await?
+            }
+            None => job,
+        };
+
         let previous_failures = self.failures.lock().get(&key).copied().unwrap_or_default();
         let state = JobState::new(&job, &pods, &previous_failures, now(&self.clock));
         let pod_plan = state.pods_plan();

@@ -6,7 +6,7 @@ use k8s_openapi::api::{
     core::v1::{ContainerStatus, EnvVar, EnvVarSource, ObjectFieldSelector, Pod},
 };
 
-use super::policy;
+use super::{policy, workload};
 use crate::{framework::controller_ref, pods};
 
 /// The tracking finalizer, which keeps a Pod until the Job has counted it.
@@ -130,6 +130,7 @@ pub fn build(job: &Job, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
     let name = job.metadata.name.as_deref().unwrap_or_default();
     let template = job.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
     let mut pod = pods::from_template(&template, name, controller_ref(job));
+    workload::name_databases(job, &mut pod);
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
     if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         finalizers.push(FINALIZER.to_owned());

@@ -2,6 +2,9 @@
 //!
 //! A node may not read ReplicaSets or Jobs, so the owner of the Pod's controller is inferred from the controller's name. The result
 //! selects persistent data: a change to these rules would give existing apps empty databases.
+//!
+//! The Job controller names the workload in the Pods that it creates, so the rule for Jobs applies only to those that an older release
+//! started.
 
 use k8s_openapi::api::core::v1::Pod;
 use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
