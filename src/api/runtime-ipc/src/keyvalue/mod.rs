@@ -8,11 +8,15 @@
 //! state is in the client and in the store, so a batch can be retried through a restarted agent or another server.
 
 mod client;
+mod scope;
 
 use bytes::Bytes;
 use futures::FutureExt;
 
-pub use self::client::{Client, Error, Transport};
+pub use self::{
+    client::{Client, Error, Transport},
+    scope::{ANNOTATION, DEFAULT_STORE, NODE_ANNOTATION, Scope, app_store},
+};
 use crate::{
     protocol::{RelayKeyValue, Relayed},
     rpc::Server,

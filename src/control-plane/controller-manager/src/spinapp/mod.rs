@@ -3,6 +3,7 @@
 //! Most clusters have no SpinApp, so the controller has no informers of its own. It learns of changes from the inventory's
 //! metadata watches, and reads objects from the API.
 
+mod key_value;
 mod plan;
 mod sync;
 mod types;

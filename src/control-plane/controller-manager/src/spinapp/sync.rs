@@ -11,12 +11,16 @@ use kube::{
     Api, Resource, ResourceExt,
     api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams},
 };
-use runtime_ipc::sqlite;
+use runtime_ipc::{
+    keyvalue::{self, Scope},
+    sqlite,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
     Controller, EXECUTOR_KIND, GROUP, KIND, OPERATOR,
+    key_value::{self, RECORD_ANNOTATION},
     plan::{self, GeneratedSecret, InvalidSpec, RUNTIME_CONFIG_KEY},
     types::{AppSpec, ExecutorSpec, RuntimeConfig},
 };
@@ -58,12 +62,7 @@ impl Controller {
 
         let reconciler = Reconciler { controller: self, key, app };
         let Err(error) = reconciler.run().await else { return Ok(()) };
-        self.recorder.record(
-            reconciler.app.object_ref(&resource(KIND)),
-            Severity::Warning,
-            "FailedSync",
-            error.to_string(),
-        );
+        reconciler.record_event(Severity::Warning, "FailedSync", error.to_string());
         // The other errors last until an input changes.
         if let Error::Api(error) = error { Err(error.into()) } else { Ok(()) }
     }
@@ -95,11 +94,15 @@ impl Reconciler<'_> {
             return self.delete(&deployments, name).await;
         }
 
-        // Spin's CLI in a Linux container has its own SQLite.
-        if executor.deployment_config.spin_image.is_none() && !spec.pod_annotations.contains_key(sqlite::ANNOTATION) {
-            let existing = self.get(&deployments, name).await?;
-            let location = plan::default_sqlite(existing.as_ref().map(|it| &it.data), || self.check_sqlite_support());
-            spec.pod_annotations.extend(location.map(|location| (sqlite::ANNOTATION.to_owned(), location.to_owned())));
+        // Spin's CLI in a Linux container has its own databases and stores.
+        if executor.deployment_config.spin_image.is_none() {
+            let existing = self.get(&deployments, name).await?.map(|deployment| deployment.data);
+            if !spec.pod_annotations.contains_key(sqlite::ANNOTATION)
+                && let Some(location) = plan::default_sqlite(existing.as_ref(), || self.check_sqlite_support())
+            {
+                spec.pod_annotations.insert(sqlite::ANNOTATION.to_owned(), location.to_owned());
+            }
+            self.select_key_value(&mut spec, existing.as_ref()).await?;
         }
 
         let secret = self.sync_runtime_config(&mut spec.runtime_config).await?;
@@ -117,25 +120,80 @@ impl Reconciler<'_> {
     /// Returns whether all nodes support replicated SQLite, and records a Warning if not. An older node would fail to start every
     /// component that imports SQLite, as most SDKs do.
     fn check_sqlite_support(&self) -> bool {
-        let nodes = self.controller.nodes.list();
-        let Some(node) = nodes.iter().find(|node| !node.annotations().contains_key(sqlite::NODE_ANNOTATION)) else {
-            return true;
-        };
+        let Some(node) = self.outdated_node(sqlite::NODE_ANNOTATION) else { return true };
 
         let message = format!(
-            "Node {} does not support replicated SQLite, so the app's databases are deleted with its Pods. After the upgrade, \
+            "Node {node} does not support replicated SQLite, so the app's databases are deleted with its Pods. After the upgrade, \
              add {}: {} to podAnnotations",
-            node.name_any(),
             sqlite::ANNOTATION,
             sqlite::CLUSTER,
         );
-        self.controller.recorder.record(
-            self.app.object_ref(&resource(KIND)),
-            Severity::Warning,
-            "EphemeralDatabase",
-            message,
-        );
+        self.record_event(Severity::Warning, "EphemeralDatabase", message);
         false
+    }
+
+    /// Adds the key-value annotation to a spec that has none, and records the selected store on the SpinApp before any Pod uses it.
+    async fn select_key_value(&self, spec: &mut AppSpec, deployment: Option<&Value>) -> Result<(), Error> {
+        let given = spec.pod_annotations.get(keyvalue::ANNOTATION);
+        let recorded = self.app.annotations().get(RECORD_ANNOTATION).map(String::as_str);
+        // The status outlasts a deleted Deployment. A record without either may have been copied from another app's manifest.
+        let is_new = deployment.is_none() && self.app.data["status"]["deploymentName"].is_null();
+        let selected = match given {
+            Some(given) if Scope::parse(given).is_some() => Some(given.clone()),
+            _ if is_new => self.new_key_value(given.is_none()),
+            _ => key_value::retained(deployment, recorded).map(str::to_owned),
+        };
+
+        if selected.as_deref() != recorded {
+            let metadata = json!({"uid": self.app.metadata.uid, "annotations": {RECORD_ANNOTATION: selected}});
+            let patch = Patch::Merge(json!({"metadata": metadata}));
+            self.controller
+                .api(self.key, &resource(KIND))
+                .patch(&self.key.name, &PatchParams::default(), &patch)
+                .await?;
+        }
+        if let Some(selected) = selected {
+            spec.pod_annotations.entry(keyvalue::ANNOTATION.to_owned()).or_insert(selected);
+        }
+        Ok(())
+    }
+
+    /// Returns the annotation for a new app's own store, if all nodes support it. An Event reports the result if the app will use it,
+    /// because an app that was deleted and created again may have its keys in the namespace's store.
+    fn new_key_value(&self, is_used: bool) -> Option<String> {
+        let annotation = keyvalue::ANNOTATION;
+        let own = Scope::App(&self.key.name);
+        let outdated = self.outdated_node(keyvalue::NODE_ANNOTATION);
+        match &outdated {
+            _ if !is_used => {}
+            Some(node) => {
+                let message = format!(
+                    "Node {node} does not support a key-value store for each app, so the app shares the namespace's store \
+                     default. After the upgrade, add {annotation}: {own} to podAnnotations"
+                );
+                self.record_event(Severity::Warning, "SharedKeyValueStore", message);
+            }
+            None => {
+                let message = format!(
+                    "The app has its own key-value store, {}. For the namespace's store default, add {annotation}: {} to \
+                     podAnnotations",
+                    keyvalue::app_store(&self.key.name),
+                    Scope::Namespace,
+                );
+                self.record_event(Severity::Normal, "OwnKeyValueStore", message);
+            }
+        }
+        outdated.is_none().then(|| own.to_string())
+    }
+
+    /// Returns a node that lacks the annotation of a feature.
+    fn outdated_node(&self, annotation: &str) -> Option<String> {
+        let nodes = self.controller.nodes.list();
+        nodes.iter().find(|node| !node.annotations().contains_key(annotation)).map(|node| node.name_any())
+    }
+
+    fn record_event(&self, severity: Severity, reason: &'static str, message: String) {
+        self.controller.recorder.record(self.app.object_ref(&resource(KIND)), severity, reason, message);
     }
 
     async fn sync_runtime_config(&self, config: &mut RuntimeConfig) -> Result<Option<GeneratedSecret>, Error> {

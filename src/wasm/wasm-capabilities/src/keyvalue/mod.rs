@@ -16,6 +16,7 @@ mod wasi;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use runtime_ipc::keyvalue::{ANNOTATION, DEFAULT_STORE, Scope, app_store};
 use spin_app::KeyValueStore;
 use wasmtime::component::Linker;
 
@@ -48,16 +49,15 @@ mod bindings {
     });
 }
 
-/// Selects the Pod's backend.
-const ANNOTATION: &str = "coracle.dev/key-value";
-
-/// The store that the empty name refers to. wasmCloud's guests open `""`, and Spin's open `"default"`.
-const DEFAULT_STORE: &str = "default";
+/// The longest name of an app whose own store has a valid name.
+const APP_BYTES_MAX: usize = STORE_NAME_BYTES_MAX - "/".len() - DEFAULT_STORE.len();
 
 /// The key-value capability of one component.
 pub(crate) struct KeyValue {
     host: Arc<dyn Host>,
     backend: Arc<dyn Backend>,
+    /// The name in `backend` of the store that the guest opens as `default`.
+    default_store: String,
     /// The stores to which a Spin runtime configuration gives their own backends.
     configured_stores: BTreeMap<String, Arc<dyn Backend>>,
     /// A Spin component's `key_value_stores`. Other components may open any store.
@@ -87,6 +87,7 @@ impl Capability for KeyValue {
         Ok(Self {
             host: host.clone(),
             backend: select_backend(context, host.clone())?,
+            default_store: default_store(context)?,
             configured_stores: configured_stores(context, host)?,
             allowed_stores: context.spin.map(|spin| spin.key_value_stores.clone()),
         })
@@ -100,11 +101,14 @@ impl KeyValue {
             return Err(Error::AccessDenied);
         }
 
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if name.len() > STORE_NAME_BYTES_MAX || !name.bytes().all(is_allowed) {
+        if !is_valid_name(name, STORE_NAME_BYTES_MAX) {
             return Err(Error::InvalidStoreName);
         }
-        let backend = self.configured_stores.get(name).unwrap_or(&self.backend);
+        let (name, backend) = match self.configured_stores.get(name) {
+            Some(backend) => (name, backend),
+            None if name == DEFAULT_STORE => (self.default_store.as_str(), &self.backend),
+            None => (name, &self.backend),
+        };
         Ok(Store::new(name, backend.clone(), self.host.clone()))
     }
 }
@@ -120,8 +124,24 @@ impl CapabilitiesCtxView<'_> {
 enum AnnotationError {
     #[error("the environment variable {0} is not set")]
     VariableNotSet(String),
-    #[error("expected cluster, file:/DIRECTORY, redis://HOST or env:VARIABLE")]
+    #[error("expected cluster, cluster:APP, spin:APP, file:/DIRECTORY, redis://HOST or env:VARIABLE")]
     UnknownBackend,
+    #[error("expected an app name of 1 to {APP_BYTES_MAX} ASCII letters, digits, '-', '_' and '.'")]
+    InvalidApp,
+}
+
+fn is_valid_name(name: &str, bytes_max: usize) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=bytes_max).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
+fn default_store(context: &ContainerContext<'_>) -> Result<String, ConfigError> {
+    let scope = context.annotations.get(ANNOTATION).and_then(|value| Scope::parse(value));
+    match scope.and_then(|scope| scope.owner(context.spin.is_some())) {
+        Some(app) if is_valid_name(app, APP_BYTES_MAX) => Ok(app_store(app)),
+        Some(_) => Err(ConfigError::annotation(ANNOTATION, AnnotationError::InvalidApp)),
+        None => Ok(DEFAULT_STORE.to_owned()),
+    }
 }
 
 fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result<Arc<dyn Backend>, ConfigError> {
@@ -129,7 +149,7 @@ fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result
     let value = context.annotations.get(ANNOTATION).map_or("cluster", |value| value.trim());
 
     let url = match value.split_once(':') {
-        None if value == "cluster" => {
+        _ if Scope::parse(value).is_some() => {
             return Ok(Arc::new(ClusterBackend::new(context)));
         }
         Some(("file", path)) => {

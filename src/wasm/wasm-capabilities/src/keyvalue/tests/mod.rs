@@ -100,6 +100,8 @@ async fn redis_backend_meets_the_contract() {
 fn invalid_annotation_is_rejected() {
     for (annotation, reason) in [
         ("memory", "expected cluster"),
+        ("cluster:", "expected an app name"),
+        ("cluster:a/b", "expected an app name"),
         ("file:/other", "not on a volume"),
         ("env:MISSING", "MISSING is not set"),
         ("nats://server", "the scheme must be redis"),
@@ -107,6 +109,31 @@ fn invalid_annotation_is_rejected() {
         let error = configure(&with_backend(annotation)).err().expect(annotation).to_string();
         assert!(error.contains(ANNOTATION) && error.contains(reason), "{error}");
     }
+}
+
+#[test]
+fn annotation_selects_the_owner_of_the_default_store() {
+    for (annotation, of_component, of_spin_app) in [
+        ("cluster", "default", "default"),
+        ("cluster:shop", "shop/default", "shop/default"),
+        ("spin:shop", "default", "shop/default"),
+    ] {
+        let store = |container| configure(&container).expect("valid config").default_store;
+        assert_eq!(store(with_backend(annotation)), of_component);
+        assert_eq!(store(with_backend(annotation).spin(SpinContext::default())), of_spin_app);
+    }
+}
+
+#[tokio::test]
+async fn runtime_config_file_keeps_its_keys_when_the_app_has_its_own_store() {
+    let mut spin = SpinContext { key_value_stores: vec![DEFAULT_STORE.to_owned()], ..SpinContext::default() };
+    let store = KeyValueStore::Spin { path: Some("/data/shop.db".to_owned()) };
+    spin.runtime_config.key_value_stores.insert(DEFAULT_STORE.to_owned(), store);
+    let container = with_backend("cluster").spin(spin);
+    open(&container, DEFAULT_STORE).set("cart", b"milk".to_vec()).await.expect("set key");
+
+    let container = container.annotation(ANNOTATION, "cluster:shop");
+    assert_eq!(keys(&open(&container, DEFAULT_STORE)).await, ["cart"]);
 }
 
 #[test]
@@ -130,7 +157,7 @@ fn spin_component_opens_only_its_listed_stores() {
 #[tokio::test]
 async fn input_past_a_limit_is_rejected_before_it_reaches_the_backend() {
     let container = with_backend("file:/data");
-    for name in ["a:b", "*", &"a".repeat(STORE_NAME_BYTES_MAX + 1)] {
+    for name in ["a:b", "*", "shop/default", &"a".repeat(STORE_NAME_BYTES_MAX + 1)] {
         assert_eq!(configure(&container).expect("valid config").open(name).err(), Some(Error::InvalidStoreName));
     }
 

@@ -1,0 +1,40 @@
+//! Selects a SpinApp's key-value store `default`. A new app gets its own, and an existing one keeps what it has.
+
+use runtime_ipc::keyvalue::{ANNOTATION, Scope};
+use serde_json::Value;
+
+/// The SpinApp annotation that holds the app's last value of [`ANNOTATION`] for the cluster backend. It outlasts a deleted Deployment, a
+/// period on another backend, and the controller of an older release, which removes the value from the Deployment.
+pub const RECORD_ANNOTATION: &str = "coracle.dev/key-value-default";
+
+/// Returns the value of [`ANNOTATION`] that an existing app keeps if its spec has none.
+pub fn retained<'a>(deployment: Option<&'a Value>, recorded: Option<&'a str>) -> Option<&'a str> {
+    let deployed = deployment.and_then(|it| it["spec"]["template"]["metadata"]["annotations"][ANNOTATION].as_str());
+    deployed.filter(|value| Scope::parse(value).is_some()).or(recorded)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn deployed(value: Option<&str>) -> Value {
+        json!({"spec": {"template": {"metadata": {"annotations": {ANNOTATION: value}}}}})
+    }
+
+    #[test]
+    fn app_of_an_older_release_keeps_sharing() {
+        for deployment in [None, Some(deployed(None)), Some(deployed(Some("redis://valkey")))] {
+            assert_eq!(retained(deployment.as_ref(), None), None);
+        }
+    }
+
+    #[test]
+    fn app_keeps_its_store_unless_both_the_deployment_and_the_record_lose_it() {
+        assert_eq!(retained(Some(&deployed(Some("cluster:shop"))), None), Some("cluster:shop"));
+        for deployment in [None, Some(deployed(None)), Some(deployed(Some("redis://valkey")))] {
+            assert_eq!(retained(deployment.as_ref(), Some("cluster:shop")), Some("cluster:shop"));
+        }
+    }
+}
