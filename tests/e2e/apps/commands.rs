@@ -1,8 +1,10 @@
 //! Operating an app with the `coracle` binary alone.
 
 use std::{
+    io::Write,
     net::{SocketAddr, TcpListener},
     path::Path,
+    process::{Command, Stdio},
 };
 
 use serde_json::Value;
@@ -11,7 +13,7 @@ use test_support::RecordingServer;
 use super::{cli, http_component, spin_project};
 use crate::{
     cluster::{Cluster, coracle, guest},
-    developer_loop::{Process, deploy, expect_exit, get, run},
+    developer_loop::{Process, deploy, expect_exit, get, run, serve},
     http,
     ports::{free_node_port, free_port},
 };
@@ -47,6 +49,47 @@ fn app_is_listed_scaled_rolled_back_and_deleted() {
     cluster.stop();
     let (_, stderr) = expect_exit(1, &mut cli(&cluster, &["list"]));
     assert!(stderr.starts_with("error: failed to reach any server") && stderr.lines().count() == 1, "{stderr}");
+}
+
+/// Runs `command` on a pseudo-terminal on which `input` is typed. Returns the exit code and the output.
+fn at_terminal(command: &Command, input: &str) -> (Option<i32>, String) {
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    let line: Vec<_> = words.map(|word| format!("'{}'", word.display())).collect();
+    let mut script = Command::new("script");
+    script.args(["-qefc", &line.join(" "), "/dev/null"]);
+    script.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+
+    let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run script");
+    let mut stdin = child.stdin.take().expect("stdin is piped");
+    stdin.write_all(input.as_bytes()).expect("type the input");
+    let output = child.wait_with_output().expect("wait for script");
+    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[test]
+fn removals_are_named_and_need_confirmation_at_a_terminal() {
+    let cluster = Cluster::up();
+    let command = |arguments: &[&str]| serve(&cluster, &guest("probe-http.wasm"), arguments);
+    let env = || cluster.field("deployment/probe-http", ".spec.template.spec.containers[0].env[*].name");
+    expect_exit(0, &mut command(&["-d", "--secret", "TOKEN=hunter2", "-e", "A=1", "-e", "B=1"]));
+    cluster.kubectl(&["set", "env", "deployment/probe-http", "FOREIGN=1"]);
+    cluster.kubectl(&["scale", "deployment/probe-http", "--replicas=2"]);
+
+    let (code, output) = at_terminal(&command(&["-d", "-e", "A=1", "-e", "B=1"]), "n\n");
+    assert_eq!(code, Some(1), "{output}");
+    assert!(output.contains("removes the secret TOKEN") && output.contains("replicas from 2 to 1"), "{output}");
+    assert!(!output.contains("hunter2") && !output.contains("FOREIGN"), "{output}");
+    assert_eq!(at_terminal(&command(&["--watch", "--rm"]), "\n").0, Some(1));
+    assert!(env().contains("TOKEN"));
+
+    assert_eq!(at_terminal(&command(&["-d", "-e", "A=1", "-e", "B=1"]), "y\n").0, Some(0));
+    assert_eq!(at_terminal(&command(&["-d", "-e", "A=1", "--yes"]), "n\n").0, Some(0));
+    let (_, stderr) = expect_exit(0, &mut command(&["-d"]));
+    assert!(stderr.contains("warning: this run removes the environment variable A"), "{stderr}");
+    assert_eq!(env().split(' ').count(), 2, "FOREIGN and POD_NAME remain");
+
+    let (_, stderr) = expect_exit(0, &mut command(&["-d"]));
+    assert!(!stderr.contains("this run"), "{stderr}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod commands;
 mod manifests;
 mod old_abis;
+mod own_stores;
 mod serial_sensor;
 mod services;
 mod spin_app;

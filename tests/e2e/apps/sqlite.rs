@@ -22,8 +22,8 @@ use crate::{
 /// Adds a row, and responds with the number of rows before it.
 const COUNT: &str = "/sqlite/count";
 const LOCATION: &str = r".spec.template.metadata.annotations.coracle\.dev/sqlite";
-/// Without the annotation that this release's kubelet sets.
-const OLD_NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: old}, spec: {unschedulable: true}}";
+/// Without the annotations that this release's kubelet sets.
+pub const OLD_NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: old}, spec: {unschedulable: true}}";
 
 /// Writes a Spin application around `probe-spin`, and returns its directory and the path of its schema file.
 fn project(parent: &Path) -> (PathBuf, String) {
@@ -145,8 +145,36 @@ fn adding_a_volume_moves_the_databases_with_a_warning() {
     assert!(stderr.contains("add --annotation coracle.dev/sqlite=cluster"), "{stderr}");
     assert_eq!(cluster.field("job/probe", LOCATION), "/data");
 
-    expect_exit(0, &mut command(&[]));
+    let (_, stderr) = expect_exit(0, &mut command(&[]));
+    assert!(stderr.contains("leaves the SQLite data in the volume data"), "{stderr}");
     assert_eq!(cluster.field("job/probe", LOCATION), "cluster");
+}
+
+#[test]
+fn job_opens_the_database_of_the_cron_job_that_owns_it() {
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
+    let image = push(&cluster, &project(dir.path()).0);
+    expect_exit(0, &mut cli(&cluster, &["sql", "report", "CREATE TABLE t (x); INSERT INTO t VALUES (-1)"]));
+    expect_exit(0, &mut cli(&cluster, &["sql", "report-29000000", "CREATE TABLE t (x)"]));
+
+    let container = json!({"name": "app", "image": image, "ports": [{"containerPort": 8080}]});
+    let pod = json!({"restartPolicy": "Never", "containers": [container]});
+    let job = json!({"template": {"metadata": {"annotations": {"coracle.dev/sqlite": "cluster"}}, "spec": pod}});
+    let cron_job = json!({"schedule": "0 0 1 1 *", "suspend": true, "jobTemplate": {"spec": job}});
+    for (kind, name, spec) in [("CronJob", "report", cron_job), ("Job", "report-29000000", job)] {
+        cluster.apply(
+            &json!({"apiVersion": "batch/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string(),
+        );
+    }
+    cluster.kubectl(&["create", "job", "by-hand", "--from=cronjob/report"]);
+
+    for (job, app, rows) in [("by-hand", "report", "1"), ("report-29000000", "report-29000000", "0")] {
+        cluster.wait_for("jsonpath={.status.ready}=1", &format!("job/{job}"));
+        assert_eq!(count_on(&cluster, &pods(&cluster, &format!("job-name={job}"))), [rows], "{job}");
+        let (status, _) = expect_exit(0, &mut cli(&cluster, &["status", job]));
+        assert!(status.contains(&format!("the replicated databases {app}/*")), "{status}");
+    }
 }
 
 #[test]

@@ -7,10 +7,11 @@ use k8s_openapi::{
     api::{apps::v1::Deployment, batch::v1::Job, core::v1::PodTemplateSpec},
     apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta},
 };
-use kube::{Api, Client, Resource, api::ListParams, core::Selector};
+use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::Selector};
+use runtime_ipc::sqlite;
 use serde::de::DeserializeOwned;
 
-use super::AppError;
+use super::{AppError, data::Data};
 use crate::CliError;
 
 /// A Deployment or a Job.
@@ -21,6 +22,7 @@ pub struct App {
     pub status: String,
     pub images: Vec<String>,
     pub pod_labels: BTreeMap<String, String>,
+    pub data: Data,
     selector: LabelSelector,
 }
 
@@ -67,7 +69,14 @@ impl App {
         Selector::try_from(self.selector.clone()).map_err(|error| CliError::Rejected(error.to_string()))
     }
 
-    fn new(metadata: ObjectMeta, status: String, selector: LabelSelector, template: PodTemplateSpec) -> Self {
+    fn new(
+        metadata: ObjectMeta,
+        workload: &str,
+        status: String,
+        selector: LabelSelector,
+        template: PodTemplateSpec,
+    ) -> Self {
+        let data = Data::of(&template, workload);
         let containers = template.spec.unwrap_or_default().containers;
         Self {
             namespace: metadata.namespace.unwrap_or_default(),
@@ -75,6 +84,7 @@ impl App {
             status,
             images: containers.into_iter().filter_map(|container| container.image).collect(),
             pod_labels: template.metadata.and_then(|metadata| metadata.labels).unwrap_or_default(),
+            data,
             selector,
         }
     }
@@ -82,16 +92,18 @@ impl App {
 
 impl From<Deployment> for App {
     fn from(deployment: Deployment) -> Self {
+        let workload = deployment.name_any();
         let spec = deployment.spec.unwrap_or_default();
         let status = deployment.status.unwrap_or_default();
         let updating = if status.updated_replicas < status.replicas { ", updating" } else { "" };
         let status = format!("{}/{} ready{updating}", status.ready_replicas.unwrap_or(0), spec.replicas.unwrap_or(1));
-        Self::new(deployment.metadata, status, spec.selector, spec.template)
+        Self::new(deployment.metadata, &workload, status, spec.selector, spec.template)
     }
 }
 
 impl From<Job> for App {
     fn from(job: Job) -> Self {
+        let workload = job_workload(&job);
         let spec = job.spec.unwrap_or_default();
         let conditions = job.status.and_then(|status| status.conditions).unwrap_or_default();
         let status = conditions.iter().find_map(|condition| match (&*condition.type_, &*condition.status) {
@@ -102,11 +114,22 @@ impl From<Job> for App {
         });
         Self::new(
             job.metadata,
+            &workload,
             status.unwrap_or("running").to_owned(),
             spec.selector.unwrap_or_default(),
             spec.template,
         )
     }
+}
+
+/// Returns the name of a Job's replicated databases. Without the Job controller's record, only a scheduled Job has its CronJob's.
+fn job_workload(job: &Job) -> String {
+    let name = job.name_any();
+    let scheduled_by =
+        name.rsplit_once('-').filter(|(_, minute)| minute.parse::<u64>().is_ok()).map(|(prefix, _)| prefix);
+    let cron_job =
+        job.owner_references().iter().map(|owner| &owner.name).find(|owner| scheduled_by == Some(owner.as_str()));
+    job.annotations().get(sqlite::JOB_ANNOTATION).or(cron_job).unwrap_or(&name).clone()
 }
 
 /// Lists objects of one namespace, or of all.

@@ -1,16 +1,27 @@
 //! The subcommands that operate apps. An app is a Deployment or a Job, whichever tool created it.
 
 mod app;
+pub mod data;
 mod logs;
 mod report;
 mod update;
 mod urls;
 
 use clap::{Args, Subcommand};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::Client;
+use runtime_ipc::keyvalue;
+use serde::Deserialize;
 
-use self::app::App;
-use crate::{CliError, cluster::ClusterOptions, context::print_line, run::Objects, values};
+pub use self::app::App;
+use self::data::{Data, Location};
+use crate::{
+    CliError,
+    cluster::ClusterOptions,
+    context::{print_hint, print_line, printable},
+    run::Objects,
+    values,
+};
 
 /// Subcommands on apps.
 #[derive(Debug, Subcommand)]
@@ -23,7 +34,7 @@ pub enum Apps {
         #[command(flatten)]
         scope: Scope,
     },
-    /// Show an app's URLs, Pods and warnings
+    /// Show an app's URLs, Pods and warnings, and where its data is
     Status(Target),
     /// Print the logs of all replicas of an app
     Logs(logs::Logs),
@@ -31,7 +42,7 @@ pub enum Apps {
     Scale(update::Scale),
     /// Return an app to its previous revision, and wait until that is ready
     Rollback(update::Update),
-    /// Delete an app that `coracle run` created. Its volumes are kept
+    /// Delete an app that `coracle run` created. Its databases, key-value stores and volumes are kept
     Delete(Target),
 }
 
@@ -108,11 +119,34 @@ impl Target {
     }
 
     async fn delete(self) -> Result<(), CliError> {
-        if !Objects::new(self.scope.cluster.client()?, &self.scope.namespace(), &self.name).delete().await? {
+        let namespace = self.scope.namespace();
+        let objects = Objects::new(self.scope.cluster.client()?, &namespace, &self.name);
+        let template =
+            objects.read().await?.template().and_then(|template| PodTemplateSpec::deserialize(template).ok());
+        if !objects.delete().await? {
             self.get().await?;
             return Err(AppError::Foreign(self.name).into());
         }
         print_line(&format!("deleted {}", self.name));
+        if let Some(template) = template {
+            print_remaining_data(&Data::of(&template, &self.name), &self.name, &namespace);
+        }
         Ok(())
     }
+}
+
+fn print_remaining_data(data: &Data, name: &str, namespace: &str) {
+    let print_list = |heading: &str, lines: Vec<String>| {
+        if !lines.is_empty() {
+            print_hint(heading);
+            lines.iter().for_each(|line| print_hint(&printable(&format!("  {line}"))));
+        }
+    };
+
+    print_list("Any data of the app stays:", data.describe());
+    if data.key_value == Location::NamespaceStore {
+        let option = format!("--annotation {}={}", keyvalue::ANNOTATION, keyvalue::Scope::Namespace);
+        print_hint(&format!("A new Spin application uses the shared store only with {option}"));
+    }
+    print_list("To delete the app's own data:", data.delete_commands(name, namespace));
 }

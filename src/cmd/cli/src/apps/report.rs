@@ -38,7 +38,7 @@ pub(super) async fn status(client: &Client, app: &App) -> Result<(), CliError> {
     let events: Vec<Event> = app::list(client, namespace, &ListParams::default().fields("type=Warning")).await?;
 
     print_line(&format!("{}: {}", app.name, app.status));
-    for (label, values) in [("Image:", &app.images), ("URL:", &urls)] {
+    for (label, values) in [("Image:", &app.images), ("URL:", &urls), ("Data:", &app.data.describe())] {
         values.iter().for_each(|value| print_line(&printable(&format!("{label:<7}{value}"))));
     }
     if !pods.is_empty() {

@@ -18,7 +18,11 @@ use super::{
     app::{self, App},
     urls::Routes,
 };
-use crate::{CliError, context::print_line, run::RunError};
+use crate::{
+    CliError,
+    context::{print_hint, print_line, printable},
+    run::{RunError, template_removals},
+};
 
 const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 
@@ -61,6 +65,14 @@ impl Update {
         let previous = sets.into_iter().nth_back(1).and_then(|set| set.spec?.template);
         let mut template = previous.ok_or_else(|| AppError::NoEarlierRevision(app.name.clone()))?;
         template.metadata.get_or_insert_default().labels.get_or_insert_default().remove("pod-template-hash");
+        let removals = template_removals(&deployment.spec.unwrap_or_default().template, &template, &app.name);
+        for removal in &removals {
+            print_hint(&printable(&format!("warning: this rollback {removal}")));
+        }
+        if !removals.is_empty() {
+            print_hint("The options are those of `coracle run`. A second rollback also undoes this");
+        }
+
         let mut template = json!(template);
         template["$patch"] = "replace".into();
         self.apply(&client, app, json!({"template": template})).await

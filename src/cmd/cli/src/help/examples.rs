@@ -114,6 +114,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("kv get", &[("Save a value of the default store", "coracle kv get logo > logo.png")]),
     ("kv set", &[("Reset a counter", "coracle kv set visits 0")]),
     ("kv delete", &[("Delete a key", "coracle kv delete visits")]),
+    ("kv clear", &[("Empty the store of the Spin application shop", "coracle kv clear --store shop/default")]),
     ("kv export", &[("Export the default store", "coracle kv export entries.db")]),
     ("kv import", &[("Import it into another namespace", "coracle kv import entries.db --namespace staging")]),
     ("kv restore", &[("Restore a store from the newest snapshot", "coracle kv restore --store carts")]),

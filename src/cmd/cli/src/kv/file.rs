@@ -35,7 +35,7 @@ async fn write_entries(store: &Store, path: &Path) -> Result<usize, KvError> {
     while let Some((value, key)) = entries.try_next().await? {
         // A guest may have deleted the key since it was listed.
         if let Some(value) = value {
-            insert.execute((&store.name, key, &value[..]))?;
+            insert.execute((store.label(), key, &value[..]))?;
             count += 1;
         }
     }
@@ -49,17 +49,18 @@ pub async fn import(store: &Store, path: &Path) -> Result<usize, KvError> {
     let file = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
     let mut stores = file.prepare("SELECT DISTINCT store FROM entries")?;
     let found: Vec<String> = stores.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
-    if !found.is_empty() && !found.contains(&store.name) {
-        return Err(KvError::NoSuchStore { wanted: store.name.clone(), found });
+    let wanted = if found.contains(&store.name) { store.name.as_str() } else { store.label() };
+    if !found.is_empty() && !found.iter().any(|name| name == wanted) {
+        return Err(KvError::NoSuchStore { wanted: wanted.to_owned(), found });
     }
 
     let mut select = file.prepare("SELECT key, CAST(value AS BLOB) FROM entries WHERE store = ?")?;
-    for entry in select.query_map([&store.name], read_entry)? {
+    for entry in select.query_map([wanted], read_entry)? {
         let (key, value) = entry?;
         Operation::new(&store.name, &key, Action::Set(value)).validate()?;
     }
 
-    let entries = select.query_map([&store.name], read_entry)?;
+    let entries = select.query_map([wanted], read_entry)?;
     write_batches(store, entries).await
 }
 

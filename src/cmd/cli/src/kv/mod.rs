@@ -6,6 +6,7 @@ mod restore;
 mod store;
 
 use std::{
+    collections::BTreeSet,
     ffi::OsString,
     io::{self, IsTerminal, Write},
     os::unix::ffi::OsStringExt,
@@ -15,20 +16,22 @@ use std::{
 
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use futures::TryStreamExt;
-use keyvalue_proto::Action;
+use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX};
+use runtime_ipc::keyvalue::{DEFAULT_STORE, app_store};
 
 use self::store::Store;
 use crate::{
     CliError,
-    apps::Scope,
+    apps::{App, Scope},
     context::{print_hint, print_line, printable},
+    prompt::confirm,
 };
 
 /// Arguments of `coracle kv`.
 #[derive(Debug, Args)]
 #[command(mut_args = |option: clap::Arg| option.global(true))]
 pub struct Kv {
-    /// Name of the store, as guests open it
+    /// Name of the store, as guests open it. The store `default` that an app has for itself is APP/default
     #[arg(long, default_value = "default", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     store: String,
     #[command(flatten)]
@@ -61,6 +64,12 @@ enum Operation {
     },
     /// Delete a key
     Delete(Key),
+    /// Delete all keys
+    Clear {
+        /// Delete without confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// Write all entries to an SQLite file, in the format of the file backend
     Export {
         /// A new file
@@ -91,6 +100,8 @@ pub enum KvError {
     UnexpectedOutput,
     #[error("key {0:?} does not exist")]
     NoSuchKey(String),
+    #[error("nothing was changed; pass --yes to clear store {0:?} without a prompt")]
+    NotConfirmed(String),
     #[error("failed to use the SQLite file: {0}")]
     Sqlite(#[from] rusqlite::Error),
     #[error("the file has no entries of store {wanted:?}; pass --store with one of {found:?}")]
@@ -103,6 +114,10 @@ pub enum KvError {
 
 impl Kv {
     pub(crate) async fn run(self) -> Result<(), CliError> {
+        if self.store == DEFAULT_STORE {
+            print_app_stores(&self.scope.cluster.client()?, &self.scope.namespace()).await;
+        }
+
         let mut store = Store::new(self.scope.cluster.client()?, &self.scope.namespace(), self.store);
         match self.command {
             Some(Command::Operation(operation)) => operation.run(&store).await,
@@ -124,10 +139,29 @@ impl Operation {
             Self::Get(Key { key }) => print_value(&store.get(&key).await?.ok_or(KvError::NoSuchKey(key))?)?,
             Self::Set { key: Key { key }, value } => store.write(&key, Action::Set(value.into_vec().into())).await?,
             Self::Delete(Key { key }) => store.write(&key, Action::Delete(())).await?,
+            Self::Clear { yes } => {
+                if !yes && !confirm(&format!("Delete all keys of store {:?}?", store.name)) {
+                    return Err(KvError::NotConfirmed(store.name.clone()).into());
+                }
+                let delete = |key: String| async move { store.write(&key, Action::Delete(())).await };
+                store.keys().try_for_each_concurrent(BATCH_OPERATIONS_MAX, delete).await?;
+            }
             Self::Export { file } => print_hint(&format!("exported {} entries", file::export(store, &file).await?)),
             Self::Import { file } => print_hint(&format!("imported {} entries", file::import(store, &file).await?)),
         }
         Ok(())
+    }
+}
+
+/// Names the stores that apps use instead of the namespace's `default`. The command does not depend on this, so errors are ignored.
+async fn print_app_stores(client: &kube::Client, namespace: &str) {
+    let apps = App::list(client, Some(namespace)).await.unwrap_or_default();
+    let stores: BTreeSet<_> = apps.iter().filter_map(|app| app.data.key_value.store_owner()).map(app_store).collect();
+    if !stores.is_empty() {
+        let stores = Vec::from_iter(stores).join(", ");
+        print_hint(&printable(&format!(
+            "Using the namespace's store default. For an app's own, pass --store: {stores}"
+        )));
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
 use keyvalue_proto::{Action, List, MESSAGE_BYTES_MAX, Operation, Output, PATH, Reply};
-use runtime_ipc::keyvalue::Client;
+use runtime_ipc::keyvalue::{Client, DEFAULT_STORE};
 
 use super::KvError;
 use crate::guest_api::{PostError, post};
@@ -21,6 +21,14 @@ impl Store {
             post(api.clone(), PATH, request, MESSAGE_BYTES_MAX).map(|response| (reply(response), true)).boxed()
         };
         Self { client: Client::with_transport(Arc::new(transport), namespace), name }
+    }
+
+    /// Returns the name under which guests open the store, and files list it. That of `APP/default` is `default`.
+    pub fn label(&self) -> &str {
+        match self.name.split_once('/') {
+            Some((_, DEFAULT_STORE)) => DEFAULT_STORE,
+            _ => &self.name,
+        }
     }
 
     pub async fn get(&self, key: &str) -> Result<Option<Bytes>, KvError> {

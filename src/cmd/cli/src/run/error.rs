@@ -24,6 +24,9 @@ pub enum RunError {
         "{kind} {namespace}/{name} exists and was not created by `coracle run`; choose another --name or --namespace"
     )]
     ForeignObject { kind: String, namespace: String, name: String },
+    /// The user declined the removals.
+    #[error("nothing was changed; repeat the app's earlier options, or pass --yes")]
+    Declined,
     /// A Pod cannot start, or a server exited. `description` is a verb phrase.
     #[error("{name} {description}")]
     RolloutFailed { name: String, description: String },

@@ -112,6 +112,11 @@ impl Served {
         Some(Self { addresses: addresses.collect(), http_port, https })
     }
 
+    /// Whether HTTPS is served.
+    pub fn has_https(&self) -> bool {
+        matches!(self.https, Https::Port(_))
+    }
+
     /// Returns the start of a URL, with HTTPS if it is served.
     pub fn origin(&self, host: &str) -> String {
         match self.https {

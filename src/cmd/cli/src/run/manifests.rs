@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, path::Path};
 
 use clap::Args;
-use runtime_ipc::sqlite;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -17,6 +16,10 @@ use crate::{CliError, context::print_hint, help::heading, values};
 pub const APP_LABEL: &str = "coracle.dev/app";
 /// The Pod label whose value is a hash of the Pod's spec.
 pub const REVISION_LABEL: &str = "coracle.dev/revision";
+/// The environment variable that every Pod gets.
+pub const POD_NAME: &str = "POD_NAME";
+/// Turns the name of a Spin variable, in upper case, into that of an environment variable.
+pub const VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
 const DEFAULT_PORT: u16 = 8080;
 
 /// The options of `coracle run` that shape the objects.
@@ -24,7 +27,7 @@ const DEFAULT_PORT: u16 = 8080;
 pub struct WorkloadOptions {
     /// Number of Pods [default: 1]
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::WORKLOAD)]
-    replicas: Option<u16>,
+    pub replicas: Option<u16>,
     /// Environment variable. May be repeated
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
     env: Vec<(String, String)>,
@@ -41,10 +44,10 @@ pub struct WorkloadOptions {
     pub(super) mounts: MountOptions,
     /// Container port. A command that is given one runs as a server instead of a Job [default: 8080]
     #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::NETWORKING)]
-    port: Option<u16>,
+    pub port: Option<u16>,
     /// Node port of the Service. Defaults to a free one, which then stays the same
     #[arg(long, value_name = "PORT", help_heading = heading::NETWORKING)]
-    node_port: Option<u16>,
+    pub node_port: Option<u16>,
     /// Forward this port of 127.0.0.1, or a free one, to the app instead of exposing it on the nodes
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0", conflicts_with_all = ["node_port", "detach"], help_heading = heading::NETWORKING)]
     pub port_forward: Option<u16>,
@@ -53,7 +56,7 @@ pub struct WorkloadOptions {
     pub host: Option<String>,
     /// Run in the node's network, where localhost is the node. A server listens on --port there, and gets no Service
     #[arg(long, conflicts_with_all = ["node_port", "port_forward", "host"], help_heading = heading::NETWORKING)]
-    host_network: bool,
+    pub host_network: bool,
     /// Arguments for a command
     #[arg(last = true)]
     arguments: Vec<String>,
@@ -114,25 +117,26 @@ impl WorkloadOptions {
         Err(CliError::Usage(reason.to_owned()))
     }
 
-    /// Returns the location of the SQLite databases, if an option selects one.
-    pub fn sqlite(&self) -> Option<&str> {
-        self.annotations().remove(sqlite::ANNOTATION)
+    /// Returns the value of a Pod annotation, if an option sets it.
+    pub fn annotation(&self, name: &str) -> Option<&str> {
+        self.annotations().remove(name)
     }
 
-    /// Builds the objects that run `image`. If the options need a Secret, its name is `secret`. `sqlite` is the location of the databases.
+    /// Builds the objects that run `image`. If the options need a Secret, its name is `secret`. `defaults` are Pod annotations, which
+    /// the options override.
     pub(super) fn workload(
         &self,
         kind: Kind,
         target: &Target,
         image: &str,
         secret: &str,
-        sqlite: Option<&str>,
+        defaults: &[(&str, &str)],
     ) -> Workload {
         let Target { namespace, name } = target;
         let selector = json!({APP_LABEL: name});
         let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
         let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
-        let (template, revision) = self.template(kind, name, image, secret, sqlite);
+        let (template, revision) = self.template(kind, name, image, secret, defaults);
         let replicas = self.replicas.unwrap_or(1);
         let host_port = (self.host_network && kind.is_server()).then(|| self.port.unwrap_or(DEFAULT_PORT));
 
@@ -170,15 +174,21 @@ impl WorkloadOptions {
     }
 
     /// Returns the Pod template and its revision.
-    fn template(&self, kind: Kind, name: &str, image: &str, secret: &str, sqlite: Option<&str>) -> (Value, String) {
+    fn template(
+        &self,
+        kind: Kind,
+        name: &str,
+        image: &str,
+        secret: &str,
+        defaults: &[(&str, &str)],
+    ) -> (Value, String) {
         let mut pod = self.pod_spec(kind, name, image, secret);
         if self.host_network {
             pod["hostNetwork"] = true.into();
             pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
         }
         self.mounts.mount(&mut pod, secret);
-        let mut annotations = self.annotations();
-        annotations.extend(sqlite.map(|location| (sqlite::ANNOTATION, location)));
+        let annotations: BTreeMap<_, _> = defaults.iter().copied().chain(self.annotations()).collect();
 
         let mut hash = Sha256::new_with_prefix(pod.to_string());
         annotations.iter().for_each(|entry| hash.update(json!(entry).to_string()));
@@ -217,14 +227,16 @@ impl WorkloadOptions {
 
     /// The last value of a repeated name wins, because server-side apply rejects duplicates.
     fn env(&self, secret: &str) -> Vec<Value> {
-        let variables =
-            self.variable.iter().map(|(name, value)| (format!("SPIN_VARIABLE_{}", name.to_ascii_uppercase()), value));
+        let variables = self
+            .variable
+            .iter()
+            .map(|(name, value)| (format!("{VARIABLE_PREFIX}{}", name.to_ascii_uppercase()), value));
         let given = self.env.iter().map(|(name, value)| (name.clone(), value)).chain(variables);
 
         // Without the defaulted `apiVersion`, this atomic field would conflict with a later `kubectl apply`.
         let field = json!({"apiVersion": "v1", "fieldPath": "metadata.name"});
-        let pod_name = json!({"name": "POD_NAME", "valueFrom": {"fieldRef": field}});
-        let mut env = BTreeMap::from([("POD_NAME".to_owned(), pod_name)]);
+        let pod_name = json!({"name": POD_NAME, "valueFrom": {"fieldRef": field}});
+        let mut env = BTreeMap::from([(POD_NAME.to_owned(), pod_name)]);
         env.extend(given.map(|(name, value)| (name.clone(), json!({"name": name, "value": escape(value)}))));
         for name in self.mounts.secret_names() {
             let source = json!({"secretKeyRef": {"name": secret, "key": name}});
@@ -295,7 +307,7 @@ mod tests {
         let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
         let exports = if serves_http { images::Kind::Http } else { images::Kind::Command };
         let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
-        Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret", options.sqlite()))
+        Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret", &[]))
     }
 
     fn container(workload: &Workload) -> &Value {
@@ -353,7 +365,7 @@ mod tests {
     fn sqlite_annotation_overrides_the_first_volume() {
         let sqlite = |arguments: &[&str]| {
             let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
-            options.sqlite().map(str::to_owned)
+            options.annotation(runtime_ipc::sqlite::ANNOTATION).map(str::to_owned)
         };
 
         assert_eq!(sqlite(&[]), None);

@@ -1,24 +1,27 @@
 //! `coracle run`: from a Wasm binary or a project to a URL.
 //!
 //! ```text
-//!   project ─► build ─► push ─► manifests ─► objects ─► observer ─► rollout ─► node_port, port_forward or ingress; logs
+//!   project ─► build ─► manifests ─► removals ─► push ─► objects ─► observer ─► rollout ─► node_port, port_forward or ingress; logs
 //!      ▲
 //!   sources (--watch)
 //! ```
 //!
-//! `session` drives the steps from `push` on. Stdout carries only the URL and the app's logs.
+//! `session` drives the steps from `manifests` on. Stdout carries only the URL and the app's logs.
 
 mod build;
 mod error;
 mod ingress;
+mod key_value;
 mod logs;
 mod manifests;
 mod mounts;
 mod node_port;
+mod nodes;
 mod objects;
 mod observer;
 mod port_forward;
 mod project;
+mod removals;
 mod rollout;
 mod secrets;
 mod session;
@@ -31,12 +34,13 @@ use clap::Args;
 use futures::{Stream, StreamExt, stream};
 use images::package::Artifact;
 use kube::Client;
+use runtime_ipc::keyvalue;
 use serde_json::json;
 use tokio::time::Instant;
 
 pub use self::{
     build::BuildError, error::RunError, ingress::Served, logs::copy as copy_log, objects::Objects,
-    observer::is_app_event,
+    observer::is_app_event, removals::between_templates as template_removals,
 };
 use self::{
     manifests::{Kind, WorkloadOptions},
@@ -78,6 +82,9 @@ pub struct Run {
     /// Delete the app's objects on exit
     #[arg(long)]
     rm: bool,
+    /// Remove the settings of omitted options from an existing app without confirmation
+    #[arg(short, long)]
+    yes: bool,
     /// How long to wait for the app to become ready
     #[arg(long, default_value_t = 300, value_name = "SECONDS")]
     timeout: u32,
@@ -112,6 +119,16 @@ enum Image {
         artifact: Box<Artifact>,
     },
     Reference(String),
+}
+
+impl Image {
+    /// Returns the reference that the Pods use. A built image has it once it is pushed.
+    fn reference(&self, target: &Target) -> Result<String, CliError> {
+        match self {
+            Self::Built { artifact, .. } => push::reference(artifact, &target.repository()),
+            Self::Reference(reference) => Ok(reference.clone()),
+        }
+    }
 }
 
 impl Target {
@@ -159,7 +176,7 @@ impl Run {
         }
     }
 
-    /// Builds and deploys. Sets `connected` before it changes the cluster.
+    /// Builds and deploys. Sets `connected` before it changes the app, and after any confirmation.
     async fn develop(
         &self,
         project: &Project,
@@ -177,11 +194,10 @@ impl Run {
         };
 
         let (client, started) = self.connect().await?;
-        let mut session = Session::start(self, target, client.clone()).await?;
+        let mut session = Session::start(self, target, client, connected).await?;
         if started {
             session.expect_cluster_start_up();
         }
-        *connected = Some(client);
         session.run(first, builds).await
     }
 
@@ -239,12 +255,12 @@ impl Run {
     }
 
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), CliError> {
-        let image = match &build.image {
-            Image::Built { artifact, .. } => push::reference(artifact, &target.repository())?,
-            Image::Reference(reference) => reference.clone(),
-        };
-        let sqlite = self.workload.sqlite().unwrap_or(runtime_ipc::sqlite::CLUSTER);
-        let objects = self.workload.workload(build.kind, target, &image, &target.name, Some(sqlite)).objects;
+        let image = build.image.reference(target)?;
+        let scope = key_value::new_scope(&build.image, &target.name).map(|scope| scope.to_string());
+        let mut defaults = vec![(runtime_ipc::sqlite::ANNOTATION, runtime_ipc::sqlite::CLUSTER)];
+        defaults.extend(scope.as_deref().map(|scope| (keyvalue::ANNOTATION, scope)));
+
+        let objects = self.workload.workload(build.kind, target, &image, &target.name, &defaults).objects;
         if self.output.as_deref() == Some("json") {
             print_line(&format!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": objects})));
         } else {

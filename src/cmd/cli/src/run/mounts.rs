@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 
 use crate::{help::heading, values};
 
+/// The Pod annotation that names the directory of the schema file.
+pub const SCHEMA_ANNOTATION: &str = "coracle.dev/sqlite-schema";
 const SECRETS_DIR: &str = "/etc/secrets";
 const SCHEMA_DIR: &str = "/etc/sqlite-schema";
 /// Keys of the app's Secret. The dot separates them from the names of `--secret`.
@@ -61,7 +63,7 @@ impl MountOptions {
     /// Returns the Pod annotations that refer to the mounts.
     pub fn annotations(&self) -> BTreeMap<&str, &str> {
         let databases = self.volume.first().map(|(_, dir)| (runtime_ipc::sqlite::ANNOTATION, dir.as_str()));
-        let schema = self.sqlite_schema.as_ref().map(|_| ("coracle.dev/sqlite-schema", SCHEMA_DIR));
+        let schema = self.sqlite_schema.as_ref().map(|_| (SCHEMA_ANNOTATION, SCHEMA_DIR));
         databases.into_iter().chain(schema).collect()
     }
 

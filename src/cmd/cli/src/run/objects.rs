@@ -14,9 +14,9 @@ use kube::{
     api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, Preconditions},
 };
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{RunError, manifests::Workload, secrets::Secrets};
+use super::{RunError, manifests::Workload, removals::Snapshot, secrets::Secrets};
 use crate::CliError;
 
 /// The field manager, which also marks an object as created by `coracle run`.
@@ -59,32 +59,45 @@ impl Objects {
         Self { client, namespace: namespace.to_owned(), name: name.to_owned(), secrets }
     }
 
+    /// Returns the objects that [`Objects::apply`] would leave. An update is a dry run on the server, because fields that other tools
+    /// have set survive it.
+    ///
+    /// # Errors
+    /// Fails if another tool created one of the workload's objects, or the server rejects an update.
+    pub async fn preview(&self, deployed: &Deployed, workload: &Workload) -> Result<Snapshot, CliError> {
+        self.check_ownership(deployed, workload)?;
+        let objects = deployed.0.iter().filter_map(|slot| {
+            let manifest = slot.manifest(workload)?.clone();
+            Some(async move {
+                if slot.existing.is_none() || slot.kind == "Job" {
+                    return Ok(manifest);
+                }
+                slot.apply(&self.name, manifest, PatchParams::apply(MANAGER).dry_run())
+                    .await
+                    .map(|object| json!(object))
+            })
+        });
+        Ok(Snapshot(try_join_all(objects).await?))
+    }
+
     /// Applies `workload` with server-side apply, and deletes the objects of `deployed` that it does not contain. A Job is
     /// replaced, so that it runs again.
     ///
     /// # Errors
     /// Fails before any change if another tool created one of the workload's objects.
     pub async fn apply(&self, deployed: Deployed, workload: &Workload) -> Result<Applied, CliError> {
-        let Deployed(slots) = deployed;
-        let manifest = |slot: &Slot| workload.objects.iter().find(|object| object["kind"] == *slot.kind);
-        if let Some(slot) = slots.iter().find(|slot| slot.is_foreign() && manifest(slot).is_some()) {
-            let kind = slot.kind.clone();
-            return Err(
-                RunError::ForeignObject { kind, namespace: self.namespace.clone(), name: self.name.clone() }.into()
-            );
-        }
-
+        self.check_ownership(&deployed, workload)?;
         self.create_claims(workload).await?;
         let secret = self.apply_secret(workload).await?;
         let mut applied = Applied::default();
-        for mut slot in slots {
-            let manifest = manifest(&slot);
+        for mut slot in deployed.0 {
+            let manifest = slot.manifest(workload);
             if manifest.is_none() || slot.kind == "Job" {
                 slot.delete().await?;
             }
             let Some(manifest) = manifest else { continue };
 
-            let object = slot.apply(&self.name, manifest.clone()).await?;
+            let object = slot.apply(&self.name, manifest.clone(), PatchParams::apply(MANAGER)).await?;
             match slot.kind.as_str() {
                 "Job" => applied.job_uid = object.uid(),
                 "Deployment" => {
@@ -111,6 +124,17 @@ impl Objects {
             slot.delete().await?;
         }
         Ok(self.secrets.delete_all().await? || existed)
+    }
+
+    fn check_ownership(&self, deployed: &Deployed, workload: &Workload) -> Result<(), RunError> {
+        let Some(slot) = deployed.0.iter().find(|slot| slot.is_foreign() && slot.manifest(workload).is_some()) else {
+            return Ok(());
+        };
+        Err(RunError::ForeignObject {
+            kind: slot.kind.clone(),
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+        })
     }
 
     /// Returns the Secret's name, if the workload has one.
@@ -162,19 +186,35 @@ impl Objects {
 impl Deployed {
     /// Returns the Pod template of the Deployment or Job that `coracle run` created.
     pub fn template(&self) -> Option<&Value> {
-        let existing = self.0.iter().filter_map(|slot| slot.existing.as_ref());
-        existing.filter(|object| is_managed(*object)).find_map(|object| object.data.pointer("/spec/template"))
+        self.managed().find_map(|object| object.data.pointer("/spec/template"))
+    }
+
+    /// Returns the objects that `coracle run` created.
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot(self.managed().map(|object| json!(object)).collect())
+    }
+
+    fn managed(&self) -> impl Iterator<Item = &DynamicObject> {
+        self.0.iter().filter_map(|slot| slot.existing.as_ref()).filter(|object| is_managed(*object))
     }
 }
 
 impl Slot {
+    fn manifest<'a>(&self, workload: &'a Workload) -> Option<&'a Value> {
+        workload.objects.iter().find(|object| object["kind"] == *self.kind)
+    }
+
     fn is_foreign(&self) -> bool {
         self.existing.as_ref().is_some_and(|object| !is_managed(object))
     }
 
     /// Conflicts are overridden only in the object whose owner was checked, which the UID identifies.
-    async fn apply(&self, name: &str, mut manifest: Value) -> Result<DynamicObject, kube::Error> {
-        let mut parameters = PatchParams::apply(MANAGER);
+    async fn apply(
+        &self,
+        name: &str,
+        mut manifest: Value,
+        mut parameters: PatchParams,
+    ) -> Result<DynamicObject, kube::Error> {
         if let Some(existing) = &self.existing {
             manifest["metadata"]["uid"] = existing.uid().into();
             parameters = parameters.force();

@@ -1,29 +1,38 @@
 //! Deploys each build and reports on its rollout.
 
-use std::{collections::HashSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    io::{self, IsTerminal},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt, api::DeleteParams};
 use tokio::{
     sync::watch,
+    task::spawn_blocking,
     time::{Instant, sleep_until, timeout},
 };
 
 use super::{
-    Build, Image, Run, RunError, Target, ingress,
+    Build, Image, Run, RunError, Target, ingress, key_value,
     logs::{FOLLOWED_PODS_MAX, Logs},
-    manifests::Kind,
+    manifests::{Kind, Workload},
     node_port,
-    objects::Objects,
+    objects::{Deployed, Objects},
     observer::Observer,
     port_forward::PortForward,
+    removals,
     rollout::{self, Backend, Rollout, Status},
     sqlite,
 };
 use crate::{
     CliError,
-    context::{print_error, print_hint, print_line},
+    context::{print_error, print_hint, print_line, printable},
+    prompt,
     push::push,
 };
 
@@ -37,6 +46,8 @@ pub struct Session<'a> {
     options: &'a Run,
     target: &'a Target,
     client: Client,
+    /// Set before the first change of the app. Until then, `--rm` must not delete it.
+    connected: &'a mut Option<Client>,
     observer: Observer,
     logs: Logs,
     /// Whether this command started the cluster.
@@ -75,7 +86,12 @@ impl<'a> Session<'a> {
     ///
     /// # Errors
     /// Fails if the cluster is unreachable or rejects the watches.
-    pub async fn start(options: &'a Run, target: &'a Target, client: Client) -> Result<Self, CliError> {
+    pub async fn start(
+        options: &'a Run,
+        target: &'a Target,
+        client: Client,
+        connected: &'a mut Option<Client>,
+    ) -> Result<Self, CliError> {
         Ok(Self {
             options,
             target,
@@ -84,6 +100,7 @@ impl<'a> Session<'a> {
             is_cluster_new: false,
             stale_pods: HashSet::new(),
             client,
+            connected,
             backends: watch::Sender::default(),
             port_forward: None,
             url: None,
@@ -99,7 +116,7 @@ impl<'a> Session<'a> {
     }
 
     /// Deploys `first` and then each of `builds`, until the Job has exited, `--detach` is satisfied or something fails.
-    /// With `--watch`, failures are printed and it never returns.
+    /// With `--watch`, failures are printed, and it returns only if the user declines the removals.
     ///
     /// # Errors
     /// Fails with [`CliError::Exit`] if the Job fails.
@@ -113,6 +130,7 @@ impl<'a> Session<'a> {
             match step {
                 Ok(Flow::Done) if !self.options.watch => return Ok(()),
                 Err(error) if !self.options.watch => return Err(error),
+                Err(error @ CliError::Run(RunError::Declined)) => return Err(error),
                 Ok(Flow::Continue) => {}
                 Ok(Flow::Done) | Err(CliError::Exit(_)) => print_hint("Waiting for changes"),
                 Err(error) => print_error(&error),
@@ -140,16 +158,17 @@ impl<'a> Session<'a> {
 
     async fn deploy(&mut self, build: Build) -> Result<Flow, CliError> {
         let Target { namespace, name } = self.target;
-        let image = match build.image {
-            Image::Built { artifact, .. } => push(&self.client, &artifact, &self.target.repository()).await?,
-            Image::Reference(reference) => reference,
-        };
+        let image = build.image.reference(self.target)?;
         let objects = Objects::new(self.client.clone(), namespace, name);
-        let options = &self.options.workload;
-        let secret = objects.secrets.name_for(&options.mounts.secret_data()).await?;
         let deployed = objects.read().await?;
-        let sqlite = sqlite::select(&self.client, options.sqlite(), deployed.template(), self.is_cluster_new).await?;
-        let workload = options.workload(build.kind, self.target, &image, &secret, sqlite.as_deref());
+        let workload = self.plan(&build, &image, &objects, &deployed).await?;
+        let preview = objects.preview(&deployed, &workload).await?;
+        self.confirm(&removals::between(&deployed.snapshot(), &preview, name, &self.options.workload)).await?;
+
+        *self.connected = Some(self.client.clone());
+        if let Image::Built { artifact, .. } = &build.image {
+            push(&self.client, artifact, &self.target.repository()).await?;
+        }
         let applied = objects.apply(deployed, &workload).await?;
         self.delete_stale_pods().await?;
 
@@ -167,6 +186,51 @@ impl<'a> Session<'a> {
             printed: HashSet::new(),
         });
         self.report().await
+    }
+
+    /// Builds the objects, with the locations of the app's data that no option selects.
+    async fn plan(
+        &self,
+        build: &Build,
+        image: &str,
+        objects: &Objects,
+        deployed: &Deployed,
+    ) -> Result<Workload, CliError> {
+        use runtime_ipc::{keyvalue::ANNOTATION as KEY_VALUE, sqlite::ANNOTATION as SQLITE};
+
+        let options = &self.options.workload;
+        let secret = objects.secrets.name_for(&options.mounts.secret_data()).await?;
+        let template = deployed.template();
+        let mut defaults = Vec::new();
+        if options.annotation(SQLITE).is_none() {
+            defaults.push((SQLITE, sqlite::select(&self.client, template, self.is_cluster_new).await?));
+        }
+        if options.annotation(KEY_VALUE).is_none() {
+            let name = &self.target.name;
+            let scope = key_value::select(&self.client, &build.image, name, template, self.is_cluster_new).await?;
+            defaults.push((KEY_VALUE, scope));
+        }
+
+        let defaults: Vec<_> = defaults.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
+        Ok(options.workload(build.kind, self.target, image, &secret, &defaults))
+    }
+
+    /// Prints the removals. Before the session's first change, a user at a terminal must confirm them.
+    async fn confirm(&self, removals: &[String]) -> Result<(), RunError> {
+        for removal in removals {
+            print_hint(&printable(&format!("warning: this run {removal}")));
+        }
+
+        // With a redirected stderr, nobody would see the question.
+        let is_at_terminal = prompt::is_interactive() && io::stderr().is_terminal();
+        if removals.is_empty() || self.options.yes || self.connected.is_some() || !is_at_terminal {
+            return Ok(());
+        }
+
+        // On a thread of its own, so that Ctrl-C is still handled.
+        let question = format!("Deploy {} with these changes?", self.target.name);
+        let is_confirmed = spawn_blocking(move || prompt::confirm(&question)).await.unwrap_or(false);
+        if is_confirmed { Ok(()) } else { Err(RunError::Declined) }
     }
 
     async fn delete_stale_pods(&mut self) -> Result<(), CliError> {

@@ -1,0 +1,185 @@
+//! The locations of an app's data, according to its Pod template.
+
+use std::{collections::BTreeMap, fmt, path::Path};
+
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use runtime_ipc::{
+    keyvalue::{self, DEFAULT_STORE, Scope, app_store},
+    sqlite,
+};
+
+const BLOBSTORE_ANNOTATION: &str = "coracle.dev/blobstore";
+
+/// The persistent data of an app.
+pub struct Data {
+    /// `None` if the databases are deleted with their container.
+    pub sqlite: Option<Location>,
+    pub key_value: Location,
+    /// `None` if the blobs are deleted with their container.
+    pub blobstore: Option<Location>,
+    pub volumes: Vec<Mount>,
+    /// Whether a Spin runtime configuration is mounted, which can override the locations of stores and databases.
+    pub has_runtime_config: bool,
+}
+
+/// A mounted PersistentVolumeClaim.
+pub struct Mount {
+    pub claim: String,
+    pub path: String,
+    sub_path: String,
+}
+
+/// The place of one kind of data. Equal locations have the same data.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Location {
+    /// The replicated databases of this app.
+    Replicated(String),
+    /// The store `default` of the namespace.
+    NamespaceStore,
+    /// The store `default` of this app.
+    AppStore(String),
+    /// `AppStore` if the image is a Spin application, and otherwise `NamespaceStore`.
+    SpinStore(String),
+    /// A directory relative to the root of a PVC.
+    Claim { claim: String, dir: String },
+    /// A directory of the container on any other volume.
+    Directory(String),
+    /// A kind of server. Its URL may contain a password.
+    Server(&'static str),
+}
+
+impl Data {
+    /// `workload` is the name of the databases for the value `cluster`.
+    pub fn of(template: &PodTemplateSpec, workload: &str) -> Self {
+        let annotation = |name| annotations(template).get(name).map(|value: &String| value.trim());
+        let volumes = mounted_claims(template);
+
+        let sqlite = annotation(sqlite::ANNOTATION).map(|value| match value.split_once(':') {
+            _ if !sqlite::is_replicated(value) => Location::directory(value, &volumes),
+            Some((_, app)) => Location::Replicated(app.to_owned()),
+            None => Location::Replicated(workload.to_owned()),
+        });
+        let key_value = annotation(keyvalue::ANNOTATION).map_or(Location::NamespaceStore, |value| {
+            match (Scope::parse(value), value.strip_prefix("file:")) {
+                (Some(Scope::Namespace), _) => Location::NamespaceStore,
+                (Some(Scope::App(app)), _) => Location::AppStore(app.to_owned()),
+                (Some(Scope::AppIfSpin(app)), _) => Location::SpinStore(app.to_owned()),
+                (None, Some(dir)) => Location::directory(dir, &volumes),
+                (None, None) => Location::Server("a Redis server"),
+            }
+        });
+        let blobstore = annotation(BLOBSTORE_ANNOTATION).map(|value| {
+            if value.starts_with("s3://") {
+                Location::Server("an S3 bucket")
+            } else {
+                Location::directory(value, &volumes)
+            }
+        });
+
+        let containers = template.spec.iter().flat_map(|spec| &spec.containers);
+        let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
+        let has_runtime_config = mounts.any(|mount| mount.mount_path == spin_app::RUNTIME_CONFIG_PATH);
+        Self { sqlite, key_value, blobstore, volumes, has_runtime_config }
+    }
+
+    /// Returns each kind of data with its location, if it has one.
+    pub fn locations(&self) -> [(Kind, Option<&Location>); 3] {
+        [
+            (Kind { name: "SQLite", annotation: sqlite::ANNOTATION }, self.sqlite.as_ref()),
+            (Kind { name: "key-value", annotation: keyvalue::ANNOTATION }, Some(&self.key_value)),
+            (Kind { name: "blobstore", annotation: BLOBSTORE_ANNOTATION }, self.blobstore.as_ref()),
+        ]
+    }
+
+    /// Returns a line for each location and volume.
+    pub fn describe(&self) -> Vec<String> {
+        let locations = self.locations().into_iter();
+        let mut lines: Vec<_> =
+            locations.filter_map(|(kind, location)| Some(format!("{} in {}", kind.name, location?))).collect();
+        lines.extend(self.volumes.iter().map(|Mount { claim, path, .. }| format!("{path} in the volume {claim}")));
+        if self.has_runtime_config {
+            lines.push(format!("{} may select other stores and databases", spin_app::RUNTIME_CONFIG_PATH));
+        }
+        lines
+    }
+
+    /// Returns the commands that delete the data of `app`. Data under another name is shared, so it gets none.
+    pub fn delete_commands(&self, app: &str, namespace: &str) -> Vec<String> {
+        let mut commands = Vec::new();
+        if matches!(&self.sqlite, Some(Location::Replicated(owner)) if owner == app) {
+            commands
+                .push(format!("coracle sql delete {app} -n {namespace}   # for each --database in `coracle sql list`"));
+        }
+        if self.key_value.store_owner() == Some(app) {
+            commands.push(format!("coracle kv clear --store {} -n {namespace}", app_store(app)));
+        }
+        commands.extend(self.volumes.iter().map(|mount| format!("kubectl delete pvc {} -n {namespace}", mount.claim)));
+        commands
+    }
+}
+
+/// A kind of data, and the Pod annotation that selects its location.
+pub struct Kind {
+    pub name: &'static str,
+    pub annotation: &'static str,
+}
+
+impl Location {
+    /// Returns the app whose own key-value store this is.
+    pub fn store_owner(&self) -> Option<&str> {
+        match self {
+            Self::AppStore(app) | Self::SpinStore(app) => Some(app),
+            _ => None,
+        }
+    }
+
+    /// Resolves a directory of the container to the innermost mount that contains it.
+    fn directory(dir: &str, volumes: &[Mount]) -> Self {
+        let containing =
+            volumes.iter().filter_map(|mount| Some((mount, Path::new(dir).strip_prefix(&mount.path).ok()?)));
+        let Some((mount, relative)) = containing.max_by_key(|(mount, _)| mount.path.len()) else {
+            return Self::Directory(dir.to_owned());
+        };
+
+        let dir = Path::new(&mount.sub_path).join(relative);
+        Self::Claim { claim: mount.claim.clone(), dir: dir.components().as_path().display().to_string() }
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Replicated(app) => write!(formatter, "the replicated databases {app}/*"),
+            Self::NamespaceStore => write!(formatter, "the namespace's shared store {DEFAULT_STORE}"),
+            Self::AppStore(app) => write!(formatter, "the store {}", app_store(app)),
+            Self::SpinStore(app) => {
+                write!(formatter, "the store {} (or {DEFAULT_STORE}, if it is not a Spin application)", app_store(app))
+            }
+            Self::Claim { claim, dir } if dir.is_empty() => write!(formatter, "the volume {claim}"),
+            Self::Claim { claim, dir } => write!(formatter, "the directory {dir} of the volume {claim}"),
+            Self::Directory(dir) => write!(formatter, "the directory {dir}"),
+            Self::Server(server) => formatter.write_str(server),
+        }
+    }
+}
+
+/// Returns the annotations of a Pod template.
+pub fn annotations(template: &PodTemplateSpec) -> &BTreeMap<String, String> {
+    static NONE: BTreeMap<String, String> = BTreeMap::new();
+    template.metadata.as_ref().and_then(|metadata| metadata.annotations.as_ref()).unwrap_or(&NONE)
+}
+
+fn mounted_claims(template: &PodTemplateSpec) -> Vec<Mount> {
+    let Some(spec) = &template.spec else { return Vec::new() };
+    let mounts = spec.containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
+    mounts
+        .filter_map(|mount| {
+            let volume = spec.volumes.iter().flatten().find(|volume| volume.name == mount.name)?;
+            Some(Mount {
+                claim: volume.persistent_volume_claim.as_ref()?.claim_name.clone(),
+                path: mount.mount_path.clone(),
+                sub_path: mount.sub_path.clone().unwrap_or_default(),
+            })
+        })
+        .collect()
+}

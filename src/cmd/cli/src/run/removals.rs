@@ -1,0 +1,284 @@
+//! Names what a run takes from an existing app, by comparing its objects before and after.
+//!
+//! Each description is a verb phrase. It contains names and never values, which may be secret.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::{
+    core::v1::{EnvVar, PodTemplateSpec, ServiceSpec},
+    networking::v1::Ingress,
+};
+use kube::ResourceExt;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{
+    Served,
+    manifests::{POD_NAME, VARIABLE_PREFIX, WorkloadOptions},
+    mounts::SCHEMA_ANNOTATION,
+};
+use crate::apps::data::{Data, Location, annotations};
+
+/// The objects of an app, as JSON.
+#[derive(Default)]
+pub struct Snapshot(pub Vec<Value>);
+
+/// Describes the removals between two states of the app `name`. A count or port that `options` set is not one.
+pub fn between(before: &Snapshot, after: &Snapshot, name: &str, options: &WorkloadOptions) -> Vec<String> {
+    if before.0.is_empty() {
+        return Vec::new();
+    }
+
+    let mut removals = Vec::new();
+    if let Some((old, new)) = before.template().zip(after.template()) {
+        removals.extend(between_templates(&old, &new, name));
+        if let Some((old, new)) = port(&old).zip(port(&new)).filter(|(old, new)| old != new && options.port.is_none()) {
+            removals.push(format!("changes the port from {old} to {new} (--port)"));
+        }
+    }
+
+    let replicas = |snapshot: &Snapshot| snapshot.get::<u32>("Deployment", "/spec/replicas");
+    match (replicas(before), replicas(after)) {
+        (Some(old), Some(new)) if new < old && options.replicas.is_none() => {
+            removals.push(format!("reduces the replicas from {old} to {new} (--replicas)"));
+        }
+        (Some(_), None) => removals.push("replaces the Deployment and its revisions with a Job (--port)".to_owned()),
+        (None, Some(_)) if before.template().is_some() && options.port.is_none() => {
+            removals.push("replaces the Job with a Deployment (--job)".to_owned());
+        }
+        _ => {}
+    }
+
+    removals.extend(removed(&before.ingress_settings(), &after.ingress_settings()));
+    removals.extend(between_services(before.get("Service", "/spec"), after.get("Service", "/spec"), options));
+    removals
+}
+
+/// Describes the removals between two Pod templates of the app `name`.
+pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &str) -> Vec<String> {
+    let old_data = Data::of(old, name);
+    let new_data = Data::of(new, name);
+    let mut remaining = settings(new, &new_data);
+    // A variable that has become a secret is still set.
+    remaining.extend(env(new).map(|variable| plain_variable(&variable.name)));
+    let mut removals: Vec<_> = removed(&settings(old, &old_data), &remaining).collect();
+
+    for ((kind, from), (_, to)) in old_data.locations().into_iter().zip(new_data.locations()) {
+        let Some(from) = from.filter(|from| Some(*from) != to) else { continue };
+        let to = to.map_or_else(|| "the container, which loses it on restart".to_owned(), Location::to_string);
+        let value = match from {
+            Location::Server(_) => "URL",
+            _ => annotations(old).get(kind.annotation).map_or("cluster", String::as_str),
+        };
+        let volume = match from {
+            Location::Claim { claim, .. } => old_data.volumes.iter().find(|mount| mount.claim == *claim),
+            _ => None,
+        };
+        let volume = volume.map(|mount| format!("--volume {}:{} ", mount.claim, mount.path)).unwrap_or_default();
+        removals.push(format!(
+            "leaves the {} data in {from}, and uses {to} instead (to keep it, add {volume}--annotation {}={value})",
+            kind.name, kind.annotation,
+        ));
+    }
+    removals
+}
+
+impl Snapshot {
+    fn get<T: DeserializeOwned>(&self, kind: &str, pointer: &str) -> Option<T> {
+        T::deserialize(self.0.iter().find(|object| object["kind"] == kind)?.pointer(pointer)?).ok()
+    }
+
+    fn template(&self) -> Option<PodTemplateSpec> {
+        ["Deployment", "Job"].into_iter().find_map(|kind| self.get(kind, "/spec/template"))
+    }
+
+    /// Includes what other tools have added to the Ingress, because it is deleted as a whole.
+    fn ingress_settings(&self) -> BTreeSet<String> {
+        let Some(ingress) = self.get::<Ingress>("Ingress", "") else { return BTreeSet::new() };
+        let spec = ingress.spec.clone().unwrap_or_default();
+        let has_tls = spec.tls.is_some() || Served::of(&ingress).is_some_and(|served| served.has_https());
+
+        let mut settings: BTreeSet<_> =
+            ingress.annotations().keys().map(|name| format!("the Ingress annotation {name}")).collect();
+        for rule in spec.rules.into_iter().flatten() {
+            let host = rule.host.unwrap_or_else(|| "*".to_owned());
+            let tls = if has_tls { " and its TLS" } else { "" };
+            settings.insert(format!("the host name {host}{tls} (--host)"));
+
+            let paths = rule.http.into_iter().flat_map(|http| http.paths).filter_map(|path| path.path);
+            settings.extend(paths.filter(|path| path != "/").map(|path| format!("the route {host}{path}")));
+        }
+        settings
+    }
+}
+
+fn between_services(old: Option<ServiceSpec>, new: Option<ServiceSpec>, options: &WorkloadOptions) -> Option<String> {
+    let service_type = |service: Option<ServiceSpec>| service.map(|service| service.type_.unwrap_or_default());
+    let removal = match (service_type(old).as_deref(), service_type(new).as_deref()) {
+        (Some(_), None) if !options.host_network => "removes the Service",
+        (Some("LoadBalancer"), new) if new != Some("LoadBalancer") => "removes the Service's load balancer",
+        (None | Some("ClusterIP"), Some("NodePort")) if options.node_port.is_none() => {
+            "opens a node port to everyone who can reach a node (--host or --port-forward avoids that)"
+        }
+        _ => return None,
+    };
+    Some(removal.to_owned())
+}
+
+fn removed<'a>(old: &'a BTreeSet<String>, new: &'a BTreeSet<String>) -> impl Iterator<Item = String> {
+    old.difference(new).map(|setting| format!("removes {setting}"))
+}
+
+/// Returns the settings of a Pod template, each with its option. The locations of data are compared separately.
+fn settings(template: &PodTemplateSpec, data: &Data) -> BTreeSet<String> {
+    let mut settings = BTreeSet::new();
+    for variable in env(template) {
+        match &variable.value_from {
+            Some(source) if source.secret_key_ref.is_some() => {
+                settings.insert(format!("the secret {} (--secret)", variable.name));
+            }
+            Some(_) if variable.name == POD_NAME => {}
+            _ => {
+                settings.insert(plain_variable(&variable.name));
+            }
+        }
+    }
+
+    let is_location = |name: &str| data.locations().iter().any(|(kind, _)| kind.annotation == name);
+    settings.extend(annotations(template).keys().filter(|name| !is_location(name)).map(|name| match name.as_str() {
+        SCHEMA_ANNOTATION => "the schema file (--sqlite-schema)".to_owned(),
+        _ => format!("the annotation {name} (--annotation)"),
+    }));
+    settings.extend(data.volumes.iter().map(|mount| format!("the mount {}:{} (--volume)", mount.claim, mount.path)));
+
+    let spec = template.spec.as_ref();
+    let has_arguments = spec.iter().flat_map(|spec| &spec.containers).any(|container| container.args.is_some());
+    let flags = [
+        (has_arguments, "the arguments (after --)"),
+        (
+            data.has_runtime_config,
+            "the runtime configuration, with the stores and databases that it selects (--runtime-config)",
+        ),
+        (spec.is_some_and(|spec| spec.host_network == Some(true)), "access to the node's network (--host-network)"),
+    ];
+    settings.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, setting)| setting.to_owned()));
+    settings
+}
+
+fn plain_variable(name: &str) -> String {
+    match name.strip_prefix(VARIABLE_PREFIX) {
+        Some(variable) => format!("the variable {} (--variable, or --env {name})", variable.to_ascii_lowercase()),
+        None => format!("the environment variable {name} (--env)"),
+    }
+}
+
+fn env(template: &PodTemplateSpec) -> impl Iterator<Item = &EnvVar> {
+    template.spec.iter().flat_map(|spec| &spec.containers).flat_map(|container| container.env.iter().flatten())
+}
+
+fn port(template: &PodTemplateSpec) -> Option<i32> {
+    Some(template.spec.as_ref()?.containers.first()?.ports.as_ref()?.first()?.container_port)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
+
+    use super::*;
+    use crate::run::{Run, Target};
+
+    #[derive(Parser)]
+    struct TestCli {
+        #[command(flatten)]
+        run: Run,
+    }
+
+    /// Returns the options of a run of an image reference, and the objects that it creates.
+    fn plan(arguments: &str) -> (WorkloadOptions, Snapshot) {
+        let options = TestCli::parse_from(format!("run {arguments}").split_whitespace()).run.workload;
+        let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
+        let kind = options.kind(None).unwrap();
+        let objects = options.workload(kind, &target, "image", "secret", &[(ANNOTATION, CLUSTER)]).objects;
+        (options, Snapshot(objects))
+    }
+
+    fn removals(before: &str, after: &str) -> Vec<String> {
+        let (options, after) = plan(after);
+        between(&plan(before).1, &after, "cart", &options)
+    }
+
+    #[test]
+    fn each_omitted_option_is_named_without_its_value() {
+        for (before, expected) in [
+            ("--secret TOKEN=hunter2", &["the secret TOKEN"][..]),
+            ("--env MODE=hunter2", &["the environment variable MODE"]),
+            ("--env POD_NAME=hunter2", &["the environment variable POD_NAME"]),
+            ("--variable api_key=hunter2", &["the variable api_key"]),
+            ("--annotation a/b=hunter2", &["the annotation a/b"]),
+            ("--annotation coracle.dev/key-value=redis://:hunter2@valkey", &["key-value data in a Redis server"]),
+            ("--annotation coracle.dev/blobstore=s3://hunter2", &["blobstore data in an S3 bucket"]),
+            ("--sqlite-schema Cargo.toml", &["the schema file"]),
+            ("--runtime-config Cargo.toml", &["the runtime configuration"]),
+            (
+                "--volume data:/data",
+                &["the mount data:/data", "SQLite data in the volume data, and uses the replicated"],
+            ),
+            ("--replicas 3", &["the replicas from 3 to 1"]),
+            ("--port 3000", &["the port from 3000 to 8080"]),
+            ("--host cart.example", &["the host name cart.example", "opens a node port"]),
+            ("--port-forward", &["opens a node port"]),
+            ("--host-network", &["the node's network", "opens a node port"]),
+            ("--job", &["replaces the Job", "opens a node port"]),
+            ("-- hunter2", &["the arguments"]),
+        ] {
+            let named = removals(before, "");
+            assert_eq!(named.len(), expected.len(), "{before}: {named:?}");
+            for (removal, expected) in named.iter().zip(expected) {
+                assert!(removal.contains(expected), "{before}: {removal}");
+                assert!(!removal.contains("hunter2"), "{before}: {removal}");
+            }
+            assert_eq!(removals(before, before), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn added_options_and_changed_values_remove_nothing() {
+        for (before, after) in [
+            ("", "--secret A=1 --env B=1 --replicas 2 --host cart.example --annotation a=1"),
+            ("--secret A=1 --env B=1 --annotation a=1 -- x", "--secret A=2 --env B=2 --annotation a=2 -- y"),
+            ("--env A=1", "--secret A=1"),
+            ("--replicas 3 --port 3000", "--replicas 2 --port 4000"),
+            ("--port-forward", "--node-port 30080"),
+            ("--node-port 30080", ""),
+            ("--volume a:/a", "--volume a:/a --volume b:/b"),
+            ("", "--annotation coracle.dev/sqlite=cluster:cart --annotation coracle.dev/key-value=cluster"),
+        ] {
+            assert_eq!(removals(before, after), [""; 0], "{before} to {after}");
+        }
+    }
+
+    #[test]
+    fn databases_follow_the_claim_and_not_its_mount_path() {
+        let is_moved = |before, after| removals(before, after).iter().any(|removal| removal.contains("SQLite data"));
+
+        assert!(is_moved("", "-v a:/data"));
+        assert!(is_moved("-v a:/data", "-v b:/data"));
+        assert!(is_moved("-v a:/a -v b:/b", "-v b:/b -v a:/a"));
+        assert!(is_moved("-v a:/a --annotation coracle.dev/sqlite=/a/db", "-v a:/a"));
+        assert!(is_moved("-v a:/a --annotation coracle.dev/sqlite=cluster", "-v a:/a"));
+        assert!(!is_moved("-v a:/data", "-v a:/other/"));
+    }
+
+    #[test]
+    fn server_that_becomes_a_job_loses_its_deployment_and_service() {
+        let expected = ["replaces the Deployment and its revisions with a Job (--port)", "removes the Service"];
+        assert_eq!(removals("", "--job"), expected);
+    }
+
+    #[test]
+    fn new_app_has_no_removals() {
+        let (options, after) = plan("");
+        assert_eq!(between(&Snapshot::default(), &after, "cart", &options), [""; 0]);
+    }
+}
