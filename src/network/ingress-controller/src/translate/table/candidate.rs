@@ -23,7 +23,7 @@ pub struct Candidate {
     pub(super) match_json: String,
     pub(super) bytes: usize,
     /// The path's regular expression, compiled on first use.
-    regex: OnceCell<Option<Regex>>,
+    pub(super) regex: OnceCell<Option<Regex>>,
 }
 
 /// Among equally specific routes, the lesser one wins.
