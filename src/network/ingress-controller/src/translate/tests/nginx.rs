@@ -263,6 +263,7 @@ fn authentication_url_selects_a_service_the_proxy_or_an_external_host() {
     let backend = |url: &str| {
         let mut cluster = cluster();
         cluster.settings.allows_external_names = true;
+        cluster.ingress("a/sso", &[("x.test", "/auth", "three")]);
         cluster.annotated("a/app", ("x.test", "/app", "two"), &format!("auth-url: '{url}'"));
         cluster.reconcile().route_of(80, "x.test", "/app").external_auth.clone().unwrap().backend
     };
