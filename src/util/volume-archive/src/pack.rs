@@ -17,7 +17,7 @@ use tar::{Builder, EntryType, Header};
 
 use crate::{
     Outcome, Scratch, sqlite,
-    walk::{Entry, walk},
+    walk::{Entry, wait_for_next_tick, walk},
 };
 
 /// Holes are archived as zeros, so without a limit one sparse file could stall every backup.
@@ -96,6 +96,7 @@ impl<W: Write> Packer<'_, W> {
             }
         }
 
+        wait_for_next_tick((metadata.ctime(), metadata.ctime_nsec()));
         let file = entry.open()?;
         let Some(parent) = parent else { return self.append_file(entry, file, metadata.len()) };
         self.hole_bytes += metadata.len().saturating_sub(metadata.blocks() * STAT_BLOCK_BYTES);

@@ -34,12 +34,9 @@ use nix::{
     fcntl::{FcntlArg, fcntl},
     libc,
 };
-use rustix::{
-    fs::{Mode, OFlags},
-    time::{ClockId, clock_gettime},
-};
+use rustix::fs::{Mode, OFlags};
 
-use crate::walk::Entry;
+use crate::walk::{Entry, wait_for_next_tick};
 
 const JOURNAL: &str = "-journal";
 const WAL: &str = "-wal";
@@ -190,17 +187,6 @@ impl Database<'_> {
         let mut name = self.entry.path.file_name().unwrap_or_default().to_owned();
         name.push(suffix);
         self.parent.child(name)
-    }
-}
-
-/// File times advance in ticks of up to 10 ms. A further write within the tick of `ctime` would go unnoticed.
-fn wait_for_next_tick(ctime: (i64, i64)) {
-    loop {
-        let now = clock_gettime(ClockId::RealtimeCoarse);
-        if (now.tv_sec, now.tv_nsec) != ctime {
-            return;
-        }
-        thread::sleep(RETRY_INTERVAL);
     }
 }
 

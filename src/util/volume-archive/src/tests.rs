@@ -109,6 +109,18 @@ fn file_that_changes_size_is_reported_and_does_not_corrupt_the_next() {
 }
 
 #[test]
+fn file_that_is_overwritten_within_a_clock_tick_is_reported() {
+    for _ in 0..5 {
+        let volume = Volume::new();
+        let mut file = File::create(volume.path("counter")).unwrap();
+        let mut overwrite = || file.rewind().and_then(|()| file.write_all(b"0")).unwrap();
+        overwrite();
+
+        assert_eq!(volume.copy(overwrite), Outcome::Changed);
+    }
+}
+
+#[test]
 fn huge_sparse_file_fails_the_archive() {
     let volume = Volume::new();
     File::create(volume.path("sparse")).unwrap().set_len(1 << 40).unwrap();

@@ -6,12 +6,15 @@ use std::{
     io,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
+    thread,
+    time::Duration,
 };
 
 use fs_utils::confined_dir::proc_fd_path;
 use rustix::{
     fs::{CWD, Mode, OFlags, openat},
     io::Errno,
+    time::{ClockId, clock_gettime},
 };
 
 use crate::ROOT;
@@ -54,6 +57,17 @@ impl Entry {
         let mut names = entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
         names.sort_by(|a, b| b.cmp(a));
         Ok(names)
+    }
+}
+
+/// Waits until a write would change a file's `ctime`, given in seconds and nanoseconds. File times advance in ticks of up to 10 ms.
+pub fn wait_for_next_tick(ctime: (i64, i64)) {
+    loop {
+        let now = clock_gettime(ClockId::RealtimeCoarse);
+        if (now.tv_sec, now.tv_nsec) != ctime {
+            return;
+        }
+        thread::sleep(Duration::from_millis(1));
     }
 }
 
