@@ -197,6 +197,21 @@ fn wal_that_exceeds_the_ballast_is_recovered_and_freed_once_its_data_is_deleted(
 }
 
 #[test]
+fn ballast_does_not_regrow_into_the_loan_of_another() {
+    let disk = SmallDisk::new();
+    let lender = Ballast::reserve(&disk.path.join("db"), BALLAST_BYTES).unwrap();
+    let other_dir = disk.path.join("other");
+    Ballast::reserve(&other_dir, BALLAST_BYTES / 2).unwrap();
+    disk.fill();
+    let other = Ballast::reserve(&other_dir, BALLAST_BYTES).unwrap();
+
+    let _loan = lender.lend(4 << 20, Priority::Optional).unwrap();
+    other.regrow().unwrap();
+    drop(other.lend(64 << 10, Priority::Optional).unwrap());
+    assert!(lender.has_free(4 << 20));
+}
+
+#[test]
 fn level_falls_while_a_flush_or_compaction_is_stuck() {
     let disk = SmallDisk::new();
     let database = disk.database();

@@ -12,6 +12,8 @@ mod files;
 mod level;
 
 use std::{
+    collections::BTreeMap,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -52,6 +54,10 @@ const SPARE_INODES: u64 = 128;
 /// The free inodes that opening the database or flushing it may need.
 const WORKING_INODES: u64 = 32;
 
+/// The free space that the outstanding loans of this process count on, by device. A server's two stores share a disk, and
+/// one ballast must not regrow into what the other has released.
+static CLAIMED_BYTES: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
+
 /// A shared handle to the reserve. The default value reserves nothing and is always at [`DiskLevel::Normal`].
 #[derive(Debug, Clone, Default)]
 pub struct Ballast {
@@ -62,6 +68,7 @@ pub struct Ballast {
 #[derive(Debug)]
 struct Reserve {
     dir: PathBuf,
+    device: u64,
     /// The full size of the ballast file.
     bytes: u64,
     state: Mutex<State>,
@@ -94,7 +101,10 @@ pub(crate) struct Loan<'a> {
     reserve: Option<&'a Reserve>,
     priority: Priority,
     bytes: u64,
-    has_released: bool,
+    /// This loan's part of [`CLAIMED_BYTES`].
+    claimed_bytes: u64,
+    /// The bytes that it has taken from the ballast.
+    released_bytes: u64,
 }
 
 impl Ballast {
@@ -116,9 +126,10 @@ impl Ballast {
         }
 
         std::fs::create_dir_all(dir).map_err(|error| StoreError::from_io(dir, &error))?;
+        let device = std::fs::metadata(dir).map_err(|error| StoreError::from_io(dir, &error))?.dev();
         let level = watch::Sender::default();
         let state = Mutex::new(State { file, inodes, loans: 0, lent_bytes: 0, required_bytes: 0 });
-        let reserve = Reserve { dir: dir.to_owned(), bytes, state, level: level.clone() };
+        let reserve = Reserve { dir: dir.to_owned(), device, bytes, state, level: level.clone() };
         let ballast = Self { reserve: Some(Arc::new(reserve)), level };
         ballast.regrow()?;
         Ok(ballast)
@@ -153,7 +164,7 @@ impl Ballast {
 
         // Leave some space, which a background compaction may be using.
         let space = Space::of(&reserve.dir).map_err(io_error)?;
-        let size = state.file.size() + space.available.saturating_sub(reserve.watermark());
+        let size = state.file.size() + space.available.saturating_sub(reserve.watermark() + reserve.claimed_bytes());
         state.file.grow_to(size.min(reserve.bytes)).map_err(io_error)?;
         if space.inodes > 0 {
             let count = state.inodes.count() + space.free_inodes.saturating_sub(2 * WORKING_INODES);
@@ -207,7 +218,8 @@ impl Ballast {
         if let Some(reserve) = &self.reserve {
             reserve.state.lock().loans += 1;
         }
-        let mut loan = Loan { reserve: self.reserve.as_deref(), priority, bytes: 0, has_released: false };
+        let mut loan =
+            Loan { reserve: self.reserve.as_deref(), priority, bytes: 0, claimed_bytes: 0, released_bytes: 0 };
         loan.extend(bytes).then_some(loan)
     }
 }
@@ -220,6 +232,10 @@ fn missing_inodes(space: Space) -> u64 {
 impl Reserve {
     fn watermark(&self) -> u64 {
         self.bytes / WATERMARK_DIVISOR
+    }
+
+    fn claimed_bytes(&self) -> u64 {
+        CLAIMED_BYTES.lock().get(&self.device).copied().unwrap_or(0)
     }
 
     fn space(&self) -> Option<Space> {
@@ -307,16 +323,23 @@ impl Loan<'_> {
         if !fits && self.priority == Priority::Optional {
             return false;
         }
-        if wanted > 0 && !self.has_released && !reserve.is_uncontended() {
+        if wanted > 0 && self.released_bytes == 0 && !reserve.is_uncontended() {
             return false;
         }
 
         let mut state = reserve.state.lock();
         // The previous output has replaced its input by now.
         state.lent_bytes = state.lent_bytes - std::mem::replace(&mut self.bytes, bytes) + bytes;
-        self.has_released |= state.file.shrink_by(wanted.min(releasable)) > 0;
+        self.claim(reserve, bytes + LOAN_MARGIN_BYTES);
+        self.released_bytes += state.file.shrink_by(wanted.min(releasable));
         state.inodes.shrink_by(missing_inodes(space).min(releasable_inodes));
         true
+    }
+
+    fn claim(&mut self, reserve: &Reserve, bytes: u64) {
+        let mut claims = CLAIMED_BYTES.lock();
+        let total = claims.entry(reserve.device).or_default();
+        *total = *total - std::mem::replace(&mut self.claimed_bytes, bytes) + bytes;
     }
 }
 
@@ -326,10 +349,16 @@ impl Drop for Loan<'_> {
         let mut state = reserve.state.lock();
         state.loans -= 1;
         state.lent_bytes -= self.bytes;
+        self.claim(reserve, 0);
 
         // Take back everything at once, before another process does, except a little for RocksDB's manifest.
         if state.loans == 0 && self.bytes > 0 && state.file.size() < reserve.bytes {
-            if let Err(error) = state.file.grow_to(reserve.bytes) {
+            let growth = match (reserve.claimed_bytes(), reserve.space()) {
+                (0, _) | (_, None) => reserve.bytes,
+                (claimed, Some(space)) => space.available.saturating_sub(claimed).max(self.released_bytes),
+            };
+            let size = reserve.bytes.min(state.file.size() + growth);
+            if let Err(error) = state.file.grow_to(size) {
                 tracing::error!(%error, "failed to regrow the ballast");
             }
             if state.file.size() < reserve.bytes {
