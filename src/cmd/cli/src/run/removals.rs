@@ -60,7 +60,7 @@ pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &st
     let new_data = Data::of(new, name);
     let mut remaining = settings(new, &new_data);
     // A variable that has become a secret is still set.
-    remaining.extend(env(new).map(|variable| plain_variable(&variable.name)));
+    remaining.extend(env(new).filter(|variable| is_secret(variable)).map(|variable| plain_variable(&variable.name)));
     let mut removals: Vec<_> = removed(&settings(old, &old_data), &remaining).collect();
 
     for ((kind, from), (_, to)) in old_data.locations().into_iter().zip(new_data.locations()) {
@@ -133,14 +133,10 @@ fn removed<'a>(old: &'a BTreeSet<String>, new: &'a BTreeSet<String>) -> impl Ite
 fn settings(template: &PodTemplateSpec, data: &Data) -> BTreeSet<String> {
     let mut settings = BTreeSet::new();
     for variable in env(template) {
-        match &variable.value_from {
-            Some(source) if source.secret_key_ref.is_some() => {
-                settings.insert(format!("the secret {} (--secret)", variable.name));
-            }
-            Some(_) if variable.name == POD_NAME => {}
-            _ => {
-                settings.insert(plain_variable(&variable.name));
-            }
+        if is_secret(variable) {
+            settings.insert(format!("the secret {} (--secret)", variable.name));
+        } else if variable.name != POD_NAME || variable.value_from.is_none() {
+            settings.insert(plain_variable(&variable.name));
         }
     }
 
@@ -163,6 +159,10 @@ fn settings(template: &PodTemplateSpec, data: &Data) -> BTreeSet<String> {
     ];
     settings.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, setting)| setting.to_owned()));
     settings
+}
+
+fn is_secret(variable: &EnvVar) -> bool {
+    variable.value_from.as_ref().is_some_and(|source| source.secret_key_ref.is_some())
 }
 
 fn plain_variable(name: &str) -> String {
