@@ -435,8 +435,10 @@ async fn backup_from_any_step_of_a_large_commit_has_one_version() {
                 live.keyspace.range(&RangeRequest { revision: Some(revision), ..RangeRequest::new(range.clone()) });
             let puts = kvs.unwrap().kvs.into_iter().map(|kv| Op::Put { key: kv.key, value: kv.value, lease: 0 });
             let mut session = copy.keyspace.session();
-            for success in [vec![Op::DeleteRange { range }], puts.collect()] {
-                session.apply(&storage::Command::Txn(Txn { success, ..Txn::default() })).unwrap();
+            // Together they would exceed the size limit of a transaction.
+            for operation in std::iter::once(Op::DeleteRange { range }).chain(puts) {
+                let txn = Txn { success: vec![operation], ..Txn::default() };
+                session.apply(&storage::Command::Txn(txn)).unwrap();
             }
             session.commit_synced().unwrap();
 
