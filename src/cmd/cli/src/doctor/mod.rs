@@ -53,7 +53,7 @@ impl Doctor {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let mut report = Report::default();
         let now = SystemClock.now();
-        let installation = self.check_configuration(&mut report)?;
+        let installation = self.find_installation(&mut report)?;
         let is_default = self.data_dir.is_none() && self.role.is_none();
         if let Some(other) = is_default.then(|| installation.cluster_of_another_user()).flatten() {
             report.skip(
@@ -62,6 +62,9 @@ impl Doctor {
             );
             cluster::check(&self, None, now, &mut report).await;
         } else {
+            if let Err(error) = installation.validate() {
+                report.add_error("configuration", Status::Fail, &error);
+            }
             let state = if installation.is_running() { "running" } else { "not running" };
             report.otherwise_ok("configuration", format!("coracle {} is {state}", installation.role.name()));
             host::check(&installation, now, &mut report);
@@ -79,19 +82,11 @@ impl Doctor {
     }
 
     /// If the configuration file is invalid, the other checks use the defaults.
-    fn check_configuration(&self, report: &mut Report) -> Result<Installation, CliError> {
+    fn find_installation(&self, report: &mut Report) -> Result<Installation, CliError> {
         let find = |config: Option<&std::path::Path>| Installation::find(self.role, self.data_dir.as_deref(), config);
-        match find(self.config.as_deref()) {
-            Ok(installation) => {
-                if let Err(error) = installation.validate() {
-                    report.add_error("configuration", Status::Fail, &error);
-                }
-                Ok(installation)
-            }
-            Err(error) => {
-                report.add_error("configuration", Status::Fail, &error);
-                find(Some("/dev/null".as_ref()))
-            }
-        }
+        find(self.config.as_deref()).or_else(|error| {
+            report.add_error("configuration", Status::Fail, &error);
+            find(Some("/dev/null".as_ref()))
+        })
     }
 }
