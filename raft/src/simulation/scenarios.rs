@@ -22,6 +22,7 @@ pub(super) const LIMITS: Limits = Limits {
     retained_bytes: 256 << 10,
     history: Duration::from_secs(5),
     revisions: u64::MAX,
+    history_holds: None,
     lazy_prefixes: &[("lazy/", Duration::from_millis(LAZY_DELAY_MS))],
 };
 /// The timeout of every wait, in milliseconds.
