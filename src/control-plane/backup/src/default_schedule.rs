@@ -1,6 +1,6 @@
 //! The schedule of a server without `snapshot-interval`.
 //!
-//! Nobody has sized the disk for these snapshots, so they differ from a configured schedule:
+//! The disk was not sized for these snapshots, so they differ from a configured schedule:
 //!
 //! - They are taken only if the cluster has [`ANNOTATION`], which its first server sets. Older clusters lack it.
 //! - None is taken during start-up, or while nothing but heartbeats has changed.
@@ -83,7 +83,7 @@ pub async fn enable_default_schedule(client: Client) {
 }
 
 impl Schedule {
-    /// Like [`Self::run`], for a schedule that nobody has configured. It returns early in a cluster that was created without one.
+    /// Like [`Self::run`], for the default schedule. It returns early in a cluster that was created without one.
     pub fn run_by_default(
         self,
         source: Arc<Source>,

@@ -221,7 +221,7 @@ impl<'a> Session<'a> {
             print_hint(&printable(&format!("warning: this run {removal}")));
         }
 
-        // With a redirected stderr, nobody would see the question.
+        // A prompt on a redirected stderr would be invisible.
         let is_at_terminal = prompt::is_interactive() && io::stderr().is_terminal();
         if removals.is_empty() || self.options.yes || self.connected.is_some() || !is_at_terminal {
             return Ok(());

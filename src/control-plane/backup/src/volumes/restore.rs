@@ -38,7 +38,7 @@ pub enum VolumeResult {
     Failed(String),
 }
 
-/// What a node does if it has data of a volume.
+/// The policy for a volume that already has data on its node.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Mode {
     /// It keeps the data, and rejects the archive.
