@@ -397,14 +397,11 @@ fn guest_data_stays_readable_and_deletable_as_the_disk_fills() {
     // A cleanup may free more after another process has taken the rest.
     let rejected = poll(TIMEOUT, || {
         fill(&disk);
-        disk.guest_data(&["kv", "set", "other", "value"]).err().ok_or("the write succeeded")
+        let alarms = disk.coracle(&["alarm", "list"])?;
+        let error = disk.guest_data(&["kv", "set", "other", "value"]).err();
+        error.filter(|_| alarms.contains("guest store")).ok_or(alarms)
     });
-    assert!(rejected.expect("reject writes").contains(&disk.server_name()));
-    let alarmed = poll(TIMEOUT, || {
-        fill(&disk);
-        disk.coracle(&["alarm", "list"]).and_then(|list| if list.contains("guest store") { Ok(()) } else { Err(list) })
-    });
-    alarmed.expect("list the alarm");
+    assert!(rejected.expect("reject writes with an alarm").contains(&disk.server_name()));
     assert_readable();
     disk.coracle(&["snapshot", "save", &disk.logs.path().to_string_lossy()]).expect("save snapshot");
 
@@ -414,7 +411,15 @@ fn guest_data_stays_readable_and_deletable_as_the_disk_fills() {
     for name in ["db0", "db1"] {
         disk.guest_data(&["sql", "delete", name, "--yes"]).expect("delete database");
     }
-    poll(TIMEOUT, || disk.guest_data(&["kv", "set", "other", "value"])).expect("write after deleting databases");
+
+    // The free space would not show this: it first replaces any ballast that the filler took during a cleanup.
+    let has_shrunk = || {
+        let files = std::fs::read_dir(disk.path().join("server/store/guest-db")).expect("list directory").flatten();
+        let data = files.filter(|file| file.file_name() != "ballast").filter_map(|file| file.metadata().ok());
+        let bytes: u64 = data.map(|file| file.len()).sum();
+        if bytes < 4 << 20 { Ok(()) } else { Err(bytes) }
+    };
+    poll(TIMEOUT, has_shrunk).expect("free the space of the deleted databases");
 }
 
 #[test]
