@@ -75,7 +75,7 @@ mod simulation;
 mod tests;
 
 pub use self::{
-    guard::{AdmissionError, DeletionFilter, Demand, GuardOptions},
+    guard::{DeletionFilter, GuardOptions},
     lazy::LazyPrefixes,
     member::{LEVEL, Member, Server},
     network::{Connect, NoPeers, PeerError, PeerStream, RejectReason},

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
-use storage::StoreError;
+use storage::{AdmissionError, Demand, StoreError};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -27,26 +27,6 @@ const SURVEY_TTL: Duration = Duration::from_millis(100);
 const SMALL_WRITE_DIVISOR: u64 = 16;
 /// How long the leader waits for a peer's cleanup.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The disk space that a write needs on each member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Demand {
-    /// The space, including that for the log.
-    pub bytes: u64,
-    /// Whether the write may use the reserves, because it deletes data or finishes an admitted transaction.
-    pub may_overdraw: bool,
-}
-
-/// The reason that a write was not admitted.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum AdmissionError {
-    /// No quorum has the space. The cause names the members that lack it.
-    #[error("no space left on device: {0}; free disk space there, or delete databases or keys")]
-    NoSpace(String),
-    /// The write can be retried, possibly on another leader.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
 
 /// A request for a member's [`SpaceReport`].
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]

@@ -45,7 +45,6 @@ use std::time::Duration;
 
 use fs_utils::disk_budget::DiskBudget;
 
-pub use self::admission::{AdmissionError, Demand};
 pub(crate) use self::{
     budget::Budget, digests::Digests, disk_alarms::DiskReports, metrics::GuardStats, service::ServiceState,
 };

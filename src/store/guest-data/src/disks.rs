@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use futures::{FutureExt, future::BoxFuture};
-use raft::{AdmissionError, Demand};
+use storage::{AdmissionError, Demand};
 
 /// A value is stored twice: in the Raft log and in the keyspace.
 const COPIES: u64 = 2;
@@ -44,7 +44,7 @@ pub struct Reservation {
 }
 
 impl Disks {
-    /// Creates a handle that decides with `admit`, such as [`raft::RaftStore::admit`].
+    /// Creates a handle that decides with `admit`, such as `RaftStore::admit`.
     pub fn new(
         admit: impl Fn(Demand) -> BoxFuture<'static, Result<(), AdmissionError>> + Send + Sync + 'static,
     ) -> Self {

@@ -7,8 +7,8 @@ mod disks;
 mod namespaces;
 mod replica;
 
-pub use raft::{AdmissionError, Demand};
 use storage::StoreError;
+pub use storage::{AdmissionError, Demand};
 
 pub use self::{
     disks::{Disks, Purpose, Reservation},

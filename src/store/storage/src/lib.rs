@@ -17,6 +17,7 @@
 //!   caller adds (the applied log index), so a crash leaves either all of them or none.
 //! - Nothing here reads the clock or randomness: the same commands give the same state on every node.
 
+mod admission;
 mod alarm;
 mod ballast;
 mod codec;
@@ -36,6 +37,7 @@ mod watch;
 pub use rocksdb;
 
 pub use self::{
+    admission::{AdmissionError, Demand},
     alarm::{Alarm, AlarmKind, Alarms},
     ballast::{Ballast, DiskLevel},
     codec::CodecError,
