@@ -23,7 +23,7 @@ impl Entry {
                 return;
             }
             let priorities = other.protection.traefik_priority.zip(restricted.protection.traefik_priority);
-            if !priorities.is_some_and(|(other, own)| other < own) || !other.bypasses(restricted) {
+            if priorities.is_none_or(|(other, own)| other >= own) || !other.bypasses(restricted) {
                 continue;
             }
 
