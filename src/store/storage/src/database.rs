@@ -21,7 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
     DBCompressionType, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, IngestExternalFileOptions, LogLevel, Options,
-    ReadOptions, ReadTier, WriteBatch,
+    ReadOptions, ReadTier, WaitForCompactOptions, WriteBatch,
 };
 
 use crate::{Ballast, DiskLevel, StoreError, ballast::Priority, error::is_out_of_space, sst_probe, wal};
@@ -49,6 +49,8 @@ const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_LEVEL0_FILES: u64 = 16;
 /// A flush is assumed to need the memtables' size divided by this for tombstones and indexes.
 const TOMBSTONE_DIVISOR: u64 = 16;
+/// How long [`Database::shrink`] waits for background jobs, which steady writes can keep starting.
+const BACKGROUND_JOBS_TIMEOUT_MICROS: u64 = 5_000_000;
 
 /// A shared handle to an open RocksDB database.
 #[derive(Clone)]
@@ -377,6 +379,7 @@ impl Database {
         let level0_files = |family: &String| self.property(family, "rocksdb.num-files-at-level0");
         if self.families.iter().map(level0_files).all(|files| files < MAX_LEVEL0_FILES) {
             self.flush_memtables()?;
+            self.wait_for_file_deletions();
         }
 
         // A compaction that runs out of space suspends all others, so only those that fit are started. Small ones come
@@ -387,9 +390,20 @@ impl Database {
         for (bytes, family) in compactions {
             if loan.extend(bytes) {
                 self.db.compact_range_cf(self.family(family), None::<&[u8]>, None::<&[u8]>);
+                self.wait_for_file_deletions();
             }
         }
         Ok(true)
+    }
+
+    /// A manual flush or compaction can return before its background job has deleted the files that it replaced. The
+    /// next step and the ballast count on that space.
+    fn wait_for_file_deletions(&self) {
+        let mut options = WaitForCompactOptions::default();
+        options.set_timeout(BACKGROUND_JOBS_TIMEOUT_MICROS);
+        if let Err(error) = self.db.wait_for_compact(&options) {
+            tracing::debug!(%error, "failed to wait for RocksDB's background jobs");
+        }
     }
 
     /// Returns whether RocksDB's automatic compactions are paused.
