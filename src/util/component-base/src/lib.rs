@@ -1,4 +1,5 @@
-//! Process-wide basics for every component: clock, randomness, backoff, error formatting, logging, metrics and task management.
+//! Process-wide basics for every component: clock, randomness, backoff, error formatting, logging, metrics and
+//! task supervision.
 //!
 //! Code below the roles (`server`, `agent`) never reads the wall clock or a random source directly. Both are injected
 //! as [`SharedClock`] and [`SharedEntropy`], so tests and simulations control time and generated identifiers.
@@ -7,12 +8,15 @@ mod backoff;
 pub mod clock;
 pub mod entropy;
 pub mod errors;
+pub mod failpoint;
 pub mod logs;
 pub mod metrics;
+pub mod panics;
 pub mod rate;
 pub mod tasks;
 
 pub use backoff::Backoff;
 pub use clock::{Clock, SharedClock, SystemClock};
 pub use entropy::{Entropy, OsEntropy, SharedEntropy};
+pub use panics::Panic;
 pub use tasks::Tasks;

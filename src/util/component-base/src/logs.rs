@@ -30,7 +30,7 @@ pub struct InvalidFilter {
 }
 
 /// Installs the global subscriber, which writes events matching `filter` (such as `info,kubelet=debug`) to stderr.
-/// Later calls in the same process have no effect.
+/// Panics become events too. Later calls in the same process have no effect.
 ///
 /// # Errors
 /// Fails if `filter` does not parse.
@@ -38,13 +38,16 @@ pub fn init(format: Format, filter: &str) -> Result<(), InvalidFilter> {
     let registry = tracing_subscriber::registry().with(parse(filter)?);
     // A process that already has a subscriber (a test) keeps it.
     let layer = fmt::layer().with_writer(io::stderr);
-    let _ = match format {
+    let installed = match format {
         Format::Json => registry.with(layer.json()).try_init(),
         Format::Journal => registry.with(layer.without_time().with_ansi(false).with_writer(Journal)).try_init(),
         Format::Text if io::stderr().is_terminal() => registry.with(layer).try_init(),
         // Colour codes would clutter a file or a journal.
         Format::Text => registry.with(layer.with_ansi(false)).try_init(),
     };
+    if installed.is_ok() {
+        crate::panics::install_hook();
+    }
     Ok(())
 }
 

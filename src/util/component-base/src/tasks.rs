@@ -1,21 +1,43 @@
-//! Named tasks that shut down together.
+//! Named tasks that shut down together, and that fail their role if one of them panics.
 
-use std::future::Future;
+use std::future::{self, Future};
 
+use futures::FutureExt;
+use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
+use crate::panics::{self, Panic};
+
 /// The tasks of one role. Each runs in a tracing span with its name, and [`Tasks::drain`] stops and awaits them all.
+///
+/// Nothing restarts a task that panics, so the role must watch [`Tasks::failed`]. Spawn tasks that serve a single
+/// connection or request through [`Tasks::isolated`].
 #[derive(Debug, Clone, Default)]
 pub struct Tasks {
     tracker: TaskTracker,
     stop: CancellationToken,
+    first_panic: watch::Sender<Option<Panic>>,
+    is_isolated: bool,
 }
 
 impl Tasks {
     /// Creates an empty set.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates an empty set that is drained separately, and whose panics also fail this set.
+    #[must_use]
+    pub fn child(&self) -> Self {
+        Self { tracker: TaskTracker::new(), stop: CancellationToken::new(), ..self.clone() }
+    }
+
+    /// Returns a handle to this set whose tasks' panics are only logged and counted, so that a remote client cannot
+    /// fail the role.
+    #[must_use]
+    pub fn isolated(&self) -> Self {
+        Self { is_isolated: true, ..self.clone() }
     }
 
     /// Returns a token that is cancelled when shutdown begins. Tasks that need to clean up select on it.
@@ -29,13 +51,12 @@ impl Tasks {
         F: Future<Output = ()> + Send + 'static,
     {
         let stop = self.stop.clone();
-        let task = async move {
+        self.spawn_graceful(name, async move {
             tokio::select! {
                 () = future => {}
                 () = stop.cancelled() => {}
             }
-        };
-        self.tracker.spawn(task.instrument(tracing::info_span!("task", name)));
+        });
     }
 
     /// Spawns `future` and lets it run to completion. It must watch [`Tasks::stopping`] itself.
@@ -43,7 +64,30 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.tracker.spawn(future.instrument(tracing::info_span!("task", name)));
+        let supervisor = (!self.is_isolated).then(|| self.clone());
+        let task = panics::catch(name, future).map(move |result| {
+            if let (Err(panic), Some(supervisor)) = (result, supervisor) {
+                supervisor.fail(panic);
+            }
+        });
+        self.tracker.spawn(task.instrument(tracing::info_span!("task", name)));
+    }
+
+    /// Fails the set with a panic that was caught outside it, such as on a thread. Only the first panic is reported.
+    pub fn fail(&self, panic: Panic) {
+        self.first_panic.send_modify(|first| {
+            first.get_or_insert(panic);
+        });
+    }
+
+    /// Resolves once a task that is not isolated has panicked. The other tasks keep running.
+    pub async fn failed(&self) -> Panic {
+        let first = self.first_panic.subscribe().wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
+        match first {
+            Some(panic) => panic,
+            // The channel stays open, because `self` holds a sender.
+            None => future::pending().await,
+        }
     }
 
     /// Begins shutdown and waits for every task to finish.
@@ -51,5 +95,43 @@ impl Tasks {
         self.stop.cancel();
         self.tracker.close();
         self.tracker.wait().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn first_panic_fails_the_set() {
+        let tasks = Tasks::new();
+        tasks.spawn("dns", async { panic!("first") });
+        let first = tasks.failed().await;
+        tasks.spawn_graceful("proxy", async { panic!("second") });
+        tasks.drain().await;
+
+        assert_eq!(first, Panic { task: "dns", message: "first".to_owned() });
+        assert_eq!(tasks.failed().await, first);
+    }
+
+    #[tokio::test]
+    async fn isolated_panic_does_not_fail_the_set() {
+        let tasks = Tasks::new();
+        tasks.isolated().spawn_graceful("connection", async { panic!("bad request") });
+        tasks.spawn("finite", async {});
+        tasks.drain().await;
+
+        assert_eq!(tasks.failed().now_or_never(), None);
+    }
+
+    #[tokio::test]
+    async fn child_fails_its_parent_but_does_not_stop_it() {
+        let parent = Tasks::new();
+        let child = parent.child();
+        child.spawn_graceful("controller", async { panic!("bug") });
+        child.drain().await;
+
+        assert_eq!(parent.failed().await.task, "controller");
+        assert!(!parent.stopping().is_cancelled());
     }
 }

@@ -38,9 +38,11 @@ impl Metrics {
         register(self.0.lock().sub_registry_with_prefix(prefix));
     }
 
-    /// Registers the metrics that every Kubernetes component has: `process_*` and `kubernetes_build_info`.
+    /// Registers the metrics of the whole process: `process_*`, `kubernetes_build_info` and `coracle_task_panics`.
     pub fn register_process(&self, git_version: &'static str) {
         self.register("process", |registry| registry.register_collector(Box::new(process::ProcessCollector)));
+        let panics = crate::panics::COUNTS.clone();
+        self.register("coracle", |registry| registry.register("task_panics", "Panics by task or controller", panics));
 
         let mut numbers = git_version.trim_start_matches('v').split('.');
         let mut number = || numbers.next().unwrap_or_default();
