@@ -15,7 +15,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("image", &["util"]),
     ("store", &["util", "api"]),
     ("network", &["util", "api"]),
-    ("control-plane", &["util", "api", "store", "network"]),
+    ("control-plane", &["util", "api", "store"]),
     ("wasm", &["util", "api", "image", "network"]),
     ("node", &["util", "api", "image", "network", "wasm"]),
     ("cmd", &["util", "api", "image", "store", "network", "control-plane", "wasm", "node"]),

@@ -1,8 +1,8 @@
 //! The control plane in one process: PKI, Raft store, API server, controllers and scheduler.
 //!
 //! This crate starts the components and connects them. Besides [`apiserver`], [`controller_manager`], [`scheduler`] and
-//! [`raft`], they are [`cluster_pki`], [`secret_encryption`], [`backup`], [`manifests`], [`registry`], [`guest_store`] and
-//! [`guest_api`].
+//! [`raft`], they are [`cluster_pki`], [`secret_encryption`], [`backup`], [`manifests`], [`registry`] and
+//! [`guest_store`].
 //!
 //! ```text
 //!  startup           the start-up sequence
@@ -151,8 +151,8 @@ pub struct Config {
     pub clock: SharedClock,
     /// The source of randomness.
     pub entropy: SharedEntropy,
-    /// The runtime for Raft and its connections. On a shared one, heartbeats wait behind API requests and controllers, and a slow
-    /// host loses its leadership as soon as it starts those.
+    /// The runtime for Raft and its connections. On a shared one, heartbeats wait behind API requests and controllers,
+    /// and a slow host loses its leadership as soon as it starts those.
     pub raft_runtime: tokio::runtime::Handle,
 }
 
@@ -319,18 +319,19 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts every component and returns once the API is served. Start-up can wait for other servers indefinitely, so it
-    /// gives up when `cancel` resolves.
+    /// Starts every component and returns once the API is served. Start-up can wait for other servers indefinitely, so
+    /// it gives up when `cancel` resolves.
     ///
     /// # Errors
-    /// Fails if a component cannot start, or with [`ServerError::Cancelled`]. Components that already started are stopped.
+    /// Fails if a component cannot start, or with [`ServerError::Cancelled`]. Components that already started are
+    /// stopped.
     // Boxed because an `async fn` would be compiled again in every crate that awaits it.
     pub fn start(config: Config, cancel: BoxFuture<'static, ()>) -> BoxFuture<'static, Result<Self, ServerError>> {
         Self::start_with_node(config, cancel, Box::new(drop))
     }
 
-    /// Like [`Self::start`]. A server that is one of several calls `on_waiting` before it waits for a quorum, so that the
-    /// node in its process can start without one.
+    /// Like [`Self::start`]. A server that is one of several calls `on_waiting` before it waits for a quorum, so that
+    /// the node in its process can start without one.
     ///
     /// # Errors
     /// See [`Self::start`].

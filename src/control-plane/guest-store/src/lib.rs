@@ -1,9 +1,10 @@
 //! The guest store: a second Raft group on the same servers, for the key-value and SQLite data of Wasm guests.
 //!
-//! It has its own log, RocksDB database and leader, so an API write never waits behind a guest's. It does not exist until a guest
-//! first writes.
+//! It has its own log, RocksDB database and leader, so an API write never waits behind a guest's. It does not exist
+//! until a guest first writes.
 //!
 //! ```text
+//!  api          the key-value and SQLite endpoints
 //!  records      the keys in the cluster's store that create the group and hold its encryption key
 //!  activation   the cluster's leader writes those records. Until then it serves key-value writes from the cluster's store
 //!  replica      opens this server's replica, and opens it again after a failure
@@ -16,6 +17,7 @@
 //! A failure of the guest store does not stop the server.
 
 mod activation;
+pub mod api;
 mod membership;
 mod metrics;
 mod migration;
@@ -83,9 +85,9 @@ pub struct GuestStore {
     /// The key-value service on the cluster's store.
     unmigrated: Arc<keyvalue::Service>,
     /// The counters of the key-value service.
-    pub keyvalue_metrics: keyvalue::ServiceMetrics,
+    keyvalue_metrics: keyvalue::ServiceMetrics,
     /// The counters of the page store.
-    pub sqlite_metrics: sqlite_store::ServiceMetrics,
+    sqlite_metrics: sqlite_store::ServiceMetrics,
     tasks: Tasks,
 }
 
@@ -115,13 +117,10 @@ impl State {
 }
 
 /// The services on an open replica.
-pub struct Services {
-    /// The replica.
-    pub store: RaftStore,
-    /// The key-value service.
-    pub keyvalue: Arc<keyvalue::Service>,
-    /// The page store of SQLite databases.
-    pub sqlite: Arc<sqlite_store::Service>,
+struct Services {
+    store: RaftStore,
+    keyvalue: Arc<keyvalue::Service>,
+    sqlite: Arc<sqlite_store::Service>,
 }
 
 /// The health of the guest store, as one server sees it.
@@ -167,27 +166,28 @@ impl GuestStore {
     }
 
     /// Whether the group exists, according to this server's replica of the cluster's store.
-    pub fn exists(&self) -> Result<bool, StoreError> {
+    fn exists(&self) -> Result<bool, StoreError> {
         Ok(self.store().is_some() || records::exist(&self.config.cluster_store, None)?)
     }
 
-    /// Returns the key-value service on the cluster's store. Its results are valid only if the group does not exist afterwards.
-    pub fn unmigrated_keyvalue(&self) -> &Arc<keyvalue::Service> {
+    /// Returns the key-value service on the cluster's store. Its results are valid only if the group does not exist
+    /// afterwards.
+    fn unmigrated_keyvalue(&self) -> &Arc<keyvalue::Service> {
         &self.unmigrated
     }
 
     /// Returns the ID of a server that must be upgraded before the group can be created.
-    pub fn outdated_server(&self) -> Option<u64> {
+    fn outdated_server(&self) -> Option<u64> {
         activation::outdated_server(&self.config.cluster_store.members())
     }
 
     /// Has the group created as soon as this server is the cluster's leader and none is outdated.
-    pub fn request(&self) {
+    fn request(&self) {
         self.is_requested.send_replace(true);
     }
 
     /// Returns the services, after a short wait if they are starting.
-    pub async fn services(&self) -> Result<Arc<Services>, StoreError> {
+    async fn services(&self) -> Result<Arc<Services>, StoreError> {
         match self.wait_for(|state| matches!(state, State::Serving(_))).await {
             State::Serving(services) => Ok(services),
             state => Err(unavailable(&state)),
@@ -200,14 +200,15 @@ impl GuestStore {
     }
 
     /// Returns the reason that this server's replica is unusable, unless that is the lack of a leader.
-    pub fn local_failure(&self) -> Option<String> {
+    fn local_failure(&self) -> Option<String> {
         match &*self.state.borrow() {
             State::Failed { cause, .. } => Some(cause.clone()),
             state => state.store()?.out_of_service().borrow().as_deref().map(str::to_owned),
         }
     }
 
-    /// Returns the IDs of the servers whose lack of disk space makes the group reject writes, or keeps this replica closed.
+    /// Returns the IDs of the servers whose lack of disk space makes the group reject writes, or keeps this replica
+    /// closed.
     pub async fn servers_without_space(&self) -> Result<Vec<u64>, StoreError> {
         if matches!(*self.state.borrow(), State::Failed { is_disk_full: true, .. }) {
             return Ok(vec![self.config.cluster_store.id()]);
@@ -232,7 +233,8 @@ impl GuestStore {
         })
     }
 
-    /// Pins the guests' data for a backup of the cluster's store at `cluster_revision`. Returns `None` if that has no guest store.
+    /// Pins the guests' data for a backup of the cluster's store at `cluster_revision`. Returns `None` if that has no
+    /// guest store.
     pub async fn pin(&self, cluster_revision: u64) -> Result<Option<PinnedSnapshot>, StoreError> {
         if !records::exist(&self.config.cluster_store, Some(cluster_revision))? {
             return Ok(None);
@@ -248,8 +250,8 @@ impl GuestStore {
 
     /// Promotes a server in the cluster, and then in the group.
     ///
-    /// The group would follow the cluster by itself. But only a success here shows that its promotion has committed too, so that
-    /// another server may be lost.
+    /// The group would follow the cluster by itself. But only a success here shows that its promotion has committed
+    /// too, so that another server may be lost.
     pub async fn promote_member(&self, id: u64, force: bool) -> Result<(), StoreError> {
         self.config.cluster_store.promote(id, force).await?;
         if let Some(store) = self.store_for_change().await? {
@@ -260,7 +262,8 @@ impl GuestStore {
 
     /// Removes a server from the group, and then from the cluster.
     ///
-    /// The group would follow the cluster by itself. But it may still need the server's vote for that, or have data only there.
+    /// The group would follow the cluster by itself. But it may still need the server's vote for that, or have data
+    /// only there.
     pub async fn remove_member(&self, id: u64) -> Result<(), StoreError> {
         if let Some(store) = self.store_for_change().await? {
             // A replica that has not joined the group yet knows no members.

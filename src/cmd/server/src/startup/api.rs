@@ -37,7 +37,7 @@ impl Startup {
         })?;
 
         let forwarder = self.client_certificate("keyvalue-forwarder", "system:apiserver", &["system:masters"])?;
-        let guests = guest_api::routes(guest_api::Config {
+        let guests = guest_store::api::routes(guest_store::api::Config {
             cluster_store: store.clone(),
             guest_store: self.guest_store.clone(),
             api: api.clone(),

@@ -17,7 +17,8 @@ use tokio::{
 
 use crate::{Activation, Connections, Meter, ServiceName, registry::Shared, stats::ProxyLoad};
 
-/// The shortest time between two demand signals for one Service. They are repeated because a new leader may have missed one.
+/// The shortest time between two demand signals for one Service. They are repeated because a new leader may have missed
+/// one.
 const DEMAND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A Service's counters and activation, shared by the node's proxies.

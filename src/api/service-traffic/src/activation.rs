@@ -9,7 +9,8 @@ use k8s_openapi::{
 
 /// The type of the condition in a Service's status.
 pub const CONDITION: &str = "coracle.dev/ScaleFromZero";
-/// How long a node honours [`Activation::Draining`]. A control plane that fails during a drain must not cut off running Pods.
+/// How long a node honours [`Activation::Draining`]. A control plane that fails during a drain must not cut off running
+/// Pods.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 const DRAINING_REASON: &str = "Draining";
@@ -21,7 +22,8 @@ pub enum Activation {
     /// The Service has no such condition.
     #[default]
     Disabled,
-    /// Without a ready endpoint, proxies hold new TCP connections and signal demand. They do not use terminating endpoints.
+    /// Without a ready endpoint, proxies hold new TCP connections and signal demand. They do not use terminating
+    /// endpoints.
     Enabled,
     /// Proxies hold all new TCP connections and signal demand.
     Draining,

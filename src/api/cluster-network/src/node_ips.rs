@@ -1,7 +1,7 @@
 //! The IPs of a Node object.
 //!
-//! A cloud provider replaces `status.addresses`, and may report another InternalIP than the one that the node listens on, or none.
-//! Such a node publishes its own IPs in [`ANNOTATION`], which then takes precedence.
+//! A cloud provider replaces `status.addresses`, and may report another InternalIP than the one that the node listens
+//! on, or none. Such a node publishes its own IPs in [`ANNOTATION`], which then takes precedence.
 
 use std::net::IpAddr;
 

@@ -7,12 +7,12 @@
 //!     └── API server ◄── kubelet, /stats/traffic ◄───────────────┘
 //! ```
 //!
-//! **Scaling from zero.** The controller sets a Service's [`Activation`] to `Enabled`. Proxies then hold connections for which there
-//! is no ready endpoint, and record a [`demand`] Event. Only the controller scales the workload.
+//! **Scaling from zero.** The controller sets a Service's [`Activation`] to `Enabled`. Proxies then hold connections
+//! for which there is no ready endpoint, and record a [`demand`] Event. Only the controller scales the workload.
 //!
-//! **Scaling to zero** has two phases, so that no connection reaches a Pod that is about to stop. The controller sets `Draining`, and
-//! proxies hold all new connections. It scales the workload only if every node has applied that and counts no open connection. It
-//! sets `Enabled` again when the endpoints are terminating, or when it has given up.
+//! **Scaling to zero** has two phases, so that no connection reaches a Pod that is about to stop. The controller sets
+//! `Draining`, and proxies hold all new connections. It scales the workload only if every node has applied that and
+//! counts no open connection. It sets `Enabled` again when the endpoints are terminating, or when it has given up.
 
 mod activation;
 pub mod demand;

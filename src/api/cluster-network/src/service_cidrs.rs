@@ -1,7 +1,7 @@
 //! The rules for ServiceCIDRs that are added to a running cluster.
 //!
-//! The API accepts any well-formed ServiceCIDR, as in Kubernetes. One that would break routing is reported as not ready, and
-//! no cluster IPs are allocated from it.
+//! The API accepts any well-formed ServiceCIDR, as in Kubernetes. One that would break routing is reported as not
+//! ready, and no cluster IPs are allocated from it.
 
 use ipnet::IpNet;
 

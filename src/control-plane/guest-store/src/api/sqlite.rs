@@ -1,11 +1,12 @@
-//! Routes the calls of replicated SQLite. A server that has the requested version serves its pages, and all else goes to the leader.
+//! Routes the calls of replicated SQLite. A server that has the requested version serves its pages, and all else goes
+//! to the leader.
 
 use bytes::Bytes;
-use guest_store::GuestStore;
 use sqlite_proto::{Call, Databases, Reply, Request};
 use storage::Store;
 
-use crate::endpoint::{self, Failure, Route};
+use super::endpoint::{self, Failure, Route};
+use crate::GuestStore;
 
 impl endpoint::Request for Request {
     const PATH: &'static str = sqlite_proto::PATH;
@@ -58,7 +59,8 @@ impl endpoint::Request for Request {
     }
 }
 
-/// Has the guest store created, unless the request does not need it. Returns `None` if the request continues on this server.
+/// Has the guest store created, unless the request does not need it. Returns `None` if the request continues on this
+/// server.
 async fn request_guest_store(route: &Route<'_>, request: &Request) -> Result<Option<Reply>, Failure> {
     let cluster_store = &route.endpoint.cluster_store;
     let guest_store = &route.endpoint.guest_store;

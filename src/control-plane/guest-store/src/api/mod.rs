@@ -1,9 +1,12 @@
-//! The endpoints through which Wasm guests reach the [`guest_store`]: `POST /coracle/v1/keyvalue` and `POST /coracle/v1/sqlite`.
+//! The endpoints through which Wasm guests reach the [`GuestStore`]: `POST /coracle/v1/keyvalue` and
+//! `POST /coracle/v1/sqlite`.
 //!
-//! An agent relays each request of its guests with the node's identity. RBAC admits nodes to the paths, and this crate limits a node to
-//! the namespaces of its Pods. A server forwards what it cannot serve itself to the leader of the store that has the data.
+//! An agent relays each request of its guests with the node's identity. RBAC admits nodes to the paths, and this module
+//! limits a node to the namespaces of its Pods. A server forwards what it cannot serve itself to the leader of the
+//! store that has the data.
 //!
-//! The protocols' replies, including rejections, have status 200: the agent's connection pool must not retry them or fail over.
+//! The protocols' replies, including rejections, have status 200: the agent's connection pool must not retry them or
+//! fail over.
 
 mod access;
 mod endpoint;
@@ -16,7 +19,6 @@ use std::sync::Arc;
 use apiserver::ApiServer;
 use axum::{Router, routing::post};
 use component_base::Tasks;
-use guest_store::GuestStore;
 use raft::RaftStore;
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, watch};
@@ -25,6 +27,7 @@ use self::{
     endpoint::{Endpoint, handle},
     forward::Forwarder,
 };
+use crate::GuestStore;
 
 /// Maximum concurrent requests of each protocol. They must not use up the seats of the API server's flow control.
 const IN_FLIGHT_MAX: usize = 64;

@@ -1,7 +1,8 @@
 //! The parts of the Pod CIDRs that belong to one node.
 //!
-//! `spec.podCIDRs` holds a node's first block of each IP family, and is immutable. The node IPAM controller lists further IPv4
-//! blocks in [`ANNOTATION`] as the node fills up. The first two addresses of every block are never given to Pods.
+//! `spec.podCIDRs` holds a node's first block of each IP family, and is immutable. The node IPAM controller lists
+//! further IPv4 blocks in [`ANNOTATION`] as the node fills up. The first two addresses of every block are never given
+//! to Pods.
 
 use std::net::IpAddr;
 

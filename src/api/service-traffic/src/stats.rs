@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 pub const PODS_PATH: &str = "/stats/traffic/pods";
 /// The kubelet path, followed by `/NAMESPACE/NAME`, that returns a [`ProxyLoad`]. It accepts [`DRAINING_PARAMETER`].
 pub const SERVICES_PATH: &str = "/stats/traffic/services";
-/// The API server path, followed by `/NAMESPACE/NAME`, that returns the number of a Service's open connections and requests in
-/// flight. Unlike the custom metrics API, an adapter does not replace it.
+/// The API server path, followed by `/NAMESPACE/NAME`, that returns the number of a Service's open connections and
+/// requests in flight. Unlike the custom metrics API, an adapter does not replace it.
 pub const ACTIVITY_PATH: &str = "/coracle/v1/service-activity";
 
 /// Limits a kubelet's response to these comma-separated Pod UIDs. `/stats/summary` accepts it too.

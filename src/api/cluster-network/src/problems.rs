@@ -1,5 +1,5 @@
-//! Network problems that an operator must know about. Components record them, and the agent publishes each as a Warning Event and
-//! in a Node condition.
+//! Network problems that an operator must know about. Components record them, and the agent publishes each as a Warning
+//! Event and in a Node condition.
 
 use std::collections::BTreeMap;
 

@@ -11,14 +11,14 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use guest_store::GuestStore;
 use http::header;
 use prost::Message;
 use raft::RaftStore;
 use storage::{Store, StoreError};
 use tokio::sync::{Semaphore, watch};
 
-use crate::{access, forward::Forwarder};
+use super::{access, forward::Forwarder};
+use crate::GuestStore;
 
 /// Time limit for receiving a request's body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,10 +1,10 @@
 //! Routes key-value batches. Every server serves reads itself, after a read barrier, and writes go to the leader.
 
 use bytes::Bytes;
-use guest_store::GuestStore;
 use keyvalue_proto::{Reply, Request};
 
-use crate::endpoint::{self, Failure, Route};
+use super::endpoint::{self, Failure, Route};
+use crate::GuestStore;
 
 /// How long a node waits before it retries when the server has too many requests.
 const OVERLOAD_DELAY_MS: u64 = 20;

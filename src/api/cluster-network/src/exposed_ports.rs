@@ -1,5 +1,5 @@
-//! The ports that Services open to clients outside the cluster. The Service proxy publishes them, and `node-network` compares
-//! them with the host's firewall.
+//! The ports that Services open to clients outside the cluster. The Service proxy publishes them, and `node-network`
+//! compares them with the host's firewall.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 

@@ -1,7 +1,7 @@
 //! The Event by which a node reports that clients are waiting for a Service.
 //!
-//! Any API server accepts an Event, the leader's watch receives it, and a node needs no further permission. All nodes overwrite
-//! one Event per Service, so a signal is a single request and leaves a single object.
+//! Any API server accepts an Event, the leader's watch receives it, and a node needs no further permission. All nodes
+//! overwrite one Event per Service, so a signal is a single request and leaves a single object.
 //!
 //! A proxy signals demand when it holds a connection, or receives a copy of a dropped SYN over NFLOG.
 
@@ -27,7 +27,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Records an Event for each signal, until the [`Registry`](crate::Registry) is dropped.
 pub async fn record_events(mut signals: mpsc::Receiver<ServiceName>, client: Client, node: String, clock: SharedClock) {
-    // The sequence number makes a signal differ from the previous one within the same second, since watches omit no-op updates.
+    // The sequence number makes a signal differ from the previous one within the same second, since watches omit no-op
+    // updates.
     let sequence = stream::iter((1..i32::MAX).cycle());
     let signals = stream::poll_fn(move |context| signals.poll_recv(context)).zip(sequence);
 

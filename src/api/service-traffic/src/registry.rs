@@ -43,7 +43,8 @@ pub struct Connections {
 
 /// Reads [`Connections`]. The Service proxy implements it.
 pub trait ConnectionCounter: Send + Sync {
-    /// With `is_exact`, the result includes every connection that was opened before the call. Otherwise it may be a moment old.
+    /// With `is_exact`, the result includes every connection that was opened before the call. Otherwise it may be a
+    /// moment old.
     fn count<'a>(&'a self, service: &'a ServiceName, is_exact: bool) -> BoxFuture<'a, io::Result<Connections>>;
 }
 
@@ -90,7 +91,8 @@ impl Registry {
         *self.0.counter.lock() = Some(counter);
     }
 
-    /// Measures a Service's traffic. If `is_draining`, no connection or request that the result omits can reach an endpoint.
+    /// Measures a Service's traffic. If `is_draining`, no connection or request that the result omits can reach an
+    /// endpoint.
     ///
     /// # Errors
     /// Fails if that cannot be guaranteed, or if the connections cannot be counted.

@@ -32,7 +32,8 @@ impl Forwarder {
         Self { tls: tls.into(), tasks, connection: Mutex::default() }
     }
 
-    /// Sends a request once to the server at `address`, given as `HOST:PORT`, and reads a response of up to `limit` bytes.
+    /// Sends a request once to the server at `address`, given as `HOST:PORT`, and reads a response of up to `limit`
+    /// bytes.
     pub async fn post(&self, address: &str, path: &str, body: Bytes, limit: usize) -> Result<Bytes, BoxError> {
         let mut connection = timeout(CONNECT_TIMEOUT, self.connect(address)).await??;
         let request = http::Request::post(format!("https://kubernetes{path}")).body(Full::new(body))?;
@@ -62,7 +63,7 @@ impl Forwarder {
             .handshake(TokioIo::new(stream))
             .await?;
         // The requests in flight report a failure.
-        self.tasks.spawn("guest-forward", async move { drop(driver.await) });
+        self.tasks.isolated().spawn("guest-forward", async move { drop(driver.await) });
 
         *cached = Some((address.to_owned(), connection.clone()));
         Ok(connection)

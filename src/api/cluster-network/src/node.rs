@@ -14,7 +14,8 @@ pub const HOST_LINK: &str = "coracle-host";
 pub const VXLAN_LINK: &str = "coracle-vxlan";
 /// The TUN device of the TLS backend.
 pub const TUNNEL_LINK: &str = "coracle-tun";
-/// The MTU of [`TUNNEL_LINK`] and of Pods behind it. The tunnel is a byte stream, so the uplink does not limit its packets.
+/// The MTU of [`TUNNEL_LINK`] and of Pods behind it. The tunnel is a byte stream, so the uplink does not limit its
+/// packets.
 pub const TUNNEL_MTU: u32 = 1500;
 
 /// The Pods' IPv4 default gateway. It is assigned to [`HOST_LINK`], and cluster DNS and the activator listen on it.

@@ -1,13 +1,13 @@
-//! Definitions that all parts of the Pod network share: the cluster's CIDRs and datapath, the addresses and link names that a
-//! node reserves, and the reporting of network problems. Nothing here performs I/O.
+//! Definitions that all parts of the Pod network share: the cluster's CIDRs and datapath, the addresses and link names
+//! that a node reserves, and the reporting of network problems. Nothing here performs I/O.
 //!
-//! The cluster's CIDRs select the [`Datapath`]. In both datapaths the runtime owns the Pods' links and hostPorts (`cni`), and the
-//! agent owns all other host state.
+//! The cluster's CIDRs select the [`Datapath`]. In both datapaths the runtime owns the Pods' links and hostPorts
+//! (`cni`), and the agent owns all other host state.
 //!
 //! # Kernel datapath
 //!
-//! The node routes every packet of a Pod; there is no bridge. All state is in the kernel, so traffic continues while the agent
-//! restarts. Each component has its own nftables table:
+//! The node routes every packet of a Pod; there is no bridge. All state is in the kernel, so traffic continues while
+//! the agent restarts. Each component has its own nftables table:
 //!
 //! | Hook | Table | Crate | Action |
 //! |---|---|---|---|
@@ -20,8 +20,9 @@
 //!
 //! # Userspace datapath
 //!
-//! All cluster IPs are in 127.0.0.0/8, which any Linux process may bind. Wasm-only Pods bind their IP in the host's network
-//! namespace, a host route leads to each Pod with Linux containers, and `kube-proxy` listens on every Service address.
+//! All cluster IPs are in 127.0.0.0/8, which any Linux process may bind. Wasm-only Pods bind their IP in the host's
+//! network namespace, a host route leads to each Pod with Linux containers, and `kube-proxy` listens on every Service
+//! address.
 
 pub mod blocks;
 mod config;
