@@ -18,9 +18,8 @@
 //! - Members join with a token, not with `member add` alone; see [`Members`].
 //! - A snapshot is an etcd 3.5 database file, generated from the keyspace; see [`snapshot`].
 //!
-//! The protobuf code is generated from `proto/rpc.proto` by the tool in `generate`, and checked in. No published crate
-//! is usable instead: `etcd-client` can build server traits, but keeps some messages private (those of `AuthStatus`),
-//! so not all services can be implemented. It also needs `protoc` and copies every value.
+//! The protobuf code is generated from `proto/rpc.proto`. The `etcd-client` crate cannot replace it: that keeps the
+//! messages of `AuthStatus` private, and copies every value.
 
 mod auth;
 mod cluster;

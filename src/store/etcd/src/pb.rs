@@ -2,7 +2,4 @@
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated from proto/rpc.proto")]
 
-#[rustfmt::skip]
-mod etcdserverpb;
-
-pub use self::etcdserverpb::*;
+tonic::include_proto!("etcdserverpb");
