@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use fs_utils::ignore_not_found;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use storage::keyspace::verify_snapshot;
@@ -32,10 +33,7 @@ use crate::{
 
 /// Deletes the snapshots received before this start.
 pub(crate) fn clear_incoming_dir(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_dir_all(dir))
 }
 
 /// The incoming snapshot, which may be partial.

@@ -1,17 +1,19 @@
 //! On-demand listeners through which Wasm guests reach Pods on other nodes.
 //!
-//! A rootless agent cannot redirect traffic into the tunnel between nodes. Before a guest connects or sends to a Pod IP, the runtime
-//! therefore calls [`prepare`] or [`UdpRoutes::prepare`], and the agent ([`serve`]) starts listening on that address.
+//! A rootless agent cannot redirect traffic into the tunnel between nodes. Before a guest connects or sends to a Pod
+//! IP, the runtime therefore calls [`prepare`] or [`UdpRoutes::prepare`], and the agent ([`serve`]) starts listening on
+//! that address.
 
 use std::{
     collections::HashSet,
-    fs, io,
+    fs,
     net::{IpAddr, SocketAddr},
     os::unix::fs::symlink,
     path::Path,
     time::Duration,
 };
 
+use fs_utils::ignore_not_found;
 use net_utils::unix::SocketError;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -24,8 +26,8 @@ use crate::{
 
 /// The name of a symlink to the agent's socket, in the same directory.
 ///
-/// It does not exist while all Pods are on this host or the kernel redirects their traffic. A guest's connection then costs one failed
-/// syscall, and never waits for the agent.
+/// It does not exist while all Pods are on this host or the kernel redirects their traffic. A guest's connection then
+/// costs one failed syscall, and never waits for the agent.
 pub const SOCKET: &str = "mesh.sock";
 /// The agent keeps a listener open for at least this long after a request.
 pub const LISTENER_LIFETIME: Duration = Duration::from_secs(10);
@@ -35,7 +37,8 @@ const UDP_CACHE_LIFETIME: Duration = Duration::from_secs(2);
 const UDP_CACHE_ENTRIES_MAX: usize = 256;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until the agent listens for connections to `pod`. Errors are ignored, because the connection attempt that follows then fails.
+/// Waits until the agent listens for connections to `pod`. Errors are ignored, because the connection attempt that
+/// follows then fails.
 pub async fn prepare(socket: &Path, pod: SocketAddr) {
     send_request(socket, Protocol::Tcp, pod).await;
 }
@@ -92,12 +95,7 @@ pub fn serve(server: &Server, open: impl Fn(Protocol, SocketAddr) + Send + Sync 
 /// Fails if the file exists and cannot be removed.
 pub fn reset(server: &Server) -> Result<(), SocketError> {
     let path = server.path().with_file_name(SOCKET);
-    match fs::remove_file(&path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(SocketError::Io { action: "remove", path, source })
-        }
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(&path)).map_err(|source| SocketError::Io { action: "remove", path, source })
 }
 
 fn encode(protocol: Protocol, pod: SocketAddr) -> OpenMeshListener {

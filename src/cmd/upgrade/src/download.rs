@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use component_base::Backoff;
+use component_base::{Backoff, blocking};
 use fs_utils::{
     disk_budget::{BudgetedFile, DiskBudget, Writer},
     files,
@@ -53,8 +53,8 @@ fn interrupted(cause: impl ToString) -> AttemptError {
     AttemptError::Interrupted(cause.to_string())
 }
 
-/// Creates `binary` from the package with the checksum `sha256`, unless it exists. An interrupted transfer is resumed without
-/// limit, also by a later call.
+/// Creates `binary` from the package with the checksum `sha256`, unless it exists. An interrupted transfer is resumed
+/// without limit, also by a later call.
 pub(crate) async fn install(
     client: &Client,
     sha256: &str,
@@ -97,7 +97,7 @@ async fn download_and_unpack(
     let sha256 = sha256.to_owned();
     let package = package.to_owned();
     let binary = binary.to_owned();
-    tokio::task::spawn_blocking(move || unpack(&package, &sha256, &binary, budget)).await.map_err(io::Error::other)?
+    blocking::run(move || unpack(&package, &sha256, &binary, budget)).await
 }
 
 async fn resume(client: &Client, sha256: &str, package: &Path, budget: DiskBudget) -> Result<(), AttemptError> {

@@ -9,9 +9,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use component_base::blocking;
 use jiff::{SignedDuration, Timestamp};
 use s3::{Client, Config, HostTransport, Location, Object};
-use tokio::{runtime::Handle, task::spawn_blocking};
+use tokio::runtime::Handle;
 
 use crate::{
     Entry, Header, Inventory, SnapshotError, directory, env_file,
@@ -88,13 +89,14 @@ impl S3Settings {
 }
 
 impl Bucket {
-    /// Lists the snapshots from oldest to newest, with URLs as their paths. `verify` reads each in full to compare its checksum.
+    /// Lists the snapshots from oldest to newest, with URLs as their paths. `verify` reads each in full to compare its
+    /// checksum.
     pub async fn list(&self, verify: bool) -> Result<Vec<Entry>, SnapshotError> {
         let mut entries = Vec::new();
         for (object, mut header) in self.headers("").await? {
             if verify && !matches!(header, Err(SnapshotError::Archived)) {
                 let reader = ObjectReader { client: self.client.clone(), object: object.clone(), offset: 0 };
-                header = spawn_blocking(|| reader.verify()).await.map_err(io::Error::other)?;
+                header = blocking::run(|| reader.verify()).await;
             }
             entries.push(self.entry((object, header)).await?);
         }
@@ -104,7 +106,8 @@ impl Bucket {
     /// Copies the newest snapshot to `out`.
     ///
     /// # Errors
-    /// Also fails if the newest is archived, or if it is unclear which that is, as when a later release wrote one of them.
+    /// Also fails if the newest is archived, or if it is unclear which that is, as when a later release wrote one of
+    /// them.
     pub async fn download_newest(&self, out: &mut (dyn Write + Send)) -> Result<Download, SnapshotError> {
         let mut snapshots = self.headers("").await?;
         let index = self.find_newest(&snapshots)?;
@@ -152,7 +155,8 @@ impl Bucket {
             };
         };
 
-        // A restore raises the revision. So the snapshots of a rehearsal sort after all that the real cluster saves later.
+        // A restore raises the revision. So the snapshots of a rehearsal sort after all that the real cluster saves
+        // later.
         let is_later = |created: Timestamp| created.duration_since(newest.created) > CLOCK_SKEW_MAX;
         if let Some((_, later, _)) = readable.rfind(|(_, _, header)| is_later(header.created)) {
             return Err(SnapshotError::Ambiguous {

@@ -5,8 +5,8 @@
 //! - They are taken only if the cluster has [`ANNOTATION`], which its first server sets. Older clusters lack it.
 //! - None is taken during start-up, or while nothing but heartbeats has changed.
 //! - They have a share of the disk, and leave more free space than any other writer.
-//! - All but the newest are deleted when other writers need that space. The newest stays, because a filling disk is a likely
-//!   reason to need it.
+//! - All but the newest are deleted when other writers need that space. The newest stays, because a filling disk is a
+//!   likely reason to need it.
 //!
 //! Their files have a prefix of their own, so these rules never delete a snapshot of a configured schedule.
 
@@ -19,11 +19,12 @@ use std::{
     time::Duration,
 };
 
-use component_base::{Backoff, SharedClock};
+use component_base::{Backoff, SharedClock, blocking};
 use event_recorder::Recorder;
 use fs_utils::{
     disk_budget::{DiskBudget, Writer},
     filesystem::Space,
+    ignore_not_found,
 };
 use futures::{FutureExt, future::BoxFuture};
 use jiff::Timestamp;
@@ -34,12 +35,12 @@ use kube::{
 };
 use serde_json::json;
 use storage::{KeyRange, RangeRequest};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     Schedule, SnapshotError, Source,
-    schedule::{Files, unless_missing, warn},
+    schedule::{Files, warn},
 };
 
 /// The interval of the default schedule.
@@ -189,7 +190,7 @@ impl Files {
         // Before the snapshot is pinned, so that it never covers a change that the snapshot lacks.
         let fingerprint = fingerprint(source).await?;
         let files = self.clone();
-        let newest = blocking(move || Ok(files.list().unwrap_or_default().pop())).await?;
+        let newest = blocking::run(move || files.list().unwrap_or_default().pop()).await;
         let is_restorable = newest.is_some_and(|(_, header)| {
             source.encryption.active_key().is_none_or(|key| key == header.key)
                 && header.pki_version == source.pki.keyring().version()
@@ -199,7 +200,7 @@ impl Files {
         }
 
         let files = self.clone();
-        let bytes_max = blocking(move || files.make_room()).await?;
+        let bytes_max = blocking::run(move || files.make_room()).await?;
         self.save(source, bytes_max, stopping).await?;
         Ok(fingerprint)
     }
@@ -216,7 +217,7 @@ impl Files {
     async fn reclaim_continually(&self) -> Infallible {
         loop {
             let files = self.clone();
-            match blocking(move || files.reclaim(false)).await {
+            match blocking::run(move || files.reclaim(false)).await {
                 Ok(Some(limits)) => sleep(limits.sample_interval()).await,
                 // The next snapshot reports an unusable directory.
                 Ok(None) | Err(_) => return std::future::pending().await,
@@ -233,7 +234,7 @@ impl Files {
 
         let excess = limits.excess(&sizes, needed);
         for path in &paths[..excess] {
-            unless_missing(fs::remove_file(path)).map_err(SnapshotError::file("delete", path))?;
+            ignore_not_found(fs::remove_file(path)).map_err(SnapshotError::file("delete", path))?;
             tracing::info!(path = %path.display(), "deleted a snapshot to free disk space");
         }
         Ok((paths.len() - excess > 1).then_some(limits))
@@ -278,8 +279,8 @@ impl Limits {
         Duration::from_secs(self.spare() / FILL_BYTES_PER_SECOND).clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX)
     }
 
-    /// Returns how many of the snapshots with `sizes`, oldest first, must be deleted to have `needed` spare bytes and to stay
-    /// within the share. It never counts the newest.
+    /// Returns how many of the snapshots with `sizes`, oldest first, must be deleted to have `needed` spare bytes and
+    /// to stay within the share. It never counts the newest.
     fn excess(self, sizes: &[u64], needed: u64) -> usize {
         let older = sizes.len().saturating_sub(1);
         let fits = |count: &usize| {
@@ -291,11 +292,12 @@ impl Limits {
     }
 }
 
-/// Hashes the versions of everything but [`HEARTBEATS`]. Equal results of one process mean that nothing else has changed.
+/// Hashes the versions of everything but [`HEARTBEATS`]. Equal results of one process mean that nothing else has
+/// changed.
 async fn fingerprint(source: &Source) -> Result<u64, SnapshotError> {
     let keyspace = source.store.keyspace().clone();
     let guest_revision = source.guest_store.store().map(|store| store.keyspace().revision());
-    blocking(move || {
+    blocking::run(move || {
         let kvs = keyspace.range(&RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::all()) })?.kvs;
 
         let mut hasher = DefaultHasher::new();
@@ -309,12 +311,6 @@ async fn fingerprint(source: &Source) -> Result<u64, SnapshotError> {
         Ok(hasher.finish())
     })
     .await
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
-) -> Result<T, SnapshotError> {
-    spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]

@@ -6,17 +6,17 @@
 use std::{
     error::Error,
     fs,
-    io::{self, Read},
+    io::Read,
     path::{Path, PathBuf},
 };
 
 use cluster_pki::key_files;
-use component_base::{SharedClock, clock::EARLIEST_PLAUSIBLE_TIME};
+use component_base::{SharedClock, blocking, clock::EARLIEST_PLAUSIBLE_TIME};
 use encryption::{KEY_FILE, KeyFileError, Keyring};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use storage::DataDir;
-use tokio::{runtime::Handle, task::spawn_blocking};
+use tokio::runtime::Handle;
 use volume_archive::FrameReader;
 
 use crate::{Header, SnapshotError, directory, find_reachable, format::Metadata, staging::Staging};
@@ -64,7 +64,7 @@ impl Restore {
         self,
         write_server_files: impl FnOnce(N, &Path) -> Result<(), E> + Send + 'static,
     ) -> Result<Restored, SnapshotError> {
-        spawn_blocking(move || self.run_blocking(write_server_files)).await.map_err(io::Error::other)?
+        blocking::run(move || self.run_blocking(write_server_files)).await
     }
 
     fn run_blocking<N: DeserializeOwned, E: Error + Send + Sync + 'static>(

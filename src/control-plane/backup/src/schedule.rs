@@ -13,10 +13,10 @@ use std::{
     time::Duration,
 };
 
-use component_base::Backoff;
+use component_base::{Backoff, blocking};
 use encryption::KeyId;
 use event_recorder::{Recorder, Severity};
-use fs_utils::disk_budget::DiskBudget;
+use fs_utils::{disk_budget::DiskBudget, ignore_not_found};
 use futures::{
     FutureExt,
     future::{BoxFuture, OptionFuture},
@@ -26,7 +26,6 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use storage::Store;
 use tokio::{
     sync::Notify,
-    task::spawn_blocking,
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
@@ -41,7 +40,8 @@ use crate::{
 
 /// The delay after the first failure. It doubles up to the interval.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// A snapshot is often due at start-up. It waits this long for the nodes to start too, or for their volumes to be restored.
+/// A snapshot is often due at start-up. It waits this long for the nodes to start too, or for their volumes to be
+/// restored.
 const NODES_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The settings of scheduled snapshots.
@@ -125,7 +125,7 @@ impl Files {
             let revision = source.store.revision();
             let files = self.clone();
             // If the directory is unusable, saving reports it.
-            let Ok(Some((_, mut newest))) = spawn_blocking(move || files.list().ok()?.pop()).await else { return };
+            let Some((_, mut newest)) = blocking::run(move || files.list().ok()?.pop()).await else { return };
             newest.created = unchanged_at.unwrap_or(newest.created);
 
             let active_key = source.encryption.active_key();
@@ -151,7 +151,7 @@ impl Files {
             stopping.run_until_cancelled(source.take(self.schedule.volumes)).await.ok_or_else(shutting_down)??;
         let files = self.clone();
         let stopping = stopping.clone();
-        spawn_blocking(move || files.write(&snapshot, bytes_max, stopping)).await.map_err(io::Error::other)?
+        blocking::run(move || files.write(&snapshot, bytes_max, stopping)).await
     }
 
     /// Old snapshots are deleted only once the new one is durable.
@@ -188,7 +188,7 @@ impl Files {
 
         for name in retention::expired(&older, &candidate(newest)?, self.schedule.retention) {
             let path = self.schedule.dir.join(name);
-            unless_missing(fs::remove_file(&path)).map_err(SnapshotError::file("delete", &path))?;
+            ignore_not_found(fs::remove_file(&path)).map_err(SnapshotError::file("delete", &path))?;
         }
         Ok(())
     }
@@ -197,7 +197,7 @@ impl Files {
     pub fn read_inventory(&self, snapshot: &str) -> Result<Option<Vec<u8>>, SnapshotError> {
         let Some(name) = retention::inventory_name(snapshot) else { return Ok(None) };
         let path = self.schedule.dir.join(name);
-        unless_missing(fs::read(&path)).map_err(SnapshotError::file("read", &path))
+        ignore_not_found(fs::read(&path).map(Some)).map_err(SnapshotError::file("read", &path))
     }
 
     /// Lists the file names from oldest to newest.
@@ -207,13 +207,6 @@ impl Files {
             Some((name.to_owned(), entry.header.ok()?))
         });
         Ok(own.collect())
-    }
-}
-
-pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
     }
 }
 

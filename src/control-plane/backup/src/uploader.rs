@@ -1,7 +1,7 @@
 //! Copies a server's newest scheduled snapshot to S3, and deletes its oldest there.
 //!
-//! This runs beside the schedule, so a slow or absent link delays no snapshot. A hidden file beside the snapshots has the progress
-//! of the current upload, which therefore resumes after an outage or a restart.
+//! This runs beside the schedule, so a slow or absent link delays no snapshot. A hidden file beside the snapshots has
+//! the progress of the current upload, which therefore resumes after an outage or a restart.
 
 use std::{
     convert::Infallible,
@@ -11,10 +11,10 @@ use std::{
     time::Duration,
 };
 
-use component_base::Backoff;
+use component_base::{Backoff, blocking};
 use event_recorder::Recorder;
 use s3::Upload;
-use tokio::{sync::Notify, task::spawn_blocking};
+use tokio::sync::Notify;
 
 use crate::{
     BackupRecord, Bucket, Header, S3Settings, SnapshotError, Source, directory,
@@ -142,7 +142,8 @@ impl Uploader {
             return Ok(Candidate::new(snapshot, Some(&inventory)));
         }
 
-        // The inventory may be archived. The server retains the same last copies, so it has the inventories that matter.
+        // The inventory may be archived. The server retains the same last copies, so it has the inventories that
+        // matter.
         let name = snapshot.clone();
         let inventory = self.blocking(move |this| this.files.read_inventory(&name)).await?;
         Ok(Candidate::new(snapshot, inventory.as_deref()))
@@ -157,7 +158,7 @@ impl Uploader {
         work: impl FnOnce(Self) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
         let this = self.clone();
-        spawn_blocking(move || work(this)).await.map_err(io::Error::other)?
+        blocking::run(move || work(this)).await
     }
 }
 

@@ -12,6 +12,7 @@ use std::{
     path::Path,
 };
 
+use component_base::blocking;
 use image_reference::Reference;
 
 use self::contents::{Contents, Listing, descriptor};
@@ -25,7 +26,7 @@ use crate::{
     layout::{self, Format, ImagePlan, WASM_LAYER, detect_format},
     manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
     package::{self, Artifact, Blob},
-    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX, run_blocking},
+    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX},
 };
 
 const WASM_MAGIC: &[u8] = b"\0asm";
@@ -34,8 +35,8 @@ impl Store {
     /// Imports one image as `name`.
     ///
     /// `file` is a `.wasm` binary or a Spin manifest (see [`package`]), an OCI image layout (a directory or an
-    /// optionally compressed tar archive), or a `docker save` archive. An archive with several images must have one with
-    /// that name.
+    /// optionally compressed tar archive), or a `docker save` archive. An archive with several images must have one
+    /// with that name.
     ///
     /// # Errors
     /// Fails if the format is not recognized, a digest does not match, a required signature is missing, or this node
@@ -64,7 +65,8 @@ impl Store {
     /// Imports every image that has a name in the archive `file`. Returns the normalized names with the image IDs.
     ///
     /// # Errors
-    /// Fails like [`Self::import`]. An invalid image does not prevent the import of the others, and the error lists both.
+    /// Fails like [`Self::import`]. An invalid image does not prevent the import of the others, and the error lists
+    /// both.
     pub async fn import_all(&self, file: &Path) -> Result<Vec<(String, Digest)>, ImageError> {
         if package::spin_manifest(file).is_some() || read_header(file)?.starts_with(WASM_MAGIC) {
             return Err(ImageError::archive(file)(ArchiveError::UnnamedFile));
@@ -105,7 +107,7 @@ impl Store {
 
     async fn import_spin(&self, file: &Path, name: &str) -> Result<ImageRecord, ImageError> {
         let mut lease = self.lease();
-        let (manifest, config) = run_blocking(|| {
+        let (manifest, config) = blocking::in_place(|| {
             let registries = self.config.registries.clone();
             let blobs = Some(self.blobs.dir().to_owned());
             let remote = RemoteSources { blobs, registries, ..RemoteSources::default() };
@@ -138,7 +140,7 @@ impl Store {
 
     /// Copies an archive's blobs into the store, and lists its images.
     fn read_archive(&self, file: &Path, lease: &mut Lease<'_>) -> Result<Listing, ImageError> {
-        run_blocking(|| Contents::read(file, &self.blobs, &mut |digest| lease.add(digest)))
+        blocking::in_place(|| Contents::read(file, &self.blobs, &mut |digest| lease.add(digest)))
     }
 
     /// Imports one entry of an archive's index, following nested indexes.

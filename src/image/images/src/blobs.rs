@@ -13,6 +13,7 @@ use std::{
 use fs_utils::{
     disk_budget::{BudgetedFile, DiskBudget, Writer},
     filesystem::Space,
+    ignore_not_found,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -216,10 +217,7 @@ impl Blobs {
     /// Fails if the blob exists and cannot be removed.
     pub fn remove(&self, digest: &Digest) -> Result<(), ImageError> {
         let path = self.path(digest);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("remove", path)(error)),
-            _removed => Ok(()),
-        }
+        ignore_not_found(fs::remove_file(&path)).map_err(ImageError::io("remove", path))
     }
 }
 

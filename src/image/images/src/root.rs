@@ -22,6 +22,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use fs_utils::ignore_not_found;
 use nix::{
     errno::Errno,
     mount::{MntFlags, umount2},
@@ -72,12 +73,7 @@ impl Store {
         Self::unmount_root(dir)?;
 
         // A `volatile` mount leaves a marker in the work directory that blocks the next mount.
-        match fs::remove_dir_all(&work) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(ImageError::io("remove", work)(error));
-            }
-            _removed => {}
-        }
+        ignore_not_found(fs::remove_dir_all(&work)).map_err(ImageError::io("remove", &work))?;
 
         let create_dir =
             |path: &Path| DirBuilder::new().recursive(true).create(path).map_err(ImageError::io("create", path));

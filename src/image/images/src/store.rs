@@ -39,7 +39,6 @@ use component_base::SharedClock;
 use fs_utils::{DiskUsage, disk_budget::DiskBudget};
 use parking_lot::Mutex;
 use signature::PublicKeys;
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use self::index::Index;
 pub(crate) use self::{
@@ -359,15 +358,6 @@ impl Store {
 /// Returns the directory of machine code in the store at `root`.
 pub(crate) fn code_dir(root: &Path) -> PathBuf {
     root.join("compiled")
-}
-
-/// Runs blocking work that borrows its input. On a multi-threaded runtime, other tasks move to another worker
-/// meanwhile.
-pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _current_thread => work(),
-    }
 }
 
 fn remove_others(dir: &Path, keep: impl Fn(&str) -> bool) -> Result<(), ImageError> {

@@ -1,7 +1,7 @@
 //! Network namespace handles.
 //!
-//! A socket, thread or process stays in the network namespace of the thread that created it. [`Namespace::enter`] therefore moves
-//! the calling thread only for the creation.
+//! A socket, thread or process stays in the network namespace of the thread that created it. [`Namespace::enter`]
+//! therefore moves the calling thread only for the creation.
 
 use std::{
     fs::{self, File},
@@ -13,6 +13,7 @@ use std::{
     thread,
 };
 
+use fs_utils::ignore_not_found;
 use nix::{
     libc,
     mount::{MntFlags, MsFlags, mount, umount2},
@@ -29,8 +30,8 @@ use crate::rtnetlink::{self, LOOPBACK_INDEX};
 
 const NSFS_MAGIC: FsType = FsType(0x6e73_6673);
 
-/// A network namespace. It exists as long as a handle, process, socket or bind mount refers to it. The kernel then deletes its veth
-/// pairs, and with them the host's routes to it.
+/// A network namespace. It exists as long as a handle, process, socket or bind mount refers to it. The kernel then
+/// deletes its veth pairs, and with them the host's routes to it.
 #[derive(Debug)]
 pub struct Namespace(File);
 
@@ -105,10 +106,7 @@ impl Namespace {
     pub fn unmount(path: &Path) -> io::Result<()> {
         // Nothing is mounted after a reboot.
         let _ = umount2(path, MntFlags::MNT_DETACH);
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _removed => Ok(()),
-        }
+        ignore_not_found(fs::remove_file(path))
     }
 
     /// Opens the user namespace that owns this one.
@@ -125,8 +123,8 @@ impl Namespace {
         Ok(unsafe { OwnedFd::from_raw_fd(owner) })
     }
 
-    /// Calls `work` with the current thread in this namespace, which costs a few microseconds. Threads that `work` starts stay in
-    /// the namespace, so it must not use a thread pool.
+    /// Calls `work` with the current thread in this namespace, which costs a few microseconds. Threads that `work`
+    /// starts stay in the namespace, so it must not use a thread pool.
     ///
     /// # Errors
     /// Fails if the thread may not enter this namespace, or could not return from it.
@@ -162,8 +160,8 @@ struct RestoreOnDrop(Namespace);
 
 impl Drop for RestoreOnDrop {
     fn drop(&mut self) {
-        // The permission was checked, so only a failed kernel allocation gets here. A thread left behind would create the sockets
-        // of other Pods in the wrong namespace.
+        // The permission was checked, so only a failed kernel allocation gets here. A thread left behind would create
+        // the sockets of other Pods in the wrong namespace.
         if let Err(error) = setns(&self.0, CloneFlags::CLONE_NEWNET) {
             tracing::error!(%error, "failed to leave a Pod's network namespace; aborting");
             std::process::abort();
@@ -171,7 +169,8 @@ impl Drop for RestoreOnDrop {
     }
 }
 
-/// Calls `work` with the PID of an idle child in new user and network namespaces. A thread cannot have its own user namespace.
+/// Calls `work` with the PID of an idle child in new user and network namespaces. A thread cannot have its own user
+/// namespace.
 fn with_child_in_new_namespaces<T>(work: impl FnOnce(i32) -> io::Result<T>) -> io::Result<T> {
     let parent = std::process::id().cast_signed();
     let flags = libc::CLONE_NEWUSER | libc::CLONE_NEWNET | libc::SIGCHLD;

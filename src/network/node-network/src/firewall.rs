@@ -1,8 +1,8 @@
 //! Coexistence with the host's firewall.
 //!
-//! A packet must be accepted by every base chain, so Coracle's own tables cannot override a drop policy of Docker, ufw or
-//! firewalld. In [`iptables`], where programs customarily add their own chains, Coracle adds one too. A [`native`] nftables ruleset
-//! is loaded as a whole from its owner's configuration, so Coracle reports it with the fix instead.
+//! A packet must be accepted by every base chain, so Coracle's own tables cannot override a drop policy of Docker, ufw
+//! or firewalld. In [`iptables`], where programs customarily add their own chains, Coracle adds one too. A [`native`]
+//! nftables ruleset is loaded as a whole from its owner's configuration, so Coracle reports it with the fix instead.
 //!
 //! Conversely, Services bypass the firewall's [`input`] rules, which is reported too.
 
@@ -13,6 +13,7 @@ mod native;
 use std::{pin::pin, time::Duration};
 
 use cluster_network::{ClusterNetwork, Problem, Problems};
+use component_base::blocking;
 use tokio::time::sleep;
 
 use self::{
@@ -20,7 +21,7 @@ use self::{
     native::{ForeignChain, RulesetEvents},
 };
 use crate::{
-    Config, Error, blocking,
+    Config, Error,
     report::{Reporter, degraded},
 };
 
@@ -74,7 +75,7 @@ impl Firewall {
     pub async fn reconcile(&mut self) {
         self.events.discard();
         let config = self.config.clone();
-        let (problems, errors) = blocking(move || open_firewalls(&config)).await;
+        let (problems, errors) = blocking::run(move || open_firewalls(&config)).await;
 
         self.needs_retry = !errors.is_empty();
         let failures = errors.iter().map(|error| {
@@ -92,7 +93,7 @@ impl Firewall {
         }
 
         let config = self.config.clone();
-        match blocking(move || input::bypassed_ports(&config, &ports)).await {
+        match blocking::run(move || input::bypassed_ports(&config, &ports)).await {
             Ok(problems) => self.bypass_reporter.replace(problems),
             Err(error) => tracing::warn!(%error, "failed to compare the ports of Services with the host's firewall"),
         }

@@ -1,11 +1,12 @@
 //! The host side of the kernel datapath: forwarding, masquerading and routes between nodes.
 //!
-//! [`start`] runs one level-triggered reconciler. It compares a snapshot of the host with the state that the cluster's Nodes
-//! require, and applies the difference whenever a Node, a link, an address, a route, a sysctl or its nftables table changes. A second
-//! task keeps Pod traffic flowing through the host's firewall, and reports the Services that bypass it.
+//! [`start`] runs one level-triggered reconciler. It compares a snapshot of the host with the state that the cluster's
+//! Nodes require, and applies the difference whenever a Node, a link, an address, a route, a sysctl or its nftables
+//! table changes. A second task keeps Pod traffic flowing through the host's firewall, and reports the Services that
+//! bypass it.
 //!
-//! All state is in the kernel and recognizable as Coracle's. A restarted agent therefore adopts it without interrupting traffic, and
-//! [`teardown`] needs no records.
+//! All state is in the kernel and recognizable as Coracle's. A restarted agent therefore adopts it without interrupting
+//! traffic, and [`teardown`] needs no records.
 
 mod addresses;
 mod conntrack;
@@ -32,7 +33,7 @@ mod virtual_ip;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use cluster_network::{ClusterNetwork, Problems, exposed_ports::ExposedPorts};
-use component_base::Tasks;
+use component_base::{Tasks, blocking};
 use ipnet::IpNet;
 use tokio::sync::watch;
 
@@ -49,7 +50,8 @@ pub use teardown::teardown;
 pub struct Config {
     /// The name of the node's own Node.
     pub node_name: String,
-    /// The Node's `InternalIP`. The fallback of a host without a network, or an IP in the Pod CIDR, is added to the host.
+    /// The Node's `InternalIP`. The fallback of a host without a network, or an IP in the Pod CIDR, is added to the
+    /// host.
     pub node_ip: IpAddr,
     /// The cluster's CIDRs and backend.
     pub network: ClusterNetwork,
@@ -65,11 +67,13 @@ pub struct Config {
 
 /// Sets up the host, and keeps it in line with the cluster until `tasks` stop. The host's state then stays in place.
 ///
-/// On return, [`LINK_LOCAL_IPV4`](cluster_network::node::LINK_LOCAL_IPV4) can be bound. This does not wait for the API server.
+/// On return, [`LINK_LOCAL_IPV4`](cluster_network::node::LINK_LOCAL_IPV4) can be bound. This does not wait for the API
+/// server.
 ///
 /// # Errors
-/// Fails without root, if the kernel rejects the node's table or link, or if another agent uses this network namespace. Lesser
-/// faults are recorded in `problems`, including a missing kernel feature that leaves a part of the datapath working.
+/// Fails without root, if the kernel rejects the node's table or link, or if another agent uses this network namespace.
+/// Lesser faults are recorded in `problems`, including a missing kernel feature that leaves a part of the datapath
+/// working.
 pub async fn start(config: Config, client: kube::Client, problems: Problems, tasks: &Tasks) -> Result<(), Error> {
     nftables::table_names().map_err(Error::Preflight)?;
     let lock = lock::Lock::acquire()?;
@@ -78,13 +82,13 @@ pub async fn start(config: Config, client: kube::Client, problems: Problems, tas
     let mut reconciler = reconciler::Reconciler::new(config.clone(), topology, problems.clone())?;
     let purposes = Purpose::required(&config.network, config.has_external_cni);
     if let Err(error) = reconciler.reconcile().await {
-        return Err(match blocking(move || kernel_features::check(&purposes)).await {
+        return Err(match blocking::run(move || kernel_features::check(&purposes)).await {
             Err(missing @ FeatureError::Missing(_)) => Error::Kernel { missing, source: error.into() },
             _ => error,
         });
     }
     tasks.spawn("kernel-features", kernel_features::report(purposes, problems.clone()));
-    blocking(conntrack::configure).await;
+    blocking::run(conntrack::configure).await;
     let mut firewall = firewall::Firewall::new(config.clone(), problems)?;
     firewall.reconcile().await;
 
@@ -96,14 +100,4 @@ pub async fn start(config: Config, client: kube::Client, problems: Problems, tas
         drop(lock);
     });
     Ok(())
-}
-
-/// Runs netlink requests, `/proc` accesses and child processes off the async threads.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
-        Ok(result) => result,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down and is about to drop the caller.
-        Err(Err(_cancelled)) => std::future::pending().await,
-    }
 }

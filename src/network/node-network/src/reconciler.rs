@@ -6,6 +6,7 @@ use cluster_network::{
     Backend, Problem, ProblemKind, Problems,
     node::{HOST_LINK, VXLAN_LINK},
 };
+use component_base::blocking;
 use netlink::{Connection, NETLINK_ROUTE};
 use nftables::Table;
 use tokio::{
@@ -14,7 +15,7 @@ use tokio::{
 };
 
 use crate::{
-    Config, Error, blocking,
+    Config, Error,
     events::HostEvents,
     forwarding::{self, Restrictions},
     links,
@@ -26,8 +27,8 @@ use crate::{
 };
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Every Linux Pod that starts or stops changes the host. After a reconciliation, such changes wait for this multiple of its
-/// duration, but at least [`PAUSE_MIN`] and at most [`PAUSE_MAX`].
+/// Every Linux Pod that starts or stops changes the host. After a reconciliation, such changes wait for this multiple
+/// of its duration, but at least [`PAUSE_MIN`] and at most [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -109,7 +110,7 @@ impl Reconciler {
         self.events.discard();
 
         let config = self.config.clone();
-        let read = blocking(move || read_snapshot().map(|host| (Restrictions::read(&config, &host), host)));
+        let read = blocking::run(move || read_snapshot().map(|host| (Restrictions::read(&config, &host), host)));
         let (restrictions, host) = read.await?;
 
         // The filters come first, so that the host is at no time an open router.
@@ -123,7 +124,7 @@ impl Reconciler {
         let config = self.config.clone();
         let planned = topology.clone();
         let Configured { vxlan_index, errors, overlaps } =
-            blocking(move || configure(&config, planned.as_deref(), host)).await?;
+            blocking::run(move || configure(&config, planned.as_deref(), host)).await?;
 
         self.vxlan_index = vxlan_index;
         self.needs_retry = !errors.is_empty();
@@ -139,7 +140,8 @@ fn configure(config: &Config, topology: Option<&Topology>, mut host: Snapshot) -
     errors.extend(forwarding::enable(config, &host).err());
 
     let mut has_changed_links = links::ensure_host_link(&mut connection, config, &host)?;
-    // A direct peer may still choose VXLAN, for example if its subnet mask differs. A single node does not open the port.
+    // A direct peer may still choose VXLAN, for example if its subnet mask differs. A single node does not open the
+    // port.
     match (topology, host.link_named(VXLAN_LINK)) {
         (Some(topology), _) if !topology.peers.is_empty() => {
             let ensured = links::ensure_vxlan_link(&mut connection, config, &host);

@@ -1,11 +1,12 @@
 //! Removes the kernel datapath from the host.
 
 use cluster_network::node::{LINK_PREFIX, POD_LINK_PREFIX};
+use component_base::blocking;
 use netlink::{Connection, NETLINK_ROUTE};
 use nftables::Table;
 
 use crate::{
-    Error, blocking, firewall, forwarding, links,
+    Error, firewall, forwarding, links,
     lock::Lock,
     plan::{Change, Entry},
     reconciler::read_snapshot,
@@ -13,11 +14,13 @@ use crate::{
     snapshot::PROTOCOL,
 };
 
-/// Removes the links, routes, nftables tables and iptables rules of the kernel datapath, and disables forwarding where Coracle
-/// enabled it. Pods that still run lose their network. Clusters that use the userspace datapath are not affected.
+/// Removes the links, routes, nftables tables and iptables rules of the kernel datapath, and disables forwarding where
+/// Coracle enabled it. Pods that still run lose their network. Clusters that use the userspace datapath are not
+/// affected.
 ///
 /// # Errors
-/// Fails if an agent is running in this network namespace, without root, or if the kernel rejects a request. It can be repeated.
+/// Fails if an agent is running in this network namespace, without root, or if the kernel rejects a request. It can be
+/// repeated.
 pub async fn teardown() -> Result<(), Error> {
     let _lock = Lock::acquire()?;
     let tables = match nftables::table_names() {
@@ -26,11 +29,11 @@ pub async fn teardown() -> Result<(), Error> {
     };
 
     // The tables restrict forwarding, so they are deleted after it is disabled.
-    blocking(remove_links_and_routes).await?;
+    blocking::run(remove_links_and_routes).await?;
     for table in tables.iter().filter(|table| is_kernel_datapath_name(table)) {
         Table::new(table).delete().await?;
     }
-    blocking(firewall::remove_rules).await
+    blocking::run(firewall::remove_rules).await
 }
 
 fn remove_links_and_routes() -> Result<(), Error> {

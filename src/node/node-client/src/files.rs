@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::files;
+use fs_utils::{files, ignore_not_found};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Errors from reading or writing a state file.
@@ -67,10 +67,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
 /// # Errors
 /// If I/O fails.
 pub fn remove(path: &Path) -> Result<(), FileError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(path)(error)),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(path)).map_err(io_error(path))
 }
 
 /// Reads a JSON file. Returns `None` if it does not exist.
@@ -93,7 +90,8 @@ pub fn write_json(path: &Path, value: &impl Serialize) -> Result<(), FileError> 
     write(path, &bytes.map_err(|error| FileError::Corrupt { path: path.to_owned(), source: error.into() })?)
 }
 
-/// Logs the failure of a write that the node can run without. It must start on a full disk, because the kubelet frees space.
+/// Logs the failure of a write that the node can run without. It must start on a full disk, because the kubelet frees
+/// space.
 pub fn warn_if_failed(written: Result<(), FileError>) {
     if let Err(error) = written {
         tracing::warn!(%error, "failed to update the node's state on disk");

@@ -12,12 +12,9 @@ use std::{
     },
 };
 
+use component_base::blocking;
 use parking_lot::Mutex;
-use tokio::{
-    runtime::{Handle, RuntimeFlavor},
-    sync::mpsc,
-    task::block_in_place,
-};
+use tokio::sync::mpsc;
 
 use crate::{Event, KeyRange, Keyspace, StoreError, WatchBatch, WatchRequest, WatchStream};
 
@@ -177,14 +174,6 @@ fn batch_size(batch: &WatchBatch) -> usize {
     versions.flatten().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 
-/// Runs a read without starving other tasks: a replay may scan a long history that contains no matching event.
-fn run_blocking<T>(read: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => block_in_place(read),
-        _ => read(),
-    }
-}
-
 /// Whether one of the `sorted` keys lies in `range`.
 fn contains_any(range: &KeyRange, sorted: &[&[u8]]) -> bool {
     let first = sorted.partition_point(|key| *key < &range.start[..]);
@@ -267,13 +256,16 @@ impl Watcher {
                         self.subscription = Some(subscription);
                         return Some(Ok(WatchBatch { revision, events: Arc::from([]) }));
                     }
-                    SubscribeResult::Behind => match run_blocking(|| self.keyspace.replay(&self.range, self.next)) {
-                        Ok(replay) => {
-                            self.next = replay.next;
-                            self.replayed = replay.batches.into();
+                    // A replay may scan a long history that contains no matching event.
+                    SubscribeResult::Behind => {
+                        match blocking::in_place(|| self.keyspace.replay(&self.range, self.next)) {
+                            Ok(replay) => {
+                                self.next = replay.next;
+                                self.replayed = replay.batches.into();
+                            }
+                            Err(error) => return Some(Err(error)),
                         }
-                        Err(error) => return Some(Err(error)),
-                    },
+                    }
                 },
             }
         }

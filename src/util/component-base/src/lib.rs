@@ -5,6 +5,7 @@
 //! as [`SharedClock`] and [`SharedEntropy`], so tests and simulations control time and generated identifiers.
 
 mod backoff;
+pub mod blocking;
 pub mod clock;
 pub mod entropy;
 pub mod errors;

@@ -6,6 +6,17 @@ use std::{
     path::Path,
 };
 
+/// Treats a missing file as success, with the default value: `()`, `None` or empty content.
+///
+/// # Errors
+/// Any other error in `result`.
+pub fn ignore_not_found<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        result => result,
+    }
+}
+
 /// Creates a directory and its missing parents with mode 0700. Existing directories keep their mode.
 ///
 /// The directory entry is fsynced, so files written into the directory can survive a power loss.
@@ -49,10 +60,7 @@ fn sync_parent(path: &Path) -> io::Result<()> {
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp = path.with_extension("coracle-new");
     // A temporary file left by an earlier crash may have any mode.
-    match fs::remove_file(&temp) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    ignore_not_found(fs::remove_file(&temp))?;
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp)?;
     io::Write::write_all(&mut file, bytes)?;
     file.sync_all()?;

@@ -10,3 +10,4 @@ pub mod text;
 pub mod watch;
 
 pub use disk_usage::DiskUsage;
+pub use files::ignore_not_found;

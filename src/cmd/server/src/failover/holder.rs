@@ -1,25 +1,22 @@
 //! Holds the virtual IP while this server is the Raft leader.
 //!
-//! Each renewal directly follows a quorum's acknowledgement of a heartbeat. Renewals therefore stop when a partition begins,
-//! and they need no messages or disk writes of their own.
+//! Each renewal directly follows a quorum's acknowledgement of a heartbeat. Renewals therefore stop when a partition
+//! begins, and they need no messages or disk writes of their own.
 
-use std::{io, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use component_base::{Backoff, Tasks};
+use component_base::{Backoff, Tasks, blocking};
 use parking_lot::Mutex;
 use raft::RaftStore;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use virtual_ip::{Error, RENEW_INTERVAL, VirtualIp};
 
 use crate::{Config, Network, ServerError};
 
 /// Limits leadership transfers while no server can hold the IP.
 const RESIGN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
-/// How long a former leader keeps serving the IP, so that there is no gap before its successor announces it. This is within the
-/// lifetime of the last renewal, so it does not prolong a conflict.
+/// How long a former leader keeps serving the IP, so that there is no gap before its successor announces it. This is
+/// within the lifetime of the last renewal, so it does not prolong a conflict.
 const OVERLAP: Duration = Duration::from_millis(500);
 
 /// Transfers the leadership if possible, and returns once the clients of the `virtual_ip` have moved too.
@@ -47,7 +44,8 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// A server that `has_state` also starts without the IP's subnet, because its node may have to run while the network is down.
+    /// A server that `has_state` also starts without the IP's subnet, because its node may have to run while the
+    /// network is down.
     pub fn open(ip: IpAddr, has_state: bool) -> Result<Self, ServerError> {
         let address = match VirtualIp::open(ip) {
             Err(error @ Error::NoSubnet) if has_state => {
@@ -77,7 +75,8 @@ impl Holder {
         }
     }
 
-    /// Renews the IP until the leadership ends or `tasks` stop. A renewal is never cancelled, or it could follow the release.
+    /// Renews the IP until the leadership ends or `tasks` stop. A renewal is never cancelled, or it could follow the
+    /// release.
     async fn hold(&mut self, store: &RaftStore, tasks: &Tasks) -> Result<(), Error> {
         let stopping = tasks.stopping();
         let mut leadership = store.leadership();
@@ -115,6 +114,6 @@ impl Holder {
     /// Netlink requests wait for the RTNL lock, so they run off the async threads.
     async fn call(&self, method: fn(&mut VirtualIp) -> Result<(), Error>) -> Result<(), Error> {
         let address = self.address.clone();
-        spawn_blocking(move || method(&mut address.lock())).await.map_err(io::Error::from)?
+        blocking::run(move || method(&mut address.lock())).await
     }
 }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use axum::body::{Body, BodyDataStream};
+use component_base::blocking;
 use fs_utils::files::create_private_dir;
 use futures::StreamExt;
 use tokio::io::{AsyncWriteExt, BufWriter};
@@ -24,7 +25,8 @@ pub const BLOB_BYTES_MAX: u64 = 4 << 30;
 /// A body that sends nothing for this long has failed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFER_BYTES: usize = 64 << 10;
-/// How much of a body that cannot be stored is still read, and for how long. This covers a chunk of `coracle image push`.
+/// How much of a body that cannot be stored is still read, and for how long. This covers a chunk of
+/// `coracle image push`.
 const DRAIN_BYTES_MAX: usize = 8 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -54,14 +56,15 @@ impl Drop for PartialFile {
 impl BlobStore {
     pub async fn writer(self: &Arc<Self>) -> Result<BlobWriter, Error> {
         let store = self.clone();
-        let create = move || {
+        let create = move || -> io::Result<_> {
             for dir in [&store.blobs_dir, &store.uploads_dir].into_iter().filter(|dir| !dir.is_dir()) {
                 create_private_dir(dir)?;
             }
             let path = store.uploads_dir.join(store.next_upload.fetch_add(1, Ordering::Relaxed).to_string());
             Ok((fs::File::create(&path)?, PartialFile { store, path, charged: 0 }))
         };
-        let (file, mut partial) = blocking(create).await.map_err(Error::io("create a file in", &self.uploads_dir))?;
+        let (file, mut partial) =
+            blocking::run(create).await.map_err(Error::io("create a file in", &self.uploads_dir))?;
 
         partial.grow_to(0)?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, file.into());
@@ -117,7 +120,7 @@ impl BlobWriter {
         if actual.algorithm() != expected.algorithm() {
             let path = partial.path.clone();
             let hash = move || hash_file(&path, expected.algorithm());
-            actual = blocking(hash).await.map_err(Error::io("read", &partial.path))?;
+            actual = blocking::run(hash).await.map_err(Error::io("read", &partial.path))?;
         }
         if actual != expected {
             return Err(Error::WrongDigest { expected, actual: actual.into() });
@@ -126,7 +129,7 @@ impl BlobWriter {
         let file = file.into_inner().into_std().await;
         let blob = Blob { digest: actual, size };
         let path = partial.store.path(actual);
-        blocking(move || partial.persist(&file, blob)).await.map_err(Error::io("write", &path))?;
+        blocking::run(move || partial.persist(&file, blob)).await.map_err(Error::io("write", &path))?;
         Ok(blob)
     }
 }
@@ -162,7 +165,8 @@ fn hash_file(path: &Path, algorithm: Algorithm) -> io::Result<Digest> {
     Ok(hasher.finish())
 }
 
-/// Discards the rest of a body. Unread data resets the connection, and the client would see that instead of the response.
+/// Discards the rest of a body. Unread data resets the connection, and the client would see that instead of the
+/// response.
 async fn drain(mut chunks: BodyDataStream) {
     let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
     let mut drained = 0;
@@ -171,9 +175,4 @@ async fn drain(mut chunks: BodyDataStream) {
     {
         drained += chunk.len();
     }
-}
-
-/// Runs `work` to completion on a blocking thread, even if the caller is cancelled.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }

@@ -13,6 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use component_base::blocking;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -21,10 +22,7 @@ use super::{
     code_file::{self, Metadata, module_path, modules_dir},
     job::Job,
 };
-use crate::{
-    blobs::{Blobs, Digest, Scratch},
-    store::run_blocking,
-};
+use crate::blobs::{Blobs, Digest, Scratch};
 
 /// The code for one [`Target`].
 #[derive(Debug)]
@@ -105,7 +103,8 @@ impl CodeCache {
         name.split_once('.').map_or(name, |(hex, _)| hex)
     }
 
-    /// Returns whether the code of `binary` may be run. Its files are read only the first time, and after one has changed.
+    /// Returns whether the code of `binary` may be run. Its files are read only the first time, and after one has
+    /// changed.
     pub fn contains(&self, binary: &Digest) -> bool {
         let known = self.verified.lock().get(binary).cloned();
         if known.is_some_and(|files| files.iter().all(FileVersion::is_current)) {
@@ -147,7 +146,7 @@ impl CodeCache {
 
     /// Opens a file of code for this engine after verifying it.
     pub(super) fn open_file(&self, path: &Path, binary: &Digest) -> Option<(File, Metadata)> {
-        run_blocking(|| code_file::open_verified(path, &self.key, binary))
+        blocking::in_place(|| code_file::open_verified(path, &self.key, binary))
     }
 
     /// Verifies the synced files of `binary` and moves them into the cache.
@@ -173,8 +172,9 @@ impl CodeCache {
         remove_entry(&self.path(binary));
     }
 
-    /// Waits until no other holder on this host, in any process, is compiling a large binary for this cache. Dropping the file
-    /// releases the lock. A compiler uses all cores and many times its input in memory, and the next one may share its modules.
+    /// Waits until no other holder on this host, in any process, is compiling a large binary for this cache. Dropping
+    /// the file releases the lock. A compiler uses all cores and many times its input in memory, and the next one may
+    /// share its modules.
     pub async fn lock(&self) -> io::Result<File> {
         let dir = File::open(&self.dir)?;
         if dir.try_lock().is_ok() {

@@ -1,6 +1,7 @@
 //! Fetches machine code from a server, through the agent's relay.
 //!
-//! The path is `SERVICE_PATH/ENGINE-KEY/BINARY-DIGEST/MEMORY-RESERVATION/CPU-FEATURES`, with the features separated by commas.
+//! The path is `SERVICE_PATH/ENGINE-KEY/BINARY-DIGEST/MEMORY-RESERVATION/CPU-FEATURES`, with the features separated by
+//! commas.
 //!
 //! | Request | Response |
 //! |---|---|
@@ -14,6 +15,7 @@
 use std::{io::Write, path::Path, time::Duration};
 
 use bytes::Bytes;
+use component_base::blocking;
 use futures::TryStreamExt;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Empty, StreamBody};
@@ -26,7 +28,6 @@ use super::{CodeCache, CompileError, Target, cache::Staging, code_file, job::lin
 use crate::{
     blobs::{Blobs, Digest},
     cluster::HOST,
-    store::run_blocking,
 };
 
 /// The path under which servers serve machine code. It is an extension of the OCI distribution API.
@@ -108,7 +109,7 @@ async fn try_fetch(socket: &Path, cache: &CodeCache, blobs: &Blobs, binary: &Dig
 
     let (_, metadata) = cache.open_file(&staging.code, binary).ok_or(CompileError::Mismatch)?;
     for module in metadata.modules() {
-        if !run_blocking(|| link_module(std::slice::from_ref(&cache.dir), &cache.key, module, &staging.code)) {
+        if !blocking::in_place(|| link_module(std::slice::from_ref(&cache.dir), &cache.key, module, &staging.code)) {
             let response = get(CodeId { module: Some(module.clone()), ..id.clone() }).await?;
             download(response, &staging, &code_file::module_path(&staging.code, module)).await?;
         }
@@ -129,7 +130,7 @@ async fn download(response: Response<Incoming>, staging: &Staging, path: &Path) 
     while let Some(frame) = body.frame().await {
         out.write_all(&frame?.into_data().unwrap_or_default())?;
     }
-    Ok(run_blocking(|| out.file.sync_all())?)
+    Ok(blocking::in_place(|| out.file.sync_all())?)
 }
 
 async fn send<B>(socket: &Path, request: Request<B>) -> Result<Response<Incoming>, BoxError>

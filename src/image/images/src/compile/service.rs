@@ -1,8 +1,8 @@
 //! Compiles binaries for the cluster's nodes, on a server. [`super::remote`] has the protocol.
 //!
-//! The service verifies each uploaded binary against its digest and compiles it itself, so a node cannot influence the code that
-//! another receives. It compiles one binary at a time, and keeps the most recently used results. The directory is created by the first
-//! upload.
+//! The service verifies each uploaded binary against its digest and compiles it itself, so a node cannot influence the
+//! code that another receives. It compiles one binary at a time, and keeps the most recently used results. The
+//! directory is created by the first upload.
 
 use std::{
     collections::BTreeMap,
@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use component_base::blocking;
 use fs_utils::{DiskUsage, disk_budget::DiskBudget, filesystem::Space};
 use futures::TryStreamExt;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -31,7 +32,6 @@ use crate::{
     ImageError,
     blobs::{Blobs, Digest},
     keyed_locks::KeyedLocks,
-    store::run_blocking,
 };
 
 /// Nodes compile larger binaries themselves.
@@ -146,7 +146,8 @@ impl CompileService {
             Some(code)
         };
 
-        // The local node makes this request while it holds the lock of its cache, so it must not wait for a compilation.
+        // The local node makes this request while it holds the lock of its cache, so it must not wait for a
+        // compilation.
         if !is_upload {
             return Ok(find());
         }
@@ -201,7 +202,7 @@ impl CompileService {
         while let Some(frame) = body.frame().await.map(|frame| frame.map_err(|error| error.to_string())) {
             writer.write(&frame.map_err(ServiceError::Upload)?.into_data().unwrap_or_default())?;
         }
-        run_blocking(|| writer.finish(Some(binary)))?;
+        blocking::in_place(|| writer.finish(Some(binary)))?;
         Ok(Upload { blobs, binary })
     }
 

@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use fs_utils::ignore_not_found;
 use sha2::{Digest as _, Sha256};
 use spin_app::{Component, FileMount, Source};
 
@@ -45,9 +46,7 @@ impl RootWriter {
         let destination = root.join(below.ok_or_else(|| ContentError::GuestPath(path.to_owned()))?);
 
         // An earlier file at this path is a link to shared content, so it must not be overwritten in place.
-        let removed = fs::remove_file(&destination)
-            .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) });
-        removed
+        ignore_not_found(fs::remove_file(&destination))
             .and_then(|()| fs::create_dir_all(destination.parent().unwrap_or(root)))
             .map_err(ContentError::io("create file", path))?;
         Ok(destination)

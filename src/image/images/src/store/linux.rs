@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fs::File,
-    io::{self, Read},
+    io::Read,
     iter,
 };
 
+use component_base::blocking;
 use fs_utils::DiskUsage;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -162,11 +163,7 @@ impl Store {
 
         let Some(error) = failed.into_inner() else { return Ok(()) };
         let uncommitted = std::mem::take(&mut *queue.fetched.lock());
-        blocking(move || {
-            drop(uncommitted);
-            Ok(())
-        })
-        .await?;
+        blocking::run(move || drop(uncommitted)).await;
         Err(error)
     }
 
@@ -181,7 +178,7 @@ impl Store {
         let expected = LayerDigests { packed, size: layer.packed.size, diff: layer.diff.clone() };
         let dir = self.blobs.scratch_dir()?;
         let (reader, feeding) = source.open_layer(&layer.packed)?;
-        let unpacking = blocking(move || Ok(unpack(reader, expected, dir)));
+        let unpacking = blocking::run(move || unpack(reader, expected, dir));
 
         let feeding = async {
             tokio::select! {
@@ -193,7 +190,7 @@ impl Store {
         let (fed, unpacked) = tokio::join!(feeding, unpacking);
         fed?;
 
-        unpacked?.map_err(|error| match error {
+        unpacked.map_err(|error| match error {
             LayerError::Invalid(problem) => ImageError::Layout {
                 image: image.to_owned(),
                 problem: format!("layer {}: {problem}", layer.packed.digest),
@@ -230,7 +227,7 @@ impl CommitQueue<'_> {
         let (below, ready) = self.ready(layers);
         let committed: Vec<Digest> = ready.iter().map(|(chain, _)| chain.clone()).collect();
         let layers = layers.clone();
-        blocking(move || layers.commit(&below, ready)).await?;
+        blocking::run(move || layers.commit(&below, ready)).await?;
         let mut locks = self.locks.lock();
         committed.iter().for_each(|chain| drop(locks.remove(chain)));
         Ok(())
@@ -244,14 +241,6 @@ impl CommitQueue<'_> {
         let ready = below.iter().filter_map(|chain| fetched.remove_entry(chain)).collect();
         (below, ready)
     }
-}
-
-/// Runs `work` on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
-) -> Result<T, ImageError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(ImageError::io("run", "blocking task")(io::Error::other(error))))
 }
 
 #[cfg(test)]

@@ -7,10 +7,11 @@ use std::{
     sync::Arc,
 };
 
+use component_base::blocking;
 use image_reference::Reference;
 use spin_app::App;
 
-use super::{Lease, NewImage, Store, extract::Extractor, run_blocking};
+use super::{Lease, NewImage, Store, extract::Extractor};
 use crate::{
     Entry, ImageError, ImageRecord, Interface, Modules, Program, SpinComponent, SpinImage, WasmImage,
     blobs::{Digest, Scratch, sync_dir},
@@ -45,7 +46,7 @@ impl Store {
         }
 
         self.blobs.put(bytes)?;
-        let extracted = run_blocking(|| Extractor { store: self, image, lease: &mut *lease }.extract(&mut plan))?;
+        let extracted = blocking::in_place(|| Extractor { store: self, image, lease: &mut *lease }.extract(&mut plan))?;
         let mut record = ImageRecord {
             id: id.clone(),
             tags: BTreeSet::new(),
@@ -69,7 +70,7 @@ impl Store {
             imported_tags: BTreeSet::new(),
             signatures: Vec::new(),
         };
-        run_blocking(|| {
+        blocking::in_place(|| {
             move_into_place(extracted.files, &self.files_dir(&id))?;
             move_into_place(extracted.component_roots, &self.components_dir(&id))
         })?;
@@ -89,8 +90,8 @@ impl Store {
         self.change(|index| index.insert(record, names))
     }
 
-    /// Checks that the disk budget allows the machine code of a new image. A stored image is always compiled, because its
-    /// code replaces that of an earlier engine.
+    /// Checks that the disk budget allows the machine code of a new image. A stored image is always compiled, because
+    /// its code replaces that of an earlier engine.
     fn check_space_for_code(&self, image: &str, record: &ImageRecord) -> Result<(), ImageError> {
         let binaries = self.binaries(image, record)?;
         let sizes = binaries.values().filter_map(|binary| fs::metadata(self.blobs.path(binary)).ok());
@@ -102,13 +103,13 @@ impl Store {
     /// Compiles whatever a stored Wasm image lacks code for.
     pub(super) async fn resolve_wasm(&self, image: &str, mut record: ImageRecord) -> Result<WasmImage, ImageError> {
         if record.has_files && record.modules.is_none() {
-            record = run_blocking(|| self.index_modules(image, record))?;
+            record = blocking::in_place(|| self.index_modules(image, record))?;
         }
         self.prepare(image, record, &Progress::default()).await
     }
 
-    /// Returns the imports and exports of a Wasm image's entry points: its binary by name, its Spin components by ID, or
-    /// else all its binaries by path. This blocks while it reads them.
+    /// Returns the imports and exports of a Wasm image's entry points: its binary by name, its Spin components by ID,
+    /// or else all its binaries by path. This blocks while it reads them.
     ///
     /// # Errors
     /// Fails if a binary cannot be read.

@@ -1,10 +1,10 @@
 //! Finds the networking features that the running kernel lacks.
 //!
-//! A kernel's configuration is often unreadable, and does not tell whether a module is installed. Each feature is therefore used
-//! once, in a scratch network namespace. That loads its module, and changes nothing else on the host.
+//! A kernel's configuration is often unreadable, and does not tell whether a module is installed. Each feature is
+//! therefore used once, in a scratch network namespace. That loads its module, and changes nothing else on the host.
 //!
-//! All nftables features share one transaction, and are tried separately only if it fails. The transaction is committed, because
-//! the kernel waits for an RCU grace period when it aborts one.
+//! All nftables features share one transaction, and are tried separately only if it fails. The transaction is
+//! committed, because the kernel waits for an RCU grace period when it aborts one.
 
 mod catalog;
 mod probes;
@@ -14,7 +14,7 @@ mod tests;
 use std::{fmt, io, sync::mpsc, thread, time::Duration};
 
 use cluster_network::{Backend, ClusterNetwork, Problems};
-use component_base::Backoff;
+use component_base::{Backoff, blocking};
 use netlink::{Connection, NETLINK_NETFILTER};
 use nftables::Table;
 use nix::{
@@ -23,7 +23,7 @@ use nix::{
 };
 
 use self::catalog::{FEATURES, NETWORK_NAMESPACES, NFTABLES};
-use crate::{blocking, report::degraded};
+use crate::report::degraded;
 
 const PROBLEM: &str = "node-network/kernel-features";
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(600));
@@ -178,7 +178,7 @@ pub(crate) async fn report(purposes: Vec<Purpose>, problems: Problems) {
     let mut backoff = BACKOFF;
     loop {
         let purposes = purposes.clone();
-        match blocking(move || check(&purposes)).await {
+        match blocking::run(move || check(&purposes)).await {
             Ok(()) => return problems.clear(PROBLEM),
             Err(error @ FeatureError::Inconclusive { .. }) => {
                 problems.clear(PROBLEM);

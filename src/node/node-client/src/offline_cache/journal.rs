@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::files;
+use fs_utils::{files, ignore_not_found};
 use serde_json::{Value, value::RawValue};
 
 use super::{
@@ -62,10 +62,7 @@ impl Journal {
     /// # Errors
     /// If I/O fails.
     pub fn open(path: &Path, codec: LineCodec) -> io::Result<(Self, Vec<Record>, usize)> {
-        let text = match fs::read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read?,
-        };
+        let text = ignore_not_found(fs::read(path))?;
 
         let mut journal = Self {
             path: path.to_owned(),
@@ -229,10 +226,7 @@ impl Journal {
 
     /// Replaces the file and the encryption key. After a crash at any point, the key file still fits the journal.
     fn rewrite(&mut self) -> io::Result<()> {
-        let old = match fs::read(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read?,
-        };
+        let old = ignore_not_found(fs::read(&self.path))?;
         self.codec.begin_rotation()?;
 
         let mut content = Vec::new();

@@ -32,7 +32,7 @@ use std::{
 
 use bytes::Bytes;
 use component_base::{SharedClock, Tasks};
-use fs_utils::files;
+use fs_utils::{files, ignore_not_found};
 use futures::StreamExt;
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
@@ -77,10 +77,7 @@ pub struct OfflineCache {
 /// # Errors
 /// If I/O fails.
 pub fn delete(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(std::fs::remove_dir_all(dir))
 }
 
 impl OfflineCache {
@@ -155,8 +152,8 @@ impl OfflineCache {
         self.has_listed_pods.load(Ordering::Acquire)
     }
 
-    /// Reads the Node until a server responds, and then drops the snapshot. No other response does that, because a server
-    /// without a quorum can still reject a request or review a token.
+    /// Reads the Node until a server responds, and then drops the snapshot. No other response does that, because a
+    /// server without a quorum can still reject a request or review a token.
     async fn probe_servers(self: Arc<Self>, path: String) {
         let mut probe = pin!(async {
             let request = || Request::get(&path).body(Body::empty()).expect("a node name is valid in a path");

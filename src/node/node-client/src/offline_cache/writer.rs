@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use component_base::blocking;
 use serde_json::{Value, json, value::RawValue};
 use tokio::{
     sync::mpsc,
@@ -58,7 +59,8 @@ pub struct Writer {
     pending_bytes: usize,
     /// Whether the journal has a change that triggers a write.
     should_write: bool,
-    /// Whether the journal has gained a list that every Pod needs, such as the NetworkPolicies. It is written without delay.
+    /// Whether the journal has gained a list that every Pod needs, such as the NetworkPolicies. It is written without
+    /// delay.
     has_new_list: bool,
 }
 
@@ -202,11 +204,11 @@ impl Writer {
     }
 
     async fn run_blocking(mut self, work: fn(&mut Self)) -> Self {
-        let working = tokio::task::spawn_blocking(move || {
+        blocking::run(move || {
             work(&mut self);
             self
-        });
-        working.await.expect("the writer does not panic")
+        })
+        .await
     }
 }
 

@@ -1,6 +1,8 @@
 //! Cleanup of the directories of sandboxes and containers, which exist only once something is stored in them.
 
-use std::{collections::HashMap, fs, io, path::Path};
+use std::{collections::HashMap, fs, path::Path};
+
+use fs_utils::ignore_not_found;
 
 use super::{JOURNAL, RecoveredSandbox, format_1};
 use crate::state_dir::{StateDirError, io_error};
@@ -63,8 +65,5 @@ pub(super) fn remove(path: &Path) -> Result<(), StateDirError> {
         Ok(_) => fs::remove_file(path),
         Err(error) => Err(error),
     };
-    match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", path)(error)),
-        _removed => Ok(()),
-    }
+    ignore_not_found(removed).map_err(io_error("remove", path))
 }

@@ -7,13 +7,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use fs_utils::ignore_not_found;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::wal;
 
 /// The directory of the spare inodes, within the database directory.
 const INODES_DIR: &str = "ballast-inodes";
-/// The step in which the ballast grows on a full disk. A failed `fallocate` may allocate nothing, even if most of it fits.
+/// The step in which the ballast grows on a full disk. A failed `fallocate` may allocate nothing, even if most of it
+/// fits.
 const GROWTH_BYTES: u64 = 256 << 10;
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -24,10 +26,6 @@ pub(super) fn is_disk_full(error: &io::Error) -> bool {
 
 fn unless_disk_full(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if is_disk_full(&error) { Ok(()) } else { Err(error) })
-}
-
-fn unless_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// A file that only occupies space.
@@ -84,7 +82,7 @@ impl BallastFile {
     }
 
     pub(super) fn remove(self) -> io::Result<()> {
-        unless_missing(fs::remove_file(self.path))
+        ignore_not_found(fs::remove_file(self.path))
     }
 }
 
@@ -134,14 +132,14 @@ impl SpareInodes {
     pub(super) fn shrink_by(&mut self, count: u64) {
         for _ in 0..count.min(self.count) {
             self.count -= 1;
-            if let Err(error) = unless_missing(fs::remove_file(self.dir.join(self.count.to_string()))) {
+            if let Err(error) = ignore_not_found(fs::remove_file(self.dir.join(self.count.to_string()))) {
                 tracing::error!(path = %self.dir.display(), %error, "failed to release a spare inode");
             }
         }
     }
 
     pub(super) fn remove(self) -> io::Result<()> {
-        unless_missing(fs::remove_dir_all(self.dir))
+        ignore_not_found(fs::remove_dir_all(self.dir))
     }
 }
 

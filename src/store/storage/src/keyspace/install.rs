@@ -10,8 +10,9 @@
 //! A crash before step 3 leaves the old keyspace, and a crash after it the new one. The next start deletes the
 //! leftovers of the other. Only step 3 blocks write sessions.
 
-use std::{fs, io, io::Read, path::PathBuf, sync::atomic::Ordering};
+use std::{fs, io::Read, path::PathBuf, sync::atomic::Ordering};
 
+use fs_utils::ignore_not_found;
 use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter, WriteBatch};
 
 use super::{
@@ -53,10 +54,7 @@ pub(super) fn active_generation(database: &Database) -> Result<Option<u8>, Store
 /// Deletes the SST files of an interrupted installation.
 pub(super) fn clear_staging_dir(database: &Database) -> Result<(), StoreError> {
     let dir = database.path().join(STAGING_DIR);
-    match fs::remove_dir_all(&dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(StoreError::from_io(&dir, &error)),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_dir_all(&dir)).map_err(|error| StoreError::from_io(&dir, &error))
 }
 
 /// Deletes all records of a generation and returns whether there were any.

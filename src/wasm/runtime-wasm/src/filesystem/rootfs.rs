@@ -9,7 +9,10 @@ use std::{
 };
 
 use disk_quota::{DiskQuota, Position, Purpose};
-use fs_utils::confined_dir::{Symlinks, proc_fd_path, read_regular_file};
+use fs_utils::{
+    confined_dir::{Symlinks, proc_fd_path, read_regular_file},
+    ignore_not_found,
+};
 use runtime_ipc::deferred_files::create_file;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags};
 
@@ -108,8 +111,8 @@ fn mount_file(filesystem: &Filesystem, mount: &Mount) -> Result<(), MountError> 
         .map_err(prepare_error("mount a file at", &target))
 }
 
-/// Returns whether a read-only volume has the content of a read-only file mount at its mount point. The kubelet puts it there if it
-/// writes both volumes.
+/// Returns whether a read-only volume has the content of a read-only file mount at its mount point. The kubelet puts it
+/// there if it writes both volumes.
 fn has_copy(volume: &Preopen, relative: &Path, mount: &Mount) -> io::Result<bool> {
     if !volume.mount.read_only || !mount.read_only {
         return Ok(false);
@@ -195,10 +198,6 @@ fn copy_file(source: &Path, target: &Path, quota: &DiskQuota) -> io::Result<()> 
     let length = usize::try_from(fs::metadata(source)?.len()).unwrap_or(usize::MAX);
     let _reservation = quota.reserve_write(fs::File::create(target)?, Position::End, length, Purpose::Essential)?;
     fs::copy(source, target).map(drop)
-}
-
-fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 fn prepare_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> MountError {

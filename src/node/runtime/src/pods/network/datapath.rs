@@ -9,6 +9,7 @@ use cni::{
     plugins::Plugins,
     userspace,
 };
+use component_base::blocking;
 use fs_utils::pid_file::PidFile;
 use ipnet::{IpNet, Ipv4Net};
 use net_utils::inherited::{self, Inheritable};
@@ -118,12 +119,12 @@ impl Datapath {
     ) -> Result<Arc<Namespace>, NetworkError> {
         if let Self::Kernel(kernel) = self {
             let config = kernel.link_config(blocks);
-            return blocking(move || kernel::attach(ips, &config, host_ids.as_ref())).await.map(Arc::new);
+            return blocking::run(move || kernel::attach(ips, &config, host_ids.as_ref())).await.map(Arc::new);
         }
 
         let block = ipv4_blocks(&blocks).find(|block| block.contains(&ips.ipv4)).or(ipv4_blocks(&blocks).next());
         let block = block.unwrap_or(ips.ipv4.into());
-        let namespace = blocking(move || userspace::attach(ips.ipv4, block, host_ids.as_ref())).await?;
+        let namespace = blocking::run(move || userspace::attach(ips.ipv4, block, host_ids.as_ref())).await?;
         if let Err(error) = userspace::sync_rules().await {
             // Report the original error, not a cleanup error.
             let _ = self.detach(ips).await;
@@ -136,10 +137,10 @@ impl Datapath {
     pub async fn detach(&self, ips: PodIps) -> Result<(), NetworkError> {
         // A loopback IP in the kernel datapath dates from before the cluster was moved to it.
         if self.kernel().is_some() && !ips.ipv4.is_loopback() {
-            return blocking(move || kernel::detach(ips.ipv4)).await;
+            return blocking::run(move || kernel::detach(ips.ipv4)).await;
         }
 
-        blocking(move || userspace::detach(ips.ipv4)).await?;
+        blocking::run(move || userspace::detach(ips.ipv4)).await?;
         userspace::sync_rules().await
     }
 }
@@ -152,12 +153,4 @@ impl KernelDatapath {
 
 fn ipv4_blocks(blocks: &[IpNet]) -> impl Iterator<Item = Ipv4Net> {
     blocks.iter().filter_map(|block| if let IpNet::V4(block) = block { Some(*block) } else { None })
-}
-
-/// Runs a blocking network operation off the async workers.
-pub async fn blocking<T: Send + 'static>(
-    operation: impl FnOnce() -> Result<T, NetworkError> + Send + 'static,
-) -> Result<T, NetworkError> {
-    let result = tokio::task::spawn_blocking(operation).await;
-    result.map_err(|error| NetworkError::System { action: "configure the network".into(), source: error.into() })?
 }

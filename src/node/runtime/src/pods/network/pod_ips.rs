@@ -10,12 +10,13 @@ use std::{
 };
 
 use cni::{Ipam, IpamError, PodIps, format_blocks, parse_blocks};
+use component_base::blocking;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 use tonic::Status;
 
-use super::datapath::{Datapath, blocking};
+use super::datapath::Datapath;
 use crate::{
     pods::{Pods, PodsError},
     records::RecoveredSandbox,
@@ -24,7 +25,8 @@ use crate::{
 
 /// How long `RunPodSandbox` waits for another block or a released IP in the kernel datapath.
 const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the conntrack entries of a stopped Pod remain, for the last packets of its connections. This also batches their deletion.
+/// How long the conntrack entries of a stopped Pod remain, for the last packets of its connections. This also batches
+/// their deletion.
 const CONNTRACK_LINGER: Duration = Duration::from_secs(1);
 
 /// The IPAM state and its waiters.
@@ -97,8 +99,8 @@ impl Pods {
         Ok(())
     }
 
-    /// Restores the blocks of an earlier runtime, or else uses `default_cidr`, and claims the IPs of the `recovered` sandboxes.
-    /// Returns the IDs of those that cannot keep their IPs.
+    /// Restores the blocks of an earlier runtime, or else uses `default_cidr`, and claims the IPs of the `recovered`
+    /// sandboxes. Returns the IDs of those that cannot keep their IPs.
     pub(in crate::pods) fn recover_ips(
         &self,
         default_cidr: Option<&str>,
@@ -191,7 +193,7 @@ impl Pods {
             }
 
             tokio::time::sleep(CONNTRACK_LINGER).await;
-            if let Err(error) = blocking(move || cni::kernel::delete_flows(&ips)).await {
+            if let Err(error) = blocking::run(move || cni::kernel::delete_flows(&ips)).await {
                 tracing::warn!(%error, "releasing Pod IPs that may still have conntrack entries");
             }
 
