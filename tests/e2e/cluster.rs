@@ -1,34 +1,28 @@
 //! Test fixture: a cluster with a temporary data directory.
 
 use std::{
-    collections::BTreeSet,
     env,
-    fmt::Debug,
-    fs::{self, File},
-    io::{BufRead, BufReader},
+    ops::Deref,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
-    sync::{LazyLock, mpsc},
-    thread,
-    time::Instant,
+    process::Command,
+    sync::LazyLock,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tempfile::TempDir;
-use test_support::Slot;
+use test_support::{Process, Slot};
 
 use crate::{
-    host_resources::HostResources,
-    poll::{TIMEOUT, poll},
+    admin::Admin,
+    host_resources::{HostResources, kill_pods, runtime_pid},
     ports::free_port,
+    process::{signal, start_and_wait, succeeded},
     small_disk::SmallDisk,
 };
 
-/// As in Kubernetes, a new CRD has `conditions: null`, on which `kubectl wait --for=condition` fails. Wait for this first.
-pub const CRD_HAS_STATUS: &str = "jsonpath={.status.acceptedNames.listKind}";
-
 /// A running single-node cluster. Dropping it kills its processes and containers.
 pub struct Cluster {
+    admin: Admin,
     /// Mounted on `data`, and unmounted before that is removed.
     disk: Option<SmallDisk>,
     data: TempDir,
@@ -37,8 +31,8 @@ pub struct Cluster {
     /// Selects this cluster's Pod and Service CIDRs within `127.0.0.0/8`.
     slot: Slot,
     /// `coracle up`, or `coracle server` if the agent is a separate process.
-    process: Option<Child>,
-    agent: Option<Child>,
+    process: Option<Process>,
+    agent: Option<Process>,
     split: bool,
     /// Extra arguments for `coracle up` or `coracle agent`.
     arguments: Vec<String>,
@@ -96,9 +90,12 @@ pub fn root() -> &'static Path {
 
 impl Cluster {
     fn new(split: bool) -> Self {
+        let data = tempfile::tempdir().expect("create directory");
+        let logs = ["coracle.log", "agent.log", "agent/runtime/runtime.log"].map(|log| data.path().join(log));
         Self {
+            admin: Admin::new(data.path().join("admin.kubeconfig"), data.path()).with_logs(logs),
             disk: None,
-            data: tempfile::tempdir().expect("create directory"),
+            data,
             port: free_port(),
             kubelet_port: free_port(),
             slot: Slot::claim("network"),
@@ -119,7 +116,7 @@ impl Cluster {
     /// Like [`Self::up`], with extra arguments.
     pub fn up_with(arguments: &[&str]) -> Self {
         let mut cluster = Self::new(false);
-        cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
+        cluster.add_arguments(arguments);
         cluster.start();
         cluster.wait_until_ready();
         cluster
@@ -129,7 +126,7 @@ impl Cluster {
     pub fn up_after_script(script: &str, arguments: &[&str]) -> Self {
         let mut cluster = Self::new(false);
         cluster.script = Some(script.to_owned());
-        cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
+        cluster.add_arguments(arguments);
         cluster.start();
         cluster.wait_until_ready();
         cluster
@@ -160,18 +157,13 @@ impl Cluster {
         let mut cluster = Self::new(true);
         cluster.environment =
             environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
+        cluster.add_arguments(arguments);
         cluster.start();
 
         let credentials = cluster.data().join("credentials");
-        let output = coracle()
-            .args(["node", "credentials", "node", "--data-dir"])
-            .arg(cluster.data())
-            .arg("--output")
-            .arg(&credentials)
-            .output()
-            .expect("run command");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let mut command = coracle();
+        command.args(["node", "credentials", "node", "--data-dir"]).arg(cluster.data());
+        succeeded(command.arg("--output").arg(credentials).output().expect("run command"));
 
         cluster.start_agent();
         cluster.wait_until_ready();
@@ -271,15 +263,11 @@ impl Cluster {
 
     /// Sends SIGKILL to the agent only.
     pub fn kill_agent(&mut self) {
-        let mut agent = self.agent.take().expect("process is running");
-        agent.kill().expect("kill process");
-        agent.wait().expect("wait for process");
+        drop(self.agent.take().expect("process is running"));
     }
 
-    /// Sends the agent a signal, given as a `kill` flag such as `-STOP`.
-    pub fn signal_agent(&self, signal: &str) {
-        let pid = self.agent.as_ref().expect("process is running").id().to_string();
-        assert!(Command::new("kill").args([signal, &pid]).status().expect("run kill").success());
+    pub fn signal_agent(&self, signal: Signal) {
+        self.agent.as_ref().expect("process is running").signal(signal);
     }
 
     /// Sends SIGTERM to the agent and asserts that it exits successfully.
@@ -294,10 +282,8 @@ impl Cluster {
         self.terminate(process);
     }
 
-    fn terminate(&self, process: Option<Child>) {
-        let mut process = process.expect("process is running");
-        kill_process(Pid::from_child(&process), Signal::TERM).expect("send SIGTERM");
-        let status = process.wait().expect("wait for process");
+    fn terminate(&self, process: Option<Process>) {
+        let status = process.expect("process is running").stop_with(Signal::TERM);
         assert!(status.success(), "{status}\n{}", self.last_logs());
     }
 
@@ -327,16 +313,7 @@ impl Cluster {
 
     /// Returns the PID from the runtime's PID file.
     pub fn runtime_pid(&self) -> u32 {
-        let path = self.data().join("agent/runtime/runtime.pid");
-        fs::read_to_string(path).expect("read runtime PID file").trim().parse().expect("valid number")
-    }
-
-    /// Returns a command that prints every version of `object` (`KIND/NAME`) in the format `output`. It watches a list, because for a
-    /// single object kubectl drops an update that falls between its get and its watch.
-    pub fn watch_command(&self, object: &str, output: &str) -> Command {
-        let (kind, name) = object.split_once('/').expect("KIND/NAME");
-        let selector = format!("--field-selector=metadata.name={name}");
-        self.kubectl_command(&["get", kind, &selector, "--watch", "--request-timeout=60s", "-o", output])
+        runtime_pid(self.data()).expect("read runtime PID file")
     }
 
     /// Kills the runtime after deleting its copy of the Service variables, so that the kubelet has to restart the HTTP containers
@@ -349,8 +326,7 @@ impl Cluster {
 
     /// Sends SIGKILL to the runtime.
     pub fn kill_runtime(&self) {
-        let killed = Command::new("kill").args(["-9", &self.runtime_pid().to_string()]).status();
-        assert!(killed.expect("run kill").success());
+        signal(self.runtime_pid(), Signal::KILL).expect("kill the runtime");
     }
 
     /// Returns the API server's base URL.
@@ -365,201 +341,31 @@ impl Cluster {
 
     /// Sends SIGKILL to the main process.
     pub fn kill(&mut self) {
-        let mut process = self.process.take().expect("process is running");
-        process.kill().expect("kill process");
-        process.wait().expect("wait for process");
+        drop(self.process.take().expect("process is running"));
     }
 
     /// Imports a Wasm guest as the image `name`.
     pub fn import(&self, guest_file: &str, name: &str) {
-        let output = coracle()
-            .args(["image", "import"])
-            .arg(guest(guest_file))
-            .args(["--name", name, "--data-dir"])
-            .arg(self.data())
-            .output()
-            .expect("run command");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let mut command = coracle();
+        command.args(["image", "import"]).arg(guest(guest_file)).args(["--name", name, "--data-dir"]).arg(self.data());
+        succeeded(command.output().expect("run command"));
     }
+}
 
-    /// Returns a kubectl command that uses the admin kubeconfig.
-    pub fn kubectl_command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(self.data().join("admin.kubeconfig")).args(arguments);
-        command.env("HOME", self.data());
-        command
-    }
+impl Deref for Cluster {
+    type Target = Admin;
 
-    /// Runs kubectl without checking its exit status.
-    pub fn try_kubectl(&self, arguments: &[&str]) -> Output {
-        self.kubectl_command(arguments).stdin(Stdio::null()).output().expect("run kubectl")
-    }
-
-    /// Runs kubectl, asserts success and returns stdout.
-    pub fn kubectl(&self, arguments: &[&str]) -> String {
-        let output = self.try_kubectl(arguments);
-        let out = String::from_utf8_lossy(&output.stdout);
-        let err = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "kubectl {arguments:?}: {out}{err}{}", self.last_logs());
-        out.into_owned()
-    }
-
-    /// Like [`Self::kubectl`], with `input` on stdin.
-    pub fn kubectl_with(&self, arguments: &[&str], input: &str) -> String {
-        let output = self.try_kubectl_with(arguments, input);
-        let out = String::from_utf8_lossy(&output.stdout);
-        let err = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "kubectl {arguments:?}: {out}{err}{}", self.last_logs());
-        out.into_owned()
-    }
-
-    /// Like [`Self::try_kubectl`], with `input` on stdin.
-    pub fn try_kubectl_with(&self, arguments: &[&str], input: &str) -> Output {
-        let mut command = self.kubectl_command(arguments);
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run kubectl");
-        std::io::Write::write_all(&mut child.stdin.take().expect("stdio is piped"), input.as_bytes())
-            .expect("write data");
-        child.wait_with_output().expect("wait for kubectl")
-    }
-
-    /// Runs `kubectl apply` on a manifest.
-    pub fn apply(&self, manifest: &str) -> String {
-        self.kubectl_with(&["apply", "-f", "-"], manifest)
-    }
-
-    /// Returns the value at a JSONPath of `object`.
-    pub fn field(&self, object: &str, path: &str) -> String {
-        self.kubectl(&["get", object, "-o", &format!("jsonpath={{{path}}}")])
-    }
-
-    /// Runs `kubectl wait --for condition`, and panics with the object's description and the logs on failure.
-    pub fn wait_for(&self, condition: &str, object: &str) {
-        let timeout = format!("--timeout={}s", TIMEOUT.as_secs());
-        let output = self.try_kubectl(&["wait", "--for", condition, object, &timeout]);
-        if !output.status.success() {
-            let state = self.try_kubectl(&["describe", object]);
-            panic!(
-                "{object} did not become {condition}: {}\n{}\n{}",
-                String::from_utf8_lossy(&output.stderr),
-                String::from_utf8_lossy(&state.stdout),
-                self.last_logs()
-            );
-        }
-    }
-
-    /// Waits until `crd/NAME` is served.
-    pub fn wait_until_established(&self, crd: &str) {
-        self.wait_for(CRD_HAS_STATUS, crd);
-        self.wait_for("condition=Established", crd);
-    }
-
-    /// Waits until each string is a substring of some event, formatted as `OBJECT REASON: MESSAGE`.
-    ///
-    /// Events are written asynchronously, after the change that they report, so a single list could miss them.
-    pub fn wait_for_events(&self, events: &[&str]) {
-        self.watch_events(events.iter().copied().collect(), |event, line| line.contains(*event));
-    }
-
-    /// Watches events until every item of `missing` has matched one, formatted as `OBJECT REASON: MESSAGE`.
-    pub fn watch_events<T: Debug + Ord>(&self, mut missing: BTreeSet<T>, matches: impl Fn(&T, &str) -> bool) {
-        let template = "jsonpath={.involvedObject.name} {.reason}: {.message}{\"\\n\"}";
-        let timeout = format!("--request-timeout={}s", TIMEOUT.as_secs());
-        let mut watch = self
-            .kubectl_command(&["get", "events", "--watch", &timeout, "-o", template])
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("run kubectl");
-
-        let mut lines = BufReader::new(watch.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok);
-        let mut received = Vec::new();
-        while !missing.is_empty() {
-            let Some(line) = lines.next() else { break };
-            missing.retain(|event| !matches(event, &line));
-            received.push(line);
-        }
-
-        watch.kill().expect("kill process");
-        watch.wait().expect("wait for process");
-        assert!(
-            missing.is_empty(),
-            "missing events {missing:?}, received:\n{}{}",
-            received.join("\n"),
-            self.last_logs()
-        );
-    }
-
-    /// Retries `attempt` until it succeeds. Panics with its last error and the logs after [`TIMEOUT`].
-    pub fn poll<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
-        poll(TIMEOUT, attempt).unwrap_or_else(|error| panic!("timed out: {error}{}", self.last_logs()))
-    }
-
-    /// Returns the tail of each log, for failure messages.
-    pub fn last_logs(&self) -> String {
-        let mut text = String::new();
-        for file in ["coracle.log", "agent.log", "agent/runtime/runtime.log"] {
-            let log = fs::read_to_string(self.data().join(file)).unwrap_or_default();
-            let lines: Vec<_> = log.lines().collect();
-            text += &format!("\n--- {file}\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
-        }
-        text
+    fn deref(&self) -> &Admin {
+        &self.admin
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let pid_file = self.data().join("agent/runtime/runtime.pid");
-        for mut process in self.agent.take().into_iter().chain(self.process.take()) {
-            // The process may already have exited.
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-
-        if let Ok(pid) = fs::read_to_string(pid_file) {
-            let _ = Command::new("kill").args(["-9", pid.trim()]).output();
-        }
-
-        // Linux containers outlive the runtime.
-        if let Some(host_resources) = self.host_resources() {
-            host_resources.clear();
-        }
+        self.agent = None;
+        self.process = None;
+        kill_pods(self.data(), 64 + self.slot.number);
     }
-}
-
-/// Returns the path of the kubectl that `scripts/setup.sh test` installs.
-pub fn kubectl_path() -> PathBuf {
-    let path = root().join(".tools/bin/kubectl");
-    assert!(path.exists(), "{} is missing: `scripts/setup.sh test` fetches it", path.display());
-    path
-}
-
-/// Spawns `command` with stderr appended to `log`, and waits for a stdout line that starts with `line`.
-pub fn start_and_wait(mut command: Command, log: &Path, line: &'static str) -> Child {
-    let log_file = File::options().create(true).append(true).open(log).expect("open log");
-    let mut child = command.stdout(Stdio::piped()).stderr(log_file).spawn().expect("spawn process");
-    let output = child.stdout.take().expect("stdio is piped");
-    let (sender, receiver) = mpsc::channel();
-    thread::spawn(move || {
-        for text in BufReader::new(output).lines().map_while(Result::ok) {
-            // The receiver is dropped once the expected line has arrived.
-            let _ = sender.send(text);
-        }
-    });
-
-    let started = Instant::now();
-    let mut seen = Vec::new();
-    while let Ok(text) = receiver.recv_timeout(TIMEOUT.saturating_sub(started.elapsed())) {
-        let found = text.starts_with(line);
-        seen.push(text);
-        if found {
-            return child;
-        }
-    }
-
-    // The process may already have exited. Its log is more useful than its exit status.
-    let _ = child.kill();
-    let _ = child.wait();
-    panic!("expected {line:?} on stdout, got {seen:?}\n{}", fs::read_to_string(log).unwrap_or_default());
 }
 
 /// Returns the resident anonymous memory of a process.

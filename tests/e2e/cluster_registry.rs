@@ -8,6 +8,7 @@ use std::{
 
 use crate::{
     cluster::{Cluster, coracle, guest, root},
+    process::{assert_fails, succeeded},
     registry::Registry,
 };
 
@@ -18,21 +19,6 @@ pub fn counter_pod(name: &str, image: &str) -> String {
          volumes: [{{name: data, emptyDir: {{}}}}]\n  containers:\n  - name: c\n    image: {image}\n    \
          args: [/data]\n    volumeMounts: [{{name: data, mountPath: /data}}]\n"
     )
-}
-
-/// Returns the trimmed stdout and the stderr of a command that must succeed.
-#[track_caller]
-pub fn succeeded(output: Output) -> (String, String) {
-    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    assert!(output.status.success(), "{stdout}{stderr}");
-    (stdout.trim().to_owned(), stderr)
-}
-
-/// Asserts that a command failed with `message` on stderr.
-#[track_caller]
-pub fn assert_fails(output: Output, message: &str) {
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && stderr.contains(message), "expected {message:?}: {stderr}");
 }
 
 /// Runs `coracle image` in the directory of the guests.

@@ -4,10 +4,7 @@ use std::{fs, process::Output};
 
 use serde_json::Value;
 
-use crate::{
-    cluster::{coracle, start_and_wait},
-    ports::free_port,
-};
+use crate::{cluster::coracle, ports::free_port, process::start_and_wait};
 
 fn stderr(output: &Output) -> String {
     assert!(!output.status.success(), "expected the command to fail: {}", String::from_utf8_lossy(&output.stdout));
@@ -79,10 +76,6 @@ fn server_uses_config_file_and_rejects_an_invalid_one() {
 
     fs::write(&file, valid).expect("write data");
     let log = dir.path().join("log");
-    let mut child = start_and_wait(server(), &log, "Coracle serves at https://127.0.0.1");
+    let _server = start_and_wait(server(), &log, "Coracle serves at https://127.0.0.1");
     assert!(data.join("admin.kubeconfig").exists());
-
-    // The process may already have exited.
-    let _ = child.kill();
-    let _ = child.wait();
 }

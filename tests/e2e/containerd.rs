@@ -3,23 +3,18 @@
 //! Reruns Linux container tests from other modules: inside [`Containerd::run_tests`], clusters started on the current
 //! thread use containerd as their runtime. They all share one instance, which does not distinguish between them.
 
-use std::{
-    cell::RefCell,
-    fs,
-    io::Write,
-    os::unix::net::UnixStream,
-    path::PathBuf,
-    process::{Child, Command},
-};
+use std::{cell::RefCell, fs, io::Write, os::unix::net::UnixStream, path::PathBuf, process::Command};
 
 use nemesis::machines::namespaces::Network;
 use serde_json::json;
 use tempfile::TempDir;
+use test_support::Process;
 
 use crate::{
     cluster::Cluster,
     cri_client, linux,
     poll::{TIMEOUT, poll},
+    process::log_tail,
     registry::{Registry, digest},
     streams,
 };
@@ -59,8 +54,8 @@ pub fn container_count() -> Option<usize> {
 }
 
 struct Containerd {
+    _process: Process,
     dir: TempDir,
-    process: Child,
     /// Serves the pause image.
     registry: Registry,
 }
@@ -109,13 +104,8 @@ conf_dir = {networks:?}
         fs::write(path("config.toml"), config).expect("access file");
 
         let log = fs::File::create(path("log")).expect("access file");
-        let process = Command::new("containerd")
-            .arg("--config")
-            .arg(path("config.toml"))
-            .stderr(log)
-            .spawn()
-            .expect("containerd runs: `scripts/setup.sh test` installs it");
-        let containerd = Self { dir, process, registry };
+        let process = Process::spawn(Command::new("containerd").arg("--config").arg(path("config.toml")).stderr(log));
+        let containerd = Self { _process: process, dir, registry };
         poll(TIMEOUT, || UnixStream::connect(containerd.socket())).expect("connect to containerd");
         containerd
     }
@@ -135,20 +125,13 @@ conf_dir = {networks:?}
 impl Drop for Containerd {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
-            let last = lines[lines.len().saturating_sub(40)..].join("\n");
-            let _ = writeln!(std::io::stderr(), "--- containerd\n{last}");
+            let _ = writeln!(std::io::stderr(), "{}", log_tail(&self.dir.path().join("log")));
         }
 
         // Containers would outlive containerd.
         if let Err(message) = cri_client::run("remove_pods.py", &self.socket(), &[]) {
             let _ = writeln!(std::io::stderr(), "failed to remove containerd's Pods: {message}");
         }
-
-        // The process may already have exited.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

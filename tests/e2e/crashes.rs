@@ -9,6 +9,8 @@ use std::{
     },
 };
 
+use rustix::process::Signal;
+
 use crate::{cluster::Cluster, cri_client, http, pods::probe, smoke::demo};
 
 /// Starts a cluster that runs the demo, and returns it with the demo's NodePort address.
@@ -132,7 +134,7 @@ fn container_created_before_agent_crash_still_runs() {
 #[test]
 fn node_deleted_while_agent_is_paused_registers_again_and_owns_its_lease() {
     let mut cluster = Cluster::split();
-    cluster.signal_agent("-STOP");
+    cluster.signal_agent(Signal::STOP);
 
     // Restart the server around the deletion, so that it appears neither on the agent's open watch nor in the watch
     // history.
@@ -142,7 +144,7 @@ fn node_deleted_while_agent_is_paused_registers_again_and_owns_its_lease() {
     cluster.kubectl(&["-n", "kube-node-lease", "delete", "lease", "node", "--ignore-not-found"]);
     cluster.kill();
     cluster.start();
-    cluster.signal_agent("-CONT");
+    cluster.signal_agent(Signal::CONT);
     cluster.wait_for("create", "node/node");
 
     let owner =
@@ -157,7 +159,7 @@ fn node_deleted_while_agent_is_paused_registers_again_and_owns_its_lease() {
 fn pods_serve_again_after_runtime_is_killed() {
     let (cluster, address) = cluster_with_demo();
     let before = cluster.runtime_pid();
-    Command::new("kill").args(["-9", &before.to_string()]).status().expect("run kill");
+    cluster.kill_runtime();
     let (_, took) = http::get_until_ok(address, "/");
     assert_ne!(cluster.runtime_pid(), before, "the runtime must have restarted");
     println!("served again after {took:?}");

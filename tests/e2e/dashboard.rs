@@ -2,7 +2,13 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
-use crate::cluster::{Cluster, coracle, isolate_from_host, kubectl_path, root, start_and_wait};
+use rustix::process::Signal;
+
+use crate::{
+    admin::kubectl_path,
+    cluster::{Cluster, coracle, isolate_from_host, root},
+    process::start_and_wait,
+};
 
 #[test]
 fn dashboard_works_in_chromium() {
@@ -43,7 +49,7 @@ fn browser_is_opened_without_the_token_in_its_arguments() {
     let arguments_file = tools.path().join("arguments");
     let mut command = dashboard(&cluster);
     command.env("PATH", tools.path()).env("DISPLAY", ":0").env("ARGUMENTS_FILE", &arguments_file);
-    let mut process = start_and_wait(command, &tools.path().join("log"), "http://127.0.0.1:");
+    let process = start_and_wait(command, &tools.path().join("log"), "http://127.0.0.1:");
 
     let redirect = cluster.poll(|| {
         let text = fs::read_to_string(&arguments_file).unwrap_or_default();
@@ -51,8 +57,7 @@ fn browser_is_opened_without_the_token_in_its_arguments() {
     });
     let mode = fs::metadata(&redirect).map(|file| file.permissions().mode());
     let content = fs::read_to_string(&redirect);
-    assert!(Command::new("kill").args(["-TERM", &process.id().to_string()]).status().expect("run kill").success());
-    assert!(process.wait().expect("wait for process").success());
+    assert!(process.stop_with(Signal::TERM).success());
 
     assert_eq!(mode.expect("the argument is a file") & 0o777, 0o600);
     assert!(content.expect("read the file").contains("/#token="));

@@ -6,8 +6,8 @@ use rand::{RngCore, SeedableRng, rngs::StdRng};
 
 use crate::{
     cluster::{Cluster, coracle},
-    cluster_registry::assert_fails,
     http, linux,
+    process::assert_fails,
     registry::Registry,
     small_disk::fill,
 };

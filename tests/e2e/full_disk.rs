@@ -2,18 +2,21 @@
 
 use std::{
     fs::File,
-    io::{BufRead, BufReader, Write},
+    io::Write,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use sha2::{Digest, Sha256};
+use test_support::Process;
 
 use crate::{
-    cluster::{Cluster, coracle, kubectl_path, start_and_wait},
+    admin::kubectl_path,
+    cluster::{Cluster, coracle},
     poll::{TIMEOUT, poll},
     ports::free_port,
+    process::{StdoutLines, start_and_wait, try_run},
     small_disk,
 };
 
@@ -21,7 +24,7 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// A small tmpfs in its own user and mount namespace, so that mounting it needs no privileges.
 struct Disk {
-    namespace_process: Child,
+    namespace_process: Process,
     dir: tempfile::TempDir,
     /// Holds the server logs, outside the tmpfs.
     logs: tempfile::TempDir,
@@ -33,19 +36,17 @@ impl Disk {
     fn new(size: &str) -> Self {
         let dir = tempfile::tempdir().expect("create directory");
         let mount = format!("mount -t tmpfs -o size={size} none \"$0\" && echo mounted && exec sleep infinity");
-        let mut namespace_process = Command::new("unshare")
-            .args(["--user", "--map-root-user", "--mount", "sh", "-c", &mount])
-            .arg(dir.path())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("run unshare");
+        let mut command = Command::new("unshare");
+        command.args(["--user", "--map-root-user", "--mount", "sh", "-c", &mount]).arg(dir.path());
+        let mut lines = StdoutLines::spawn(command);
+        assert_eq!(lines.next().as_deref(), Some("mounted"));
 
-        let mut line = String::new();
-        BufReader::new(namespace_process.stdout.take().expect("stdio is piped"))
-            .read_line(&mut line)
-            .expect("read mount confirmation");
-        assert_eq!(line, "mounted\n");
-        Self { namespace_process, dir, logs: tempfile::tempdir().expect("create directory"), port: free_port() }
+        Self {
+            namespace_process: lines.process,
+            dir,
+            logs: tempfile::tempdir().expect("create directory"),
+            port: free_port(),
+        }
     }
 
     /// Returns the path of the tmpfs as seen from outside the namespace.
@@ -71,18 +72,18 @@ impl Disk {
         entered
     }
 
-    fn server(&self) -> Server {
+    fn server(&self) -> Process {
         self.server_with(&[])
     }
 
-    fn server_with(&self, arguments: &[&str]) -> Server {
-        Server(start_and_wait(self.server_command(arguments), &self.log(), "Coracle serves"))
+    fn server_with(&self, arguments: &[&str]) -> Process {
+        start_and_wait(self.server_command(arguments), &self.log(), "Coracle serves")
     }
 
     /// Starts a server without waiting for it.
-    fn spawn_server(&self) -> Server {
+    fn spawn_server(&self) -> Process {
         let log = File::options().append(true).open(self.log()).expect("open log");
-        Server(self.server_command(&[]).stdout(Stdio::null()).stderr(log).spawn().expect("spawn server"))
+        Process::spawn(self.server_command(&[]).stdout(Stdio::null()).stderr(log))
     }
 
     fn log(&self) -> PathBuf {
@@ -105,19 +106,19 @@ impl Disk {
     fn kubectl(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = Command::new(kubectl_path());
         command.arg("--kubeconfig").arg(self.path().join("admin.kubeconfig")).args(["--server", &self.url()]);
-        output(command.args(arguments))
+        try_run(command.args(arguments))
     }
 
     /// Runs a subcommand with the credentials on this disk.
     fn coracle(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = coracle();
         command.args(arguments).arg("--data-dir").arg(self.dir.path());
-        output(&mut self.enter(&command))
+        try_run(&mut self.enter(&command))
     }
 
     /// Runs `coracle sql` or `coracle kv` against the server on this disk.
     fn guest_data(&self, arguments: &[&str]) -> Result<String, String> {
-        output(coracle().args(arguments).env("KUBECONFIG", self.path().join("admin.kubeconfig")))
+        try_run(coracle().args(arguments).env("KUBECONFIG", self.path().join("admin.kubeconfig")))
     }
 
     fn sql(&self, database: &str, sql: &str) -> Result<String, String> {
@@ -132,7 +133,7 @@ impl Disk {
     }
 
     /// Starts a server that joins the one on `first`.
-    fn join(&self, first: &Self) -> Server {
+    fn join(&self, first: &Self) -> Process {
         let token = first.coracle(&["member", "add", &self.server_name()]).expect("create token");
         let file = self.logs.path().join("token");
         std::fs::write(&file, token).expect("write file");
@@ -170,32 +171,12 @@ impl Disk {
     }
 }
 
-fn output(command: &mut Command) -> Result<String, String> {
-    let output = command.output().expect("run command");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-}
-
 impl Drop for Disk {
     #[expect(clippy::print_stderr, reason = "a failed test shows the server's log")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", std::fs::read_to_string(self.log()).unwrap_or_default());
         }
-        // The process may already have exited.
-        let _ = self.namespace_process.kill();
-        let _ = self.namespace_process.wait();
-    }
-}
-
-/// A server process that is killed on drop, including when a test panics.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -257,7 +238,7 @@ fn full_disk_allows_reads_and_deletes_and_recovers_when_space_is_freed() {
     set_finalizers("null").expect("remove the last finalizer");
     disk.kubectl(&["delete", "namespace", "doomed", "--timeout=60s"]).expect("delete a namespace");
     assert_eq!(disk.kubectl(&["get", "pods", "-o", "name"]).as_deref(), Ok(""));
-    assert!(server.0.try_wait().expect("check server status").is_none(), "the server exited");
+    assert!(server.try_wait().expect("check server status").is_none(), "the server exited");
 
     // The same holds after a restart without a free byte.
     drop(server);

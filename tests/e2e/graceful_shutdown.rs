@@ -1,10 +1,11 @@
 //! A container leaves its Services before it is stopped, and gets its preStop hook.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::{cluster::Cluster, linux};
+use crate::{cluster::Cluster, linux, process::signal};
 
 /// Starts a Pod that logs its hook and its SIGTERM to `dir/log`. The hook lasts until `dir/release` exists.
 fn start_pod(cluster: &Cluster, image: &str, dir: &Path, liveness_probe: &Value) {
@@ -28,7 +29,7 @@ fn stopping_up_reports_pods_not_ready_and_runs_their_hooks() {
     let (mut cluster, image) = linux::cluster();
     start_pod(&cluster, &image, dir.path(), &Value::Null);
 
-    assert!(Command::new("kill").arg(cluster.pid().to_string()).status().expect("run kill").success());
+    signal(cluster.pid(), Signal::TERM).expect("send SIGTERM");
     cluster.wait_for("condition=Ready=false", "pod/app");
     cluster.wait_for("condition=Ready=false", "node/node");
     fs::write(dir.path().join("release"), "").expect("write file");

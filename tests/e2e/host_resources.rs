@@ -9,7 +9,29 @@ use std::{
     process::Command,
 };
 
-use crate::poll::{TIMEOUT, poll};
+use rustix::process::Signal;
+
+use crate::{
+    poll::{TIMEOUT, poll},
+    process::signal,
+};
+
+/// Returns the PID of the runtime of the node whose `agent` directory is in `data`.
+pub fn runtime_pid(data: &Path) -> Option<u32> {
+    fs::read_to_string(data.join("agent/runtime/runtime.pid")).ok()?.trim().parse().ok()
+}
+
+/// Kills a node's runtime, which outlives its agent, and its Linux containers, which outlive both. The agent must have
+/// exited. The arguments are those of [`HostResources::new`].
+pub fn kill_pods(data: &Path, network: u8) {
+    if let Some(pid) = runtime_pid(data) {
+        // It may already have exited.
+        let _ = signal(pid, Signal::KILL);
+    }
+    if let Some(resources) = HostResources::new(data, network) {
+        resources.clear();
+    }
+}
 
 /// Inspects the host resources of one cluster.
 pub struct HostResources {
@@ -154,8 +176,8 @@ impl HostResources {
             if processes.is_empty() && cgroups.is_empty() {
                 return Ok(());
             }
-            if !processes.is_empty() {
-                let _ = Command::new("kill").arg("-9").args(processes.iter().map(u32::to_string)).output();
+            for pid in processes {
+                let _ = signal(pid, Signal::KILL);
             }
             cgroups.iter().rev().for_each(|cgroup| drop(fs::remove_dir(cgroup)));
             Err(())

@@ -1,14 +1,8 @@
 //! An idle HTTP Pod has no file, descriptor or inotify watch, and its files appear when something needs them.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader},
-    net::SocketAddr,
-    path::PathBuf,
-    process::Stdio,
-};
+use std::{fs, net::SocketAddr, path::PathBuf};
 
-use crate::{cluster::Cluster, cri_client, http};
+use crate::{cluster::Cluster, cri_client, http, process::StdoutLines};
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const REPLICAS: usize = 20;
@@ -124,14 +118,11 @@ fn files_of_idle_pods_are_created_on_first_use() {
     assert_eq!(cri_client::run("read_files.py", &socket, &["quiet", "/config/color"]).as_deref(), Ok("blue"));
 
     // A follower that starts before the first line receives it.
-    let mut follower =
-        cluster.kubectl_command(&["logs", "-f", "followed"]).stdout(Stdio::piped()).spawn().expect("run kubectl");
+    let mut follower = StdoutLines::spawn(cluster.kubectl_command(&["logs", "-f", "followed"]));
     cluster.poll(|| if inotify_watches(&cluster) > watches { Ok(()) } else { Err("no follower".to_owned()) });
     http::get_until_ok(address(&cluster, "followed"), "/log");
-    let line = BufReader::new(follower.stdout.take().expect("stdio is piped")).lines().next();
-    assert_eq!(line.expect("a line").expect("text"), "logged");
-    follower.kill().expect("kill process");
-    follower.wait().expect("wait for process");
+    assert_eq!(follower.next().expect("a line"), "logged");
+    drop(follower);
 
     // The termination message and the previous log outlive the container.
     exec("p2", "echo goodbye > /dev/termination-log");

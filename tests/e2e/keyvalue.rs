@@ -17,10 +17,11 @@ use nemesis::{
 use tokio::runtime::Runtime;
 
 use crate::{
-    cluster::{Cluster, coracle, guest, kubectl_path},
-    cluster_registry::{assert_fails, succeeded},
+    admin::Admin,
+    cluster::{Cluster, coracle, guest},
     http,
     poll::{TIMEOUT, poll},
+    process::{assert_fails, succeeded},
 };
 
 const IMAGE: &str = "coracle.local/probe-keyvalue:v1";
@@ -188,6 +189,7 @@ fn exceeded_quotas_are_reported_to_the_guest_and_data_survives_a_crash() {
 
 /// Three servers and two nodes on simulated hosts, with the [`REPLICAS`].
 struct Replicated {
+    admin: Admin,
     hosts: Hosts,
     /// Each replica's address and node.
     replicas: Vec<(SocketAddr, usize)>,
@@ -197,7 +199,8 @@ impl Replicated {
     async fn start(dir: &Path) -> Self {
         let binary = PathBuf::from(env!("CARGO_BIN_EXE_coracle"));
         let hosts = Hosts::new(dir, vec![binary], 3, 2).expect("create simulated hosts");
-        let mut this = Self { hosts, replicas: Vec::new() };
+        let admin = Admin::new(dir.join("s1.kubeconfig"), dir);
+        let mut this = Self { admin, hosts, replicas: Vec::new() };
         this.hosts.form(3).await.expect("start servers");
         let token = this.hosts.token(&[0], "agent").await.expect("get token");
         for node in 0..2 {
@@ -210,22 +213,14 @@ impl Replicated {
 
         for (name, node) in REPLICAS {
             let overrides = format!(r#"{{"spec": {{"nodeName": "n{}"}}}}"#, node + 1);
-            this.kubectl(&["run", name, "--image", IMAGE, "--port", "8080", "--overrides", &overrides]);
+            this.admin.kubectl(&["run", name, "--image", IMAGE, "--port", "8080", "--overrides", &overrides]);
         }
-        this.kubectl(&["wait", "--for", "condition=Ready", "pod", "--all", "--timeout=60s"]);
+        this.admin.kubectl(&["wait", "--for", "condition=Ready", "pod", "--all", "--timeout=60s"]);
         for (name, node) in REPLICAS {
-            let ip = this.kubectl(&["get", "pod", name, "-o", "jsonpath={.status.podIP}"]);
+            let ip = this.admin.kubectl(&["get", "pod", name, "-o", "jsonpath={.status.podIP}"]);
             this.replicas.push((format!("{ip}:8080").parse().expect("valid address"), node));
         }
         this
-    }
-
-    fn kubectl(&self, arguments: &[&str]) -> String {
-        let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(self.hosts.dir().join("s1.kubeconfig")).env("HOME", self.hosts.dir());
-        let output = command.args(arguments).output().expect("run kubectl");
-        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Has each of `clients` threads, spread over the replicas, request `path` ten times. Meanwhile calls `fault` with
@@ -290,7 +285,7 @@ fn concurrent_increments_add_up_across_replicas_and_a_leader_kill() {
     let sums = cluster.load(100, "/increment/healthy/10", |completed| {
         let path = format!("/coracle/v1/members/{}/lead", runtime.block_on(cluster.member(false)).id);
         wait_for_progress(completed, 100);
-        cluster.kubectl(&["create", "--raw", &path, "-f", "/dev/null"]);
+        cluster.admin.kubectl(&["create", "--raw", &path, "-f", "/dev/null"]);
     });
     assert!(sums == each_once(10_000), "{} sums up to {:?}", sums.len(), sums.last());
 

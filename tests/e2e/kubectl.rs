@@ -1,11 +1,8 @@
 //! Common subcommands of an unmodified kubectl.
 
-use std::{
-    io::{BufRead, BufReader},
-    process::{Command, Stdio},
-};
+use std::process::Command;
 
-use crate::{cluster::Cluster, smoke::demo};
+use crate::{cluster::Cluster, process::StdoutLines, smoke::demo};
 
 /// Starts a cluster and waits until the demo Deployment is available.
 fn with_demo() -> Cluster {
@@ -165,13 +162,10 @@ fn watch_streams_changes() {
     let cluster = Cluster::up();
     cluster.kubectl(&["create", "configmap", "c"]);
     let watch = ["get", "configmap", "--field-selector=metadata.name=c", "-w", "-o", "jsonpath={.data.a}{\"\\n\"}"];
-    let mut child = cluster.kubectl_command(&watch).stdout(Stdio::piped()).spawn().expect("run kubectl");
-    let mut lines = BufReader::new(child.stdout.take().expect("stdio is piped")).lines();
-    assert_eq!(lines.next().expect("the first state").expect("valid string"), "");
+    let mut lines = StdoutLines::spawn(cluster.kubectl_command(&watch));
+    assert_eq!(lines.next().expect("the first state"), "");
     cluster.kubectl(&["patch", "configmap", "c", "-p", r#"{"data":{"a":"seen"}}"#]);
-    assert_eq!(lines.next().expect("the change").expect("valid string"), "seen");
-    child.kill().expect("kill process");
-    child.wait().expect("wait for process");
+    assert_eq!(lines.next().expect("the change"), "seen");
 }
 
 #[test]

@@ -2,7 +2,12 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, process::Command};
 
-use crate::{cluster::Cluster, containerd, host_resources::HostResources, http, ports::free_port, registry::Registry};
+use rustix::process::Signal;
+
+use crate::{
+    cluster::Cluster, containerd, host_resources::HostResources, http, ports::free_port, process::signal,
+    registry::Registry,
+};
 
 /// All tests run with shared mounts. This runs before `main`, because the test harness is multi-threaded.
 #[used]
@@ -162,10 +167,7 @@ fn container_survives_runtime_kill_and_restarts_after_shim_kill() {
     let (cluster, image) = cluster();
     cluster.apply(&pod("daemon", &image, "Always", "echo up; exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/daemon");
-    let kill = |pid: u32| {
-        let killed = Command::new("kill").args(["-9", &pid.to_string()]).status().expect("run kill");
-        assert!(killed.success());
-    };
+    let kill = |pid| signal(pid, Signal::KILL).expect("kill process");
     let id = || cluster.field("pod/daemon", ".status.containerStatuses[0].containerID");
     let container = id();
     let processes = host_resources(&cluster).processes();

@@ -1,16 +1,14 @@
 //! Container logs are where collectors expect them, and stay within their limits however fast they are written.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader},
-    net::SocketAddr,
-    path::PathBuf,
-    process::Stdio,
+use std::{fs, net::SocketAddr, path::PathBuf};
+
+use rustix::process::Signal;
+
+use crate::{
+    cluster::Cluster,
+    http, linux,
+    process::{self, StdoutLines},
 };
-
-use rustix::process::{Pid, Signal, kill_process};
-
-use crate::{cluster::Cluster, http, linux};
 
 const FILE_BYTES_MAX: u64 = 10 << 20;
 const FILES_MAX: usize = 5;
@@ -119,9 +117,8 @@ fn linux_log_is_followed_across_rotations_and_limited_without_the_runtime() {
     cluster.apply(&linux::pod("flood", &image, "Never", &script, &volume));
     cluster.wait_for("condition=Ready", "pod/flood");
 
-    let mut command = cluster.kubectl_command(&["logs", "--follow", "flood", "--request-timeout=120s"]);
-    let mut follower = command.stdout(Stdio::piped()).spawn().expect("run kubectl");
-    let mut lines = BufReader::new(follower.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok);
+    let mut lines =
+        StdoutLines::spawn(cluster.kubectl_command(&["logs", "--follow", "flood", "--request-timeout=120s"]));
     assert_eq!(lines.next().as_deref(), Some("ready"));
 
     // The follower is not read until all lines are written.
@@ -138,12 +135,11 @@ fn linux_log_is_followed_across_rotations_and_limited_without_the_runtime() {
     for number in 1..=3000 {
         assert!(lines.next() == Some(line(number)), "line {number} is missing");
     }
-    follower.kill().expect("kill kubectl");
-    follower.wait().expect("wait for kubectl");
+    drop(lines);
 
     // Only the shim runs from here on.
     for pid in [cluster.pid(), cluster.runtime_pid()] {
-        kill_process(Pid::from_raw(pid.cast_signed()).expect("valid PID"), Signal::STOP).expect("stop process");
+        process::signal(pid, Signal::STOP).expect("stop process");
     }
     signal("flood");
     wait_for_ending(" done\n");

@@ -4,6 +4,7 @@
 //! feature. Tests wait for an event (a line of output, `kubectl wait`, a watch) with a timeout, or use [`poll`] where
 //! there is none. They never rely on a fixed delay.
 
+mod admin;
 mod api;
 mod apps;
 mod audit;
@@ -66,6 +67,7 @@ mod poll;
 mod ports;
 mod power_cuts;
 mod pressure;
+mod process;
 mod pull_credentials;
 mod random_kills;
 mod registry;

@@ -8,23 +8,27 @@ use std::{
     io::{Read, Write},
     net::{IpAddr, SocketAddr, TcpStream, UdpSocket},
     path::{Path, PathBuf},
-    process::{Command, Output, Stdio},
-    thread,
+    process::Command,
     time::Duration,
 };
 
 use nemesis::{
     cluster::{Cluster, STEP_TIMEOUT, agent_port, server_port},
-    machines::{CLIENTS, Machine, address, namespaces, namespaces::Network, rules::Link},
+    machines::{
+        CLIENTS, Machine, address,
+        namespaces::{self, Network},
+        rules::Link,
+    },
     process::Process,
 };
 use tokio::runtime::Runtime;
 
 use crate::{
-    cluster::{guest, kubectl_path},
-    host_resources::HostResources,
+    admin::Admin,
+    cluster::guest,
+    host_resources::{HostResources, kill_pods},
     http,
-    network::lab::{Connection, exchange_datagram},
+    network::lab::{Connection, enter, exchange_datagram},
     poll::{TIMEOUT, poll},
     registry::Registry,
 };
@@ -39,6 +43,7 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One server, two nodes and a registry that both nodes can reach.
 struct Mesh {
+    admin: Admin,
     cluster: Cluster,
     agents: Vec<Process>,
     registry: Registry,
@@ -51,7 +56,12 @@ impl Mesh {
         let registry = Registry::start_at(address(CLIENTS));
         cluster.form(1).await.expect("start server");
         let token = cluster.token(&[0], "agent").await.expect("get token");
-        let mut mesh = Self { cluster, agents: Vec::new(), registry };
+        let logs = (0..2).flat_map(|agent| {
+            let disk = cluster.machines().at(agent_port(agent)).disk();
+            [dir.join(format!("n{}.log", agent + 1)), disk.join("agent/runtime/runtime.log")]
+        });
+        let admin = Admin::new(dir.join("s1.kubeconfig"), dir).with_logs(logs);
+        let mut mesh = Self { admin, cluster, agents: Vec::new(), registry };
         mesh.start_agent(&["env"], &token).await;
         mesh.start_agent(&["setpriv", "--bounding-set", "-net_admin,-net_bind_service"], &token).await;
         mesh
@@ -82,33 +92,21 @@ impl Mesh {
         self.cluster.machines().at(agent_port(agent))
     }
 
-    /// Runs kubectl, asserts success and returns stdout.
-    fn kubectl(&self, arguments: &[&str], input: &str) -> String {
-        let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(self.cluster.dir().join("s1.kubeconfig")).args(arguments);
-        let output = run(command.env("HOME", self.cluster.dir()), input);
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let out = text(&output.stdout);
-        let error = text(&output.stderr);
-        assert!(output.status.success(), "kubectl {arguments:?}: {out}{error}{}", self.logs());
-        out
-    }
-
     fn address(&self, pod: &str) -> String {
-        self.kubectl(&["get", "pod", pod, "-o", "jsonpath={.status.podIP}"], "")
+        self.admin.field(&format!("pod/{pod}"), ".status.podIP")
     }
 
     /// Sends a GET request to a Pod from the first node.
     fn request(&self, pod: &str, path: &str) -> http::Response {
         let pod: SocketAddr = pod.parse().expect("valid address");
-        let response = in_network(self.machine(0).network(), || http::get(pod, path));
-        response.unwrap_or_else(|error| panic!("{pod}{path}: {error}{}", self.logs()))
+        let response = enter(self.machine(0).network(), || http::get(pod, path));
+        response.unwrap_or_else(|error| panic!("{pod}{path}: {error}{}", self.admin.last_logs()))
     }
 
     /// Like [`Self::request`], but asserts status 200 and returns the body.
     fn get(&self, pod: &str, path: &str) -> String {
         let response = self.request(pod, path);
-        assert_eq!(response.code, 200, "{pod}{path}: {}{}", response.body, self.logs());
+        assert_eq!(response.code, 200, "{pod}{path}: {}{}", response.body, self.admin.last_logs());
         response.body
     }
 
@@ -122,38 +120,14 @@ impl Mesh {
     /// Sends datagrams from `network` until one gets a response, and returns the responder and the source IP that it saw.
     fn exchange(&self, network: &Network, target: SocketAddr, request: &[u8]) -> (String, IpAddr) {
         let exchange = || exchange_datagram(target, request, Duration::from_secs(1));
-        let reply = in_network(network, || poll(TIMEOUT, exchange));
-        let reply = reply.unwrap_or_else(|error| panic!("{target}: {error}{}", self.logs()));
+        let reply = enter(network, || poll(TIMEOUT, exchange));
+        let reply = reply.unwrap_or_else(|error| panic!("{target}: {error}{}", self.admin.last_logs()));
         (reply.name, reply.source)
     }
 
     fn service_field(&self, name: &str, path: &str) -> String {
-        self.kubectl(&["get", "service", name, "-o", &format!("jsonpath={{{path}}}")], "")
+        self.admin.field(&format!("service/{name}"), path)
     }
-
-    fn logs(&self) -> String {
-        let log = |(agent, process): (usize, &Process)| {
-            let runtime = self.machine(agent).disk().join("agent/runtime/runtime.log");
-            let runtime = std::fs::read_to_string(runtime).unwrap_or_default();
-            format!("\n--- n{}\n{}\n--- its runtime\n{runtime}", agent + 1, process.log_end())
-        };
-        self.agents.iter().enumerate().map(log).collect()
-    }
-}
-
-fn in_network<T: Send>(network: &Network, work: impl FnOnce() -> T + Send) -> T {
-    let inside = || {
-        network.enter().expect("enter network namespace");
-        work()
-    };
-    thread::scope(|scope| scope.spawn(inside).join().expect("join thread"))
-}
-
-fn run(command: &mut Command, input: &str) -> Output {
-    let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = piped.expect("spawn process");
-    child.stdin.take().expect("stdio is piped").write_all(input.as_bytes()).expect("write data");
-    child.wait_with_output().expect("wait for process")
 }
 
 /// Returns Pods pinned to their nodes, each with a Service.
@@ -209,8 +183,8 @@ fn pods_communicate_across_nodes_and_detect_node_loss() {
     let runtime = Runtime::new().expect("create Tokio runtime");
     let mesh = runtime.block_on(Mesh::start(dir.path()));
     let image = namespaces::is_root().then(|| mesh.registry.image());
-    mesh.kubectl(&["apply", "-f", "-"], &pods(image.as_deref()));
-    mesh.kubectl(&["wait", "--for", "condition=Ready", "pod", "--all", "--timeout=60s"], "");
+    mesh.admin.apply(&pods(image.as_deref()));
+    mesh.admin.kubectl(&["wait", "--for", "condition=Ready", "pod", "--all", "--timeout=60s"]);
     let near = format!("{}:8080", mesh.address("near"));
     let far = format!("{}:80", mesh.address("far"));
 
@@ -227,12 +201,8 @@ fn pods_communicate_across_nodes_and_detect_node_loss() {
     check_node_loss_is_detected(&mesh, &runtime, &near, &far);
 
     for (number, agent) in mesh.agents.iter().enumerate() {
-        let disk = mesh.machine(number).disk();
-        // The runtime outlives the agent, and Linux containers outlive both.
         runtime.block_on(agent.kill());
-        let pid = std::fs::read_to_string(disk.join("agent/runtime/runtime.pid")).expect("read runtime PID file");
-        assert!(Command::new("kill").args(["-9", pid.trim()]).status().expect("run kill").success());
-        HostResources::new(disk, 64).expect("runtime has started").clear();
+        kill_pods(mesh.machine(number).disk(), 64);
     }
 }
 
@@ -241,7 +211,7 @@ fn check_wasm_to_wasm(mesh: &Mesh, near: &str, far: &str) {
     assert_eq!(mesh.get(near, &format!("/fetch/http/{far}/")), "probe\n", "to the other node");
     assert_eq!(mesh.get(near, &format!("/fetch/http/{far}/fetch/http/{near}/")), "probe\n", "round trip");
     assert_eq!(mesh.get(near, "/fetch/http/far/fetch/http/near/"), "probe\n", "by Services");
-    let proxied = mesh.kubectl(&["get", "--raw", "/api/v1/namespaces/default/pods/far:80/proxy/"], "");
+    let proxied = mesh.admin.kubectl(&["get", "--raw", "/api/v1/namespaces/default/pods/far:80/proxy/"]);
     assert_eq!(proxied, "probe\n", "from a server that runs no Pods");
     let payload = "x".repeat(3 << 20);
     assert!(mesh.get(near, &format!("/fetch/http/{far}/bytes/{}", payload.len())) == payload, "large response");
@@ -249,7 +219,7 @@ fn check_wasm_to_wasm(mesh: &Mesh, near: &str, far: &str) {
 }
 
 fn check_linux_to_wasm(mesh: &Mesh, near: &str, far: &str) {
-    let wget = |from: &str| mesh.kubectl(&["exec", "linux", "--", "wget", "-q", "-O", "-", from], "");
+    let wget = |from: &str| mesh.admin.kubectl(&["exec", "linux", "--", "wget", "-q", "-O", "-", from]);
     assert_eq!(wget(&format!("http://{far}/")), "probe\n", "from a Linux container");
     assert_eq!(wget("http://far/"), "probe\n", "by a Service");
     let linux = format!("{}:8080", mesh.address("linux"));
@@ -284,14 +254,15 @@ fn check_udp_from_guests(mesh: &Mesh) {
     for (node, source, destination) in [(0, "udp-near", "udp-far"), (1, "udp-far", "udp-near")] {
         let ip = mesh.address(source);
         let guest = format!("{ip}:8080").parse().expect("valid address");
-        let mut guest = in_network(mesh.machine(node).network(), || Connection::open(guest)).expect("connect");
+        let mut guest = enter(mesh.machine(node).network(), || Connection::open(guest)).expect("connect");
 
         for target in udp_targets(mesh, destination) {
             let response = poll(TIMEOUT, || match guest.request(&format!("probe udp {target} 1000 -")) {
                 Ok(response) if response.starts_with("reached") => Ok(response),
                 other => Err(other),
             });
-            let response = response.unwrap_or_else(|error| panic!("{source} to {target}: {error:?}{}", mesh.logs()));
+            let response =
+                response.unwrap_or_else(|error| panic!("{source} to {target}: {error:?}{}", mesh.admin.last_logs()));
             assert_eq!(response, format!("reached {destination} {ip}"), "{source} to {target}");
         }
     }
@@ -317,11 +288,11 @@ fn check_udp_from_hosts(mesh: &Mesh) {
 }
 
 fn check_udp_port_conflict_is_reported(mesh: &Mesh) {
-    let socket = in_network(mesh.machine(0).network(), || UdpSocket::bind("0.0.0.0:5353")).expect("bind a socket");
+    let socket = enter(mesh.machine(0).network(), || UdpSocket::bind("0.0.0.0:5353")).expect("bind a socket");
 
     socket.send_to(b"hello", format!("{}:5353", mesh.address("udp-far"))).expect("send a datagram");
 
-    mesh.kubectl(&["wait", "--for", "condition=HostPortConflict", "node/n1", "--timeout=30s"], "");
+    mesh.admin.kubectl(&["wait", "--for", "condition=HostPortConflict", "node/n1", "--timeout=30s"]);
 }
 
 fn check_redirect_survives_firewall_reload(mesh: &Mesh, far: &str) {
@@ -330,7 +301,7 @@ fn check_redirect_survives_firewall_reload(mesh: &Mesh, far: &str) {
 
     let host = mesh.machine(0).network();
     let far = far.parse().expect("valid address");
-    in_network(host, || poll(DETECTION_TIMEOUT, || http::get(far, "/"))).expect("TCP after the flush");
+    enter(host, || poll(DETECTION_TIMEOUT, || http::get(far, "/"))).expect("TCP after the flush");
     assert_eq!(mesh.exchange(host, udp_targets(mesh, "udp-far")[0], b"hello").0, "udp-far");
 }
 
@@ -345,7 +316,7 @@ fn check_tunnel_requires_node_certificate(mesh: &Mesh, far: &str) {
         if let Some(certificate) = certificate {
             curl.arg("--proxy-cert").arg(&certificate).arg("--proxy-key").arg(certificate.with_extension("key"));
         }
-        run(curl.arg(format!("http://{far}/")), "")
+        curl.arg(format!("http://{far}/")).output().expect("run curl")
     };
 
     let own = mesh.cluster.dir().join("node.crt");
@@ -368,7 +339,7 @@ fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: 
     let cut = || mesh.cluster.machines().rules().impair_both(&[agent_port(1)], &others, Link::CUT);
 
     // Check an established connection first, then a new one.
-    let cut = in_network(mesh.machine(0).network(), || {
+    let cut = enter(mesh.machine(0).network(), || {
         let mut pod = TcpStream::connect(far).expect("connect");
         pod.set_read_timeout(Some(DETECTION_TIMEOUT)).expect("valid time");
         write!(pod, "GET / HTTP/1.1\r\nHost: {far}\r\n\r\n").expect("send request");

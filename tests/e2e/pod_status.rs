@@ -1,12 +1,8 @@
 //! The API writes that a Pod costs, and its readiness across restarts of the runtime and of the cluster.
 
-use std::{
-    io::{BufRead, BufReader},
-    net::SocketAddr,
-    process::{Command, Stdio},
-};
+use std::net::SocketAddr;
 
-use crate::{cluster::Cluster, http};
+use crate::{cluster::Cluster, http, process::StdoutLines};
 
 /// More than the kubelet sends with every container.
 const SERVICES: usize = 12;
@@ -43,9 +39,7 @@ fn assert_sees_services(cluster: &Cluster, pod: &str) {
 fn readiness_during(cluster: &Cluster, pod: &str, restart: impl FnOnce()) -> Vec<String> {
     let restarts = cluster.field(pod, ".status.containerStatuses[0].restartCount");
     let template = "jsonpath={.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready}{\"\\n\"}";
-    let mut command = cluster.watch_command(pod, template);
-    let mut watch = command.stdout(Stdio::piped()).spawn().expect("run kubectl");
-    let mut lines = BufReader::new(watch.stdout.take().expect("stdout is piped")).lines().map_while(Result::ok);
+    let mut lines = StdoutLines::spawn(cluster.watch_command(pod, template));
     lines.next().expect("the current version");
 
     restart();
@@ -58,8 +52,6 @@ fn readiness_during(cluster: &Cluster, pod: &str, restart: impl FnOnce()) -> Vec
         }
     }
 
-    watch.kill().expect("kill process");
-    watch.wait().expect("wait for process");
     versions
 }
 
@@ -97,9 +89,8 @@ fn fast_pod_is_reported_once_and_readiness_stays_truthful_across_restarts() {
 
     start_pod(&cluster, "slow", "httpGet: {port: 8080, path: /sleep/2000}");
 
-    let runtime = cluster.runtime_pid().to_string();
     cluster.kill();
-    assert!(Command::new("kill").args(["-9", &runtime]).status().expect("run kill").success());
+    cluster.kill_runtime();
     cluster.start();
     let status = cluster.field("pod/slow", ".status.containerStatuses[0]['ready','restartCount']");
     assert_ne!(status, "true 0", "the readiness of the previous container is still shown");

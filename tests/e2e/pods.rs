@@ -1,11 +1,6 @@
 //! Pod spec features for Wasm containers.
 
-use std::{
-    io::{BufRead, BufReader},
-    process::Stdio,
-};
-
-use crate::cluster::Cluster;
+use crate::{cluster::Cluster, process::StdoutLines};
 
 /// Returns a Pod whose container runs `probe` (see `wasm-examples/testing/probe`) with `arguments`.
 pub fn probe(name: &str, restart: &str, arguments: &[&str], extra: &str) -> String {
@@ -68,17 +63,12 @@ fn logs_can_be_followed() {
     cluster.apply(pod);
     cluster.wait_for("condition=Ready", "pod/p");
 
-    let mut following =
-        cluster.kubectl_command(&["logs", "-f", "p"]).stdout(Stdio::piped()).spawn().expect("run kubectl");
-    let mut lines = BufReader::new(following.stdout.take().expect("stdio is piped")).lines();
+    let mut lines = StdoutLines::spawn(cluster.kubectl_command(&["logs", "-f", "p"]));
     let address = format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("valid address");
     for word in ["one", "two"] {
         crate::http::get_until_ok(address, &format!("/log/{word}"));
-        assert_eq!(lines.next().expect("read line").expect("valid string"), word);
+        assert_eq!(lines.next().expect("read line"), word);
     }
-
-    following.kill().expect("kill process");
-    following.wait().expect("wait for process");
 }
 
 #[test]

@@ -6,7 +6,10 @@ use std::env;
 use nemesis::machines::namespaces;
 use power_cuts::{bank, process, server};
 
-use crate::cluster::{coracle, kubectl_path, root};
+use crate::{
+    admin::kubectl_path,
+    cluster::{coracle, root},
+};
 
 const CHILD_TEST: &str = "power_cuts::power_cuts_in_namespaces";
 

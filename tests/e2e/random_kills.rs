@@ -6,17 +6,19 @@
 use std::{
     env,
     net::{IpAddr, SocketAddr},
-    process::{Child, Command, Stdio},
+    process::{Child, Stdio},
     thread,
     time::{Duration, Instant},
 };
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use rustix::process::Signal;
 
 use crate::{
     cluster::Cluster,
     http, linux,
     poll::{TIMEOUT, poll},
+    process::signal,
     registry::Registry,
 };
 
@@ -125,11 +127,9 @@ fn kill_at_random(cluster: &mut Cluster, random: &mut StdRng, within: Duration) 
     let shims = if kill_shim { host_resources.shims() } else { Vec::new() };
     let shim = (!shims.is_empty()).then(|| shims[choice as usize % shims.len()]);
     let pod_processes = shim.map(|shim| host_resources.pod_processes(shim)).unwrap_or_default();
-    let victims = shim.into_iter().chain(kill_runtime.then(|| cluster.runtime_pid()));
-    let victims: Vec<String> = victims.map(|pid| pid.to_string()).collect();
-    if !victims.is_empty() {
-        // Ignore the exit status: a process may have exited on its own.
-        Command::new("kill").arg("-9").args(&victims).output().expect("run kill");
+    for pid in shim.into_iter().chain(kill_runtime.then(|| cluster.runtime_pid())) {
+        // It may have exited on its own.
+        let _ = signal(pid, Signal::KILL);
     }
 
     if kill_agent {

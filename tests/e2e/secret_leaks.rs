@@ -9,10 +9,10 @@ use serde_json::json;
 use crate::{
     audit,
     cluster::{Cluster, coracle, root},
-    cluster_registry::succeeded,
     http,
     plaintext::Plaintext,
     ports::free_port,
+    process::succeeded,
 };
 
 const VALUE: &str = "Vn4xKq8ZtB1mWc6RyJ3hLf9DsP2gUe7AoT5i";

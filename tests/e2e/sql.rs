@@ -18,9 +18,9 @@ use tempfile::TempDir;
 
 use crate::{
     cluster::{Cluster, coracle},
-    cluster_registry::{assert_fails, succeeded},
     http,
     poll::TIMEOUT,
+    process::{assert_fails, succeeded},
 };
 
 /// A cluster, and the working and temporary directory of the commands.

@@ -1,9 +1,8 @@
 //! Streaming subcommands: `kubectl exec`, `attach`, `port-forward`, `cp` and `run -i`.
 
 use std::{
-    io::{BufRead, BufReader},
     net::SocketAddr,
-    process::{Child, ChildStdout, Output, Stdio},
+    process::{Output, Stdio},
 };
 
 use crate::{
@@ -11,6 +10,7 @@ use crate::{
     http,
     linux::{self, pod},
     ports::free_port,
+    process::StdoutLines,
 };
 
 /// Starts a cluster with an idle two-container Pod `p`. Requires root.
@@ -217,31 +217,18 @@ fn wasm_container_supports_attach() {
 
 /// A running `kubectl port-forward`.
 struct PortForward {
-    child: Child,
     /// Local listen address.
     address: SocketAddr,
-    /// Held open because kubectl exits when its stdout is closed.
-    _stdout: BufReader<ChildStdout>,
+    _stdout: StdoutLines,
 }
 
 impl PortForward {
     fn start(cluster: &Cluster, target: &str, port: u16) -> Self {
-        let mut command = cluster.kubectl_command(&["port-forward", target, &format!(":{port}")]);
-        let mut child = command.stdout(Stdio::piped()).spawn().expect("run kubectl");
-        let mut stdout = BufReader::new(child.stdout.take().expect("stdio is piped"));
-        let mut line = String::new();
-        stdout.read_line(&mut line).expect("read line");
+        let mut stdout = StdoutLines::spawn(cluster.kubectl_command(&["port-forward", target, &format!(":{port}")]));
+        let line = stdout.next().unwrap_or_default();
         let address = line.split(' ').find_map(|word| word.parse().ok());
         let address = address.unwrap_or_else(|| panic!("{line:?}{}", cluster.last_logs()));
-        Self { child, address, _stdout: stdout }
-    }
-}
-
-impl Drop for PortForward {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        Self { address, _stdout: stdout }
     }
 }
 

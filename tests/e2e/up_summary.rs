@@ -1,11 +1,9 @@
 //! The summary that `coracle up` prints.
 
-use std::{
-    io::{BufRead, BufReader},
-    process::Stdio,
+use crate::{
+    cluster::{Cluster, coracle},
+    process::StdoutLines,
 };
-
-use crate::cluster::{Cluster, coracle};
 
 #[test]
 fn up_ends_with_commands_that_work_in_another_directory() {
@@ -17,11 +15,8 @@ fn up_ends_with_commands_that_work_in_another_directory() {
     command.args(["up", "--data-dir", ".", "--node-name", "node", "--kubelet-listen", "127.0.0.1:0"]);
     command.args(["--listen", url.trim_start_matches("https://")]).current_dir(cluster.data());
 
-    let mut process = command.stdout(Stdio::piped()).spawn().expect("spawn process");
-    let lines = BufReader::new(process.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok);
+    let lines = StdoutLines::spawn(command);
     let summary: Vec<_> = lines.skip_while(|line| !line.starts_with("Coracle is up")).take(6).collect();
-    process.kill().expect("kill process");
-    process.wait().expect("wait for process");
 
     let kubeconfig = cluster.data().canonicalize().expect("the directory exists").join("admin.kubeconfig");
     assert_eq!(summary[0], format!("Coracle is up at {url}"));

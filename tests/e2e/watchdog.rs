@@ -1,10 +1,11 @@
 //! A process that hangs is replaced: the runtime by its agent, and the agent by systemd.
 
-use std::{net::SocketAddr, os::unix::net::UnixDatagram, process::Command};
+use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 
+use rustix::process::Signal;
 use serde_json::json;
 
-use crate::{cluster::Cluster, http, plaintext::Plaintext, poll::TIMEOUT};
+use crate::{cluster::Cluster, http, plaintext::Plaintext, poll::TIMEOUT, process::signal};
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
 const PASSWORD: &str = "correct-horse-battery-staple";
@@ -23,7 +24,7 @@ fn frozen_runtime_is_replaced_and_resumes_its_http_containers() {
     let pod = SocketAddr::new(cluster.field("pod/web", ".status.podIP").parse().expect("valid IP"), 8080);
 
     let frozen = cluster.runtime_pid();
-    assert!(Command::new("kill").args(["-STOP", &frozen.to_string()]).status().expect("run kill").success());
+    signal(frozen, Signal::STOP).expect("stop the runtime");
 
     let body = |path| http::get_until_ok(pod, path).0.body;
     assert_eq!(body("/env/PASSWORD"), PASSWORD);

@@ -3,12 +3,11 @@
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
-    process::{Child, Stdio},
 };
 
 use serde_json::Value;
 
-use crate::{cluster::Cluster, poll::TIMEOUT, ports::free_port};
+use crate::{cluster::Cluster, poll::TIMEOUT, ports::free_port, process::StdoutLines};
 
 /// An HTTP request or response.
 #[derive(Debug)]
@@ -47,20 +46,17 @@ impl Message {
 /// A running `kubectl proxy`.
 pub struct Client {
     pub address: SocketAddr,
-    process: Child,
+    _stdout: StdoutLines,
 }
 
 impl Client {
     pub fn new(cluster: &Cluster) -> Self {
         let port = free_port();
-        let mut command = cluster.kubectl_command(&["proxy", &format!("--port={port}"), "--reject-paths=^$"]);
-        let mut process = command.stdout(Stdio::piped()).spawn().expect("run kubectl");
-        let mut line = String::new();
-        BufReader::new(process.stdout.as_mut().expect("stdio is piped")).read_line(&mut line).expect("read stdout");
-
-        let client = Self { address: SocketAddr::from(([127, 0, 0, 1], port)), process };
+        let command = cluster.kubectl_command(&["proxy", &format!("--port={port}"), "--reject-paths=^$"]);
+        let mut stdout = StdoutLines::spawn(command);
+        let line = stdout.next().unwrap_or_default();
         assert!(line.starts_with("Starting to serve"), "{line}");
-        client
+        Self { address: SocketAddr::from(([127, 0, 0, 1], port)), _stdout: stdout }
     }
 
     pub fn get(&self, path: &str) -> Message {
@@ -81,12 +77,5 @@ impl Client {
         let mut response = Message::read_head(&mut stream).expect("read response");
         stream.read_to_end(&mut response.body).expect("read response");
         response
-    }
-}
-
-impl Drop for Client {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -1,9 +1,9 @@
 //! Protobuf responses, decoded by kubectl's client-go.
 
 use std::{
-    io::{self, BufRead, BufReader, Write},
+    io::{self, BufReader, Write},
     net::{SocketAddr, TcpStream},
-    process::{Command, Stdio},
+    process::Command,
     sync::{Arc, Mutex},
     thread,
 };
@@ -12,7 +12,7 @@ use super::{
     client::{Client, Message},
     mock,
 };
-use crate::cluster::{Cluster, kubectl_path};
+use crate::{admin::kubectl_path, cluster::Cluster, process::StdoutLines};
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
@@ -76,18 +76,15 @@ fn client_go_decodes_protobuf_objects_lists_errors_and_watches() {
     let template = |description: String| description.split("Conditions:").next().map(str::to_owned);
     assert_eq!(template(run(&["describe", "deployment/d"])), template(cluster.kubectl(&["describe", "deployment/d"])));
 
-    let mut watch = relay.kubectl(&cluster, &["events", "--for=deployment/d", "--watch", "--request-timeout=60s"]);
-    let mut watch = watch.stdout(Stdio::piped()).spawn().expect("run kubectl");
+    let watch = ["events", "--for=deployment/d", "--watch", "--request-timeout=60s"];
+    let mut lines = StdoutLines::spawn(relay.kubectl(&cluster, &watch));
     let is_watching = |(request, _): &(String, String)| request.contains("watch=true");
     cluster.poll(|| {
         relay.exchanges.lock().expect("lock").iter().any(is_watching).then_some(()).ok_or_else(|| "no watch".into())
     });
     cluster.kubectl(&["scale", "deployment/d", "--replicas=1"]);
-    let mut lines = BufReader::new(watch.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok);
-    let received = lines.any(|line| line.contains("Scaled up replica set"));
-    watch.kill().expect("kill process");
-    watch.wait().expect("wait for process");
-    assert!(received);
+    assert!(lines.any(|line| line.contains("Scaled up replica set")));
+    drop(lines);
 
     let exchanges = relay.exchanges.lock().expect("lock");
     for expected in

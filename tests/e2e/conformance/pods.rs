@@ -1,13 +1,12 @@
 //! API operations on running Pods: watch, update, delete and delete collection.
 
-use std::{
-    io::{BufRead, BufReader},
-    net::IpAddr,
-    process::Stdio,
-};
+use std::net::IpAddr;
 
 use super::checklist::Checklist;
-use crate::linux::{self, pod};
+use crate::{
+    linux::{self, pod},
+    process::StdoutLines,
+};
 
 fn case(what: &str) -> String {
     format!("Pods should {what}")
@@ -20,22 +19,17 @@ fn watch_reports_pod_from_creation_to_deletion() {
     let mut checklist = Checklist::for_test("pods::watch_reports_pod_from_creation_to_deletion");
     let labelled = |label: &str| cluster.kubectl(&["get", "pods", "-o", "name", "-l", label]);
     let template = "jsonpath={.type} {.object.status.phase} {.object.metadata.deletionTimestamp}{\"\\n\"}";
-    let mut watch = cluster
-        .kubectl_command(&[
-            "get",
-            "pods",
-            "-l",
-            "time=1",
-            "--watch",
-            "--output-watch-events",
-            "--request-timeout=60s",
-            "-o",
-            template,
-        ])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("run kubectl");
-    let lines = BufReader::new(watch.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok);
+    let lines = StdoutLines::spawn(cluster.kubectl_command(&[
+        "get",
+        "pods",
+        "-l",
+        "time=1",
+        "--watch",
+        "--output-watch-events",
+        "--request-timeout=60s",
+        "-o",
+        template,
+    ]));
 
     let manifest = pod("p", &image, "Always", "exec sleep 100000", "");
     cluster.apply(&manifest.replace("{name: p}", "{name: p, labels: {time: '1'}}"));
@@ -46,8 +40,7 @@ fn watch_reports_pod_from_creation_to_deletion() {
 
     cluster.kubectl(&["delete", "pod", "p", "--timeout=60s"]);
     let events: Vec<String> = lines.take_while(|line| !line.starts_with("DELETED")).collect();
-    watch.kill().expect("kill process");
-    watch.wait().expect("wait for process");
+
     let seen =
         |prefix: &str, suffix: &str| events.iter().any(|event| event.starts_with(prefix) && event.ends_with(suffix));
     let actual =

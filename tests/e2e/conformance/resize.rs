@@ -1,14 +1,9 @@
 //! In-place Pod resize.
 
-use std::{
-    io::{BufRead, BufReader},
-    process::Stdio,
-};
-
 use serde_json::{Value, json};
 
 use super::checklist::Checklist;
-use crate::{cluster::Cluster, linux};
+use crate::{cluster::Cluster, linux, process::StdoutLines};
 
 /// CPU request and limit in millicores, then memory request and limit in MiB. 0 means unset.
 type Quantities = [u32; 4];
@@ -86,18 +81,15 @@ fn containers(resizes: &[(Quantities, Quantities)], choose: fn(&(Quantities, Qua
 /// Watches the Pod until its containers report the `expected` resources or the watch times out. Returns the last value.
 fn wait_for_resources(cluster: &Cluster, pod: &str, expected: &str) -> String {
     let resources = "jsonpath={.status.containerStatuses[*].resources}{\"\\n\"}";
-    let mut watch = cluster.watch_command(pod, resources).stdout(Stdio::piped()).spawn().expect("run kubectl");
 
     let mut last = String::new();
-    for line in BufReader::new(watch.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok) {
+    for line in StdoutLines::spawn(cluster.watch_command(pod, resources)) {
         last = line;
         if last == expected {
             break;
         }
     }
 
-    watch.kill().expect("kill process");
-    watch.wait().expect("wait for process");
     last
 }
 

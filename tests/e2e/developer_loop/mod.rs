@@ -11,13 +11,14 @@ use std::{
     io::{self, BufRead, BufReader},
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Command, Output, Stdio},
     sync::mpsc,
     thread,
     time::Duration,
 };
 
 use nemesis::machines::namespaces::Network;
+use rustix::process::Signal;
 
 use crate::{
     cluster::{Cluster, coracle},
@@ -98,17 +99,18 @@ pub fn enter_own_lan() -> &'static str {
 
 /// A running process whose stdout and stderr are read by line. Dropping it kills the process.
 pub struct Process {
-    child: Child,
+    child: test_support::Process,
     lines: mpsc::Receiver<String>,
 }
 
 impl Process {
     pub fn spawn(mut command: Command) -> Self {
         let (reader, writer) = io::pipe().expect("create pipe");
-        let child = command.stdout(writer.try_clone().expect("clone pipe")).stderr(writer).spawn();
+        let child =
+            test_support::Process::spawn(command.stdout(writer.try_clone().expect("clone pipe")).stderr(writer));
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || BufReader::new(reader).lines().map_while(Result::ok).try_for_each(|it| sender.send(it)));
-        Self { child: child.expect("spawn process"), lines }
+        Self { child, lines }
     }
 
     /// Returns the lines up to and including the next one that matches.
@@ -130,16 +132,7 @@ impl Process {
     }
 
     /// Sends SIGINT and returns the exit code.
-    fn interrupt(mut self) -> Option<i32> {
-        assert!(Command::new("kill").args(["-INT", &self.child.id().to_string()]).status().expect("kill").success());
-        self.child.wait().expect("wait for process").code()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+    fn interrupt(self) -> Option<i32> {
+        self.child.stop_with(Signal::INT).code()
     }
 }

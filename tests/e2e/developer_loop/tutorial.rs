@@ -15,7 +15,8 @@ use test_support::{Slot, require_root};
 
 use super::{BUILD_TIMEOUT, Process, cache_dir, enter_own_lan, enter_own_network, expect_exit};
 use crate::{
-    cluster::{coracle, kubectl_path, root},
+    admin::kubectl_path,
+    cluster::{coracle, root},
     host_resources::HostResources,
     poll::poll,
     ports::free_port,

@@ -3,28 +3,19 @@
 use std::{
     fs,
     net::SocketAddr,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
+use rustix::process::Signal;
+use test_support::Process;
+
 use crate::{
-    cluster::start_and_wait,
     http,
     network::lab::Lab,
-    poll::{TIMEOUT, poll},
+    process::{start_and_wait, wait_for_exit},
 };
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
-
-/// A process that is killed on drop.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// Returns a command that runs `role` on the host `node` with the data directory `dir`.
 fn command(lab: &Lab, node: usize, role: &str, dir: &str, arguments: &[&str]) -> Command {
@@ -40,11 +31,10 @@ fn assert_names_the_flag(log: &str) {
 
 /// Starts all commands together, because each may wait for a Lease renewal, and asserts that they are rejected.
 fn assert_rejected<const N: usize>(commands: [Command; N]) {
-    let spawn = |mut command: Command| command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("spawn");
-    for mut process in commands.map(spawn).map(Process) {
-        let status = poll(TIMEOUT, || process.0.try_wait().expect("check process").ok_or("the host was not rejected"));
-        assert_eq!(status.map(|status| status.code()), Ok(Some(1)));
-        assert_names_the_flag(&std::io::read_to_string(process.0.stderr.take().expect("piped")).expect("read stderr"));
+    let spawn = |mut command: Command| Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
+    for mut process in commands.map(spawn) {
+        assert_eq!(wait_for_exit(&mut process).expect("the host is rejected").code(), Some(1));
+        assert_names_the_flag(&std::io::read_to_string(process.stderr.take().expect("piped")).expect("read stderr"));
     }
 }
 
@@ -89,7 +79,7 @@ fn second_host_with_the_name_of_a_running_node_is_rejected() {
     fs::rename(lab.data_dir_flag(1), lab.dir().join("former")).expect("move directory");
     fs::rename(lab.dir().join("fresh"), lab.data_dir_flag(1)).expect("move directory");
     let renamed = command(&lab, 1, "agent", "n2/agent", &join("token", "renamed"));
-    let _renamed = Process(start_and_wait(renamed, &lab.log_path(1), "The agent runs"));
+    let _renamed = start_and_wait(renamed, &lab.log_path(1), "The agent runs");
     lab.wait_for("create", "node/renamed");
 }
 
@@ -106,15 +96,15 @@ fn clone_replaces_a_host_that_is_down_and_that_host_stops_its_pods_when_it_retur
 
     lab.power_off(2);
     fs::rename(lab.data_dir_flag(2), lab.dir().join("former")).expect("move directory");
-    lab.signal_node(1, "-STOP");
+    lab.signal_node(1, Signal::STOP);
     copy(&lab, "n2/agent", "n3/agent");
     let clone = command(&lab, 2, "agent", "n3/agent", &[]);
-    let _clone = Process(start_and_wait(clone, &lab.log_path(2), "The agent runs"));
+    let _clone = start_and_wait(clone, &lab.log_path(2), "The agent runs");
     let clone_ip = lab.node(2).ipv4.to_string();
     let has_clone_ip = format!("jsonpath={{.status.addresses[0].address}}={clone_ip}");
     lab.wait_for(&has_clone_ip, "node/n2");
 
-    lab.signal_node(1, "-CONT");
+    lab.signal_node(1, Signal::CONT);
     assert_eq!(lab.wait_for_exit(1).code(), Some(1));
     assert_names_the_flag(&fs::read_to_string(lab.log_path(1)).expect("read log"));
     assert!(get(&lab, 1).is_err(), "the replaced host still runs the Pod");

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{stdout_or_stderr, wait_for_output};
 use crate::{
-    cluster::kubectl_path,
+    admin::kubectl_path,
     network::lab::{Kind, Lab, PodSpec, Protocol},
 };
 

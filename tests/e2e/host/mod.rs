@@ -10,11 +10,11 @@ mod text_files;
 
 use std::process::Output;
 
-use crate::network::lab::Lab;
+use crate::{network::lab::Lab, process};
 
+/// Like [`process::stdout_or_stderr`], with stdout trimmed.
 fn stdout_or_stderr(output: &Output) -> Result<String, String> {
-    let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    process::stdout_or_stderr(output).map(|stdout| stdout.trim().to_owned())
 }
 
 /// Retries kubectl, also while the server restarts, until it prints `expected`.

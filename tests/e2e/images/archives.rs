@@ -1,17 +1,13 @@
 //! `coracle image import` with whole archives, and the archive directory.
 
-use std::{
-    fs,
-    io::Write,
-    process::{Output, Stdio},
-};
+use std::{fs, process::Output};
 
 use serde_json::json;
 
 use super::{Image, MANIFEST, assert_ran, create_pod, descriptor};
 use crate::{
     cluster::{Cluster, coracle},
-    cluster_registry::succeeded,
+    process::{output_with, succeeded},
     registry::digest,
 };
 
@@ -41,9 +37,7 @@ fn archive(names: &[&str]) -> Vec<u8> {
 fn image_command(cluster: &Cluster, arguments: &[&str], input: &[u8]) -> Output {
     let mut command = coracle();
     command.arg("image").args(arguments).arg("--data-dir").arg(cluster.data());
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run");
-    child.stdin.take().expect("stdin is piped").write_all(input).expect("write input");
-    child.wait_with_output().expect("wait for command")
+    output_with(&mut command, input)
 }
 
 #[test]

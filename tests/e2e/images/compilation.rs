@@ -5,7 +5,7 @@ use std::fs;
 use super::create_pod;
 use crate::{
     cluster::{Cluster, coracle},
-    cluster_registry::{assert_fails, succeeded},
+    process::{assert_fails, succeeded},
     registry::digest,
 };
 

@@ -13,7 +13,7 @@ use test_support::{require_root, skip_unless};
 use super::{EMPTY_COMMAND, create_pod};
 use crate::{
     cluster::{Cluster, coracle, root},
-    cluster_registry::{assert_fails, succeeded},
+    process::{assert_fails, succeeded},
     registry::Registry,
 };
 

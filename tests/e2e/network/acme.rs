@@ -3,10 +3,10 @@
 use std::{
     fs::{self, File},
     net::{Ipv4Addr, TcpListener},
-    process::Child,
 };
 
 use serde_json::{Value, json};
+use test_support::Process;
 
 use super::lab::Lab;
 use crate::cluster::guest;
@@ -152,7 +152,7 @@ fn wait_for_event(lab: &Lab, ingress: &str, expected: &str) {
 
 /// The CA and its DNS server, which are killed on drop.
 struct Pebble {
-    processes: Vec<Child>,
+    _processes: [Process; 2],
     log: std::path::PathBuf,
 }
 
@@ -182,17 +182,13 @@ impl Pebble {
         // Without random delays, rejections and reuse of authorizations, every order is validated at once.
         ca.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0"), ("PEBBLE_AUTHZREUSE", "0")]);
 
-        let mut pebble = Self { processes: Vec::new(), log: path("pebble.log") };
-        let log = File::create(&pebble.log).expect("create log");
+        let log = File::create(path("pebble.log")).expect("create log");
         let output = || log.try_clone().expect("clone file");
-        for mut command in [dns, ca] {
-            let process = command.stdout(output()).stderr(output()).spawn();
-            pebble.processes.push(process.expect("start Pebble; run `scripts/setup.sh test`"));
-        }
+        let processes = [dns, ca].map(|mut command| Process::spawn(command.stdout(output()).stderr(output())));
 
         let fetch_root = format!("cd {} && {CURL} -f --cacert pebble-ca.pem -o root.pem", lab.dir().display());
         lab.poll(|| lab.client.try_sh(&format!("{fetch_root} https://{ip}:15000/roots/0")));
-        pebble
+        Self { _processes: processes, log: path("pebble.log") }
     }
 
     fn resolve(lab: &Lab, host: &str, ip: Ipv4Addr) {
@@ -203,14 +199,5 @@ impl Pebble {
     /// Counts the occurrences of `text` in the log.
     fn count(&self, text: &str) -> usize {
         fs::read_to_string(&self.log).expect("read log").matches(text).count()
-    }
-}
-
-impl Drop for Pebble {
-    fn drop(&mut self) {
-        for process in &mut self.processes {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
     }
 }

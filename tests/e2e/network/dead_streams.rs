@@ -3,17 +3,18 @@
 use std::{
     fs::{self, File},
     io::Write,
-    process::{Child, Stdio},
+    process::Stdio,
 };
 
 use serde_json::json;
+use test_support::Process;
 
 use super::lab::{Kind, Lab, PodSpec};
 
 /// A running kubectl with an open stdin. Dropping it kills the process.
 struct Stream {
     command: &'static str,
-    kubectl: Child,
+    kubectl: Process,
 }
 
 impl Stream {
@@ -22,26 +23,17 @@ impl Stream {
         let arguments = Vec::from_iter(command.split(' '));
         let path = lab.dir().join(format!("{}.out", arguments[0]));
         let stdout = File::create(&path).expect("create file");
-        let kubectl = lab.kubectl_command(&arguments).stdin(Stdio::piped()).stdout(stdout).spawn();
-        let stream = Self { command, kubectl: kubectl.expect("run kubectl") };
+        let kubectl = Process::spawn(lab.kubectl_command(&arguments).stdin(Stdio::piped()).stdout(stdout));
 
         lab.poll(|| {
             let output = fs::read(&path).expect("read file");
             if output.is_empty() { Err(format!("`{command}` has no output")) } else { Ok(()) }
         });
-        stream
+        Self { command, kubectl }
     }
 
     fn has_ended(&mut self) -> bool {
         self.kubectl.try_wait().expect("check process").is_some()
-    }
-}
-
-impl Drop for Stream {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ = self.kubectl.kill();
-        let _ = self.kubectl.wait();
     }
 }
 

@@ -5,7 +5,7 @@ use std::{fs, process::Command};
 use serde_json::Value;
 
 use super::lab::{Host, Lab};
-use crate::cluster::{isolate_from_host, start_and_wait};
+use crate::{cluster::isolate_from_host, process::start_and_wait};
 
 /// Root in a container, which has neither capability.
 const CONTAINER: &[&str] = &["setpriv", "--bounding-set", "-net_admin,-sys_admin"];
@@ -32,9 +32,7 @@ fn error_of(mut command: Command) -> String {
 fn recorded_network(lab: &Lab, mut command: Command, name: &str) -> Value {
     let data = lab.dir().join(name);
     command.arg("--data-dir").arg(&data);
-    let mut server = start_and_wait(command, &lab.dir().join(format!("{name}.log")), "Coracle serves");
-    server.kill().expect("kill process");
-    server.wait().expect("wait for process");
+    drop(start_and_wait(command, &lab.dir().join(format!("{name}.log")), "Coracle serves"));
     serde_json::from_slice(&fs::read(data.join("server/network.json")).expect("read record")).expect("valid JSON")
 }
 

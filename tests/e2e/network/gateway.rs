@@ -1,14 +1,12 @@
 //! The built-in Gateway API implementation, as a client outside the cluster sees it.
 
-use std::{
-    fs,
-    process::{Child, Stdio},
-};
+use std::{fs, process::Stdio};
 
 use serde_json::{Value, json};
+use test_support::Process;
 
 use super::lab::{Lab, items};
-use crate::cluster::CRD_HAS_STATUS;
+use crate::admin::CRD_HAS_STATUS;
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
 const GROUP: &str = "gateway.networking.k8s.io";
@@ -286,24 +284,13 @@ fn hostless_gateways_share_a_port(lab: &Lab) {
     lab.wait_for("delete", "service/second-coracle");
 }
 
-/// A process that is killed on drop.
-struct Broker(Child);
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// The broker runs on the router, as a backend outside the cluster.
 fn tcp_route_carries_mqtt(lab: &Lab) {
     let ip = lab.router.ipv4;
     let config = lab.dir().join("mosquitto.conf");
     fs::write(&config, format!("user root\nallow_anonymous true\nlistener 11883 {ip}\n")).expect("write configuration");
     let mut command = lab.router.command("/usr/sbin/mosquitto");
-    let child = command.arg("-c").arg(&config).stderr(Stdio::null()).spawn();
-    let _broker = Broker(child.expect("run mosquitto; run `scripts/setup.sh test`"));
+    let _broker = Process::spawn(command.arg("-c").arg(&config).stderr(Stdio::null()));
 
     let metadata = json!({"name": "broker", "labels": {"kubernetes.io/service-name": "broker"}});
     let objects = json!([

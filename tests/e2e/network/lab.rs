@@ -14,27 +14,31 @@ mod pod;
 mod protocol;
 
 use std::{
+    fmt::Display,
     fs,
-    io::Write,
     net::IpAddr,
+    ops::Deref,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Command, ExitStatus},
     thread,
 };
 
 use nemesis::machines::namespaces;
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
+use test_support::Process;
 
 pub use self::{
-    host::Host,
+    host::{Host, enter},
     pod::{Kind, PORTS, Pod, PodSpec},
     protocol::{Connection, Outcome, Protocol, Reply, Source, exchange_datagram},
 };
 use crate::{
-    cluster::{guest, isolate_from_host, kubectl_path, start_and_wait},
-    host_resources::HostResources,
-    poll::{TIMEOUT, poll},
+    admin::Admin,
+    cluster::{guest, isolate_from_host},
+    host_resources::kill_pods,
+    process::{start_and_wait, wait_for_exit},
     registry::Registry,
 };
 
@@ -58,6 +62,7 @@ pub struct Lab {
     pub servers: usize,
     /// A shell script that runs before every `coracle` command, in private mount and UTS namespaces.
     pub setup_script: Option<String>,
+    admin: Admin,
     nodes: Vec<Node>,
     server_flags: Vec<String>,
     registry: Registry,
@@ -66,7 +71,7 @@ pub struct Lab {
 
 struct Node {
     host: Host,
-    process: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Lab {
@@ -90,13 +95,20 @@ impl Lab {
         }
 
         let router = Host::router();
-        let nodes = (1..)
+        let nodes: Vec<_> = (1..)
             .zip(segments)
             .map(|(number, segment)| Node {
                 host: router.attach(&format!("n{number}"), *segment, number),
                 process: None,
             })
             .collect();
+
+        let dir = tempfile::tempdir().expect("create directory");
+        let names = nodes.iter().map(|node| &node.host.name);
+        let logs = names.flat_map(|name| [format!("{name}.log"), format!("{name}/agent/runtime/runtime.log")]);
+        let admin = Admin::new(dir.path().join("n1/admin.kubeconfig"), dir.path())
+            .in_network(&nodes[0].host.network)
+            .with_logs(logs.map(|log| dir.path().join(log)));
         Some(Self {
             client: router.attach("client", 10, 100),
             registry: router.enter(|| Registry::start_at(router.ipv4)),
@@ -106,9 +118,10 @@ impl Lab {
             sets_node_name: true,
             servers: 1,
             setup_script: None,
+            admin,
             nodes,
             server_flags: Vec::new(),
-            dir: tempfile::tempdir().expect("create directory"),
+            dir,
         })
     }
 
@@ -172,35 +185,29 @@ impl Lab {
 
     /// Sends SIGTERM to a node's process and asserts that it exits successfully. An agent leaves its Pods running.
     pub fn stop_node(&mut self, node: usize) {
-        let mut process = self.nodes[node].process.take().expect("process is running");
-        assert!(Command::new("kill").arg(process.id().to_string()).status().expect("run kill").success());
-        assert!(process.wait().expect("wait for process").success(), "{}", self.last_logs());
+        let process = self.nodes[node].process.take().expect("process is running");
+        assert!(process.stop_with(Signal::TERM).success(), "{}", self.last_logs());
     }
 
-    /// Sends a node's process a signal, given as a `kill` flag such as `-STOP`.
-    pub fn signal_node(&self, node: usize, signal: &str) {
-        let pid = self.nodes[node].process.as_ref().expect("process is running").id().to_string();
-        assert!(Command::new("kill").args([signal, &pid]).status().expect("run kill").success());
+    pub fn signal_node(&self, node: usize, signal: Signal) {
+        self.nodes[node].process.as_ref().expect("process is running").signal(signal);
     }
 
     /// Waits until a node's process exits by itself.
-    pub fn wait_for_exit(&mut self, node: usize) -> std::process::ExitStatus {
+    pub fn wait_for_exit(&mut self, node: usize) -> ExitStatus {
         let process = self.nodes[node].process.as_mut().expect("process is running");
-        let status = poll(TIMEOUT, || process.try_wait().expect("check process").ok_or(()));
-        status.unwrap_or_else(|()| panic!("the process is still running{}", self.last_logs()))
+        wait_for_exit(process).unwrap_or_else(|| panic!("the process is still running{}", self.last_logs()))
     }
 
     /// Sends SIGKILL to a node's process. The runtime and its Pods keep running.
     pub fn kill_node(&mut self, node: usize) {
-        let mut process = self.nodes[node].process.take().expect("process is running");
-        process.kill().expect("kill process");
-        process.wait().expect("wait for process");
+        drop(self.nodes[node].process.take().expect("process is running"));
     }
 
     /// Kills a node's process, its runtime and its containers.
     pub fn power_off(&mut self, node: usize) {
         self.kill_node(node);
-        self.kill_pods(node);
+        kill_pods(&self.data(node), 0);
     }
 
     /// Returns a node's host.
@@ -245,59 +252,17 @@ impl Lab {
     pub fn coracle(&self, node: usize, arguments: &[&str]) -> String {
         let output =
             self.coracle_command(node).args(arguments).arg("--data-dir").arg(self.data_dir_flag(node)).output();
-        self.stdout(arguments, &output.expect("run coracle"))
+        self.expect_success(arguments, &output.expect("run coracle"))
     }
 
-    /// Returns a kubectl command that runs on `n1` with the admin kubeconfig.
-    pub fn kubectl_command(&self, arguments: &[&str]) -> Command {
-        let mut command = self.node(0).command(kubectl_path());
-        command.arg("--kubeconfig").arg(self.data(0).join("admin.kubeconfig")).args(arguments).env("HOME", self.dir());
-        command
-    }
-
-    /// Runs kubectl with `input` on stdin, without checking its exit status.
-    pub fn try_kubectl_with(&self, arguments: &[&str], input: &str) -> Output {
-        let mut command = self.kubectl_command(arguments);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("run kubectl");
-        child.stdin.take().expect("stdio is piped").write_all(input.as_bytes()).expect("write data");
-        child.wait_with_output().expect("wait for kubectl")
-    }
-
-    /// Runs kubectl, asserts success and returns stdout.
-    pub fn kubectl(&self, arguments: &[&str]) -> String {
-        self.stdout(arguments, &self.try_kubectl_with(arguments, ""))
-    }
-
-    /// Runs `kubectl apply` on a manifest in YAML or JSON.
-    pub fn apply(&self, manifest: &str) -> String {
-        let arguments = ["apply", "--validate=false", "-f", "-"];
-        self.stdout(&arguments, &self.try_kubectl_with(&arguments, manifest))
-    }
-
-    /// Runs `kubectl get` and returns the object or list.
-    pub fn get(&self, arguments: &[&str]) -> Value {
-        serde_json::from_str(&self.kubectl(&[&["get", "-o", "json"], arguments].concat())).expect("valid JSON")
-    }
-
-    /// Returns the value at a JSONPath of `object`.
-    pub fn field(&self, object: &str, path: &str) -> String {
-        self.kubectl(&["get", object, "-o", &format!("jsonpath={{{path}}}")])
+    /// Like [`Admin::apply`], without validation.
+    pub fn apply(&self, manifest: &(impl Display + ?Sized)) -> String {
+        self.kubectl_with(&["apply", "--validate=false", "-f", "-"], &manifest.to_string())
     }
 
     /// Returns the primary cluster IP of a Service in the default namespace.
     pub fn cluster_ip(&self, service: &str) -> IpAddr {
         self.field(&format!("service/{service}"), ".spec.clusterIP").parse().expect("valid IP")
-    }
-
-    /// Runs `kubectl wait --for condition`.
-    pub fn wait_for(&self, condition: &str, object: &str) {
-        self.kubectl(&["wait", "--for", condition, object, &format!("--timeout={}s", TIMEOUT.as_secs())]);
-    }
-
-    /// Retries `attempt` until it succeeds. Panics with its last error and the logs after [`TIMEOUT`].
-    pub fn poll<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
-        poll(TIMEOUT, attempt).unwrap_or_else(|error| panic!("timed out: {error}{}", self.last_logs()))
     }
 
     /// Probes `target` until a peer replies.
@@ -306,19 +271,6 @@ impl Lab {
             Outcome::Reached(reply) => Ok(reply),
             outcome => Err(format!("{} to {target} over {protocol:?}: {outcome:?}", source.name())),
         })
-    }
-
-    /// Returns the tail of each log, for failure messages.
-    pub fn last_logs(&self) -> String {
-        let mut text = String::new();
-        for node in 0..self.nodes.len() {
-            for path in [self.log_path(node), self.data(node).join("agent/runtime/runtime.log")] {
-                let log = fs::read_to_string(&path).unwrap_or_default();
-                let lines: Vec<_> = log.lines().collect();
-                text += &format!("\n--- {}\n{}", path.display(), lines[lines.len().saturating_sub(20)..].join("\n"));
-            }
-        }
-        text
     }
 
     /// Returns the path of a node's log.
@@ -330,39 +282,26 @@ impl Lab {
     pub fn data_dir_flag(&self, node: usize) -> PathBuf {
         if node < self.servers { self.data(node) } else { self.data(node).join("agent") }
     }
+}
 
-    fn kill_pods(&self, node: usize) {
-        if let Ok(pid) = fs::read_to_string(self.data(node).join("agent/runtime/runtime.pid")) {
-            let _ = Command::new("kill").args(["-9", pid.trim()]).output();
-        }
-        self.host_resources(node).inspect(|resources| resources.clear());
-    }
+/// kubectl runs on `n1`.
+impl Deref for Lab {
+    type Target = Admin;
 
-    fn host_resources(&self, node: usize) -> Option<HostResources> {
-        HostResources::new(&self.data(node), 0)
-    }
-
-    fn stdout(&self, arguments: &[&str], output: &Output) -> String {
-        let out = String::from_utf8_lossy(&output.stdout);
-        let err = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{arguments:?}: {out}{err}{}", self.last_logs());
-        out.into_owned()
+    fn deref(&self) -> &Admin {
+        &self.admin
     }
 }
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        for mut process in self.nodes.iter_mut().filter_map(|node| node.process.take()) {
-            // The process may already have exited.
-            let _ = process.kill();
-            let _ = process.wait();
+        for node in &mut self.nodes {
+            node.process = None;
         }
 
-        // The runtime outlives the agent, and Linux containers outlive both.
-        let lab = &*self;
         thread::scope(|scope| {
-            for node in 0..lab.nodes.len() {
-                scope.spawn(move || lab.kill_pods(node));
+            for data in (0..self.nodes.len()).map(|node| self.data(node)) {
+                scope.spawn(move || kill_pods(&data, 0));
             }
         });
     }

@@ -9,6 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::Signal;
+
 use super::lab::{DUAL_STACK, Kind, Lab, PodSpec};
 use crate::{http, poll::TIMEOUT};
 
@@ -32,13 +34,13 @@ fn invalid_configuration_is_not_reloaded() {
     lab.start(&["--config", &config.to_string_lossy()]);
 
     fs::write(&config, "max-pods: many").expect("write file");
-    lab.signal_node(0, "-HUP");
+    lab.signal_node(0, Signal::HUP);
     let line = wait_for_log(&lab, "failed to reload");
     assert!(line.contains("max-pods"), "{line}");
     assert_eq!(lab.field("node/n1", ".status.capacity.pods"), "7");
 
     fs::write(&config, "max-pods: 8").expect("write file");
-    lab.signal_node(0, "-HUP");
+    lab.signal_node(0, Signal::HUP);
     lab.poll(|| {
         let output = lab.try_kubectl_with(&["get", "node/n1", "-o", "jsonpath={.status.capacity.pods}"], "");
         if output.stdout == b"8" { Ok(()) } else { Err(format!("{output:?}")) }
@@ -59,7 +61,7 @@ fn shutdown_during_a_reload_stops_the_pods() {
     let mut request = lab.node(0).enter(|| TcpStream::connect(ingress)).expect("connect");
     request.write_all(b"GET /sleep/60000 HTTP/1.1\r\nHost: web\r\n\r\n").expect("send request");
     lab.node(0).enter(|| http::get_until_ok(ingress, "/"));
-    lab.signal_node(0, "-HUP");
+    lab.signal_node(0, Signal::HUP);
     wait_for_log(&lab, "reloading");
     lab.stop_node(0);
 
@@ -126,7 +128,7 @@ fn reload_under_load(flags: &[&str]) {
 /// Returns when the previous runtime has exited.
 fn reload(lab: &Lab) {
     let runtime = runtime_pid(lab);
-    lab.signal_node(0, "-HUP");
+    lab.signal_node(0, Signal::HUP);
     lab.poll(|| fs::read_to_string(format!("/proc/{runtime}/stat")).map_or(Ok(()), Err));
 }
 

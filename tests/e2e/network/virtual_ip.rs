@@ -6,10 +6,11 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::Signal;
 use serde_json::json;
 
 use super::lab::{Kind, Lab, PORTS, PodSpec, Protocol};
-use crate::cluster::kubectl_path;
+use crate::{admin::kubectl_path, process::try_run};
 
 const IPV4: &str = "192.168.10.50";
 const IPV6: &str = "fd00:10::50";
@@ -31,9 +32,9 @@ fn virtual_ip_leaves_a_partitioned_paused_or_killed_server() {
     let paused = wait_for_holder(&lab, IPV4, Some(partitioned));
     lab.router.sh(&format!("ip link set dev {port} master segment10"));
 
-    lab.signal_node(paused, "-STOP");
+    lab.signal_node(paused, Signal::STOP);
     let killed = wait_for_holder(&lab, IPV4, Some(paused));
-    lab.signal_node(paused, "-CONT");
+    lab.signal_node(paused, Signal::CONT);
 
     lab.kill_node(killed);
     wait_for_holder(&lab, IPV4, Some(killed));
@@ -110,7 +111,6 @@ fn wait_for_holder(lab: &Lab, ip: &str, failed: Option<usize>) -> usize {
         let mut kubectl = lab.client.command(kubectl_path());
         kubectl.env("HOME", lab.dir()).env("KUBECONFIG", lab.data(0).join("admin.kubeconfig"));
         kubectl.args(["get", "--raw", "/api/v1/namespaces/default", "--request-timeout=5s"]);
-        let output = kubectl.output().expect("run kubectl");
-        if output.status.success() { Ok(holder) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        try_run(&mut kubectl).map(|_| holder)
     })
 }

@@ -4,9 +4,8 @@ use std::{collections::BTreeMap, fs, path::PathBuf, process::Command};
 
 use super::Servers;
 use crate::{
-    cluster::{isolate_from_host, root, start_and_wait},
-    cluster_registry::succeeded,
-    ports::free_port,
+    cluster::{isolate_from_host, root},
+    process::succeeded,
 };
 
 /// The prompts of the hosts, with their servers. The new host becomes the first of three.
@@ -33,8 +32,7 @@ impl Hosts {
 
         let mut hosts = Self { servers: Servers::form(0), sections };
         for server in 0..4 {
-            hosts.servers.ports.push(free_port());
-            hosts.servers.processes.push(None);
+            hosts.servers.allocate();
             fs::create_dir(hosts.etc(server)).expect("create directory");
             let config = format!("data-dir: {}\n", hosts.servers.data(server).display());
             fs::write(hosts.etc(server).join("config.yaml"), config).expect("write configuration");
@@ -50,7 +48,7 @@ impl Hosts {
         let token = fs::read_to_string(self.etc(server).join("token")).ok();
         let mut command = self.servers.command(server, token.as_deref());
         command.env("CORACLE_CONFIG", self.etc(server).join("config.yaml"));
-        self.servers.processes[server] = Some(start_and_wait(command, &self.servers.log(server), "Coracle serves"));
+        self.servers.start_command(server, command);
     }
 
     /// Runs the commands under `heading`, and returns the output of the last.

@@ -1,10 +1,6 @@
 //! `coracle certificate` on one and on three servers.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::{Child, Command},
-};
+use std::{fs, path::Path};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
@@ -14,15 +10,15 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-use super::Servers;
+use super::{Servers, agent::Agent};
 use crate::{
+    admin::Admin,
     auth::{
         jwt_part,
         trust::{aggregated_api, start_extension_server},
     },
-    cluster::{Cluster, coracle, kubectl_path, start_and_wait},
-    host_resources::HostResources,
-    ports::free_port,
+    cluster::{Cluster, coracle},
+    process::try_run,
 };
 
 const TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
@@ -30,14 +26,7 @@ const TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 /// Runs `coracle certificate` on the server in `data`. Returns stdout, or stderr as the error.
 fn certificate(data: &Path, arguments: &str) -> Result<String, String> {
     let mut command = coracle();
-    command.arg("certificate").args(arguments.split(' ')).arg("--data-dir").arg(data);
-    stdout(command)
-}
-
-fn stdout(mut command: Command) -> Result<String, String> {
-    let output = command.output().expect("run command");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    try_run(command.arg("certificate").args(arguments.split(' ')).arg("--data-dir").arg(data))
 }
 
 fn list(data: &Path) -> Value {
@@ -69,9 +58,8 @@ fn first_certificate(path: &Path) -> Vec<u8> {
 }
 
 fn kubectl(kubeconfig: &Path, arguments: &[&str]) -> Result<String, String> {
-    let mut command = Command::new(kubectl_path());
-    command.arg("--kubeconfig").arg(kubeconfig).args(arguments).env("HOME", kubeconfig.parent().expect("a directory"));
-    stdout(command)
+    let admin = Admin::new(kubeconfig.to_owned(), kubeconfig.parent().expect("a directory"));
+    try_run(&mut admin.kubectl_command(arguments))
 }
 
 /// Returns whether the server in `data` accepts a bearer token.
@@ -99,7 +87,7 @@ fn cluster_of_an_earlier_release_rotates_to_separate_cas_and_keeps_its_pod() {
         .arg(&data)
         .arg("--output")
         .arg(data.join("credentials"));
-    stdout(credentials).expect("issue credentials");
+    try_run(&mut credentials).expect("issue credentials");
     cluster.start_agent();
     cluster.wait_until_ready();
     assert_eq!(signing_ca(&data, "kubelet-serving"), signing_ca(&data, "cluster"));
@@ -169,36 +157,6 @@ fn check_separate_cas(cluster: &Cluster) {
     }
 }
 
-/// An agent that joins with a token. Dropping it kills the agent and its runtime.
-struct Agent(Child, PathBuf);
-
-impl Agent {
-    fn start(servers: &Servers, name: &str, token_file: &Path) -> Self {
-        let data = servers.dir.path().join(name).join("agent");
-        let mut command = coracle();
-        command.args(["agent", "--log", "info", "--node-name", name, "--data-dir"]).arg(&data);
-        command.args(["--kubelet-listen", &format!("127.0.0.1:{}", free_port())]);
-        command.args(["--join", &format!("https://127.0.0.1:{}", servers.ports[0]), "--token-file"]).arg(token_file);
-        Self(start_and_wait(command, &servers.dir.path().join(format!("{name}.log")), "The agent runs"), data)
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        // The processes may already have exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-        if let Ok(pid) = fs::read_to_string(self.1.join("runtime/runtime.pid")) {
-            let _ = Command::new("kill").args(["-9", pid.trim()]).output();
-        }
-
-        // This removes its cgroup. It has no Pods, so the network number does not matter.
-        if let Some(host_resources) = self.1.parent().and_then(|dir| HostResources::new(dir, 0)) {
-            host_resources.clear();
-        }
-    }
-}
-
 #[test]
 fn three_servers_rotate_with_an_agent_that_is_offline_at_first() {
     let slot = Slot::claim("network");
@@ -213,10 +171,10 @@ fn three_servers_rotate_with_an_agent_that_is_offline_at_first() {
             servers.retry_kubectl(server, &["get", "--raw", "/api/v1/nodes/a/proxy/pods"]);
         }
     };
-    let agent = Agent::start(&servers, "a", &token_file);
+    let agent = Agent::join(&servers, &servers.ports[..1], "a", &token_file);
     reaches_kubelet(&servers);
 
-    let client_file = agent.1.join("identity/kubelet-client.pem");
+    let client_file = agent.dir.join("agent/identity/kubelet-client.pem");
     let before = first_certificate(&client_file);
     servers.poll(|| certificate(&servers.data(1), "rotate"));
     servers.poll(|| no_pending_nodes(&servers.data(1)));
@@ -241,7 +199,7 @@ fn three_servers_rotate_with_an_agent_that_is_offline_at_first() {
 
     let error = certificate(&servers.data(0), "rotate --ca --finish").expect_err("the node is offline");
     assert!(error.contains("nodes have not renewed their certificates (a)"), "{error}");
-    let agent = Agent::start(&servers, "a", &token_file);
+    let agent = Agent::join(&servers, &servers.ports[..1], "a", &token_file);
     servers.poll(|| certificate(&servers.data(0), "rotate --ca --finish"));
     reaches_kubelet(&servers);
 
@@ -250,11 +208,10 @@ fn three_servers_rotate_with_an_agent_that_is_offline_at_first() {
     let leader = servers.leader();
     servers.kill(leader);
     servers.start(leader, None);
-    let agent = Agent::start(&servers, "a", &token_file);
+    let agent = Agent::join(&servers, &servers.ports[..1], "a", &token_file);
     let server_token = servers.poll(|| {
         let mut command = coracle();
-        command.args(["token", "create", "--role", "server", "--data-dir"]).arg(servers.data(0));
-        stdout(command)
+        try_run(command.args(["token", "create", "--role", "server", "--data-dir"]).arg(servers.data(0)))
     });
     servers.add(Some(&server_token));
     reaches_kubelet(&servers);
@@ -262,7 +219,7 @@ fn three_servers_rotate_with_an_agent_that_is_offline_at_first() {
 
     // Two agents on one host would bind the same DNS address.
     drop(agent);
-    let _late = Agent::start(&servers, "late", &token_file);
+    let _late = Agent::join(&servers, &servers.ports[..1], "late", &token_file);
     servers.retry_kubectl(3, &["get", "--raw", "/api/v1/nodes/late/proxy/pods"]);
     servers.poll(|| no_pending_nodes(&servers.data(3)));
 }

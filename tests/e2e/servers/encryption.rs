@@ -5,8 +5,8 @@ use std::{fs, path::PathBuf};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
 
-use super::{Servers, formats, startup_error};
-use crate::plaintext::Plaintext;
+use super::{Servers, formats};
+use crate::{plaintext::Plaintext, process::startup_error};
 
 /// Every value that `scripts/sample-store.sh` writes to a Secret: the current ones, then the overwritten and deleted.
 const KEPT: &str = "kept-Qm7vXz2LpR9aTc4WyH8dNf3JsB6g";

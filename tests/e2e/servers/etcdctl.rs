@@ -5,10 +5,7 @@ use std::{process::Command, thread, time::Duration};
 use serde_json::Value;
 
 use super::Servers;
-use crate::{
-    cluster::{root, start_and_wait},
-    ports::free_port,
-};
+use crate::{cluster::root, ports::free_port};
 
 /// Longer than the renewal interval of any Kubernetes Lease.
 const IDLE: Duration = Duration::from_secs(11);
@@ -26,10 +23,10 @@ impl EtcdCluster {
         let ports = (0..count).map(|_| free_port()).collect::<Vec<_>>();
         for (server, port) in ports.iter().enumerate() {
             let token = (server > 0).then(|| servers.token("server"));
-            servers.ports.push(free_port());
+            servers.allocate();
             let mut command = servers.command(server, token.as_deref());
             command.args(["--etcd-listen", &format!("127.0.0.1:{port}")]);
-            servers.processes.push(Some(start_and_wait(command, &servers.log(server), "Coracle serves")));
+            servers.start_command(server, command);
             if server.is_multiple_of(2) {
                 servers.wait_for_members("all members are voters", |members| {
                     members.get(server).is_some_and(|last| last["voter"] == true)

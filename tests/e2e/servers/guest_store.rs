@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{Servers, formats::unpack};
 use crate::{
     cluster::root,
-    cluster_registry::{assert_fails, succeeded},
+    process::{assert_fails, succeeded},
 };
 
 impl Servers {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::Servers;
-use crate::{cluster_registry::succeeded, ports::free_port};
+use crate::process::succeeded;
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}";
 const CRD: &str = "
@@ -45,8 +45,7 @@ impl Servers {
 
     fn start_with_manifests(&mut self, server: usize, token: Option<&str>) {
         if server == self.ports.len() {
-            self.ports.push(free_port());
-            self.processes.push(None);
+            self.allocate();
         }
         self.arguments = vec![format!("--manifests-dir={}", self.manifests(server).display())];
         self.start(server, token);

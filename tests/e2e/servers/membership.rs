@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::Value;
 
-use super::{Servers, startup_error};
-use crate::{cluster::coracle, doctor, ports::free_port};
+use super::Servers;
+use crate::{cluster::coracle, doctor, ports::free_port, process::startup_error};
 
 impl Servers {
     /// Runs `coracle member` and returns its stderr, as `Ok` on success and `Err` on failure.
@@ -95,8 +95,7 @@ fn lost_server_is_reported_unreachable_and_its_name_stays_reserved() {
 fn join_with_different_cidr_fails_without_consuming_the_token() {
     let mut servers = Servers::form(1);
     let token = String::from_utf8(servers.subcommand(0, &["member", "add", "s1"]).stdout).expect("valid string");
-    servers.ports.push(free_port());
-    servers.processes.push(None);
+    servers.allocate();
     let mut command = servers.command(1, Some(&token));
     command.args(["--service-cidr", "127.97.0.0/16"]);
     let message = startup_error(command);

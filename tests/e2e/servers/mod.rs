@@ -1,5 +1,6 @@
 //! Clusters with multiple servers.
 
+mod agent;
 mod backup_docs;
 mod certificates;
 mod encryption;
@@ -17,29 +18,32 @@ mod with_nodes;
 use std::{
     fs,
     path::PathBuf,
-    process::{Child, Command, Output, Stdio},
+    process::{Command, Output},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
-        mpsc,
     },
     thread::JoinHandle,
 };
 
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
+use test_support::Process;
 
 use crate::{
-    cluster::{coracle, kubectl_path, start_and_wait},
+    admin::Admin,
+    cluster::coracle,
     poll::{TIMEOUT, poll},
     ports::free_port,
+    process::{log_tail, start_and_wait, startup_error, stdout_or_stderr, succeeded},
 };
 
 /// The servers of one cluster, each with its own data directory and port.
 struct Servers {
+    processes: Vec<Option<Process>>,
     dir: TempDir,
     ports: Vec<u16>,
-    processes: Vec<Option<Child>>,
     /// Extra arguments for every server.
     arguments: Vec<String>,
 }
@@ -77,9 +81,14 @@ impl Servers {
 
     /// Starts another server. With a token, it joins through the running servers.
     fn add(&mut self, token: Option<&str>) {
+        self.allocate();
+        self.start(self.ports.len() - 1, token);
+    }
+
+    /// Allocates the port of another server, without starting it.
+    fn allocate(&mut self) {
         self.ports.push(free_port());
         self.processes.push(None);
-        self.start(self.ports.len() - 1, token);
     }
 
     fn command(&self, server: usize, token: Option<&str>) -> Command {
@@ -101,23 +110,23 @@ impl Servers {
     }
 
     fn start(&mut self, server: usize, token: Option<&str>) {
-        let child = start_and_wait(self.command(server, token), &self.log(server), "Coracle serves");
-        self.processes[server] = Some(child);
+        self.start_command(server, self.command(server, token));
+    }
+
+    fn start_command(&mut self, server: usize, command: Command) {
+        self.processes[server] = Some(start_and_wait(command, &self.log(server), "Coracle serves"));
     }
 
     fn running(&self) -> impl Iterator<Item = usize> {
         self.processes.iter().enumerate().filter(|(_, process)| process.is_some()).map(|(server, _)| server)
     }
 
-    fn signal(&self, server: usize, signal: &str) {
-        let pid = self.processes[server].as_ref().expect("process is running").id().to_string();
-        assert!(Command::new("kill").args([signal, &pid]).status().expect("run kill").success());
+    fn signal(&self, server: usize, signal: Signal) {
+        self.processes[server].as_ref().expect("process is running").signal(signal);
     }
 
     fn kill(&mut self, server: usize) {
-        let mut process = self.processes[server].take().expect("process is running");
-        process.kill().expect("kill process");
-        process.wait().expect("wait for process");
+        drop(self.processes[server].take().expect("process is running"));
     }
 
     fn subcommand(&self, server: usize, arguments: &[&str]) -> Output {
@@ -125,9 +134,7 @@ impl Servers {
     }
 
     fn token(&self, role: &str) -> String {
-        let output = self.subcommand(0, &["token", "create", "--role", role]);
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).expect("valid string")
+        succeeded(self.subcommand(0, &["token", "create", "--role", role])).0
     }
 
     /// Returns the member list that `server` reports; empty if the request fails.
@@ -147,11 +154,7 @@ impl Servers {
     }
 
     fn logs(&self) -> String {
-        (0..self.ports.len()).fold(String::new(), |text, server| {
-            let log = fs::read_to_string(self.log(server)).unwrap_or_default();
-            let lines: Vec<_> = log.lines().collect();
-            text + &format!("\n--- server {server}\n{}", lines[lines.len().saturating_sub(30)..].join("\n"))
-        })
+        (0..self.ports.len()).map(|server| log_tail(&self.log(server))).collect()
     }
 
     /// Waits until a running server is reported as the leader, and returns its index.
@@ -165,12 +168,12 @@ impl Servers {
         })
     }
 
+    fn admin(&self, server: usize) -> Admin {
+        Admin::new(self.data(server).join("admin.kubeconfig"), self.dir.path())
+    }
+
     fn kubectl(&self, server: usize, arguments: &[&str]) -> Result<String, String> {
-        let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(self.data(server).join("admin.kubeconfig")).args(arguments);
-        let output = command.env("HOME", self.dir.path()).stdin(Stdio::null()).output().expect("run kubectl");
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+        stdout_or_stderr(&self.admin(server).try_kubectl(arguments))
     }
 
     /// Retries `attempt` until it succeeds. Panics with its last error and the logs after [`TIMEOUT`].
@@ -194,17 +197,14 @@ impl Servers {
 
     /// Spawns a thread that creates ConfigMaps through `server` until `stop` is set. It returns the acknowledged names.
     fn writer(&self, server: usize, prefix: &str, stop: &Arc<AtomicBool>) -> JoinHandle<Vec<String>> {
-        let kubeconfig = self.data(server).join("admin.kubeconfig");
-        let home = self.dir.path().to_owned();
+        let admin = self.admin(server);
         let prefix = prefix.to_owned();
         let stop = stop.clone();
         std::thread::spawn(move || {
             let mut acknowledged = Vec::new();
             for number in 0.. {
                 let name = format!("{prefix}-{number}");
-                let mut command = Command::new(kubectl_path());
-                command.arg("--kubeconfig").arg(&kubeconfig).args(["create", "configmap", &name]);
-                if command.env("HOME", &home).output().expect("run kubectl").status.success() {
+                if admin.try_kubectl(&["create", "configmap", &name]).status.success() {
                     acknowledged.push(name);
                 }
                 if stop.load(Ordering::Relaxed) {
@@ -226,34 +226,6 @@ impl Servers {
             }
         }
     }
-}
-
-impl Drop for Servers {
-    fn drop(&mut self) {
-        for process in self.processes.iter_mut().flatten() {
-            // The process may already have exited.
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
-}
-
-/// Waits for a process to exit on its own. Kills it and panics after [`TIMEOUT`].
-fn wait_for_exit(process: Child) -> Output {
-    let id = process.id();
-    let (sender, receiver) = mpsc::channel();
-    std::thread::spawn(move || sender.send(process.wait_with_output()));
-    let Ok(output) = receiver.recv_timeout(TIMEOUT) else {
-        panic!("process did not exit and was killed: {:?}", Command::new("kill").args(["-9", &id.to_string()]).status())
-    };
-    output.expect("wait for process")
-}
-
-/// Runs a server that must fail to start, and returns its stderr.
-fn startup_error(mut command: Command) -> String {
-    let output = wait_for_exit(command.stderr(Stdio::piped()).spawn().expect("run command"));
-    assert!(!output.status.success(), "{output:?}");
-    String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[test]
@@ -285,9 +257,9 @@ fn no_data_is_lost_when_one_of_three_servers_is_killed_paused_or_wiped() {
     // A paused leader is replaced, and serves no stale reads after it resumes.
     let leader = servers.leader();
     let other = (leader + 1) % 3;
-    servers.signal(leader, "-STOP");
+    servers.signal(leader, Signal::STOP);
     servers.create(other, &["configmap", "while-paused"]);
-    servers.signal(leader, "-CONT");
+    servers.signal(leader, Signal::CONT);
     servers.retry_kubectl(leader, &["get", "configmap", "while-paused"]);
 
     // A server that lost its disk cannot rejoin with its old member ID, but can join with a new one.
@@ -307,10 +279,7 @@ fn no_data_is_lost_when_one_of_three_servers_is_killed_paused_or_wiped() {
     let id = id.expect("the wiped server is still a member").to_string();
     servers.change_membership(member, &["remove", &id]);
 
-    let token = {
-        let output = servers.subcommand(member, &["token", "create", "--role", "server"]);
-        String::from_utf8(output.stdout).expect("valid string")
-    };
+    let (token, _) = succeeded(servers.subcommand(member, &["token", "create", "--role", "server"]));
     servers.start(wiped, Some(&token));
     servers.wait_for_members("three members are voters", |members| {
         members.iter().filter(|member| member["voter"] == true).count() == 3
@@ -327,13 +296,11 @@ fn server_waiting_for_quorum_exits_cleanly_on_sigterm() {
         let log = servers.dir.path().join(format!("alone-{round}.log"));
         let mut command = servers.command(0, None);
         command.args(["--log", "openraft=info"]);
-        let mut alone = command.stderr(fs::File::create(&log).expect("open log")).spawn().expect("spawn process");
+        let alone = Process::spawn(command.stderr(fs::File::create(&log).expect("open log")));
         let read_log = || fs::read_to_string(&log).expect("read log");
         poll(TIMEOUT, || if read_log().contains("trigger pre-vote") { Ok(()) } else { Err(read_log()) })
             .unwrap_or_else(|log| panic!("the server never started a pre-vote\n{log}"));
-        let status = Command::new("kill").arg(alone.id().to_string()).status().expect("run kill");
-        assert!(status.success());
-        assert!(alone.wait().expect("wait for process").success(), "{}", read_log());
+        assert!(alone.stop_with(Signal::TERM).success(), "{}", read_log());
     }
 }
 
@@ -348,8 +315,7 @@ fn server_with_invalid_token_cannot_join() {
     let mut unknown: Vec<&str> = server.trim().split('.').collect();
     let secret = unknown[2].chars().rev().collect::<String>();
     unknown[2] = &secret;
-    servers.ports.push(free_port());
-    servers.processes.push(None);
+    servers.allocate();
 
     for (token, expected) in [
         ("nonsense", "invalid join token"),
@@ -448,8 +414,7 @@ fn member_add_token_is_single_use_and_bound_to_the_server_name() {
         assert!(stderr.contains(message), "{message:?} is not in {stderr:?}");
     };
     for _ in 0..2 {
-        servers.ports.push(free_port());
-        servers.processes.push(None);
+        servers.allocate();
     }
 
     assert_rejected(&servers, 2, "start this server with --server-name s1");
@@ -474,18 +439,12 @@ fn member_add_token_is_single_use_and_bound_to_the_server_name() {
 fn cli_fails_over_between_servers_and_kubeconfig_has_a_context_for_each() {
     let mut servers = Servers::form(3);
     let kubeconfig = servers.dir.path().join("admin.kubeconfig");
-    let output =
-        coracle().args(["kubeconfig", "--data-dir"]).arg(servers.data(0)).arg("--output").arg(&kubeconfig).output();
-    let output = output.expect("run command");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let mut export = coracle();
+    export.args(["kubeconfig", "--data-dir"]).arg(servers.data(0)).arg("--output").arg(&kubeconfig);
+    succeeded(export.output().expect("run command"));
 
-    let kubectl = |arguments: &[&str]| {
-        let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(&kubeconfig).args(arguments).env("HOME", servers.dir.path());
-        let output = command.output().expect("run kubectl");
-        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    };
+    let admin = Admin::new(kubeconfig.clone(), servers.dir.path());
+    let kubectl = |arguments: &[&str]| admin.kubectl(arguments);
 
     let wait_for_text = |servers: &Servers, read: &dyn Fn() -> String, is_expected: &dyn Fn(&str) -> bool| {
         servers.poll(|| {
@@ -512,8 +471,7 @@ fn cli_fails_over_between_servers_and_kubeconfig_has_a_context_for_each() {
 
     servers.kill(0);
     for subcommand in [&["member", "list"][..], &["token", "create", "--role", "agent"], &["token", "list"]] {
-        let output = coracle().args(subcommand).arg("--kubeconfig").arg(&kubeconfig).output().expect("run command");
-        assert!(output.status.success(), "{subcommand:?}: {}", String::from_utf8_lossy(&output.stderr));
+        succeeded(coracle().args(subcommand).arg("--kubeconfig").arg(&kubeconfig).output().expect("run command"));
     }
 
     // Without quorum, the last server returns its last known member list with a warning.

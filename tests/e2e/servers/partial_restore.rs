@@ -5,7 +5,7 @@ use std::{fs, process::Output};
 use super::Servers;
 use crate::{
     cluster::root,
-    cluster_registry::{assert_fails, succeeded},
+    process::{assert_fails, succeeded},
 };
 
 impl Servers {

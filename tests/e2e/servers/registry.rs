@@ -1,52 +1,16 @@
 //! The cluster registry with several servers.
 
-use std::{
-    fs,
-    path::PathBuf,
-    process::{Child, Command},
-};
+use std::fs;
 
-use super::Servers;
+use super::{Servers, agent::Agent};
 use crate::{
-    cluster::{coracle, guest, start_and_wait},
-    cluster_registry::{counter_pod, succeeded},
-    ports::free_port,
+    cluster::{coracle, guest},
+    cluster_registry::counter_pod,
+    process::succeeded,
 };
 
 /// The kubeconfig extension that lists all servers.
 const SERVERS_EXTENSION: &str = "coracle.dev/servers";
-
-/// An agent. Dropping it kills the agent and its runtime.
-struct Node {
-    agent: Child,
-    data: PathBuf,
-}
-
-impl Node {
-    /// Joins through all servers, including those that are down.
-    fn join(servers: &Servers, token: &str) -> Self {
-        let data = servers.dir.path().join("node");
-        let token_file = servers.dir.path().join("agent-token");
-        fs::write(&token_file, token).expect("write data");
-        let urls: Vec<String> = servers.ports.iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
-
-        let mut command = coracle();
-        command.args(["agent", "--node-name", "node", "--join", &urls.join(","), "--token-file"]).arg(token_file);
-        command.args(["--kubelet-listen", &format!("127.0.0.1:{}", free_port()), "--data-dir"]).arg(&data);
-        Self { agent: start_and_wait(command, &servers.dir.path().join("node.log"), "The agent runs"), data }
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // The processes may already have exited.
-        let _ = self.agent.kill();
-        let _ = self.agent.wait();
-        if let Ok(pid) = fs::read_to_string(self.data.join("runtime/runtime.pid")) {
-            let _ = Command::new("kill").args(["-9", pid.trim()]).output();
-        }
-    }
-}
 
 /// Returns `counter-cli` with a custom section of 9 MiB, so that it is pushed in several chunks.
 fn large_guest() -> Vec<u8> {
@@ -78,7 +42,10 @@ fn acknowledged_push_survives_the_loss_of_the_receiving_server() {
     fs::remove_dir_all(servers.data(0)).expect("remove directory");
     servers.start(2, None);
 
-    let _node = Node::join(&servers, &token);
+    let token_file = servers.dir.path().join("agent-token");
+    fs::write(&token_file, token).expect("write token");
+    // The list includes the servers that are down.
+    let _agent = Agent::join(&servers, &servers.ports, "node", &token_file);
     fs::write(dir.join("pod.yaml"), counter_pod("app", &image)).expect("write data");
     servers.create(1, &["-f", dir.join("pod.yaml").to_str().expect("valid string")]);
     servers.retry_kubectl(1, &["wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/app", "--timeout=30s"]);

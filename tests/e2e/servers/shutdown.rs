@@ -2,8 +2,10 @@
 
 use std::{fs, process::Command};
 
-use super::{Servers, wait_for_exit};
-use crate::cluster::start_and_wait;
+use rustix::process::Signal;
+
+use super::Servers;
+use crate::process::wait_for_exit;
 
 /// `LD_PRELOAD` library that makes `fdatasync` fail while the file `$BROKEN` exists.
 const FAILING_SYNC: &str = r#"
@@ -36,21 +38,20 @@ fn server_with_preload(code: &str) -> Servers {
     assert!(compiled.expect("run cc").success());
     let mut command = servers.command(0, None);
     command.env("LD_PRELOAD", &library).env("BROKEN", &broken);
-    servers.processes[0] = Some(start_and_wait(command, &servers.log(0), "Coracle serves"));
+    servers.start_command(0, command);
     servers
+}
+
+fn exit_code(servers: &mut Servers) -> Option<i32> {
+    wait_for_exit(&mut servers.processes[0].take().expect("server was started"))?.code()
 }
 
 #[test]
 fn sigterm_exits_without_running_static_destructors() {
     let mut servers = server_with_preload(ABORTING_DESTRUCTOR);
     servers.kubectl(0, &["create", "configmap", "before"]).expect("write is accepted");
-    servers.signal(0, "-TERM");
-    assert_eq!(
-        wait_for_exit(servers.processes[0].take().expect("server was started")).status.code(),
-        Some(0),
-        "{}",
-        servers.logs()
-    );
+    servers.signal(0, Signal::TERM);
+    assert_eq!(exit_code(&mut servers), Some(0), "{}", servers.logs());
 }
 
 /// A retried sync can succeed even though the data was lost, so the server must not retry.
@@ -61,12 +62,7 @@ fn failed_sync_stops_server_without_losing_acknowledged_writes() {
 
     fs::write(servers.dir.path().join("broken"), "").expect("write data");
     servers.kubectl(0, &["create", "configmap", "after"]).expect_err("a write that is not durable must fail");
-    assert_eq!(
-        wait_for_exit(servers.processes[0].take().expect("server was started")).status.code(),
-        Some(1),
-        "{}",
-        servers.logs()
-    );
+    assert_eq!(exit_code(&mut servers), Some(1), "{}", servers.logs());
     assert!(servers.logs().contains("Input/output error"), "{}", servers.logs());
 
     servers.start(0, None);

@@ -23,13 +23,15 @@ use kube::{
 };
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use test_support::Process;
 use tokio::runtime::Runtime;
 
 use super::Servers;
 use crate::{
     cluster::{Cluster, coracle, guest, root},
-    cluster_registry::{assert_fails, counter_pod, succeeded},
+    cluster_registry::counter_pod,
     http,
+    process::{assert_fails, succeeded},
 };
 
 const INFORMERS: usize = 20;
@@ -265,12 +267,11 @@ fn interrupted_restore_loses_nothing() {
     // A kill while it unpacks. On a loaded machine the restore may commit first.
     let mut command = coracle();
     command.args(["snapshot", "restore", text(&file), "--data-dir"]).arg(servers.data(0));
-    let mut restore = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("spawn process");
+    let mut restore = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()));
     while !server_dir.join("restore.partial/new/store/db").exists() && restore.try_wait().expect("poll").is_none() {
         std::thread::yield_now();
     }
-    restore.kill().expect("kill process");
-    restore.wait().expect("wait for process");
+    drop(restore);
     let expected = if server_dir.join("restore.partial").exists() { "later saved" } else { "saved" };
     assert_eq!(secrets(&mut servers), expected);
 

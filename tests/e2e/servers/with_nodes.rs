@@ -1,6 +1,6 @@
 //! Hosts that are both a server and a node: `coracle up --join`.
 
-use std::{path::PathBuf, process::Command};
+use std::path::PathBuf;
 
 use nemesis::{
     cluster::{Cluster, STEP_TIMEOUT, server_port},
@@ -8,7 +8,7 @@ use nemesis::{
     process::Process,
 };
 
-use crate::cluster::{guest, kubectl_path};
+use crate::{admin::Admin, cluster::guest};
 
 const IMAGE: &str = "coracle.local/hello-http:v1";
 
@@ -25,13 +25,7 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
     let cluster = Cluster::new(dir.path(), vec![binary.clone()], 3, 0).expect("create simulated hosts");
     cluster.form(1).await.expect("start server");
     let token = cluster.token(&[0], "server").await.expect("get token");
-    let kubectl = |arguments: &[&str]| {
-        let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(dir.path().join("s1.kubeconfig")).env("HOME", dir.path());
-        let output = command.args(arguments).output().expect("run kubectl");
-        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    };
+    let admin = Admin::new(dir.path().join("s1.kubeconfig"), dir.path());
 
     let mut running = Vec::new();
     for (server, name) in [(1, "second"), (2, "third")] {
@@ -48,13 +42,13 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
         running.push(up);
         cluster.local(&["image", "import", guest, "--name", IMAGE, "--data-dir", data]).await.expect("import image");
         let overrides = format!(r#"{{"spec": {{"nodeName": "{name}"}}}}"#);
-        kubectl(&["run", name, "--image", IMAGE, "--port", "8080", "--overrides", &overrides]);
-        kubectl(&["wait", "--for", "condition=Ready", "pod", name, "--timeout=60s"]);
-        let response = kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/{name}:8080/proxy/")]);
+        admin.kubectl(&["run", name, "--image", IMAGE, "--port", "8080", "--overrides", &overrides]);
+        admin.kubectl(&["wait", "--for", "condition=Ready", "pod", name, "--timeout=60s"]);
+        let response = admin.kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/{name}:8080/proxy/")]);
         assert!(response.starts_with("Hello"), "{response}");
     }
 
-    let addresses = kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"]);
+    let addresses = admin.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"]);
     assert!(addresses.split_once(' ').is_some_and(|(one, other)| one != other), "{addresses}");
     for up in running {
         up.terminate_within(STEP_TIMEOUT).await.expect("shut down cleanly");

@@ -19,9 +19,9 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, coracle, root},
-    cluster_registry::{assert_fails, succeeded},
     doctor::Report,
     pods::probe,
+    process::{assert_fails, succeeded},
 };
 
 fn snapshot(cluster: &Cluster, arguments: &[&str]) -> Output {

@@ -8,10 +8,10 @@ use test_support::s3_server;
 use super::{PVC_MOUNT, local::create_default_pvc};
 use crate::{
     cluster::{Cluster, coracle, guest, isolate_from_host, root},
-    cluster_registry::succeeded,
     doctor::Report,
     http,
     pods::probe,
+    process::succeeded,
 };
 
 struct Site {

@@ -5,25 +5,17 @@ use std::{
     io::Write,
     net::{SocketAddr, TcpStream},
     path::Path,
-    process::{Child, Command},
+    process::Command,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+use test_support::Process;
 
 use super::{Unmounter, mounts_under};
 use crate::{cluster::Cluster, http};
 
 /// The size of tokio's pool of blocking threads.
 const BLOCKING_THREADS: usize = 512;
-
-/// A FUSE daemon. Killing it fails all pending operations.
-struct FileServer(Child);
-
-impl Drop for FileServer {
-    fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).expect("kill bindfs");
-    }
-}
 
 fn serve(cluster: &Cluster, name: &str, volume: &Path) -> SocketAddr {
     cluster.apply(&format!(
@@ -46,12 +38,13 @@ fn hung_file_server_does_not_block_the_files_of_other_wasm_pods() {
     fs::write(local.join("x"), "data").expect("write file");
 
     let _mounts = Unmounter(remote.clone());
-    let server = FileServer(Command::new("bindfs").arg("-f").args([&local, &remote]).spawn().expect("run bindfs"));
+    // Killing the daemon on drop fails all pending operations.
+    let server = Process::spawn(Command::new("bindfs").arg("-f").args([&local, &remote]));
     cluster.poll(|| (mounts_under(&remote) == 1).then_some(()).ok_or_else(|| "not mounted".to_owned()));
     let affected = ["a", "b", "c"].map(|name| serve(&cluster, name, &remote));
     let neighbour = serve(&cluster, "neighbour", &local);
 
-    kill_process(Pid::from_child(&server.0), Signal::STOP).expect("stop bindfs");
+    server.signal(Signal::STOP);
     let send = |address| {
         let mut stream = TcpStream::connect(address).expect("connect");
         stream.write_all(b"GET /cat/data/x HTTP/1.1\r\nhost: pod\r\n\r\n").expect("send request");
@@ -69,6 +62,6 @@ fn hung_file_server_does_not_block_the_files_of_other_wasm_pods() {
     }
 
     drop(requests);
-    kill_process(Pid::from_child(&server.0), Signal::CONT).expect("resume bindfs");
+    server.signal(Signal::CONT);
     assert_eq!(http::get_until_ok(affected[0], "/cat/data/x").0.body, "data");
 }

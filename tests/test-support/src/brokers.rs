@@ -11,7 +11,10 @@ use std::{
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::server_process::{Process, system_command, write_server_certificate};
+use crate::{
+    Process,
+    server_process::{system_command, write_server_certificate},
+};
 
 const MOSQUITTO_READY: &str = " running";
 

@@ -12,7 +12,10 @@ use parking_lot::Mutex;
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-use crate::server_process::{Process, system_command, write_server_certificate};
+use crate::{
+    Process,
+    server_process::{system_command, write_server_certificate},
+};
 
 /// The user and group that run PostgreSQL when the tests run as root.
 const NOBODY: u32 = 65534;

@@ -5,6 +5,7 @@
 //! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`], [`NatsServer`], [`S3Server`] and [`VaultServer`] run
 //!   real servers.
 //! - [`RecordingServer`] serves fixed responses and records the requests.
+//! - [`Process`] is a child process that is killed on drop.
 //! - [`Pty`] is a pseudo-terminal that stands in for a serial port.
 //! - [`enter_shared_mount_namespace`] gives a test binary shared mounts, as under systemd.
 //! - [`Slot`] keeps the ports and CIDRs of concurrent test processes apart.
@@ -14,6 +15,7 @@ mod brokers;
 mod databases;
 mod mount_namespace;
 pub mod network_policy;
+mod process;
 mod pty;
 mod recording_server;
 mod registry;
@@ -26,6 +28,7 @@ mod vault;
 pub use brokers::{MqttBroker, NatsServer};
 pub use databases::{MariaDbServer, PostgresServer, RedisServer};
 pub use mount_namespace::enter_shared_mount_namespace;
+pub use process::Process;
 pub use pty::Pty;
 pub use recording_server::RecordingServer;
 pub use registry::FakeRegistry;

@@ -9,7 +9,7 @@ use std::{
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::server_process::{Process, write_server_certificate};
+use crate::{Process, server_process::write_server_certificate};
 
 const ACCESS_KEY: &str = "coracle";
 const SECRET_KEY: &str = "secret/key+1";

@@ -6,12 +6,14 @@ use std::{
     net::TcpListener,
     os::unix::fs::PermissionsExt,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     thread,
 };
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+
+use crate::Process;
 
 /// Another process can take a free port before the server binds it.
 const START_ATTEMPTS: usize = 3;
@@ -38,15 +40,13 @@ pub fn write_server_certificate(dir: &Path) -> String {
     ca_pem
 }
 
-/// A child process that receives `stop` on drop.
-pub struct Process {
-    child: Child,
-    stop: Signal,
-}
-
 impl Process {
     /// Runs a server on `N` free ports, and waits until it logs `ready`.
-    pub fn start<const N: usize>(ready: &str, stop: Signal, command: impl Fn([u16; N]) -> Command) -> (Self, [u16; N]) {
+    pub(crate) fn start<const N: usize>(
+        ready: &str,
+        stop: Signal,
+        command: impl Fn([u16; N]) -> Command,
+    ) -> (Self, [u16; N]) {
         let mut log = Vec::new();
         for _ in 0..START_ATTEMPTS {
             let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("bind loopback"));
@@ -54,8 +54,8 @@ impl Process {
 
             let (reader, writer) = io::pipe().expect("create pipe");
             let stdout = writer.try_clone().expect("clone pipe");
-            let child = command(ports).stdin(Stdio::null()).stdout(stdout).stderr(writer).spawn();
-            let process = Self { child: child.expect("start the server; run `scripts/setup.sh test`"), stop };
+            let process =
+                Self::spawn(command(ports).stdin(Stdio::null()).stdout(stdout).stderr(writer)).stopped_by(stop);
 
             let mut lines = BufReader::new(reader).lines().map_while(Result::ok);
             if lines.by_ref().inspect(|line| log.push(line.clone())).any(|line| line.contains(ready)) {
@@ -65,12 +65,5 @@ impl Process {
             }
         }
         panic!("the server failed to start:\n{}", log.join("\n"));
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = kill_process(Pid::from_child(&self.child), self.stop);
-        let _ = self.child.wait();
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::server_process::Process;
+use crate::Process;
 
 /// A Vault in development mode, with the token [`Self::TOKEN`] and a key-value engine at `secret`. It is stopped on drop.
 pub struct VaultServer {

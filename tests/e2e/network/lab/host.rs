@@ -12,6 +12,7 @@ use std::{
 use nemesis::machines::namespaces::Network;
 
 use super::protocol::{self, Outcome, Protocol, Server, Source};
+use crate::process::try_run;
 
 /// New namespaces inherit the IPv4 settings of the initial one.
 const DEFAULTS: &str = "cd /proc/sys/net
@@ -88,13 +89,8 @@ impl Host {
 
     /// Runs a shell script on the host. Returns stdout, or stderr once a command fails.
     pub fn try_sh(&self, script: &str) -> Result<String, String> {
-        let output = self.command("sh").args(["-ec", script]).output().expect("run sh");
-        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-        if output.status.success() {
-            Ok(text(&output.stdout))
-        } else {
-            Err(format!("`{script}` failed on {}: {}", self.name, text(&output.stderr)))
-        }
+        try_run(self.command("sh").args(["-ec", script]))
+            .map_err(|stderr| format!("`{script}` failed on {}: {stderr}", self.name))
     }
 
     /// Like [`Self::try_sh`], but asserts success.
@@ -123,7 +119,8 @@ impl Source for Host {
     }
 }
 
-pub(super) fn enter<T: Send>(network: &Network, work: impl FnOnce() -> T + Send) -> T {
+/// Runs `work` on a thread in `network`.
+pub fn enter<T: Send>(network: &Network, work: impl FnOnce() -> T + Send) -> T {
     let inside = || {
         network.enter().expect("enter network namespace");
         work()

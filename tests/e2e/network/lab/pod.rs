@@ -19,6 +19,7 @@ use super::{
     items,
     protocol::{self, Connection, Outcome, Protocol, Reply, Server, Source},
 };
+use crate::host_resources::HostResources;
 
 /// The TCP and UDP ports of every Pod. They are named `tcp-a`, `udp-a`, `tcp-b` and `udp-b`.
 pub const PORTS: [u16; 2] = [8080, 8081];
@@ -156,7 +157,8 @@ impl Lab {
             let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();
             environment.split('\0').any(|variable| variable == marker)
         };
-        Network::of_process(self.host_resources(spec.node)?.processes().into_iter().find(has_marker)?).ok()
+        let resources = HostResources::new(&self.data(spec.node), 0)?;
+        Network::of_process(resources.processes().into_iter().find(has_marker)?).ok()
     }
 }
 
