@@ -10,13 +10,12 @@ use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 use wasmtime_wasi_tls::WasiTlsCtx;
 
 use crate::{
-    environment::Environment,
-    filesystem::{FilePermits, Filesystem, devices::DeviceFile, quota::p1::OpenFiles},
-    host_resources::HostResources,
+    container::environment::Environment,
+    cpu::time_slice,
+    filesystem::{FilePermits, Filesystem, devices::DeviceFile, shadows::p1::OpenFiles},
     http::{Chain, HttpHooks},
-    memory::Limiter,
+    memory::{Limiter, host_resources::HostResources},
     network::NetworkState,
-    time_slice,
 };
 
 /// Overrides parts of an instance's WASI context, such as its stdio.

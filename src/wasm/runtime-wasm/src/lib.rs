@@ -22,69 +22,45 @@
 //! The `images` crate compiles programs, `wasm-capabilities` implements the host interfaces beyond WASI, and `runtime`
 //! keeps the state that survives a restart.
 
-mod blocking_cpu;
-mod capability_host;
-mod capacity;
-mod code_cache;
-mod command;
-mod compat;
 mod container;
 mod cpu;
-mod denied_imports;
-mod engine;
-mod environment;
-mod epoch;
 mod error;
-mod events;
-mod exec;
-mod executors;
-mod exit;
 mod fairness;
 mod filesystem;
-mod guest;
-mod host_resources;
 mod http;
 mod instance;
-mod interfaces;
-mod invocation;
-mod linker;
-mod listener;
+mod linking;
 mod loader;
-mod machine_code;
 mod memory;
 mod network;
-mod pool_size;
-mod resident_code;
 mod runtime;
-mod schema_gate;
-mod service_env;
-mod slice_clock;
-mod spec;
-mod spin_config;
 mod stdio;
-mod throttling;
-mod time_slice;
-mod tracer;
 mod trigger;
 
 pub use self::{
-    capacity::EngineUsage,
-    container::{Container, Stats},
+    container::{
+        Container, Stats,
+        exec::{ExecError, ExecOutput},
+        exit::{Exit, ExitStatus},
+        spec::{ContainerSpec, Entrypoint, HttpOptions, Limits, PodInfo},
+    },
+    cpu::throttling::Throttling,
     error::{LoadError, RuntimeError, SpinComponentError},
-    exec::{ExecError, ExecOutput},
-    exit::{Exit, ExitStatus},
     filesystem::{
         Mount, MountError,
         devices::{Device, DeviceError, SerialError},
     },
-    interfaces::{check_exports, unsupported_imports},
-    invocation::{FailureReason, HttpStats, LatencyBucket},
-    linker::check_types,
-    listener::SharedNamespace,
+    http::listener::SharedNamespace,
+    linking::{
+        check_types,
+        interfaces::{check_exports, unsupported_imports},
+    },
     network::{DnsConfig, NetworkNamespace},
-    pool_size::{HostLimits, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, max_map_count},
-    runtime::{Config, WasmRuntime},
-    spec::{ContainerSpec, Entrypoint, HttpOptions, Limits, PodInfo},
+    runtime::{
+        Config, WasmRuntime,
+        capacity::EngineUsage,
+        pool_size::{HostLimits, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, max_map_count},
+    },
     stdio::AttachError,
-    throttling::Throttling,
+    trigger::invocation::{FailureReason, HttpStats, LatencyBucket},
 };

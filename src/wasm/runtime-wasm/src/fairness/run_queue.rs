@@ -67,7 +67,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::epoch::TICK;
+    use crate::cpu::epoch::TICK;
 
     #[test]
     fn credit_of_an_idle_pod_is_bounded() {

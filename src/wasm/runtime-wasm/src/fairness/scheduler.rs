@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{PodAccount, run_queue::RunQueue};
-use crate::epoch::{TICK, Ticker};
+use crate::cpu::epoch::{TICK, Ticker};
 
 const LEASE: Duration = Duration::from_millis(10);
 const LEASE_DOUBLINGS_MAX: usize = 6;

@@ -5,7 +5,7 @@ use std::path::Path;
 use runtime_ipc::deferred_files::{SERVICE_ACCOUNT_DIR, VolumesRequired};
 
 use super::MountError;
-use crate::{loader::LinkedProgram, network::ca_locations, spec::ContainerSpec};
+use crate::{container::spec::ContainerSpec, loader::LinkedProgram, network::ca_locations};
 
 /// The WASI packages whose host functions use no files. Others, such as config and key-value, may use volumes.
 const PACKAGES_WITHOUT_FILES: [&str; 7] = ["cli", "clocks", "http", "io", "logging", "random", "sockets"];

@@ -10,8 +10,8 @@
 mod deferred;
 pub(crate) mod devices;
 mod file_permits;
-pub(crate) mod quota;
 mod rootfs;
+pub(crate) mod shadows;
 mod termination_log;
 #[cfg(test)]
 mod tests;

@@ -17,7 +17,7 @@ use wasmtime_wasi_http::{
 };
 
 use super::{Request, Response};
-use crate::{instance::InstanceState, invocation::InFlight, memory::Evictable};
+use crate::{instance::InstanceState, memory::Evictable, trigger::invocation::InFlight};
 
 /// The handler export of an instance.
 pub(super) enum Export {

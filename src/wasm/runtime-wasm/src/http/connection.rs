@@ -25,8 +25,8 @@ use tracing::Instrument;
 use super::{Request, Response, full_body, probe::is_probe, server::HttpServer, text_response};
 use crate::{
     fairness::Demand,
-    invocation::FailureReason,
     network::local_calls::{Offer, Socket, SocketIo},
+    trigger::invocation::FailureReason,
 };
 
 /// How long a connection stays open for its last bytes after the container has exited.

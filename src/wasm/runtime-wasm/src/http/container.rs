@@ -9,7 +9,7 @@ use std::{
 use super::HttpServer;
 use crate::{
     container::Container,
-    invocation::{HttpStats, LatencyBucket},
+    trigger::invocation::{HttpStats, LatencyBucket},
 };
 
 impl Container {

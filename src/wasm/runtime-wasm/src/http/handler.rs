@@ -18,11 +18,11 @@ use super::{
     worker::{self, Instance},
 };
 use crate::{
+    container::spec::HttpOptions,
     instance::{InstanceOptions, InstanceState},
-    invocation::{Callee, FailureReason, InFlight},
     loader::HandlerCode,
     memory::{Evictable, Policy},
-    spec::HttpOptions,
+    trigger::invocation::{Callee, FailureReason, InFlight},
 };
 
 /// The handler of one HTTP component.

@@ -8,8 +8,8 @@ use wasmtime_wasi_http::{Error, RequestOptions, WasiHttpHooks, p2, p3};
 
 use super::{Chain, Request, Response, spin::LocalTarget};
 use crate::{
-    environment::{ContainerResources, Environment},
-    host_resources::SMALL_BODY_CHUNK_BYTES,
+    container::environment::{ContainerResources, Environment},
+    memory::host_resources::SMALL_BODY_CHUNK_BYTES,
 };
 
 /// The number of bodies per request that get wasmtime's 1 MiB write size. They are not charged to the memory limit.

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use wasmtime_wasi_http::{Error, WasiBody};
 
 use super::Response;
-use crate::invocation::{FailureReason, InFlight};
+use crate::trigger::invocation::{FailureReason, InFlight};
 
 /// How long a guest may keep running after its client has disconnected.
 const CANCEL_GRACE: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@
 //!
 //! An idle container holds no instance. By default each request gets a new one, which takes tens of microseconds.
 //!
-//! [`crate::invocation`] has the limits and the failure handling, which other triggers share.
+//! [`crate::trigger::invocation`] has the limits and the failure handling, which other triggers share.
 
 mod call;
 mod connection;
@@ -14,6 +14,7 @@ mod container;
 mod handler;
 mod hooks;
 mod lease;
+pub(crate) mod listener;
 mod probe;
 mod replay;
 mod reuse;
@@ -38,7 +39,7 @@ pub(crate) use self::{
     shims::{add_to_linker, send_p2},
     spin::Chain,
 };
-use crate::invocation::FailureReason;
+use crate::trigger::invocation::FailureReason;
 
 pub(crate) fn full_body(bytes: impl Into<Bytes>) -> WasiBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{call::Job, lease::Leases, worker::Instance};
-use crate::invocation::Invoker;
+use crate::trigger::invocation::Invoker;
 
 /// How long an instance waits for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -16,15 +16,14 @@ use http::{HeaderValue, Version, header::CONNECTION};
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::Instant};
 
-use super::{Request, Response, connection, handler::Handler, spans, spin::SpinApp};
+use super::{Request, Response, connection, handler::Handler, listener::Listeners, spans, spin::SpinApp};
 use crate::{
-    container::Container,
+    container::{Container, exit::ExitStatus, guest::Guests},
     error::RuntimeError,
-    exit::ExitStatus,
-    guest::Guests,
-    invocation::{Callee, Invoker},
-    listener::Listeners,
-    trigger::{Task, Trigger, TriggerContext},
+    trigger::{
+        Task, Trigger, TriggerContext,
+        invocation::{Callee, Invoker},
+    },
 };
 
 /// The pause in requests after which a stopping server is drained.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use telemetry::{Scope, Span, SpanContext};
 
 use super::{Request, Response, probe::is_probe};
-use crate::environment::ContainerResources;
+use crate::container::environment::ContainerResources;
 
 /// Returns `None` for a probe, and if tracing is off.
 pub(super) fn start(container: &ContainerResources, request: &mut Request) -> Option<Span> {

@@ -15,10 +15,9 @@ use spin_app::{Executor, RouteMatch, RouteTarget};
 
 use super::{Request, Response, full_body, handler::Handler, spans, text_response, wagi::WagiHandler};
 use crate::{
+    container::{guest::Guest, spec::HttpOptions},
     error::{RuntimeError, SpinComponentError},
-    guest::Guest,
-    invocation::{Callee, Invoker},
-    spec::HttpOptions,
+    trigger::invocation::{Callee, Invoker},
 };
 
 /// Spin responds to the paths below this itself. SpinKube's probes use `health`.

@@ -9,11 +9,13 @@ use wasmtime_wasi_http::WasiBody;
 
 use super::{Chain, Request, Response, failure_response, full_body, text_response};
 use crate::{
-    command,
     instance::InstanceOptions,
-    invocation::{Callee, FailureReason},
     loader::CommandPre,
     memory::Reservation,
+    trigger::{
+        command,
+        invocation::{Callee, FailureReason},
+    },
 };
 
 /// The limit on the request and on the response, which are both buffered.

@@ -25,8 +25,8 @@ use super::{
 use crate::{
     fairness::Permit,
     instance::InstanceState,
-    invocation::{FailureReason, InFlight},
     memory::GrowError,
+    trigger::invocation::{FailureReason, InFlight},
 };
 
 /// An instance of an HTTP component. Between requests it has no task.

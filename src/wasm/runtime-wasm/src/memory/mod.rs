@@ -3,6 +3,7 @@
 //! Each instance has an [`Account`]. A command that exceeds the limit traps with [`OutOfMemory`] at once. The instances
 //! of HTTP requests wait for each other instead, by the rules in [`ledger`].
 
+pub(crate) mod host_resources;
 mod ledger;
 mod limiter;
 

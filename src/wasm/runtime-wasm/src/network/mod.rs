@@ -44,8 +44,8 @@ use self::{
 pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
 pub(crate) use self::{sockets::NetworkState, tls::ca_locations, wasi_tls::INTERFACES};
 use crate::{
-    SharedNamespace, fairness::PodDescriptors, filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget,
-    spec::PodInfo,
+    SharedNamespace, container::spec::PodInfo, fairness::PodDescriptors, filesystem::Filesystem,
+    instance::InstanceState, memory::MemoryBudget,
 };
 
 /// Connect timeout for an address of a host that has further addresses to try.

@@ -1,11 +1,14 @@
 //! A trigger turns an outside event into a call of a guest: an HTTP request, a message, a timer, or the start of the container for a command.
 //!
 //! To add one, implement [`Trigger`] in a new module and list the type in [`TRIGGER_TYPES`]. A trigger that receives messages
-//! passes each to [`Callee::invoke`](crate::invocation::Callee::invoke), which applies the admission, limits, metrics and failure
+//! passes each to [`Callee::invoke`](crate::trigger::invocation::Callee::invoke), which applies the admission, limits, metrics and failure
 //! handling that all triggers share. `tests.rs` has a complete example.
 //!
 //! A container uses this trait only to start and stop its triggers. Events reach the guest without dynamic dispatch.
 
+pub(crate) mod command;
+mod events;
+pub(crate) mod invocation;
 #[cfg(test)]
 mod tests;
 
@@ -20,9 +23,11 @@ use futures::{
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
+use self::{command::CommandTrigger, events::EventTriggers, invocation::Invoker};
 use crate::{
-    command::CommandTrigger, container::Container, error::RuntimeError, events::EventTriggers, exit::ExitStatus,
-    guest::Guests, http::HttpServer, invocation::Invoker, spec::ContainerSpec,
+    container::{Container, exit::ExitStatus, guest::Guests, spec::ContainerSpec},
+    error::RuntimeError,
+    http::HttpServer,
 };
 
 /// Every trigger. A container gets each one that applies to it.

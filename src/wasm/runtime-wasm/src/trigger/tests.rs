@@ -10,10 +10,11 @@ use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 use wasmtime::Engine;
 
+use super::invocation::Callee;
 use super::*;
 use crate::{
-    Config, Entrypoint, FailureReason, HttpOptions, Limits, NetworkNamespace, PodInfo, PoolSize, WasmRuntime, exit,
-    invocation::Callee, loader::HandlerCode,
+    Config, Entrypoint, FailureReason, HttpOptions, Limits, NetworkNamespace, PodInfo, PoolSize, WasmRuntime,
+    container::exit, loader::HandlerCode,
 };
 
 const HANDLER: &str = "test:queue/handler@0.1.0";

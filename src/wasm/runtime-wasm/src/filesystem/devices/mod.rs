@@ -29,7 +29,7 @@ pub(super) use self::file::OpenRequest;
 use self::serial::LineSettings;
 pub use self::serial::SerialError;
 use super::{Mount, MountError, mount_point};
-use crate::spec::ContainerSpec;
+use crate::container::spec::ContainerSpec;
 
 /// The file in a container's directory that lists the paths of its validated devices, separated by NUL.
 const VALIDATED: &str = "devices";

@@ -1,5 +1,9 @@
 //! The state that all Wasm containers of a node share.
 
+pub(crate) mod capacity;
+mod engine;
+pub(crate) mod pool_size;
+
 use std::{
     fmt,
     path::{Path, PathBuf},
@@ -14,17 +18,14 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use wasmtime::Engine;
 
+use self::{capacity::EngineUsage, pool_size::PoolSize};
 use crate::{
-    capacity::EngineUsage,
-    container::Container,
-    engine,
+    container::{Container, spec::ContainerSpec},
+    cpu::executors::NodeExecutors,
     error::RuntimeError,
-    executors::NodeExecutors,
     fairness::{DescriptorPool, FairPool, PodAccounts, Resource, Scheduler},
     loader::Loader,
     network::local_calls::LocalCalls,
-    pool_size::PoolSize,
-    spec::ContainerSpec,
 };
 
 /// The configuration of a [`WasmRuntime`].

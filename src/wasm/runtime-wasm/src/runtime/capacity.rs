@@ -1,6 +1,6 @@
 //! The use of the instance pool and of memory maps, for Pod admission.
 
-use crate::runtime::RuntimeState;
+use super::RuntimeState;
 
 /// Threads, the allocator and the binary itself.
 const MAPS_BASE: u64 = 1000;

@@ -8,11 +8,11 @@ use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
 use telemetry::{Config, ConfigError, Scope, Span, SpanContext, SpanKind, Transport};
 
-use crate::{
+use super::{
     environment::{ContainerResources, report_to},
-    network::PodNetwork,
     spec::ContainerSpec,
 };
+use crate::network::PodNetwork;
 
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// How long an unreachable collector can delay a container's exit.

@@ -11,11 +11,11 @@ use wasmtime_wasi_http::{
     },
 };
 
-use crate::{filesystem::quota, http, instance::InstanceState, memory::Reservation};
+use crate::{filesystem::shadows, http, instance::InstanceState, memory::Reservation};
 
 impl CompatView for InstanceState {
     async fn open_at(&mut self, params: OpenAt) -> FsResult<Resource<Descriptor>> {
-        quota::open_at(self, params).await
+        shadows::open_at(self, params).await
     }
 
     fn send_request(

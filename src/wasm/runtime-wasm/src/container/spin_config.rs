@@ -4,9 +4,8 @@ use std::{io, path::Path};
 
 use spin_app::{App, KeyValueStore, RUNTIME_CONFIG_PATH, RuntimeConfig, SqliteDatabase};
 
-use crate::{
-    environment::Environment, error::RuntimeError, filesystem::normalize, memory::InstanceLimit, spec::ContainerSpec,
-};
+use super::{environment::Environment, spec::ContainerSpec};
+use crate::{error::RuntimeError, filesystem::normalize, memory::InstanceLimit};
 
 const MAX_INSTANCE_MEMORY: &str = "SPIN_MAX_INSTANCE_MEMORY";
 /// The size limit of a Secret.

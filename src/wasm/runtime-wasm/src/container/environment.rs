@@ -17,21 +17,22 @@ use telemetry::Tracer;
 use tokio::sync::watch;
 use wasm_capabilities::{Capabilities, ContainerContext, SpinContext, Volume};
 
-use crate::{
+use super::{
     capability_host::CapabilityHost,
-    cpu::CpuMeter,
+    spec::ContainerSpec,
+    spin_config,
+    tracer::{self, PodTransport},
+};
+use crate::{
+    cpu::{CpuMeter, executors::Executors},
     error::{RuntimeError, SpinComponentError},
-    executors::Executors,
     fairness::{PodAccount, PodDescriptors},
     filesystem::{Filesystem, FilesystemSpec, check_host_access},
     loader::LinkedProgram,
     memory::{InstanceLimit, MemoryBudget},
     network::{NetworkSpec, PodNetwork},
     runtime::RuntimeState,
-    spec::ContainerSpec,
-    spin_config,
     stdio::Console,
-    tracer::{self, PodTransport},
 };
 
 /// Sets Spin variables. A component sees only the variables that its manifest grants it, so these are not passed on.

@@ -10,7 +10,7 @@ use wasmtime::{component::ResourceTable, ensure};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi_http::{FieldMap, p2, p3};
 
-use crate::memory::{MemoryBudget, Reservation};
+use super::{MemoryBudget, Reservation};
 
 /// The size of a handle and its table entry, rounded up.
 const HANDLE_BYTES: usize = 256;

@@ -1,5 +1,9 @@
 //! Maps and links each program once, for all containers that run it.
 
+mod code_cache;
+pub(crate) mod machine_code;
+mod resident_code;
+
 use std::{
     collections::HashMap,
     convert::Infallible,
@@ -17,14 +21,18 @@ use wasmtime::{
 use wasmtime_wasi::{p2, p3};
 use wasmtime_wasi_http::handler::ProxyPre;
 
-use crate::{
+use self::{
     code_cache::{CodeCache, Slot},
-    error::LoadError,
-    instance::{InstanceState, ModuleState},
-    interfaces::{Export, has_export, select_export},
-    linker::Linkers,
     machine_code::{ComponentCode, Memories, map_module},
     resident_code::ResidentCode,
+};
+use crate::{
+    error::LoadError,
+    instance::{InstanceState, ModuleState},
+    linking::{
+        Linkers,
+        interfaces::{Export, has_export, select_export},
+    },
 };
 
 const WASM_PAGE_BYTES: u64 = 64 << 10;

@@ -19,7 +19,7 @@ use super::{
     failures::{FailureReason, Failures},
     latency::LatencyHistogram,
 };
-use crate::{
+use crate::container::{
     environment::ContainerResources,
     exit::{self, ExitStatus},
     spec::HttpOptions,

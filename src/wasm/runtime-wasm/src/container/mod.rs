@@ -1,5 +1,15 @@
 //! The life cycle of a container, from creation to exit.
 
+pub(crate) mod capability_host;
+pub(crate) mod environment;
+pub(crate) mod exec;
+pub(crate) mod exit;
+pub(crate) mod guest;
+mod schema_gate;
+pub(crate) mod spec;
+mod spin_config;
+mod tracer;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
@@ -15,21 +25,22 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use wasm_capabilities::SchemaFiles;
 
-use crate::{
-    command::CommandTrigger,
+use self::{
     environment::{ContainerResources, Environment},
-    error::RuntimeError,
     exec::ExecState,
-    exit::{self, Exit, ExitStatus},
-    filesystem::{TerminationLog, devices},
+    exit::{Exit, ExitStatus},
     guest::Guests,
-    interfaces::{is_provided, unsupported_imports},
+    spec::{ContainerSpec, Limits},
+};
+use crate::{
+    cpu::throttling::Throttling,
+    error::RuntimeError,
+    filesystem::{TerminationLog, devices},
+    linking::interfaces::{is_provided, unsupported_imports},
     loader::LinkedProgram,
     runtime::RuntimeState,
-    spec::{ContainerSpec, Limits},
     stdio::AttachError,
-    throttling::Throttling,
-    trigger::{Task, Triggers},
+    trigger::{Task, Triggers, command::CommandTrigger},
 };
 
 /// The resource usage of a container.

@@ -16,10 +16,8 @@ use wasmtime::{Store, component::Instance};
 
 use super::{FailureReason, Invoker};
 use crate::{
-    environment::Environment,
-    exit::ExitStatus,
+    container::{environment::Environment, exit::ExitStatus, guest::Guest},
     fairness::{Demand, Permit},
-    guest::Guest,
     instance::{InstanceOptions, InstanceState},
     loader::HandlerCode,
     memory::{Evictable, GrowError, Limiter, Policy},

@@ -17,7 +17,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::spec::ContainerSpec;
+use crate::container::spec::ContainerSpec;
 
 const HTTP_NICE: i32 = 5;
 pub(crate) const COMMAND_NICE: i32 = 10;

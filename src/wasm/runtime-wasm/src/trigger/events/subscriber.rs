@@ -27,7 +27,7 @@ use super::{
     status::{Connection, Status},
     target::Target,
 };
-use crate::invocation::FailureReason;
+use crate::trigger::invocation::FailureReason;
 
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// A connection that lasted this long resets the backoff.

@@ -6,13 +6,15 @@ use images::SpinImage;
 use spin_app::{App, COMPONENTS_TO_RETAIN};
 use wasm_capabilities::SpinContext;
 
-use crate::{
+use super::{
     environment::Environment,
+    spec::{ContainerSpec, Entrypoint},
+    spin_config,
+};
+use crate::{
     error::{RuntimeError, SpinComponentError},
     loader::LinkedProgram,
     runtime::RuntimeState,
-    spec::{ContainerSpec, Entrypoint},
-    spin_config,
 };
 
 /// A linked program and the environment of its instances.

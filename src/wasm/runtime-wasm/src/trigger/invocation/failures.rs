@@ -14,7 +14,7 @@ use wasm_capabilities::OutOfMemory;
 use wasmtime::PoolConcurrencyLimitError;
 use wasmtime_wasi::I32Exit;
 
-use crate::{environment::ContainerResources, fairness::OutOfDescriptors, memory::GrowError};
+use crate::{container::environment::ContainerResources, fairness::OutOfDescriptors, memory::GrowError};
 
 /// Any client can cause a failure, so at most this many of each reason are logged per [`LOG_WINDOW`].
 const LOG_BURST: u32 = 5;

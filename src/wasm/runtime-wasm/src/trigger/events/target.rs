@@ -8,9 +8,9 @@ use wasm_capabilities::handlers::{Event, Handler};
 
 use super::Declared;
 use crate::{
-    guest::Guest,
-    invocation::{Callee, FailureReason, Invoker},
+    container::guest::Guest,
     loader::HandlerCode,
+    trigger::invocation::{Callee, FailureReason, Invoker},
 };
 
 pub(super) struct Target {

@@ -10,7 +10,8 @@ use spin_app::AllowedHosts;
 use tokio::net::TcpStream;
 use wasm_capabilities::{Host, OutOfMemory, Reservation, ThreadMeter, WarningRecorder};
 
-use crate::{blocking_cpu::BlockingMeter, environment::ContainerResources, filesystem::Filesystem};
+use super::environment::ContainerResources;
+use crate::{cpu::blocking::BlockingMeter, filesystem::Filesystem};
 
 /// The [`Host`] of one component.
 pub(crate) struct CapabilityHost {

@@ -3,6 +3,11 @@
 //! Python and JavaScript components import their SDK's whole world whether they use it or not. An unknown import
 //! therefore links to a stub that traps when it is called.
 
+mod compat;
+mod denied_imports;
+pub(crate) mod interfaces;
+mod service_env;
+
 use wasmtime::{
     Engine, Module,
     component::{self, Component, LinkerInstance, ResourceType, Val, types::ComponentItem},
@@ -10,14 +15,16 @@ use wasmtime::{
 };
 use wasmtime_wasi::I32Exit;
 
-use crate::{
+use self::{
     denied_imports::denial,
+    interfaces::{WASI_MODULES, is_provided},
+};
+use crate::{
     error::LoadError,
-    filesystem::quota,
+    filesystem::shadows,
     http,
     instance::{InstanceState, ModuleState},
-    interfaces::{WASI_MODULES, is_provided},
-    machine_code::ComponentCode,
+    loader::machine_code::ComponentCode,
     network,
 };
 
@@ -38,9 +45,9 @@ impl Linkers {
             modules.func_wrap(module, "proc_exit", |code: i32| -> wasmtime::Result<()> {
                 Err(I32Exit(code & 0xff).into())
             })?;
-            quota::p1::add_to_linker(&mut modules, module)?;
+            shadows::p1::add_to_linker(&mut modules, module)?;
         }
-        quota::p1::add_snapshot_1_to_linker(&mut modules)?;
+        shadows::p1::add_snapshot_1_to_linker(&mut modules)?;
 
         let mut components = component::Linker::new(engine);
         wasmtime_wasi::p2::add_to_linker_async(&mut components)?;
@@ -48,10 +55,10 @@ impl Linkers {
         wasmtime_wasi_http::p2::add_only_http_to_linker_async(&mut components)?;
         wasmtime_wasi_http::p3::add_to_linker(&mut components)?;
         wasm_capabilities::add_to_linker(&mut components)?;
-        quota::add_to_linker(&mut components)?;
+        shadows::add_to_linker(&mut components)?;
         network::add_to_linker(&mut components)?;
         http::add_to_linker(&mut components)?;
-        crate::service_env::add_to_linker(&mut components)?;
+        crate::linking::service_env::add_to_linker(&mut components)?;
 
         Ok(Self { modules, components })
     }

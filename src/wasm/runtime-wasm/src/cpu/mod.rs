@@ -4,6 +4,13 @@
 //! measured by [`slice_clock`] and charged to the container's token bucket. While the bucket is empty, the
 //! future is not polled. Neither is it while it waits for a turn from the [`Scheduler`].
 
+pub(crate) mod blocking;
+pub(crate) mod epoch;
+pub(crate) mod executors;
+mod slice_clock;
+pub(crate) mod throttling;
+pub(crate) mod time_slice;
+
 use std::{
     future::poll_fn,
     pin::{Pin, pin},
@@ -18,13 +25,11 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 
-use crate::{
+use self::{
     epoch::TICK,
-    fairness::{Admission, PodAccount, Scheduler, Ticket},
-    slice_clock,
     throttling::{PeriodCounter, Throttling},
-    time_slice,
 };
+use crate::fairness::{Admission, PodAccount, Scheduler, Ticket};
 
 /// A guest that computes for this long without waiting is CPU-bound, and not a short request that happened to cross a tick.
 const CPU_BOUND_AFTER: Duration = Duration::from_micros(500);
@@ -206,7 +211,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{fairness::PodAccounts, slice_clock::thread_time};
+    use crate::{cpu::slice_clock::thread_time, fairness::PodAccounts};
 
     const MS: Duration = Duration::from_millis(1);
 

@@ -13,13 +13,15 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use wasm_shell::{Command, Host, Input, LookupError, Output, ResolvedPath, Stdio};
 
-use crate::{
-    container::Container,
-    error::RuntimeError,
-    executors::{COMMAND_NICE, lower_thread_priority},
+use super::{
+    Container,
     exit::{self, ExitStatus},
-    instance::ConfigureWasi,
     spec::{ContainerSpec, Entrypoint},
+};
+use crate::{
+    cpu::executors::{COMMAND_NICE, lower_thread_priority},
+    error::RuntimeError,
+    instance::ConfigureWasi,
     stdio::connect_session,
 };
 

@@ -9,7 +9,8 @@ use component_base::Backoff;
 use futures::FutureExt;
 use wasm_capabilities::{SchemaError, SchemaFiles};
 
-use crate::{container::Container, environment::ContainerResources, exit::ExitStatus, trigger::Task};
+use super::{Container, environment::ContainerResources, exit::ExitStatus};
+use crate::trigger::Task;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 

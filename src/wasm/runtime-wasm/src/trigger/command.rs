@@ -7,17 +7,19 @@ use telemetry::{Scope, SpanKind};
 use tokio::sync::OwnedSemaphorePermit;
 use wasmtime_wasi::I32Exit;
 
+use super::{Task, Trigger, TriggerContext};
 use crate::{
-    container::Container,
-    environment::Environment,
+    container::{
+        Container,
+        environment::Environment,
+        exit::{self, ExitStatus},
+        guest::Guests,
+    },
     error::RuntimeError,
-    exit::{self, ExitStatus},
     fairness::Permit,
-    guest::Guests,
     instance::{ConfigureWasi, InstanceOptions, InstanceState, ModuleState},
     loader::{CommandPre, LinkedProgram},
     memory::{GrowError, Limiter, Policy},
-    trigger::{Task, Trigger, TriggerContext},
 };
 
 /// Runs the entrypoint once, when the container starts. Its unit of failure is the container, as for a process.

@@ -8,7 +8,8 @@ use std::{
 
 use wasm_capabilities::ThreadMeter;
 
-use crate::{environment::ContainerResources, epoch::TICK, fairness::Ticket, slice_clock::thread_time};
+use super::{epoch::TICK, slice_clock::thread_time};
+use crate::{container::environment::ContainerResources, fairness::Ticket};
 
 /// How often a throttled thread checks for cancellation.
 const CANCELLATION_INTERVAL: Duration = Duration::from_millis(50);

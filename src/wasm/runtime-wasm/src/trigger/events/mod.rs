@@ -23,16 +23,17 @@ use wasm_capabilities::{
 };
 
 use self::{cron::Cron, shared_session::SharedSession, status::Status, subscriber::Subscriber, target::Target};
+use super::{Task, Trigger, TriggerContext, invocation::Invoker};
 use crate::{
-    capability_host::CapabilityHost,
-    container::Container,
-    environment::with_context,
+    container::{
+        Container,
+        capability_host::CapabilityHost,
+        environment::with_context,
+        exit::ExitStatus,
+        guest::{Guest, Guests},
+        spec::ContainerSpec,
+    },
     error::RuntimeError,
-    exit::ExitStatus,
-    guest::{Guest, Guests},
-    invocation::Invoker,
-    spec::ContainerSpec,
-    trigger::{Task, Trigger, TriggerContext},
 };
 
 const CONCURRENCY_ANNOTATION: &str = "coracle.dev/message-concurrency";

@@ -5,7 +5,8 @@
 
 use wasmtime::{Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
 
-use crate::{PoolSize, pool_size::RESIDENT_BYTES_MIN};
+use super::pool_size::RESIDENT_BYTES_MIN;
+use crate::PoolSize;
 
 /// Spin's limit. wasmtime's default of 20,000 rejects real programs.
 const TABLE_ELEMENTS_MAX: usize = 100_000;

@@ -21,7 +21,8 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{http::HttpServer, network::PodNetwork};
+use super::HttpServer;
+use crate::network::PodNetwork;
 
 const BACKLOG: u32 = 1024;
 /// The pause after a failed `accept`, which typically means that the process is out of file descriptors.

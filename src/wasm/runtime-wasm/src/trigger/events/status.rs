@@ -6,7 +6,7 @@ use cri::start_events::StartEvent;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::environment::ContainerResources;
+use crate::container::environment::ContainerResources;
 
 /// Any publisher can cause a warning, so at most one of each reason is reported in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
