@@ -44,8 +44,8 @@ const FORBIDDEN: &[(&[&str], &[&str])] = &[
 const BELONGS_TO: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("rocksdb", &["storage", "raft"]),
-    ("wasmtime", &["runtime-wasm", "wasm-capabilities", "wasm-compat", "images"]),
-    ("wasmtime-wasi", &["runtime-wasm", "wasm-capabilities", "wasm-compat"]),
+    ("wasmtime", &["runtime-wasm", "wasm-linker", "wasm-capabilities", "wasm-compat", "images"]),
+    ("wasmtime-wasi", &["runtime-wasm", "wasm-linker", "wasm-capabilities", "wasm-compat"]),
     ("wasmtime-wasi-http", &["runtime-wasm", "wasm-compat"]),
     ("libcontainer", &["runtime-oci"]),
 ];

@@ -46,8 +46,8 @@ pub use runtime_oci::{
     missing_kernel_options, run_zygote as run_shim_zygote,
 };
 pub use runtime_wasm::{
-    HostLimits, LoadError, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, check_exports, check_types,
-    unsupported_imports,
+    HostLimits, LoadError, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, check_exports, unsupported_imports,
 };
 pub use service::{Config, Error, Runtime};
 pub use state_dir::discard_pod_ips;
+pub use wasm_linker::check_types;

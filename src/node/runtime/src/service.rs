@@ -150,6 +150,7 @@ impl Runtime {
             pool: config.pool,
             socket_dir: config.root.clone(),
             disks: NodeDisks::new(config.disk_budget, data_dirs(&config.root)),
+            new_linker: wasm_linker::new,
         });
 
         let (shim, arguments) = config.shim_command;

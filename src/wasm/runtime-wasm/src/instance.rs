@@ -54,18 +54,18 @@ impl InstanceOptions {
 }
 
 /// The host state of a component instance.
-pub(crate) struct InstanceState {
-    pub wasi: WasiCtx,
-    pub table: ResourceTable,
-    pub network: NetworkState,
-    pub http_hooks: HttpHooks,
-    pub service_env: ServiceEnv,
-    pub files: Arc<Filesystem>,
+pub struct InstanceState {
+    pub(crate) wasi: WasiCtx,
+    pub(crate) table: ResourceTable,
+    pub(crate) network: NetworkState,
+    pub(crate) http_hooks: HttpHooks,
+    pub(crate) service_env: ServiceEnv,
+    pub(crate) files: Arc<Filesystem>,
     /// Created on first use.
-    pub tls: Option<WasiTlsCtx>,
-    pub file_permits: FilePermits,
+    pub(crate) tls: Option<WasiTlsCtx>,
+    pub(crate) file_permits: FilePermits,
     /// The open devices, by the index of their descriptor in `table`.
-    pub devices: BTreeMap<u32, Arc<DeviceFile>>,
+    pub(crate) devices: BTreeMap<u32, Arc<DeviceFile>>,
     http: WasiHttpCtx,
     capabilities: CapabilitiesState,
     host_resources: HostResources,
@@ -73,7 +73,7 @@ pub(crate) struct InstanceState {
 }
 
 impl InstanceState {
-    pub fn new_store(environment: &Environment, mut options: InstanceOptions) -> wasmtime::Result<Store<Self>> {
+    pub(crate) fn new_store(environment: &Environment, mut options: InstanceOptions) -> wasmtime::Result<Store<Self>> {
         let container = &environment.container;
         let file_permits = FilePermits::new(container.descriptors(), environment.filesystem.preopen_count())?;
         let network = NetworkState::new(container.network.clone(), environment.allowed_hosts.clone());
@@ -102,7 +102,7 @@ impl InstanceState {
     }
 
     /// Fails if the handles in the table exceed a limit.
-    pub fn charge_host_resources(&mut self) -> wasmtime::Result<()> {
+    pub(crate) fn charge_host_resources(&mut self) -> wasmtime::Result<()> {
         self.file_permits.release_closed();
         self.host_resources.on_tick(&mut self.table)
     }
@@ -127,16 +127,17 @@ impl CapabilitiesView for InstanceState {
 }
 
 /// The host state of a core module's instance.
-pub(crate) struct ModuleState {
+pub struct ModuleState {
+    /// The context of wasmtime's functions.
     pub wasi: WasiP1Ctx,
-    pub open_files: OpenFiles,
-    pub file_permits: FilePermits,
+    pub(crate) open_files: OpenFiles,
+    pub(crate) file_permits: FilePermits,
     host_resources: HostResources,
     limiter: Limiter,
 }
 
 impl ModuleState {
-    pub fn new_store(environment: &Environment, mut options: InstanceOptions) -> wasmtime::Result<Store<Self>> {
+    pub(crate) fn new_store(environment: &Environment, mut options: InstanceOptions) -> wasmtime::Result<Store<Self>> {
         let container = &environment.container;
         let file_permits = FilePermits::new(container.descriptors(), environment.filesystem.preopen_count())?;
         let mut wasi = options.wasi_builder(environment, true)?.build_p1();

@@ -7,20 +7,20 @@
 //!       └ two low-priority tokio runtimes
 //! ```
 //!
-//! The command, HTTP and `events` (messages and cron) are the implementations of `trigger::Trigger`. `invocation` has the admission, metrics and failure
-//! handling for any trigger that calls a guest once per event.
+//! A command, HTTP, and messages and cron are the implementations of `trigger::Trigger`. `trigger::invocation` has the
+//! admission, metrics and failure handling for any trigger that calls a guest once per event.
 //!
 //! WASI preview 1, 0.2 and 0.3 guests share the same limits, network and file system:
 //!
 //! - **CPU.** A guest yields at every epoch tick, so it holds no thread, and is throttled to `limits.cpu` (`cpu`).
 //! - **Fairness.** CPU time, instance slots and file descriptors are divided by Pod (`fairness`).
 //! - **Memory.** All instances of a container, and the host resources that they hold, share `limits.memory` (`memory`).
-//! - **Disk.** Space is reserved from the container's quota before each write (`filesystem::quota`).
+//! - **Disk.** Space is reserved from the container's quota before each write (`filesystem::shadows`).
 //! - **Devices.** A guest can open only the character devices that its container was given (`filesystem::devices`).
 //! - **Network.** A guest is confined to its Pod IP and uses the Pod's DNS configuration (`network`).
 //!
-//! The `images` crate compiles programs, `wasm-capabilities` implements the host interfaces beyond WASI, and `runtime`
-//! keeps the state that survives a restart.
+//! The `images` crate compiles programs, `wasm-linker` links them, `wasm-capabilities` implements the host interfaces
+//! beyond WASI, and the `runtime` crate keeps the state that survives a restart.
 
 mod container;
 mod cpu;
@@ -29,7 +29,7 @@ mod fairness;
 mod filesystem;
 mod http;
 mod instance;
-mod linking;
+pub mod linking;
 mod loader;
 mod memory;
 mod network;
@@ -51,10 +51,7 @@ pub use self::{
         devices::{Device, DeviceError, SerialError},
     },
     http::listener::SharedNamespace,
-    linking::{
-        check_types,
-        interfaces::{check_exports, unsupported_imports},
-    },
+    linking::interfaces::{check_exports, unsupported_imports},
     network::{DnsConfig, NetworkNamespace},
     runtime::{
         Config, WasmRuntime,

@@ -30,7 +30,6 @@ type HostResult<T, E> = wasmtime::Result<(Result<T, E>,)>;
 
 /// `wasi:http` must be in `linker` already.
 pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
-    linker.allow_shadowing(true);
     linker.instance("wasi:http/types@0.2.12")?.func_wrap("[method]fields.append", append)?;
     linker.instance("wasi:http/outgoing-handler@0.2.12")?.func_wrap(
         "handle",

@@ -111,7 +111,7 @@ pub fn unsupported_imports(imports: &[String]) -> Vec<String> {
 }
 
 /// Returns whether the host implements the import `name`.
-pub(crate) fn is_provided(name: &str) -> bool {
+pub fn is_provided(name: &str) -> bool {
     if let Some((module, function)) = name.split_once("::") {
         return WASI_MODULES.contains(&module) && WASI_FUNCTIONS.split(' ').any(|known| known == function);
     }

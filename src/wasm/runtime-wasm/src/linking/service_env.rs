@@ -15,10 +15,8 @@ pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
         Ok((state.service_env.merged(&own),))
     };
 
-    linker.allow_shadowing(true);
     for interface in ["wasi:cli/environment@0.2.12", "wasi:cli/environment@0.3.0"] {
         linker.instance(interface)?.func_wrap("get-environment", get_environment)?;
     }
-    linker.allow_shadowing(false);
     Ok(())
 }

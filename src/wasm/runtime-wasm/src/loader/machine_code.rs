@@ -34,7 +34,7 @@ pub(crate) struct ComponentCode {
 }
 
 impl ComponentCode {
-    pub fn whole(component: Component) -> Self {
+    fn whole(component: Component) -> Self {
         let memories = component.resources_required().map(Memories::from).unwrap_or_default();
         Self { component, modules: Vec::new(), memories }
     }

@@ -1,7 +1,7 @@
 //! Maps and links each program once, for all containers that run it.
 
 mod code_cache;
-pub(crate) mod machine_code;
+mod machine_code;
 mod resident_code;
 
 use std::{
@@ -30,7 +30,7 @@ use crate::{
     error::LoadError,
     instance::{InstanceState, ModuleState},
     linking::{
-        Linkers,
+        Link, NewLinker,
         interfaces::{Export, has_export, select_export},
     },
 };
@@ -140,7 +140,7 @@ impl LinkedProgram {
 /// A cache of the programs that are in use.
 pub(crate) struct Loader {
     engine: Engine,
-    linkers: Linkers,
+    linker: Box<dyn Link>,
     cache: Mutex<HashMap<Program, Weak<LinkedProgram>>>,
     handler_code: CodeCache<HandlerPre>,
     /// Its reference count tracks the loaded commands.
@@ -148,11 +148,11 @@ pub(crate) struct Loader {
 }
 
 impl Loader {
-    pub fn new(engine: &Engine) -> wasmtime::Result<Self> {
+    pub fn new(engine: &Engine, new_linker: NewLinker) -> wasmtime::Result<Self> {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Ok(Self {
             engine: engine.clone(),
-            linkers: Linkers::new(engine)?,
+            linker: new_linker(engine)?,
             cache: Mutex::default(),
             handler_code: CodeCache::new(HANDLERS_LOADED_MAX.min(open_files / OPEN_FILES_DIVISOR) as usize),
             commands: Arc::default(),
@@ -201,7 +201,7 @@ impl Loader {
         let memories = Memories::from(module.resources_required());
         let exports: Vec<_> = module.exports().map(|export| export.name().to_owned()).collect();
         select_export(&exports)?;
-        let command = CommandPre::P1(self.linkers.link_module(&module).map_err(LoadError::Link)?);
+        let command = CommandPre::P1(self.linker.link_module(&module).map_err(LoadError::Link)?);
 
         Ok(LinkedProgram {
             kind: ProgramKind::Command(Arc::new(command)),
@@ -235,35 +235,35 @@ impl Loader {
 
     fn link_component(
         &self,
-        component: &ComponentCode,
+        code: &ComponentCode,
         entrypoint: Export,
         exports: Vec<String>,
         path: &Path,
     ) -> wasmtime::Result<ProgramKind> {
-        let link = || self.linkers.link_component(component);
+        let link = || self.linker.link_component(&code.component, &code.modules);
         let command = match entrypoint {
             Export::HttpP2 | Export::HttpP3 | Export::HttpSpin1 | Export::Handler => {
-                let slot = self.handler_code.insert(self.link_handler(component, entrypoint)?);
-                let code = HandlerCode { entrypoint, exports, path: path.to_owned(), slot };
-                return Ok(ProgramKind::Handler(Arc::new(code)));
+                let slot = self.handler_code.insert(self.link_handler(code, entrypoint)?);
+                let handler = HandlerCode { entrypoint, exports, path: path.to_owned(), slot };
+                return Ok(ProgramKind::Handler(Arc::new(handler)));
             }
-            Export::RunP3 => CommandPre::P3(p3::bindings::CommandPre::new(link()?)?, component.clone()),
+            Export::RunP3 => CommandPre::P3(p3::bindings::CommandPre::new(link()?)?, code.clone()),
             // `_start` is not a valid name in a component.
-            Export::RunP2 | Export::Start => CommandPre::P2(p2::bindings::CommandPre::new(link()?)?, component.clone()),
+            Export::RunP2 | Export::Start => CommandPre::P2(p2::bindings::CommandPre::new(link()?)?, code.clone()),
         };
         Ok(ProgramKind::Command(Arc::new(command)))
     }
 
-    fn link_handler(&self, component: &ComponentCode, entrypoint: Export) -> wasmtime::Result<HandlerPre> {
+    fn link_handler(&self, code: &ComponentCode, entrypoint: Export) -> wasmtime::Result<HandlerPre> {
         use wasmtime_wasi_http::{p2::bindings::ProxyPre as ProxyPreP2, p3::bindings::ServicePre};
 
-        let instance = self.linkers.link_component(component)?;
+        let instance = self.linker.link_component(&code.component, &code.modules)?;
         let http = match entrypoint {
             Export::HttpP2 => Some(ProxyPre::P2(ProxyPreP2::new(instance.clone())?)),
             Export::HttpP3 => Some(ProxyPre::P3(ServicePre::new(instance.clone())?)),
             _ => None,
         };
-        Ok(HandlerPre { instance, http, code: component.clone() })
+        Ok(HandlerPre { instance, http, code: code.clone() })
     }
 }
 

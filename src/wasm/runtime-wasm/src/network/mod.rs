@@ -13,7 +13,7 @@ pub(crate) mod local_calls;
 mod namespace;
 mod resolver;
 mod socket_limit;
-mod sockets;
+pub(crate) mod sockets;
 mod tls;
 mod wasi_tls;
 
@@ -29,7 +29,6 @@ use component_base::SharedEntropy;
 use runtime_ipc::mesh::UdpRoutes;
 use rustls::ClientConfig;
 use tokio::net::{TcpSocket, TcpStream};
-use wasmtime::component::Linker;
 
 use self::{
     address_policy::AddressPolicy,
@@ -44,18 +43,11 @@ use self::{
 pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
 pub(crate) use self::{sockets::NetworkState, tls::ca_locations, wasi_tls::INTERFACES};
 use crate::{
-    SharedNamespace, container::spec::PodInfo, fairness::PodDescriptors, filesystem::Filesystem,
-    instance::InstanceState, memory::MemoryBudget,
+    SharedNamespace, container::spec::PodInfo, fairness::PodDescriptors, filesystem::Filesystem, memory::MemoryBudget,
 };
 
 /// Connect timeout for an address of a host that has further addresses to try.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Shadows wasmtime's `wasi:sockets`, which must be in `linker` already, and adds [`INTERFACES`].
-pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
-    sockets::add_to_linker(linker)?;
-    wasi_tls::add_to_linker(linker)
-}
 
 /// The inputs of a [`PodNetwork`].
 pub(crate) struct NetworkSpec<'a> {

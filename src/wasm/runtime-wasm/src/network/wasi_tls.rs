@@ -11,10 +11,7 @@ use futures::future::BoxFuture;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{TlsConnector, client};
-use wasmtime::component::Linker;
-use wasmtime_wasi_tls::{
-    Error, TlsProvider, TlsStream, TlsTransport, WasiTlsCtxBuilder, WasiTlsCtxView, WasiTlsView, p2, p3,
-};
+use wasmtime_wasi_tls::{Error, TlsProvider, TlsStream, TlsTransport, WasiTlsCtxBuilder, WasiTlsCtxView, WasiTlsView};
 
 use super::PodNetwork;
 use crate::{instance::InstanceState, memory::Reservation};
@@ -25,11 +22,6 @@ pub(crate) const INTERFACES: &[&str] =
 
 /// rustls buffers up to 64 KiB in each direction.
 const SESSION_BYTES: usize = 128 << 10;
-
-pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
-    p2::add_to_linker(linker, p2::LinkOptions::default().tls(true))?;
-    p3::add_to_linker(linker)
-}
 
 impl WasiTlsView for InstanceState {
     fn tls(&mut self) -> WasiTlsCtxView<'_> {

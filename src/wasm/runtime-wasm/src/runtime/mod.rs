@@ -24,6 +24,7 @@ use crate::{
     cpu::executors::NodeExecutors,
     error::RuntimeError,
     fairness::{DescriptorPool, FairPool, PodAccounts, Resource, Scheduler},
+    linking::NewLinker,
     loader::Loader,
     network::local_calls::LocalCalls,
 };
@@ -41,6 +42,8 @@ pub struct Config {
     pub socket_dir: PathBuf,
     /// Limits the guests' writes.
     pub disks: Arc<NodeDisks>,
+    /// Called when the engine starts.
+    pub new_linker: NewLinker,
 }
 
 /// Runs WebAssembly containers. The engine and its threads start with the first one, which takes about 20 ms.
@@ -85,7 +88,7 @@ impl WasmRuntime {
 
         let config = self.config.clone();
         let (engine, pool) = engine::new(config.pool).map_err(RuntimeError::Engine)?;
-        let loader = Loader::new(&engine).map_err(RuntimeError::Engine)?;
+        let loader = Loader::new(&engine, config.new_linker).map_err(RuntimeError::Engine)?;
         let executors = NodeExecutors::start().map_err(RuntimeError::Thread)?;
 
         let scheduler = Scheduler::new(executors.shared.http.metrics().num_workers());

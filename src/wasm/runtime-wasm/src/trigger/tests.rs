@@ -8,13 +8,18 @@ use images::Program;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
-use wasmtime::Engine;
+use wasmtime::{
+    Engine, Module,
+    component::{Component, InstancePre, Linker},
+};
 
 use super::invocation::Callee;
 use super::*;
 use crate::{
     Config, Entrypoint, FailureReason, HttpOptions, Limits, NetworkNamespace, PodInfo, PoolSize, WasmRuntime,
-    container::exit, loader::HandlerCode,
+    container::exit,
+    linking::{InstanceState, Link, ModuleState},
+    loader::HandlerCode,
 };
 
 const HANDLER: &str = "test:queue/handler@0.1.0";
@@ -104,6 +109,23 @@ fn component(on_start: &str) -> Vec<u8> {
     wat::parse_str(text).expect("a valid component")
 }
 
+/// Links programs that import nothing.
+struct NoImports;
+
+impl Link for NoImports {
+    fn link_module(&self, module: &Module) -> wasmtime::Result<wasmtime::InstancePre<ModuleState>> {
+        wasmtime::Linker::new(module.engine()).instantiate_pre(module)
+    }
+
+    fn link_component(
+        &self,
+        component: &Component,
+        _: &[(String, Module)],
+    ) -> wasmtime::Result<InstancePre<InstanceState>> {
+        Linker::new(component.engine()).instantiate_pre(component)
+    }
+}
+
 /// A started container with a [`QueueTrigger`].
 struct Fixture {
     container: Container,
@@ -124,6 +146,7 @@ impl Fixture {
             pool: POOL,
             socket_dir: dir.path().to_owned(),
             disks: NodeDisks::new(Default::default(), Vec::new()),
+            new_linker: |_| Ok(Box::new(NoImports)),
         });
         let container = runtime.create(spec(&dir, handler_timeout)).expect("a container");
         container.start().expect("the container starts");

@@ -1,13 +1,16 @@
-//! Applies the container's [`DiskQuota`] to WASI's file functions.
+//! The file functions of WASI that the host shadows in the linker, for the disk quota, file permits and devices.
 //!
-//! wasmtime has no hook for writes, so every function that can allocate disk space is shadowed. Most of them take a reservation and
-//! call wasmtime's implementation. Output streams are implemented here, because they write after the call has returned.
-//! The functions that open a file also take a permit from the instance's [`FilePermits`](super::FilePermits).
-//! A function can be shadowed only once, so these also dispatch to the container's [`devices`](super::devices).
+//! wasmtime has no hook for writes, so every function that can allocate disk space is shadowed. Most of them take a
+//! reservation from the container's [`DiskQuota`] and call wasmtime's implementation. Output streams are implemented
+//! here, because they write after the call has returned. The functions that open a file also take a permit from the
+//! instance's [`FilePermits`](super::FilePermits). A function can be shadowed only once, so these also dispatch to the
+//! container's [`devices`](super::devices).
 
 pub(crate) mod p1;
 mod p2;
 mod p3;
+#[cfg(test)]
+mod tests;
 
 use std::{
     fs::File,
@@ -32,11 +35,8 @@ use crate::{fairness::Permit, instance::InstanceState};
 
 /// Shadows the functions of `wasi:filesystem`, which must be in `linker` already.
 pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
-    linker.allow_shadowing(true);
     p2::add_to_linker(linker)?;
-    p3::add_to_linker(linker)?;
-    linker.allow_shadowing(false);
-    Ok(())
+    p3::add_to_linker(linker)
 }
 
 /// An operation on a file or directory that may allocate space.

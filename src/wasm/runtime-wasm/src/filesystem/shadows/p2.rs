@@ -30,6 +30,8 @@ use crate::{
     instance::InstanceState,
 };
 
+pub(super) const INTERFACE: &str = "wasi:filesystem/types@0.2.12";
+
 /// The write size that a stream permits, as in wasmtime.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
@@ -37,7 +39,7 @@ type Store<'a> = StoreContextMut<'a, InstanceState>;
 type Fd = Resource<Descriptor>;
 
 pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
-    let types = &mut linker.instance("wasi:filesystem/types@0.2.12")?;
+    let types = &mut linker.instance(INTERFACE)?;
     types.resource("descriptor", ResourceType::host::<Descriptor>(), drop_descriptor)?;
     types.func_wrap("[method]descriptor.read-via-stream", |mut store: Store<'_>, (fd, offset): (Fd, u64)| {
         to_wit(read_stream(store.data_mut(), fd, offset))

@@ -36,6 +36,8 @@ use crate::{
     instance::InstanceState,
 };
 
+pub(super) const INTERFACE: &str = "wasi:filesystem/types@0.3.0";
+
 /// The most that a stream copies out of the guest's memory for one write, as in wasmtime.
 const WRITE_BYTES_MAX: usize = 8 << 10;
 
@@ -44,7 +46,7 @@ type Fd = Resource<Descriptor>;
 type Files = Accessor<InstanceState, WasiFilesystem>;
 
 pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
-    let types = &mut linker.instance("wasi:filesystem/types@0.3.0")?;
+    let types = &mut linker.instance(INTERFACE)?;
     types.resource("descriptor", ResourceType::host::<Descriptor>(), drop_descriptor)?;
     types.func_wrap("[method]descriptor.read-via-stream", |store: Store<'_>, (fd, offset): (Fd, u64)| {
         let streams = match device(store.data(), &fd) {

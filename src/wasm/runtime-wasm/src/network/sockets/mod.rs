@@ -27,12 +27,10 @@ use self::{allowlist::Allowlist, view::SocketView};
 use super::{PodNetwork, address_policy::AddressPolicy, resolver::LookupError, socket_limit::SocketPermit};
 use crate::instance::InstanceState;
 
-pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
-    linker.allow_shadowing(true);
+/// Shadows the functions of `wasi:sockets`, which must be in `linker` already.
+pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
     p2::add_to_linker(linker)?;
-    p3::add_to_linker(linker)?;
-    linker.allow_shadowing(false);
-    Ok(())
+    p3::add_to_linker(linker)
 }
 
 /// The sockets of one instance.
