@@ -12,9 +12,14 @@
 //!
 //! A read costs one round trip to the leader, which concurrent reads share and a read lease saves, plus one for each run of pages
 //! that is not cached. A write costs one for the lock and one for the commit.
+//!
+//! The other uses of SQLite's C interface are here too: [`SqliteFile`] opens a local file in a guest's directory, and
+//! [`with_quota`] and [`with_accounting`] limit a statement's disk space and memory.
 
+mod allocator;
 pub mod authorizer;
 mod cache;
+mod confined;
 mod connection;
 mod database;
 mod file;
@@ -29,6 +34,8 @@ mod vfs;
 mod write;
 
 pub use self::{
+    allocator::{Accounting, with_accounting},
+    confined::{SqliteFile, initialize, with_quota},
     connection::{Access, Connection, harden},
     database::{Database, Snapshot},
     rpc::{Transport, list},

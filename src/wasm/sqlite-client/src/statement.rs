@@ -60,6 +60,7 @@ mod tests {
 
     #[test]
     fn boolean_pragma_is_read_as_sqlite_reads_it() {
+        crate::initialize();
         let connection = rusqlite::Connection::open_in_memory().unwrap();
         for name in ["foreign_keys", "main.Foreign_Keys", "\"main\" . [foreign_keys] /* it's */"] {
             for value in ["ON", "off", "'yes'", "\"no\"", "True", "false", "1", "0", "+1", "-1", "2", "other"] {

@@ -86,6 +86,8 @@ impl Cluster {
     }
 
     fn connect(&self, database: &Arc<Database>) -> Guest {
+        // Other tests of this process need the hooks, which cannot be installed after the first connection.
+        crate::initialize();
         Guest {
             connection: Connection::open().unwrap(),
             database: database.clone(),
@@ -190,6 +192,7 @@ fn connections_on_several_nodes_behave_like_one_local_database() {
         let cluster = Cluster::start(Limits::default());
         let nodes = [cluster.node(), cluster.node()];
         let guests = [&nodes[0], &nodes[0], &nodes[1]].map(|node| cluster.connect(node));
+        crate::initialize();
         let model = rusqlite::Connection::open_in_memory().unwrap();
         let compare =
             |guest: &Guest, sql: &str| assert_eq!(guest.try_run(sql), query(&model, sql), "seed {seed}: {sql}");

@@ -11,6 +11,8 @@
 //! To add a capability, implement `Capability` in a new module and list the type in `capabilities!` below. The module runs its own
 //! `bindgen!` on its own directory under `wit/`, and implements the generated traits for [`CapabilitiesCtxView`].
 
+#![forbid(unsafe_code)]
+
 mod blobstore;
 pub mod broker;
 mod capability;
@@ -33,8 +35,6 @@ mod postgres;
 mod redis_client;
 mod secrets;
 mod sqlite;
-mod sqlite_file;
-mod sqlite_quota;
 #[cfg(test)]
 mod testing;
 

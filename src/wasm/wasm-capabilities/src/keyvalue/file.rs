@@ -20,9 +20,10 @@ use rusqlite::{
     config::DbConfig,
     limits::Limit,
 };
+use sqlite_client::{SqliteFile, with_quota};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage, VALUE_BYTES_MAX};
-use crate::{Host, data_dir::DataDir, sqlite_file::SqliteFile, sqlite_quota::with_quota};
+use crate::{Host, data_dir::DataDir};
 
 /// The name of the database in the directory that the Pod's annotation selects.
 pub(super) const FILE_NAME: &str = "key-value.db";

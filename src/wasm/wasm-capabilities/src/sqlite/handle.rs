@@ -2,10 +2,8 @@
 
 use std::ops::{Deref, DerefMut};
 
-use sqlite_client::Access;
+use sqlite_client::{Access, SqliteFile};
 use tokio::{runtime::Handle as Runtime, sync::OwnedMutexGuard};
-
-use crate::sqlite_file::SqliteFile;
 
 pub(super) enum Handle {
     /// The file is declared first, so that it rolls back and closes before the lock is released.

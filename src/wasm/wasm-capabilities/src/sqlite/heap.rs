@@ -4,14 +4,9 @@
 //! wrapped, and charges the [`Heap`] that the current thread has entered. SQLite turns a failed allocation into a failed
 //! statement. The same check bounds its recursion, since the compiler allocates at every level.
 
-use std::{
-    cell::RefCell,
-    ffi::{c_int, c_void},
-    mem, ptr,
-    sync::{Arc, OnceLock},
-};
+use std::{cell::RefCell, mem, sync::Arc};
 
-use rusqlite::ffi;
+use sqlite_client::with_accounting;
 
 use super::Error;
 use crate::{Host, charge::Charge};
@@ -71,7 +66,7 @@ impl Heap {
     pub(super) fn enter<T>(&mut self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         let charge = mem::replace(&mut self.charge, Charge::new(&self.host));
         ENTERED.set(Some(Entered { charge, stack_base: stack_address(), error: None, overdraft: false, debt: 0 }));
-        let result = work();
+        let result = with_accounting(resize, work);
         let Some(Entered { charge, error, .. }) = ENTERED.take() else { return result };
 
         self.charge = charge;
@@ -92,68 +87,9 @@ pub(super) fn with_overdraft<T>(work: impl FnOnce() -> T) -> Result<T, Error> {
     error.map_or(Ok(output), Err)
 }
 
-/// The wrapped methods of SQLite's default allocator.
-struct Allocator {
-    malloc: unsafe extern "C" fn(c_int) -> *mut c_void,
-    realloc: unsafe extern "C" fn(*mut c_void, c_int) -> *mut c_void,
-    free: unsafe extern "C" fn(*mut c_void),
-    size: unsafe extern "C" fn(*mut c_void) -> c_int,
-}
-
-static DEFAULT: OnceLock<Allocator> = OnceLock::new();
-
-/// Wraps SQLite's allocator.
-///
-/// # Safety
-/// This must be the process's first use of SQLite, and no other thread may use SQLite until it returns.
-pub(crate) unsafe fn install() {
-    // SAFETY: All fields are nullable, and each option gets the argument type that SQLite documents. SQLite copies them.
-    let status = unsafe {
-        let mut methods: ffi::sqlite3_mem_methods = mem::zeroed();
-        ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut methods);
-        DEFAULT.get_or_init(|| Allocator {
-            malloc: methods.xMalloc.expect("SQLite has a default allocator"),
-            realloc: methods.xRealloc.expect("xRealloc is mandatory"),
-            free: methods.xFree.expect("xFree is mandatory"),
-            size: methods.xSize.expect("xSize is mandatory"),
-        });
-
-        // The statistics take a process-wide mutex for every allocation.
-        ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0);
-        methods.xMalloc = Some(malloc);
-        methods.xRealloc = Some(realloc);
-        methods.xFree = Some(free);
-        ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const methods)
-    };
-    assert_eq!(status, ffi::SQLITE_OK, "SQLite was used before sqlite_file::initialize");
-}
-
-unsafe extern "C" fn malloc(size: c_int) -> *mut c_void {
-    match DEFAULT.get() {
-        // SAFETY: The argument is forwarded unchanged.
-        Some(default) if resize(0, size) => unsafe { (default.malloc)(size) },
-        _ => ptr::null_mut(),
-    }
-}
-
-unsafe extern "C" fn realloc(block: *mut c_void, size: c_int) -> *mut c_void {
-    let Some(default) = DEFAULT.get() else { return ptr::null_mut() };
-    // SAFETY: SQLite passes a live block from `malloc`.
-    unsafe { if resize((default.size)(block), size) { (default.realloc)(block, size) } else { ptr::null_mut() } }
-}
-
-unsafe extern "C" fn free(block: *mut c_void) {
-    let Some(default) = DEFAULT.get() else { return };
-    // SAFETY: SQLite passes a live block from `malloc`.
-    unsafe {
-        resize((default.size)(block), 0);
-        (default.free)(block);
-    }
-}
-
 /// Accounts for a block that changes its size, and returns whether it may.
-fn resize(old: c_int, new: c_int) -> bool {
-    let bytes = old.abs_diff(new) as usize;
+fn resize(old: usize, new: usize) -> bool {
+    let bytes = old.abs_diff(new);
     let account = |entered: &RefCell<Option<Entered>>| match &mut *entered.borrow_mut() {
         Some(entered) if new > old => entered.allocate(bytes),
         Some(entered) => {

@@ -1,8 +1,8 @@
 //! Spin's SQLite interface, on database files, on the [replicated databases](cluster) of an app or on a [`libsql`] server.
 //!
-//! Except with libSQL, the guest's SQL runs in the runtime's process, outside the Wasm sandbox. [`authorizer`] restricts the statements,
-//! [`crate::sqlite_file`] the files, [`crate::sqlite_quota`] their size and [`heap`] the memory.
-//! [`embedded`] schedules and cancels the work.
+//! Except with libSQL, the guest's SQL runs in the runtime's process, outside the Wasm sandbox. [`authorizer`]
+//! restricts the statements, [`sqlite_client::SqliteFile`] the files, [`sqlite_client::with_quota`] their size and
+//! [`heap`] the memory. [`embedded`] schedules and cancels the work.
 
 mod authorizer;
 mod bindings;
@@ -10,7 +10,7 @@ mod cluster;
 mod connection;
 mod embedded;
 mod handle;
-pub(crate) mod heap;
+mod heap;
 mod libsql;
 mod schema;
 mod session;

@@ -14,6 +14,7 @@ use rusqlite::{
     Connection, ErrorCode, Statement, config::DbConfig, fallible_iterator::FallibleIterator, limits::Limit,
     params_from_iter, types::ValueRef,
 };
+use sqlite_client::{SqliteFile, with_quota};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
@@ -23,13 +24,7 @@ use super::{
     heap::{Heap, with_overdraft},
     schema,
 };
-use crate::{
-    Host,
-    charge::Charge,
-    database::Batch,
-    sqlite_file::{self, SqliteFile},
-    sqlite_quota::with_quota,
-};
+use crate::{Host, charge::Charge, database::Batch};
 
 /// How long a statement waits for a lock.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -100,7 +95,7 @@ impl Session {
 
     /// Opens a connection for a replicated database. This makes no call to the servers.
     pub(super) fn open_replicated(host: &Arc<dyn Host>, permit: OwnedSemaphorePermit) -> Result<Self, Error> {
-        sqlite_file::initialize();
+        sqlite_client::initialize();
         Self::open(host, || Ok(Handle::Replicated(sqlite_client::Connection::open()?)), permit)
     }
 

@@ -27,7 +27,7 @@ pub(super) struct TestServer {
 impl TestServer {
     pub fn new() -> Arc<Self> {
         // Other tests of this process need the guests' allocator, which cannot be installed after the first connection.
-        crate::sqlite_file::initialize();
+        sqlite_client::initialize();
         Arc::new(Self {
             dir: tempfile::tempdir().expect("create temp dir"),
             streams: Mutex::default(),

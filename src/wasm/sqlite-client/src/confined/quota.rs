@@ -25,7 +25,7 @@ thread_local! {
 /// Runs `work` with this thread's SQLite writes charged to `quota`. A rejected write fails with `SQLITE_FULL`.
 ///
 /// Closing a connection needs no quota, because a rollback only overwrites and truncates.
-pub(crate) fn with_quota<T>(quota: &Arc<DiskQuota>, work: impl FnOnce() -> T) -> T {
+pub fn with_quota<T>(quota: &Arc<DiskQuota>, work: impl FnOnce() -> T) -> T {
     QUOTA.set(Some(quota.clone()));
     let output = work();
     QUOTA.set(None);
@@ -36,7 +36,7 @@ pub(crate) fn with_quota<T>(quota: &Arc<DiskQuota>, work: impl FnOnce() -> T) ->
 ///
 /// # Safety
 /// `unix` must be that VFS, and no other thread may use SQLite until this returns.
-pub(crate) unsafe fn install(unix: *mut ffi::sqlite3_vfs) {
+pub(super) unsafe fn install(unix: *mut ffi::sqlite3_vfs) {
     // SAFETY: SQLite casts each system call to and from this generic type. `off_t` has 64 bits on all supported targets.
     let status = unsafe {
         let get = (*unix).xGetSystemCall.expect("the unix VFS has version 3");

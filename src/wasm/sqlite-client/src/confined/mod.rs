@@ -10,6 +10,8 @@
 //! - It opens devices and FIFOs, which a Linux container can create in a shared volume. Only regular files are opened.
 //! - It writes temporary files to the host's `/var/tmp`. Temporary data stays in memory.
 
+mod quota;
+
 use std::{
     ffi::{CStr, c_char, c_int},
     ops::{Deref, DerefMut},
@@ -23,10 +25,12 @@ use fs_utils::confined_dir::proc_fd_path;
 use rusqlite::{Connection, OpenFlags, ffi};
 use rustix::fs::{AtFlags, FileType};
 
+pub use self::quota::with_quota;
+
 const VFS_NAME: &CStr = c"confined";
 
 /// A connection, and the directory descriptor that its path refers to.
-pub(crate) struct SqliteFile {
+pub struct SqliteFile {
     // Declared first, so that it is closed first.
     connection: Connection,
     _dir: OwnedFd,
@@ -36,8 +40,8 @@ impl SqliteFile {
     /// Opens or creates the database `name`, a single path component, in `dir`. This blocks.
     ///
     /// A caller that runs a guest's SQL must also deny `ATTACH`, which takes any path. Statements must run in
-    /// [`crate::sqlite_quota::with_quota`].
-    pub(crate) fn open(dir: OwnedFd, name: &str, quota: &DiskQuota) -> rusqlite::Result<Self> {
+    /// [`with_quota`].
+    pub fn open(dir: OwnedFd, name: &str, quota: &DiskQuota) -> rusqlite::Result<Self> {
         if name.contains('/') {
             return Err(rusqlite::Error::InvalidPath(name.into()));
         }
@@ -49,13 +53,16 @@ impl SqliteFile {
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs(proc_fd_path(&dir).join(name), flags, VFS_NAME)?;
-        sqlite_client::harden(&connection)?;
+        crate::harden(&connection)?;
         Ok(Self { connection, _dir: dir })
     }
 }
 
-/// Configures SQLite for the process. Call it before opening any connection.
-pub(crate) fn initialize() {
+/// Installs the hooks of [`with_quota`] and [`with_accounting`](crate::with_accounting).
+///
+/// # Panics
+/// Panics if the process opened a connection before the first call.
+pub fn initialize() {
     LazyLock::force(&UNIX);
 }
 
@@ -83,12 +90,12 @@ struct UnixVfs {
 /// Configures SQLite and registers the VFS on first use.
 static UNIX: LazyLock<UnixVfs> = LazyLock::new(|| {
     // SAFETY: Every connection in the process is opened after `initialize`, which waits for this initializer.
-    unsafe { crate::sqlite::heap::install() };
+    unsafe { crate::allocator::install() };
 
     // SAFETY: SQLite returns null or a pointer to a static VFS.
     let mut unix = *unsafe { ffi::sqlite3_vfs_find(c"unix".as_ptr()).as_ref() }.expect("SQLite has a unix VFS");
-    // SAFETY: As for the heap.
-    unsafe { crate::sqlite_quota::install(&raw mut unix) };
+    // SAFETY: As for the allocator.
+    unsafe { quota::install(&raw mut unix) };
 
     let vfs = Box::leak(Box::new(ffi::sqlite3_vfs {
         zName: VFS_NAME.as_ptr(),
