@@ -243,7 +243,7 @@ impl RaftStore {
         let (proposals, proposal_queue) = mpsc::channel(proposals::QUEUE_CAPACITY);
         let leadership = Leadership::new();
         let changing = Arc::default();
-        let tasks = Tasks::new();
+        let tasks = component_base::tasks::process().child();
         let store = Self {
             raft,
             keyspace,

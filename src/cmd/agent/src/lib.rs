@@ -1,6 +1,6 @@
 //! The agent role. It starts, in order: the node's [`identity`] and its connection [`pool`] to the servers, its claim
-//! on the Node, the offline cache, its socket for the runtime's calls, the tunnel to other nodes, the runtime process, DNS, the
-//! service proxy and the kubelet.
+//! on the Node, the offline cache, its socket for the runtime's calls, the tunnel to other nodes, the runtime process,
+//! DNS, the service proxy and the kubelet.
 
 mod claim;
 mod guest_data;
@@ -118,7 +118,8 @@ pub struct Config {
     pub eviction: kubelet::EvictionSettings,
     /// Image garbage collection thresholds.
     pub image_gc: kubelet::ImageGcPolicy,
-    /// The directory of image archives to import. For the built-in runtime, it defaults to `images` in the data directory.
+    /// The directory of image archives to import. For the built-in runtime, it defaults to `images` in the data
+    /// directory.
     pub image_archive_dir: Option<PathBuf>,
     /// The sources of node-wide registry credentials.
     pub credential_providers: kubelet::CredentialProviders,
@@ -144,6 +145,9 @@ pub enum AgentError {
     /// Another host runs as the Node.
     #[error(transparent)]
     NameInUse(#[from] NameInUse),
+    /// A long-lived task panicked.
+    #[error(transparent)]
+    Panic(#[from] component_base::Panic),
     /// Shutdown was requested during start-up. This is not a failure.
     #[error("start-up was cancelled")]
     Cancelled,
@@ -183,12 +187,12 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts all components. The Node registers in the background. Start-up may have to wait for a server or for another
-    /// host's Lease, and gives up if `cancel` resolves meanwhile.
+    /// Starts all components. The Node registers in the background. Start-up may have to wait for a server or for
+    /// another host's Lease, and gives up if `cancel` resolves meanwhile.
     ///
     /// # Errors
-    /// If another host runs as the Node or a component fails to start, or with [`AgentError::Cancelled`]. Components that
-    /// have started are stopped.
+    /// If another host runs as the Node or a component fails to start, or with [`AgentError::Cancelled`]. Components
+    /// that have started are stopped.
     // Boxed, because an `async fn` is recompiled in every crate that awaits it.
     pub fn start(config: Config, cancel: BoxFuture<'static, ()>) -> BoxFuture<'static, Result<Self, AgentError>> {
         async move {
@@ -219,6 +223,7 @@ impl Agent {
             let started = async {
                 tokio::select! {
                     claimed = agent.claim_node(claimant, config.lan_discovery) => claimed?,
+                    panic = agent.tasks.role_failed() => return Err(panic.into()),
                     () = cancel => return Err(AgentError::Cancelled),
                 }
                 agent.start_components(config, agent.gate.client(api), annotations).await
@@ -379,16 +384,21 @@ impl Agent {
         Ok((kubelet::start(kubelet, tasks).await?, network.peers))
     }
 
-    /// Waits until the Pods that stopped with the node are no longer shown as ready. See [`kubelet::Kubelet::readiness_reported`].
+    /// Waits until the Pods that stopped with the node are no longer shown as ready. See
+    /// [`kubelet::Kubelet::readiness_reported`].
     pub async fn readiness_reported(&self) {
         if let Some(kubelet) = &self.kubelet {
             kubelet.readiness_reported().await;
         }
     }
 
-    /// Resolves with the error if another host has taken over the Node. The agent must then be stopped.
+    /// Resolves with the error if another host has taken over the Node, or a long-lived task has panicked. The agent
+    /// must then be stopped.
     pub async fn failed(&self) -> AgentError {
-        self.gate.rejected().await.into()
+        tokio::select! {
+            rejection = self.gate.rejected() => rejection.into(),
+            panic = self.tasks.role_failed() => panic.into(),
+        }
     }
 
     /// Takes the Pods out of their Services and stops them gracefully. They restart with the next agent.
@@ -429,8 +439,8 @@ impl Agent {
     }
 }
 
-/// Fails if `data_dir` was copied from a host that is still running. [`Agent::start`] checks that too, but `coracle up` has to
-/// know before its server starts with the other host's member ID.
+/// Fails if `data_dir` was copied from a host that is still running. [`Agent::start`] checks that too, but `coracle up`
+/// has to know before its server starts with the other host's member ID.
 ///
 /// # Errors
 /// With [`AgentError::NameInUse`], or if the directory is in use.

@@ -1,8 +1,8 @@
 //! Relays the runtime's image pulls to the cluster registry, with the node's identity and through any healthy server.
 //!
-//! The runtime sends plain HTTP/1.1 on a Unix socket that only the agent's user can open, and never sees the node's key.
-//! Only reads under `/v2/` and uploads to the compile service are relayed, so a compromised runtime gains no other access to
-//! the API.
+//! The runtime sends plain HTTP/1.1 on a Unix socket that only the agent's user can open, and never sees the node's
+//! key. Only reads under `/v2/` and uploads to the compile service are relayed, so a compromised runtime gains no other
+//! access to the API.
 
 use std::{
     convert::Infallible,
@@ -30,7 +30,8 @@ use crate::{Config, Identity, claim::Gate};
 
 /// The socket's name in the runtime's directory.
 pub const SOCKET: &str = "images.sock";
-/// Every pull checks the cluster registry first, so this delays pulls from other registries while no server is reachable.
+/// Every pull checks the cluster registry first, so this delays pulls from other registries while no server is
+/// reachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -84,7 +85,7 @@ async fn accept(
 
         let client = shared.upgrade().unwrap_or_else(|| Arc::new(identity.new_pool(CONNECT_TIMEOUT).client()));
         shared = Arc::downgrade(&client);
-        tasks.spawn("registry-relay-connection", serve(stream, client, compilation, gate.clone()));
+        tasks.isolated().spawn("registry-relay-connection", serve(stream, client, compilation, gate.clone()));
     }
 }
 
@@ -133,8 +134,8 @@ async fn relay(
     response
 }
 
-/// Builds the request for the server from an allowed request's method, path and range, and the query of a referrers list.
-/// No other header is passed on.
+/// Builds the request for the server from an allowed request's method, path and range, and the query of a referrers
+/// list. No other header is passed on.
 fn relayed_head<B>(request: &Request<B>, compilation: RemoteCompilation) -> Result<Request<()>, &'static str> {
     const NOT_A_READ: &str = "only GET requests under /v2/ are relayed";
 

@@ -54,7 +54,7 @@ pub async fn run(
         let Some(term) = term else { return };
         tracing::info!(term, "became the leader");
 
-        let term_tasks = Tasks::new();
+        let term_tasks = tasks.child();
         let rotated = wait_for_rotation(&pki);
         let fenced = fenced_api(term);
         fenced.spawn_event_expiry(&term_tasks);

@@ -165,6 +165,9 @@ pub enum ServerError {
     /// The authentication or authorization configuration is invalid.
     #[error(transparent)]
     Auth(#[from] auth_plugins::ConfigError),
+    /// A long-lived task panicked.
+    #[error(transparent)]
+    Panic(#[from] component_base::Panic),
     /// The store failed.
     #[error(transparent)]
     Store(#[from] storage::StoreError),
@@ -344,6 +347,7 @@ impl Server {
             let cleanup = startup::Cleanup::default();
             let started = tokio::select! {
                 started = startup::run(config, &cleanup, on_waiting) => started,
+                panic = cleanup.tasks.role_failed() => Err(panic.into()),
                 () = cancel => Err(ServerError::Cancelled),
             };
             if started.is_err() {
@@ -391,9 +395,12 @@ impl Server {
         &self.network
     }
 
-    /// Resolves with the error if the store fails permanently.
+    /// Resolves with the error if the store fails permanently or a long-lived task panics.
     pub async fn failed(&self) -> ServerError {
-        self.store.failed().await.into()
+        tokio::select! {
+            error = self.store.failed() => error.into(),
+            panic = self.tasks.role_failed() => panic.into(),
+        }
     }
 
     /// Gives up leadership, stops every component and closes the stores.

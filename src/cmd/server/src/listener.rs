@@ -75,7 +75,7 @@ impl Dispatcher {
         let on_connection = |stream, from: SocketAddr| {
             let handler = self.clone();
             let connection = self.connections.admit(from.ip());
-            self.tasks.spawn_graceful("connection", async move {
+            self.tasks.isolated().spawn_graceful("connection", async move {
                 let served = pin!(handler.serve_connection(stream, &connection));
                 if let Some(Err(error)) = connection.until_evicted(served).await {
                     tracing::debug!(%from, %error, "connection failed");
@@ -165,7 +165,8 @@ impl Dispatcher {
     }
 }
 
-/// Registers a socket with another runtime's I/O driver, so that a busy current one does not delay its readiness events.
+/// Registers a socket with another runtime's I/O driver, so that a busy current one does not delay its readiness
+/// events.
 fn move_to_runtime(socket: &mut TcpStream, runtime: &Handle) -> io::Result<()> {
     let _entered = runtime.enter();
     *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;

@@ -14,7 +14,7 @@
 //!  snapshot     finds the data in a snapshot
 //! ```
 //!
-//! A failure of the guest store does not stop the server.
+//! An error of the guest store, or a panic of its services, does not stop the server.
 
 mod activation;
 pub mod api;
@@ -156,7 +156,7 @@ impl GuestStore {
             unmigrated,
             keyvalue_metrics,
             sqlite_metrics: sqlite_store::ServiceMetrics::register(&config.metrics),
-            tasks: Tasks::new(),
+            tasks: component_base::tasks::process().child(),
             config,
         });
         metrics::register(&this.config.metrics, this.state.subscribe());

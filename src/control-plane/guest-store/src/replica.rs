@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use component_base::Backoff;
+use component_base::{Backoff, panics};
 use futures::FutureExt;
 use guest_data::{Cipher, Disks, Replica, blocking};
 use raft::RaftStore;
@@ -23,8 +23,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from
 /// The delay between two attempts to give up the leadership.
 const RESIGN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Nothing watches this store, so its history only has to outlast a SQLite read. Guests write many more entries than the API does,
-/// and a follower that restarts should not need a snapshot of all databases.
+/// Nothing watches this store, so its history only has to outlast a SQLite read. Guests write many more entries than
+/// the API does, and a follower that restarts should not need a snapshot of all databases.
 const LIMITS: raft::Limits = raft::Limits {
     history: Duration::from_secs(5),
     history_holds: Some(sqlite_store::JOURNALS),
@@ -86,7 +86,10 @@ async fn open_and_serve(this: &GuestStore) -> Result<(), ReplicaError> {
     let store = open(config).await?;
     this.state.send_replace(State::Open(store.clone()));
     let result = tokio::select! {
-        result = serve(this, &store) => result,
+        // The services process guests' input, so their panic reopens the replica instead of failing the server.
+        result = panics::catch("guest-services", serve(this, &store)) => {
+            result.unwrap_or_else(|panic| Err(StoreError::Unavailable(panic.to_string())))
+        }
         () = while_leader(&store, |_| membership::follow(&config.cluster_store, &store)) => Ok(()),
         () = while_leader(&store, |_| resign_while_out_of_service(&config.cluster_store, &store)) => Ok(()),
         error = store.failed() => Err(error),
@@ -98,7 +101,8 @@ async fn open_and_serve(this: &GuestStore) -> Result<(), ReplicaError> {
     Ok(result?)
 }
 
-/// Creates the replica's database. It takes no part in Raft before the data directory records that, so this can be repeated.
+/// Creates the replica's database. It takes no part in Raft before the data directory records that, so this can be
+/// repeated.
 async fn create(config: &Config, bootstrap: Bootstrap) -> Result<(), ReplicaError> {
     let id = config.cluster_store.id();
     let voters = if config.cluster_store.members().iter().map(|member| member.id).eq([id]) {
@@ -139,7 +143,8 @@ async fn open(config: &Config) -> Result<RaftStore, ReplicaError> {
             quota_bytes: 0,
             ballast_bytes: Ballast::capped_size(config.data_dir.path(), BALLAST_BYTES),
             disk_budget: Some(config.disk_budget),
-            // Deleting rows or a database takes puts, and the page store admits its own. Nothing is served without the marker.
+            // Deleting rows or a database takes puts, and the page store admits its own. Nothing is served without the
+            // marker.
             is_deletion: |key, _| {
                 key.starts_with(sqlite_store::PREFIX.as_bytes()) || key == migration::MIGRATED.as_bytes()
             },

@@ -66,7 +66,7 @@ impl Replicator {
             let this = self.clone();
             let blobs = blobs.clone();
             let sender = sender.clone();
-            self.tasks.spawn("registry-replication", async move {
+            self.tasks.isolated().spawn("registry-replication", async move {
                 let result = this.request_replicas(&member, &blobs).await;
                 // The receiver is dropped once there is a majority.
                 let _ = sender.send((member, result));

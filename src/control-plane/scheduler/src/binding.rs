@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use component_base::SharedClock;
+use component_base::{SharedClock, panics};
 use event_recorder::{Recorder, Severity, object_reference};
+use futures::FutureExt;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::{
     Api, Client, Resource, ResourceExt,
@@ -78,6 +79,17 @@ impl Binder {
         Api::namespaced(self.client.clone(), &pod.namespace)
     }
 
+    /// Spawns `request`, which returns whether it succeeded. Reports `failure` if it fails or panics.
+    fn spawn(&self, failure: BindFailure, request: impl Future<Output = bool> + Send + 'static) {
+        let failures = self.failures.clone();
+        tokio::spawn(panics::catch("binding", request).map(move |result| {
+            if result != Ok(true) {
+                // The receiver is dropped only when the scheduler stops.
+                let _ = failures.send(failure);
+            }
+        }));
+    }
+
     /// Reserves the Pod's ResourceClaims, then binds it to `node`.
     pub fn bind(&self, pod: Arc<PodInfo>, node: String, devices: Vec<Reservation>) {
         let client = self.client.clone();
@@ -86,11 +98,9 @@ impl Binder {
         let permits = self.permits.clone();
         let claims = self.claims.clone();
         // Thousands of these tasks may wait for a permit, so their requests are boxed.
-        tokio::spawn(async move {
+        self.spawn(BindFailure::Binding { uid: pod.uid.clone() }, async move {
             if !devices.is_empty() && !Box::pin(prepare_devices(&claims, &pod, &node, &devices, &failures)).await {
-                // The receiver is dropped only when the scheduler stops.
-                let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
-                return;
+                return false;
             }
 
             // The semaphore is never closed.
@@ -99,11 +109,12 @@ impl Binder {
                 Ok(()) => {
                     let note = format!("Successfully assigned {} to {node}", pod.key());
                     recorder.record_action(object_reference(&*pod.pod), Severity::Normal, "Scheduled", "Binding", note);
+                    true
                 }
                 Err(error) => {
                     tracing::warn!(pod = %pod.key(), node, %error, "failed to bind the Pod; retrying");
                     Box::pin(claims.delete_generated(&pod, &devices)).await;
-                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
+                    false
                 }
             }
         });
@@ -118,7 +129,6 @@ impl Binder {
             let client = self.client.clone();
             let pod = pod.clone();
             let node = node.clone();
-            let failures = self.failures.clone();
             let (Step::Bind { claim, .. } | Step::Provision { claim }) = &step;
             let claim = cached.claims.get(&(pod.namespace.clone(), claim.clone()));
             let claim_uid = claim.and_then(ResourceExt::uid);
@@ -127,7 +137,7 @@ impl Binder {
                 Step::Bind { volume, .. } => cached.volumes.get(volume).and_then(ResourceExt::resource_version),
             };
 
-            tokio::spawn(async move {
+            self.spawn(BindFailure::Binding { uid: pod.uid.clone() }, async move {
                 let result = match &step {
                     Step::Provision { claim } => {
                         let annotations = json!({"volume.kubernetes.io/selected-node": node});
@@ -145,10 +155,10 @@ impl Binder {
                         api.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
                     }
                 };
-                if let Err(error) = result {
+                if let Err(error) = &result {
                     tracing::warn!(pod = %pod.key(), node, %error, "failed to bind volumes; retrying the Pod");
-                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
                 }
+                result.is_ok()
             });
         }
     }
@@ -180,8 +190,7 @@ impl Binder {
             let api = self.pods(&victim);
             let recorder = self.recorder.clone();
             let preemptor = pod.clone();
-            let failures = self.failures.clone();
-            tokio::spawn(async move {
+            self.spawn(BindFailure::Preemption { uid: victim.uid.clone() }, async move {
                 let preemptor_uid = preemptor.pod.metadata.uid.as_deref().unwrap_or_default();
                 let note =
                     format!("Preempted by pod {preemptor_uid} on node {}", victim.node_name().unwrap_or_default());
@@ -202,9 +211,9 @@ impl Binder {
                     }),
                     ..DeleteParams::default()
                 };
-                if let Err(error) = api.delete(&victim.name, &params).await {
+                let deleted = api.delete(&victim.name, &params).await;
+                if let Err(error) = &deleted {
                     tracing::warn!(pod = %victim.key(), %error, "failed to delete the preemption victim");
-                    let _ = failures.send(BindFailure::Preemption { uid: victim.uid.clone() });
                 }
                 recorder.record_action(
                     object_reference(&*victim.pod),
@@ -213,6 +222,7 @@ impl Binder {
                     "Preempting",
                     note,
                 );
+                deleted.is_ok()
             });
         }
     }

@@ -26,7 +26,7 @@ use std::{
 };
 
 use api_client::{Delta, ObjectKey};
-use component_base::{SharedClock, SharedEntropy, Tasks};
+use component_base::{SharedClock, SharedEntropy, Tasks, failpoint, panics};
 use event_recorder::{Broadcaster, Recorder, Source};
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::{
@@ -52,7 +52,8 @@ use crate::{
 
 /// How long to wait for a Pod's PVCs to be bound before rescheduling it.
 const VOLUME_BINDING_TIMEOUT: Duration = Duration::from_secs(600);
-/// The number of scheduling cycles after which other tasks get the thread. The bindings of one turn share a sync of the store.
+/// The number of scheduling cycles after which other tasks get the thread. The bindings of one turn share a sync of the
+/// store.
 const CYCLES_PER_YIELD: usize = 16;
 /// The `spec.schedulerName` that this scheduler handles.
 const SCHEDULER_NAME: &str = "default-scheduler";
@@ -175,7 +176,15 @@ impl Scheduler {
     fn schedule(&mut self, pod: &Arc<PodInfo>) {
         self.round = self.round.wrapping_add(1);
         let started = Instant::now();
-        let decision = framework::decide(pod, &self.cache, self.round);
+        // Deciding changes no state, so a panic affects only this Pod.
+        let decision = panics::catch_sync("scheduling-cycle", || {
+            failpoint::check("scheduling-cycle");
+            framework::decide(pod, &self.cache, self.round)
+        });
+        let decision = decision.unwrap_or_else(|error| {
+            tracing::warn!(pod = %pod.key(), %error, "failed to schedule the Pod; retrying");
+            Decision::Failed(error.to_string())
+        });
         self.metrics.record_decision(&decision, started.elapsed());
 
         match decision {
@@ -296,7 +305,8 @@ impl Scheduler {
             }
             Delta::Apply(_, claim) => {
                 let key = key_of(&*claim);
-                // The provisioner has rejected the selected node, so the Pods that wait for this PVC must be rescheduled.
+                // The provisioner has rejected the selected node, so the Pods that wait for this PVC must be
+                // rescheduled.
                 if claims.get(&key).is_some_and(|before| volumes::was_node_deselected(before, &claim)) {
                     let waiting = self.waiting.values_mut().filter(|waiting| volumes::uses(&waiting.pod, &key));
                     waiting.for_each(|waiting| waiting.deadline = Instant::now());

@@ -2,6 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use component_base::{failpoint, panics};
 use hickory_proto::op::{Message, MessageType};
 use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
@@ -14,7 +15,8 @@ use crate::{
     wire::{self, MAX_UDP_BYTES, MIN_UDP_BYTES},
 };
 
-/// Further datagrams are dropped. This exceeds the forwarder's limit, so slow upstream servers cannot block cluster names.
+/// Further datagrams are dropped. This exceeds the forwarder's limit, so slow upstream servers cannot block cluster
+/// names.
 const MAX_UDP_QUERIES: usize = 2048;
 /// Further connections are closed.
 const MAX_TCP_CONNECTIONS: usize = 512;
@@ -40,20 +42,24 @@ impl Server {
 
         loop {
             let Ok((length, client)) = socket.recv_from(&mut buffer).await else { continue };
-            let Some(request) = decode_request(&buffer[..length]) else { continue };
+            failpoint::check("dns");
+            // A client's bytes must not be able to end this loop.
+            let Ok(Some(request)) = panics::catch_sync("dns-query", || decode_request(&buffer[..length])) else {
+                continue;
+            };
             if !has_capacity(&mut queries, MAX_UDP_QUERIES) {
                 continue;
             }
 
             let resolver = self.resolver.clone();
             let socket = socket.clone();
-            queries.spawn(async move {
+            queries.spawn(panics::catch("dns-query", async move {
                 let limit = request.max_payload().clamp(MIN_UDP_BYTES, MAX_UDP_BYTES);
                 if let Some(response) = wire::encode(resolver.respond(&request).await, limit) {
                     // The client retransmits its query.
                     let _ = socket.send_to(&response, client).await;
                 }
-            });
+            }));
         }
     }
 
@@ -62,7 +68,7 @@ impl Server {
         let mut connections = JoinSet::new();
         net_utils::accept(listener, |stream, _| {
             if has_capacity(&mut connections, MAX_TCP_CONNECTIONS) {
-                connections.spawn(self.clone().serve_connection(stream));
+                connections.spawn(panics::catch("dns-connection", self.clone().serve_connection(stream)));
             }
         })
         .await;

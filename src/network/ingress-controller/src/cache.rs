@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use api_client::{Delta, Object, ObjectKey, Reflector};
-use component_base::Backoff;
+use component_base::{Backoff, tasks::supervised};
 use futures::stream::BoxStream;
 use kube::{
     Api,
@@ -60,7 +60,7 @@ impl<T: PartialEq + Send + Sync + 'static> Cache<T> {
         let shared = Arc::new(Shared { store: Mutex::new(None), changed: changed.clone() });
 
         let run = shared.clone().run(reflector.with_backoff(BACKOFF), K::kind(&()).into_owned(), on_failure);
-        Self { shared, _task: AbortOnDropHandle::new(tokio::spawn(run)) }
+        Self { shared, _task: AbortOnDropHandle::new(tokio::spawn(supervised("ingress-watch", run))) }
     }
 
     /// Returns the cached objects, or `None` until the initial list has completed.

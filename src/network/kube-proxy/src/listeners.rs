@@ -1,8 +1,8 @@
 //! The sockets of frontends, with one task each.
 //!
-//! In the userspace datapath every frontend has a socket, and that is the whole backend. In the kernel datapath only frontends on
-//! the node's own addresses have one. It reserves the port, so that DNAT never takes a port from a host process, and it relays
-//! connections to loopback, which DNAT cannot do without `route_localnet`.
+//! In the userspace datapath every frontend has a socket, and that is the whole backend. In the kernel datapath only
+//! frontends on the node's own addresses have one. It reserves the port, so that DNAT never takes a port from a host
+//! process, and it relays connections to loopback, which DNAT cannot do without `route_localnet`.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -17,6 +17,7 @@ use std::{
 };
 
 use cluster_network::Datapath;
+use component_base::tasks::supervised;
 use net_utils::{accept_inheritable, connections::ConnectionLimiter, inherited};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use tokio::{
@@ -129,8 +130,8 @@ impl Listeners {
         }
     }
 
-    /// Closes the socket of `key`, and opens it if the frontend still exists. A node port takes precedence over a frontend with
-    /// the same port on the node's IP, whose port it then reserves too.
+    /// Closes the socket of `key`, and opens it if the frontend still exists. A node port takes precedence over a
+    /// frontend with the same port on the node's IP, whose port it then reserves too.
     async fn rebind(&mut self, key: FrontendKey) {
         let on_node_ip = FrontendKey::new(key.protocol, self.node_ip, key.address.port());
         let keys = if on_node_ip.to_wildcard() == key { &[key, on_node_ip][..] } else { &[key] };
@@ -209,12 +210,14 @@ impl Server {
     ) -> io::Result<AbortOnDropHandle<()>> {
         let task = if protocol == Protocol::Udp {
             let socket = UdpSocket::from_std(socket.into())?;
-            tokio::spawn(async move { self.relay.serve_udp(socket, &balancer, |client| self.relays(client)).await })
+            let relaying = async move { self.relay.serve_udp(socket, &balancer, |client| self.relays(client)).await };
+            tokio::spawn(supervised("service-listener", relaying))
         } else {
             rustix::net::listen(&socket, BACKLOG)?;
-            tokio::spawn(accept_inheritable(TcpListener::from_std(socket.into())?, move |client, source| {
+            let accepting = accept_inheritable(TcpListener::from_std(socket.into())?, move |client, source| {
                 tokio::spawn(self.clone().serve(client, source.ip(), balancer.clone()));
-            }))
+            });
+            tokio::spawn(supervised("service-listener", accepting))
         };
         Ok(AbortOnDropHandle::new(task))
     }
@@ -232,7 +235,8 @@ impl Server {
         }
     }
 
-    /// In the kernel datapath, other traffic arrives only while the rules are missing. Relaying it would bypass NetworkPolicy.
+    /// In the kernel datapath, other traffic arrives only while the rules are missing. Relaying it would bypass
+    /// NetworkPolicy.
     fn relays(&self, ip: IpAddr) -> bool {
         self.datapath == Datapath::Userspace || ip.is_loopback()
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, ops::ControlFlow, sync::Arc, t
 
 use api_client::failure_detection::PeerReport;
 use cluster_network::{Backend, ClusterNetwork, Datapath};
-use component_base::Tasks;
+use component_base::{Tasks, tasks::supervised};
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::{
@@ -20,8 +20,8 @@ use crate::{NodeInfo, NodeTable, Outage, RESPONSE_TIMEOUT, State, detector::Dete
 const WITNESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between checks of a peer that has never responded.
 const FIRST_RESPONSE_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Up to this many nodes, a peer is probed once when it appears or changes. Traffic that starts after the peer has failed, as when
-/// the virtual IP moves, can then be diverted too.
+/// Up to this many nodes, a peer is probed once when it appears or changes. Traffic that starts after the peer has
+/// failed, as when the virtual IP moves, can then be diverted too.
 const EAGER_NODES_MAX: usize = 32;
 
 pub struct Monitor {
@@ -71,7 +71,8 @@ impl Monitor {
 
         let Some(address) = self.nodes().get(name).and_then(|node| self.probe_address(node)) else { return };
         let suspected = Arc::new(Notify::new());
-        let checks = self.clone().check_on_demand(name.to_owned(), address, suspected.clone());
+        let checks =
+            supervised("peer-probe", self.clone().check_on_demand(name.to_owned(), address, suspected.clone()));
         let task = self.runtime.spawn(self.stopping.clone().run_until_cancelled_owned(checks));
         peers.insert(name.to_owned(), Peer { address, suspected, finding: None, _task: AbortOnDropHandle::new(task) });
     }

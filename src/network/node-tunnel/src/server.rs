@@ -8,8 +8,8 @@
 //! | `GET /tunnel/relay/NODE` | A byte stream to another node's kubelet |
 //! | `GET /tunnel/callback/ID` | That node's half of such a byte stream |
 //!
-//! The `GET` requests are HTTP/1.1 upgrades. Kubelets without UDP support reject an extended `CONNECT`, so they cannot mistake a
-//! flow for a TCP connection.
+//! The `GET` requests are HTTP/1.1 upgrades. Kubelets without UDP support reject an extended `CONNECT`, so they cannot
+//! mistake a flow for a TCP connection.
 
 use std::{
     io,
@@ -124,7 +124,8 @@ impl<'a> Target<'a> {
 }
 
 impl Tunnel {
-    /// Handles a tunnel request that the kubelet has authenticated. `request` must still have hyper's upgrade extension.
+    /// Handles a tunnel request that the kubelet has authenticated. `request` must still have hyper's upgrade
+    /// extension.
     pub async fn serve(&self, caller: Caller, request: Request<()>) -> Response<String> {
         let mut response = Response::default();
         let session = match self.accept(&caller, &request).await {
@@ -141,7 +142,7 @@ impl Tunnel {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(relays::UPGRADE_PROTOCOL));
         }
-        self.tasks.spawn("tunnel-session", async move {
+        self.tasks.isolated().spawn("tunnel-session", async move {
             // The upgrade fails if the caller has disconnected.
             if let Ok(stream) = hyper::upgrade::on(request).await {
                 session(TokioIo::new(stream)).await;

@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use component_base::{SharedClock, SharedEntropy};
+use component_base::{
+    SharedClock, SharedEntropy,
+    tasks::{self, supervised},
+};
 use cri::server::ServeError;
 use cri_streaming::StreamingServer;
 use disk_quota::NodeDisks;
@@ -104,6 +107,9 @@ pub enum Error {
     /// The streaming server cannot bind a port.
     #[error("failed to open a port for exec, attach and port-forward: {0}")]
     Streams(io::Error),
+    /// A long-lived task panicked.
+    #[error(transparent)]
+    Panic(#[from] component_base::Panic),
     /// The handoff socket failed.
     #[error("failed to receive handed-off connections: {0}")]
     Handoff(io::Error),
@@ -195,16 +201,16 @@ impl Runtime {
         })
     }
 
-    /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers. If another runtime
-    /// [takes over](crate::take_over), it only finishes the requests.
+    /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers. If another
+    /// runtime [takes over](crate::take_over), it only finishes the requests.
     ///
     /// # Errors
-    /// Fails if a socket fails.
+    /// Fails if a socket fails or a long-lived task panics.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
         let Self { pods, registries, listener, handoff, ipc, imports, streams: (streams, streaming), successors, lock } =
             self;
-        let ipc = ipc.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
-        let network = AbortOnDropHandle::new(tokio::spawn(pods.clone().maintain_network()));
+        let ipc = ipc.map(|serving| AbortOnDropHandle::new(tokio::spawn(supervised("runtime-ipc", serving))));
+        let network = AbortOnDropHandle::new(tokio::spawn(supervised("pod-network", pods.clone().maintain_network())));
         pods.resume_containers().await;
         net_utils::inherited::close_unclaimed();
 
@@ -212,7 +218,7 @@ impl Runtime {
         let images = CriImages { pods: pods.clone(), registries };
         let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone(), serves_probes: ipc.is_some() };
         let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
-        let cri = tokio::spawn(cri);
+        let cri = tokio::spawn(supervised("cri", cri));
 
         let handoff_server = {
             let pods = pods.clone();
@@ -229,6 +235,7 @@ impl Runtime {
             successor = Successor::accept(successors) => Ok(Some(successor)),
             failed = handoff_server => failed.map(|()| None).map_err(Error::Handoff),
             () = streams.serve(streaming, pods.clone()) => Ok(None),
+            panic = tasks::process().failed() => Err(panic.into()),
             never = pods.sample_cpu_usage() => match never {},
         };
         shutdown.cancel();
@@ -256,7 +263,8 @@ impl Runtime {
     }
 }
 
-/// Waits briefly for the calls in flight, which may be waiting for something that has stopped. The CRI socket is then closed.
+/// Waits briefly for the calls in flight, which may be waiting for something that has stopped. The CRI socket is then
+/// closed.
 async fn finish_calls(imports: TaskTracker, mut cri: JoinHandle<Result<(), ServeError>>) -> Result<(), Error> {
     imports.close();
     let calls = async {
@@ -280,8 +288,8 @@ async fn serve_handoff(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd
     pods.serve_connection(address, connection.into())
 }
 
-/// Returns the directories whose filesystems the disk budget protects. On a node, `root` is `DATA/agent/runtime`, the kubelet's files
-/// are in `DATA/agent/kubelet`, and the store is in `DATA`.
+/// Returns the directories whose filesystems the disk budget protects. On a node, `root` is `DATA/agent/runtime`, the
+/// kubelet's files are in `DATA/agent/kubelet`, and the store is in `DATA`.
 fn data_dirs(root: &Path) -> Vec<PathBuf> {
     let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
     let kubelet = root.with_file_name("kubelet");

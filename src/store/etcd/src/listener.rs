@@ -60,7 +60,7 @@ pub async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, server: EtcdSe
         let connection = limiter.admit(from.ip());
         let served =
             Box::pin(serve_connection(stream, connection.clone(), acceptor.clone(), routes.clone(), tasks.clone()));
-        tasks.spawn_graceful("etcd-connection", async move {
+        tasks.isolated().spawn_graceful("etcd-connection", async move {
             if let Some(Err(error)) = connection.until_evicted(served).await {
                 tracing::debug!(%from, %error, "etcd client connection failed");
             }

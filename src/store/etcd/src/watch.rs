@@ -53,7 +53,7 @@ impl Watch for EtcdServer {
             poll_start: 0,
             pending_progress: PendingProgress::default(),
         };
-        self.tasks.spawn("etcd-watch", session.run(request.into_inner()));
+        self.tasks.isolated().spawn("etcd-watch", session.run(request.into_inner()));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

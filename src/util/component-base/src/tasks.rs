@@ -1,6 +1,10 @@
 //! Named tasks that shut down together, and that fail their role if one of them panics.
 
-use std::future::{self, Future};
+use std::{
+    future::{self, Future},
+    panic::resume_unwind,
+    sync::LazyLock,
+};
 
 use futures::FutureExt;
 use tokio::sync::watch;
@@ -9,9 +13,34 @@ use tracing::Instrument;
 
 use crate::panics::{self, Panic};
 
+static PROCESS: LazyLock<Tasks> = LazyLock::new(Tasks::new);
+
+/// Returns the set that supervises long-lived work outside a role's own set. Every role fails with it.
+pub fn process() -> &'static Tasks {
+    &PROCESS
+}
+
+/// Wraps a long-lived task that its owner spawns and aborts, so that a panic also fails [`process`].
+pub fn supervised<F: Future>(name: &'static str, future: F) -> impl Future<Output = F::Output> {
+    panics::catch(name, future).map(escalate)
+}
+
+/// Like [`supervised`], for the body of a thread.
+pub fn supervised_sync<T>(name: &'static str, work: impl FnOnce() -> T) -> T {
+    escalate(panics::catch_sync(name, work))
+}
+
+fn escalate<T>(result: Result<T, Panic>) -> T {
+    result.unwrap_or_else(|panic| {
+        PROCESS.fail(panic.clone());
+        // An owner that joins the task still sees the panic.
+        resume_unwind(Box::new(panic.message))
+    })
+}
+
 /// The tasks of one role. Each runs in a tracing span with its name, and [`Tasks::drain`] stops and awaits them all.
 ///
-/// Nothing restarts a task that panics, so the role must watch [`Tasks::failed`]. Spawn tasks that serve a single
+/// Nothing restarts a task that panics, so the role must watch [`Tasks::role_failed`]. Spawn tasks that serve a single
 /// connection or request through [`Tasks::isolated`].
 #[derive(Debug, Clone, Default)]
 pub struct Tasks {
@@ -73,7 +102,7 @@ impl Tasks {
         self.tracker.spawn(task.instrument(tracing::info_span!("task", name)));
     }
 
-    /// Fails the set with a panic that was caught outside it, such as on a thread. Only the first panic is reported.
+    /// Fails the set. Only the first panic is reported.
     pub fn fail(&self, panic: Panic) {
         self.first_panic.send_modify(|first| {
             first.get_or_insert(panic);
@@ -87,6 +116,14 @@ impl Tasks {
             Some(panic) => panic,
             // The channel stays open, because `self` holds a sender.
             None => future::pending().await,
+        }
+    }
+
+    /// Resolves once this set or the [`process`] has failed.
+    pub async fn role_failed(&self) -> Panic {
+        tokio::select! {
+            panic = self.failed() => panic,
+            panic = PROCESS.failed() => panic,
         }
     }
 
@@ -122,6 +159,14 @@ mod tests {
         tasks.drain().await;
 
         assert_eq!(tasks.failed().now_or_never(), None);
+    }
+
+    #[tokio::test]
+    async fn supervised_panic_reaches_its_owner_and_every_role() {
+        let joined: Result<(), _> = tokio::spawn(supervised("listener", async { panic!("bug") })).await;
+
+        assert!(joined.unwrap_err().is_panic());
+        assert_eq!(Tasks::new().role_failed().await.task, "listener");
     }
 
     #[tokio::test]

@@ -39,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Everything that must be shut down if start-up fails or is cancelled.
 #[derive(Default)]
 pub struct Cleanup {
-    tasks: Tasks,
+    pub tasks: Tasks,
     /// The store, once it is open, and the lock on its directory.
     store: OnceLock<(RaftStore, Arc<DataDir>)>,
     guest_store: OnceLock<Arc<GuestStore>>,

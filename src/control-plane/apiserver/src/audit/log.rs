@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use component_base::SharedClock;
+use component_base::{SharedClock, tasks::supervised_sync};
 use tokio::sync::watch;
 
 use super::{
@@ -39,7 +39,8 @@ impl Log {
         let (lines, receiver) = mpsc::channel();
         let queued_bytes = watch::Sender::new(0);
         let queued = queued_bytes.clone();
-        thread::Builder::new().name("audit-log".to_owned()).spawn(move || write_lines(&receiver, &queued, append))?;
+        let write = move || supervised_sync("audit-log", || write_lines(&receiver, &queued, append));
+        thread::Builder::new().name("audit-log".to_owned()).spawn(write)?;
         Ok(Self { lines, queued_bytes })
     }
 

@@ -3,10 +3,11 @@
 use std::{error::Error, fmt::Debug, future::Future, hash::Hash, sync::Arc, time::Duration};
 
 use apimachinery::selectors::SelectorError;
+use component_base::{Panic, failpoint, panics};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::{Context, Key, Queue, is_conflict, is_terminating_namespace};
+use super::{Context, Key, Queue, is_conflict, is_terminating_namespace, queue_metrics::QueueMetrics};
 
 /// The result of a successful reconcile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +44,9 @@ pub enum SyncError {
         /// The owner's namespace and name.
         key: Key,
     },
+    /// The reconcile panicked.
+    #[error(transparent)]
+    Panic(#[from] Panic),
     /// An error of a type that one controller defines.
     #[error(transparent)]
     Controller(Box<dyn Error + Send + Sync>),
@@ -57,7 +61,8 @@ impl SyncError {
 
 /// Spawns `count` workers that wait for the informers to sync and then call `sync` for each key in `queue`.
 ///
-/// Each call runs in a `reconcile` span that records the controller `name` and the key.
+/// Each call runs in a `reconcile` span that records the controller `name` and the key. A panic is retried like an
+/// error.
 pub fn spawn_workers<T, F, Fut>(context: &Context, name: &'static str, count: usize, queue: &Queue<T>, sync: F)
 where
     T: Clone + Debug + Eq + Hash + Ord + Send + Sync + 'static,
@@ -78,18 +83,33 @@ where
         context.tasks.spawn(name, async move {
             informers.synced().await;
             loop {
-                let key = queue.get().await;
-                let started = Instant::now();
-                let span = tracing::info_span!("reconcile", controller = name, ?key);
-                let result = async { sync(key.clone()).await }.instrument(span.clone()).await;
-                metrics.work.observe(started.elapsed().as_secs_f64());
-                metrics.retries.inc_by(result.is_err().into());
-
-                span.in_scope(|| handle_result(&queue, &key, result));
-                queue.done(&key);
+                process_next(name, &queue, &metrics, &*sync).await;
             }
         });
     }
+}
+
+/// Waits for the next key, reconciles it and releases it.
+async fn process_next<T, F, Fut>(name: &'static str, queue: &Queue<T>, metrics: &QueueMetrics, sync: &F)
+where
+    T: Clone + Debug + Eq + Hash + Ord,
+    F: Fn(T) -> Fut,
+    Fut: Future<Output = Result<Outcome, SyncError>>,
+{
+    let key = queue.get().await;
+    let started = Instant::now();
+    let span = tracing::info_span!("reconcile", controller = name, ?key);
+    let reconcile = async {
+        failpoint::check(name);
+        sync(key.clone()).await
+    };
+    let result = panics::catch(name, reconcile).instrument(span.clone()).await;
+    let result = result.unwrap_or_else(|panic| Err(panic.into()));
+    metrics.work.observe(started.elapsed().as_secs_f64());
+    metrics.retries.inc_by(result.is_err().into());
+
+    span.in_scope(|| handle_result(queue, &key, result));
+    queue.done(&key);
 }
 
 /// Requeues `key` or resets its backoff, depending on the result of a reconcile.
@@ -113,5 +133,37 @@ fn handle_result<T: Clone + Debug + Eq + Hash + Ord>(queue: &Queue<T>, key: &T, 
             }
             queue.add_rate_limited(key.clone());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use component_base::{SystemClock, metrics::Metrics};
+
+    use super::*;
+    use crate::framework::WorkqueueMetrics;
+
+    #[tokio::test(start_paused = true)]
+    async fn panicked_reconcile_releases_its_key_and_is_retried_with_backoff() {
+        let queue = Queue::new(Arc::new(SystemClock));
+        let metrics = WorkqueueMetrics::new(&Metrics::new()).of_controller("test");
+        let sync = |key| {
+            let failures = queue.failures(&key);
+            async move {
+                assert!(failures >= 2, "injected panic");
+                Ok(Outcome::Done)
+            }
+        };
+
+        let started = Instant::now();
+        queue.add("web");
+        for expected_failures in [1, 2, 0] {
+            let processed = tokio::time::timeout(Duration::from_secs(1), process_next("test", &queue, &metrics, &sync));
+            processed.await.expect("the key is requeued");
+            assert_eq!(queue.failures(&"web"), expected_failures);
+        }
+
+        assert_eq!(metrics.retries.get(), 2);
+        assert!(started.elapsed() >= Duration::from_millis(5 + 10));
     }
 }

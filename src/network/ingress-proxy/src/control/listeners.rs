@@ -9,6 +9,7 @@ use std::{
 };
 
 use cluster_network::{Problem, ProblemKind};
+use component_base::tasks::supervised;
 use ingress_config::{PortStatus, ProxyStatus};
 use net_utils::inherited::Inheritable;
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
@@ -81,8 +82,8 @@ impl Listeners {
         }
     }
 
-    /// Releases all ports and waits for requests in flight. The status is left alone, so that a restart does not change the
-    /// addresses of every Ingress.
+    /// Releases all ports and waits for requests in flight. The status is left alone, so that a restart does not change
+    /// the addresses of every Ingress.
     pub async fn shut_down(mut self) {
         self.release_except(&BTreeSet::new()).await;
         if let Some(server) = &self.server
@@ -176,7 +177,7 @@ fn spawn_accept_loop(server: Arc<Server>, listener: Arc<Listener>, socket: Owned
     });
     Ok(tokio::spawn(async move {
         let _offer = offer;
-        accept_loop.await;
+        supervised("ingress-listener", accept_loop).await;
     }))
 }
 

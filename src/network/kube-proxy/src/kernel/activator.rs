@@ -1,8 +1,8 @@
-//! The activator holds TCP connections while a Service's first endpoint starts, and then relays them. It also relays to an API
-//! server that listens only on loopback.
+//! The activator holds TCP connections while a Service's first endpoint starts, and then relays them. It also relays to
+//! an API server that listens only on loopback.
 //!
-//! DNAT sends these connections to one listener, which finds their frontend with `SO_ORIGINAL_DST`. The endpoint sees the node as
-//! the client, so the activator is used only where no rule depends on the client's IP.
+//! DNAT sends these connections to one listener, which finds their frontend with `SO_ORIGINAL_DST`. The endpoint sees
+//! the node as the client, so the activator is used only where no rule depends on the client's IP.
 
 use std::{
     collections::HashMap,
@@ -12,6 +12,7 @@ use std::{
 };
 
 use cluster_network::node::LINK_LOCAL_IPV4;
+use component_base::tasks::supervised;
 use net_utils::accept;
 use parking_lot::RwLock;
 use rustix::net::sockopt;
@@ -36,7 +37,8 @@ pub struct Activator {
 struct Shared {
     relay: Arc<Relay>,
     has_policies: watch::Receiver<bool>,
-    /// Includes frontends that have endpoints, because a connection may be accepted just after the first one became ready.
+    /// Includes frontends that have endpoints, because a connection may be accepted just after the first one became
+    /// ready.
     balancers: RwLock<HashMap<FrontendKey, Arc<Balancer>>>,
 }
 
@@ -68,9 +70,10 @@ impl Activator {
         let address = socket.local_addr()?;
 
         let shared = self.shared.clone();
-        let task = tokio::spawn(accept(socket.listen(BACKLOG)?, move |client, source| {
+        let accepting = accept(socket.listen(BACKLOG)?, move |client, source| {
             tokio::spawn(shared.clone().serve(client, source.ip()));
-        }));
+        });
+        let task = tokio::spawn(supervised("activator", accepting));
         self.listener = Some((address, AbortOnDropHandle::new(task)));
         Ok(address)
     }

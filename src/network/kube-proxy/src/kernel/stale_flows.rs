@@ -1,8 +1,8 @@
 //! Deletes the conntrack entries of flows that do not lead to a serving endpoint.
 //!
-//! A UDP client keeps its entry alive by sending. A TCP client notices a removed endpoint and reconnects, unless its node is
-//! unreachable. Without the entry, the client's next retransmission goes to another endpoint, which accepts a SYN and resets an
-//! established connection.
+//! A UDP client keeps its entry alive by sending. A TCP client notices a removed endpoint and reconnects, unless its
+//! node is unreachable. Without the entry, the client's next retransmission goes to another endpoint, which accepts a
+//! SYN and resets an established connection.
 //!
 //! The scan runs in a task of its own, so that a large conntrack table does not delay commits.
 
@@ -14,6 +14,7 @@ use std::{
 };
 
 use cluster_network::{Problem, ProblemKind, Problems};
+use component_base::tasks::supervised;
 use nftables::conntrack::{self, Flow};
 use nix::ifaddrs::getifaddrs;
 use node_peers::{Outage, Outages};
@@ -42,10 +43,14 @@ pub struct FlowCleaner {
 impl FlowCleaner {
     pub fn spawn(problems: Problems) -> Self {
         let (requests, receiver) = mpsc::unbounded_channel();
-        Self { requests, _task: AbortOnDropHandle::new(tokio::spawn(run(receiver, problems))) }
+        Self {
+            requests,
+            _task: AbortOnDropHandle::new(tokio::spawn(supervised("stale-flows", run(receiver, problems)))),
+        }
     }
 
-    /// Queues a check of the flows of these frontends. Their rules must be committed, or the stale entries would come back.
+    /// Queues a check of the flows of these frontends. Their rules must be committed, or the stale entries would come
+    /// back.
     pub fn check(&self, frontends: ServingEndpoints, outages: Outages) {
         if !frontends.is_empty() {
             // The task outlives the sender.

@@ -113,14 +113,18 @@ impl PacketTunnel {
         let remote = remote.clone();
         let dialer = self.context.dialer.clone();
 
-        self.spawn_for(relay, "tunnel-callback", async move {
+        let callback = async move {
             let path = format!("{CALLBACK_PATH_PREFIX}{id}");
             let connect = async { tokio::try_join!(dialer.upgrade(&remote, &path), dial::connect_tcp(&local)) };
             match timeout(DIAL_TIMEOUT, connect).await.map_err(DialError::from).flatten() {
                 Ok((stream, kubelet)) => splice(stream, kubelet, permit).await,
                 Err(error) => tracing::debug!(node = remote.name, %error, "failed to call a relay back"),
             }
-        });
+        };
+        self.context
+            .tasks
+            .isolated()
+            .spawn("tunnel-callback", relay.deleted.clone().run_until_cancelled_owned(callback).map(drop));
     }
 }
 

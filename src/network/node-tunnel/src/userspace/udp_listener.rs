@@ -39,7 +39,7 @@ impl UdpListener {
         flows.insert(client, sender);
 
         let listener = self.clone();
-        self.tunnel.context.tasks.spawn("tunnel-udp-flow", async move {
+        self.tunnel.context.tasks.isolated().spawn("tunnel-udp-flow", async move {
             flow.await;
             listener.flows.lock().remove(&client);
         });

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use component_base::{Backoff, SharedEntropy};
+use component_base::{Backoff, SharedEntropy, tasks::supervised};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::{body::Incoming, client::conn::http2};
@@ -190,7 +190,7 @@ impl Connection {
     pub(super) fn open(dialer: Arc<Dialer>) -> Arc<Self> {
         let state = Arc::new(watch::Sender::new(State::Dialing("no response yet".into())));
         let stop = dialer.closed.child_token();
-        tokio::spawn(maintain(dialer.clone(), state.clone(), stop.clone()));
+        tokio::spawn(supervised("server-connection", maintain(dialer.clone(), state.clone(), stop.clone())));
         Arc::new(Self {
             dialer,
             state,

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use component_base::tasks::supervised;
 use cri::{
     start_events::StartEvent,
     v1::{self, ContainerEventType as Event},
@@ -97,22 +98,22 @@ impl Pods {
             let container = container.clone();
             // It may have changed since the last event. The channel closes when the workload is dropped.
             health.mark_changed();
-            self.tasks.spawn(async move {
+            self.tasks.spawn(supervised("container-health", async move {
                 while let Some(Ok(())) = pods.shutdown.run_until_cancelled(health.changed()).await {
                     pods.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
                 }
-            });
+            }));
         }
 
         // The task does not keep the workload alive. The container holds it until it exits.
         let pods = self.clone();
         let exited = workload.wait_for_exit();
-        self.tasks.spawn(async move {
+        self.tasks.spawn(supervised("container-exit", async move {
             // Shutdown itself stops the Wasm containers, and Linux containers keep running.
             if let Some(Some(exit)) = pods.shutdown.run_until_cancelled(exited).await {
                 pods.record_exit(&container, exit, |state| matches!(state, Lifecycle::Running { .. }));
             }
-        });
+        }));
     }
 
     /// Stops a container, killing it after `grace`. Succeeds if it has exited or does not exist.

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use component_base::tasks::supervised_sync;
 use wasmtime::{Engine, EngineWeak};
 
 /// The time slice of a guest.
@@ -32,8 +33,8 @@ impl Ticker {
     pub fn start(self: &Arc<Self>, engine: &Engine, on_tick: impl Fn() -> Duration + Send + 'static) -> io::Result<()> {
         let ticker = self.clone();
         let engine = engine.weak();
-        let handle =
-            thread::Builder::new().name("epoch-ticker".to_owned()).spawn(move || ticker.run(&engine, on_tick))?;
+        let run = move || supervised_sync("epoch-ticker", || ticker.run(&engine, on_tick));
+        let handle = thread::Builder::new().name("epoch-ticker".to_owned()).spawn(run)?;
         self.thread.get_or_init(|| handle.thread().clone());
         Ok(())
     }

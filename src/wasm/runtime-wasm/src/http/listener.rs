@@ -1,8 +1,8 @@
 //! Accepts the connections of HTTP containers.
 //!
-//! In the [`SharedNamespace`], one listener per IP family serves all Pods and ports, so a container holds no descriptor.
-//! Everywhere else a container has its own sockets: in the node's namespace, that is what reserves its port against the host's
-//! processes.
+//! In the [`SharedNamespace`], one listener per IP family serves all Pods and ports, so a container holds no
+//! descriptor. Everywhere else a container has its own sockets: in the node's namespace, that is what reserves its port
+//! against the host's processes.
 //!
 //! All listeners are [`inherited`] by the next runtime in an upgrade.
 
@@ -12,6 +12,7 @@ use std::{
 };
 
 use cni::{Namespace, NetworkError, kernel::TcpRedirect};
+use component_base::tasks::supervised;
 use net_utils::inherited::{self, Inheritable};
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
@@ -116,8 +117,8 @@ impl SharedNamespace {
         })
     }
 
-    /// Awaits `resume`, and then opens the ports of the containers that it has started all at once. Until then the previous runtime's
-    /// ports stay open.
+    /// Awaits `resume`, and then opens the ports of the containers that it has started all at once. Until then the
+    /// previous runtime's ports stay open.
     pub async fn resuming(&self, resume: impl Future<Output = ()>) {
         self.is_resuming.send_replace(true);
         resume.await;
@@ -170,7 +171,8 @@ impl SharedNamespace {
         match checked {
             Ok(()) => {
                 let socket = Socket::new(name, Arc::new(TcpListener::from_std(socket)?));
-                let acceptor = tokio::spawn(dispatch(socket, self.servers.clone(), self.is_resuming.subscribe()));
+                let accepting = dispatch(socket, self.servers.clone(), self.is_resuming.subscribe());
+                let acceptor = tokio::spawn(supervised("wasm-listener", accepting));
                 Ok(SharedListener::Open { redirect, _acceptor: AbortOnDropHandle::new(acceptor) })
             }
             Err(NetworkError::Nftables(error)) => {

@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use component_base::{SharedClock, SharedEntropy};
+use component_base::{SharedClock, SharedEntropy, tasks::supervised};
 use disk_quota::NodeDisks;
 use images::Program;
 use parking_lot::Mutex;
@@ -110,7 +110,8 @@ impl WasmRuntime {
             executors,
         });
         let unloader = state.clone();
-        state.executors.shared.commands.spawn(async move { unloader.loader.unload_idle().await });
+        let unloading = async move { unloader.loader.unload_idle().await };
+        state.executors.shared.commands.spawn(supervised("wasm-unloader", unloading));
 
         Ok(self.state.get_or_init(|| state).clone())
     }

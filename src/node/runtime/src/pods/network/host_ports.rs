@@ -1,10 +1,10 @@
 //! `hostPort` forwarding.
 //!
-//! The runtime listens on the port and relays traffic in user space. This needs no privilege beyond binding the port and works for
-//! every kind of Pod, but the Pod sees the node as the client.
+//! The runtime listens on the port and relays traffic in user space. This needs no privilege beyond binding the port
+//! and works for every kind of Pod, but the Pod sees the node as the client.
 //!
-//! In the kernel datapath, DNAT rules take all traffic except that to loopback addresses. The other listeners then only detect and
-//! prevent collisions with processes on the host.
+//! In the kernel datapath, DNAT rules take all traffic except that to loopback addresses. The other listeners then only
+//! detect and prevent collisions with processes on the host.
 
 use std::{
     io,
@@ -13,6 +13,7 @@ use std::{
 
 use cluster_network::node::LINK_PREFIX;
 use cni::host_ports::{HostPortError, PortMapping, Protocol};
+use component_base::tasks::supervised;
 use cri::v1;
 use net_utils::{accept, relay, relay_datagrams};
 use nix::{errno::Errno, ifaddrs::getifaddrs};
@@ -147,8 +148,8 @@ impl HostPort {
     }
 }
 
-/// Returns the node's current IPv4 addresses. Binding the wildcard address instead would take the port from Pods whose IPs are in
-/// the node's network namespace, and collide with servers on other loopback addresses.
+/// Returns the node's current IPv4 addresses. Binding the wildcard address instead would take the port from Pods whose
+/// IPs are in the node's network namespace, and collide with servers on other loopback addresses.
 fn node_ips() -> Result<Vec<IpAddr>, HostPortsError> {
     let links = getifaddrs().map_err(HostPortsError::NodeIps)?;
     let links = links.filter(|link| !link.interface_name.starts_with(LINK_PREFIX));
@@ -167,7 +168,7 @@ fn listen_tcp(bind_address: SocketAddr, pod: SocketAddr) -> io::Result<AbortOnDr
     let accepting = accept(listener, move |client, _| {
         tokio::spawn(forward(client, pod));
     });
-    Ok(AbortOnDropHandle::new(tokio::spawn(accepting)))
+    Ok(AbortOnDropHandle::new(tokio::spawn(supervised("host-port", accepting))))
 }
 
 async fn forward(client: TcpStream, pod: SocketAddr) {
@@ -188,5 +189,5 @@ fn listen_udp(bind_address: SocketAddr, pod: SocketAddr) -> io::Result<AbortOnDr
     let socket = std::net::UdpSocket::bind(bind_address)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
-    Ok(AbortOnDropHandle::new(tokio::spawn(relay_datagrams(socket, move |_client| Some(pod)))))
+    Ok(AbortOnDropHandle::new(tokio::spawn(supervised("host-port", relay_datagrams(socket, move |_client| Some(pod))))))
 }
