@@ -69,6 +69,7 @@ pub async fn serve_on<R: RuntimeService, I: ImageService>(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     Server::builder()
+        .trace_fn(|request| tracing::debug_span!("cri_request", method = crate::transport::method(request.uri())))
         .max_concurrent_streams(CONCURRENT_CALLS_MAX)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(8 << 20)

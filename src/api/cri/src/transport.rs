@@ -1,4 +1,4 @@
-//! The gRPC channel of the CRI clients, with a hook for metrics.
+//! The gRPC channel of the CRI clients, with a span for each call and a hook for metrics.
 
 use std::{
     fmt::Debug,
@@ -13,6 +13,7 @@ use tonic::{
     transport::{Channel, Error},
 };
 use tower::Service;
+use tracing::Instrument;
 
 /// Receives the outcome of each CRI call.
 pub trait CallObserver: Debug + Send + Sync {
@@ -39,18 +40,26 @@ impl Service<http::Request<Body>> for Transport {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let observer = self.observer.clone();
         let uri = request.uri().clone();
+        let span = tracing::debug_span!("cri_call", method = method(&uri));
         let started_at = Instant::now();
         let response = self.channel.call(request);
 
-        Box::pin(async move {
+        let call = async move {
             let response = response.await;
+            // A call that fails has no message, so its status is in the headers instead of the trailers.
+            let status = response.as_ref().map(|response| response.headers().get("grpc-status"));
+            let failed = !status.is_ok_and(|status| status.is_none_or(|status| status == "0"));
+            tracing::debug!(elapsed = ?started_at.elapsed(), failed, "CRI call finished");
             if let Some(observer) = observer {
-                // A call that fails has no message, so its status is in the headers instead of the trailers.
-                let status = response.as_ref().map(|response| response.headers().get("grpc-status"));
-                let succeeded = status.is_ok_and(|status| status.is_none_or(|status| status == "0"));
-                observer.observe(uri.path().rsplit('/').next().unwrap_or_default(), started_at.elapsed(), !succeeded);
+                observer.observe(method(&uri), started_at.elapsed(), failed);
             }
             response
-        })
+        };
+        Box::pin(call.instrument(span))
     }
+}
+
+/// Returns the gRPC method of a request, such as `RunPodSandbox`.
+pub(crate) fn method(uri: &http::Uri) -> &str {
+    uri.path().rsplit('/').next().unwrap_or_default()
 }

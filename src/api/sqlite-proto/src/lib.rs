@@ -1,9 +1,10 @@
 //! The protobuf messages of replicated SQLite, which the runtime and the servers exchange.
 //!
-//! To a server, a database is a file of [`PAGE_BYTES`] pages with a version. It never runs SQL. A client reads the pages of
-//! one version, and commits the changed ones on condition that this version is still the latest.
+//! To a server, a database is a file of [`PAGE_BYTES`] pages with a version. It never runs SQL. A client reads the
+//! pages of one version, and commits the changed ones on condition that this version is still the latest.
 //!
-//! Every call is idempotent. The two sides may run different releases, and some messages are persisted. Never reuse a tag.
+//! Every call is idempotent. The two sides may run different releases, and some messages are persisted. Never reuse a
+//! tag.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use prost::{Message, Oneof};
 
 /// The servers' endpoint. It takes a [`Request`] by POST and returns a [`Response`].
 pub const PATH: &str = "/coracle/v1/sqlite";
-/// The unit of replication, and SQLite's default page size. A database with another page size is split at the same offsets.
+/// The unit of replication, and SQLite's default page size. A database with another page size is split at the same
+/// offsets.
 pub const PAGE_BYTES: usize = 4096;
 /// Maximum number of pages in a message. A larger transaction is [staged](Call::Stage) in parts.
 pub const PART_PAGES_MAX: u32 = 256;
@@ -22,7 +24,8 @@ pub const DATABASE_BYTES_MAX: u64 = 2 << 30;
 pub const NAME_BYTES_MAX: usize = 512;
 /// Maximum size of an encoded request or response.
 pub const MESSAGE_BYTES_MAX: usize = 2 << 20;
-/// A write lock expires this long after it was acquired or renewed, which bounds how long a dead node blocks the others.
+/// A write lock expires this long after it was acquired or renewed, which bounds how long a dead node blocks the
+/// others.
 pub const LOCK_TTL: Duration = Duration::from_millis(1500);
 
 /// Returns the number of pages in a file of `size` bytes.
@@ -86,7 +89,8 @@ pub enum Call {
     /// Returns the latest [`Reply::Head`], linearizably.
     #[prost(message, tag = "4")]
     Sync(Begin),
-    /// Acquires the write lock, and then returns the latest [`Reply::Head`]. Returns [`Reply::Busy`] after a short wait.
+    /// Acquires the write lock, and then returns the latest [`Reply::Head`]. Returns [`Reply::Busy`] after a short
+    /// wait.
     ///
     /// The lock only prevents conflicts. It is lost with the leader, and isolation does not depend on it.
     #[prost(message, tag = "5")]
@@ -109,6 +113,22 @@ pub enum Call {
     /// Returns [`Reply::Databases`].
     #[prost(message, tag = "11")]
     List(()),
+}
+
+impl Call {
+    /// Returns the name of the call, for logs.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Sync(_) => "sync",
+            Self::Lock(_) => "lock",
+            Self::Renew(_) => "renew",
+            Self::Unlock(_) => "unlock",
+            Self::Read(_) => "read",
+            Self::Stage(_) => "stage",
+            Self::Commit(_) => "commit",
+            Self::List(()) => "list",
+        }
+    }
 }
 
 /// Identifies a lock or a commit across retries.
@@ -242,7 +262,8 @@ pub enum Reply {
     /// The history no longer has the version to read, or the record of whether an earlier attempt committed.
     #[prost(message, tag = "7")]
     Expired(()),
-    /// The database is working on another call, or on an earlier attempt of this one. The server has waited, so retry at once.
+    /// The database is working on another call, or on an earlier attempt of this one. The server has waited, so retry
+    /// at once.
     #[prost(message, tag = "8")]
     Busy(()),
     /// A quota or the disk is exhausted. This attempt had no effect.

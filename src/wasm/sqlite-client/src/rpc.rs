@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use prost::Message;
 use sqlite_proto::{Call, DatabaseInfo, Reply, Request};
 use tokio::time::{Instant, sleep, timeout_at};
+use tracing::Instrument;
 
 use crate::Error;
 
@@ -40,9 +41,16 @@ pub(crate) struct Rpc {
 impl Rpc {
     /// Sends `call` until it has a final reply.
     pub async fn call(&self, call: Call) -> Result<Reply, Error> {
+        let span = tracing::debug_span!(
+            "sqlite_call",
+            namespace = self.namespace,
+            database = self.database,
+            call = call.name()
+        );
         let is_commit = matches!(call, Call::Commit(_));
         let mut in_doubt = false;
-        let result = self.retry(self.encode(call), &mut in_doubt).await;
+        let result = self.retry(self.encode(call), &mut in_doubt).instrument(span.clone()).await;
+        tracing::debug!(parent: &span, failed = result.is_err(), "SQLite call finished");
         result.map_err(|error| if is_commit && in_doubt { Error::UnknownOutcome(error.into()) } else { error })
     }
 

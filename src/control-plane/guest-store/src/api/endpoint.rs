@@ -16,6 +16,7 @@ use prost::Message;
 use raft::RaftStore;
 use storage::{Store, StoreError};
 use tokio::sync::{Semaphore, watch};
+use tracing::Instrument;
 
 use super::{access, forward::Forwarder};
 use crate::GuestStore;
@@ -98,7 +99,8 @@ impl Endpoint {
     async fn receive<R: Request>(&self, user: &UserInfo, mut request: R) -> R::Reply {
         let observe = request.observer();
         let is_forwarded = !request.namespace_uid().is_empty();
-        let reply = self.execute(user, request, is_forwarded).await.unwrap_or_else(R::failure_reply);
+        let span = tracing::debug_span!("guest_data_request", path = R::PATH, namespace = request.namespace());
+        let reply = self.execute(user, request, is_forwarded).instrument(span).await.unwrap_or_else(R::failure_reply);
         if !is_forwarded {
             observe(&self.guest_store, &reply);
         }

@@ -31,6 +31,7 @@ impl Store {
     /// # Errors
     /// Fails if no registry serves the image, a digest does not match, a required signature is missing, or this node
     /// cannot run the image.
+    #[tracing::instrument(skip_all, fields(image = reference))]
     pub async fn pull(
         &self,
         reference: &str,
@@ -56,7 +57,8 @@ impl Store {
         pulled.map_err(|error| self.explain_stored(&name, error))
     }
 
-    /// Adds to the error of a pull why the stored image cannot be used, since the pull may have been needed only for that.
+    /// Adds to the error of a pull why the stored image cannot be used, since the pull may have been needed only for
+    /// that.
     fn explain_stored(&self, name: &str, error: ImageError) -> ImageError {
         if matches!(error, ImageError::Signature { .. }) {
             return error;
@@ -67,8 +69,8 @@ impl Store {
         }
     }
 
-    /// Selects the cluster registry for its own host name and for the images that it mirrors, and otherwise the registry
-    /// that `image` names.
+    /// Selects the cluster registry for its own host name and for the images that it mirrors, and otherwise the
+    /// registry that `image` names.
     async fn select_source(
         &self,
         image: &Reference,
@@ -117,7 +119,8 @@ impl Store {
         registries.endpoints(image, credentials).map(Source::Endpoints)
     }
 
-    /// Pulls from the first endpoint that serves the whole image. If there are several, the error has the cause for each.
+    /// Pulls from the first endpoint that serves the whole image. If there are several, the error has the cause for
+    /// each.
     async fn pull_from_any(
         &self,
         endpoints: Vec<Endpoint>,

@@ -18,6 +18,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, sleep_until, timeout_at},
 };
+use tracing::Instrument;
 
 use crate::{
     protocol::RelayKeyValue,
@@ -215,9 +216,11 @@ impl Queue {
 
     async fn run_batch(&self, operations: Vec<Operation>) -> Result<Vec<Outcome>, Error> {
         let session = self.state.lock().session;
+        let span = tracing::debug_span!("keyvalue_batch", namespace = self.namespace, operations = operations.len());
         let mut request = Request { namespace: self.namespace.clone(), session, operations, ..Request::default() };
         let mut in_doubt = false;
-        let result = self.retry(&mut request, &mut in_doubt).await;
+        let result = self.retry(&mut request, &mut in_doubt).instrument(span.clone()).await;
+        tracing::debug!(parent: &span, failed = result.is_err(), "key-value batch finished");
 
         // Also after a failure: the next batch then supersedes any delayed attempt of this one.
         let next = request.session.map(|session| Session { sequence: session.sequence + 1, ..session });
