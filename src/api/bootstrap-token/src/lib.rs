@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use component_base::Entropy;
 use jiff::Timestamp;
 use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
 
 /// The namespace of token Secrets.
 pub const NAMESPACE: &str = "kube-system";
@@ -226,7 +227,7 @@ impl TokenRecord {
     /// Fails if the secret is wrong or the token has expired.
     pub fn verify(&self, token: &JoinToken, now: Timestamp) -> Result<(), VerifyError> {
         // Check the secret first, so that only its holder learns about the expiry.
-        if !constant_time_eq(self.hash.as_bytes(), token.salted_hash(&self.salt).as_bytes()) {
+        if self.hash.as_bytes().ct_ne(token.salted_hash(&self.salt).as_bytes()).into() {
             return Err(VerifyError::WrongSecret);
         }
         match self.expiration.filter(|at| now >= *at) {
@@ -234,11 +235,6 @@ impl TokenRecord {
             None => Ok(()),
         }
     }
-}
-
-/// Compares two byte strings in time that does not depend on where they differ.
-pub fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
-    one.len() == other.len() && one.iter().zip(other).fold(0, |differ, (one, other)| differ | (one ^ other)) == 0
 }
 
 /// Generates `length` uniformly distributed characters of `ALPHABET`.

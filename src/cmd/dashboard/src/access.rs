@@ -11,6 +11,7 @@ use axum::{
 };
 use component_base::Entropy;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
+use subtle::ConstantTimeEq;
 
 use crate::proxy::failure;
 
@@ -43,7 +44,7 @@ impl Token {
 }
 
 pub async fn require_token(State(token): State<Arc<Token>>, request: Request, next: Next) -> Response {
-    let is_valid = |offered: &str| bootstrap_token::constant_time_eq(offered.as_bytes(), token.as_str().as_bytes());
+    let is_valid = |offered: &str| bool::from(offered.as_bytes().ct_eq(token.as_str().as_bytes()));
     if offered_token(request.headers()).is_some_and(is_valid) {
         return next.run(request).await;
     }

@@ -5,9 +5,10 @@
 use std::sync::Arc;
 
 use apimachinery::typed_view;
-use bootstrap_token::{JoinToken, ParseTokenError, RecordError, TokenRecord, VerifyError, constant_time_eq};
+use bootstrap_token::{JoinToken, ParseTokenError, RecordError, TokenRecord, VerifyError};
 use component_base::SharedClock;
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use subtle::ConstantTimeEq;
 use x509_parser::{certificate::X509Certificate, oid_registry, prelude::FromDer};
 
 use crate::{
@@ -292,7 +293,7 @@ impl Authenticator {
             let Some(expiry) = field("expiration") else { return false };
             expiry.parse::<jiff::Timestamp>().map_or(true, |expiry| self.clock.now() >= expiry)
         };
-        let is_valid = constant_time_eq(field("token-secret")?.as_bytes(), secret.as_bytes())
+        let is_valid = bool::from(field("token-secret")?.as_bytes().ct_eq(secret.as_bytes()))
             && field("usage-bootstrap-authentication").as_deref() == Some("true")
             && !expired();
         if !is_valid {

@@ -5,6 +5,7 @@ use ingress_config::{HashScheme, PasswordHash};
 use md5::{Digest, Md5};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use sha_crypt::{Sha256Params, Sha512Params, sha256_crypt_b64, sha512_crypt_b64};
+use subtle::ConstantTimeEq;
 
 const CRYPT_ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 const MD5_CRYPT_ROUNDS: usize = 1000;
@@ -21,7 +22,7 @@ pub fn matches(hash: &PasswordHash, password: &[u8]) -> bool {
     let salt = hash.salt.as_bytes();
     let computed = match hash.scheme {
         HashScheme::Bcrypt => return bcrypt::verify(password, &hash.digest).unwrap_or(false),
-        HashScheme::Plain => return constant_time_eq(password, hash.digest.as_bytes()),
+        HashScheme::Plain => return digests_match(password, hash.digest.as_bytes()),
         HashScheme::Sha1 => Some(BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password))),
         HashScheme::Md5Crypt(prefix) => Some(md5_crypt(prefix, password, salt)),
         HashScheme::Sha256Crypt(rounds) => {
@@ -31,14 +32,12 @@ pub fn matches(hash: &PasswordHash, password: &[u8]) -> bool {
             Sha512Params::new(rounds).and_then(|params| sha512_crypt_b64(password, salt, &params)).ok()
         }
     };
-    computed.is_some_and(|computed| constant_time_eq(computed.as_bytes(), hash.digest.as_bytes()))
+    computed.is_some_and(|computed| digests_match(computed.as_bytes(), hash.digest.as_bytes()))
 }
 
-/// Comparing digests also hides the lengths.
-fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
-    let one = digest(&SHA256, one);
-    let other = digest(&SHA256, other);
-    one.as_ref().iter().zip(other.as_ref()).fold(0, |difference, (one, other)| difference | (one ^ other)) == 0
+/// Compares in constant time. Hashing first also hides the lengths.
+fn digests_match(one: &[u8], other: &[u8]) -> bool {
+    digest(&SHA256, one).as_ref().ct_eq(digest(&SHA256, other).as_ref()).into()
 }
 
 /// FreeBSD's MD5-crypt. Apache's apr1 differs only in the prefix.
