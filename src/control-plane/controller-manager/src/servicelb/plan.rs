@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -26,9 +27,6 @@ use crate::{
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const NO_NODES: &str = "There are no available nodes for LoadBalancer";
-/// Part of the condition message for a port conflict. [`plan`] matches on it in stored conditions, so it must not
-/// change.
-const PORT_CONFLICT: &str = "of the nodes belongs to the Service";
 /// Maximum number of rejecting nodes named in a message.
 const MAX_NAMED_NODES: usize = 3;
 
@@ -74,6 +72,29 @@ pub struct Assignment {
     pub problem: String,
 }
 
+/// A port that another Service holds. The condition's message is its only stored form, because every unassigned Service
+/// has the reason `Pending`, so the wording must not change.
+struct PortConflict<'a> {
+    port: &'a str,
+    owner: &'a str,
+}
+
+impl<'a> PortConflict<'a> {
+    const PREFIX: &'static str = "port ";
+    const INFIX: &'static str = " of the nodes belongs to the Service ";
+
+    fn parse(message: &'a str) -> Option<Self> {
+        let (port, owner) = message.strip_prefix(Self::PREFIX)?.split_once(Self::INFIX)?;
+        Some(Self { port, owner })
+    }
+}
+
+impl fmt::Display for PortConflict<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}{}{}{}", Self::PREFIX, self.port, Self::INFIX, self.owner)
+    }
+}
+
 /// Returns whether this controller handles the Service or has handled it before.
 pub fn is_relevant(service: &Service) -> bool {
     is_handled(service) || condition(service).is_some()
@@ -104,8 +125,8 @@ pub fn has_lost_ingress(service: &Service) -> bool {
     is_handled(service) && !has_class && is_assigned && ingress(service).is_empty()
 }
 
-/// Returns whether a node's proxy can send connections to the endpoint. It falls back to a terminating one that still serves, so
-/// the node must stay listed during a rollout.
+/// Returns whether a node's proxy can send connections to the endpoint. It falls back to a terminating one that still
+/// serves, so the node must stay listed during a rollout.
 pub fn is_serving(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().is_none_or(|conditions| {
         conditions.ready.unwrap_or(true) || (conditions.serving == Some(true) && conditions.terminating == Some(true))
@@ -168,8 +189,8 @@ fn held_ports(service: &Service) -> impl Iterator<Item = String> {
 /// interrupted when an older Service becomes a LoadBalancer or changes its ports. A free port goes to the oldest
 /// waiting Service.
 ///
-/// `has_node_port` returns the Service that uses a port as a node port, and `nodes_with_endpoints` the nodes on which a Service has
-/// serving endpoints.
+/// `has_node_port` returns the Service that uses a port as a node port, and `nodes_with_endpoints` the nodes on which a
+/// Service has serving endpoints.
 pub fn plan(
     mut services: Vec<Arc<Service>>,
     hosts: &[CandidateNode],
@@ -179,7 +200,7 @@ pub fn plan(
 ) -> Vec<(Arc<Service>, Option<Assignment>)> {
     services.sort_by_cached_key(|service| {
         let since = service.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        let is_waiting = condition(service).is_none_or(|condition| condition.message.contains(PORT_CONFLICT));
+        let is_waiting = condition(service).is_none_or(|condition| PortConflict::parse(&condition.message).is_some());
         (is_waiting, since, Key::of(&**service))
     });
 
@@ -206,7 +227,7 @@ pub fn plan(
         let requested: Vec<String> = ports(service).map(|port| name(port, port.port)).collect();
         let other = |port: &String| {
             let owner = taken.get(port).cloned().into_iter().chain(has_node_port(port)).find(|owner| *owner != key)?;
-            Some(format!("port {port} {PORT_CONFLICT} {owner}"))
+            Some(PortConflict { port, owner: &owner.to_string() }.to_string())
         };
         if let Some(problem) = requested.iter().find_map(other) {
             return Some(Assignment { addresses: Vec::new(), problem });
@@ -225,8 +246,8 @@ pub fn plan(
         .collect()
 }
 
-/// Returns the virtual IP, unless the Service has the API's port, lacks the IP family, or is restricted to certain nodes, which
-/// may not include the holder.
+/// Returns the virtual IP, unless the Service has the API's port, lacks the IP family, or is restricted to certain
+/// nodes, which may not include the holder.
 fn virtual_ip_for(service: &Service, api: Option<SocketAddr>) -> Option<String> {
     let api = api?;
     let spec = service.spec.as_ref()?;
@@ -358,8 +379,8 @@ fn condition_of(conditions: &[Condition]) -> Option<&Condition> {
     conditions.iter().find(|condition| condition.type_ == CONDITION)
 }
 
-/// Returns the events for moving a Service from its current status to `assignment`. Reasons and messages match upstream's
-/// service controller.
+/// Returns the events for moving a Service from its current status to `assignment`. Reasons and messages match
+/// upstream's service controller.
 pub fn events(service: &Service, assignment: Option<&Assignment>) -> Vec<(Severity, &'static str, String)> {
     let before = condition(service);
     let previous_ips = addresses(service);
@@ -540,6 +561,15 @@ mod tests {
         let then = planned(&[holder, older], &two_usable_hosts());
         assert!(then["older"].as_ref().is_some_and(|assignment| assignment.problem.ends_with("n/younger")));
         assert!(assign(service("web", 1, 30_080, json!({})), &two_usable_hosts()).problem.ends_with("n/exposed"));
+    }
+
+    #[test]
+    fn only_a_port_conflict_message_parses_as_one() {
+        let message = PortConflict { port: "80/TCP", owner: "n/older" }.to_string();
+        let parsed = PortConflict::parse(&message).map(|conflict| (conflict.port, conflict.owner));
+
+        assert_eq!(parsed, Some(("80/TCP", "n/older")));
+        assert!(PortConflict::parse(&format!("no eligible node has the address {message}")).is_none());
     }
 
     #[test]
