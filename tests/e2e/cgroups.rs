@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use crate::{cluster::Cluster, cri_client, linux};
+use crate::{cluster::Cluster, cri_client, linux, manifest::Pod};
 
 #[test]
 fn containers_get_the_cgroups_of_the_upstream_kubelet_and_runc() {
@@ -10,7 +10,7 @@ fn containers_get_the_cgroups_of_the_upstream_kubelet_and_runc() {
     let (cluster, image) = linux::cluster();
     let script = "cd /sys/fs/cgroup; mount -t cgroup2 | cut -d ' ' -f 3; cat memory.oom.group 2> /dev/null; \
                   cat memory.max memory/memory.limit_in_bytes 2> /dev/null; true";
-    cluster.apply(&linux::pod("p", &image, "Never", script, "    resources: {limits: {memory: 32Mi}}\n"));
+    cluster.apply(&Pod::shell("p", &image, "Never", script).container("resources: {limits: {memory: 32Mi}}"));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/p");
 
     let is_v2 = Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
@@ -20,10 +20,11 @@ fn containers_get_the_cgroups_of_the_upstream_kubelet_and_runc() {
     // Upstream's e2e specs find the Pod's cgroup by its UID, and expect exactly the Pod's limit there.
     let script = "cd $(find /host/ -maxdepth 5 -name \"*$UID*\" 2> /dev/null | grep -e /memory/ -e ^/host/coracle/); \
                   basename $PWD; cat memory.max memory.limit_in_bytes 2> /dev/null; true";
-    let extra = "    resources: {limits: {memory: 32Mi}}\n    volumeMounts: [{name: v, mountPath: /host}]\n    \
-                 env: [{name: UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}]\n  \
-                 volumes: [{name: v, hostPath: {path: /sys/fs/cgroup}}]\n";
-    cluster.apply(&linux::pod("uid", &image, "Never", script, extra));
+    let pod = Pod::shell("uid", &image, "Never", script)
+        .container("resources: {limits: {memory: 32Mi}}")
+        .container("env: [{name: UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}]")
+        .volume_at("v", "/host", "hostPath: {path: /sys/fs/cgroup}");
+    cluster.apply(&pod);
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/uid");
     let uid = cluster.field("pod/uid", ".metadata.uid");
     assert_eq!(cluster.kubectl(&["logs", "uid"]), format!("pod{uid}\n33554432\n"));

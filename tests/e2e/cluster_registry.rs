@@ -8,17 +8,14 @@ use std::{
 
 use crate::{
     cluster::{Cluster, coracle, guest, root},
+    manifest::Pod,
     process::{assert_fails, succeeded},
     registry::Registry,
 };
 
 /// Returns a Pod that runs `counter-cli` once, which logs `run 1`.
-pub fn counter_pod(name: &str, image: &str) -> String {
-    format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  restartPolicy: Never\n  \
-         volumes: [{{name: data, emptyDir: {{}}}}]\n  containers:\n  - name: c\n    image: {image}\n    \
-         args: [/data]\n    volumeMounts: [{{name: data, mountPath: /data}}]\n"
-    )
+pub fn counter_pod(name: &str, image: &str) -> Pod {
+    Pod::new(name, image).restart("Never").container("args: [/data]").data("emptyDir: {}")
 }
 
 /// Runs `coracle image` in the directory of the guests.

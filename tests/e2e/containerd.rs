@@ -13,6 +13,7 @@ use test_support::Process;
 use crate::{
     cluster::Cluster,
     cri_client, linux,
+    manifest::Pod,
     poll::{TIMEOUT, poll},
     process::log_tail,
     registry::{Registry, digest},
@@ -180,26 +181,32 @@ fn wasm_image(registry: &Registry) -> String {
 /// Covers volumes, probes, DNS, named ports, a kubelet restart and an unsupported Wasm image.
 fn check_pod_lifecycle(wasm: &str) {
     let (mut cluster, image) = linux::cluster();
-    cluster.apply(&format!(
-        "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: words}}\ndata: {{index.html: hello}}\n\
-         ---\napiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec:\n  selector: {{app: web}}\n  \
-         ports: [{{port: 80, targetPort: http}}]\n\
-         ---\napiVersion: v1\nkind: Pod\nmetadata: {{name: web, labels: {{app: web}}}}\nspec:\n  \
-         terminationGracePeriodSeconds: 1\n  \
-         volumes: [{{name: words, configMap: {{name: words}}}}, {{name: shared, emptyDir: {{}}}}]\n  \
-         initContainers:\n  - name: copy\n    image: {image}\n    command: [cp, /words/index.html, /shared]\n    \
-         volumeMounts: [{{name: words, mountPath: /words}}, {{name: shared, mountPath: /shared, subPath: www}}]\n  \
-         containers:\n  - name: c\n    image: {image}\n    command: [httpd, -f, -h, /shared, -p, '8080']\n    \
-         ports: [{{name: http, containerPort: 8080}}]\n    \
-         volumeMounts: [{{name: shared, mountPath: /shared, subPath: www}}]\n    \
-         readinessProbe: {{httpGet: {{path: /, port: http}}, periodSeconds: 1}}\n    \
-         livenessProbe: {{exec: {{command: [test, -e, /shared/index.html]}}, periodSeconds: 1, timeoutSeconds: 30, \
-         failureThreshold: 1}}\n"
-    ));
+    cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: words}, data: {index.html: hello}}");
+    cluster.apply(
+        "{apiVersion: v1, kind: Service, metadata: {name: web}, \
+         spec: {selector: {app: web}, ports: [{port: 80, targetPort: http}]}}",
+    );
+    let shared = "name: shared, mountPath: /shared, subPath: www";
+    let web = Pod::command("web", &image, "Always", &["httpd", "-f", "-h", "/shared", "-p", "8080"])
+        .metadata("labels: {app: web}")
+        .volume("words", "configMap: {name: words}")
+        .volume("shared", "emptyDir: {}")
+        .spec(format!(
+            "initContainers: [{{name: copy, image: '{image}', command: [cp, /words/index.html, /shared], \
+             volumeMounts: [{{name: words, mountPath: /words}}, {{{shared}}}]}}]"
+        ))
+        .mount(shared)
+        .container("ports: [{name: http, containerPort: 8080}]")
+        .container("readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}")
+        .container(
+            "livenessProbe: {exec: {command: [test, -e, /shared/index.html]}, periodSeconds: 1, timeoutSeconds: 30, \
+             failureThreshold: 1}",
+        );
+    cluster.apply(&web);
 
     cluster.wait_for("condition=Ready", "pod/web");
     let script = "until wget -q -O - http://web/; do sleep 0.1; done";
-    cluster.apply(&linux::pod("client", &image, "Never", script, ""));
+    cluster.apply(&Pod::shell("client", &image, "Never", script));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/client");
     assert_eq!(cluster.kubectl(&["logs", "client"]), "hello");
 
@@ -220,9 +227,7 @@ fn check_pod_lifecycle(wasm: &str) {
     cluster.kubectl(&["exec", "web", "--", "rm", "/shared/index.html"]);
     cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/web");
 
-    cluster.apply(&format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: wasm}}\nspec:\n  containers: [{{name: c, image: '{wasm}'}}]\n"
-    ));
+    cluster.apply(&Pod::new("wasm", wasm));
     let cause = "the image is a WebAssembly module, which this node's container runtime cannot run";
 
     // containerd keeps the image that it failed to unpack, and tries to run it on the next attempt.

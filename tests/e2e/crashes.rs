@@ -11,7 +11,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::{cluster::Cluster, cri_client, http, pods::probe, smoke::demo};
+use crate::{cluster::Cluster, cri_client, http, manifest::Pod, smoke::demo};
 
 /// Starts a cluster that runs the demo, and returns it with the demo's NodePort address.
 fn cluster_with_demo() -> (Cluster, SocketAddr) {
@@ -117,7 +117,7 @@ fn container_created_before_agent_crash_still_runs() {
     cluster.import("probe.wasm", "coracle.local/probe:v1");
 
     // The missing ConfigMap keeps this agent from starting the container.
-    cluster.apply(&probe("once", "Never", &["env"], "    envFrom: [{configMapRef: {name: late}}]\n"));
+    cluster.apply(&Pod::probe("once", &["env"]).container("envFrom: [{configMapRef: {name: late}}]"));
     let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
     cluster.wait_for(waiting, "pod/once");
     cluster.kill_agent();
@@ -171,10 +171,7 @@ fn pods_serve_again_after_runtime_is_killed() {
 fn crashed_guest_is_restarted_and_reports_last_state() {
     let cluster = Cluster::up();
     cluster.import("probe-server.wasm", "coracle.local/probe-server:v1");
-    cluster.apply(
-        "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n  containers:\n  - name: c\n    \
-         image: coracle.local/probe-server:v1\n    ports: [{containerPort: 8080}]\n",
-    );
+    cluster.apply(&Pod::http("p").image("coracle.local/probe-server:v1"));
     cluster.wait_for("condition=Ready", "pod/p");
     let address: SocketAddr =
         format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("valid address");

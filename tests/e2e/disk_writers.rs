@@ -7,13 +7,14 @@ use rand::{RngCore, SeedableRng, rngs::StdRng};
 use crate::{
     cluster::{Cluster, coracle},
     http, linux,
+    manifest::Pod,
     process::assert_fails,
     registry::Registry,
     small_disk::fill,
 };
 
 const MIB: u64 = 1 << 20;
-const EMPTY_DIR: &str = "    volumeMounts: [{name: v, mountPath: /data}]\n  volumes: [{name: v, emptyDir: {}}]\n";
+const EMPTY_DIR: &str = "emptyDir: {}";
 const FILL_VOLUME: &str = "while :; do cat /dev/zero >>/data/file; sleep 0.1; done 2>/dev/null";
 
 /// A node on a small disk, with a Wasm and a Linux Pod that only serve. The Linux Pod holds 8 MiB in an emptyDir.
@@ -38,7 +39,7 @@ impl Site {
         cluster.kubectl(&["run", "wasm", "--image=coracle.local/probe-http:v1", "--port=8080"]);
         let serve =
             "head -c 8388608 /dev/zero >/data/cache; echo ok >/data/index.html; exec httpd -fv -h /data -p 8080";
-        cluster.apply(&linux::pod("linux", &registry.image(), "Always", serve, EMPTY_DIR));
+        cluster.apply(&Pod::shell("linux", &registry.image(), "Always", serve).data(EMPTY_DIR));
 
         let mut bystanders = Vec::new();
         for pod in ["pod/wasm", "pod/linux"] {
@@ -50,14 +51,16 @@ impl Site {
         Self { cluster, registry, bystanders }
     }
 
-    fn run(&self, name: &str, script: &str, extra: &str) {
+    /// Runs a script. `volume` is the source of `/data`.
+    fn run(&self, name: &str, script: &str, volume: Option<&str>) {
         self.cluster.wait_for("condition=DiskPressure=false", "node/node");
-        self.cluster.apply(&linux::pod(name, &self.registry.image(), "Always", script, extra));
+        let pod = Pod::shell(name, &self.registry.image(), "Always", script);
+        self.cluster.apply(&volume.into_iter().fold(pod, Pod::data));
     }
 
     /// Runs a Pod that fills the disk, and checks that it alone is evicted.
-    fn assert_evicted(&self, name: &str, script: &str, extra: &str) {
-        self.run(name, script, extra);
+    fn assert_evicted(&self, name: &str, script: &str, volume: Option<&str>) {
+        self.run(name, script, volume);
         self.cluster.wait_for("jsonpath={.status.reason}=Evicted", &format!("pod/{name}"));
         self.assert_unaffected(name);
     }
@@ -108,13 +111,13 @@ fn linux_pod_that_fills_the_disk_is_the_only_one_evicted() {
     let available = site.available();
 
     let writers = [
-        ("empty-dir", FILL_VOLUME, EMPTY_DIR),
-        ("layer", "cat /dev/zero >/tmp/file; exec sleep 100000", ""),
-        ("crash-loop", "cat /dev/zero >/data/file", EMPTY_DIR),
-        ("inodes", "i=0; while :; do i=$((i + 1)); true >/data/$i || sleep 1; done", EMPTY_DIR),
+        ("empty-dir", FILL_VOLUME, Some(EMPTY_DIR)),
+        ("layer", "cat /dev/zero >/tmp/file; exec sleep 100000", None),
+        ("crash-loop", "cat /dev/zero >/data/file", Some(EMPTY_DIR)),
+        ("inodes", "i=0; while :; do i=$((i + 1)); true >/data/$i || sleep 1; done", Some(EMPTY_DIR)),
     ];
-    for (name, script, extra) in writers {
-        site.assert_evicted(name, script, extra);
+    for (name, script, volume) in writers {
+        site.assert_evicted(name, script, volume);
         site.wait_for_space(available - 16 * MIB);
     }
 
@@ -123,11 +126,7 @@ fn linux_pod_that_fills_the_disk_is_the_only_one_evicted() {
         "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
          spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Mi}}}}",
     );
-    site.assert_evicted(
-        "pvc",
-        FILL_VOLUME,
-        &EMPTY_DIR.replace("emptyDir: {}", "persistentVolumeClaim: {claimName: data}"),
-    );
+    site.assert_evicted("pvc", FILL_VOLUME, Some("persistentVolumeClaim: {claimName: data}"));
     site.cluster.wait_for("condition=DiskPressure", "node/node");
     site.cluster.kubectl(&["delete", "pod/pvc", "pvc/data", "--timeout=60s"]);
     site.wait_for_space(available - 16 * MIB);
@@ -145,7 +144,7 @@ fn process_outside_the_cluster_fills_the_disk_without_evictions() {
     site.assert_unaffected("filling");
 
     fs::remove_file(&filler).expect("remove file");
-    site.run("next", "exec sleep 100000", "");
+    site.run("next", "exec sleep 100000", None);
     site.cluster.wait_for("condition=Ready", "pod/next");
     site.assert_unaffected("freeing");
 }
@@ -158,12 +157,11 @@ fn endless_logs_leave_space_for_the_store() {
     // Less than the 50 MiB that one container's logs may take.
     site.leave(35 * MIB);
 
-    let linux = linux::pod("linux-log", &site.registry.image(), "Never", "yes $(seq -s . 200) | head -c 100000000", "");
-    let wasm = "{apiVersion: v1, kind: Pod, metadata: {name: wasm-log}, spec: {restartPolicy: Never, \
-                containers: [{name: c, image: 'coracle.local/probe:v1', args: [long, '100000000']}]}}";
-    for (name, manifest) in [("linux-log", linux.as_str()), ("wasm-log", wasm)] {
+    let linux = Pod::shell("linux-log", &site.registry.image(), "Never", "yes $(seq -s . 200) | head -c 100000000");
+    let wasm = Pod::probe("wasm-log", &["long", "100000000"]);
+    for (name, manifest) in [("linux-log", linux), ("wasm-log", wasm)] {
         let pod = format!("pod/{name}");
-        site.cluster.apply(manifest);
+        site.cluster.apply(&manifest);
         site.cluster.wait_for("jsonpath={.status.containerStatuses[0].state.terminated.reason}", &pod);
         assert!(site.available() > 8 * MIB, "{name} left {} bytes", site.available());
         site.assert_unaffected(name);
@@ -189,7 +187,7 @@ fn images_and_snapshots_are_rejected_before_the_eviction_threshold() {
 
     assert_fails(site.coracle(&["image", "push"], &large), "disk space is reserved");
     assert_fails(site.coracle(&["image", "import", "--local", "--name=large:v1"], &large), "no space left on device");
-    site.cluster.apply(&linux::pod("pull", &image, "Never", "true", ""));
+    site.cluster.apply(&Pod::shell("pull", &image, "Never", "true"));
     site.cluster.wait_for_events(&["no space left on device"]);
     site.cluster.kubectl(&["delete", "pod/pull", "--timeout=60s"]);
     site.wait_for_space(25 * MIB);
@@ -218,7 +216,8 @@ fn images_and_snapshots_are_rejected_before_the_eviction_threshold() {
 fn volumes_of_a_terminated_pod_are_removed_and_its_logs_remain() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    cluster.apply(&linux::pod("job", &image, "Never", "echo done | tee /data/file /dev/termination-log", EMPTY_DIR));
+    cluster
+        .apply(&Pod::shell("job", &image, "Never", "echo done | tee /data/file /dev/termination-log").data(EMPTY_DIR));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/job");
 
     let dir = cluster.data().join("agent/kubelet/pods").join(cluster.field("pod/job", ".metadata.uid"));

@@ -2,7 +2,7 @@
 
 use std::{fs, net::SocketAddr, path::PathBuf};
 
-use crate::{cluster::Cluster, cri_client, http, process::StdoutLines};
+use crate::{cluster::Cluster, cri_client, http, manifest::Pod, process::StdoutLines};
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const REPLICAS: usize = 20;
@@ -12,12 +12,12 @@ const WITHOUT_FILES: &str = "probe-http-p3";
 const WITH_FILES: &str = "probe-http";
 
 fn pod(name: &str, guest: &str, config_map: &str) -> String {
-    format!(
-        "---\napiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{test: idle}}}}\nspec:\n  containers:\n  \
-         - {{name: c, image: 'coracle.local/{guest}:v1', readinessProbe: {{httpGet: {{port: 8080}}}}, \
-         volumeMounts: [{{name: config, mountPath: /config}}, {{name: data, mountPath: /data}}]}}\n  \
-         volumes: [{{name: config, configMap: {{name: {config_map}}}}}, {{name: data, emptyDir: {{}}}}]\n"
-    )
+    let pod = Pod::new(name, &format!("coracle.local/{guest}:v1"))
+        .metadata("labels: {test: idle}")
+        .container("readinessProbe: {httpGet: {port: 8080}}")
+        .volume_at("config", "/config", format!("configMap: {{name: {config_map}}}"))
+        .volume_at("data", "/data", "emptyDir: {}");
+    format!("---\n{pod}")
 }
 
 fn address(cluster: &Cluster, pod: &str) -> SocketAddr {

@@ -20,6 +20,7 @@ use crate::{
     admin::Admin,
     cluster::{Cluster, coracle, guest},
     http,
+    manifest::Pod,
     poll::{TIMEOUT, poll},
     process::{assert_fails, succeeded},
 };
@@ -88,11 +89,8 @@ fn cli_shares_stores_with_guests_and_exports_to_the_file_backend() {
     let dir = cluster.data().join("export");
     fs::create_dir(&dir).unwrap();
     succeeded(run("export export/key-value.db -n shop"));
-    cluster.apply(&format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: file, annotations: {{coracle.dev/key-value: 'file:/data'}}}}\nspec:\n  \
-         containers: [{{name: c, image: '{IMAGE}', volumeMounts: [{{name: d, mountPath: /data}}]}}]\n  \
-         volumes: [{{name: d, hostPath: {{path: {dir:?}}}}}]\n"
-    ));
+    let pod = Pod::new("file", IMAGE).metadata("annotations: {coracle.dev/key-value: 'file:/data'}");
+    cluster.apply(&pod.data(format!("hostPath: {{path: {dir:?}}}")));
     cluster.wait_for("condition=Ready", "pod/file");
     let file_guest = format!("{}:8080", cluster.field("pod/file", ".status.podIP")).parse().expect("valid address");
     assert_eq!(call(file_guest, "/get/name"), "two words");

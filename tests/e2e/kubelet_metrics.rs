@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 
-use crate::{cluster::Cluster, http, linux};
+use crate::{cluster::Cluster, http, linux, manifest::Pod};
 
 fn scrape(cluster: &Cluster, path: &str) -> String {
     cluster.kubectl(&["get", "--raw", &format!("/api/v1/nodes/node/proxy/{path}")])
@@ -137,9 +137,10 @@ fn linux_pod_has_network_disk_and_throttling_metrics() {
     let (cluster, image) = linux::cluster();
     let script =
         "nslookup kubernetes.default; dd if=/dev/zero of=/data/x bs=64k count=4 oflag=direct; while :; do :; done";
-    let extra = "    resources: {limits: {cpu: 100m}}\n    volumeMounts: [{name: d, mountPath: /data}]\n  \
-                 volumes: [{name: d, emptyDir: {}}]\n";
-    cluster.apply(&linux::pod("p", &image, "Never", script, extra));
+
+    cluster.apply(
+        &Pod::shell("p", &image, "Never", script).container("resources: {limits: {cpu: 100m}}").data("emptyDir: {}"),
+    );
 
     let mut queries = vec![
         r#"container_network_transmit_bytes_total namespace="default" pod="p""#,

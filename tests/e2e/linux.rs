@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, net::SocketAddr, process::Command};
 use rustix::process::Signal;
 
 use crate::{
-    cluster::Cluster, containerd, host_resources::HostResources, http, ports::free_port, process::signal,
-    registry::Registry,
+    cluster::Cluster, containerd, host_resources::HostResources, http, manifest::Pod, ports::free_port,
+    process::signal, registry::Registry,
 };
 
 /// All tests run with shared mounts. This runs before `main`, because the test harness is multi-threaded.
@@ -32,16 +32,6 @@ pub fn cluster_with(up: impl Fn(&[&str]) -> Cluster) -> (Cluster, String) {
         ["--insecure-registry", registry.host()].into_iter().chain(runtime_flags.iter().map(String::as_str));
     let cluster = up(&arguments.collect::<Vec<_>>());
     (cluster, registry.image())
-}
-
-/// Returns a Pod whose container `c` runs a shell script. `extra` is YAML appended after the container's command.
-pub fn pod(name: &str, image: &str, restart: &str, script: &str, extra: &str) -> String {
-    let command = serde_json::to_string(&["sh", "-c", script]).expect("valid JSON");
-    format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  restartPolicy: {restart}\n  \
-         terminationGracePeriodSeconds: 1\n  containers:\n  - name: c\n    image: {image}\n    \
-         command: {command}\n{extra}"
-    )
 }
 
 fn host_resources(cluster: &Cluster) -> HostResources {
@@ -105,23 +95,22 @@ pub fn deployment_and_job_run_and_leak_nothing() {
 pub fn container_termination_state_is_reported() {
     test_support::require_root!();
     let (cluster, image) = cluster();
-    cluster.apply(&pod(
+    cluster.apply(&Pod::shell(
         "exits",
         &image,
         "Never",
         "echo out; echo err >&2; echo why > /dev/termination-log; exit 3",
-        "",
     ));
 
-    let limit = "    resources: {limits: {memory: 24Mi}}\n";
+    let limit = "resources: {limits: {memory: 24Mi}}";
     // containerd receives the OOM event separately, and misses it if the container exits first.
     let hog = if containerd::arguments().is_empty() {
         "tail /dev/zero"
     } else {
         "tail /dev/zero; code=$?; sleep 2; exit $code"
     };
-    cluster.apply(&pod("hog", &image, "Never", hog, limit));
-    cluster.apply(&pod("absent", &image, "Never", "", "").replace(r#"["sh","-c",""]"#, "[fly]"));
+    cluster.apply(&Pod::shell("hog", &image, "Never", hog).container(limit));
+    cluster.apply(&Pod::command("absent", &image, "Never", &["fly"]));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/exits");
     let state = |pod: &str, field: &str| {
         cluster.field(&format!("pod/{pod}"), &format!(".status.containerStatuses[0].state.terminated.{field}"))
@@ -150,10 +139,9 @@ fn wasm_and_linux_containers_share_a_pod_volume() {
     let (cluster, image) = cluster();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     let wait = "until [ -e /data/word ]; do sleep 0.05; done; cat /data/word; echo; echo answer > /data/answer";
-    let extra = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
-                - {name: wasm, image: 'coracle.local/probe:v1', args: [write, /data/word, from-wasm], \
-                volumeMounts: [{name: d, mountPath: /data}]}\n  volumes: [{name: d, emptyDir: {}}]\n";
-    cluster.apply(&pod("mixed", &image, "Never", wait, extra));
+    let wasm = "args: [write, /data/word, from-wasm], volumeMounts: [{name: d, mountPath: /data}]";
+    let pod = Pod::shell("mixed", &image, "Never", wait).data("emptyDir: {}");
+    cluster.apply(&pod.add_container("wasm", "coracle.local/probe:v1", wasm));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/mixed");
     assert_eq!(cluster.kubectl(&["logs", "mixed", "-c", "c"]), "from-wasm\n");
 
@@ -165,7 +153,7 @@ fn wasm_and_linux_containers_share_a_pod_volume() {
 fn container_survives_runtime_kill_and_restarts_after_shim_kill() {
     test_support::require_root!();
     let (cluster, image) = cluster();
-    cluster.apply(&pod("daemon", &image, "Always", "echo up; exec sleep 100000", ""));
+    cluster.apply(&Pod::shell("daemon", &image, "Always", "echo up; exec sleep 100000"));
     cluster.wait_for("condition=Ready", "pod/daemon");
     let kill = |pid| signal(pid, Signal::KILL).expect("kill process");
     let id = || cluster.field("pod/daemon", ".status.containerStatuses[0].containerID");
@@ -175,7 +163,7 @@ fn container_survives_runtime_kill_and_restarts_after_shim_kill() {
     kill(runtime);
 
     // Only a restarted runtime can run this Pod.
-    cluster.apply(&pod("next", &image, "Never", "true", ""));
+    cluster.apply(&Pod::shell("next", &image, "Never", "true"));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/next");
     assert_ne!(cluster.runtime_pid(), runtime, "the runtime must have restarted");
     assert_eq!(id(), container, "the container must not restart");
@@ -215,18 +203,18 @@ fn only_mounts_in_bidirectional_volumes_reach_the_host() {
     let mut expected = host_mounts();
     expected.push(format!("{dir}/both/own"));
 
-    let extra = format!(
-        "    securityContext: {{privileged: true}}\n    volumeMounts:\n    \
-         - {{name: dev, mountPath: /dev}}\n    - {{name: memory, mountPath: /dev/shm}}\n    \
-         - {{name: both, mountPath: /both, mountPropagation: Bidirectional}}\n    \
-         - {{name: memory, mountPath: /both/nested}}\n    \
-         - {{name: plain, mountPath: /plain}}\n    - {{name: memory, mountPath: /plain/nested}}\n    \
-         - {{name: plain, mountPath: /part, subPath: part}}\n  \
-         volumes:\n  - {{name: dev, hostPath: {{path: /dev}}}}\n  - {{name: memory, emptyDir: {{medium: Memory}}}}\n  \
-         - {{name: both, hostPath: {{path: {dir}/both}}}}\n  - {{name: plain, hostPath: {{path: {dir}/plain}}}}\n"
-    );
     let script = "mount -t tmpfs c /both/own && umount /plain/part/submount && mount -t tmpfs c /part";
-    cluster.apply(&pod("mounts", &image, "Never", script, &extra));
+    let pod = Pod::shell("mounts", &image, "Never", script)
+        .container("securityContext: {privileged: true}")
+        .volume_at("dev", "/dev", "hostPath: {path: /dev}")
+        .volume_at("memory", "/dev/shm", "emptyDir: {medium: Memory}")
+        .volume("both", format!("hostPath: {{path: {dir}/both}}"))
+        .mount("name: both, mountPath: /both, mountPropagation: Bidirectional")
+        .mount("name: memory, mountPath: /both/nested")
+        .volume_at("plain", "/plain", format!("hostPath: {{path: {dir}/plain}}"))
+        .mount("name: memory, mountPath: /plain/nested")
+        .mount("name: plain, mountPath: /part, subPath: part");
+    cluster.apply(&pod);
     cluster.poll(|| match cluster.field("pod/mounts", ".status.phase").as_str() {
         "Succeeded" | "Failed" => Ok(()),
         phase => Err(format!("the Pod is {phase}")),

@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use crate::{
     cluster::Cluster,
     http, linux,
+    manifest::Pod,
     process::{self, StdoutLines},
 };
 
@@ -50,7 +51,7 @@ fn logs_are_in_var_log_from_their_first_line_until_the_pod_is_removed() {
     };
 
     // This Pod logs to the data directory, as under an earlier release. It keeps doing so, because `/var/log` is another mount.
-    cluster.apply(&linux::pod("old", &image, "Never", "echo before; sleep 1000", ""));
+    cluster.apply(&Pod::shell("old", &image, "Never", "echo before; sleep 1000"));
     cluster.wait_for("condition=Ready", "pod/old");
     cluster.kill();
     fs::create_dir_all(var_log.path().join("pods/default_foreign_uid/c")).expect("create directory");
@@ -64,7 +65,7 @@ fn logs_are_in_var_log_from_their_first_line_until_the_pod_is_removed() {
 
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     cluster.kubectl(&["run", "wasm", "--image=coracle.local/probe-http:v1"]);
-    cluster.apply(&linux::pod("new", &image, "Never", "echo linux", ""));
+    cluster.apply(&Pod::shell("new", &image, "Never", "echo linux"));
     cluster.wait_for("condition=Ready", "pod/wasm");
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/new");
     let link = wait_for_line(&cluster, "new", "linux");
@@ -110,11 +111,8 @@ fn linux_log_is_followed_across_rotations_and_limited_without_the_runtime() {
          seq 3000 | sed \"s/$/ $(printf %09999d 0)/\"; await flood; \
          head -c {FLOOD_BYTES} /dev/zero; echo; echo done; sleep 1000"
     );
-    let volume = format!(
-        "    volumeMounts: [{{name: s, mountPath: /signals}}]\n  volumes: [{{name: s, hostPath: {{path: {}}}}}]\n",
-        signals.path().display()
-    );
-    cluster.apply(&linux::pod("flood", &image, "Never", &script, &volume));
+    let volume = format!("hostPath: {{path: {}}}", signals.path().display());
+    cluster.apply(&Pod::shell("flood", &image, "Never", &script).volume_at("s", "/signals", volume));
     cluster.wait_for("condition=Ready", "pod/flood");
 
     let mut lines =

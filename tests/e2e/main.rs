@@ -48,6 +48,7 @@ mod layers;
 mod linux;
 mod load_balancer;
 mod logs;
+mod manifest;
 mod mesh;
 mod network;
 mod node_join;

@@ -4,7 +4,7 @@ use std::{fs, net::SocketAddr};
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
-use crate::{cluster::Cluster, http, linux, pods::probe};
+use crate::{cluster::Cluster, http, linux, manifest::Pod};
 
 const WEB: &str = "coracle.local/probe-http:v1";
 const WASM_COMMANDS: &str = r".status.allocatable.coracle\.dev/wasm-commands";
@@ -133,15 +133,15 @@ fn small_address_space_runs_200_commands_and_500_http_pods() {
 fn changed_slot_size_recompiles_images_and_limits_memory() {
     let mut cluster = Cluster::split();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
-    cluster.apply(&probe("before", "Never", &["hog", "40"], ""));
+    cluster.apply(&Pod::probe("before", &["hog", "40"]));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/before");
 
     cluster.stop_agent();
     cluster.add_arguments(&["--wasm-max-memory=32Mi"]);
     cluster.start_agent();
 
-    cluster.apply(&probe("small", "Never", &["hog", "16"], ""));
-    cluster.apply(&probe("large", "Never", &["hog", "40"], ""));
+    cluster.apply(&Pod::probe("small", &["hog", "16"]));
+    cluster.apply(&Pod::probe("large", &["hog", "40"]));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/small");
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.terminated.reason}=OOMKilled", "pod/large");
     let message = cluster.field("pod/large", ".status.containerStatuses[0].state.terminated.message");
@@ -157,8 +157,8 @@ fn disabled_memory_cgroup_is_reported_with_the_boot_flags() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster_with(|arguments| Cluster::up_after_script(DISABLE_MEMORY_CGROUP, arguments));
 
-    cluster.apply(&linux::pod("limited", &image, "Never", "true", "    resources: {limits: {memory: 24Mi}}\n"));
-    cluster.apply(&linux::pod("unlimited", &image, "Never", "true", ""));
+    cluster.apply(&Pod::shell("limited", &image, "Never", "true").container("resources: {limits: {memory: 24Mi}}"));
+    cluster.apply(&Pod::shell("unlimited", &image, "Never", "true"));
 
     cluster.wait_for_events(&["cgroup_enable=memory"]);
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/unlimited");

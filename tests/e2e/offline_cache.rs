@@ -2,13 +2,16 @@
 
 use std::{fs, net::SocketAddr};
 
-use crate::{cluster::Cluster, http};
+use crate::{cluster::Cluster, http, manifest::Pod};
 
 /// Returns a Deployment and Service that use every kind of object the node caches, and a one-shot Pod that writes a
 /// marker file.
 fn manifest(dir: &std::path::Path) -> String {
     let dir = dir.display();
     let access = "accessModes: [ReadWriteOnce], storageClassName: ''";
+    let once = Pod::probe("once", &["write", "/data/ran", "x"])
+        .restart("OnFailure")
+        .data("persistentVolumeClaim: {claimName: data}");
     format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: settings}}\ndata: {{color: green}}\n---\n\
          apiVersion: v1\nkind: Secret\nmetadata: {{name: keys}}\nstringData: {{key: hidden}}\n---\n\
@@ -16,10 +19,7 @@ fn manifest(dir: &std::path::Path) -> String {
          spec: {{capacity: {{storage: 1Mi}}, hostPath: {{path: '{dir}'}}, {access}}}\n---\n\
          apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: data}}\n\
          spec: {{resources: {{requests: {{storage: 1Mi}}}}, {access}}}\n---\n\
-         apiVersion: v1\nkind: Pod\nmetadata: {{name: once}}\nspec:\n  restartPolicy: OnFailure\n  \
-         containers:\n  - {{name: c, image: 'coracle.local/probe:v1', args: [write, /data/ran, x], \
-         volumeMounts: [{{name: d, mountPath: /data}}]}}\n  \
-         volumes: [{{name: d, persistentVolumeClaim: {{claimName: data}}}}]\n---\n\
+         {once}---\n\
          apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\n\
          spec: {{selector: {{app: web}}, ports: [{{port: 8080}}]}}\n---\n\
          apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: web}}\nspec:\n  selector: {{matchLabels: {{app: web}}}}\n  \
@@ -85,10 +85,7 @@ fn pods_missing_from_cache_keep_running_until_server_returns() {
     cluster.import("probe-server.wasm", "coracle.local/probe-server:v1");
 
     let [cached, uncached, exiting] = ["known", "forgotten", "forgotten-and-ends"].map(|name| {
-        cluster.apply(&format!(
-            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  \
-             containers: [{{name: c, image: 'coracle.local/probe-server:v1', ports: [{{containerPort: 8080}}]}}]\n"
-        ));
+        cluster.apply(&Pod::http(name).image("coracle.local/probe-server:v1"));
         cluster.wait_for("condition=Ready", &format!("pod/{name}"));
         let address = cluster.field(&format!("pod/{name}"), ".status.podIP");
         let address = SocketAddr::new(address.parse().expect("valid address"), 8080);
@@ -128,11 +125,10 @@ fn dns_and_services_work_immediately_after_offline_agent_restart() {
     let mut cluster = Cluster::split();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     cluster.apply(
-        "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {selector: {app: web}, ports: [{port: 8080}]}\n---\n\
-         apiVersion: v1\nkind: Pod\nmetadata: {name: web, labels: {app: web}}\nspec:\n  containers:\n  \
-         - name: c\n    image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n    \
-         readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 86400}\n",
+        "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {selector: {app: web}, ports: [{port: 8080}]}\n",
     );
+    let probe = "readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 86400}";
+    cluster.apply(&Pod::http("web").metadata("labels: {app: web}").container(probe));
 
     cluster.wait_for("condition=Ready", "pod/web");
     let address_of = |object, path| SocketAddr::new(cluster.field(object, path).parse().expect("valid address"), 8080);

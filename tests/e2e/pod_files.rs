@@ -4,7 +4,8 @@
 use crate::{
     cluster::Cluster,
     http,
-    linux::{cluster, cluster_with, pod, wait_for_cleanup},
+    linux::{cluster, cluster_with, wait_for_cleanup},
+    manifest::Pod,
 };
 
 const WAITING: &str = "jsonpath={.status.containerStatuses[0].state.waiting";
@@ -22,20 +23,17 @@ fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
                   grep remote /etc/hosts; cat /proc/1/comm; \
                   ls /image /part/stat; touch /image/x 2>&1; /part/true 2>&1; exit 0";
 
-    let extra = format!(
-        "    volumeMounts:\n    - {{name: data, mountPath: /data}}\n    - {{name: cache, mountPath: /cache}}\n    \
-         - {{name: config, mountPath: /config}}\n    - {{name: image, mountPath: /image}}\n    \
-         - {{name: image, mountPath: /part, subPath: bin}}\n  \
-         - {{name: wasm, image: 'coracle.local/probe:v1', args: [ls, /image], \
-         volumeMounts: [{{name: image, mountPath: /image}}]}}\n  \
-         securityContext: {{runAsUser: 1000, runAsGroup: 1000, fsGroup: 2000}}\n  \
-         hostAliases: [{{ip: 10.1.2.3, hostnames: [foo.remote, bar.remote]}}]\n  shareProcessNamespace: true\n  \
-         volumes:\n  - {{name: data, emptyDir: {{}}}}\n  \
-         - {{name: cache, emptyDir: {{medium: Memory, sizeLimit: 1Mi}}}}\n  \
-         - {{name: config, configMap: {{name: words, defaultMode: 256}}}}\n  \
-         - {{name: image, image: {{reference: '{image}', pullPolicy: IfNotPresent}}}}\n"
-    );
-    cluster.apply(&pod("files", &image, "Never", script, &extra));
+    let wasm = "args: [ls, /image], volumeMounts: [{name: image, mountPath: /image}]";
+    let pod = Pod::shell("files", &image, "Never", script)
+        .volume_at("data", "/data", "emptyDir: {}")
+        .volume_at("cache", "/cache", "emptyDir: {medium: Memory, sizeLimit: 1Mi}")
+        .volume_at("config", "/config", "configMap: {name: words, defaultMode: 256}")
+        .volume_at("image", "/image", format!("image: {{reference: '{image}', pullPolicy: IfNotPresent}}"))
+        .mount("name: image, mountPath: /part, subPath: bin")
+        .add_container("wasm", "coracle.local/probe:v1", wasm)
+        .spec("securityContext: {runAsUser: 1000, runAsGroup: 1000, fsGroup: 2000}")
+        .spec("hostAliases: [{ip: 10.1.2.3, hostnames: [foo.remote, bar.remote]}], shareProcessNamespace: true");
+    cluster.apply(&pod);
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/files");
     let logs = cluster.kubectl(&["logs", "files", "-c", "c"]);
 
@@ -59,20 +57,18 @@ fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
     assert_eq!(logs.lines().collect::<Vec<_>>(), expected);
     assert_eq!(cluster.kubectl(&["logs", "files", "-c", "wasm"]), "bin\ntmp\n");
 
-    let none = "    volumeMounts: [{name: image, mountPath: /image}]\n  \
-                volumes: [{name: image, image: {reference: 'localhost:1/none:v1'}}]\n";
-    cluster.apply(&pod("without", &image, "Never", "true", none));
+    let none = "image: {reference: 'localhost:1/none:v1'}";
+    cluster.apply(&Pod::shell("without", &image, "Never", "true").volume_at("image", "/image", none));
     cluster.wait_for(&format!("{WAITING}.reason}}=ErrImagePull"), "pod/without");
 
-    let own = "    volumeMounts: [{name: data, mountPath: /data}]\n  hostUsers: false\n  \
-               volumes: [{name: data, emptyDir: {}}]\n";
+    let with_own_users = |pod: Pod| pod.spec("hostUsers: false").volume_at("data", "/data", "emptyDir: {}");
     let script = "awk '{print $1, $3}' /proc/self/uid_map; touch /data/own; stat -L -c '%u %g' /data/own /etc/hosts \
                   /var/run/secrets/kubernetes.io/serviceaccount/token; awk '{exit ($2 < 65536)}' /proc/self/uid_map";
-    cluster.apply(&pod("users", &image, "Never", script, own));
+    cluster.apply(&with_own_users(Pod::shell("users", &image, "Never", script)));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/users");
     assert_eq!(cluster.kubectl(&["logs", "users"]), "0 65536\n0 0\n0 0\n0 0\n");
 
-    cluster.apply(&pod("unstartable", &image, "Never", "", own).replace(r#"["sh","#, r#"["missing","#));
+    cluster.apply(&with_own_users(Pod::command("unstartable", &image, "Never", &["missing", "-c", ""])));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/unstartable");
     let metrics = cluster.kubectl(&["get", "--raw", "/api/v1/nodes/node/proxy/metrics"]);
     for series in [
@@ -93,15 +89,17 @@ fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
 fn pod_exceeding_ephemeral_storage_limit_is_evicted() {
     test_support::require_root!();
     let (cluster, image) = cluster();
-    let extra = "    volumeMounts: [{name: data, mountPath: /data}]\n  \
-                volumes: [{name: data, emptyDir: {sizeLimit: 1Mi}}]\n";
-    cluster.apply(&pod("p", &image, "Always", "head -c 3000000 /dev/zero > /data/file; exec sleep 100000", extra));
+    let script = "head -c 3000000 /dev/zero > /data/file; exec sleep 100000";
+    cluster.apply(&Pod::shell("p", &image, "Always", script).volume_at("data", "/data", "emptyDir: {sizeLimit: 1Mi}"));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/p");
     let status = ["reason", "message"].map(|field| cluster.field("pod/p", &format!(".status.{field}")));
     assert_eq!(status, ["Evicted", "Usage of EmptyDir volume \"data\" exceeds the limit \"1Mi\". "]);
 
-    let limit = "    resources: {limits: {ephemeral-storage: 1Mi}}\n";
-    cluster.apply(&pod("own", &image, "Always", "head -c 3000000 /dev/zero > /tmp/file; exec sleep 100000", limit));
+    let limit = "resources: {limits: {ephemeral-storage: 1Mi}}";
+    cluster.apply(
+        &Pod::shell("own", &image, "Always", "head -c 3000000 /dev/zero > /tmp/file; exec sleep 100000")
+            .container(limit),
+    );
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/own");
     let status = ["reason", "message"].map(|field| cluster.field("pod/own", &format!(".status.{field}")));
     let message = "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. ";
@@ -113,14 +111,8 @@ fn wasm_pod_resolves_host_aliases_and_unsafe_sysctl_is_rejected() {
     let cluster = Cluster::up();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
 
-    let pod = |name: &str, extra: &str| {
-        format!(
-            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  {extra}\n  containers:\n  \
-             - {{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}]}}\n"
-        )
-    };
-    cluster.apply(&pod("named", "hostAliases: [{ip: 10.1.2.3, hostnames: [foo.remote]}]"));
-    cluster.apply(&pod("greedy", "securityContext: {sysctls: [{name: kernel.msgmax, value: '65536'}]}"));
+    cluster.apply(&Pod::http("named").spec("hostAliases: [{ip: 10.1.2.3, hostnames: [foo.remote]}]"));
+    cluster.apply(&Pod::http("greedy").spec("securityContext: {sysctls: [{name: kernel.msgmax, value: '65536'}]}"));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/greedy");
 
     let status = ["reason", "message"].map(|field| cluster.field("pod/greedy", &format!(".status.{field}")));
@@ -146,10 +138,8 @@ fn missing_cgroups_disable_only_linux_containers() {
     ] {
         let (cluster, image) = cluster_with(|arguments| Cluster::up_after_script(script, arguments));
         cluster.import("probe.wasm", "coracle.local/probe:v1");
-        cluster.apply(&pod("linux", &image, "Never", "true", ""));
-        cluster.apply(
-            &pod("wasm", "coracle.local/probe:v1", "Never", "", "").replace(r#"["sh","-c",""]"#, "[probe, env]"),
-        );
+        cluster.apply(&Pod::shell("linux", &image, "Never", "true"));
+        cluster.apply(&Pod::command("wasm", "coracle.local/probe:v1", "Never", &["probe", "env"]));
         cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/wasm");
         cluster.wait_for(&format!("{WAITING}.reason}}=CreateContainerError"), "pod/linux");
         let message = cluster.field("pod/linux", ".status.containerStatuses[0].state.waiting.message");

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use crate::{http, linux, ports::free_port};
+use crate::{http, linux, manifest::Pod, ports::free_port};
 
 #[test]
 fn service_balances_across_linux_and_wasm_pods_and_resolves_by_name() {
@@ -31,13 +31,9 @@ fn service_balances_across_linux_and_wasm_pods_and_resolves_by_name() {
     cluster.wait_for("condition=Available", "deployment/wasm");
 
     // From a Linux container, by Service name.
-    cluster.apply(&linux::pod(
-        "client",
-        &image,
-        "Never",
-        "for i in 1 2 3 4 5 6; do wget -q -O - http://web/ || exit 1; done; wget -q -O - http://web.default.svc.cluster.local/",
-        "",
-    ));
+    let script = "for i in 1 2 3 4 5 6; do wget -q -O - http://web/ || exit 1; done; \
+                  wget -q -O - http://web.default.svc.cluster.local/";
+    cluster.apply(&Pod::shell("client", &image, "Never", script));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/client");
     let seen = cluster.kubectl(&["logs", "client"]);
     assert_eq!(seen.lines().collect::<BTreeSet<_>>(), BTreeSet::from(["linux", "probe"]), "{seen}");
@@ -65,11 +61,11 @@ fn wasm_guest_and_linux_sidecar_share_localhost() {
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
 
     // The sidecar becomes ready once it reaches the guest.
-    let extra = "    readinessProbe: {exec: {command: [wget, -q, -O, '-', 'http://localhost:8080/']}, \
-                periodSeconds: 1, timeoutSeconds: 20}\n  \
-                - {name: wasm, image: 'coracle.local/probe-http:v1', ports: [{containerPort: 8080}]}\n";
+    let probe = "readinessProbe: {exec: {command: [wget, -q, -O, '-', 'http://localhost:8080/']}, \
+                 periodSeconds: 1, timeoutSeconds: 20}";
     let script = "echo sidecar > /tmp/index.html; exec httpd -f -h /tmp -p 9090";
-    cluster.apply(&linux::pod("mixed", &image, "Always", script, extra));
+    let pod = Pod::shell("mixed", &image, "Always", script).container(probe);
+    cluster.apply(&pod.add_container("wasm", "coracle.local/probe-http:v1", "ports: [{containerPort: 8080}]"));
     cluster.wait_for("condition=Ready", "pod/mixed");
     let address: SocketAddr =
         format!("{}:8080", cluster.field("pod/mixed", ".status.podIP")).parse().expect("valid address");

@@ -2,7 +2,8 @@
 
 use crate::{
     cluster::Cluster,
-    linux::{self, pod, wait_for_cleanup},
+    linux::{self, wait_for_cleanup},
+    manifest::Pod,
 };
 
 /// JSONPath of the first container's status.
@@ -24,8 +25,8 @@ fn memory_limit(cluster: &Cluster, container: &str) -> String {
 fn running_pod_supports_debug_resize_and_image_update() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let limits = "    resources: {requests: {cpu: 50m, memory: 32Mi}, limits: {cpu: 100m, memory: 64Mi}}\n";
-    cluster.apply(&pod("p", &image, "Never", "exec sleep 100000", limits));
+    let limits = "resources: {requests: {cpu: 50m, memory: 32Mi}, limits: {cpu: 100m, memory: 64Mi}}";
+    cluster.apply(&Pod::shell("p", &image, "Never", "exec sleep 100000").container(limits));
     cluster.wait_for("condition=Ready", "pod/p");
 
     let script = "tr '\\0' ' ' < /proc/1/cmdline";
@@ -69,7 +70,9 @@ fn running_pod_supports_debug_resize_and_image_update() {
 fn resized_pod_keeps_its_limit_when_the_node_restarts() {
     test_support::require_root!();
     let (mut cluster, image) = linux::cluster();
-    cluster.apply(&pod("p", &image, "Always", "exec sleep 100000", "    resources: {limits: {memory: 32Mi}}\n"));
+    cluster.apply(
+        &Pod::shell("p", &image, "Always", "exec sleep 100000").container("resources: {limits: {memory: 32Mi}}"),
+    );
     cluster.wait_for("condition=Ready", "pod/p");
     let patch = r#"{"spec":{"containers":[{"name":"c","resources":{"limits":{"memory":"128Mi"}}}]}}"#;
     cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
@@ -89,10 +92,10 @@ fn running_init_container_is_resized() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let init = format!(
-        "  initContainers: [{{name: i, image: '{image}', command: [sleep, '100000'], \
-         securityContext: {{runAsUser: 7, runAsGroup: 8}}, resources: {{limits: {{memory: 64Mi}}}}}}]\n"
+        "initContainers: [{{name: i, image: '{image}', command: [sleep, '100000'], \
+         securityContext: {{runAsUser: 7, runAsGroup: 8}}, resources: {{limits: {{memory: 64Mi}}}}}}]"
     );
-    cluster.apply(&pod("p", &image, "Never", "true", &init));
+    cluster.apply(&Pod::shell("p", &image, "Never", "true").spec(init));
     let status = ".status.initContainerStatuses[0]";
     cluster.wait_for(&format!("jsonpath={{{status}.started}}=true"), "pod/p");
     assert_eq!(["uid", "gid"].map(|id| cluster.field("pod/p", &format!("{status}.user.linux.{id}"))), ["7", "8"]);
@@ -108,8 +111,8 @@ fn running_init_container_is_resized() {
 fn pod_level_resources_are_enforced_and_resized() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let pod_resources = "  resources: {requests: {cpu: 50m}, limits: {cpu: 100m, memory: 64Mi}}\n";
-    cluster.apply(&pod("p", &image, "Never", "exec sleep 100000", pod_resources));
+    let pod_resources = "resources: {requests: {cpu: 50m}, limits: {cpu: 100m, memory: 64Mi}}";
+    cluster.apply(&Pod::shell("p", &image, "Never", "exec sleep 100000").spec(pod_resources));
     cluster.wait_for("condition=Ready", "pod/p");
     assert_eq!(cluster.field("pod/p", ".status.resources.limits.memory"), "64Mi");
 
@@ -129,11 +132,10 @@ fn wasm_pod_supports_wasm_ephemeral_containers_and_resize() {
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     cluster.apply(
-        "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n  containers:\n  - name: c\n    \
-         image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n    \
-         resources: {limits: {memory: 64Mi}}\n    \
-         livenessProbe: {httpGet: {port: 8080, path: /status/302}, periodSeconds: 1}\n    \
-         readinessProbe: {grpc: {port: 8081}, periodSeconds: 1, failureThreshold: 1}\n",
+        &Pod::http("p")
+            .container("resources: {limits: {memory: 64Mi}}")
+            .container("livenessProbe: {httpGet: {port: 8080, path: /status/302}, periodSeconds: 1}")
+            .container("readinessProbe: {grpc: {port: 8081}, periodSeconds: 1, failureThreshold: 1}"),
     );
 
     cluster.wait_for(&format!("jsonpath={{{STATUS}.started}}=true"), "pod/p");
@@ -157,8 +159,8 @@ fn wasm_pod_supports_wasm_ephemeral_containers_and_resize() {
 fn short_lived_containers_still_emit_start_events() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let absent = pod("absent", &image, "Never", "", "").replace(r#"["sh","-c",""]"#, "[fly]");
-    cluster.apply(&[pod("quick", &image, "Never", "true", ""), absent].join("---\n"));
+    let quick = Pod::shell("quick", &image, "Never", "true");
+    cluster.apply(&format!("{quick}---\n{}", Pod::command("absent", &image, "Never", &["fly"])));
 
     let pod_event = |pod: &str, event: &str| format!("{pod} {event}");
     let expected = [

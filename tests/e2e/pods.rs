@@ -1,15 +1,6 @@
 //! Pod spec features for Wasm containers.
 
-use crate::{cluster::Cluster, process::StdoutLines};
-
-/// Returns a Pod whose container runs `probe` (see `wasm-examples/testing/probe`) with `arguments`.
-pub fn probe(name: &str, restart: &str, arguments: &[&str], extra: &str) -> String {
-    let arguments = serde_json::to_string(arguments).expect("valid JSON");
-    format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  restartPolicy: {restart}\n  \
-         containers:\n  - name: c\n    image: coracle.local/probe:v1\n    args: {arguments}\n{extra}"
-    )
-}
+use crate::{cluster::Cluster, manifest::Pod, process::StdoutLines};
 
 fn cluster() -> Cluster {
     let cluster = Cluster::up();
@@ -22,7 +13,7 @@ fn cluster() -> Cluster {
 #[test]
 fn logs_are_available_after_completion() {
     let cluster = cluster();
-    cluster.apply(&probe("p", "Never", &["env"], "    env: [{name: GREETING, value: hello}]\n"));
+    cluster.apply(&Pod::probe("p", &["env"]).container("env: [{name: GREETING, value: hello}]"));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/p");
     assert!(cluster.kubectl(&["logs", "p"]).contains("hello"));
     let stamped = cluster.kubectl(&["logs", "p", "--timestamps"]);
@@ -32,7 +23,7 @@ fn logs_are_available_after_completion() {
 #[test]
 fn exit_code_is_reported() {
     let cluster = cluster();
-    let p1 = probe("p", "Never", &["exit", "3"], "").replace("probe:v1", "probe-p1:v1");
+    let p1 = Pod::probe("p", &["exit", "3"]).image("coracle.local/probe-p1:v1");
     cluster.apply(&p1);
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/p");
     assert_eq!(cluster.field("pod/p", ".status.containerStatuses[0].state.terminated.exitCode"), "3");
@@ -41,12 +32,10 @@ fn exit_code_is_reported() {
 #[test]
 fn oom_kill_affects_only_the_offending_container() {
     let cluster = cluster();
-    let limit = "    resources: {limits: {memory: 32Mi}}\n";
-    let http = "apiVersion: v1\nkind: Pod\nmetadata: {name: quiet}\nspec:\n  containers:\n  - name: c\n    \
-                image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n";
-    cluster.apply(http);
+    let limit = "resources: {limits: {memory: 32Mi}}";
+    cluster.apply(&Pod::http("quiet"));
     cluster.wait_for("condition=Ready", "pod/quiet");
-    cluster.apply(&probe("hog", "Never", &["hog", "64"], limit));
+    cluster.apply(&Pod::probe("hog", &["hog", "64"]).container(limit));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/hog");
 
     let state = cluster.field("pod/hog", ".status.containerStatuses[0].state.terminated.reason");
@@ -58,9 +47,7 @@ fn oom_kill_affects_only_the_offending_container() {
 #[test]
 fn logs_can_be_followed() {
     let cluster = cluster();
-    let pod = "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n  containers:\n  - name: c\n    \
-               image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n";
-    cluster.apply(pod);
+    cluster.apply(&Pod::http("p"));
     cluster.wait_for("condition=Ready", "pod/p");
 
     let mut lines = StdoutLines::spawn(cluster.kubectl_command(&["logs", "-f", "p"]));
@@ -76,12 +63,17 @@ fn config_maps_and_secrets_work_as_volumes_and_env_vars() {
     let cluster = cluster();
     cluster.kubectl(&["create", "configmap", "settings", "--from-literal=color=green"]);
     cluster.kubectl(&["create", "secret", "generic", "keys", "--from-literal=key=hidden"]);
-    let extra = "    env:\n    - {name: COLOR, valueFrom: {configMapKeyRef: {name: settings, key: color}}}\n    \
-                - {name: KEY, valueFrom: {secretKeyRef: {name: keys, key: key}}}\n    \
-                volumeMounts: [{name: v, mountPath: /settings, readOnly: true}]\n  \
-                volumes: [{name: v, configMap: {name: settings}}]\n";
-    cluster.apply(&probe("file", "Never", &["cat", "/settings/color"], extra));
-    cluster.apply(&probe("variable", "Never", &["env"], extra));
+    let pod = |name, arguments: &[&str]| {
+        Pod::probe(name, arguments)
+            .container(
+                "env: [{name: COLOR, valueFrom: {configMapKeyRef: {name: settings, key: color}}}, \
+                 {name: KEY, valueFrom: {secretKeyRef: {name: keys, key: key}}}]",
+            )
+            .volume("v", "configMap: {name: settings}")
+            .mount("name: v, mountPath: /settings, readOnly: true")
+    };
+    cluster.apply(&pod("file", &["cat", "/settings/color"]));
+    cluster.apply(&pod("variable", &["env"]));
 
     for (pod, expected) in [("file", "green"), ("variable", "hidden")] {
         cluster.wait_for("jsonpath={.status.phase}=Succeeded", &format!("pod/{pod}"));
@@ -104,12 +96,11 @@ fn persistent_volume_outlives_its_pod() {
         dir.display()
     ));
 
-    let extra = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
-                volumes: [{name: d, persistentVolumeClaim: {claimName: c}}]\n";
-    cluster.apply(&probe("writes", "Never", &["write", "/data/x", "kept"], extra));
+    let pvc = "persistentVolumeClaim: {claimName: c}";
+    cluster.apply(&Pod::probe("writes", &["write", "/data/x", "kept"]).data(pvc));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/writes");
     cluster.kubectl(&["delete", "pod", "writes", "--timeout=60s"]);
-    cluster.apply(&probe("reads", "Never", &["cat", "/data/x"], extra));
+    cluster.apply(&Pod::probe("reads", &["cat", "/data/x"]).data(pvc));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/reads");
     assert!(cluster.kubectl(&["logs", "reads"]).contains("kept"));
 }
@@ -117,7 +108,7 @@ fn persistent_volume_outlives_its_pod() {
 #[test]
 fn unsupported_security_context_is_reported() {
     let cluster = cluster();
-    cluster.apply(&probe("p", "Never", &["env"], "    securityContext: {privileged: true}\n"));
+    cluster.apply(&Pod::probe("p", &["env"]).container("securityContext: {privileged: true}"));
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", "pod/p");
     let message = cluster.field("pod/p", ".status.containerStatuses[0].state.waiting.message");
     assert!(message.contains("privileged"), "{message}");
@@ -145,9 +136,9 @@ fn cpu_ticks(pid: u32) -> u64 {
 #[test]
 fn cpu_limits_throttle_busy_loops() {
     let cluster = cluster();
-    let limit = "    resources: {limits: {cpu: 100m}}\n";
+    let limit = "resources: {limits: {cpu: 100m}}";
     for name in ["one", "two"] {
-        cluster.apply(&probe(name, "Never", &["spin"], limit));
+        cluster.apply(&Pod::probe(name, &["spin"]).container(limit));
     }
 
     for name in ["one", "two"] {
@@ -172,19 +163,13 @@ fn cpu_limits_throttle_busy_loops() {
 #[test]
 fn probes_control_readiness_and_restarts() {
     let cluster = cluster();
-    let pod = |name: &str, probes: &str| {
-        format!(
-            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  containers:\n  - name: c\n    \
-             image: coracle.local/probe-http:v1\n    ports: [{{containerPort: 8080}}]\n{probes}"
-        )
-    };
 
-    let unready = "    readinessProbe: {httpGet: {path: /status/503, port: 8080}, periodSeconds: 1}\n";
-    let dead = "    livenessProbe: {httpGet: {path: /status/500, port: 8080}, periodSeconds: 1, failureThreshold: 1}\n";
-    let ready = "    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}\n    \
-                 startupProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1}\n";
+    let unready = "readinessProbe: {httpGet: {path: /status/503, port: 8080}, periodSeconds: 1}";
+    let dead = "livenessProbe: {httpGet: {path: /status/500, port: 8080}, periodSeconds: 1, failureThreshold: 1}";
+    let ready = "readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}, \
+                 startupProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1}";
     for (name, probes) in [("unready", unready), ("dead", dead), ("ready", ready)] {
-        cluster.apply(&pod(name, probes));
+        cluster.apply(&Pod::http(name).container(probes));
     }
 
     cluster.wait_for("condition=Ready", "pod/ready");
@@ -201,13 +186,9 @@ fn probes_control_readiness_and_restarts() {
 #[test]
 fn init_containers_and_a_shared_volume_work() {
     let cluster = cluster();
-    cluster.apply(
-        "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n  restartPolicy: Never\n  \
-         initContainers:\n  - {name: i, image: 'coracle.local/probe:v1', args: [write, /data/x, from-init], \
-         volumeMounts: [{name: d, mountPath: /data}]}\n  \
-         containers:\n  - {name: c, image: 'coracle.local/probe:v1', args: [cat, /data/x], \
-         volumeMounts: [{name: d, mountPath: /data}]}\n  volumes: [{name: d, emptyDir: {}}]\n",
-    );
+    let init = "initContainers: [{name: i, image: 'coracle.local/probe:v1', args: [write, /data/x, from-init], \
+                volumeMounts: [{name: d, mountPath: /data}]}]";
+    cluster.apply(&Pod::probe("p", &["cat", "/data/x"]).data("emptyDir: {}").spec(init));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/p");
     assert!(cluster.kubectl(&["logs", "p"]).contains("from-init"));
 }
@@ -215,7 +196,7 @@ fn init_containers_and_a_shared_volume_work() {
 #[test]
 fn missing_image_causes_pull_backoff() {
     let cluster = cluster();
-    cluster.apply(&probe("p", "Never", &["env"], "").replace("coracle.local/probe:v1", "127.0.0.1:1/nothing:v1"));
+    cluster.apply(&Pod::probe("p", &["env"]).image("127.0.0.1:1/nothing:v1"));
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=ImagePullBackOff", "pod/p");
     cluster.wait_for_events(&["Failed to pull image \"127.0.0.1:1/nothing:v1\""]);
 }

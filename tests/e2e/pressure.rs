@@ -2,13 +2,15 @@
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, coracle};
+use crate::{
+    cluster::{Cluster, coracle},
+    manifest::Pod,
+};
 
-fn pod(name: &str, extra: &str) -> String {
-    format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  terminationGracePeriodSeconds: 1\n  containers:\n  \
-         - {{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}]{extra}\n"
-    )
+const REQUEST: &str = "resources: {requests: {memory: 1Mi}}";
+
+fn pod(name: &str) -> Pod {
+    Pod::http(name).grace(1).spec("nodeName: node")
 }
 
 fn wait_for_failure(cluster: &Cluster, name: &str) -> [String; 2] {
@@ -27,11 +29,11 @@ fn memory_pressure_taints_node_and_rejects_or_evicts_pods() {
     assert_eq!(reason, "KubeletHasInsufficientMemory");
 
     // Bypass the scheduler, which would leave the Pod pending.
-    cluster.apply(&pod("plain", "}\n  nodeName: node"));
+    cluster.apply(&pod("plain"));
     let message = "Pod was rejected: The node had condition: [MemoryPressure]. ";
     assert_eq!(wait_for_failure(&cluster, "plain"), ["Evicted", message]);
 
-    cluster.apply(&pod("promised", ", resources: {requests: {memory: 1Mi}}}\n  nodeName: node"));
+    cluster.apply(&pod("promised").container(REQUEST));
     let [reason, message] = wait_for_failure(&cluster, "promised");
     let low = "The node was low on resource: memory. Threshold quantity: 1000Ti, available: ";
     assert!(reason == "Evicted" && message.starts_with(low), "{reason}: {message}");
@@ -60,7 +62,7 @@ fn disk_pressure_rejects_pods_and_removes_unused_images() {
     assert_eq!(names, serde_json::json!(["coracle.local/probe-http:v1"]));
 
     cluster.wait_for("condition=DiskPressure", "node/node");
-    cluster.apply(&pod("p", ", resources: {requests: {memory: 1Mi}}}\n  nodeName: node"));
+    cluster.apply(&pod("p").container(REQUEST));
     assert_eq!(
         wait_for_failure(&cluster, "p"),
         ["Evicted", "Pod was rejected: The node had condition: [DiskPressure]. "]

@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use crate::{
     cluster::Cluster,
     http, linux,
+    manifest::Pod,
     poll::{TIMEOUT, poll},
     process::signal,
     registry::Registry,
@@ -87,14 +88,15 @@ fn run_rounds(seed: u64, count: u64) {
 fn pods(image: &str) -> String {
     let serve = |port: u16| format!("trap exit TERM; httpd -f -p {port} -h /words & wait");
     let mounts = "volumeMounts: [{name: words, mountPath: /words}, {name: own, mountPath: /own}]";
-    let volumes = "  volumes:\n  - {name: words, configMap: {name: words}}\n  - {name: own, emptyDir: {}}\n";
-    let guest = format!("  - name: guest\n    image: coracle.local/probe-http:v1\n    {mounts}\n");
-    let linux = linux::pod("linux", image, "Always", &serve(8080), &format!("    {mounts}\n{volumes}"));
-    let mixed = linux::pod("mixed", image, "Always", &serve(9090), &format!("    {mounts}\n{guest}{volumes}"));
-    let wasm = format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: wasm}}\nspec:\n  containers:\n{guest}{volumes}");
+    let with_volumes =
+        |pod: Pod| pod.container(mounts).volume("words", "configMap: {name: words}").volume("own", "emptyDir: {}");
+    let guest = "coracle.local/probe-http:v1";
+    let linux = with_volumes(Pod::shell("linux", image, "Always", &serve(8080)));
+    let mixed = with_volumes(Pod::shell("mixed", image, "Always", &serve(9090))).add_container("guest", guest, mounts);
+    let wasm = with_volumes(Pod::new("wasm", guest));
     let config_map =
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: words}\ndata: {word: a word, index.html: a word}\n";
-    [config_map, &linux, &mixed, &wasm].join("---\n")
+    format!("{config_map}---\n{linux}---\n{mixed}---\n{wasm}")
 }
 
 fn spawn_kubectl(cluster: &Cluster, arguments: &[&str]) -> Child {

@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command};
 
 use crate::{
     cluster::{Cluster, isolate_from_host},
-    linux,
+    manifest::Pod,
     registry::Registry,
 };
 
@@ -66,7 +66,7 @@ fn upgrade_replaces_the_runtime_and_keeps_linux_containers() {
     let registry = Registry::start();
     let mut cluster = Cluster::split_with(&["--insecure-registry", registry.host()]);
     start_wasm_pods(&cluster);
-    cluster.apply(&linux::pod("linux", &registry.image(), "Never", "echo kept > /tmp/state; sleep 600", ""));
+    cluster.apply(&Pod::shell("linux", &registry.image(), "Never", "echo kept > /tmp/state; sleep 600"));
     cluster.wait_for("condition=Ready", "pod/linux");
 
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -94,7 +94,7 @@ fn replacing_the_runtime_of_a_killed_up_keeps_linux_containers() {
     test_support::require_root!();
     let registry = Registry::start();
     let mut cluster = Cluster::up_with(&["--insecure-registry", registry.host()]);
-    cluster.apply(&linux::pod("linux", &registry.image(), "Never", "sleep 600", ""));
+    cluster.apply(&Pod::shell("linux", &registry.image(), "Never", "sleep 600"));
     cluster.wait_for("condition=Ready", "pod/linux");
     let runtime = cluster.runtime_pid();
 

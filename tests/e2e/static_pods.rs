@@ -2,7 +2,7 @@
 
 use std::{fs, net::SocketAddr, path::Path};
 
-use crate::{cluster::Cluster, http, ports::free_port};
+use crate::{cluster::Cluster, http, manifest::Pod, ports::free_port};
 
 /// Writes the manifest of a static Pod that serves on the given host port, and returns its address.
 fn write_manifest(dir: &Path, name: &str, port: u16) -> SocketAddr {
@@ -65,15 +65,11 @@ fn kubelet_rejects_pods_that_do_not_fit_and_preempts_for_critical_pods() {
     let mut cluster = Cluster::up();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
 
-    let pod = |name: &str, cpu: &str, extra: &str| {
-        format!(
-            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  nodeName: node\n  \
-             terminationGracePeriodSeconds: 1\n{extra}  containers:\n  - name: c\n    image: coracle.local/probe-http:v1\n    \
-             ports: [{{containerPort: 8080}}]\n    resources: {{requests: {{cpu: {cpu}}}}}\n"
-        )
+    let pod = |name: &str, cpu: &str| {
+        Pod::http(name).grace(1).spec("nodeName: node").container(format!("resources: {{requests: {{cpu: {cpu}}}}}"))
     };
     let cpus = cluster.field("node/node", ".status.allocatable.cpu");
-    cluster.apply(&pod("full", &cpus, ""));
+    cluster.apply(&pod("full", &cpus));
     cluster.wait_for("condition=Ready", "pod/full");
 
     // Running Pods do not go through admission again after a restart.
@@ -84,19 +80,19 @@ fn kubelet_rejects_pods_that_do_not_fit_and_preempts_for_critical_pods() {
         [".status.reason", ".status.message"].map(|field| cluster.field(name, field))
     };
 
-    cluster.apply(&pod("more", "1", ""));
+    cluster.apply(&pod("more", "1"));
     let used = cpus.parse::<u64>().expect("parse CPU count") * 1_000;
     let message = format!(
         "Pod was rejected: Node didn't have enough resource: cpu, requested: 1000, used: {used}, capacity: {used}"
     );
     assert_eq!(wait_for_failure("pod/more"), ["OutOfcpu", &*message]);
 
-    cluster.apply(&pod("elsewhere", "0", "  nodeSelector: {disk: tape}\n"));
+    cluster.apply(&pod("elsewhere", "0").spec("nodeSelector: {disk: tape}"));
     let message = "Pod was rejected: Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
     assert_eq!(wait_for_failure("pod/elsewhere"), ["NodeAffinity", message]);
     assert_eq!(cluster.field("pod/full", ".status.containerStatuses[0].restartCount"), "0");
 
-    cluster.apply(&pod("critical", "1", "  priorityClassName: system-node-critical\n"));
+    cluster.apply(&pod("critical", "1").spec("priorityClassName: system-node-critical"));
     cluster.wait_for("condition=Ready", "pod/critical");
     assert_eq!(wait_for_failure("pod/full"), ["Preempting", "Preempted in order to admit critical pod"]);
 }

@@ -7,8 +7,8 @@ use std::{
 
 use crate::{
     cluster::{Cluster, root},
-    http,
-    linux::{self, pod},
+    http, linux,
+    manifest::Pod,
     ports::free_port,
     process::StdoutLines,
 };
@@ -16,8 +16,8 @@ use crate::{
 /// Starts a cluster with an idle two-container Pod `p`. Requires root.
 fn cluster_with_pod() -> Cluster {
     let (cluster, image) = linux::cluster();
-    let other = format!("  - {{name: other, image: '{image}', command: [sleep, '100000']}}\n");
-    cluster.apply(&pod("p", &image, "Never", "echo awake; exec sleep 100000", &other));
+    let pod = Pod::shell("p", &image, "Never", "echo awake; exec sleep 100000");
+    cluster.apply(&pod.add_container("other", &image, "command: [sleep, '100000']"));
     cluster.wait_for("condition=Ready", "pod/p");
     cluster
 }
@@ -169,8 +169,8 @@ pub fn attach_connects_to_the_main_process() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let script = "echo ready; while read word; do echo received $word; echo aside >&2; done; echo over";
-    let input = "    stdin: true\n    stdinOnce: true\n";
-    cluster.apply(&pod("p", &image, "Never", script, input));
+    let input = "stdin: true, stdinOnce: true";
+    cluster.apply(&Pod::shell("p", &image, "Never", script).container(input));
     cluster.wait_for("condition=Ready", "pod/p");
     let output = cluster.try_kubectl_with(&["attach", "-i", "p"], "one\ntwo\n");
     let (out, err) = stdout_and_stderr(&output);
@@ -204,10 +204,7 @@ pub fn attach_connects_to_the_main_process() {
 fn wasm_container_supports_attach() {
     let cluster = Cluster::up();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
-    cluster.apply(
-        "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n  restartPolicy: Never\n  containers:\n  \
-         - {name: c, image: 'coracle.local/probe:v1', args: [stdin], stdin: true, stdinOnce: true}\n",
-    );
+    cluster.apply(&Pod::probe("p", &["stdin"]).container("stdin: true, stdinOnce: true"));
     cluster.wait_for("condition=Ready", "pod/p");
 
     let long = "x".repeat(200_000);
@@ -240,10 +237,7 @@ fn port_forward_works_for_linux_and_wasm_pods() {
         None => (Cluster::up(), None),
     };
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-    cluster.apply(
-        "apiVersion: v1\nkind: Pod\nmetadata: {name: wasm}\nspec:\n  containers:\n  \
-         - {name: c, image: 'coracle.local/probe-http:v1', ports: [{containerPort: 8080}]}\n",
-    );
+    cluster.apply(&Pod::http("wasm"));
 
     cluster.wait_for("condition=Ready", "pod/wasm");
     let forward = PortForward::start(&cluster, "pod/wasm", 8080);
@@ -262,8 +256,8 @@ fn port_forward_works_for_linux_and_wasm_pods() {
     let Some(image) = image else { return };
     let port = free_port();
     let script = format!("echo hello > /tmp/index.html; exec httpd -f -h /tmp -p {port}");
-    let listens = format!("    readinessProbe: {{tcpSocket: {{port: {port}}}, periodSeconds: 1}}\n");
-    cluster.apply(&pod("linux", &image, "Always", &script, &listens));
+    let listens = format!("readinessProbe: {{tcpSocket: {{port: {port}}}, periodSeconds: 1}}");
+    cluster.apply(&Pod::shell("linux", &image, "Always", &script).container(listens));
     cluster.wait_for("condition=Ready", "pod/linux");
     let forward = PortForward::start(&cluster, "pod/linux", port);
     assert_eq!(http::get_until_ok(forward.address, "/").0.body, "hello\n");

@@ -12,13 +12,8 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     cluster::{Cluster, coracle, guest},
-    pods::probe,
+    manifest::Pod,
 };
-
-const VOLUMES: &str = "    env: [{name: GREETING, value: hello}]
-    volumeMounts: [{name: data, mountPath: /data}, {name: config, mountPath: /config}]
-  volumes: [{name: data, emptyDir: {}}, {name: config, configMap: {name: config, defaultMode: 0755}}]
-";
 
 fn cluster() -> Cluster {
     let cluster = Cluster::up();
@@ -31,7 +26,11 @@ fn cluster() -> Cluster {
 /// Starts an idle Pod `p` with an emptyDir at `/data` and a ConfigMap at `/config`.
 fn cluster_with_pod() -> Cluster {
     let cluster = cluster();
-    cluster.apply(&probe("p", "Never", &["sleep", "600000"], &format!("    command: [probe]\n{VOLUMES}")));
+    let pod = Pod::probe("p", &["sleep", "600000"])
+        .container("command: [probe], env: [{name: GREETING, value: hello}]")
+        .volume_at("data", "/data", "emptyDir: {}")
+        .volume_at("config", "/config", "configMap: {name: config, defaultMode: 0755}");
+    cluster.apply(&pod);
     cluster.wait_for("condition=Ready", "pod/p");
     cluster
 }
@@ -259,10 +258,16 @@ spec:
 #[test]
 fn volume_at_the_root_keeps_the_termination_log() {
     let cluster = cluster();
-    let volume = "    terminationMessagePath: /message\n    volumeMounts: [{name: root, mountPath: /}]\n  volumes: [{name: root, emptyDir: {}}]\n";
-    let read_only = "    securityContext: {readOnlyRootFilesystem: true}\n";
-    for (name, path, extra) in [("volume", "/message", volume), ("read-only", "/dev/termination-log", read_only)] {
-        cluster.apply(&probe(name, "Never", &["write", path, "bye"], extra));
+    let writer = |name, path| Pod::probe(name, &["write", path, "bye"]);
+    let volume = writer("volume", "/message").container("terminationMessagePath: /message").volume_at(
+        "root",
+        "/",
+        "emptyDir: {}",
+    );
+    let read_only =
+        writer("read-only", "/dev/termination-log").container("securityContext: {readOnlyRootFilesystem: true}");
+    for (name, pod) in [("volume", volume), ("read-only", read_only)] {
+        cluster.apply(&pod);
         let message = "jsonpath={.status.containerStatuses[0].state.terminated.message}=bye";
         cluster.wait_for(message, &format!("pod/{name}"));
     }

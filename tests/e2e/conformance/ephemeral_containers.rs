@@ -1,17 +1,14 @@
 //! Ephemeral containers.
 
 use super::checklist::Checklist;
-use crate::{
-    linux::{self, pod},
-    pod_updates::ephemeral_state,
-};
+use crate::{linux, manifest::Pod, pod_updates::ephemeral_state};
 
 #[test]
 fn ephemeral_containers_start_in_running_pod() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("ephemeral_containers::ephemeral_containers_start_in_running_pod");
-    cluster.apply(&pod("p", &image, "Always", "exec sleep 100000", ""));
+    cluster.apply(&Pod::shell("p", &image, "Always", "exec sleep 100000"));
     cluster.wait_for("condition=Ready", "pod/p");
 
     let case = |what: &str| format!("Ephemeral Containers {what}");

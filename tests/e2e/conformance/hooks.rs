@@ -1,7 +1,7 @@
 //! Lifecycle hooks. Each hook sends a request to a server Pod, which records it.
 
 use super::checklist::Checklist;
-use crate::linux::{self, pod};
+use crate::{linux, manifest::Pod};
 
 /// An HTTP server that appends each query string to `/tmp/requests`.
 const SERVER: &str = r"mkdir /tmp/cgi-bin
@@ -17,8 +17,8 @@ fn post_start_and_pre_stop_hooks_run() {
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("hooks::post_start_and_pre_stop_hooks_run");
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-    let ready = "    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}\n";
-    cluster.apply(&pod("server", &image, "Always", SERVER, ready));
+    let ready = "readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}";
+    cluster.apply(&Pod::shell("server", &image, "Always", SERVER).container(ready));
     cluster.wait_for("condition=Ready", "pod/server");
 
     let server = cluster.field("pod/server", ".status.podIP");
@@ -26,17 +26,18 @@ fn post_start_and_pre_stop_hooks_run() {
         |what: &str| format!("{{exec: {{command: [wget, -qO-, 'http://{server}:8080/cgi-bin/record?{what}']}}}}");
     let http = |what: &str| format!("{{httpGet: {{host: {server}, port: 8080, path: '/cgi-bin/record?{what}'}}}}");
     let hooks = |start: String, stop: String| format!("lifecycle: {{postStart: {start}, preStop: {stop}}}");
-    let extra = format!(
-        "    {}\n  - {{name: http, image: '{image}', command: [sh, -c, '{IDLE}'], {}}}\n  \
-         - {{name: wasm, image: 'coracle.local/probe-http:v1', {}}}\n",
-        hooks(exec("start-exec"), exec("stop-exec")),
-        hooks(http("start-http"), http("stop-http")),
-        hooks(http("start-wasm"), http("stop-wasm")),
-    );
 
     // preStop hooks are limited by the termination grace period.
-    let hooked = pod("hooked", &image, "Always", IDLE, &extra);
-    cluster.apply(&hooked.replace("terminationGracePeriodSeconds: 1", "terminationGracePeriodSeconds: 30"));
+    let hooked = Pod::shell("hooked", &image, "Always", IDLE)
+        .grace(30)
+        .container(hooks(exec("start-exec"), exec("stop-exec")))
+        .add_container(
+            "http",
+            &image,
+            format!("command: [sh, -c, '{IDLE}'], {}", hooks(http("start-http"), http("stop-http"))),
+        )
+        .add_container("wasm", "coracle.local/probe-http:v1", hooks(http("start-wasm"), http("stop-wasm")));
+    cluster.apply(&hooked);
     cluster.wait_for("condition=Ready", "pod/hooked");
     let requests = || cluster.kubectl(&["exec", "server", "--", "sort", "/tmp/requests"]);
     let started = requests();

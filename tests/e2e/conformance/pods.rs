@@ -3,10 +3,7 @@
 use std::net::IpAddr;
 
 use super::checklist::Checklist;
-use crate::{
-    linux::{self, pod},
-    process::StdoutLines,
-};
+use crate::{linux, manifest::Pod, process::StdoutLines};
 
 fn case(what: &str) -> String {
     format!("Pods should {what}")
@@ -31,8 +28,7 @@ fn watch_reports_pod_from_creation_to_deletion() {
         template,
     ]));
 
-    let manifest = pod("p", &image, "Always", "exec sleep 100000", "");
-    cluster.apply(&manifest.replace("{name: p}", "{name: p, labels: {time: '1'}}"));
+    cluster.apply(&Pod::shell("p", &image, "Always", "exec sleep 100000").metadata("labels: {time: '1'}"));
     let created = labelled("time=1");
     cluster.wait_for("condition=Ready", "pod/p");
     let host = cluster.field("pod/p", ".status.hostIP");
@@ -56,9 +52,7 @@ fn running_pods_are_updated_and_deleted_as_a_collection() {
     let mut checklist = Checklist::for_test("pods::running_pods_are_updated_and_deleted_as_a_collection");
     let names = ["one", "two", "three"];
     for name in names {
-        let manifest = pod(name, &image, "Always", "exec sleep 100000", "");
-        cluster
-            .apply(&manifest.replace(&format!("{{name: {name}}}"), &format!("{{name: {name}, labels: {{a: set}}}}")));
+        cluster.apply(&Pod::shell(name, &image, "Always", "exec sleep 100000").metadata("labels: {a: set}"));
     }
 
     for name in names {

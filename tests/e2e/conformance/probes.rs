@@ -3,20 +3,19 @@
 use super::checklist::Checklist;
 use crate::{
     cluster::{Cluster, root},
-    linux::{self, pod},
+    linux,
+    manifest::Pod,
 };
 
 fn case(what: &str) -> String {
     format!("Probing container {what}")
 }
 
-/// Renders additional containers from `(name, script, probes)`.
-fn containers(image: &str, list: &[(&str, &str, &str)]) -> String {
-    let container = |(name, script, probes): &(&str, &str, &str)| {
-        let command = serde_json::json!(["sh", "-c", script]);
-        format!("  - {{name: {name}, image: '{image}', command: {command}, {probes}}}\n")
-    };
-    list.iter().map(container).collect()
+/// Returns an idle Pod with additional containers from `(name, script, probes)`.
+fn with_containers(name: &str, image: &str, list: &[(&str, &str, &str)]) -> Pod {
+    list.iter().fold(Pod::shell(name, image, "Always", "exec sleep 100000"), |pod, (name, script, probes)| {
+        pod.add_container(name, image, format!("command: {}, {probes}", serde_json::json!(["sh", "-c", script])))
+    })
 }
 
 fn restarts(cluster: &Cluster, pod: &str, container: &str) -> String {
@@ -44,7 +43,7 @@ exec httpd -f -p 8080 -h /tmp";
         ("exec", "touch /tmp/health; exec sleep 100000", format!("livenessProbe: {exec}, {probed}")),
     ];
     let list = list.each_ref().map(|(name, script, probes)| (*name, *script, probes.as_str()));
-    cluster.apply(&pod("healthy", &image, "Always", "exec sleep 100000", &containers(&image, &list)));
+    cluster.apply(&with_containers("healthy", &image, &list));
     cluster.wait_for("condition=Ready", "pod/healthy");
     for (container, probe) in [("http", "/healthz http"), ("tcp", "tcp:8080"), ("exec", r#"exec "cat /tmp/health""#)] {
         let case = case(&format!("should *not* be restarted with a {probe} liveness probe"));
@@ -60,7 +59,7 @@ exec httpd -f -p 8080 -h /tmp";
         ("exec", exec, format!("livenessProbe: {{exec: {{command: [cat, /tmp/health]}}, {once}")),
     ];
     let list = list.each_ref().map(|(name, script, probes)| (*name, *script, probes.as_str()));
-    cluster.apply(&pod("sick", &image, "Always", "exec sleep 100000", &containers(&image, &list)));
+    cluster.apply(&with_containers("sick", &image, &list));
 
     // The first restart is immediate. The next two follow backoffs of 10 s and 20 s.
     let counts = [1, 2, 3].map(|count| {
@@ -82,18 +81,15 @@ fn readiness_probe_controls_readiness_without_restarts() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("probes::readiness_probe_controls_readiness_without_restarts");
-    let delayed = "    readinessProbe: {exec: {command: [\"true\"]}, initialDelaySeconds: 3, periodSeconds: 1}\n";
-    cluster.apply(&pod("delayed", &image, "Always", "exec sleep 100000", delayed));
+    let delayed = "readinessProbe: {exec: {command: [\"true\"]}, initialDelaySeconds: 3, periodSeconds: 1}";
+    cluster.apply(&Pod::shell("delayed", &image, "Always", "exec sleep 100000").container(delayed));
 
     // The second container becomes ready once the first has been probed three times.
     let shared = "volumeMounts: [{name: shared, mountPath: /shared}]";
     let fails = "readinessProbe: {exec: {command: [sh, -c, 'echo x >> /shared/probed; exit 1']}, periodSeconds: 1}";
     let counts = "readinessProbe: {exec: {command: [sh, -c, 'sed -n 3p /shared/probed | grep x']}, periodSeconds: 1}";
-    let extra = format!(
-        "    {shared}\n    {fails}\n{}  volumes: [{{name: shared, emptyDir: {{}}}}]\n",
-        containers(&image, &[("counts", "exec sleep 100000", &format!("{shared}, {counts}"))])
-    );
-    cluster.apply(&pod("never", &image, "Always", "exec sleep 100000", &extra));
+    let never = with_containers("never", &image, &[("counts", "exec sleep 100000", &format!("{shared}, {counts}"))]);
+    cluster.apply(&never.container(shared).container(fails).volume("shared", "emptyDir: {}"));
 
     cluster.wait_for("condition=Ready", "pod/delayed");
     let started = cluster.field("pod/delayed", ".status.containerStatuses[0].state.running.startedAt");
@@ -140,8 +136,7 @@ fn grpc_liveness_probe_checks_health_service() {
     let fields = format!("{}, volumeMounts: [{mounts}]", probe(2379));
     let wrong = probe(2333);
     let list = [("well", server, fields.as_str()), ("wrong", "exec sleep 100000", wrong.as_str())];
-    let extra = containers(&image, &list) + &format!("  volumes: [{volumes}]\n");
-    cluster.apply(&pod("grpc", &image, "Always", "exec sleep 100000", &extra));
+    cluster.apply(&with_containers("grpc", &image, &list).spec(format!("volumes: [{volumes}]")));
 
     // By the time of this restart, both containers have been probed equally often.
     cluster.wait_for(r#"jsonpath={.status.containerStatuses[?(@.name=="wrong")].restartCount}=1"#, "pod/grpc");

@@ -4,7 +4,7 @@ use super::{
     check_pod::{CheckPod, check},
     checklist::Checklist,
 };
-use crate::linux::{self, pod};
+use crate::{linux, manifest::Pod};
 
 #[test]
 fn sub_path_expr_expands_variables() {
@@ -24,16 +24,19 @@ fn sub_path_expr_expands_variables() {
     );
     named.start(&cluster, &image);
 
-    let volume = "  volumes: [{name: work, emptyDir: {}}]\n";
+    let pod = |name: &str, script: &str, variable: String, expression: &str| {
+        Pod::shell(name, &image, "Never", script)
+            .container(format!("env: [{{{variable}}}]"))
+            .container(mounts(expression))
+            .volume("work", "emptyDir: {}")
+    };
     let invalid = [("backticks", ".."), ("absolute path", "/tmp")];
     for (what, name) in invalid {
-        let extra = format!("    env: [{{name: NAME, value: {name}}}]\n    {}\n{volume}", mounts("$(NAME)"));
-        cluster.apply(&pod(&what.replace(' ', "-"), &image, "Never", "true", &extra));
+        cluster.apply(&pod(&what.replace(' ', "-"), "true", format!("name: NAME, value: {name}"), "$(NAME)"));
     }
 
     let field = "valueFrom: {fieldRef: {fieldPath: \"metadata.annotations['part']\"}}";
-    let extra = format!("    env: [{{name: PART, {field}}}]\n    {}\n{volume}", mounts("$(PART)/foo"));
-    cluster.apply(&pod("later", &image, "Never", "exec sleep 100000", &extra));
+    cluster.apply(&pod("later", "exec sleep 100000", format!("name: PART, {field}"), "$(PART)/foo"));
     let config_error = "jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
     for (what, _) in invalid {
         let object = format!("pod/{}", what.replace(' ', "-"));

@@ -1,7 +1,7 @@
 //! Container termination: messages, reasons and restart policies.
 
 use super::checklist::Checklist;
-use crate::linux::{self, pod};
+use crate::{linux, manifest::Pod};
 
 #[test]
 fn terminated_container_reports_message_reason_and_logs() {
@@ -43,10 +43,11 @@ fn terminated_container_reports_message_reason_and_logs() {
             "Error ",
         ),
     ];
-    let list = containers.iter().enumerate().map(|(index, (_, script, fields, _))| {
-        format!("  - {{name: c{index}, image: '{image}', command: [sh, -c, '{script}'], {fields}}}\n")
-    });
-    cluster.apply(&pod("ends", &image, "Never", "echo out; echo err >&2", &list.collect::<String>()));
+    let mut ends = Pod::shell("ends", &image, "Never", "echo out; echo err >&2");
+    for (index, (_, script, fields, _)) in containers.iter().enumerate() {
+        ends = ends.add_container(&format!("c{index}"), &image, format!("command: [sh, -c, '{script}'], {fields}"));
+    }
+    cluster.apply(&ends);
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/ends");
 
     for (index, (case, _, _, expected)) in containers.iter().enumerate() {
@@ -75,11 +76,15 @@ fn restart_policy_controls_restarts() {
     // Fails on the first run, succeeds on the second and keeps running on the third.
     let script =
         "echo x >> /runs/count; case $(wc -l < /runs/count) in 1) exit 1;; 2) exit 0;; esac; exec sleep 100000";
-    let volume = "    volumeMounts: [{name: runs, mountPath: /runs}]\n  volumes: [{name: runs, emptyDir: {}}]\n";
+
     let policies =
         [("Always", "Running", "2 true"), ("OnFailure", "Succeeded", "1 false"), ("Never", "Failed", "0 false")];
     for (policy, ..) in policies {
-        cluster.apply(&pod(&policy.to_lowercase(), &image, policy, script, volume));
+        cluster.apply(&Pod::shell(&policy.to_lowercase(), &image, policy, script).volume_at(
+            "runs",
+            "/runs",
+            "emptyDir: {}",
+        ));
     }
 
     for (policy, phase, expected) in policies {

@@ -1,10 +1,7 @@
 //! Exec and logs over the legacy WebSocket subprotocols that the upstream tests use.
 
 use super::checklist::Checklist;
-use crate::{
-    cluster::root,
-    linux::{self, pod},
-};
+use crate::{cluster::root, linux, manifest::Pod};
 
 /// Opens a Pod subresource with the given subprotocol and prints each message.
 const CLIENT: &str = r#"
@@ -29,7 +26,7 @@ fn legacy_subprotocols_are_supported() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("websockets::legacy_subprotocols_are_supported");
-    cluster.apply(&pod("p", &image, "Always", "echo container is alive; exec sleep 100000", ""));
+    cluster.apply(&Pod::shell("p", &image, "Always", "echo container is alive; exec sleep 100000"));
     cluster.wait_for("condition=Ready", "pod/p");
 
     let connect = |path: &str, protocol: &str| {

@@ -16,12 +16,14 @@ use super::{PORT, assert_echoes, linux_echo, pod_resources, wait_for_health, wai
 use crate::{
     cluster::Cluster,
     linux,
+    manifest::Pod,
     plugin_server::{self, Call, PluginServer, Reply, Requests},
 };
 
 const NAME: &str = "serial.example.com";
-const CLAIM: &str =
-    "    resources: {claims: [{name: port}]}\n  resourceClaims: [{name: port, resourceClaimName: port}]\n";
+fn with_claim(pod: Pod) -> Pod {
+    pod.container("resources: {claims: [{name: port}]}").spec("resourceClaims: [{name: port, resourceClaimName: port}]")
+}
 
 struct Driver {
     spec: PathBuf,
@@ -110,7 +112,7 @@ fn shared_claim_is_prepared_before_its_first_pod_and_unprepared_after_its_last()
          apiVersion: resource.k8s.io/v1\nkind: ResourceClaim\nmetadata: {{name: port}}\n\
          spec: {{devices: {{requests: [{{name: r, exactly: {{deviceClassName: serial}}}}]}}}}\n"
     ));
-    cluster.apply(&wasm_echo("wasm", "Always", CLAIM));
+    cluster.apply(&with_claim(wasm_echo("wasm", "Always")));
     cluster.wait_for_events(&[&format!(
         "wasm FailedPrepareDynamicResources: Failed to prepare dynamic resources: DRA driver {NAME} is not"
     )]);
@@ -128,7 +130,7 @@ fn shared_claim_is_prepared_before_its_first_pod_and_unprepared_after_its_last()
     let claim = pod_resources(&kubelet_dir, "wasm").dynamic_resources.remove(0);
     assert_eq!((&*claim.claim_name, &*claim.claim_resources[0].device_name), ("port", "first"));
 
-    cluster.apply(&linux_echo("linux", &image, CLAIM));
+    cluster.apply(&with_claim(linux_echo("linux", &image)));
     wait_for_log(&cluster, "linux", "opened");
     cluster.kubectl(&["delete", "pod/wasm", "--timeout=60s"]);
     assert_echoes(&cluster, "linux", &pty);

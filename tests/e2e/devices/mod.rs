@@ -12,21 +12,21 @@ use plugin_api::{
 };
 use test_support::Pty;
 
-use crate::{cluster::Cluster, linux, pods::probe};
+use crate::{cluster::Cluster, manifest::Pod};
 
 /// The path of the device in a container.
 const PORT: &str = "/dev/ttyUSB0";
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a Linux Pod that behaves like [`wasm_echo`].
-fn linux_echo(name: &str, image: &str, extra: &str) -> String {
+fn linux_echo(name: &str, image: &str) -> Pod {
     let script = format!("exec 3<>{PORT}; echo opened; while read line <&3; do echo \"echo: $line\" >&3; done; exit 1");
-    linux::pod(name, image, "Always", &script, extra)
+    Pod::shell(name, image, "Always", &script)
 }
 
 /// Returns a Wasm Pod that writes each line from [`PORT`] back to it.
-fn wasm_echo(name: &str, restart: &str, extra: &str) -> String {
-    probe(name, restart, &["echo-device", PORT], extra)
+fn wasm_echo(name: &str, restart: &str) -> Pod {
+    Pod::probe(name, &["echo-device", PORT]).restart(restart)
 }
 
 fn wait_for_log(cluster: &Cluster, pod: &str, text: &str) {

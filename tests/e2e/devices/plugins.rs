@@ -9,9 +9,9 @@ use super::{
     plugin::{Plugin, RESOURCE},
     pod_resources, wait_for_health, wait_for_log, wasm_echo,
 };
-use crate::{cluster::Cluster, linux, volumes::Unmounter};
+use crate::{cluster::Cluster, linux, manifest::Pod, volumes::Unmounter};
 
-const REQUEST: &str = "    resources: {limits: {example.com/serial: 1}}\n";
+const REQUEST: &str = "resources: {limits: {example.com/serial: 1}}";
 
 struct Site {
     cluster: Cluster,
@@ -64,11 +64,11 @@ fn linux_and_wasm_pods_keep_their_devices_when_the_plugin_the_agent_and_the_runt
     let plugin = site.start_plugin(&ids);
     site.wait_for_counts(3, 3);
 
-    site.cluster.apply(&linux_echo("linux", &site.image, REQUEST));
+    site.cluster.apply(&linux_echo("linux", &site.image).container(REQUEST));
     assert_echoes(&site.cluster, "linux", &for_linux);
     site.cluster.kubectl(&["exec", "linux", "--", "sh", "-c", "printf $SERIAL >/cache/id"]);
     assert_eq!(std::fs::read_to_string(site.dir.path().join("cache/id")).expect("read file"), ids[0]);
-    site.cluster.apply(&wasm_echo("wasm", "Always", REQUEST));
+    site.cluster.apply(&wasm_echo("wasm", "Always").container(REQUEST));
     assert_echoes(&site.cluster, "wasm", &for_wasm);
     wait_for_health(&site.cluster, "wasm", "Healthy");
 
@@ -87,10 +87,10 @@ fn linux_and_wasm_pods_keep_their_devices_when_the_plugin_the_agent_and_the_runt
     assert_eq!([site.device_of("linux"), site.device_of("wasm")], ids[..2]);
 
     let plugin = site.start_plugin(&ids);
-    site.cluster.apply(&wasm_echo("third", "Always", REQUEST));
+    site.cluster.apply(&wasm_echo("third", "Always").container(REQUEST));
     assert_echoes(&site.cluster, "third", &spare);
 
-    site.cluster.apply(&wasm_echo("fourth", "Always", REQUEST));
+    site.cluster.apply(&wasm_echo("fourth", "Always").container(REQUEST));
     site.cluster
         .wait_for_events(&["fourth FailedScheduling: 0/1 nodes are available: 1 Insufficient example.com/serial"]);
     site.cluster.kubectl(&["delete", "pod/linux", "--timeout=60s"]);
@@ -105,11 +105,11 @@ fn guest_gets_an_error_for_an_unplugged_device_and_for_one_that_it_was_not_given
     let pty = Pty::open();
     let id = id(&pty);
     let plugin = site.start_plugin(&[&id]);
-    site.cluster.apply(&wasm_echo("owner", "Never", REQUEST));
+    site.cluster.apply(&wasm_echo("owner", "Never").container(REQUEST));
     assert_echoes(&site.cluster, "owner", &pty);
 
-    site.cluster.apply(&wasm_echo("other", "Never", ""));
-    site.cluster.apply(&wasm_echo("by-host-path", "Never", "").replace(super::PORT, &id));
+    site.cluster.apply(&wasm_echo("other", "Never"));
+    site.cluster.apply(&Pod::probe("by-host-path", &["echo-device", &id]));
     for pod in ["other", "by-host-path"] {
         site.cluster.wait_for("jsonpath={.status.phase}=Failed", &format!("pod/{pod}"));
         assert!(site.cluster.kubectl(&["logs", pod]).starts_with("error: "), "{pod}");
@@ -137,7 +137,7 @@ fn pod_waits_for_its_plugin_after_a_reboot_and_gets_the_same_device() {
     let mut site = Site::new(Cluster::up_with);
     let [own, other] = [(); 2].map(|()| Pty::open());
     let plugin = site.start_plugin(&[&id(&own), &id(&other)]);
-    site.cluster.apply(&wasm_echo("wasm", "Always", REQUEST));
+    site.cluster.apply(&wasm_echo("wasm", "Always").container(REQUEST));
     assert_echoes(&site.cluster, "wasm", &own);
     site.cluster.wait_for("condition=Ready", "pod/wasm");
     drop(plugin);

@@ -13,6 +13,7 @@ use test_support::{require_root, skip_unless};
 use super::{EMPTY_COMMAND, create_pod};
 use crate::{
     cluster::{Cluster, coracle, root},
+    manifest::Pod,
     process::{assert_fails, succeeded},
     registry::Registry,
 };
@@ -133,10 +134,10 @@ fn node_runs_only_images_that_cosign_signed_with_a_trusted_key() {
         create_pod(&cluster, name, image, "IfNotPresent", &[]);
     }
     create_pod(&cluster, "early", "early:v1", "Never", &[]);
-    cluster.apply(&format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: volume}}\nspec:\n  volumes: [{{name: v, image: {{reference: '{}'}}}}]\n  \
-         containers: [{{name: c, image: '{bundle}', volumeMounts: [{{name: v, mountPath: /v}}]}}]\n",
-        upstream.image()
+    cluster.apply(&Pod::new("volume", &bundle).volume_at(
+        "v",
+        "/v",
+        format!("image: {{reference: '{}'}}", upstream.image()),
     ));
 
     let causes = [

@@ -46,7 +46,7 @@ fn acknowledged_push_survives_the_loss_of_the_receiving_server() {
     fs::write(&token_file, token).expect("write token");
     // The list includes the servers that are down.
     let _agent = Agent::join(&servers, &servers.ports, "node", &token_file);
-    fs::write(dir.join("pod.yaml"), counter_pod("app", &image)).expect("write data");
+    fs::write(dir.join("pod.yaml"), counter_pod("app", &image).to_string()).expect("write data");
     servers.create(1, &["-f", dir.join("pod.yaml").to_str().expect("valid string")]);
     servers.retry_kubectl(1, &["wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/app", "--timeout=30s"]);
 

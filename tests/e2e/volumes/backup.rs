@@ -13,14 +13,14 @@ use serde_json::Value;
 use test_support::s3_server;
 
 use super::{
-    PVC_MOUNT,
+    PVC,
     local::{create_default_pvc, pvc, volume, with_sized_volume},
-    run, shell, start_shell,
+    run, shell, start_shell, with_pvc,
 };
 use crate::{
     cluster::{Cluster, coracle, root},
     doctor::Report,
-    pods::probe,
+    manifest::Pod,
     process::{assert_fails, succeeded},
 };
 
@@ -69,7 +69,7 @@ fn volume_that_was_deleted_after_a_snapshot_is_reported_until_it_is_restored() {
     cluster.stop();
     succeeded(snapshot(&cluster, &["restore", &file]));
     cluster.start();
-    cluster.apply(&probe("reads", "Never", &["cat", "/data/x"], PVC_MOUNT));
+    cluster.apply(&Pod::probe("reads", &["cat", "/data/x"]).data(PVC));
     cluster.wait_for_events(&["data VolumeDataMissing: ", "reads FailedMount: "]);
     cluster.wait_for("condition=Ready", "node/node");
     let report = Report::of(coracle(), cluster.data());
@@ -112,7 +112,7 @@ fn one_pvc_is_restored_whether_it_was_changed_deleted_or_created_again() {
     assert!(!output.status.success() && output.stdout.ends_with(b"pass --pvc default/data\n"), "{output:?}");
     assert_fails(snapshot(&cluster, &["restore-volumes", "--pvc=default/data"]), "pass --yes");
 
-    cluster.apply(&probe("uses", "Never", &["sleep", "1000000"], PVC_MOUNT));
+    cluster.apply(&Pod::probe("uses", &["sleep", "1000000"]).data(PVC));
     cluster.wait_for("condition=Ready", "pod/uses");
     assert_fails(restore(), "Pods use it: uses");
     cluster.kubectl(&["delete", "pod/uses", "--now", "--timeout=60s"]);
@@ -131,7 +131,7 @@ fn one_pvc_is_restored_whether_it_was_changed_deleted_or_created_again() {
     fs::write(dir.join("x"), "retained").expect("write file");
     cluster.kubectl(&["patch", &retained, "-p", r#"{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}"#]);
     cluster.kubectl(&["delete", "pvc/data", "--timeout=60s"]);
-    cluster.apply(&probe("reads", "Never", &["cat", "/data/x"], PVC_MOUNT));
+    cluster.apply(&Pod::probe("reads", &["cat", "/data/x"]).data(PVC));
     succeeded(restore());
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/reads");
     assert!(cluster.kubectl(&["logs", "reads"]).contains("saved"));
@@ -186,8 +186,8 @@ fn last_copy_of_a_volume_is_retained_while_another_volume_keeps_failing() {
     let mut cluster = Cluster::up();
     write_file(&cluster, "saved");
     cluster.apply(&pvc("accessModes: [ReadWriteOnce]").replace("name: data", "name: failing"));
-    let mount = PVC_MOUNT.replace("claimName: data", "claimName: failing");
-    cluster.apply(&probe("other", "Never", &["write", "/data/x", "never saved"], &mount));
+    let failing = "persistentVolumeClaim: {claimName: failing}";
+    cluster.apply(&Pod::probe("other", &["write", "/data/x", "never saved"]).data(failing));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/other");
     let (_, dir) = volume(&cluster);
     prevent_backup(&dir.with_file_name(cluster.field("pvc/failing", ".spec.volumeName")));
@@ -267,7 +267,7 @@ fn sized_volume_is_restored_whether_or_not_it_was_mounted() {
         remove_disk_of(&path);
         assert_eq!(restore_volumes(&cluster, &file), "default/data: restored");
 
-        start_shell(&cluster, &image, "linux", PVC_MOUNT);
+        start_shell(&cluster, &image, "linux", with_pvc);
         assert_eq!(
             shell(&cluster, "linux", "cat /data/*; stat -c '%u %g %a' /data /data/x"),
             "saved\n12 34 750\n12 34 750"
@@ -277,7 +277,7 @@ fn sized_volume_is_restored_whether_or_not_it_was_mounted() {
         shell(&cluster, "linux", "echo newer >/data/y");
         cluster.kubectl(&["delete", "pod/linux", "--now", "--timeout=60s"]);
         succeeded(snapshot(&cluster, &["restore-volumes", &file, "--pvc=default/data", "--yes"]));
-        start_shell(&cluster, &image, "linux", PVC_MOUNT);
+        start_shell(&cluster, &image, "linux", with_pvc);
         assert_eq!(shell(&cluster, "linux", "cat /data/*"), "saved");
         cluster.kubectl(&["delete", "pod/linux", "--now", "--timeout=60s"]);
     }

@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{
-    PVC_MOUNT, Unmounter,
+    PVC, Unmounter,
     csi_driver::{Driver, NAME},
     mounts_under, run, shell, start_shell,
 };
-use crate::{cluster::Cluster, http, linux, pods::probe};
+use crate::{cluster::Cluster, http, linux, manifest::Pod};
 
 /// A server and an agent with a kubelet directory of its own, and the PVC `data`.
 struct Site {
@@ -80,20 +80,20 @@ impl Site {
     fn start_web(&self) -> SocketAddr {
         let cluster = &self.cluster;
         cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-        cluster.apply(&format!(
-            "apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec: {{selector: {{app: web}}, ports: [{{port: 8080}}]}}\n---\n\
-             apiVersion: v1\nkind: Pod\nmetadata: {{name: web, labels: {{app: web}}}}\nspec:\n  containers:\n  - name: c\n    \
-             image: coracle.local/probe-http:v1\n    ports: [{{containerPort: 8080}}]\n{PVC_MOUNT}"
-        ));
+        cluster.apply(
+            "{apiVersion: v1, kind: Service, metadata: {name: web}, \
+             spec: {selector: {app: web}, ports: [{port: 8080}]}}",
+        );
+        cluster.apply(&Pod::http("web").metadata("labels: {app: web}").data(PVC));
         self.attach();
         cluster.wait_for("condition=Ready", "pod/web");
         SocketAddr::new(cluster.field("service/web", ".spec.clusterIP").parse().expect("valid address"), 8080)
     }
 }
 
-/// Like [`PVC_MOUNT`], but maps the PVC as the device `/dev/data`.
-fn pvc_device() -> String {
-    PVC_MOUNT.replace("volumeMounts", "volumeDevices").replace("mountPath: /data", "devicePath: /dev/data")
+/// Maps the PVC `data` as a device.
+fn with_device(pod: Pod, path: &str) -> Pod {
+    pod.volume("d", PVC).container(format!("volumeDevices: [{{name: d, devicePath: {path}}}]"))
 }
 
 #[test]
@@ -102,8 +102,8 @@ fn volume_is_attached_staged_once_for_linux_and_wasm_pods_and_released() {
     let site = Site::new("", "Filesystem");
     let driver = Driver::start(site.dir());
     let cluster = &site.cluster;
-    let with_group = format!("{PVC_MOUNT}  securityContext: {{runAsUser: 1234, fsGroup: 4321}}\n");
-    cluster.apply(&linux::pod("linux", &site.image, "Always", "sleep 1000", &with_group));
+    let with_group = |pod: Pod| pod.data(PVC).spec("securityContext: {runAsUser: 1234, fsGroup: 4321}");
+    cluster.apply(&with_group(Pod::shell("linux", &site.image, "Always", "sleep 1000")));
 
     site.set_attachment(json!({"attached": false, "attachError": {"message": "no free slot"}}));
     cluster
@@ -146,7 +146,7 @@ fn attachment_is_deleted_when_a_late_csidriver_needs_none() {
     let _driver = Driver::start(site.dir());
     let cluster = &site.cluster;
     cluster.kubectl(&["delete", "csidriver", NAME]);
-    cluster.apply(&linux::pod("p", &site.image, "Always", "sleep 1000", PVC_MOUNT));
+    cluster.apply(&Pod::shell("p", &site.image, "Always", "sleep 1000").data(PVC));
     let attachment = site.set_attachment(json!({"attached": false}));
     cluster.wait_for("jsonpath={.status.volumesInUse}", "node/node");
 
@@ -162,9 +162,10 @@ fn block_volume_is_mapped_and_expanded_online() {
     let site = Site::new("attachRequired: false", "Block");
     let _driver = Driver::start(site.dir());
     let cluster = &site.cluster;
-    let device = pvc_device();
-    start_shell(cluster, &site.image, "plain", &device);
-    start_shell(cluster, &site.image, "privileged", &format!("    securityContext: {{privileged: true}}\n{device}"));
+    start_shell(cluster, &site.image, "plain", |pod| with_device(pod, "/dev/data"));
+    start_shell(cluster, &site.image, "privileged", |pod| {
+        with_device(pod.container("securityContext: {privileged: true}"), "/dev/data")
+    });
 
     site.request_node_expansion("2Gi");
     cluster.wait_for("jsonpath={.status.allocatedResourceStatuses.storage}=NodeResizeInfeasible", "pvc/data");
@@ -190,8 +191,9 @@ fn block_volume_is_mapped_outside_dev() {
         ("privileged", "/devices", "privileged: true"),
         ("read-only-root", "/disk", "readOnlyRootFilesystem: true"),
     ] {
-        let extra = format!("    securityContext: {{{security}}}\n{}", pvc_device().replace("/dev/data", path));
-        start_shell(cluster, &site.image, pod, &extra);
+        start_shell(cluster, &site.image, pod, |pod| {
+            with_device(pod.container(format!("securityContext: {{{security}}}")), path)
+        });
         assert_eq!(shell(cluster, pod, &format!("blockdev --getsize64 {path}")), "16777216", "{pod}");
     }
     cluster.kubectl(&["delete", "pods", "--all", "--timeout=60s"]);
@@ -200,12 +202,11 @@ fn block_volume_is_mapped_outside_dev() {
 #[test]
 fn volume_used_in_the_wrong_mode_fails_to_mount() {
     test_support::require_root!();
-    for (mode, field, extra) in
-        [("Block", "volumeMounts", PVC_MOUNT.to_owned()), ("Filesystem", "volumeDevices", pvc_device())]
-    {
+    for (mode, field) in [("Block", "volumeMounts"), ("Filesystem", "volumeDevices")] {
         let site = Site::new("attachRequired: false", mode);
         let driver = Driver::start(site.dir());
-        site.cluster.apply(&linux::pod("p", &site.image, "Never", "true", &extra));
+        let pod = Pod::shell("p", &site.image, "Never", "true");
+        site.cluster.apply(&if field == "volumeMounts" { pod.data(PVC) } else { with_device(pod, "/dev/data") });
 
         site.cluster.wait_for_events(&[&format!(
             "p FailedMount: MountVolume.SetUp failed for volume \"d\" : volume d has volumeMode {mode}, but is specified in {field}"
@@ -220,9 +221,11 @@ fn unused_volumes_are_not_set_up_until_a_container_mounts_them() {
     let site = Site::new("attachRequired: false", "Filesystem");
     let driver = Driver::start(site.dir());
     let cluster = &site.cluster;
-    let volumes = "  volumes:\n  - {name: d, persistentVolumeClaim: {claimName: data}}\n  \
-                   - {name: login, secret: {secretName: login}}\n  - {name: absent, secret: {secretName: absent}}\n";
-    start_shell(cluster, &site.image, "p", volumes);
+    start_shell(cluster, &site.image, "p", |pod| {
+        pod.volume("d", PVC)
+            .volume("login", "secret: {secretName: login}")
+            .volume("absent", "secret: {secretName: absent}")
+    });
     assert!(driver.requests::<NodeStageVolumeRequest>().is_empty());
 
     let debugger = json!({
@@ -248,12 +251,7 @@ fn inline_volume_gets_the_identity_secret_and_token_of_its_pod() {
     let driver = Driver::start(site.dir());
     let cluster = &site.cluster;
     let source = format!("csi: {{driver: {NAME}, nodePublishSecretRef: {{name: login}}}}");
-    cluster.apply(&probe(
-        "inline",
-        "Never",
-        &["cat", "/data/x"],
-        &PVC_MOUNT.replace("persistentVolumeClaim: {claimName: data}", &source),
-    ));
+    cluster.apply(&Pod::probe("inline", &["cat", "/data/x"]).data(source));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/inline");
     assert_eq!(cluster.kubectl(&["logs", "inline"]), "inline\n");
 
@@ -267,7 +265,7 @@ fn inline_volume_gets_the_identity_secret_and_token_of_its_pod() {
         .kubectl_with(&["create", "--validate=false", "-f", "-", "-o", "jsonpath={.status.user.username}"], &review);
     assert_eq!(user, "system:serviceaccount:default:default");
 
-    cluster.apply(&probe("persistent", "Never", &["env"], PVC_MOUNT));
+    cluster.apply(&Pod::probe("persistent", &["env"]).data(PVC));
     cluster.wait_for_events(&["volume mode \"Persistent\" not supported by driver"]);
 }
 
@@ -278,9 +276,9 @@ fn pod_whose_volumes_the_driver_rejects_can_be_deleted() {
     let driver = Driver::start(site.dir());
     driver.reject_volumes();
     let cluster = &site.cluster;
-    let inline = PVC_MOUNT.replace("persistentVolumeClaim: {claimName: data}", &format!("csi: {{driver: {NAME}}}"));
-    cluster.apply(&probe("staged", "Never", &["env"], PVC_MOUNT));
-    cluster.apply(&probe("inline", "Never", &["env"], &inline));
+    let inline = format!("csi: {{driver: {NAME}}}");
+    cluster.apply(&Pod::probe("staged", &["env"]).data(PVC));
+    cluster.apply(&Pod::probe("inline", &["env"]).data(inline));
     cluster.wait_for_events(&[
         "staged FailedMount: MountVolume.MountDevice failed for volume \"disk\" : rpc error: code = InvalidArgument",
         "inline FailedMount: MountVolume.SetUp failed for volume \"d\" : rpc error: code = InvalidArgument",
@@ -296,7 +294,7 @@ fn missing_or_hung_driver_is_reported_and_blocks_no_other_pod() {
     test_support::require_root!();
     let site = Site::new("attachRequired: false", "Filesystem");
     let cluster = &site.cluster;
-    cluster.apply(&probe("early", "Never", &["env"], PVC_MOUNT));
+    cluster.apply(&Pod::probe("early", &["env"]).data(PVC));
     cluster.wait_for_events(&[&format!("driver name {NAME} not found in the list of registered CSI drivers")]);
     cluster.kubectl(&["delete", "pod/early", "--timeout=60s"]);
 
@@ -304,9 +302,9 @@ fn missing_or_hung_driver_is_reported_and_blocks_no_other_pod() {
     cluster.wait_for("create", "csinode/node");
     cluster.wait_for("jsonpath={.spec.drivers[0].nodeID}=id-1", "csinode/node");
     driver.set_hung(true);
-    cluster.apply(&probe("waits", "Never", &["write", "/data/x", "x"], PVC_MOUNT));
+    cluster.apply(&Pod::probe("waits", &["write", "/data/x", "x"]).data(PVC));
     cluster.wait_for_events(&["waits SlowVolumeOperation: Still waiting to mount volume \"disk\""]);
-    cluster.apply(&probe("other", "Never", &["env"], ""));
+    cluster.apply(&Pod::probe("other", &["env"]));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/other");
 
     driver.set_hung(false);
@@ -370,12 +368,11 @@ fn mounts_of_a_driver_pod_reach_a_host_with_private_mounts() {
         linux::cluster_with(|flags| Cluster::up_after_script("mount --make-rprivate /", &[flags, &[&flag]].concat()));
     assert!(!dir.join("pods").exists(), "a node without drivers does not claim the kubelet directory");
 
-    let extra = format!(
-        "    securityContext: {{privileged: true}}\n    volumeMounts: [{{name: d, mountPath: /pods, mountPropagation: Bidirectional}}]\n  \
-         volumes: [{{name: d, hostPath: {{path: {}/pods, type: Directory}}}}]\n",
-        dir.display()
-    );
-    start_shell(&cluster, &image, "driver", &extra);
+    start_shell(&cluster, &image, "driver", |pod| {
+        pod.container("securityContext: {privileged: true}")
+            .volume("d", format!("hostPath: {{path: {}/pods, type: Directory}}", dir.display()))
+            .mount("name: d, mountPath: /pods, mountPropagation: Bidirectional")
+    });
     shell(&cluster, "driver", "mkdir /pods/v; mount -t tmpfs v /pods/v; touch /pods/v/x");
     assert!(Path::new(&format!("/proc/{}/root{}/pods/v/x", cluster.pid(), dir.display())).exists());
 }

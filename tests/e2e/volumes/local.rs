@@ -5,8 +5,8 @@ use std::{
     process::Command,
 };
 
-use super::{PVC_MOUNT, Unmounter, mounts_under, resize, run, shell, start_shell};
-use crate::{cluster::Cluster, linux, pods::probe};
+use super::{PVC, Unmounter, mounts_under, resize, run, shell, start_shell, with_pvc};
+use crate::{cluster::Cluster, linux, manifest::Pod};
 
 pub(super) fn pvc(extra: &str) -> String {
     format!(
@@ -79,7 +79,7 @@ fn unsupported_access_mode_fails_provisioning() {
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     cluster.wait_for("create", "storageclass/local");
     cluster.apply(&pvc("accessModes: [ReadWriteMany]"));
-    cluster.apply(&probe("p", "Never", &["env"], PVC_MOUNT));
+    cluster.apply(&Pod::probe("p", &["env"]).data(PVC));
     let message =
         "data ProvisioningFailed: failed to provision volume with StorageClass \"local\": access mode ReadWriteMany";
     cluster.wait_for_events(&[message]);
@@ -116,9 +116,9 @@ fn volume_is_writable_by_non_root_containers() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     create_default_pvc(&cluster);
-    let users = "  securityContext: {runAsUser: 1234, runAsGroup: 1234, fsGroup: 4321}\n";
+    let users = "securityContext: {runAsUser: 1234, runAsGroup: 1234, fsGroup: 4321}";
     let script = "echo kept >/data/x && stat -c '%u %g' /data/x";
-    cluster.apply(&linux::pod("p", &image, "Never", script, &format!("{PVC_MOUNT}{users}")));
+    cluster.apply(&Pod::shell("p", &image, "Never", script).data(PVC).spec(users));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/p");
     assert_eq!(cluster.kubectl(&["logs", "p"]).trim(), "1234 4321");
 }
@@ -128,15 +128,15 @@ fn fs_group_applies_to_existing_files_unless_another_pod_uses_them() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     create_default_pvc(&cluster);
-    start_shell(&cluster, &image, "root", PVC_MOUNT);
+    start_shell(&cluster, &image, "root", with_pvc);
     shell(&cluster, "root", "umask 077; mkdir /data/dir; echo kept >/data/dir/x");
 
-    let with_group = format!("{PVC_MOUNT}  securityContext: {{runAsUser: 1234, fsGroup: 4321}}\n");
-    start_shell(&cluster, &image, "beside", &with_group);
+    let with_group = |pod: Pod| pod.data(PVC).spec("securityContext: {runAsUser: 1234, fsGroup: 4321}");
+    start_shell(&cluster, &image, "beside", with_group);
     assert_eq!(shell(&cluster, "beside", "stat -c '%g %a' /data/dir"), "0 700");
 
     cluster.kubectl(&["delete", "pods", "--all", "--timeout=60s"]);
-    start_shell(&cluster, &image, "after", &with_group);
+    start_shell(&cluster, &image, "after", with_group);
     assert_eq!(shell(&cluster, "after", "cat /data/dir/x; stat -c '%g %a' /data/dir/x"), "kept\n4321 660");
 }
 
@@ -182,7 +182,7 @@ fn blank_disk_is_formatted_once_and_one_with_a_partition_table_never() {
         disk.0,
         pvc(common)
     ));
-    cluster.apply(&probe("writes", "Never", &["write", "/data/x", "kept"], PVC_MOUNT));
+    cluster.apply(&Pod::probe("writes", &["write", "/data/x", "kept"]).data(PVC));
     cluster.wait_for_events(&["writes FailedMount: MountVolume.MountDevice failed for volume \"disk\" : mount failed"]);
     assert!(std::fs::read(&disk.0).expect("read the disk").starts_with(&mbr));
 
@@ -218,7 +218,7 @@ pub(super) fn with_sized_volume() -> (Cluster, Unmounter) {
     cluster.apply(&pvc("accessModes: [ReadWriteOnce], storageClassName: sized"));
 
     let mounts = Unmounter(cluster.data().join("agent/kubelet/mounts"));
-    start_shell(&cluster, &image, "linux", PVC_MOUNT);
+    start_shell(&cluster, &image, "linux", with_pvc);
     (cluster, mounts)
 }
 

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use mount_utils::mounts::{mount_table, unmount_under};
 use serde_json::json;
 
-use crate::{cluster::Cluster, linux, pods::probe};
+use crate::{cluster::Cluster, manifest::Pod};
 
-const PVC_MOUNT: &str = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
-                       volumes: [{name: d, persistentVolumeClaim: {claimName: data}}]\n";
+/// The volume source of the PVC `data`.
+const PVC: &str = "persistentVolumeClaim: {claimName: data}";
 
 /// Unmounts everything under a temporary directory before that is removed.
 pub struct Unmounter(pub PathBuf);
@@ -33,14 +33,18 @@ fn mounts_under(dir: &Path) -> usize {
 
 /// Runs the Wasm guest `probe` with the PVC `data` until it succeeds.
 fn run(cluster: &Cluster, name: &str, arguments: &[&str]) {
-    cluster.apply(&probe(name, "Never", arguments, PVC_MOUNT));
+    cluster.apply(&Pod::probe(name, arguments).data(PVC));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", &format!("pod/{name}"));
 }
 
 /// Starts a Linux Pod for [`shell`].
-fn start_shell(cluster: &Cluster, image: &str, name: &str, extra: &str) {
-    cluster.apply(&linux::pod(name, image, "Always", "sleep 1000", extra));
+fn start_shell(cluster: &Cluster, image: &str, name: &str, configure: impl FnOnce(Pod) -> Pod) {
+    cluster.apply(&configure(Pod::shell(name, image, "Always", "sleep 1000")));
     cluster.wait_for("condition=Ready", &format!("pod/{name}"));
+}
+
+fn with_pvc(pod: Pod) -> Pod {
+    pod.data(PVC)
 }
 
 fn shell(cluster: &Cluster, pod: &str, script: &str) -> String {

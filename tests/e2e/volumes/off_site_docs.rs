@@ -5,12 +5,12 @@ use std::{fs, process::Command};
 use tempfile::TempDir;
 use test_support::s3_server;
 
-use super::{PVC_MOUNT, local::create_default_pvc};
+use super::{PVC, local::create_default_pvc};
 use crate::{
     cluster::{Cluster, coracle, guest, isolate_from_host, root},
     doctor::Report,
     http,
-    pods::probe,
+    manifest::Pod,
     process::succeeded,
 };
 
@@ -61,7 +61,7 @@ impl Site {
     /// Runs `probe` with the volume, and returns its log.
     fn run_probe(&self, image: &str, arguments: &[&str]) -> String {
         let name = arguments[0];
-        self.cluster.apply(&probe(name, "Never", arguments, PVC_MOUNT).replace("coracle.local/probe:v1", image));
+        self.cluster.apply(&Pod::probe(name, arguments).data(PVC).image(image));
         self.cluster.wait_for("jsonpath={.status.phase}=Succeeded", &format!("pod/{name}"));
         self.cluster.kubectl(&["logs", name])
     }

@@ -12,18 +12,13 @@ use rustix::process::Signal;
 use test_support::Process;
 
 use super::{Unmounter, mounts_under};
-use crate::{cluster::Cluster, http};
+use crate::{cluster::Cluster, http, manifest::Pod};
 
 /// The size of tokio's pool of blocking threads.
 const BLOCKING_THREADS: usize = 512;
 
 fn serve(cluster: &Cluster, name: &str, volume: &Path) -> SocketAddr {
-    cluster.apply(&format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  volumes: [{{name: d, hostPath: {{path: {}}}}}]\n  \
-         containers: [{{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}], \
-         volumeMounts: [{{name: d, mountPath: /data}}]}}]\n",
-        volume.display()
-    ));
+    cluster.apply(&Pod::http(name).data(format!("hostPath: {{path: {}}}", volume.display())));
     cluster.wait_for("condition=Ready", &format!("pod/{name}"));
     SocketAddr::new(cluster.field(&format!("pod/{name}"), ".status.podIP").parse().expect("valid address"), 8080)
 }
