@@ -56,6 +56,7 @@ mod node_limits;
 mod node_roles;
 mod offline_cache;
 mod overload;
+mod panics;
 mod plaintext;
 mod plugin_server;
 mod pod_files;

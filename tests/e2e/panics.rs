@@ -1,0 +1,101 @@
+//! Panics, injected through the failpoints of a debug build. Each must be logged and leave a working cluster.
+
+use std::{fs, net::SocketAddr};
+
+use component_base::failpoint;
+use tempfile::TempDir;
+
+use crate::{cluster::Cluster, http};
+
+const IMAGE: &str = "coracle.local/probe-http:v1";
+
+/// A server and an agent whose failpoints a test can arm.
+struct Fixture {
+    cluster: Cluster,
+    failpoints: TempDir,
+}
+
+impl Fixture {
+    fn start() -> Self {
+        let failpoints = tempfile::tempdir().expect("create directory");
+        let directory = failpoints.path().to_str().expect("UTF-8 path");
+        let cluster = Cluster::split_with_environment(&[], &[(failpoint::DIRECTORY_VARIABLE, directory)]);
+        cluster.import("probe-http.wasm", IMAGE);
+        Self { cluster, failpoints }
+    }
+
+    fn arm(&self, failpoint: &str) {
+        fs::write(self.failpoints.path().join(failpoint), "").expect("arm failpoint");
+    }
+
+    /// Runs the Pod `web`, and returns its address once it serves.
+    fn run_pod(&self) -> SocketAddr {
+        self.cluster.kubectl(&["run", "web", "--image", IMAGE, "--port", "8080"]);
+        self.cluster.wait_for("condition=Ready", "pod/web");
+        let address = SocketAddr::new(self.cluster.field("pod/web", ".status.podIP").parse().expect("valid IP"), 8080);
+        http::get_until_ok(address, "/");
+        address
+    }
+
+    /// Asserts that one line of the log `file` contains all `words`.
+    fn assert_logged(&self, file: &str, words: &[&str]) {
+        let log = fs::read_to_string(self.cluster.data().join(file)).expect("read log");
+        let is_match = |line: &str| words.iter().all(|word| line.contains(word));
+        assert!(log.lines().any(is_match), "no line of {file} has {words:?}:\n{log}");
+    }
+
+    /// Asserts that the metrics at `path` count one panic of `task`.
+    fn assert_counted(&self, path: &str, task: &str) {
+        let metrics = self.cluster.kubectl(&["get", "--raw", path]);
+        let counts: Vec<_> = metrics.lines().filter(|line| line.starts_with("coracle_task_panics_total")).collect();
+        assert!(counts.contains(&format!("coracle_task_panics_total{{task=\"{task}\"}} 1").as_str()), "{counts:?}");
+    }
+}
+
+#[test]
+fn dns_panic_restarts_the_agent_but_not_its_pods() {
+    let fixture = Fixture::start();
+    let cluster = &fixture.cluster;
+    let pod = fixture.run_pod();
+    let container = || cluster.field("pod/web", ".status.containerStatuses[0].containerID");
+    let container_before = container();
+    let expected = format!("{}\n", cluster.field("service/kubernetes", ".spec.clusterIP"));
+
+    // The first query causes the panic, and lookups fail until the agent has restarted.
+    fixture.arm("dns");
+    cluster.poll(|| match http::get(pod, "/resolve/kubernetes.default.svc.cluster.local") {
+        Ok(response) if response.body == expected => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+
+    fixture.assert_logged("agent.log", &["dns-udp", "panicked", "failpoint dns"]);
+    assert_eq!(container(), container_before);
+}
+
+#[test]
+fn panicked_reconcile_and_scheduling_cycle_are_retried() {
+    let fixture = Fixture::start();
+    let cluster = &fixture.cluster;
+    fixture.arm("deployment-controller");
+    fixture.arm("scheduling-cycle");
+
+    cluster.kubectl(&["create", "deployment", "web", "--image", IMAGE, "--port", "8080"]);
+    cluster.wait_for("jsonpath={.status.availableReplicas}=1", "deployment/web");
+
+    // A restart of the server would have reset the counters.
+    for task in ["deployment-controller", "scheduling-cycle"] {
+        fixture.assert_logged("coracle.log", &[&format!("task {task} panicked"), "web", "retrying"]);
+        fixture.assert_counted("/metrics", task);
+    }
+}
+
+#[test]
+fn panicked_pod_operation_is_retried() {
+    let fixture = Fixture::start();
+    fixture.arm("pod-worker");
+
+    fixture.run_pod();
+
+    fixture.assert_logged("agent.log", &["web", "panicked", "failpoint pod-worker"]);
+    fixture.assert_counted("/api/v1/nodes/node/proxy/metrics", "pod-worker");
+}
