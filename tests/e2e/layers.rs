@@ -32,6 +32,8 @@ const FORBIDDEN: &[(&[&str], &[&str])] = &[
     (&["apiserver", "etcd", "keyvalue", "sqlite-store", "registry"], &["raft"]),
     // The kubelet needs only CRI from a runtime.
     (&["kubelet", "agent", "server"], &["runtime", "runtime-wasm", "runtime-oci", "images"]),
+    // Volumes, plugins and the node's client know no Pod workers.
+    (&["kubelet-base", "kubelet-plugins", "kubelet-volumes", "node-client"], &["kubelet"]),
     // The runtime has no credentials for the API.
     (&["runtime"], &["api-client", "kubelet"]),
     // The current interfaces know nothing of old ABIs.

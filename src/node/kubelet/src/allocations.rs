@@ -18,17 +18,14 @@ use k8s_openapi::{
     api::core::v1::{Node, Pod},
     apimachinery::pkg::api::resource::Quantity,
 };
+use kubelet_base::{pod::PodExt, resources::qos_class, shrink_if_sparse};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::{
-    pod::{
-        admission::AdmissionRejection,
-        predicates::{NodeView, OtherPods, PredicateFailure, check_predicates},
-        preemption::pods_to_preempt,
-        traits::PodExt,
-    },
-    status::qos_class,
+use crate::pod::{
+    admission::AdmissionRejection,
+    predicates::{NodeView, OtherPods, PredicateFailure, check_predicates},
+    preemption::pods_to_preempt,
 };
 
 /// The reason and message of a `PodResizePending` condition.
@@ -134,7 +131,7 @@ impl State {
         if let Some(allocation) = self.pods.remove(uid) {
             self.used.subtract(&allocation.requests);
             self.with_host_ports.remove(uid);
-            crate::shrink_if_sparse(&mut self.pods);
+            shrink_if_sparse(&mut self.pods);
         }
     }
 

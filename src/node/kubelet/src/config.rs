@@ -11,11 +11,12 @@ use apimachinery::load_balancer::Offer;
 use axum::http::{Request, Response};
 use component_base::{SharedClock, SharedEntropy, metrics::Metrics};
 use futures::future::BoxFuture;
+use kubelet_base::tls::TlsFiles;
 use tokio::sync::watch;
 
 use crate::{
     CredentialProviders, HostDnsSource, NetworkPolicyHook, PodLogsDir, Registration, eviction::EvictionSettings,
-    image_gc::ImageGcPolicy, server::ServingCertificate,
+    image_gc::ImageGcPolicy,
 };
 
 /// Kubelet configuration. The caller resolves flags and environment variables beforehand.
@@ -112,15 +113,6 @@ pub struct Config {
 
 /// Handles an authorized tunnel request from the named node or, for `None`, from the API server or an administrator.
 pub type TunnelHandler = Arc<dyn Fn(Option<String>, Request<()>) -> BoxFuture<'static, Response<String>> + Send + Sync>;
-
-/// The certificates of the kubelet API.
-#[derive(Clone)]
-pub struct TlsFiles {
-    /// The serving certificate, which can be set or rotated after startup.
-    pub certificate: Arc<ServingCertificate>,
-    /// The CAs that verify client certificates.
-    pub client_cas: Arc<net_utils::tls::TrustBundle>,
-}
 
 /// The upstream default of `containerLogMaxSize`, 10 MiB.
 pub const LOG_BYTES_MAX: u64 = 10 << 20;

@@ -4,29 +4,26 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cri::extensions::Extensions;
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kubelet_base::{events::Recorder, fields::NodeInfo, object_cache::ObjectCache, tokens::Tokens};
+use kubelet_plugins::Plugins;
+use kubelet_volumes::VolumeManager;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
     Config,
     allocations::Allocations,
-    devices::Devices,
-    events::Recorder,
     eviction::{Pressures, VolumeBaselines},
     images::Images,
     logs::{PodLogs, rotation::Rotation},
     metrics::KubeletMetrics,
     node::NodeLimits,
-    object_cache::ObjectCache,
-    plugins::Plugins,
-    pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo},
+    pod::{admission::Admission, dns::DnsSettings},
     probes::Prober,
     services::Services,
     static_pods::Mirrors,
     throttle::Throttles,
-    volume_manager::VolumeManager,
-    volumes::{Deferrals, DirectoryUsers, LocalVolumes, Tokens},
 };
 
 /// The clients, caches and managers that Pod workers and node-level tasks share.
@@ -47,20 +44,10 @@ pub struct Context {
     pub images: Images,
     /// The service account token cache.
     pub tokens: Tokens,
-    /// The volumes that are written on demand.
-    pub deferrals: Deferrals,
-    /// The node's provisioned local volumes.
-    pub local_volumes: LocalVolumes,
-    /// The Pods that use the directories of `local` volumes.
-    pub directory_users: DirectoryUsers,
-    /// The mounts of CSI, NFS and image-backed volumes.
-    pub volume_manager: VolumeManager,
-    /// The kubelet directory and the registered CSI drivers.
-    pub plugins: Plugins,
-    /// The devices of device plugins and DRA drivers.
-    pub devices: Devices,
-    /// The PVCs of mounted volumes that can be expanded.
-    pub claims: ObjectCache<PersistentVolumeClaim>,
+    /// The volumes of all Pods.
+    pub volumes: Arc<VolumeManager>,
+    /// The registered plugins and their devices.
+    pub plugins: Arc<Plugins>,
     /// The ConfigMaps that Pods reference.
     pub config_maps: ObjectCache<ConfigMap>,
     /// The Secrets that Pods reference.
@@ -82,7 +69,7 @@ pub struct Context {
     /// The usage of persistent volumes, from which eviction measures their growth.
     pub volume_baselines: VolumeBaselines,
     /// Node information for the downward API.
-    pub node: ArcSwap<NodeInfo>,
+    pub node: NodeInfo,
     /// Cluster and host DNS settings.
     pub dns: DnsSettings,
     /// The node's number of CPUs.

@@ -15,11 +15,12 @@ use std::{
 use component_base::Backoff;
 use cri::v1;
 use fs_utils::watch::FsWatch;
+use kubelet_base::events::Severity;
 use runtime_ipc::{import::import_images, protocol::FaultCode, rpc::CallError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{context::Context, events::Severity, node::RuntimeLink, pods::Pods};
+use crate::{context::Context, node::RuntimeLink, pods::Pods};
 
 const RECORDS_FILE: &str = "image-archives.json";
 const EXTENSIONS: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".tar.zst", ".tzst"];

@@ -13,17 +13,15 @@ use std::{
 };
 
 use cri::v1;
+use kubelet_base::{events::Severity, pod::PodExt, rpc::RpcError};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    RpcError,
     config::ConfigError,
     context::Context,
-    events::Severity,
     eviction::{FileSystem, SignalObserver},
-    pod::{traits::PodExt, worker::Snapshot},
+    pod::{image_volumes::image_sources, worker::Snapshot},
     pods::Pods,
-    volumes::image_sources,
 };
 
 /// The upstream image garbage collection period.

@@ -12,20 +12,25 @@ use cri::{labels, v1};
 use image_reference::Reference;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kubelet_base::{
+    events::{Recorder, Severity},
+    objects::PodObjects,
+    pod::PodExt,
+    rpc::{RpcError, rpc_error},
+    tokens::Tokens,
+};
 use parking_lot::Mutex;
 use runtime_ipc::image_signature::{REJECTED, VALIDATION_FAILED};
 use tokio::sync::watch;
 
 use crate::{
-    Config, RpcError,
+    Config,
     backoff::KeyedBackoff,
     credentials::{Credential, CredentialProviders, PodAccount, PullSecrets},
-    events::{Recorder, Severity},
-    pod::{objects::PodObjects, traits::PodExt},
+    pod::image_volumes::{image_sources, image_volumes},
     pull_records::PullRecords,
     pulls::Pulls,
     single_flight::SingleFlight,
-    volumes::{Tokens, image_sources, image_volumes},
     wasm_image,
 };
 
@@ -154,7 +159,7 @@ impl Images {
 
         if policy != "Always" {
             let present = self.present(&image).await.map_err(|status| {
-                let message = format!("Failed to inspect image \"{requested}\": {}", crate::rpc_error(&status));
+                let message = format!("Failed to inspect image \"{requested}\": {}", rpc_error(&status));
                 self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
                 ImageError { reason: "ImageInspectError", message, retry_in: Some(Duration::from_secs(1)) }
             })?;

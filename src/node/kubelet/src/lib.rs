@@ -19,10 +19,7 @@ mod backoff;
 pub mod config;
 mod context;
 mod credentials;
-mod devices;
-mod events;
 mod eviction;
-mod expansion;
 mod image_archives;
 mod image_gc;
 mod images;
@@ -30,15 +27,12 @@ mod logs;
 mod metrics;
 mod network_policy;
 mod node;
-mod object_cache;
-mod plugins;
 mod pod;
+mod pod_adapters;
 mod pods;
 mod probes;
 mod pull_records;
 mod pulls;
-mod quantity;
-mod retry;
 mod runtime_events;
 mod runtime_state;
 mod server;
@@ -48,8 +42,6 @@ mod single_flight;
 mod static_pods;
 mod status;
 mod throttle;
-mod volume_manager;
-mod volumes;
 mod wasm_image;
 
 use std::{
@@ -62,47 +54,42 @@ use std::{
 use arc_swap::ArcSwap;
 use component_base::Tasks;
 use fs_utils::watch::FsWatch;
+use kubelet_base::{NodeContext, events::Recorder, fields::NodeInfo, object_cache::ObjectCache, tokens::Tokens};
+use kubelet_plugins::{Plugins, claimed_kubelet_dir, serve_sockets};
+use kubelet_volumes::{LocalVolumes, MOUNTS_DIR, VolumeManager};
 use net_utils::{ListenError, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use config::{Config, ConfigError, TlsFiles, TunnelHandler};
+pub use config::{Config, ConfigError, TunnelHandler};
 pub use credentials::CredentialProviders;
 pub use eviction::{EvictionSettings, FileSystem, Signal, parse_duration};
 pub use image_gc::ImageGcPolicy;
+pub use kubelet_volumes::MARKER_FILES as VOLUME_MARKER_FILES;
 pub use logs::{PodLogsDir, external_log_dirs, remove_external_logs};
 pub use network_policy::NetworkPolicyHook;
 pub use node::{CloudProvider, Registration, memory_capacity, stop_all_pods};
 pub use pod::{
     admission::NotNamespacedError,
     dns::{HostDns, HostDnsSource},
-    objects::required_objects,
 };
-pub use server::{ServingCertificate, TlsError};
-pub use volumes::MARKER_FILES as VOLUME_MARKER_FILES;
 
 use crate::{
     allocations::Allocations,
     context::Context,
-    devices::Devices,
-    events::Recorder,
     eviction::SignalObserver,
     image_gc::ImageGc,
     images::Images,
     logs::{PodLogs, rotation::Rotation},
     metrics::KubeletMetrics,
     node::{Capacity, NodeLimits, NodeManager, RuntimeLink, node_labels},
-    object_cache::ObjectCache,
-    plugins::Plugins,
-    pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo, predicates::NodeView},
+    pod::{admission::Admission, dns::DnsSettings, predicates::NodeView},
     pods::Pods,
     probes::Prober,
     server::{Api, Usage},
     services::Services,
     static_pods::Mirrors,
     throttle::Throttles,
-    volume_manager::VolumeManager,
-    volumes::{Deferrals, LocalVolumes, Tokens},
 };
 
 /// An error that prevents the kubelet from starting.
@@ -128,9 +115,6 @@ pub enum KubeletError {
     /// An allowed unsafe sysctl is not namespaced, so Pods could change it for the whole node.
     #[error("invalid allowed unsafe sysctls: {0}")]
     Sysctls(#[source] NotNamespacedError),
-    /// The TLS configuration is invalid.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
 }
 
 /// A handle to a running kubelet.
@@ -161,7 +145,7 @@ impl Kubelet {
 /// adopts them.
 ///
 /// # Errors
-/// Fails if the root directory, the listener or the certificates cannot be set up.
+/// Fails if the root directory or the listener cannot be set up.
 pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletError> {
     let root = config.root_dir.clone();
     let failed = |source| KubeletError::Directory { path: root.clone(), source };
@@ -188,9 +172,8 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     let (recorder, writing) = Recorder::new(config.client.clone(), config.clock.clone(), &config.node_name);
     let context = build_context(config, &capacity, recorder, admission, local_volumes, tasks, &files);
     let context = Arc::new(context?);
-    context.volume_manager.reconstruct(&context).await;
-    plugins::resume(&context).await;
-    devices::plugin::expire_missing_plugins(&context);
+    context.volumes.reconstruct().await;
+    context.plugins.resume().await;
 
     let (stale_statuses, stale_status) = watch::channel(());
     let pods = Pods::new(context.clone(), tasks.clone(), stale_status);
@@ -226,9 +209,9 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     tasks.spawn("services", async move { shared.services.follow(shared.config.client.clone()).await });
     let shared = context.clone();
     tasks.spawn("probe-client", async move { shared.prober.run().await });
-    volumes::serve_requests(&context, &pods);
-    tasks.spawn("plugin-sockets", plugins::serve_sockets(context.clone(), pods.clone()));
-    tasks.spawn("device-health", devices::wake_pods_on_change(context.clone(), pods.clone()));
+    pod_adapters::serve_deferred_volumes(&context, &pods);
+    tasks.spawn("plugin-sockets", serve_sockets(context.plugins.clone(), pods.clone()));
+    tasks.spawn("device-health", pod_adapters::wake_on_device_change(context.clone(), pods.clone()));
     for listener in listeners {
         tasks.spawn("kubelet-server", server::serve(listener, acceptor.clone(), api.clone()));
     }
@@ -248,9 +231,8 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
 
 /// Returns the directories below which the kubelet with the root directory `root` mounts the volumes of Pods.
 pub fn mount_dirs(root: &Path) -> Vec<PathBuf> {
-    let of_drivers =
-        plugins::claimed_kubelet_dir(root).into_iter().flat_map(|dir| [dir.join("pods"), dir.join("plugins")]);
-    [root.join("pods"), root.join(volume_manager::MOUNTS_DIR)].into_iter().chain(of_drivers).collect()
+    let of_drivers = claimed_kubelet_dir(root).into_iter().flat_map(|dir| [dir.join("pods"), dir.join("plugins")]);
+    [root.join("pods"), root.join(MOUNTS_DIR)].into_iter().chain(of_drivers).collect()
 }
 
 fn build_context(
@@ -269,7 +251,7 @@ fn build_context(
     config.log_bytes_max = pod_logs.file_bytes_max(config.log_bytes_max);
     let rotation = Rotation::new(cri.clone(), clock.clone(), config.log_bytes_max, config.log_files_max)
         .map_err(KubeletError::Files)?;
-    let node = NodeInfo { name: config.node_name.clone(), ips: config.node_ips(), allocatable: capacity.allocatable() };
+    let info = NodeInfo { name: config.node_name.clone(), ips: config.node_ips(), allocatable: capacity.allocatable() };
 
     let as_registered = NodeView {
         name: config.node_name.clone(),
@@ -281,19 +263,30 @@ fn build_context(
     let mut epoch = [0; 8];
     config.entropy.fill(&mut epoch);
 
-    let tokens = Tokens::new(&config);
+    let tokens = Tokens::new(config.client.clone(), clock.clone(), config.has_listed_pods.clone());
+    let node = NodeContext {
+        info: info.clone(),
+        root_dir: config.root_dir.clone(),
+        kubelet_dir: config.kubelet_dir.clone(),
+        client: config.client.clone(),
+        has_listed_pods: config.has_listed_pods.clone(),
+        tokens: tokens.clone(),
+        recorder: recorder.clone(),
+        clock,
+        tasks: tasks.clone(),
+    };
+    let plugins = Arc::new(Plugins::new(node.clone(), files.clone()));
+    let agent_socket = config.agent_socket.as_ref().map(|socket| socket.path().to_owned());
+    let disk_budget = config.eviction.disk_budget();
+    let volumes = VolumeManager::new(node, plugins.clone(), local_volumes, agent_socket, disk_budget, metrics.clone());
+
     Ok(Context {
         extensions: Mutex::default(),
         runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
         images: Images::new(cri.clone(), recorder.clone(), tokens.clone(), &config),
         tokens,
-        deferrals: Deferrals::default(),
-        local_volumes,
-        directory_users: Default::default(),
-        volume_manager: VolumeManager::new(tasks.clone()),
-        plugins: Plugins::new(tasks.clone(), files.clone()),
-        devices: Devices::load(&config.root_dir),
-        claims: ObjectCache::new(config.client.clone()),
+        volumes: Arc::new(volumes),
+        plugins,
         config_maps: ObjectCache::new(config.client.clone()),
         secrets: ObjectCache::new(config.client.clone()),
         services: Services::new(hex::encode(epoch)),
@@ -305,7 +298,7 @@ fn build_context(
         pressures: watch::Sender::default(),
         shutting_down: watch::Sender::default(),
         volume_baselines: Default::default(),
-        node: ArcSwap::from_pointee(node),
+        node: info,
         dns: DnsSettings {
             servers: config.cluster_dns.clone(),
             domain: config.cluster_domain.clone(),
@@ -342,51 +335,4 @@ async fn follow_runtime(context: Arc<Context>, files: FsWatch, pods: Pods, link:
         link.send_if_modified(|link| std::mem::replace(&mut link.up, false));
     };
     runtime_state::follow(&context, &files, listed, |event| pods.event(event), lost).await;
-}
-
-/// Frees most of a map's memory once most of its entries have been removed.
-fn shrink_if_sparse<K: Eq + std::hash::Hash, V>(map: &mut std::collections::HashMap<K, V>) {
-    if map.capacity() > 64 && map.len() < map.capacity() / 8 {
-        map.shrink_to(map.len() * 2);
-    }
-}
-
-/// A failed gRPC call, displayed by [`rpc_error`].
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("{}", rpc_error(.0))]
-struct RpcError(tonic::Status);
-
-/// Formats a gRPC error like grpc-go, which is the form that users search for.
-fn rpc_error(status: &tonic::Status) -> String {
-    let code = match status.code() {
-        tonic::Code::Ok => "OK",
-        tonic::Code::Cancelled => "Canceled",
-        tonic::Code::Unknown => "Unknown",
-        tonic::Code::InvalidArgument => "InvalidArgument",
-        tonic::Code::DeadlineExceeded => "DeadlineExceeded",
-        tonic::Code::NotFound => "NotFound",
-        tonic::Code::AlreadyExists => "AlreadyExists",
-        tonic::Code::PermissionDenied => "PermissionDenied",
-        tonic::Code::ResourceExhausted => "ResourceExhausted",
-        tonic::Code::FailedPrecondition => "FailedPrecondition",
-        tonic::Code::Aborted => "Aborted",
-        tonic::Code::OutOfRange => "OutOfRange",
-        tonic::Code::Unimplemented => "Unimplemented",
-        tonic::Code::Internal => "Internal",
-        tonic::Code::Unavailable => "Unavailable",
-        tonic::Code::DataLoss => "DataLoss",
-        tonic::Code::Unauthenticated => "Unauthenticated",
-    };
-    format!("rpc error: code = {code} desc = {}", status.message())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rpc_errors_are_formatted_like_grpc_go() {
-        let status = tonic::Status::failed_precondition("privileged is not possible");
-        assert_eq!(rpc_error(&status), "rpc error: code = FailedPrecondition desc = privileged is not possible");
-    }
 }

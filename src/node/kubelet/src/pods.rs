@@ -15,25 +15,27 @@ use cri::{labels, v1};
 use futures::{StreamExt, future::join_all, stream};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, runtime::watcher};
+use kubelet_base::{
+    pod::{API_SOURCE, PodExt},
+    retry::WATCH_BACKOFF,
+    shrink_if_sparse,
+};
+use kubelet_plugins::release_devices;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
     context::Context,
-    devices,
     eviction::check_pressures,
     pod::{
         observed_pod::ObservedPod,
         operations::remove_pod,
         predicates::check_os,
         preemption,
-        traits::{API_SOURCE, PodExt},
         worker::{AdmissionResult, Eviction, Mailbox, RuntimeUpdate, Snapshot, Worker},
     },
-    retry::WATCH_BACKOFF,
     runtime_state::pod_uid,
     static_pods::mirrored_uid,
-    volumes,
 };
 
 /// How long to wait for terminated Pods' local data to be removed.
@@ -255,7 +257,7 @@ impl Pods {
 
             let mut state = pods.state.lock();
             state.workers.remove(&uid);
-            crate::shrink_if_sparse(&mut state.workers);
+            shrink_if_sparse(&mut state.workers);
             match state.static_pods.get(&uid).cloned() {
                 // The manifest was removed and then restored.
                 Some(pod) => pods.add_or_update(&mut state, pod),
@@ -356,7 +358,7 @@ impl Pods {
         state.stale_status = None;
         let pods = self.clone();
         let mut orphans: HashSet<String> = std::mem::take(&mut state.unclaimed).into_keys().collect();
-        let holders = self.context.volume_manager.pods().into_iter().chain(self.context.devices.pods());
+        let holders = self.context.volumes.mounts.pods().into_iter().chain(self.context.plugins.devices.pods());
         orphans.extend(holders.filter(|uid| !state.workers.contains_key(uid)));
         self.tasks.spawn("orphans", async move {
             let Pods { context, tasks, .. } = &pods;
@@ -369,7 +371,7 @@ impl Pods {
                 // A driver that is down must not delay the other orphans.
                 let context = context.clone();
                 tasks.spawn("orphan-devices", async move {
-                    devices::release(&context.devices, &uid, |message| tracing::warn!(uid, "{message}")).await;
+                    release_devices(&context.plugins.devices, &uid, |message| tracing::warn!(uid, "{message}")).await;
                 });
             };
             stream::iter(orphans).for_each_concurrent(MAX_CONCURRENT_REMOVALS, remove).await;
@@ -398,7 +400,7 @@ impl Pods {
                 logs.push(name);
             } else if is_orphaned(&name) {
                 // The directory may contain mounts.
-                volumes::remove(root, &name).await;
+                kubelet_volumes::remove(root, &name).await;
             }
         }
 

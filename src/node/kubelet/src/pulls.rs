@@ -11,12 +11,12 @@ use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
+use kubelet_base::rpc::RpcError;
 use parking_lot::Mutex;
 use runtime_ipc::image_signature::VALIDATION_FAILED;
 use tokio::{sync::Notify, task::JoinError};
 
 use crate::{
-    RpcError,
     credentials::Credential,
     pull_records::{PullRecords, RecordsError},
 };

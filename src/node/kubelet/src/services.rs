@@ -8,11 +8,10 @@ use std::{
 use api_client::{Delta, ObjectKey, Reflector};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Api, Client, runtime::watcher};
+use kubelet_base::{pod::PodExt, retry::WATCH_BACKOFF};
 use parking_lot::Mutex;
 use runtime_ipc::service_env::ServiceEnv;
 use tokio::sync::watch;
-
-use crate::{pod::traits::PodExt, retry::WATCH_BACKOFF};
 
 /// The namespace and name of the Service whose variables every Pod gets.
 const API_SERVICE: (&str, &str) = ("default", "kubernetes");

@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use kubelet_base::pod::PodExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     context::Context,
-    pod::{stop, traits::PodExt, worker::Snapshot},
+    pod::{stop, worker::Snapshot},
     pods::Pods,
 };
 

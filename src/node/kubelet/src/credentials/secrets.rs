@@ -7,10 +7,10 @@ use base64::{
 use cri::v1;
 use image_reference::Reference;
 use k8s_openapi::api::core::v1::{Pod, Secret};
+use kubelet_base::{objects::PodObjects, pod::PodExt};
 use serde_json::{Map, Value};
 
 use super::{Credential, keyring::Keyring};
-use crate::pod::{objects::PodObjects, traits::PodExt};
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,

@@ -2,12 +2,10 @@
 
 use component_helpers::taints::tolerates;
 use k8s_openapi::api::core::v1::{Pod, Taint};
+use kubelet_base::{pod::PodExt, resources::qos_class};
 
 use super::{EVICTED, Pressure, Pressures};
-use crate::{
-    pod::{admission::AdmissionRejection, traits::PodExt},
-    status::qos_class,
-};
+use crate::pod::admission::AdmissionRejection;
 
 /// Checks whether `pod` may start under `pressures`. Critical Pods always may. Under memory pressure alone, so may Pods
 /// that are not BestEffort or that tolerate the memory-pressure taint.

@@ -5,14 +5,11 @@ use std::collections::HashMap;
 use cri::v1;
 use fs_utils::DiskUsage;
 use k8s_openapi::api::core::v1::Pod;
+use kubelet_base::pod::{PodExt, pod_directory};
 
 use crate::{
     context::Context,
-    pod::{
-        config::pod_directory,
-        observed_pod::{ObservedPod, Phase},
-        traits::PodExt,
-    },
+    pod::observed_pod::{ObservedPod, Phase},
 };
 
 /// The ephemeral storage that one Pod uses.

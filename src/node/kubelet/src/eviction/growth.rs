@@ -6,6 +6,7 @@ use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 use fs_utils::DiskUsage;
 use futures::{StreamExt, stream};
+use kubelet_base::pod::PodExt;
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -17,11 +18,7 @@ use super::{
     ranking::Candidate,
     thresholds::Threshold,
 };
-use crate::{
-    context::Context,
-    pod::{traits::PodExt, worker::Snapshot},
-    pods::Pods,
-};
+use crate::{context::Context, pod::worker::Snapshot, pods::Pods};
 
 /// Maximum number of Pods whose disk usage is measured concurrently.
 const MAX_CONCURRENT_MEASUREMENTS: usize = 16;

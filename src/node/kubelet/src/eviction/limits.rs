@@ -4,15 +4,16 @@ use std::path::PathBuf;
 
 use fs_utils::DiskUsage;
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
+use kubelet_base::{
+    pod::PodExt,
+    quantity, resources,
+    volume_source::{VolumeSource, specified},
+};
+use kubelet_volumes::PodVolumes;
 use runtime_ipc::storage_limits::StorageLimits;
 
 use super::disk::PodDisk;
-use crate::{
-    context::Context,
-    pod::{observed_pod::ObservedPod, resources, traits::PodExt},
-    quantity,
-    volumes::{PodVolumes, VolumeSource, specified},
-};
+use crate::{context::Context, pod::observed_pod::ObservedPod};
 
 const STORAGE: &str = "ephemeral-storage";
 
@@ -112,10 +113,10 @@ fn positive(limit: &Quantity) -> Option<(u64, String)> {
 mod tests {
     use std::fs;
 
+    use kubelet_volumes::HostVolume;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::volumes::HostVolume;
 
     fn pod(spec: Value) -> Pod {
         serde_json::from_value(json!({"spec": spec})).expect("a pod")

@@ -4,6 +4,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use cri::v1;
 use fs_utils::{disk_budget::Writer, filesystem::Space};
+use kubelet_base::{events::Severity, pod::PodExt};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -19,12 +20,8 @@ use super::{
 };
 use crate::{
     context::Context,
-    events::Severity,
     image_gc::ImageGc,
-    pod::{
-        traits::PodExt,
-        worker::{Eviction, Snapshot},
-    },
+    pod::worker::{Eviction, Snapshot},
     pods::Pods,
 };
 

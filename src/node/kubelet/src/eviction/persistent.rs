@@ -11,10 +11,10 @@ use std::{
 
 use fs_utils::DiskUsage;
 use k8s_openapi::api::core::v1::Pod;
+use kubelet_base::pod::PodExt;
+use kubelet_volumes::PodVolumes;
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
-
-use crate::{pod::traits::PodExt, volumes::PodVolumes};
 
 /// How long a Pod's start waits for the first measurement of its volumes. A large volume is measured in the background.
 const FIRST_MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -87,10 +87,10 @@ pub fn writable_volumes([root, logs]: [&Path; 2], pod: &Pod, volumes: &PodVolume
 
 #[cfg(test)]
 mod tests {
+    use kubelet_volumes::HostVolume;
     use serde_json::json;
 
     use super::*;
-    use crate::volumes::HostVolume;
 
     #[test]
     fn only_writable_volumes_outside_the_nodes_directories_count() {

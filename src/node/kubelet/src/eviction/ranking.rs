@@ -4,12 +4,9 @@ use std::{cmp::Reverse, fmt::Write, sync::Arc};
 
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kubelet_base::{pod::PodExt, quantity, resources::requests};
 
 use super::{Signal, pressure::Observation, thresholds::Threshold};
-use crate::{
-    pod::{resources::requests, traits::PodExt},
-    quantity,
-};
 
 /// A Pod that can be evicted.
 #[derive(Debug, Clone)]

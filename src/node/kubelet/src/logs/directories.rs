@@ -14,16 +14,14 @@ use std::{
 };
 
 use cri::log::Link;
-use fs_utils::filesystem::Space;
+use fs_utils::{filesystem::Space, ignore_not_found};
 use k8s_openapi::api::core::v1::Pod;
+use kubelet_base::pod::PodExt;
 use parking_lot::Mutex;
 use rustix::fs::{Access, CWD, RenameFlags};
 
 use super::journal::Journal;
-use crate::{
-    ConfigError,
-    pod::{observed_pod::ObservedContainer, traits::PodExt},
-};
+use crate::{ConfigError, pod::observed_pod::ObservedContainer};
 
 const DEFAULT_DIR: &str = "/var/log/pods";
 /// As upstream, this does not depend on the directory of the logs.
@@ -313,10 +311,6 @@ fn prepare(dir: &Path) -> io::Result<PathBuf> {
 
 fn is_real_dir(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())
-}
-
-fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 #[cfg(test)]

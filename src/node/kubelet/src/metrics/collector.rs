@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
+use kubelet_base::{pod::PodExt, volume_source};
+use kubelet_volumes::Usage;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeLabelSet},
@@ -10,10 +12,8 @@ use prometheus_client::{
 
 use crate::{
     context::Context,
-    pod::{observed_pod::Phase, traits::PodExt, worker::Snapshot},
+    pod::{observed_pod::Phase, worker::Snapshot},
     pods::Pods,
-    volume_manager::Usage,
-    volumes,
 };
 
 type Encode = fn(&Context, &[Snapshot], &mut DescriptorEncoder<'_>) -> fmt::Result;
@@ -107,8 +107,8 @@ fn encode_kubelet(context: &Context, pods: &[Snapshot], encoder: &mut Descriptor
 fn claim_usage(pods: &[Snapshot]) -> BTreeMap<(&str, String), Usage> {
     let mut claims = BTreeMap::new();
     for Snapshot { pod, volumes: prepared, .. } in pods.iter().filter(|snapshot| !snapshot.is_terminal()) {
-        for volume in volumes::specified(pod) {
-            let (Some(claim), Some(prepared)) = (volumes::claim(pod, volume), prepared) else { continue };
+        for volume in volume_source::specified(pod) {
+            let (Some(claim), Some(prepared)) = (volume_source::claim(pod, volume), prepared) else { continue };
             let usage = match prepared.mount(&volume.name) {
                 Some(mount) => mount.usage(),
                 None => prepared.volumes.get(&volume.name).and_then(|host| Usage::of_filesystem(&host.path).ok()),
@@ -122,7 +122,7 @@ fn claim_usage(pods: &[Snapshot]) -> BTreeMap<(&str, String), Usage> {
 fn encode_volume_counts(_: &Context, pods: &[Snapshot], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let mut counts = BTreeMap::<_, u64>::new();
     for snapshot in pods.iter().filter(|snapshot| !snapshot.is_terminal()) {
-        for plugin in volumes::sources(&snapshot.pod).map(volumes::VolumeSource::plugin_name) {
+        for plugin in volume_source::sources(&snapshot.pod).map(volume_source::VolumeSource::plugin_name) {
             *counts.entry((plugin, "desired_state_of_world")).or_default() += 1;
             *counts.entry((plugin, "actual_state_of_world")).or_default() += u64::from(snapshot.volumes.is_some());
         }

@@ -149,9 +149,10 @@ impl KubeletMetrics {
     pub fn evicted(&self, signal: Signal) {
         self.evictions.get_or_create(&[("eviction_signal", signal.name())]).inc();
     }
+}
 
-    /// Records the setup of a volume by `plugin`, such as `empty-dir`.
-    pub fn volume_set_up(&self, plugin: &str, succeeded: bool, elapsed: Duration) {
+impl kubelet_volumes::SetupObserver for KubeletMetrics {
+    fn volume_set_up(&self, plugin: &str, succeeded: bool, elapsed: Duration) {
         let labels = [
             ("operation_name", "volume_mount".to_owned()),
             ("status", if succeeded { "success" } else { "fail-unknown" }.to_owned()),

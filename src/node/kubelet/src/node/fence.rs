@@ -4,8 +4,9 @@ use std::path::Path;
 
 use cri::v1;
 use futures::future::join_all;
+use kubelet_base::rpc::rpc_error;
 
-use crate::{pod::operations::ignore_not_found, rpc_error};
+use crate::pod::operations::ignore_not_found;
 
 /// Another host already runs the same Pods, so their own grace periods do not apply.
 const GRACE_SECONDS: i64 = 2;

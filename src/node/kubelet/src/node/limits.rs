@@ -7,16 +7,13 @@ use std::{sync::Arc, time::Duration};
 
 use cri::{capacity, v1};
 use k8s_openapi::api::core::v1::Pod;
+use kubelet_base::pod::PodExt;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 use tonic::{Request, Status};
 
 use super::{Capacity, RuntimeLink};
-use crate::{
-    context::Context,
-    eviction,
-    pod::{admission::AdmissionRejection, traits::PodExt},
-};
+use crate::{context::Context, eviction, pod::admission::AdmissionRejection};
 
 /// The Node condition.
 pub const CONDITION: &str = "OutOfCapacity";

@@ -18,6 +18,10 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
     runtime::watcher,
 };
+use kubelet_base::{
+    events::Severity,
+    retry::{API_BACKOFF, WATCH_BACKOFF},
+};
 use serde_json::json;
 use tokio::{sync::watch, time::Instant};
 
@@ -25,12 +29,7 @@ use super::{
     capacity::{self, Capacity},
     images, lease, limits, registration, status,
 };
-use crate::{
-    Config,
-    context::Context,
-    events::Severity,
-    retry::{API_BACKOFF, WATCH_BACKOFF},
-};
+use crate::{Config, context::Context};
 
 /// The interval at which the status is reported even if it has not changed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(300);
@@ -121,8 +120,8 @@ impl NodeManager {
         let mut pressures = self.context.pressures.subscribe();
         let mut shortages = self.context.limits.subscribe();
         let mut shutting_down = self.context.shutting_down.subscribe();
-        let mut volumes_in_use = self.context.volume_manager.subscribe_in_use();
-        let mut devices = self.context.devices.subscribe();
+        let mut volumes_in_use = self.context.volumes.mounts.subscribe_in_use();
+        let mut devices = self.context.plugins.devices.subscribe();
         let mut load_balancer = self.context.config.load_balancer.clone();
         let mut ingress = self.context.config.ingress.clone();
         let mut report_at = Instant::now() + REPORT_INTERVAL;
@@ -224,7 +223,8 @@ impl NodeManager {
 
     fn set_node(&mut self, node: Node) {
         self.context.allocations.update_node(&node);
-        self.context.volume_manager.observe_node(&node);
+        self.context.volumes.mounts.observe_node(&node);
+        self.context.plugins.observe_node(&node);
         self.node = Some(node);
     }
 
@@ -242,7 +242,7 @@ impl NodeManager {
             self.node.as_ref(),
             &status::StatusInputs {
                 capacity: &self.capacity,
-                devices: self.context.devices.counts(),
+                devices: self.context.plugins.devices.counts(),
                 info: &self.info,
                 addresses: config.registration.addresses(self.node.as_ref(), &config.node_ips(), &config.node_name),
                 port: self.port,
@@ -250,7 +250,7 @@ impl NodeManager {
                 pressures: self.context.pressures.borrow().clone(),
                 shortage: self.context.limits.shortage(),
                 runtime: &self.runtime,
-                volumes_in_use: self.context.volume_manager.volumes_in_use(),
+                volumes_in_use: self.context.volumes.mounts.volumes_in_use(),
                 not_ready,
                 now: config.clock.now(),
             },
@@ -264,7 +264,7 @@ impl NodeManager {
             self.set_node(node);
         }
         if let Some(node) = &self.node {
-            self.context.devices.observe_node(node).await;
+            self.context.plugins.devices.observe_node(node).await;
         }
 
         let annotated = self.annotate().await;
@@ -450,7 +450,7 @@ pub fn node_labels(config: &Config) -> BTreeMap<String, String> {
 /// Returns the annotations that advertise the node's capabilities and IPs. `None` removes an annotation.
 fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>> {
     let load_balancer_ports = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
-    let volumes = context.local_volumes.provisioning_dir().map(str::to_owned);
+    let volumes = context.volumes.local.provisioning_dir().map(str::to_owned);
     let ingress = context.config.ingress.as_ref().map(|status| status.borrow().to_string());
     let listen_ip = context.config.listen.ip();
     let kubelet_ip = (listen_ip.is_loopback() && !context.config.node_ip.is_loopback()).then(|| listen_ip.to_string());

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use component_helpers::resources::amount;
 use k8s_openapi::{api::core::v1::NodeStatus, apimachinery::pkg::api::resource::Quantity};
+use kubelet_plugins::DeviceCount;
 use serde_json::{Map, Value};
 
 use super::Capacity;
-use crate::devices::plugin::DeviceCount;
 
 type ResourceList = BTreeMap<String, Quantity>;
 

@@ -11,11 +11,11 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
+use kubelet_plugins::DeviceCount;
 use serde_json::{Map, Value, json};
 
 use super::{capacity::Capacity, limits, resources};
 use crate::{
-    devices::plugin::DeviceCount,
     eviction::{Pressure, Pressures},
     pod::admission::AdmissionRejection,
 };

@@ -6,12 +6,12 @@
 use std::collections::HashSet;
 
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod};
+use kubelet_base::pod::{PodExt, is_sidecar};
 
 use super::{
     config::container_hash,
     observed_pod::{ObservedContainer, ObservedPod, Phase},
     restart::{restarts_after, restarts_on_failure, should_start},
-    traits::{PodExt, is_sidecar},
 };
 use crate::probes::{Outcome, ProbeKind};
 

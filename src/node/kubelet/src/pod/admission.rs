@@ -4,8 +4,7 @@ use std::borrow::Cow;
 
 use cri::namespaces::Namespace;
 use k8s_openapi::api::core::v1::{AppArmorProfile, Pod};
-
-use super::traits::PodExt;
+use kubelet_base::pod::PodExt;
 
 /// Sysctls that are namespaced and cannot affect other Pods or the node.
 const SAFE_SYSCTLS: [&str; 12] = [

@@ -1,18 +1,21 @@
 //! Translates a Pod into CRI sandbox and container configurations.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use cri::{labels, v1};
 use k8s_openapi::api::core::v1::{AppArmorProfile, Capabilities, Container, Pod, SeccompProfile, SecurityContext};
+use kubelet_base::{
+    expansion::expand,
+    pod::{API_SOURCE, PodExt},
+    resources,
+};
 use sha2::{Digest, Sha256};
 
 use super::{
     dns::{DnsSettings, dns_config},
-    resources,
-    traits::{API_SOURCE, PodExt},
     workload,
 };
-use crate::{expansion::expand, logs};
+use crate::logs;
 
 /// Hashes the container's name and image. A change to the hash restarts the container.
 pub fn container_hash(container: &Container) -> String {
@@ -21,11 +24,6 @@ pub fn container_hash(container: &Container) -> String {
         .chain_update([0])
         .chain_update(container.image.as_deref().unwrap_or(""));
     hex::encode(&digest.finalize()[..8])
-}
-
-/// Returns the directory of a Pod's volumes and termination messages.
-pub fn pod_directory(root: &Path, uid: &str) -> PathBuf {
-    root.join("pods").join(uid)
 }
 
 /// Builds the CRI configuration of a Pod's sandbox.

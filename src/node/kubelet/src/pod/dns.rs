@@ -4,8 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use cri::v1;
 use k8s_openapi::api::core::v1::Pod;
-
-use super::traits::PodExt;
+use kubelet_base::pod::PodExt;
 
 /// The content of the host's `resolv.conf`.
 #[derive(Debug, Clone, Default)]

@@ -15,9 +15,8 @@ use std::{
 
 use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_file};
 use k8s_openapi::api::core::v1::FileKeySelector;
+use kubelet_volumes::PodVolumes;
 use rustix::fs::OFlags;
-
-use crate::volumes::PodVolumes;
 
 /// Upstream's limit, which is that of Go's `bufio.Scanner`. It includes the newline.
 const LINE_BYTES_MAX: usize = 64 << 10;
@@ -138,10 +137,10 @@ fn is_blank_or_comment(text: &str) -> bool {
 mod tests {
     use std::os::unix::fs::symlink;
 
+    use kubelet_volumes::HostVolume;
     use rustix::fs::{CWD, FileType, Mode};
 
     use super::*;
-    use crate::volumes::HostVolume;
 
     #[test]
     fn values_are_literal_and_the_first_assignment_counts() {

@@ -5,15 +5,16 @@
 use std::{cell::RefCell, collections::HashMap};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
-use runtime_ipc::service_env::ServiceEnv;
-
-use super::{
-    env_file::{self, FileKeyError},
+use kubelet_base::{
+    expansion::expand,
     fields::{self, FieldError, NodeInfo},
     objects::{ObjectError, PodObjects},
-    traits::PodExt,
+    pod::PodExt,
 };
-use crate::{expansion::expand, volumes::PodVolumes};
+use kubelet_volumes::PodVolumes;
+use runtime_ipc::service_env::ServiceEnv;
+
+use super::env_file::{self, FileKeyError};
 
 /// The inputs, besides the Pod, from which the environment is resolved.
 pub struct EnvSources<'a> {

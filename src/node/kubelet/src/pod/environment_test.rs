@@ -1,9 +1,10 @@
 use std::sync::Arc;
 
+use kubelet_base::objects::Lookup;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{pod::objects::Lookup, services::Services};
+use crate::services::Services;
 
 type Variables = Vec<(String, String)>;
 

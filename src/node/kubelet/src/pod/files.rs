@@ -9,14 +9,15 @@ use std::{
 
 use cri::v1;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kubelet_base::pod::{PodExt, pod_directory};
+use kubelet_volumes::PodVolumes;
 use runtime_ipc::deferred_files::{DeferredFiles, LOG_LINK_DIR, MANAGED_LOG, create_file};
 
 use super::{
-    config::{TERMINATION_MESSAGE_PATH, pod_directory},
+    config::TERMINATION_MESSAGE_PATH,
     hosts::{self, HOSTS_PATH},
-    traits::PodExt,
 };
-use crate::{context::Context, eviction::Limits, volumes::PodVolumes};
+use crate::{context::Context, eviction::Limits};
 
 /// A larger file, such as the hosts file of a node with a block list, is written instead of being held in the runtime's memory.
 const DEFERRED_BYTES_MAX: usize = 4096;
@@ -77,7 +78,7 @@ pub(super) async fn add(
     }
 
     if let Some(deferral) = &volumes.deferral {
-        deferred.volumes = deferral.of_container(context, pod, container).await;
+        deferred.volumes = deferral.of_container(&context.volumes, pod, container).await;
     }
     deferred.annotate(&mut config.annotations);
     if let Some(limits) = Limits::of(pod, volumes) {

@@ -3,11 +3,9 @@
 use std::{fs, io};
 
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
+use kubelet_base::pod::PodExt;
 
-use super::{
-    config::{fqdn, hostname},
-    traits::PodExt,
-};
+use super::config::{fqdn, hostname};
 
 pub(super) const HOSTS_PATH: &str = "/etc/hosts";
 

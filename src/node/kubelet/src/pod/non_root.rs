@@ -2,9 +2,9 @@
 
 use cri::v1;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kubelet_base::{pod::PodExt, rpc::RpcError};
 
-use super::traits::PodExt;
-use crate::{RpcError, context::Context};
+use crate::context::Context;
 
 /// A violation of `runAsNonRoot`, or a failure to verify it. `location` names the Pod and the container.
 #[derive(Debug, thiserror::Error)]

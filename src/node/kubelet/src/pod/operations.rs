@@ -11,29 +11,26 @@ use kube::{
     Api, Resource,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
+use kubelet_base::{
+    events::Severity,
+    object_cache::Subscription,
+    objects::{PodObjects, References},
+    pod::PodExt,
+    resources::PodResources,
+    rpc::{RpcError, rpc_error},
+};
+use kubelet_volumes::{ExternalVolumes, PodVolumes, VolumeError};
 use serde_json::Value;
 
 use super::{
     config::sandbox_config,
-    objects::{PodObjects, References},
     observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox},
-    resources::PodResources,
     security_modules,
     start::StartError,
-    traits::PodExt,
     user_namespace,
     worker::Observer,
 };
-use crate::{
-    RpcError,
-    context::Context,
-    events::Severity,
-    images::ImageError,
-    network_policy::EnforcementError,
-    object_cache::Subscription,
-    plugins,
-    volumes::{self, ExternalVolumes, PodVolumes, VolumeError},
-};
+use crate::{context::Context, images::ImageError, network_policy::EnforcementError};
 
 /// The result of an operation, delivered to the worker that spawned it.
 pub enum OperationResult {
@@ -181,22 +178,23 @@ async fn runtime_handler(context: &Context, pod: &Pod) -> Result<String, tonic::
 /// Reads the Pod's ConfigMaps and Secrets and sets up its volumes. `resolved` has the external volumes of an earlier call, which
 /// never change. `is_running` is set if the Pod has containers already.
 pub async fn prepare_volumes(
-    context: &Arc<Context>,
+    context: &Context,
     pod: &Arc<Pod>,
     watched: &ObjectWatches,
     resolved: Option<ExternalVolumes>,
     is_running: bool,
 ) -> OperationResult {
     if resolved.is_none() {
-        plugins::activate_for(context, pod).await;
+        context.plugins.activate_for(pod).await;
     }
-    let external = volumes::resolve(context, pod, resolved.unwrap_or_default(), is_running).await;
+    let external = kubelet_volumes::resolve(&context.volumes, pod, resolved.unwrap_or_default(), is_running).await;
 
     // Mounting can take minutes, so the objects are read afterwards.
     let objects = Arc::new(watched.read().await);
     let preparing = async {
         let external = external?;
-        let mut prepared = volumes::prepare(context, pod, &objects).await?;
+        let runtime_defers = context.extensions.lock().deferred_files;
+        let mut prepared = kubelet_volumes::prepare(&context.volumes, pod, &objects, runtime_defers).await?;
         prepared.add_external(external);
         let node_dirs = [context.config.root_dir.as_path(), context.pod_logs.dir()];
         context.volume_baselines.add(crate::eviction::writable_volumes(node_dirs, pod, &prepared)).await;
@@ -354,7 +352,7 @@ fn pods_endpoint(pod: &Pod) -> kube::core::Request {
 /// Deletes the Pod object with a zero grace period, once its containers have stopped.
 pub async fn delete(context: &Context, pod: &Pod) -> Result<(), kube::Error> {
     // The Pod object keeps its PVCs from being deleted, or used by its successor, while they are mounted.
-    Box::pin(context.volume_manager.unmounted(pod.uid())).await;
+    Box::pin(context.volumes.mounts.unmounted(pod.uid())).await;
 
     let _slot = context.throttles.writes.acquire().await;
     let preconditions = Preconditions { uid: pod.metadata.uid.clone(), ..Default::default() };
@@ -384,9 +382,7 @@ pub async fn remove_sandbox(context: &Context, id: String) {
 /// Removes a Pod's containers, sandboxes, volumes and logs from the node. `logs` is the name of its log directory.
 pub async fn remove_pod(context: &Context, uid: &str, logs: Option<String>) -> Result<(), tonic::Status> {
     Box::pin(remove_from_runtime(context, uid)).await?;
-    context.deferrals.remove(uid).await;
-    volumes::remove(&context.config.root_dir, uid).await;
-    volumes::release(context, uid);
+    context.volumes.remove_pod(uid).await;
     context.pod_logs.remove(Vec::from_iter(logs)).await;
     Ok(())
 }
@@ -426,6 +422,6 @@ pub(crate) fn ignore_not_found<T>(response: Result<tonic::Response<T>, tonic::St
 
 /// Records a `FailedCreatePodSandBox` event.
 pub fn sandbox_failed(context: &Context, pod: &Pod, status: &tonic::Status) {
-    let message = format!("Failed to create pod sandbox: {}", crate::rpc_error(status));
+    let message = format!("Failed to create pod sandbox: {}", rpc_error(status));
     context.recorder.pod(pod, Severity::Warning, "FailedCreatePodSandBox", message);
 }

@@ -12,9 +12,11 @@ use component_helpers::{
     taints,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use kubelet_base::pod::PodExt;
+use kubelet_plugins::backs_extended_resource;
 
-use super::{admission::AdmissionRejection, traits::PodExt};
-use crate::{allocations::PodAllocation, devices::dra::backs_extended_resource};
+use super::admission::AdmissionRejection;
+use crate::allocations::PodAllocation;
 
 /// The Node fields that admission depends on.
 #[derive(Debug, Clone, Default)]

@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use kubelet_base::{pod::PodExt, quantity};
 use serde::Serialize;
-
-use super::traits::PodExt;
-use crate::quantity;
 
 /// The action that gives a running container its desired resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,11 +4,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kubelet_base::pod::PodExt;
 
-use super::{
-    observed_pod::{ObservedContainer, ObservedPod, Phase},
-    traits::PodExt,
-};
+use super::observed_pod::{ObservedContainer, ObservedPod, Phase};
 
 /// The exit reason that the runtime reports for a container that was lost when the runtime crashed.
 const STATUS_UNKNOWN: &str = "ContainerStatusUnknown";

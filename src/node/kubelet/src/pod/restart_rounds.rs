@@ -7,11 +7,11 @@
 use std::borrow::Cow;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kubelet_base::pod::PodExt;
 
 use super::{
     observed_pod::{ObservedContainer, ObservedPod, Phase},
     restart::matching_action,
-    traits::PodExt,
 };
 
 /// The container annotation that holds the round, unless it is 0.

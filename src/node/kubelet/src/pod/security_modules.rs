@@ -7,8 +7,7 @@ use std::path::Path;
 
 use cri::v1;
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod, SELinuxOptions};
-
-use super::traits::PodExt;
+use kubelet_base::pod::PodExt;
 
 /// Returns whether SELinux is enabled on the host.
 pub fn has_selinux() -> bool {

@@ -3,33 +3,29 @@
 
 use std::{error::Error, io, sync::Arc, time::Duration};
 
+use component_base::blocking;
 use cri::{reason::Reason, v1};
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kubelet_base::{
+    events::{Recorder, Severity},
+    objects::PodObjects,
+    pod::{PodExt, pod_directory},
+};
+use kubelet_plugins::{DeviceError, requests_devices};
+use kubelet_volumes::{MountError, PodVolumes, SubPathError, bind_subpaths, devices, mounts};
 use runtime_ipc::service_env::ServiceEnv;
 
 use super::{
-    config::{ContainerInputs, container_config, pod_directory, sandbox_config},
+    config::{ContainerInputs, container_config, sandbox_config},
     environment::{EnvSources, EnvironmentError, environment},
     files::FilesError,
+    image_volumes::{ImageMountError, image_mounts},
     non_root::NonRootError,
-    objects::PodObjects,
     observed_pod::{ObservedContainer, ObservedSandbox, Phase},
-    restart_rounds, security_modules, service_env,
-    traits::PodExt,
-    user_namespace,
+    restart_rounds, security_modules, service_env, user_namespace,
     worker::Observer,
 };
-use crate::{
-    context::Context,
-    devices::{
-        MountSourceError, is_requested as requests_devices,
-        plugin::{AllocationError, pre_start},
-    },
-    events::{Recorder, Severity},
-    probes::Target,
-    volumes::{ImageMountError, MountError, PodVolumes, SubPathError, bind_subpaths, devices, image_mounts, mounts},
-    wasm_image,
-};
+use crate::{context::Context, probes::Target, wasm_image};
 
 /// The inputs for starting one container.
 pub struct StartRequest {
@@ -74,17 +70,13 @@ enum ContainerConfigError {
     #[error(transparent)]
     ImageMount(#[from] ImageMountError),
     #[error(transparent)]
-    Device(#[from] AllocationError),
-    #[error(transparent)]
-    DeviceMount(#[from] MountSourceError),
+    Device(#[from] DeviceError),
     #[error(transparent)]
     Target(#[from] TargetNotFound),
     #[error(transparent)]
     Files(#[from] FilesError),
     #[error(transparent)]
     UserNamespace(io::Error),
-    #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
 }
 
 /// A failed container start, reported as the container's waiting reason.
@@ -225,7 +217,7 @@ async fn create(context: &Context, start: &StartRequest, container: &Container) 
             service_env::create_container(context, &start.sandbox.id, config, sandbox_config, &services).await;
         let needs_volumes = created.as_ref().is_err_and(|status| Reason::VolumesRequired.matches(status));
         match deferral.take().filter(|_| needs_volumes) {
-            Some(deferral) => Box::pin(deferral.write_with_retries(context, pod)).await,
+            Some(deferral) => Box::pin(deferral.write_with_retries(&context.volumes, pod)).await,
             None => break created,
         }
     };
@@ -309,9 +301,9 @@ async fn configure(
     let root = &context.config.root_dir;
     super::non_root::check(context, pod, container, &start.image).await?;
 
-    let node = context.node.load_full();
+    let node = &context.node;
     let ips = if pod.is_host_network() { node.ips.clone() } else { start.sandbox.ips.clone() };
-    let sources = EnvSources { objects: &start.objects, volumes: &start.volumes, services, node: &node, pod_ips: &ips };
+    let sources = EnvSources { objects: &start.objects, volumes: &start.volumes, services, node, pod_ips: &ips };
     let environment = environment(pod, container, &sources)?;
     let runtime_name = context.runtime_name.load_full();
     let mut mounts = if start.volumes.external.is_empty() {
@@ -321,7 +313,7 @@ async fn configure(
         let container = container.clone();
         let volumes = start.volumes.clone();
         let environment = environment.clone();
-        tokio::task::spawn_blocking(move || mounts(&container, &volumes, &environment, &runtime_name)).await??
+        blocking::run(move || mounts(&container, &volumes, &environment, &runtime_name)).await?
     };
     bind_subpaths(&context.cri, &pod_directory(root, pod.uid()), &container.name, &mut mounts).await?;
     mounts.extend(image_mounts(&context.images, container, &start.volumes, &environment).await?);
@@ -347,8 +339,7 @@ async fn configure(
     }
     super::files::add(context, pod, container, &start.volumes, &ips, &mut config).await?;
     if requests_devices(pod) {
-        Box::pin(pre_start(&context.devices, pod, container)).await?;
-        context.devices.configure(pod, container, &mut config)?;
+        Box::pin(context.plugins.devices.configure(pod, container, &mut config)).await?;
     }
     Ok(config)
 }

@@ -5,16 +5,18 @@ use std::{collections::HashSet, time::Duration};
 use cri::v1;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
+use kubelet_base::{
+    events::Severity,
+    pod::{PodExt, is_sidecar},
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     observed_pod::{ObservedContainer, ObservedPod},
     operations::ignore_not_found,
-    traits::{PodExt, is_sidecar},
 };
 use crate::{
     context::Context,
-    events::Severity,
     probes::{ProbeError, ProbeFailure, Target},
 };
 

@@ -9,10 +9,10 @@ use std::{fs, io, ops::Range, path::Path};
 use cri::{namespaces::user_namespace, v1};
 use fs_utils::files::write_private;
 use k8s_openapi::api::core::v1::Pod;
+use kubelet_base::pod::{PodExt, pod_directory};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{config::pod_directory, traits::PodExt};
 use crate::context::Context;
 
 /// The file in the Pod directory that stores the mappings.

@@ -7,9 +7,8 @@
 //! started.
 
 use k8s_openapi::api::core::v1::Pod;
+use kubelet_base::pod::PodExt;
 use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
-
-use super::traits::PodExt;
 
 const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 /// 2020-01-01, in minutes since the epoch. A date such as `20261229` is a smaller number.

@@ -2,8 +2,9 @@
 
 use std::io;
 
+use kubelet_base::rpc::RpcError;
+
 use super::{grpc::GrpcError, http::HttpError};
-use crate::RpcError;
 
 /// A handler that ran and failed.
 #[derive(Debug, thiserror::Error)]

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use kubelet_base::rpc::RpcError;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 use super::http::join;
-use crate::RpcError;
 
 /// A failed gRPC probe.
 #[derive(Debug, thiserror::Error)]

@@ -7,6 +7,7 @@ use k8s_openapi::{
     api::core::v1::{Container, HTTPGetAction, Probe},
     apimachinery::pkg::util::intstr::IntOrString,
 };
+use kubelet_base::rpc::RpcError;
 use runtime_ipc::{
     protocol::{self, ProbeOutcome, ProbeResponse},
     rpc::{self, BatchClient, Peer},
@@ -22,7 +23,6 @@ use super::{
     grpc,
     http::{self, ProbeWarning},
 };
-use crate::RpcError;
 
 /// The granularity of probe periods.
 const TICK: Duration = Duration::from_millis(100);

@@ -10,6 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use component_base::Backoff;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
+use kubelet_base::{events::Severity, pod::PodExt};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -21,11 +22,7 @@ use super::{
 };
 use crate::{
     context::Context,
-    events::Severity,
-    pod::{
-        traits::PodExt,
-        worker::{Mailbox, Snapshot},
-    },
+    pod::worker::{Mailbox, Snapshot},
 };
 
 /// The probe's period ends these retries, so they need no maximum.

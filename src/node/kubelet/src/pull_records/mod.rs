@@ -17,10 +17,11 @@ use std::{
 };
 
 use cri::v1;
+use kubelet_base::rpc::RpcError;
 use parking_lot::Mutex;
 
 use self::state::State;
-use crate::{RpcError, credentials::CredentialId};
+use crate::credentials::CredentialId;
 
 const FILE: &str = "image-pulls.json";
 

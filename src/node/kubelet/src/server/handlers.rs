@@ -20,6 +20,7 @@ use axum::{
 use fs_utils::watch::FsWatch;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod};
+use kubelet_base::{pod::PodExt, rpc::rpc_error};
 use serde_json::json;
 use service_traffic::stats::{PODS_PATH, SERVICES_PATH};
 use tokio::sync::mpsc;
@@ -34,7 +35,6 @@ use crate::{
     logs::{self, Options},
     pod::{
         observed_pod::{ObservedContainer, Phase},
-        traits::PodExt,
         worker::Snapshot,
     },
     pods::Pods,
@@ -109,7 +109,7 @@ async fn healthz(State(api): ApiState) -> &'static str {
 }
 
 async fn metrics(State(api): ApiState) -> Response {
-    api.context.volume_manager.refresh_usage(&api.context).await;
+    api.context.volumes.refresh_usage().await;
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     match tokio::task::spawn_blocking(move || api.context.config.metrics.render()).await {
         Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
@@ -128,12 +128,12 @@ async fn metrics_slis(State(api): ApiState) -> Response {
 async fn stats_summary(State(api): ApiState, Query(filter): Query<PodFilter>) -> Response {
     // Filtered queries come from autoscalers, which need only CPU and memory.
     if filter.uids().is_none() {
-        api.context.volume_manager.refresh_usage(&api.context).await;
+        api.context.volumes.refresh_usage().await;
     }
 
     match stats::summary(&api, &filter).await {
         Ok(summary) => Json(summary).into_response(),
-        Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, crate::rpc_error(&status)).into_response(),
+        Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, rpc_error(&status)).into_response(),
     }
 }
 
@@ -160,7 +160,7 @@ async fn metrics_cadvisor(State(api): ApiState, Query(filter): Query<PodFilter>)
 fn prometheus_text(text: Result<String, tonic::Status>) -> Response {
     match text {
         Ok(text) => ([(header::CONTENT_TYPE, component_base::metrics::text::CONTENT_TYPE)], text).into_response(),
-        Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, crate::rpc_error(&status)).into_response(),
+        Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, rpc_error(&status)).into_response(),
     }
 }
 

@@ -1,11 +1,9 @@
 //! `/metrics/probes` and `/metrics/slis`: the results of the Pods' probes and of the kubelet's own health check.
 
 use component_base::metrics::text::{MetricType, TextWriter};
+use kubelet_base::pod::PodExt;
 
-use crate::{
-    pod::{traits::PodExt, worker::Snapshot},
-    probes::ProbeCounts,
-};
+use crate::{pod::worker::Snapshot, probes::ProbeCounts};
 
 /// Renders `/metrics/probes`.
 pub(super) fn probes(pods: &[Snapshot]) -> String {

@@ -27,13 +27,13 @@ use axum::{
 use component_base::errors::error_chain;
 use component_helpers::local_volumes::PATH;
 use fs_utils::confined_dir::proc_fd_path;
+use kubelet_volumes::{LocalVolume, RemoveError};
 use serde::Deserialize;
 use tokio::{runtime::Handle, task::spawn_blocking};
 use tokio_util::io::{ReaderStream, SyncIoBridge};
 use volume_archive::{FrameWriter, Scratch};
 
 use super::handlers::{Api, ApiState};
-use crate::volumes::{LocalVolume, RemoveError};
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -59,11 +59,11 @@ pub(super) fn routes() -> Router<Arc<Api>> {
 }
 
 async fn list(State(api): ApiState) -> Result<impl IntoResponse> {
-    blocking(move || api.context.local_volumes.list()).await.map(Json)
+    blocking(move || api.context.volumes.local.list()).await.map(Json)
 }
 
 async fn remove(State(api): ApiState, Path(name): Path<String>) -> Result<()> {
-    api.context.local_volumes.remove(&name).await.map_err(|error| match error {
+    api.context.volumes.local.remove(&name).await.map_err(|error| match error {
         RemoveError::Name(_) => (StatusCode::BAD_REQUEST, error.to_string()),
         RemoveError::Disk(..) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     })
@@ -75,7 +75,7 @@ async fn archive(State(api): ApiState, Path(name): Path<String>, Query(query): Q
     let data = data.ok_or((StatusCode::NOT_FOUND, "the node has no data of the volume".to_owned()))?;
 
     // The blocks of a mounted filesystem are not consistent, so its files are archived instead.
-    let mounted = api.context.volume_manager.open_mounted_image(&name).await;
+    let mounted = api.context.volumes.mounts.open_mounted_image(&name).await;
     let mounted = mounted.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?.map(OwnedFd::from);
 
     let config = &api.context.config;
@@ -119,19 +119,19 @@ async fn upload_replacement(
 async fn replace(State(api): ApiState, Path(name): Path<String>, Query(query): Query<Parameters>) -> Result<()> {
     let volume = find(&api, &query.id, &name)?;
     let is_in_use = move |dir: &std::path::Path| {
-        let mounted = Handle::current().block_on(api.context.volume_manager.open_mounted_image(&name));
-        Ok(mounted.map_err(io::Error::other)?.is_some() || api.context.directory_users.is_in_use(dir))
+        let mounted = Handle::current().block_on(api.context.volumes.mounts.open_mounted_image(&name));
+        Ok(mounted.map_err(io::Error::other)?.is_some() || api.context.volumes.is_directory_in_use(dir))
     };
     blocking(move || volume.replace(query.offset, is_in_use)).await
 }
 
 fn find(api: &Api, id: &str, name: &str) -> Result<LocalVolume> {
     let invalid = || (StatusCode::BAD_REQUEST, format!("invalid volume name {name:?} or ID {id:?}"));
-    api.context.local_volumes.get(id, name).ok_or_else(invalid)
+    api.context.volumes.local.get(id, name).ok_or_else(invalid)
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T> {
-    spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+    component_base::blocking::run(work).await.map_err(|error| {
         let is_conflict = error.kind() == ErrorKind::AlreadyExists;
         (if is_conflict { StatusCode::CONFLICT } else { StatusCode::INTERNAL_SERVER_ERROR }, error_chain(&error))
     })

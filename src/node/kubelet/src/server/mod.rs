@@ -41,7 +41,7 @@ use tokio_rustls::TlsAcceptor;
 
 pub use handlers::Api;
 pub use stats::Usage;
-pub use tls::{ServingCertificate, TlsError, acceptor};
+pub use tls::acceptor;
 
 use crate::config::TunnelHandler;
 

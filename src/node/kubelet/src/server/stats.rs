@@ -7,6 +7,7 @@ use cri::{labels, v1};
 use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kubelet_base::{pod::PodExt, volume_source};
 use parking_lot::Mutex;
 
 use super::{
@@ -18,13 +19,7 @@ use super::{
     },
     traffic::RequestMeters,
 };
-use crate::{
-    context::Context,
-    node,
-    pod::{traits::PodExt, worker::Snapshot},
-    status::seconds,
-    volumes,
-};
+use crate::{context::Context, node, pod::worker::Snapshot, status::seconds};
 
 /// Concurrent CRI calls for the stats of single Pods.
 const CRI_CONCURRENCY: usize = 16;
@@ -145,9 +140,10 @@ fn pod_stats(snapshot: &Snapshot, containers: &[v1::ContainerStats], time: &Time
         }
     };
     let containers: Vec<_> = containers.iter().map(container_stats).collect();
-    let volumes = volumes::specified(pod).iter().filter_map(|volume| {
+    let volumes = volume_source::specified(pod).iter().filter_map(|volume| {
         let usage = snapshot.volumes.as_ref()?.mount(&volume.name)?.usage()?;
-        let pvc_ref = volumes::claim(pod, volume).map(|name| PvcReference { name, namespace: pod.namespace().into() });
+        let pvc_ref =
+            volume_source::claim(pod, volume).map(|name| PvcReference { name, namespace: pod.namespace().into() });
         Some(VolumeStats { name: volume.name.clone(), time: time.clone(), pvc_ref, usage })
     });
 

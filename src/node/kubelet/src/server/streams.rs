@@ -10,12 +10,10 @@ use axum::{
 };
 use cri::v1;
 use cri_streaming::{StreamOptions, proxy_command, proxy_port_forward};
+use kubelet_base::{pod::PodExt, rpc::rpc_error};
 
 use super::Api;
-use crate::{
-    pod::{observed_pod::Phase, traits::PodExt},
-    rpc_error,
-};
+use crate::pod::observed_pod::Phase;
 
 type Options = Query<Vec<(String, String)>>;
 

@@ -1,9 +1,8 @@
 //! The response of `/stats/summary`: the CPU, memory and volume fields of upstream's Summary API.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kubelet_volumes::Usage;
 use serde::Serialize;
-
-use crate::volume_manager::Usage;
 
 #[derive(Serialize)]
 pub struct Summary {

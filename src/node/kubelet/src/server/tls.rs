@@ -2,41 +2,12 @@
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwapOption;
+use kubelet_base::tls::TlsFiles;
 use net_utils::tls::{ClientAuth, server_config_with_resolver};
-use rustls::{
-    crypto::ring,
-    pki_types::{
-        CertificateDer, PrivateKeyDer,
-        pem::{self, PemObject},
-    },
-    server::{ClientHello, ResolvesServerCert},
-    sign::CertifiedKey,
-};
+use rustls::pki_types::CertificateDer;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
-
-use crate::config::TlsFiles;
-
-/// An invalid TLS configuration.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// A certificate or key is not valid PEM.
-    #[error("failed to parse the kubelet's {what}: {source}")]
-    Pem {
-        /// The item that failed to parse.
-        what: &'static str,
-        /// The parse error.
-        source: pem::Error,
-    },
-    /// The PEM data contains no private key.
-    #[error("the kubelet's key file contains no private key")]
-    NoKey,
-    /// rustls rejected the certificate or key.
-    #[error("failed to load the kubelet's certificates: {0}")]
-    Rustls(#[from] rustls::Error),
-}
 
 /// Builds an acceptor that verifies client certificates against the cluster CA. Clients without one may connect, but
 /// need a bearer token for anything except health checks.
@@ -45,44 +16,6 @@ pub fn acceptor(files: &TlsFiles) -> TlsAcceptor {
     let client_cas = files.client_cas.clone();
     let config = server_config_with_resolver(certificate, client_cas, ClientAuth::VerifyIfGiven, &[b"h2", b"http/1.1"]);
     TlsAcceptor::from(Arc::new(config))
-}
-
-fn certificates(what: &'static str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    CertificateDer::pem_slice_iter(bytes).collect::<Result<_, _>>().map_err(|source| TlsError::Pem { what, source })
-}
-
-/// The kubelet's serving certificate. Handshakes fail until one is set, and a new one applies to new connections.
-#[derive(Debug, Default)]
-pub struct ServingCertificate(ArcSwapOption<CertifiedKey>);
-
-impl ServingCertificate {
-    /// Sets the certificate chain and private key, both in PEM.
-    ///
-    /// # Errors
-    /// Fails if they are invalid. The previous certificate then stays in use.
-    pub fn set(&self, certificate: &[u8], key: &[u8]) -> Result<(), TlsError> {
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|source| match source {
-            pem::Error::NoItemsFound => TlsError::NoKey,
-            source => TlsError::Pem { what: "private key", source },
-        })?;
-        let certified =
-            CertifiedKey::from_der(certificates("serving certificate", certificate)?, key, &ring::default_provider())?;
-        self.0.store(Some(Arc::new(certified)));
-        Ok(())
-    }
-
-    /// Returns the certificate's expiry in Unix seconds, if one is set.
-    pub(crate) fn expiry(&self) -> Option<i64> {
-        let certified = self.0.load_full()?;
-        let (_, certificate) = X509Certificate::from_der(certified.cert.first()?).ok()?;
-        Some(certificate.validity().not_after.timestamp())
-    }
-}
-
-impl ResolvesServerCert for ServingCertificate {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0.load_full()
-    }
 }
 
 /// The identity in a client certificate.

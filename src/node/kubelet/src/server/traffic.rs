@@ -8,6 +8,7 @@ use axum::{
     http::StatusCode,
 };
 use cri::{extensions::ONLY_HTTP_METRICS, v1};
+use kubelet_base::{pod::PodExt, rpc::rpc_error};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use service_traffic::{
@@ -18,7 +19,6 @@ use tokio::time::Instant;
 use tonic::{Code, Status, metadata::MetadataValue};
 
 use super::{Api, pod_filter::PodFilter};
-use crate::pod::traits::PodExt;
 
 const REQUESTS: &str = "container_wasm_http_requests_total";
 const IN_FLIGHT: &str = "container_wasm_http_requests_in_flight";
@@ -55,7 +55,7 @@ pub(super) async fn pods(
     Query(filter): Query<PodFilter>,
 ) -> Result<Json<PodLoads>, (StatusCode, String)> {
     let sandboxes = list_metrics(&api, &filter).await;
-    let sandboxes = sandboxes.map_err(|status| (StatusCode::INTERNAL_SERVER_ERROR, crate::rpc_error(&status)))?;
+    let sandboxes = sandboxes.map_err(|status| (StatusCode::INTERNAL_SERVER_ERROR, rpc_error(&status)))?;
     let containers = sandboxes.iter().flat_map(|sandbox| &sandbox.container_metrics);
     let containers: HashMap<_, _> = containers.map(|container| (container.container_id.as_str(), container)).collect();
 

@@ -120,7 +120,7 @@ fn apply_static_defaults(pod: &mut Value, name: &str, file: &Path, node: &str, n
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::traits::PodExt;
+    use kubelet_base::pod::PodExt;
 
     fn parse(text: &str) -> Result<Manifest, ManifestError> {
         read(text.as_bytes(), Path::new("/manifests/a.yaml"), "node-1", Timestamp::UNIX_EPOCH)

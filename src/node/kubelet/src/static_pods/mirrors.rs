@@ -13,10 +13,11 @@ use kube::{
     Api, Client,
     api::{DeleteParams, PostParams, Preconditions},
 };
+use kubelet_base::{pod::PodExt, retry::API_BACKOFF};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::{context::Context, pod::traits::PodExt, retry::API_BACKOFF};
+use crate::context::Context;
 
 /// The annotation that holds the UID of a mirror Pod's static Pod.
 pub const CONFIG_MIRROR: &str = "kubernetes.io/config.mirror";

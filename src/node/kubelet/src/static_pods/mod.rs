@@ -17,11 +17,12 @@ use std::{
 use fs_utils::watch::FsWatch;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use kubelet_base::{events::Severity, pod::PodExt, retry::API_BACKOFF};
 
 pub use mirrors::{Mirrors, mirrored_uid};
 
 use self::manifest::Manifest;
-use crate::{context::Context, events::Severity, pod::traits::PodExt, pods::Pods, retry::API_BACKOFF};
+use crate::{context::Context, pods::Pods};
 
 /// Maximum size of a manifest.
 const BYTES_MAX: u64 = 10 << 20;

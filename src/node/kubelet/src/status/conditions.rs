@@ -4,12 +4,10 @@ use k8s_openapi::{
     api::core::v1::{ContainerStatus, Pod, PodCondition},
     apimachinery::pkg::apis::meta::v1::Time,
 };
+use kubelet_base::pod::{PodExt, is_sidecar};
 
 use super::{find, generate::StatusInputs};
-use crate::pod::{
-    restart_rounds,
-    traits::{PodExt, is_sidecar},
-};
+use crate::pod::restart_rounds;
 
 /// The inputs from which the conditions are computed.
 pub(super) struct ConditionInputs<'a> {

@@ -8,16 +8,16 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
+use kubelet_base::pod::{PodExt, is_sidecar};
+use kubelet_volumes::is_recursive_read_only;
 
 use super::generate::StatusInputs;
 use crate::{
     pod::{
         observed_pod::{ObservedContainer, Phase},
         restart, restart_rounds,
-        traits::{PodExt, is_sidecar},
     },
     probes::{Outcome, ProbeKind},
-    volumes::is_recursive_read_only,
 };
 
 /// Truncates Unix nanoseconds to the whole seconds of an API time. Zero means unset and yields `None`.

@@ -7,14 +7,19 @@ use k8s_openapi::{
     api::core::v1::{Container, HostIP, Pod, PodIP, PodStatus, ResourceRequirements},
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time},
 };
+use kubelet_base::{
+    pod::{PodExt, as_container},
+    resources::qos_class,
+};
 
-use super::{conditions, containers, containers::Kind, phase, qos_class, resize::ResizeStatus};
+use super::{
+    conditions,
+    containers::{self, Kind},
+    phase,
+    resize::ResizeStatus,
+};
 use crate::{
-    pod::{
-        observed_pod::ObservedPod,
-        restart_rounds,
-        traits::{PodExt, as_container},
-    },
+    pod::{observed_pod::ObservedPod, restart_rounds},
     probes::{Outcome, ProbeKind},
 };
 

@@ -1,11 +1,9 @@
 //! Computes the Pod phase from container statuses.
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
+use kubelet_base::pod::{PodExt, is_sidecar};
 
-use crate::pod::{
-    restart::restarts_after,
-    traits::{PodExt, is_sidecar},
-};
+use crate::pod::restart::restarts_after;
 
 /// The number of containers in each state.
 #[derive(Default)]

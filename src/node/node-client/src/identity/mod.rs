@@ -28,7 +28,7 @@ use std::{
 
 use bootstrap_token::JoinToken;
 use component_base::{Backoff, SharedClock, SharedEntropy, Tasks};
-use kubelet::ServingCertificate;
+use kubelet_base::tls::{ServingCertificate, TlsFiles};
 use net_utils::tls::{CaMismatch, TrustBundle, pinned_client_config};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Notify, watch};
@@ -376,8 +376,8 @@ impl Identity {
     }
 
     /// The kubelet's serving configuration. The certificate is filled in once the Node is registered.
-    pub fn serving(&self) -> kubelet::TlsFiles {
-        kubelet::TlsFiles { certificate: self.serving.clone(), client_cas: self.trust.cluster.clone() }
+    pub fn serving(&self) -> TlsFiles {
+        TlsFiles { certificate: self.serving.clone(), client_cas: self.trust.cluster.clone() }
     }
 
     /// The cluster-wide settings.

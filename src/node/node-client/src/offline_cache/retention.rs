@@ -4,6 +4,7 @@
 //! again are therefore dropped.
 
 use k8s_openapi::api::core::v1::Pod;
+use kubelet_base::objects::required_objects;
 use serde_json::{Map, Value};
 
 use super::request::{POLICY_PEERS, VIRTUAL_HOSTS};
@@ -88,7 +89,7 @@ pub fn dependencies(key: &str, object: &str) -> Box<[String]> {
             let pod: Pod = serde_json::from_slice(object.as_bytes()).unwrap_or_default();
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            let needed = kubelet::required_objects(&pod).into_iter().map(|(resource, name)| match resource {
+            let needed = required_objects(&pod).into_iter().map(|(resource, name)| match resource {
                 "runtimeclasses" => format!("{resource}//{name}"),
                 _ => format!("{resource}/{namespace}/{name}"),
             });

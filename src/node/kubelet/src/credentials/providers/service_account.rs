@@ -6,10 +6,9 @@ use apimachinery::names;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use kube::{Api, Client};
+use kubelet_base::{pod::PodExt, tokens::Tokens};
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::{pod::traits::PodExt, volumes::Tokens};
 
 /// A provider's `tokenAttributes`.
 #[derive(Debug, Deserialize)]

@@ -1,10 +1,10 @@
 //! Applies admission results and evictions to a worker.
 
+use kubelet_base::events::Severity;
 use tokio::sync::watch;
 
 use super::{Eviction, Snapshot, Worker};
 use crate::{
-    events::Severity,
     eviction::EVICTED,
     pod::{admission::AdmissionRejection, operations::OperationResult},
 };

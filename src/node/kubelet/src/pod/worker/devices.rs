@@ -1,20 +1,21 @@
-//! Connects a worker to the node's [`devices`]. A Pod that requests none pays for no future and no lock.
+//! Connects a worker to the node's devices. A Pod that requests none pays for no future and no lock.
 
 use futures::{
     FutureExt,
     future::{BoxFuture, OptionFuture},
 };
 use k8s_openapi::api::core::v1::PodStatus;
+use kubelet_base::{events::Severity, pod::PodExt};
+use kubelet_plugins::{prepare_devices, release_devices, requests_devices};
 
 use super::Worker;
-use crate::{devices, events::Severity, pod::traits::PodExt};
 
 type Wait = OptionFuture<BoxFuture<'static, ()>>;
 
 impl Worker {
     pub(super) fn adopt_devices(&self) {
-        if !self.adopted.is_empty() && devices::is_requested(&self.pod) {
-            self.context.devices.adopt(self.pod.uid());
+        if !self.adopted.is_empty() && requests_devices(&self.pod) {
+            self.context.plugins.devices.adopt(self.pod.uid());
         }
     }
 
@@ -24,9 +25,9 @@ impl Worker {
             let context = self.context.clone();
             let pod = self.pod.clone();
             let snapshots = self.snapshot();
-            async move { devices::prepare(&context, pod, snapshots).await }.boxed()
+            async move { prepare_devices(&context.plugins, pod, snapshots, |snapshot| &snapshot.pod).await }.boxed()
         };
-        devices::is_requested(&self.pod).then(prepare).into()
+        requests_devices(&self.pod).then(prepare).into()
     }
 
     /// Returns the future to await once all containers have stopped.
@@ -36,22 +37,22 @@ impl Worker {
             let pod = self.pod.clone();
             async move {
                 let report = |message| context.recorder.pod(&pod, Severity::Warning, "FailedKillPod", message);
-                devices::release(&context.devices, pod.uid(), report).await;
+                release_devices(&context.plugins.devices, pod.uid(), report).await;
             }
             .boxed()
         };
-        devices::is_requested(&self.pod).then(release).into()
+        requests_devices(&self.pod).then(release).into()
     }
 
     pub(super) fn with_device_status(&self, mut status: PodStatus) -> PodStatus {
-        if !devices::is_requested(&self.pod) {
+        if !requests_devices(&self.pod) {
             return status;
         }
 
-        self.context.devices.add_health(&self.pod, &mut status);
+        self.context.plugins.devices.add_health(&self.pod, &mut status);
         // A terminal phase lets the control plane give the devices of a claim to another Pod.
         let is_terminal = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-        if is_terminal && self.context.devices.has_claims(self.pod.uid()) {
+        if is_terminal && self.context.plugins.devices.has_claims(self.pod.uid()) {
             status.phase = self.pod.status.as_ref().and_then(|old| old.phase.clone());
         }
         status

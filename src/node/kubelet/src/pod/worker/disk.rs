@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use kubelet_base::{events::Severity, pod::PodExt};
 use tokio::time::Instant;
 
 use super::{NextSync, Worker};
 use crate::{
-    events::Severity,
     eviction::{EVICTED, Limits},
-    pod::{operations::OperationResult, traits::PodExt},
+    pod::operations::OperationResult,
 };
 
 /// The upstream eviction monitoring period.

@@ -5,11 +5,9 @@
 use std::{borrow::Cow, collections::HashSet};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kubelet_base::pod::PodExt;
 
-use crate::pod::{
-    observed_pod::{ObservedPod, Phase},
-    traits::PodExt,
-};
+use crate::pod::observed_pod::{ObservedPod, Phase};
 
 fn has_hook(container: &Container) -> bool {
     container.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.post_start.is_some())

@@ -1,7 +1,9 @@
 //! Counts the starts of Pods with a user namespace, and the exits of containers.
 
+use kubelet_base::pod::PodExt;
+
 use super::Worker;
-use crate::pod::{observed_pod::ObservedContainer, traits::PodExt};
+use crate::pod::observed_pod::ObservedContainer;
 
 /// The reason that runtimes report for a container whose process could not be started.
 const START_ERROR: &str = "StartError";

@@ -40,6 +40,14 @@ use std::{
 use futures::future::OptionFuture;
 use jiff::Timestamp;
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::Time};
+use kubelet_base::{
+    object_cache::Wake,
+    objects::{PodObjects, References},
+    pod::PodExt,
+    retry::OPERATION_BACKOFF,
+    volume_source::{self, VolumeSource},
+};
+use kubelet_volumes::PodVolumes;
 use tokio::{
     sync::watch,
     task::{JoinError, JoinSet},
@@ -56,19 +64,10 @@ use self::{
     termination::Stage, transition::Transition,
 };
 use super::{
-    objects::{PodObjects, References},
     observed_pod::{ObservedContainer, ObservedPod, Phase},
     operations::{self, ObjectWatches, OperationResult},
-    traits::PodExt,
 };
-use crate::{
-    backoff::KeyedBackoff,
-    context::Context,
-    probes::Results,
-    retry::OPERATION_BACKOFF,
-    status::WaitingReason,
-    volumes::{self, PodVolumes, VolumeSource},
-};
+use crate::{backoff::KeyedBackoff, context::Context, probes::Results, status::WaitingReason};
 
 /// Drives one Pod from admission to cleanup.
 pub struct Worker {
@@ -396,7 +395,7 @@ impl Worker {
             self.replace_changed_containers();
         }
 
-        if metadata_changed && volumes::sources(&self.pod).any(VolumeSource::uses_downward_api) {
+        if metadata_changed && volume_source::sources(&self.pod).any(VolumeSource::uses_downward_api) {
             self.volumes.stale = true;
         }
     }
@@ -410,7 +409,7 @@ impl Worker {
         let namespace = self.pod.namespace();
         let wake = || {
             let mailbox = self.mailbox.clone();
-            let wake: crate::object_cache::Wake = Arc::new(move || mailbox.objects_changed());
+            let wake: Wake = Arc::new(move || mailbox.objects_changed());
             wake
         };
 

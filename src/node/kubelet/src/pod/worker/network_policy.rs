@@ -3,14 +3,13 @@
 
 use std::net::IpAddr;
 
+use kubelet_base::{events::Severity, pod::PodExt, retry::OPERATION_BACKOFF};
 use tokio::time::Instant;
 
 use super::{NextSync, Stage, Worker};
 use crate::{
-    events::Severity,
     network_policy::EnforcementError,
-    pod::{observed_pod::Phase, operations::OperationResult, traits::PodExt},
-    retry::OPERATION_BACKOFF,
+    pod::{observed_pod::Phase, operations::OperationResult},
 };
 
 /// The enforcement state of the sandbox that was last reported to the hook.

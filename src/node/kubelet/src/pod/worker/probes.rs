@@ -6,13 +6,11 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::Container;
+use kubelet_base::pod::{PodExt, is_sidecar};
 
 use super::{Worker, termination::Stage};
 use crate::{
-    pod::{
-        observed_pod::{ObservedContainer, Phase},
-        traits::{PodExt, is_sidecar},
-    },
+    pod::observed_pod::{ObservedContainer, Phase},
     probes::{Outcome, ProbeKind, ProbeWorker, Schedule, Target},
 };
 

@@ -1,15 +1,12 @@
 //! Frees the disk space of a terminated Pod. None of this waits for the API server, which may be out of space itself.
 
+use kubelet_base::pod::{PodExt, pod_directory};
+
 use super::Worker;
 use crate::{
     eviction::EVICTED,
     logs,
-    pod::{
-        config::pod_directory,
-        operations::{self, OperationResult},
-        traits::PodExt,
-    },
-    volumes,
+    pod::operations::{self, OperationResult},
 };
 
 /// How much of a Pod's data is left on the node.
@@ -26,7 +23,7 @@ pub(super) enum LocalData {
 impl Worker {
     /// Removes the volumes of a stopped Pod. Everything else is removed if it was evicted, or under disk pressure.
     pub(super) fn reclaim_disk(&mut self) {
-        volumes::release(&self.context, self.pod.uid());
+        self.context.volumes.release(self.pod.uid());
 
         let is_evicted = !self.rejected && self.failure.as_ref().is_some_and(|(reason, _)| *reason == EVICTED);
         match self.local_data {
@@ -51,7 +48,7 @@ impl Worker {
         let dir = pod_directory(&self.context.config.root_dir, self.pod.uid());
         if dir.exists() {
             self.spawn(async move {
-                volumes::tear_down(&dir).await;
+                kubelet_volumes::tear_down(&dir).await;
                 OperationResult::GarbageCollected
             });
         }
@@ -65,7 +62,7 @@ impl Worker {
         let pod = self.pod.clone();
         self.spawn(async move {
             // The runtime may need some of this space to record the removal.
-            volumes::tear_down(&pod_directory(&context.config.root_dir, pod.uid())).await;
+            kubelet_volumes::tear_down(&pod_directory(&context.config.root_dir, pod.uid())).await;
             let logs = logs::directory_name(&pod);
             OperationResult::DiskReclaimed(operations::remove_pod(&context, pod.uid(), Some(logs)).await)
         });

@@ -13,22 +13,24 @@ use k8s_openapi::{
     api::core::v1::{Container, Pod, ResourceRequirements},
     apimachinery::pkg::api::resource::Quantity,
 };
+use kubelet_base::{
+    events::Severity,
+    pod::PodExt,
+    quantity,
+    resources::{self, PodResources, inherited},
+    retry::OPERATION_BACKOFF,
+};
 use tokio::time::Instant;
 
 use super::{NextSync, Worker};
 use crate::{
     allocations::ResizeRejection,
-    events::Severity,
     pod::{
         actions::Kill,
         observed_pod::Phase,
         operations::{self, OperationResult, PodResize, ResizeResult, max_limits},
         resize::{ResizeAction, event_message, resize_action, with_resources},
-        resources::{self, PodResources, inherited},
-        traits::PodExt,
     },
-    quantity,
-    retry::OPERATION_BACKOFF,
     status::{ResizeCondition, ResizeStatus},
 };
 

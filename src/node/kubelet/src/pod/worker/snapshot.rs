@@ -3,10 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use kubelet_volumes::PodVolumes;
 use tokio::sync::watch;
 
 use super::{Worker, reclaim::LocalData};
-use crate::{pod::observed_pod::ObservedPod, probes::Results, volumes::PodVolumes};
+use crate::{pod::observed_pod::ObservedPod, probes::Results};
 
 /// How long an operation waits for a container event before it calls the runtime instead.
 const EVENT_TIMEOUT: Duration = Duration::from_millis(250);

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use kubelet_base::{
+    pod::PodExt,
+    resources::{requests, to_resource_list},
+    retry::OPERATION_BACKOFF,
+};
 use tokio::{sync::watch, time::Instant};
 
 use super::{NextSync, Worker, hooks};
 use crate::{
-    pod::{
-        operations::{self, OperationResult},
-        resources::{requests, to_resource_list},
-        traits::PodExt,
-    },
-    retry::OPERATION_BACKOFF,
+    pod::operations::{self, OperationResult},
     status::{StatusInputs, WriteBackoff, generate, is_reported, status_patch},
     throttle::Ticket,
 };
@@ -57,7 +57,6 @@ impl Worker {
         let is_leaving =
             |id: &str| self.context.is_shutting_down() || self.stage_is_running() && self.killing.contains(id);
         let runtime_name = self.context.runtime_name.load();
-        let node = self.context.node.load();
         let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
         let allocated = to_resource_list(&requests(&self.pod));
         let status = generate(
@@ -78,7 +77,7 @@ impl Worker {
                 failure: self.failure.as_ref().map(|(reason, message)| (&**reason, message.as_str())),
                 disruption: self.disruption.as_deref(),
                 runtime_name: &runtime_name,
-                node_ips: &node.ips,
+                node_ips: &self.context.node.ips,
                 first_seen: self.first_seen,
                 now: self.context.config.clock.now(),
             },

@@ -3,30 +3,32 @@
 use std::{sync::Arc, time::Duration};
 
 use k8s_openapi::api::core::v1::Container;
+use kubelet_base::{
+    events::Severity,
+    objects::PodObjects,
+    pod::{PodExt, as_container},
+    resources::{PodResources, inherited},
+    retry::OPERATION_BACKOFF,
+};
+use kubelet_volumes::{PodVolumes, VolumeError};
 use tokio::time::Instant;
 
 use super::{Image, NextSync, Worker, hooks};
 use crate::{
     backoff::RESTART_BACKOFF,
-    events::Severity,
     images::ImageError,
     pod::{
         actions::{ActionInputs, Kill, compute_pod_actions},
         config::{container_hash, sandbox_config},
-        objects::PodObjects,
         observed_pod::{ObservedContainer, Phase},
         operations::{self, OperationResult},
-        resources::{PodResources, inherited},
         restart::failed_at,
         restart_rounds,
         start::{self, RuntimeOutage, StartError, StartRequest, TargetNotFound},
         stop,
-        traits::{PodExt, as_container},
     },
     probes::ProbeKind,
-    retry::OPERATION_BACKOFF,
     status::WaitingReason,
-    volumes::{PodVolumes, VolumeError},
 };
 
 impl Worker {

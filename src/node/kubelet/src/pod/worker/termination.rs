@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
+use kubelet_base::{events::Severity, pod::PodExt, rpc::rpc_error};
 use tokio::time::Instant;
 
 use super::{NextSync, Worker};
 use crate::{
-    events::Severity,
     eviction::EVICTED,
     logs,
     pod::{
         observed_pod::ObservedPod,
         operations::{self, OperationResult},
         stop,
-        traits::PodExt,
     },
     status::ResizeStatus,
 };
@@ -107,7 +106,7 @@ impl Worker {
             }
             Err(status) => {
                 *not_before = Some(Instant::now() + RETRY_DELAY);
-                let message = format!("error killing pod: {}", crate::rpc_error(&status));
+                let message = format!("error killing pod: {}", rpc_error(&status));
                 self.context.recorder.pod(&self.pod, Severity::Warning, "FailedKillPod", message);
             }
         }

@@ -9,12 +9,12 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Container;
+use kubelet_base::{events::DeferredEvents, pod::PodExt};
 use tokio::time::Instant;
 
 use super::{Image, NextSync, Stage, Worker};
 use crate::{
-    events::DeferredEvents,
-    pod::{config::container_hash, observed_pod::Phase, traits::PodExt},
+    pod::{config::container_hash, observed_pod::Phase},
     throttle::Ticket,
 };
 
