@@ -4,7 +4,7 @@ use super::{
     check_pod::{CheckPod, check},
     checklist::Checklist,
 };
-use crate::{cluster::Cluster, linux, manifest::Pod};
+use crate::{cluster::Cluster, linux};
 
 /// Renders a volume source from its `items` and `defaultMode` YAML fragments.
 type Volume = fn(&str, &str) -> String;
