@@ -224,28 +224,17 @@ impl TestCluster {
 
     /// Stops a server without a leadership transfer, which looks like a crash to its peers.
     pub(super) async fn kill(&mut self, id: u64) {
-        let disconnected = self.disconnect(id);
-        self.close_disconnected(disconnected).await;
+        self.network.end(id);
+        let others: Vec<u64> = self.stores.keys().copied().filter(|other| *other != id).collect();
+        self.network.isolate(id, &others);
+        self.stores.remove(&id).unwrap().close().await;
+        self.network.heal();
     }
 
     /// Stops a server gracefully.
     pub(super) async fn stop(&mut self, id: u64) {
         self.stores.remove(&id).unwrap().close().await;
         self.network.end(id);
-    }
-
-    /// Disconnects a server from all others and returns its store.
-    pub(super) fn disconnect(&mut self, id: u64) -> RaftStore {
-        self.network.end(id);
-        let others: Vec<u64> = self.stores.keys().copied().filter(|other| *other != id).collect();
-        self.network.isolate(id, &others);
-        self.stores.remove(&id).unwrap()
-    }
-
-    /// Closes a disconnected store and heals the network.
-    pub(super) async fn close_disconnected(&mut self, disconnected: RaftStore) {
-        disconnected.close().await;
-        self.network.heal();
     }
 
     /// Kills a server and deletes its data.

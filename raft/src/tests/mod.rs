@@ -14,7 +14,7 @@ mod log;
 mod memory;
 mod servers;
 mod snapshots;
-mod speed;
+
 mod suite;
 
 use std::{path::Path, sync::Arc};

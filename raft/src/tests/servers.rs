@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use storage::{Alarm, AlarmKind, KeyRange, Store, StoreError, Txn, WatchRequest};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::{
     SMALL_LIMITS, all,
@@ -366,37 +366,6 @@ async fn restarted_leader_does_not_act_as_leader_without_a_quorum() {
 
     cluster.network.heal();
     eventually(|| all(&store)).await;
-    cluster.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement, not a test"]
-#[expect(clippy::print_stderr, reason = "prints its measurements")]
-async fn measure_failover_latency() {
-    let mut cluster = TestCluster::three().await;
-    let mut latencies = Vec::new();
-    for round in 0..50 {
-        let lost = cluster.leader().await;
-        put_with_retry(cluster.any(), "before", "x").await;
-        let started = Instant::now();
-        let disconnected = cluster.disconnect(lost);
-        let survivor = cluster.stores.values().next().unwrap().clone();
-        put_with_retry(&survivor, &format!("{round}"), "x").await;
-        latencies.push(started.elapsed());
-        cluster.close_disconnected(disconnected).await;
-        drop(survivor);
-        cluster.start(lost).await;
-        cluster.assert_consistent().await;
-    }
-
-    latencies.sort_unstable();
-    eprintln!(
-        "{} failovers: median {:?}, p99 {:?}, max {:?}",
-        latencies.len(),
-        latencies[25],
-        latencies[49 * 99 / 100],
-        latencies[49]
-    );
     cluster.close().await;
 }
 
