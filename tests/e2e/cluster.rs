@@ -253,6 +253,11 @@ impl Cluster {
         self.arguments.extend(arguments.iter().map(|word| (*word).to_owned()));
     }
 
+    /// Removes the extra arguments from later starts.
+    pub fn clear_arguments(&mut self) {
+        self.arguments.clear();
+    }
+
     /// Adds the extra environment, and the default log filter unless that has one.
     fn configure(&self, command: &mut Command) {
         if self.environment.iter().all(|(name, _)| name != "CORACLE_LOG") {

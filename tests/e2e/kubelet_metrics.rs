@@ -6,12 +6,12 @@ use serde_json::json;
 
 use crate::{cluster::Cluster, http, linux, manifest::Pod};
 
-fn scrape(cluster: &Cluster, path: &str) -> String {
+pub fn scrape(cluster: &Cluster, path: &str) -> String {
     cluster.kubectl(&["get", "--raw", &format!("/api/v1/nodes/node/proxy/{path}")])
 }
 
 /// Sums the series of the metric named by the first word of `query` that have all labels in its other words.
-fn sum(text: &str, query: &str) -> Option<f64> {
+pub fn sum(text: &str, query: &str) -> Option<f64> {
     let mut words = query.split(' ');
     let name = words.next()?;
     let series = text.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));

@@ -1,6 +1,8 @@
 //! Pod spec features for Wasm containers.
 
-use crate::{cluster::Cluster, manifest::Pod, process::StdoutLines};
+use std::time::Instant;
+
+use crate::{cluster::Cluster, kubelet_metrics, manifest::Pod, process::StdoutLines};
 
 fn cluster() -> Cluster {
     let cluster = Cluster::up();
@@ -145,19 +147,23 @@ fn cpu_limits_throttle_busy_loops() {
         cluster.wait_for("jsonpath={.status.phase}=Running", &format!("pod/{name}"));
     }
 
-    let pid = cluster.runtime_pid();
-    let measure = || {
-        let before = cpu_ticks(pid);
-        let started = std::time::Instant::now();
-        // This sleep is the measurement window.
-        std::thread::sleep(std::time::Duration::from_secs(3));
-        (cpu_ticks(pid) - before) as f64 / 100.0 / started.elapsed().as_secs_f64()
+    let throttled_periods = || {
+        let metrics = kubelet_metrics::scrape(&cluster, "metrics/cadvisor");
+        kubelet_metrics::sum(&metrics, r#"container_cpu_cfs_throttled_periods_total container="c""#).unwrap_or(0.0)
     };
+    let pid = cluster.runtime_pid();
+    let started = Instant::now();
+    let before = cpu_ticks(pid);
+    let cpu_seconds = || (cpu_ticks(pid) - before) as f64 / 100.0;
+    let throttled_before = throttled_periods();
+    cluster.poll(|| if cpu_seconds() >= 0.6 { Ok(()) } else { Err("the loops get no CPU time".to_owned()) });
+    let throttled = throttled_periods() - throttled_before;
 
-    // CPU time lost to a stalled host is not made up later, so allow three attempts.
-    let cores =
-        std::iter::repeat_with(measure).take(3).find(|cores| *cores >= 0.1).expect("the loops use at least 0.1 cores");
+    let used = cpu_seconds();
+    let cores = used / started.elapsed().as_secs_f64();
     assert!(cores < 0.3, "two loops of 0.1 cores each used {cores:.2} cores");
+    // A busy host also withholds the CPU, so only the periods of 100 ms in which the limit did so count.
+    assert!(used >= throttled * 0.1 * 0.05, "{used} s of CPU time in {throttled} throttled periods");
 }
 
 #[test]
@@ -173,7 +179,8 @@ fn probes_control_readiness_and_restarts() {
     }
 
     cluster.wait_for("condition=Ready", "pod/ready");
-    cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/dead");
+    // The count keeps rising, so a wait for one value could miss it.
+    cluster.wait_for("jsonpath={.status.containerStatuses[?(@.restartCount>0)].name}=c", "pod/dead");
     assert_eq!(cluster.field("pod/unready", ".status.containerStatuses[0].ready"), "false");
 
     cluster.wait_for_events(&[

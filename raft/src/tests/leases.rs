@@ -28,7 +28,7 @@ async fn next_expiry(store: &RaftStore) -> Vec<String> {
 async fn lease_ttl_restarts_on_open_and_expiry_deletes_keys_in_one_revision() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
-    let lease = store.lease_grant(Duration::from_millis(900)).await.unwrap();
+    let lease = store.lease_grant(Duration::from_millis(3900)).await.unwrap();
     let success = vec![put_op("a", "1", lease), put_op("b", "1", lease)];
     store.txn(Txn { success, ..Txn::default() }).await.unwrap();
     put(&store, "c", "stays").await.unwrap();
@@ -38,7 +38,7 @@ async fn lease_ttl_restarts_on_open_and_expiry_deletes_keys_in_one_revision() {
     let started = Instant::now();
     let store = open(dir.path()).await;
     assert_eq!(next_expiry(&store).await, ["a", "b"]);
-    assert!(started.elapsed() >= Duration::from_secs(1), "the lease expired after {:?}", started.elapsed());
+    assert!(started.elapsed() >= Duration::from_secs(4), "the lease expired after {:?}", started.elapsed());
     assert_eq!(all(&store).await.unwrap().len(), 1);
     let error = store.lease_revoke(lease).await.unwrap_err().to_string();
     assert_eq!(error, format!("lease {lease} not found"));
@@ -121,10 +121,15 @@ async fn lease_renewed_by_another_leader_survives_reelection_of_the_first() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
+    let transfer = Instant::now();
     second.transfer_to(1).await.unwrap();
     drop(busy);
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(eventually(|| first.lease_remaining(lease)).await > Duration::from_secs(1));
+    let remaining = eventually(async || match first.lease_remaining(lease).await {
+        Err(StoreError::LeaseNotFound(_)) => Ok(Duration::ZERO),
+        result => result,
+    })
+    .await;
+    assert!(remaining + transfer.elapsed() >= ttl, "the timer did not restart: {remaining:?} remain");
     cluster.close().await;
 }
 

@@ -148,6 +148,8 @@ fn broken_and_half_written_files_are_reported_and_prune_nothing() {
     }
     assert!(!format!("{}{}", servers.manifest_events(), servers.logs()).contains("918273645"));
 
+    servers.wait_for_config_maps("a=two b=one c=one other=one");
+
     // Nothing marks the absence of pruning, so outlast its delay of three seconds.
     servers.remove_manifest(0, "rejected.yaml");
     std::thread::sleep(std::time::Duration::from_millis(3500));

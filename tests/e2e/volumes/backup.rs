@@ -200,6 +200,10 @@ fn last_copy_of_a_volume_is_retained_while_another_volume_keeps_failing() {
     // The first may have started earlier, and the third proves that the retention ran after the second.
     (0..3).for_each(|_| wait_for_next_snapshot(&cluster));
 
+    // Stop the schedule, so that no snapshot expires from here on.
+    cluster.stop();
+    cluster.clear_arguments();
+    cluster.start();
     let snapshots = saved_snapshots(&cluster);
     assert!(snapshots.len() <= 3 && snapshots.iter().all(|path| path.contains("-incomplete")), "{snapshots:?}");
     remove_disk_of(&dir);

@@ -1,6 +1,7 @@
 //! Crashes of the runtime, the shim and the zygote. Containers survive or are killed, and nothing leaks.
 
 use super::*;
+use crate::message::ExitStatus;
 
 #[test]
 fn containers_survive_runtime_restart_and_are_adopted() {
@@ -24,14 +25,13 @@ fn containers_survive_runtime_restart_and_are_adopted() {
 
     // The closest thing to SIGKILL within one process: nothing is notified.
     first.shutdown_background();
-    let log = dir.path().join("logs/ends");
+    let exit_status = dir.path().join("pod/ends").join(ExitStatus::FILE);
     let start_time = Instant::now();
-    while !fs::read_to_string(&log).is_ok_and(|output| output.contains("last words")) {
+    while !exit_status.exists() {
         assert!(start_time.elapsed() < DEADLINE, "the container did not finish");
         std::thread::yield_now();
     }
 
-    std::thread::sleep(Duration::from_millis(600));
     let second = process();
     second.block_on(async {
         let node = Node::open(dir, sandbox);

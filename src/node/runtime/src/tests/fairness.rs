@@ -33,21 +33,23 @@ impl<'a> Pod<'a> {
         connections
     }
 
-    async fn cpu_time(&self) -> Duration {
-        let request = v1::ContainerStatsRequest { container_id: self.id.clone() };
-        let stats = self.node.cri.runtime.clone().container_stats(request).await.expect("stats").into_inner().stats;
-        Duration::from_nanos(stats.and_then(|stats| Some(stats.cpu?.usage_core_nano_seconds?.value)).expect("CPU time"))
-    }
-
     /// Returns the CPU time of `other` while this Pod uses half a second, relative to this Pod's.
     async fn relative_cpu_time_of(&self, other: &Self) -> f64 {
-        let own_before = self.cpu_time().await;
-        let other_before = other.cpu_time().await;
+        let own_before = self.node.cpu_time(&self.id).await;
+        let other_before = self.node.cpu_time(&other.id).await;
         let target = own_before + Duration::from_millis(500);
-        until("the Pod gets CPU time", || async { (self.cpu_time().await >= target).then_some(()) }).await;
+        until("the Pod gets CPU time", || async { (self.node.cpu_time(&self.id).await >= target).then_some(()) }).await;
 
-        let other_used = other.cpu_time().await - other_before;
-        other_used.div_duration_f64(self.cpu_time().await - own_before)
+        let other_used = self.node.cpu_time(&other.id).await - other_before;
+        other_used.div_duration_f64(self.node.cpu_time(&self.id).await - own_before)
+    }
+}
+
+impl Node {
+    pub(super) async fn cpu_time(&self, id: &str) -> Duration {
+        let request = v1::ContainerStatsRequest { container_id: id.to_owned() };
+        let stats = self.cri.runtime.clone().container_stats(request).await.expect("stats").into_inner().stats;
+        Duration::from_nanos(stats.and_then(|stats| Some(stats.cpu?.usage_core_nano_seconds?.value)).expect("CPU time"))
     }
 }
 

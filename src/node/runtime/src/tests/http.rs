@@ -126,14 +126,13 @@ async fn server_under_load_keeps_accepting_briefly_after_stop() {
     let id = node.run(&sandbox, container("web", &image, &[])).await;
     let address = SocketAddr::new(ip, 8080);
     // The first request may take longer than the pause that ends the wait.
-    for _ in 0..2 {
-        assert!(get(address, "/").await.is_some());
-    }
+    assert!(get(address, "/").await.is_some());
+    let last_request_at = Instant::now();
+    assert!(get(address, "/").await.is_some());
 
-    let stopped_at = Instant::now();
     let load = async {
         while get(address, "/").await.is_some() {}
-        stopped_at.elapsed()
+        last_request_at.elapsed()
     };
     let (served_for, ()) = tokio::join!(load, node.stop(&id, 30));
 

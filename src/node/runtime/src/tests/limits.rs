@@ -40,26 +40,32 @@ async fn busy_loops_are_throttled_and_do_not_delay_requests() {
     let busy = |name: &str| with_resources(container(name, &probe, &["spin"]), resources.clone());
     node.run(&sandbox, container("web", &http, &[])).await;
 
+    let started = Instant::now();
     let loops = [node.run(&sandbox, busy("one")).await, node.run(&sandbox, busy("two")).await];
-    let mut times = Vec::new();
-    let start_time = Instant::now();
-    while start_time.elapsed() < Duration::from_secs(2) {
-        let sent_at = Instant::now();
+
+    // Latency is measured in the loops' CPU time, which does not pass while the host stalls. They use 100 ms in 500 ms.
+    let loop_time = async || node.cpu_time(&loops[0]).await + node.cpu_time(&loops[1]).await;
+    let mut latencies = Vec::new();
+    let mut now = loop_time().await;
+    while now < Duration::from_millis(400) {
+        assert!(started.elapsed() < DEADLINE, "the loops used only {now:?}");
         assert_eq!(get(SocketAddr::new(ip, 8080), "/").await.map(|(code, _)| code), Some(200));
-        times.push(sent_at.elapsed());
+        let sent_at = std::mem::replace(&mut now, loop_time().await);
+        latencies.push(now - sent_at);
     }
+
+    // Ignore the slowest request, which may have waited for a CPU.
+    latencies.sort_unstable();
+    assert!(latencies.iter().rev().nth(1).is_some_and(|time| *time < Duration::from_millis(100)), "{latencies:?}");
 
     for id in &loops {
-        let request = v1::ContainerStatsRequest { container_id: id.clone() };
-        let stats = node.cri.runtime.clone().container_stats(request).await.expect("it runs").into_inner().stats;
-        let used = stats.and_then(|stats| Some(stats.cpu?.usage_core_nano_seconds?.value)).expect("measured");
-        let cores = used as f64 / start_time.elapsed().as_nanos() as f64;
-        assert!((0.02..0.14).contains(&cores), "{cores} cores used with a limit of 0.1");
+        let throttled = node.metric(id, "container_cpu_cfs_throttled_periods_total", &[]).await;
+        let used = node.cpu_time(id).await.as_secs_f64();
+        let cores = used / started.elapsed().as_secs_f64();
+        assert!(cores < 0.14, "{cores} cores used with a limit of 0.1");
+        // A busy host also withholds the CPU, so only the periods of 100 ms in which the limit did so count.
+        assert!(used >= throttled as f64 * 0.1 * 0.02, "{used} s in {throttled} throttled periods");
     }
-
-    // Ignore the slowest request, which may have hit a host stall.
-    times.sort_unstable();
-    assert!(times.iter().rev().nth(1).is_some_and(|time| *time < Duration::from_millis(500)), "{times:?}");
 
     // Raise the limit in place.
     let request = v1::UpdateContainerResourcesRequest {

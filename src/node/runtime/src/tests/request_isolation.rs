@@ -76,14 +76,14 @@ async fn component_that_cannot_be_instantiated_exits() {
 }
 
 impl Node {
-    /// The value of one series of a container's CRI metrics.
+    /// The value of one series of a container's CRI metrics. Without `labels`, any series matches.
     pub(super) async fn metric(&self, id: &str, name: &str, labels: &[&str]) -> u64 {
         let response = self.cri.runtime.clone().list_pod_sandbox_metrics(v1::ListPodSandboxMetricsRequest {}).await;
         let pods = response.expect("metrics").into_inner().pod_metrics;
 
         let containers = pods.into_iter().flat_map(|pod| pod.container_metrics);
         let mut metrics = containers.filter(|container| container.container_id == id).flat_map(|it| it.metrics);
-        let metric = metrics.find(|metric| metric.name == name && metric.label_values == labels);
+        let metric = metrics.find(|metric| metric.name == name && (labels.is_empty() || metric.label_values == labels));
         metric.and_then(|metric| metric.value).expect("the series").value
     }
 }

@@ -135,21 +135,23 @@ async fn etcdctl_grants_renews_and_revokes_leases() {
     assert_eq!(coracle.ctl(&["lease", "timetolive", &id]).await, format!("lease {id} already expired\n"));
 
     // A lease outlives its TTL while it is kept alive, and expires after the keep-alives stop.
-    let granted = json(&coracle.ctl(&["lease", "grant", "2", "--write-out=json"]).await);
+    let granted = json(&coracle.ctl(&["lease", "grant", "4", "--write-out=json"]).await);
     let id = format!("{:016x}", granted["ID"].as_i64().unwrap());
-    let ttl = Duration::from_secs(2);
-    coracle.ctl(&["put", "kept", "x", &format!("--lease={id}")]).await;
+    let ttl = Duration::from_secs(4);
+    let put = json(&coracle.ctl(&["put", "kept", "x", &format!("--lease={id}"), "--write-out=json"]).await);
     let mut keeper = coracle.command(&["lease", "keep-alive", &id]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(keeper.stdout.take().unwrap()).lines();
     let started = Instant::now();
     while started.elapsed() < 2 * ttl {
-        assert_eq!(lines.next().unwrap().unwrap(), format!("lease {id} keepalived with TTL(2)"));
+        assert_eq!(lines.next().unwrap().unwrap(), format!("lease {id} keepalived with TTL(4)"));
     }
 
     assert_eq!(coracle.ctl(&["get", "kept", "--print-value-only"]).await, "x\n");
     keeper.kill().unwrap();
     keeper.wait().unwrap();
-    let mut watcher = coracle.command(&["watch", "kept"]).stdout(Stdio::piped()).spawn().unwrap();
+    // The lease may expire before the watch starts.
+    let after_put = format!("--rev={}", put["header"]["revision"].as_i64().unwrap() + 1);
+    let mut watcher = coracle.command(&["watch", "kept", &after_put]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(watcher.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "DELETE");
 
