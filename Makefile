@@ -1,12 +1,14 @@
 # make run      builds Coracle, starts a cluster and deploys the demo
 # make test     runs the tests that every change must pass
+# make test-unit  runs only the unit tests, and fetches no servers
 # make test-full  also runs the long fault, browser and toolchain tests, and unless ARCHS is empty, `make dist test-system`
 # make build    builds every binary of the workspace
 # make guests   builds the Wasm guests of wasm-examples
 # make release  builds the optimised binary for deployment
 # make dist     builds the release files for ARCHS into DIST; with BINARY, packages that binary instead of compiling,
 #               and with SIGNING_KEY, signs their checksums
-# make test-install  runs the next two
+# make test-install  runs the next three
+# make test-setup  tests scripts/setup.sh as a user with sudo in clean Debian systems
 # make test-packages  tests the release files in DIST: docs/start/install.md in clean Debian systems, and the other architecture in QEMU
 # make test-cargo-install  installs the last commit with `cargo install --git` and runs an app with it
 # make test-system  boots Debian under QEMU for ARCHS, and tests the packages in DIST across reboots and a power cut
@@ -17,9 +19,12 @@
 # make bench    runs the benchmarks in BENCHMARKS on the release build, with the flags in BENCH_FLAGS
 # make fuzz     runs each fuzz target whose name starts with TARGET for FUZZ_SECONDS
 # make clean    deletes the state of the cluster that `make run` started
-#
-# The target directory is outside the checkout so that clones share it.
-export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/coracle/target
+
+export CARGO_TARGET_DIR ?= $(CURDIR)/target
+# Set this if several clones use one CARGO_TARGET_DIR; see scripts/check-artifacts.sh.
+ifdef SHARED_TARGET_DIR
+export RUSTC_WRAPPER := $(CURDIR)/scripts/rustc-wrapper.sh
+endif
 export GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
 # Fails the build if the dashboard's page cannot be bundled; see src/cmd/dashboard/build.rs.
 export REQUIRE_DASHBOARD := 1
@@ -32,7 +37,7 @@ BENCHMARKS ?= size idle first-answer crash pods density components requests lang
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib
 DEV = $(if $(shell test -e "$(PREBUILT_ROCKSDB)/librocksdb.so" && echo found),ROCKSDB_LIB_DIR="$(PREBUILT_ROCKSDB)")
 
-.PHONY: run build release dist guests test test-full test-install test-packages test-cargo-install test-system fuzz lint verify advisories fix bench clean toolchain dev-toolchain
+.PHONY: run build release dist guests test test-unit test-full test-install test-setup test-packages test-cargo-install test-system fuzz lint verify advisories fix bench clean toolchain dev-toolchain
 
 run: dev-toolchain
 	@scripts/guests.sh demo
@@ -41,7 +46,7 @@ run: dev-toolchain
 
 toolchain:
 	@scripts/setup.sh build
-	@scripts/check-artifacts.sh "$(CARGO_TARGET_DIR)"
+	@$(if $(SHARED_TARGET_DIR),scripts/check-artifacts.sh "$(CARGO_TARGET_DIR)")
 
 dev-toolchain: toolchain
 	@$(if $(PREBUILT_ROCKSDB),scripts/setup.sh rocksdb)
@@ -62,15 +67,19 @@ dist: toolchain
 	@packaging/checksums.sh "$(DIST)" $(if $(SIGNING_KEY),"$(SIGNING_KEY)")
 
 guests:
-	@scripts/setup.sh guests
+	@scripts/setup.sh build
 	@scripts/guests.sh
 
 test: dev-toolchain guests
 	@scripts/setup.sh test
 	@$(DEV) scripts/test.sh default
 
+test-unit: dev-toolchain guests
+	@scripts/setup.sh test-unit
+	@$(DEV) PATH="$$PATH:/usr/sbin" cargo test --locked --workspace --lib
+
 test-full: dev-toolchain guests
-	@scripts/setup.sh test
+	@scripts/setup.sh test-full
 	@$(DEV) scripts/test.sh full
 	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)
 
@@ -80,7 +89,11 @@ test-system: guests
 		tests/system/run.py $$arch "$(DIST)"; \
 	done
 
-test-install: test-packages test-cargo-install
+test-install: test-setup test-packages test-cargo-install
+
+test-setup:
+	@scripts/setup.sh build test-install
+	@set -e; for suite in bookworm trixie; do tests/install/setup.sh $$suite; done
 
 test-packages:
 	@scripts/setup.sh test-install
@@ -100,14 +113,14 @@ fuzz: dev-toolchain
 	@$(DEV) FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600) FUZZ_SEED=$(or $(FUZZ_SEED),$$(date +%s)) \
 		cargo test --locked --workspace --tests --no-fail-fast -- --show-output fuzz::$(TARGET)
 
-lint: toolchain
-	@scripts/setup.sh verify
+lint:
+	@scripts/setup.sh lint
 	@cargo fmt --all --check
 	@cargo fmt --all --check --manifest-path wasm-examples/Cargo.toml
 	@PATH="$(CARGO_TARGET_DIR)/cargo-deny/bin:$$PATH" cargo deny --locked --log-level error check licenses bans sources
-	@PATH="$(CARGO_TARGET_DIR)/lychee/bin:$$PATH" lychee --offline --include-fragments --no-progress '*.md' 'wasm-examples/*.md' 'wasm-examples/*/*.md' docs
-	@shellcheck -x .ci/run scripts/*.sh scripts/toolchain/* packaging/*.sh packaging/*/*.sh packaging/debian/p* tests/*/*.sh tests/system/guest/*.sh
-	@.tools/bin/actionlint
+	@.tools/venv/bin/lychee --offline --include-fragments --no-progress '*.md' 'wasm-examples/*.md' 'wasm-examples/*/*.md' docs
+	@shellcheck -x .ci/run scripts/*.sh scripts/setup/*.sh scripts/toolchain/* packaging/*.sh packaging/*/*.sh packaging/debian/p* tests/*/*.sh tests/system/guest/*.sh
+	@if [ -x .tools/bin/actionlint ] || [ "$$CI" = true ]; then .tools/bin/actionlint; else echo "SKIPPED actionlint: not installed"; fi
 	@.tools/venv/bin/ruff check --no-cache --quiet packaging tests/system
 	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 packaging tests/system
 	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict packaging tests/system
@@ -120,7 +133,7 @@ verify: lint dev-toolchain
 	@$(DEV) scripts/check-docs.sh "$(CARGO_TARGET_DIR)"
 
 advisories:
-	@scripts/setup.sh verify
+	@scripts/setup.sh advisories
 	@PATH="$(CARGO_TARGET_DIR)/cargo-deny/bin:$$PATH" cargo deny --locked check advisories
 
 fix: dev-toolchain

@@ -4,4 +4,5 @@
 #   bench.sh BINARY-DIR BENCHMARK... [FLAG...]
 set -euo pipefail
 cd "$(dirname "$0")/.."
+export PATH=$PWD/.tools/bin:$PATH:/usr/sbin
 exec "$1/bench" "${@:2}" --coracle "$1/coracle"

@@ -10,7 +10,7 @@ p1=$CARGO_TARGET_DIR/wasm32-wasip1/release
 p2=$CARGO_TARGET_DIR/wasm32-wasip2/release
 out=$PWD/target/guests
 mkdir -p "$out"
-../scripts/check-artifacts.sh "$CARGO_TARGET_DIR"
+[ -z "${SHARED_TARGET_DIR:-}" ] || ../scripts/check-artifacts.sh "$CARGO_TARGET_DIR"
 
 publish() { cmp -s "$1" "$out/$2" || install -m 644 "$1" "$out/$2"; }
 
@@ -31,5 +31,5 @@ publish "$p1/probe.wasm" probe-p1.wasm
 publish "$p1/counter-cli.wasm" counter-cli.wasm
 
 if [ fortune-c/fortune.c -nt "$out/fortune-c.wasm" ]; then
-    PYTHONPATH=../.tools/python python3 -m ziglang cc -target wasm32-wasi -O2 -s -o "$out/fortune-c.wasm" fortune-c/fortune.c
+    clang --target=wasm32-wasi -O2 -s -o "$out/fortune-c.wasm" fortune-c/fortune.c
 fi

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the linters and type checkers of the JavaScript, Python and Go examples. `setup.sh verify` installs them.
+# Runs the linters and type checkers of the JavaScript, Python and Go examples. `setup.sh lint` installs them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH=$PWD/.tools/node/node_modules/.bin:$PWD/.tools/venv/bin:$PWD/.tools/go/bin:$PATH

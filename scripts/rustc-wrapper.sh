@@ -5,11 +5,6 @@ set -euo pipefail
 root=${0%/scripts/*}
 [[ ${CARGO_MANIFEST_DIR:-}/ == "$root"/* ]] || exec "$@"
 
-# A prebuilt RocksDB is a shared library outside the loader's search path. Its own dependencies are beside it.
-if [[ -n ${ROCKSDB_LIB_DIR:-} && $CARGO_MANIFEST_DIR != "$root"/wasm-examples/* ]]; then
-    set -- "$@" -C "link-arg=-Wl,-rpath,$ROCKSDB_LIB_DIR,--allow-shlib-undefined"
-fi
-
 out_dir='' suffix='' previous=''
 for argument; do
     [ "$previous" != --out-dir ] || out_dir=$argument

@@ -4,7 +4,8 @@
 #   test.sh PROFILE [NEXTEST-ARGUMENT...]    the profiles are in .config/nextest.toml
 set -euo pipefail
 cd "$(dirname "$0")/.."
-export PATH=${CARGO_TARGET_DIR:-target}/cargo-nextest/bin:$PATH
+# Tests run nft in user namespaces, and only root has /usr/sbin in PATH.
+export PATH=${CARGO_TARGET_DIR:-target}/cargo-nextest/bin:$PATH:/usr/sbin
 # Tests of clusters often wait, so one thread per core would leave cores idle.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
 

@@ -28,7 +28,7 @@ use crate::{
 /// `mosquitto_pub` has 16 bits for the IDs of its queued messages.
 const MESSAGES: u16 = 60_000;
 const ROUNDS: usize = 5;
-const BROKER: &str = "/usr/sbin/mosquitto";
+const BROKER: &str = "mosquitto";
 const IMAGE: &str = "probe-events:v1";
 
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {

@@ -12,7 +12,6 @@ use nemesis::machines::namespaces::Network;
 use serde_json::Value;
 
 use crate::{
-    cluster::root,
     poll::{TIMEOUT, poll},
     process::{StdoutLines, log_tail, output_with, stdout_or_stderr},
 };
@@ -167,7 +166,5 @@ impl Admin {
 
 /// Returns the path of the kubectl that `scripts/setup.sh test` installs.
 pub fn kubectl_path() -> PathBuf {
-    let path = root().join(".tools/bin/kubectl");
-    assert!(path.exists(), "{} is missing: `scripts/setup.sh test` fetches it", path.display());
-    path
+    test_support::tool("kubectl")
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    cluster::{Cluster, coracle, guest, root},
+    cluster::{Cluster, coracle, guest},
     manifest::Pod,
     process::{assert_fails, succeeded},
     registry::Registry,
@@ -119,10 +119,9 @@ fn text(path: &Path) -> &str {
 
 #[test]
 fn oras_pushes_and_pulls_with_the_clusters_credentials_and_rbac() {
-    let binary = root().join(".tools/bin/oras");
-    test_support::skip_unless!(binary.exists(), "oras is missing: `scripts/setup.sh test` installs it with micromamba");
+    test_support::require_tool!("oras");
     let cluster = Cluster::up();
-    let oras = Oras { cluster: &cluster, binary };
+    let oras = Oras { cluster: &cluster, binary: test_support::tool("oras") };
 
     cluster.kubectl(&["create", "serviceaccount", "ci"]);
     let token = cluster.kubectl(&["create", "token", "ci"]);

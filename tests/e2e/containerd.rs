@@ -8,7 +8,7 @@ use std::{cell::RefCell, fs, io::Write, os::unix::net::UnixStream, path::PathBuf
 use nemesis::machines::namespaces::Network;
 use serde_json::json;
 use tempfile::TempDir;
-use test_support::Process;
+use test_support::{Process, tool};
 
 use crate::{
     cluster::Cluster,
@@ -44,7 +44,7 @@ pub fn arguments() -> Vec<String> {
 /// Counts containerd's containers, including sandboxes. Returns `None` if this thread uses the built-in runtime.
 pub fn container_count() -> Option<usize> {
     let socket = ACTIVE_SOCKET.with_borrow(Clone::clone)?;
-    let output = Command::new("ctr")
+    let output = Command::new(tool("ctr"))
         .arg("--address")
         .arg(socket)
         .args(["--namespace", "k8s.io", "containers", "list", "--quiet"])
@@ -79,13 +79,14 @@ sandbox_image = "{host}/busybox:pause"
 restrict_oom_score_adj = true
 disable_apparmor = true
 [plugins."io.containerd.grpc.v1.cri".cni]
-bin_dir = "/usr/lib/cni"
+bin_dir = {plugins:?}
 conf_dir = {networks:?}
 "#,
             root = path("root"),
             state = path("state"),
             socket = path("containerd.sock"),
             host = registry.host(),
+            plugins = tool("cni"),
             networks = path("net.d"),
         );
 
@@ -105,7 +106,8 @@ conf_dir = {networks:?}
         fs::write(path("config.toml"), config).expect("access file");
 
         let log = fs::File::create(path("log")).expect("access file");
-        let process = Process::spawn(Command::new("containerd").arg("--config").arg(path("config.toml")).stderr(log));
+        let process =
+            Process::spawn(Command::new(tool("containerd")).arg("--config").arg(path("config.toml")).stderr(log));
         let containerd = Self { _process: process, dir, registry };
         poll(TIMEOUT, || UnixStream::connect(containerd.socket())).expect("connect to containerd");
         containerd

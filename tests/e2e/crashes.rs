@@ -32,7 +32,7 @@ fn acknowledged_writes_and_running_pods_survive_sigkill() {
         let writer = {
             let kubeconfig = cluster.data().join("admin.kubeconfig");
             let stop = stop.clone();
-            let kubectl = crate::cluster::root().join(".tools/bin/kubectl");
+            let kubectl = test_support::tool("kubectl");
             std::thread::spawn(move || {
                 let mut acknowledged = Vec::new();
                 for number in 0.. {

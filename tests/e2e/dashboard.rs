@@ -14,7 +14,7 @@ use crate::{
 fn dashboard_works_in_chromium() {
     let web = root().join("src/cmd/dashboard/web");
     let playwright = web.join("node_modules/playwright-core");
-    assert!(playwright.exists(), "{} is missing: `scripts/setup.sh test` fetches it", playwright.display());
+    assert!(playwright.exists(), "{} is missing: `scripts/setup.sh test-full` fetches it", playwright.display());
 
     let cluster = Cluster::up();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
@@ -23,6 +23,7 @@ fn dashboard_works_in_chromium() {
     let output = isolate_from_host(Command::new("npm"))
         .args(["test", "--silent"])
         .current_dir(web)
+        .env("PATH", test_support::path_with_tools())
         .env("TEST_BINARY", env!("CARGO_BIN_EXE_coracle"))
         .env("TEST_KUBECTL", kubectl_path())
         .env("TEST_DATA_DIR", cluster.data())

@@ -2,11 +2,7 @@
 
 use std::{fs, net::SocketAddr, process::Command};
 
-use crate::{
-    cluster::{Cluster, root},
-    http,
-    smoke::demo,
-};
+use crate::{cluster::Cluster, http, smoke::demo};
 
 const CHART: &str = "
 apiVersion: v2
@@ -25,7 +21,7 @@ data:
 
 /// Runs a Helm subcommand that must succeed, and waits for the release's objects.
 fn helm(cluster: &Cluster, arguments: &[&str]) {
-    let output = Command::new(root().join(".tools/bin/helm"))
+    let output = Command::new(test_support::tool("helm"))
         .env("HOME", cluster.data())
         .env("KUBECONFIG", cluster.data().join("admin.kubeconfig"))
         .args(arguments)

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::{
     audit,
-    cluster::{Cluster, coracle, root},
+    cluster::{Cluster, coracle},
     http,
     plaintext::Plaintext,
     ports::free_port,
@@ -115,7 +115,7 @@ fn planted_secret_and_tokens_are_in_no_store_cache_snapshot_or_log() {
     cluster.kubectl_with(&["create", "-f", "-"], &review.to_string());
 
     let etcdctl = |arguments: &[&str]| {
-        let mut command = Command::new(root().join(".tools/bin/etcdctl"));
+        let mut command = Command::new(test_support::tool("etcdctl"));
         command.current_dir(cluster.data().join("etcd")).args(["--endpoints", &format!("https://{etcd}")]);
         command.args(["--cacert=ca.crt", "--cert=client.crt", "--key=client.key"]);
         let output = command.args(arguments).output().expect("run etcdctl");

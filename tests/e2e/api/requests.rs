@@ -3,10 +3,7 @@
 use std::process::Command;
 
 use super::client::Client;
-use crate::{
-    cluster::{Cluster, root},
-    ports::free_port,
-};
+use crate::{cluster::Cluster, ports::free_port};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -24,7 +21,7 @@ fn continue_token_of_unchanged_resource_expires_at_compaction() {
     assert_eq!(page(&first)["items"][0]["metadata"]["name"], "b");
 
     let revision = cluster.kubectl(&["create", "configmap", "later", "-o", "jsonpath={.metadata.resourceVersion}"]);
-    let mut etcdctl = Command::new(root().join(".tools/bin/etcdctl"));
+    let mut etcdctl = Command::new(test_support::tool("etcdctl"));
     for (flag, file) in [("--cacert", "ca.crt"), ("--cert", "client.crt"), ("--key", "client.key")] {
         etcdctl.arg(flag).arg(cluster.data().join("etcd").join(file));
     }

@@ -4,7 +4,7 @@ use std::{collections::HashSet, fs, ops::Range, process::Command};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use test_support::{MqttBroker, NatsServer, RedisServer};
+use test_support::{MqttBroker, NatsServer, RedisServer, tool};
 
 use super::{deployment, roll_out};
 use crate::{
@@ -138,7 +138,7 @@ fn redis_and_mqtt_3_deliver_to_one_component() {
     redis.publish("news", "one");
     assert_eq!(site.wait_for_lines(1), ["redis one"]);
     let topic = format!("mqtt://app:secret@127.0.0.1:{}/old", nats.mqtt_port);
-    expect_exit(0, Command::new("mosquitto_pub").args(["-L", &topic, "-q", "1", "-m", "two"]));
+    expect_exit(0, Command::new(tool("mosquitto_pub")).args(["-L", &topic, "-q", "1", "-m", "two"]));
     assert_eq!(site.wait_for_lines(2), ["redis one", "old two"]);
 }
 

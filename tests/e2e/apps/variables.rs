@@ -3,11 +3,11 @@
 use std::{fs, net::SocketAddr};
 
 use serde_json::json;
-use test_support::{RecordingServer, VaultServer, skip_unless};
+use test_support::{RecordingServer, VaultServer, require_tool};
 
 use super::{deployment, http_component, push, roll_out, spin_project};
 use crate::{
-    cluster::{Cluster, guest, root},
+    cluster::{Cluster, guest},
     developer_loop::get,
     http,
     ports::free_port,
@@ -15,9 +15,8 @@ use crate::{
 
 #[test]
 fn vault_provides_variables_and_outbound_rules() {
-    let program = root().join(".tools/bin/vault");
-    skip_unless!(program.exists(), "vault is missing: `scripts/setup.sh test` installs it with micromamba");
-    let vault = VaultServer::start(&program);
+    require_tool!("vault");
+    let vault = VaultServer::start();
     let backend = RecordingServer::start(|_| Some(b"allowed".to_vec()));
     vault.put("shop/password", "first");
     vault.put("shop/backend", &backend.address.to_string());

@@ -1,11 +1,7 @@
 //! Liveness and readiness probes.
 
 use super::checklist::Checklist;
-use crate::{
-    cluster::{Cluster, root},
-    linux,
-    manifest::Pod,
-};
+use crate::{cluster::Cluster, linux, manifest::Pod};
 
 fn case(what: &str) -> String {
     format!("Probing container {what}")
@@ -120,7 +116,7 @@ fn grpc_liveness_probe_checks_health_service() {
     let mut checklist = Checklist::for_test("probes::grpc_liveness_probe_checks_health_service");
 
     // etcd implements the gRPC health service. Debian's build needs the host's C library.
-    let files = [("etcd", root().join(".tools/bin/etcd")), ("lib", "/lib".into()), ("lib64", "/lib64".into())];
+    let files = [("etcd", test_support::tool("etcd")), ("lib", "/lib".into()), ("lib64", "/lib64".into())];
     let mut mounts = String::new();
     let mut volumes = String::new();
     for (name, path) in files.iter().filter(|(_, path)| path.exists()) {

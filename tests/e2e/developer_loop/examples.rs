@@ -36,7 +36,7 @@ fn greeting(template: &str) -> String {
     greeting
 }
 
-/// Adds the Go toolchain that `scripts/setup.sh test` may have installed.
+/// Adds the Go toolchain that `scripts/setup.sh test-full` may have installed.
 fn path_with_go() -> String {
     format!("{}:{}", root().join(".tools/go/bin").display(), env::var("PATH").expect("PATH is set"))
 }

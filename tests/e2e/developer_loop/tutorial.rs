@@ -47,6 +47,8 @@ fn tutorial_works_without_root() {
 
 fn follow_tutorial(name: &str, wrapper: &[&str], has_own_network: bool) {
     let text = fs::read_to_string(root().join(format!("docs/start/{name}.md"))).expect("read tutorial");
+    // The tests' broker is in `.tools/bin`, which is in the shell's `PATH`.
+    let text = text.replace("/usr/sbin/mosquitto", "mosquitto");
     let sections: Vec<_> = text.split("\n## ").map(steps).collect();
     assert!(sections.iter().flatten().count() > 10, "the tutorial has too few commands");
 

@@ -8,11 +8,11 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::json;
-use test_support::{require_root, skip_unless};
+use test_support::{require_root, require_tool, tool};
 
 use super::{EMPTY_COMMAND, create_pod};
 use crate::{
-    cluster::{Cluster, coracle, root},
+    cluster::{Cluster, coracle},
     manifest::Pod,
     process::{assert_fails, succeeded},
     registry::Registry,
@@ -93,10 +93,9 @@ impl Workspace {
 #[test]
 fn node_runs_only_images_that_cosign_signed_with_a_trusted_key() {
     require_root!();
-    let cosign = root().join(".tools/bin/cosign");
-    skip_unless!(cosign.exists(), "cosign is missing: `scripts/setup.sh test` installs it with micromamba");
+    require_tool!("cosign");
     let mut cluster = Cluster::up();
-    let workspace = Workspace::new(&cluster, cosign);
+    let workspace = Workspace::new(&cluster, tool("cosign"));
     succeeded(workspace.image(&format!("import {} --name early:v1 --local", workspace.write_module("early"))));
 
     workspace.cosign("generate-key-pair --output-key-prefix p256");

@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use test_support::Process;
+use test_support::{Process, tool};
 
 use super::lab::Lab;
 use crate::cluster::guest;
@@ -174,10 +174,10 @@ impl Pebble {
         }});
         fs::write(path("pebble.json"), config.to_string()).expect("write configuration");
 
-        let mut dns = lab.client.command("pebble-challtestsrv");
+        let mut dns = lab.client.command(tool("pebble-challtestsrv"));
         dns.args(["-dns01=127.0.0.1:8053", "-management=127.0.0.1:8055", "-defaultIPv4=", "-defaultIPv6="]);
         dns.args(["-http01=", "-https01=", "-tlsalpn01="]);
-        let mut ca = lab.client.command("pebble");
+        let mut ca = lab.client.command(tool("pebble"));
         ca.args(["-dnsserver", "127.0.0.1:8053", "-config"]).arg(path("pebble.json"));
         // Without random delays, rejections and reuse of authorizations, every order is validated at once.
         ca.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0"), ("PEBBLE_AUTHZREUSE", "0")]);

@@ -3,7 +3,7 @@
 use std::{fs, process::Stdio};
 
 use serde_json::{Value, json};
-use test_support::Process;
+use test_support::{Process, tool};
 
 use super::lab::{Lab, items};
 use crate::admin::CRD_HAS_STATUS;
@@ -289,7 +289,7 @@ fn tcp_route_carries_mqtt(lab: &Lab) {
     let ip = lab.router.ipv4;
     let config = lab.dir().join("mosquitto.conf");
     fs::write(&config, format!("user root\nallow_anonymous true\nlistener 11883 {ip}\n")).expect("write configuration");
-    let mut command = lab.router.command("/usr/sbin/mosquitto");
+    let mut command = lab.router.command(tool("mosquitto"));
     let _broker = Process::spawn(command.arg("-c").arg(&config).stderr(Stdio::null()));
 
     let metadata = json!({"name": "broker", "labels": {"kubernetes.io/service-name": "broker"}});
@@ -313,8 +313,9 @@ fn tcp_route_carries_mqtt(lab: &Lab) {
     );
 
     let url = format!("mqtt://{}:1883/sensor", lab.node(0).ipv4);
-    lab.poll(|| lab.client.try_sh(&format!("mosquitto_pub -L {url} -q 1 --retain -m 21.5")));
-    assert_eq!(lab.client.sh(&format!("mosquitto_sub -L {url} -C 1 -W 20")), "21.5\n");
+    let [publish, subscribe] = ["mosquitto_pub", "mosquitto_sub"].map(tool);
+    lab.poll(|| lab.client.try_sh(&format!("{publish:?} -L {url} -q 1 --retain -m 21.5")));
+    assert_eq!(lab.client.sh(&format!("{subscribe:?} -L {url} -C 1 -W 20")), "21.5\n");
 }
 
 fn removing_a_crd_withdraws_its_objects(lab: &Lab) {

@@ -5,7 +5,7 @@ use std::{process::Command, thread, time::Duration};
 use serde_json::Value;
 
 use super::Servers;
-use crate::{cluster::root, ports::free_port};
+use crate::ports::free_port;
 
 /// Longer than the renewal interval of any Kubernetes Lease.
 const IDLE: Duration = Duration::from_secs(11);
@@ -39,7 +39,7 @@ impl EtcdCluster {
 
     /// Runs `etcdctl` against all servers with the first server's client certificate.
     fn etcdctl(&self, arguments: &[&str]) -> Result<String, String> {
-        let mut command = Command::new(root().join(".tools/bin/etcdctl"));
+        let mut command = Command::new(test_support::tool("etcdctl"));
         let endpoints: Vec<_> = self.ports.iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
         command.args(["--endpoints", &endpoints.join(",")]);
         for (flag, file) in [("--cacert", "ca.crt"), ("--cert", "client.crt"), ("--key", "client.key")] {

@@ -11,10 +11,7 @@ use std::{
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::{
-    Process,
-    server_process::{system_command, write_server_certificate},
-};
+use crate::{Process, server_process::write_server_certificate, tool};
 
 const MOSQUITTO_READY: &str = " running";
 
@@ -38,11 +35,11 @@ impl MqttBroker {
     pub fn start() -> Self {
         let dir = tempfile::tempdir().expect("create temp dir");
         let ca_pem = write_server_certificate(dir.path());
-        let passwords = Command::new("mosquitto_passwd")
+        let passwords = Command::new(tool("mosquitto_passwd"))
             .current_dir(&dir)
             .args(["-c", "-b", "passwords", "app", "secret"])
             .status();
-        assert!(passwords.expect("run mosquitto_passwd; run `scripts/setup.sh test`").success());
+        assert!(passwords.expect("run mosquitto_passwd").success());
 
         let (process, [port, tls_port]) =
             Process::start(MOSQUITTO_READY, Signal::TERM, |ports| mosquitto(dir.path(), ports));
@@ -76,7 +73,7 @@ impl MqttBroker {
     /// # Panics
     /// Panics if the client fails.
     pub fn publish(&self, topic: &str, lines: &str) {
-        let mut command = Command::new("mosquitto_pub");
+        let mut command = Command::new(tool("mosquitto_pub"));
         command.args(["-L", &format!("{}/{topic}", self.url()), "-q", "1", "--stdin-line"]);
         let mut client = command.stdin(Stdio::piped()).spawn().expect("run mosquitto_pub");
         client.stdin.take().expect("stdin is piped").write_all(lines.as_bytes()).expect("write messages");
@@ -91,7 +88,7 @@ fn mosquitto(dir: &Path, [port, tls_port]: [u16; 2]) -> Command {
     );
     fs::write(dir.join("mosquitto.conf"), config).expect("write configuration");
 
-    let mut command = system_command("mosquitto");
+    let mut command = Command::new(tool("mosquitto"));
     command.current_dir(dir).args(["-c", "mosquitto.conf"]);
     command
 }
@@ -124,7 +121,7 @@ impl NatsServer {
             );
             fs::write(dir.path().join("nats.conf"), config).expect("write configuration");
 
-            let mut command = system_command("nats-server");
+            let mut command = Command::new(tool("nats-server"));
             command.current_dir(&dir).args(["-c", "nats.conf"]);
             command
         });

@@ -2,8 +2,8 @@
 
 use std::{
     fs,
-    os::unix::{fs::chown, process::CommandExt},
-    path::{Path, PathBuf},
+    os::unix::fs::chown,
+    path::Path,
     process::Command,
     sync::{Arc, Weak},
 };
@@ -12,15 +12,12 @@ use parking_lot::Mutex;
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-use crate::{
-    Process,
-    server_process::{system_command, write_server_certificate},
-};
+use crate::{Process, server_process::write_server_certificate, tool};
 
 /// The user and group that run PostgreSQL when the tests run as root.
 const NOBODY: u32 = 65534;
 
-/// An empty Redis or Valkey server, stopped on drop.
+/// An empty Redis server, stopped on drop.
 pub struct RedisServer {
     _process: Process,
     _dir: TempDir,
@@ -40,11 +37,10 @@ impl RedisServer {
     pub fn start() -> Self {
         let dir = tempfile::tempdir().expect("create temp dir");
         let ca_pem = write_server_certificate(dir.path());
-        let program = if Path::new("/usr/bin/valkey-server").exists() { "valkey-server" } else { "redis-server" };
 
         let (process, [port, tls_port]) =
             Process::start::<2>("Ready to accept connections", Signal::KILL, |[port, tls]| {
-                let mut command = Command::new(program);
+                let mut command = Command::new(tool("redis-server"));
                 command.current_dir(dir.path()).args(["--bind", "127.0.0.1", "--save", ""]);
                 command.args(["--port", &port.to_string(), "--tls-port", &tls.to_string(), "--tls-auth-clients", "no"]);
                 command.args(["--tls-cert-file", "server.crt", "--tls-key-file", "server.key"]);
@@ -64,7 +60,7 @@ impl RedisServer {
     /// Panics if the client fails.
     pub fn publish(&self, channel: &str, message: &str) {
         let client =
-            Command::new("redis-cli").args(["-p", &self.port.to_string(), "publish", channel, message]).output();
+            Command::new(tool("redis-cli")).args(["-p", &self.port.to_string(), "publish", channel, message]).output();
         assert!(client.expect("run redis-cli").status.success());
     }
 
@@ -131,16 +127,20 @@ impl PostgresServer {
     }
 }
 
-/// Returns a command for the cluster in `dir`. Debian installs PostgreSQL's server programs outside `PATH`.
+/// Returns a command for the cluster in `dir`.
 fn postgres_command(program: &str, dir: &Path) -> Command {
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let installed = versions.map(|version| version.path().join("bin").join(program)).filter(|path| path.exists()).max();
-
-    let mut command = Command::new(installed.unwrap_or_else(|| PathBuf::from(program)));
-    command.current_dir(dir).args(["-D", "data"]);
+    let mut command = Command::new("setpriv");
     if geteuid().is_root() {
-        command.uid(NOBODY).gid(NOBODY);
+        // PostgreSQL does not run as root, and another user needs a capability to reach a checkout in a private
+        // directory. Without the secure bit, `access` would ignore the capability.
+        command.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]).arg("--clear-groups");
+        command.args([
+            "--securebits=+no_setuid_fixup",
+            "--inh-caps=+dac_read_search",
+            "--ambient-caps=+dac_read_search",
+        ]);
     }
+    command.arg(tool(program)).current_dir(dir).args(["-D", "data"]);
     command
 }
 
@@ -168,7 +168,7 @@ impl MariaDbServer {
 
         let option = |name: &str, file: &str| format!("--{name}={}", dir.path().join(file).display());
         let command = |program: &str| {
-            let mut command = system_command(program);
+            let mut command = Command::new(tool(program));
             command.args(["--no-defaults", &option("datadir", "data"), &option("tmpdir", ""), "--skip-name-resolve"]);
             command.args(["--innodb-log-file-size=4M", "--innodb-buffer-pool-size=16M", "--innodb-use-native-aio=0"]);
             command

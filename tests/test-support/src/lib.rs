@@ -1,6 +1,7 @@
 //! Utilities shared by the workspace's tests. Use this crate only as a dev-dependency.
 //!
 //! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
+//! - [`tool`] locates a program that `scripts/setup.sh` has fetched, and [`require_tool!`] skips a test without it.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
 //! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`], [`NatsServer`], [`S3Server`] and [`VaultServer`] run
 //!   real servers.
@@ -23,6 +24,7 @@ mod s3;
 mod server_process;
 mod skip;
 mod slot;
+mod tools;
 mod vault;
 
 pub use brokers::{MqttBroker, NatsServer};
@@ -35,4 +37,5 @@ pub use registry::FakeRegistry;
 pub use s3::S3Server;
 pub use skip::{check_precondition, check_root};
 pub use slot::Slot;
+pub use tools::{checkout, has_tool, path_with_tools, tool};
 pub use vault::VaultServer;

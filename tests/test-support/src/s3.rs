@@ -1,15 +1,11 @@
 //! A real MinIO on loopback.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::Path, process::Command};
 
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::{Process, server_process::write_server_certificate};
+use crate::{Process, server_process::write_server_certificate, tool};
 
 const ACCESS_KEY: &str = "coracle";
 const SECRET_KEY: &str = "secret/key+1";
@@ -19,10 +15,7 @@ const READY: &str = "Docs: ";
 #[macro_export]
 macro_rules! s3_server {
     () => {{
-        $crate::skip_unless!(
-            $crate::S3Server::program().exists(),
-            "minio is missing: `scripts/setup.sh test` installs it with micromamba"
-        );
+        $crate::require_tool!("minio");
         $crate::S3Server::start()
     }};
 }
@@ -37,12 +30,6 @@ pub struct S3Server {
 }
 
 impl S3Server {
-    /// The path at which `scripts/setup.sh` installs MinIO.
-    pub fn program() -> PathBuf {
-        let dir = std::env::current_dir().expect("working directory");
-        dir.ancestors().find(|dir| dir.join("Cargo.lock").exists()).unwrap_or(&dir).join(".tools/bin/minio")
-    }
-
     /// Waits until the server is ready, and panics if it fails to start.
     pub fn start() -> Self {
         let dir = tempfile::tempdir().expect("create directory");
@@ -93,7 +80,7 @@ impl S3Server {
 }
 
 fn command(dir: &Path, port: u16) -> Command {
-    let mut command = Command::new(S3Server::program());
+    let mut command = Command::new(tool("minio"));
     command.env_clear().env("HOME", dir).env("MINIO_BROWSER", "off").env("MINIO_UPDATE", "off");
     command.env("MINIO_ROOT_USER", ACCESS_KEY).env("MINIO_ROOT_PASSWORD", SECRET_KEY);
     command.args(["server", "--address", &format!("127.0.0.1:{port}"), "--certs-dir"]).arg(dir).arg(dir.join("data"));

@@ -18,11 +18,6 @@ use crate::Process;
 /// Another process can take a free port before the server binds it.
 const START_ATTEMPTS: usize = 3;
 
-/// Returns a command for a program that may be in `/usr/sbin`, which is only in root's `PATH`.
-pub fn system_command(program: &str) -> Command {
-    Command::new(Some(Path::new("/usr/sbin").join(program)).filter(|path| path.exists()).unwrap_or(program.into()))
-}
-
 /// Writes `server.crt` and `server.key`, and returns the certificate of a new CA that signed them.
 pub fn write_server_certificate(dir: &Path) -> String {
     let mut ca = CertificateParams::default();

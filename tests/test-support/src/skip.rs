@@ -8,8 +8,11 @@ use std::{
     fmt::Display,
     io::{self, Write},
     panic::Location,
+    path::Path,
     thread,
 };
+
+const PRIVILEGED_TOOLS: [&str; 4] = ["/bin/busybox", "/bin/ip", "/sbin/iptables-legacy", "/sbin/nft"];
 
 /// Skips the rest of the test. The arguments format the reason.
 ///
@@ -35,7 +38,7 @@ macro_rules! skip_unless {
     };
 }
 
-/// Skips the rest of the test unless the effective user is root.
+/// Skips the rest of the test unless the effective user is root, and the host has the tools that privileged tests use.
 ///
 /// # Panics
 /// Panics instead of skipping when `CI=true`.
@@ -63,15 +66,18 @@ pub fn check_precondition(condition: bool, reason: impl Display) -> bool {
     condition
 }
 
-/// Returns whether the effective user is root, and reports a skip if not. This is [`require_root!`] for tests that skip
-/// only a part.
+/// Like [`require_root!`], for tests that skip only a part. Returns whether that part can run.
 ///
 /// # Panics
-/// Panics if the user is not root and `CI=true`.
+/// Panics instead of skipping when `CI=true`.
 #[track_caller]
 #[must_use]
 pub fn check_root() -> bool {
     check_precondition(rustix::process::geteuid().is_root(), "requires root")
+        && check_precondition(
+            PRIVILEGED_TOOLS.iter().all(|path| Path::new(path).exists()),
+            format_args!("requires {}; see `scripts/setup.sh test-unit`", PRIVILEGED_TOOLS.join(", ")),
+        )
 }
 
 #[track_caller]

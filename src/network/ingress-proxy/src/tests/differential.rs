@@ -249,6 +249,7 @@ fn climbs_above_root(target: &str) -> bool {
 
 #[tokio::test]
 async fn backend_receives_the_same_as_from_nginx() {
+    test_support::require_tool!("nginx");
     let backend = Recorder::start().await;
     let proxy = Proxy::to(&[backend.address]).await;
     let nginx = Nginx::start(backend.address).await;
@@ -308,6 +309,7 @@ fn admin_spellings() -> impl Strategy<Value = String> {
 
 #[tokio::test]
 async fn no_spelling_reaches_a_restricted_location() {
+    test_support::require_tool!("nginx");
     let backend = Recorder::start().await;
     let nginx = Nginx::start(backend.address).await;
     let proxy = Proxy::to(&[backend.address]).await;

@@ -1,7 +1,7 @@
 //! Debian's nginx as a reference proxy, and a backend that records the bytes that it receives.
 
 use std::{
-    env, fs,
+    fs,
     net::SocketAddr,
     os::unix::net,
     process::{Child, Command},
@@ -58,10 +58,8 @@ impl Nginx {
         );
         fs::write(dir.path().join("nginx.conf"), config).expect("write configuration");
 
-        let current = env::current_dir().expect("working directory");
-        let root = current.ancestors().find(|dir| dir.join("Cargo.lock").exists()).expect("in the workspace");
-        let process = Command::new(root.join(".tools/bin/nginx")).arg("-c").arg(dir.path().join("nginx.conf")).spawn();
-        let nginx = Self { process: process.expect("start nginx; run `scripts/setup.sh test`"), dir };
+        let process = Command::new(test_support::tool("nginx")).arg("-c").arg(dir.path().join("nginx.conf")).spawn();
+        let nginx = Self { process: process.expect("start nginx"), dir };
         until(|| net::UnixStream::connect(nginx.dir.path().join("socket")).is_ok()).await;
         nginx
     }

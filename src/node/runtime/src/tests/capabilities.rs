@@ -94,6 +94,7 @@ async fn data_on_a_volume_outlives_the_pod(node: &Node, image: &str) {
 }
 
 async fn redis_is_reached_through_the_pod_network(node: &Node, image: &str) {
+    test_support::require_tool!("redis-server");
     let server = RedisServer::start();
     let (_, server_ip) = node.sandbox("redis-server").await;
     let listener = tokio::net::TcpListener::bind((server_ip, 0)).await.expect("bind the server's Pod IP");

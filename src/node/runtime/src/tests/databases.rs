@@ -1,6 +1,6 @@
 //! Every version of Spin's SQLite, Redis and PostgreSQL interfaces, as the guest `probe-spin` calls it.
 
-use test_support::{PostgresServer, RedisServer};
+use test_support::{PostgresServer, RedisServer, require_tool};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -93,6 +93,7 @@ async fn sqlite_transactions_of_two_pods_are_serialized_and_a_trap_rolls_back() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_redis_version_runs_every_function() {
+    require_tool!("redis-server");
     let node = Node::start().await;
     let server = RedisServer::start();
     let probe = Probe::with_server(&node, &[("ADDRESS", &server.url())]).await;
@@ -114,6 +115,7 @@ async fn every_redis_version_runs_every_function() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_postgres_version_gets_the_types_that_it_has() {
+    require_tool!("postgres");
     let node = Node::start().await;
     let server = PostgresServer::shared();
     let probe = Probe::with_server(&node, &[("ADDRESS", &server.url()), ("CA", &server.ca_pem)]).await;

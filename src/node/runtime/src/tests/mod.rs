@@ -329,11 +329,17 @@ fn default_config(root: &Path, cidr: &str) -> Config {
     }
 }
 
-/// Returns the path of a guest in `wasm-examples/target/guests`.
+/// Returns the path of a guest, and builds the guests if it is missing.
 fn guest_file(name: &str) -> PathBuf {
-    let guests = std::path::absolute("../../../wasm-examples/target/guests").expect("a working directory");
-    let file = guests.join(format!("{name}.wasm"));
-    assert!(file.exists(), "{} is missing: run scripts/guests.sh", file.display());
+    let file = test_support::checkout().join(format!("wasm-examples/target/guests/{name}.wasm"));
+    let script = test_support::checkout().join("scripts/guests.sh");
+
+    let lock = std::fs::File::open(&script).expect("open guests.sh");
+    lock.lock().expect("lock guests.sh");
+    let build = (!file.exists()).then(|| std::process::Command::new(&script).status());
+    lock.unlock().expect("unlock guests.sh");
+
+    assert!(file.exists(), "{} is missing after guests.sh: {build:?}", file.display());
     file
 }
 

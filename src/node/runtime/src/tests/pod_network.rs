@@ -205,13 +205,13 @@ fn with_plugins(config: Config) -> Config {
         ],
     });
     std::fs::write(dir.join("10-test.conflist"), list.to_string()).expect("write succeeds");
-    Config { network: NetworkConfig::Plugins(crate::Plugins::new("/usr/lib/cni".into(), dir)), ..config }
+    Config { network: NetworkConfig::Plugins(crate::Plugins::new(test_support::tool("cni"), dir)), ..config }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cni_plugins_set_up_pod_networks() {
     test_support::require_root!();
-    assert!(Path::new("/usr/lib/cni/bridge").exists(), "containernetworking-plugins is installed");
+    test_support::require_tool!("cni");
 
     let node = Node::start_with(with_plugins).await;
     let wasm = node.image("probe-http").await;

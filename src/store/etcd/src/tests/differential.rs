@@ -324,6 +324,7 @@ fn format_status(status: &Status) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_match_etcd() {
+    test_support::require_tool!("etcdctl");
     let dir = tempfile::tempdir().unwrap();
     let mut runner = TestRunner::deterministic();
 

@@ -17,6 +17,7 @@ fn json(text: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_put_get_and_del_with_options() {
+    test_support::require_tool!("etcdctl");
     let coracle = TestServer::start().await;
     for (key, value) in [("a", "3"), ("b", "1"), ("c", "2"), ("d", "0")] {
         assert_eq!(coracle.ctl(&["put", key, value]).await, "OK\n");
@@ -50,6 +51,7 @@ async fn etcdctl_put_get_and_del_with_options() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_runs_transactions() {
+    test_support::require_tool!("etcdctl");
     let coracle = TestServer::start().await;
     coracle.ctl(&["put", "a", "1"]).await;
 
@@ -77,6 +79,7 @@ async fn etcdctl_runs_transactions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_watches_prefixes_from_revisions() {
+    test_support::require_tool!("etcdctl");
     let coracle = TestServer::start().await;
     for value in ["1", "2"] {
         coracle.ctl(&["put", "p/a", value]).await;
@@ -108,6 +111,7 @@ async fn etcdctl_watches_prefixes_from_revisions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_grants_renews_and_revokes_leases() {
+    test_support::require_tool!("etcdctl");
     let coracle = TestServer::start().await;
     let granted = json(&coracle.ctl(&["lease", "grant", "600", "--write-out=json"]).await);
     assert_eq!(granted["TTL"], 600, "{granted}");
@@ -162,6 +166,7 @@ async fn etcdctl_grants_renews_and_revokes_leases() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_maintenance_member_and_auth_commands() {
+    test_support::require_tool!("etcdctl");
     let coracle = TestServer::start().await;
     for value in 0..5 {
         coracle.ctl(&["put", "a", &value.to_string()]).await;
@@ -204,6 +209,7 @@ async fn etcdctl_maintenance_member_and_auth_commands() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_lists_and_disarms_alarms() {
+    test_support::require_tool!("etcdctl");
     let guard = raft::GuardOptions { quota_bytes: 150_000, ..raft::GuardOptions::default() };
     let coracle = TestServer::start_with_guard(None, guard).await;
     let large = "x".repeat(20_000);
@@ -247,6 +253,7 @@ async fn etcdctl_lists_and_disarms_alarms() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_check_perf_completes() {
+    test_support::require_tool!("etcdctl");
     let coracle = TestServer::start().await;
     let output = coracle.run(&["check", "perf", "--load=s"]).await;
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();

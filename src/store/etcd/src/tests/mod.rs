@@ -8,7 +8,6 @@ mod watches;
 
 use std::{
     fs,
-    path::PathBuf,
     process::{Command, Output},
     sync::Arc,
 };
@@ -22,6 +21,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use tempfile::TempDir;
+use test_support::tool;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
@@ -30,13 +30,6 @@ use tower::service_fn;
 use crate::{EtcdServer, MemberStatus, SingleMember, serve, server_config};
 
 const RESERVED: &str = "/registry/";
-
-/// Returns the path of an etcd binary that `scripts/setup.sh test` downloads.
-fn tool(name: &str) -> PathBuf {
-    let path = std::path::absolute("../../../.tools/bin").expect("a working directory").join(name);
-    assert!(path.exists(), "{} is missing: run scripts/setup.sh test", path.display());
-    path
-}
 
 /// A CA, and a server and a client certificate signed by it.
 struct Certificates {

@@ -67,6 +67,7 @@ async fn api_server_keys_are_read_only() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_certificate_from_the_ca_is_required() {
+    test_support::require_tool!("etcdctl");
     let mut coracle = TestServer::start().await;
     let others = Certificates::new();
     coracle.certificates.client = others.client;

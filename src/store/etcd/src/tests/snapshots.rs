@@ -9,6 +9,7 @@ use crate::pb::{HashKvRequest, HashRequest, RangeRequest, maintenance_client::Ma
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_restores_from_a_snapshot() {
+    test_support::require_tool!("etcdctl");
     let coracle = TestServer::start().await;
     // Enough data for several levels of pages, with one value larger than a page.
     let large = "x".repeat(20_000);

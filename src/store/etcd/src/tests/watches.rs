@@ -76,6 +76,7 @@ async fn write(clients: &mut Clients) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_create_progress_and_cancel_match_etcd() {
+    test_support::require_tool!("etcdctl");
     let dir = tempfile::tempdir().unwrap();
     let coracle = TestServer::start_with_reserved(None).await;
     let mut coracle_clients = Clients::new(&coracle.channel().await);
@@ -125,6 +126,7 @@ async fn watch_create_progress_and_cancel_match_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_events_match_etcd() {
+    test_support::require_tool!("etcdctl");
     let dir = tempfile::tempdir().unwrap();
     let coracle = TestServer::start_with_reserved(None).await;
     let mut coracle_clients = Clients::new(&coracle.channel().await);

@@ -1,4 +1,4 @@
-use test_support::MariaDbServer;
+use test_support::{MariaDbServer, require_tool};
 
 use super::*;
 use crate::testing::TestContainer;
@@ -16,6 +16,7 @@ async fn run(connection: &Connection, sql: &str, values: Vec<ParameterValue>) ->
 
 #[tokio::test]
 async fn values_round_trip_and_errors_leave_the_connection_usable() {
+    require_tool!("mariadbd");
     use ParameterValue::{Binary, DbNull, Floating64, Int8, Str, Uint64};
 
     let server = MariaDbServer::start();
@@ -49,6 +50,7 @@ async fn values_round_trip_and_errors_leave_the_connection_usable() {
 
 #[tokio::test]
 async fn pooled_connection_is_reset() {
+    require_tool!("mariadbd");
     let server = MariaDbServer::start();
     let container = TestContainer::new();
     let mysql = configure(&container);
@@ -67,6 +69,7 @@ async fn pooled_connection_is_reset() {
 
 #[tokio::test]
 async fn credentials_certificate_and_outbound_rules_are_checked() {
+    require_tool!("mariadbd");
     let server = MariaDbServer::start();
     let container = TestContainer::new();
     let mysql = configure(&container);

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use test_support::RedisServer;
+use test_support::{RedisServer, require_tool};
 use tokio::{net::TcpListener, time::timeout};
 
 use super::{
@@ -39,6 +39,7 @@ async fn release(redis: &OutboundRedis, connection: Connection) {
 
 #[tokio::test]
 async fn execute_flattens_replies_of_both_protocols() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = TestContainer::new();
     let redis = configure(&container);
@@ -53,6 +54,7 @@ async fn execute_flattens_replies_of_both_protocols() {
 
 #[tokio::test]
 async fn server_error_leaves_the_connection_usable() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = TestContainer::new();
     let connection = configure(&container).open(server.url()).await.expect("connect");
@@ -65,6 +67,7 @@ async fn server_error_leaves_the_connection_usable() {
 
 #[tokio::test]
 async fn tls_requires_a_trusted_certificate() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = TestContainer::new();
     let redis = configure(&container);
@@ -77,6 +80,7 @@ async fn tls_requires_a_trusted_certificate() {
 
 #[tokio::test]
 async fn allowed_hosts_apply_to_pooled_connections() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = TestContainer::new();
     let redis = configure(&container);
@@ -90,6 +94,7 @@ async fn allowed_hosts_apply_to_pooled_connections() {
 
 #[tokio::test]
 async fn connection_is_reused_until_it_runs_execute() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = TestContainer::new();
     let redis = configure(&container);
@@ -107,6 +112,7 @@ async fn connection_is_reused_until_it_runs_execute() {
 
 #[tokio::test]
 async fn connection_that_the_server_closed_is_not_reused() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = TestContainer::new();
     let redis = configure(&container);
@@ -120,6 +126,7 @@ async fn connection_that_the_server_closed_is_not_reused() {
 
 #[tokio::test]
 async fn dropped_blocking_command_closes_its_connection() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = TestContainer::new();
     let redis = configure(&container);
@@ -134,6 +141,7 @@ async fn dropped_blocking_command_closes_its_connection() {
 
 #[tokio::test]
 async fn replies_count_against_the_memory_limit() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = TestContainer::new();
     let redis = configure(&container);

@@ -5,7 +5,7 @@ use proptest::{
     strategy::ValueTree,
     test_runner::{RngSeed, TestRunner},
 };
-use test_support::PostgresServer;
+use test_support::{PostgresServer, require_tool};
 use tokio::{net::TcpListener, time::timeout};
 
 use super::{
@@ -84,6 +84,7 @@ async fn count_rows(batches: &mut tokio::sync::mpsc::Receiver<crate::database::B
 
 #[tokio::test]
 async fn every_value_type_matches_the_servers_text_form() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let connection = fixture.open().await;
     let uuid = "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11";
@@ -126,6 +127,7 @@ async fn every_value_type_matches_the_servers_text_form() {
 
 #[tokio::test]
 async fn values_convert_between_related_types() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let connection = fixture.open().await;
     execute(&connection, "SET TIME ZONE 'Asia/Tokyo'").await;
@@ -145,6 +147,7 @@ async fn values_convert_between_related_types() {
 
 #[tokio::test]
 async fn decimals_decode_as_the_server_prints_them() {
+    require_tool!("postgres");
     let mut runner = TestRunner::new(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() });
     let decimal = "-?[0019]{1,30}(\\.[0019]{1,30})?(e-?[0-9]{1,2})?";
     let decimals = (0..1000).map(|_| Some(decimal.new_tree(&mut runner).expect("valid pattern").current())).collect();
@@ -160,6 +163,7 @@ async fn decimals_decode_as_the_server_prints_them() {
 
 #[tokio::test]
 async fn errors_are_classified_and_leave_the_connection_usable() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let connection = fixture.open().await;
     execute(&connection, "CREATE TEMP TABLE users (id int PRIMARY KEY)").await;
@@ -181,6 +185,7 @@ async fn errors_are_classified_and_leave_the_connection_usable() {
 
 #[tokio::test]
 async fn connection_is_reused_without_its_session_state() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let connection = fixture.open().await;
     let pid = text(&connection, "pg_backend_pid()").await;
@@ -206,6 +211,7 @@ async fn connection_is_reused_without_its_session_state() {
 
 #[tokio::test]
 async fn connection_with_a_transaction_or_prepared_statement_is_closed() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let mut connection = fixture.open().await;
     for statements in [&["BEGIN", "CREATE TABLE uncommitted ()"][..], &["BEGIN", "bad"], &["PREPARE p AS SELECT 1"]] {
@@ -223,6 +229,7 @@ async fn connection_with_a_transaction_or_prepared_statement_is_closed() {
 
 #[tokio::test]
 async fn deeply_nested_types_fail_only_their_statement() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let connection = fixture.open().await;
     let nest = "DO $$ BEGIN
@@ -239,6 +246,7 @@ async fn deeply_nested_types_fail_only_their_statement() {
 
 #[tokio::test]
 async fn dropped_query_is_cancelled_on_the_server() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let connection = fixture.open().await;
     let observer = fixture.open().await;
@@ -255,6 +263,7 @@ async fn dropped_query_is_cancelled_on_the_server() {
 
 #[tokio::test]
 async fn stream_can_be_larger_than_the_memory_limit() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     fixture.container.host.set_memory_limit(4 << 20);
     let buffered = fixture.open().await.query(MANY_ROWS.to_owned(), Vec::new()).await.map(drop);
@@ -269,6 +278,7 @@ async fn stream_can_be_larger_than_the_memory_limit() {
 
 #[tokio::test]
 async fn unread_stream_blocks_neither_its_result_nor_other_queries() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let connection = fixture.open().await;
     let stream = async || connection.clone().stream(MANY_ROWS.to_owned(), Vec::new()).await.expect("query");
@@ -284,6 +294,7 @@ async fn unread_stream_blocks_neither_its_result_nor_other_queries() {
 
 #[tokio::test]
 async fn stream_delivers_the_rows_before_an_error() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let sql = "SELECT 1 / (3 - n) FROM generate_series(1, 5) AS n".to_owned();
     let mut rows = fixture.open().await.stream(sql, Vec::new()).await.expect("query");
@@ -294,6 +305,7 @@ async fn stream_delivers_the_rows_before_an_error() {
 
 #[tokio::test]
 async fn oversized_row_is_not_buffered() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     fixture.container.host.set_memory_limit(1 << 20);
     let result = fixture.open().await.execute("SELECT repeat('x', 4000000)".to_owned(), Vec::new()).await;
@@ -302,6 +314,7 @@ async fn oversized_row_is_not_buffered() {
 
 #[tokio::test]
 async fn tls_verifies_the_server_with_the_pods_ca_or_the_guests() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let is_encrypted = async |target| {
         let connection = fixture.postgres.open(target).await.expect("connect");
@@ -324,6 +337,7 @@ async fn tls_verifies_the_server_with_the_pods_ca_or_the_guests() {
 
 #[tokio::test]
 async fn connection_errors_name_the_server_and_the_cause() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let server = format!("127.0.0.1:{}", fixture.server.port);
     fixture.release(fixture.open().await).await;
@@ -341,6 +355,7 @@ async fn connection_errors_name_the_server_and_the_cause() {
 
 #[tokio::test]
 async fn silent_server_times_out_and_the_next_one_is_tried() {
+    require_tool!("postgres");
     let fixture = Fixture::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let silent = listener.local_addr().expect("address");

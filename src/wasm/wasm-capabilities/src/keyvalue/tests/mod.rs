@@ -3,7 +3,7 @@ mod contract;
 use std::{fs, io, time::Duration};
 
 use rustls::pki_types::{CertificateDer, pem::PemObject};
-use test_support::RedisServer;
+use test_support::{RedisServer, require_tool};
 use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinHandle,
@@ -88,6 +88,7 @@ async fn runtime_config_paths_in_one_directory_are_separate_stores() {
 
 #[tokio::test]
 async fn redis_backend_meets_the_contract() {
+    require_tool!("redis-server");
     let server = redis_with_password("secret");
     let url = format!("rediss://:secret@127.0.0.1:{}/2", server.tls_port);
     let container = with_backend("env:REDIS_URL").env("REDIS_URL", &url);
@@ -217,6 +218,7 @@ async fn unreadable_file_is_reported_and_left_alone() {
 
 #[tokio::test]
 async fn redis_backend_reconnects_after_an_outage() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let (proxy, store) = store_behind_listener().await;
     let first = relay(proxy.clone(), &server);
@@ -235,6 +237,7 @@ async fn redis_backend_reconnects_after_an_outage() {
 
 #[tokio::test]
 async fn wrong_password_and_untrusted_certificate_are_reported() {
+    require_tool!("redis-server");
     let server = redis_with_password("secret");
     for (url, reason) in [
         (format!("redis://:hunter2@127.0.0.1:{}", server.port), "password"),
@@ -247,6 +250,7 @@ async fn wrong_password_and_untrusted_certificate_are_reported() {
 
 #[tokio::test]
 async fn redis_reply_is_bounded_by_the_memory_limit() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let container = with_backend(&server.url());
     let store = open(&container, "");
@@ -267,6 +271,7 @@ async fn unresponsive_redis_server_times_out() {
 
 #[tokio::test]
 async fn idle_redis_connection_is_closed() {
+    require_tool!("redis-server");
     let server = RedisServer::start();
     let (proxy, store) = store_behind_listener().await;
     let relay = relay(proxy, &server);
