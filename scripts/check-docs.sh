@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs rustdoc, with warnings denied, on the crates whose sources or workspace dependencies changed since it last passed.
+# Runs rustdoc, with warnings denied, on the crates whose sources or workspace dependencies changed since it last
+# passed.
 #
 #   check-docs.sh TARGET-DIR
 #

@@ -3,8 +3,8 @@
 #
 #   setup.sh TIER... [amd64|arm64]    `dist` and `test-system` need the architecture
 #
-# Only compilers, headers and command-line tools are installed system-wide. Servers and all other tools go to .tools, which git
-# ignores. Downloads from PyPI and npm have pinned checksums.
+# Only compilers, headers and command-line tools are installed system-wide. Servers and all other tools go to .tools,
+# which git ignores. Downloads from PyPI and npm have pinned checksums.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/setup/apt.sh
@@ -24,6 +24,8 @@ add_tier() {
         build)
             # npm bundles the dashboard's page.
             packages+=(g++:g++ clang:clang protobuf-compiler:protoc libseccomp-dev pkgconf:pkg-config curl:curl npm:npm)
+            # `make run` fetches kubectl with it after the build, when sudo would ask for the password again.
+            packages+=(python3-pip:pip3)
             # For the guest in C.
             packages+=(lld wasi-libc libclang-rt-dev-wasm32)
             steps+=("rust_targets wasm32-wasip1 wasm32-wasip2")
@@ -52,7 +54,7 @@ add_tier() {
             ;;
         lint)
             add_tier build
-            packages+=(shellcheck:shellcheck python3-pip:pip3)
+            packages+=(shellcheck:shellcheck)
             steps+=("rust_tool cargo-deny 0.19.0" "optional_tool actionlint actionlint=1.7")
             steps+=(go_toolchain node_linters python_linters dashboard_libraries)
             ;;

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Installs Debian and Ubuntu packages, or unpacks them into .tools. Unpacking needs no root and runs no maintainer scripts, so it
-# creates no services and no users.
+# Installs Debian and Ubuntu packages, or unpacks them into .tools. Unpacking needs no root and runs no maintainer
+# scripts, so it creates no services and no users.
 
 has_apt() { command -v apt-get >/dev/null; }
 
@@ -32,8 +32,9 @@ debian_mirror() {
     apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p
 }
 
-# private_apt [SUITE ARCH]: sets `work` to a temporary directory, and `apt` to the options that select current package lists in it.
-# They are those of the host's sources, or of a suite of the host's Debian mirror. Call it once per subshell.
+# private_apt [SUITE ARCH]: sets `work` to a temporary directory, and `apt` to the options that select current package
+# lists in it. They are those of the host's sources, or of a suite of the host's Debian mirror. Call it once per
+# subshell.
 private_apt() {
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
@@ -62,7 +63,8 @@ extract() {
     mv "$work/root" "$dir"
 }
 
-# unpack DIR PACKAGE...: extracts the packages, even if they are installed, and the shared libraries that the host lacks for them.
+# unpack DIR PACKAGE...: extracts the packages, even if they are installed, and the shared libraries that the host lacks
+# for them.
 unpack() {
     local libraries
     log "unpacking into $1: ${*:2}"

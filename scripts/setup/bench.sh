@@ -10,7 +10,8 @@ is_wasmtime() {
     [[ $("$1" --version 2>/dev/null) =~ ^wasmtime\ ([0-9]+)\. ]] && [ "${BASH_REMATCH[1]}" -ge "$2" ]
 }
 
-# At least the major version that Coracle embeds. Neither Debian nor conda-forge has it, so it is compiled unless it is installed.
+# At least the major version that Coracle embeds. Neither Debian nor conda-forge has it, so it is compiled unless it is
+# installed.
 wasmtime_cli() {
     local major=48
     is_wasmtime .tools/bin/wasmtime $major && return
