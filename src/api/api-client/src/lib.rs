@@ -5,12 +5,15 @@
 //!
 //! One object never stops a watch: [`watcher`] logs and skips an object that cannot be decoded even so. All watchers of a process
 //! share one decoded copy of each object. A component that keeps a store of objects uses a [`Reflector`].
+//!
+//! Nodes and the command line reach the servers through a [`pool`], which fails over between them.
 
 mod decode;
 pub mod failure_detection;
 mod indexer;
 mod instances;
 pub mod node_liveness;
+pub mod pool;
 mod raw_object;
 mod reflector;
 mod shared;

@@ -33,6 +33,9 @@ pub mod structured;
 pub mod tables;
 pub mod typed_view;
 
+/// The kubeconfig cluster extension that lists the URLs of all servers. kubectl itself supports only one.
+pub const SERVERS_EXTENSION: &str = "coracle.dev/servers";
+
 /// The server's `gitVersion`: the Kubernetes version whose API it serves, with Cargo's version in the build metadata.
 ///
 /// Upgrades compare the metadata number by number. The fixed `1` orders every version after `v1.36.0+coracle.1`, which hosts

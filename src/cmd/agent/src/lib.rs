@@ -1,4 +1,4 @@
-//! The agent role. It starts, in order: the node's [`identity`] and its connection [`pool`] to the servers, its claim
+//! The agent role. It starts, in order: the node's [`identity`] and its connection pool to the servers, its claim
 //! on the Node, the offline cache, its socket for the runtime's calls, the tunnel to other nodes, the runtime process,
 //! DNS, the service proxy and the kubelet.
 
@@ -22,7 +22,9 @@ use api_client::node_liveness::NameInUse;
 use apimachinery::load_balancer::{Offer, port_name};
 use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
+use fs_utils::{data_dir, state_files};
 use futures::{FutureExt, future::BoxFuture};
+use node_client::offline_cache::{self, LineCodec, OfflineCache, SERVER_WAIT};
 use node_peers::Peers;
 use runtime_ipc::RuntimeConfig;
 use tokio::sync::watch;
@@ -34,18 +36,12 @@ pub use network::{
     ingress::IngressConfig,
     teardown::{HostNetwork, TeardownError},
 };
-use node_client::offline_cache::{self, LineCodec, OfflineCache, SERVER_WAIT};
 pub use node_client::{
-    DataDir, DataDirError, files,
+    DataDir, DataDirError,
     identity::{self, Credentials, Identity, JoinConfig, JoinError},
-    pool,
 };
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
-const OFFLINE_CACHE_DIR: &str = "memory";
-const KUBELET_DIR: &str = "kubelet";
-/// The socket of the built-in runtime, in the data directory.
-const CRI_SOCKET: &str = "runtime/cri.sock";
 /// How long [`check_copied_data_dir`] waits for a server. It is spent once per copy.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -217,7 +213,10 @@ impl Agent {
                 terminate_runtime: CancellationToken::new(),
                 tears_down_network: config.end_runtime && config.network.datapath() == Datapath::Kernel,
                 gate: claimant.gate(),
-                cri_socket: config.runtime_endpoint.clone().unwrap_or_else(|| config.data_dir.path().join(CRI_SOCKET)),
+                cri_socket: config
+                    .runtime_endpoint
+                    .clone()
+                    .unwrap_or_else(|| config.data_dir.path().join(data_dir::CRI_SOCKET)),
                 data_dir: config.data_dir.clone(),
             };
             let started = async {
@@ -273,7 +272,7 @@ impl Agent {
         let offer = watch::Sender::new(offer(&config));
         let network = network::Context::start(&config, client.clone(), tasks);
         network::host::start(&network, tasks).await?;
-        let runtime_root = config.data_dir.path().join("runtime");
+        let runtime_root = config.data_dir.path().join(data_dir::RUNTIME);
         let agent_socket = ipc::start(&runtime_root, uncached_client, tasks);
         let tunnel = network::tunnel::start(&network, &config, agent_socket.clone(), tasks);
 
@@ -340,7 +339,7 @@ impl Agent {
             node_name,
             node_ip: config.node_ip,
             node_ipv6: config.node_ipv6,
-            root_dir: config.data_dir.path().join(KUBELET_DIR),
+            root_dir: config.data_dir.path().join(data_dir::KUBELET),
             kubelet_dir: config.kubelet_dir,
             pod_logs_dir: config.pod_logs_dir,
             volumes_dir: config.data_dir.path().join("volumes"),
@@ -423,7 +422,7 @@ impl Agent {
         self.identity.disconnect();
         if self.gate.rejection().is_some() {
             kubelet::stop_all_pods(&self.cri_socket).await;
-            if let Err(error) = offline_cache::delete(&self.data_dir.path().join(OFFLINE_CACHE_DIR)) {
+            if let Err(error) = offline_cache::delete(&self.data_dir.path().join(data_dir::OFFLINE_CACHE)) {
                 tracing::warn!(%error, "failed to delete the offline cache");
             }
         }
@@ -501,8 +500,8 @@ pub fn cached_network(data_dir: &Path) -> Option<ClusterNetwork> {
 /// # Errors
 /// If a file cannot be deleted.
 pub fn clear_cached_network(data_dir: &DataDir) -> std::io::Result<()> {
-    offline_cache::delete(&data_dir.path().join(OFFLINE_CACHE_DIR))?;
-    files::remove(&Identity::cluster_info_file(data_dir.path())).map_err(std::io::Error::other)
+    offline_cache::delete(&data_dir.path().join(data_dir::OFFLINE_CACHE))?;
+    state_files::remove(&Identity::cluster_info_file(data_dir.path())).map_err(std::io::Error::other)
 }
 
 /// Opens the offline cache, or deletes it if it is disabled. Without it the node still works while a server is
@@ -513,7 +512,7 @@ fn open_offline_cache(
     server_wait: Duration,
     tasks: &Tasks,
 ) -> Option<Arc<OfflineCache>> {
-    let dir = config.data_dir.path().join(OFFLINE_CACHE_DIR);
+    let dir = config.data_dir.path().join(data_dir::OFFLINE_CACHE);
     let opened = if config.remember_cluster {
         let codec = LineCodec::open(config.data_dir.path().join(encryption::KEY_FILE), config.entropy.clone());
         OfflineCache::open(&dir, codec, client, config.identity.node_name(), server_wait, config.clock.clone(), tasks)

@@ -7,6 +7,7 @@ use auth::{
     pki,
 };
 use component_base::Clock;
+use fs_utils::data_dir;
 use jiff::Timestamp;
 
 use crate::{ServerError, kubeconfig};
@@ -88,7 +89,7 @@ pub(crate) fn issue(
 /// # Errors
 /// Fails if the directory holds no cluster, or signing fails.
 pub fn issue_node_credentials(data_dir: &Path, name: &str, clock: &dyn Clock) -> Result<NodeCredentials, ServerError> {
-    let servers = kubeconfig::servers_in_file(&data_dir.join("admin.kubeconfig"))?;
+    let servers = kubeconfig::servers_in_file(&data_dir.join(data_dir::ADMIN_KUBECONFIG))?;
     let keyring = Keyring::open_or_create(&data_dir.join("server/pki"), clock)?;
     issue(&keyring, &servers, name, clock.now())
 }

@@ -4,25 +4,13 @@ use std::{fs, path::Path};
 
 use auth::pki;
 use component_base::Entropy;
+use fs_utils::data_dir;
 use serde::{Deserialize, Serialize};
 
 use crate::ServerError;
 
-const FILE: &str = "identity.json";
-/// The subdirectory of the data directory that holds the server's state.
-pub const SERVER_DIR: &str = "server";
 /// The member ID of the server that bootstraps a cluster.
 const FIRST_MEMBER_ID: u64 = 1;
-
-/// Whether `data_dir` holds the state of a server that has bootstrapped or joined a cluster.
-pub fn has_state(data_dir: &Path) -> bool {
-    data_dir.join(SERVER_DIR).join(FILE).exists()
-}
-
-/// Whether a server has locked the store in `data_dir`.
-pub fn is_running(data_dir: &Path) -> bool {
-    fs_utils::pid_file::PidFile::is_locked(&data_dir.join(SERVER_DIR).join("store/LOCK"))
-}
 
 /// A server's identity. It is tied to the store: a server that loses its store must join again under a new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +44,7 @@ impl Identity {
     /// # Errors
     /// Fails if the file is unreadable or malformed.
     pub fn read(dir: &Path) -> Result<Option<Self>, ServerError> {
-        let path = dir.join(FILE);
+        let path = dir.join(data_dir::SERVER_IDENTITY);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -98,7 +86,7 @@ impl Identity {
     /// Fails if the file cannot be written.
     pub fn write(&self, dir: &Path) -> Result<(), ServerError> {
         let text = serde_json::to_string_pretty(self).expect("identity serializes to JSON");
-        Ok(pki::write_private(&dir.join(FILE), text.as_bytes())?)
+        Ok(pki::write_private(&dir.join(data_dir::SERVER_IDENTITY), text.as_bytes())?)
     }
 }
 

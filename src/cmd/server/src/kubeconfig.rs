@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use api_client::pool::servers_of;
 use auth::{keyring::KeyName, pki};
 use cluster_pki::{Pki, RotatingCert};
 use component_base::SharedClock;
@@ -157,14 +158,6 @@ async fn renewal_due(cert: &RotatingCert, clock: &SharedClock) {
             return;
         }
     }
-}
-
-/// Returns the server URLs of a kubeconfig cluster: those in Coracle's extension, or else its `server`.
-pub fn servers_of(cluster: &kube::config::Cluster) -> Vec<String> {
-    let extensions = cluster.extensions.iter().flatten();
-    let mut listed = extensions.filter(|extension| extension.name == pki::SERVERS_EXTENSION);
-    let listed = listed.find_map(|extension| serde_json::from_value::<Vec<String>>(extension.extension.clone()).ok());
-    listed.filter(|listed| !listed.is_empty()).unwrap_or_else(|| cluster.server.iter().cloned().collect())
 }
 
 /// Returns the server URLs of the first cluster in a kubeconfig file.

@@ -70,18 +70,15 @@ use storage::DataDir;
 pub use admission::DefaultTolerationSeconds;
 pub use alarms::Alarms;
 pub use apiserver::audit::{Config as AuditConfig, Rotation as AuditRotation};
-pub use auth::pki::SERVERS_EXTENSION;
 pub use cluster_api::Members;
 pub use cluster_pki::{CertificateList, KeyInfo, LeafInfo, RotateRequest};
 pub use controller_manager::NodeGracePeriods;
 pub use credentials::{NodeCredentials, issue_node_credentials};
 pub use failover::FailoverConfig;
 pub use guest_store::Status as GuestStoreStatus;
-pub use identity::{has_state, is_running};
 pub use ingress_controller::{AcmeSettings, Settings as IngressSettings};
 pub use join::{Join, JoinError};
 pub use keyvalue::Limits as KeyValueLimits;
-pub use kubeconfig::servers_of;
 pub use local_node::{LocalApi, NodeSetup};
 pub use network::{
     HostNetwork, Network, NetworkError, NetworkOptions, migration::migrate_network, parse_cluster_cidr,

@@ -2,13 +2,11 @@
 
 use std::path::Path;
 
+use fs_utils::data_dir;
 use raft::{Member, Survivor};
 use storage::{DataDir, DataDirError, StoreError};
 
-use crate::{
-    ServerError,
-    identity::{self, Identity},
-};
+use crate::{ServerError, identity::Identity};
 
 /// The reason a membership reset was not performed. Nothing has been changed.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +46,7 @@ pub enum ResetError {
 /// # Errors
 /// Fails if the server is running or already alone, its store is unusable, or another member is reachable.
 pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, ResetError> {
-    let server_dir = data_dir.join(identity::SERVER_DIR);
+    let server_dir = data_dir.join(data_dir::SERVER);
     let identity = Identity::read(&server_dir).map_err(Box::new)?;
     let identity = identity.ok_or_else(|| ResetError::NoServer(data_dir.display().to_string()))?;
 

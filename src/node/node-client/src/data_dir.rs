@@ -5,7 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::pid_file::{Holder, PidFile, PidFileError};
+use fs_utils::{
+    data_dir::AGENT_LOCK,
+    pid_file::{Holder, PidFile, PidFileError},
+};
 
 /// Errors from opening the data directory.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +39,6 @@ pub enum DataDirError {
     },
 }
 
-const LOCK_FILE: &str = "agent.lock";
 /// The maximum length of a Unix socket path on Linux, in bytes.
 const SOCKET_PATH_MAX: usize = 107;
 /// The longest socket path that the agent or its runtime creates in the directory.
@@ -55,7 +57,7 @@ impl DataDir {
     /// # Errors
     /// If another process holds the lock, the path is too long, or I/O fails.
     pub fn open(dir: &Path) -> Result<Self, DataDirError> {
-        let path = dir.join(LOCK_FILE);
+        let path = dir.join(AGENT_LOCK);
         let failed = |source| DataDirError::File { path: path.clone(), source };
         // Paths are passed to the runtime and the Pod shims, which have other working directories.
         let dir = std::path::absolute(dir).map_err(failed)?;
@@ -93,7 +95,7 @@ impl DataDir {
 
     /// Whether an agent has locked `dir`.
     pub fn is_in_use(dir: &Path) -> bool {
-        PidFile::is_locked(&dir.join(LOCK_FILE))
+        PidFile::is_locked(&dir.join(AGENT_LOCK))
     }
 
     /// The absolute path.

@@ -7,9 +7,7 @@
 //! ```
 
 mod data_dir;
-pub mod files;
 pub mod identity;
 pub mod offline_cache;
-pub mod pool;
 
 pub use data_dir::{DataDir, DataDirError};

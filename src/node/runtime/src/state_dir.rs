@@ -15,12 +15,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::pid_file::{Holder, PidFile, PidFileError};
+use fs_utils::{
+    data_dir::RUNTIME_LOCK,
+    pid_file::{Holder, PidFile, PidFileError},
+};
 
 /// The layout version that this code writes. `records` migrates version 1, which had no journal.
 const FORMAT: u32 = 2;
-/// The name of the file that a running runtime keeps locked.
-pub const PID_FILE: &str = "runtime.pid";
 /// The name of the file with the node's blocks.
 pub(crate) const POD_CIDR_FILE: &str = "pod-cidr";
 /// The name of the file that [`discard_pod_ips`] creates.
@@ -80,7 +81,7 @@ pub fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> 
 /// Fails if another process holds the lock or the layout version is unknown.
 pub fn lock_root(root: &Path) -> Result<PidFile, StateDirError> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(io_error("create", root))?;
-    let path = root.join(PID_FILE);
+    let path = root.join(RUNTIME_LOCK);
     let lock = PidFile::acquire(&path).map_err(|error| match error {
         PidFileError::Locked(holder) => StateDirError::InUse { path: root.to_owned(), holder },
         PidFileError::Io(source) => io_error("lock", &path)(source),

@@ -1,11 +1,13 @@
 //! Filesystem helpers: atomic private files, confined path resolution, PID files, text decoding and disk space.
 
 pub mod confined_dir;
+pub mod data_dir;
 pub mod disk_budget;
 mod disk_usage;
 pub mod files;
 pub mod filesystem;
 pub mod pid_file;
+pub mod state_files;
 pub mod text;
 pub mod watch;
 

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use api_client::node_liveness::NameInUse;
+use api_client::{node_liveness::NameInUse, pool::AGENT_CONNECT_TIMEOUT};
 use kube::Client;
 use tokio::{sync::watch, time::timeout};
 use tower::BoxError;
-
-use crate::pool::AGENT_CONNECT_TIMEOUT;
 
 /// The state of this agent's claim.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -24,6 +24,7 @@ use std::{
 
 use api_client::node_liveness::{NameInUse, wait_for_heartbeat};
 use component_base::{Backoff, Entropy};
+use fs_utils::{data_dir, state_files};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::{
@@ -39,7 +40,7 @@ use gate::Phase;
 use host::HostId;
 use plan::{ANNOTATION, Candidate, Claim, Step};
 
-use crate::{Identity, KUBELET_DIR, LocalServer, files};
+use crate::{Identity, LocalServer};
 
 const INSTANCE_LENGTH: usize = 16;
 const ACQUIRE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
@@ -61,7 +62,7 @@ pub fn is_copy(data_dir: &Path) -> bool {
 }
 
 fn recorded_host(data_dir: &Path) -> Option<HostId> {
-    files::read_json(&Identity::host_file(data_dir)).ok()?
+    state_files::read_json(&Identity::host_file(data_dir)).ok()?
 }
 
 impl Claimant {
@@ -83,7 +84,7 @@ impl Claimant {
         let candidate = Candidate {
             claim,
             node_ip,
-            has_run: data_dir.join(KUBELET_DIR).exists(),
+            has_run: data_dir.join(data_dir::KUBELET).exists(),
             was_rejected: Identity::was_rejected(data_dir, node_name),
             has_held: false,
         };
@@ -117,7 +118,7 @@ impl Claimant {
         let mut events = api_client::watcher(self.nodes(), selector).boxed();
         loop {
             if let Err(error) = self.acquire().await {
-                files::warn_if_failed(Identity::set_rejected(&self.data_dir, Some(&self.node_name)));
+                state_files::warn_if_failed(Identity::set_rejected(&self.data_dir, Some(&self.node_name)));
                 self.phase.send_replace(Phase::Rejected(error));
                 return;
             }
@@ -210,13 +211,13 @@ impl Claimant {
         }
 
         if std::mem::take(&mut self.candidate.was_rejected) {
-            files::warn_if_failed(Identity::set_rejected(&self.data_dir, None));
+            state_files::warn_if_failed(Identity::set_rejected(&self.data_dir, None));
         }
         self.phase.send_replace(Phase::Admitted);
 
         let host = &self.candidate.claim.host;
         if recorded_host(&self.data_dir).as_ref() != Some(host) {
-            files::warn_if_failed(files::write_json(&Identity::host_file(&self.data_dir), host));
+            state_files::warn_if_failed(state_files::write_json(&Identity::host_file(&self.data_dir), host));
         }
     }
 

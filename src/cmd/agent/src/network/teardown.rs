@@ -11,6 +11,7 @@ use cluster_network::{
     node::{POD_LINK_PREFIX, WASM_LINK},
 };
 use cni::kernel::WasmNamespace;
+use fs_utils::data_dir;
 use ipnet::{IpNet, Ipv4Net};
 
 use crate::{Identity, identity::ClusterInfo};
@@ -52,7 +53,7 @@ impl HostNetwork {
         let local_routes: Vec<_> =
             blocks.chain([network.services.ipv4]).filter(|cidr| !cidr.addr().is_loopback()).collect();
         let changes_host = network.datapath() == Datapath::Kernel || !local_routes.is_empty();
-        changes_host.then(|| Self { runtime_root: data_dir.join("runtime"), cluster, network, local_routes })
+        changes_host.then(|| Self { runtime_root: data_dir.join(data_dir::RUNTIME), cluster, network, local_routes })
     }
 
     /// Removes the links, routes and rules. The node's agent, runtime and Pods must have stopped. Returns `false`, and

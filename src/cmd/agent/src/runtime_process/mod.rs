@@ -19,7 +19,7 @@ use std::{
 
 use component_base::{Backoff, OsEntropy};
 use encryption::{Key, Keyring};
-use fs_utils::pid_file::PidFile;
+use fs_utils::{data_dir, pid_file::PidFile};
 use nix::{fcntl::OFlag, unistd::pipe2};
 use runtime_ipc::{RESUME_KEY_VARIABLE, RuntimeConfig};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -319,7 +319,7 @@ fn adopt(command: &RuntimeCommand) -> Option<(AsyncFd<OwnedFd>, i32)> {
 
 /// Whether a runtime holds the directory's lock, ready or not.
 fn has_runtime(root: &Path) -> bool {
-    PidFile::is_locked(&root.join("runtime.pid"))
+    PidFile::is_locked(&root.join(data_dir::RUNTIME_LOCK))
 }
 
 fn open_pidfd(pid: i32) -> io::Result<AsyncFd<OwnedFd>> {

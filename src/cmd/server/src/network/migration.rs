@@ -7,6 +7,7 @@
 use std::path::Path;
 
 use apiserver::ApiServer;
+use fs_utils::data_dir;
 use raft::RaftStore;
 use storage::DataDir;
 
@@ -14,7 +15,7 @@ use super::{
     HostNetwork, Network, NetworkError, NetworkOptions, cluster_info,
     record::{self, Record},
 };
-use crate::{ServerError, identity::SERVER_DIR};
+use crate::ServerError;
 
 /// Records a new network configuration for the stopped server in `data_dir`, and returns it.
 ///
@@ -25,7 +26,7 @@ pub fn migrate_network(
     options: &NetworkOptions,
     host: &dyn HostNetwork,
 ) -> Result<Network, ServerError> {
-    let dir = data_dir.join(SERVER_DIR);
+    let dir = data_dir.join(data_dir::SERVER);
     let record = Record::read(&dir).ok_or_else(|| NetworkError::NotRecorded(dir.join(record::FILE)))?;
     let _lock = DataDir::open(dir.join("store"))?;
 

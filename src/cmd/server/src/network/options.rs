@@ -4,6 +4,7 @@ use std::{error::Error, io, net::IpAddr, path::Path};
 
 use apimachinery::addresses::is_cluster_address;
 use cluster_network::{Backend, ClusterNetwork, Datapath, DualStack, service_cidrs::RESERVED};
+use fs_utils::data_dir;
 use ipnet::IpNet;
 
 use super::{
@@ -11,7 +12,6 @@ use super::{
     defaults::{self, overlap},
     record::Record,
 };
-use crate::identity;
 
 /// The longest prefix of an IPv4 Service CIDR that has a DNS IP.
 const SERVICE_PREFIX_MAX: u8 = 28;
@@ -81,9 +81,9 @@ impl NetworkOptions {
     /// # Errors
     /// Fails as that server would.
     pub fn preview(&self, data_dir: &Path, host: &dyn HostNetwork) -> Result<Network, NetworkError> {
-        match Record::read(&data_dir.join(identity::SERVER_DIR)) {
+        match Record::read(&data_dir.join(data_dir::SERVER)) {
             Some(record) => self.adopt(record.network),
-            None if identity::has_state(data_dir) => self.legacy(),
+            None if data_dir::has_server_state(data_dir) => self.legacy(),
             None => self.choose(host),
         }
     }

@@ -5,18 +5,16 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
+use component_base::{SharedClock, SharedEntropy};
+use fs_utils::data_dir;
+
 pub use backup::{
     BackupRecord, Bucket, DEFAULT_DIR, Download, Entry, Header, PATH, PartialFile, Restored, S3Settings, Schedule,
     SnapshotError, list, manual_name, verify, volume_warnings, volumes,
 };
 pub use backup::{DEFAULT_INTERVAL, GuestData, Objects, SnapshotFile};
-use component_base::{SharedClock, SharedEntropy};
 
-use crate::{
-    Network,
-    identity::{Identity, SERVER_DIR},
-    network::record::Record,
-};
+use crate::{Network, identity::Identity, network::record::Record};
 
 /// Whether a server takes scheduled snapshots.
 #[derive(Debug, Clone)]
@@ -31,7 +29,7 @@ pub enum Scheduling {
 
 /// Returns the directory of the server's state, which has the default key file.
 pub fn server_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join(SERVER_DIR)
+    data_dir.join(data_dir::SERVER)
 }
 
 /// The arguments of a restore into the data directory of a stopped server.

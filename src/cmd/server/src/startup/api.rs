@@ -6,6 +6,7 @@ use apiserver::{ApiServer, Parts};
 use auth::keyring::KeyName;
 use cluster_network::Backend;
 use cluster_pki::{ISSUER, RotatingCert, tls};
+use fs_utils::data_dir;
 use tokio::sync::watch;
 
 use super::Startup;
@@ -109,7 +110,7 @@ impl Startup {
 
     /// Writes the admin kubeconfig, spawns the task that keeps it current, and returns its path.
     pub(super) fn write_admin_kubeconfig(&self) -> Result<PathBuf, ServerError> {
-        let path = self.config.data_dir.join("admin.kubeconfig");
+        let path = self.config.data_dir.join(data_dir::ADMIN_KUBECONFIG);
         let file = AdminKubeconfig {
             path: path.clone(),
             virtual_address: self.virtual_address(),

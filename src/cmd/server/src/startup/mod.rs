@@ -14,6 +14,7 @@ use std::{
 use apiserver::{ApiServer, audit::Auditor};
 use cluster_pki::{ISSUER, Pki, Rotation};
 use component_base::{Tasks, metrics::Metrics};
+use fs_utils::data_dir;
 use guest_store::GuestStore;
 use raft::RaftStore;
 use secret_encryption::Encryption;
@@ -27,7 +28,7 @@ use self::{
 use crate::{
     Config, Network, NodeSetup, Server, ServerError,
     failover::holder::{self, Holder},
-    identity::{self, Identity},
+    identity::Identity,
     image_registry, kubeconfig,
     network::{cluster_info, migration, record::Record},
     peers::{ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, Peers},
@@ -71,14 +72,17 @@ pub async fn run(
     let auditor = config.audit.as_ref().map(|audit| Auditor::open(audit, config.clock.clone(), config.entropy.clone()));
     let auditor = auditor.transpose()?;
 
-    backup::finish_interrupted_restore(&config.data_dir.join(identity::SERVER_DIR))?;
-    let is_new_cluster = config.join.is_none() && !identity::has_state(&config.data_dir);
+    backup::finish_interrupted_restore(&config.data_dir.join(data_dir::SERVER))?;
+    let is_new_cluster = config.join.is_none() && !data_dir::has_server_state(&config.data_dir);
     let new_network = is_new_cluster.then(|| config.network.choose(&*config.host)).transpose()?;
     if let Some(network) = &new_network {
         holder::check_cidrs(&config, network)?;
     }
-    let holder =
-        config.failover.virtual_ip.map(|ip| Holder::open(ip, identity::has_state(&config.data_dir))).transpose()?;
+    let holder = config
+        .failover
+        .virtual_ip
+        .map(|ip| Holder::open(ip, data_dir::has_server_state(&config.data_dir)))
+        .transpose()?;
 
     let dirs = Directories::open(&config)?;
     let mut identity = load_or_create_identity(&config, &dirs, &addresses, new_network).await?;

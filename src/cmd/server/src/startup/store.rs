@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use fs_utils::files;
+use fs_utils::{data_dir, files};
 use raft::RaftStore;
 use storage::{DataDir, StoreError};
 use tokio_util::context::TokioContext;
@@ -10,7 +10,7 @@ use tokio_util::context::TokioContext;
 use super::listeners::Addresses;
 use crate::{
     Config, Network, ServerError,
-    identity::{self, Identity},
+    identity::Identity,
     join::{self, JoinNetworkOptions},
     network::record::Record,
     peers::Peers,
@@ -32,7 +32,7 @@ pub(super) struct Directories {
 
 impl Directories {
     pub(super) fn open(config: &Config) -> Result<Self, ServerError> {
-        let server = config.data_dir.join(identity::SERVER_DIR);
+        let server = config.data_dir.join(data_dir::SERVER);
         // The directory may exist but belong to another user, so check that it is readable too.
         files::create_private_dir(&server)
             .and_then(|()| std::fs::read_dir(&server))

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use apimachinery::SERVERS_EXTENSION;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use component_base::{Clock, clock::EARLIEST_PLAUSIBLE_TIME};
 use fs_utils::files;
@@ -310,9 +311,6 @@ fn set_validity(params: &mut CertificateParams, now: Timestamp, days: i64) {
     params.not_before = date_after(-24);
     params.not_after = date_after(days * 24);
 }
-
-/// The kubeconfig cluster extension that lists the URLs of all servers. kubectl itself supports only one.
-pub const SERVERS_EXTENSION: &str = "coracle.dev/servers";
 
 /// Renders a YAML kubeconfig that points at the first URL in `servers` and lists all of them in [`SERVERS_EXTENSION`].
 pub fn kubeconfig(servers: &[String], ca_pem: &str, user: &str, client: &CertKeyPair) -> String {

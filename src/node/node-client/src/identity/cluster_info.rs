@@ -2,8 +2,10 @@
 
 use std::{net::IpAddr, path::Path, sync::Arc};
 
+use api_client::pool::{self, Address, Servers};
 use apimachinery::cidr::{self, IpNet};
 use cluster_network::{ClusterNetwork, DualStack};
+use fs_utils::state_files::{self, FileError};
 use futures::{StreamExt, future::ready, stream::BoxStream};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
@@ -11,10 +13,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::object_watch::watch_object;
-use crate::{
-    files::{self, FileError},
-    pool::{self, Address, Servers},
-};
 
 const NAMESPACE: &str = "kube-public";
 const NAME: &str = "coracle-cluster";
@@ -89,14 +87,14 @@ impl ClusterInfo {
     /// # Errors
     /// If the file cannot be read or parsed.
     pub fn load(path: &Path) -> Result<Option<Self>, FileError> {
-        files::read_json(path)
+        state_files::read_json(path)
     }
 
     /// Waits for the ConfigMap, and persists it for the next start.
     pub(super) async fn fetch(client: Client, path: &Path) -> Self {
         let mut updates = Self::watch(client);
         let (cluster_info, _) = updates.next().await.expect("a watch never ends");
-        files::warn_if_failed(files::write_json(path, &cluster_info));
+        state_files::warn_if_failed(state_files::write_json(path, &cluster_info));
         cluster_info
     }
 
@@ -120,7 +118,7 @@ impl ClusterInfo {
                 continue;
             }
             tracing::warn!(before = ?known, now = ?cluster_info, "the cluster DNS, domain or CIDRs changed; restart the agent to apply them");
-            if let Err(error) = files::write_json(path, &cluster_info) {
+            if let Err(error) = state_files::write_json(path, &cluster_info) {
                 tracing::warn!(%error, "failed to persist the cluster info");
             }
             known = cluster_info;

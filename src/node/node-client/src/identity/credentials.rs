@@ -1,10 +1,11 @@
 //! Credentials that a server signed in advance, so that the node needs no join token. They come from `coracle node
 //! credentials`, or from the same process with `coracle up`. The node then renews them like any others.
 
+use api_client::pool::Address;
 use component_base::Clock;
+use fs_utils::state_files;
 
 use super::{IdentityFiles, JoinError, StoredIdentity, key_pair::CertifiedKeyPair, trust};
-use crate::{files, pool::Address};
 
 /// A node's pre-signed credentials. Certificates and keys are PEM.
 #[derive(Clone)]
@@ -43,7 +44,7 @@ impl Credentials {
         // The server has been restored from a backup that precedes a CA rotation.
         let is_ca_replaced = self.is_fresh && given_cas.first() != known_cas.first();
         let is_same_node = !is_ca_replaced
-            && files::read(&files.name())?.is_some_and(|name| name.trim() == self.node_name)
+            && state_files::read(&files.name())?.is_some_and(|name| name.trim() == self.node_name)
             && given_cas.iter().any(|ca| known_cas.contains(ca));
         let predate_rotation =
             given_cas.first().is_some_and(|ca| known_cas.iter().position(|known| known == ca) > Some(0));
@@ -61,7 +62,7 @@ impl Credentials {
             Some(stored) => stored,
             None if is_same_node => {
                 let written = given.write(&files.client()).and_then(|()| trust::store_cluster_cas(files, &self.ca));
-                files::warn_if_failed(written);
+                state_files::warn_if_failed(written);
                 given
             }
             None => {
@@ -69,7 +70,7 @@ impl Credentials {
                 // this node.
                 given.write(&files.client())?;
                 trust::reset(files, &self.ca)?;
-                files::write(&files.name(), self.node_name.as_bytes())?;
+                state_files::write(&files.name(), self.node_name.as_bytes())?;
                 given
             }
         };
@@ -78,9 +79,9 @@ impl Credentials {
         if !is_same_node {
             serving.write(&files.serving())?;
         } else if stored_serving.is_none_or(|stored_serving| !stored_serving.is_valid(clock.now())) {
-            files::warn_if_failed(serving.write(&files.serving()));
+            state_files::warn_if_failed(serving.write(&files.serving()));
         }
-        let ca = files::read(&files.ca())?.unwrap_or_else(|| self.ca.clone());
+        let ca = state_files::read(&files.ca())?.unwrap_or_else(|| self.ca.clone());
         Ok(StoredIdentity { node_name: self.node_name.clone(), ca, client })
     }
 }

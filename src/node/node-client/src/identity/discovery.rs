@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use api_client::pool::{self, Address};
 use component_base::Backoff;
 use futures::future::join_all;
 use node_network::HostAddresses;
 use tokio::time::timeout;
 
 use super::{HANDSHAKE_TIMEOUT, Identity};
-use crate::pool::{self, Address};
 
 /// The delay between searches, which grows during an outage.
 const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));

@@ -2,11 +2,10 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path};
 
+use fs_utils::state_files::{self, FileError};
 use jiff::Timestamp;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use x509_parser::{extensions::GeneralName, prelude::*};
-
-use crate::files::{self, FileError};
 
 /// Starts the optional first line, which PEM parsers skip.
 const GENERATION_PREFIX: &str = "# generation ";
@@ -64,7 +63,7 @@ impl CertifiedKeyPair {
     /// If I/O or parsing fails.
     pub fn read(path: &Path) -> Result<Option<Self>, FileError> {
         let corrupt = |error: CertificateError| FileError::Corrupt { path: path.to_owned(), source: error.into() };
-        files::read(path)?.map(|text| Self::parse(text).map_err(corrupt)).transpose()
+        state_files::read(path)?.map(|text| Self::parse(text).map_err(corrupt)).transpose()
     }
 
     /// Writes the file atomically.
@@ -72,7 +71,7 @@ impl CertifiedKeyPair {
     /// # Errors
     /// If I/O fails.
     pub fn write(&self, path: &Path) -> Result<(), FileError> {
-        files::write(path, self.pem.as_bytes())
+        state_files::write(path, self.pem.as_bytes())
     }
 
     /// The certificate chain followed by the key.

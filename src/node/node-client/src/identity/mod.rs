@@ -26,8 +26,13 @@ use std::{
     time::Duration,
 };
 
+use api_client::pool::{self, Address, ClientCertificate, DialError, IdentityError, Pool, PoolConfig, Servers};
 use bootstrap_token::JoinToken;
 use component_base::{Backoff, SharedClock, SharedEntropy, Tasks};
+use fs_utils::{
+    data_dir,
+    state_files::{self, FileError},
+};
 use kubelet_base::tls::{ServingCertificate, TlsFiles};
 use net_utils::tls::{CaMismatch, TrustBundle, pinned_client_config};
 use rustls::pki_types::CertificateDer;
@@ -38,11 +43,7 @@ pub use credentials::Credentials;
 pub use key_pair::CertificateError;
 pub use request::RequestError;
 
-use crate::{
-    DataDir,
-    files::{self, FileError},
-    pool::{self, Address, ClientCertificate, DialError, IdentityError, Pool, PoolConfig, Servers},
-};
+use crate::DataDir;
 use key_pair::CertifiedKeyPair;
 use request::CertificateKind;
 use trust::Trust;
@@ -188,10 +189,10 @@ struct IdentityFiles {
 
 impl IdentityFiles {
     fn of(data_dir: &Path) -> Self {
-        Self { dir: data_dir.join("identity") }
+        Self { dir: data_dir.join(data_dir::IDENTITY) }
     }
     fn ca(&self) -> PathBuf {
-        self.dir.join("ca.crt")
+        self.dir.join(data_dir::CLUSTER_CA)
     }
     fn kubelet_ca(&self) -> PathBuf {
         self.dir.join("kubelet-ca.crt")
@@ -233,12 +234,7 @@ impl Identity {
     /// # Errors
     /// If the file exists but cannot be read.
     pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, JoinError> {
-        Ok(files::read(&IdentityFiles::of(data_dir).name())?.map(|name| name.trim().to_owned()))
-    }
-
-    /// The path of the cluster's CA certificate in the data directory of a node that has joined.
-    pub fn ca_file(data_dir: &Path) -> PathBuf {
-        IdentityFiles::of(data_dir).ca()
+        Ok(state_files::read(&IdentityFiles::of(data_dir).name())?.map(|name| name.trim().to_owned()))
     }
 
     /// The path of the node's client certificate and key.
@@ -266,8 +262,8 @@ impl Identity {
         let path = IdentityFiles::of(data_dir).rejected_name();
         match name {
             Some(name) if Self::was_rejected(data_dir, name) => Ok(()),
-            Some(name) => files::write(&path, name.as_bytes()),
-            None => files::remove(&path),
+            Some(name) => state_files::write(&path, name.as_bytes()),
+            None => state_files::remove(&path),
         }
     }
 
@@ -277,7 +273,7 @@ impl Identity {
     /// If the node cannot join. Unreachable servers are retried indefinitely.
     pub async fn open(data_dir: &DataDir, config: JoinConfig) -> Result<Self, JoinError> {
         let files = IdentityFiles::of(data_dir.path());
-        files::create_private_dir(&files.dir)?;
+        state_files::create_private_dir(&files.dir)?;
         let stored = match &config.credentials {
             Some(given) => Some(given.install(&files, &*config.clock)?),
             None => StoredIdentity::read(&files, &config, data_dir.path())?,
@@ -412,8 +408,8 @@ struct StoredIdentity {
 
 impl StoredIdentity {
     fn read(files: &IdentityFiles, config: &JoinConfig, data_dir: &Path) -> Result<Option<Self>, JoinError> {
-        let name = files::read(&files.name())?;
-        let ca = files::read(&files.ca())?;
+        let name = state_files::read(&files.name())?;
+        let ca = state_files::read(&files.ca())?;
         let (Some(name), Some(ca), Some(client)) = (name, ca, CertifiedKeyPair::read(&files.client())?) else {
             let not_joined = || JoinError::NotJoined { dir: files.dir.clone() };
             return if config.token.is_some() { Ok(None) } else { Err(not_joined()) };
@@ -438,14 +434,14 @@ impl StoredIdentity {
 /// Joins the cluster. Everything is persisted before it is used, the certificate last.
 async fn join(files: &IdentityFiles, config: &JoinConfig, servers: &Arc<Servers>) -> Result<StoredIdentity, JoinError> {
     let token = config.token.clone().ok_or_else(|| JoinError::NotJoined { dir: files.dir.clone() })?;
-    let stored_name = files::read(&files.name())?.map(|name| name.trim().to_owned());
+    let stored_name = state_files::read(&files.name())?.map(|name| name.trim().to_owned());
     let node_name = config.node_name.clone().or(stored_name).unwrap_or_else(|| config.host_name.clone());
     let ca = certificate_pem(&fetch_ca(servers, &token).await?);
     let client =
         bootstrap_certificate(servers, TrustBundle::from_pem(&ca)?, &node_name, &token, &config.entropy).await?;
-    files::remove(&files.client())?;
+    state_files::remove(&files.client())?;
     trust::reset(files, &ca)?;
-    files::write(&files.name(), node_name.as_bytes())?;
+    state_files::write(&files.name(), node_name.as_bytes())?;
     client.write(&files.client())?;
     tracing::info!(node = node_name, "joined the cluster");
     Ok(StoredIdentity { node_name, ca, client })

@@ -190,6 +190,7 @@ mod tests {
         sync::atomic::{AtomicUsize, Ordering},
     };
 
+    use api_client::pool::{self, Pool, PoolConfig, Servers};
     use component_base::{
         clock::{Clock, Jump, ManualClock},
         entropy::SeededEntropy,
@@ -205,10 +206,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::{
-        identity::{ClusterInfo, IdentityFiles, Trust},
-        pool::{self, Pool, PoolConfig, Servers},
-    };
+    use crate::identity::{ClusterInfo, IdentityFiles, Trust};
 
     const START: Timestamp = Timestamp::constant(1_800_000_000, 0);
     /// The lifetime of the fake server's certificates.

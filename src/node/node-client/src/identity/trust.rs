@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use component_base::Backoff;
+use fs_utils::state_files::{self, FileError};
 use kube::Client;
 use net_utils::tls::{TrustBundle, TrustError};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -14,7 +15,6 @@ use tokio::sync::watch;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{IdentityFiles, JoinError, certificate_pem, key_pair::CertifiedKeyPair};
-use crate::files::{self, FileError};
 
 const REFRESH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
 
@@ -75,7 +75,7 @@ pub struct Trust {
 impl Trust {
     /// Loads the kubelets' CAs. Without the file, they are the cluster's, as in earlier releases.
     pub(super) fn load(files: &IdentityFiles, cluster: &str) -> Result<Self, JoinError> {
-        let kubelets = files::read(&files.kubelet_ca())?;
+        let kubelets = state_files::read(&files.kubelet_ca())?;
         Ok(Self {
             cluster: TrustBundle::from_pem(cluster)?,
             kubelets: TrustBundle::from_pem(kubelets.as_deref().unwrap_or(cluster))?,
@@ -105,8 +105,8 @@ impl Trust {
 
         self.cluster.replace(&published.cluster)?;
         self.kubelets.replace(&published.kubelet_serving)?;
-        if files::read(&files.kubelet_ca())?.as_ref() != Some(&published.kubelet_serving) {
-            files::write(&files.kubelet_ca(), published.kubelet_serving.as_bytes())?;
+        if state_files::read(&files.kubelet_ca())?.as_ref() != Some(&published.kubelet_serving) {
+            state_files::write(&files.kubelet_ca(), published.kubelet_serving.as_bytes())?;
         }
         store_cluster_cas(files, &published.cluster)?;
 
@@ -123,13 +123,13 @@ pub(super) fn certificates(bundle: &str) -> Vec<CertificateDer<'static>> {
 /// Returns the cluster CAs that the node trusts or once trusted. A token or credentials that name one of them belong to
 /// the same cluster.
 pub(super) fn known_cluster_cas(files: &IdentityFiles) -> Result<Vec<CertificateDer<'static>>, FileError> {
-    let bundles = [files::read(&files.ca())?, files::read(&files.former_cas())?];
+    let bundles = [state_files::read(&files.ca())?, state_files::read(&files.former_cas())?];
     Ok(bundles.iter().flatten().flat_map(|bundle| certificates(bundle)).collect())
 }
 
 /// Replaces the stored cluster CAs, and records those that are dropped.
 pub(super) fn store_cluster_cas(files: &IdentityFiles, bundle: &str) -> Result<(), FileError> {
-    let stored = files::read(&files.ca())?.unwrap_or_default();
+    let stored = state_files::read(&files.ca())?.unwrap_or_default();
     if stored == bundle {
         return Ok(());
     }
@@ -138,18 +138,18 @@ pub(super) fn store_cluster_cas(files: &IdentityFiles, bundle: &str) -> Result<(
     let dropped: String =
         certificates(&stored).iter().filter(|ca| !current.contains(ca)).map(|ca| certificate_pem(ca)).collect();
     if !dropped.is_empty() {
-        let former = files::read(&files.former_cas())?.unwrap_or_default() + &dropped;
-        files::write(&files.former_cas(), former.as_bytes())?;
+        let former = state_files::read(&files.former_cas())?.unwrap_or_default() + &dropped;
+        state_files::write(&files.former_cas(), former.as_bytes())?;
     }
-    files::write(&files.ca(), bundle.as_bytes())
+    state_files::write(&files.ca(), bundle.as_bytes())
 }
 
 /// Stores the CAs of a cluster that the node has not belonged to before.
 pub(super) fn reset(files: &IdentityFiles, bundle: &str) -> Result<(), FileError> {
     for (path, text) in [(files.former_cas(), ""), (files.kubelet_ca(), bundle)] {
         if path.exists() {
-            files::write(&path, text.as_bytes())?;
+            state_files::write(&path, text.as_bytes())?;
         }
     }
-    files::write(&files.ca(), bundle.as_bytes())
+    state_files::write(&files.ca(), bundle.as_bytes())
 }

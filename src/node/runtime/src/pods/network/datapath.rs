@@ -10,17 +10,14 @@ use cni::{
     userspace,
 };
 use component_base::blocking;
-use fs_utils::pid_file::PidFile;
+use fs_utils::{data_dir::RUNTIME_LOCK, pid_file::PidFile};
 use ipnet::{IpNet, Ipv4Net};
 use net_utils::inherited::{self, Inheritable};
 use parking_lot::Mutex;
 use runtime_wasm::SharedNamespace;
 
 use super::cni_networks::CniNetworks;
-use crate::{
-    pods::PodsError,
-    state_dir::{DISCARD_IPS_FILE, PID_FILE},
-};
+use crate::{pods::PodsError, state_dir::DISCARD_IPS_FILE};
 
 /// The name under which the namespace of Wasm-only Pods is [`inherited`].
 const WASM_NAMESPACE: &str = "wasm-namespace";
@@ -64,7 +61,7 @@ impl Datapath {
         };
 
         let is_running =
-            |other: &String| Path::new(other) != root && PidFile::is_locked(&Path::new(other).join(PID_FILE));
+            |other: &String| Path::new(other) != root && PidFile::is_locked(&Path::new(other).join(RUNTIME_LOCK));
         if let Some(other) = WasmNamespace::current_owner()?.filter(is_running) {
             return Err(PodsError::DatapathInUse(other));
         }

@@ -6,8 +6,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::{files, ignore_not_found};
 use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{files, ignore_not_found};
 
 /// Errors from reading or writing a state file.
 #[derive(Debug, thiserror::Error)]

@@ -35,13 +35,11 @@ use tokio::time::Instant;
 use tower::{BoxError, Service, ServiceBuilder};
 
 use connection::{Connection, ResponseBody};
-pub use dial::{ClientCertificate, IdentityError};
-pub(crate) use dial::{DialError, connect_tls, tls};
-pub(crate) use servers::listed;
-pub use servers::{Address, InvalidAddress, Servers};
+pub use dial::{ClientCertificate, DialError, IdentityError, connect_tls, tls};
+pub use servers::{Address, DEFAULT_PORT, InvalidAddress, Servers, listed, servers_of};
 
 /// The agent's User-Agent, which makes `kubelet` the field manager of its writes.
-pub(crate) const AGENT_USER_AGENT: &str = "kubelet/coracle";
+pub const AGENT_USER_AGENT: &str = "kubelet/coracle";
 /// How long an agent's request waits for a connection before it fails, so that the caller can report the cause.
 pub const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limits on the number of `Retry-After` retries, and on their delay.
@@ -132,7 +130,7 @@ impl Pool {
     }
 
     /// Reconnects, for example after certificate rotation. In-flight requests finish on the old connections.
-    pub(crate) fn renew(&self) {
+    pub fn renew(&self) {
         self.0.dialer.renew();
     }
 

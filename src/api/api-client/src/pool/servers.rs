@@ -9,16 +9,16 @@ use std::{
     sync::Arc,
 };
 
-use api_client::Reflector;
+use fs_utils::state_files::{self, FileError};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::{Api, Client, runtime::watcher};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use crate::files::{self, FileError};
+use crate::Reflector;
 
 /// The default API server port.
-const DEFAULT_PORT: u16 = 6443;
+pub const DEFAULT_PORT: u16 = 6443;
 /// Selects the EndpointSlices of the `kubernetes` Service, which lists the live servers.
 const SERVICE_SELECTOR: &str = "kubernetes.io/service-name=kubernetes";
 
@@ -123,7 +123,7 @@ pub struct Servers {
     known: parking_lot::Mutex<AddressBook>,
     all: watch::Sender<Arc<[Address]>>,
     /// Notified when a pool has failed to connect to every address.
-    pub(crate) unreachable: Notify,
+    pub unreachable: Notify,
 }
 
 impl Servers {
@@ -137,10 +137,10 @@ impl Servers {
     /// # Errors
     /// If the file cannot be read.
     pub fn open(path: &Path, given: &[Address]) -> Result<Self, FileError> {
-        let mut known: AddressBook = files::read_json(path)?.unwrap_or_default();
+        let mut known: AddressBook = state_files::read_json(path)?.unwrap_or_default();
         if !given.is_empty() && known.given != given {
             known.given = given.to_vec();
-            files::warn_if_failed(files::write_json(path, &known));
+            state_files::warn_if_failed(state_files::write_json(path, &known));
         }
         Ok(Self::new(Some(path.to_owned()), known))
     }
@@ -174,12 +174,12 @@ impl Servers {
     }
 
     /// Replaces the addresses from the cluster info. An empty list is ignored.
-    pub(crate) fn set_advertised(&self, addresses: Vec<Address>) {
+    pub fn set_advertised(&self, addresses: Vec<Address>) {
         self.update(addresses, |known| &mut known.advertised);
     }
 
     /// Replaces the addresses that were discovered and verified. An empty list is ignored.
-    pub(crate) fn set_discovered(&self, addresses: Vec<Address>) {
+    pub fn set_discovered(&self, addresses: Vec<Address>) {
         self.update(addresses, |known| &mut known.discovered);
     }
 
@@ -199,7 +199,7 @@ impl Servers {
         }
 
         if let Some(path) = &self.path
-            && let Err(error) = files::write_json(path, &*known)
+            && let Err(error) = state_files::write_json(path, &*known)
         {
             tracing::warn!(%error, "failed to persist the server addresses");
         }
@@ -207,7 +207,7 @@ impl Servers {
     }
 
     /// Tracks the endpoints of the `kubernetes` Service. Never returns.
-    pub(crate) async fn follow(self: Arc<Self>, client: Client) {
+    pub async fn follow(self: Arc<Self>, client: Client) {
         let slices = Api::<EndpointSlice>::namespaced(client, "default");
         let selector = watcher::Config::default().labels(SERVICE_SELECTOR);
         let mut reflector = Reflector::new(slices, selector, |slice| Some(addresses(&slice)));
@@ -219,6 +219,14 @@ impl Servers {
             }
         }
     }
+}
+
+/// Returns the server URLs of a kubeconfig cluster: those in Coracle's extension, or else its `server`.
+pub fn servers_of(cluster: &kube::config::Cluster) -> Vec<String> {
+    let extensions = cluster.extensions.iter().flatten();
+    let mut listed = extensions.filter(|extension| extension.name == apimachinery::SERVERS_EXTENSION);
+    let listed = listed.find_map(|extension| serde_json::from_value::<Vec<String>>(extension.extension.clone()).ok());
+    listed.filter(|listed| !listed.is_empty()).unwrap_or_else(|| cluster.server.iter().cloned().collect())
 }
 
 /// Parses the comma-separated URLs of the cluster info.
