@@ -24,7 +24,7 @@ fn greeting(template: &str) -> String {
 
     let mut hash = Sha256::new();
     hash_files(&project, &mut hash);
-    hash_files(&root().join("src/cmd/cli/src/run/build.rs"), &mut hash);
+    hash_files(&root().join("src/cmd/client/src/run/build.rs"), &mut hash);
     let cached = cache.join(format!("{}.wasm", hex::encode(hash.finalize())));
 
     let cluster = Cluster::up();

@@ -1,10 +1,13 @@
 //! `coracle alarm`: lists and disarms store alarms.
 
-use ::server::Alarms;
 use clap::Subcommand;
+use client::{
+    CliError,
+    cluster::ClusterOptions,
+    output::{Output, print_line},
+};
 use http::{Method, Request};
-
-use crate::{CliError, cluster::ClusterOptions, context::print_line, member::Output};
+use server::Alarms;
 
 /// Subcommands of `coracle alarm`.
 #[derive(Debug, Subcommand)]

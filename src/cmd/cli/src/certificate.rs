@@ -1,11 +1,14 @@
 //! `coracle certificate`: lists and rotates the cluster's certificates and keys.
 
-use ::server::{CertificateList, RotateRequest};
 use clap::Subcommand;
+use client::{
+    CliError,
+    cluster::ClusterOptions,
+    output::{Output, print_line},
+};
 use http::{Request, header};
 use jiff::Timestamp;
-
-use crate::{CliError, cluster::ClusterOptions, context::print_line, member::Output};
+use server::{CertificateList, RotateRequest};
 
 const PATH: &str = "/coracle/v1/certificates";
 

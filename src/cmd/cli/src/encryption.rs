@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use ::server::{EncryptionStatus, RotationPhase};
 use clap::Subcommand;
+use client::{
+    CliError,
+    cluster::ClusterOptions,
+    output::{Output, print_hint, print_line},
+    token,
+};
 use http::{Method, Request};
 use jiff::SignedDuration;
 use kube::Client;
 use serde_json::json;
+use server::{EncryptionStatus, RotationPhase};
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    CliError,
-    cluster::ClusterOptions,
-    context::{print_hint, print_line},
-    member::Output,
-    token,
-};
+use crate::HostError;
 
 /// Delay before the status is requested again after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -46,7 +46,7 @@ pub enum Encryption {
 }
 
 impl Encryption {
-    pub(crate) async fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), HostError> {
         match self {
             Self::Status { output, cluster } => {
                 let status = request(&cluster.client()?, Method::GET, "").await?;
@@ -61,10 +61,10 @@ impl Encryption {
     }
 }
 
-async fn rotate(client: &Client, limit: Duration) -> Result<(), CliError> {
+async fn rotate(client: &Client, limit: Duration) -> Result<(), HostError> {
     let mut status = request(client, Method::POST, "/rotate").await?;
     if !limit.is_zero() && timeout(limit, follow(client, &mut status)).await.is_err() {
-        return Err(CliError::RotationTimeout(Box::new(status)));
+        return Err(HostError::RotationTimeout(Box::new(status)));
     }
 
     print_line(&describe(&status));

@@ -7,20 +7,21 @@ mod progress;
 use std::{collections::HashMap, path::PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
+use client::{
+    cluster::{ClusterOptions, ClusterSelector},
+    local_cluster::LocalCluster,
+    output::print_line,
+    push,
+};
 use cri::v1::{
     Image as RuntimeImage, ImageSpec, ImageStatusRequest, ListImagesRequest, RemoveImageRequest,
     image_service_client::ImageServiceClient,
 };
+use daemon::Role;
+use fs_utils::data_dir;
 use runtime_ipc::rpc::CallError;
 
-use crate::{
-    CliError,
-    cluster::{ClusterOptions, ClusterSelector},
-    config::{self, Role},
-    context::print_line,
-    local_cluster::LocalCluster,
-    push,
-};
+use crate::{HostError, config};
 
 /// A failure of a command that uses this host's node.
 #[derive(Debug, thiserror::Error)]
@@ -51,9 +52,6 @@ pub enum NodeImageError {
     /// The runtime's description of an image is malformed.
     #[error("failed to decode the interfaces of {name}: {cause}")]
     Interfaces { name: String, cause: serde_json::Error },
-    /// An imported image cannot be published.
-    #[error("found no kubeconfig for this node's cluster; pass one with --kubeconfig")]
-    NoKubeconfig,
 }
 
 fn either(paths: &[PathBuf]) -> String {
@@ -113,12 +111,12 @@ pub struct NodeSocket {
 }
 
 impl NodeSocket {
-    async fn images(&self) -> Result<ImageServiceClient<cri::Transport>, CliError> {
+    async fn images(&self) -> Result<ImageServiceClient<cri::Transport>, HostError> {
         Ok(cri::connect(&self.find().await?).images)
     }
 
     /// Finds the socket on which a runtime is listening.
-    async fn find(&self) -> Result<PathBuf, CliError> {
+    async fn find(&self) -> Result<PathBuf, HostError> {
         let candidates = self.candidates()?;
         for socket in &candidates {
             if cri::client::is_listening(socket).await {
@@ -129,7 +127,7 @@ impl NodeSocket {
     }
 
     /// Lists the sockets to try: `--socket`, or those in the given, configured or default data directories.
-    fn candidates(&self) -> Result<Vec<PathBuf>, CliError> {
+    fn candidates(&self) -> Result<Vec<PathBuf>, HostError> {
         if let Some(socket) = &self.socket {
             return Ok(vec![socket.clone()]);
         }
@@ -138,7 +136,7 @@ impl NodeSocket {
             Some(dir) => vec![dir.clone()],
             None => {
                 let mut dirs = config::data_dirs(&[Role::Up, Role::Agent])?;
-                dirs.extend(["coracle-data", "coracle-agent"].map(PathBuf::from));
+                dirs.extend([data_dir::SERVER_DEFAULT, data_dir::AGENT_DEFAULT].map(PathBuf::from));
                 dirs.extend(LocalCluster::locate().map(|local| local.data_dir().to_owned()));
                 dirs.dedup();
                 dirs
@@ -146,23 +144,23 @@ impl NodeSocket {
         };
 
         // The layouts of `coracle up` and of a standalone agent.
-        let sockets = |dir: PathBuf| ["agent/runtime/cri.sock", "runtime/cri.sock"].map(|socket| dir.join(socket));
+        let sockets = |dir: PathBuf| [dir.join(data_dir::AGENT), dir].map(|node| node.join(data_dir::CRI_SOCKET));
         Ok(dirs.into_iter().flat_map(sockets).collect())
     }
 }
 
 impl Image {
-    pub(crate) async fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), HostError> {
         match self {
-            Self::Push(command) => command.run().await,
+            Self::Push(command) => Ok(command.run().await?),
             Self::Inspect(command) => command.run().await,
             Self::Import(command) => command.run().await,
             Self::List { output, scope: Scope { cluster: true, selector }, node } => {
-                push::list(&ClusterOptions::new(selector, node.data_dir), output.is_some()).await
+                Ok(push::list(&ClusterOptions::new(selector, node.data_dir), output.is_some()).await?)
             }
             Self::List { output, node, .. } => list(output.is_some(), &node).await,
             Self::Rm { name, scope: Scope { cluster: true, selector }, node } => {
-                push::remove(&ClusterOptions::new(selector, node.data_dir), &name).await
+                Ok(push::remove(&ClusterOptions::new(selector, node.data_dir), &name).await?)
             }
             Self::Rm { name, node, .. } => {
                 let image = Some(ImageSpec { image: name.clone(), ..ImageSpec::default() });
@@ -174,7 +172,7 @@ impl Image {
     }
 }
 
-fn runtime_error(status: tonic::Status) -> CliError {
+fn runtime_error(status: tonic::Status) -> HostError {
     NodeImageError::Runtime(status).into()
 }
 
@@ -187,7 +185,7 @@ async fn verbose_status(
     Ok(images.image_status(ImageStatusRequest { image, verbose: true }).await?.into_inner().info)
 }
 
-async fn list(json: bool, node: &NodeSocket) -> Result<(), CliError> {
+async fn list(json: bool, node: &NodeSocket) -> Result<(), HostError> {
     let response = node.images().await?.list_images(ListImagesRequest::default()).await.map_err(runtime_error)?;
     let images = response.into_inner().images;
     if json {

@@ -1,23 +1,23 @@
 //! `coracle kubeconfig`: generates a kubeconfig with one context per server, and merges it into the user's.
 
-mod merge;
 mod user;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use ::server::Member;
+use apimachinery::SERVERS_EXTENSION;
 use clap::Args;
-use fs_utils::files;
-use serde_yaml_ng::{Mapping, Value};
-
-use self::merge::{OtherCluster, merge_into};
-pub use self::user::UserError;
-use crate::{
+use client::{
     CliError,
     cluster::{ClusterOptions, HOME_KUBECONFIG, invalid, user_kubeconfig},
-    context::{print_hint, print_line, printable},
-    member,
+    kubeconfig::{OtherCluster, entry, merge_into},
+    output::{print_hint, print_line, printable},
 };
+use fs_utils::files;
+use serde_yaml_ng::{Mapping, Value};
+use server::Member;
+
+pub use self::user::UserError;
+use crate::{HostError, member};
 
 /// Arguments of `coracle kubeconfig`.
 #[derive(Debug, Args)]
@@ -36,7 +36,7 @@ pub struct Kubeconfig {
 }
 
 impl Kubeconfig {
-    pub(crate) async fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), HostError> {
         let user = self.for_user.as_deref().map(user::find).transpose()?;
         // Root's current context may be any other cluster, whose credentials must not be handed out.
         let cluster = if user.is_some() { self.cluster.or_local_server()? } else { self.cluster };
@@ -56,17 +56,16 @@ impl Kubeconfig {
             return Ok(());
         }
         if self.merge {
-            return merge_into(&user_kubeconfig()?, kubeconfig, OtherCluster::Replace).map(drop);
+            merge_into(&user_kubeconfig()?, kubeconfig, OtherCluster::Replace)?;
+            return Ok(());
         }
 
         let text = serde_yaml_ng::to_string(&kubeconfig).map_err(|error| invalid(path, error))?;
         match &self.output {
-            Some(file) => files::write_private(file, text.as_bytes()).map_err(CliError::file(file)),
-            None => {
-                print_line(text.trim_end());
-                Ok(())
-            }
+            Some(file) => files::write_private(file, text.as_bytes()).map_err(CliError::file(file))?,
+            None => print_line(text.trim_end()),
         }
+        Ok(())
     }
 }
 
@@ -117,22 +116,10 @@ fn mapping<const N: usize>(entries: [(&str, Value); N]) -> Value {
 fn with_servers(cluster: &Value, servers: Vec<String>) -> Option<Value> {
     let mut cluster = cluster.clone();
     let mut extensions = cluster.get("extensions").and_then(Value::as_sequence).cloned().unwrap_or_default();
-    extensions.retain(|extension| extension.get("name").and_then(Value::as_str) != Some(::server::SERVERS_EXTENSION));
-    extensions.push(mapping([("name", ::server::SERVERS_EXTENSION.into()), ("extension", servers.into())]));
+    extensions.retain(|extension| extension.get("name").and_then(Value::as_str) != Some(SERVERS_EXTENSION));
+    extensions.push(mapping([("name", SERVERS_EXTENSION.into()), ("extension", servers.into())]));
     cluster.as_mapping_mut()?.insert("extensions".into(), extensions.into());
     Some(cluster)
-}
-
-fn entry<'a>(kubeconfig: &'a Value, list: &str, name: &str) -> Option<&'a Value> {
-    kubeconfig.get(list)?.as_sequence()?.iter().find(|entry| entry.get("name").and_then(Value::as_str) == Some(name))
-}
-
-/// Merges the kubeconfig at `source` into the user's and makes it the current context. The user's other entries are
-/// preserved, and a file that does not parse is left untouched.
-pub fn merge(source: &Path) -> Result<(), CliError> {
-    let new = fs_utils::text::read(source).map_err(CliError::file(source))?;
-    let new = serde_yaml_ng::from_str(&new).map_err(|error| invalid(source, error))?;
-    merge_into(&user_kubeconfig()?, new, OtherCluster::Replace).map(drop)
 }
 
 #[cfg(test)]

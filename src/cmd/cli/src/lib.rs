@@ -1,75 +1,36 @@
-//! The `coracle` command line, with one module per subcommand.
+//! The `coracle` command line, and the subcommands that administer a host or a server. The others are in `client` and `daemon`.
 
-mod agent;
 mod alarm;
-mod allocator;
-mod apps;
-mod audit;
-mod auth;
-mod capacity;
 mod certificate;
-mod cluster;
-mod compile_service;
 mod config;
-mod context;
-mod dashboard;
 mod doctor;
 mod encryption;
-mod eviction;
-mod export_file;
-mod failover;
+mod error;
 #[cfg(test)]
 mod generated_docs;
-mod guest_api;
-mod guest_data;
 mod help;
-mod host_cluster;
 mod image;
-mod image_options;
-mod ingress;
 mod kubeconfig;
-mod kv;
-mod local_cluster;
 mod member;
 mod network;
-mod new;
 mod node;
-mod node_name;
-mod oom_score;
-mod open_files;
-mod process;
-mod prompt;
-mod push;
-mod registration;
-mod reload;
-mod restart;
-mod retry;
-mod run;
-mod runtime;
-mod server;
-mod shutdown;
 mod snapshot;
-mod sql;
-mod systemd;
-mod table;
-mod token;
 mod umask;
 mod uninstall;
-mod up;
 mod upgrade;
-mod values;
 mod version;
 
-use std::{ffi::OsString, io::Write, path::PathBuf, process::ExitCode};
+use std::{ffi::OsString, io::Write, ops::ControlFlow, path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use client::{CliError, heading, local_cluster::LocalCluster, output::print_error};
 use component_base::logs;
+use daemon::{Role, block_on, oom_score, open_files};
 
-pub(crate) use context::CliError;
-use help::heading;
+use self::error::HostError;
 
 const DEFAULT_LOG: &str = "warn";
-const CLIENT_LOG: &str = "warn,kube=off,api_client=off,agent::pool=off,hyper=off,tower=off";
+const CLIENT_LOG: &str = "warn,kube=off,api_client=off,hyper=off,tower=off";
 
 /// A lightweight Kubernetes in one binary that runs WebAssembly natively.
 #[derive(Debug, Parser)]
@@ -96,25 +57,25 @@ enum LogFormat {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Create a project from a template
-    New(new::New),
+    New(client::New),
     /// Build and deploy a Wasm app, print its URL and follow its logs. Starts a local cluster if none is configured
-    Run(Box<run::Run>),
+    Run(Box<client::Run>),
     #[command(flatten)]
-    Apps(apps::Apps),
+    Apps(client::Apps),
     /// Read, write, export and import a key-value store. Without a subcommand, opens a prompt
-    Kv(kv::Kv),
+    Kv(client::kv::Kv),
     /// Query, export and import a replicated SQLite database. Without SQL, opens a prompt
-    Sql(sql::Sql),
+    Sql(client::sql::Sql),
     /// Stop the local cluster that `coracle run` started
     Down,
     /// Open the cluster's web dashboard, with the credentials of your kubeconfig
-    Dashboard(dashboard::Dashboard),
+    Dashboard(client::Dashboard),
     /// Run a single-node cluster: server and agent in this process, and the container runtime in a child process
-    Up(Box<up::Up>),
+    Up(Box<daemon::Up>),
     /// Run a control-plane server: API server, store, controllers and scheduler
-    Server(Box<server::Server>),
+    Server(Box<daemon::Server>),
     /// Run a worker node: kubelet, kube-proxy and DNS
-    Agent(Box<agent::Agent>),
+    Agent(Box<daemon::Agent>),
     /// Check this host and its cluster, and suggest fixes. Exits with status 1 if a check fails
     Doctor(doctor::Doctor),
     /// Inspect the configuration
@@ -149,10 +110,10 @@ enum Command {
     Kubeconfig(kubeconfig::Kubeconfig),
     /// Create, list and delete join tokens
     #[command(subcommand)]
-    Token(token::Token),
+    Token(client::token::Token),
     /// Run the container runtime (normally started by the agent)
     #[command(subcommand)]
-    Runtime(runtime::Runtime),
+    Runtime(daemon::Runtime),
     /// Push, import, list and remove images
     #[command(subcommand)]
     Image(image::Image),
@@ -177,13 +138,22 @@ enum Command {
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
     // Checked before anything else is initialized: there is one shim per Pod, so it must stay small.
-    if let Some(code) = runtime::run_shim_if_requested(std::env::args_os()) {
+    if let Some(code) = daemon::run_shim_if_requested(std::env::args_os()) {
         return code;
     }
-    if let Err(error) = upgrade::launcher::launch(&Vec::from_iter(std::env::args_os().skip(1))) {
-        exit(report_failure(&error));
-    }
-    exit(run(std::env::args_os()))
+    let result = match daemon::launch(&Vec::from_iter(std::env::args_os().skip(1))) {
+        Ok(ControlFlow::Continue(())) => run(std::env::args_os()),
+        Ok(ControlFlow::Break(())) => Ok(0),
+        Err(error) => Err(error.into()),
+    };
+
+    exit(match result {
+        Ok(code) | Err(HostError::Cli(CliError::Exit(code))) => code,
+        Err(error) => {
+            print_error(&error);
+            1
+        }
+    })
 }
 
 /// Exits without running C++ static destructors. RocksDB has static mutexes, and a background thread that drops the
@@ -195,29 +165,24 @@ fn exit(code: u8) -> ! {
     unsafe { nix::libc::_exit(code.into()) }
 }
 
-fn run(arguments: impl IntoIterator<Item = OsString>) -> u8 {
-    let (arguments, effective) = match parse(arguments) {
-        Ok(parsed) => parsed,
-        Err(error) => return report_failure(&error),
-    };
+fn run(arguments: impl IntoIterator<Item = OsString>) -> Result<u8, HostError> {
+    let (arguments, effective) = parse(arguments)?;
+    client::cluster::set_configured_data_dirs(|| Ok(config::data_dirs(&[Role::Server, Role::Up])?));
 
     let format = match arguments.log_format {
-        LogFormat::Text if systemd::has_journal() => logs::Format::Journal,
+        LogFormat::Text if daemon::has_journal() => logs::Format::Journal,
         LogFormat::Text => logs::Format::Text,
         LogFormat::Json => logs::Format::Json,
     };
     // A client reports failures in its own words, so the API client's log would repeat them.
     let is_quiet = !arguments.command.is_daemon() && arguments.log == DEFAULT_LOG;
     let filter = if is_quiet { CLIENT_LOG } else { &arguments.log };
-    let result = logs::init(format, filter).map_err(CliError::from).and_then(|()| arguments.command.run(&effective));
-    match result {
-        Ok(()) => 0,
-        Err(error) => report_failure(&error),
-    }
+    logs::init(format, filter)?;
+    arguments.command.run(&effective)
 }
 
 /// Parses the command line merged with the configuration file. An error in the command line itself exits through clap.
-fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<(Arguments, config::EffectiveOptions), CliError> {
+fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<(Arguments, config::EffectiveOptions), HostError> {
     let merged = config::merge(arguments)?;
     let parsed = Arguments::command().try_get_matches_from(&merged.arguments);
     let parsed = parsed.and_then(|matches| {
@@ -225,17 +190,9 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<(Arguments, co
         Ok((parsed, merged.effective(&matches)))
     });
     parsed.map_err(|error| match merged.explain_error(&error) {
-        Some(explained) => explained,
+        Some(explained) => explained.into(),
         None => error.exit(),
     })
-}
-
-fn report_failure(error: &CliError) -> u8 {
-    if let CliError::Exit(code) = error {
-        return *code;
-    }
-    context::print_error(error);
-    1
 }
 
 impl Command {
@@ -243,7 +200,8 @@ impl Command {
         matches!(self, Self::Up(_) | Self::Server(_) | Self::Agent(_) | Self::Runtime(_))
     }
 
-    fn run(self, effective: &config::EffectiveOptions) -> Result<(), CliError> {
+    /// Returns the exit code.
+    fn run(self, effective: &config::EffectiveOptions) -> Result<u8, HostError> {
         // The files of a project belong to the user.
         if !matches!(self, Self::New(_) | Self::Run(_)) {
             umask::reset();
@@ -254,38 +212,38 @@ impl Command {
         }
 
         match self {
-            Self::New(command) => command.run(),
-            Self::Run(command) => context::block_on(command.run()),
-            Self::Apps(command) => context::block_on(command.run()),
-            Self::Kv(command) => context::block_on(command.run()),
-            Self::Sql(command) => context::block_on(command.run()),
-            Self::Down => context::block_on(local_cluster::LocalCluster::locate()?.stop()),
-            Self::Dashboard(command) => context::block_on(command.run()),
-            Self::Doctor(command) => context::block_on(command.run()),
-            Self::Config(command) => command.run(effective),
-            Self::Up(command) => context::block_on(systemd::with_watchdog(Box::pin(command.run()))),
-            Self::Server(command) => context::block_on(systemd::with_watchdog(Box::pin(command.run()))),
-            Self::Agent(command) => context::block_on(systemd::with_watchdog(Box::pin(command.run()))),
-            Self::Node(command) => command.run(),
-            Self::Token(command) => context::block_on(command.run()),
-            Self::Runtime(command) => command.run(),
-            Self::Kubeconfig(command) => context::block_on(command.run()),
-            Self::Network(command) => context::block_on(command.run()),
-            Self::Member(command) => context::block_on(command.run()),
-            Self::Snapshot(command) => context::block_on(command.run()),
-            Self::Upgrade(command) => context::block_on(command.run()),
-            Self::Alarm(command) => context::block_on(command.run()),
-            Self::Certificate(command) => context::block_on(command.run()),
-            Self::Encryption(command) => context::block_on(command.run()),
-            Self::Image(command) => context::block_on(command.run()),
-            Self::Uninstall(command) => context::block_on(command.run()),
-            Self::Man { dir } => clap_mangen::generate_to(Arguments::command(), &dir).map_err(CliError::file(&dir)),
-            Self::Version(command) => command.run(),
+            Self::New(command) => command.run()?,
+            Self::Run(command) => block_on(command.run())?,
+            Self::Apps(command) => block_on(command.run())?,
+            Self::Kv(command) => block_on(command.run(snapshot::key_value::restore))?,
+            Self::Sql(command) => block_on(command.run(snapshot::sqlite::restore))?,
+            Self::Down => block_on(LocalCluster::locate()?.stop())?,
+            Self::Dashboard(command) => block_on(command.run())?,
+            Self::Doctor(command) => block_on(command.run())?,
+            Self::Config(command) => command.run(effective)?,
+            Self::Up(command) => return Ok(command.run()?),
+            Self::Server(command) => return Ok(command.run()?),
+            Self::Agent(command) => return Ok(command.run()?),
+            Self::Node(command) => command.run()?,
+            Self::Token(command) => block_on(command.run())?,
+            Self::Runtime(command) => command.run()?,
+            Self::Kubeconfig(command) => block_on(command.run())?,
+            Self::Network(command) => block_on(command.run())?,
+            Self::Member(command) => block_on(command.run())?,
+            Self::Snapshot(command) => block_on(command.run())?,
+            Self::Upgrade(command) => block_on(command.run())?,
+            Self::Alarm(command) => block_on(command.run())?,
+            Self::Certificate(command) => block_on(command.run())?,
+            Self::Encryption(command) => block_on(command.run())?,
+            Self::Image(command) => block_on(command.run())?,
+            Self::Uninstall(command) => block_on(command.run())?,
+            Self::Man { dir } => clap_mangen::generate_to(Arguments::command(), &dir).map_err(CliError::file(&dir))?,
+            Self::Version(command) => command.run()?,
             Self::Completion { shell } => {
                 clap_complete::generate(shell, &mut Arguments::command(), "coracle", &mut std::io::stdout());
-                Ok(())
             }
         }
+        Ok(0)
     }
 }
 

@@ -2,19 +2,20 @@
 
 use std::path::PathBuf;
 
-use ::server::Members;
 use bootstrap_token::JoinRole;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
+use client::{
+    CliError,
+    cluster::{ClusterOptions, local_server_dir},
+    output::{Output, print_hint, print_line},
+    token,
+};
 use http::{Method, Request};
 use jiff::SignedDuration;
 use serde_json::json;
+use server::Members;
 
-use crate::{
-    CliError,
-    cluster::{ClusterOptions, local_server_dir},
-    context::{print_hint, print_line},
-    token,
-};
+use crate::HostError;
 
 /// The maximum number of voters. More would slow down writes without a useful gain in safety.
 const VOTERS_MAX: usize = 7;
@@ -88,12 +89,6 @@ pub enum Member {
     },
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum Output {
-    Table,
-    Json,
-}
-
 /// The output option of subcommands that change membership.
 #[derive(Debug, Args)]
 pub struct OutputOption {
@@ -110,7 +105,7 @@ impl OutputOption {
 }
 
 impl Member {
-    pub(crate) async fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), HostError> {
         match self {
             Self::Add { name, ttl, format, cluster } => add(name, ttl, &format, &cluster).await?,
             Self::List { output, cluster } => match output {
@@ -170,15 +165,17 @@ async fn add(
     ttl: SignedDuration,
     format: &OutputOption,
     cluster: &ClusterOptions,
-) -> Result<(), CliError> {
+) -> Result<(), HostError> {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '.' | '_');
     if name.is_empty() || name.starts_with('-') || !name.chars().all(is_allowed) {
-        return Err(CliError::Usage(format!("invalid server name {name:?}: use letters, digits, '-', '.' and '_'")));
+        return Err(
+            CliError::Usage(format!("invalid server name {name:?}: use letters, digits, '-', '.' and '_'")).into()
+        );
     }
 
     let members = list(cluster).await?.members;
     if let Some(existing) = members.iter().find(|member| member.server.name == name) {
-        return Err(CliError::MemberExists { name, id: existing.id, address: existing.server.api_address.clone() });
+        return Err(HostError::MemberExists { name, id: existing.id, address: existing.server.api_address.clone() });
     }
 
     let token = token::create(cluster.client()?, JoinRole::Server, ttl, String::new(), Some(name.clone())).await?;
@@ -191,7 +188,7 @@ async fn add(
     ));
 
     print_hint(&voter_hint(voters, members.len() - voters));
-    if members.iter().all(|member| ::server::is_loopback(&member.server.api_address)) {
+    if members.iter().all(|member| server::is_loopback(&member.server.api_address)) {
         print_hint(
             "This cluster only listens on loopback. To join from another host, first restart it with --listen ADDRESS:6443.",
         );
@@ -202,9 +199,9 @@ async fn add(
     Ok(())
 }
 
-async fn reset(data_dir: Option<PathBuf>, force: bool) -> Result<(), CliError> {
+async fn reset(data_dir: Option<PathBuf>, force: bool) -> Result<(), HostError> {
     let data_dir = data_dir.map_or_else(local_server_dir, Ok)?;
-    let others = ::server::reset_members(&data_dir, force).await?;
+    let others = server::reset_members(&data_dir, force).await?;
     let names: Vec<&str> = others.iter().map(|member| member.server.name.as_str()).collect();
     print_line(&format!("removed {}", names.join(", ")));
     print_hint(

@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-
-use crate::{
+use client::{
     CliError,
     cluster::{LocateError, admin_kubeconfig, local_server_dir},
-    context::print_line,
-    node_name,
+    output::print_line,
 };
+use daemon::node_name;
+
+use crate::HostError;
 
 /// Subcommands of `coracle node`.
 #[derive(Debug, Subcommand)]
@@ -29,7 +30,7 @@ pub enum Node {
 }
 
 impl Node {
-    pub(crate) fn run(self) -> Result<(), CliError> {
+    pub(crate) fn run(self) -> Result<(), HostError> {
         let Self::Credentials { name, data_dir, output } = self;
         let kubeconfig = match &data_dir {
             Some(dir) => admin_kubeconfig(dir)?,
@@ -40,7 +41,7 @@ impl Node {
         };
         let data_dir = kubeconfig.parent().unwrap_or(Path::new("."));
         let clock = component_base::SystemClock;
-        ::server::issue_node_credentials(data_dir, &name, &clock)?.write(&output)?;
+        server::issue_node_credentials(data_dir, &name, &clock)?.write(&output)?;
         print_line(&format!("coracle agent --credentials {}", output.display()));
         Ok(())
     }

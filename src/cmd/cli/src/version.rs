@@ -1,8 +1,7 @@
 //! `coracle version`.
 
 use clap::Args;
-
-use crate::{CliError, context::print_line};
+use client::{CliError, output::print_line};
 
 /// The Coracle version, which the API server also reports.
 pub const VERSION: &str = apimachinery::VERSION;

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! The controller only decides whose turn it is (`plan`). A host verifies the release with its own keys, and the packaged binary,
-//! which an upgrade never changes, supervises the new one until it is healthy (`src/cmd/cli/src/upgrade/launcher.rs`).
+//! which an upgrade never changes, supervises the new one until it is healthy (`src/cmd/daemon/src/upgrade/launcher.rs`).
 
 mod archive;
 pub mod controller;

@@ -11,12 +11,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use daemon::Role;
 use serde::{
     Deserialize, Deserializer,
     de::{Error, MapAccess, SeqAccess, Visitor},
 };
 
-use super::options::{OptionCatalog, Role, ValueKind};
+use super::options::{OptionCatalog, ValueKind};
 
 /// The reason a configuration file is invalid.
 #[derive(Debug, thiserror::Error)]

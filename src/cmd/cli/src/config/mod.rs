@@ -13,33 +13,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand, parser::ValueSource};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Subcommand, parser::ValueSource};
+use client::CliError;
+use daemon::{ConfigFile, DEFAULT_FILE, Role};
 
-pub use self::{
-    file::ConfigError,
-    options::{OptionCatalog, Role},
-};
+pub use self::{file::ConfigError, options::OptionCatalog};
 use self::{
     file::{Location, Setting},
     options::ValueKind,
     show::Show,
 };
-use crate::{Arguments, CliError};
+use crate::{Arguments, HostError};
 
-/// The configuration file that is read, if it exists, when none is specified.
-pub const DEFAULT_FILE: &str = "/etc/coracle/config.yaml";
 /// The prefix of the environment variables that set options.
 const ENV_PREFIX: &str = "CORACLE_";
 /// The subcommand path of `coracle config show`.
 const SHOW: [&str; 2] = ["config", "show"];
-
-/// The `--config` option.
-#[derive(Debug, Args, Clone)]
-pub struct ConfigFile {
-    /// YAML configuration file whose keys are the long flag names. Defaults to /etc/coracle/config.yaml if it exists
-    #[arg(long, env = "CORACLE_CONFIG", value_name = "FILE", help_heading = None)]
-    config: Option<PathBuf>,
-}
 
 /// Subcommands of `coracle config`.
 #[derive(Debug, Subcommand)]
@@ -49,7 +38,7 @@ pub enum Config {
 }
 
 impl Config {
-    pub(crate) fn run(self, effective: &EffectiveOptions) -> Result<(), CliError> {
+    pub(crate) fn run(self, effective: &EffectiveOptions) -> Result<(), HostError> {
         let Self::Show(show) = self;
         show.run(effective)
     }

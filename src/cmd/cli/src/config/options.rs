@@ -3,38 +3,9 @@
 use std::{any::TypeId, collections::BTreeSet};
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
+use daemon::Role;
 
 use crate::Arguments;
-
-/// A long-running subcommand whose options may come from a configuration file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// `coracle server`
-    Server,
-    /// `coracle agent`
-    Agent,
-    /// `coracle up`
-    Up,
-}
-
-impl Role {
-    /// Every role.
-    pub const ALL: [Self; 3] = [Self::Server, Self::Agent, Self::Up];
-
-    /// The subcommand name, which is also the role's section in the file.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Server => "server",
-            Self::Agent => "agent",
-            Self::Up => "up",
-        }
-    }
-
-    /// Looks up a role by its subcommand name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|role| role.name() == name)
-    }
-}
 
 /// The value type of an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,10 +1,12 @@
 //! `coracle config show`: prints the effective options of a subcommand.
 
 use clap::{Args, Subcommand, ValueEnum};
+use client::output::print_line;
+use daemon::{Agent, Role, Server, Up};
 use serde_json::{Value, json};
 
-use super::{EffectiveOption, EffectiveOptions, options::Role};
-use crate::{CliError, agent, context::print_line, server, up};
+use super::{EffectiveOption, EffectiveOptions};
+use crate::HostError;
 
 /// Arguments of `coracle config show`.
 #[derive(Debug, Args)]
@@ -21,11 +23,11 @@ pub struct Show {
 #[derive(Debug, Subcommand)]
 enum Target {
     /// Print the effective options of `coracle server`
-    Server(Box<server::Server>),
+    Server(Box<Server>),
     /// Print the effective options of `coracle agent`
-    Agent(Box<agent::Agent>),
+    Agent(Box<Agent>),
     /// Print the effective options of `coracle up`
-    Up(Box<up::Up>),
+    Up(Box<Up>),
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -35,7 +37,7 @@ enum Output {
 }
 
 impl Show {
-    pub(super) fn run(self, effective: &EffectiveOptions) -> Result<(), CliError> {
+    pub(super) fn run(self, effective: &EffectiveOptions) -> Result<(), HostError> {
         match self.output {
             Output::Yaml => print_line(yaml(effective)?.trim_end()),
             Output::Json => print_line(&json(effective).to_string()),
@@ -45,7 +47,7 @@ impl Show {
 }
 
 /// Renders the options as an equivalent configuration file.
-pub(super) fn yaml(effective: &EffectiveOptions) -> Result<String, CliError> {
+pub(super) fn yaml(effective: &EffectiveOptions) -> Result<String, HostError> {
     let role = effective.role.map_or("", Role::name);
     let mut text = match effective.file() {
         Some(file) => format!("# coracle {role}, with {}\n", file.display()),
@@ -59,7 +61,7 @@ pub(super) fn yaml(effective: &EffectiveOptions) -> Result<String, CliError> {
             continue;
         }
         let entry = serde_yaml_ng::to_string(&json!({option.key.as_str(): value}))
-            .map_err(|source| CliError::SerializeOption { key: option.key.clone(), source })?;
+            .map_err(|source| HostError::SerializeOption { key: option.key.clone(), source })?;
         let (first, rest) = entry.split_once('\n').unwrap_or((&entry, ""));
         text += &format!("{first}  # {}\n{rest}", option.source);
     }

@@ -2,7 +2,13 @@
 
 use std::time::Duration;
 
+use client::{
+    CliError,
+    cluster::{ClusterOptions, LocateError},
+    local_cluster::LocalCluster,
+};
 use component_base::errors::error_chain;
+use fs_utils::data_dir;
 use http::Request;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
@@ -18,11 +24,6 @@ use super::{
     installation::Installation,
     objects,
     report::{Report, Status},
-};
-use crate::{
-    CliError,
-    cluster::{ClusterOptions, LocateError},
-    local_cluster::LocalCluster,
 };
 
 /// A server without quorum may never respond.
@@ -72,7 +73,8 @@ pub async fn check(doctor: &Doctor, installation: Option<&Installation>, now: Ti
 
 async fn connect(doctor: &Doctor, installation: Option<&Installation>, report: &mut Report) -> Option<(Client, Info)> {
     let is_named = doctor.cluster.names_a_context();
-    let local_server = installation.filter(|installation| !is_named && server::has_state(&installation.data_dir));
+    let local_server =
+        installation.filter(|installation| !is_named && data_dir::has_server_state(&installation.data_dir));
     // The user's kubeconfig may belong to another cluster than the directory in question.
     let data_dir = local_server.map(|installation| installation.data_dir.clone()).or_else(|| doctor.data_dir.clone());
     let options = ClusterOptions::new(doctor.cluster.clone(), data_dir);

@@ -7,6 +7,7 @@ use std::{
 };
 
 use agent::DataDir;
+use fs_utils::data_dir;
 use kubelet::{EvictionSettings, FileSystem, Signal};
 use rustix::fs::{Access, AtFlags, CWD};
 
@@ -90,7 +91,8 @@ fn check_modes(installation: &Installation, dir: &Path, report: &mut Report) {
     }
 
     let node_keys = installation.node_dir().map(|dir| agent::Identity::key_file(&dir));
-    let secrets: [Option<PathBuf>; 3] = [Some(dir.join("admin.kubeconfig")), Some(dir.join("server/pki")), node_keys];
+    let secrets: [Option<PathBuf>; 3] =
+        [Some(dir.join(data_dir::ADMIN_KUBECONFIG)), Some(dir.join("server/pki")), node_keys];
     for path in secrets.into_iter().flatten() {
         let is_reachable = path.ancestors().skip(1).all(|parent| !parent.is_dir() || mode(parent) & 0o001 != 0);
         if is_reachable && mode(&path) & 0o006 != 0 {

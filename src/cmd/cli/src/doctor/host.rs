@@ -2,17 +2,17 @@
 
 use std::fs;
 
-use ::runtime::MAX_MAP_COUNT_DEFAULT;
 use component_base::clock::EARLIEST_PLAUSIBLE_TIME;
+use daemon::{AgentOptions, capacity};
 use images::MEMORY_RESERVATION_MAX;
 use jiff::Timestamp;
+use runtime::MAX_MAP_COUNT_DEFAULT;
 use rustix::process::{Resource, getrlimit};
 
 use super::{
     installation::Installation,
     report::{Report, Status},
 };
-use crate::{agent::AgentOptions, capacity};
 
 /// The requirement in `docs/start/install.md`.
 const KERNEL_MIN: [u32; 2] = [5, 10];

@@ -6,16 +6,11 @@ use std::{
 };
 
 use agent::{DataDir, Identity};
+use client::{cluster::admin_kubeconfig, host_cluster::HostCluster, local_cluster::LocalCluster};
+use daemon::{AgentOptions, Role, ServerOptions};
+use fs_utils::data_dir;
 
-use crate::{
-    CliError, Command,
-    agent::AgentOptions,
-    cluster::admin_kubeconfig,
-    config::Role,
-    host_cluster::HostCluster,
-    local_cluster::LocalCluster,
-    server::{DEFAULT_DATA_DIR, ServerOptions},
-};
+use crate::{Command, HostError};
 
 /// A role with its options from the configuration file and the environment.
 pub struct Installation {
@@ -30,7 +25,7 @@ impl Installation {
     ///
     /// # Errors
     /// Fails if an option is invalid.
-    pub fn find(role: Option<Role>, data_dir: Option<&Path>, config: Option<&Path>) -> Result<Self, CliError> {
+    pub fn find(role: Option<Role>, data_dir: Option<&Path>, config: Option<&Path>) -> Result<Self, HostError> {
         let roles = role.map_or_else(|| vec![Role::Up, Role::Server, Role::Agent], |role| vec![role]);
         let mut candidates: Vec<_> = roles.iter().map(|role| Self::parse(*role, data_dir, config)).collect();
         if let (None, None, Ok(local)) = (role, data_dir, LocalCluster::locate()) {
@@ -38,7 +33,7 @@ impl Installation {
         }
 
         // An invalid file must not be hidden by the local cluster, which ignores it.
-        let has_state = |candidate: &Result<Self, CliError>| candidate.as_ref().is_ok_and(Self::has_state);
+        let has_state = |candidate: &Result<Self, HostError>| candidate.as_ref().is_ok_and(Self::has_state);
         let is_invalid = candidates[..roles.len()].iter().all(Result::is_err);
         let index = candidates.iter().position(has_state).filter(|_| !is_invalid).unwrap_or(0);
         candidates.swap_remove(index)
@@ -48,7 +43,7 @@ impl Installation {
     ///
     /// # Errors
     /// Returns the first invalid option or file.
-    pub fn validate(&self) -> Result<(), CliError> {
+    pub fn validate(&self) -> Result<(), HostError> {
         if let Some(server) = &self.server {
             server.snapshots.schedule(&self.data_dir)?;
         }
@@ -58,10 +53,11 @@ impl Installation {
         node.host()?;
         node.registration()?;
         node.images.runtime_config()?;
-        node.images.credential_providers().map(drop)
+        node.images.credential_providers()?;
+        Ok(())
     }
 
-    fn parse(role: Role, data_dir: Option<&Path>, config: Option<&Path>) -> Result<Self, CliError> {
+    fn parse(role: Role, data_dir: Option<&Path>, config: Option<&Path>) -> Result<Self, HostError> {
         let mut arguments = vec![OsStr::new("coracle"), OsStr::new(role.name())];
         for (flag, path) in [("--data-dir", data_dir), ("--config", config)] {
             arguments.extend(path.into_iter().flat_map(|path| [OsStr::new(flag), path.as_os_str()]));
@@ -79,20 +75,20 @@ impl Installation {
     /// Returns the data directory of the node, if the role has one.
     pub fn node_dir(&self) -> Option<PathBuf> {
         match self.role {
-            Role::Up => Some(self.data_dir.join("agent")),
+            Role::Up => Some(self.data_dir.join(data_dir::AGENT)),
             Role::Agent => Some(self.data_dir.clone()),
             Role::Server => None,
         }
     }
 
     fn has_state(&self) -> bool {
-        (self.server.is_none() || server::has_state(&self.data_dir))
+        (self.server.is_none() || data_dir::has_server_state(&self.data_dir))
             && self.node_dir().is_none_or(|dir| Identity::exists(&dir))
     }
 
     /// Whether a process holds the data directory.
     pub fn is_running(&self) -> bool {
-        server::is_running(&self.data_dir) || self.node_dir().is_some_and(|dir| DataDir::is_in_use(&dir))
+        data_dir::is_server_running(&self.data_dir) || self.node_dir().is_some_and(|dir| DataDir::is_in_use(&dir))
     }
 
     /// Returns the cluster that runs in place of this installation, unless this user has configured a data directory.
@@ -103,7 +99,8 @@ impl Installation {
         }
 
         // A start that failed on the port leaves a server's state, but no kubeconfig.
-        let is_unconfigured = self.data_dir == Path::new(DEFAULT_DATA_DIR) && admin_kubeconfig(&self.data_dir).is_err();
+        let is_unconfigured =
+            self.data_dir == Path::new(data_dir::SERVER_DEFAULT) && admin_kubeconfig(&self.data_dir).is_err();
         let is_inaccessible = self.data_dir.try_exists().is_err();
         if self.is_running() || !(is_unconfigured || is_inaccessible) {
             return None;

@@ -1,10 +1,10 @@
 //! The check of the kernel's networking features, in either datapath.
 
 use cluster_network::{ClusterNetwork, Datapath};
+use daemon::network::host::check_privileges;
 use node_network::kernel_features::{self, Feature, FeatureError, Purpose};
 
 use super::report::{Report, Status};
-use crate::network::host::check_privileges;
 
 const CHECK: &str = "kernel-network";
 

@@ -15,13 +15,19 @@ mod report;
 use std::path::PathBuf;
 
 use clap::Args;
+use client::{
+    CliError,
+    cluster::ClusterSelector,
+    output::{Output, print_line},
+};
 use component_base::{Clock, SystemClock};
+use daemon::Role;
 
 use self::{
     installation::Installation,
     report::{Report, Status},
 };
-use crate::{CliError, cluster::ClusterSelector, config::Role, context::print_line, member::Output};
+use crate::HostError;
 
 /// Arguments of `coracle doctor`.
 #[derive(Debug, Args)]
@@ -50,7 +56,7 @@ fn role(name: &str) -> Result<Role, &'static str> {
 }
 
 impl Doctor {
-    pub(crate) async fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), HostError> {
         let mut report = Report::default();
         let now = SystemClock.now();
         let installation = self.find_installation(&mut report)?;
@@ -78,11 +84,11 @@ impl Doctor {
             Output::Json => print_line(&report.to_json().to_string()),
         }
         let threshold = if self.strict { Status::Warn } else { Status::Fail };
-        if report.status() >= threshold { Err(CliError::Exit(1)) } else { Ok(()) }
+        if report.status() >= threshold { Err(CliError::Exit(1).into()) } else { Ok(()) }
     }
 
     /// If the configuration file is invalid, the other checks use the defaults.
-    fn find_installation(&self, report: &mut Report) -> Result<Installation, CliError> {
+    fn find_installation(&self, report: &mut Report) -> Result<Installation, HostError> {
         let find = |config: Option<&std::path::Path>| Installation::find(self.role, self.data_dir.as_deref(), config);
         find(self.config.as_deref()).or_else(|error| {
             report.add_error("configuration", Status::Fail, &error);

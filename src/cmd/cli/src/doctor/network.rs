@@ -5,7 +5,11 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
 };
 
+use api_client::pool::DEFAULT_PORT;
+use client::host_cluster::{ACCESS_COMMAND, HostCluster};
 use cluster_network::{ClusterNetwork, Datapath};
+use daemon::network::host::{Host, check_kernel_datapath};
+use fs_utils::data_dir;
 use tokio::net::TcpSocket;
 
 use super::{
@@ -13,11 +17,7 @@ use super::{
     kernel_network,
     report::{Report, Status},
 };
-use crate::{
-    CliError,
-    host_cluster::{ACCESS_COMMAND, HostCluster},
-    network::host::{Host, check_kernel_datapath},
-};
+use crate::HostError;
 
 pub fn check(installation: &Installation, report: &mut Report) {
     let network = cluster_network(installation);
@@ -39,9 +39,9 @@ pub fn check(installation: &Installation, report: &mut Report) {
 }
 
 /// Returns the stored configuration, or the one that a new cluster would get.
-fn cluster_network(installation: &Installation) -> Result<Option<ClusterNetwork>, CliError> {
+fn cluster_network(installation: &Installation) -> Result<Option<ClusterNetwork>, HostError> {
     let Some(server) = &installation.server else { return Ok(agent::cached_network(&installation.data_dir)) };
-    if !server.join.is_empty() && !server::has_state(&server.data_dir) {
+    if !server.join.is_empty() && !data_dir::has_server_state(&server.data_dir) {
         return Ok(None);
     }
 
@@ -78,7 +78,7 @@ fn check_ports(installation: &Installation, report: &mut Report) {
     let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
     let mut listeners = Vec::new();
     if let Some(server) = &installation.server {
-        listeners.push(("--listen", server.listen.unwrap_or(any(crate::server::PORT)), Status::Fail));
+        listeners.push(("--listen", server.listen.unwrap_or(any(DEFAULT_PORT)), Status::Fail));
         listeners.extend(server.etcd_listen.map(|address| ("--etcd-listen", address, Status::Fail)));
     }
     if let Some(node) = &installation.node {

@@ -1,7 +1,6 @@
-//! The headings and examples in `--help`, which the man pages and `docs/reference/cli.md` also show.
+//! The examples in `--help`, which the man pages and `docs/reference/cli.md` also show.
 
 mod examples;
-pub mod heading;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]

@@ -1,10 +1,11 @@
 //! Generates `docs/reference/cli.md` from the clap definitions.
 
 use clap::{Arg, Command, builder::StyledStr};
+use daemon::Role;
 
 use super::{examples_of, join, tests::visible_commands};
 use crate::{
-    config::{OptionCatalog, Role},
+    config::OptionCatalog,
     generated_docs::{self, escape},
 };
 

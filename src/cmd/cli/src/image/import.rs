@@ -8,18 +8,19 @@ use std::{
 };
 
 use clap::Args;
+use client::{
+    CliError,
+    cluster::ClusterSelector,
+    output::{print_hint, print_line},
+    push,
+};
 use cri::v1::ImageFsInfoRequest;
 use images::blobs::Blobs;
 use runtime_ipc::{import::import_images, protocol::ImportedImage, rpc::CallError};
 use tempfile::NamedTempFile;
 
 use super::{ImageServiceClient, NodeImageError, NodeSocket, inspect::Report, progress, runtime_error};
-use crate::{
-    CliError,
-    cluster::ClusterSelector,
-    context::{print_hint, print_line},
-    push,
-};
+use crate::HostError;
 
 type Client = ImageServiceClient<cri::Transport>;
 
@@ -46,7 +47,7 @@ pub struct Import {
 }
 
 impl Import {
-    pub(super) async fn run(self) -> Result<(), CliError> {
+    pub(super) async fn run(self) -> Result<(), HostError> {
         let socket = self.node.find().await?;
         let mut images = cri::connect(&socket).images;
 
@@ -111,7 +112,7 @@ impl Import {
 
 /// Returns the directory for temporary files in the runtime's image store. Unlike `/tmp`, it is on a disk that has space
 /// for images, and systemd's `PrivateTmp` does not hide it from the runtime.
-async fn runtime_temporary_dir(images: &mut Client) -> Result<PathBuf, CliError> {
+async fn runtime_temporary_dir(images: &mut Client) -> Result<PathBuf, HostError> {
     let info = images.image_fs_info(ImageFsInfoRequest::default()).await.map_err(runtime_error)?.into_inner();
     let store = info.image_filesystems.into_iter().find_map(|usage| usage.fs_id);
     let store = store.ok_or(NodeImageError::NoImageStore)?;
@@ -119,7 +120,7 @@ async fn runtime_temporary_dir(images: &mut Client) -> Result<PathBuf, CliError>
 }
 
 /// Copies `stream`, which is the content of `file`, to a temporary file in `dir`.
-fn spool(file: &Path, mut stream: Box<dyn Read + Send>, dir: &Path) -> Result<NamedTempFile, CliError> {
+fn spool(file: &Path, mut stream: Box<dyn Read + Send>, dir: &Path) -> Result<NamedTempFile, HostError> {
     let mut spooled = NamedTempFile::new_in(dir).map_err(CliError::file(dir))?;
     // The directory is private, and the runtime may run as another user than this command.
     spooled.as_file().set_permissions(Permissions::from_mode(0o644)).map_err(CliError::file(dir))?;
@@ -127,6 +128,6 @@ fn spool(file: &Path, mut stream: Box<dyn Read + Send>, dir: &Path) -> Result<Na
     match io::copy(&mut stream, &mut spooled) {
         Ok(0) => Err(NodeImageError::EmptyInput(file.to_owned()).into()),
         Ok(_) => Ok(spooled),
-        Err(source) => Err(CliError::System { action: "copy the input to the image store", source }),
+        Err(source) => Err(CliError::System { action: "copy the input to the image store", source }.into()),
     }
 }

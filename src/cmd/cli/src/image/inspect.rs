@@ -3,15 +3,16 @@
 use std::{collections::BTreeMap, path::Path};
 
 use clap::Args;
+use client::{
+    CliError,
+    output::{print_line, printable},
+};
 use component_base::errors::error_chain;
 use images::{Format, Interface, Kind, package::Artifact};
 use serde::Serialize;
 
 use super::{ImageServiceClient, NodeImageError, NodeSocket, runtime_error, verbose_status};
-use crate::{
-    CliError,
-    context::{print_line, printable},
-};
+use crate::HostError;
 
 /// Arguments of `coracle image inspect`.
 #[derive(Debug, Args)]
@@ -40,7 +41,7 @@ pub struct Report {
 }
 
 impl Inspect {
-    pub(super) async fn run(self) -> Result<(), CliError> {
+    pub(super) async fn run(self) -> Result<(), HostError> {
         let reports = self.reports().await?;
         if self.output.is_some() {
             print_line(&serde_json::json!(reports).to_string());
@@ -50,11 +51,11 @@ impl Inspect {
         Ok(())
     }
 
-    async fn reports(&self) -> Result<Vec<Report>, CliError> {
+    async fn reports(&self) -> Result<Vec<Report>, HostError> {
         let target = &self.target;
         let path = Path::new(&self.target);
         if path.exists() || target.starts_with(['.', '/']) || target.ends_with(".wasm") || target.ends_with(".toml") {
-            return Ok(Report::of_artifact(&Artifact::from_path(path)?));
+            return Ok(Report::of_artifact(&Artifact::from_path(path).map_err(CliError::from)?));
         }
 
         let reports = Report::of_image(&mut self.node.images().await?, target).await?;
@@ -67,7 +68,7 @@ impl Report {
     pub async fn of_image(
         images: &mut ImageServiceClient<cri::Transport>,
         name: &str,
-    ) -> Result<Option<Vec<Self>>, CliError> {
+    ) -> Result<Option<Vec<Self>>, HostError> {
         let info = verbose_status(images, name).await.map_err(runtime_error)?;
         let Some(json) = info.get(cri::labels::IMAGE_INTERFACES) else { return Ok(None) };
         let invalid = |cause| NodeImageError::Interfaces { name: name.to_owned(), cause };

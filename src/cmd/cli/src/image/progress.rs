@@ -2,11 +2,11 @@
 
 use std::{convert::Infallible, time::Duration};
 
+use client::output::print_hint;
 use cri::{PullProgress, labels};
 use indicatif::{ProgressBar, ProgressFinish};
 
 use super::{ImageServiceClient, verbose_status};
-use crate::context::print_hint;
 
 /// CRI has no stream of pull progress, so it is sampled. The import's result does not wait for a sample.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);

@@ -2,9 +2,8 @@
 
 use std::{ffi::CString, io};
 
+use client::host_cluster::ACCESS_COMMAND;
 use nix::unistd::{User, geteuid, initgroups, setresgid, setresuid};
-
-use crate::host_cluster::ACCESS_COMMAND;
 
 /// The reason that a kubeconfig cannot be written for a user.
 #[derive(Debug, thiserror::Error)]

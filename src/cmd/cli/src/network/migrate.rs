@@ -2,11 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use ::agent::{AgentError, DataDir, Identity};
+use agent::{AgentError, DataDir, Identity};
 use clap::Args;
+use client::{CliError, cluster::LocateError, output::print_line, process::terminate};
+use daemon::{NetworkOptions, network::host::Host};
+use fs_utils::data_dir;
 
-use super::{NetworkOptions, host::Host};
-use crate::{CliError, cluster::LocateError, context::print_line, process::terminate};
+use crate::HostError;
 
 /// Arguments of `coracle network migrate`.
 #[derive(Debug, Args)]
@@ -19,29 +21,29 @@ pub struct Migrate {
 }
 
 impl Migrate {
-    pub(super) async fn run(self) -> Result<(), CliError> {
-        let is_server = ::server::has_state(&self.data_dir);
-        let node_dir = if is_server { self.data_dir.join("agent") } else { self.data_dir.clone() };
+    pub(super) async fn run(self) -> Result<(), HostError> {
+        let is_server = data_dir::has_server_state(&self.data_dir);
+        let node_dir = if is_server { self.data_dir.join(data_dir::AGENT) } else { self.data_dir.clone() };
         let node =
             Identity::exists(&node_dir).then(|| DataDir::open(&node_dir)).transpose().map_err(AgentError::from)?;
         if !is_server && node.is_none() {
             return Err(LocateError::NoServerOrNode(self.data_dir).into());
         }
 
-        let options = ::server::NetworkOptions::from(&self.options);
+        let options = server::NetworkOptions::from(&self.options);
         let host = Host { runs_node: node.is_some(), ..Host::default() };
         if is_server {
-            let network = ::server::migrate_network(&self.data_dir, &options, &host)?;
+            let network = server::migrate_network(&self.data_dir, &options, &host)?;
             print_line(&format!("At its next start, the cluster uses the {} datapath.", network.cluster.datapath()));
             print_line("Before that, run this on every other server and node:");
             print_line(&format!("  coracle network migrate {} --data-dir DIR", network.flags()));
         } else {
-            options.check_node(::agent::cached_network(&node_dir).as_ref(), &host)?;
+            options.check_node(agent::cached_network(&node_dir).as_ref(), &host)?;
         }
 
         if let Some(node) = node {
-            discard_pod_ips(&node.path().join("runtime")).await?;
-            ::agent::clear_cached_network(&node).map_err(CliError::file(node.path()))?;
+            discard_pod_ips(&node.path().join(data_dir::RUNTIME)).await?;
+            agent::clear_cached_network(&node).map_err(CliError::file(node.path()))?;
             print_line(
                 "At its next start, this node takes the network configuration from the servers and restarts its Pods.",
             );
@@ -57,7 +59,7 @@ async fn discard_pod_ips(runtime_dir: &Path) -> Result<(), CliError> {
         return Ok(());
     }
 
-    let pid_file = runtime_dir.join("runtime.pid");
+    let pid_file = runtime_dir.join(data_dir::RUNTIME_LOCK);
     terminate(&pid_file).await.map_err(CliError::file(&pid_file))?;
-    ::runtime::discard_pod_ips(runtime_dir).map_err(CliError::file(runtime_dir))
+    runtime::discard_pod_ips(runtime_dir).map_err(CliError::file(runtime_dir))
 }

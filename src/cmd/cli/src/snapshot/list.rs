@@ -2,17 +2,14 @@
 
 use std::path::PathBuf;
 
-use ::server::snapshot::{self, Entry, Header, SnapshotError};
 use clap::Args;
+use client::output::{Output, print_hint, print_line, printable};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
+use server::snapshot::{self, Entry, Header, SnapshotError};
 
 use super::{LocalServer, blocking};
-use crate::{
-    CliError,
-    context::{print_hint, print_line, printable},
-    member::Output,
-};
+use crate::HostError;
 
 #[derive(Debug, Args)]
 pub struct List {
@@ -29,7 +26,7 @@ pub struct List {
 }
 
 impl List {
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), HostError> {
         let entries = match self.server.bucket(self.path.as_deref())? {
             Some(bucket) => bucket.list(self.verify).await?,
             None => self.files().await?,
@@ -50,12 +47,12 @@ impl List {
         let has_readable = entries.iter().any(|entry| entry.header.is_ok());
         let errors = entries.iter().filter_map(|entry| entry.header.as_ref().err());
         match errors.filter(|error| !(has_readable && matches!(error, SnapshotError::Archived))).count() {
-            failed @ 1.. if self.verify => Err(CliError::SnapshotVerification { failed, total: entries.len() }),
+            failed @ 1.. if self.verify => Err(HostError::SnapshotVerification { failed, total: entries.len() }),
             _ => Ok(()),
         }
     }
 
-    async fn files(&self) -> Result<Vec<Entry>, CliError> {
+    async fn files(&self) -> Result<Vec<Entry>, HostError> {
         let mut entries = match &self.path {
             Some(path) => snapshot::list(path)?,
             None => match self.server.snapshot_dir()? {

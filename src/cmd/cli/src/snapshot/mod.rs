@@ -1,29 +1,28 @@
 //! `coracle snapshot`: backs up and restores a cluster.
 
+pub mod key_value;
 mod list;
-mod options;
 mod restore;
 mod save;
 mod selection;
+pub mod sqlite;
 mod volumes;
 
 use std::path::{Path, PathBuf};
 
-use ::server::snapshot::{self, Bucket, Header, S3Settings, SnapshotError};
 use clap::{Args, Subcommand};
-
-pub use self::{
-    options::SnapshotOptions,
-    save::save_into,
-    selection::{Part, RestoreError, RestoreOptions, scratch_dir},
-};
-use crate::{
+use client::{
     CliError,
     cluster::{LocateError, local_server_dir},
-    config::{self, Role},
-    context::print_hint,
+    output::print_hint,
     shutdown,
 };
+use daemon::Role;
+use fs_utils::data_dir;
+use server::snapshot::{self, Bucket, Header, S3Settings, SnapshotError};
+
+pub use self::{save::save_into, selection::RestoreError};
+use crate::{HostError, config};
 
 /// Subcommands of `coracle snapshot`.
 #[derive(Debug, Subcommand)]
@@ -48,7 +47,7 @@ pub enum Snapshot {
 }
 
 impl Snapshot {
-    pub(crate) async fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), HostError> {
         let handles_signals = matches!(self, Self::Save(_));
         let command = async {
             match self {
@@ -62,7 +61,7 @@ impl Snapshot {
         // Dropping a transfer deletes its partial file.
         tokio::select! {
             result = command => result,
-            () = shutdown::listen()?, if !handles_signals => Err(CliError::Exit(shutdown::INTERRUPTED)),
+            () = shutdown::listen()?, if !handles_signals => Err(CliError::Exit(shutdown::INTERRUPTED).into()),
         }
     }
 }
@@ -84,7 +83,7 @@ impl LocalServer {
         self.data_dir.clone().map_or_else(local_server_dir, Ok)
     }
 
-    fn snapshot_dir(&self) -> Result<PathBuf, CliError> {
+    fn snapshot_dir(&self) -> Result<PathBuf, HostError> {
         if let Some(dir) = std::env::var_os("CORACLE_SNAPSHOT_DIR").filter(|dir| !dir.is_empty()) {
             return Ok(dir.into());
         }
@@ -93,7 +92,7 @@ impl LocalServer {
         }
 
         let data_dir = self.data_dir()?;
-        if !::server::has_state(&data_dir) {
+        if !data_dir::has_server_state(&data_dir) {
             return Err(LocateError::NoServer(data_dir).into());
         }
         Ok(data_dir.join(snapshot::DEFAULT_DIR))
@@ -105,7 +104,7 @@ impl LocalServer {
     }
 
     /// Returns `None` unless `path` is an `s3://` URL.
-    fn bucket(&self, path: Option<&Path>) -> Result<Option<Bucket>, CliError> {
+    fn bucket(&self, path: Option<&Path>) -> Result<Option<Bucket>, HostError> {
         let Some(location) = path.and_then(Path::to_str).and_then(s3::Location::parse_if_url) else { return Ok(None) };
         let location = location.map_err(|error| CliError::Usage(format!("invalid URL: {error}")))?;
         let env_file = match self.s3_env_file.clone() {
@@ -123,7 +122,7 @@ pub async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)?
 }
 
-fn configured(key: &str) -> Result<Option<PathBuf>, CliError> {
+fn configured(key: &str) -> Result<Option<PathBuf>, HostError> {
     Ok(config::paths(key, &[Role::Server, Role::Up])?.into_iter().next())
 }
 

@@ -5,16 +5,14 @@ use std::{
     sync::Arc,
 };
 
-use ::server::snapshot::{self, PartialFile};
 use clap::Args;
+use client::output::{print_hint, print_line, printable};
 use component_base::{OsEntropy, SystemClock};
 use fs_utils::disk_budget::DiskBudget;
+use server::snapshot::{self, PartialFile};
 
 use super::{LocalServer, warn_about_missing_blobs};
-use crate::{
-    CliError,
-    context::{print_hint, print_line, printable},
-};
+use crate::HostError;
 
 /// A download with volumes is kept in the data directory under this name, for `restore-volumes`.
 const DOWNLOAD_NAME: &str = "downloaded.snapshot";
@@ -41,7 +39,7 @@ pub struct Restore {
 
 impl Source {
     /// Returns the snapshot's path. One in S3 is downloaded into `dir`, and exists as long as the second value.
-    pub async fn fetch(&self, dir: &Path) -> Result<(PathBuf, Option<PartialFile>), CliError> {
+    pub async fn fetch(&self, dir: &Path) -> Result<(PathBuf, Option<PartialFile>), HostError> {
         let Some(bucket) = self.server.bucket(Some(&self.file))? else { return Ok((self.file.clone(), None)) };
 
         let mut download =
@@ -56,7 +54,7 @@ impl Source {
 }
 
 impl Restore {
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), HostError> {
         let data_dir = self.source.server.data_dir()?;
         let (mut file, download) = self.source.fetch(&data_dir).await?;
         let restore = snapshot::Restore {

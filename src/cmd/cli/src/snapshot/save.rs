@@ -8,21 +8,22 @@ use std::{
     time::Duration,
 };
 
-use ::server::snapshot::{self, BackupRecord, Bucket, Header, PartialFile, volumes::Volume};
 use clap::Args;
+use client::{
+    CliError,
+    cluster::{ClusterOptions, ClusterSelector},
+    output::{print_hint, print_line, printable},
+    shutdown,
+};
 use fs_utils::disk_budget::DiskBudget;
 use futures::AsyncReadExt;
 use http::Request;
 use kube::Client;
+use server::snapshot::{self, BackupRecord, Bucket, Header, PartialFile, volumes::Volume};
 use tokio::time::timeout;
 
 use super::{LocalServer, warn_about_missing_blobs};
-use crate::{
-    CliError,
-    cluster::{ClusterOptions, ClusterSelector},
-    context::{print_hint, print_line, printable},
-    shutdown,
-};
+use crate::HostError;
 
 /// Limits the time for which an interrupted upload delays the exit.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +46,7 @@ pub struct Save {
 
 impl Save {
     /// Handles signals itself, because S3 keeps the parts of an upload that is not aborted.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), HostError> {
         let bucket = self.server.bucket(self.path.as_deref())?;
         tokio::select! {
             result = self.save(bucket.as_ref()) => return result,
@@ -57,10 +58,10 @@ impl Save {
         {
             print_hint("warning: failed to abort the upload, so its parts remain in the bucket");
         }
-        Err(CliError::Exit(shutdown::INTERRUPTED))
+        Err(CliError::Exit(shutdown::INTERRUPTED).into())
     }
 
-    async fn save(&self, bucket: Option<&Bucket>) -> Result<(), CliError> {
+    async fn save(&self, bucket: Option<&Bucket>) -> Result<(), HostError> {
         let (location, header) = match bucket {
             Some(bucket) => self.save_to_bucket(bucket).await?,
             None => self.save_to_file().await?,
@@ -92,7 +93,7 @@ impl Save {
         ClusterOptions::new(self.cluster.clone(), self.server.data_dir.clone()).client()
     }
 
-    async fn save_to_file(&self) -> Result<(String, Header), CliError> {
+    async fn save_to_file(&self) -> Result<(String, Header), HostError> {
         let (dir, file) = match &self.path {
             Some(path) => split_target(path)?,
             None => (self.server.snapshot_dir()?, None),
@@ -104,9 +105,9 @@ impl Save {
         Ok((file.display().to_string(), header))
     }
 
-    async fn save_to_bucket(&self, bucket: &Bucket) -> Result<(String, Header), CliError> {
+    async fn save_to_bucket(&self, bucket: &Bucket) -> Result<(String, Header), HostError> {
         if let Some(url) = bucket.find_conflict().await? {
-            return Err(CliError::SnapshotExists(url.into()));
+            return Err(HostError::SnapshotExists(url.into()));
         }
 
         let (partial, header) = download(&self.client()?, &self.server.transfer_dir(), self.volumes).await?;
@@ -118,7 +119,7 @@ impl Save {
 ///
 /// # Errors
 /// Fails if the download does, or the directory is unusable.
-pub async fn save_into(client: &Client, dir: &Path) -> Result<PathBuf, CliError> {
+pub async fn save_into(client: &Client, dir: &Path) -> Result<PathBuf, HostError> {
     let (partial, header) = download(client, dir, false).await?;
     let file = unused_path(dir, &header);
     partial.persist(&file)?;
@@ -129,8 +130,9 @@ fn unused_path(dir: &Path, header: &Header) -> PathBuf {
     dir.join(snapshot::manual_name(header, |name| dir.join(name).exists()))
 }
 
-async fn download(client: &Client, dir: &Path, volumes: bool) -> Result<(PartialFile, Header), CliError> {
-    let request = Request::post(format!("{}?volumes={volumes}", snapshot::PATH)).body(Vec::new())?;
+async fn download(client: &Client, dir: &Path, volumes: bool) -> Result<(PartialFile, Header), HostError> {
+    let request =
+        Request::post(format!("{}?volumes={volumes}", snapshot::PATH)).body(Vec::new()).map_err(CliError::from)?;
     let mut body = pin!(client.request_stream(request).await?);
 
     let mut partial = PartialFile::create(dir, &format!("manual-{}", std::process::id()), DiskBudget::default())?;
@@ -139,7 +141,7 @@ async fn download(client: &Client, dir: &Path, volumes: bool) -> Result<(Partial
         match body.read(&mut buffer).await {
             Ok(0) => break,
             Ok(count) => partial.write_all(&buffer[..count]).map_err(CliError::file(dir))?,
-            Err(source) => return Err(CliError::System { action: "download the snapshot", source }),
+            Err(source) => return Err(CliError::System { action: "download the snapshot", source }.into()),
         }
     }
 
@@ -148,12 +150,12 @@ async fn download(client: &Client, dir: &Path, volumes: bool) -> Result<(Partial
 }
 
 /// Returns the directory to save into, and the file unless `path` is that directory.
-fn split_target(path: &Path) -> Result<(PathBuf, Option<PathBuf>), CliError> {
+fn split_target(path: &Path) -> Result<(PathBuf, Option<PathBuf>), HostError> {
     if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
         return Ok((path.to_owned(), None));
     }
     if fs::symlink_metadata(path).is_ok() {
-        return Err(CliError::SnapshotExists(path.to_owned()));
+        return Err(HostError::SnapshotExists(path.to_owned()));
     }
 
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));

@@ -5,45 +5,27 @@ use std::{
     sync::Arc,
 };
 
-use ::server::snapshot::{self, Entry, GuestData, Header, Objects, PartialFile, SnapshotError, SnapshotFile};
-use clap::Args;
+use client::{
+    CliError, RestoreOptions,
+    output::{print_hint, printable},
+    prompt::confirm,
+    temp_dir,
+};
 use component_base::{Clock, OsEntropy, SystemClock};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Namespace;
 use kube::{Api, Client, ResourceExt};
+use server::snapshot::{self, Entry, GuestData, Header, Objects, PartialFile, SnapshotError, SnapshotFile};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
 use super::{LocalServer, blocking, restore::Source};
-use crate::{
-    CliError,
-    context::{print_hint, printable},
-    export_file::temp_dir,
-    prompt::confirm,
-};
+use crate::HostError;
 
 /// The namespace whose UID identifies a cluster.
 const SYSTEM_NAMESPACE: &str = "kube-system";
 /// The tolerated difference between the clocks of a cluster's servers.
 const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(1);
-
-/// The arguments of a restore into a running cluster.
-#[derive(Debug, Args)]
-pub struct RestoreOptions {
-    /// A snapshot's path or s3:// URL, or a directory or prefix to take the newest from. Defaults to the snapshot directory of
-    /// the server on this host
-    snapshot: Option<PathBuf>,
-    /// Copy of a server's server/encryption/keys. Defaults to that file in the data directory
-    #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
-    /// File that sets AWS_ACCESS_KEY_ID and the other variables for an s3:// URL. Defaults to snapshot-s3-env-file in the
-    /// configuration file, or to the environment
-    #[arg(long, env = "CORACLE_SNAPSHOT_S3_ENV_FILE", value_name = "FILE")]
-    s3_env_file: Option<PathBuf>,
-    /// Replace existing data without confirmation
-    #[arg(short, long)]
-    pub yes: bool,
-}
 
 /// A failure of a restore into a running cluster.
 #[derive(Debug, thiserror::Error)]
@@ -76,13 +58,13 @@ pub struct Selection {
     _download: Option<PartialFile>,
 }
 
-impl RestoreOptions {
+impl Selection {
     /// Finds the snapshot, and prints which one it is. `data_dir` is that of the server on this host.
-    pub async fn select(&self, data_dir: Option<&Path>, part: Part) -> Result<Selection, CliError> {
-        let server = LocalServer { data_dir: data_dir.map(Path::to_owned), s3_env_file: self.s3_env_file.clone() };
+    pub async fn find(options: &RestoreOptions, data_dir: Option<&Path>, part: Part) -> Result<Self, HostError> {
+        let server = LocalServer { data_dir: data_dir.map(Path::to_owned), s3_env_file: options.s3_env_file.clone() };
         let server_dir = snapshot::server_dir(&server.data_dir()?);
         let transfer_dir = server.transfer_dir();
-        let location = match &self.snapshot {
+        let location = match &options.snapshot {
             Some(location) => location.clone(),
             None => match server.snapshot_dir()? {
                 dir if dir.try_exists().is_ok_and(|exists| !exists) => return Err(RestoreError::NoSnapshot(dir).into()),
@@ -99,26 +81,24 @@ impl RestoreOptions {
             return Err(RestoreError::NoVolumes.into());
         }
 
-        Ok(Selection {
-            file: SnapshotFile { path, key_file: self.key_file.clone(), server_dir },
-            is_named: self.snapshot.is_some(),
-            is_confirmed: self.yes,
+        Ok(Self {
+            file: SnapshotFile { path, key_file: options.key_file.clone(), server_dir },
+            is_named: options.snapshot.is_some(),
+            is_confirmed: options.yes,
             scratch: None,
             _download: download,
         })
     }
-}
 
-impl Selection {
     /// Unpacks the API objects, for a restore into `client`'s cluster.
-    pub async fn objects(&mut self, client: &Client) -> Result<Objects, CliError> {
+    pub async fn objects(&mut self, client: &Client) -> Result<Objects, HostError> {
         let objects = self.unpack(Objects::unpack).await?;
         self.check_cluster(client, &objects).await?;
         Ok(objects)
     }
 
     /// Unpacks the data of a namespace, for a restore into the namespace of that name in `client`'s cluster.
-    pub async fn guest_data(&mut self, client: &Client, namespace: &str) -> Result<GuestData, CliError> {
+    pub async fn guest_data(&mut self, client: &Client, namespace: &str) -> Result<GuestData, HostError> {
         let name = namespace.to_owned();
         let data = self.unpack(move |file, dir| GuestData::unpack(file, dir, &name, Arc::new(OsEntropy))).await?;
         self.check_cluster(client, &data.objects).await?;
@@ -130,7 +110,7 @@ impl Selection {
     }
 
     /// Fails unless the user agrees to replace `target`, or has passed `--yes`.
-    pub async fn confirm(&self, target: String) -> Result<(), CliError> {
+    pub async fn confirm(&self, target: String) -> Result<(), HostError> {
         let question = format!("Replace {target}? All changes since the snapshot are lost.");
         // On another thread, so that this one can handle a signal.
         if self.is_confirmed || spawn_blocking(move || confirm(&question)).await.unwrap_or(false) {
@@ -147,14 +127,14 @@ impl Selection {
     async fn unpack<T: Send + 'static>(
         &mut self,
         unpack: impl FnOnce(&SnapshotFile, &Path) -> Result<T, SnapshotError> + Send + 'static,
-    ) -> Result<T, CliError> {
+    ) -> Result<T, HostError> {
         let dir = self.scratch.insert(scratch_dir()?).path().to_owned();
         let file = self.file.clone();
         Ok(blocking(move || unpack(&file, &dir)).await?)
     }
 
     /// The current context can select another cluster than the one whose snapshots are on this host.
-    async fn check_cluster(&self, client: &Client, objects: &Objects) -> Result<(), CliError> {
+    async fn check_cluster(&self, client: &Client, objects: &Objects) -> Result<(), HostError> {
         if self.is_named {
             return Ok(());
         }
@@ -176,7 +156,7 @@ pub fn scratch_dir() -> Result<TempDir, CliError> {
 }
 
 /// Returns the newest of the `entries` of `location`. For volumes, it prefers a snapshot that has any.
-fn find_newest(location: &Path, entries: Vec<Entry>, part: Part) -> Result<(PathBuf, Header), CliError> {
+fn find_newest(location: &Path, entries: Vec<Entry>, part: Part) -> Result<(PathBuf, Header), HostError> {
     let has_readable = entries.iter().any(|entry| entry.header.is_ok());
     let mut snapshots = Vec::new();
     for Entry { path, header, .. } in entries {

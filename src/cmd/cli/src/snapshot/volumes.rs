@@ -2,20 +2,21 @@
 
 use std::path::PathBuf;
 
-use ::server::snapshot::volumes::{self, ClaimRestore, VolumeResult};
 use clap::Args;
+use client::{
+    CliError, RestoreOptions,
+    cluster::{ClusterOptions, ClusterSelector},
+    output::{print_hint, print_line, printable},
+    values,
+};
 use kube::{Client, ResourceExt};
+use server::snapshot::volumes::{self, ClaimRestore, VolumeResult};
 
 use super::{
     blocking,
-    selection::{Part, RestoreOptions, Selection},
+    selection::{Part, Selection},
 };
-use crate::{
-    CliError,
-    cluster::{ClusterOptions, ClusterSelector},
-    context::{print_hint, print_line, printable},
-    values,
-};
+use crate::HostError;
 
 #[derive(Debug, Args)]
 pub struct RestoreVolumes {
@@ -32,9 +33,9 @@ pub struct RestoreVolumes {
 }
 
 impl RestoreVolumes {
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), HostError> {
         let client = ClusterOptions::new(self.cluster, self.data_dir.clone()).client()?;
-        let mut selection = self.options.select(self.data_dir.as_deref(), Part::Volumes).await?;
+        let mut selection = Selection::find(&self.options, self.data_dir.as_deref(), Part::Volumes).await?;
         match &self.pvc {
             Some(claim) => restore_claim(client, &mut selection, claim).await,
             None => restore_missing(client, &mut selection).await,
@@ -42,7 +43,7 @@ impl RestoreVolumes {
     }
 }
 
-async fn restore_claim(client: Client, selection: &mut Selection, claim: &str) -> Result<(), CliError> {
+async fn restore_claim(client: Client, selection: &mut Selection, claim: &str) -> Result<(), HostError> {
     let objects = selection.objects(&client).await?;
     let restore = ClaimRestore::plan(client, &objects, claim).await?;
     drop(objects);
@@ -61,7 +62,7 @@ async fn restore_claim(client: Client, selection: &mut Selection, claim: &str) -
 }
 
 /// Restores the volumes without data, and fails if one of the snapshot's volumes still has none.
-async fn restore_missing(client: Client, selection: &mut Selection) -> Result<(), CliError> {
+async fn restore_missing(client: Client, selection: &mut Selection) -> Result<(), HostError> {
     let file = selection.file.clone();
     let api = client.clone();
     let (results, deleted) = blocking(move || {
@@ -82,11 +83,11 @@ async fn restore_missing(client: Client, selection: &mut Selection) -> Result<()
     }
 
     let has_failed = results.iter().any(|result| matches!(result, VolumeResult::Failed(_)));
-    if has_failed || !deleted.is_empty() { Err(CliError::Exit(1)) } else { Ok(()) }
+    if has_failed || !deleted.is_empty() { Err(CliError::Exit(1).into()) } else { Ok(()) }
 }
 
 /// Only the snapshot still has the names of the PVCs of deleted PVs.
-async fn report_deleted(client: &Client, selection: &mut Selection, volumes: &[String]) -> Result<(), CliError> {
+async fn report_deleted(client: &Client, selection: &mut Selection, volumes: &[String]) -> Result<(), HostError> {
     let claims = selection.objects(client).await?.claims()?;
     for volume in volumes {
         print_line(&printable(&match claims.iter().find(|(_, (_, pv))| pv.name_any() == *volume) {

@@ -6,7 +6,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use ::agent::HostNetwork;
+use agent::HostNetwork;
+use client::process::LockHolder;
+use fs_utils::data_dir;
 use rustix::process::Pid;
 
 use super::{
@@ -15,29 +17,33 @@ use super::{
     io_error,
     step::Step,
 };
-use crate::{network::address_tracker::INTERFACES_FILE, process::LockHolder};
 
 const SERVER_MARKER: &str = "server/store/FORMAT";
-const SERVER_LOCK: &str = "server/store/LOCK";
 /// Includes the files of the cluster that `coracle run` starts.
 const SERVER_ENTRIES: [&str; 8] = [
-    "server",
-    "admin.kubeconfig",
+    data_dir::SERVER,
+    data_dir::ADMIN_KUBECONFIG,
     "etcd/ca.crt",
     "etcd/client.crt",
     "etcd/client.key",
-    "coracle.log",
-    "start.lock",
-    INTERFACES_FILE,
+    data_dir::LOCAL_CLUSTER_LOG,
+    data_dir::LOCAL_CLUSTER_LOCK,
+    data_dir::INTERFACES,
 ];
 /// Deleted only if nothing else is in them. Snapshots are backups, so they outlive the installation.
 const SERVER_DIRS: [&str; 2] = ["etcd", "snapshots"];
 
 const RUNTIME_MARKER: &str = "runtime/format";
 const NODE_MARKERS: [&str; 2] = [RUNTIME_MARKER, "identity/kubelet-client.pem"];
-const NODE_LOCK: &str = "agent.lock";
-const RUNTIME_LOCK: &str = "runtime/runtime.pid";
-const NODE_ENTRIES: [&str; 7] = [NODE_LOCK, INTERFACES_FILE, "encryption", "identity", "kubelet", "memory", "runtime"];
+const NODE_ENTRIES: [&str; 7] = [
+    data_dir::AGENT_LOCK,
+    data_dir::INTERFACES,
+    "encryption",
+    data_dir::IDENTITY,
+    data_dir::KUBELET,
+    data_dir::OFFLINE_CACHE,
+    data_dir::RUNTIME,
+];
 /// The agent creates this directory, but the archives in it are the user's.
 const IMAGE_ARCHIVES: &str = "images";
 /// Volumes are at `volumes/ID/pvc-UID`.
@@ -67,7 +73,7 @@ impl DataDir {
 
         let has_server = has_marker(&path.join(SERVER_MARKER))?;
         let mut nodes = Vec::new();
-        for dir in [path.clone(), path.join("agent")] {
+        for dir in [path.clone(), path.join(data_dir::AGENT)] {
             if is_node_dir(&dir)? {
                 nodes.push(dir);
             }
@@ -77,8 +83,11 @@ impl DataDir {
 
     /// The lock files that exist. An agent comes before its runtime, which it would restart.
     fn lock_files(&self) -> Vec<PathBuf> {
-        let nodes = self.nodes.iter().flat_map(|node| [NODE_LOCK, RUNTIME_LOCK].map(|name| node.join(name)));
-        nodes.chain(self.has_server.then(|| self.path.join(SERVER_LOCK))).filter(|file| file.exists()).collect()
+        let nodes = self.nodes.iter().flat_map(|node| data_dir::node_locks(node));
+        nodes
+            .chain(self.has_server.then(|| self.path.join(data_dir::SERVER_LOCK)))
+            .filter(|file| file.exists())
+            .collect()
     }
 
     /// Lists the locked files with their holders.
@@ -99,12 +108,12 @@ impl DataDir {
             let pid = holders.iter().find(|(locked, _)| *locked == file).map(|(_, pid)| *pid);
             steps.push(Step::StopProcess { file: file.clone(), pid });
             // The runtime's teardown takes that lock itself.
-            steps.extend((!file.ends_with(RUNTIME_LOCK)).then_some(Step::Lock(file)));
+            steps.extend((!file.ends_with(data_dir::RUNTIME_LOCK)).then_some(Step::Lock(file)));
         }
 
         for node in &self.nodes {
-            let root = node.join("runtime");
-            let network = HostNetwork::of(node, &::runtime::stored_blocks(&root));
+            let root = node.join(data_dir::RUNTIME);
+            let network = HostNetwork::of(node, &runtime::stored_blocks(&root));
             if node.join(RUNTIME_MARKER).exists() {
                 // The mount table has canonical paths.
                 let root = fs::canonicalize(&root).map_err(io_error("open", &root))?;
@@ -118,7 +127,7 @@ impl DataDir {
 
     /// Plans the deletion of logs outside the directory, which must precede that of the kubelet's record of them.
     pub fn log_steps(&self) -> impl Iterator<Item = Step> {
-        self.nodes.iter().map(|node| Step::DeleteLogs(node.join("kubelet")))
+        self.nodes.iter().map(|node| Step::DeleteLogs(node.join(data_dir::KUBELET)))
     }
 
     /// Predicts what [`Self::delete`] does once the Pods' mounts have been removed.
@@ -178,8 +187,9 @@ impl DataDir {
 
 /// Every mount below these directories belongs to a Pod. The user may mount disks anywhere else.
 fn pod_mount_dirs(node: &Path) -> impl Iterator<Item = PathBuf> {
-    let dirs =
-        ::runtime::mount_dirs(&node.join("runtime")).into_iter().chain(kubelet::mount_dirs(&node.join("kubelet")));
+    let dirs = runtime::mount_dirs(&node.join(data_dir::RUNTIME))
+        .into_iter()
+        .chain(kubelet::mount_dirs(&node.join(data_dir::KUBELET)));
     dirs.filter_map(|dir| fs::canonicalize(dir).ok())
 }
 
@@ -197,8 +207,8 @@ fn is_node_dir(dir: &Path) -> Result<bool, UninstallError> {
     }
 
     // An agent that has never joined has no marker.
-    let is_unjoined = entries_named(dir, |name| name != NODE_LOCK && name != "identity").is_empty();
-    Ok(is_unjoined && has_marker(&dir.join(NODE_LOCK))?)
+    let is_unjoined = entries_named(dir, |name| name != data_dir::AGENT_LOCK && name != data_dir::IDENTITY).is_empty();
+    Ok(is_unjoined && has_marker(&dir.join(data_dir::AGENT_LOCK))?)
 }
 
 fn has_marker(path: &Path) -> Result<bool, UninstallError> {
@@ -262,7 +272,12 @@ mod tests {
 
     #[test]
     fn directory_without_user_data_is_deleted_whole() {
-        for files in [&UP[..], &[NODE_LOCK, RUNTIME_MARKER, "memory/answers"], &[NODE_LOCK], &[SERVER_MARKER]] {
+        for files in [
+            &UP[..],
+            &[data_dir::AGENT_LOCK, RUNTIME_MARKER, "memory/answers"],
+            &[data_dir::AGENT_LOCK],
+            &[SERVER_MARKER],
+        ] {
             let dir = create(files);
             find(&dir).delete(false).expect("delete");
             assert!(!dir.path().exists(), "{:?}", leaves(dir.path()));

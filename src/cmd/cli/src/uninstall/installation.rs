@@ -7,10 +7,10 @@ use std::{
     process::{Command, Stdio},
 };
 
+use daemon::Role;
 use rustix::process::Pid;
 
 use super::{UninstallError, io_error, step::Step};
-use crate::config::{self, Role};
 
 /// The working directory of the systemd units.
 pub const STATE_DIR: &str = "/var/lib/coracle";
@@ -59,7 +59,7 @@ pub fn unit_of(pid: Pid) -> Option<String> {
 pub fn removal_steps() -> Result<Vec<Step>, UninstallError> {
     let if_exists = |path: &str| Some(PathBuf::from(path)).filter(|path| path.exists());
     let mut steps = Vec::new();
-    steps.extend(if_exists(config::DEFAULT_FILE).map(Step::DeleteFile));
+    steps.extend(if_exists(daemon::DEFAULT_FILE).map(Step::DeleteFile));
     steps.extend([CONFIG_DIR, STATE_DIR].into_iter().filter_map(if_exists).map(Step::DeleteEmptyDir));
 
     // The binary is deleted last, so that a failed run can be repeated.

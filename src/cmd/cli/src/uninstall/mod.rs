@@ -14,14 +14,15 @@ use std::{
 };
 
 use clap::Args;
-
-use self::{data_dir::DataDir, installation::STATE_DIR, step::Step};
-use crate::{
-    CliError,
-    config::{self, Role},
-    context::{print_hint, print_line},
+use client::{
+    output::{print_hint, print_line},
     prompt::confirm,
 };
+use daemon::Role;
+use fs_utils::data_dir::{AGENT_DEFAULT, SERVER_DEFAULT};
+
+use self::{data_dir::DataDir, installation::STATE_DIR, step::Step};
+use crate::{HostError, config};
 
 const DEFAULT_PLUGIN_DIR: &str = "/opt/cni/bin";
 
@@ -77,10 +78,10 @@ pub enum UninstallError {
     Io { action: &'static str, path: PathBuf, source: io::Error },
     /// The Pods cannot be stopped.
     #[error("failed to stop the Pods: {0}")]
-    Pods(#[from] ::runtime::TeardownError),
+    Pods(#[from] runtime::TeardownError),
     /// The host's network cannot be restored.
     #[error("failed to restore the host's network: {0}")]
-    Network(#[from] ::agent::TeardownError),
+    Network(#[from] agent::TeardownError),
 }
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> UninstallError {
@@ -89,7 +90,7 @@ fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Unin
 }
 
 impl Uninstall {
-    pub(crate) async fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), HostError> {
         let steps = self.plan()?;
         if steps.is_empty() {
             print_line("Nothing to do");
@@ -115,7 +116,7 @@ impl Uninstall {
         Ok(())
     }
 
-    fn plan(&self) -> Result<Vec<Step>, CliError> {
+    fn plan(&self) -> Result<Vec<Step>, HostError> {
         let (dirs, units) = match &self.data_dir {
             Some(path) => {
                 let dir = DataDir::find(path)?.ok_or_else(|| UninstallError::NotDataDir(path.clone()))?;
@@ -151,8 +152,8 @@ impl Uninstall {
 }
 
 /// Finds the data directories of the systemd units, which run in [`STATE_DIR`].
-fn service_data_dirs() -> Result<Vec<DataDir>, CliError> {
-    let defaults = ["coracle-data", "coracle-agent"].map(PathBuf::from);
+fn service_data_dirs() -> Result<Vec<DataDir>, HostError> {
+    let defaults = [SERVER_DEFAULT, AGENT_DEFAULT].map(PathBuf::from);
     let mut dirs = Vec::new();
     for path in config::data_dirs(&Role::ALL)?.into_iter().chain(defaults) {
         let found = DataDir::find(&Path::new(STATE_DIR).join(path))?;

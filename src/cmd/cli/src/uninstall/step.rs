@@ -7,7 +7,8 @@ use std::{
     sync::Arc,
 };
 
-use ::agent::HostNetwork;
+use agent::HostNetwork;
+use client::{output::print_line, process::terminate};
 use component_base::SystemClock;
 use mount_utils::mounts;
 use rustix::process::Pid;
@@ -19,7 +20,6 @@ use super::{
     installation::run_command,
     io_error,
 };
-use crate::{context::print_line, process::terminate};
 
 /// One change to the host.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl Step {
                 format!("Stop process {}, which has locked {}", pid.as_raw_nonzero(), file.display())
             }
             Self::StopPods { root, .. } => {
-                let Some((cgroup, count)) = ::runtime::cgroup_in_use(root) else { return Ok(Vec::new()) };
+                let Some((cgroup, count)) = runtime::cgroup_in_use(root) else { return Ok(Vec::new()) };
                 format!("Stop the Linux containers in cgroup {} ({count} processes) and remove it", cgroup.display())
             }
             Self::Unmount(dir) => match mounts_below(dir)?.len() {
@@ -113,8 +113,8 @@ impl Step {
             }
             Self::StopPods { root, plugin_dir } => {
                 // The configuration of each network is stored with its Pod.
-                let plugins = ::runtime::Plugins::new(plugin_dir.clone(), PathBuf::new());
-                Ok(::runtime::teardown(root, plugins, Arc::new(SystemClock)).await?)
+                let plugins = runtime::Plugins::new(plugin_dir.clone(), PathBuf::new());
+                Ok(runtime::teardown(root, plugins, Arc::new(SystemClock)).await?)
             }
             Self::Unmount(dir) => mounts_below(dir)?.iter().try_for_each(|mount_point| unmount(mount_point)),
             Self::RestoreNetwork(network) => {

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use ::server::Members;
+use client::{
+    output::{print_line, printable},
+    table::print_table,
+};
+use server::Members;
 use upgrade::{HostState, Inventory, InventoryWatch, Phase, Spec, host_state};
 
 use super::UpgradeError;
-use crate::{
-    context::{print_line, printable},
-    table::print_table,
-};
 
 /// A view of the rollout. The list of servers is that of the start.
 pub struct Progress {

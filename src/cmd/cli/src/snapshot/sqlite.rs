@@ -1,0 +1,42 @@
+//! Replaces a database with its copy in a snapshot. The copy is exported to a file, and then imported like any other.
+
+use client::{
+    CliError, RestoreOptions, Scope,
+    output::print_hint,
+    sql::{Catalog, SqlError, import_file},
+};
+use indicatif::HumanBytes;
+
+use super::{
+    blocking,
+    selection::{Part, Selection, scratch_dir},
+};
+use crate::HostError;
+
+pub async fn restore(catalog: &Catalog, scope: &Scope, name: &str, options: &RestoreOptions) -> Result<(), HostError> {
+    let mut selection = Selection::find(options, scope.cluster.data_dir(), Part::GuestData).await?;
+    let data = selection.guest_data(&scope.cluster.client()?, &scope.namespace()).await?;
+
+    let scratch = scratch_dir()?;
+    let file = scratch.path().join("database");
+    let exporting = {
+        let name = name.to_owned();
+        let file = file.clone();
+        blocking(move || data.export_database(&name, &file))
+    };
+    exporting.await?;
+    selection.discard_unpacked();
+
+    let exists = match catalog.size(name).await {
+        Ok(_) => true,
+        Err(SqlError::NotFound { .. }) => false,
+        Err(error) => return Err(CliError::from(error).into()),
+    };
+    if exists {
+        selection.confirm(format!("database {name}")).await?;
+    }
+
+    let size = import_file(&catalog.open(name), name, &file, exists || options.yes).await?;
+    print_hint(&format!("restored database {name} ({})", HumanBytes(size)));
+    Ok(())
+}

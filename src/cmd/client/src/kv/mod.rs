@@ -1,0 +1,183 @@
+//! `coracle kv`: reads and writes a key-value store of the cluster backend.
+
+mod file;
+mod prompt;
+mod store;
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    io::{self, IsTerminal, Write},
+    os::unix::ffi::OsStringExt,
+    path::PathBuf,
+    pin::pin,
+};
+
+use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
+use futures::TryStreamExt;
+use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX};
+use runtime_ipc::keyvalue::{DEFAULT_STORE, app_store};
+
+pub use self::{file::write_batches, store::Store};
+use crate::{
+    CliError, RestoreOptions,
+    apps::{App, Scope},
+    output::{print_hint, print_line, printable},
+    prompt::confirm,
+};
+
+/// Arguments of `coracle kv`.
+#[derive(Debug, Args)]
+#[command(mut_args = |option: clap::Arg| option.global(true))]
+pub struct Kv {
+    /// Name of the store, as guests open it. The store `default` that an app has for itself is APP/default
+    #[arg(long, default_value = "default", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    store: String,
+    #[command(flatten)]
+    scope: Scope,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Operation(Operation),
+    /// Replace all entries with those that a snapshot has for the store. Nothing else in the cluster changes
+    Restore(RestoreOptions),
+}
+
+#[derive(Debug, Subcommand)]
+enum Operation {
+    /// Print the keys
+    List,
+    /// Print the value of a key
+    Get(Key),
+    /// Set the value of a key
+    Set {
+        #[command(flatten)]
+        key: Key,
+        /// The new value
+        #[arg(allow_negative_numbers = true)]
+        value: OsString,
+    },
+    /// Delete a key
+    Delete(Key),
+    /// Delete all keys
+    Clear {
+        /// Delete without confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Write all entries to an SQLite file, in the format of the file backend
+    Export {
+        /// A new file
+        file: PathBuf,
+    },
+    /// Set the entries that an SQLite file has for the store. Other keys stay
+    Import {
+        /// An export, or the key-value.db of the file backend
+        file: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Key {
+    /// The key
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    key: String,
+}
+
+/// A failure of `coracle kv`.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum KvError {
+    #[error(transparent)]
+    Store(#[from] runtime_ipc::keyvalue::Error),
+    #[error(transparent)]
+    Snapshot(tower::BoxError),
+    #[error("the server returned a result of the wrong type")]
+    UnexpectedOutput,
+    #[error("key {0:?} does not exist")]
+    NoSuchKey(String),
+    #[error("nothing was changed; pass --yes to clear store {0:?} without a prompt")]
+    NotConfirmed(String),
+    #[error("failed to use the SQLite file: {0}")]
+    Sqlite(#[from] rusqlite::Error),
+    #[error("the file has no entries of store {wanted:?}; pass --store with one of {found:?}")]
+    NoSuchStore { wanted: String, found: Vec<String> },
+    #[error("the file has an invalid entry, so nothing was imported: {0}")]
+    InvalidEntry(#[from] keyvalue_proto::ValidationError),
+    #[error("failed to import all entries, after at least {imported}: {source}")]
+    PartialImport { imported: usize, source: Box<KvError> },
+}
+
+impl Kv {
+    /// Runs the subcommand. `restore` implements `coracle kv restore`.
+    pub async fn run<E: From<CliError>>(
+        self,
+        restore: impl AsyncFnOnce(&Store, &Scope, &RestoreOptions) -> Result<(), E>,
+    ) -> Result<(), E> {
+        if self.store == DEFAULT_STORE {
+            print_app_stores(&self.scope.cluster.client()?, &self.scope.namespace()).await;
+        }
+
+        let mut store = Store::new(self.scope.cluster.client()?, &self.scope.namespace(), self.store);
+        match self.command {
+            Some(Command::Operation(operation)) => Ok(operation.run(&store).await?),
+            Some(Command::Restore(options)) => restore(&store, &self.scope, &options).await,
+            None => Ok(crate::prompt::run(&mut store).await?),
+        }
+    }
+}
+
+impl Operation {
+    async fn run(self, store: &Store) -> Result<(), CliError> {
+        match self {
+            Self::List => {
+                let mut keys = pin!(store.keys());
+                while let Some(key) = keys.try_next().await? {
+                    print_line(&printable(&key));
+                }
+            }
+            Self::Get(Key { key }) => print_value(&store.get(&key).await?.ok_or(KvError::NoSuchKey(key))?)?,
+            Self::Set { key: Key { key }, value } => store.write(&key, Action::Set(value.into_vec().into())).await?,
+            Self::Delete(Key { key }) => store.write(&key, Action::Delete(())).await?,
+            Self::Clear { yes } => {
+                if !yes && !confirm(&format!("Delete all keys of store {:?}?", store.name)) {
+                    return Err(KvError::NotConfirmed(store.name.clone()).into());
+                }
+                let delete = |key: String| async move { store.write(&key, Action::Delete(())).await };
+                store.keys().try_for_each_concurrent(BATCH_OPERATIONS_MAX, delete).await?;
+            }
+            Self::Export { file } => print_hint(&format!("exported {} entries", file::export(store, &file).await?)),
+            Self::Import { file } => print_hint(&format!("imported {} entries", file::import(store, &file).await?)),
+        }
+        Ok(())
+    }
+}
+
+/// Names the stores that apps use instead of the namespace's `default`. The command does not depend on this, so errors are ignored.
+async fn print_app_stores(client: &kube::Client, namespace: &str) {
+    let apps = App::list(client, Some(namespace)).await.unwrap_or_default();
+    let stores: BTreeSet<_> = apps.iter().filter_map(|app| app.data.key_value.store_owner()).map(app_store).collect();
+    if !stores.is_empty() {
+        let stores = Vec::from_iter(stores).join(", ");
+        print_hint(&printable(&format!(
+            "Using the namespace's store default. For an app's own, pass --store: {stores}"
+        )));
+    }
+}
+
+/// A pipe or a file gets the exact bytes.
+fn print_value(value: &[u8]) -> Result<(), CliError> {
+    let mut stdout = io::stdout();
+    if stdout.is_terminal() {
+        String::from_utf8_lossy(value).lines().for_each(|line| print_line(&printable(line)));
+        return Ok(());
+    }
+    stdout
+        .write_all(value)
+        .and_then(|()| stdout.flush())
+        .map_err(|source| CliError::System { action: "print the value", source })
+}

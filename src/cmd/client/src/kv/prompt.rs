@@ -1,0 +1,46 @@
+//! Parses the lines of a prompt or a script, each of which is one operation.
+
+use std::ops::ControlFlow;
+
+use clap::Parser;
+
+use super::{Operation, store::Store};
+use crate::{CliError, output::print_hint, prompt::Interpreter};
+
+#[derive(Parser)]
+#[command(multicall = true)]
+struct Line {
+    #[command(subcommand)]
+    operation: Operation,
+}
+
+impl Interpreter for Store {
+    const GREETING: &str = "Type help for the commands, and Ctrl-D to exit.";
+
+    fn prompt(&self) -> String {
+        format!("{}> ", self.name)
+    }
+
+    async fn run_line(&mut self, line: &str) -> Result<ControlFlow<()>, CliError> {
+        run_operation(self, line.lines().next().unwrap_or_default()).await.map(ControlFlow::Continue)
+    }
+}
+
+async fn run_operation(store: &Store, line: &str) -> Result<(), CliError> {
+    let words = shlex::split(line.trim_start_matches('\u{feff}'));
+    let words = words.ok_or_else(|| CliError::Usage("a quote is not closed".to_owned()))?;
+    if words.is_empty() {
+        return Ok(());
+    }
+
+    match Line::try_parse_from(words) {
+        Ok(line) => line.operation.run(store).await,
+        Err(error) if error.use_stderr() => {
+            Err(CliError::Usage(error.to_string().trim_start_matches("error: ").trim_end().to_owned()))
+        }
+        Err(help) => {
+            print_hint(help.to_string().trim_end());
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! One store, reached through the API server with the same client as Wasm guests use.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
+use keyvalue_proto::{Action, List, MESSAGE_BYTES_MAX, Operation, Output, PATH, Reply};
+use runtime_ipc::keyvalue::{Client, DEFAULT_STORE};
+
+use super::KvError;
+use crate::guest_api::{PostError, post};
+
+/// A key-value store of a namespace.
+pub struct Store {
+    client: Client,
+    /// The name in the namespace.
+    pub name: String,
+}
+
+impl Store {
+    pub(super) fn new(api: kube::Client, namespace: &str, name: String) -> Self {
+        let transport = move |request| {
+            post(api.clone(), PATH, request, MESSAGE_BYTES_MAX).map(|response| (reply(response), true)).boxed()
+        };
+        Self { client: Client::with_transport(Arc::new(transport), namespace), name }
+    }
+
+    /// Returns the name under which guests open the store, and files list it. That of `APP/default` is `default`.
+    pub fn label(&self) -> &str {
+        match self.name.split_once('/') {
+            Some((_, DEFAULT_STORE)) => DEFAULT_STORE,
+            _ => &self.name,
+        }
+    }
+
+    pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>, KvError> {
+        match self.execute(key, Action::Get(())).await? {
+            Output::Value(value) => Ok(Some(value)),
+            Output::Empty(()) => Ok(None),
+            _ => Err(KvError::UnexpectedOutput),
+        }
+    }
+
+    /// Sets or deletes a key.
+    pub async fn write(&self, key: &str, action: Action) -> Result<(), KvError> {
+        self.execute(key, action).await?;
+        Ok(())
+    }
+
+    /// Returns the keys in byte order.
+    pub fn keys(&self) -> impl Stream<Item = Result<String, KvError>> {
+        let pages = stream::try_unfold(Some(List { after: None }), move |list| async move {
+            let Some(list) = list else { return Ok(None) };
+            let Output::Keys(page) = self.execute("", Action::List(list)).await? else {
+                return Err(KvError::UnexpectedOutput);
+            };
+            let next = page.more.then(|| List { after: page.keys.last().cloned() });
+            Ok(Some((stream::iter(page.keys).map(Ok), next)))
+        });
+        pages.try_flatten()
+    }
+
+    async fn execute(&self, key: &str, action: Action) -> Result<Output, KvError> {
+        Ok(self.client.execute(Operation::new(&self.name, key, action)).await?)
+    }
+}
+
+fn reply(response: Result<Bytes, PostError>) -> Reply {
+    match response {
+        Ok(response) => Reply::from_response(response),
+        Err(PostError::Rejected(message)) => Reply::Forbidden(message),
+        Err(PostError::Unavailable(message)) => Reply::Unavailable(message),
+    }
+}

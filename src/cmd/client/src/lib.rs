@@ -1,0 +1,39 @@
+//! The subcommands that only need a cluster's API, and the output, errors and cluster selection that all subcommands share.
+//!
+//! This crate links neither the server nor the runtime. [`local_cluster`] and [`host_cluster`] find a cluster on this host through
+//! its files and listeners.
+
+mod apps;
+pub mod cluster;
+mod dashboard;
+mod error;
+mod export_file;
+mod guest_api;
+pub mod heading;
+pub mod host_cluster;
+pub mod kubeconfig;
+pub mod kv;
+pub mod local_cluster;
+mod new;
+pub mod output;
+pub mod process;
+pub mod prompt;
+pub mod push;
+mod restore;
+mod retry;
+mod run;
+pub mod shutdown;
+pub mod sql;
+pub mod table;
+pub mod token;
+pub mod values;
+
+pub use self::{
+    apps::{Apps, Scope},
+    dashboard::Dashboard,
+    error::CliError,
+    export_file::temp_dir,
+    new::New,
+    restore::RestoreOptions,
+    run::Run,
+};

@@ -1,0 +1,188 @@
+//! `coracle new`: creates a project from a template. The templates are the examples in `wasm-examples`.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use clap::{Args, ValueEnum};
+
+use crate::{CliError, output::print_hint, values};
+
+/// Arguments of `coracle new`.
+#[derive(Debug, Args)]
+pub struct New {
+    /// Directory to create, or an empty one. Its name becomes the project's name
+    directory: PathBuf,
+    /// Template to use
+    #[arg(short, long, value_enum, default_value_t = Template::Rust)]
+    template: Template,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Template {
+    /// HTTP component in Rust
+    Rust,
+    /// HTTP component in JavaScript
+    #[value(alias = "js")]
+    Javascript,
+    /// HTTP component in Python
+    Python,
+    /// HTTP app in Go
+    Go,
+    /// HTTP component in Rust that streams its response with WASI 0.3
+    RustP3,
+    /// HTTP component in Rust that uses the key-value store
+    KeyValue,
+    /// Spin application in Rust
+    Spin,
+    /// Spin application in Rust that stores MQTT messages in SQLite and serves them
+    Mqtt,
+}
+
+struct Example {
+    /// The project name that the files contain.
+    name: &'static str,
+    /// Relative paths and contents.
+    files: &'static [(&'static str, &'static str)],
+    gitignore: &'static str,
+}
+
+macro_rules! example {
+    ($name:literal, [$($file:literal),+], $gitignore:literal) => {
+        Example {
+            name: $name,
+            files: &[$(($file, include_str!(concat!("../../../../wasm-examples/", $name, "/", $file)))),+],
+            gitignore: $gitignore,
+        }
+    };
+}
+
+impl Template {
+    fn example(self) -> Example {
+        match self {
+            Self::Rust => example!("hello-http", ["Cargo.toml", "src/lib.rs"], "/target\n"),
+            Self::Javascript => {
+                example!("hello-js", ["package.json", "app.js", "wit/world.wit"], "/node_modules\n/app.wasm\n")
+            }
+            Self::Python => example!(
+                "hello-python",
+                ["pyproject.toml", "requirements.txt", "app.py"],
+                "/.venv\n/app.wasm\n__pycache__\n"
+            ),
+            Self::Go => example!("hello-go", ["spin.toml", "go.mod", "main.go"], "/app.wasm\n"),
+            Self::RustP3 => example!("hello-p3", ["Cargo.toml", "src/lib.rs"], "/target\n"),
+            Self::KeyValue => example!("key-value", ["Cargo.toml", "src/lib.rs", "wit/world.wit"], "/target\n"),
+            Self::Mqtt => example!(
+                "mqtt-sensors",
+                [
+                    "spin.toml",
+                    "schema.sql",
+                    "page/Cargo.toml",
+                    "page/src/lib.rs",
+                    "store/Cargo.toml",
+                    "store/src/lib.rs"
+                ],
+                "/target\n"
+            ),
+            Self::Spin => example!("spin-notes", ["spin.toml", "Cargo.toml", "src/lib.rs"], "/target\n"),
+        }
+    }
+}
+
+impl New {
+    /// Runs the subcommand.
+    pub fn run(self) -> Result<(), CliError> {
+        create(&self.directory, self.template)?;
+        let dir = self.directory.display();
+        let options = match self.template {
+            Template::Mqtt => format!(" --sqlite-schema {dir}/schema.sql --variable broker=mqtt://HOST"),
+            _ => String::new(),
+        };
+        print_hint(&format!("Created {dir}. Build and run it with:\n  coracle run {dir}{options}"));
+        Ok(())
+    }
+}
+
+fn create(dir: &Path, template: Template) -> Result<(), CliError> {
+    let absolute = std::path::absolute(dir).map_err(CliError::file(dir))?;
+    let name = absolute.file_name().unwrap_or_default().to_string_lossy();
+    let name = values::app_name(&name.to_ascii_lowercase().replace('_', "-"))
+        .map_err(|reason| CliError::Usage(format!("invalid project name {name:?}: {reason}")))?;
+    ensure_empty(dir)?;
+
+    let example = template.example();
+    for (file, content) in example.files.iter().chain([&(".gitignore", example.gitignore)]) {
+        let path = dir.join(file);
+        let content = if file.ends_with(".rs") { (*content).to_owned() } else { rename(content, example.name, &name) };
+        let created = path.parent().map_or(Ok(()), fs::create_dir_all);
+        created.and_then(|()| fs::write(&path, content)).map_err(CliError::file(&path))?;
+    }
+    Ok(())
+}
+
+/// Replaces the project's name, and the name of the file that Cargo derives from it.
+fn rename(content: &str, from: &str, to: &str) -> String {
+    let output = |name: &str| format!("{}.wasm", name.replace('-', "_"));
+    content.replace(from, to).replace(&output(from), &output(to))
+}
+
+/// Accepts a directory that is missing or contains only a Git repository.
+fn ensure_empty(dir: &Path) -> Result<(), CliError> {
+    let mut entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(CliError::file(dir))?,
+    };
+    if entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == ".git")) {
+        return Ok(());
+    }
+    Err(CliError::ProjectDirNotEmpty(dir.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn project_is_named_after_its_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let project = dir.path().join("My_App");
+        create(&project, Template::Spin).unwrap();
+
+        let manifest = fs::read_to_string(project.join("spin.toml")).unwrap();
+        assert!(manifest.contains("name = \"my-app\"") && manifest.contains("/my_app.wasm"), "{manifest}");
+        assert!(fs::read_to_string(project.join("Cargo.toml")).unwrap().contains("name = \"my-app\""));
+    }
+
+    #[test]
+    fn templates_do_not_depend_on_the_examples_workspace() {
+        for template in Template::value_variants() {
+            for (file, content) in template.example().files {
+                assert!(!content.contains("workspace"), "{template:?}: {file}");
+            }
+        }
+    }
+
+    #[test]
+    fn existing_files_are_not_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let project = dir.path().join("app");
+        fs::create_dir_all(project.join(".git")).unwrap();
+        create(&project, Template::Go).unwrap();
+        fs::write(project.join("main.go"), "mine").unwrap();
+
+        let error = create(&project, Template::Go).unwrap_err();
+        assert!(error.to_string().contains("not empty"), "{error}");
+        assert_eq!(fs::read_to_string(project.join("main.go")).unwrap(), "mine");
+    }
+
+    #[test]
+    fn invalid_name_creates_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["1st", "a b", "a\"b"] {
+            let error = create(&dir.path().join(name), Template::Rust).unwrap_err();
+            assert!(error.to_string().contains("invalid project name"), "{error}");
+        }
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+}

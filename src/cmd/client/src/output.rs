@@ -1,0 +1,34 @@
+//! Output to the terminal.
+
+use std::io::{self, Write};
+
+use clap::ValueEnum;
+use component_base::errors::error_chain;
+
+/// The value of `--output`.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+#[expect(missing_docs, reason = "clap would print them")]
+pub enum Output {
+    Table,
+    Json,
+}
+
+/// Prints a line to stdout. Errors are ignored, because a closed pipe only means that the reader is done.
+pub fn print_line(line: &str) {
+    let _ = writeln!(io::stdout().lock(), "{line}");
+}
+
+/// Prints a hint for the operator to stderr, which keeps stdout machine-readable.
+pub fn print_hint(line: &str) {
+    let _ = writeln!(io::stderr().lock(), "{line}");
+}
+
+/// Replaces control characters, so that text from a module or an API object cannot drive the terminal.
+pub fn printable(line: &str) -> String {
+    line.replace(char::is_control, "\u{fffd}")
+}
+
+/// Prints an error and its causes to stderr.
+pub fn print_error(error: &(dyn std::error::Error + 'static)) {
+    let _ = writeln!(io::stderr().lock(), "error: {}", error_chain(error));
+}

@@ -1,0 +1,160 @@
+//! The cluster registry from the command line: `coracle image push`, publishing imports, and `--cluster`.
+
+mod client;
+mod payload;
+mod publish;
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use images::{
+    cluster::{HOST, Location},
+    package::{self, Artifact},
+};
+
+pub use self::publish::publish;
+use self::{
+    client::RegistryClient,
+    payload::{ImageFile, Payload},
+};
+use crate::{
+    CliError,
+    cluster::ClusterOptions,
+    output::{print_hint, print_line},
+};
+
+/// Arguments of `coracle image push`.
+#[derive(Debug, Args)]
+pub struct Push {
+    /// A .wasm file, a spin.toml or its directory, or an OCI or `docker save` archive
+    file: PathBuf,
+    /// Name in the cluster registry, as [NAMESPACE/]NAME[:TAG]. Defaults to the file's name
+    name: Option<String>,
+    #[command(flatten)]
+    cluster: ClusterOptions,
+}
+
+impl Push {
+    /// Runs the subcommand.
+    pub async fn run(self) -> Result<(), CliError> {
+        let name = self.name.unwrap_or_else(|| default_name(&self.file));
+        let location = parse_name(&name)?;
+        let file = ImageFile::open(&self.file)?;
+        let payload = file.payload(&name)?;
+        let uploaded = RegistryClient(self.cluster.client()?).push(&payload, &location).await?;
+
+        print_hint(&format!("pushed {location} ({uploaded} of {} blobs uploaded)", payload.blobs.len()));
+        print_line(&pinned(location, &payload));
+        Ok(())
+    }
+}
+
+/// Pushes `artifact` to the cluster registry and returns its [`reference()`]. Progress is shown if stderr is a terminal.
+///
+/// `name` is `[NAMESPACE/]NAME[:TAG]`. The `edit` role in a namespace allows pushing under `NAMESPACE/`.
+///
+/// # Errors
+/// Fails if the name is invalid, or the registry is unreachable or rejects the push.
+pub async fn push(client: &kube::Client, artifact: &Artifact, name: &str) -> Result<String, CliError> {
+    RegistryClient(client.clone()).push(&Payload::from(artifact), &parse_name(name)?).await?;
+    reference(artifact, name)
+}
+
+/// Returns the reference, pinned by digest, that `artifact` has once it is pushed as `name`.
+///
+/// # Errors
+/// Fails if the name is invalid.
+pub fn reference(artifact: &Artifact, name: &str) -> Result<String, CliError> {
+    Ok(pinned(parse_name(name)?, &Payload::from(artifact)))
+}
+
+fn pinned(location: Location, payload: &Payload) -> String {
+    Location { reference: payload.digest().to_string(), ..location }.to_string()
+}
+
+/// Prints the tagged images of the cluster registry.
+pub async fn list(cluster: &ClusterOptions, json: bool) -> Result<(), CliError> {
+    let images = RegistryClient(cluster.client()?).list().await?;
+    if json {
+        let items = images.iter().map(|(location, id)| serde_json::json!({"id": id, "names": [location.to_string()]}));
+        print_line(&items.collect::<serde_json::Value>().to_string());
+        return Ok(());
+    }
+
+    let rows =
+        images.into_iter().map(|(location, id)| (location.to_string(), id.unwrap_or_else(|| "<lost>".to_owned())));
+    let rows: Vec<(String, String)> = [("NAME".to_owned(), "ID".to_owned())].into_iter().chain(rows).collect();
+    let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
+    for (name, id) in rows {
+        print_line(&format!("{name:width$}  {id}"));
+    }
+    Ok(())
+}
+
+/// Deletes a tag, or a manifest with all its tags, by the reference that Pods use for it.
+pub async fn remove(cluster: &ClusterOptions, image: &str) -> Result<(), CliError> {
+    let location = Location::of(image)?;
+    RegistryClient(cluster.client()?).delete(&location).await?;
+    print_line(&format!("removed {location}"));
+    Ok(())
+}
+
+/// Parses the name of a push. The registry's host may be left out, and no other host is accepted.
+fn parse_name(name: &str) -> Result<Location, CliError> {
+    let is_host = |first: &str| first.contains(['.', ':']) || first == "localhost";
+    let path = match name.split_once('/') {
+        Some((HOST, path)) => path,
+        Some((first, _)) if is_host(first) => {
+            return Err(CliError::Usage(format!(
+                "{name:?} names another registry; leave out {first:?}, or use `coracle image import` to make the image \
+                 available under that name"
+            )));
+        }
+        _ => name,
+    };
+
+    let location = Location::of(&format!("{HOST}/{path}")).ok().filter(|location| !location.is_digest());
+    location.ok_or_else(|| {
+        CliError::Usage(format!("invalid image name {name:?}: expected [NAMESPACE/]NAME[:TAG] in lower case"))
+    })
+}
+
+/// Derives a name from the file's name up to the first dot, or from the directory of a Spin application.
+fn default_name(file: &Path) -> String {
+    let manifest = package::spin_manifest(file).and_then(|manifest| manifest.canonicalize().ok());
+    let path = manifest.as_deref().and_then(Path::parent).unwrap_or(file);
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let stem = name.split('.').find(|part| !part.is_empty()).unwrap_or_default();
+    let words = stem.split(|character: char| !character.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("-")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_is_relative_to_the_cluster_registry() {
+        for (name, expected) in
+            [("app", "app:latest"), ("a/b:v1", "a/b:v1"), ("registry.coracle.internal/a:v1", "a:v1")]
+        {
+            assert_eq!(parse_name(name).unwrap().to_string(), format!("{HOST}/{expected}"));
+        }
+        for name in
+            ["", "App", "../a", "a?b", "ghcr.io/a/b", "localhost:5000/a", &format!("a@sha256:{}", "0".repeat(64))]
+        {
+            assert!(parse_name(name).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn default_name_comes_from_the_file_or_the_spin_directory() {
+        assert_eq!(default_name(Path::new("target/My_App.component.wasm")), "my-app");
+
+        let dir = tempfile::tempdir().unwrap();
+        let app = dir.path().join("shop");
+        std::fs::create_dir(&app).unwrap();
+        std::fs::write(app.join("spin.toml"), "").unwrap();
+        assert_eq!([default_name(&app), default_name(&app.join("spin.toml"))], ["shop", "shop"]);
+    }
+}

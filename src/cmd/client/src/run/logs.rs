@@ -1,0 +1,110 @@
+//! Copies the logs of an app's Pods to the terminal.
+
+use std::{
+    collections::HashSet,
+    io::{self, Write},
+    pin::pin,
+    sync::Arc,
+};
+
+use futures::{AsyncBufReadExt, AsyncReadExt};
+use k8s_openapi::api::core::v1::Pod;
+use kube::{Api, ResourceExt, api::LogParams};
+use tokio::task::JoinSet;
+
+use super::{
+    manifests::{Kind, Workload},
+    rollout::container,
+};
+use crate::output::print_hint;
+
+/// Maximum number of Pods whose logs are followed.
+pub const FOLLOWED_PODS_MAX: usize = 10;
+/// Number of earlier lines shown of a server's log.
+const TAIL_LINES: i64 = 50;
+/// Longer lines are written in pieces.
+const LINE_BYTES_MAX: u64 = 64 << 10;
+
+/// One log stream per container attempt. Dropping it closes them.
+pub struct Logs {
+    api: Api<Pod>,
+    /// Pod names and restart counts.
+    followed: HashSet<(String, i32)>,
+    streams: JoinSet<()>,
+}
+
+impl Logs {
+    /// Creates a follower without streams.
+    pub fn new(api: Api<Pod>) -> Self {
+        Self { api, followed: HashSet::new(), streams: JoinSet::new() }
+    }
+
+    /// Copies the logs of newly started containers to stdout. With several replicas, lines start with the Pod's name.
+    pub fn follow(&mut self, workload: &Workload, pods: &[Arc<Pod>]) {
+        while self.streams.try_join_next().is_some() {}
+
+        for (pod, attempt) in
+            pods.iter().take(FOLLOWED_PODS_MAX).filter_map(|pod| Some((pod.name_any(), attempt(pod)?)))
+        {
+            if !self.followed.insert((pod.clone(), attempt)) {
+                continue;
+            }
+
+            let prefix = if workload.replicas > 1 { format!("[{pod}] ") } else { String::new() };
+            let tail_lines = (workload.kind != Kind::Job).then_some(TAIL_LINES);
+            let parameters = LogParams { follow: true, tail_lines, ..LogParams::default() };
+            let api = self.api.clone();
+            self.streams.spawn(async move {
+                if let Err(error) = copy(&api, &pod, &parameters, &prefix).await {
+                    print_hint(&format!("warning: failed to follow the log of {pod}: {error}"));
+                }
+            });
+        }
+    }
+
+    /// Waits until all streams have ended.
+    pub async fn drain(&mut self) {
+        while self.streams.join_next().await.is_some() {}
+    }
+
+    /// Prints the end of the log of a failed container to stderr.
+    pub async fn print_tail(&self, pods: &[Arc<Pod>]) {
+        let is_unready = |pod: &Pod| container(pod).is_some_and(|container| !container.ready);
+        let Some(pod) = pods.iter().find(|pod| attempt(pod).is_some() && is_unready(pod)) else { return };
+        let parameters = LogParams { tail_lines: Some(TAIL_LINES), ..LogParams::default() };
+
+        // The first restart has no backoff, so the current log may be that of a container that has not failed yet. In that
+        // case the second request finds the container that has.
+        let current = self.api.logs(&pod.name_any(), &parameters).await;
+        let previous = self.api.logs(&pod.name_any(), &LogParams { previous: true, ..parameters }).await;
+        if let Ok(log) = previous.or(current) {
+            log.lines().for_each(print_hint);
+        }
+    }
+}
+
+/// The restart count of the container whose log is available, if one has started.
+fn attempt(pod: &Pod) -> Option<i32> {
+    let container = container(pod)?;
+    let mut states = container.state.iter().chain(&container.last_state);
+    states.any(|state| state.running.is_some() || state.terminated.is_some()).then_some(container.restart_count)
+}
+
+/// Copies a log to stdout, with `prefix` before each line.
+///
+/// # Errors
+/// Fails if the request fails.
+pub async fn copy(api: &Api<Pod>, pod: &str, parameters: &LogParams, prefix: &str) -> io::Result<()> {
+    let mut log = pin!(api.log_stream(pod, parameters).await.map_err(io::Error::other)?);
+    loop {
+        let mut line = prefix.as_bytes().to_vec();
+        if log.as_mut().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
+            return Ok(());
+        }
+
+        // A slow reader of stdout blocks this thread. A closed pipe only means that the reader is done.
+        if tokio::task::block_in_place(|| io::stdout().write_all(&line)).is_err() {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,382 @@
+//! The Kubernetes objects that run an app.
+
+use std::{collections::BTreeMap, path::Path};
+
+use clap::Args;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::{
+    Target,
+    mounts::{MountOptions, file_content},
+};
+use crate::{CliError, heading, output::print_hint, values};
+
+/// The label whose value is the app's name. All of the app's objects and Pods have it.
+pub const APP_LABEL: &str = "coracle.dev/app";
+/// The Pod label whose value is a hash of the Pod's spec.
+pub const REVISION_LABEL: &str = "coracle.dev/revision";
+/// The environment variable that every Pod gets.
+pub const POD_NAME: &str = "POD_NAME";
+/// Turns the name of a Spin variable, in upper case, into that of an environment variable.
+pub const VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
+const DEFAULT_PORT: u16 = 8080;
+
+/// The options of `coracle run` that shape the objects.
+#[derive(Debug, Args)]
+pub struct WorkloadOptions {
+    /// Number of Pods [default: 1]
+    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::WORKLOAD)]
+    pub replicas: Option<u16>,
+    /// Environment variable. May be repeated
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
+    env: Vec<(String, String)>,
+    /// Spin variable. A VALUE of @FILE reads a file. May be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = variable, help_heading = heading::WORKLOAD)]
+    variable: Vec<(String, String)>,
+    /// Pod annotation. May be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
+    annotation: Vec<(String, String)>,
+    /// Run an image reference to completion, instead of as an HTTP server
+    #[arg(long, conflicts_with_all = ["port", "replicas", "node_port", "port_forward", "host"], help_heading = heading::WORKLOAD)]
+    job: bool,
+    #[command(flatten)]
+    pub(super) mounts: MountOptions,
+    /// Container port. A command that is given one runs as a server instead of a Job [default: 8080]
+    #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::NETWORKING)]
+    pub port: Option<u16>,
+    /// Node port of the Service. Defaults to a free one, which then stays the same
+    #[arg(long, value_name = "PORT", help_heading = heading::NETWORKING)]
+    pub node_port: Option<u16>,
+    /// Forward this port of 127.0.0.1, or a free one, to the app instead of exposing it on the nodes
+    #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0", conflicts_with_all = ["node_port", "detach"], help_heading = heading::NETWORKING)]
+    pub port_forward: Option<u16>,
+    /// Serve the app at this host name through an Ingress, instead of on a node port
+    #[arg(long, value_name = "NAME", value_parser = values::ingress_host, conflicts_with_all = ["node_port", "port_forward"], help_heading = heading::NETWORKING)]
+    pub host: Option<String>,
+    /// Run in the node's network, where localhost is the node. A server listens on --port there, and gets no Service
+    #[arg(long, conflicts_with_all = ["node_port", "port_forward", "host"], help_heading = heading::NETWORKING)]
+    pub host_network: bool,
+    /// Arguments for a command
+    #[arg(last = true)]
+    arguments: Vec<String>,
+}
+
+/// How an app runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// An HTTP component or Spin application, as a Deployment and a Service.
+    Http,
+    /// A command that listens on a TCP port, as a Deployment and a Service.
+    TcpServer,
+    /// A handler of messages or timers, as a Deployment.
+    Worker,
+    /// A command that runs to completion.
+    Job,
+}
+
+/// One version of an app.
+#[derive(Debug)]
+pub struct Workload {
+    /// How it runs.
+    pub kind: Kind,
+    /// The desired number of Pods.
+    pub replicas: usize,
+    /// The port on the node, for a server in the host's network.
+    pub host_port: Option<u16>,
+    /// The value of [`REVISION_LABEL`].
+    pub revision: String,
+    /// The manifests, in the order in which they are applied.
+    pub objects: Vec<Value>,
+}
+
+impl WorkloadOptions {
+    /// Selects how an image runs. `exports` is `None` for a reference, whose content is unknown.
+    ///
+    /// # Errors
+    /// Fails if an option does not apply to that kind.
+    pub fn kind(&self, exports: Option<images::Kind>) -> Result<Kind, CliError> {
+        use images::Kind::{Command, Events, Http};
+
+        let is_exposed = self.node_port.is_some() || self.port_forward.is_some() || self.host.is_some();
+        let reason = match exports {
+            None => return Ok(if self.job { Kind::Job } else { Kind::Http }),
+            Some(Http | Events) if self.job => "--job needs a command, and this app is a handler",
+            Some(Http) if self.arguments.is_empty() => return Ok(Kind::Http),
+            Some(Http) => "an HTTP component takes no arguments; configure it with --env",
+            Some(Events) if is_exposed || self.port.is_some() => {
+                "--port, --node-port, --port-forward and --host need a server, and this app has no HTTP handler"
+            }
+            Some(Events) => return Ok(Kind::Worker),
+            Some(Command) if self.port.is_some() => return Ok(Kind::TcpServer),
+            Some(Command) if !is_exposed && self.replicas.is_none() => return Ok(Kind::Job),
+            Some(Command) => {
+                "--replicas, --node-port, --port-forward and --host need a server; give the command's --port"
+            }
+        };
+        Err(CliError::Usage(reason.to_owned()))
+    }
+
+    /// Returns the value of a Pod annotation, if an option sets it.
+    pub fn annotation(&self, name: &str) -> Option<&str> {
+        self.annotations().remove(name)
+    }
+
+    /// Builds the objects that run `image`. If the options need a Secret, its name is `secret`. `defaults` are Pod annotations, which
+    /// the options override.
+    pub(super) fn workload(
+        &self,
+        kind: Kind,
+        target: &Target,
+        image: &str,
+        secret: &str,
+        defaults: &[(&str, &str)],
+    ) -> Workload {
+        let Target { namespace, name } = target;
+        let selector = json!({APP_LABEL: name});
+        let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
+        let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
+        let (template, revision) = self.template(kind, name, image, secret, defaults);
+        let replicas = self.replicas.unwrap_or(1);
+        let host_port = (self.host_network && kind.is_server()).then(|| self.port.unwrap_or(DEFAULT_PORT));
+
+        let mut objects: Vec<Value> = self.mounts.claims(namespace).collect();
+        let data = self.mounts.secret_data();
+        if !data.is_empty() {
+            let metadata = json!({"name": secret, "namespace": namespace, "labels": selector});
+            objects.push(json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}));
+        }
+        if kind.is_server() && host_port.is_none() {
+            objects.push(object("v1", "Service", self.service_spec(kind, &selector)));
+        }
+        if let Some(host) = &self.host {
+            objects.push(object("networking.k8s.io/v1", "Ingress", ingress_spec(kind, name, host)));
+        }
+
+        objects.push(if kind == Kind::Job {
+            object("batch/v1", "Job", json!({"backoffLimit": 0, "template": template}))
+        } else {
+            let strategy = match host_port {
+                // A new Pod cannot be scheduled until the old one has released the port.
+                Some(_) => json!({"type": "Recreate"}),
+                // All new Pods start at once, and an old one is deleted only when its replacement is ready.
+                None => json!({"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}}),
+            };
+            let deployment = json!({
+                "replicas": replicas,
+                "selector": {"matchLabels": selector},
+                "strategy": strategy,
+                "template": template,
+            });
+            object("apps/v1", "Deployment", deployment)
+        });
+        Workload { kind, replicas: replicas.into(), host_port, revision, objects }
+    }
+
+    /// Returns the Pod template and its revision.
+    fn template(
+        &self,
+        kind: Kind,
+        name: &str,
+        image: &str,
+        secret: &str,
+        defaults: &[(&str, &str)],
+    ) -> (Value, String) {
+        let mut pod = self.pod_spec(kind, name, image, secret);
+        if self.host_network {
+            pod["hostNetwork"] = true.into();
+            pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
+        }
+        self.mounts.mount(&mut pod, secret);
+        let annotations: BTreeMap<_, _> = defaults.iter().copied().chain(self.annotations()).collect();
+
+        let mut hash = Sha256::new_with_prefix(pod.to_string());
+        annotations.iter().for_each(|entry| hash.update(json!(entry).to_string()));
+        let revision = hex::encode(&hash.finalize()[..5]);
+
+        let mut metadata = json!({"labels": {APP_LABEL: name, REVISION_LABEL: revision}});
+        if !annotations.is_empty() {
+            metadata["annotations"] = json!(annotations);
+        }
+        (json!({"metadata": metadata, "spec": pod}), revision)
+    }
+
+    fn annotations(&self) -> BTreeMap<&str, &str> {
+        let mut annotations = self.mounts.annotations();
+        annotations.extend(self.annotation.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        annotations
+    }
+
+    fn pod_spec(&self, kind: Kind, name: &str, image: &str, secret: &str) -> Value {
+        let mut container = json!({"name": name, "image": image, "env": self.env(secret)});
+        if !self.arguments.is_empty() {
+            container["args"] = self.arguments.iter().map(|argument| escape(argument)).collect();
+        }
+        if kind == Kind::Job {
+            return json!({"restartPolicy": "Never", "containers": [container]});
+        }
+
+        if kind.is_server() {
+            container["ports"] = json!([{"name": kind.scheme(), "containerPort": self.port.unwrap_or(DEFAULT_PORT)}]);
+        }
+        if kind == Kind::TcpServer {
+            container["readinessProbe"] = json!({"tcpSocket": {"port": kind.scheme()}, "periodSeconds": 1});
+        }
+        json!({"containers": [container]})
+    }
+
+    /// The last value of a repeated name wins, because server-side apply rejects duplicates.
+    fn env(&self, secret: &str) -> Vec<Value> {
+        let variables = self
+            .variable
+            .iter()
+            .map(|(name, value)| (format!("{VARIABLE_PREFIX}{}", name.to_ascii_uppercase()), value));
+        let given = self.env.iter().map(|(name, value)| (name.clone(), value)).chain(variables);
+
+        // Without the defaulted `apiVersion`, this atomic field would conflict with a later `kubectl apply`.
+        let field = json!({"apiVersion": "v1", "fieldPath": "metadata.name"});
+        let pod_name = json!({"name": POD_NAME, "valueFrom": {"fieldRef": field}});
+        let mut env = BTreeMap::from([(POD_NAME.to_owned(), pod_name)]);
+        env.extend(given.map(|(name, value)| (name.clone(), json!({"name": name, "value": escape(value)}))));
+        for name in self.mounts.secret_names() {
+            let source = json!({"secretKeyRef": {"name": secret, "key": name}});
+            env.insert(name.to_owned(), json!({"name": name, "valueFrom": source}));
+        }
+        env.into_values().collect()
+    }
+
+    fn service_spec(&self, kind: Kind, selector: &Value) -> Value {
+        let number = self.port.filter(|_| kind == Kind::TcpServer).unwrap_or(80);
+        let mut port = json!({"name": kind.scheme(), "port": number, "targetPort": kind.scheme()});
+        if let Some(node_port) = self.node_port {
+            port["nodePort"] = node_port.into();
+        }
+
+        let service_type = if self.port_forward.is_some() || self.host.is_some() { "ClusterIP" } else { "NodePort" };
+        json!({"type": service_type, "selector": selector, "ports": [port]})
+    }
+}
+
+impl Kind {
+    /// Whether the app listens on a port.
+    pub fn is_server(self) -> bool {
+        matches!(self, Self::Http | Self::TcpServer)
+    }
+
+    /// The URL scheme of a server, which is also the name of its port.
+    pub fn scheme(self) -> &'static str {
+        if self == Self::Http { "http" } else { "tcp" }
+    }
+}
+
+/// Reads `@FILE` as `spin up` does. Any other value that starts with `@` is text.
+fn variable(text: &str) -> Result<(String, String), String> {
+    let (name, value) = values::assignment(text)?;
+    match value.strip_prefix('@') {
+        Some(path) if Path::new(path).exists() => return Ok((name, file_content(path)?)),
+        Some(path) => print_hint(&format!("warning: there is no file {path:?}, so the variable {name} is {value:?}")),
+        None => {}
+    }
+    Ok((name, value))
+}
+
+fn ingress_spec(kind: Kind, service: &str, host: &str) -> Value {
+    let backend = json!({"service": {"name": service, "port": {"name": kind.scheme()}}});
+    json!({"rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}]})
+}
+
+/// Prevents the kubelet from expanding `$(NAME)` and `$$`.
+fn escape(text: &str) -> String {
+    text.replace('$', "$$")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::run::Run;
+
+    #[derive(Parser)]
+    struct TestCli {
+        #[command(flatten)]
+        run: Run,
+    }
+
+    fn workload(serves_http: bool, arguments: &[&str]) -> Result<Workload, CliError> {
+        let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
+        let exports = if serves_http { images::Kind::Http } else { images::Kind::Command };
+        let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
+        Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret", &[]))
+    }
+
+    fn container(workload: &Workload) -> &Value {
+        &workload.objects.last().unwrap()["spec"]["template"]["spec"]["containers"][0]
+    }
+
+    #[test]
+    fn command_is_a_job_unless_it_has_a_port() {
+        assert_eq!(workload(false, &[]).unwrap().objects[0]["kind"], "Job");
+
+        let server = workload(false, &["--port", "7000"]).unwrap();
+        assert_eq!(server.objects[0]["spec"]["ports"][0]["port"], 7000);
+        assert_eq!(container(&server)["ports"][0]["containerPort"], 7000);
+    }
+
+    #[test]
+    fn host_replaces_the_node_port_with_an_ingress() {
+        let objects = workload(false, &["--port", "7000", "--host", "cart.example"]).unwrap().objects;
+
+        let service = &objects[0]["spec"];
+        let rule = &objects[1]["spec"]["rules"][0];
+        assert_eq!(service["type"], "ClusterIP");
+        assert_eq!(rule["host"], "cart.example");
+        assert_eq!(rule["http"]["paths"][0]["backend"]["service"]["port"]["name"], service["ports"][0]["name"]);
+        assert!(workload(false, &["--host", "cart.example"]).unwrap_err().to_string().contains("--port"));
+    }
+
+    #[test]
+    fn options_that_do_not_apply_are_rejected() {
+        assert!(workload(false, &["--replicas", "2"]).unwrap_err().to_string().contains("--port"));
+        assert!(workload(true, &["--", "x"]).unwrap_err().to_string().contains("no arguments"));
+    }
+
+    #[test]
+    fn last_value_of_a_repeated_variable_wins() {
+        let arguments = ["-e", "A=1", "-e", "A=b=2", "-e", "POD_NAME=x", "--variable", "api_key=k"];
+        let expected = json!([
+            {"name": "A", "value": "b=2"},
+            {"name": "POD_NAME", "value": "x"},
+            {"name": "SPIN_VARIABLE_API_KEY", "value": "k"},
+        ]);
+        assert_eq!(container(&workload(true, &arguments).unwrap())["env"], expected);
+    }
+
+    #[test]
+    fn variable_is_read_from_a_file_that_exists() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "[1]").unwrap();
+
+        assert_eq!(variable(&format!("rules=@{}", file.path().display())).unwrap().1, "[1]");
+        assert_eq!(variable("owner=@alice").unwrap().1, "@alice");
+    }
+
+    #[test]
+    fn sqlite_annotation_overrides_the_first_volume() {
+        let sqlite = |arguments: &[&str]| {
+            let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
+            options.annotation(runtime_ipc::sqlite::ANNOTATION).map(str::to_owned)
+        };
+
+        assert_eq!(sqlite(&[]), None);
+        assert_eq!(sqlite(&["-v", "a:/a", "-v", "b:/b"]).as_deref(), Some("/a"));
+        assert_eq!(sqlite(&["-v", "a:/a", "--annotation", "coracle.dev/sqlite=cluster"]).as_deref(), Some("cluster"));
+    }
+
+    #[test]
+    fn revision_changes_with_the_pod_spec_only() {
+        let revision = |arguments| workload(true, arguments).unwrap().revision;
+        assert_eq!(revision(&[]), revision(&["--replicas", "3"]));
+        assert_ne!(revision(&[]), revision(&["-e", "A=1"]));
+    }
+}

@@ -1,0 +1,279 @@
+//! `coracle sql`: queries, exports, imports and deletes replicated SQLite databases.
+//!
+//! SQL runs in this process, with the client that Wasm guests use. The servers only provide pages, locks and commits.
+
+mod authorizer;
+mod catalog;
+mod dump;
+mod export;
+mod import;
+mod output;
+mod schema_record;
+mod session;
+mod shell;
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use sqlite_proto::DATABASE_BYTES_MAX;
+
+use self::{authorizer::Denial, session::Session, shell::Shell};
+pub use self::{catalog::Catalog, import::import_file};
+use crate::{
+    CliError, RestoreOptions,
+    apps::Scope,
+    output::{Output, print_hint, printable},
+    prompt::confirm,
+    shutdown::{self, INTERRUPTED},
+};
+
+/// How long a command waits for the transactions of other connections.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Arguments of `coracle sql`.
+#[derive(Debug, Args)]
+#[command(subcommand_negates_reqs = true)]
+#[command(override_usage = "coracle sql [OPTIONS] <APP> [SQL]\n       coracle sql [OPTIONS] <COMMAND>")]
+#[command(mut_args = |option: clap::Arg| if option.is_positional() { option } else { option.global(true) })]
+pub struct Sql {
+    /// Name of the app. If a subcommand has the same name, put `--` before it
+    #[arg(required = true, value_parser = name_part)]
+    app: Option<String>,
+    /// Statements to run. Defaults to those on standard input
+    sql: Option<String>,
+    /// Label of the database, as guests open it
+    #[arg(short, long, default_value = "default", value_name = "LABEL", value_parser = name_part)]
+    database: String,
+    /// Output format of queries and of the list
+    #[arg(short, long, value_enum, default_value_t = Output::Table)]
+    output: Output,
+    #[command(flatten)]
+    scope: Scope,
+    #[command(subcommand)]
+    operation: Option<Operation>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Operation {
+    /// List the databases of a namespace and their sizes
+    List,
+    /// Write a consistent copy of a database to an SQLite file
+    Export {
+        #[command(flatten)]
+        app: App,
+        /// A new file
+        file: PathBuf,
+    },
+    /// Atomically replace a database with the content of an SQLite file. Needs space for a copy in $TMPDIR or /var/tmp
+    Import {
+        #[command(flatten)]
+        app: App,
+        /// Any SQLite database, also in WAL mode or in use
+        file: PathBuf,
+        /// Replace an existing database without confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Atomically replace a database with its copy in a snapshot. Nothing else in the cluster changes
+    Restore {
+        #[command(flatten)]
+        app: App,
+        #[command(flatten)]
+        options: RestoreOptions,
+    },
+    /// Delete a database
+    Delete {
+        #[command(flatten)]
+        app: App,
+        /// Delete without confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+struct App {
+    /// Name of the app
+    #[arg(value_parser = name_part)]
+    app: String,
+}
+
+/// A failure of `coracle sql`. Text from a database or from SQLite is printable.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum SqlError {
+    #[error(transparent)]
+    Cluster(#[from] sqlite_client::Error),
+    #[error("{}", describe(.0))]
+    Sqlite(rusqlite::Error),
+    #[error(transparent)]
+    Denied(#[from] Denial),
+    #[error("failed to run the statement that ends on line {line}: {source}")]
+    Script { line: usize, source: Box<SqlError> },
+    #[error("the SQL contains a NUL character")]
+    Nul,
+    #[error("writable_schema can be turned on only inside a transaction, as in the output of `.dump`")]
+    WritableSchema,
+    #[error("unknown command or arguments {0:?}; see .help")]
+    UnknownCommand(String),
+    #[error("the transaction was rolled back, because the input ended without COMMIT")]
+    OpenTransaction,
+    #[error("database {name} does not exist in namespace {namespace}, which has {}", summarize(.existing))]
+    NotFound { name: String, namespace: String, existing: Vec<String> },
+    #[error("nothing was changed; pass --yes to {action} database {name} without a prompt")]
+    NotConfirmed { action: &'static str, name: String },
+    #[error("failed to import {path}: {source}")]
+    Import { path: PathBuf, source: Box<SqlError> },
+    #[error("the file is empty; to remove a database, run `coracle sql delete`")]
+    EmptyFile,
+    #[error("the database has {}, and the limit is {}", HumanBytes(*.0), HumanBytes(DATABASE_BYTES_MAX))]
+    TooLarge(u64),
+    #[error("the database is corrupt: {}", printable(&.0.replace('\n', " ")))]
+    Corrupt(String),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
+/// The SQLite error is not a `source`, because the causes of an error are printed as they are.
+impl From<rusqlite::Error> for SqlError {
+    fn from(error: rusqlite::Error) -> Self {
+        Self::Sqlite(error)
+    }
+}
+
+impl Sql {
+    /// Runs the subcommand. `restore` implements `coracle sql restore`, and receives the name of the database.
+    pub async fn run<E: From<CliError>>(
+        self,
+        restore: impl AsyncFnOnce(&Catalog, &Scope, &str, &RestoreOptions) -> Result<(), E>,
+    ) -> Result<(), E> {
+        if self.app.is_some() && self.operation.is_some() {
+            return Err(CliError::Usage(
+                "the app must follow the subcommand: `coracle sql export APP FILE`".to_owned(),
+            )
+            .into());
+        }
+
+        let catalog = Catalog::new(self.scope.cluster.client()?, self.scope.namespace());
+        let result = self.run_in(&catalog, restore).await;
+        catalog.close().await;
+        result
+    }
+
+    async fn run_in<E: From<CliError>>(
+        &self,
+        catalog: &Catalog,
+        restore: impl AsyncFnOnce(&Catalog, &Scope, &str, &RestoreOptions) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let name = |app: &str| format!("{app}/{}", self.database);
+        match &self.operation {
+            None => self.run_sql(catalog, name(self.app.as_deref().expect("clap requires an app"))).await?,
+            Some(Operation::List) => {
+                output::print_databases(&catalog.list().await.map_err(CliError::from)?, self.output)
+            }
+            Some(Operation::Export { app: App { app }, file }) => {
+                let name = name(app);
+                catalog.size(&name).await.map_err(CliError::from)?;
+                let size = interruptible(export::run(&catalog.open(&name), file)).await?;
+                print_hint(&format!("exported {} from database {name}", HumanBytes(size)));
+            }
+            Some(Operation::Import { app: App { app }, file, yes }) => {
+                let name = name(app);
+                let may_replace = *yes || confirm_replacement(catalog, &name).await.map_err(CliError::from)?;
+                let size = interruptible(import_file(&catalog.open(&name), &name, file, may_replace)).await?;
+                print_hint(&format!("imported {} into database {name}", HumanBytes(size)));
+            }
+            Some(Operation::Restore { app: App { app }, options }) => {
+                interruptible(restore(catalog, &self.scope, &name(app), options)).await?;
+            }
+            Some(Operation::Delete { app: App { app }, yes }) => {
+                delete(catalog, name(app), *yes).await.map_err(CliError::from)?
+            }
+        }
+        Ok(())
+    }
+
+    async fn run_sql(&self, catalog: &Catalog, name: String) -> Result<(), CliError> {
+        match catalog.size(&name).await {
+            Ok(_) => {}
+            Err(error @ SqlError::NotFound { .. }) => print_hint(&format!("warning: {error}; a write creates it")),
+            Err(error) => return Err(error.into()),
+        }
+
+        let shell = Shell::new(Session::open(catalog.open(&name))?, name, self.output);
+        match &self.sql {
+            Some(sql) => Ok(shell.run_text(sql).await?),
+            None => shell.run_stdin().await,
+        }
+    }
+}
+
+/// Returns whether there is a database to replace. It fails if there is one and the user does not confirm.
+async fn confirm_replacement(catalog: &Catalog, name: &str) -> Result<bool, SqlError> {
+    match catalog.size(name).await {
+        Ok(size) if confirm(&format!("Replace database {name} ({})?", HumanBytes(size))) => Ok(true),
+        Ok(_) => Err(SqlError::NotConfirmed { action: "replace", name: name.to_owned() }),
+        Err(SqlError::NotFound { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+async fn delete(catalog: &Catalog, name: String, is_confirmed: bool) -> Result<(), SqlError> {
+    let size = catalog.size(&name).await?;
+    if !is_confirmed && !confirm(&format!("Delete database {name} ({})?", HumanBytes(size))) {
+        return Err(SqlError::NotConfirmed { action: "delete", name });
+    }
+
+    let mut lock = catalog.open(&name).lock(LOCK_TIMEOUT).await?;
+    let had_schema_file = schema_record::exists(lock.snapshot());
+    lock.begin_commit(0).finish().await?;
+
+    print_hint(&format!("deleted database {name}"));
+    if had_schema_file {
+        print_hint(
+            "warning: the app's schema file runs again when its next Pod starts; restart the app before you load or import data",
+        );
+    }
+    Ok(())
+}
+
+/// Drops `transfer` on SIGINT or SIGTERM, which deletes its temporary file and releases its lock.
+async fn interruptible<T, E: From<CliError>>(transfer: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    let signal = shutdown::listen()?;
+    tokio::select! {
+        result = transfer => result,
+        () = signal => Err(CliError::Exit(INTERRUPTED).into()),
+    }
+}
+
+/// Returns a progress bar, which is visible only on a terminal.
+fn progress_bar(bytes: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}").expect("the template is valid");
+    ProgressBar::new(bytes).with_style(style).with_finish(ProgressFinish::AndClear)
+}
+
+/// Validates an app or a label.
+fn name_part(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        return Err("expected letters, digits or characters of `-_.`, as in `coracle sql APP --database LABEL SQL`");
+    }
+    Ok(text.to_owned())
+}
+
+fn describe(error: &rusqlite::Error) -> String {
+    match error {
+        // The default format repeats the whole statement.
+        rusqlite::Error::SqlInputError { msg, .. } => printable(msg),
+        error => printable(&error.to_string()),
+    }
+}
+
+fn summarize(names: &[String]) -> String {
+    const SHOWN_MAX: usize = 5;
+    match names.len() {
+        0 => "no databases".to_owned(),
+        1..=SHOWN_MAX => printable(&names.join(", ")),
+        count => format!("{count} others (see `coracle sql list`)"),
+    }
+}

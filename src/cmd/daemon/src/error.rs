@@ -1,0 +1,35 @@
+//! The error of a long-running subcommand.
+
+use client::{CliError, host_cluster::ACCESS_COMMAND};
+
+/// The reason that a role or the runtime failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DaemonError {
+    /// A failure that any subcommand can have.
+    #[error(transparent)]
+    Cli(#[from] CliError),
+    /// The server failed.
+    #[error(transparent)]
+    Server(#[from] ::server::ServerError),
+    /// The agent failed.
+    #[error(transparent)]
+    Agent(#[from] ::agent::AgentError),
+    /// The container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] ::runtime::Error),
+    /// The Wasm instance pool does not fit.
+    #[error(transparent)]
+    PoolSize(#[from] ::runtime::PoolSizeError),
+    /// The node's options are valid, but what they refer to is not.
+    #[error(transparent)]
+    NodeConfig(#[from] crate::agent::NodeConfigError),
+    /// `coracle up` failed beside a cluster that listens at this address.
+    #[error(
+        "failed to start: {0} is already in use by a Coracle cluster on this host; to use that cluster, run \
+         `{ACCESS_COMMAND}`; for a second one, choose other addresses with --listen and --kubelet-listen"
+    )]
+    HostClusterRunning(std::net::SocketAddr),
+    /// `--upgrade-key-file` is unreadable or has no key.
+    #[error("--upgrade-key-file: {0}")]
+    UpgradeKey(#[source] signature::KeyError),
+}

@@ -1,0 +1,5 @@
+//! The host's addresses, and its support for the Pod network.
+
+pub(crate) mod address_tracker;
+pub mod host;
+pub(crate) mod ip_source;

@@ -1,0 +1,106 @@
+//! The option that enables remote upgrades of a host, and the task that a role runs for them.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use ::server::LocalApi;
+use clap::Args;
+use client::{cluster::KubeContext, heading};
+use fs_utils::disk_budget::DiskBudget;
+use futures::{FutureExt, future::BoxFuture};
+use signature::PublicKeys;
+use upgrade::{BoxError, HostId, Identity, Slots, Updater};
+
+use super::trial;
+use crate::{
+    DaemonError,
+    lifecycle::reload::{self, Reason},
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Options of every role.
+#[derive(Debug, Args)]
+pub struct UpgradeOptions {
+    /// Public keys (PEM) that sign releases. Setting this lets the cluster's administrator replace this host's binary with any
+    /// release that one of them has signed, through `coracle upgrade`
+    #[arg(long, env = "CORACLE_UPGRADE_KEY_FILE", value_name = "FILE", value_delimiter = ',', help_heading = heading::UPGRADES)]
+    upgrade_key_file: Vec<PathBuf>,
+}
+
+/// A role's part in remote upgrades.
+pub struct Upgrades {
+    keys: Option<PublicKeys>,
+    slots: Slots,
+}
+
+impl UpgradeOptions {
+    /// Reads the keys.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or has no key.
+    pub fn open(&self, data_dir: &Path) -> Result<Upgrades, DaemonError> {
+        let keys = (!self.upgrade_key_file.is_empty()).then(|| PublicKeys::read(&self.upgrade_key_file));
+        Ok(Upgrades { keys: keys.transpose().map_err(DaemonError::UpgradeKey)?, slots: Slots::new(data_dir) })
+    }
+}
+
+impl Upgrades {
+    /// Resolves when the process has to restart for an upgrade. Poll this only once the role has started.
+    pub fn run(self, identity: Identity, disk_budget: DiskBudget) -> BoxFuture<'static, Reason> {
+        let Self { keys, slots } = self;
+        async move {
+            if trial::is_running() {
+                if let Some(trial) = slots.load().ok().and_then(|state| state.trial) {
+                    let on_problem = |problem: &str| slots.set_problem(problem);
+                    upgrade::wait_until_healthy(&identity.client, identity.node.as_deref(), &trial, on_problem).await;
+                    return Reason::TrialPassed;
+                }
+            } else if let Some(keys) = keys {
+                Updater { identity, keys, slots, disk_budget, preflight }.run().await;
+                return Reason::Reload;
+            } else if slots.has_state() {
+                upgrade::withdraw(&identity).await;
+            }
+            std::future::pending().await
+        }
+        .boxed()
+    }
+}
+
+fn preflight(binary: PathBuf) -> BoxFuture<'static, Result<(), BoxError>> {
+    async move {
+        let new = reload::check(std::process::Command::new(binary)).await;
+        new.map_err(|error| format!("the new binary is unusable: {error}"))?;
+        // Going back would fail otherwise.
+        reload::check_successor()
+            .await
+            .map_err(|error| format!("the current binary could not start again: {error}").into())
+    }
+    .boxed()
+}
+
+/// Describes an agent. A download gets a connection of its own, so that it cannot starve heartbeats.
+pub fn agent_identity(node: Arc<::agent::Identity>) -> Identity {
+    Identity {
+        id: HostId::Agent(node.node_name().to_owned()),
+        node: Some(node.node_name().to_owned()),
+        client: node.client(),
+        connect: Box::new(move || Ok(node.new_pool(CONNECT_TIMEOUT).client())),
+    }
+}
+
+/// Describes a server, with the Node of `coracle up` if there is one.
+pub fn server_identity(api: &LocalApi, admin_kubeconfig: &Path, node: Option<&str>) -> Identity {
+    // The in-process client does not reach the registry.
+    let cluster = KubeContext::current(admin_kubeconfig.to_owned());
+    Identity {
+        id: HostId::Server(api.member_id()),
+        node: node.map(str::to_owned),
+        client: api.admin_client(),
+        connect: Box::new(move || Ok(cluster.client()?)),
+    }
+}
