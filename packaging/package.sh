@@ -48,6 +48,7 @@ build_tree() {
 
     local doc=$tree/share/doc/coracle
     install -D -m 644 LICENSE "$doc/copyright"
+    install -m 644 NOTICE "$doc"
     packaging/sbom.py --target "$rust_target" --version "$version" --binary "$tree/bin/coracle" \
         --libseccomp "$(sed -n 's/^Version: //p' "$library_dir/pkgconfig/libseccomp.pc")" \
         --gcc "$("$tool_prefix-gcc" -dumpfullversion)" --sbom "$doc/sbom.cdx.json" --licenses "$doc/third-party-licenses"
@@ -109,7 +110,7 @@ build_rpm() {
     link_tree_to_usr "$root"
     mkdir -p "$root/usr/share/licenses/coracle"
     mv "$root/usr/share/doc/coracle/copyright" "$root/usr/share/licenses/coracle/LICENSE"
-    mv "$root/usr/share/doc/coracle/third-party-licenses.gz" "$root/usr/share/licenses/coracle"
+    mv "$root"/usr/share/doc/coracle/{NOTICE,third-party-licenses.gz} "$root/usr/share/licenses/coracle"
     for library in $(other_libraries "$binary"); do requirements+=", $library()(64bit)"; done
 
     # Another HOME keeps the user's macros out, and the database that Debian's rpm creates there.
