@@ -10,20 +10,30 @@ cd "$(dirname "$0")/.."
 stamps=$1/doc-stamps
 mkdir -p "$stamps"
 
-# Prints a checksum of everything that the documentation of a package depends on.
-input_checksum() {
-    {
-        rustdoc --version
-        cat Cargo.toml Cargo.lock
-        cargo tree --locked -p "$1" --edges normal --prefix none --depth workspace |
-            sed -n 's/.* (\(\/[^)]*\))$/\1/p' | sort -u |
-            while read -r dir; do (cd "$dir" && find Cargo.toml src -type f -print0 | sort -z | xargs -0 sha256sum); done
-    } | sha256sum | cut -d' ' -f1
+# Each package at depth 0 is followed by its direct dependencies. Only those of the workspace have a path.
+tree=$(cargo tree --locked --workspace --edges normal --depth 1 --no-dedupe --prefix depth)
+declare -A dirs dependencies checksums
+while read -r depth name dir; do
+    if [ "$depth" = 0 ]; then package=$name dirs[$name]=$dir; else dependencies[$package]+=" $name"; fi
+done < <(sed -n 's/^\([01]\)\([^ ]*\) .*(\(\/[^)]*\))$/\1 \2 \3/p' <<<"$tree")
+common=$({ rustdoc --version; cat Cargo.toml Cargo.lock; } | sha256sum)
+
+# Sets the checksum of everything that the documentation of a package depends on.
+compute_checksum() {
+    [ -z "${checksums[$1]:-}" ] || return 0
+    local dependency inputs=$common
+    for dependency in ${dependencies[$1]:-}; do
+        compute_checksum "$dependency"
+        inputs+=${checksums[$dependency]}
+    done
+    inputs+=$(cd "${dirs[$1]}" && find Cargo.toml src -type f -print0 | sort -z | xargs -0 sha256sum)
+    checksums[$1]=$(sha256sum <<<"$inputs" | cut -d' ' -f1)
 }
 
 packages=() new_stamps=()
-for package in $(cargo tree --locked --workspace --depth 0 --prefix none | cut -d' ' -f1); do
-    stamp=$stamps/$package-$(input_checksum "$package")
+for package in "${!dirs[@]}"; do
+    compute_checksum "$package"
+    stamp=$stamps/$package-${checksums[$package]}
     [ -e "$stamp" ] || { packages+=(-p "$package"); new_stamps+=("$stamp"); }
 done
 [ ${#packages[@]} -gt 0 ] || exit 0
