@@ -33,10 +33,20 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
+      # Caches the dependencies, and none of the workspace's own crates.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.target }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+          workspaces: |
+            . -> target
+            wasm-examples -> target
       # The tests create namespaces, mounts and cgroups, and with CI=true a skipped test fails.
-      - run: sudo --preserve-env env "PATH=$PATH" make "$TARGET"
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make "$TARGET"
         env:
           TARGET: ${{ matrix.target }}
-          CARGO_INCREMENTAL: "0"
+          GUEST_TARGET_DIR: ${{ github.workspace }}/wasm-examples/target
           # The full-system tests need a Debian host and two release builds.
           ARCHS: ""
+      # The cache is saved by the runner's user.
+      - run: sudo chown -R "$USER" . ~/.cargo
