@@ -5,6 +5,7 @@ use std::{collections::HashMap, hash::Hash, time::Duration};
 
 use component_base::Backoff;
 use jiff::{SignedDuration, Timestamp};
+use tokio::time::Instant;
 
 /// The initial delay for container restarts and image pulls.
 pub const INITIAL_DELAY: Duration = Duration::from_secs(10);
@@ -12,6 +13,33 @@ pub const INITIAL_DELAY: Duration = Duration::from_secs(10);
 pub const MAX_DELAY: Duration = Duration::from_secs(300);
 /// The exact delays, which users see in `CrashLoopBackOff` messages.
 pub const RESTART_BACKOFF: Backoff = Backoff::new(INITIAL_DELAY, MAX_DELAY).without_jitter();
+
+/// The schedule of an operation that has failed. The default allows an attempt at once.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Retry {
+    /// The earliest next attempt.
+    pub not_before: Option<Instant>,
+    /// The number of consecutive failures.
+    pub failures: u32,
+}
+
+impl Retry {
+    /// Delays the next attempt without counting a failure.
+    pub fn after(delay: Duration) -> Self {
+        Self { not_before: Some(Instant::now() + delay), failures: 0 }
+    }
+
+    /// Counts a failure, and delays the next attempt according to `backoff`.
+    pub fn fail(&mut self, backoff: &Backoff) {
+        self.failures = self.failures.saturating_add(1);
+        self.not_before = Some(Instant::now() + backoff.delay_after(self.failures));
+    }
+
+    /// Returns the time of the next attempt, if that is in the future.
+    pub fn pending(&self) -> Option<Instant> {
+        self.not_before.filter(|deadline| *deadline > Instant::now())
+    }
+}
 
 /// Per-key backoff state. The caller supplies all timestamps.
 #[derive(Debug)]

@@ -31,6 +31,7 @@ use crate::{
     pull_records::PullRecords,
     pulls::Pulls,
     single_flight::SingleFlight,
+    status::WaitingReason,
     wasm_image,
 };
 
@@ -44,9 +45,8 @@ const IMPORT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// An image failure, reported as the container's waiting reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageError {
-    /// `ErrImagePull`, `ImagePullBackOff`, `ErrImageNeverPull`, `InvalidImageName`, `ImageInspectError`,
-    /// `SignatureValidationFailed`.
-    pub reason: &'static str,
+    /// The step that failed.
+    pub reason: WaitingReason,
     /// The message of the waiting state.
     pub message: String,
     /// The delay before a retry, or `None` if retrying is pointless until something changes.
@@ -150,7 +150,7 @@ impl Images {
         let (image, reference) = parse(&requested).map_err(|cause| {
             let message = format!("Failed to apply default image tag \"{requested}\": {cause}");
             self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
-            ImageError { reason: "InvalidImageName", message, retry_in: None }
+            ImageError { reason: WaitingReason::InvalidImageName, message, retry_in: None }
         })?;
         let policy = container.image_pull_policy.as_deref().unwrap_or(default_policy(&image));
         if *self.importing.borrow() {
@@ -161,7 +161,7 @@ impl Images {
             let present = self.present(&image).await.map_err(|status| {
                 let message = format!("Failed to inspect image \"{requested}\": {}", rpc_error(&status));
                 self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
-                ImageError { reason: "ImageInspectError", message, retry_in: Some(Duration::from_secs(1)) }
+                ImageError { reason: WaitingReason::ImageInspectError, message, retry_in: Some(Duration::from_secs(1)) }
             })?;
 
             // A pull may fetch the signature that the stored image lacks.
@@ -169,7 +169,11 @@ impl Images {
             if let Some(problem) = rejection.filter(|_| policy == "Never") {
                 let message = format!("Container image \"{requested}\" cannot be used: {VALIDATION_FAILED}: {problem}");
                 self.recorder.container(pod, &container.name, Severity::Warning, "Failed", &*message);
-                return Err(ImageError { reason: VALIDATION_FAILED, message, retry_in: Some(IMPORT_RETRY_DELAY) });
+                return Err(ImageError {
+                    reason: WaitingReason::SignatureValidationFailed,
+                    message,
+                    retry_in: Some(IMPORT_RETRY_DELAY),
+                });
             }
 
             let own_credentials =
@@ -188,7 +192,11 @@ impl Images {
             if policy == "Never" {
                 let message = format!("Container image \"{requested}\" is not present with pull policy of Never");
                 self.recorder.container(pod, &container.name, Severity::Warning, "ErrImageNeverPull", &*message);
-                return Err(ImageError { reason: "ErrImageNeverPull", message, retry_in: Some(IMPORT_RETRY_DELAY) });
+                return Err(ImageError {
+                    reason: WaitingReason::ErrImageNeverPull,
+                    message,
+                    retry_in: Some(IMPORT_RETRY_DELAY),
+                });
             }
         }
 
@@ -272,7 +280,7 @@ impl Images {
             let message = format!("Back-off pulling image \"{requested}\"");
             self.recorder.container(pod, &container.name, Severity::Normal, "BackOff", &*message);
             let message = format!("{message}: {cause}");
-            return Err(ImageError { reason: "ImagePullBackOff", message, retry_in: Some(rest) });
+            return Err(ImageError { reason: WaitingReason::ImagePullBackOff, message, retry_in: Some(rest) });
         }
 
         self.recorder.container(
@@ -305,20 +313,20 @@ impl Images {
             Err(error) => {
                 let (reason, cause, message) = match error.signature_problem() {
                     Some(problem) => (
-                        VALIDATION_FAILED,
+                        WaitingReason::SignatureValidationFailed,
                         format!("{VALIDATION_FAILED}: {problem}"),
                         format!("image pull failed for {requested} because the signature validation failed: {problem}"),
                     ),
                     None => {
                         let cause = wasm_image::explain(&self.client, image, error.to_string()).await;
-                        ("ErrImagePull", cause.clone(), cause)
+                        (WaitingReason::ErrImagePull, cause.clone(), cause)
                     }
                 };
 
                 let now = self.clock.now();
                 let mut failures = self.backoff.lock();
                 failures.backoff.next(key.clone(), now, now);
-                failures.last.insert(key, (now, format!("{reason}: {message}")));
+                failures.last.insert(key, (now, format!("{}: {message}", reason.as_str())));
                 drop(failures);
 
                 let event = format!("Failed to pull image \"{requested}\": {cause}");

@@ -48,7 +48,7 @@ async fn stop_within(context: &Context, pods: &[Snapshot], limit: Duration) {
     let stops = pods.iter().map(|Snapshot { pod, observed, .. }| async move {
         let grace = pod.termination_grace_seconds().min(limit.as_secs().try_into().unwrap_or(i64::MAX));
         // The worker of a deleted Pod has already run its hooks.
-        let already_stopping = observed.alive().filter(|_| pod.is_deleted()).map(|it| it.id.clone()).collect();
+        let already_stopping: Vec<_> = observed.alive().filter(|_| pod.is_deleted()).map(|it| it.id.clone()).collect();
         if let Err(status) = stop::stop_containers(context, pod, observed, grace, &already_stopping).await {
             tracing::warn!(%status, pod = pod.display(), "failed to stop pod for shutdown");
         }

@@ -31,7 +31,7 @@ impl PodDisk {
         let mut disk = Self::default();
         let mut running: HashMap<String, DiskUsage> = HashMap::new();
         for container in &observed.containers {
-            let request = v1::ContainerStatsRequest { container_id: container.id.clone() };
+            let request = v1::ContainerStatsRequest { container_id: container.id.to_string() };
             let stats = context.cri.runtime.clone().container_stats(request).await;
             // A container without stats counts as zero.
             let layer = stats.ok().and_then(|stats| stats.into_inner().stats?.writable_layer).unwrap_or_default();

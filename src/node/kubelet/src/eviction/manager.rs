@@ -231,8 +231,9 @@ impl Manager {
 
         let used = self.memory_used().await;
         let candidates = running.map(|Snapshot { pod, observed, .. }| {
-            let usage =
-                observed.alive().filter_map(|container| Some((container.name.clone(), *used.get(&container.id)?)));
+            let usage = observed
+                .alive()
+                .filter_map(|container| Some((container.name.clone(), *used.get(container.id.as_str())?)));
             let containers: Vec<(String, i64)> = usage.collect();
             Candidate { pod, used: containers.iter().map(|(_, used)| used).sum(), containers }
         });

@@ -214,7 +214,7 @@ impl PodLogs {
     }
 
     fn link_of(&self, container: &ObservedContainer) -> Option<Link> {
-        self.link_dir().map(|dir| Link { dir: dir.to_owned(), container_id: container.id.clone() })
+        self.link_dir().map(|dir| Link { dir: dir.to_owned(), container_id: container.id.to_string() })
     }
 
     /// Lists the names of this node's log directories outside its data directory. They need not exist.

@@ -4,7 +4,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::*;
-use crate::pod::observed_pod::{Phase, tests::container};
+use crate::pod::observed_pod::{ContainerId, Phase, tests::container};
 
 /// A host whose `log` directory stands for `/var/log`.
 struct Host(TempDir);
@@ -41,7 +41,8 @@ fn pod(uid: &str) -> Pod {
 fn run(logs: &PodLogs, uid: &str) -> ObservedContainer {
     let log_path = logs.claim(&pod(uid)).join("app/0.log");
     cri::log::create(&log_path).expect("a log");
-    let running = ObservedContainer { id: format!("id{uid}"), log_path, ..container("app", "s", 0, Phase::Running) };
+    let running =
+        ObservedContainer { id: ContainerId(format!("id{uid}")), log_path, ..container("app", "s", 0, Phase::Running) };
     logs.link(&running);
     running
 }

@@ -54,7 +54,7 @@ impl Rotation {
     /// Starts watching the log of a running container, unless the runtime rotates it.
     pub fn watch(&self, container: &ObservedContainer) {
         if !container.is_log_managed {
-            self.arm(Log { container_id: container.id.clone(), path: container.log_path.clone() });
+            self.arm(Log { container_id: container.id.to_string(), path: container.log_path.clone() });
         }
     }
 

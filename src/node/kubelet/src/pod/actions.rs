@@ -3,14 +3,13 @@
 //! The order is upstream's: the sandbox, then the init containers one at a time (sidecars keep running), then the
 //! regular containers in parallel.
 
-use std::collections::HashSet;
-
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod};
 use kubelet_base::pod::{PodExt, is_sidecar};
 
 use super::{
     config::container_hash,
-    observed_pod::{ObservedContainer, ObservedPod, Phase},
+    observed_pod::{ContainerId, ObservedContainer, ObservedPod, Phase},
+    records::ContainerRecords,
     restart::{restarts_after, restarts_on_failure, should_start},
 };
 use crate::probes::{Outcome, ProbeKind};
@@ -22,9 +21,9 @@ pub struct ActionInputs<'a> {
     /// The state in the runtime.
     pub observed: &'a ObservedPod,
     /// Returns the latest probe result for a container ID.
-    pub probe: &'a dyn Fn(&str, ProbeKind) -> Option<Outcome>,
-    /// Names of containers that were stopped for a restart, which overrides their restart policy.
-    pub restarting: &'a HashSet<String>,
+    pub probe: &'a dyn Fn(&ContainerId, ProbeKind) -> Option<Outcome>,
+    /// The worker's state of each container.
+    pub records: &'a ContainerRecords,
 }
 
 /// The actions that bring a Pod closer to its spec.
@@ -50,7 +49,7 @@ pub struct PodActions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kill {
     /// The container ID.
-    pub id: String,
+    pub id: ContainerId,
     /// The container name.
     pub name: String,
     /// The message of the `Killing` event.
@@ -103,7 +102,7 @@ pub fn compute_pod_actions(view: &ActionInputs<'_>) -> PodActions {
     let mut keep = 0;
     for (index, container) in pod.containers().iter().enumerate() {
         let Some(status) = observed.current(&container.name).filter(|status| status.phase == Phase::Running) else {
-            if should_start(pod, container, observed) || view.restarting.contains(&container.name) {
+            if should_start(pod, container, observed) || view.records.is_restarting(&container.name) {
                 actions.to_start.push(index);
             }
             continue;

@@ -17,8 +17,8 @@ fn observed(containers: Vec<ObservedContainer>) -> ObservedPod {
 }
 
 fn actions(pod: &Pod, observed: &ObservedPod, restarting: &[&str]) -> PodActions {
-    let restarting = restarting.iter().map(|name| (*name).to_owned()).collect();
-    compute_pod_actions(&ActionInputs { pod, observed, probe: &|_, _| None, restarting: &restarting })
+    let records = &ContainerRecords::restarting(restarting);
+    compute_pod_actions(&ActionInputs { pod, observed, probe: &|_, _| None, records })
 }
 
 #[test]

@@ -14,6 +14,7 @@ pub mod observed_pod;
 pub mod operations;
 pub mod predicates;
 pub mod preemption;
+pub mod records;
 pub mod resize;
 pub mod restart;
 pub mod restart_rounds;

@@ -4,7 +4,7 @@
 //! merged monotonically: a container only moves from created to running to exited, a sandbox only from ready to not
 //! ready, and a stale update changes nothing.
 
-use std::path::PathBuf;
+use std::{fmt, path::PathBuf};
 
 use cri::{health::Health, labels, v1};
 
@@ -21,11 +21,28 @@ pub enum Phase {
     Exited,
 }
 
+/// The runtime's ID of a container instance. Unlike the container's name, it changes with each restart.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContainerId(pub String);
+
+impl ContainerId {
+    /// Returns the ID as CRI has it, without the runtime's name.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for ContainerId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// A container instance in the runtime.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ObservedContainer {
     /// The container ID.
-    pub id: String,
+    pub id: ContainerId,
     /// The ID of its sandbox.
     pub sandbox_id: String,
     /// The container name in the Pod spec.
@@ -120,7 +137,7 @@ impl ObservedContainer {
 
         let attempt = status.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
         Some(Self {
-            id: status.id.clone(),
+            id: ContainerId(status.id.clone()),
             sandbox_id: sandbox_id.to_owned(),
             name,
             restart_count: annotation(labels::CONTAINER_RESTART_COUNT).parse().unwrap_or(attempt),
@@ -264,7 +281,7 @@ impl ObservedPod {
         let removed = event.container_event_type() == v1::ContainerEventType::ContainerDeletedEvent;
         for status in &event.containers_statuses {
             if let Some(container) = ObservedContainer::from_cri(sandbox_id, status)
-                && !(removed && container.id == event.container_id)
+                && !(removed && container.id.as_str() == event.container_id)
             {
                 self.merge_container(container);
             }
@@ -294,8 +311,8 @@ impl ObservedPod {
     }
 
     /// Drops a removed container.
-    pub fn forget_container(&mut self, id: &str) {
-        self.containers.retain(|container| container.id != id);
+    pub fn forget_container(&mut self, id: &ContainerId) {
+        self.containers.retain(|container| container.id != *id);
     }
 
     /// Drops a removed sandbox and its containers.
@@ -323,7 +340,7 @@ pub(crate) mod tests {
 
     pub(crate) fn container(name: &str, sandbox: &str, restart_count: u32, phase: Phase) -> ObservedContainer {
         ObservedContainer {
-            id: format!("{sandbox}-{name}-{restart_count}"),
+            id: ContainerId(format!("{sandbox}-{name}-{restart_count}")),
             sandbox_id: sandbox.to_owned(),
             name: name.to_owned(),
             restart_count,

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use component_base::failpoint;
 use cri::{labels, v1};
 use k8s_openapi::api::{
     core::v1::{Pod, ResourceRequirements},
@@ -17,20 +18,46 @@ use kubelet_base::{
     objects::{PodObjects, References},
     pod::PodExt,
     resources::PodResources,
-    rpc::{RpcError, rpc_error},
+    rpc::RpcError,
 };
 use kubelet_volumes::{ExternalVolumes, PodVolumes, VolumeError};
 use serde_json::Value;
 
 use super::{
     config::sandbox_config,
-    observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox},
+    observed_pod::{ContainerId, ObservedContainer, ObservedPod, ObservedSandbox},
     security_modules,
     start::StartError,
     user_namespace,
     worker::Observer,
 };
 use crate::{context::Context, images::ImageError, network_policy::EnforcementError};
+
+/// The kind and target of an operation. At most one of each is in flight, except for `StopPod` and `CollectGarbage`.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Operation {
+    AwaitPredecessors,
+    CreateSandbox,
+    /// Has the sandbox ID.
+    AwaitNetworkPolicy(String),
+    PrepareVolumes,
+    /// Has the container name.
+    PullImage(String),
+    /// Has the container name.
+    StartContainer(String),
+    /// Removes an instance whose start was interrupted.
+    AbandonContainer(Box<ObservedContainer>),
+    StopContainer(ContainerId),
+    Resize,
+    MeasureDisk,
+    CollectGarbage,
+    StopPod,
+    RemoveVolumes,
+    ReclaimDisk,
+    PatchStatus,
+    DeletePod,
+    RemovePod,
+}
 
 /// The result of an operation, delivered to the worker that spawned it.
 pub enum OperationResult {
@@ -45,16 +72,14 @@ pub enum OperationResult {
     /// The start of the named container finished.
     Started(String, Result<ObservedContainer, StartError>),
     /// Stopping the container with this ID finished.
-    Stopped(String, Result<Option<ObservedContainer>, tonic::Status>),
+    Stopped(ContainerId, Result<Option<ObservedContainer>, tonic::Status>),
     /// An in-place resize finished.
     Resized(ResizeResult),
     /// Disk usage was measured: the eviction message if a limit is exceeded, and the time that measuring took.
     DiskMeasured(Option<String>, Duration),
     /// Stopping the whole Pod finished.
     Killed(Result<ObservedPod, tonic::Status>),
-    /// A stale instance of the named container was removed, so a new one can be created.
-    StaleContainerRemoved(String),
-    /// An old container or sandbox was removed.
+    /// An old container, a sandbox or volumes were removed.
     GarbageCollected,
     /// The Pods that this Pod preempted or replaces have terminated.
     PredecessorsTerminated,
@@ -66,6 +91,8 @@ pub enum OperationResult {
     Deleted(Result<(), kube::Error>),
     /// Removing all of the Pod's local state finished.
     Removed(Result<(), tonic::Status>),
+    /// The operation panicked, and its backoff has elapsed.
+    Panicked(Operation),
 }
 
 /// Subscriptions to the objects that a Pod references. Dropping this ends them.
@@ -112,6 +139,8 @@ pub async fn create_sandbox(
     attempt: u32,
     observer: Observer,
 ) -> Result<ObservedSandbox, tonic::Status> {
+    failpoint::check("pod-worker");
+
     let mut config = sandbox_config(pod, attempt, &context.config.root_dir, context.pod_logs.dir(), &context.dns);
     let name = &config.hostname;
     if name.len() > HOSTNAME_BYTES_MAX {
@@ -207,7 +236,7 @@ pub async fn prepare_volumes(
 /// An in-place resource update for a running container.
 pub struct ContainerResize {
     /// The container ID.
-    pub id: String,
+    pub id: ContainerId,
     /// The container name.
     pub name: String,
     /// The new resources in CRI form.
@@ -275,7 +304,7 @@ pub async fn resize(context: &Context, pod_resize: Option<PodResize>, changes: V
         }
 
         for ContainerResize { id, name, resources, desired, .. } in changes {
-            update(&id, resources).await?;
+            update(id.as_str(), resources).await?;
             applied.push((name, desired));
         }
 
@@ -307,7 +336,7 @@ async fn check_memory(
 
     for ContainerResize { id, name, shrinks_to, .. } in changes {
         let Some(limit) = shrinks_to else { continue };
-        let stats = runtime.container_stats(v1::ContainerStatsRequest { container_id: id.clone() }).await;
+        let stats = runtime.container_stats(v1::ContainerStatsRequest { container_id: id.to_string() }).await;
         let used = stats.ok().and_then(|stats| stats.into_inner().stats?.memory?.usage_bytes);
         check(format!("container {name:?}"), *limit, used)?;
     }
@@ -364,7 +393,7 @@ pub async fn delete(context: &Context, pod: &Pod) -> Result<(), kube::Error> {
 
 /// Removes an exited container and its log.
 pub async fn remove_container(context: &Context, container: &ObservedContainer) -> Result<(), tonic::Status> {
-    let request = v1::RemoveContainerRequest { container_id: container.id.clone() };
+    let request = v1::RemoveContainerRequest { container_id: container.id.to_string() };
     ignore_not_found(context.cri.runtime.clone().remove_container(request).await)?;
     context.pod_logs.unlink(container);
     context.rotation.remove(&container.log_path).await;
@@ -418,10 +447,4 @@ pub(crate) fn ignore_not_found<T>(response: Result<tonic::Response<T>, tonic::St
         Err(status) if status.code() != tonic::Code::NotFound => Err(status),
         _ => Ok(()),
     }
-}
-
-/// Records a `FailedCreatePodSandBox` event.
-pub fn sandbox_failed(context: &Context, pod: &Pod, status: &tonic::Status) {
-    let message = format!("Failed to create pod sandbox: {}", rpc_error(status));
-    context.recorder.pod(pod, Severity::Warning, "FailedCreatePodSandBox", message);
 }

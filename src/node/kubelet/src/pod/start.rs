@@ -21,11 +21,11 @@ use super::{
     files::FilesError,
     image_volumes::{ImageMountError, image_mounts},
     non_root::NonRootError,
-    observed_pod::{ObservedContainer, ObservedSandbox, Phase},
+    observed_pod::{ContainerId, ObservedContainer, ObservedSandbox, Phase},
     restart_rounds, security_modules, service_env, user_namespace,
     worker::Observer,
 };
-use crate::{context::Context, probes::Target, wasm_image};
+use crate::{context::Context, probes::Target, status::WaitingReason, wasm_image};
 
 /// The inputs for starting one container.
 pub struct StartRequest {
@@ -82,8 +82,8 @@ enum ContainerConfigError {
 /// A failed container start, reported as the container's waiting reason.
 #[derive(Debug, Clone)]
 pub struct StartError {
-    /// `CreateContainerConfigError`, `CreateContainerError`, `RunContainerError`, `PostStartHookError`.
-    pub reason: &'static str,
+    /// The step that failed.
+    pub reason: WaitingReason,
     /// The message of the waiting state.
     pub message: String,
     /// Set if the runtime was unreachable rather than returning an error.
@@ -102,11 +102,11 @@ pub enum RuntimeOutage {
 }
 
 impl StartError {
-    fn new(reason: &'static str, message: impl Into<String>) -> Self {
+    fn new(reason: WaitingReason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into(), runtime_outage: None, ended: None }
     }
 
-    fn from_status(reason: &'static str, status: &tonic::Status) -> Self {
+    fn from_status(reason: WaitingReason, status: &tonic::Status) -> Self {
         let runtime_outage = match status.code() {
             tonic::Code::Unavailable => Some(RuntimeOutage::Before),
             // Only client-side errors have a source. A broken connection can have any status code.
@@ -124,7 +124,10 @@ pub async fn start(
 ) -> Result<ObservedContainer, StartError> {
     let pod = &start.pod;
     let Some((container, _)) = pod.find_container(&start.container) else {
-        return Err(StartError::new("CreateContainerConfigError", "the container is no longer in the pod spec"));
+        return Err(StartError::new(
+            WaitingReason::CreateContainerConfigError,
+            "the container is no longer in the pod spec",
+        ));
     };
     let run = StartCall {
         cri: context.cri.clone(),
@@ -142,10 +145,10 @@ pub async fn start(
     // Use a separate task so that the event is recorded even if the container exits, and the Pod terminates, before the
     // runtime responds.
     let started = tokio::spawn(run.run(id.clone())).await;
-    started.unwrap_or_else(|error| Err(StartError::new("RunContainerError", error.to_string())))?;
+    started.unwrap_or_else(|error| Err(StartError::new(WaitingReason::RunContainerError, error.to_string())))?;
 
     if let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref()) {
-        let target = Target::over_network(&id, start.sandbox.ips.first().cloned().unwrap_or_default());
+        let target = Target::over_network(id.as_str(), start.sandbox.ips.first().cloned().unwrap_or_default());
         let limit = Duration::from_secs(60);
         if let Err(cause) = Box::pin(super::stop::run_hook(context, &container, hook, target, limit)).await {
             // The hook's output may contain secrets, so it appears only in the status and not in the event.
@@ -155,7 +158,7 @@ pub async fn start(
             let _ = super::stop::stop_container(context, pod, &container.name, &id, grace, "FailedPostStartHook").await;
             let status = status_of(context, &start.sandbox.id, &id).await.ok().flatten();
             let ended = status.filter(|status| status.phase == Phase::Exited).map(Box::new);
-            return Err(StartError { ended, ..StartError::new("PostStartHookError", cause.to_string()) });
+            return Err(StartError { ended, ..StartError::new(WaitingReason::PostStartHookError, cause.to_string()) });
         }
     }
 
@@ -165,8 +168,10 @@ pub async fn start(
     }
 
     let running = status_of(context, &start.sandbox.id, &id).await;
-    let running = running.map_err(|status| StartError::from_status("RunContainerError", &status))?;
-    running.ok_or_else(|| StartError::new("RunContainerError", "the container exited and was removed immediately"))
+    let running = running.map_err(|status| StartError::from_status(WaitingReason::RunContainerError, &status))?;
+    running.ok_or_else(|| {
+        StartError::new(WaitingReason::RunContainerError, "the container exited and was removed immediately")
+    })
 }
 
 /// Repeats the last resize of a sandbox. The sandbox outlives a reboot, but its cgroup does not, and the runtime would re-create
@@ -187,14 +192,15 @@ async fn restore_pod_limits(
         ..Default::default()
     };
     let response = context.cri.runtime.clone().update_container_resources(request).await;
-    response.map(drop).map_err(|status| StartError::from_status("CreateContainerError", &status))
+    response.map(drop).map_err(|status| StartError::from_status(WaitingReason::CreateContainerError, &status))
 }
 
 /// Creates the container and returns its ID.
-async fn create(context: &Context, start: &StartRequest, container: &Container) -> Result<String, StartError> {
+async fn create(context: &Context, start: &StartRequest, container: &Container) -> Result<ContainerId, StartError> {
     let pod = &start.pod;
     let root = &context.config.root_dir;
-    let config_error = |error: ContainerConfigError| StartError::new("CreateContainerConfigError", error.to_string());
+    let config_error =
+        |error: ContainerConfigError| StartError::new(WaitingReason::CreateContainerConfigError, error.to_string());
 
     if let Some(limits) = &start.pod_limits {
         Box::pin(restore_pod_limits(context, &start.sandbox.id, limits)).await?;
@@ -221,9 +227,9 @@ async fn create(context: &Context, start: &StartRequest, container: &Container) 
             None => break created,
         }
     };
-    let id = created.map_err(|status| StartError::from_status("CreateContainerError", &status))?;
+    let id = created.map_err(|status| StartError::from_status(WaitingReason::CreateContainerError, &status))?;
     context.recorder.container(pod, &container.name, Severity::Normal, "Created", "Container created");
-    Ok(id)
+    Ok(ContainerId(id))
 }
 
 /// The state of a `StartContainer` call, which can outlive the Pod worker.
@@ -238,7 +244,7 @@ struct StartCall {
 
 impl StartCall {
     /// Starts the created container and records an event with the result.
-    async fn run(self, id: String) -> Result<(), StartError> {
+    async fn run(self, ContainerId(id): ContainerId) -> Result<(), StartError> {
         let mut runtime = self.cri.runtime.clone();
         let status = match runtime.start_container(v1::StartContainerRequest { container_id: id.clone() }).await {
             Ok(response) => {
@@ -251,7 +257,7 @@ impl StartCall {
             Err(status) => status,
         };
 
-        let mut error = self.failed(StartError::from_status("RunContainerError", &status)).await;
+        let mut error = self.failed(StartError::from_status(WaitingReason::RunContainerError, &status)).await;
         let request = v1::ContainerStatusRequest { container_id: id.clone(), verbose: false };
         let current = runtime.container_status(request).await.ok().and_then(|response| response.into_inner().status);
         let ended = current.filter(|current| current.state() == v1::ContainerState::ContainerExited);
@@ -278,9 +284,9 @@ impl StartCall {
 pub async fn status_of(
     context: &Context,
     sandbox_id: &str,
-    id: &str,
+    id: &ContainerId,
 ) -> Result<Option<ObservedContainer>, tonic::Status> {
-    let request = v1::ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
+    let request = v1::ContainerStatusRequest { container_id: id.to_string(), verbose: false };
     match context.cri.runtime.clone().container_status(request).await {
         Ok(response) => {
             let status = response.into_inner().status;
@@ -367,10 +373,13 @@ mod tests {
         let call = runtime.start_container(v1::StartContainerRequest { container_id: "the-id".to_owned() });
         let status = tokio::join!(call, crashing).0.expect_err("no response was sent");
         assert_eq!(
-            StartError::from_status("RunContainerError", &status).runtime_outage,
+            StartError::from_status(WaitingReason::RunContainerError, &status).runtime_outage,
             Some(RuntimeOutage::During),
             "{status:?}"
         );
-        assert_eq!(StartError::from_status("RunContainerError", &tonic::Status::unknown("no")).runtime_outage, None);
+        assert_eq!(
+            StartError::from_status(WaitingReason::RunContainerError, &tonic::Status::unknown("no")).runtime_outage,
+            None
+        );
     }
 }

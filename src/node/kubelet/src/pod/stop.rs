@@ -1,6 +1,6 @@
 //! Stops containers: runs the preStop hook, then calls `StopContainer` with the remaining grace period.
 
-use std::{collections::HashSet, time::Duration};
+use std::time::Duration;
 
 use cri::v1;
 use futures::future::join_all;
@@ -12,7 +12,7 @@ use kubelet_base::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    observed_pod::{ObservedContainer, ObservedPod},
+    observed_pod::{ContainerId, ObservedContainer, ObservedPod},
     operations::ignore_not_found,
 };
 use crate::{
@@ -39,7 +39,7 @@ pub async fn stop_container(
     context: &Context,
     pod: &Pod,
     name: &str,
-    id: &str,
+    id: &ContainerId,
     grace_seconds: i64,
     cause: &str,
 ) -> Result<(), tonic::Status> {
@@ -52,7 +52,9 @@ pub async fn stop_container(
     {
         let limit = Duration::from_secs(u64::try_from(grace_seconds).unwrap_or(0));
         let ip = pod.status.as_ref().and_then(|status| status.pod_ip.clone()).unwrap_or_default();
-        if let Err(cause) = Box::pin(run_hook(context, &container, hook, Target::over_network(id, ip), limit)).await {
+        if let Err(cause) =
+            Box::pin(run_hook(context, &container, hook, Target::over_network(id.as_str(), ip), limit)).await
+        {
             // The hook's output may contain secrets, so it stays out of the event.
             tracing::debug!(%cause, pod = pod.display(), container = name, "preStop hook failed");
             context.recorder.container(pod, name, Severity::Warning, "FailedPreStopHook", "PreStopHook failed");
@@ -61,7 +63,7 @@ pub async fn stop_container(
         remaining = remaining.max(GRACE_SECONDS_MIN);
     }
 
-    let request = v1::StopContainerRequest { container_id: id.to_owned(), timeout: remaining };
+    let request = v1::StopContainerRequest { container_id: id.to_string(), timeout: remaining };
     ignore_not_found(context.cri.runtime.clone().stop_container(request).await)
 }
 
@@ -96,7 +98,7 @@ pub async fn stop_containers(
     pod: &Pod,
     observed: &ObservedPod,
     grace_seconds: i64,
-    already_stopping: &HashSet<String>,
+    already_stopping: &[ContainerId],
 ) -> Result<(), tonic::Status> {
     let sidecar = |container: &&ObservedContainer| {
         pod.find_container(&container.name)
@@ -107,7 +109,7 @@ pub async fn stop_containers(
     let cause = |name: &str| format!("Stopping container {name}");
     let stop = async |container: &ObservedContainer, grace: i64| {
         if already_stopping.contains(&container.id) {
-            let request = v1::StopContainerRequest { container_id: container.id.clone(), timeout: grace };
+            let request = v1::StopContainerRequest { container_id: container.id.to_string(), timeout: grace };
             return ignore_not_found(context.cri.runtime.clone().stop_container(request).await);
         }
         stop_container(context, pod, &container.name, &container.id, grace, &cause(&container.name)).await
@@ -136,7 +138,7 @@ pub async fn kill_pod(
     pod: &Pod,
     observed: &ObservedPod,
     grace_seconds: i64,
-    already_stopping: &HashSet<String>,
+    already_stopping: &[ContainerId],
 ) -> Result<ObservedPod, tonic::Status> {
     stop_containers(context, pod, observed, grace_seconds, already_stopping).await?;
 

@@ -244,7 +244,7 @@ fn find_log_container(snapshot: &Snapshot, container: &str, previous: bool) -> R
     let id = instance(&snapshot.to_pod(), container, previous).map_err(|error| bad_request(error.to_string()))?;
     let all = &snapshot.observed.containers;
     // Container IDs in the status are prefixed with the runtime name.
-    let found = all.iter().find(|known| id.ends_with(&known.id));
+    let found = all.iter().find(|known| id.ends_with(known.id.as_str()));
     found.cloned().ok_or_else(|| bad_request(format!("unable to retrieve container logs for {id}")))
 }
 

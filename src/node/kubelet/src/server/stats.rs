@@ -129,7 +129,7 @@ pub(super) async fn summary(api: &Api, filter: &PodFilter) -> Result<Summary, to
 fn pod_stats(snapshot: &Snapshot, containers: &[v1::ContainerStats], time: &Time) -> PodStats {
     let pod = &snapshot.pod;
     let container_stats = |stats| {
-        let record = snapshot.observed.containers.iter().find(|container| container.id == id(stats));
+        let record = snapshot.observed.containers.iter().find(|container| container.id.as_str() == id(stats));
         let image = record.and_then(|record| pod.find_container(&record.name)?.0.image.clone());
         ContainerStats {
             name: record.map(|record| record.name.clone()),

@@ -118,7 +118,7 @@ fn running_container(
     let spec = snapshot.pod.find_container(container);
     let instance = snapshot.observed.current(container).filter(|container| container.phase == Phase::Running);
     match (spec, instance) {
-        (Some((spec, _)), Some(instance)) => Ok((instance.id.clone(), spec.tty == Some(true))),
+        (Some((spec, _)), Some(instance)) => Ok((instance.id.to_string(), spec.tty == Some(true))),
         _ => Err(HttpError(StatusCode::INTERNAL_SERVER_ERROR, format!("container not found (\"{container}\")"))),
     }
 }

@@ -67,7 +67,9 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         ..Default::default()
     };
 
-    let reason = inputs.waiting.get(&container.name);
+    let record = inputs.records.get(&container.name);
+    let is_restarting = inputs.records.is_restarting(&container.name);
+    let reason = record.and_then(|record| record.waiting.as_ref());
     if let Some(newest) = instances.next() {
         status.image = newest.image.clone();
         status.image_id = newest.image_id.clone();
@@ -87,12 +89,12 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
             && kind != Kind::Ephemeral
             && (restart::should_start(pod, container, inputs.observed)
                 || is_superseded
-                || inputs.restarting.contains(&container.name)
+                || is_restarting
                 || is_sidecar(container) && !pod.is_deleted());
 
         // Never report a forced restart as terminated. Under some restart policies that state is final.
-        let is_replaced = restarts && inputs.restarting.contains(&container.name);
-        let reason = reason.map(|reason| waiting(&reason.reason, Some(&reason.message)));
+        let is_replaced = restarts && is_restarting;
+        let reason = reason.map(|reason| waiting(reason.reason.as_str(), Some(&reason.message)));
         let reason = reason.or_else(|| (restarts && is_superseded).then(|| waiting("RestartingAllContainers", None)));
         match reason.or_else(|| is_replaced.then(|| waiting(default_reason, None))) {
             Some(reason) if restarts || newest.phase == Phase::Created => {
@@ -108,8 +110,8 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         status.allocated_resources = allocated.requests.clone();
         status.resources = Some(allocated);
         if newest.phase == Phase::Running {
-            let applied =
-                inputs.applied.get(&container.name).map(|applied| without_inherited_limits(container, applied));
+            let applied = record.and_then(|record| record.applied.as_ref());
+            let applied = applied.map(|applied| without_inherited_limits(container, applied));
             status.resources = applied.or(status.resources);
             status.started = Some(is_started(container, newest, inputs));
             status.ready = is_ready(container, newest, inputs);
@@ -124,7 +126,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
             status = old.clone();
         }
     } else if let Some(reason) = reason {
-        status.state = Some(waiting(&reason.reason, Some(&reason.message)));
+        status.state = Some(waiting(reason.reason.as_str(), Some(&reason.message)));
     }
 
     status

@@ -1,6 +1,6 @@
 //! Computes a Pod's complete status.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -19,37 +19,28 @@ use super::{
     resize::ResizeStatus,
 };
 use crate::{
-    pod::{observed_pod::ObservedPod, restart_rounds},
+    pod::{
+        observed_pod::{ContainerId, ObservedPod},
+        records::ContainerRecords,
+        restart_rounds,
+    },
     probes::{Outcome, ProbeKind},
 };
-
-/// The reason and message of a container's waiting state.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WaitingReason {
-    /// `CrashLoopBackOff`, `ImagePullBackOff`, …
-    pub reason: String,
-    /// The human-readable explanation.
-    pub message: String,
-}
 
 /// The inputs to [`generate`] besides the Pod.
 pub struct StatusInputs<'a> {
     /// The state in the runtime.
     pub observed: &'a ObservedPod,
     /// Returns the latest probe result for a container ID.
-    pub probe: &'a dyn Fn(&str, ProbeKind) -> Option<Outcome>,
-    /// Waiting reasons by container name.
-    pub waiting: &'a HashMap<String, WaitingReason>,
-    /// Names of containers that were stopped for a restart.
-    pub restarting: &'a HashSet<String>,
+    pub probe: &'a dyn Fn(&ContainerId, ProbeKind) -> Option<Outcome>,
+    /// The worker's state of each container.
+    pub records: &'a ContainerRecords,
     /// Returns whether the container with this ID is about to be restarted, or to stop with the node.
-    pub is_leaving: &'a dyn Fn(&str) -> bool,
+    pub is_leaving: &'a dyn Fn(&ContainerId) -> bool,
     /// The Pod's [round](restart_rounds).
     pub round: u32,
     /// The Pod's allocated requests.
     pub allocated: Option<&'a BTreeMap<String, Quantity>>,
-    /// The applied resources by container name, where known.
-    pub applied: &'a HashMap<String, ResourceRequirements>,
     /// The resources applied to the Pod cgroup.
     pub pod_resources: &'a ResourceRequirements,
     /// The state of an in-place resize.
@@ -94,7 +85,7 @@ pub fn generate(pod: &Pod, inputs: &StatusInputs<'_>) -> PodStatus {
         (_, Some(last @ ("Succeeded" | "Failed"))) => last,
         (Some(_), _) => "Failed",
         // A container that was stopped for a restart does not end the Pod, whatever the restart policy.
-        (None, Some("Running")) if !inputs.restarting.is_empty() && !inputs.terminated => "Running",
+        (None, Some("Running")) if inputs.records.any_restarting() && !inputs.terminated => "Running",
         (None, last) if restart_rounds::is_incomplete(pod, inputs.observed, inputs.round) => last.unwrap_or("Pending"),
         (None, last) => match phase::phase(pod, &init, &main, inputs.terminated, initialized) {
             "Succeeded" | "Failed" if may_run => last.unwrap_or("Pending"),

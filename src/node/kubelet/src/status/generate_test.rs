@@ -19,16 +19,13 @@ fn status(pod: &Pod, observed: &ObservedPod, restarting: &[&str]) -> PodStatus {
 }
 
 fn status_after(pod: &Pod, observed: &ObservedPod, restarting: &[&str], failure: Option<(&str, &str)>) -> PodStatus {
-    let restarting = restarting.iter().map(|name| (*name).to_owned()).collect();
     let inputs = StatusInputs {
         observed,
         probe: &|_, _| None,
-        waiting: &HashMap::new(),
-        restarting: &restarting,
+        records: &ContainerRecords::restarting(restarting),
         is_leaving: &|_| false,
         round: 0,
         allocated: None,
-        applied: &HashMap::new(),
         pod_resources: &ResourceRequirements::default(),
         resizing: &ResizeStatus::default(),
         terminated: false,

@@ -10,12 +10,14 @@ mod generate;
 mod patch;
 mod phase;
 mod resize;
+mod waiting;
 mod write_backoff;
 
 pub use containers::seconds;
-pub use generate::{StatusInputs, WaitingReason, generate};
+pub use generate::{StatusInputs, generate};
 pub use patch::{is_reported, status_patch};
 pub use resize::{ResizeCondition, ResizeStatus};
+pub use waiting::{Waiting, WaitingReason};
 pub use write_backoff::WriteBackoff;
 
 use k8s_openapi::api::core::v1::Container;

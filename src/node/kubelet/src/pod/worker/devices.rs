@@ -14,7 +14,7 @@ type Wait = OptionFuture<BoxFuture<'static, ()>>;
 
 impl Worker {
     pub(super) fn adopt_devices(&self) {
-        if !self.adopted.is_empty() && requests_devices(&self.pod) {
+        if self.observed.alive().next().is_some() && requests_devices(&self.pod) {
             self.context.plugins.devices.adopt(self.pod.uid());
         }
     }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use kubelet_base::{events::Severity, pod::PodExt};
 use tokio::time::Instant;
 
-use super::{NextSync, Worker};
+use super::{Failure, LocalData, NextSync, Worker};
 use crate::{
+    backoff::Retry,
     eviction::{EVICTED, Limits},
-    pod::operations::OperationResult,
+    pod::operations::{Operation, OperationResult},
 };
 
 /// The upstream eviction monitoring period.
@@ -18,24 +19,25 @@ const IDLE_FACTOR: u32 = 100;
 
 #[derive(Default)]
 pub(super) struct Disk {
-    busy: bool,
-    not_before: Option<Instant>,
+    next_check: Retry,
+    pub local_data: LocalData,
+    /// Whether to remove the Pod's local data once it has terminated, to relieve disk pressure.
+    pub reclaim_requested: bool,
 }
 
 impl Worker {
     /// Periodically measures the disk usage of a Pod that has storage limits.
     pub(super) fn check_disk_limits(&mut self, next_sync: &mut NextSync) {
         let limits = self.volumes.ready.as_ref().and_then(|volumes| Limits::of(&self.pod, volumes));
-        let Some(limits) = limits.filter(|_| !self.disk.busy && !self.pod.is_critical()) else { return };
-        if let Some(deadline) = self.disk.not_before.filter(|deadline| *deadline > Instant::now()) {
-            return next_sync.at(deadline);
+        let Some(limits) = limits.filter(|_| !self.pod.is_critical()) else { return };
+        if self.in_flight.contains(&Operation::MeasureDisk) || next_sync.waits_for(&self.disk.next_check) {
+            return;
         }
 
-        self.disk.busy = true;
         let context = self.context.clone();
         let pod = self.pod.clone();
         let observed = self.observed.clone();
-        self.spawn(async move {
+        self.spawn(Operation::MeasureDisk, async move {
             let start = Instant::now();
             let exceeded = limits.exceeded_message(&context, &pod, &observed).await;
             OperationResult::DiskMeasured(exceeded, start.elapsed())
@@ -44,10 +46,10 @@ impl Worker {
 
     pub(super) fn on_disk_measured(&mut self, exceeded: Option<String>, elapsed: Duration) {
         let delay = CHECK_PERIOD.max(elapsed.saturating_mul(IDLE_FACTOR));
-        self.disk = Disk { busy: false, not_before: Some(Instant::now() + delay) };
+        self.disk.next_check = Retry::after(delay);
         if let Some(message) = exceeded.filter(|_| self.failure.is_none()) {
             self.context.recorder.pod(&self.pod, Severity::Warning, EVICTED, &*message);
-            self.failure = Some((EVICTED.into(), message));
+            self.failure = Some(Failure::new(EVICTED, message));
         }
     }
 }

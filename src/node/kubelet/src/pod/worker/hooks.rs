@@ -2,7 +2,7 @@
 //! not probed and gets no Service traffic, and later containers do not start. Proxies rely on this to start before the
 //! application.
 
-use std::{borrow::Cow, collections::HashSet};
+use std::borrow::Cow;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use kubelet_base::pod::PodExt;
@@ -17,11 +17,11 @@ fn has_hook(container: &Container) -> bool {
 pub(super) fn mask_starting<'o>(
     pod: &Pod,
     observed: &'o ObservedPod,
-    starting: &HashSet<String>,
+    is_starting: impl Fn(&str) -> bool,
 ) -> Cow<'o, ObservedPod> {
     let all = || pod.init_containers().iter().chain(pod.containers());
     let hooked: Vec<&str> = all()
-        .filter(|container| starting.contains(&container.name) && has_hook(container))
+        .filter(|container| has_hook(container) && is_starting(&container.name))
         .map(|container| container.name.as_str())
         .collect();
     if hooked.is_empty() {
@@ -60,14 +60,14 @@ mod tests {
             observed.merge_container(container(name, "s", 0, Phase::Running));
         }
 
-        let starting = HashSet::from(["a", "proxy"].map(str::to_owned));
+        let is_starting = |name: &str| name == "a" || name == "proxy";
         let phase = |observed: &ObservedPod, name| observed.current(name).map(|container| container.phase);
-        let while_starting = mask_starting(&pod, &observed, &starting);
+        let while_starting = mask_starting(&pod, &observed, is_starting);
         assert_eq!(phase(&while_starting, "a"), Some(Phase::Running));
         assert_eq!(phase(&while_starting, "proxy"), Some(Phase::Created));
-        assert_eq!(phase(&mask_starting(&pod, &observed, &HashSet::new()), "proxy"), Some(Phase::Running));
+        assert_eq!(phase(&mask_starting(&pod, &observed, |_| false), "proxy"), Some(Phase::Running));
 
-        let blocked = |index| is_blocked(&pod, index, |name| starting.contains(name));
+        let blocked = |index| is_blocked(&pod, index, is_starting);
         assert_eq!([0, 1, 2].map(blocked), [false, false, true]);
         assert!(!is_blocked(&pod, 2, |name| name == "a"));
     }

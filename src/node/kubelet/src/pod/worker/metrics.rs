@@ -1,4 +1,4 @@
-//! Counts the starts of Pods with a user namespace, and the exits of containers.
+//! Records how long a worker is busy, the starts of Pods with a user namespace, and the exits of containers.
 
 use kubelet_base::pod::PodExt;
 
@@ -9,6 +9,17 @@ use crate::pod::observed_pod::ObservedContainer;
 const START_ERROR: &str = "StartError";
 
 impl Worker {
+    /// Ends the period in which operations were in flight, if there is one.
+    pub(super) fn record_busy_time(&mut self) {
+        let Some((since, was_new)) = self.busy_since.take() else { return };
+        let operation = match (self.stage_is_running(), was_new) {
+            (true, true) => "create",
+            (true, false) => "sync",
+            (false, _) => "kill",
+        };
+        self.context.metrics.worker_finished(operation, since.elapsed());
+    }
+
     /// Counts an attempt to create the Pod's sandbox.
     pub(super) fn count_sandbox_start(&mut self) {
         if self.pod.pod_spec().is_some_and(|spec| spec.host_users == Some(false)) {

@@ -11,12 +11,17 @@
 //! operations without waiting for them. At most one operation of a kind runs per target, and each result triggers
 //! another sync. Input is handled while operations run, so a deletion aborts them immediately.
 //!
-//! An idle worker holds no timer and no copy of its Pod. [`transition`] paces the workers when many are busy.
+//! A panic in a sync or in an operation is logged and counted, and the work is repeated after a backoff.
+//!
+//! An idle worker holds no timer and no copy of its Pod. [`transition`] paces the workers when many are busy, and
+//! [`termination`] has the stages of a Pod's life.
 
 mod admission;
+mod containers;
 mod devices;
 mod disk;
 mod hooks;
+mod in_flight;
 mod mailbox;
 mod metrics;
 mod network_policy;
@@ -29,120 +34,85 @@ mod status;
 mod sync;
 mod termination;
 mod transition;
+mod volumes;
 
-use std::{
-    borrow::Cow,
-    collections::{HashMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{mem, sync::Arc, time::Duration};
 
+use component_base::panics;
 use futures::future::OptionFuture;
 use jiff::Timestamp;
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::Time};
 use kubelet_base::{
-    object_cache::Wake,
-    objects::{PodObjects, References},
     pod::PodExt,
     retry::OPERATION_BACKOFF,
     volume_source::{self, VolumeSource},
 };
-use kubelet_volumes::PodVolumes;
 use tokio::{
     sync::watch,
-    task::{JoinError, JoinSet},
-    time::Instant,
+    time::{Instant, sleep_until},
 };
-use tracing::{Instrument, Span};
 
 pub use admission::AdmissionResult;
 pub use mailbox::{Eviction, Mailbox, RuntimeUpdate};
 pub use snapshot::{Observer, Snapshot};
 
 use self::{
-    disk::Disk, network_policy::Enforcement, probes::ProbeTask, reclaim::LocalData, resize::Resize, status::Status,
-    termination::Stage, transition::Transition,
+    admission::Failure,
+    disk::Disk,
+    in_flight::{InFlight, Joined},
+    mailbox::Mail,
+    probes::Probes,
+    reclaim::LocalData,
+    resize::Resize,
+    status::Status,
+    sync::Sandbox,
+    termination::Stage,
+    transition::Transition,
+    volumes::Volumes,
 };
 use super::{
     observed_pod::{ObservedContainer, ObservedPod, Phase},
-    operations::{self, ObjectWatches, OperationResult},
+    operations::{Operation, OperationResult},
+    records::ContainerRecords,
 };
-use crate::{backoff::KeyedBackoff, context::Context, probes::Results, status::WaitingReason};
+use crate::{backoff::Retry, context::Context};
+
+/// The label under which panics are counted.
+const TASK_NAME: &str = "pod-worker";
 
 /// Drives one Pod from admission to cleanup.
 pub struct Worker {
     context: Arc<Context>,
     mailbox: Arc<Mailbox>,
+    /// The input that is being applied. It is kept here so that a panic does not lose the rest of it.
+    mail: Mail,
     snapshot: watch::Sender<Snapshot>,
-    pod: Arc<Pod>,
-    observed: Arc<ObservedPod>,
-    transition: Option<Box<Transition>>,
-    /// IDs of containers that were running before this kubelet started.
-    adopted: HashSet<String>,
-    /// IDs of containers abandoned before they ran. The exit events caused by removing them are ignored.
-    abandoned: HashSet<String>,
-    results: Results,
-    probes: Vec<ProbeTask>,
-    watched: Arc<ObjectWatches>,
-    operations: JoinSet<OperationResult>,
-    /// Since when `operations` has not been empty, and whether the Pod had no containers then.
-    busy_since: Option<(Instant, bool)>,
-    stage: Stage,
-    sandbox: Sandbox,
-    enforcement: Option<Enforcement>,
-    volumes: Volumes,
-    disk: Disk,
-    objects: Arc<PodObjects>,
-    images: HashMap<String, Image>,
-    starting: HashSet<String>,
-    /// Names of containers whose last start was interrupted by a runtime crash.
-    interrupted: HashSet<String>,
-    killing: HashSet<String>,
-    /// Names of containers that were stopped for a restart and have not started again yet.
-    restarting: HashSet<String>,
-    /// The earliest retry and the failure count, by container name.
-    retries: HashMap<String, (Instant, u32)>,
-    /// The restart backoff, by container name and hash.
-    restarts: KeyedBackoff<String>,
-    waiting: HashMap<String, WaitingReason>,
-    resize: Resize,
-    /// Whether other Pods must terminate before this one starts.
-    awaits_predecessors: bool,
-    /// The reason and message if the kubelet itself fails the Pod.
-    failure: Option<(Cow<'static, str>, String)>,
-    /// Whether the Pod failed admission.
-    rejected: bool,
-    /// The message of the `DisruptionTarget` condition, if the Pod is evicted or preempted.
-    disruption: Option<String>,
-    /// Whether to remove the Pod's local data once it has terminated, to relieve disk pressure.
-    reclaim_requested: bool,
-    local_data: LocalData,
-    status: Status,
     first_seen: Timestamp,
+
+    pod: Arc<Pod>,
+    /// Whether the Pod object no longer exists.
     deleted: bool,
-}
+    observed: Arc<ObservedPod>,
 
-#[derive(Default)]
-struct Sandbox {
-    busy: bool,
-    /// Set while a Pod with a user namespace starts its first containers.
-    counts_start_error: bool,
-    not_before: Option<Instant>,
-    failures: u32,
-}
+    stage: Stage,
+    /// Set if the kubelet itself fails the Pod.
+    failure: Option<Box<Failure>>,
+    /// The Pods that must terminate before this one starts.
+    predecessors: Vec<watch::Receiver<Snapshot>>,
+    transition: Option<Box<Transition>>,
+    in_flight: InFlight,
+    /// Since when operations have been in flight, and whether the Pod had no containers then.
+    busy_since: Option<(Instant, bool)>,
+    /// Delays the next sync after one has panicked.
+    sync_retry: Retry,
 
-#[derive(Default)]
-struct Volumes {
-    busy: bool,
-    stale: bool,
-    ready: Option<Arc<PodVolumes>>,
-    not_before: Option<Instant>,
-    failures: u32,
-}
-
-enum Image {
-    Busy,
-    Ready(String),
+    sandbox: Sandbox,
+    volumes: Volumes,
+    containers: ContainerRecords,
+    probes: Probes,
+    resize: Resize,
+    disk: Disk,
+    status: Status,
 }
 
 /// The time of the next sync: the earliest of all requested deadlines.
@@ -156,6 +126,13 @@ impl NextSync {
 
     fn after(&mut self, delay: Duration) {
         self.at(Instant::now() + delay);
+    }
+
+    /// Returns whether `retry` is not due yet, and then schedules a sync for it.
+    fn waits_for(&mut self, retry: &Retry) -> bool {
+        let Some(deadline) = retry.pending() else { return false };
+        self.at(deadline);
+        true
     }
 }
 
@@ -171,55 +148,45 @@ impl Worker {
         stale_status: Option<watch::Receiver<()>>,
     ) -> Box<Self> {
         observed.containers.iter_mut().for_each(|container| container.message_read = container.phase != Phase::Exited);
-        let adopted = observed.alive().map(|container| container.id.clone()).collect();
-        let (resize, pod) = Resize::restore(&pod);
+        let mut containers = ContainerRecords::default();
+        for container in observed.alive() {
+            containers.entry(&container.name).adopted.push(container.id.clone());
+        }
+
+        let (resize, pod) = Resize::restore(&pod, &mut containers);
         if !observed.is_empty() && !pod.is_terminal() {
             context.allocations.allocate(&pod);
         }
 
         let observed = Arc::new(observed);
         let snapshot = Snapshot::new(pod.clone(), observed.clone());
-        let results = snapshot.probes.clone();
+        let probes = Probes::new(snapshot.probes.clone());
         let first_seen = context.config.clock.now();
         let mut worker = Box::new(Self {
             context,
             mailbox,
+            mail: Mail::default(),
             snapshot: watch::Sender::new(snapshot),
-            pod,
-            observed,
-            transition: None,
-            adopted,
-            abandoned: HashSet::new(),
-            results,
-            probes: Vec::new(),
-            watched: Arc::default(),
-            operations: JoinSet::new(),
-            busy_since: None,
-            stage: Stage::Running,
-            sandbox: Sandbox::default(),
-            enforcement: None,
-            volumes: Volumes::default(),
-            disk: Disk::default(),
-            objects: Arc::default(),
-            images: HashMap::new(),
-            starting: HashSet::new(),
-            interrupted: HashSet::new(),
-            killing: HashSet::new(),
-            restarting: HashSet::new(),
-            retries: HashMap::new(),
-            restarts: KeyedBackoff::default(),
-            waiting: HashMap::new(),
-            resize,
-            awaits_predecessors: false,
-            failure: None,
-            rejected: false,
-            disruption: None,
-            reclaim_requested: false,
-            local_data: LocalData::Present,
-            status: Status::new(stale_status),
             first_seen,
+            pod,
             deleted: false,
+            observed,
+            stage: Stage::Running,
+            failure: None,
+            predecessors: Vec::new(),
+            transition: None,
+            in_flight: InFlight::default(),
+            busy_since: None,
+            sync_retry: Retry::default(),
+            sandbox: Sandbox::default(),
+            volumes: Volumes::default(),
+            containers,
+            probes,
+            resize,
+            disk: Disk::default(),
+            status: Status::new(stale_status),
         });
+
         worker.begin_transition(transition::Kind::Start);
         worker.apply_admission(admission);
         worker.adopt_devices();
@@ -235,15 +202,21 @@ impl Worker {
     /// Syncs the Pod until it has been removed from the node.
     pub async fn run(mut self: Box<Self>) {
         loop {
-            let next_sync = self.sync_span().in_scope(|| self.sync());
+            if let Some(deadline) = self.sync_retry.pending() {
+                Box::pin(sleep_until(deadline)).await;
+            }
+
+            let Some(next_sync) = self.supervised(Self::sync) else { continue };
             if matches!(self.stage, Stage::Removed) {
                 return self.release_ips();
             }
 
-            let sleeping = OptionFuture::from(next_sync.0.map(|deadline| Box::pin(tokio::time::sleep_until(deadline))));
+            let sleeping = OptionFuture::from(next_sync.0.map(|deadline| Box::pin(sleep_until(deadline))));
             tokio::select! {
                 () = self.mailbox.arrived() => {}
-                Some(result) = self.operations.join_next() => self.handle_results(result),
+                Some(joined) = self.in_flight.join_next() => {
+                    self.supervised(|worker| worker.handle_results(joined));
+                }
                 () = transition::granted(&mut self.transition) => {}
                 () = self.status.ticket.granted() => {}
                 Some(()) = sleeping => {}
@@ -251,31 +224,26 @@ impl Worker {
         }
     }
 
-    /// Handles `first` and all other results that are ready, so that they share one sync.
-    fn handle_results(&mut self, first: Result<OperationResult, JoinError>) {
-        let _span = self.sync_span().entered();
-        self.record_progress();
+    /// Runs `step` in a span that identifies the Pod. If it panics, this returns `None` and delays the next sync, which
+    /// derives the remaining work from the Pod's state.
+    fn supervised<T>(&mut self, step: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        let pod = &self.pod;
+        let span = tracing::info_span!("sync_pod", namespace = pod.namespace(), name = pod.name(), uid = pod.uid());
+        let _entered = span.enter();
 
-        let mut next = Some(first);
-        while let Some(result) = next {
-            match result {
-                Ok(result) => self.handle_result(result),
-                Err(error) if error.is_panic() => tracing::error!(%error, "pod operation panicked"),
-                Err(_aborted) => {}
+        match panics::catch_sync(TASK_NAME, || step(self)) {
+            Ok(output) => Some(output),
+            Err(error) => {
+                tracing::error!(%error, pod = self.pod.display(), "retrying pod sync");
+                self.sync_retry.fail(&OPERATION_BACKOFF);
+                None
             }
-            next = self.operations.try_join_next();
         }
     }
 
-    /// Creates the tracing span that identifies the Pod during one sync.
-    fn sync_span(&self) -> Span {
-        tracing::info_span!("sync_pod", namespace = self.pod.namespace(), name = self.pod.name(), uid = self.pod.uid())
-    }
-
-    /// Spawns an operation in the span of the current sync, so that its logs identify the Pod.
-    fn spawn(&mut self, operation: impl Future<Output = OperationResult> + Send + 'static) {
+    fn spawn(&mut self, operation: Operation, future: impl Future<Output = OperationResult> + Send + 'static) {
         self.busy_since.get_or_insert_with(|| (Instant::now(), self.observed.containers.is_empty()));
-        self.operations.spawn(operation.in_current_span());
+        self.in_flight.spawn(operation, future);
     }
 
     /// Applies pending input, starts the operations that are due, and publishes the resulting state.
@@ -296,76 +264,73 @@ impl Worker {
         self.advance_transition(&mut next_sync);
         self.report(&mut next_sync);
         self.publish();
-        if self.operations.is_empty() {
+        if self.in_flight.is_idle() {
             self.record_busy_time();
-            self.shrink();
+            self.sync_retry = Retry::default();
+            self.in_flight.reset();
+            self.probes.tasks.shrink_to_fit();
         }
         next_sync
     }
 
-    fn record_busy_time(&mut self) {
-        let Some((since, was_new)) = self.busy_since.take() else { return };
-        let operation = match (self.stage_is_running(), was_new) {
-            (true, true) => "create",
-            (true, false) => "sync",
-            (false, _) => "kill",
-        };
-        self.context.metrics.worker_finished(operation, since.elapsed());
-    }
-
-    /// Frees the spare capacity that starting the Pod has left.
-    fn shrink(&mut self) {
-        self.images.shrink_to_fit();
-        self.starting.shrink_to_fit();
-        self.probes.shrink_to_fit();
-    }
-
     fn take_mail(&mut self) {
-        let mail = self.mailbox.take();
-        if let Some(pod) = mail.pod {
+        // The previous sync may have panicked before it had applied all of its mail.
+        self.apply_mail();
+        self.mail = self.mailbox.take();
+        self.apply_mail();
+
+        if self.observed.containers.iter().any(|container| self.containers.is_abandoned(container)) {
+            Arc::make_mut(&mut self.observed).containers.retain(|container| !self.containers.is_abandoned(container));
+        }
+    }
+
+    fn apply_mail(&mut self) {
+        if let Some(pod) = self.mail.pod.take() {
             self.update_pod(pod);
         }
 
-        self.deleted |= mail.deleted;
-        if mail.manifest_removed {
+        self.deleted |= self.mail.deleted;
+        if mem::take(&mut self.mail.manifest_removed) {
+            // A static Pod then terminates like a deleted one.
             let now = self.context.config.clock.now();
             Arc::make_mut(&mut self.pod).metadata.deletion_timestamp.get_or_insert(Time(now));
         }
 
-        if mail.images_imported {
-            self.retries
-                .retain(|name, _| self.waiting.get(name).is_none_or(|waiting| !waiting.reason.contains("Image")));
+        if mem::take(&mut self.mail.images_imported) {
+            self.containers.images_imported();
         }
 
-        self.reclaim_requested |= mail.reclaim_disk;
-        if let Some(eviction) = mail.eviction {
+        self.disk.reclaim_requested |= mem::take(&mut self.mail.reclaim_disk);
+        if let Some(eviction) = self.mail.eviction.take() {
             self.evict(eviction);
         }
 
-        let runtime_updates = if self.is_reclaimed() { Vec::new() } else { mail.runtime_updates };
-        for update in runtime_updates {
-            match update {
-                RuntimeUpdate::Event(event) => {
-                    let should_run = self.stage_is_running();
-                    self.observed_mut().merge_event(&event, should_run);
-                }
-                RuntimeUpdate::Listed(observed) => {
-                    let running = self.running_containers();
-                    self.observed_mut().replace(*observed);
-                    self.restore_lost_containers(running);
-                    // The runtime has reconnected. Immediately retry whatever failed while it was down.
-                    self.sandbox.not_before = None;
-                    self.retries.retain(|_, (_, failures)| *failures > 0);
-                }
-            }
+        for update in mem::take(&mut self.mail.runtime_updates) {
+            self.apply_runtime_update(update);
         }
 
-        if self.observed.containers.iter().any(|container| self.abandoned.contains(&container.id)) {
-            Arc::make_mut(&mut self.observed).containers.retain(|container| !self.abandoned.contains(&container.id));
-        }
-        if mail.objects_changed {
+        if mem::take(&mut self.mail.objects_changed) {
             self.volumes.stale = true;
-            self.volumes.not_before = None;
+            self.volumes.retry.not_before = None;
+        }
+    }
+
+    fn apply_runtime_update(&mut self, update: RuntimeUpdate) {
+        match update {
+            // The final status is generated from the containers as they were before their removal.
+            _ if self.is_reclaimed() => {}
+            RuntimeUpdate::Event(event) => {
+                let should_run = self.stage_is_running();
+                self.observed_mut().merge_event(&event, should_run);
+            }
+            RuntimeUpdate::Listed(observed) => {
+                let running = self.running_containers();
+                self.observed_mut().replace(*observed);
+                self.restore_lost_containers(running);
+                // The runtime has reconnected. Immediately retry whatever failed while it was down.
+                self.sandbox.retry.not_before = None;
+                self.containers.runtime_reconnected();
+            }
         }
     }
 
@@ -400,88 +365,68 @@ impl Worker {
         }
     }
 
-    fn watch_references(&mut self) {
-        let references = References::of(&self.pod);
-        if self.watched.covers_exactly(&references) {
-            return;
+    /// Handles `first` and all other results that are ready, so that they share one sync.
+    fn handle_results(&mut self, first: Joined) {
+        self.record_progress();
+
+        let mut next = Some(first);
+        while let Some(joined) = next {
+            if let Some(result) = self.in_flight.finish(joined, &self.pod) {
+                self.handle_result(result);
+            }
+            next = self.in_flight.try_join_next();
         }
-
-        let namespace = self.pod.namespace();
-        let wake = || {
-            let mailbox = self.mailbox.clone();
-            let wake: Wake = Arc::new(move || mailbox.objects_changed());
-            wake
-        };
-
-        let maps = &self.context.config_maps;
-        let secrets = &self.context.secrets;
-        self.watched = Arc::new(ObjectWatches {
-            config_maps: references
-                .config_maps
-                .iter()
-                .map(|name| (name.clone(), maps.subscribe(namespace, name, wake())))
-                .collect(),
-            secrets: references
-                .secrets
-                .iter()
-                .map(|name| (name.clone(), secrets.subscribe(namespace, name, wake())))
-                .collect(),
-        });
-
-        self.volumes.stale = self.volumes.busy;
-
-        // The next container to start may need the new objects.
-        self.volumes.ready = None;
     }
 
     fn handle_result(&mut self, result: OperationResult) {
         match result {
-            OperationResult::Sandbox(outcome) => {
-                self.sandbox.busy = false;
-                match outcome {
-                    Ok(sandbox) => {
-                        self.sandbox.failures = 0;
-                        self.observed_mut().merge_sandbox(sandbox);
-                    }
-                    Err(status) => {
-                        operations::sandbox_failed(&self.context, &self.pod, &status);
-                        self.count_start_error();
-                        self.sandbox.failures += 1;
-                        let delay = OPERATION_BACKOFF.delay_after(self.sandbox.failures);
-                        self.sandbox.not_before = Some(Instant::now() + delay);
-                    }
-                }
-            }
-            OperationResult::NetworkPolicy(sandbox_id, outcome) => {
-                self.on_network_policy_enforced(&sandbox_id, outcome)
-            }
+            OperationResult::Sandbox(outcome) => self.on_sandbox_created(outcome),
+            OperationResult::NetworkPolicy(sandbox, outcome) => self.on_network_policy_enforced(&sandbox, outcome),
             OperationResult::Volumes(objects, outcome) => self.on_volumes_prepared(objects, outcome),
-            OperationResult::Image(name, outcome) => self.on_image_pulled(name, outcome),
-            OperationResult::Started(name, outcome) => self.on_container_started(name, outcome),
-            OperationResult::Stopped(id, outcome) => {
-                self.killing.remove(&id);
-                match outcome {
-                    Ok(Some(container)) => {
-                        self.observed_mut().merge_container(container);
-                    }
-                    Ok(None) => self.observed_mut().forget_container(&id),
-                    Err(status) => {
-                        tracing::warn!(%status, pod = self.pod.display(), "failed to stop container");
-                    }
-                }
-            }
+            OperationResult::Image(name, outcome) => self.on_image_pulled(&name, outcome),
+            OperationResult::Started(name, outcome) => self.on_container_started(&name, outcome),
+            OperationResult::Stopped(id, outcome) => self.on_container_stopped(&id, outcome),
             OperationResult::DiskMeasured(exceeded, elapsed) => self.on_disk_measured(exceeded, elapsed),
             OperationResult::Resized(resized) => self.on_resized(resized),
             OperationResult::Killed(outcome) => self.on_pod_killed(outcome),
-            OperationResult::StaleContainerRemoved(name) => {
-                self.starting.remove(&name);
-            }
             OperationResult::GarbageCollected => {}
-            OperationResult::PredecessorsTerminated => self.awaits_predecessors = false,
+            OperationResult::PredecessorsTerminated => self.predecessors = Vec::new(),
             OperationResult::DiskReclaimed(outcome) => self.on_disk_reclaimed(outcome),
             OperationResult::Status(outcome) => self.on_status_patched(outcome),
             OperationResult::Deleted(outcome) => self.on_pod_deleted(outcome),
             OperationResult::Removed(outcome) => self.on_pod_removed(outcome),
+            OperationResult::Panicked(operation) => self.undo_spawn(operation),
+        }
+    }
+
+    /// Reverts the state that was advanced when a panicked operation was spawned, so that the next sync repeats it.
+    fn undo_spawn(&mut self, operation: Operation) {
+        match operation {
+            Operation::PrepareVolumes => self.volumes.stale = true,
+            Operation::AbandonContainer(container) => {
+                self.containers.entry(&container.name).abandoned.retain(|id| *id != container.id);
+                self.observed_mut().merge_container(*container);
+            }
+            Operation::RemoveVolumes if !self.is_reclaimed() => self.disk.local_data = LocalData::Present,
+            Operation::ReclaimDisk => {
+                self.disk.local_data = LocalData::WithoutVolumes;
+                self.disk.reclaim_requested = true;
+            }
+            Operation::PatchStatus => self.status.abort_write(),
+            // Garbage remains until the next relist, as after a failed removal.
+            Operation::CollectGarbage | Operation::RemoveVolumes => {}
+            // A sync spawns these whenever they are needed and not in flight.
+            Operation::AwaitPredecessors
+            | Operation::CreateSandbox
+            | Operation::AwaitNetworkPolicy(_)
+            | Operation::PullImage(_)
+            | Operation::StartContainer(_)
+            | Operation::StopContainer(_)
+            | Operation::Resize
+            | Operation::MeasureDisk
+            | Operation::StopPod
+            | Operation::DeletePod
+            | Operation::RemovePod => {}
         }
     }
 

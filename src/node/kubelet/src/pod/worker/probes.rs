@@ -10,13 +10,25 @@ use kubelet_base::pod::{PodExt, is_sidecar};
 
 use super::{Worker, termination::Stage};
 use crate::{
-    pod::observed_pod::{ObservedContainer, Phase},
-    probes::{Outcome, ProbeKind, ProbeWorker, Schedule, Target},
+    pod::observed_pod::{ContainerId, ObservedContainer, Phase},
+    probes::{Outcome, ProbeKind, ProbeWorker, Results, Schedule, Target},
 };
+
+pub(super) struct Probes {
+    /// Shared with the probe tasks and the Pod's snapshot.
+    pub results: Results,
+    pub tasks: Vec<ProbeTask>,
+}
+
+impl Probes {
+    pub fn new(results: Results) -> Self {
+        Self { results, tasks: Vec::new() }
+    }
+}
 
 /// A running probe, aborted on drop.
 pub(super) struct ProbeTask {
-    pub container_id: String,
+    pub container_id: ContainerId,
     kind: ProbeKind,
     /// Alive while a first attempt without delay has not finished.
     first_attempt: Weak<()>,
@@ -40,26 +52,26 @@ impl Worker {
                 continue;
             };
             if status.ready {
-                self.results.set(id, ProbeKind::Readiness, Outcome::Success);
+                self.probes.results.set(id, ProbeKind::Readiness, Outcome::Success);
             }
             if status.started == Some(true) {
-                self.results.set(id, ProbeKind::Startup, Outcome::Success);
+                self.probes.results.set(id, ProbeKind::Startup, Outcome::Success);
             }
         }
     }
 
     /// Stops all but the readiness probes. A terminating Pod may keep serving for as long as it is ready.
     pub(super) fn stop_non_readiness_probes(&mut self) {
-        self.probes.retain(|probe| probe.kind == ProbeKind::Readiness);
+        self.probes.tasks.retain(|probe| probe.kind == ProbeKind::Readiness);
     }
 
     /// Returns whether a probe that decides the Pod's readiness is about to have its first result.
     pub(super) fn is_awaiting_first_probe(&self) -> bool {
-        let is_starting_up = |id: &str| {
-            self.probes.iter().any(|probe| probe.kind == ProbeKind::Startup && probe.container_id == id)
-                && self.results.get(id, ProbeKind::Startup) != Some(Outcome::Success)
+        let is_starting_up = |id: &ContainerId| {
+            self.probes.tasks.iter().any(|probe| probe.kind == ProbeKind::Startup && probe.container_id == *id)
+                && self.probes.results.get(id.as_str(), ProbeKind::Startup) != Some(Outcome::Success)
         };
-        self.probes.iter().filter(|probe| probe.first_attempt.strong_count() > 0).any(|probe| match probe.kind {
+        self.probes.tasks.iter().filter(|probe| probe.first_attempt.strong_count() > 0).any(|probe| match probe.kind {
             ProbeKind::Startup => true,
             ProbeKind::Readiness => !is_starting_up(&probe.container_id),
             ProbeKind::Liveness => false,
@@ -80,11 +92,11 @@ impl Worker {
 
     /// Starts probes for running containers and stops those of containers that are no longer running.
     pub(super) fn manage_probes(&mut self) {
-        let is_running = |id: &str| {
-            self.observed.containers.iter().any(|container| container.id == id && container.phase == Phase::Running)
+        let is_running = |id: &ContainerId| {
+            self.observed.containers.iter().any(|container| container.id == *id && container.phase == Phase::Running)
         };
-        for ended in self.probes.extract_if(.., |probe| !is_running(&probe.container_id)) {
-            self.results.forget(&ended.container_id);
+        for ended in self.probes.tasks.extract_if(.., |probe| !is_running(&probe.container_id)) {
+            self.probes.results.forget(ended.container_id.as_str());
         }
         if !matches!(self.stage, Stage::Running) || self.defers_probes() {
             return;
@@ -94,16 +106,16 @@ impl Worker {
         for container in self.pod.containers().iter().chain(sidecars) {
             let Some(current) = self.observed.current(&container.name) else { continue };
             if current.phase != Phase::Running
-                || self.starting.contains(&container.name)
-                || self.killing.contains(&current.id)
-                || self.probes.iter().any(|probe| probe.container_id == current.id)
+                || self.in_flight.is_starting(&container.name)
+                || self.in_flight.is_stopping(&current.id)
+                || self.probes.tasks.iter().any(|probe| probe.container_id == current.id)
             {
                 continue;
             }
 
             for kind in [ProbeKind::Startup, ProbeKind::Readiness, ProbeKind::Liveness] {
                 let task = self.start_probe(container, current, kind);
-                self.probes.extend(task);
+                self.probes.tasks.extend(task);
             }
         }
     }
@@ -111,7 +123,7 @@ impl Worker {
     /// Returns `None` if the container has no such probe, or no longer needs it.
     fn start_probe(&self, container: &Container, current: &ObservedContainer, kind: ProbeKind) -> Option<ProbeTask> {
         let spec = kind.spec(container)?;
-        let known = self.results.get(&current.id, kind);
+        let known = self.probes.results.get(current.id.as_str(), kind);
         if kind == ProbeKind::Startup && known == Some(Outcome::Success) {
             return None;
         }
@@ -119,7 +131,7 @@ impl Worker {
         // Without an API server there may be no previous result. The Pod gets no Service traffic until there is one, so the
         // first probe must not be delayed.
         let is_known = kind == ProbeKind::Liveness || known.is_some();
-        let jitter = (is_known && self.adopted.contains(&current.id)).then(|| {
+        let jitter = (is_known && self.containers.is_adopted(current)).then(|| {
             let mut random = [0];
             self.context.config.entropy.fill(&mut random);
             f64::from(random[0]) / 256.0
@@ -136,10 +148,14 @@ impl Worker {
             context: self.context.clone(),
             snapshots: self.snapshot(),
             mailbox: self.mailbox.clone(),
-            results: self.results.clone(),
+            results: self.probes.results.clone(),
             container: container.name.clone(),
             kind,
-            target: Target { container_id: current.id.clone(), ip, in_runtime: self.context.extensions.lock().probes },
+            target: Target {
+                container_id: current.id.to_string(),
+                ip,
+                in_runtime: self.context.extensions.lock().probes,
+            },
             first_attempt: schedule.is_immediate().then(Arc::default),
             schedule,
         });

@@ -4,14 +4,14 @@ use kubelet_base::pod::{PodExt, pod_directory};
 
 use super::Worker;
 use crate::{
-    eviction::EVICTED,
     logs,
-    pod::operations::{self, OperationResult},
+    pod::operations::{self, Operation, OperationResult},
 };
 
 /// How much of a Pod's data is left on the node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum LocalData {
+    #[default]
     Present,
     /// Its volumes are removed, or being removed. Logs and writable layers remain.
     WithoutVolumes,
@@ -25,10 +25,12 @@ impl Worker {
     pub(super) fn reclaim_disk(&mut self) {
         self.context.volumes.release(self.pod.uid());
 
-        let is_evicted = !self.rejected && self.failure.as_ref().is_some_and(|(reason, _)| *reason == EVICTED);
-        match self.local_data {
+        let is_evicted = self.failure.as_ref().is_some_and(|failure| failure.is_eviction() && !failure.is_rejection);
+        match self.disk.local_data {
+            // The eviction was meant to free resources, so it does not wait for the Pod's deletion.
             LocalData::Present if is_evicted => self.remove_local_data(),
-            LocalData::Present | LocalData::WithoutVolumes if self.reclaim_requested => self.remove_local_data(),
+            LocalData::Present | LocalData::WithoutVolumes if self.disk.reclaim_requested => self.remove_local_data(),
+            // Logs remain readable until the Pod is deleted.
             LocalData::Present => self.remove_volumes(),
             // The final status is generated from the removed containers until the API server has it.
             LocalData::Removed if !self.observed.is_empty() && !self.status.is_writing() && !self.has_unreported() => {
@@ -40,14 +42,14 @@ impl Worker {
 
     /// Returns whether the runtime's state no longer describes the Pod.
     pub(super) fn is_reclaimed(&self) -> bool {
-        matches!(self.local_data, LocalData::Removing | LocalData::Removed)
+        matches!(self.disk.local_data, LocalData::Removing | LocalData::Removed)
     }
 
     fn remove_volumes(&mut self) {
-        self.local_data = LocalData::WithoutVolumes;
+        self.disk.local_data = LocalData::WithoutVolumes;
         let dir = pod_directory(&self.context.config.root_dir, self.pod.uid());
         if dir.exists() {
-            self.spawn(async move {
+            self.spawn(Operation::RemoveVolumes, async move {
                 kubelet_volumes::tear_down(&dir).await;
                 OperationResult::GarbageCollected
             });
@@ -55,12 +57,12 @@ impl Worker {
     }
 
     fn remove_local_data(&mut self) {
-        self.local_data = LocalData::Removing;
-        self.reclaim_requested = false;
+        self.disk.local_data = LocalData::Removing;
+        self.disk.reclaim_requested = false;
 
         let context = self.context.clone();
         let pod = self.pod.clone();
-        self.spawn(async move {
+        self.spawn(Operation::ReclaimDisk, async move {
             // The runtime may need some of this space to record the removal.
             kubelet_volumes::tear_down(&pod_directory(&context.config.root_dir, pod.uid())).await;
             let logs = logs::directory_name(&pod);
@@ -69,7 +71,7 @@ impl Worker {
     }
 
     pub(super) fn on_disk_reclaimed(&mut self, outcome: Result<(), tonic::Status>) {
-        self.local_data = match outcome {
+        self.disk.local_data = match outcome {
             Ok(()) => LocalData::Removed,
             // The eviction manager repeats its request while space is low.
             Err(status) => {

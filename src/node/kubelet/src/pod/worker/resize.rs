@@ -20,15 +20,16 @@ use kubelet_base::{
     resources::{self, PodResources, inherited},
     retry::OPERATION_BACKOFF,
 };
-use tokio::time::Instant;
 
 use super::{NextSync, Worker};
 use crate::{
     allocations::ResizeRejection,
+    backoff::Retry,
     pod::{
         actions::Kill,
-        observed_pod::Phase,
-        operations::{self, OperationResult, PodResize, ResizeResult, max_limits},
+        observed_pod::{ContainerId, Phase},
+        operations::{self, Operation, OperationResult, PodResize, ResizeResult, max_limits},
+        records::ContainerRecords,
         resize::{ResizeAction, event_message, resize_action, with_resources},
     },
     status::{ResizeCondition, ResizeStatus},
@@ -38,19 +39,15 @@ use crate::{
 pub(super) struct Resize {
     /// The desired Pod, while its resources are not yet allocated.
     desired: Option<Arc<Pod>>,
-    /// The applied resources by container name, including limits inherited from the Pod.
-    pub applied: HashMap<String, ResourceRequirements>,
     /// The resources applied to the Pod cgroup.
     pub pod_resources: PodResources,
     pub state: ResizeStatus,
-    pub busy: bool,
-    not_before: Option<Instant>,
-    failures: u32,
+    retry: Retry,
 }
 
 impl Resize {
     /// Restores the resize state from the Pod's status. Also returns the Pod with its allocated resources.
-    pub fn restore(pod: &Arc<Pod>) -> (Self, Arc<Pod>) {
+    pub fn restore(pod: &Arc<Pod>, records: &mut ContainerRecords) -> (Self, Arc<Pod>) {
         let status = pod.status.iter();
         let statuses = status.flat_map(|status| {
             status.container_statuses.iter().flatten().chain(status.init_container_statuses.iter().flatten())
@@ -61,8 +58,10 @@ impl Resize {
         let allocated = with_resources(pod, pod_level.as_ref(), |name| applied.get(name).cloned());
         let desired = allocated.is_some().then(|| pod.clone());
         let pod = allocated.unwrap_or_else(|| pod.clone());
-        let applied = applied.into_iter().map(|(name, own)| (name, inherited(&pod, &own))).collect();
-        (Self { desired, applied, pod_resources: PodResources::of(&pod), ..Self::default() }, pod)
+        for (name, own) in applied {
+            records.entry(&name).applied = Some(inherited(&pod, &own));
+        }
+        (Self { desired, pod_resources: PodResources::of(&pod), ..Self::default() }, pod)
     }
 
     /// Returns whether no resize awaits allocation.
@@ -111,13 +110,14 @@ impl Worker {
         self.request_allocation();
         let pod = self.pod.clone();
         let mut changes = Vec::new();
-        let mut is_waiting = self.resize.busy;
+        let mut is_waiting = self.in_flight.contains(&Operation::Resize);
         for container in pod.containers().iter().chain(pod.init_containers()) {
             let name = &container.name;
-            is_waiting |= self.restarting.contains(name);
+            is_waiting |= self.containers.is_restarting(name);
             let running = self.observed.current(name).filter(|current| current.phase == Phase::Running);
-            let (Some(running), Some(applied)) = (running, self.resize.applied.get(name)) else { continue };
-            if self.killing.contains(&running.id) {
+            let applied = self.containers.get(name).and_then(|record| record.applied.as_ref());
+            let (Some(running), Some(applied)) = (running, applied) else { continue };
+            if self.in_flight.is_stopping(&running.id) {
                 continue;
             }
 
@@ -156,8 +156,7 @@ impl Worker {
                     pending: None,
                     progress: Some(ResizeCondition { generation, ..ResizeCondition::default() }),
                 };
-                self.resize.not_before = None;
-                self.resize.failures = 0;
+                self.resize.retry = Retry::default();
                 let message = event_message("started", &desired, generation, "");
                 recorder.pod(&desired, Severity::Normal, "ResizeStarted", message);
                 self.resize.desired = None;
@@ -191,7 +190,7 @@ impl Worker {
 
     fn container_resize_for(
         &self,
-        id: String,
+        id: ContainerId,
         container: &Container,
         applied: &ResourceRequirements,
     ) -> operations::ContainerResize {
@@ -217,29 +216,28 @@ impl Worker {
         changes: Vec<operations::ContainerResize>,
         next_sync: &mut NextSync,
     ) {
-        if self.resize.busy {
+        if self.in_flight.contains(&Operation::Resize) || next_sync.waits_for(&self.resize.retry) {
             return;
         }
-        if let Some(deadline) = self.resize.not_before.filter(|deadline| *deadline > Instant::now()) {
-            return next_sync.at(deadline);
-        }
-        self.resize.busy = true;
+
         let context = self.context.clone();
-        self.spawn(async move { OperationResult::Resized(operations::resize(&context, pod_resize, changes).await) });
+        self.spawn(Operation::Resize, async move {
+            OperationResult::Resized(operations::resize(&context, pod_resize, changes).await)
+        });
     }
 
     pub(super) fn on_resized(&mut self, ResizeResult { pod_resize, applied, outcome }: ResizeResult) {
-        self.resize.busy = false;
         self.resize.pod_resources = pod_resize.unwrap_or_else(|| std::mem::take(&mut self.resize.pod_resources));
-        self.resize.applied.extend(applied);
+        for (name, resources) in applied {
+            self.containers.entry(&name).applied = Some(resources);
+        }
+
         let Err(error) = outcome else {
-            self.resize.not_before = None;
-            self.resize.failures = 0;
+            self.resize.retry = Retry::default();
             return;
         };
 
-        self.resize.failures += 1;
-        self.resize.not_before = Some(Instant::now() + OPERATION_BACKOFF.delay_after(self.resize.failures));
+        self.resize.retry.fail(&OPERATION_BACKOFF);
 
         let message = error.to_string();
         let progress = self.resize.state.progress.get_or_insert_default();

@@ -13,7 +13,8 @@ impl Worker {
     pub(super) fn kill_superseded(&mut self, round: u32) -> bool {
         let observed = self.observed.clone();
         // A start that is in flight still belongs to the previous round.
-        let mut must_wait = restart_rounds::is_beginning(&observed, round) && !self.starting.is_empty();
+        let mut must_wait =
+            restart_rounds::is_beginning(&observed, round) && self.in_flight.starting().next().is_some();
 
         for instance in observed.containers.iter().filter(|instance| instance.phase == Phase::Running) {
             if restart_rounds::is_superseded(&self.pod, instance, round) {

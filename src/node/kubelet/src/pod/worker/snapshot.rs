@@ -98,11 +98,11 @@ impl Worker {
             let unreported = &self.status.unreported;
             let is_current = Arc::ptr_eq(&snapshot.pod, &self.pod)
                 && Arc::ptr_eq(&snapshot.observed, &self.observed)
-                && snapshot.local_data == self.local_data
+                && snapshot.local_data == self.disk.local_data
                 && snapshot.volumes.as_ref().map(Arc::as_ptr) == self.volumes.ready.as_ref().map(Arc::as_ptr)
                 && snapshot.unreported.as_ref().map(Arc::as_ptr) == unreported.as_ref().map(Arc::as_ptr);
             if !is_current {
-                snapshot.local_data = self.local_data;
+                snapshot.local_data = self.disk.local_data;
                 snapshot.pod = self.pod.clone();
                 snapshot.observed = self.observed.clone();
                 snapshot.volumes = self.volumes.ready.clone();

@@ -12,7 +12,11 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{NextSync, Worker, hooks};
 use crate::{
-    pod::operations::{self, OperationResult},
+    backoff::Retry,
+    pod::{
+        observed_pod::ContainerId,
+        operations::{self, Operation, OperationResult},
+    },
     status::{StatusInputs, WriteBackoff, generate, is_reported, status_patch},
     throttle::Ticket,
 };
@@ -25,8 +29,7 @@ pub(super) struct Status {
     pub ticket: Ticket,
     /// The patch in flight and the Pod that it applies to.
     sent: Option<Arc<(serde_json::Value, Arc<Pod>)>>,
-    not_before: Option<Instant>,
-    failures: u32,
+    retry: Retry,
     write_backoff: WriteBackoff,
     /// Held while the API server may still have an earlier kubelet's readiness.
     stale: Option<watch::Receiver<()>>,
@@ -41,7 +44,7 @@ impl Status {
         self.sent.is_some()
     }
 
-    /// Forgets the patch in flight, whose operation was aborted.
+    /// Forgets the patch in flight, whose operation was aborted or has panicked.
     pub fn abort_write(&mut self) {
         self.sent = None;
         self.ticket = Ticket::Unused;
@@ -51,31 +54,30 @@ impl Status {
 impl Worker {
     /// Computes the Pod's current status.
     fn current_status(&self) -> PodStatus {
-        let results = &self.results;
-        let probe = |id: &str, kind| results.get(id, kind);
+        let probe = |id: &ContainerId, kind| self.probes.results.get(id.as_str(), kind);
         // A terminating Pod keeps serving while it is ready, and its endpoints show that it terminates.
-        let is_leaving =
-            |id: &str| self.context.is_shutting_down() || self.stage_is_running() && self.killing.contains(id);
+        let is_leaving = |id: &ContainerId| {
+            self.context.is_shutting_down() || self.stage_is_running() && self.in_flight.is_stopping(id)
+        };
         let runtime_name = self.context.runtime_name.load();
-        let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
+        let observed = hooks::mask_starting(&self.pod, &self.observed, |name| self.in_flight.is_starting(name));
         let allocated = to_resource_list(&requests(&self.pod));
+        let failure = self.failure.as_deref();
         let status = generate(
             &self.pod,
             &StatusInputs {
                 observed: &observed,
                 probe: &probe,
-                waiting: &self.waiting,
-                restarting: &self.restarting,
+                records: &self.containers,
                 is_leaving: &is_leaving,
                 round: self.round(),
                 allocated: allocated.as_ref(),
-                applied: &self.resize.applied,
                 pod_resources: &self.resize.pod_resources.status,
                 resizing: &self.resize.state,
                 terminated: self.has_stopped(),
-                rejected: self.rejected,
-                failure: self.failure.as_ref().map(|(reason, message)| (&**reason, message.as_str())),
-                disruption: self.disruption.as_deref(),
+                rejected: failure.is_some_and(|failure| failure.is_rejection),
+                failure: failure.map(|failure| (&*failure.reason, failure.message.as_str())),
+                disruption: failure.and_then(|failure| failure.disruption.as_deref()),
                 runtime_name: &runtime_name,
                 node_ips: &self.context.node.ips,
                 first_seen: self.first_seen,
@@ -116,13 +118,7 @@ impl Worker {
             return false;
         };
         let status = self.status.unreported.insert(Arc::new(status)).clone();
-        if self.status.is_writing() {
-            return false;
-        }
-
-        let now = Instant::now();
-        if let Some(deadline) = self.status.not_before.filter(|deadline| *deadline > now) {
-            next_sync.at(deadline);
+        if self.status.is_writing() || next_sync.waits_for(&self.status.retry) {
             return false;
         }
         if !self.status.ticket.request(&self.context.throttles.writes) {
@@ -131,7 +127,7 @@ impl Worker {
 
         match status_patch(&api_pod, &status) {
             None => self.status.unreported = None,
-            Some(patch) => match self.status.write_backoff.blocked_until(&patch, now) {
+            Some(patch) => match self.status.write_backoff.blocked_until(&patch, Instant::now()) {
                 Some(deadline) => next_sync.at(deadline),
                 None => self.send_patch(api_pod, patch),
             },
@@ -143,7 +139,9 @@ impl Worker {
         tracing::debug!(pod = self.pod.display(), %patch, "patching pod status");
         let sent = self.status.sent.insert(Arc::new((patch, api_pod))).clone();
         let context = self.context.clone();
-        self.spawn(async move { OperationResult::Status(operations::write_status(&context, &sent.1, &sent.0).await) });
+        self.spawn(Operation::PatchStatus, async move {
+            OperationResult::Status(operations::write_status(&context, &sent.1, &sent.0).await)
+        });
     }
 
     /// Returns the API object to patch: the Pod itself, or a static Pod's mirror Pod if it exists yet.
@@ -166,8 +164,7 @@ impl Worker {
         self.status.ticket = Ticket::Unused;
         match outcome {
             Ok(pod) if pod.metadata.uid == self.pod.metadata.uid || self.pod.is_static() => {
-                self.status.failures = 0;
-                self.status.not_before = None;
+                self.status.retry = Retry::default();
                 if let Some((patch, before)) = sent.as_deref() {
                     let before = before.status.as_ref();
                     let after = pod.status.as_ref();
@@ -187,8 +184,7 @@ impl Worker {
             Err(error) => {
                 // A conflict means either a new Pod with this name or a race. The watch will resolve it.
                 tracing::debug!(%error, "failed to patch pod status");
-                self.status.failures += 1;
-                self.status.not_before = Some(Instant::now() + OPERATION_BACKOFF.delay_after(self.status.failures));
+                self.status.retry.fail(&OPERATION_BACKOFF);
             }
         }
     }

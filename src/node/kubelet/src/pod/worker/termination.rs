@@ -1,17 +1,24 @@
 //! Pod termination: stop the containers, report the final status, delete the Pod object and clean up.
+//!
+//! ```text
+//!            deleted, failed          sandbox             Pod object             local state
+//!            or completed             stopped             deleted                removed
+//!   Running ────────────► Stopping ──────────► Stopped ────────────► Removing ────────────► Removed
+//! ```
+//!
+//! A Pod never returns to an earlier stage. Each stage repeats its operation until that succeeds.
 
 use std::time::Duration;
 
 use kubelet_base::{events::Severity, pod::PodExt, rpc::rpc_error};
-use tokio::time::Instant;
 
 use super::{NextSync, Worker};
 use crate::{
-    eviction::EVICTED,
+    backoff::Retry,
     logs,
     pod::{
-        observed_pod::ObservedPod,
-        operations::{self, OperationResult},
+        observed_pod::{ContainerId, ObservedPod},
+        operations::{self, Operation, OperationResult},
         stop,
     },
     status::ResizeStatus,
@@ -25,25 +32,14 @@ pub(super) enum Stage {
     Stopping {
         /// The grace period in seconds.
         grace: i64,
-        /// The number of stop operations in flight.
-        calls: u32,
-        /// The earliest retry after a failed stop.
-        not_before: Option<Instant>,
+        /// The instances whose stop has begun. Their preStop hooks and Events are not repeated.
+        stopping: Vec<ContainerId>,
+        retry: Retry,
     },
-    /// All containers have stopped.
-    Stopped {
-        /// Whether a delete request is in flight.
-        deleting: bool,
-        /// The earliest retry after a failed delete.
-        not_before: Option<Instant>,
-    },
+    /// All containers have stopped. A Pod that is not being deleted stays here, so that its logs can be read.
+    Stopped { retry: Retry },
     /// The Pod's local state is being removed.
-    Removing {
-        /// Whether the removal is in flight.
-        busy: bool,
-        /// The earliest retry after a failed removal.
-        not_before: Option<Instant>,
-    },
+    Removing { retry: Retry },
     /// Cleanup is complete and the worker exits.
     Removed,
 }
@@ -53,37 +49,35 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Worker {
     /// Aborts all pending operations and starts stopping the Pod.
     pub(super) fn begin_termination(&mut self) {
-        self.operations.abort_all();
-        self.sandbox.busy = false;
-        self.volumes.busy = false;
+        let stopping = self.in_flight.stopping().cloned().collect();
+        self.in_flight.abort_all();
         self.status.abort_write();
-        self.images.clear();
-        self.starting.clear();
         self.stop_non_readiness_probes();
         self.resize.state = ResizeStatus::default();
+
         let grace = self.grace();
-        self.stage = Stage::Stopping { grace, calls: 0, not_before: None };
+        self.stage = Stage::Stopping { grace, stopping, retry: Retry::default() };
         self.stop_all(grace);
     }
 
     fn grace(&self) -> i64 {
         let grace = self.pod.termination_grace_seconds().max(if self.pod.is_deleted() { 0 } else { 1 });
         // An evicted Pod gets at most one second.
-        let is_evicted = self.failure.as_ref().is_some_and(|(reason, _)| *reason == EVICTED);
+        let is_evicted = self.failure.as_ref().is_some_and(|failure| failure.is_eviction());
         if is_evicted { grace.min(1) } else { grace }
     }
 
     fn stop_all(&mut self, grace: i64) {
-        if let Stage::Stopping { calls, .. } = &mut self.stage {
-            *calls += 1;
-        }
+        let Stage::Stopping { stopping, .. } = &mut self.stage else { return };
+        let already_stopping = stopping.clone();
+        let alive = self.observed.alive().map(|container| container.id.clone());
+        stopping.extend(alive.filter(|id| !already_stopping.contains(id)));
+
         let context = self.context.clone();
         let pod = self.pod.clone();
         let observed = self.observed.clone();
-        let already_stopping = self.killing.clone();
-        self.killing.extend(observed.alive().map(|container| container.id.clone()));
         let devices_released = self.devices_released();
-        self.spawn(async move {
+        self.spawn(Operation::StopPod, async move {
             let outcome = stop::kill_pod(&context, &pod, &observed, grace, &already_stopping).await;
             if outcome.is_ok() {
                 devices_released.await;
@@ -93,19 +87,18 @@ impl Worker {
     }
 
     pub(super) fn on_pod_killed(&mut self, outcome: Result<ObservedPod, tonic::Status>) {
-        let Stage::Stopping { calls, not_before, .. } = &mut self.stage else { return };
-        *calls = calls.saturating_sub(1);
-
+        // A shortened grace period causes a second stop, and the first success ends the stage.
+        let Stage::Stopping { retry, .. } = &mut self.stage else { return };
         match outcome {
             Ok(observed) => {
                 self.observed_mut().replace(observed);
-                self.killing.clear();
-                self.waiting.clear();
+                self.containers.pod_stopped();
+                // Nothing runs any more, so other Pods can have the resources.
                 self.context.allocations.release(self.pod.uid());
-                self.stage = Stage::Stopped { deleting: false, not_before: None };
+                self.stage = Stage::Stopped { retry: Retry::default() };
             }
             Err(status) => {
-                *not_before = Some(Instant::now() + RETRY_DELAY);
+                *retry = Retry::after(RETRY_DELAY);
                 let message = format!("error killing pod: {}", rpc_error(&status));
                 self.context.recorder.pod(&self.pod, Severity::Warning, "FailedKillPod", message);
             }
@@ -113,7 +106,6 @@ impl Worker {
     }
 
     pub(super) fn sync_terminating(&mut self, next_sync: &mut NextSync) {
-        let due = |deadline: Option<Instant>| deadline.is_none_or(|deadline| deadline <= Instant::now());
         let current_grace = self.grace();
         if matches!(self.stage, Stage::Stopped { .. }) && !self.deleted {
             self.reclaim_disk();
@@ -121,56 +113,48 @@ impl Worker {
 
         match &mut self.stage {
             Stage::Running | Stage::Removed => {}
-            Stage::Stopping { grace, calls, not_before } => {
-                // Stop again if the grace period was shortened or the last attempt failed.
-                if current_grace < *grace {
-                    *grace = current_grace;
+            // A forced deletion or an eviction does not wait for the longer stop that is in flight.
+            Stage::Stopping { grace, .. } if current_grace < *grace => {
+                *grace = current_grace;
+                self.stop_all(current_grace);
+            }
+            // Without a stop in flight, the last one has failed.
+            Stage::Stopping { retry, .. } => {
+                if !self.in_flight.contains(&Operation::StopPod) && !next_sync.waits_for(retry) {
                     self.stop_all(current_grace);
-                } else if *calls == 0 && due(*not_before) {
-                    self.stop_all(current_grace);
-                } else if let Some(deadline) = *not_before {
-                    next_sync.at(deadline);
                 }
             }
-            Stage::Stopped { deleting, not_before } => {
-                // A static Pod has no API object to delete.
-                if self.deleted || self.pod.is_static() && self.pod.is_deleted() {
-                    self.stage = Stage::Removing { busy: false, not_before: None };
-                    return self.sync_terminating(next_sync);
-                }
-
-                if *deleting || !self.pod.is_deleted() {
+            // No client can request the logs any more. A static Pod has no API object to delete.
+            Stage::Stopped { .. } if self.deleted || self.pod.is_static() && self.pod.is_deleted() => {
+                self.stage = Stage::Removing { retry: Retry::default() };
+                self.sync_terminating(next_sync);
+            }
+            // The API server keeps a deleted Pod until the kubelet confirms that its containers have stopped.
+            Stage::Stopped { retry } => {
+                let is_due = self.pod.is_deleted() && !self.in_flight.contains(&Operation::DeletePod);
+                if !is_due || next_sync.waits_for(retry) {
                     return;
                 }
-                if !due(*not_before) {
-                    return next_sync.at(not_before.unwrap_or_else(Instant::now));
-                }
-
-                // Report the final status before deleting the Pod.
+                // Controllers must see the final status before the Pod disappears.
                 if self.status.is_writing() || self.has_unreported() {
                     return;
                 }
-                if let Stage::Stopped { deleting, .. } = &mut self.stage {
-                    *deleting = true;
-                }
 
                 let context = self.context.clone();
                 let pod = self.pod.clone();
-                self.spawn(async move { OperationResult::Deleted(operations::delete(&context, &pod).await) });
+                self.spawn(Operation::DeletePod, async move {
+                    OperationResult::Deleted(operations::delete(&context, &pod).await)
+                });
             }
-            Stage::Removing { busy, not_before } => {
-                if *busy {
+            Stage::Removing { retry } => {
+                if self.in_flight.contains(&Operation::RemovePod) || next_sync.waits_for(retry) {
                     return;
                 }
-                if !due(*not_before) {
-                    return next_sync.at(not_before.unwrap_or_else(Instant::now));
-                }
 
-                *busy = true;
                 let context = self.context.clone();
                 let pod = self.pod.clone();
                 let logs = logs::directory_name(&self.pod);
-                self.spawn(async move {
+                self.spawn(Operation::RemovePod, async move {
                     OperationResult::Removed(operations::remove_pod(&context, pod.uid(), Some(logs)).await)
                 });
             }
@@ -178,15 +162,15 @@ impl Worker {
     }
 
     pub(super) fn on_pod_deleted(&mut self, outcome: Result<(), kube::Error>) {
-        let Stage::Stopped { deleting, not_before } = &mut self.stage else { return };
-        *deleting = false;
+        // The watch may have reported the deletion first.
+        let Stage::Stopped { retry } = &mut self.stage else { return };
         match outcome {
             Ok(()) => self.deleted = true,
             // The Pod is already deleted, or a new Pod has taken its name.
             Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => self.deleted = true,
             Err(error) => {
                 tracing::warn!(%error, pod = self.pod.display(), "failed to delete pod");
-                *not_before = Some(Instant::now() + RETRY_DELAY);
+                *retry = Retry::after(RETRY_DELAY);
             }
         }
     }
@@ -200,7 +184,7 @@ impl Worker {
             }
             Err(status) => {
                 tracing::debug!(%status, pod = self.pod.display(), "failed to remove pod from the node");
-                self.stage = Stage::Removing { busy: false, not_before: Some(Instant::now() + RETRY_DELAY) };
+                self.stage = Stage::Removing { retry: Retry::after(RETRY_DELAY) };
             }
         }
     }

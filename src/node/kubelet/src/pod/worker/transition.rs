@@ -12,9 +12,9 @@ use k8s_openapi::api::core::v1::Container;
 use kubelet_base::{events::DeferredEvents, pod::PodExt};
 use tokio::time::Instant;
 
-use super::{Image, NextSync, Stage, Worker};
+use super::{NextSync, Stage, Worker};
 use crate::{
-    pod::{config::container_hash, observed_pod::Phase},
+    pod::{config::container_hash, observed_pod::Phase, operations::Operation},
     throttle::Ticket,
 };
 
@@ -105,8 +105,10 @@ impl Worker {
     pub(super) fn acquire_slot(&mut self) -> bool {
         if self.stage_is_running() {
             if self.failure.is_some() || self.pod.is_terminal() {
+                // An eviction must not wait in a queue, and a failure is reported at once.
                 self.transition = None;
             } else if (self.deleted || self.pod.is_deleted()) && self.transition_kind() != Some(Kind::Stop) {
+                // Stops have a queue of their own, so a deletion does not wait behind starts.
                 self.begin_transition(Kind::Stop);
             }
         }
@@ -157,7 +159,9 @@ impl Worker {
         }
 
         match kind {
+            // All containers are back. Their probes queue again, behind the Pods that do not serve yet.
             Kind::Restore { running } if self.running_containers() >= running => self.begin_transition(Kind::Verify),
+            // Dropping the transition frees its slot, and releases the status and Events.
             _ => self.transition = None,
         }
         // The next sync requests the new slot, or starts the deferred probes.
@@ -171,12 +175,18 @@ impl Worker {
         if !self.stage_is_running() {
             return matches!(self.stage, Stage::Stopping { .. });
         }
-        self.sandbox.busy
-            || self.volumes.busy
-            || self.is_awaiting_network_policy()
-            || self.images.values().any(|image| matches!(image, Image::Busy))
-            || !self.starting.is_empty()
-            || !self.killing.is_empty()
-            || self.is_awaiting_first_probe()
+
+        let changes_status = |operation: &Operation| {
+            matches!(
+                operation,
+                Operation::CreateSandbox
+                    | Operation::PrepareVolumes
+                    | Operation::PullImage(_)
+                    | Operation::StartContainer(_)
+                    | Operation::AbandonContainer(_)
+                    | Operation::StopContainer(_)
+            )
+        };
+        self.in_flight.iter().any(changes_status) || self.is_awaiting_network_policy() || self.is_awaiting_first_probe()
     }
 }
