@@ -50,6 +50,8 @@ const BELONGS_TO: &[(&str, &[&str])] = &[
     ("wasmtime-wasi", &["runtime-wasm", "wasm-linker", "wasm-capabilities", "wasm-compat"]),
     ("wasmtime-wasi-http", &["runtime-wasm", "wasm-compat"]),
     ("libcontainer", &["runtime-oci"]),
+    ("yaml_serde", &["yaml"]),
+    ("serde-saphyr", &[]),
 ];
 
 /// The crates of the workspace, by name.

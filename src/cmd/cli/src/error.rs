@@ -55,7 +55,7 @@ pub enum HostError {
     ForUser(#[from] crate::kubeconfig::UserError),
     /// `coracle config show` could not print an option.
     #[error("failed to serialize {key}: {source}")]
-    SerializeOption { key: String, source: serde_yaml_ng::Error },
+    SerializeOption { key: String, source: yaml::Error },
     /// `coracle snapshot save` would overwrite a file.
     #[error("{0} already exists; choose another name, or a directory")]
     SnapshotExists(PathBuf),

@@ -13,8 +13,8 @@ use client::{
     output::{print_hint, print_line, printable},
 };
 use fs_utils::files;
-use serde_yaml_ng::{Mapping, Value};
 use server::Member;
+use yaml::{Mapping, Value};
 
 pub use self::user::UserError;
 use crate::{HostError, member};
@@ -44,7 +44,7 @@ impl Kubeconfig {
         let members = member::list(&cluster).await?.members;
         let context = cluster.select()?;
         let path = &context.path;
-        let kubeconfig = serde_yaml_ng::from_str(&context.read()?).map_err(|error| invalid(path, error))?;
+        let kubeconfig = yaml::from_str(&context.read()?).map_err(|error| invalid(path, error))?;
         let kubeconfig = with_contexts(&kubeconfig, context.name.as_deref(), &members)
             .ok_or_else(|| invalid(path, "the current context, or its cluster or user, is missing"))?;
 
@@ -60,7 +60,7 @@ impl Kubeconfig {
             return Ok(());
         }
 
-        let text = serde_yaml_ng::to_string(&kubeconfig).map_err(|error| invalid(path, error))?;
+        let text = yaml::to_string(&kubeconfig).map_err(|error| invalid(path, error))?;
         match &self.output {
             Some(file) => files::write_private(file, text.as_bytes()).map_err(CliError::file(file))?,
             None => print_line(text.trim_end()),
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     fn yaml(text: &str) -> Value {
-        serde_yaml_ng::from_str(text).expect("YAML")
+        yaml::from_str(text).expect("YAML")
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::{fs, io, path::Path};
 
 use fs_utils::files;
-use serde_yaml_ng::{Mapping, Value};
+use yaml::{Mapping, Value};
 
 use crate::{
     CliError,
@@ -26,7 +26,7 @@ pub enum OtherCluster {
 /// preserved, and a file that does not parse is left untouched.
 pub fn merge(source: &Path) -> Result<(), CliError> {
     let new = fs_utils::text::read(source).map_err(CliError::file(source))?;
-    let new = serde_yaml_ng::from_str(&new).map_err(|error| invalid(source, error))?;
+    let new = yaml::from_str(&new).map_err(|error| invalid(source, error))?;
     merge_into(&user_kubeconfig()?, new, OtherCluster::Replace).map(drop)
 }
 
@@ -38,14 +38,14 @@ pub fn merge_into(target: &Path, new: Value, other: OtherCluster) -> Result<Stri
     // The file is replaced by a rename, which must not replace a symlink to it.
     let target = &fs::canonicalize(target).unwrap_or_else(|_| target.to_owned());
     let existing = match fs_utils::text::read(target) {
-        Ok(text) => serde_yaml_ng::from_str(&text).map_err(|error| invalid(target, error))?,
+        Ok(text) => yaml::from_str(&text).map_err(|error| invalid(target, error))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Value::Null,
         Err(error) => return Err(CliError::file(target)(error)),
     };
     let merged =
         merged(existing, new, other).ok_or_else(|| invalid(target, "not a kubeconfig; the file was left unchanged"))?;
 
-    let text = serde_yaml_ng::to_string(&merged).map_err(|error| invalid(target, error))?;
+    let text = yaml::to_string(&merged).map_err(|error| invalid(target, error))?;
     let created = target.parent().map_or(Ok(()), files::create_private_dir);
     created.and_then(|()| files::write_private(target, text.as_bytes())).map_err(CliError::file(target))?;
     Ok(merged["current-context"].as_str().unwrap_or_default().to_owned())
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     fn yaml(text: &str) -> Value {
-        serde_yaml_ng::from_str(text).expect("YAML")
+        yaml::from_str(text).expect("YAML")
     }
 
     /// Returns a kubeconfig whose token is the name of its CA.

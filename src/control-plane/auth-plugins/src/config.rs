@@ -68,7 +68,7 @@ pub(crate) fn load<T: DeserializeOwned, U>(
 ) -> Result<U, ConfigError> {
     let failed = |reason: &dyn Display| ConfigError::File { path: path.to_owned(), reason: reason.to_string() };
     let text = fs_utils::text::read(path).map_err(|error| failed(&error))?;
-    convert(serde_yaml_ng::from_str(&text).map_err(|error| failed(&error))?).map_err(|error| failed(&error))
+    convert(yaml::from_str(&text).map_err(|error| failed(&error))?).map_err(|error| failed(&error))
 }
 
 /// Checks `apiVersion` and `kind`. The three versions have the same fields.

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use serde_json::Value;
 
-use crate::yaml::{self, Scalars};
+use crate::convert::{self, Scalars};
 
 /// The metadata of an exported object that server-side apply would take as a precondition, or reject.
 const EXPORTED_METADATA: [&str; 3] = ["uid", "resourceVersion", "managedFields"];
@@ -36,7 +36,7 @@ pub enum ParseError {
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
     #[error("error converting YAML to JSON: {0}")]
-    Yaml(#[from] serde_yaml_ng::Error),
+    Yaml(#[from] yaml::Error),
     #[error("{} is not set", field_path(.0))]
     Missing(&'static str),
     #[error("{} must be a string", field_path(.0))]
@@ -64,7 +64,8 @@ pub fn file(path: &Path, text: &str) -> Result<Vec<Manifest>, ParseError> {
 }
 
 fn yaml_file(path: &Path, text: &str) -> Result<Vec<Manifest>, ParseError> {
-    let read = |scalars| objects(path, split_yaml(text).into_iter().map(|document| yaml::to_json(document, scalars)));
+    let read =
+        |scalars| objects(path, split_yaml(text).into_iter().map(|document| convert::to_json(document, scalars)));
     let as_strings = read(Scalars::Strings)?;
     // This fails for a name such as `no`.
     let Ok(mut manifests) = read(Scalars::Yaml11) else { return Ok(as_strings) };
@@ -78,7 +79,7 @@ fn yaml_file(path: &Path, text: &str) -> Result<Vec<Manifest>, ParseError> {
 /// Returns the objects of the documents that are not empty.
 fn objects(
     path: &Path,
-    documents: impl Iterator<Item = Result<Value, serde_yaml_ng::Error>>,
+    documents: impl Iterator<Item = Result<Value, yaml::Error>>,
 ) -> Result<Vec<Manifest>, ParseError> {
     let file = Arc::from(path);
     let mut manifests = Vec::new();

@@ -8,8 +8,8 @@ mod file;
 mod file_tests;
 #[cfg(test)]
 mod fuzz;
+mod schema;
 mod tls;
-mod yaml;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

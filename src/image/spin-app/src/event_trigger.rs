@@ -94,7 +94,7 @@ impl EventSource {
     /// Fails if it is not a list of valid triggers.
     pub fn parse_list(yaml: &str) -> Result<Vec<Self>, AppError> {
         let invalid = |problem: &dyn std::fmt::Display| AppError::invalid("annotation", TRIGGERS_ANNOTATION, problem);
-        let sources: Vec<Self> = serde_yaml_ng::from_str(yaml).map_err(|error| invalid(&error))?;
+        let sources: Vec<Self> = yaml::from_str(yaml).map_err(|error| invalid(&error))?;
         if sources.len() > TRIGGERS_MAX {
             return Err(invalid(&AppError::TooManyTriggers));
         }

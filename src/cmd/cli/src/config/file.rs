@@ -122,7 +122,7 @@ pub fn parse(path: &Path, text: &str, role: Role, catalog: &OptionCatalog) -> Re
         return Ok(Vec::new());
     }
 
-    let entries = match serde_yaml_ng::from_str::<Node>(text).map_err(|error| syntax(error.to_string()))? {
+    let entries = match yaml::from_str::<Node>(text).map_err(|error| syntax(error.to_string()))? {
         Node::Null => Vec::new(),
         Node::Map(entries) => entries,
         other => return Err(syntax(format!("expected a mapping of options, found {}", other.type_name()))),

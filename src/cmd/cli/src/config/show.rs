@@ -60,7 +60,7 @@ pub(super) fn yaml(effective: &EffectiveOptions) -> Result<String, HostError> {
             text += &format!("# {}:  # not set\n", option.key);
             continue;
         }
-        let entry = serde_yaml_ng::to_string(&json!({option.key.as_str(): value}))
+        let entry = yaml::to_string(&json!({option.key.as_str(): value}))
             .map_err(|source| HostError::SerializeOption { key: option.key.clone(), source })?;
         let (first, rest) = entry.split_once('\n').unwrap_or((&entry, ""));
         text += &format!("{first}  # {}\n{rest}", option.source);

@@ -10,7 +10,7 @@ use kube::{
     config::{Cluster, KubeConfigOptions, Kubeconfig},
 };
 use net_utils::tls::{TrustBundle, TrustError};
-use serde_yaml_ng::Value;
+use yaml::Value;
 
 use super::{invalid, read_error};
 use crate::{CliError, retry::with_retries};
@@ -117,7 +117,7 @@ impl ConnectionSettings {
             is_direct(cluster).then(|| servers_of(cluster))?.iter().filter_map(|url| url.parse().ok()).collect();
 
         // The parsed form hides the client key, so read the user from the raw YAML.
-        let raw: Value = serde_yaml_ng::from_str(text).ok()?;
+        let raw: Value = yaml::from_str(text).ok()?;
         let mut users = raw.get("users")?.as_sequence()?.iter();
         let user =
             users.find(|user| user.get("name").and_then(Value::as_str) == context.user.as_deref())?.get("user")?;

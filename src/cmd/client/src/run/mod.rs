@@ -266,7 +266,7 @@ impl Run {
         if self.output.as_deref() == Some("json") {
             print_line(&format!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": objects})));
         } else {
-            let documents = objects.iter().map(|object| serde_yaml_ng::to_string(object).expect("JSON is valid YAML"));
+            let documents = objects.iter().map(|object| yaml::to_string(object).expect("JSON is valid YAML"));
             print_line(documents.collect::<Vec<_>>().join("---\n").trim_end());
         }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use fs_utils::data_dir;
-use serde_yaml_ng::Value;
+use yaml::Value;
 
 use crate::config::{DEFAULT_FILE, Role};
 
@@ -45,7 +45,7 @@ impl Invocation<'_> {
 
         let file = option("--config", "CORACLE_CONFIG").unwrap_or_else(|| DEFAULT_FILE.into());
         let text = fs_utils::text::read(&file).unwrap_or_default();
-        let config: Value = serde_yaml_ng::from_str(&text).unwrap_or_default();
+        let config: Value = yaml::from_str(&text).unwrap_or_default();
         let configured = |role: Role| {
             config[role.name()]["data-dir"].as_str().or_else(|| config["data-dir"].as_str()).map(PathBuf::from)
         };

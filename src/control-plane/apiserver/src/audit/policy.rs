@@ -18,7 +18,7 @@ pub enum PolicyError {
     Read(#[from] io::Error),
     /// The file is not YAML, or has an unknown or mistyped field.
     #[error(transparent)]
-    Syntax(#[from] serde_yaml_ng::Error),
+    Syntax(#[from] yaml::Error),
     /// The file holds another type of object.
     #[error("expected a Policy of {API_VERSION}, found {kind} of {api_version}")]
     WrongType {
@@ -138,7 +138,7 @@ impl Policy {
 
     /// Parses YAML or JSON.
     pub fn parse(text: &str) -> Result<Self, PolicyError> {
-        let policy: Self = serde_yaml_ng::from_str(text)?;
+        let policy: Self = yaml::from_str(text)?;
         if (policy.api_version.as_str(), policy.kind.as_str()) != (API_VERSION, "Policy") {
             return Err(PolicyError::WrongType { api_version: policy.api_version, kind: policy.kind });
         }

@@ -20,6 +20,8 @@ use crate::{audit, core::Core, custom::CrdVersion, fail, resources::Resource, sc
 
 /// Maximum size of a request body in bytes.
 pub const LIMIT: usize = 3 * 1024 * 1024;
+/// Maximum size of a YAML body after its aliases are expanded.
+const EXPANDED_YAML_LIMIT: usize = 2 * LIMIT;
 /// Number of body bytes quoted in an error message.
 const SUMMARY_LEN: usize = 30;
 
@@ -153,27 +155,10 @@ fn from_protobuf(target: &Target, bytes: &Bytes) -> Result<Bytes, Failure> {
 /// Returns the parse error in the format of Go's YAML decoder.
 pub fn to_json(bytes: &Bytes) -> Result<Bytes, String> {
     let text = std::str::from_utf8(bytes).map_err(|error| format!("yaml: {error}"))?;
-    let value: Value = super::yaml_aliases::check(text)
-        .and_then(|()| serde_yaml_ng::from_str(text))
-        .map_err(|error| format!("error converting YAML to JSON: {}", go_yaml(&error)))?;
+    let value: Value = yaml::check_aliases(text, EXPANDED_YAML_LIMIT)
+        .and_then(|()| yaml::from_str(text))
+        .map_err(|error| format!("error converting YAML to JSON: {}", yaml::go_message(&error)))?;
     Ok(Bytes::from(value.to_string()))
-}
-
-/// Formats a YAML error like Go's decoder, whose line numbers are 0-based for parser errors and 1-based for scanner
-/// errors.
-fn go_yaml(error: &serde_yaml_ng::Error) -> String {
-    let text = error.to_string();
-    let (problem, context) = text.split_once(", while ").unwrap_or((&text, ""));
-    let line_number = |text: &str| {
-        text.rsplit_once(" at line ").and_then(|(_, line_number)| line_number.split(' ').next()?.parse::<u64>().ok())
-    };
-    let what = problem.rsplit_once(" at line ").map_or(problem, |(what, _)| what);
-    let scans = u64::from(context.starts_with("scanning"));
-    let lines = [line_number(context), line_number(problem)].into_iter().flatten().map(|line| line.saturating_sub(1));
-    match lines.into_iter().find(|line| *line != 0) {
-        Some(line) => format!("yaml: line {}: {what}", line + scans),
-        None => format!("yaml: {what}"),
-    }
 }
 
 /// Parses and canonicalizes an object of a built-in kind, unless there may be something to report.
@@ -344,6 +329,19 @@ mod tests {
         assert_eq!(&json[..], br#"{"a":[1,"b"]}"#);
         let msg = to_json(&Bytes::from_static(b"a: [b\n")).unwrap_err();
         assert_eq!(msg, "error converting YAML to JSON: yaml: line 1: did not find expected ',' or ']'");
+    }
+
+    #[test]
+    fn yaml_aliases_expand_up_to_the_limit() {
+        let convert = |aliases: usize| {
+            let yaml = format!("a: &a [{{b: {}}}, 1, 1.5, ~]\nc: [{}]", "x".repeat(100_000), "*a,".repeat(aliases));
+            to_json(&yaml.into()).map(|json| json.len() / 100_000)
+        };
+        assert_eq!(convert(10), Ok(11));
+        assert_eq!(
+            convert(1000),
+            Err("error converting YAML to JSON: yaml: document contains excessive aliasing".into())
+        );
     }
 
     #[tokio::test]

@@ -20,7 +20,6 @@ pub mod selectors;
 mod update;
 mod watch;
 mod written;
-mod yaml_aliases;
 mod yaml_duplicates;
 
 use std::sync::Arc;

@@ -149,7 +149,7 @@ impl Renderer {
             Encoding::Yaml => {}
         }
 
-        let text = serde_yaml_ng::to_string(value).map_err(|error| Box::new(fail::internal(error)))?;
+        let text = yaml::to_string(value).map_err(|error| Box::new(fail::internal(error)))?;
         let mut response = Response::new(Body::from(text));
         *response.status_mut() = code;
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/yaml"));

@@ -15,7 +15,7 @@ const DUPLICATES_MAX: usize = 100;
 pub fn find(yaml: &[u8]) -> Vec<String> {
     let mut scan = Scan::default();
     // Syntax errors are reported by the conversion to JSON.
-    let _ = Node { scan: &mut scan, siblings: None }.deserialize(serde_yaml_ng::Deserializer::from_slice(yaml));
+    let _ = Node { scan: &mut scan, siblings: None }.deserialize(yaml::Deserializer::from_slice(yaml));
     scan.messages
 }
 

@@ -317,7 +317,7 @@ mod tests {
     use super::*;
 
     fn map(mappings: &str, claims: Value) -> Result<UserInfo, MappingError> {
-        let mapper = UserMapper::new(Vec::new(), serde_yaml_ng::from_str(mappings).unwrap(), Vec::new());
+        let mapper = UserMapper::new(Vec::new(), yaml::from_str(mappings).unwrap(), Vec::new());
         mapper.unwrap().map(&claims)
     }
 

@@ -110,7 +110,7 @@ impl Controller {
     async fn install_crds(&self) -> Result<(), SyncError> {
         let kind = GroupVersionKind::gvk("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
         let api = Api::<DynamicObject>::all_with(self.client.clone(), &ApiResource::from_gvk(&kind));
-        let crds: Vec<DynamicObject> = serde_yaml_ng::from_str(include_str!("crds.yaml")).expect("the file is valid");
+        let crds: Vec<DynamicObject> = yaml::from_str(include_str!("crds.yaml")).expect("the file is valid");
         for crd in crds {
             if api.get_opt(&crd.name_any()).await?.is_none() {
                 api.create(&PostParams::default(), &crd).await?;

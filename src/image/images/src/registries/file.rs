@@ -16,7 +16,7 @@ use url::Url;
 
 use super::{
     Credentials, Tls,
-    yaml::{self, Node, Schema},
+    schema::{self, Node, Schema},
 };
 use crate::ImageError;
 
@@ -105,7 +105,9 @@ impl RegistriesFile {
 
     /// `dir` is the base of relative paths.
     pub fn parse(text: &str, dir: &Path) -> Result<Self, FileError> {
-        let (root, has_more) = yaml::parse(text, &FILE).map_err(|error| FileError::Syntax(without_value(&error)))?;
+        // The message ends up in Pod events.
+        let (root, has_more) =
+            schema::parse(text, &FILE).map_err(|error| FileError::Syntax(yaml::without_value(&error)))?;
         let mut warnings = Warnings::default();
         if has_more {
             warnings.ignore("the text after ---", "only the first YAML document is read");
@@ -245,7 +247,7 @@ impl HostConfig {
         let tls = Tls {
             ca_files: file("ca_file").into_iter().collect(),
             client_certificate: certificate.zip(key),
-            skip_verify: yaml::parse_bool(entry.string("tls", "insecure_skip_verify"))
+            skip_verify: schema::parse_bool(entry.string("tls", "insecure_skip_verify"))
                 .ok_or(FileError::SkipVerify(path))?,
         };
         Ok(Self { credentials, tls })
@@ -314,14 +316,4 @@ pub fn canonical_host(host: &str) -> String {
         host if host == "index.docker.io" || host == DOCKER_HUB_API => DOCKER_HUB.to_owned(),
         host => host,
     }
-}
-
-/// Formats an error without the offending value, which may be a password. The message ends up in Pod events.
-fn without_value(error: &serde_yaml_ng::Error) -> String {
-    let message = error.to_string();
-    let found = message.split_once("invalid type: ").or_else(|| message.split_once("invalid value: "));
-    let Some((path, rest)) = found else { return message };
-
-    let expected = rest.rsplit_once(", expected ").map_or("another type", |(_, expected)| expected);
-    format!("{path}expected {expected}")
 }

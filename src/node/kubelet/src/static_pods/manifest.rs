@@ -47,7 +47,7 @@ pub enum ManifestError {
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
     #[error(transparent)]
-    Yaml(serde_yaml_ng::Error),
+    Yaml(yaml::Error),
     #[error("expected apiVersion \"v1\" and kind \"Pod\", found apiVersion {version:?} and kind {kind:?}")]
     Kind { version: String, kind: String },
     #[error(transparent)]
@@ -58,7 +58,7 @@ pub enum ParseError {
 
 /// Parses the contents of `file` into a static Pod for `node`.
 pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Manifest, ManifestError> {
-    let value: Value = serde_yaml_ng::from_slice(text).map_err(ParseError::Yaml)?;
+    let value: Value = yaml::from_slice(text).map_err(ParseError::Yaml)?;
     let version = value["apiVersion"].as_str();
     let kind = value["kind"].as_str();
     if (version, kind) != (Some("v1"), Some("Pod")) {

@@ -13,7 +13,7 @@ const VERSIONS: [&str; 10] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidSpec {
     #[error(transparent)]
-    Syntax(#[from] serde_yaml_ng::Error),
+    Syntax(#[from] yaml::Error),
     #[error("invalid version {0:?}")]
     Version(String),
     #[error("invalid kind {0:?}")]
@@ -64,7 +64,7 @@ impl Spec {
     /// Parses JSON or YAML.
     pub fn parse(text: &str) -> Result<Self, InvalidSpec> {
         // The YAML parser rejects some JSON, such as escaped surrogate pairs.
-        let spec: Self = serde_json::from_str(text).or_else(|_not_json| serde_yaml_ng::from_str(text))?;
+        let spec: Self = serde_json::from_str(text).or_else(|_not_json| yaml::from_str(text))?;
         spec.validate()?;
         Ok(spec)
     }

@@ -47,7 +47,7 @@ static KEY_PAIRS: LazyLock<[(String, String); 3]> = LazyLock::new(|| {
 });
 
 fn yaml(text: &str) -> Value {
-    serde_yaml_ng::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
+    yaml::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
 /// Splits `namespace/name`. Cluster-scoped objects have only a name.
@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     fn node(&mut self, name: &str, ip: &str, ports: &str) -> &mut Value {
-        let ports: BTreeMap<u16, Value> = serde_yaml_ng::from_str(ports).unwrap();
+        let ports: BTreeMap<u16, Value> = yaml::from_str(ports).unwrap();
         let node = json!({
             "metadata": {"annotations": {"coracle.dev/ingress": json!({"ports": ports}).to_string()}},
             "status": {

@@ -25,7 +25,7 @@ enum LoadError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Syntax(#[from] serde_yaml_ng::Error),
+    Syntax(#[from] yaml::Error),
     #[error("apiVersion is {found:?}, expected {group}/v1")]
     ApiVersion { found: String, group: &'static str },
     #[error("kind is {0:?}, expected CredentialProviderConfig")]
@@ -119,7 +119,7 @@ fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn parse(text: &str, bin_dir: &Path) -> Result<Vec<ProviderConfig>, LoadError> {
-    let config: RawConfig = serde_yaml_ng::from_str(text)?;
+    let config: RawConfig = yaml::from_str(text)?;
     check_version(&config.api_version, "kubelet.config.k8s.io")?;
     if config.kind != "CredentialProviderConfig" {
         return Err(LoadError::Kind(config.kind));

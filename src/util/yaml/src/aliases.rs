@@ -3,32 +3,34 @@
 
 use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
 
-/// Maximum size of an expanded document, roughly as JSON: twice the largest request.
-const EXPANDED_BYTES_MAX: usize = 6 << 20;
+/// Go's message for the same limit.
+pub const EXCESSIVE_ALIASING: &str = "document contains excessive aliasing";
 /// The size of a node apart from its text.
 const NODE_BYTES: usize = 3;
 
+/// Checks, without expanding them, that aliases do not make a document larger than about `max_bytes` of JSON.
+///
 /// # Errors
 /// Fails if the document has aliases and is too large or malformed.
-pub fn check(yaml: &str) -> Result<(), serde_yaml_ng::Error> {
-    if !(yaml.contains('&') && yaml.contains('*')) {
+pub fn check_aliases(document: &str, mut max_bytes: usize) -> Result<(), crate::Error> {
+    let starts_name = |rest: &str| rest.starts_with(|first: char| first.is_alphanumeric() || "-_".contains(first));
+    let has_name_after = |indicator| document.split(indicator).skip(1).any(starts_name);
+    if !(has_name_after('&') && has_name_after('*')) {
         return Ok(());
     }
 
-    let mut size = 0;
-    let result = Node(&mut size).deserialize(serde_yaml_ng::Deserializer::from_str(yaml));
-    if size > EXPANDED_BYTES_MAX { Err(Error::custom("document contains excessive aliasing")) } else { result }
+    Node(&mut max_bytes).deserialize(crate::Deserializer::from_str(document))
 }
 
-/// Adds the size of one node to the total.
+/// Subtracts the size of one node from the bytes that remain.
 struct Node<'a>(&'a mut usize);
 
 impl Node<'_> {
     fn count<E: Error>(self, text_bytes: usize) -> Result<(), E> {
-        *self.0 += NODE_BYTES + text_bytes;
-        if *self.0 > EXPANDED_BYTES_MAX { Err(E::custom("too large")) } else { Ok(()) }
+        *self.0 = self.0.checked_sub(NODE_BYTES + text_bytes).ok_or_else(|| E::custom(EXCESSIVE_ALIASING))?;
+        Ok(())
     }
 }
 
@@ -75,6 +77,13 @@ impl<'de> Visitor<'de> for Node<'_> {
         self.count(text.len())
     }
 
+    /// A node with a local tag, such as `!Ref`.
+    fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<(), A::Error> {
+        let (tag, node) = tagged.variant::<String>()?;
+        node.newtype_variant_seed(Node(self.0))?;
+        self.count(tag.len())
+    }
+
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
         while items.next_element_seed(Node(self.0))?.is_some() {}
         self.count(0)
@@ -82,27 +91,9 @@ impl<'de> Visitor<'de> for Node<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
         while let Some(key) = entries.next_key::<String>()? {
-            *self.0 += key.len();
+            Node(self.0).count::<A::Error>(key.len())?;
             entries.next_value_seed(Node(self.0))?;
         }
         self.count(0)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::endpoints::body::to_json;
-
-    #[test]
-    fn aliases_expand_up_to_the_limit() {
-        let convert = |aliases: usize| {
-            let yaml = format!("a: &a [{{b: {}}}, 1, 1.5, ~]\nc: [{}]", "x".repeat(100_000), "*a,".repeat(aliases));
-            to_json(&yaml.into()).map(|json| json.len() / 100_000)
-        };
-        assert_eq!(convert(10), Ok(11));
-        assert_eq!(
-            convert(1000),
-            Err("error converting YAML to JSON: yaml: document contains excessive aliasing".into())
-        );
     }
 }

@@ -3,16 +3,16 @@
 //! kubectl reads YAML 1.1, in which `yes` is a boolean, `0644` is octal and `<<` merges mappings. The parser implements
 //! YAML 1.2 and reports those as strings.
 
-use std::{cell::Cell, fmt};
+use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
 use serde_json::{Map, Value};
 
 const MERGE_KEY: &str = "<<";
-/// How much aliases may add to a document, in bytes. The parser limits only their number.
+/// How much aliases may add to a document, in bytes.
 const EXPANSION_BYTES_MAX: usize = 6 << 20;
-/// The size of a node apart from its text.
-const NODE_BYTES: usize = 3;
+/// How many times larger a document without aliases may be as JSON.
+const JSON_GROWTH_MAX: usize = 3;
 
 /// The reading of unquoted scalars that are strings in YAML 1.2 but not in YAML 1.1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,34 +24,21 @@ pub enum Scalars {
 }
 
 /// Returns null for a document without content.
-pub fn to_json(document: &str, scalars: Scalars) -> Result<Value, serde_yaml_ng::Error> {
-    let budget = Cell::new(document.len() * NODE_BYTES + EXPANSION_BYTES_MAX);
-    let node = Node { document, budget: &budget, scalars, is_in_volume: false };
-    node.deserialize(serde_yaml_ng::Deserializer::from_str(document))
+pub fn to_json(document: &str, scalars: Scalars) -> Result<Value, yaml::Error> {
+    yaml::check_aliases(document, document.len() * JSON_GROWTH_MAX + EXPANSION_BYTES_MAX)?;
+    let node = Node { document, scalars, is_in_volume: false };
+    node.deserialize(yaml::Deserializer::from_str(document))
 }
 
 /// Converts one node.
 #[derive(Clone, Copy)]
 struct Node<'a> {
     document: &'a str,
-    /// The bytes that the result may still grow by.
-    budget: &'a Cell<usize>,
     scalars: Scalars,
     is_in_volume: bool,
 }
 
 impl Node<'_> {
-    fn charge<E: Error>(self, text_bytes: usize) -> Result<(), E> {
-        let rest = self.budget.get().checked_sub(NODE_BYTES + text_bytes);
-        self.budget.set(rest.ok_or_else(|| E::custom("document contains excessive aliasing"))?);
-        Ok(())
-    }
-
-    fn scalar<E: Error>(self, value: impl Into<Value>) -> Result<Value, E> {
-        self.charge::<E>(0)?;
-        Ok(value.into())
-    }
-
     /// Returns the converter for the value of `key`.
     fn child(self, key: &str) -> Self {
         match key {
@@ -104,43 +91,37 @@ impl<'de> Visitor<'de> for Node<'_> {
     }
 
     fn visit_unit<E: Error>(self) -> Result<Value, E> {
-        self.scalar(Value::Null)
+        Ok(Value::Null)
     }
 
     fn visit_none<E: Error>(self) -> Result<Value, E> {
-        self.scalar(Value::Null)
+        Ok(Value::Null)
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<Value, E> {
-        self.scalar(value)
+        Ok(value.into())
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<Value, E> {
-        self.scalar(value)
+        Ok(value.into())
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<Value, E> {
-        self.scalar(value)
+        Ok(value.into())
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<Value, E> {
         // Go writes `2.0` as `2`, so it is valid for an integer field.
-        match value.to_string().parse::<i64>() {
-            Ok(integer) => self.scalar(integer),
-            Err(_) => self.scalar(value),
-        }
+        Ok(value.to_string().parse::<i64>().map_or_else(|_| value.into(), Value::from))
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Value, E> {
-        self.charge::<E>(text.len())?;
         Ok(text.into())
     }
 
     fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<Value, E> {
-        match (self.scalars == Scalars::Yaml11 && self.is_plain(text)).then(|| resolve(text)).flatten() {
-            Some(value) => self.scalar(value),
-            None => self.visit_str(text),
-        }
+        let is_resolved = self.scalars == Scalars::Yaml11 && self.is_plain(text);
+        Ok(is_resolved.then(|| resolve(text)).flatten().unwrap_or_else(|| text.into()))
     }
 
     /// A node with a local tag, such as `!Ref`. kubectl ignores the tag.
@@ -154,14 +135,13 @@ impl<'de> Visitor<'de> for Node<'_> {
         while let Some(item) = sequence.next_element_seed(self)? {
             items.push(item);
         }
-        self.scalar(items)
+        Ok(items.into())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut mapping: A) -> Result<Value, A::Error> {
         let mut fields = Map::new();
         let mut merged = Vec::new();
         while let Some(key) = mapping.next_key::<String>()? {
-            self.charge::<A::Error>(key.len())?;
             match mapping.next_value_seed(self.child(&key))? {
                 Value::Object(source) if key == MERGE_KEY => merged.push(Value::Object(source)),
                 Value::Array(sources) if key == MERGE_KEY && sources.iter().all(Value::is_object) => {
@@ -176,7 +156,7 @@ impl<'de> Visitor<'de> for Node<'_> {
         for (key, value) in merged.iter().filter_map(Value::as_object).flatten() {
             fields.entry(key).or_insert_with(|| value.clone());
         }
-        self.scalar(fields)
+        Ok(fields.into())
     }
 }
 

@@ -1,8 +1,8 @@
 //! Reads `registries.yaml` as Go's YAML decoder does in k3s.
 //!
-//! Unlike with a derived `Deserialize`, merge keys are resolved and keys may repeat. Unlike with a generic YAML value, a
-//! scalar keeps its spelling, so the password `1.50` is not a number. That requires knowing where the scalars are, which
-//! a [`Schema`] states.
+//! Unlike with a derived `Deserialize`, merge keys are resolved and keys may repeat. Unlike with a generic YAML value,
+//! a scalar keeps its spelling, so the password `1.50` is not a number. That requires knowing where the scalars are,
+//! which a [`Schema`] states.
 
 use std::fmt;
 
@@ -33,8 +33,8 @@ pub enum Node {
 }
 
 /// Parses the first document. Also returns whether another one with content follows.
-pub fn parse(text: &str, schema: &Schema) -> Result<(Node, bool), serde_yaml_ng::Error> {
-    let mut documents = serde_yaml_ng::Deserializer::from_str(text);
+pub fn parse(text: &str, schema: &Schema) -> Result<(Node, bool), yaml::Error> {
+    let mut documents = yaml::Deserializer::from_str(text);
     let first = documents.next().map_or(Ok(Node::Mapping(Vec::new())), |first| schema.deserialize(first))?;
     let has_more = documents.any(|document| !matches!(Option::<IgnoredAny>::deserialize(document), Ok(None)));
     Ok((first, has_more))
