@@ -17,7 +17,7 @@
 # make advisories  checks the dependencies against the RustSec database, which it downloads
 # make fix      applies rustfmt and clippy's fixes
 # make bench    runs the benchmarks in BENCHMARKS on the release build, with the flags in BENCH_FLAGS
-# make fuzz     runs each fuzz target whose name starts with TARGET for FUZZ_SECONDS
+# make fuzz     runs each fuzz target whose name starts with TARGET under libFuzzer for FUZZ_SECONDS
 # make clean    deletes the state of the cluster that `make run` started
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
@@ -110,8 +110,7 @@ test-cargo-install: toolchain
 	@tests/install/cargo-install.sh
 
 fuzz: dev-toolchain
-	@$(DEV) FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600) FUZZ_SEED=$(or $(FUZZ_SEED),$$(date +%s)) \
-		cargo test --locked --workspace --tests --no-fail-fast -- --show-output fuzz::$(TARGET)
+	@$(DEV) scripts/fuzz.sh $(TARGET)
 
 lint:
 	@scripts/setup.sh lint

@@ -1,4 +1,5 @@
-//! The inputs that mutations start from.
+//! The inputs that mutations start from. Without coverage feedback, an input is kept if it yields a new kind of error
+//! or has a new order of size.
 
 use std::collections::HashMap;
 
@@ -20,10 +21,6 @@ pub struct Corpus<'a> {
 impl<'a> Corpus<'a> {
     pub fn new(seeds: &'a [Vec<u8>]) -> Self {
         Self { seeds, rejected: Vec::new(), accepted: Vec::new(), slots: HashMap::new() }
-    }
-
-    pub fn len(&self) -> usize {
-        self.slots.len()
     }
 
     /// Chooses an input. Seeds and accepted inputs are favoured, since they reach the later stages of a parser.

@@ -1,17 +1,19 @@
-//! A mutation fuzzer that runs as an ordinary test. Use this crate only as a dev-dependency: it replaces the global
-//! allocator.
+//! Runs fuzz targets. Use this crate only as a dev-dependency: it replaces the global allocator.
 //!
-//! It needs no instrumented build, and so has no coverage feedback. An input is kept for further mutation if it yields
-//! a new kind of error, or has a new order of size.
+//! A target is an ordinary test, which runs its seeds and a fixed sequence of their mutations. `scripts/fuzz.sh` builds
+//! it with coverage instrumentation and the feature `libfuzzer`, and sets these variables:
 //!
 //! | Variable | Effect |
 //! |---|---|
-//! | `FUZZ_SECONDS` | Runs each target for this long instead of for its number of iterations |
-//! | `FUZZ_SEED` | Seeds the mutations. The default is 0 |
-//! | `FUZZ_INPUT` | Runs only the input in this file |
+//! | `FUZZ_DIR` | Runs the target under libFuzzer, with its corpus and failing inputs in this directory |
+//! | `FUZZ_SECONDS` | Limits that run |
+//! | `FUZZ_INPUT` | Runs only the input in this file, in any build |
 
 mod allocator;
 mod corpus;
+// Clippy does not link, so it can check this module without building libFuzzer.
+#[cfg(any(feature = "libfuzzer", clippy))]
+mod libfuzzer;
 mod mutate;
 pub mod tar;
 
@@ -20,16 +22,12 @@ use std::{
     fs::{self, File},
     os::unix::fs::FileExt,
     panic::{self, AssertUnwindSafe},
-    time::{Duration, Instant},
 };
 
 use rand::{SeedableRng, rngs::StdRng};
 
 pub use self::allocator::allocations;
 use self::corpus::Corpus;
-
-/// In a timed run, an input that takes longer counts as a hang.
-const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of a parser: its error message, if it rejected the input.
 pub type Outcome = Result<(), String>;
@@ -39,7 +37,7 @@ pub type Outcome = Result<(), String>;
 pub struct Fuzzer {
     name: &'static str,
     seeds: Vec<Vec<u8>>,
-    iterations: u64,
+    iterations: usize,
     memory_limit: usize,
 }
 
@@ -51,9 +49,9 @@ impl Fuzzer {
         Self { name, seeds, iterations: 2000, memory_limit: 16 << 20 }
     }
 
-    /// Sets the number of inputs in a run that is not timed. The default is 2,000.
+    /// Sets the number of inputs in an ordinary test run. The default is 2,000.
     #[must_use]
-    pub fn iterations(self, iterations: u64) -> Self {
+    pub fn iterations(self, iterations: usize) -> Self {
         Self { iterations, ..self }
     }
 
@@ -71,52 +69,50 @@ impl Fuzzer {
     /// Fuzzes `target`. Only the allocations of the calling thread are measured.
     ///
     /// # Panics
-    /// Panics if the target panics, hangs or exceeds the memory limit, or if it rejects all its seeds.
+    /// Panics if the target panics or exceeds the memory limit, or if it rejects all its seeds.
     pub fn run(self, mut target: impl FnMut(&[u8]) -> Outcome) {
         if let Some(path) = env::var_os("FUZZ_INPUT") {
             let outcome = self.check(&mut target, &fs::read(path).expect("FUZZ_INPUT is readable"));
             return report(&format!("{}: {:?}", self.name, outcome.unwrap_or_else(|failure| panic!("{failure}"))));
         }
 
-        let number = |name| env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
-        let duration = number("FUZZ_SECONDS").map(Duration::from_secs);
-        let seed = number("FUZZ_SEED").unwrap_or(0);
-        let mut rng = StdRng::seed_from_u64(seed);
+        #[cfg(any(feature = "libfuzzer", clippy))]
+        if let Some(dir) = env::var_os("FUZZ_DIR") {
+            libfuzzer::run(dir.as_ref(), &self.seeds, &mut |input| {
+                if let Err(failure) = self.check(&mut target, input) {
+                    report(&format!("{}: {failure}", self.name));
+                    std::process::abort();
+                }
+            });
+        }
+
+        self.run_deterministically(&mut target);
+    }
+
+    fn run_deterministically(&self, target: &mut dyn FnMut(&[u8]) -> Outcome) {
+        let mut rng = StdRng::seed_from_u64(0);
         let mut corpus = Corpus::new(&self.seeds);
 
         // Each input is saved before it runs, because a stack overflow aborts the process.
         let path = env::temp_dir().join(format!("fuzz-{}-{}", self.name, std::process::id()));
         let saved = File::create(&path).expect("the temporary directory is writable");
 
-        let started = Instant::now();
-        let mut runs = 0;
-        let mut accepted = 0_u64;
-        while duration.map_or(runs < self.iterations, |duration| started.elapsed() < duration) {
-            let seed_input = usize::try_from(runs).ok().and_then(|index| self.seeds.get(index)).cloned();
-            let input = seed_input.unwrap_or_else(|| mutate::mutate(&corpus, &mut rng));
+        let mut has_accepted = false;
+        for run in 0..self.iterations {
+            let input = self.seeds.get(run).cloned().unwrap_or_else(|| mutate::mutate(&corpus, &mut rng));
             saved.write_all_at(&input, 0).and_then(|()| saved.set_len(input.len() as u64)).expect("the input is saved");
 
-            let input_started = Instant::now();
-            let mut checked = self.check(&mut target, &input);
-            if duration.is_some() && input_started.elapsed() > INPUT_TIMEOUT {
-                checked = Err(format!("took {:?}", input_started.elapsed()));
-            }
-            let outcome = checked.unwrap_or_else(|failure| {
+            let outcome = self.check(target, &input).unwrap_or_else(|failure| {
                 let start = input[..input.len().min(2000)].escape_ascii();
                 panic!("{}: {failure}\ninput: {start}\nreproduce with FUZZ_INPUT={}", self.name, path.display())
             });
 
-            (runs, accepted) = (runs + 1, accepted + u64::from(outcome.is_ok()));
-            assert!(
-                accepted > 0 || runs < self.seeds.len() as u64,
-                "{}: all seeds were rejected: {outcome:?}",
-                self.name
-            );
+            has_accepted |= outcome.is_ok();
+            assert!(has_accepted || run + 1 < self.seeds.len(), "{}: all seeds were rejected: {outcome:?}", self.name);
             corpus.offer(input, &outcome, &mut rng);
         }
 
         fs::remove_file(path).expect("the saved input is removable");
-        report(&format!("{}: seed {seed}, {runs} inputs, {accepted} accepted, {} kept", self.name, corpus.len()));
     }
 
     /// Runs one input. Fails with a description of the fault that it found.

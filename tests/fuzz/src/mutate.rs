@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::corpus::Corpus;
 
-const INPUT_BYTES_MAX: usize = 64 << 10;
+pub const INPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Values at the edges of integer, floating-point and character ranges.
 const TOKENS: &[&[u8]] = &[
