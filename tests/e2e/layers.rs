@@ -40,13 +40,15 @@ const FORBIDDEN: &[(&[&str], &[&str])] = &[
     (&["wasm-capabilities"], &["wasm-compat"]),
     (&["runtime-oci"], &["runtime-wasm", "images"]),
     (&["server"], &["agent", "kubelet"]),
+    // The commands that only use a cluster's API must build without the cluster.
+    (&["client"], &["daemon", "server", "agent", "runtime", "kubelet"]),
 ];
 
 /// Third-party libraries, with the only crates that may depend on them.
 const BELONGS_TO: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("rocksdb", &["storage", "raft"]),
-    ("wasmtime", &["runtime-wasm", "wasm-linker", "wasm-capabilities", "wasm-compat", "images"]),
+    ("wasmtime", &["runtime-wasm", "wasm-linker", "wasm-capabilities", "wasm-compat", "wasm-compiler"]),
     ("wasmtime-wasi", &["runtime-wasm", "wasm-linker", "wasm-capabilities", "wasm-compat"]),
     ("wasmtime-wasi-http", &["runtime-wasm", "wasm-compat"]),
     ("libcontainer", &["runtime-oci"]),
@@ -165,6 +167,15 @@ fn components_stay_behind_their_interfaces() {
                 assert!(!workspace.reaches(source, target), "{source} must not depend on {target}");
             }
         }
+    }
+}
+
+#[test]
+fn client_links_none_of_the_large_libraries() {
+    let workspace = Workspace::load();
+    for (library, _) in BELONGS_TO {
+        assert!(workspace.reaches("coracle", library), "{library} is unused");
+        assert!(!workspace.reaches("client", library), "client must not depend on {library}");
     }
 }
 

@@ -17,6 +17,7 @@ use component_base::{OsEntropy, SystemClock};
 use fs_utils::disk_budget::DiskBudget;
 use images::{Compiler, Registries};
 use runtime_ipc::{NetworkPlugins, RuntimeConfig};
+use wasm_compiler::Cranelift;
 
 use crate::{
     DaemonError,
@@ -29,7 +30,7 @@ use crate::{
 
 /// The running executable, even if its file has since been replaced. This ensures that the compiler child produces code
 /// that this process can load.
-pub(crate) const SELF_EXE: &str = "/proc/self/exe";
+const SELF_EXE: &str = "/proc/self/exe";
 /// The arguments that make this executable run as the Pod shim.
 const SHIM_ARGUMENTS: [&str; 2] = ["runtime", "pods"];
 
@@ -176,6 +177,11 @@ enum Datapath {
     Kernel,
 }
 
+/// Returns the compiler that runs as `coracle runtime compile`.
+pub fn compiler() -> Compiler {
+    Compiler { backend: &Cranelift, child: Some(SELF_EXE.into()) }
+}
+
 /// Runs the Pod shim and returns its exit code if the command line asks for it.
 pub fn run_shim_if_requested(arguments: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     if !arguments.into_iter().skip(1).eq(SHIM_ARGUMENTS) {
@@ -198,7 +204,8 @@ impl Runtime {
         match self {
             Self::Serve(command) => block_on(command.run()),
             Self::Compile { input, output, memory_reservation, cpu_features, cache } => {
-                let code = images::compile_main(input, output, memory_reservation, cpu_features.as_deref(), cache);
+                let code =
+                    images::compile_main(&Cranelift, input, output, memory_reservation, cpu_features.as_deref(), cache);
                 // The exit code lets the caller distinguish an invalid module from a compiler failure.
                 std::process::exit(code)
             }
@@ -233,7 +240,7 @@ impl Serve {
             pod_cidr: config.pod_cidr,
             registries,
             signature_keys,
-            compiler: Compiler::Child(SELF_EXE.into()),
+            compiler: compiler(),
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
             cdi_dirs: ::runtime::CDI_SPEC_DIRS.map(PathBuf::from).to_vec(),
             network,

@@ -7,7 +7,7 @@ use wasmparser::{ComponentTypeRef, Parser, Payload, TypeBounds};
 
 use crate::layout::{Format, detect_format};
 
-const HTTP_EXPORTS: [&str; 3] = ["wasi:http/incoming-handler", "wasi:http/handler", wasm_compat::INBOUND_HTTP];
+const HTTP_EXPORTS: [&str; 3] = ["wasi:http/incoming-handler", "wasi:http/handler", wasm_binary::INBOUND_HTTP];
 const EVENT_EXPORTS: [&str; 5] = [
     "handle-cron-event",
     "handle-message",
@@ -79,10 +79,10 @@ pub fn inspect(binary: &[u8]) -> Result<Interface, InspectError> {
 /// Returns the interface of the component that a module becomes, without the imports of the WASI adapter.
 fn componentized(module: &Interface) -> Option<Interface> {
     let mut exports: BTreeSet<_> =
-        module.exports.iter().filter_map(|name| wasm_compat::component_export(name)).collect();
+        module.exports.iter().filter_map(|name| wasm_binary::component_export(name)).collect();
     if module.kind() == Some(Kind::Command)
         && exports.is_empty()
-        && module.imports.iter().any(|name| wasm_compat::is_spin_import(name))
+        && module.imports.iter().any(|name| wasm_binary::is_spin_import(name))
     {
         exports.insert("wasi:cli/run@0.2.0");
     }
@@ -90,7 +90,7 @@ fn componentized(module: &Interface) -> Option<Interface> {
         return None;
     }
 
-    let imports = module.imports.iter().filter_map(|name| wasm_compat::component_import(name.split_once("::")?.0));
+    let imports = module.imports.iter().filter_map(|name| wasm_binary::component_import(name.split_once("::")?.0));
     let owned = |names: BTreeSet<&str>| names.into_iter().map(str::to_owned).collect();
     Some(Interface { format: Format::Component, imports: owned(imports.collect()), exports: owned(exports) })
 }

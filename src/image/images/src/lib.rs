@@ -46,7 +46,7 @@ mod testing;
 mod wasm;
 
 pub use archive::{ArchiveError, ExtractedArchive, ExtractedImage, ExtractedSignature};
-pub use compile::{Compiler, MEMORY_RESERVATION_MAX, compile_main, engine_config};
+pub use compile::{Compiler, compile_main};
 pub use error::ImageError;
 pub use inspect::{InspectError, Interface, Kind, inspect};
 pub use layout::Format;
@@ -59,3 +59,4 @@ pub use signatures::{Signature, SignatureError};
 pub use spin::{ContentError, RemoteSources, SpinError, compose_main};
 pub use store::{Config, ResolvedImage, Store};
 pub use wasm::{Entry, Modules, Program, SpinComponent, SpinImage, WasmImage};
+pub use wasm_binary::backend::MEMORY_RESERVATION_MAX;

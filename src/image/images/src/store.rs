@@ -49,7 +49,7 @@ pub(crate) use self::{
 use crate::{
     Compiler, ImageError, ImageRecord, WasmImage,
     blobs::{Blobs, Digest, sync_dir},
-    compile::{CodeCache, Target},
+    compile::CodeCache,
     keyed_locks::KeyedLocks,
     layers::Layers,
     linux::{LinuxConfig, LinuxImage},
@@ -164,7 +164,8 @@ impl Store {
 
         let blobs = Blobs::open(root)?.with_budget(config.disk_budget);
         let open_code = || {
-            let code = CodeCache::new(&code_dir(root), Target::host(config.memory_reservation)?)?;
+            let target = config.compiler.backend.host_target(config.memory_reservation)?;
+            let code = CodeCache::new(&code_dir(root), &config.compiler, target)?;
             code.create_dir().map(|()| code)
         };
         let code =

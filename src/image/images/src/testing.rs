@@ -10,12 +10,16 @@ use std::{
 use tar::{EntryType, Header};
 
 use crate::{
+    Compiler,
     blobs::Digest,
     layers::LayerDigests,
     manifest::{OCI_CONFIG, OCI_MANIFEST},
 };
 
 pub const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
+
+/// Compiles in the process of the test.
+pub const COMPILER: Compiler = Compiler { backend: &wasm_compiler::Cranelift, child: None };
 
 /// A layer entry. Its path is written verbatim.
 #[derive(Debug, Clone, Copy)]

@@ -1,6 +1,6 @@
 //! Adapts guests that were built for old ABIs to the current interfaces. Prebuilt modules outlive their SDKs.
 //!
-//! | ABI | Before compilation ([`upgrade`]) | At link time ([`add_to_linker`]) |
+//! | ABI | Before compilation ([`wasm_binary::upgrade`]) | At link time ([`add_to_linker`]) |
 //! |---|---|---|
 //! | WASI `0.3.0-rc-2026-03-15` | renamed | |
 //! | WASI `0.2.0-rc-2023-10-18` and `-11-10` | renamed | the functions that changed before 0.2.0 |
@@ -11,14 +11,8 @@
 //! The adapters own no resources and enforce no limits. They call the current implementations through [`CompatView`], so an old
 //! guest has the same quotas and outbound rules as a new one.
 
-pub mod binary;
-mod componentize;
 mod release_candidates;
 mod spin1;
-#[cfg(test)]
-mod tests;
-
-use std::borrow::Cow;
 
 use wasmtime::component::{Component, Linker, Resource};
 use wasmtime_wasi::{
@@ -40,14 +34,7 @@ use wasmtime_wasi_http::{
     },
 };
 
-pub use self::{
-    componentize::{component_export, component_import, componentize, is_spin_import},
-    release_candidates::stable_name,
-    spin1::{INBOUND_HTTP, INTERFACES, InboundHttp},
-};
-
-/// A part of the cache key for compiled code. It increases whenever [`upgrade`] gives another result for some input.
-pub const REVISION: u32 = 1;
+pub use self::spin1::{INTERFACES, InboundHttp};
 
 /// The parameters of `descriptor.open-at` in WASI 0.2.
 pub type OpenAt = (Resource<Descriptor>, PathFlags, String, OpenFlags, DescriptorFlags);
@@ -74,30 +61,7 @@ pub trait MemoryCharge: Send + Sync {
     fn resize(&mut self, bytes: usize) -> wasmtime::Result<()>;
 }
 
-/// The reason why a binary cannot be adapted.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// A section does not parse.
-    #[error("malformed WebAssembly: {0}")]
-    Malformed(#[from] wasmparser::BinaryReaderError),
-    /// A module does not implement the ABI that its exports suggest.
-    #[error("failed to convert the module to a component: {0}")]
-    Componentize(String),
-}
-
-/// Returns the binary to compile in place of `binary`. One that uses only current interfaces is returned as it is.
-///
-/// # Errors
-/// Fails if the binary is malformed, or is a handler module that cannot become a component.
-pub fn upgrade(binary: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
-    let binary = componentize(binary)?;
-    if !wasmparser::Parser::is_component(&binary) {
-        return Ok(binary);
-    }
-    Ok(binary::rename_externs(&binary, |_, name| release_candidates::linkable_name(name))?.map_or(binary, Cow::Owned))
-}
-
-/// Defines the old interfaces that `component`, a result of [`upgrade`], imports.
+/// Defines the old interfaces that `component`, a result of [`wasm_binary::upgrade`], imports.
 ///
 /// `linker` must have the current interfaces, and must not be used for another component.
 ///

@@ -51,8 +51,8 @@ pub fn new(engine: &Engine) -> wasmtime::Result<Box<dyn Link>> {
 /// Fails as creating a container would.
 pub fn check_types(binary: &[u8]) -> Result<(), LoadError> {
     let link = || {
-        let binary = wasm_compat::binary::strip_code(&wasm_compat::upgrade(binary)?)?;
-        let engine = Engine::new(&images::engine_config(images::MEMORY_RESERVATION_MAX))?;
+        let binary = wasm_binary::binary::strip_code(&wasm_binary::upgrade(binary)?)?;
+        let engine = Engine::new(&wasm_compiler::engine_config(images::MEMORY_RESERVATION_MAX))?;
         let linkers = new(&engine)?;
         match images::layout::detect_format(&binary) {
             Some(images::Format::Component) => linkers.link_component(&Component::new(&engine, binary)?, &[]).map(drop),

@@ -15,7 +15,7 @@ use self::spin::fermyon::spin::{http as spin_http, http_types as spin_types};
 
 mod spin {
     wit_bindgen::generate!({
-        path: "../../../src/image/wasm-compat/wit/spin1.wit",
+        path: "../../../src/image/wasm-binary/wit/spin1.wit",
         inline: "package probe:client; world client { import fermyon:spin/http; }",
         generate_all,
     });

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{
-    CompileError, Compiler, Target,
+    CACHE_FORMAT, CompileError, Compiler, Target,
     code_file::{self, Metadata, module_path, modules_dir},
     job::Job,
 };
@@ -74,8 +74,8 @@ impl Staging {
 
 impl CodeCache {
     /// Returns the cache of `target` under `root`, without accessing the disk.
-    pub fn new(root: &Path, target: Target) -> Result<Self, CompileError> {
-        let key = target.key()?;
+    pub fn new(root: &Path, compiler: &Compiler, target: Target) -> Result<Self, CompileError> {
+        let key = compiler.backend.engine_key(&target, CACHE_FORMAT)?;
         Ok(Self { dir: root.join(&key), target, key, verified: Mutex::default() })
     }
 

@@ -6,6 +6,8 @@ use std::{
     process::ExitStatus,
 };
 
+use wasm_binary::backend::BackendError;
+
 use super::child::COMPILE_TIMEOUT;
 
 /// A compilation failure.
@@ -14,12 +16,9 @@ pub enum CompileError {
     /// The input is not valid WebAssembly. The diagnostic is text, because the child reports it on stderr.
     #[error("{0}")]
     Invalid(String),
-    /// Wasmtime rejected the engine's configuration.
-    #[error("engine: {0:#}")]
-    Engine(wasmtime::Error),
-    /// The CPU has no compiler backend.
-    #[error("unsupported host: {0}")]
-    Host(&'static str),
+    /// The code generator does not support the target.
+    #[error(transparent)]
+    Backend(BackendError),
     /// New code does not have the checksum that the binary's digest and the engine key require.
     #[error(
         "the code does not belong to this binary and engine; if the binary is corrupt, remove the image and pull it again"
@@ -60,6 +59,15 @@ pub enum CompileError {
     /// The in-process compiler panicked or was cancelled.
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
+}
+
+impl From<BackendError> for CompileError {
+    fn from(error: BackendError) -> Self {
+        match error {
+            BackendError::Invalid(problem) => Self::Invalid(problem),
+            error => Self::Backend(error),
+        }
+    }
 }
 
 impl CompileError {

@@ -5,13 +5,12 @@ use std::fs;
 use fuzzer::Fuzzer;
 
 use super::{
-    MEMORY_RESERVATION_MAX, Target,
     code_file::{self, Metadata},
     remote::CodeId,
     split::split,
     tests::{component, engine_module, padding},
 };
-use crate::blobs::Digest;
+use crate::{blobs::Digest, testing::COMPILER};
 
 #[test]
 fn split_component() {
@@ -43,12 +42,16 @@ fn code_file() {
 
 #[test]
 fn code_path() {
-    let target = Target::host(MEMORY_RESERVATION_MAX).expect("a supported host");
-    let engine_key = target.key().expect("a key");
+    let target = COMPILER.backend.host_target(crate::MEMORY_RESERVATION_MAX).expect("a supported host");
+    let engine_key = COMPILER.backend.engine_key(&target, crate::compile::CACHE_FORMAT).expect("a key");
     let seed = CodeId { engine_key, binary: Digest::of(b""), module: Some(Digest::of(b"")), target }.path();
 
     Fuzzer::new("code_path", [seed]).run_text(|path| {
         let id = CodeId::parse(path).ok_or("invalid path")?;
-        id.target.key().map(drop).map_err(|error| error.to_string())
+        COMPILER
+            .backend
+            .engine_key(&id.target, crate::compile::CACHE_FORMAT)
+            .map(drop)
+            .map_err(|error| error.to_string())
     });
 }

@@ -6,13 +6,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use wasmtime::Engine;
+use wasm_binary::backend::Backend;
 
 use super::{
-    CompileError, Target,
+    CACHE_FORMAT, CompileError, Target,
     code_file::{self, Metadata, Split},
     split::{SplitComponent, split},
-    target::engine_key,
 };
 use crate::{
     blobs::Digest,
@@ -41,19 +40,19 @@ impl Job {
         arguments
     }
 
-    pub fn run(&self) -> Result<(), CompileError> {
+    pub fn run(&self, backend: &dyn Backend) -> Result<(), CompileError> {
         let binary = fs::read(&self.input).map_err(CompileError::io("read", &self.input))?;
-        let program = wasm_compat::upgrade(&binary).map_err(|error| CompileError::Invalid(error.to_string()))?;
-        let engine = Engine::new(&self.target.config()?).map_err(CompileError::Engine)?;
-        let engine_key = engine_key(&engine);
+        let program = wasm_binary::upgrade(&binary).map_err(|error| CompileError::Invalid(error.to_string()))?;
+        let engine_key = backend.engine_key(&self.target, CACHE_FORMAT)?;
 
-        let whole = |code: wasmtime::Result<Vec<u8>>| code.map(|code| (code, None)).map_err(invalid);
         let (code, split) = match detect_format(&program) {
-            Some(Format::Module) => whole(engine.precompile_module(&program))?,
+            Some(Format::Module) => (backend.compile_module(&self.target, &program)?, None),
             Some(Format::Component) => {
-                match split(&program).map(|parts| self.compile_parts(&engine, &engine_key, parts)) {
+                match split(&program).map(|parts| self.compile_parts(backend, &engine_key, parts)) {
                     // The whole component may be valid, and otherwise its error has the right offsets.
-                    None | Some(Err(CompileError::Invalid(_))) => whole(engine.precompile_component(&program))?,
+                    None | Some(Err(CompileError::Invalid(_))) => {
+                        (backend.compile_component(&self.target, &program)?, None)
+                    }
                     Some(result) => result.map(|(code, split)| (code, Some(split)))?,
                 }
             }
@@ -68,29 +67,24 @@ impl Job {
     /// Provides the code of the modules, and returns that of the component.
     fn compile_parts(
         &self,
-        engine: &Engine,
+        backend: &dyn Backend,
         key: &str,
         parts: SplitComponent,
     ) -> Result<(Vec<u8>, Split), CompileError> {
-        let component = engine.precompile_component(&parts.component).map_err(invalid)?;
+        let component = backend.compile_component(&self.target, &parts.component)?;
 
         let dir = code_file::modules_dir(&self.output);
         fs::create_dir_all(&dir).map_err(CompileError::io("create", &dir))?;
         for (digest, module) in parts.split.modules.iter().zip(&parts.modules) {
             if !link_module(&self.caches, key, digest, &self.output) {
                 let path = code_file::module_path(&self.output, digest);
-                let code = engine.precompile_module(module).map_err(invalid)?;
+                let code = backend.compile_module(&self.target, module)?;
                 let metadata = Metadata { engine_key: key.to_owned(), binary: digest.clone(), split: None };
                 code_file::write(&path, &code, &metadata).map_err(CompileError::io("write", &path))?;
             }
         }
         Ok((component, parts.split))
     }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
-fn invalid(error: wasmtime::Error) -> CompileError {
-    CompileError::Invalid(format!("{error:#}"))
 }
 
 /// Gives the component at `code` a hard link to the intact code of `module` that another component in `caches` has, if there is one.

@@ -132,7 +132,9 @@ impl CompileService {
         let id = CodeId::parse(request.uri().path())
             .filter(|id| request.method() == Method::GET || is_upload && id.module.is_none());
         let CodeId { engine_key, binary, module, target } = id.ok_or(ServiceError::BadRequest)?;
-        let cache = CodeCache::new(&self.code_dir(), target).ok().filter(|cache| cache.key == engine_key);
+        let cache = CodeCache::new(&self.code_dir(), &self.config.compiler, target)
+            .ok()
+            .filter(|cache| cache.key == engine_key);
         let cache = cache.ok_or(ServiceError::OtherEngine)?;
         let node_cache = self.config.node_store.as_deref().map(|store| cache.with_root(&crate::store::code_dir(store)));
         let find = || {

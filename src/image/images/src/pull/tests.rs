@@ -10,10 +10,10 @@ use test_support::FakeRegistry;
 
 use super::*;
 use crate::{
-    Compiler, Config, Credentials, Registries, Registry, ResolvedImage,
+    Config, Credentials, Registries, Registry, ResolvedImage,
     layout::{WASM_CONFIG, WASM_LAYER},
     manifest::{OCI_INDEX, OCI_MANIFEST},
-    testing::{Image, TarEntry, image, layer},
+    testing::{COMPILER, Image, TarEntry, image, layer},
 };
 
 const MODULE: &[u8] = b"\0asm\x01\0\0\0";
@@ -52,7 +52,7 @@ fn linux_registry(image: &Image) -> FakeRegistry {
 }
 
 fn store(dir: &Path) -> Store {
-    let config = Config::new(dir.join("images"), Compiler::InProcess, Arc::new(SystemClock));
+    let config = Config::new(dir.join("images"), COMPILER, Arc::new(SystemClock));
     Store::open(Config { idle_timeout: Duration::from_secs(2), ..config }).expect("a store")
 }
 
@@ -250,7 +250,7 @@ async fn concurrent_pulls_fetch_image_once() {
 async fn shared_layer_is_usable_before_slower_pull_completes() {
     test_support::require_root!();
     let dir = dir();
-    let config = Config::new(dir.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
+    let config = Config::new(dir.path().join("images"), COMPILER, Arc::new(SystemClock));
     let store = Store::open(config).expect("a store");
     let base = layer(&[TarEntry::File("base", "")]);
     let slow = layer(&[TarEntry::File("slow", "")]);

@@ -5,8 +5,8 @@ use nix::mount::MsFlags;
 
 use super::*;
 use crate::{
-    Compiler, Config, ResolvedImage,
-    testing::{TarEntry, image, layer, listing},
+    Config, ResolvedImage,
+    testing::{COMPILER, TarEntry, image, layer, listing},
 };
 
 struct Node {
@@ -15,7 +15,7 @@ struct Node {
 }
 
 fn open(dir: &Path) -> Store {
-    Store::open(Config::new(dir.join("images"), Compiler::InProcess, Arc::new(SystemClock))).expect("a store")
+    Store::open(Config::new(dir.join("images"), COMPILER, Arc::new(SystemClock))).expect("a store")
 }
 
 impl Node {

@@ -8,12 +8,13 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
+use component_base::errors::causes;
 use spin_app::{Component, Dependency, Source};
 use wac_graph::{
     CompositionGraph, EncodeOptions, NodeId,
     types::{Package, are_semver_compatible},
 };
-use wasm_compat::binary::{Extern, rename_externs};
+use wasm_binary::binary::{Extern, rename_externs};
 
 use super::{ContentError, SpinError};
 use crate::{compile::CompileError, layout::detect_format, store::PROGRAM_BYTES_MAX};
@@ -103,7 +104,7 @@ impl Composition {
             return Err(ComposeError::TooLarge);
         }
 
-        let binary = wasm_compat::componentize(binary).map_err(invalid)?;
+        let binary = wasm_binary::componentize(binary).map_err(invalid)?;
         let restrict = |side, name: &str| dependency.filter(|_| side == Extern::Import)?.restrict_import(name);
         let binary = rename_externs(&binary, restrict).map_err(invalid)?.unwrap_or_else(|| binary.into_owned());
 
@@ -157,7 +158,7 @@ fn matches(pattern: &str, import: &str) -> bool {
 }
 
 fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> ComposeError {
-    ComposeError::Invalid(format!("{:#}", wasmtime::Error::new(error)))
+    ComposeError::Invalid(causes(&error).map(ToString::to_string).collect::<Vec<_>>().join(": "))
 }
 
 #[cfg(test)]

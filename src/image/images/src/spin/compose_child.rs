@@ -39,8 +39,8 @@ impl Compiler {
         component: &Component,
         read: impl Fn(&Source) -> Result<Vec<u8>, ContentError>,
     ) -> Result<Vec<u8>, SpinError> {
-        match self {
-            Self::Child(program) if !component.dependencies.is_empty() => {
+        match &self.child {
+            Some(program) if !component.dependencies.is_empty() => {
                 compose_in_child(program, component, read).map_err(SpinError::content(component))
             }
             _ => compose(component, read),

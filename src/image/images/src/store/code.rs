@@ -7,7 +7,6 @@ use std::{
 
 use futures::future::join_all;
 use tokio::sync::Semaphore;
-use wasmtime::{Engine, Precompiled};
 
 use super::Store;
 use crate::{
@@ -64,8 +63,7 @@ impl Store {
         }
 
         // The compiler converts some modules to components.
-        let is_component = format == Format::Component
-            || matches!(Engine::detect_precompiled_file(&code), Ok(Some(Precompiled::Component)));
+        let is_component = format == Format::Component || self.config.compiler.backend.is_component(&code);
         Ok(if is_component { Program::Component(code) } else { Program::Module(code) })
     }
 

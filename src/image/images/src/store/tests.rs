@@ -1,14 +1,14 @@
 use component_base::SystemClock;
 
 use super::*;
-use crate::{Entry, Program, layout};
+use crate::{Entry, Program, layout, testing::COMPILER};
 
 /// An empty module and an empty component.
 const MODULE: &[u8] = b"\0asm\x01\0\0\0";
 const COMPONENT: &[u8] = b"\0asm\x0d\0\x01\0";
 
 fn config(dir: &Path) -> Config {
-    Config::new(dir.join("images"), Compiler::InProcess, Arc::new(SystemClock))
+    Config::new(dir.join("images"), COMPILER, Arc::new(SystemClock))
 }
 
 fn open(dir: &Path) -> Store {

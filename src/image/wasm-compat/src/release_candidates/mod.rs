@@ -1,8 +1,4 @@
-//! The release candidates of WASI that Spin's SDKs were published with.
-//!
-//! In semver, `0.2.0-rc-2023-10-18` is compatible with nothing, while `0.2.0+rc-2023-10-18` is 0.2.0 with build metadata. After
-//! that rename, wasmtime links each interface to the current one, with the same resource types, and the name still tells which
-//! functions to adapt.
+//! Adapters for the release candidates of WASI that Spin's SDKs were published with.
 //!
 //! An interface that wasmtime implements alone is defined again under the exact name. For `wasi:filesystem` and `wasi:sockets`
 //! the host has its own definitions, which a linker cannot copy, so the adapters are added to those. A component therefore
@@ -14,6 +10,7 @@ mod http_2023_11;
 mod io;
 mod sockets;
 
+use wasm_binary::release_candidates::{NOVEMBER_2023, OCTOBER_2023, split};
 use wasmtime::{
     StoreContextMut,
     component::{ComponentNamedList, Lift, Linker, LinkerInstance, Lower, Resource},
@@ -21,29 +18,8 @@ use wasmtime::{
 
 use crate::CompatView;
 
-const OCTOBER_2023: &str = "rc-2023-10-18";
-const NOVEMBER_2023: &str = "rc-2023-11-10";
-/// Each supported release candidate, with the version that it preceded.
-const SUPPORTED: [(&str, &str); 3] = [("@0.2.0", OCTOBER_2023), ("@0.2.0", NOVEMBER_2023), ("@0.3.0", "rc-2026-03-15")];
 /// The version under which wasmtime defines WASI 0.2.
 const CURRENT: &str = "0.2.12";
-
-/// Splits the name of an interface, before or after the rename, from its release candidate.
-fn split(name: &str) -> Option<(&str, &'static str)> {
-    SUPPORTED.into_iter().find_map(|(version, candidate)| {
-        let stable = name.strip_suffix(candidate)?.strip_suffix(['-', '+'])?;
-        (stable.starts_with("wasi:") && stable.ends_with(version)).then_some((stable, candidate))
-    })
-}
-
-/// Returns the stable interface that serves `name`, which is `name` itself unless that is of a supported release candidate.
-pub fn stable_name(name: &str) -> &str {
-    split(name).map_or(name, |(stable, _)| stable)
-}
-
-pub(crate) fn linkable_name(name: &str) -> Option<String> {
-    split(name).map(|(stable, candidate)| format!("{stable}+{candidate}"))
-}
 
 /// Adds the adapters that `import` needs, if any.
 pub(crate) fn define<T: CompatView>(linker: &mut Linker<T>, import: &str) -> wasmtime::Result<()> {

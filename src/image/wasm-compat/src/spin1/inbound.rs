@@ -1,6 +1,7 @@
 //! `fermyon:spin/inbound-http`.
 
 use http::StatusCode;
+use wasm_binary::INBOUND_HTTP;
 use wasmtime::{
     AsContextMut,
     component::{Accessor, Instance, TypedFunc},
@@ -8,10 +9,7 @@ use wasmtime::{
 };
 use wasmtime_wasi_http::WasiBody;
 
-use super::{
-    INBOUND_HTTP,
-    message::{self, BodyError, METHODS, Request, Response},
-};
+use super::message::{self, BodyError, METHODS, Request, Response};
 use crate::CompatView;
 
 /// The HTTP handler of an instance of a Spin 1 component.

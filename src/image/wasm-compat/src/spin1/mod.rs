@@ -2,24 +2,19 @@
 //!
 //! Its unversioned interfaces for variables, stores and databases are adapters in `wasm-capabilities`, beside the later versions.
 
-mod constructors;
 mod inbound;
 mod message;
-pub(crate) mod module;
 mod outbound;
 
+use wasm_binary::OUTBOUND_HTTP;
 use wasmtime::{StoreContextMut, component::Linker};
 
 pub use self::inbound::InboundHttp;
 use crate::CompatView;
 
 mod bindings {
-    wasmtime::component::bindgen!({ path: "wit/spin1.wit", interfaces: "import fermyon:spin/http-types;" });
+    wasmtime::component::bindgen!({ path: "../wasm-binary/wit/spin1.wit", interfaces: "import fermyon:spin/http-types;" });
 }
-
-/// The export of a Spin 1 HTTP component.
-pub const INBOUND_HTTP: &str = "fermyon:spin/inbound-http";
-const OUTBOUND_HTTP: &str = "fermyon:spin/http";
 
 /// The interfaces that this crate provides, besides the release candidates of WASI.
 pub const INTERFACES: &[&str] = &[OUTBOUND_HTTP, "fermyon:spin/http-types"];

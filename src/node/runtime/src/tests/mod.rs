@@ -314,7 +314,7 @@ fn default_config(root: &Path, cidr: &str) -> Config {
         handoff_socket: Some(root.join("handoff.sock")),
         pod_cidr: Some(cidr.to_owned()),
         registries: Registries::default(),
-        compiler: Compiler::InProcess,
+        compiler: Compiler { backend: &wasm_compiler::Cranelift, child: None },
         shim_command: linux::shim_command(),
         cdi_dirs: vec![root.with_file_name("cdi")],
         network: NetworkConfig::Userspace,

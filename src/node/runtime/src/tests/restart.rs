@@ -107,7 +107,7 @@ async fn second_runtime_on_same_root_is_rejected() {
         pod_cidr: None,
         network: NetworkConfig::Userspace,
         registries: Registries::default(),
-        compiler: Compiler::InProcess,
+        compiler: Compiler { backend: &wasm_compiler::Cranelift, child: None },
         shim_command: linux::shim_command(),
         end_containers: false,
         resume_key: Default::default(),

@@ -59,7 +59,7 @@ pub(crate) fn select_export(exports: &[String]) -> Result<Export, LoadError> {
     let has = |interface: &str, track: &str| exports.iter().any(|name| is_version_of(name, interface, track));
     let reject = |prefix: &str, toolchain| match exports
         .iter()
-        .find(|name| wasm_compat::stable_name(name).starts_with(prefix))
+        .find(|name| wasm_binary::release_candidates::stable_name(name).starts_with(prefix))
     {
         Some(export) => Err(LoadError::Obsolete { export: export.clone(), toolchain }),
         None => Ok(()),
@@ -71,7 +71,7 @@ pub(crate) fn select_export(exports: &[String]) -> Result<Export, LoadError> {
     if has("wasi:http/incoming-handler", "0.2") {
         return Ok(Export::HttpP2);
     }
-    if has_export(exports, wasm_compat::INBOUND_HTTP) {
+    if has_export(exports, wasm_binary::INBOUND_HTTP) {
         return Ok(Export::HttpSpin1);
     }
     if trigger::handler_exports().any(|interface| has_export(exports, interface)) {
@@ -143,7 +143,9 @@ fn is_version_of(name: &str, interface: &str, track: &str) -> bool {
 /// Splits an interface name from the part of its version that compatible versions share: `0.2` for `0.2.6`, `3` for
 /// `3.1.0`, and all of a pre-release. wasmtime's linker matches names by the same rule.
 fn split_version(name: &str) -> (&str, &str) {
-    let Some((interface, version)) = wasm_compat::stable_name(name).split_once('@') else { return (name, "") };
+    let Some((interface, version)) = wasm_binary::release_candidates::stable_name(name).split_once('@') else {
+        return (name, "");
+    };
     if version.contains('-') || version.starts_with("0.0.") {
         return (interface, version);
     }

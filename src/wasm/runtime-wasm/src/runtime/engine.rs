@@ -50,7 +50,7 @@ fn with_pool(PoolSize { slots, slot_bytes, resident_bytes }: PoolSize) -> wasmti
         .max_unused_warm_slots(32)
         .pagemap_scan(Enabled::Auto);
 
-    let mut config = images::engine_config(slot_bytes);
+    let mut config = wasm_compiler::engine_config(slot_bytes);
     config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
     Engine::new(&config)
 }

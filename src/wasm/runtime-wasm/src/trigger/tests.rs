@@ -136,7 +136,7 @@ struct Fixture {
 impl Fixture {
     fn start(on_start: &str, handler_timeout: Duration) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let compiler = Engine::new(&images::engine_config(POOL.slot_bytes)).expect("an engine");
+        let compiler = Engine::new(&wasm_compiler::engine_config(POOL.slot_bytes)).expect("an engine");
         let code = compiler.precompile_component(&component(on_start)).expect("compilation succeeds");
         fs::write(dir.path().join("code"), code).expect("write succeeds");
 

@@ -14,7 +14,7 @@ use wasmtime::{
 };
 
 use super::*;
-use crate::{Config, Entry, Program, ResolvedImage, Store, blobs::Digest};
+use crate::{Config, Entry, Program, ResolvedImage, Store, blobs::Digest, testing::COMPILER};
 
 /// Returns a function with enough code for its module to be shared.
 pub(super) fn padding() -> String {
@@ -74,7 +74,7 @@ impl Node {
 
     fn with(configure: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut config = Config::new(dir.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
+        let mut config = Config::new(dir.path().join("images"), COMPILER, Arc::new(SystemClock));
         configure(&mut config);
         Self { store: Store::open(config).expect("a store"), dir }
     }
@@ -96,7 +96,8 @@ impl Node {
 
     /// Loads an image's code as the runtime does, and returns the result of `run`.
     async fn run(&self, name: &str) -> u32 {
-        let engine = Engine::new(&engine_config(self.store.config.memory_reservation)).expect("an engine");
+        let engine =
+            Engine::new(&wasm_compiler::engine_config(self.store.config.memory_reservation)).expect("an engine");
         let path = self.code(name).await;
         let mut linker = Linker::new(&engine);
         for (name, module) in Split::read(&path).expect("a trailer").iter().flat_map(|split| split.modules(&path)) {

@@ -14,6 +14,7 @@ use super::{
     super::{remote::CodeId, service::trim_to},
     *,
 };
+use crate::MEMORY_RESERVATION_MAX;
 
 struct Server {
     service: Arc<CompileService>,
@@ -31,7 +32,7 @@ impl Server {
         let mut config = ServiceConfig {
             dir: dir.path().join("code"),
             node_store: None,
-            compiler: Compiler::InProcess,
+            compiler: COMPILER,
             disk_budget: DiskBudget::default(),
         };
         configure(&mut config);
@@ -59,7 +60,7 @@ impl Server {
     /// Returns a node that cannot compile.
     fn node(&self, memory_reservation: u64) -> Node {
         Node::with(|config| {
-            config.compiler = Compiler::Child("/nonexistent".into());
+            config.compiler.child = Some("/nonexistent".into());
             config.memory_reservation = memory_reservation;
             config.registries.cluster_socket = Some(self.dir.path().join("socket"));
         })
@@ -80,11 +81,16 @@ impl Server {
 }
 
 fn id(target: Target, binary: &[u8]) -> CodeId {
-    CodeId { engine_key: target.key().expect("a key"), binary: Digest::of(binary), module: None, target }
+    CodeId {
+        engine_key: COMPILER.backend.engine_key(&target, CACHE_FORMAT).expect("a key"),
+        binary: Digest::of(binary),
+        module: None,
+        target,
+    }
 }
 
 fn host() -> Target {
-    Target::host(MEMORY_RESERVATION_MAX).expect("a supported host")
+    COMPILER.backend.host_target(MEMORY_RESERVATION_MAX).expect("a supported host")
 }
 
 #[tokio::test]
@@ -122,7 +128,7 @@ async fn server_compiles_for_a_cpu_without_its_own_features() {
 
     assert_eq!(server.post(&id, &binary).await, StatusCode::OK);
 
-    assert_ne!(id.engine_key, host().key().expect("a key"));
+    assert_ne!(id.engine_key, COMPILER.backend.engine_key(&host(), CACHE_FORMAT).expect("a key"));
     assert!(server.files().iter().any(|path| path.ends_with(format!("{}/{}", id.engine_key, id.binary.hex()))));
 }
 

@@ -12,13 +12,14 @@ use crate::{
         referrers_tag, signature_tag,
         testing::{Artifact, Signer},
     },
+    testing::COMPILER,
 };
 
 const TRUSTED: Signer = Signer(1);
 const OTHER: Signer = Signer(2);
 
 fn store_trusting(signer: Signer, dir: &Path) -> Store {
-    let config = Config::new(dir.join("images"), Compiler::InProcess, Arc::new(SystemClock));
+    let config = Config::new(dir.join("images"), COMPILER, Arc::new(SystemClock));
     Store::open(Config { signature_keys: Some(signer.keys()), ..config }).expect("a store")
 }
 

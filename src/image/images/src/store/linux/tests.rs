@@ -12,12 +12,12 @@ use flate2::{Compression, write::GzEncoder};
 
 use super::*;
 use crate::{
-    Compiler, Config, LinuxImage, ResolvedImage,
-    testing::{Image, TarEntry, image, image_with_config, layer, listing},
+    Config, LinuxImage, ResolvedImage,
+    testing::{COMPILER, Image, TarEntry, image, image_with_config, layer, listing},
 };
 
 fn open(dir: &Path) -> Store {
-    Store::open(Config::new(dir.join("images"), Compiler::InProcess, Arc::new(SystemClock))).expect("a store")
+    Store::open(Config::new(dir.join("images"), COMPILER, Arc::new(SystemClock))).expect("a store")
 }
 
 fn dir() -> tempfile::TempDir {
@@ -168,7 +168,7 @@ async fn invalid_images_fail_and_leave_nothing() {
     };
 
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
-    io::Write::write_all(&mut gzip, &good).expect("compression succeeds");
+    std::io::Write::write_all(&mut gzip, &good).expect("compression succeeds");
 
     let gzip = gzip.finish().expect("compression succeeds");
     let cut = gzip[..gzip.len() / 2].to_vec();
@@ -208,7 +208,7 @@ async fn invalid_images_fail_and_leave_nothing() {
 #[tokio::test]
 async fn linux_images_are_rejected_without_linux_runtime() {
     let dir = dir();
-    let config = Config::new(dir.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
+    let config = Config::new(dir.path().join("images"), COMPILER, Arc::new(SystemClock));
     let store = Store::open(Config { linux: false, ..config }).expect("a store");
     shop().write_to(&dir.path().join("shop"));
     let error = store.import(&dir.path().join("shop"), "a.b/shop:v1").await.expect_err("must be rejected");

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    Compiler, Config, Phase, ResolvedImage,
+    Config, Phase, ResolvedImage,
     layout::{SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONTENT},
     manifest::{OCI_CONFIG, OCI_MANIFEST},
     package::Artifact,
-    testing::{Image, LAYER, TarEntry, layer},
+    testing::{COMPILER, Image, LAYER, TarEntry, layer},
 };
 
 const NAME: &str = "app:v1";
@@ -49,7 +49,7 @@ impl Node {
     }
 
     fn open(dir: tempfile::TempDir) -> Self {
-        let config = Config::new(dir.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
+        let config = Config::new(dir.path().join("images"), COMPILER, Arc::new(SystemClock));
         Self { store: Store::open(config).expect("a store"), dir }
     }
 
@@ -260,7 +260,7 @@ async fn url_source_in_an_image_needs_https_unless_its_host_is_listed_as_insecur
     assert!(server.requests("/web").is_empty());
 
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut config = Config::new(dir.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
+    let mut config = Config::new(dir.path().join("images"), COMPILER, Arc::new(SystemClock));
     let insecure = crate::Registry { plain_http: true, ..crate::Registry::default() };
     config.registries.registries.insert(server.address.to_string(), insecure);
     let node = Node { store: Store::open(config).expect("a store"), dir };

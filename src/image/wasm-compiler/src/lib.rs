@@ -1,17 +1,15 @@
-//! The engine settings and CPU features that machine code is valid for.
+//! The code generator: wasmtime with Cranelift, and the engine settings that its code is valid for.
 
-use std::hash::{Hash, Hasher};
+use std::{
+    hash::{Hash, Hasher},
+    path::Path,
+};
 
 use cranelift_codegen::settings::{Configurable, SetError, SetResult};
 use sha2::{Digest as _, Sha256};
-use wasmtime::{Config, Engine, WasmBacktraceDetails};
+use wasm_binary::backend::{Backend, BackendError, MEMORY_RESERVATION_MAX, Target};
+use wasmtime::{Config, Engine, Precompiled, WasmBacktraceDetails};
 
-use super::CompileError;
-
-/// The address space per linear memory at which code needs no bounds checks.
-pub const MEMORY_RESERVATION_MAX: u64 = 4 << 30;
-/// The revision of the format of code files, and of how components are split. It is part of the engine key.
-const CACHE_FORMAT: u32 = 1;
 const KEY_BYTES: usize = 16;
 
 /// Returns the wasmtime configuration shared by the compiler and the runtime, for linear memories of up to
@@ -39,56 +37,56 @@ pub fn engine_config(memory_reservation: u64) -> Config {
     config
 }
 
-/// The properties in which nodes of one release and architecture differ.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Target {
-    /// See [`engine_config`].
-    pub memory_reservation: u64,
-    /// Cranelift's ISA flags, such as `has_avx2`.
-    pub cpu_features: Vec<String>,
-}
+/// The [`Backend`] of the `coracle` binary.
+#[derive(Debug)]
+pub struct Cranelift;
 
-impl Target {
-    /// Returns the target of this host's CPU.
-    pub fn host(memory_reservation: u64) -> Result<Self, CompileError> {
+impl Backend for Cranelift {
+    fn host_target(&self, memory_reservation: u64) -> Result<Target, BackendError> {
         let mut flags = EnabledFlags(Vec::new());
-        cranelift_native::infer_native_flags(&mut flags).map_err(CompileError::Host)?;
-        Ok(Self { memory_reservation, cpu_features: flags.0 })
+        cranelift_native::infer_native_flags(&mut flags).map_err(BackendError::Host)?;
+        Ok(Target { memory_reservation, cpu_features: flags.0 })
     }
 
-    /// Returns the target of a comma-separated list of CPU features.
-    pub fn with_features(memory_reservation: u64, list: &str) -> Self {
-        Self { memory_reservation, cpu_features: list.split_terminator(',').map(str::to_owned).collect() }
+    fn engine_key(&self, target: &Target, cache_format: u32) -> Result<String, BackendError> {
+        Ok(engine_key(&engine(target)?, cache_format))
     }
 
-    /// Returns the compiler's configuration.
-    pub fn config(&self) -> Result<Config, CompileError> {
-        let mut config = engine_config(self.memory_reservation);
-        // An explicit triple turns off the detection of this host's features.
-        let isa = cranelift_native::builder_with_options(false).map_err(CompileError::Host)?;
-        config.target(&isa.triple().to_string()).map_err(CompileError::Engine)?;
-
-        for feature in &self.cpu_features {
-            // Any other flag could remove a mitigation.
-            if !feature.starts_with("has_") {
-                return Err(CompileError::Engine(wasmtime::format_err!("{feature:?} is not a CPU feature")));
-            }
-            // SAFETY: the flag is part of the engine key, and wasmtime loads the code only on a CPU that has the feature.
-            unsafe { config.cranelift_flag_enable(feature) };
-        }
-        Ok(config)
+    fn compile_module(&self, target: &Target, binary: &[u8]) -> Result<Vec<u8>, BackendError> {
+        engine(target)?.precompile_module(binary).map_err(|error| BackendError::Invalid(format!("{error:#}")))
     }
 
-    /// Returns the engine key of this target in this release.
-    pub fn key(&self) -> Result<String, CompileError> {
-        Ok(engine_key(&Engine::new(&self.config()?).map_err(CompileError::Engine)?))
+    fn compile_component(&self, target: &Target, binary: &[u8]) -> Result<Vec<u8>, BackendError> {
+        engine(target)?.precompile_component(binary).map_err(|error| BackendError::Invalid(format!("{error:#}")))
+    }
+
+    fn is_component(&self, code: &Path) -> bool {
+        matches!(Engine::detect_precompiled_file(code), Ok(Some(Precompiled::Component)))
     }
 }
 
-/// Returns the name of an engine's code in caches. It covers the wasmtime version, its settings, the CPU features and the ABI adapters.
-pub(super) fn engine_key(engine: &Engine) -> String {
+/// Returns an engine that compiles for `target`.
+fn engine(target: &Target) -> Result<Engine, BackendError> {
+    let rejected = |error: wasmtime::Error| BackendError::Engine(format!("{error:#}"));
+    let mut config = engine_config(target.memory_reservation);
+    // An explicit triple turns off the detection of this host's features.
+    let isa = cranelift_native::builder_with_options(false).map_err(BackendError::Host)?;
+    config.target(&isa.triple().to_string()).map_err(rejected)?;
+
+    for feature in &target.cpu_features {
+        // Any other flag could remove a mitigation.
+        if !feature.starts_with("has_") {
+            return Err(BackendError::Engine(format!("{feature:?} is not a CPU feature")));
+        }
+        // SAFETY: the flag is part of the engine key, and wasmtime loads the code only on a CPU that has the feature.
+        unsafe { config.cranelift_flag_enable(feature) };
+    }
+    Engine::new(&config).map_err(rejected)
+}
+
+fn engine_key(engine: &Engine, cache_format: u32) -> String {
     let mut hasher = Sha256Hasher(Sha256::new());
-    (engine.precompile_compatibility_hash(), wasm_compat::REVISION, CACHE_FORMAT).hash(&mut hasher);
+    (engine.precompile_compatibility_hash(), wasm_binary::REVISION, cache_format).hash(&mut hasher);
     hex::encode(&hasher.0.finalize()[..KEY_BYTES])
 }
 
@@ -124,7 +122,7 @@ mod tests {
     use super::*;
 
     fn host() -> Target {
-        Target::host(MEMORY_RESERVATION_MAX).expect("a supported host")
+        Cranelift.host_target(MEMORY_RESERVATION_MAX).expect("a supported host")
     }
 
     #[test]
@@ -148,14 +146,14 @@ mod tests {
     #[test]
     fn host_target_has_the_key_of_the_runtimes_engine() {
         let engine = Engine::new(&engine_config(MEMORY_RESERVATION_MAX)).expect("an engine");
-        assert_eq!(host().key().expect("a key"), engine_key(&engine));
+        assert_eq!(Cranelift.engine_key(&host(), 1).expect("a key"), engine_key(&engine, 1));
     }
 
     #[test]
     fn key_covers_the_memory_reservation_and_the_cpu() {
         let key = |memory_reservation, features: &[&str]| {
             let cpu_features = features.iter().map(ToString::to_string).collect();
-            Target { memory_reservation, cpu_features }.key().expect("a key")
+            Cranelift.engine_key(&Target { memory_reservation, cpu_features }, 1).expect("a key")
         };
         let feature = if cfg!(target_arch = "aarch64") { "has_lse" } else { "has_avx" };
 
@@ -167,7 +165,7 @@ mod tests {
     #[test]
     fn flags_other_than_cpu_features_are_rejected() {
         for flag in ["has_wings", "enable_pinned_reg", ""] {
-            assert!(Target { cpu_features: vec![flag.to_owned()], ..host() }.key().is_err(), "{flag}");
+            assert!(engine(&Target { cpu_features: vec![flag.to_owned()], ..host() }).is_err(), "{flag}");
         }
     }
 }

@@ -20,7 +20,7 @@ const WORLD_FUNCTIONS: [&str; 2] = ["handle-message", "handle-cron-event"];
 
 /// Returns the component's export for a module's, unless that is a memory, an allocator or the like.
 pub fn component_export(name: &str) -> Option<&str> {
-    let name = spin1::module::current_export(name).unwrap_or(name);
+    let name = spin1::current_export(name).unwrap_or(name);
     let name = name.strip_prefix("[async-lift]").unwrap_or(name);
     match name.split_once('#') {
         Some((interface, _)) => is_interface(interface).then_some(interface),
@@ -30,7 +30,7 @@ pub fn component_export(name: &str) -> Option<&str> {
 
 /// Returns the component's import for a module's import module, unless the adapter or the canonical ABI provides that.
 pub fn component_import(module: &str) -> Option<&str> {
-    spin1::module::current_import(module).or_else(|| is_interface(module).then_some(module))
+    spin1::current_import(module).or_else(|| is_interface(module).then_some(module))
 }
 
 /// Whether a command module with this import becomes a component.
@@ -68,8 +68,8 @@ pub fn componentize(binary: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
         }
     }
 
-    if exports.iter().any(|name| spin1::module::current_export(name).is_some()) {
-        encode(&spin1::module::upgrade(binary, &exports)?, REACTOR_ADAPTER)
+    if exports.iter().any(|name| spin1::current_export(name).is_some()) {
+        encode(&spin1::upgrade(binary, &exports)?, REACTOR_ADAPTER)
     } else if exports.iter().any(|name| component_export(name).is_some()) {
         encode(binary, REACTOR_ADAPTER)
     } else if imports_spin && exports.contains(&"_start") {

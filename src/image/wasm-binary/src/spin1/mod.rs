@@ -3,6 +3,8 @@
 //! Their calling convention is already the canonical ABI. They lack only today's names and a description of their world. They
 //! also expect the host to free a response with `canonical_abi_free`, which it does by discarding the instance.
 
+mod constructors;
+
 use wasm_encoder::SectionId;
 use wasmparser::{BinaryReader, ExportSectionReader, ImportSectionReader, Imports};
 use wit_component::StringEncoding;
@@ -11,7 +13,11 @@ use wit_parser::Resolve;
 use crate::{Error, binary, component_export};
 
 const WIT: &str = include_str!("../../wit/spin1.wit");
-const OUTBOUND_HTTP: &str = "wasi-outbound-http";
+const OLD_OUTBOUND_HTTP: &str = "wasi-outbound-http";
+/// The export of a Spin 1 HTTP component.
+pub const INBOUND_HTTP: &str = "fermyon:spin/inbound-http";
+/// The import through which it sends requests.
+pub const OUTBOUND_HTTP: &str = "fermyon:spin/http";
 
 pub(crate) fn current_export(name: &str) -> Option<&'static str> {
     match name {
@@ -23,7 +29,7 @@ pub(crate) fn current_export(name: &str) -> Option<&'static str> {
 
 pub(crate) fn current_import(module: &str) -> Option<&'static str> {
     match module {
-        OUTBOUND_HTTP => Some(super::OUTBOUND_HTTP),
+        OLD_OUTBOUND_HTTP => Some(OUTBOUND_HTTP),
         "spin-config" => Some("fermyon:spin/config"),
         "key-value" => Some("fermyon:spin/key-value"),
         "sqlite" => Some("fermyon:spin/sqlite"),
@@ -38,7 +44,7 @@ pub(crate) fn current_import(module: &str) -> Option<&'static str> {
 /// Returns the module as a current wit-bindgen would have produced it.
 pub(crate) fn upgrade(module: &[u8], exports: &[&str]) -> Result<Vec<u8>, Error> {
     let mut module = binary::replace_sections(module, rename)?.unwrap_or_else(|| module.to_vec());
-    super::constructors::remove_from_allocator(&mut module)?;
+    constructors::remove_from_allocator(&mut module)?;
 
     let handlers = exports.iter().filter_map(|name| component_export(current_export(name)?));
     let handlers: String = handlers.map(|interface| format!("export {interface};")).collect();
@@ -69,7 +75,7 @@ fn rename(id: u8, section: &[u8]) -> wasmparser::Result<Option<Vec<u8>>> {
             let (offset, Imports::Single(_, import)) = group? else { continue };
             names.extend(current_import(import.module).map(|name| (offset, name.to_owned())));
 
-            if import.module == OUTBOUND_HTTP && import.name == "request" {
+            if import.module == OLD_OUTBOUND_HTTP && import.name == "request" {
                 let mut entry = BinaryReader::new(&section[offset..], offset);
                 entry.skip_string()?;
                 names.push((entry.original_position(), "send-request".to_owned()));
