@@ -2,7 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
+    fs,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -64,6 +65,8 @@ struct Crate {
     group: Option<String>,
     /// Normal dependencies. Dev and build dependencies are unrestricted.
     dependencies: BTreeSet<String>,
+    /// The root file of its library, or else of its binary.
+    root: PathBuf,
 }
 
 impl Workspace {
@@ -84,7 +87,8 @@ impl Workspace {
             let all = package["dependencies"].as_array().expect("dependencies");
             let normal = all.iter().filter(|dependency| dependency["kind"].is_null());
             let dependencies = normal.map(|dependency| text(&dependency["name"])).collect();
-            crates.insert(text(&package["name"]), Crate { group, dependencies });
+            let root = text(&package["targets"][0]["src_path"]).into();
+            crates.insert(text(&package["name"]), Crate { group, dependencies, root });
         }
         Self(crates)
     }
@@ -131,6 +135,24 @@ fn group_of(manifest: &Path) -> Option<String> {
     }
 }
 
+/// Returns whether the code below `dir` has the keyword `unsafe`. Other crates' directories are left out.
+fn has_unsafe(dir: &Path) -> bool {
+    let is_keyword = |line: &str| !line.trim_start().starts_with("//") && line.contains("unsafe ");
+    let mut paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+    paths.any(|path| match fs::read_to_string(&path) {
+        Ok(text) => text.lines().any(is_keyword),
+        Err(_) => path.is_dir() && !path.join("Cargo.toml").exists() && has_unsafe(&path),
+    })
+}
+
+#[test]
+fn crates_without_unsafe_code_forbid_it() {
+    for (name, package) in &Workspace::load().0 {
+        let is_forbidden = fs::read_to_string(&package.root).unwrap().contains("#![forbid(unsafe_code)]");
+        assert!(is_forbidden || has_unsafe(package.root.parent().unwrap()), "{name} lacks #![forbid(unsafe_code)]");
+    }
+}
+
 #[test]
 fn groups_are_ordered() {
     for (index, (group, allowed)) in GROUPS.iter().enumerate() {
@@ -173,7 +195,7 @@ fn components_stay_behind_their_interfaces() {
 #[test]
 fn client_links_none_of_the_large_libraries() {
     let workspace = Workspace::load();
-    for (library, _) in BELONGS_TO {
+    for library in ["openraft", "rocksdb", "wasmtime", "libcontainer"] {
         assert!(workspace.reaches("coracle", library), "{library} is unused");
         assert!(!workspace.reaches("client", library), "client must not depend on {library}");
     }

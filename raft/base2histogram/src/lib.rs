@@ -5,6 +5,8 @@
 //! instead and implements only the API that openraft calls. Remove it once the published crate builds its tables on
 //! demand.
 
+#![forbid(unsafe_code)]
+
 use std::{fmt, marker::PhantomData};
 
 /// Buckets per power of two. Each value below this has its own bucket.

@@ -1,5 +1,7 @@
 //! Stores for the tests of services: a real one, and a wrapper whose transactions randomly end with an unknown outcome.
 
+#![forbid(unsafe_code)]
+
 use std::{path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;

@@ -20,6 +20,8 @@
 //! All choices derive from the seed, but the store is multithreaded. A seed reproduces the kinds of cuts and their call
 //! numbers, but not always the interleaving of writes, so a failure also saves a copy of the disk.
 
+#![forbid(unsafe_code)]
+
 pub mod bank;
 mod disk;
 mod history;

@@ -1,5 +1,7 @@
 //! The `power-cuts` command line. See the library's documentation for the design.
 
+#![forbid(unsafe_code)]
+
 use std::{env, ffi::OsString, io, path::PathBuf, process::ExitCode, time::Instant};
 
 use clap::{Parser, Subcommand};

@@ -8,6 +8,8 @@
 //!
 //! Nodes and the command line reach the servers through a [`pool`], which fails over between them.
 
+#![forbid(unsafe_code)]
+
 mod decode;
 pub mod failure_detection;
 mod indexer;

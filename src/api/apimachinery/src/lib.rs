@@ -4,6 +4,8 @@
 //! Nothing here does I/O. Objects are unstructured JSON ([`serde_json::Value`]), read with the accessors in [`json`]
 //! and [`meta`]. [`typed_view`] decodes them into k8s-openapi types.
 
+#![forbid(unsafe_code)]
+
 pub mod addresses;
 pub mod cidr;
 pub mod cron;

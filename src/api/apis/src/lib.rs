@@ -9,6 +9,8 @@
 //! report [`apimachinery::field::FieldError`]s in kube-apiserver's order. Code that several kinds share (selectors, Pod
 //! templates, resource lists) belongs to the group that defines the type. Avoid cloning objects.
 
+#![forbid(unsafe_code)]
+
 mod checks;
 mod conditions;
 mod diff;

@@ -4,6 +4,8 @@
 //! server on first contact and never sends its secret to anyone else. The cluster stores a [`TokenRecord`] in a Secret
 //! in `kube-system`. The record holds only a salted hash of `SECRET`, so the token cannot be recovered from it.
 
+#![forbid(unsafe_code)]
+
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use component_base::Entropy;

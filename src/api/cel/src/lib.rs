@@ -12,6 +12,8 @@
 //! Existing Rust CEL crates do not keep source positions, check types statically or meter evaluation. Kubernetes' error
 //! messages need the first two and a server needs the third, so this crate implements the language itself.
 
+#![forbid(unsafe_code)]
+
 mod ast;
 mod checker;
 mod cost;

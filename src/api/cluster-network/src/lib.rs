@@ -24,6 +24,8 @@
 //! network namespace, a host route leads to each Pod with Linux containers, and `kube-proxy` listens on every Service
 //! address.
 
+#![forbid(unsafe_code)]
+
 pub mod blocks;
 mod config;
 pub mod exposed_ports;

@@ -3,6 +3,8 @@
 //! The kubelet has the final say on whether a Pod runs, and controllers predict where Pods can run. All three call the
 //! same functions so that they agree on a Pod's requests and on the nodes that it fits.
 
+#![forbid(unsafe_code)]
+
 pub mod attachments;
 pub mod expansion;
 pub mod host_ports;

@@ -10,6 +10,8 @@
 //! interoperate with other runtimes and kubelets. [`StreamingServer`] issues and serves those URLs for Coracle's
 //! runtime, and delegates the work to a [`StreamingRuntime`].
 
+#![forbid(unsafe_code)]
+
 mod command;
 mod frames;
 #[cfg(test)]

@@ -7,6 +7,8 @@
 //! The writer has few requests in flight and slows down while its queue grows, so during a burst of Pod starts the events wait and the
 //! Pods do not.
 
+#![forbid(unsafe_code)]
+
 mod correlator;
 mod writer;
 

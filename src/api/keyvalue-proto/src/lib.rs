@@ -2,6 +2,8 @@
 //!
 //! The two sides may run different versions, and [`Outcome`] is also persisted in the store. Never reuse a tag.
 
+#![forbid(unsafe_code)]
+
 use std::fmt;
 
 use bytes::Bytes;

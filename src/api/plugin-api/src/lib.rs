@@ -2,6 +2,8 @@
 //!
 //! The messages are declared here because the crates that have them require other versions of tonic.
 
+#![forbid(unsafe_code)]
+
 mod authority;
 mod client;
 pub mod csi;

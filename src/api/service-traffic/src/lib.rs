@@ -14,6 +14,8 @@
 //! `Draining`, and proxies hold all new connections. It scales the workload only if every node has applied that and
 //! counts no open connection. It sets `Enabled` again when the endpoints are terminating, or when it has given up.
 
+#![forbid(unsafe_code)]
+
 mod activation;
 pub mod demand;
 mod meter;

@@ -6,6 +6,8 @@
 //! Every call is idempotent. The two sides may run different releases, and some messages are persisted. Never reuse a
 //! tag.
 
+#![forbid(unsafe_code)]
+
 use std::time::Duration;
 
 use bytes::Bytes;

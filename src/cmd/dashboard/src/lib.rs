@@ -8,6 +8,8 @@
 //! | `/proxy/PATH` | yes | The API server's response for `PATH`, as opaque bytes |
 //! | `/stream/PATH` | yes | The same over a WebSocket, for watches and logs |
 
+#![forbid(unsafe_code)]
+
 mod access;
 mod page;
 mod proxy;

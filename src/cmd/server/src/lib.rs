@@ -28,6 +28,8 @@
 //! The controllers and the scheduler call the API server's router in-process, each as its own user. There is no socket
 //! or TLS in between, but RBAC still applies.
 
+#![forbid(unsafe_code)]
+
 mod alarms;
 mod cluster_api;
 mod credentials;

@@ -13,6 +13,8 @@
 //! The controller only decides whose turn it is (`plan`). A host verifies the release with its own keys, and the packaged binary,
 //! which an upgrade never changes, supervises the new one until it is healthy (`src/cmd/daemon/src/upgrade/launcher.rs`).
 
+#![forbid(unsafe_code)]
+
 mod archive;
 pub mod controller;
 mod download;

@@ -8,6 +8,7 @@
 //! invalid still decodes and is left to validation. Mutations are always applied to the JSON, so they never add or drop
 //! unrelated fields.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::result_large_err, reason = "rejections are rare, and callers return the Status as it is")]
 
 mod certificates;

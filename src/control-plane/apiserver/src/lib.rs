@@ -10,6 +10,8 @@
 //! One table ([`resources::Table`]) drives storage, list, watch and discovery for every resource. Kind-specific logic
 //! lives in the `apis` crate (defaulting and validation), [`registry::strategy`] (REST behaviour) and [`subresources`].
 
+#![forbid(unsafe_code)]
+
 pub mod admit;
 pub mod aggregator;
 pub mod audit;

@@ -3,6 +3,8 @@
 //! Loading reads and validates local files only. Issuers and webhooks are first contacted by a request that needs them,
 //! so they cannot delay start-up, and an idle server sends them nothing.
 
+#![forbid(unsafe_code)]
+
 mod authentication;
 mod authorization;
 mod config;

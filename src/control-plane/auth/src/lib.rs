@@ -3,6 +3,8 @@
 //! Decisions are made on typed objects (see [`apimachinery::typed_view`]). An object that fails to decode grants
 //! nothing.
 
+#![forbid(unsafe_code)]
+
 pub mod authn;
 pub mod bootstrap;
 mod client_cas;

@@ -19,6 +19,8 @@
 //! A snapshot contains the CA keys, which give full access to the cluster. The whole file is therefore encrypted, with
 //! the active key of encryption at rest.
 
+#![forbid(unsafe_code)]
+
 mod api;
 mod bucket;
 mod contents;

@@ -16,6 +16,8 @@
 //! A server issues its own certificates at start-up, and renews each on the first handshake after two thirds of its
 //! lifetime. There is no timer, so the next connection also handles a clock jump.
 
+#![forbid(unsafe_code)]
+
 mod api;
 mod certificates;
 mod exchange;

@@ -8,6 +8,8 @@
 //! writes and never creates an object twice. There is no periodic resync: timers are used only for deadlines, schedules
 //! and backoff.
 
+#![forbid(unsafe_code)]
+
 mod attachdetach;
 mod bootstrapsigner;
 mod bootstraptoken;

@@ -16,6 +16,8 @@
 //!
 //! An error of the guest store, or a panic of its services, does not stop the server.
 
+#![forbid(unsafe_code)]
+
 mod activation;
 pub mod api;
 mod membership;

@@ -20,6 +20,8 @@
 //! In a push, the receiving server verifies and writes each file, the other servers fetch it, and one transaction then
 //! adds the record and the tag. A hold protects the file from garbage collection in between.
 
+#![forbid(unsafe_code)]
+
 mod access;
 mod api;
 mod backup;

@@ -6,6 +6,8 @@
 //!
 //! Rules that the kubelet and the controllers also need are in the `component-helpers` crate.
 
+#![forbid(unsafe_code)]
+
 mod binding;
 pub mod cache;
 pub mod framework;

@@ -13,6 +13,8 @@
 //!  api          the routes behind `coracle encryption`
 //! ```
 
+#![forbid(unsafe_code)]
+
 mod api;
 mod key_file;
 mod rotation;

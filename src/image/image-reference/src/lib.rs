@@ -2,6 +2,8 @@
 //!
 //! The regex in `oci-client` costs a process 12 MB and 100 ms, so this parser replaces it. The tests compare the two.
 
+#![forbid(unsafe_code)]
+
 use std::{fmt, net::Ipv6Addr, str::FromStr};
 
 /// The registry of references that name none.

@@ -9,6 +9,8 @@
 //! An [`App`] is validated: every route targets a component that exists, and every template refers to a declared
 //! variable. This crate does no I/O.
 
+#![forbid(unsafe_code)]
+
 mod allowed_hosts;
 mod app;
 mod cron;

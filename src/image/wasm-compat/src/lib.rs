@@ -11,6 +11,8 @@
 //! The adapters own no resources and enforce no limits. They call the current implementations through [`CompatView`], so an old
 //! guest has the same quotas and outbound rules as a new one.
 
+#![forbid(unsafe_code)]
+
 mod release_candidates;
 mod spin1;
 

@@ -3,6 +3,8 @@
 //! Names in the cluster domain follow the Kubernetes DNS-Based Service Discovery specification (`zone`). All other queries are
 //! forwarded to the DNS servers in the host's `resolv.conf` (`forwarder`) and cached.
 
+#![forbid(unsafe_code)]
+
 mod cache;
 mod forwarder;
 mod index;

@@ -9,6 +9,8 @@
 //! then the first [`Route`] of that virtual host that matches. It never falls back to a less specific host, so a route that applies
 //! to several hosts, such as an Ingress's default backend, is repeated in each.
 
+#![forbid(unsafe_code)]
+
 mod access;
 mod backend;
 mod certificate;

@@ -13,6 +13,8 @@
 //!
 //! With [`Settings::acme`], the translation also requests certificates, which the `acme` module orders and adds to later snapshots.
 
+#![forbid(unsafe_code)]
+
 mod acme;
 mod annotations;
 mod api;

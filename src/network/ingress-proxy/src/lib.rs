@@ -16,6 +16,8 @@
 //! The proxy reads only the virtual hosts that the controller publishes, Services and EndpointSlices. Nodes therefore need no access
 //! to the Gateway API or to other namespaces' Secrets.
 
+#![forbid(unsafe_code)]
+
 mod access;
 mod access_log;
 mod config;

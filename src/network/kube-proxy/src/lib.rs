@@ -15,6 +15,8 @@
 //! For LoadBalancer Services, each node advertises the ports that it can serve in an annotation ([`apimachinery::load_balancer`]),
 //! and the `servicelb` controller adds the node to the Service's status.
 
+#![forbid(unsafe_code)]
+
 mod activations;
 mod connections;
 mod health_check;

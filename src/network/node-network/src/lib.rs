@@ -8,6 +8,8 @@
 //! All state is in the kernel and recognizable as Coracle's. A restarted agent therefore adopts it without interrupting
 //! traffic, and [`teardown`] needs no records.
 
+#![forbid(unsafe_code)]
+
 mod addresses;
 mod conntrack;
 mod discovery;

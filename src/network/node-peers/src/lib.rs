@@ -9,6 +9,8 @@
 //! idle nor a busy link carries probes.
 //! None of this needs the API server. See [`api_client::failure_detection`] for the control plane's part.
 
+#![forbid(unsafe_code)]
+
 mod detector;
 mod monitor;
 mod neighbours;

@@ -6,6 +6,8 @@
 //!                     identity: joins, then renews the certificates and CAs in the data directory
 //! ```
 
+#![forbid(unsafe_code)]
+
 mod data_dir;
 pub mod identity;
 pub mod offline_cache;

@@ -21,6 +21,8 @@
 //! The protobuf code is generated from `proto/rpc.proto`. The `etcd-client` crate cannot replace it: that keeps the
 //! messages of `AuthStatus` private, and copies every value.
 
+#![forbid(unsafe_code)]
+
 mod auth;
 mod cluster;
 mod convert;

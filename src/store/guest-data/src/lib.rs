@@ -3,6 +3,8 @@
 //! The data is in a [`Replica`] of the guest store. It belongs to [`Namespaces`], which are in the cluster's store. The two are
 //! separate Raft groups, so either replica can lag behind the other. Each write needs space on the servers' [`Disks`].
 
+#![forbid(unsafe_code)]
+
 mod disks;
 mod namespaces;
 mod replica;

@@ -16,6 +16,8 @@
 //! Until all servers support the guest store, a second instance serves the same keys from the cluster's store. They are outside
 //! `/registry/`, so the watch cache does not hold them and API watches never see them.
 
+#![forbid(unsafe_code)]
+
 pub mod backup;
 mod layout;
 mod metrics;

@@ -19,6 +19,8 @@
 //!
 //! The cost of a commit depends on the pages that it changes, and not on the size of the database.
 
+#![forbid(unsafe_code)]
+
 pub mod backup;
 mod change_log;
 mod layout;

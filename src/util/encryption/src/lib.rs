@@ -10,6 +10,8 @@
 //!
 //! The data of Wasm guests is encrypted with a [`DataKey`] instead.
 
+#![forbid(unsafe_code)]
+
 mod data_key;
 mod key;
 mod keyring;

@@ -3,6 +3,8 @@
 //! Objects are read in ranges and written in parts, so every request fits into memory and can be retried. The caller provides the
 //! [`Transport`], because the requests of a Wasm guest must use its Pod's network.
 
+#![forbid(unsafe_code)]
+
 mod client;
 mod config;
 mod error;

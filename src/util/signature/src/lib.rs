@@ -7,6 +7,8 @@
 //! | RSA, 2048 to 8192 bits | PKCS #1 v1.5, over SHA-256 |
 //! | Ed25519 | Pure Ed25519, not Ed25519ph |
 
+#![forbid(unsafe_code)]
+
 #[cfg(test)]
 mod tests;
 

@@ -6,6 +6,8 @@
 //! A request's handler starts a [`Span`] and runs the work in its [`Scope`]. Code below it calls [`in_span`], which only reads a
 //! task-local variable while tracing is off.
 
+#![forbid(unsafe_code)]
+
 mod config;
 mod context;
 mod exporter;

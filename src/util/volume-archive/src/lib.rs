@@ -5,6 +5,8 @@
 //!
 //! Whether a copy is usable is known only at its end, so archives are sent and stored in frames that an [`Outcome`] follows.
 
+#![forbid(unsafe_code)]
+
 mod frames;
 mod pack;
 mod sqlite;

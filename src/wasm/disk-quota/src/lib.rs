@@ -10,6 +10,8 @@
 //! Both subtract reservations from their last measurement, and measure again before they reject one. Deletions therefore need no
 //! accounting, whoever makes them, and there is no state to recover after a restart.
 
+#![forbid(unsafe_code)]
+
 mod allocation;
 mod filesystem;
 mod reservation;

@@ -6,6 +6,8 @@
 //! A session is one future, and dropping it stops every command in it. The future makes blocking file system calls and
 //! is not `Send`, so it needs a thread of its own. It yields regularly, and its memory does not grow with its input.
 
+#![forbid(unsafe_code)]
+
 mod fs;
 mod options;
 mod process;
