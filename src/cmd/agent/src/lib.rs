@@ -12,7 +12,7 @@ mod runtime_process;
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv6Addr},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -54,10 +54,9 @@ pub struct Config {
     pub identity: Arc<Identity>,
     /// The server in the same process, if there is one.
     pub local_server: Option<LocalServer>,
-    /// The kubelet's listen address; port 0 picks a free port.
-    pub kubelet_address: SocketAddr,
-    /// Whether the kubelet also listens on 127.0.0.1.
-    pub kubelet_on_localhost: bool,
+    /// The kubelet's settings. For the built-in runtime, `image_archive_dir` defaults to `images` in the data
+    /// directory.
+    pub kubelet: kubelet::Options,
     /// The `coracle` binary, which is started again as the runtime.
     pub executable: PathBuf,
     /// Overrides the Node's `spec.podCIDR`.
@@ -66,8 +65,6 @@ pub struct Config {
     pub node_ip: IpAddr,
     /// The second IP of a dual-stack node.
     pub node_ipv6: Option<Ipv6Addr>,
-    /// The Node's labels, taints, external IPs and cloud provider.
-    pub registration: kubelet::Registration,
     /// The cluster's CIDRs and network backend.
     pub network: ClusterNetwork,
     /// The IP of the cluster DNS.
@@ -78,16 +75,6 @@ pub struct Config {
     pub runtime_endpoint: Option<PathBuf>,
     /// The settings of the built-in runtime. The agent adds the Pod CIDR and the MTU.
     pub runtime: RuntimeConfig,
-    /// The node's Pod capacity.
-    pub max_pods: u32,
-    /// Extended resources that the node advertises, by name.
-    pub extended_resources: BTreeMap<String, u32>,
-    /// The PID limit per Pod.
-    pub pod_pids_max: Option<u32>,
-    /// Unsafe sysctls that Pods may set.
-    pub allowed_unsafe_sysctls: Vec<String>,
-    /// The directory or file of static Pod manifests.
-    pub static_pod_path: Option<PathBuf>,
     /// Whether the node downloads the machine code of large Wasm binaries from the servers.
     pub remote_compilation: bool,
     /// Enables the offline cache, which lets Pods start without an API server.
@@ -98,27 +85,10 @@ pub struct Config {
     pub load_balancer: bool,
     /// The options of the ingress proxy, or `None` if it is disabled.
     pub ingress: Option<IngressConfig>,
-    /// Whether the node provisions local PersistentVolumes dynamically.
-    pub local_volumes: bool,
-    /// The absolute path of the directory for the sockets and mount points of CSI drivers.
-    pub kubelet_dir: PathBuf,
-    /// The directory for container logs.
-    pub pod_logs_dir: kubelet::PodLogsDir,
-    /// Whether the node's Pods are exempt from eviction while it is not ready.
-    pub autonomous: bool,
     /// Whether the node probes silent peers and avoids their endpoints.
     pub peer_health: bool,
     /// The time that the Pods get to stop when the node shuts down.
     pub shutdown_grace_period: Duration,
-    /// Node-pressure eviction thresholds.
-    pub eviction: kubelet::EvictionSettings,
-    /// Image garbage collection thresholds.
-    pub image_gc: kubelet::ImageGcPolicy,
-    /// The directory of image archives to import. For the built-in runtime, it defaults to `images` in the data
-    /// directory.
-    pub image_archive_dir: Option<PathBuf>,
-    /// The sources of node-wide registry credentials.
-    pub credential_providers: kubelet::CredentialProviders,
     /// Whether stopping the agent also stops the runtime and all Pods, and removes the node's network.
     pub end_runtime: bool,
     /// The host's `resolv.conf`.
@@ -336,37 +306,22 @@ impl Agent {
 
         let image_archive_dir = image_archive_dir(&config);
         let kubelet = kubelet::Config {
+            options: kubelet::Options { image_archive_dir, ..config.kubelet },
             node_name,
             node_ip: config.node_ip,
             node_ipv6: config.node_ipv6,
             root_dir: config.data_dir.path().join(data_dir::KUBELET),
-            kubelet_dir: config.kubelet_dir,
-            pod_logs_dir: config.pod_logs_dir,
             volumes_dir: config.data_dir.path().join("volumes"),
-            local_volumes: config.local_volumes,
-            autonomous: config.autonomous,
             client,
             has_listed_pods,
             cri_socket: self.cri_socket.clone(),
             agent_socket,
-            listen: config.kubelet_address,
-            listen_on_localhost: config.kubelet_on_localhost,
             tls: serving,
             cluster_dns: vec![config.dns_address],
             cluster_domain: config.cluster_domain,
             host_dns: network::cluster_dns::host_dns(config.resolv_conf),
-            max_pods: config.max_pods,
-            extended_resources: config.extended_resources,
-            pod_pids_max: config.pod_pids_max,
-            allowed_unsafe_sysctls: config.allowed_unsafe_sysctls,
-            static_pod_path: config.static_pod_path,
             load_balancer,
             ingress,
-            eviction: config.eviction,
-            image_gc: config.image_gc,
-            image_archive_dir,
-            credential_providers: config.credential_providers,
-            registration: config.registration,
             initial_annotations,
             listen_port: cni::listen_port,
             tunnel: network::tunnel::kubelet_handler(tunnel),
@@ -469,15 +424,15 @@ fn offer(config: &Config) -> Offer {
     let is_local = |host: &str| host.parse().map_or(true, |ip: IpAddr| ip == config.node_ip || ip.is_loopback());
     let servers = config.identity.servers().all();
     let servers = servers.iter().filter(|server| is_local(&server.host)).map(|server| server.port);
-    let own = servers.chain([config.kubelet_address.port()]).filter(|port| *port > 0);
+    let own = servers.chain([config.kubelet.listen.port()]).filter(|port| *port > 0);
     let refused = own.map(|port| (port_name("TCP", port), "the cluster itself uses it".to_owned())).collect();
     Offer { first_port: if cni::listen_port(1) == 1 { 1 } else { 1024 }, refused }
 }
 
 /// Returns the directory of image archives. The default one is created, so that operators find it.
 fn image_archive_dir(config: &Config) -> Option<PathBuf> {
-    if config.image_archive_dir.is_some() || config.runtime_endpoint.is_some() {
-        return config.image_archive_dir.clone();
+    if config.kubelet.image_archive_dir.is_some() || config.runtime_endpoint.is_some() {
+        return config.kubelet.image_archive_dir.clone();
     }
 
     let dir = config.data_dir.path().join("images");

@@ -222,7 +222,7 @@ impl Agent {
             config = self.config(&addresses) => config?,
         };
         let identity = agent_identity(config.identity.clone());
-        let disk_budget = config.eviction.disk_budget();
+        let disk_budget = config.kubelet.eviction.disk_budget();
         let agent = match ::agent::Agent::start(config, shutdown.clone().boxed()).await {
             Err(AgentError::Cancelled) => return Ok(()),
             started => started?,
@@ -407,20 +407,11 @@ async fn config(
             Some(NetworkPlugins { bin_dir: dir.clone(), conf_dir: options.network_plugin_conf_dir.clone() });
     }
 
-    Ok(::agent::Config {
-        data_dir,
-        identity,
-        kubelet_address: kubelet_listen.unwrap_or(SocketAddr::new(node_ip, kubelet::config::PORT)),
-        kubelet_on_localhost: is_kernel_datapath && options.kubelet_listen.is_none() && !node_ip.is_loopback(),
-        executable: current_executable()?,
-        pod_cidr: None,
-        node_ip,
-        node_ipv6,
-        network,
-        dns_address: cluster_info.dns,
-        cluster_domain: cluster_info.domain,
-        runtime_endpoint: options.container_runtime_endpoint.as_deref().map(socket_path),
-        runtime,
+    let kubelet = kubelet::Options {
+        listen: kubelet_listen.unwrap_or(SocketAddr::new(node_ip, kubelet::config::PORT)),
+        listen_on_localhost: is_kernel_datapath && options.kubelet_listen.is_none() && !node_ip.is_loopback(),
+        registration,
+        autonomous: options.autonomous,
         max_pods: options.capacity.max_pods(&host_limits),
         extended_resources,
         pod_pids_max: options.pod_max_pids,
@@ -431,23 +422,35 @@ async fn config(
             .map(std::path::absolute)
             .transpose()
             .map_err(|source| CliError::OptionPath { flag: "--pod-manifest-path", source })?,
-        remote_compilation: options.images.remote_compilation,
-        remember_cluster: options.remember_cluster,
-        lan_discovery: false,
-        load_balancer: options.load_balancer.unwrap_or(registration.cloud_provider.is_none()),
-        registration,
-        ingress: options.ingress.config(),
         local_volumes: options.local_volumes,
         kubelet_dir: std::path::absolute(&options.kubelet_dir)
             .map_err(|source| CliError::System { action: "resolve --kubelet-dir", source })?,
         pod_logs_dir: options.pod_logs_dir.clone(),
-        autonomous: options.autonomous,
-        peer_health: options.peer_health,
-        shutdown_grace_period: options.shutdown_grace_period,
         eviction,
         image_gc,
         image_archive_dir: options.images.archive_dir()?,
         credential_providers,
+    };
+    Ok(::agent::Config {
+        data_dir,
+        identity,
+        executable: current_executable()?,
+        pod_cidr: None,
+        node_ip,
+        node_ipv6,
+        network,
+        dns_address: cluster_info.dns,
+        cluster_domain: cluster_info.domain,
+        runtime_endpoint: options.container_runtime_endpoint.as_deref().map(socket_path),
+        runtime,
+        remote_compilation: options.images.remote_compilation,
+        remember_cluster: options.remember_cluster,
+        lan_discovery: false,
+        load_balancer: options.load_balancer.unwrap_or(kubelet.registration.cloud_provider.is_none()),
+        kubelet,
+        ingress: options.ingress.config(),
+        peer_health: options.peer_health,
+        shutdown_grace_period: options.shutdown_grace_period,
         end_runtime: false,
         local_server: None,
         resolv_conf: options.resolv_conf.clone(),

@@ -56,7 +56,8 @@ impl<'a> VolumeSource<'a> {
         sources.into_iter().flatten().next().unwrap_or(Self::Unsupported)
     }
 
-    /// Returns the name of the upstream plugin, without `kubernetes.io/`. It appears in metrics and in the volume's path.
+    /// Returns the name of the upstream plugin, without `kubernetes.io/`. It appears in metrics and in the volume's
+    /// path.
     pub fn plugin_name(self) -> &'static str {
         match self {
             Self::ConfigMap(_) => "configmap",

@@ -1,7 +1,8 @@
 //! The kubelet directory, `/var/lib/kubelet` by default, whose layout plugins and their manifests depend on.
 //!
-//! It holds only sockets and mount points, and is separate from the kubelet's own root directory. So the recursive deletion of a
-//! Pod's files can never reach a mounted volume. A symlink in each of the two directories points to the other.
+//! It holds only sockets and mount points, and is separate from the kubelet's own root directory. So the recursive
+//! deletion of a Pod's files can never reach a mounted volume. A symlink in each of the two directories points to the
+//! other.
 
 use std::{
     fs, io,

@@ -1,7 +1,7 @@
 //! The kubelet's own sockets in the kubelet directory: device plugin registration and the pod resources API.
 //!
-//! A device plugin that runs on the host expects its socket without any Pod having asked for the directory. So a node serves
-//! both from its start, but gives way to any other that [claims](super::directory) the directory.
+//! A device plugin that runs on the host expects its socket without any Pod having asked for the directory. So a node
+//! serves both from its start, but gives way to any other that [claims](super::directory) the directory.
 
 use std::{
     fs::{self, DirBuilder},
@@ -74,7 +74,8 @@ impl Socket {
     }
 }
 
-/// Earlier releases take a directory with the registration socket for another kubelet's, which would break CSI after a rollback.
+/// Earlier releases take a directory with the registration socket for another kubelet's, which would break CSI after a
+/// rollback.
 impl Drop for Socket {
     fn drop(&mut self) {
         if self.is_current() {

@@ -20,7 +20,8 @@ use super::payload::Payload;
 const DATA: &str = "..data";
 const DATA_NEW: &str = "..data_tmp";
 
-/// Replaces the contents of `dir` with `files`. The relative `mount_points` hide files, and are neither created nor removed.
+/// Replaces the contents of `dir` with `files`. The relative `mount_points` hide files, and are neither created nor
+/// removed.
 pub(super) fn write(dir: &Path, files: &Payload, mount_points: &[PathBuf]) -> io::Result<()> {
     for path in files.keys() {
         validate_path(path)?;

@@ -181,8 +181,8 @@ impl VolumeManager {
     }
 }
 
-/// Returns whether the kubelet alone provides the contents of `volume`, and no container needs it to resolve a `subPath` or for a
-/// mount point.
+/// Returns whether the kubelet alone provides the contents of `volume`, and no container needs it to resolve a
+/// `subPath` or for a mount point.
 pub(super) fn is_deferrable(pod: &Pod, volume: &Volume) -> bool {
     let mut mounts = containers(pod).flat_map(|container| container.volume_mounts.iter().flatten());
     plan::is_deferrable(VolumeSource::of(volume))

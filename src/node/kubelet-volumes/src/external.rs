@@ -1,4 +1,5 @@
-//! The volumes whose data is outside the Pod directory and must be resolved first: PVCs, and inline CSI and NFS volumes.
+//! The volumes whose data is outside the Pod directory and must be resolved first: PVCs, and inline CSI and NFS
+//! volumes.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -60,8 +61,8 @@ impl PodVolumes {
     }
 }
 
-/// Adds the external volumes that a Pod uses to those already in `volumes`, and waits until all are mounted. `is_running` is set if
-/// it has containers already.
+/// Adds the external volumes that a Pod uses to those already in `volumes`, and waits until all are mounted.
+/// `is_running` is set if it has containers already.
 ///
 /// # Errors
 /// Fails on the first volume that cannot be resolved. Failed mounts are retried and reported by the mount manager.

@@ -1,6 +1,7 @@
 //! Gives a Pod's `fsGroup` access to the existing contents of a persistent volume.
 //!
-//! Other Pods may be changing the volume, so each entry is opened without following symlinks and changed through its descriptor.
+//! Other Pods may be changing the volume, so each entry is opened without following symlinks and changed through its
+//! descriptor.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -12,8 +12,8 @@
 //! and each volume belongs to the ID under which it was provisioned. Parent directories are ignored, so the data
 //! directory can be moved.
 //!
-//! A restored snapshot brings back PVs without their data. So a volume is also never created if it was deleted, or under a
-//! restored ID.
+//! A restored snapshot brings back PVs without their data. So a volume is also never created if it was deleted, or
+//! under a restored ID.
 
 use std::{
     collections::BTreeSet,
@@ -200,7 +200,8 @@ impl LocalVolume {
             remove_if_exists(&path)?;
         }
 
-        // This comes last, so that it succeeds on a disk that was full. After a crash, the controller repeats the removal.
+        // This comes last, so that it succeeds on a disk that was full. After a crash, the controller repeats the
+        // removal.
         let mut deleted = File::options().append(true).create(true).open(self.id_dir.join(DELETED_FILE))?;
         deleted.write_all(format!("{}\n", self.name).as_bytes())?;
         deleted.sync_all()?;

@@ -1,4 +1,5 @@
-//! Restores a local volume from an archive. The volume appears only when it is complete, and existing data is replaced only on request.
+//! Restores a local volume from an archive. The volume appears only when it is complete, and existing data is replaced
+//! only on request.
 //!
 //! ```text
 //!   <id>/pvc-<PVC UID>.restore/archive       grows with each upload
@@ -31,7 +32,8 @@ const REPLACED_IMAGE: &str = "replaced";
 static RESTORING: Mutex<()> = Mutex::new(());
 
 impl LocalVolume {
-    /// Appends to the archive, which must have `offset` bytes. Offset 0 discards an earlier attempt, and so does an error.
+    /// Appends to the archive, which must have `offset` bytes. Offset 0 discards an earlier attempt, and so does an
+    /// error.
     ///
     /// # Errors
     /// Fails with [`ErrorKind::AlreadyExists`] if the volume has data.
@@ -70,7 +72,8 @@ impl LocalVolume {
         restored.and(remove_if_exists(&self.staging()))
     }
 
-    /// Like [`Self::restore`], but atomically replaces the volume's data. `is_in_use` receives the canonical path of its directory.
+    /// Like [`Self::restore`], but atomically replaces the volume's data. `is_in_use` receives the canonical path of
+    /// its directory.
     pub fn replace(&self, size: u64, is_in_use: impl FnOnce(&Path) -> io::Result<bool>) -> io::Result<()> {
         let _exclusive = RESTORING.lock();
         let replaced = self.unpack(size).and_then(|(root, target)| {
@@ -82,7 +85,8 @@ impl LocalVolume {
 
             let flags = if target.try_exists()? { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
             self.rename(&root, &target, flags)?;
-            // An image takes precedence over a directory, so its removal commits. The next mount moves the files into a new one.
+            // An image takes precedence over a directory, so its removal commits. The next mount moves the files into a
+            // new one.
             if target == dir && self.image().try_exists()? {
                 self.rename(&self.image(), &self.staging().join(REPLACED_IMAGE), RenameFlags::NOREPLACE)?;
             }

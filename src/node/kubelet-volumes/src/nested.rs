@@ -1,8 +1,8 @@
 //! Mounts inside a ConfigMap, Secret, downward API or projected volume.
 //!
-//! Such a volume is read-only, so a runtime cannot create mount points in it, and each update replaces its files, which would detach
-//! whatever is mounted on them. The outer mount therefore gets a *view*: a copy of the volume that is updated along with it, in which the
-//! mount points and their parents are not symlinks.
+//! Such a volume is read-only, so a runtime cannot create mount points in it, and each update replaces its files, which
+//! would detach whatever is mounted on them. The outer mount therefore gets a *view*: a copy of the volume that is
+//! updated along with it, in which the mount points and their parents are not symlinks.
 //!
 //! ```text
 //!   volumes/nested/<container>/<index of the outer mount>/
@@ -11,8 +11,8 @@
 //!     conf/extra                     a mount point
 //! ```
 //!
-//! No other container sees a view, so a mount point can hide a key of the volume, or hold a file of a Secret. A Wasm guest depends on the
-//! latter, because WASI cannot mount a file into a directory.
+//! No other container sees a view, so a mount point can hide a key of the volume, or hold a file of a Secret. A Wasm
+//! guest depends on the latter, because WASI cannot mount a file into a directory.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -110,7 +110,8 @@ fn position(mounts: &[v1::Mount], mount: &VolumeMount) -> Option<usize> {
     mounts.iter().position(|mount| mount.container_path == path)
 }
 
-/// Creates the mount point for a directory, or for a `file`. A `subPath` file that the kubelet has written never changes, so it is copied.
+/// Creates the mount point for a directory, or for a `file`. A `subPath` file that the kubelet has written never
+/// changes, so it is copied.
 fn create_mount_point(path: &Path, file: Option<&Path>, is_copied: bool) -> io::Result<()> {
     // The source may have changed since the container's last start.
     match fs::symlink_metadata(path) {

@@ -18,7 +18,8 @@ use rustix::{
     mount::{MountFlags, UnmountFlags},
 };
 
-/// The extension of a directory or an image that is still being set up. Volume names contain no dot, so it cannot collide.
+/// The extension of a directory or an image that is still being set up. Volume names contain no dot, so it cannot
+/// collide.
 pub const STAGING_EXTENSION: &str = "new";
 
 const STICKY: u32 = 0o1000;

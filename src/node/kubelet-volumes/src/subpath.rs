@@ -2,8 +2,8 @@
 //!
 //! A container could replace another container's subPath with a symlink to host files after the kubelet has checked it.
 //! As upstream does, the kubelet therefore bind-mounts the opened subPath to a location that no container can write to,
-//! and passes that to the runtime. Coracle's runtime resolves subPaths safely itself ([`mount_utils::subpath`]), even without
-//! mount privileges.
+//! and passes that to the runtime. Coracle's runtime resolves subPaths safely itself ([`mount_utils::subpath`]), even
+//! without mount privileges.
 
 use std::{
     fs, io,

@@ -1,7 +1,7 @@
 //! How a Pod's containers use its volumes.
 //!
-//! As upstream, a volume that no container mounts or maps is not set up, so it cannot keep its Pod from starting. An ephemeral
-//! container can be the first to use a volume of a running Pod.
+//! As upstream, a volume that no container mounts or maps is not set up, so it cannot keep its Pod from starting. An
+//! ephemeral container can be the first to use a volume of a running Pod.
 
 use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeDevice, VolumeMount};
 use kubelet_base::{pod::PodExt, volume_source::specified};
@@ -41,8 +41,8 @@ pub(super) fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     })
 }
 
-/// Checks that the containers use the named volume as its `volumeMode` requires. Ephemeral containers are only checked when they
-/// start, because they cannot be removed and their mistakes must not fail the Pod's volumes.
+/// Checks that the containers use the named volume as its `volumeMode` requires. Ephemeral containers are only checked
+/// when they start, because they cannot be removed and their mistakes must not fail the Pod's volumes.
 pub(super) fn check_mode(pod: &Pod, name: &str, is_block: bool) -> Result<(), MountError> {
     if is_block && containers(pod).any(|container| has_mount(container.volume_mounts.as_deref(), name)) {
         return Err(MountError::NotFilesystem(name.to_owned()));

@@ -19,9 +19,48 @@ use crate::{
     image_gc::ImageGcPolicy,
 };
 
-/// Kubelet configuration. The caller resolves flags and environment variables beforehand.
+/// The operator's settings, resolved from flags and environment variables.
+#[derive(Clone)]
+pub struct Options {
+    /// The listen address of the kubelet API. Port 0 selects a free port.
+    pub listen: SocketAddr,
+    /// Whether the kubelet API also listens on 127.0.0.1, at the same port.
+    pub listen_on_localhost: bool,
+    /// The operator's settings for the Node object.
+    pub registration: Registration,
+    /// Whether the node's Pods are exempt from eviction while it is not ready.
+    pub autonomous: bool,
+    /// Maximum number of Pods on the node.
+    pub max_pods: u32,
+    /// Extended resources that the node advertises, by name.
+    pub extended_resources: BTreeMap<String, u32>,
+    /// Maximum number of processes per Pod.
+    pub pod_pids_max: Option<u32>,
+    /// Unsafe sysctls that Pods may set, as names or as prefixes ending in `*`.
+    pub allowed_unsafe_sysctls: Vec<String>,
+    /// A directory of static Pod manifests, or a single manifest.
+    pub static_pod_path: Option<PathBuf>,
+    /// Whether to provision new local volumes.
+    pub local_volumes: bool,
+    /// The absolute path of the directory for the sockets and mount points of CSI drivers.
+    pub kubelet_dir: PathBuf,
+    /// The directory for container logs.
+    pub pod_logs_dir: PodLogsDir,
+    /// Node-pressure eviction thresholds.
+    pub eviction: EvictionSettings,
+    /// The image garbage collection policy.
+    pub image_gc: ImageGcPolicy,
+    /// A directory of image archives to import. Only Coracle's runtime supports that.
+    pub image_archive_dir: Option<PathBuf>,
+    /// The sources of node-wide registry credentials.
+    pub credential_providers: CredentialProviders,
+}
+
+/// The [`Options`], and the node's identity, clients and other components that the kubelet uses.
 #[derive(Clone)]
 pub struct Config {
+    /// The operator's settings.
+    pub options: Options,
     /// The name of the Node object.
     pub node_name: String,
     /// The IP at which other nodes and the API server reach this node.
@@ -30,16 +69,8 @@ pub struct Config {
     pub node_ipv6: Option<Ipv6Addr>,
     /// The directory for Pod volumes and termination messages.
     pub root_dir: PathBuf,
-    /// The directory for container logs.
-    pub pod_logs_dir: PodLogsDir,
-    /// The absolute path of the directory for the sockets and mount points of CSI drivers.
-    pub kubelet_dir: PathBuf,
     /// The directory for provisioned local volumes, which outlive their Pods.
     pub volumes_dir: PathBuf,
-    /// Whether to provision new local volumes.
-    pub local_volumes: bool,
-    /// Whether the node's Pods are exempt from eviction while it is not ready.
-    pub autonomous: bool,
     /// An API client authenticated as `system:node:NAME`.
     pub client: kube::Client,
     /// Reports whether the API server has listed this node's Pods since startup. Until then the client may respond from
@@ -49,10 +80,6 @@ pub struct Config {
     pub cri_socket: PathBuf,
     /// The socket on which the runtime requests deferred volumes. Without one, all volumes are written in advance.
     pub agent_socket: Option<runtime_ipc::rpc::Server>,
-    /// The listen address of the kubelet API. Port 0 selects a free port.
-    pub listen: SocketAddr,
-    /// Whether the kubelet API also listens on 127.0.0.1, at the same port.
-    pub listen_on_localhost: bool,
     /// The TLS configuration of the kubelet API.
     pub tls: TlsFiles,
     /// The cluster DNS servers that Pods use.
@@ -61,30 +88,10 @@ pub struct Config {
     pub cluster_domain: String,
     /// The host's DNS settings.
     pub host_dns: HostDnsSource,
-    /// Maximum number of Pods on the node.
-    pub max_pods: u32,
-    /// Extended resources that the node advertises, by name.
-    pub extended_resources: BTreeMap<String, u32>,
-    /// Maximum number of processes per Pod.
-    pub pod_pids_max: Option<u32>,
-    /// Unsafe sysctls that Pods may set, as names or as prefixes ending in `*`.
-    pub allowed_unsafe_sysctls: Vec<String>,
-    /// Node-pressure eviction thresholds.
-    pub eviction: EvictionSettings,
-    /// The image garbage collection policy.
-    pub image_gc: ImageGcPolicy,
-    /// A directory of image archives to import. Only Coracle's runtime supports that.
-    pub image_archive_dir: Option<PathBuf>,
-    /// The sources of node-wide registry credentials.
-    pub credential_providers: CredentialProviders,
-    /// A directory of static Pod manifests, or a single manifest.
-    pub static_pod_path: Option<PathBuf>,
     /// The ports on which the node serves LoadBalancer Services, if it does. Published as a Node annotation.
     pub load_balancer: Option<watch::Receiver<Offer>>,
     /// The listeners of the node's ingress proxy, if it runs. Published as a Node annotation.
     pub ingress: Option<watch::Receiver<ingress_config::ProxyStatus>>,
-    /// The operator's settings for the Node object.
-    pub registration: Registration,
     /// Annotations that the Node is created with. Those of an existing Node are not changed.
     pub initial_annotations: BTreeMap<String, String>,
     /// Maps a container port to the port that is actually bound, which can differ below 1024.
@@ -95,7 +102,8 @@ pub struct Config {
     pub network_policy: Option<Arc<dyn NetworkPolicyHook>>,
     /// The statistics of the node's proxies.
     pub traffic: service_traffic::Registry,
-    /// The report for the node's Lease, which is renewed at each notification. `None` if the node does not check its peers.
+    /// The report for the node's Lease, which is renewed at each notification. `None` if the node does not check its
+    /// peers.
     pub peer_report: Option<watch::Receiver<api_client::failure_detection::PeerReport>>,
     /// The reported kubelet version, such as `v1.36.0+coracle.1.0.1.0`.
     pub version: String,
@@ -142,8 +150,8 @@ impl std::fmt::Debug for Config {
             .field("node_ip", &self.node_ip)
             .field("root_dir", &self.root_dir)
             .field("cri_socket", &self.cri_socket)
-            .field("listen", &self.listen)
-            .field("max_pods", &self.max_pods)
+            .field("listen", &self.options.listen)
+            .field("max_pods", &self.options.max_pods)
             .finish_non_exhaustive()
     }
 }

@@ -1,7 +1,7 @@
 //! Imports the image archives of a directory, at start-up and when one changes.
 //!
-//! The runtime pins imported images, so image garbage collection skips them. Imports are recorded on disk, and an archive is
-//! read again only if it has changed or one of its images is missing.
+//! The runtime pins imported images, so image garbage collection skips them. Imports are recorded on disk, and an
+//! archive is read again only if it has changed or one of its images is missing.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -93,7 +93,8 @@ pub async fn follow(
 }
 
 impl Importer {
-    /// Imports the new and changed archives in name order. Returns `false` if a retry may succeed where this call failed.
+    /// Imports the new and changed archives in name order. Returns `false` if a retry may succeed where this call
+    /// failed.
     async fn import_changed(&mut self) -> bool {
         let archives = match list(&self.dir) {
             Ok(archives) if archives.is_empty() => return true,

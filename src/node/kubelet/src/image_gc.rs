@@ -166,7 +166,7 @@ impl ImageGc {
 
     /// Collects periodically. Returns immediately if the policy disables collection.
     pub async fn run(self: Arc<Self>) {
-        let policy = &self.context.config.image_gc;
+        let policy = &self.context.config.options.image_gc;
         if policy.high_percent == 100 && policy.age_max.is_zero() {
             return;
         }
@@ -236,11 +236,12 @@ impl ImageGc {
         let mut records = self.records.lock().await;
         let now = Instant::now();
         let mut unused = self.unused(&mut records, now, true).await?;
-        unused.retain(|image| now.duration_since(image.first_detected) >= self.context.config.image_gc.age_min);
+        unused.retain(|image| now.duration_since(image.first_detected) >= self.context.config.options.image_gc.age_min);
         self.free(&unused, u64::MAX).await.map(drop)
     }
 
-    /// Listing all containers is expensive, so unless the caller `may_remove` images, only the kubelet's own are considered.
+    /// Listing all containers is expensive, so unless the caller `may_remove` images, only the kubelet's own are
+    /// considered.
     async fn unused(
         &self,
         records: &mut Records,

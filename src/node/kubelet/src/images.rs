@@ -113,7 +113,7 @@ impl Images {
             client,
             recorder,
             clock: config.clock.clone(),
-            providers: config.credential_providers.clone(),
+            providers: config.options.credential_providers.clone(),
             api: config.client.clone(),
             tokens,
             importing: watch::Sender::default(),
@@ -137,8 +137,8 @@ impl Images {
         self.records.prune().await;
     }
 
-    /// Ensures that the container's image is present, according to its pull policy, and that the Pod may use it. Returns
-    /// the runtime's image reference.
+    /// Ensures that the container's image is present, according to its pull policy, and that the Pod may use it.
+    /// Returns the runtime's image reference.
     pub async fn ensure(
         &self,
         pod: &Pod,

@@ -14,6 +14,8 @@
 //! and uses inotify for log files and the runtime socket. Timers drive only time-based work (probes, backoff, tokens,
 //! the Lease) and the relisting of runtimes that have no event stream (`runtime_events`).
 
+#![forbid(unsafe_code)]
+
 mod allocations;
 mod backoff;
 pub mod config;
@@ -61,7 +63,7 @@ use net_utils::{ListenError, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use config::{Config, ConfigError, TunnelHandler};
+pub use config::{Config, ConfigError, Options, TunnelHandler};
 pub use credentials::CredentialProviders;
 pub use eviction::{EvictionSettings, FileSystem, Signal, parse_duration};
 pub use image_gc::ImageGcPolicy;
@@ -126,14 +128,15 @@ pub struct Kubelet {
 }
 
 impl Kubelet {
-    /// Waits until no Pod is shown as ready merely because it was ready before the kubelet started. A Pod whose status cannot be
-    /// written is skipped. It does not resolve before the API server and the runtime have listed the node's Pods.
+    /// Waits until no Pod is shown as ready merely because it was ready before the kubelet started. A Pod whose status
+    /// cannot be written is skipped. It does not resolve before the API server and the runtime have listed the node's
+    /// Pods.
     pub async fn readiness_reported(&self) {
         self.stale_statuses.closed().await;
     }
 
-    /// Reports the node and its Pods as not ready, and stops the containers within `grace`. With `has_peers`, it first lets other
-    /// nodes stop sending them traffic.
+    /// Reports the node and its Pods as not ready, and stops the containers within `grace`. With `has_peers`, it first
+    /// lets other nodes stop sending them traffic.
     pub async fn shut_down_pods(&self, grace: Duration, has_peers: bool) {
         // Just after its start, the kubelet has not adopted the running Pods, and would skip their hooks.
         let _ = tokio::time::timeout(shutdown::REPORT_TIMEOUT, self.readiness_reported()).await;
@@ -155,20 +158,20 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     std::fs::set_permissions(&root, private).map_err(failed)?;
     let volumes = config.volumes_dir.clone();
-    let local_volumes = LocalVolumes::open(&volumes, config.local_volumes, &*config.entropy)
+    let local_volumes = LocalVolumes::open(&volumes, config.options.local_volumes, &*config.entropy)
         .map_err(|source| KubeletError::Directory { path: volumes, source })?;
     let acceptor = server::acceptor(&config.tls);
-    let (listener, address) = listen(config.listen, "the kubelet's API", "--kubelet-listen").await?;
+    let (listener, address) = listen(config.options.listen, "the kubelet's API", "--kubelet-listen").await?;
     let port = address.port();
     let mut listeners = vec![listener];
-    if config.listen_on_localhost {
+    if config.options.listen_on_localhost {
         listeners.push(listen((Ipv4Addr::LOCALHOST, port).into(), "the kubelet's API", "--kubelet-listen").await?.0);
     }
     let files = FsWatch::new().map_err(KubeletError::Files)?;
 
-    let admission = Admission::new(&config.allowed_unsafe_sysctls).map_err(KubeletError::Sysctls)?;
-    let extended = config.extended_resources.clone();
-    let capacity = Capacity { extended, ..Capacity::read(&root, config.max_pods, &config.eviction) };
+    let admission = Admission::new(&config.options.allowed_unsafe_sysctls).map_err(KubeletError::Sysctls)?;
+    let extended = config.options.extended_resources.clone();
+    let capacity = Capacity { extended, ..Capacity::read(&root, config.options.max_pods, &config.options.eviction) };
     let (recorder, writing) = Recorder::new(config.client.clone(), config.clock.clone(), &config.node_name);
     let context = build_context(config, &capacity, recorder, admission, local_volumes, tasks, &files);
     let context = Arc::new(context?);
@@ -181,7 +184,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
 
     let (link, link_receiver) = watch::channel(RuntimeLink::default());
     tasks.spawn("node-limits", NodeLimits::follow(context.clone(), link_receiver.clone()));
-    if let Some(dir) = context.config.image_archive_dir.clone() {
+    if let Some(dir) = context.config.options.image_archive_dir.clone() {
         context.images.set_importing(true);
         let importer = image_archives::follow(dir, context.clone(), files.clone(), pods.clone(), link_receiver.clone());
         tasks.spawn("image-archives", importer);
@@ -218,7 +221,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     tasks.spawn("node", manager.run(tasks.clone()));
     tasks.spawn("runtime-events", follow_runtime(context.clone(), files.clone(), pods.clone(), link));
     tasks.spawn("clock", pods.clone().follow_clock());
-    match context.config.static_pod_path.clone() {
+    match context.config.options.static_pod_path.clone() {
         Some(path) => tasks.spawn("static-pods", static_pods::follow(path, context.clone(), files, pods.clone())),
         None => pods.replace_static_pods(Vec::new()),
     }
@@ -247,7 +250,7 @@ fn build_context(
     let metrics = Arc::new(KubeletMetrics::new(&config.metrics));
     let cri = cri::client::connect_observed(&config.cri_socket, Some(metrics.clone()));
     let clock = config.clock.clone();
-    let pod_logs = PodLogs::open(&config.root_dir, &config.pod_logs_dir).map_err(KubeletError::PodLogs)?;
+    let pod_logs = PodLogs::open(&config.root_dir, &config.options.pod_logs_dir).map_err(KubeletError::PodLogs)?;
     config.log_bytes_max = pod_logs.file_bytes_max(config.log_bytes_max);
     let rotation = Rotation::new(cri.clone(), clock.clone(), config.log_bytes_max, config.log_files_max)
         .map_err(KubeletError::Files)?;
@@ -256,7 +259,7 @@ fn build_context(
     let as_registered = NodeView {
         name: config.node_name.clone(),
         labels: node_labels(&config),
-        taints: config.registration.taints.clone(),
+        taints: config.options.registration.taints.clone(),
         ..NodeView::default()
     };
 
@@ -267,7 +270,7 @@ fn build_context(
     let node = NodeContext {
         info: info.clone(),
         root_dir: config.root_dir.clone(),
-        kubelet_dir: config.kubelet_dir.clone(),
+        kubelet_dir: config.options.kubelet_dir.clone(),
         client: config.client.clone(),
         has_listed_pods: config.has_listed_pods.clone(),
         tokens: tokens.clone(),
@@ -277,7 +280,7 @@ fn build_context(
     };
     let plugins = Arc::new(Plugins::new(node.clone(), files.clone()));
     let agent_socket = config.agent_socket.as_ref().map(|socket| socket.path().to_owned());
-    let disk_budget = config.eviction.disk_budget();
+    let disk_budget = config.options.eviction.disk_budget();
     let volumes = VolumeManager::new(node, plugins.clone(), local_volumes, agent_socket, disk_budget, metrics.clone());
 
     Ok(Context {

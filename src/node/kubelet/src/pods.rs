@@ -76,8 +76,8 @@ struct Handle {
 }
 
 impl Pods {
-    /// Creates a manager with no Pods. Workers stop with `tasks`. `stale_status` is held until the first Pods' readiness has
-    /// been reported.
+    /// Creates a manager with no Pods. Workers stop with `tasks`. `stale_status` is held until the first Pods'
+    /// readiness has been reported.
     pub fn new(context: Arc<Context>, tasks: Tasks, stale_status: watch::Receiver<()>) -> Self {
         let state = State { stale_status: Some(stale_status), ..State::default() };
         Self { context, tasks, state: Arc::new(Mutex::new(state)) }

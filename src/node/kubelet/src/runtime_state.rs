@@ -14,8 +14,8 @@ use crate::context::Context;
 use crate::pod::observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox};
 use crate::runtime_events::Events;
 
-/// The range of the pause between two connection attempts. It grows by a quarter instead of doubling, because every file that a
-/// starting runtime creates causes an attempt, and the pause after the last of them delays all Pods.
+/// The range of the pause between two connection attempts. It grows by a quarter instead of doubling, because every
+/// file that a starting runtime creates causes an attempt, and the pause after the last of them delays all Pods.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent status calls.
@@ -106,7 +106,8 @@ pub fn not_found_as_none<T>(response: Result<tonic::Response<T>, tonic::Status>)
 }
 
 /// Follows the runtime until the future is dropped. On each connection, calls `listed` with the runtime name, its
-/// extensions and a full list, then `event` for each event. After `lost`, reconnects with backoff or as soon as the socket appears.
+/// extensions and a full list, then `event` for each event. After `lost`, reconnects with backoff or as soon as the
+/// socket appears.
 pub async fn follow(
     context: &Context,
     files: &FsWatch,

@@ -89,7 +89,8 @@ impl Services {
         let _ = self.synced.subscribe().wait_for(|synced| *synced).await;
     }
 
-    /// Returns the variables of the `kubernetes` Service and, with `enableServiceLinks`, of those in the Pod's namespace.
+    /// Returns the variables of the `kubernetes` Service and, with `enableServiceLinks`, of those in the Pod's
+    /// namespace.
     pub fn variables(&self, pod: &Pod) -> Arc<ServiceVariables> {
         let has_links = pod.pod_spec().and_then(|spec| spec.enable_service_links).unwrap_or(true);
         let State { namespaces, unlinked, versions } = &mut *self.state.lock();

@@ -1,6 +1,7 @@
 //! Graceful node shutdown: the Pods leave their Services, and are then stopped with their preStop hooks.
 //!
-//! Unlike upstream, the Pods are not failed. They keep their sandboxes and restart with the node, which may then be offline.
+//! Unlike upstream, the Pods are not failed. They keep their sandboxes and restart with the node, which may then be
+//! offline.
 
 use std::time::Duration;
 

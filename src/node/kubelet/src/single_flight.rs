@@ -10,8 +10,8 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Runs at most one call per key at a time. A caller gets only the result of a call that began after it arrived, so results
-/// are never staler than without sharing.
+/// Runs at most one call per key at a time. A caller gets only the result of a call that began after it arrived, so
+/// results are never staler than without sharing.
 pub struct SingleFlight<T>(Mutex<HashMap<String, Weak<Flight<T>>>>);
 
 struct Flight<T> {

@@ -14,7 +14,8 @@ pub struct Throttles {
     pub starts: Throttle,
     /// Terminations of deleted Pods.
     pub stops: Throttle,
-    /// Pod status patches and deletions. The limit is well below the seats and queues of the API server's `system` priority level.
+    /// Pod status patches and deletions. The limit is well below the seats and queues of the API server's `system`
+    /// priority level.
     pub writes: Throttle,
 }
 

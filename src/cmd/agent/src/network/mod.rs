@@ -78,10 +78,14 @@ impl Context {
             client,
             node_name: config.identity.node_name().to_owned(),
             node_ip: config.node_ip,
-            load_balancer_ips: if config.load_balancer { config.registration.external_ips.clone() } else { Vec::new() },
+            load_balancer_ips: if config.load_balancer {
+                config.kubelet.registration.external_ips.clone()
+            } else {
+                Vec::new()
+            },
             network: config.network,
             has_external_cni: config.runtime_endpoint.is_some() || config.runtime.network_plugins.is_some(),
-            has_cloud_routes: config.registration.has_cloud_routes(),
+            has_cloud_routes: config.kubelet.registration.has_cloud_routes(),
             exposed_ports: watch::Sender::default(),
             problems,
             primary_blocks: primary_blocks.subscribe(),

@@ -1,4 +1,5 @@
-//! The on-disk record of the Pods' devices, from which a restarted kubelet knows them without a plugin or the API server.
+//! The on-disk record of the Pods' devices, from which a restarted kubelet knows them without a plugin or the API
+//! server.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +18,8 @@ const FILE: &str = "devices.json";
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Checkpoint {
-    /// The resource names of device plugins. A Pod that requests one waits for its plugin instead of starting without a device.
+    /// The resource names of device plugins. A Pod that requests one waits for its plugin instead of starting without a
+    /// device.
     pub resources: BTreeSet<String>,
     /// By Pod UID and resource name.
     pub allocations: BTreeMap<String, BTreeMap<String, Allocation>>,
@@ -44,7 +46,8 @@ pub(super) struct ContainerAllocation {
     pub response: ContainerAllocateResponse,
 }
 
-/// A ResourceClaim. It is recorded before the first call that can prepare it, and removed after the last one that unprepares it.
+/// A ResourceClaim. It is recorded before the first call that can prepare it, and removed after the last one that
+/// unprepares it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Claim {

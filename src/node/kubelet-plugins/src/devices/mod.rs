@@ -1,8 +1,8 @@
 //! Devices of Pods, from [device plugins](plugin) and from drivers for [dynamic resource allocation](dra) (DRA).
 //!
-//! A Pod's devices are [prepared](prepare) before its sandbox or a container is created, and [released](release) after its containers have
-//! stopped. Both wait for a plugin that is down. The upstream kubelet instead fails the Pod, which after a reboot it does to every
-//! Pod that starts before its plugin.
+//! A Pod's devices are [prepared](prepare) before its sandbox or a container is created, and [released](release) after
+//! its containers have stopped. Both wait for a plugin that is down. The upstream kubelet instead fails the Pod, which
+//! after a reboot it does to every Pod that starts before its plugin.
 
 mod checkpoint;
 mod container;
@@ -71,8 +71,9 @@ impl Devices {
         self.state.borrow().checkpoint.claims_of(pod_uid).next().is_some()
     }
 
-    /// Confirms the recorded devices of a Pod that is still running, which proves that the host has not rebooted. Its containers can
-    /// then restart while their plugins are down. Other recorded devices are allocated or prepared again before they are used.
+    /// Confirms the recorded devices of a Pod that is still running, which proves that the host has not rebooted. Its
+    /// containers can then restart while their plugins are down. Other recorded devices are allocated or prepared again
+    /// before they are used.
     pub fn adopt(&self, pod_uid: &str) {
         self.state.send_if_modified(|State { checkpoint, .. }| {
             for allocation in checkpoint.allocations.get_mut(pod_uid).into_iter().flat_map(BTreeMap::values_mut) {
@@ -100,8 +101,8 @@ pub fn requests_devices(pod: &Pod) -> bool {
     has_claims || pod.init_containers().iter().chain(pod.containers()).any(has_extended_resource)
 }
 
-/// Waits until the Pod has its devices, and reports each failure in an Event. `pod_of` extracts later versions of `pod` from `snapshots`, because its status
-/// may come to name a generated claim.
+/// Waits until the Pod has its devices, and reports each failure in an Event. `pod_of` extracts later versions of `pod`
+/// from `snapshots`, because its status may come to name a generated claim.
 pub async fn prepare<S>(
     plugins: &Plugins,
     mut pod: Arc<Pod>,

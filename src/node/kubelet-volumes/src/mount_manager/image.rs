@@ -1,7 +1,7 @@
 //! Local volumes with an enforced size: an ext4 image on a loop device.
 //!
-//! Unlike project quotas, this needs nothing of the host's filesystem. The image is allocated in full, so the volume stays writable
-//! when the node's disk fills.
+//! Unlike project quotas, this needs nothing of the host's filesystem. The image is allocated in full, so the volume
+//! stays writable when the node's disk fills.
 
 use std::{
     ffi::OsStr,
@@ -34,7 +34,8 @@ const MKFS_OPTIONS: [&str; 8] =
 
 /// Mounts the image at `staging`, creating it with a size of `bytes` if it does not exist.
 ///
-/// A snapshot has the files of an image that was mounted. They are restored into a directory beside it, and moved in here.
+/// A snapshot has the files of an image that was mounted. They are restored into a directory beside it, and moved in
+/// here.
 pub(super) async fn stage(image: &Path, bytes: u64, staging: &Path, budget: DiskBudget) -> Result<(), Error> {
     if !rustix::process::geteuid().is_root() {
         return Err(Error::NotRoot);
@@ -101,7 +102,8 @@ async fn create(image: &Path, restored: &Path, bytes: u64, staging: &Path, budge
     // mkfs zeroes blocks by punching holes on some filesystems.
     allocate(image, bytes, budget).await?;
 
-    // Like a directory volume, it starts empty and writable by all. Databases reject a data directory with `lost+found`.
+    // Like a directory volume, it starts empty and writable by all. Databases reject a data directory with
+    // `lost+found`.
     mount(image, staging).await?;
     host::blocking("initialize", staging, move |root| {
         let lost_found = root.join("lost+found");

@@ -134,7 +134,8 @@ impl Lifecycle {
         }
 
         let published = self.publish(spec, &settings).await;
-        // Publishing may have failed because the driver lost its staged mount. Staging is idempotent, so it is repeated.
+        // Publishing may have failed because the driver lost its staged mount. Staging is idempotent, so it is
+        // repeated.
         volume.is_staged = published.is_ok();
         if is_untouched && published.as_ref().is_err_and(Error::is_final) && !self.is_staged_by_driver(spec) {
             self.discard_record(&mut volume).await;
@@ -154,8 +155,8 @@ impl Lifecycle {
         self.csi(&source.driver, &source.volume_handle).map_or(true, |csi| csi.staging().is_some())
     }
 
-    /// Undoes an attempt whose first call the driver rejected. The driver would reject the teardown too, and the Pod could never be
-    /// deleted.
+    /// Undoes an attempt whose first call the driver rejected. The driver would reject the teardown too, and the Pod
+    /// could never be deleted.
     async fn discard_record(&mut self, volume: &mut VolumeState) {
         let Some(record) = &self.record else { return };
         let location = &record.location;

@@ -1,4 +1,5 @@
-//! Mounts the volumes that have a filesystem or a device of their own: CSI volumes, NFS exports, and local images and disks.
+//! Mounts the volumes that have a filesystem or a device of their own: CSI volumes, NFS exports, and local images and
+//! disks.
 //!
 //! ```text
 //!   attached ─► record ─► stage ─► publish ─► fsGroup ─► ready ─► unpublish ─► unstage ─► record deleted
@@ -6,9 +7,10 @@
 //!                                                  expand, republish
 //! ```
 //!
-//! Each volume of each Pod is a [`Mount`] with a task of its own ([`lifecycle`]), which retries and records its errors as Events.
-//! A Pod worker only requests, awaits and releases mounts. So aborting a worker's operation interrupts no call to a driver, and
-//! a hung driver blocks only its own volumes. The operations on one volume are serialized, as CSI requires.
+//! Each volume of each Pod is a [`Mount`] with a task of its own ([`lifecycle`]), which retries and records its errors
+//! as Events. A Pod worker only requests, awaits and releases mounts. So aborting a worker's operation interrupts no
+//! call to a driver, and a hung driver blocks only its own volumes. The operations on one volume are serialized, as CSI
+//! requires.
 
 mod csi_requests;
 mod csi_volume;

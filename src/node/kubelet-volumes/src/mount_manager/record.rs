@@ -1,6 +1,7 @@
 //! The on-disk record of a mount, from which a restarted kubelet adopts, repeats or undoes it without the API server.
 //!
-//! A record is written before the first operation that can mount anything, and deleted after the last unmount. It holds no secrets.
+//! A record is written before the first operation that can mount anything, and deleted after the last unmount. It holds
+//! no secrets.
 
 use std::{
     collections::BTreeMap,

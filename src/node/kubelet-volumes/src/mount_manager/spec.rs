@@ -76,8 +76,8 @@ pub(super) struct Location {
 }
 
 impl Location {
-    /// Returns how many directories above the target are specific to its Pod or volume. Higher ones must never be removed, because
-    /// drivers bind-mount them.
+    /// Returns how many directories above the target are specific to its Pod or volume. Higher ones must never be
+    /// removed, because drivers bind-mount them.
     pub fn target_parents(&self) -> usize {
         if self.is_csi_filesystem() { 4 } else { 1 }
     }

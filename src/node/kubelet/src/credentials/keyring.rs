@@ -34,8 +34,8 @@ impl Keyring {
     }
 }
 
-/// Returns whether `HOST[:PORT][/PATH]` applies to `image`. The ports must be equal, `*` matches within one DNS label, and
-/// the path is any prefix of the image's, not only one of whole components.
+/// Returns whether `HOST[:PORT][/PATH]` applies to `image`. The ports must be equal, `*` matches within one DNS label,
+/// and the path is any prefix of the image's, not only one of whole components.
 pub fn matches(pattern: &str, image: &Reference) -> bool {
     let (host, path) = split_url(pattern);
     let (globs, port) = split_port(host);

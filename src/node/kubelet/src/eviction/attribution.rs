@@ -1,8 +1,8 @@
 //! Decides which Pods have caused disk pressure.
 //!
 //! The upstream kubelet evicts Pods until the pressure ends. If a persistent volume or a process outside the cluster
-//! holds the space, that evicts every Pod and frees nothing. Here a Pod is evicted only if its own usage has grown since
-//! a baseline, and Pods account for most of the space that was consumed since then.
+//! holds the space, that evicts every Pod and frees nothing. Here a Pod is evicted only if its own usage has grown
+//! since a baseline, and Pods account for most of the space that was consumed since then.
 //!
 //! All quantities are either bytes or inodes.
 
@@ -45,8 +45,8 @@ impl Change {
         self.consumed() >= self.min_growth() || self.available <= self.negligible()
     }
 
-    /// Returns whether a new baseline should be taken on a filesystem that is not under pressure. There is none close to
-    /// the threshold, so that even a slow writer has grown measurably when it crosses it.
+    /// Returns whether a new baseline should be taken on a filesystem that is not under pressure. There is none close
+    /// to the threshold, so that even a slow writer has grown measurably when it crosses it.
     pub fn is_baseline_outdated(self) -> bool {
         let headroom = self.available.saturating_sub(self.threshold);
         let has_changed = self.consumed().saturating_abs() > (headroom / CHANGE_DIVISOR).max(self.negligible());

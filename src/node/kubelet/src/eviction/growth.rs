@@ -125,7 +125,7 @@ impl GrowthTracker {
     }
 
     fn changes<'a>(&'a self, before: &'a Observations, now: &'a Observations) -> impl Iterator<Item = Change> + 'a {
-        let thresholds = self.context.config.eviction.thresholds.iter();
+        let thresholds = self.context.config.options.eviction.thresholds.iter();
         let disks = thresholds.filter(|threshold| threshold.signal.pressure() == Pressure::Disk);
         disks.filter_map(move |threshold| change(threshold, before, now))
     }

@@ -55,7 +55,7 @@ pub struct Manager {
 impl Manager {
     /// Creates a manager with the thresholds from the kubelet configuration.
     pub fn new(context: Arc<Context>, pods: Pods, observer: Arc<SignalObserver>, images: Arc<ImageGc>) -> Self {
-        let settings: EvictionSettings = context.config.eviction.clone();
+        let settings: EvictionSettings = context.config.options.eviction.clone();
         let growth = GrowthTracker::new(context.clone(), pods.clone(), observer.clone());
         Self {
             context,
@@ -80,7 +80,7 @@ impl Manager {
 
     /// Waits for the monitoring period, or until a disk needs attention sooner.
     async fn wait_for_next_check(&self, checked: &Observations) {
-        let thresholds = &self.context.config.eviction.thresholds;
+        let thresholds = &self.context.config.options.eviction.thresholds;
         let disks = thresholds.iter().filter(|threshold| threshold.signal.pressure() == Pressure::Disk);
         let deadline = Instant::now() + MONITORING_PERIOD;
 
@@ -132,8 +132,8 @@ impl Manager {
         false
     }
 
-    /// Removes terminated Pods' data and unused images, and evicts a writer if that is not enough. Returns whether it has
-    /// evicted one.
+    /// Removes terminated Pods' data and unused images, and evicts a writer if that is not enough. Returns whether it
+    /// has evicted one.
     async fn relieve_disk(&mut self, threshold: &Threshold) -> bool {
         self.reclaim_terminated(true).await;
         let is_for_images = matches!(threshold.signal, Signal::ImageFs | Signal::ImageFsInodes);
@@ -159,7 +159,7 @@ impl Manager {
 
     /// Reclaims terminated Pods on a node that rejects images. The disk budget keeps such a node above its threshold.
     async fn reclaim_for_images(&mut self) {
-        let budget = self.context.config.eviction.disk_budget();
+        let budget = self.context.config.options.eviction.disk_budget();
         let space = self.observer.image_dir().await.ok().and_then(|dir| Space::of(dir).ok());
         if space.is_none_or(|space| budget.spare(Writer::Image, space) > 0) {
             self.over_budget_since = None;
@@ -184,7 +184,8 @@ impl Manager {
         self.pods.reclaim(&selected).await;
     }
 
-    /// Evicts the first of `candidates` by rank, and waits until it has freed its resources. Returns whether there was one.
+    /// Evicts the first of `candidates` by rank, and waits until it has freed its resources. Returns whether there was
+    /// one.
     async fn evict_one(
         &self,
         threshold: &Threshold,

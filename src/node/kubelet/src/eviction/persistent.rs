@@ -64,7 +64,8 @@ pub(super) fn measure(paths: impl IntoIterator<Item = PathBuf>) -> VolumeUsage {
 }
 
 /// Returns the persistent volumes through which `pod` can fill the filesystem of the kubelet's `root` directory.
-/// Directories that contain the node's own files or `logs` are omitted, because their growth says nothing about the Pod.
+/// Directories that contain the node's own files or `logs` are omitted, because their growth says nothing about the
+/// Pod.
 pub fn writable_volumes([root, logs]: [&Path; 2], pod: &Pod, volumes: &PodVolumes) -> Vec<PathBuf> {
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     let is_mounted_writable = |name: &str| {

@@ -36,8 +36,9 @@ struct Segment {
 }
 
 impl Cursor {
-    /// Starts at the most recently rotated file, or at the last `tail` entries. Otherwise a request right after a rotation would return
-    /// nothing. Without `follow`, later entries are ignored, so that a fast writer cannot prolong the request.
+    /// Starts at the most recently rotated file, or at the last `tail` entries. Otherwise a request right after a
+    /// rotation would return nothing. Without `follow`, later entries are ignored, so that a fast writer cannot prolong
+    /// the request.
     pub async fn open(path: &Path, tail: Option<usize>, follow: bool) -> io::Result<Self> {
         let current = Segment::open(path).await?;
         let mut rotated = list_rotated(path).await?;
@@ -118,8 +119,8 @@ impl Segment {
         Ok(Some(Self { file, inode: metadata.ino(), size: metadata.len(), offset: 0 }))
     }
 
-    /// Reads whole entries up to the offset `end`. An incomplete entry is read again next time, because a writer that runs out of space
-    /// truncates it.
+    /// Reads whole entries up to the offset `end`. An incomplete entry is read again next time, because a writer that
+    /// runs out of space truncates it.
     async fn read(&mut self, end: u64) -> io::Result<Option<Vec<u8>>> {
         let mut length = CHUNK_BYTES;
         loop {
@@ -149,11 +150,11 @@ async fn list_rotated(path: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
         let with_inode = |path: PathBuf| path.metadata().ok().map(|metadata| (path, metadata.ino()));
         Ok(rotated_files(&path)?.into_iter().filter_map(with_inode).collect())
     };
-    tokio::task::spawn_blocking(list).await?
+    component_base::blocking::run(list).await
 }
 
-/// Returns the offset of the last `lines` whole entries of the first `length` bytes, and how many were found. The size of a file can
-/// end inside an entry that is being written.
+/// Returns the offset of the last `lines` whole entries of the first `length` bytes, and how many were found. The size
+/// of a file can end inside an entry that is being written.
 async fn tail_start(file: &mut File, length: u64, lines: usize) -> io::Result<(u64, usize)> {
     let mut block = vec![0; CHUNK_BYTES];
     let mut end = length;

@@ -1,8 +1,8 @@
 //! The location of Pods' logs, and their removal.
 //!
-//! A node that runs as root uses `/var/log/pods`, with [symlinks](cri::log::Link) in `/var/log/containers`. Otherwise logs are in
-//! `<root>/pods`, as they were in earlier releases. A sandbox keeps the directory that it was created with, so the logs of one Pod may be
-//! in several.
+//! A node that runs as root uses `/var/log/pods`, with [symlinks](cri::log::Link) in `/var/log/containers`. Otherwise
+//! logs are in `<root>/pods`, as they were in earlier releases. A sandbox keeps the directory that it was created with,
+//! so the logs of one Pod may be in several.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -126,7 +126,8 @@ impl PodLogs {
         self.creates_links.then_some(self.link_dir.as_path())
     }
 
-    /// Lowers the size limit of a log file on a small filesystem, such as a `/var/log` in RAM. Eviction protects only the node's own.
+    /// Lowers the size limit of a log file on a small filesystem, such as a `/var/log` in RAM. Eviction protects only
+    /// the node's own.
     pub fn file_bytes_max(&self, configured: u64) -> u64 {
         let space = Space::of(&self.dir).ok().filter(|space| space.capacity > 0 && !self.is_on_node_fs(&self.dir));
         space.map_or(configured, |space| (space.capacity / FILE_SIZE_DIVISOR).max(FILE_BYTES_MIN).min(configured))
@@ -163,7 +164,8 @@ impl PodLogs {
         parents
     }
 
-    /// Makes the logs of a Pod that an earlier kubelet has started visible to collectors. `containers` are sorted newest first.
+    /// Makes the logs of a Pod that an earlier kubelet has started visible to collectors. `containers` are sorted
+    /// newest first.
     pub fn adopt(&self, pod: &Pod, containers: &[ObservedContainer]) {
         if containers.is_empty() || self.dir == self.private_dir {
             return;
@@ -175,7 +177,8 @@ impl PodLogs {
         containers.iter().rev().for_each(|container| self.link(container));
     }
 
-    /// Exchanges the directory for a symlink to its new path. The runtime keeps its open files, and the old path stays valid.
+    /// Exchanges the directory for a symlink to its new path. The runtime keeps its open files, and the old path stays
+    /// valid.
     fn move_from_private_dir(&self, pod: &Pod) -> io::Result<()> {
         let old = self.private_dir.join(directory_name(pod));
         if !is_real_dir(&old) || !self.is_on_node_fs(&self.dir) {
@@ -196,7 +199,8 @@ impl PodLogs {
         Ok(())
     }
 
-    /// Creates the symlink to the log of `container` if the log exists. Otherwise the runtime creates both with the first line.
+    /// Creates the symlink to the log of `container` if the log exists. Otherwise the runtime creates both with the
+    /// first line.
     pub fn link(&self, container: &ObservedContainer) {
         if let Some(link) = self.link_of(container)
             && cri::log::rotation::exists(&container.log_path)
@@ -238,8 +242,7 @@ impl PodLogs {
         let this = self.clone();
         // The journal is updated last, so that the next kubelet repeats a removal that fails or is interrupted.
         let remove = move || this.remove_files(&names).and_then(|()| this.journal.lock().remove(&names));
-        let removal = tokio::task::spawn_blocking(remove).await;
-        if let Err(error) = removal.unwrap_or_else(|error| Err(error.into())) {
+        if let Err(error) = component_base::blocking::run(remove).await {
             tracing::warn!(%error, "failed to remove pod logs");
         }
     }
@@ -262,7 +265,8 @@ impl PodLogs {
         paths.filter(|path| path.symlink_metadata().is_ok()).collect()
     }
 
-    /// Finds the symlinks by their targets, because the runtime may have lost the containers whose IDs they are named after.
+    /// Finds the symlinks by their targets, because the runtime may have lost the containers whose IDs they are named
+    /// after.
     fn remove_links(&self, names: &[String]) -> io::Result<()> {
         let pods: HashSet<&str> = names.iter().filter_map(|name| name.split('_').nth(1)).collect();
         let names: HashSet<&str> = names.iter().map(String::as_str).collect();

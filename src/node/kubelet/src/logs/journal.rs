@@ -1,15 +1,16 @@
 //! The record of the log directories that a node has outside its data directory.
 //!
-//! Other nodes and other kubelets may share `/var/log/pods`, so a node removes only the directories that it has recorded. They are
-//! recorded before the runtime can create them, in one file, so that an idle Pod still has no file of its own.
+//! Other nodes and other kubelets may share `/var/log/pods`, so a node removes only the directories that it has
+//! recorded. They are recorded before the runtime can create them, in one file, so that an idle Pod still has no file
+//! of its own.
 //!
 //! ```text
 //!   +/var/log/pods/default_web_UID     the directory may exist
 //!   -default_web_UID                   all directories of this name are removed
 //! ```
 //!
-//! Each line begins with its newline, so that a torn write cannot damage the next one. The file is not synced: a power loss may leak
-//! the logs of a Pod that had just started.
+//! Each line begins with its newline, so that a torn write cannot damage the next one. The file is not synced: a power
+//! loss may leak the logs of a Pod that had just started.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -87,10 +88,7 @@ impl Journal {
 }
 
 fn read(path: &Path) -> io::Result<String> {
-    match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        bytes => Ok(String::from_utf8_lossy(&bytes?).into_owned()),
-    }
+    Ok(String::from_utf8_lossy(&fs_utils::ignore_not_found(fs::read(path))?).into_owned())
 }
 
 fn replay(text: &str) -> Entries {

@@ -58,8 +58,8 @@ pub fn termination_message(container: &ObservedContainer) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// Returns the restart count for a container of which the runtime has no instance. Earlier instances show in the names of their logs
-/// or, if they logged nothing, in the Pod's status.
+/// Returns the restart count for a container of which the runtime has no instance. Earlier instances show in the names
+/// of their logs or, if they logged nothing, in the Pod's status.
 pub fn next_restart_count(pod_logs: &PodLogs, pod: &Pod, container: &str) -> u32 {
     let dirs = pod_logs.existing(pod).into_iter().filter_map(|dir| std::fs::read_dir(dir.join(container)).ok());
     let logs = dirs.flatten().flatten();

@@ -3,7 +3,8 @@
 //! Log sizes are not polled. A write triggers a one-shot inotify watch, the size is checked ten seconds later, and the
 //! watch is then re-armed. A busy container costs one check every ten seconds and an idle one costs nothing.
 //!
-//! Coracle's runtime and its shims rotate logs as they write, so this serves only other runtimes and the shims of older versions.
+//! Coracle's runtime and its shims rotate logs as they write, so this serves only other runtimes and the shims of older
+//! versions.
 
 use std::{
     collections::HashMap,
@@ -103,7 +104,7 @@ impl Rotation {
 
         let path = log.path.clone();
         let files_max = self.0.files_max;
-        tokio::task::spawn_blocking(move || rotation::remove_excess(&path, files_max)).await?
+        component_base::blocking::run(move || rotation::remove_excess(&path, files_max)).await
     }
 
     /// Removes a log and its rotated files.

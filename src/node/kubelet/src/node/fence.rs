@@ -11,8 +11,8 @@ use crate::pod::operations::ignore_not_found;
 /// Another host already runs the same Pods, so their own grace periods do not apply.
 const GRACE_SECONDS: i64 = 2;
 
-/// Stops every container and sandbox of the runtime at `cri_socket`, if it is running. Volumes are kept. The kubelet must
-/// have stopped, or it would restart them.
+/// Stops every container and sandbox of the runtime at `cri_socket`, if it is running. Volumes are kept. The kubelet
+/// must have stopped, or it would restart them.
 pub async fn stop_all_pods(cri_socket: &Path) {
     if !cri::client::is_listening(cri_socket).await {
         return;

@@ -1,7 +1,7 @@
 //! Stops admitting Pods while the runtime reports a shortage, or while memory is close to the hard eviction threshold.
 //!
-//! The Node reports the shortage as [`CONDITION`]. The node lifecycle controller turns that into a taint, so that the scheduler
-//! does not send a replacement for each rejected Pod.
+//! The Node reports the shortage as [`CONDITION`]. The node lifecycle controller turns that into a taint, so that the
+//! scheduler does not send a replacement for each rejected Pod.
 
 use std::{sync::Arc, time::Duration};
 

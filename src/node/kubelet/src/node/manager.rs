@@ -244,7 +244,11 @@ impl NodeManager {
                 capacity: &self.capacity,
                 devices: self.context.plugins.devices.counts(),
                 info: &self.info,
-                addresses: config.registration.addresses(self.node.as_ref(), &config.node_ips(), &config.node_name),
+                addresses: config.options.registration.addresses(
+                    self.node.as_ref(),
+                    &config.node_ips(),
+                    &config.node_name,
+                ),
                 port: self.port,
                 images: self.images.as_deref(),
                 pressures: self.context.pressures.borrow().clone(),
@@ -349,11 +353,11 @@ impl NodeManager {
         };
     }
 
-    /// Sends the node's blocks to the runtime if they have changed. Other runtimes expect one block per IP family, and a
-    /// cloud provider routes only those.
+    /// Sends the node's blocks to the runtime if they have changed. Other runtimes expect one block per IP family, and
+    /// a cloud provider routes only those.
     async fn update_pod_cidr(&mut self) {
         let is_built_in = self.context.runtime_name.load().as_str() == cri::RUNTIME_NAME;
-        let uses_additional = is_built_in && !self.context.config.registration.has_cloud_routes();
+        let uses_additional = is_built_in && !self.context.config.options.registration.has_cloud_routes();
         let blocks = self.node.iter().flat_map(if uses_additional { blocks::all } else { blocks::primary });
         let blocks: Vec<String> = blocks.map(|block| block.to_string()).collect();
         let cidr = Some(blocks.join(",")).filter(|cidr| !cidr.is_empty());
@@ -399,7 +403,7 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
             annotations: Some(present).filter(|present: &BTreeMap<_, _>| !present.is_empty()),
             ..Default::default()
         },
-        spec: Some(config.registration.spec()),
+        spec: Some(config.options.registration.spec()),
         status: Some(status),
     };
 
@@ -420,11 +424,11 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
 /// Sets the provider ID of an existing Node that has none, and logs the settings that come too late for it.
 async fn reconcile_spec(api: &Api<Node>, config: &Config, node: Node) -> Result<Node, kube::Error> {
     let spec = node.spec.clone().unwrap_or_default();
-    for message in config.registration.unapplied(&spec) {
+    for message in config.options.registration.unapplied(&spec) {
         tracing::warn!("{message}");
     }
 
-    match &config.registration.provider_id {
+    match &config.options.registration.provider_id {
         Some(id) if registration::provider_id(&spec).is_none() => {
             let patch = json!({"spec": {"providerID": id}});
             api.patch(&config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await
@@ -444,7 +448,7 @@ pub fn node_labels(config: &Config) -> BTreeMap<String, String> {
         ("kubernetes.io/os", "linux"),
     ];
     let own = own.map(|(key, value)| (key.to_owned(), value.to_owned()));
-    own.into_iter().chain(config.registration.labels.clone()).collect()
+    own.into_iter().chain(config.options.registration.labels.clone()).collect()
 }
 
 /// Returns the annotations that advertise the node's capabilities and IPs. `None` removes an annotation.
@@ -452,20 +456,20 @@ fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>>
     let load_balancer_ports = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
     let volumes = context.volumes.local.provisioning_dir().map(str::to_owned);
     let ingress = context.config.ingress.as_ref().map(|status| status.borrow().to_string());
-    let listen_ip = context.config.listen.ip();
+    let listen_ip = context.config.options.listen.ip();
     let kubelet_ip = (listen_ip.is_loopback() && !context.config.node_ip.is_loopback()).then(|| listen_ip.to_string());
     [
         (load_balancer::OFFER, load_balancer_ports),
         (ProxyStatus::ANNOTATION, ingress),
         (local_volumes::DIRECTORY, volumes),
-        (taints::AUTONOMOUS, context.config.autonomous.then(|| "true".to_owned())),
+        (taints::AUTONOMOUS, context.config.options.autonomous.then(|| "true".to_owned())),
         (KUBELET_IP_ANNOTATION, kubelet_ip),
         (PARTICIPANT_ANNOTATION, context.config.peer_report.as_ref().map(|_| "true".to_owned())),
         (runtime_ipc::sqlite::NODE_ANNOTATION, Some("true".to_owned())),
         (runtime_ipc::keyvalue::NODE_ANNOTATION, Some("true".to_owned())),
     ]
     .into_iter()
-    .chain(context.config.registration.annotations(&context.config.node_ips()))
+    .chain(context.config.options.registration.annotations(&context.config.node_ips()))
     .collect()
 }
 

@@ -1,5 +1,5 @@
-//! The Node's `capacity` and `allocatable`, which combine the host's resources, those of device plugins, and the extended
-//! resources that an administrator has added to `capacity`.
+//! The Node's `capacity` and `allocatable`, which combine the host's resources, those of device plugins, and the
+//! extended resources that an administrator has added to `capacity`.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ pub(super) fn allocatable(
     added.into_iter().chain(devices).chain(host.allocatable()).collect()
 }
 
-/// Returns the fields of a merge patch that has only the changed entries, so that it never restores one that was just removed.
+/// Returns the fields of a merge patch that has only the changed entries, so that it never restores one that was just
+/// removed.
 pub(super) fn patch(old: Option<&NodeStatus>, desired: &NodeStatus) -> impl Iterator<Item = (String, Value)> {
     let old_allocatable = old.and_then(|status| status.allocatable.as_ref());
     let capacity = changes(old.and_then(|status| status.capacity.as_ref()), desired.capacity.as_ref());

@@ -19,7 +19,8 @@ use super::{
 };
 use crate::{context::Context, eviction::Limits};
 
-/// A larger file, such as the hosts file of a node with a block list, is written instead of being held in the runtime's memory.
+/// A larger file, such as the hosts file of a node with a block list, is written instead of being held in the runtime's
+/// memory.
 const DEFERRED_BYTES_MAX: usize = 4096;
 
 /// An error providing a container's files.

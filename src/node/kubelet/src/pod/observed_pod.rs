@@ -288,7 +288,8 @@ impl ObservedPod {
         }
     }
 
-    /// Replaces the state with a relist, keeping termination messages already read, recorded Events and starts that raced with the list.
+    /// Replaces the state with a relist, keeping termination messages already read, recorded Events and starts that
+    /// raced with the list.
     pub fn replace(&mut self, mut update: ObservedPod) {
         for container in &mut update.containers {
             let Some(known) = self.containers.iter().find(|known| known.id == container.id) else { continue };

@@ -159,7 +159,7 @@ pub async fn create_sandbox(
         security_modules::label_sandbox(pod, &mut config);
     }
     if let Some(linux) = &mut config.linux {
-        let processes = context.config.pod_pids_max.map(|max| ("pids.max".to_owned(), max.to_string()));
+        let processes = context.config.options.pod_pids_max.map(|max| ("pids.max".to_owned(), max.to_string()));
         let unified = processes.into_iter().collect();
         linux.resources = Some(v1::LinuxContainerResources { unified, ..PodResources::of(pod).limits });
     }
@@ -204,8 +204,8 @@ async fn runtime_handler(context: &Context, pod: &Pod) -> Result<String, tonic::
     }
 }
 
-/// Reads the Pod's ConfigMaps and Secrets and sets up its volumes. `resolved` has the external volumes of an earlier call, which
-/// never change. `is_running` is set if the Pod has containers already.
+/// Reads the Pod's ConfigMaps and Secrets and sets up its volumes. `resolved` has the external volumes of an earlier
+/// call, which never change. `is_running` is set if the Pod has containers already.
 pub async fn prepare_volumes(
     context: &Context,
     pod: &Arc<Pod>,

@@ -1,8 +1,8 @@
 //! The `RestartAllContainers` action of `restartPolicyRules`.
 //!
-//! Each restart of all containers begins a *round*, and every container instance is annotated with the round in which it
-//! was created. The Pod's round is therefore a function of the runtime's state, and survives a kubelet restart. Instances
-//! of earlier rounds are *superseded*: they are killed, and the Pod starts again as if they did not exist.
+//! Each restart of all containers begins a *round*, and every container instance is annotated with the round in which
+//! it was created. The Pod's round is therefore a function of the runtime's state, and survives a kubelet restart.
+//! Instances of earlier rounds are *superseded*: they are killed, and the Pod starts again as if they did not exist.
 
 use std::borrow::Cow;
 

@@ -1,7 +1,7 @@
 //! SELinux labels, and the SELinux and AppArmor settings that have no effect on this node.
 //!
-//! Labels reach the runtime only on a host with SELinux, where the runtime applies or rejects them. Elsewhere Kubernetes ignores
-//! them, and many manifests rely on that.
+//! Labels reach the runtime only on a host with SELinux, where the runtime applies or rejects them. Elsewhere
+//! Kubernetes ignores them, and many manifests rely on that.
 
 use std::path::Path;
 

@@ -174,8 +174,8 @@ pub async fn start(
     })
 }
 
-/// Repeats the last resize of a sandbox. The sandbox outlives a reboot, but its cgroup does not, and the runtime would re-create
-/// that with the original limits.
+/// Repeats the last resize of a sandbox. The sandbox outlives a reboot, but its cgroup does not, and the runtime would
+/// re-create that with the original limits.
 async fn restore_pod_limits(
     context: &Context,
     sandbox: &str,

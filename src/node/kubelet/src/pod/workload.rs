@@ -1,10 +1,10 @@
 //! Derives the name of a Pod's workload, under which its replicated SQLite databases are stored.
 //!
-//! A node may not read ReplicaSets or Jobs, so the owner of the Pod's controller is inferred from the controller's name. The result
-//! selects persistent data: a change to these rules would give existing apps empty databases.
+//! A node may not read ReplicaSets or Jobs, so the owner of the Pod's controller is inferred from the controller's
+//! name. The result selects persistent data: a change to these rules would give existing apps empty databases.
 //!
-//! The Job controller names the workload in the Pods that it creates, so the rule for Jobs applies only to those that an older release
-//! started.
+//! The Job controller names the workload in the Pods that it creates, so the rule for Jobs applies only to those that
+//! an older release started.
 
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::PodExt;
@@ -16,7 +16,8 @@ const SCHEDULED_MINUTE_MIN: i64 = 26_297_280;
 /// Allows for a CronJob controller whose clock is ahead of the API server's.
 const CLOCK_SKEW_MINUTES: i64 = 24 * 60;
 
-/// Returns the annotation that replaces `coracle.dev/sqlite: cluster` for the runtime, which knows nothing of a Pod's owners.
+/// Returns the annotation that replaces `coracle.dev/sqlite: cluster` for the runtime, which knows nothing of a Pod's
+/// owners.
 pub(super) fn sqlite_annotation(pod: &Pod) -> Option<(String, String)> {
     let value = pod.metadata.annotations.as_ref()?.get(ANNOTATION)?;
     (value == CLUSTER).then(|| (ANNOTATION.to_owned(), format!("{CLUSTER}:{}", name(pod))))

@@ -60,8 +60,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// `jitter` delays the first probe by that fraction of the period, so that a restarted kubelet does not probe all Pods at
-    /// once.
+    /// `jitter` delays the first probe by that fraction of the period, so that a restarted kubelet does not probe all
+    /// Pods at once.
     pub fn new(probe: &Probe, running_for: Duration, jitter: Option<f64>) -> Self {
         let number = |value: Option<i32>, default| value.and_then(|value| u32::try_from(value).ok()).unwrap_or(default);
         let period = Duration::from_secs(number(probe.period_seconds, 10).max(1).into());
@@ -125,7 +125,8 @@ impl ProbeWorker {
         }
     }
 
-    /// Runs the probe and records its result. A failure is retried instead while the retry would start before `retry_until`.
+    /// Runs the probe and records its result. A failure is retried instead while the retry would start before
+    /// `retry_until`.
     async fn probe(&mut self, retry_until: Option<Instant>) -> Outcome {
         let mut backoff = FAST_RETRIES;
         loop {

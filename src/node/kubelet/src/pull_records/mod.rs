@@ -5,8 +5,8 @@
 //! other images are *public*: every Pod may use them, and they have no record. They were pulled anonymously or with the
 //! node's credentials, imported, or present before.
 //!
-//! A pull with credentials is preceded by a durable *intent*, which restricts the image until the outcome is recorded. A
-//! crash in between therefore cannot leave a private image unrestricted.
+//! A pull with credentials is preceded by a durable *intent*, which restricts the image until the outcome is recorded.
+//! A crash in between therefore cannot leave a private image unrestricted.
 
 mod state;
 
@@ -132,7 +132,7 @@ impl PullRecords {
         if encoded != *saved {
             let path = self.path.clone();
             let write = move || fs_utils::files::write_private(&path, &encoded).map(|()| encoded);
-            let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+            let written = component_base::blocking::run(write).await;
             *saved = written.map_err(|error| RecordsError::Write { path: self.path.clone(), source: error.into() })?;
         }
         Ok(output)

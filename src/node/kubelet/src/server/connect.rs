@@ -1,5 +1,5 @@
-//! The kubelet's entry point for the tunnel between nodes, which shares its port and certificates. This module authorizes tunnel
-//! requests, and the [`TunnelHandler`] implements them.
+//! The kubelet's entry point for the tunnel between nodes, which shares its port and certificates. This module
+//! authorizes tunnel requests, and the [`TunnelHandler`] implements them.
 
 use axum::{
     http::{Method, Request},

@@ -79,7 +79,7 @@ async fn archive(State(api): ApiState, Path(name): Path<String>, Query(query): Q
     let mounted = mounted.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?.map(OwnedFd::from);
 
     let config = &api.context.config;
-    let scratch = Scratch { dir: config.volumes_dir.clone(), budget: config.eviction.disk_budget() };
+    let scratch = Scratch { dir: config.volumes_dir.clone(), budget: config.options.eviction.disk_budget() };
     let (writer, reader) = tokio::io::duplex(BUFFER_BYTES);
     let mut frames = FrameWriter(SyncIoBridge::new(writer));
     spawn_blocking(move || {
@@ -98,7 +98,7 @@ async fn upload(
     bytes: Bytes,
 ) -> Result<()> {
     let volume = find(&api, &query.id, &name)?;
-    blocking(move || volume.upload(query.offset, &bytes, api.context.config.eviction.disk_budget())).await
+    blocking(move || volume.upload(query.offset, &bytes, api.context.config.options.eviction.disk_budget())).await
 }
 
 async fn restore(State(api): ApiState, Path(name): Path<String>, Query(query): Query<Parameters>) -> Result<()> {
@@ -113,7 +113,8 @@ async fn upload_replacement(
     bytes: Bytes,
 ) -> Result<()> {
     let volume = find(&api, &query.id, &name)?;
-    blocking(move || volume.upload_replacement(query.offset, &bytes, api.context.config.eviction.disk_budget())).await
+    blocking(move || volume.upload_replacement(query.offset, &bytes, api.context.config.options.eviction.disk_budget()))
+        .await
 }
 
 async fn replace(State(api): ApiState, Path(name): Path<String>, Query(query): Query<Parameters>) -> Result<()> {

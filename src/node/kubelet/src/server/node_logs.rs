@@ -1,7 +1,7 @@
 //! `/logs/`, a read-only file server for the node's `/var/log`.
 //!
-//! Pods may write there through `hostPath` volumes. Unlike upstream, a symlink therefore cannot lead out of the directory, and only
-//! regular files are opened.
+//! Pods may write there through `hostPath` volumes. Unlike upstream, a symlink therefore cannot lead out of the
+//! directory, and only regular files are opened.
 
 use std::{
     fmt::Write,

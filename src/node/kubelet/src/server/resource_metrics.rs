@@ -44,7 +44,8 @@ pub(super) fn render(summary: &Summary, now: Timestamp) -> String {
     text.finish()
 }
 
-/// Renders container usage under cAdvisor's metric names, which dashboards expect. `cgroups` has the `id` label by container ID.
+/// Renders container usage under cAdvisor's metric names, which dashboards expect. `cgroups` has the `id` label by
+/// container ID.
 pub(super) fn cadvisor(summary: &Summary, cgroups: &HashMap<String, String>, now: Timestamp) -> String {
     let all = container_series(summary, |name, stats| {
         let mut labels = vec![("container", name)];

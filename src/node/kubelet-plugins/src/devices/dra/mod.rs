@@ -1,5 +1,5 @@
-//! The kubelet's half of dynamic resource allocation: it has [drivers](driver) [prepare](claims) the ResourceClaims that the
-//! scheduler has allocated, and deletes the [ResourceSlices](slices) of a driver that is down.
+//! The kubelet's half of dynamic resource allocation: it has [drivers](driver) [prepare](claims) the ResourceClaims
+//! that the scheduler has allocated, and deletes the [ResourceSlices](slices) of a driver that is down.
 
 mod claims;
 mod driver;

@@ -54,7 +54,8 @@ pub(in crate::devices) fn named_claims(pod: &Pod) -> usize {
     generated.map_or(0, Vec::len) + usize::from(extended_claim(pod).is_some())
 }
 
-/// Returns whether the scheduler has satisfied a container's extended resource with a claim, instead of a device plugin.
+/// Returns whether the scheduler has satisfied a container's extended resource with a claim, instead of a device
+/// plugin.
 pub fn backs_extended_resource(pod: &Pod, container: &str, resource: &str) -> bool {
     extended_requests(pod, container).any(|mapping| mapping.resource_name == resource)
 }

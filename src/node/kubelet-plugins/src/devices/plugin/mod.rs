@@ -1,4 +1,5 @@
-//! Device plugins: their [registration], the [inventory](resource) that they report, and the [allocation] of their devices.
+//! Device plugins: their [registration], the [inventory](resource) that they report, and the [allocation] of their
+//! devices.
 
 mod allocation;
 mod registration;

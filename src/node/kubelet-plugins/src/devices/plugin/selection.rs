@@ -18,8 +18,8 @@ impl Selection {
         &self.available
     }
 
-    /// Returns at most `count` devices that the next container gets whatever the plugin prefers. `previous` has those of an earlier
-    /// allocation.
+    /// Returns at most `count` devices that the next container gets whatever the plugin prefers. `previous` has those
+    /// of an earlier allocation.
     pub fn required(&self, previous: &[String], count: usize) -> Vec<String> {
         let reused = previous.iter().filter(|id| self.reusable.contains(*id)).chain(&self.reusable);
         self.first_available(reused.chain(previous), count)

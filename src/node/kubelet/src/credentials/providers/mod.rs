@@ -84,7 +84,8 @@ impl CredentialProviders {
         (keyring.lookup(image), failures)
     }
 
-    /// Returns the ID under which the pulls of `image` with the Pod's ServiceAccount are recorded, if a provider makes any.
+    /// Returns the ID under which the pulls of `image` with the Pod's ServiceAccount are recorded, if a provider makes
+    /// any.
     pub(crate) async fn account_id(&self, image: &Reference, account: &PodAccount<'_>) -> Option<CredentialId> {
         let attributes =
             self.0.iter().find_map(|it| it.config.token_attributes.as_ref().filter(|_| it.matches(image)))?;

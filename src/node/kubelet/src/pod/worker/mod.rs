@@ -137,8 +137,8 @@ impl NextSync {
 }
 
 impl Worker {
-    /// Creates the worker for `pod`, adopting the containers in `observed`. It drops `stale_status` once it has verified or
-    /// corrected the Pod's status.
+    /// Creates the worker for `pod`, adopting the containers in `observed`. It drops `stale_status` once it has
+    /// verified or corrected the Pod's status.
     pub fn new(
         context: Arc<Context>,
         pod: Arc<Pod>,
@@ -434,8 +434,8 @@ impl Worker {
         matches!(self.stage, Stage::Running)
     }
 
-    /// Counts newly exited containers, links their logs and reads their termination messages. An exit can end the Pod before the result
-    /// of the container's start is handled.
+    /// Counts newly exited containers, links their logs and reads their termination messages. An exit can end the Pod
+    /// before the result of the container's start is handled.
     fn handle_exits(&mut self) {
         let is_unread = |container: &ObservedContainer| container.phase == Phase::Exited && !container.message_read;
         if !self.observed.containers.iter().any(is_unread) {

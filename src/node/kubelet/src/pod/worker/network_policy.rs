@@ -1,5 +1,5 @@
-//! Reports the Pod's IPs to the [`NetworkPolicyHook`](crate::NetworkPolicyHook), and holds back the containers of a new sandbox
-//! until its policies are in force.
+//! Reports the Pod's IPs to the [`NetworkPolicyHook`](crate::NetworkPolicyHook), and holds back the containers of a new
+//! sandbox until its policies are in force.
 
 use std::net::IpAddr;
 
@@ -44,7 +44,8 @@ impl Worker {
         if self.sandbox.enforcement.as_ref().is_none_or(|enforcement| enforcement.sandbox_id != sandbox.id) {
             let ips: Vec<IpAddr> = sandbox.ips.iter().filter_map(|ip| ip.parse().ok()).collect();
             hook.update_pod(&self.pod, &ips);
-            // An earlier kubelet has waited for the policies of a running container, whose connections must not be reset.
+            // An earlier kubelet has waited for the policies of a running container, whose connections must not be
+            // reset.
             let in_force = self
                 .observed
                 .alive()

@@ -128,8 +128,8 @@ impl Worker {
             return None;
         }
 
-        // Without an API server there may be no previous result. The Pod gets no Service traffic until there is one, so the
-        // first probe must not be delayed.
+        // Without an API server there may be no previous result. The Pod gets no Service traffic until there is one, so
+        // the first probe must not be delayed.
         let is_known = kind == ProbeKind::Liveness || known.is_some();
         let jitter = (is_known && self.containers.is_adopted(current)).then(|| {
             let mut random = [0];

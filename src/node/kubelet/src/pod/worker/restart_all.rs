@@ -9,7 +9,8 @@ impl Worker {
         if self.stage_is_running() { restart_rounds::current(&self.pod, &self.observed) } else { 0 }
     }
 
-    /// Kills the superseded containers, without a grace period or preStop hook. Returns whether `round` must wait for them.
+    /// Kills the superseded containers, without a grace period or preStop hook. Returns whether `round` must wait for
+    /// them.
     pub(super) fn kill_superseded(&mut self, round: u32) -> bool {
         let observed = self.observed.clone();
         // A start that is in flight still belongs to the previous round.

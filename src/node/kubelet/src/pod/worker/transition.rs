@@ -1,8 +1,9 @@
-//! Paces the work that many Pods may need at once: starting, stopping, changing images, and recovering from a runtime crash.
+//! Paces the work that many Pods may need at once: starting, stopping, changing images, and recovering from a runtime
+//! crash.
 //!
-//! A transition waits for a slot of a [`Throttle`](crate::throttle::Throttle), and lasts until its operations have finished or
-//! prove slow. The Pod's status and Events are held back meanwhile. A fast Pod thus needs one status patch, and a slow one shows
-//! its progress and continues without a slot.
+//! A transition waits for a slot of a [`Throttle`](crate::throttle::Throttle), and lasts until its operations have
+//! finished or prove slow. The Pod's status and Events are held back meanwhile. A fast Pod thus needs one status patch,
+//! and a slow one shows its progress and continues without a slot.
 //!
 //! Recovery takes two transitions. The queue is FIFO, so all Pods serve again before the first one probes and reports.
 
@@ -18,8 +19,8 @@ use crate::{
     throttle::Ticket,
 };
 
-/// How long a transition waits for its next operation. A limit on the total alone would expire for all Pods of an overloaded
-/// node, and their additional patches would add to the load.
+/// How long a transition waits for its next operation. A limit on the total alone would expire for all Pods of an
+/// overloaded node, and their additional patches would add to the load.
 const STEP_DURATION_MAX: Duration = Duration::from_millis(500);
 const DURATION_MAX: Duration = Duration::from_secs(2);
 
@@ -41,11 +42,13 @@ struct Deadline {
 pub(super) enum Kind {
     /// Starts a new Pod, or adopts the Pod of an earlier kubelet.
     Start,
-    /// Restarts the containers that a runtime crash took down. `running` counts the running containers before the crash.
+    /// Restarts the containers that a runtime crash took down. `running` counts the running containers before the
+    /// crash.
     Restore { running: usize },
     /// Runs the first probes of restored containers, so that a Pod that passes them never leaves its Services.
     Verify,
-    /// Replaces the containers whose image has changed, so that a Pod that is quickly ready again never leaves its Services.
+    /// Replaces the containers whose image has changed, so that a Pod that is quickly ready again never leaves its
+    /// Services.
     Replace,
     /// Stops a deleted Pod.
     Stop,
@@ -144,7 +147,8 @@ impl Worker {
     pub(super) fn defers_status(&self) -> bool {
         match self.transition_kind() {
             None => false,
-            // An earlier kubelet reported the Pod as ready. If that is no longer true, it has been wrong for an unknown time.
+            // An earlier kubelet reported the Pod as ready. If that is no longer true, it has been wrong for an unknown
+            // time.
             Some(Kind::Start) => !self.pod.is_ready(),
             Some(Kind::Restore { .. } | Kind::Verify | Kind::Replace | Kind::Stop) => true,
         }
