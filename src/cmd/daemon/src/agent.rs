@@ -14,18 +14,19 @@ use api_client::pool::{Address, Servers};
 use bootstrap_token::JoinToken;
 use clap::{ArgAction, Args};
 use client::{
-    CliError, cluster::ConnectionSettings, heading, output::print_line, process::current_executable, shutdown, values,
+    CliError, cluster::ConnectionSettings, heading, output::print_line, process::current_executable,
+    shutdown::Shutdown, values,
 };
 use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{OsEntropy, SystemClock};
-use fs_utils::data_dir;
+use fs_utils::{data_dir, disk_budget::DiskBudget};
 use futures::FutureExt;
 use runtime_ipc::{NetworkPlugins, RuntimeConfig};
 
 use crate::{
     DaemonError,
     config::ConfigFile,
-    lifecycle::{self, reload, restart, systemd},
+    lifecycle::{self, Exit, Role, systemd},
     network::{
         address_tracker::AddressTracker,
         host::{self, Host},
@@ -211,42 +212,26 @@ impl AgentOptions {
 }
 
 impl Agent {
-    /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), DaemonError> {
-        let shutdown = shutdown::listen()?;
-        let mut reloads = reload::Requests::listen()?;
-        let upgrades = self.upgrades.open(&self.data_dir)?;
-        let addresses = AddressTracker::open(&self.data_dir);
+    /// Runs the role, and returns the exit code.
+    ///
+    /// # Errors
+    /// Fails if an option is invalid or the role fails.
+    pub fn run(self) -> Result<u8, DaemonError> {
+        lifecycle::run(&self.data_dir, &self.upgrades, async |lifecycle| {
+            let start = self.start(lifecycle.addresses.clone(), lifecycle.shutdown.clone());
+            lifecycle.supervise(start).await
+        })
+    }
+
+    async fn start(&self, addresses: AddressTracker, shutdown: Shutdown) -> Result<RunningAgent, DaemonError> {
         let config = tokio::select! {
-            () = shutdown.clone() => return Ok(()),
+            () = shutdown.clone() => return Err(AgentError::Cancelled.into()),
             config = self.config(&addresses) => config?,
         };
-        let identity = agent_identity(config.identity.clone());
+        let identity = config.identity.clone();
         let disk_budget = config.kubelet.eviction.disk_budget();
-        let agent = match ::agent::Agent::start(config, shutdown.clone().boxed()).await {
-            Err(AgentError::Cancelled) => return Ok(()),
-            started => started?,
-        };
-        addresses.save();
-        print_line("The agent runs");
-        systemd::ready();
-
-        let upgrade = async {
-            wait_for_pod_statuses(&agent).await;
-            upgrades.run(identity, disk_budget).await
-        };
-        let failed = tokio::select! {
-            () = shutdown.clone() => None,
-            error = agent.failed() => Some(error.into()),
-            () = addresses.changed() => return restart::after(agent.stop(), shutdown).await,
-            reason = reloads.next(upgrade) => return reload::after(reason, agent.stop(), shutdown).await,
-        };
-        systemd::stopping();
-        if failed.is_none() && systemd::is_host_stopping().await {
-            lifecycle::unless_repeated(agent.shut_down_pods()).await;
-        }
-        agent.stop().await;
-        failed.map_or(Ok(()), Err)
+        let agent = ::agent::Agent::start(config, shutdown.boxed()).await?;
+        Ok(RunningAgent { agent, identity, disk_budget })
     }
 
     async fn config(&self, addresses: &AddressTracker) -> Result<::agent::Config, DaemonError> {
@@ -283,6 +268,35 @@ impl Agent {
             config.cluster_domain.clone_from(domain);
         }
         Ok(config)
+    }
+}
+
+struct RunningAgent {
+    agent: ::agent::Agent,
+    identity: Arc<Identity>,
+    disk_budget: DiskBudget,
+}
+
+impl Role for RunningAgent {
+    async fn announce(&self) -> (upgrade::Identity, DiskBudget) {
+        print_line("The agent runs");
+        systemd::ready();
+        wait_for_pod_statuses(&self.agent).await;
+        (agent_identity(self.identity.clone()), self.disk_budget)
+    }
+
+    async fn ended(&self) -> Exit {
+        self.agent.failed().await.into()
+    }
+
+    async fn drain(&self) {
+        if systemd::is_host_stopping().await {
+            lifecycle::unless_repeated(self.agent.shut_down_pods()).await;
+        }
+    }
+
+    async fn stop(self) {
+        self.agent.stop().await;
     }
 }
 

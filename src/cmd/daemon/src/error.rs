@@ -29,6 +29,9 @@ pub enum DaemonError {
          `{ACCESS_COMMAND}`; for a second one, choose other addresses with --listen and --kubelet-listen"
     )]
     HostClusterRunning(std::net::SocketAddr),
+    /// A task has panicked, and the role does not restart.
+    #[error(transparent)]
+    Panic(component_base::Panic),
     /// `--upgrade-key-file` is unreadable or has no key.
     #[error("--upgrade-key-file: {0}")]
     UpgradeKey(#[source] signature::KeyError),

@@ -9,20 +9,15 @@ use std::{
 use ::server::{Config, FailoverConfig, Join};
 use api_client::pool::{Address, DEFAULT_PORT, Servers};
 use clap::{ArgAction, Args};
-use client::{
-    CliError, heading,
-    output::print_line,
-    shutdown::{self, Shutdown},
-    values,
-};
+use client::{CliError, heading, output::print_line, shutdown::Shutdown, values};
 use component_base::{OsEntropy, SystemClock};
-use fs_utils::data_dir;
+use fs_utils::{data_dir, disk_budget::DiskBudget};
 use futures::FutureExt;
 
 use crate::{
     DaemonError,
     config::ConfigFile,
-    lifecycle::{reload, restart, systemd},
+    lifecycle::{self, Exit, Role, systemd},
     network::{
         address_tracker::AddressTracker,
         host::Host,
@@ -226,55 +221,45 @@ impl ServerOptions {
 }
 
 impl Server {
-    /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), DaemonError> {
-        let shutdown = shutdown::listen()?;
-        let mut reloads = reload::Requests::listen()?;
-        let upgrades = self.upgrades.open(&self.options.data_dir)?;
-        let addresses = AddressTracker::open(&self.options.data_dir);
-        let config = self.options.config(Host { addresses: addresses.clone(), ..Host::default() })?;
-        let Some(server) = start(config, &addresses, &shutdown).await? else { return Ok(()) };
-        addresses.save();
+    /// Runs the role, and returns the exit code.
+    ///
+    /// # Errors
+    /// Fails if an option is invalid or the role fails.
+    pub fn run(self) -> Result<u8, DaemonError> {
+        lifecycle::run(&self.options.data_dir, &self.upgrades, async |lifecycle| {
+            let start = self.start(lifecycle.addresses.clone(), lifecycle.shutdown.clone());
+            lifecycle.supervise(start).await
+        })
+    }
+
+    async fn start(&self, addresses: AddressTracker, shutdown: Shutdown) -> Result<::server::Server, DaemonError> {
+        let config = self.options.config(Host { addresses, ..Host::default() })?;
+        let server = ::server::Server::start(config, shutdown.boxed()).await?;
         if self.options.merge_kubeconfig {
             client::kubeconfig::merge(server.admin_kubeconfig())?;
         }
-
-        print_line(&format!("Coracle serves at {}", server.url()));
-        print_line(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
-        systemd::ready();
-
-        let identity = server_identity(&server.local_api(), server.admin_kubeconfig(), None);
-        let failed = tokio::select! {
-            () = shutdown.clone() => None,
-            error = server.failed() => {
-                if error.is_disk_full() {
-                    return restart::after(server.stop(), shutdown).await;
-                }
-                Some(error.into())
-            }
-            () = addresses.changed() => return restart::after(server.stop(), shutdown).await,
-            reason = reloads.next(upgrades.run(identity, Default::default())) => {
-                server.local_api().resign().await;
-                return reload::after(reason, server.stop(), shutdown).await;
-            }
-        };
-        systemd::stopping();
-        server.stop().await;
-        failed.map_or(Ok(()), Err)
+        Ok(server)
     }
 }
 
-/// Starts a server. Returns `None` if shutdown was requested first, since start-up can wait for other servers indefinitely.
-async fn start(
-    config: Config,
-    addresses: &AddressTracker,
-    shutdown: &Shutdown,
-) -> Result<Option<::server::Server>, DaemonError> {
-    let starting = ::server::Server::start(config, shutdown.clone().boxed());
-    match addresses.restart_if_changed_during(starting).await? {
-        Err(::server::ServerError::Cancelled) => Ok(None),
-        Err(error) if error.is_disk_full() => Err(restart::now()),
-        started => Ok(Some(started?)),
+impl Role for ::server::Server {
+    async fn announce(&self) -> (upgrade::Identity, DiskBudget) {
+        print_line(&format!("Coracle serves at {}", self.url()));
+        print_line(&format!("export KUBECONFIG={}", self.admin_kubeconfig().display()));
+        systemd::ready();
+        (server_identity(&self.local_api(), self.admin_kubeconfig(), None), DiskBudget::default())
+    }
+
+    async fn ended(&self) -> Exit {
+        self.failed().await.into()
+    }
+
+    async fn resign(&self) {
+        self.local_api().resign().await;
+    }
+
+    async fn stop(self) {
+        ::server::Server::stop(self).await;
     }
 }
 

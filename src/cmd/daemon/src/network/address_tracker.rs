@@ -14,14 +14,12 @@ use std::{
     time::Duration,
 };
 
-use client::CliError;
 use fs_utils::data_dir;
 use futures::{FutureExt, future::select_all};
 use node_network::{AddressEvents, HostAddresses};
 use tokio::sync::watch;
 
 use super::ip_source::{IpSource, find};
-use crate::lifecycle::restart;
 
 /// A DHCP client changes addresses and routes in several steps.
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
@@ -96,17 +94,6 @@ impl AddressTracker {
         let json = serde_json::to_vec(&interfaces).map_err(io::Error::from);
         if let Err(error) = json.and_then(|json| fs_utils::files::write_private(&self.0.path, &json)) {
             tracing::warn!(%error, path = %self.0.path.display(), "failed to record the interfaces of configured IPs");
-        }
-    }
-
-    /// Awaits a step of start-up that may wait for other hosts, and restarts if an IP becomes outdated meanwhile.
-    ///
-    /// # Errors
-    /// Fails if the restart fails.
-    pub async fn restart_if_changed_during<T>(&self, step: impl Future<Output = T>) -> Result<T, CliError> {
-        tokio::select! {
-            result = step => Ok(result),
-            () = self.changed() => Err(restart::now()),
         }
     }
 

@@ -8,7 +8,7 @@ use std::{
 
 use ::agent::Identity;
 use ::server::{Config, LocalApi, NodeSetup, Server, ServerError};
-use client::{CliError, kubeconfig, shutdown::Shutdown};
+use client::{kubeconfig, shutdown::Shutdown};
 use component_base::errors::error_chain;
 use fs_utils::{
     data_dir,
@@ -18,10 +18,13 @@ use fs_utils::{
 use futures::FutureExt;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
-use crate::{DaemonError, lifecycle::restart};
+use crate::{
+    DaemonError,
+    lifecycle::{Exit, RESTART_TIMEOUT},
+};
 
 /// The kernel has no event for free space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,34 +52,23 @@ pub struct Serving {
     pub kubeconfig: PathBuf,
 }
 
-/// Runs the server until `stop` resolves.
-///
-/// # Errors
-/// Fails if the server does. If a full disk is the likely cause, the process restarts instead, once there is space.
-pub async fn run(
-    config: Config,
-    merge_kubeconfig: bool,
-    state: watch::Sender<State>,
-    stop: Shutdown,
-) -> Result<(), DaemonError> {
+/// Runs the server until `stop` resolves. If it fails and a full disk is the likely cause, this waits for space first.
+pub async fn run(config: Config, merge_kubeconfig: bool, state: watch::Sender<State>, stop: Shutdown) -> Exit {
     let data_dir = config.data_dir.clone();
     let error = match serve(config, merge_kubeconfig, &state, stop.clone()).await {
-        Ok(()) | Err(DaemonError::Server(ServerError::Cancelled)) => return Ok(()),
-        Err(DaemonError::Server(error)) => error,
-        Err(error) => return Err(error),
+        Ok(()) => return Exit::Shutdown,
+        Err(DaemonError::Server(error)) if is_disk_error(&error) => error,
+        Err(error) => return error.into(),
     };
 
     let can_run_node = Identity::exists(&data_dir.join(data_dir::AGENT));
-    let Some(available) = available_if_full(&data_dir).filter(|_| can_run_node && is_disk_error(&error)) else {
-        // The space may be back already, and otherwise the next start waits for it.
-        return Err(if error.is_disk_full() { restart::now() } else { error.into() });
-    };
+    let Some(available) = available_if_full(&data_dir).filter(|_| can_run_node) else { return error.into() };
     tracing::error!(error = error_chain(&error), "the disk is full; running the node without its server");
     state.send_replace(State::DiskFull);
 
     tokio::select! {
-        () = stop => Ok(()),
-        () = wait_for_space(&data_dir, available) => Err(restart::now()),
+        () = stop => Exit::Shutdown,
+        () = wait_for_space(&data_dir, available) => Exit::Restart,
     }
 }
 
@@ -109,11 +101,16 @@ async fn serve(
 
         tokio::select! {
             () = stop => Ok(()),
-            error = server.failed() => Err(CliError::from(error).into()),
+            error = server.failed() => Err(DaemonError::from(error)),
         }
     };
     let result = served.await;
-    server.stop().await;
+    if matches!(result, Err(DaemonError::Server(ServerError::Panic(_)))) {
+        // Other tasks may wait for the one that has panicked.
+        let _ = timeout(RESTART_TIMEOUT, server.stop()).await;
+    } else {
+        server.stop().await;
+    }
     result
 }
 

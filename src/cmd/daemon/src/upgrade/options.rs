@@ -14,10 +14,9 @@ use futures::{FutureExt, future::BoxFuture};
 use signature::PublicKeys;
 use upgrade::{BoxError, HostId, Identity, Slots, Updater};
 
-use super::trial;
 use crate::{
     DaemonError,
-    lifecycle::reload::{self, Reason},
+    lifecycle::{Exit, reload},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,6 +34,7 @@ pub struct UpgradeOptions {
 pub struct Upgrades {
     keys: Option<PublicKeys>,
     slots: Slots,
+    is_trial: bool,
 }
 
 impl UpgradeOptions {
@@ -42,26 +42,26 @@ impl UpgradeOptions {
     ///
     /// # Errors
     /// Fails if a file is unreadable or has no key.
-    pub fn open(&self, data_dir: &Path) -> Result<Upgrades, DaemonError> {
+    pub fn open(&self, data_dir: &Path, is_trial: bool) -> Result<Upgrades, DaemonError> {
         let keys = (!self.upgrade_key_file.is_empty()).then(|| PublicKeys::read(&self.upgrade_key_file));
-        Ok(Upgrades { keys: keys.transpose().map_err(DaemonError::UpgradeKey)?, slots: Slots::new(data_dir) })
+        Ok(Upgrades { keys: keys.transpose().map_err(DaemonError::UpgradeKey)?, slots: Slots::new(data_dir), is_trial })
     }
 }
 
 impl Upgrades {
     /// Resolves when the process has to restart for an upgrade. Poll this only once the role has started.
-    pub fn run(self, identity: Identity, disk_budget: DiskBudget) -> BoxFuture<'static, Reason> {
-        let Self { keys, slots } = self;
+    pub fn run(self, identity: Identity, disk_budget: DiskBudget) -> BoxFuture<'static, Exit> {
+        let Self { keys, slots, is_trial } = self;
         async move {
-            if trial::is_running() {
+            if is_trial {
                 if let Some(trial) = slots.load().ok().and_then(|state| state.trial) {
                     let on_problem = |problem: &str| slots.set_problem(problem);
                     upgrade::wait_until_healthy(&identity.client, identity.node.as_deref(), &trial, on_problem).await;
-                    return Reason::TrialPassed;
+                    return Exit::TrialPassed;
                 }
             } else if let Some(keys) = keys {
                 Updater { identity, keys, slots, disk_budget, preflight }.run().await;
-                return Reason::Reload;
+                return Exit::Reload;
             } else if slots.has_state() {
                 upgrade::withdraw(&identity).await;
             }

@@ -13,7 +13,7 @@ use upgrade::{Outcome, Slots, Trial};
 
 use crate::{
     executor::block_on,
-    lifecycle::{self, restart, systemd},
+    lifecycle::{self, exec, systemd},
 };
 
 /// The exit code of a child that has passed. All releases share it.
@@ -36,7 +36,7 @@ pub(super) fn supervise(command: Command, trial: &Trial, slots: &Slots) -> Optio
     let version = &trial.binary.version;
     print_hint(&format!("trying version {version}"));
     // The start after the trial reads the configuration anyway.
-    restart::ignore_hangups();
+    exec::ignore_hangups();
 
     let result = block_on(systemd::with_watchdog(run_child(command, trial, slots)));
     // The previous runtime is a child of this process, and has been replaced.
