@@ -10,6 +10,7 @@ pub mod expansion;
 pub mod host_ports;
 pub mod labels;
 pub mod local_volumes;
+pub mod messages;
 pub mod node_affinity;
 pub mod resource_fit;
 pub mod resources;

@@ -22,6 +22,8 @@ pub const ANNOTATION: &str = "coracle.dev/sqlite";
 /// The value of [`ANNOTATION`] for replicated databases. The runtime requires the form `cluster:APP`, and the kubelet adds the name of
 /// the Pod's workload if it is missing.
 pub const CLUSTER: &str = "cluster";
+/// The Pod annotation that names the directory of the schema file.
+pub const SCHEMA_ANNOTATION: &str = "coracle.dev/sqlite-schema";
 /// The Job annotation with the `APP` that the Job controller adds to [`CLUSTER`] in the Job's Pods.
 pub const JOB_ANNOTATION: &str = "coracle.dev/sqlite-app";
 /// Marks a Node that accepts [`CLUSTER`]. One of an older release takes that value for an invalid path.

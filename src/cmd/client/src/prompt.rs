@@ -68,8 +68,7 @@ pub(crate) async fn run<I: Interpreter>(interpreter: &mut I) -> Result<(), CliEr
 /// Returns standard input, converted to UTF-8 if it is UTF-16, as PowerShell writes it.
 async fn script() -> io::Result<Box<dyn AsyncBufRead + Send + Unpin>> {
     let mut input = BufReader::new(stdin());
-    // A byte order mark, or half of an ASCII character.
-    if !input.fill_buf().await?.iter().take(2).any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
+    if !fs_utils::text::may_be_utf16(input.fill_buf().await?) {
         return Ok(Box::new(input));
     }
 

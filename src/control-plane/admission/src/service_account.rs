@@ -9,6 +9,7 @@ use apimachinery::{
 };
 use auth::ObjectReader;
 use component_base::SharedEntropy;
+use component_helpers::messages;
 use k8s_openapi::api::core::v1::{PodSpec, ServiceAccount};
 use serde_json::{Value, json};
 
@@ -37,7 +38,10 @@ pub fn admit(
     let namespace = request.namespace;
     let name = pod.spec.service_account_name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
     let Some(account_json) = reader.get("", "serviceaccounts", namespace, name) else {
-        let reason = format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found");
+        let reason = format!(
+            "error looking up service account {namespace}/{name}: {}",
+            messages::service_account_not_found(name)
+        );
         return Err(request.forbidden(&reason));
     };
     let account: ServiceAccount = request.decode(&account_json, typed_view::decode_without_metadata)?;

@@ -10,7 +10,6 @@ use std::{
 
 use bytes::Bytes;
 use component_base::blocking;
-use jiff::{SignedDuration, Timestamp};
 use s3::{Client, Config, HostTransport, Location, Object};
 use tokio::runtime::Handle;
 
@@ -22,8 +21,6 @@ use crate::{
 
 /// The size of the ranges of a download.
 const RANGE_BYTES: usize = 4 << 20;
-/// The tolerated difference between the clocks of a cluster's servers.
-const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(1);
 /// Enough for 100,000 volumes.
 const INVENTORY_BYTES_MAX: usize = 8 << 20;
 
@@ -155,10 +152,7 @@ impl Bucket {
             };
         };
 
-        // A restore raises the revision. So the snapshots of a rehearsal sort after all that the real cluster saves
-        // later.
-        let is_later = |created: Timestamp| created.duration_since(newest.created) > CLOCK_SKEW_MAX;
-        if let Some((_, later, _)) = readable.rfind(|(_, _, header)| is_later(header.created)) {
+        if let Some((_, later, _)) = readable.rfind(|(_, _, header)| newest.predates(header.created)) {
             return Err(SnapshotError::Ambiguous {
                 by_revision: self.url(&object.name),
                 by_time: self.url(&later.name),
@@ -166,7 +160,9 @@ impl Bucket {
         }
 
         let is_newer = |other: &Object| match directory::parse_file_name(&other.name) {
-            Some((revision, created)) => (revision, created) > (newest.revision, newest.created) || is_later(created),
+            Some((revision, created)) => {
+                (revision, created) > (newest.revision, newest.created) || newest.predates(created)
+            }
             None => other.modified > object.modified,
         };
         match snapshots

@@ -28,7 +28,7 @@ use std::{
 use component_base::Entropy;
 use encryption::{Key, KeyId, Keyring};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use raft::Member;
 use registry::Blob;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -79,6 +79,13 @@ impl Header {
     /// Sorts from oldest to newest. Revisions and PKI versions increase even on a host whose clock is wrong.
     pub(crate) fn order(&self) -> (u64, u64, Timestamp) {
         (self.revision, self.pki_version, self.created)
+    }
+
+    /// Whether this snapshot is older than `time` by more than the clocks of a cluster's servers may differ. The order
+    /// can contradict that: a restore raises the revision, so the snapshots of a rehearsal sort after all later ones.
+    pub fn predates(&self, time: Timestamp) -> bool {
+        const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(1);
+        time.duration_since(self.created) > CLOCK_SKEW_MAX
     }
 }
 

@@ -11,6 +11,7 @@ use std::{
 
 use apimachinery::load_balancer::{Offer, port_name};
 use cluster_network::{Problem, ProblemKind, Problems};
+use component_helpers::messages;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Resource;
 use tokio::sync::watch;
@@ -89,7 +90,7 @@ impl HostPorts {
 
     fn problem(&self, key: FrontendKey, error: &io::Error, service: ObjectReference) -> Problem {
         let name = [&service.namespace, &service.name].map(|part| part.as_deref().unwrap_or_default()).join("/");
-        let failure = format!("failed to listen on {key} for Service {name} on node {}", self.node_name);
+        let failure = format!("failed to listen on {key} for {} {}", messages::service_on_node(&name), self.node_name);
 
         let (kind, reason, message) = if error.kind() == ErrorKind::AddrInUse {
             let cause = "a process on the host uses the port and receives the Service's traffic";

@@ -45,6 +45,11 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
     }
 }
 
+/// Whether a stream that starts with `prefix` has a UTF-16 BOM or half of an ASCII character. One byte is enough.
+pub fn may_be_utf16(prefix: &[u8]) -> bool {
+    prefix.iter().take(2).any(|byte| matches!(byte, 0 | 0xfe | 0xff))
+}
+
 fn decode_utf16(bytes: &[u8], code_unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let pairs = bytes.chunks_exact(2);
     let truncated = !pairs.remainder().is_empty();

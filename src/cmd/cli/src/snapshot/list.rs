@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use client::output::{Output, print_hint, print_line, printable};
+use component_base::blocking;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use server::snapshot::{self, Entry, Header, SnapshotError};
 
-use super::{LocalServer, blocking};
+use super::LocalServer;
 use crate::HostError;
 
 #[derive(Debug, Args)]
@@ -63,7 +64,7 @@ impl List {
 
         for entry in entries.iter_mut().filter(|_| self.verify) {
             let path = entry.path.clone();
-            entry.header = blocking(move || snapshot::verify(&path)).await;
+            entry.header = blocking::run(move || snapshot::verify(&path)).await;
         }
         Ok(entries)
     }

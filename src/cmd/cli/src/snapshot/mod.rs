@@ -19,7 +19,7 @@ use client::{
 };
 use daemon::Role;
 use fs_utils::data_dir;
-use server::snapshot::{self, Bucket, Header, S3Settings, SnapshotError};
+use server::snapshot::{self, Bucket, Header, S3Settings};
 
 pub use self::{save::save_into, selection::RestoreError};
 use crate::{HostError, config};
@@ -113,13 +113,6 @@ impl LocalServer {
         };
         Ok(Some(S3Settings { location, env_file }.open()?))
     }
-}
-
-/// Runs `work` on another thread, so that this one can handle a signal.
-pub async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
-) -> Result<T, SnapshotError> {
-    tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)?
 }
 
 fn configured(key: &str) -> Result<Option<PathBuf>, HostError> {

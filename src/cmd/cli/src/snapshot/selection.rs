@@ -11,21 +11,18 @@ use client::{
     prompt::confirm,
     temp_dir,
 };
-use component_base::{Clock, OsEntropy, SystemClock};
-use jiff::SignedDuration;
+use component_base::{Clock, OsEntropy, SystemClock, blocking};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::{Api, Client, ResourceExt};
 use server::snapshot::{self, Entry, GuestData, Header, Objects, PartialFile, SnapshotError, SnapshotFile};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
-use super::{LocalServer, blocking, restore::Source};
+use super::{LocalServer, restore::Source};
 use crate::HostError;
 
 /// The namespace whose UID identifies a cluster.
 const SYSTEM_NAMESPACE: &str = "kube-system";
-/// The tolerated difference between the clocks of a cluster's servers.
-const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(1);
 
 /// A failure of a restore into a running cluster.
 #[derive(Debug, thiserror::Error)]
@@ -130,7 +127,7 @@ impl Selection {
     ) -> Result<T, HostError> {
         let dir = self.scratch.insert(scratch_dir()?).path().to_owned();
         let file = self.file.clone();
-        Ok(blocking(move || unpack(&file, &dir)).await?)
+        Ok(blocking::run(move || unpack(&file, &dir)).await?)
     }
 
     /// The current context can select another cluster than the one whose snapshots are on this host.
@@ -172,7 +169,7 @@ fn find_newest(location: &Path, entries: Vec<Entry>, part: Part) -> Result<(Path
     }
     let (path, newest) = snapshots.pop().ok_or_else(|| RestoreError::NoSnapshot(location.to_owned()))?;
 
-    match snapshots.iter().rfind(|(_, other)| other.created.duration_since(newest.created) > CLOCK_SKEW_MAX) {
+    match snapshots.iter().rfind(|(_, other)| newest.predates(other.created)) {
         Some((later, _)) => {
             let by_revision = path.display().to_string();
             Err(SnapshotError::Ambiguous { by_revision, by_time: later.display().to_string() }.into())

@@ -5,12 +5,10 @@ use client::{
     output::print_hint,
     sql::{Catalog, SqlError, import_file},
 };
+use component_base::blocking;
 use indicatif::HumanBytes;
 
-use super::{
-    blocking,
-    selection::{Part, Selection, scratch_dir},
-};
+use super::selection::{Part, Selection, scratch_dir};
 use crate::HostError;
 
 pub async fn restore(catalog: &Catalog, scope: &Scope, name: &str, options: &RestoreOptions) -> Result<(), HostError> {
@@ -22,7 +20,7 @@ pub async fn restore(catalog: &Catalog, scope: &Scope, name: &str, options: &Res
     let exporting = {
         let name = name.to_owned();
         let file = file.clone();
-        blocking(move || data.export_database(&name, &file))
+        blocking::run(move || data.export_database(&name, &file))
     };
     exporting.await?;
     selection.discard_unpacked();

@@ -9,13 +9,14 @@ use client::{
     output::{print_hint, print_line, printable},
     values,
 };
+use component_base::blocking;
 use kube::{Client, ResourceExt};
-use server::snapshot::volumes::{self, ClaimRestore, VolumeResult};
-
-use super::{
-    blocking,
-    selection::{Part, Selection},
+use server::snapshot::{
+    SnapshotError,
+    volumes::{self, ClaimRestore, VolumeResult},
 };
+
+use super::selection::{Part, Selection};
 use crate::HostError;
 
 #[derive(Debug, Args)]
@@ -56,7 +57,7 @@ async fn restore_claim(client: Client, selection: &mut Selection, claim: &str) -
     }
 
     let file = selection.file.clone();
-    blocking(move || restore.run(&file)).await?;
+    blocking::run(move || restore.run(&file)).await?;
     print_line(&format!("{claim}: {}", describe(&VolumeResult::Restored { is_consistent })));
     Ok(())
 }
@@ -65,13 +66,13 @@ async fn restore_claim(client: Client, selection: &mut Selection, claim: &str) -
 async fn restore_missing(client: Client, selection: &mut Selection) -> Result<(), HostError> {
     let file = selection.file.clone();
     let api = client.clone();
-    let (results, deleted) = blocking(move || {
+    let (results, deleted) = blocking::run(move || {
         let mut results = Vec::new();
         let deleted = volumes::restore(&file, &api, |claim, result| {
             print_line(&printable(&format!("{claim}: {}", describe(&result))));
             results.push(result);
         })?;
-        Ok((results, deleted))
+        Ok::<_, SnapshotError>((results, deleted))
     })
     .await?;
 

@@ -292,19 +292,11 @@ fn escape(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
-    use crate::run::Run;
-
-    #[derive(Parser)]
-    struct TestCli {
-        #[command(flatten)]
-        run: Run,
-    }
+    use crate::run::parse_workload;
 
     fn workload(serves_http: bool, arguments: &[&str]) -> Result<Workload, CliError> {
-        let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
+        let options = parse_workload(arguments);
         let exports = if serves_http { images::Kind::Http } else { images::Kind::Command };
         let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
         Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret", &[]))
@@ -364,7 +356,7 @@ mod tests {
     #[test]
     fn sqlite_annotation_overrides_the_first_volume() {
         let sqlite = |arguments: &[&str]| {
-            let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
+            let options = parse_workload(arguments);
             options.annotation(runtime_ipc::sqlite::ANNOTATION).map(str::to_owned)
         };
 

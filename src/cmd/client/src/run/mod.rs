@@ -9,14 +9,13 @@
 //! `session` drives the steps from `manifests` on. Stdout carries only the URL and the app's logs.
 
 mod build;
+mod data_defaults;
 mod error;
 mod ingress;
-mod key_value;
 mod logs;
 mod manifests;
 mod mounts;
 mod node_port;
-mod nodes;
 mod objects;
 mod observer;
 mod port_forward;
@@ -26,7 +25,6 @@ mod rollout;
 mod secrets;
 mod session;
 mod sources;
-mod sqlite;
 
 use std::{path::PathBuf, pin::pin};
 
@@ -258,7 +256,7 @@ impl Run {
 
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), CliError> {
         let image = build.image.reference(target)?;
-        let scope = key_value::new_scope(&build.image, &target.name).map(|scope| scope.to_string());
+        let scope = data_defaults::new_scope(&build.image, &target.name).map(|scope| scope.to_string());
         let mut defaults = vec![(runtime_ipc::sqlite::ANNOTATION, runtime_ipc::sqlite::CLUSTER)];
         defaults.extend(scope.as_deref().map(|scope| (keyvalue::ANNOTATION, scope)));
 
@@ -276,4 +274,17 @@ impl Run {
         }
         Ok(())
     }
+}
+
+#[cfg(test)]
+fn parse_workload(arguments: &[&str]) -> WorkloadOptions {
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct TestCli {
+        #[command(flatten)]
+        run: Run,
+    }
+
+    TestCli::parse_from([&["run"], arguments].concat()).run.workload
 }

@@ -4,12 +4,11 @@ use std::{collections::BTreeMap, path::Path};
 
 use clap::Args;
 use k8s_openapi::ByteString;
+use runtime_ipc::sqlite::SCHEMA_ANNOTATION;
 use serde_json::{Value, json};
 
 use crate::{heading, values};
 
-/// The Pod annotation that names the directory of the schema file.
-pub const SCHEMA_ANNOTATION: &str = "coracle.dev/sqlite-schema";
 const SECRETS_DIR: &str = "/etc/secrets";
 const SCHEMA_DIR: &str = "/etc/sqlite-schema";
 /// Keys of the app's Secret. The dot separates them from the names of `--secret`.

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use component_helpers::messages;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client};
@@ -46,7 +47,7 @@ pub async fn find_conflict(client: &Client, pods: &[Arc<Pod>], service: &str) ->
         let conditions = Api::<Node>::all(client.clone()).get(name).await.ok()?.status?.conditions?;
         let conflict = conditions.into_iter().find(|condition| condition.type_ == "HostPortConflict");
         let message = conflict.and_then(|condition| condition.message);
-        if let Some(message) = message.filter(|message| message.contains(&format!("Service {service} "))) {
+        if let Some(message) = message.filter(|message| message.contains(&messages::service_on_node(service))) {
             return Some(message);
         }
     }

@@ -9,13 +9,13 @@ use k8s_openapi::api::{
     networking::v1::Ingress,
 };
 use kube::ResourceExt;
+use runtime_ipc::sqlite::SCHEMA_ANNOTATION;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{
     Served,
     manifests::{POD_NAME, VARIABLE_PREFIX, WorkloadOptions},
-    mounts::SCHEMA_ANNOTATION,
 };
 use crate::apps::data::{Data, Location, annotations};
 
@@ -182,21 +182,14 @@ fn port(template: &PodTemplateSpec) -> Option<i32> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
     use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
 
     use super::*;
-    use crate::run::{Run, Target};
-
-    #[derive(Parser)]
-    struct TestCli {
-        #[command(flatten)]
-        run: Run,
-    }
+    use crate::run::{Target, parse_workload};
 
     /// Returns the options of a run of an image reference, and the objects that it creates.
     fn plan(arguments: &str) -> (WorkloadOptions, Snapshot) {
-        let options = TestCli::parse_from(format!("run {arguments}").split_whitespace()).run.workload;
+        let options = parse_workload(&Vec::from_iter(arguments.split_whitespace()));
         let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
         let kind = options.kind(None).unwrap();
         let objects = options.workload(kind, &target, "image", "secret", &[(ANNOTATION, CLUSTER)]).objects;

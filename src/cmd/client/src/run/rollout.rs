@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use component_helpers::messages;
 use k8s_openapi::api::{
     core::v1::{ContainerStateTerminated, ContainerStatus, Event, Pod},
     discovery::v1::EndpointSlice,
@@ -114,7 +115,7 @@ pub fn creation_failure(event: &Event) -> Option<&str> {
     let is_failure = matches!(event.reason.as_deref()?, "FailedCreate" | "HostPortConflict");
     let message = event.message.as_deref().filter(|_| is_failure)?;
     // A new namespace gets its ServiceAccount a moment later, and the controller retries.
-    (!message.contains("serviceaccount \"default\" not found")).then_some(message)
+    (!message.contains(&messages::service_account_not_found("default"))).then_some(message)
 }
 
 /// Formats a Warning Event, or the progress of a long image pull. Other Events are not shown.

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use component_helpers::messages::UNTOLERATED_TAINT;
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt, api::DeleteParams};
@@ -18,7 +19,9 @@ use tokio::{
 };
 
 use super::{
-    Build, Image, Run, RunError, Target, ingress, key_value,
+    Build, Image, Run, RunError, Target,
+    data_defaults::DataDefaults,
+    ingress,
     logs::{FOLLOWED_PODS_MAX, Logs},
     manifests::{Kind, Workload},
     node_port,
@@ -27,7 +30,6 @@ use super::{
     port_forward::PortForward,
     removals,
     rollout::{self, Backend, Rollout, Status},
-    sqlite,
 };
 use crate::{
     CliError,
@@ -200,15 +202,14 @@ impl<'a> Session<'a> {
 
         let options = &self.options.workload;
         let secret = objects.secrets.name_for(&options.mounts.secret_data()).await?;
-        let template = deployed.template();
+        let data =
+            DataDefaults { client: &self.client, template: deployed.template(), is_cluster_new: self.is_cluster_new };
         let mut defaults = Vec::new();
         if options.annotation(SQLITE).is_none() {
-            defaults.push((SQLITE, sqlite::select(&self.client, template, self.is_cluster_new).await?));
+            defaults.push((SQLITE, data.sqlite().await?));
         }
         if options.annotation(KEY_VALUE).is_none() {
-            let name = &self.target.name;
-            let scope = key_value::select(&self.client, &build.image, name, template, self.is_cluster_new).await?;
-            defaults.push((KEY_VALUE, scope));
+            defaults.push((KEY_VALUE, data.key_value(&build.image, &self.target.name).await?));
         }
 
         let defaults: Vec<_> = defaults.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
@@ -258,7 +259,7 @@ impl<'a> Session<'a> {
             self.logs.follow(&current.rollout.workload, &pods);
         }
 
-        let is_transient = |message: &str| self.is_cluster_new && message.contains("untolerated taint");
+        let is_transient = |message: &str| self.is_cluster_new && message.contains(UNTOLERATED_TAINT);
         if matches!(&status, Status::Failed(cause) if is_transient(cause)) {
             status = Status::Progressing;
         }

@@ -1,6 +1,9 @@
 //! The TaintToleration plugin.
 
-use component_helpers::taints::{tolerates, tolerates_all};
+use component_helpers::{
+    messages::UNTOLERATED_TAINT,
+    taints::{tolerates, tolerates_all},
+};
 
 use super::{Rejection, normalize};
 use crate::{cache::NodeInfo, framework::Cycle};
@@ -10,7 +13,7 @@ pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     if tolerates_all(cycle.pod.tolerations(), &node.taints, &["NoSchedule", "NoExecute"]) {
         return Ok(());
     }
-    Err(Rejection::unresolvable("node(s) had untolerated taint(s)"))
+    Err(Rejection::unresolvable(UNTOLERATED_TAINT))
 }
 
 /// Scores nodes higher the fewer untolerated `PreferNoSchedule` taints they have.

@@ -28,7 +28,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
+use runtime_ipc::sqlite::{ANNOTATION, CLUSTER, SCHEMA_ANNOTATION};
 use rusqlite::ErrorCode;
 use spin_app::SqliteDatabase;
 use tokio::{sync::Semaphore, task::spawn_blocking};
@@ -43,9 +43,6 @@ use crate::{
     database::{MAX_CONNECTIONS, Registry, TooManyConnections},
     error::PathError,
 };
-
-/// Names the directory of the schema files.
-const SCHEMA_ANNOTATION: &str = "coracle.dev/sqlite-schema";
 
 /// Maximum threads that run one container's read-only statements.
 const MAX_READER_THREADS: usize = 4;
