@@ -115,7 +115,14 @@ impl Cluster {
 
     /// Like [`Self::up`], with extra arguments.
     pub fn up_with(arguments: &[&str]) -> Self {
+        Self::up_with_environment(arguments, &[])
+    }
+
+    /// Like [`Self::up_with`], with extra environment variables.
+    pub fn up_with_environment(arguments: &[&str], environment: &[(&str, &str)]) -> Self {
         let mut cluster = Self::new(false);
+        cluster.environment =
+            environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         cluster.add_arguments(arguments);
         cluster.start();
         cluster.wait_until_ready();

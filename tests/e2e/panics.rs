@@ -9,17 +9,22 @@ use crate::{cluster::Cluster, http};
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
 
-/// A server and an agent whose failpoints a test can arm.
+/// A cluster whose failpoints a test can arm.
 struct Fixture {
     cluster: Cluster,
     failpoints: TempDir,
 }
 
 impl Fixture {
+    /// Starts a server and an agent.
     fn start() -> Self {
+        Self::start_with(|environment| Cluster::split_with_environment(&[], environment))
+    }
+
+    fn start_with(start: fn(&[(&str, &str)]) -> Cluster) -> Self {
         let failpoints = tempfile::tempdir().expect("create directory");
         let directory = failpoints.path().to_str().expect("UTF-8 path");
-        let cluster = Cluster::split_with_environment(&[], &[(failpoint::DIRECTORY_VARIABLE, directory)]);
+        let cluster = start(&[(failpoint::DIRECTORY_VARIABLE, directory)]);
         cluster.import("probe-http.wasm", IMAGE);
         Self { cluster, failpoints }
     }
@@ -54,7 +59,16 @@ impl Fixture {
 
 #[test]
 fn dns_panic_restarts_the_agent_but_not_its_pods() {
-    let fixture = Fixture::start();
+    assert_dns_recovers(&Fixture::start(), "agent.log");
+}
+
+#[test]
+fn dns_panic_restarts_up_but_not_its_pods() {
+    let fixture = Fixture::start_with(|environment| Cluster::up_with_environment(&[], environment));
+    assert_dns_recovers(&fixture, "coracle.log");
+}
+
+fn assert_dns_recovers(fixture: &Fixture, log: &str) {
     let cluster = &fixture.cluster;
     let pod = fixture.run_pod();
     let container = || cluster.field("pod/web", ".status.containerStatuses[0].containerID");
@@ -68,7 +82,7 @@ fn dns_panic_restarts_the_agent_but_not_its_pods() {
         other => Err(format!("{other:?}")),
     });
 
-    fixture.assert_logged("agent.log", &["dns-udp", "panicked", "failpoint dns"]);
+    fixture.assert_logged(log, &["dns-udp", "panicked", "failpoint dns", "restarting"]);
     assert_eq!(container(), container_before);
 }
 
