@@ -10,7 +10,7 @@ use std::{
 
 use rustix::process::Signal;
 use tempfile::TempDir;
-use test_support::{Process, Slot};
+use test_support::{Process, SharedCode, Slot};
 
 use crate::{
     admin::Admin,
@@ -77,6 +77,11 @@ pub fn guest(name: &str) -> PathBuf {
     let path = root().join("wasm-examples/target/guests").join(name);
     assert!(path.exists(), "{} is missing: `make guests` builds it", path.display());
     path
+}
+
+/// Restores the machine code of a guest on the node whose `agent` directory is in `data`.
+pub fn shared_code(guest_file: &str, data: &Path) -> SharedCode {
+    SharedCode::restore(env!("CARGO_BIN_EXE_coracle").as_ref(), &guest(guest_file), &data.join("agent/runtime/images"))
 }
 
 /// Returns the repository root. It is resolved at run time so that a cached test binary works in any clone.
@@ -358,9 +363,11 @@ impl Cluster {
 
     /// Imports a Wasm guest as the image `name`.
     pub fn import(&self, guest_file: &str, name: &str) {
+        let code = shared_code(guest_file, self.data());
         let mut command = coracle();
         command.args(["image", "import"]).arg(guest(guest_file)).args(["--name", name, "--data-dir"]).arg(self.data());
         succeeded(command.output().expect("run command"));
+        code.save();
     }
 }
 

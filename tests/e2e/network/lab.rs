@@ -36,7 +36,7 @@ pub use self::{
 };
 use crate::{
     admin::Admin,
-    cluster::{guest, isolate_from_host},
+    cluster::{guest, isolate_from_host, shared_code},
     host_resources::kill_pods,
     process::{start_and_wait, wait_for_exit},
     registry::Registry,
@@ -234,7 +234,9 @@ impl Lab {
     pub fn import(&self, guest_file: &str, name: &str) {
         let path = guest(guest_file);
         for node in 0..self.nodes.len() {
+            let code = shared_code(guest_file, &self.data(node));
             self.coracle(node, &["image", "import", path.to_str().expect("valid string"), "--name", name]);
+            code.save();
         }
     }
 

@@ -9,6 +9,7 @@
 //! - [`Process`] is a child process that is killed on drop.
 //! - [`Pty`] is a pseudo-terminal that stands in for a serial port.
 //! - [`enter_shared_mount_namespace`] gives a test binary shared mounts, as under systemd.
+//! - [`SharedCode`] lets tests reuse the machine code of guests.
 //! - [`Slot`] keeps the ports and CIDRs of concurrent test processes apart.
 //! - [`network_policy`] generates NetworkPolicies and evaluates them with a reference model.
 
@@ -22,6 +23,7 @@ mod recording_server;
 mod registry;
 mod s3;
 mod server_process;
+mod shared_code;
 mod skip;
 mod slot;
 mod tools;
@@ -35,6 +37,7 @@ pub use pty::Pty;
 pub use recording_server::RecordingServer;
 pub use registry::FakeRegistry;
 pub use s3::S3Server;
+pub use shared_code::SharedCode;
 pub use skip::{check_precondition, check_root};
 pub use slot::Slot;
 pub use tools::{checkout, has_tool, path_with_tools, tool};

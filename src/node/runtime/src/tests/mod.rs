@@ -51,7 +51,7 @@ use cri::{
 use images::{Compiler, Registries, Registry};
 use runtime_ipc::{import::import_images, rpc::CallError};
 use runtime_wasm::PoolSize;
-use test_support::Slot;
+use test_support::{SharedCode, Slot};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
@@ -160,7 +160,10 @@ impl Node {
     async fn image(&self, guest: &str) -> String {
         let file = guest_file(guest);
         let name = format!("test.local/{guest}:v1");
+        let compiler = std::env::current_exe().expect("the test binary");
+        let code = SharedCode::restore(&compiler, &file, &self.path("runtime/images"));
         self.import(&file, &name).await.expect("import succeeds");
+        code.save();
         name
     }
 
