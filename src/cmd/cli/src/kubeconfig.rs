@@ -28,7 +28,8 @@ pub struct Kubeconfig {
     /// Merge into the user's kubeconfig and make it the current context
     #[arg(long, conflicts_with = "output")]
     merge: bool,
-    /// Give a user of this host administrator access: add the cluster to their ~/.kube/config as the current context. Needs root
+    /// Give a user of this host administrator access: add the cluster to their ~/.kube/config as the current context.
+    /// Needs root
     #[arg(long, value_name = "USER", conflicts_with_all = ["output", "merge"])]
     for_user: Option<String>,
     #[command(flatten)]
@@ -69,7 +70,8 @@ impl Kubeconfig {
     }
 }
 
-/// Reduces a kubeconfig to the context `name` or the current one, and adds one context per server, named `CLUSTER-SERVER`.
+/// Reduces a kubeconfig to the context `name` or the current one, and adds one context per server, named
+/// `CLUSTER-SERVER`.
 fn with_contexts(kubeconfig: &Value, name: Option<&str>, members: &[Member]) -> Option<Value> {
     let current = name.or_else(|| kubeconfig.get("current-context")?.as_str())?;
     let context = entry(kubeconfig, "contexts", current)?.get("context")?.clone();

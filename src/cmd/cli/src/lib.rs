@@ -1,4 +1,5 @@
-//! The `coracle` command line, and the subcommands that administer a host or a server. The others are in `client` and `daemon`.
+//! The `coracle` command line, and the subcommands that administer a host or a server. The others are in `client` and
+//! `daemon`.
 
 mod alarm;
 mod certificate;

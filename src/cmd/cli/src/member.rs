@@ -74,7 +74,8 @@ pub enum Member {
         /// Data directory of the surviving server. Defaults to the one in the configuration file
         #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
         data_dir: Option<PathBuf>,
-        /// Proceed even if another server appears to be reachable, or this one has no usable copy of the key-value and SQLite data
+        /// Proceed even if another server appears to be reachable, or this one has no usable copy of the key-value and
+        /// SQLite data
         #[arg(long)]
         force: bool,
     },

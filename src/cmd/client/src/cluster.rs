@@ -26,7 +26,8 @@ pub type ConfiguredDataDirs = fn() -> Result<Vec<PathBuf>, BoxError>;
 
 static CONFIGURED_DATA_DIRS: OnceLock<ConfiguredDataDirs> = OnceLock::new();
 
-/// Makes the search for a server on this host include the configuration file. Only a binary with the roles knows its options.
+/// Makes the search for a server on this host include the configuration file. Only a binary with the roles knows its
+/// options.
 pub fn set_configured_data_dirs(read: ConfiguredDataDirs) {
     CONFIGURED_DATA_DIRS.get_or_init(|| read);
 }
@@ -118,7 +119,8 @@ impl ClusterOptions {
         Self { selector, data_dir }
     }
 
-    /// Unless a flag selects a cluster, selects the server on this host. The environment's kubeconfigs then have no effect.
+    /// Unless a flag selects a cluster, selects the server on this host. The environment's kubeconfigs then have no
+    /// effect.
     ///
     /// # Errors
     /// Fails if this host has no server in a known data directory.
@@ -195,7 +197,8 @@ impl ClusterOptions {
     /// it has a current context, and the cluster on this host.
     ///
     /// # Errors
-    /// Fails if a flag names a context or cluster that does not exist, or if the user has no credentials for the cluster.
+    /// Fails if a flag names a context or cluster that does not exist, or if the user has no credentials for the
+    /// cluster.
     pub fn select(&self) -> Result<KubeContext, CliError> {
         if let Some(name) = &self.selector.context {
             return self.find_context(name);
@@ -285,8 +288,8 @@ impl ClusterOptions {
     }
 }
 
-/// Selects the cluster on this host: a server in the configured or default data directory, the user's context for a cluster
-/// that runs in place of the [`LocalCluster`], or else the latter.
+/// Selects the cluster on this host: a server in the configured or default data directory, the user's context for a
+/// cluster that runs in place of the [`LocalCluster`], or else the latter.
 fn host_context() -> Result<KubeContext, CliError> {
     if let Some(path) = local_kubeconfig()? {
         return Ok(KubeContext::current(path));

@@ -1,5 +1,5 @@
-//! Detects a cluster that runs on this host by its listeners. Its data directory and configuration file may be anywhere, and
-//! other users cannot read them.
+//! Detects a cluster that runs on this host by its listeners. Its data directory and configuration file may be
+//! anywhere, and other users cannot read them.
 
 use std::{
     fs::File,
@@ -36,7 +36,8 @@ pub struct HostCluster {
 }
 
 impl HostCluster {
-    /// Finds a listener that conflicts with `--listen` or `--kubelet-listen`. `None` stands for the default port of any IP.
+    /// Finds a listener that conflicts with `--listen` or `--kubelet-listen`. `None` stands for the default port of any
+    /// IP.
     pub fn find(api: Option<SocketAddr>, kubelet: Option<SocketAddr>) -> Option<Self> {
         let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
         let wanted = [api.unwrap_or(any(DEFAULT_PORT)), kubelet.unwrap_or(any(KUBELET_PORT))];

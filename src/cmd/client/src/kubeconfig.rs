@@ -1,5 +1,5 @@
-//! Merges a cluster into a user's kubeconfig. Names are not unique: every Coracle cluster is called `coracle`, and kubeadm's
-//! user is `kubernetes-admin` too.
+//! Merges a cluster into a user's kubeconfig. Names are not unique: every Coracle cluster is called `coracle`, and
+//! kubeadm's user is `kubernetes-admin` too.
 
 use std::{fs, io, path::Path};
 
@@ -30,7 +30,8 @@ pub fn merge(source: &Path) -> Result<(), CliError> {
     merge_into(&user_kubeconfig()?, new, OtherCluster::Replace).map(drop)
 }
 
-/// Merges `new` into the file `target`, and returns the name of its current context. A file that does not parse is left untouched.
+/// Merges `new` into the file `target`, and returns the name of its current context. A file that does not parse is left
+/// untouched.
 ///
 /// # Errors
 /// Fails if the file is invalid, or cannot be read or written.
@@ -140,8 +141,8 @@ fn replaces_other_user(existing: &Value, new: &Value) -> bool {
     })
 }
 
-/// Whether the existing cluster `name` is the new one: it has the same CA, or the same name and URL as after a CA rotation or a
-/// reinstallation.
+/// Whether the existing cluster `name` is the new one: it has the same CA, or the same name and URL as after a CA
+/// rotation or a reinstallation.
 fn is_same_cluster(existing: &Value, name: &Value, new: &Value) -> bool {
     let Some(old) = name.as_str().and_then(|name| entry(existing, "clusters", name)) else { return false };
     entries_of(new, "clusters").any(|new| {

@@ -1,7 +1,8 @@
-//! The subcommands that only need a cluster's API, and the output, errors and cluster selection that all subcommands share.
+//! The subcommands that only need a cluster's API, and the output, errors and cluster selection that all subcommands
+//! share.
 //!
-//! This crate links neither the server nor the runtime. [`local_cluster`] and [`host_cluster`] find a cluster on this host through
-//! its files and listeners.
+//! This crate links neither the server nor the runtime. [`local_cluster`] and [`host_cluster`] find a cluster on this
+//! host through its files and listeners.
 
 mod apps;
 pub mod cluster;

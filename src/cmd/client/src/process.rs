@@ -57,8 +57,8 @@ impl LockHolder {
     }
 }
 
-/// The descriptors of a process that is not dumpable are hidden even from its own user. Those of a process that is exiting
-/// disappear before its locks are released.
+/// The descriptors of a process that is not dumpable are hidden even from its own user. Those of a process that is
+/// exiting disappear before its locks are released.
 fn may_have_open(pid: Pid, file: &Path) -> bool {
     let inode = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
     let Some(wanted) = inode(file) else { return false };
@@ -71,8 +71,8 @@ fn may_have_open(pid: Pid, file: &Path) -> bool {
         }
 }
 
-/// Sends SIGTERM to the process that has locked `pid_file`, then SIGKILL after a timeout, and waits for it to exit. Returns
-/// whether there was one.
+/// Sends SIGTERM to the process that has locked `pid_file`, then SIGKILL after a timeout, and waits for it to exit.
+/// Returns whether there was one.
 ///
 /// # Errors
 /// Fails if the process cannot be identified or signalled.

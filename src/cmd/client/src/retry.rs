@@ -5,7 +5,8 @@ use std::time::Duration;
 use kube::{Client, client::retry::RetryPolicy};
 use tower::{BoxError, ServiceBuilder};
 
-/// As in client-go. They outlast a leader election, whereas kube's default leaves the user without a message for minutes.
+/// As in client-go. They outlast a leader election, whereas kube's default leaves the user without a message for
+/// minutes.
 const RETRIES: u32 = 10;
 const DELAY_MIN: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(1);

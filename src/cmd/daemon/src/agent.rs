@@ -87,14 +87,14 @@ pub struct AgentOptions {
     /// Name of the node. Defaults to the name stored in --data-dir, and on the first start to the hostname
     #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", value_parser = node_name::parse, help_heading = heading::NODE)]
     pub node_name: Option<String>,
-    /// IP at which servers and other nodes reach this node; for dual-stack, IPV4,IPV6. Defaults to the local IP of the route
-    /// to the servers or, if that is a loopback IP in the kernel datapath, of the default route
+    /// IP at which servers and other nodes reach this node; for dual-stack, IPV4,IPV6. Defaults to the local IP of the
+    /// route to the servers or, if that is a loopback IP in the kernel datapath, of the default route
     #[arg(long, env = "CORACLE_NODE_IP", value_name = "IP", value_delimiter = ',', help_heading = heading::NODE)]
     pub node_ip: Vec<IpAddr>,
     #[command(flatten)]
     pub registration: RegistrationOptions,
-    /// Address of the kubelet API (logs, exec, metrics). Defaults to port 10250 on the node IP, and in the kernel datapath
-    /// also on 127.0.0.1; port 0 picks a free port
+    /// Address of the kubelet API (logs, exec, metrics). Defaults to port 10250 on the node IP, and in the kernel
+    /// datapath also on 127.0.0.1; port 0 picks a free port
     #[arg(long, env = "CORACLE_KUBELET_LISTEN", value_name = "IP:PORT", value_parser = values::address, help_heading = heading::NODE)]
     pub kubelet_listen: Option<SocketAddr>,
     /// Resolver configuration with the upstream DNS servers and the search domains for Pods
@@ -111,7 +111,8 @@ pub struct AgentOptions {
     /// Directory or file of static Pod manifests. Static Pods run even when no server is reachable
     #[arg(long, env = "CORACLE_POD_MANIFEST_PATH", value_name = "PATH", help_heading = heading::NODE)]
     pub pod_manifest_path: Option<PathBuf>,
-    /// Serve Services of type LoadBalancer on the node IP, at the Service's ports. Defaults to true, unless --cloud-provider is set
+    /// Serve Services of type LoadBalancer on the node IP, at the Service's ports. Defaults to true, unless
+    /// --cloud-provider is set
     #[arg(long, env = "CORACLE_LOAD_BALANCER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
     pub load_balancer: Option<bool>,
     #[command(flatten)]
@@ -122,7 +123,8 @@ pub struct AgentOptions {
     /// Directory in which device plugins, CSI drivers and DRA drivers register, and CSI drivers mount volumes
     #[arg(long, env = "CORACLE_KUBELET_DIR", default_value = "/var/lib/kubelet", value_name = "DIR", help_heading = heading::STORAGE)]
     pub kubelet_dir: PathBuf,
-    /// Directory for container logs: an absolute path, `data-dir`, or `auto`, which is /var/log/pods for root and otherwise `data-dir`
+    /// Directory for container logs: an absolute path, `data-dir`, or `auto`, which is /var/log/pods for root and
+    /// otherwise `data-dir`
     #[arg(long, env = "CORACLE_POD_LOGS_DIR", default_value = "auto", value_name = "DIR", help_heading = heading::STORAGE)]
     pub pod_logs_dir: kubelet::PodLogsDir,
     /// Keep this node's Pods bound to it while it is offline or not ready, instead of evicting them after five minutes

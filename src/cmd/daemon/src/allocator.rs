@@ -1,7 +1,7 @@
 //! The global allocator, and the return of freed memory to the kernel.
 //!
-//! mimalloc also replaces `malloc`, so it serves RocksDB and SQLite. It purges freed pages only while it is being called, so a
-//! process that becomes idle after a burst would keep its peak.
+//! mimalloc also replaces `malloc`, so it serves RocksDB and SQLite. It purges freed pages only while it is being
+//! called, so a process that becomes idle after a burst would keep its peak.
 
 use std::{cell::Cell, convert::Infallible, time::Duration};
 
@@ -32,7 +32,8 @@ pub fn collect_thread() {
     }
 }
 
-/// Enables transparent huge pages again. mimalloc disables them for the whole process, and containers would inherit that.
+/// Enables transparent huge pages again. mimalloc disables them for the whole process, and containers would inherit
+/// that.
 pub fn enable_huge_pages() {
     // A kernel that rejects this has not disabled them either.
     let _ = rustix::thread::disable_transparent_huge_pages(false);

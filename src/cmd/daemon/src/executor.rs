@@ -11,7 +11,8 @@ pub fn block_on<T, E: From<CliError>>(future: impl Future<Output = Result<T, E>>
     let _ = rustls::crypto::ring::default_provider().install_default();
     let runtime = start_runtime(&mut Builder::new_multi_thread())?;
 
-    // This thread is no worker, so it has no park hook. It purges instead, or the pages that it used at startup would stay resident.
+    // This thread is no worker, so it has no park hook. It purges instead, or the pages that it used at startup would
+    // stay resident.
     let result = runtime.block_on(async {
         tokio::select! {
             result = Box::pin(future) => result,

@@ -1,7 +1,7 @@
 //! The long-running subcommands: the roles `server`, `agent` and `up`, and the container runtime.
 //!
-//! Each turns its options into the configuration of the `server`, `agent` or `runtime` crate. The roles share one life cycle
-//! (`lifecycle`), which covers shutdown, reloads, restarts and upgrades.
+//! Each turns its options into the configuration of the `server`, `agent` or `runtime` crate. The roles share one life
+//! cycle (`lifecycle`), which covers shutdown, reloads, restarts and upgrades.
 
 mod agent;
 mod allocator;

@@ -92,7 +92,8 @@ pub struct Serve {
     flags: ConfigFlags,
 }
 
-// The flags for the fields of `RuntimeConfig`, for a runtime that is started without an agent. A new field can do without one.
+// The flags for the fields of `RuntimeConfig`, for a runtime that is started without an agent. A new field can do
+// without one.
 #[derive(Debug, Args)]
 struct ConfigFlags {
     /// CIDRs for Pod IPs, comma-separated, used until the kubelet sets them

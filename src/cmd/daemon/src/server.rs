@@ -50,8 +50,8 @@ pub struct ServerOptions {
     /// Directory for the cluster's state and keys
     #[arg(long, env = "CORACLE_DATA_DIR", default_value = data_dir::SERVER_DEFAULT, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Address for the API and for Raft peers. Defaults to 127.0.0.1:6443, and in the kernel datapath the API is then also
-    /// served on the node IP. With --join, defaults to port 6443 on the local IP of the route to those servers
+    /// Address for the API and for Raft peers. Defaults to 127.0.0.1:6443, and in the kernel datapath the API is then
+    /// also served on the node IP. With --join, defaults to port 6443 on the local IP of the route to those servers
     #[arg(long, env = "CORACLE_LISTEN", value_name = "IP:PORT", value_parser = values::address, help_heading = heading::API_SERVER)]
     pub listen: Option<SocketAddr>,
     /// Host name or IP at which clients and other servers reach this server, if it differs from --listen
@@ -76,8 +76,8 @@ pub struct ServerOptions {
     /// objects are deleted
     #[arg(long, env = "CORACLE_STORE_QUOTA", default_value_t = 2 << 30, value_name = "BYTES", help_heading = heading::STORAGE)]
     pub store_quota: u64,
-    /// Concurrency limit of the API server, in seats. It is added to --max-mutating-requests-inflight, and the priority levels
-    /// divide the sum
+    /// Concurrency limit of the API server, in seats. It is added to --max-mutating-requests-inflight, and the priority
+    /// levels divide the sum
     #[arg(long, env = "CORACLE_MAX_REQUESTS_INFLIGHT", default_value_t = 400, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000), help_heading = heading::API_SERVER)]
     pub max_requests_inflight: u32,
     /// Seats that are added to --max-requests-inflight
@@ -85,7 +85,8 @@ pub struct ServerOptions {
     pub max_mutating_requests_inflight: u32,
     #[command(flatten)]
     pub guest_data: GuestDataOptions,
-    /// Size limit of the cluster registry in bytes; 0 is unlimited. Above it, pushes are rejected until images are deleted
+    /// Size limit of the cluster registry in bytes; 0 is unlimited. Above it, pushes are rejected until images are
+    /// deleted
     #[arg(long, env = "CORACLE_REGISTRY_QUOTA", default_value_t = 8 << 30, value_name = "BYTES", help_heading = heading::STORAGE)]
     pub registry_quota: u64,
     /// Additional host names and IPs (subject alternative names) for the API server's certificate

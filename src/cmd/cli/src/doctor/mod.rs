@@ -32,7 +32,8 @@ use crate::HostError;
 /// Arguments of `coracle doctor`.
 #[derive(Debug, Args)]
 pub struct Doctor {
-    /// Subcommand that this host runs: up, server or agent. Defaults to the one whose state is in the data directory, or up
+    /// Subcommand that this host runs: up, server or agent. Defaults to the one whose state is in the data directory,
+    /// or up
     #[arg(long, value_name = "ROLE", value_parser = role)]
     role: Option<Role>,
     /// Data directory to check. Defaults to the one in the configuration file

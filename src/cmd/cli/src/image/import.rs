@@ -29,8 +29,8 @@ type Client = ImageServiceClient<cri::Transport>;
 pub struct Import {
     /// File to import, or - for standard input
     file: PathBuf,
-    /// Image reference that Pods use for it. Selects one image if the archive has several. By default, all images keep the
-    /// names that they have in the archive
+    /// Image reference that Pods use for it. Selects one image if the archive has several. By default, all images keep
+    /// the names that they have in the archive
     #[arg(long, value_name = "REFERENCE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
     /// Import on this node only
@@ -110,8 +110,8 @@ impl Import {
     }
 }
 
-/// Returns the directory for temporary files in the runtime's image store. Unlike `/tmp`, it is on a disk that has space
-/// for images, and systemd's `PrivateTmp` does not hide it from the runtime.
+/// Returns the directory for temporary files in the runtime's image store. Unlike `/tmp`, it is on a disk that has
+/// space for images, and systemd's `PrivateTmp` does not hide it from the runtime.
 async fn runtime_temporary_dir(images: &mut Client) -> Result<PathBuf, HostError> {
     let info = images.image_fs_info(ImageFsInfoRequest::default()).await.map_err(runtime_error)?.into_inner();
     let store = info.image_filesystems.into_iter().find_map(|usage| usage.fs_id);

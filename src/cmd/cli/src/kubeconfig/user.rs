@@ -34,8 +34,8 @@ pub fn find(name: &str) -> Result<User, UserError> {
     if user.dir.is_absolute() { Ok(user) } else { Err(UserError::NoHome(user.name)) }
 }
 
-/// Drops root for good, in all threads. New files then belong to the user, and the user's symlinks lead only where the user
-/// has access.
+/// Drops root for good, in all threads. New files then belong to the user, and the user's symlinks lead only where the
+/// user has access.
 pub fn switch_to(user: &User) -> Result<(), UserError> {
     let switch = || -> io::Result<()> {
         initgroups(&CString::new(user.name.as_str())?, user.gid)?;

@@ -1,6 +1,7 @@
 //! Makes a store equal to its copy in a snapshot.
 //!
-//! The key-value service has no transactions, so the keys change one by one. A restore that was interrupted can be repeated.
+//! The key-value service has no transactions, so the keys change one by one. A restore that was interrupted can be
+//! repeated.
 
 use std::{collections::BTreeSet, pin::pin};
 

@@ -14,7 +14,8 @@ use crate::HostError;
 
 #[derive(Debug, Args)]
 pub struct List {
-    /// A directory, a single snapshot, or the s3:// URL of either. Defaults to the snapshot directory of the server on this host
+    /// A directory, a single snapshot, or the s3:// URL of either. Defaults to the snapshot directory of the server on
+    /// this host
     path: Option<PathBuf>,
     /// Read each snapshot in full, and fail if one does not match its checksum
     #[arg(long)]

@@ -36,13 +36,13 @@ pub enum Snapshot {
     List(list::List),
     /// Restore a snapshot as a cluster with one server
     ///
-    /// Stop all servers first. The data directory may be new. If it has a server's state, that is moved aside. To restore
-    /// less, see `coracle sql restore`, `coracle kv restore` and `coracle snapshot restore-volumes`.
+    /// Stop all servers first. The data directory may be new. If it has a server's state, that is moved aside. To
+    /// restore less, see `coracle sql restore`, `coracle kv restore` and `coracle snapshot restore-volumes`.
     Restore(restore::Restore),
     /// Restore the local volumes of a snapshot into the running cluster
     ///
-    /// Each volume goes to the node that its PersistentVolume names. A volume that has data there is left as it is, unless --pvc
-    /// selects it.
+    /// Each volume goes to the node that its PersistentVolume names. A volume that has data there is left as it is,
+    /// unless --pvc selects it.
     RestoreVolumes(volumes::RestoreVolumes),
 }
 
@@ -72,8 +72,8 @@ struct LocalServer {
     /// Data directory of the server on this host. Defaults to the one in the configuration file
     #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// File that sets AWS_ACCESS_KEY_ID and the other variables for an s3:// URL. Defaults to snapshot-s3-env-file in the
-    /// configuration file, or to the environment
+    /// File that sets AWS_ACCESS_KEY_ID and the other variables for an s3:// URL. Defaults to snapshot-s3-env-file in
+    /// the configuration file, or to the environment
     #[arg(long, env = "CORACLE_SNAPSHOT_S3_ENV_FILE", value_name = "FILE")]
     s3_env_file: Option<PathBuf>,
 }

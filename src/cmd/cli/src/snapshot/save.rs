@@ -30,7 +30,8 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct Save {
-    /// A new file, an existing directory, or s3://BUCKET/PREFIX. Defaults to the snapshot directory of the server on this host
+    /// A new file, an existing directory, or s3://BUCKET/PREFIX. Defaults to the snapshot directory of the server on
+    /// this host
     path: Option<PathBuf>,
     /// Include the data of local PersistentVolumes
     #[arg(long)]

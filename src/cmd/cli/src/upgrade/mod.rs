@@ -48,7 +48,8 @@ pub struct Upgrade {
     /// Time for which a host must stay healthy before it keeps the new binary
     #[arg(long, default_value = "10s", value_name = "DURATION", value_parser = kubelet::parse_duration)]
     min_ready: Duration,
-    /// Starts of the maintenance window, as a cron schedule such as `CRON_TZ=Europe/Berlin 0 2 * * SUN`. Defaults to always open
+    /// Starts of the maintenance window, as a cron schedule such as `CRON_TZ=Europe/Berlin 0 2 * * SUN`. Defaults to
+    /// always open
     #[arg(long, value_name = "SCHEDULE")]
     window: Option<String>,
     /// Length of the maintenance window

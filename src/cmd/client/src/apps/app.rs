@@ -122,7 +122,8 @@ impl From<Job> for App {
     }
 }
 
-/// Returns the name of a Job's replicated databases. Without the Job controller's record, only a scheduled Job has its CronJob's.
+/// Returns the name of a Job's replicated databases. Without the Job controller's record, only a scheduled Job has its
+/// CronJob's.
 fn job_workload(job: &Job) -> String {
     let name = job.name_any();
     let scheduled_by =

@@ -100,7 +100,8 @@ fn ingress_urls(ingress: &Ingress, service: &Service) -> Vec<String> {
     urls
 }
 
-/// Whether the HTTPS port in an Ingress's status applies to `host`. Without `spec.tls`, it stems from automatic certificates.
+/// Whether the HTTPS port in an Ingress's status applies to `host`. Without `spec.tls`, it stems from automatic
+/// certificates.
 fn is_tls_host(spec: &IngressSpec, host: &str) -> bool {
     let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
     let entries = spec.tls.as_deref().unwrap_or_default();

@@ -157,7 +157,8 @@ impl Operation {
     }
 }
 
-/// Names the stores that apps use instead of the namespace's `default`. The command does not depend on this, so errors are ignored.
+/// Names the stores that apps use instead of the namespace's `default`. The command does not depend on this, so errors
+/// are ignored.
 async fn print_app_stores(client: &kube::Client, namespace: &str) {
     let apps = App::list(client, Some(namespace)).await.unwrap_or_default();
     let stores: BTreeSet<_> = apps.iter().filter_map(|app| app.data.key_value.store_owner()).map(app_store).collect();

@@ -26,8 +26,8 @@ use crate::{
 /// How long an import on a node without a reachable server is delayed.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Publishes the images `names` of `file` to the cluster of the node that serves `cri_socket`. A failure is only a warning,
-/// because the import has succeeded and the node may be offline.
+/// Publishes the images `names` of `file` to the cluster of the node that serves `cri_socket`. A failure is only a
+/// warning, because the import has succeeded and the node may be offline.
 pub async fn publish(file: &Path, names: &[&str], cri_socket: &Path, selector: ClusterSelector) {
     let warn = |name: &str, error: &CliError| {
         print_hint(&format!("warning: {name} is available on this node only: {error}"));

@@ -20,7 +20,8 @@ pub struct DataDefaults<'a> {
     pub client: &'a Client,
     /// The Pod template that is deployed now.
     pub template: Option<&'a Value>,
-    /// Whether this binary has just started the cluster. It is then of this release, even if its Node does not say so yet.
+    /// Whether this binary has just started the cluster. It is then of this release, even if its Node does not say so
+    /// yet.
     pub is_cluster_new: bool,
 }
 
@@ -93,8 +94,8 @@ impl DataDefaults<'_> {
         }
     }
 
-    /// Returns a node that lacks the annotation of a feature. It would reject every component that imports the feature's interface, as most
-    /// SDKs do.
+    /// Returns a node that lacks the annotation of a feature. It would reject every component that imports the
+    /// feature's interface, as most SDKs do.
     async fn outdated_node(&self, annotation: &str) -> Result<Option<String>, kube::Error> {
         if self.is_cluster_new {
             return Ok(None);

@@ -16,8 +16,8 @@ use crate::{CliError, output::print_hint};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(90);
-/// The remaining wait after a Warning Event, whose cause may already have been resolved. Also the wait for the Event that
-/// explains a status.
+/// The remaining wait after a Warning Event, whose cause may already have been resolved. Also the wait for the Event
+/// that explains a status.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The `error` of the HTTPS port while the built-in controller orders a certificate, and after it has failed to.
 const CERTIFICATE_PENDING: &str = "coracle.dev/CertificatePending";
@@ -40,7 +40,8 @@ enum Https {
     Port(i32),
 }
 
-/// Returns the URL of `host` once the Ingress has an address, and its automatic certificate has been issued or has failed.
+/// Returns the URL of `host` once the Ingress has an address, and its automatic certificate has been issued or has
+/// failed.
 ///
 /// # Errors
 /// Fails with the Ingress's latest Warning Event if it gets no address.

@@ -73,8 +73,8 @@ impl Logs {
         let Some(pod) = pods.iter().find(|pod| attempt(pod).is_some() && is_unready(pod)) else { return };
         let parameters = LogParams { tail_lines: Some(TAIL_LINES), ..LogParams::default() };
 
-        // The first restart has no backoff, so the current log may be that of a container that has not failed yet. In that
-        // case the second request finds the container that has.
+        // The first restart has no backoff, so the current log may be that of a container that has not failed yet. In
+        // that case the second request finds the container that has.
         let current = self.api.logs(&pod.name_any(), &parameters).await;
         let previous = self.api.logs(&pod.name_any(), &LogParams { previous: true, ..parameters }).await;
         if let Ok(log) = previous.or(current) {

@@ -122,8 +122,8 @@ impl WorkloadOptions {
         self.annotations().remove(name)
     }
 
-    /// Builds the objects that run `image`. If the options need a Secret, its name is `secret`. `defaults` are Pod annotations, which
-    /// the options override.
+    /// Builds the objects that run `image`. If the options need a Secret, its name is `secret`. `defaults` are Pod
+    /// annotations, which the options override.
     pub(super) fn workload(
         &self,
         kind: Kind,

@@ -57,8 +57,8 @@ use crate::{
 /// Arguments of `coracle run`.
 #[derive(Debug, Args)]
 pub struct Run {
-    /// A .wasm file, a spin.toml, the directory of a Spin, Rust, JavaScript, Python or Go project, or an image reference
-    /// with a tag or digest
+    /// A .wasm file, a spin.toml, the directory of a Spin, Rust, JavaScript, Python or Go project, or an image
+    /// reference with a tag or digest
     #[arg(default_value = ".")]
     path: PathBuf,
     /// Name of the app's objects. Defaults to the name of the file or directory

@@ -24,7 +24,8 @@ pub struct MountOptions {
     /// Spin runtime configuration, which selects stores and databases
     #[arg(long, value_name = "FILE", value_parser = file_content, help_heading = heading::WORKLOAD)]
     runtime_config: Option<String>,
-    /// Persistent volume claim to mount, created if missing. The first one holds the SQLite databases, instead of the servers. May be repeated
+    /// Persistent volume claim to mount, created if missing. The first one holds the SQLite databases, instead of the
+    /// servers. May be repeated
     #[arg(short, long, value_name = "CLAIM:DIR", value_parser = volume, help_heading = heading::STORAGE)]
     volume: Vec<(String, String)>,
     /// Size of a claim that --volume creates

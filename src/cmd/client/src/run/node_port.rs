@@ -54,7 +54,8 @@ pub async fn find_conflict(client: &Client, pods: &[Arc<Pod>], service: &str) ->
     None
 }
 
-/// Retries while the connection is rejected, because no API object reports when a node has applied a Service's endpoints.
+/// Retries while the connection is rejected, because no API object reports when a node has applied a Service's
+/// endpoints.
 async fn connect(address: SocketAddr) -> Option<SocketAddr> {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, NotConnected};
 
@@ -67,7 +68,8 @@ async fn connect(address: SocketAddr) -> Option<SocketAddr> {
     }
 }
 
-/// Opens a connection and waits for the peer to close it. Without endpoints, the userspace proxy accepts and then resets it.
+/// Opens a connection and waits for the peer to close it. Without endpoints, the userspace proxy accepts and then
+/// resets it.
 async fn probe(address: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect(address).await?;
     stream.shutdown().await?;

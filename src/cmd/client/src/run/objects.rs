@@ -59,8 +59,8 @@ impl Objects {
         Self { client, namespace: namespace.to_owned(), name: name.to_owned(), secrets }
     }
 
-    /// Returns the objects that [`Objects::apply`] would leave. An update is a dry run on the server, because fields that other tools
-    /// have set survive it.
+    /// Returns the objects that [`Objects::apply`] would leave. An update is a dry run on the server, because fields
+    /// that other tools have set survive it.
     ///
     /// # Errors
     /// Fails if another tool created one of the workload's objects, or the server rejects an update.
@@ -80,8 +80,8 @@ impl Objects {
         Ok(Snapshot(try_join_all(objects).await?))
     }
 
-    /// Applies `workload` with server-side apply, and deletes the objects of `deployed` that it does not contain. A Job is
-    /// replaced, so that it runs again.
+    /// Applies `workload` with server-side apply, and deletes the objects of `deployed` that it does not contain. A Job
+    /// is replaced, so that it runs again.
     ///
     /// # Errors
     /// Fails before any change if another tool created one of the workload's objects.

@@ -1,4 +1,5 @@
-//! The Secrets of an app. Each content gets a Secret of its own, so a change starts a rollout, and a rollback finds the old values.
+//! The Secrets of an app. Each content gets a Secret of its own, so a change starts a rollout, and a rollback finds the
+//! old values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,8 +34,8 @@ impl Secrets {
         }
     }
 
-    /// Returns the name of the Secret that has `data`, or else a new name. That is random, because a hash would let anyone who can read
-    /// the Pods test guesses of the values.
+    /// Returns the name of the Secret that has `data`, or else a new name. That is random, because a hash would let
+    /// anyone who can read the Pods test guesses of the values.
     ///
     /// # Errors
     /// Fails if the request fails.

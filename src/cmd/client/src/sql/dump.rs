@@ -1,6 +1,7 @@
 //! Loads the virtual tables of a `sqlite3` dump, which inserts their definitions into `sqlite_schema`.
 //!
-//! SQLite's defensive mode forbids that. It is lifted only inside a transaction, which is rolled back unless the schema is valid.
+//! SQLite's defensive mode forbids that. It is lifted only inside a transaction, which is rolled back unless the schema
+//! is valid.
 
 use rusqlite::{Connection, config::DbConfig::SQLITE_DBCONFIG_DEFENSIVE};
 use sqlite_client::statement::{Pragma, is_commit, starts_with};

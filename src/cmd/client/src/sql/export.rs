@@ -8,7 +8,8 @@ use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, page_count};
 use super::{LOCK_TIMEOUT, SqlError, progress_bar};
 use crate::{CliError, export_file::ExportFile, output::print_hint};
 
-/// Returns the size of the file. Writers are not blocked, unless the servers compact a page that the export still needs.
+/// Returns the size of the file. Writers are not blocked, unless the servers compact a page that the export still
+/// needs.
 pub async fn run(database: &Arc<Database>, path: &Path) -> Result<u64, CliError> {
     let out = ExportFile::create(path)?;
     let size = write(database, &out).await.map_err(|error| match error {

@@ -1,7 +1,7 @@
 //! Replaces a database with the content of an SQLite file, in one commit.
 //!
-//! SQLite's backup API first copies the file to a temporary one. That includes its write-ahead log, and is consistent even
-//! if the file is in use. The copy is then checked, and streamed to the servers.
+//! SQLite's backup API first copies the file to a temporary one. That includes its write-ahead log, and is consistent
+//! even if the file is in use. The copy is then checked, and streamed to the servers.
 
 use std::{
     fs::{self, File},

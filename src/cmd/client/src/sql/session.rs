@@ -89,7 +89,8 @@ impl Session {
     fn run(&self, sql: &str, parameters: &[&str]) -> Result<ResultSet, SqlError> {
         dump::follow_writable_schema(&self.connection, sql)?;
 
-        // Migrations rebuild a table by dropping it, and expect foreign keys to be off, as they are by default in `sqlite3`.
+        // Migrations rebuild a table by dropping it, and expect foreign keys to be off, as they are by default in
+        // `sqlite3`.
         let suspends_foreign_keys =
             starts_with(sql, &["DROP", "TABLE"]) && self.connection.db_config(SQLITE_DBCONFIG_ENABLE_FKEY)?;
         if suspends_foreign_keys {

@@ -94,7 +94,8 @@ pub fn ignore_hangups() {
     let _ = unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) };
 }
 
-/// Returns a command for the path from which this process was started, where a package may have put another binary since.
+/// Returns a command for the path from which this process was started, where a package may have put another binary
+/// since.
 ///
 /// # Errors
 /// Fails if `/proc` is not mounted.

@@ -89,7 +89,8 @@ impl<E: Into<DaemonError>> From<E> for Exit {
 
 /// A server, an agent or both, after their start.
 pub trait Role: Sized {
-    /// Reports that start-up is complete. Returns this host's identity for upgrades, and the budget for their downloads.
+    /// Reports that start-up is complete. Returns this host's identity for upgrades, and the budget for their
+    /// downloads.
     async fn announce(&self) -> (upgrade::Identity, DiskBudget);
 
     /// Resolves if the role ends by itself.

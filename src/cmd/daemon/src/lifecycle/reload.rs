@@ -24,7 +24,8 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// Installs the signal handler, and adopts the listeners from before a reload. Call this before starting a child process.
+    /// Installs the signal handler, and adopts the listeners from before a reload. Call this before starting a child
+    /// process.
     ///
     /// # Errors
     /// Fails if the handler cannot be installed.
@@ -36,8 +37,8 @@ impl Requests {
         Ok(Self { hangups, had_terminal: io::IsTerminal::is_terminal(&io::stderr()) && has_terminal() })
     }
 
-    /// Waits for a SIGHUP that the installed binary and configuration can serve. That of a terminal that was closed becomes a
-    /// shutdown instead.
+    /// Waits for a SIGHUP that the installed binary and configuration can serve. That of a terminal that was closed
+    /// becomes a shutdown instead.
     pub async fn next(&mut self) {
         loop {
             self.hangups.recv().await;

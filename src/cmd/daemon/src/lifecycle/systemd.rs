@@ -46,7 +46,8 @@ pub fn reloading() {
     notify(std::env::var_os(NOTIFY_SOCKET), "RELOADING=1");
 }
 
-/// Runs `role`. With `WatchdogSec`, systemd restarts the process if the role's thread or the async workers stop running.
+/// Runs `role`. With `WatchdogSec`, systemd restarts the process if the role's thread or the async workers stop
+/// running.
 pub async fn with_watchdog<T>(role: impl Future<Output = T>) -> T {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let is_watched = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));

@@ -1,7 +1,7 @@
 //! Selects the IPs that a role uses, and detects when the host's addresses have changed under it.
 //!
-//! Start-up takes the best candidate of an [`IpSource`]. That IP is outdated once there are candidates and it is not among
-//! them. A host that loses its network, or gains a second one, therefore keeps its IP.
+//! Start-up takes the best candidate of an [`IpSource`]. That IP is outdated once there are candidates and it is not
+//! among them. A host that loses its network, or gains a second one, therefore keeps its IP.
 
 use std::{
     collections::BTreeMap,
@@ -139,8 +139,8 @@ pub fn read_host() -> HostAddresses {
     })
 }
 
-/// Returns the interface that a configured IP stands for. An IP that shares its interface with others may be a virtual IP
-/// that moves between hosts, and stands for none.
+/// Returns the interface that a configured IP stands for. An IP that shares its interface with others may be a virtual
+/// IP that moves between hosts, and stands for none.
 fn interface_of(ip: IpAddr, host: &HostAddresses, stored: &Interfaces) -> Option<String> {
     let Some(own) = find(host, ip) else { return stored.get(&ip).cloned() };
     let mut on_interface = host.all.iter().filter(|address| address.is_global && address.interface == own.interface);

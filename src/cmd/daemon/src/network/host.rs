@@ -64,7 +64,8 @@ impl ::server::HostNetwork for Host {
             return Datapath::Userspace;
         }
         match check_features(&Purpose::basic(self.uses_cni_plugins)) {
-            // The choice is permanent, so an error that may be transient does not make it. The next check reports that error.
+            // The choice is permanent, so an error that may be transient does not make it. The next check reports that
+            // error.
             Ok(()) | Err(KernelDatapathError::Features(FeatureError::Inconclusive { .. })) => Datapath::Kernel,
             Err(reason) => {
                 tracing::warn!("creating a cluster with the userspace datapath, because {reason}");
@@ -117,7 +118,8 @@ impl Host {
 
 /// Checks that this process has the privileges of the kernel datapath, and the kernel has nftables.
 ///
-/// A starting node is not held to more, because it may have run without some other feature before. It reports those that are missing.
+/// A starting node is not held to more, because it may have run without some other feature before. It reports those
+/// that are missing.
 pub fn check_kernel_datapath() -> Result<(), KernelDatapathError> {
     check_privileges()?;
     nftables::table_names()?;
@@ -152,8 +154,8 @@ pub fn split_node_ips(ips: &[IpAddr]) -> Result<(Option<IpAddr>, Option<Ipv6Addr
     }
 }
 
-/// Chooses the node's IPs: those of `--node-ip`, or else that of the route to `servers`. In the kernel datapath, an IP that
-/// Pods can reach replaces a loopback one.
+/// Chooses the node's IPs: those of `--node-ip`, or else that of the route to `servers`. In the kernel datapath, an IP
+/// that Pods can reach replaces a loopback one.
 pub fn node_ips(
     given: &[IpAddr],
     servers: Arc<Servers>,

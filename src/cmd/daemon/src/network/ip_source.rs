@@ -45,8 +45,9 @@ impl IpSource {
                 global(&|address| address.interface == *interface && address.cidr.addr().is_ipv4() == ip.is_ipv4())
             }
             Self::RouteTo { servers, ipv4_only, any_ipv4 } => {
-                // On its holder, the virtual IP is the source of the route to itself, and stands for the host's IPs in its subnet.
-                // A link without an address may borrow one from the Pod network, which is in no such subnet.
+                // On its holder, the virtual IP is the source of the route to itself, and stands for the host's IPs in
+                // its subnet. A link without an address may borrow one from the Pod network, which is in no such
+                // subnet.
                 let own_ips = |ip: IpAddr| match find(host, ip) {
                     Some(_) => vec![ip],
                     None => subnet_ips(host, ip),

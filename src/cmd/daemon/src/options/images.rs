@@ -28,7 +28,8 @@ pub struct ImageOptions {
     /// Additional CA certificate (PEM) to trust for image registries
     #[arg(long, env = "CORACLE_REGISTRY_CA", value_name = "FILE", value_delimiter = ',')]
     pub registry_ca: Vec<PathBuf>,
-    /// Mirrors, credentials and TLS settings of registries, in the format of k3s. Defaults to /etc/coracle/registries.yaml
+    /// Mirrors, credentials and TLS settings of registries, in the format of k3s. Defaults to
+    /// /etc/coracle/registries.yaml
     #[arg(long, env = "CORACLE_PRIVATE_REGISTRY", value_name = "FILE")]
     pub private_registry: Option<PathBuf>,
     /// Never fall back to a registry for which --private-registry lists mirrors

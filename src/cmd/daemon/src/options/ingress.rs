@@ -26,15 +26,16 @@ pub struct ControllerOptions {
     /// TLS Secret for Ingress hosts without a certificate, and for unknown hosts. Use the same value on all servers
     #[arg(long, env = "CORACLE_INGRESS_DEFAULT_CERTIFICATE", value_name = "NAMESPACE/NAME", value_parser = object_key)]
     ingress_default_certificate: Option<ObjectKey>,
-    /// Allow ExternalName Services as backends, and authentication services outside the cluster. Anyone who can create an Ingress
-    /// can then reach the nodes' networks. Use the same value on all servers
+    /// Allow ExternalName Services as backends, and authentication services outside the cluster. Anyone who can create
+    /// an Ingress can then reach the nodes' networks. Use the same value on all servers
     #[arg(long, env = "CORACLE_INGRESS_EXTERNAL_NAMES", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
     ingress_external_names: bool,
-    /// Labels of the nodes that serve Ingresses and Gateways. Other nodes cannot read the TLS keys. Use the same value on all servers
+    /// Labels of the nodes that serve Ingresses and Gateways. Other nodes cannot read the TLS keys. Use the same value
+    /// on all servers
     #[arg(long, env = "CORACLE_INGRESS_NODE_SELECTOR", value_name = "KEY=VALUE", value_delimiter = ',', value_parser = label)]
     ingress_node_selector: Vec<(String, String)>,
-    /// ACME directory that issues certificates for hosts without one. Setting it accepts the CA's terms of service. Use the same
-    /// value on all servers
+    /// ACME directory that issues certificates for hosts without one. Setting it accepts the CA's terms of service. Use
+    /// the same value on all servers
     #[arg(long, env = "CORACLE_ACME_DIRECTORY", value_name = "URL", value_parser = https_url)]
     acme_directory: Option<String>,
     /// Email address of the ACME account

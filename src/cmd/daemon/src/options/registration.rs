@@ -20,14 +20,15 @@ pub struct RegistrationOptions {
     /// Taints with which the Node is created. Those of an existing Node are not changed
     #[arg(long, env = "CORACLE_NODE_TAINT", value_name = "KEY[=VALUE]:EFFECT", value_delimiter = ',', value_parser = taint, help_heading = heading::NODE)]
     node_taint: Vec<Taint>,
-    /// IPs at which clients outside the cluster reach this node, such as through NAT. LoadBalancer Services and Ingresses list
-    /// them instead of the node IP
+    /// IPs at which clients outside the cluster reach this node, such as through NAT. LoadBalancer Services and
+    /// Ingresses list them instead of the node IP
     #[arg(long, env = "CORACLE_NODE_EXTERNAL_IP", value_name = "IP", value_delimiter = ',', value_parser = external_ip, help_heading = heading::NODE)]
     node_external_ip: Vec<IpAddr>,
     /// Leave the Node's initialization, its addresses and load balancers to a cloud controller manager
     #[arg(long, env = "CORACLE_CLOUD_PROVIDER", value_enum, value_name = "PROVIDER", help_heading = heading::CLOUD_PROVIDER)]
     cloud_provider: Option<CloudProvider>,
-    /// ID of the node's instance at its cloud provider. By default, the cloud controller manager finds it by the node's name
+    /// ID of the node's instance at its cloud provider. By default, the cloud controller manager finds it by the node's
+    /// name
     #[arg(long, env = "CORACLE_PROVIDER_ID", value_name = "ID", help_heading = heading::CLOUD_PROVIDER)]
     provider_id: Option<String>,
     /// Leave the routes to other nodes' Pods to the cloud controller manager. Set it on all nodes or on none

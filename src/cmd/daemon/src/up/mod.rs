@@ -67,7 +67,8 @@ impl Up {
         result.map_err(|error| self.explain_conflict(error))
     }
 
-    /// Rejects a new cluster before it leaves a data directory, which later subcommands would select instead of the running cluster.
+    /// Rejects a new cluster before it leaves a data directory, which later subcommands would select instead of the
+    /// running cluster.
     fn check_default_ports(&self) -> Result<(), DaemonError> {
         let has_addresses = self.server.listen.is_some()
             || !self.server.join.is_empty()

@@ -168,7 +168,8 @@ fn local_server(states: watch::Receiver<State>, name: String) -> LocalServer {
     })
 }
 
-/// Returns the message that ends start-up. Scripts wait for its first line or for the `export` line, so neither is indented.
+/// Returns the message that ends start-up. Scripts wait for its first line or for the `export` line, so neither is
+/// indented.
 fn summary(url: &str, kubeconfig: &Path) -> String {
     let kubeconfig = std::path::absolute(kubeconfig).unwrap_or_else(|_| kubeconfig.to_owned());
     let kubeconfig = kubeconfig.to_string_lossy();

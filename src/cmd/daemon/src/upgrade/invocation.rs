@@ -1,5 +1,5 @@
-//! Finds the role and the data directory of a command line without validating it. The launcher cannot use the ordinary parser,
-//! because the options may be those of a later release.
+//! Finds the role and the data directory of a command line without validating it. The launcher cannot use the ordinary
+//! parser, because the options may be those of a later release.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -35,7 +35,8 @@ impl Invocation<'_> {
         self.subcommand().and_then(Role::from_name)
     }
 
-    /// Returns the data directory of a role. For another subcommand, returns those of all roles that have one configured.
+    /// Returns the data directory of a role. For another subcommand, returns those of all roles that have one
+    /// configured.
     pub fn data_dirs(&self, environment: impl Fn(&str) -> Option<OsString>) -> Vec<PathBuf> {
         let option =
             |flag, variable| self.flag(flag).map(PathBuf::from).or_else(|| environment(variable).map(Into::into));

@@ -1,7 +1,8 @@
 //! Executes the binary that an upgrade has installed, in place of the packaged one.
 //!
-//! An upgrade never changes the host's package. Every start and reload goes through the packaged binary, which is known to work, and
-//! which runs a pending [trial](super::trial) first. Other subcommands are passed on too, so that they match the running release.
+//! An upgrade never changes the host's package. Every start and reload goes through the packaged binary, which is known
+//! to work, and which runs a pending [trial](super::trial) first. Other subcommands are passed on too, so that they
+//! match the running release.
 
 use std::{
     ffi::OsString,
@@ -20,8 +21,8 @@ use super::{invocation::Invocation, trial};
 /// The environment variable with the path of the packaged binary, in a process that it has launched.
 pub const VARIABLE: &str = "CORACLE_LAUNCHER";
 
-/// Returns `Continue` if this binary is the one to run, and `Break` after a stop signal during a trial. `arguments` excludes the
-/// program's name.
+/// Returns `Continue` if this binary is the one to run, and `Break` after a stop signal during a trial. `arguments`
+/// excludes the program's name.
 ///
 /// # Errors
 /// Fails if `/proc` is not mounted.
@@ -59,7 +60,8 @@ pub fn launch(arguments: &[OsString]) -> Result<ControlFlow<()>, CliError> {
     Ok(ControlFlow::Continue(()))
 }
 
-/// Returns the state to launch with, or `None` after a shutdown. Only a role, and no other subcommand, changes it on disk.
+/// Returns the state to launch with, or `None` after a shutdown. Only a role, and no other subcommand, changes it on
+/// disk.
 fn prepare(slots: &Slots, launcher: &Path, arguments: &[OsString], is_role: bool) -> io::Result<Option<State>> {
     let stored = slots.load()?;
     let mut state = stored.clone();
@@ -90,7 +92,8 @@ fn save(slots: &Slots, state: &State) -> bool {
     result.is_ok()
 }
 
-/// Returns the slots if they exist and only this user can write to them. Otherwise root might run another user's binary.
+/// Returns the slots if they exist and only this user can write to them. Otherwise root might run another user's
+/// binary.
 fn private_slots(data_dir: &Path) -> Option<Slots> {
     let is_private = |slots: &Slots| {
         let metadata = fs::symlink_metadata(slots.dir());
@@ -106,8 +109,8 @@ fn command(binary: &Path, launcher: &Path, arguments: &[OsString]) -> Command {
     command
 }
 
-/// Returns the packaged binary if a restart of this process has to go through it. A trial restarts its own binary instead, because
-/// the launcher is still its parent.
+/// Returns the packaged binary if a restart of this process has to go through it. A trial restarts its own binary
+/// instead, because the launcher is still its parent.
 pub fn path() -> Option<PathBuf> {
     std::env::var_os(VARIABLE).filter(|_| !trial::is_running()).map(PathBuf::from)
 }

@@ -24,8 +24,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Options of every role.
 #[derive(Debug, Args)]
 pub struct UpgradeOptions {
-    /// Public keys (PEM) that sign releases. Setting this lets the cluster's administrator replace this host's binary with any
-    /// release that one of them has signed, through `coracle upgrade`
+    /// Public keys (PEM) that sign releases. Setting this lets the cluster's administrator replace this host's binary
+    /// with any release that one of them has signed, through `coracle upgrade`
     #[arg(long, env = "CORACLE_UPGRADE_KEY_FILE", value_name = "FILE", value_delimiter = ',', help_heading = heading::UPGRADES)]
     upgrade_key_file: Vec<PathBuf>,
 }

@@ -1,8 +1,8 @@
 //! Runs a new binary as a child of the launcher, until the host is healthy or has to go back.
 //!
-//! The launcher keeps the service's PID and the listeners of the previous process. It therefore needs neither a service manager nor the
-//! cluster to go back, and connections wait meanwhile. A child that has passed stops as for a reload, and exits with [`PASSED`]. The
-//! launcher then executes the same binary.
+//! The launcher keeps the service's PID and the listeners of the previous process. It therefore needs neither a service
+//! manager nor the cluster to go back, and connections wait meanwhile. A child that has passed stops as for a reload,
+//! and exits with [`PASSED`]. The launcher then executes the same binary.
 
 use std::{io, os::unix::process::CommandExt, process::Command, time::Duration};
 
@@ -55,7 +55,8 @@ async fn run_child(mut command: Command, trial: &Trial, slots: &Slots) -> Result
     slots.set_problem("it has not finished starting");
 
     command.env(VARIABLE, trial.feature_level.to_string());
-    // SAFETY: the closure makes one syscall. Without it, a child would keep the data directory locked after its launcher was killed.
+    // SAFETY: the closure makes one syscall. Without it, a child would keep the data directory locked after its
+    // launcher was killed.
     unsafe { command.pre_exec(|| set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)) };
     let mut child = tokio::process::Command::from(command).spawn().map_err(failed)?;
 
