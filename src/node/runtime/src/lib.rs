@@ -27,6 +27,7 @@ mod events;
 mod handover;
 mod http_options;
 mod ipc;
+mod opaque;
 mod pods;
 mod records;
 mod sealed_configs;

@@ -10,13 +10,13 @@ use runtime_wasm::{ExecError, ExecOutput, RuntimeError};
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::{records::ExitRecord, spec::limits, validation::check_resources};
+use crate::{opaque::Opaque, records::ExitRecord, spec::limits, validation::check_resources};
 
 /// The runtime-specific part of a container.
 #[derive(Debug)]
 pub enum Workload {
     /// A WebAssembly container.
-    Wasm(Arc<runtime_wasm::Container>),
+    Wasm(Opaque<Arc<runtime_wasm::Container>>),
     /// A Linux container.
     Linux(runtime_oci::Container),
 }
@@ -77,7 +77,7 @@ impl Workload {
     /// Stops the container, killing it after `grace`. Resolves once it has exited.
     pub async fn stop(&self, grace: Duration) {
         match self {
-            Self::Wasm(container) => container.stop(grace).await,
+            Self::Wasm(container) => container.stop(grace).boxed().await,
             Self::Linux(container) => {
                 if let Err(error) = container.stop(grace).await {
                     tracing::warn!(%error, "failed to stop container");
@@ -211,7 +211,7 @@ impl Workload {
         match self {
             Self::Wasm(container) => {
                 let ExecOutput { stdout, stderr, code } =
-                    container.exec_sync(command, limit).await.map_err(exec_status)?;
+                    container.exec_sync(command, limit).boxed().await.map_err(exec_status)?;
                 Ok(runtime_oci::Output { stdout, stderr, code })
             }
             Self::Linux(container) => container.exec(command, limit).await.map_err(linux_status),
@@ -224,7 +224,7 @@ impl Workload {
     /// Fails if the command cannot be executed.
     pub async fn exec_streaming(&self, command: Vec<String>, tty: bool, streams: Streams) -> Result<i32, Status> {
         match self {
-            Self::Wasm(container) => container.exec(command, tty, streams).await.map_err(exec_status),
+            Self::Wasm(container) => container.exec(command, tty, streams).boxed().await.map_err(exec_status),
             Self::Linux(container) => container.exec_streaming(command, tty, streams).await.map_err(linux_status),
         }
     }
@@ -236,7 +236,7 @@ impl Workload {
     pub async fn attach(&self, streams: Streams) -> Result<(), Status> {
         match self {
             Self::Wasm(container) => {
-                container.attach(streams).await.map_err(|error| Status::aborted(error.to_string()))
+                container.attach(streams).boxed().await.map_err(|error| Status::aborted(error.to_string()))
             }
             Self::Linux(container) => container.attach(streams).await.map_err(linux_status),
         }

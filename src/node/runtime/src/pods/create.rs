@@ -29,6 +29,7 @@ use super::{
 };
 use crate::{
     cdi, deferred_files,
+    opaque::Opaque,
     records::ContainerRecord,
     spec::{SandboxContext, linux_image, wasm_spec, with_service_env},
     validation::check_container,
@@ -200,7 +201,7 @@ impl Pods {
         };
         let spec =
             wasm_spec(id, config, image, context).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        self.wasm.create(spec).map(|container| Workload::Wasm(container.into())).map_err(wasm_status)
+        self.wasm.create(spec).map(|container| Workload::Wasm(Opaque::new(container.into()))).map_err(wasm_status)
     }
 
     fn create_linux(

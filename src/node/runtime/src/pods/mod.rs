@@ -41,6 +41,7 @@ use std::{
 use compact::{CompactContainer, CompactSandbox};
 use component_base::{SharedClock, SharedEntropy, rate::RateWindow};
 use cri::v1;
+use futures::FutureExt;
 use network::{Datapath, HostPortListeners, IpAllocator, NetworkMode};
 use parking_lot::Mutex;
 use runtime_ipc::service_env;
@@ -53,6 +54,7 @@ use tonic::Status;
 
 use crate::{
     events::Events,
+    opaque::Opaque,
     records::{ContainerRecord, ExitRecord, Records, RecoveredContainer, SandboxRecord},
     sealed_configs::SealedConfigs,
     state_dir::StateDirError,
@@ -93,7 +95,7 @@ pub struct PodsConfig {
 pub struct Pods {
     root: PathBuf,
     pub(crate) images: Arc<images::Store>,
-    wasm: WasmRuntime,
+    wasm: Opaque<WasmRuntime>,
     linux: LinuxRuntime,
     cdi_dirs: Vec<PathBuf>,
     datapath: Datapath,
@@ -241,7 +243,7 @@ impl Pods {
         let (records, recovered) = Records::open(&root)?;
         let pods = Self {
             images,
-            wasm,
+            wasm: Opaque::new(wasm),
             linux,
             cdi_dirs,
             datapath: Datapath::open(network, &root)?,
@@ -301,7 +303,7 @@ impl Pods {
     /// Resolves unless the container table or the guests' threads are stuck.
     pub async fn ping(&self) {
         drop(self.table.lock());
-        self.wasm.ping().await;
+        self.wasm.ping().boxed().await;
     }
 
     pub(crate) fn now(&self) -> i64 {

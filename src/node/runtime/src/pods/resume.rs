@@ -4,7 +4,7 @@
 
 use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration, vec};
 
-use futures::future::join_all;
+use futures::{FutureExt, future::join_all};
 use images::{ResolvedImage, WasmImage};
 use parking_lot::Mutex;
 use tokio::{
@@ -59,7 +59,7 @@ impl Pods {
         };
 
         match self.datapath.kernel() {
-            Some(kernel) => kernel.shared_namespace.resuming(resume_all).await,
+            Some(kernel) => kernel.shared_namespace.resuming(resume_all).boxed().await,
             None => resume_all.await,
         }
         self.sealed_configs.prune(&backlog.service_envs);

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use runtime_wasm::SharedNamespace;
 
 use super::cni_networks::CniNetworks;
-use crate::{pods::PodsError, state_dir::DISCARD_IPS_FILE};
+use crate::{opaque::Opaque, pods::PodsError, state_dir::DISCARD_IPS_FILE};
 
 /// The name under which the namespace of Wasm-only Pods is [`inherited`].
 const WASM_NAMESPACE: &str = "wasm-namespace";
@@ -46,7 +46,7 @@ pub enum Datapath {
 pub struct KernelDatapath {
     mtu: u32,
     pub wasm: Mutex<WasmNamespace>,
-    pub shared_namespace: Arc<SharedNamespace>,
+    pub shared_namespace: Opaque<Arc<SharedNamespace>>,
     pub host_ports: HostPortTable,
     _offer: Inheritable<Namespace>,
 }
@@ -73,7 +73,7 @@ impl Datapath {
             None => WasmNamespace::create(mtu, &root.to_string_lossy())?,
         };
 
-        let shared_namespace = SharedNamespace::new(wasm.namespace().clone());
+        let shared_namespace = Opaque::new(SharedNamespace::new(wasm.namespace().clone()));
         Ok(Self::Kernel(KernelDatapath {
             mtu,
             _offer: Inheritable::new(WASM_NAMESPACE.to_owned(), wasm.namespace().clone()),
