@@ -6,14 +6,17 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Output},
     sync::Arc,
+    thread,
 };
 
 use nemesis::machines::namespaces::Network;
 use serde_json::Value;
 
 use crate::{
+    network::lab::enter,
     poll::{TIMEOUT, poll},
     process::{StdoutLines, log_tail, output_with, stdout_or_stderr},
+    watch,
 };
 
 /// As in Kubernetes, a new CRD has `conditions: null`, on which `kubectl wait --for=condition` fails. Wait for this first.
@@ -103,18 +106,24 @@ impl Admin {
         self.kubectl(&["get", object, "-o", &format!("jsonpath={{{path}}}")])
     }
 
-    /// Runs `kubectl wait --for condition`, and panics with the object's description and the logs on failure.
+    /// Waits as `kubectl wait --for condition` does, and panics with the object's description and the logs on failure.
     pub fn wait_for(&self, condition: &str, object: &str) {
+        let watch = || watch::wait_for(&self.kubeconfig, condition, object);
+        let watched = match &self.network {
+            Some(network) => enter(network, watch),
+            // The caller may be an async task, which cannot block on another runtime.
+            None => thread::scope(|scope| scope.spawn(watch).join().expect("join thread")),
+        };
+
         let timeout = format!("--timeout={}s", TIMEOUT.as_secs());
-        let output = self.try_kubectl(&["wait", "--for", condition, object, &timeout]);
-        if !output.status.success() {
-            let state = self.try_kubectl(&["describe", object]);
-            panic!(
-                "{object} did not become {condition}: {}\n{}\n{}",
-                String::from_utf8_lossy(&output.stderr),
-                String::from_utf8_lossy(&state.stdout),
-                self.last_logs()
-            );
+        let result = match watched {
+            Some(true) => return,
+            Some(false) => Err("timed out".to_owned()),
+            None => stdout_or_stderr(&self.try_kubectl(&["wait", "--for", condition, object, &timeout])),
+        };
+        if let Err(error) = result {
+            let state = String::from_utf8_lossy(&self.try_kubectl(&["describe", object]).stdout).into_owned();
+            panic!("{object} did not become {condition}: {error}\n{state}{}", self.last_logs());
         }
     }
 

@@ -92,4 +92,5 @@ mod upgrades;
 mod version;
 mod volumes;
 mod wasm_exec;
+mod watch;
 mod watchdog;

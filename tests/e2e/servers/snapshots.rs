@@ -16,9 +16,8 @@ use std::{
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
-    Api, Client, Config, ResourceExt,
+    Api, ResourceExt,
     api::{DeleteParams, ListParams, Patch, PatchParams},
-    config::{KubeConfigOptions, Kubeconfig},
     runtime::watcher::{self, Event},
 };
 use serde_json::{Value, json};
@@ -86,10 +85,7 @@ impl Servers {
 }
 
 async fn connect(kubeconfig: &Path) -> Api<ConfigMap> {
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let kubeconfig = Kubeconfig::read_from(kubeconfig).expect("read kubeconfig");
-    let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.expect("valid config");
-    Api::namespaced(Client::try_from(config).expect("create client"), "default")
+    Api::namespaced(crate::watch::connect(kubeconfig).await.expect("create client"), "default")
 }
 
 /// Maintains a cache as an informer does: it resumes its watch after an error, and lists again only after 410.
