@@ -38,5 +38,9 @@ for package in "${!dirs[@]}"; do
 done
 [ ${#packages[@]} -gt 0 ] || exit 0
 
-RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --keep-going "${packages[@]}"
+# rustdoc needs the metadata of each crate's dependencies. With the settings of `cargo clippy -- -D warnings`, Cargo
+# reuses clippy's instead of checking the workspace again.
+RUSTC_WORKSPACE_WRAPPER=$(realpath "$(rustc --print sysroot)/bin/clippy-driver") \
+    CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ RUSTDOCFLAGS="-D warnings" \
+    cargo doc --locked --no-deps --keep-going "${packages[@]}"
 touch "${new_stamps[@]}"
