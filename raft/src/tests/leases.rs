@@ -115,6 +115,8 @@ async fn lease_renewed_by_another_leader_survives_reelection_of_the_first() {
 
     // The first server's task misses both transfers and only sees that it is the leader again.
     let busy = busy(&first, &mut cluster, 3, lease).await;
+    // The second server promotes this learner, which could then win the election that follows a transfer.
+    cluster.stores[&3].raft.runtime_config().elect(false);
     first.transfer_to(2).await.unwrap();
     while granted.elapsed() <= ttl {
         eventually(|| second.lease_keep_alive(lease)).await;
