@@ -91,8 +91,8 @@ pub enum OperationResult {
     Deleted(Result<(), kube::Error>),
     /// Removing all of the Pod's local state finished.
     Removed(Result<(), tonic::Status>),
-    /// The operation panicked, and its backoff has elapsed.
-    Panicked(Operation),
+    /// The backoff of an operation that panicked, or of a failed container stop, has elapsed.
+    RetryDue(Operation),
 }
 
 /// Subscriptions to the objects that a Pod references. Dropping this ends them.

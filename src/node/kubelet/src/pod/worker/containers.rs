@@ -70,7 +70,7 @@ impl Worker {
                 self.observed_mut().merge_container(container);
             }
             Ok(None) => self.observed_mut().forget_container(id),
-            // The container is still running, so the next sync stops it again.
+            // The container is still running, so a sync stops it again after the backoff.
             Err(status) => tracing::warn!(%status, pod = self.pod.display(), "failed to stop container"),
         }
     }

@@ -23,8 +23,8 @@ pub(super) struct InFlight {
     tasks: JoinSet<OperationResult>,
     /// The tasks that have not been aborted.
     operations: Vec<(task::Id, Operation)>,
-    /// The number of panics since the worker was last idle.
-    panics: u32,
+    /// The number of backoffs since the worker was last idle.
+    failures: u32,
 }
 
 impl InFlight {
@@ -43,27 +43,39 @@ impl InFlight {
         self.tasks.try_join_next_with_id()
     }
 
-    /// Returns the result of a task, unless it was aborted or has panicked. A panicked operation stays in flight for a
-    /// backoff, which keeps syncs from repeating it, and then yields [`OperationResult::Panicked`].
+    /// Returns the result of a task, unless it was aborted or has panicked. A panicked operation and a failed
+    /// container stop [back off](Self::back_off).
     pub fn finish(&mut self, joined: Joined, pod: &Pod) -> Option<OperationResult> {
         let id = joined.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
         let index = self.operations.iter().position(|(known, _)| *known == id);
         let operation = index.map(|index| self.operations.swap_remove(index).1);
-        let payload = match joined {
-            Ok((_, result)) => return Some(result),
-            Err(error) => error.try_into_panic().ok()?,
-        };
 
-        let error = Panic::record(TASK_NAME, payload);
-        let operation = operation?;
-        tracing::error!(%error, pod = pod.display(), ?operation, "retrying pod operation");
-        self.panics = self.panics.saturating_add(1);
-        let delay = OPERATION_BACKOFF.delay_after(self.panics);
+        match joined {
+            Ok((_, result)) => {
+                if let (OperationResult::Stopped(_, Err(_)), Some(operation)) = (&result, operation) {
+                    self.back_off(operation);
+                }
+                Some(result)
+            }
+            Err(error) => {
+                let error = Panic::record(TASK_NAME, error.try_into_panic().ok()?);
+                let operation = operation?;
+                tracing::error!(%error, pod = pod.display(), ?operation, "retrying pod operation");
+                self.back_off(operation);
+                None
+            }
+        }
+    }
+
+    /// Keeps `operation` in flight for a backoff, so that no sync repeats it, and then yields
+    /// [`OperationResult::RetryDue`].
+    fn back_off(&mut self, operation: Operation) {
+        self.failures = self.failures.saturating_add(1);
+        let delay = OPERATION_BACKOFF.delay_after(self.failures);
         self.spawn(operation.clone(), async move {
             tokio::time::sleep(delay).await;
-            OperationResult::Panicked(operation)
+            OperationResult::RetryDue(operation)
         });
-        None
     }
 
     /// Aborts all operations. One that has already finished still yields its result.
@@ -77,9 +89,9 @@ impl InFlight {
         self.tasks.is_empty()
     }
 
-    /// Resets the panic backoff of an idle worker, and frees spare capacity.
+    /// Resets the backoff of an idle worker, and frees spare capacity.
     pub fn reset(&mut self) {
-        self.panics = 0;
+        self.failures = 0;
         self.operations.shrink_to_fit();
     }
 
@@ -123,7 +135,7 @@ impl InFlight {
 
 #[cfg(test)]
 mod tests {
-    use std::future::pending;
+    use std::future::{pending, ready};
 
     use tokio::time::Instant;
 
@@ -144,8 +156,27 @@ mod tests {
             assert!(next(&mut in_flight).await.is_none());
             assert!(in_flight.contains(&Operation::CreateSandbox));
 
-            assert!(matches!(next(&mut in_flight).await, Some(OperationResult::Panicked(Operation::CreateSandbox))));
+            assert!(matches!(next(&mut in_flight).await, Some(OperationResult::RetryDue(Operation::CreateSandbox))));
             assert!(!in_flight.contains(&Operation::CreateSandbox));
+            delays.push(started_at.elapsed());
+        }
+        assert!(!delays[0].is_zero() && delays[0] < delays[1], "{delays:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_container_stop_stays_in_flight_for_a_growing_backoff() {
+        let id = ContainerId("id".to_owned());
+        let mut in_flight = InFlight::default();
+        let mut delays = Vec::new();
+        for _ in 0..2 {
+            let started_at = Instant::now();
+            let failure = OperationResult::Stopped(id.clone(), Err(tonic::Status::unavailable("injected")));
+            in_flight.spawn(Operation::StopContainer(id.clone()), ready(failure));
+            assert!(matches!(next(&mut in_flight).await, Some(OperationResult::Stopped(_, Err(_)))));
+            assert!(in_flight.is_stopping(&id));
+
+            assert!(matches!(next(&mut in_flight).await, Some(OperationResult::RetryDue(_))));
+            assert!(!in_flight.is_stopping(&id));
             delays.push(started_at.elapsed());
         }
         assert!(!delays[0].is_zero() && delays[0] < delays[1], "{delays:?}");

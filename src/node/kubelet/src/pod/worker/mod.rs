@@ -395,11 +395,11 @@ impl Worker {
             OperationResult::Status(outcome) => self.on_status_patched(outcome),
             OperationResult::Deleted(outcome) => self.on_pod_deleted(outcome),
             OperationResult::Removed(outcome) => self.on_pod_removed(outcome),
-            OperationResult::Panicked(operation) => self.undo_spawn(operation),
+            OperationResult::RetryDue(operation) => self.undo_spawn(operation),
         }
     }
 
-    /// Reverts the state that was advanced when a panicked operation was spawned, so that the next sync repeats it.
+    /// Reverts the state that was advanced when a failed operation was spawned, so that the next sync repeats it.
     fn undo_spawn(&mut self, operation: Operation) {
         match operation {
             Operation::PrepareVolumes => self.volumes.stale = true,
