@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr};
 use component_base::failpoint;
 use tempfile::TempDir;
 
-use crate::{cluster::Cluster, http};
+use crate::{cluster::Cluster, http, manifest::Pod};
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
 
@@ -112,4 +112,19 @@ fn panicked_pod_operation_is_retried() {
 
     fixture.assert_logged("agent.log", &["web", "panicked", "failpoint pod-worker"]);
     fixture.assert_counted("/api/v1/nodes/node/proxy/metrics", "pod-worker");
+}
+
+#[test]
+fn panicked_probe_is_retried_without_restarting_the_container() {
+    let fixture = Fixture::start();
+    let cluster = &fixture.cluster;
+    fixture.arm("probe");
+
+    let probe = "startupProbe: {tcpSocket: {port: 8080}, timeoutSeconds: 60, periodSeconds: 60, failureThreshold: 1}";
+    cluster.apply(&Pod::http("web").container(probe));
+    cluster.wait_for("condition=Ready", "pod/web");
+
+    assert_eq!(cluster.field("pod/web", ".status.containerStatuses[0].restartCount"), "0");
+    fixture.assert_logged("agent.log", &["task probe panicked", "web", "retrying"]);
+    fixture.assert_counted("/api/v1/nodes/node/proxy/metrics", "probe");
 }

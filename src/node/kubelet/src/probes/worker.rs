@@ -8,9 +8,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use component_base::Backoff;
+use component_base::{Backoff, failpoint, panics};
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
-use kubelet_base::{events::Severity, pod::PodExt};
+use kubelet_base::{events::Severity, pod::PodExt, retry::OPERATION_BACKOFF};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -25,6 +25,8 @@ use crate::{
     pod::worker::{Mailbox, Snapshot},
 };
 
+/// The label under which panics are counted.
+const TASK_NAME: &str = "probe";
 /// The probe's period ends these retries, so they need no maximum.
 const FAST_RETRIES: Backoff = Backoff::new(Duration::from_millis(5), Duration::MAX).without_jitter();
 
@@ -104,7 +106,7 @@ impl ProbeWorker {
         loop {
             let retry_until = has_fast_retries.then(|| due + self.schedule.period);
             // Boxed, so that the task is small while it sleeps.
-            let outcome = Box::pin(self.probe(retry_until)).await;
+            let outcome = Box::pin(self.supervised_probe(retry_until)).await;
             streak = (outcome, if streak.0 == outcome { streak.1.saturating_add(1) } else { 1 });
             let is_settled = streak.1 >= self.schedule.threshold(outcome);
             let has_changed = is_settled && self.results.set(&self.target.container_id, self.kind, outcome);
@@ -122,6 +124,23 @@ impl ProbeWorker {
             }
             due = self.context.prober.next_tick((due + self.schedule.period).max(Instant::now()));
             sleep_until(due).await;
+        }
+    }
+
+    /// Repeats [`Self::probe`] with backoff while it panics. A panic is no probe failure, so that a bug in the kubelet
+    /// does not restart a healthy container.
+    async fn supervised_probe(&mut self, retry_until: Option<Instant>) -> Outcome {
+        let mut backoff = OPERATION_BACKOFF;
+        loop {
+            let error = match panics::catch(TASK_NAME, self.probe(retry_until)).await {
+                Ok(outcome) => return outcome,
+                Err(error) => error,
+            };
+            let kind = self.kind.as_str();
+            tracing::error!(%error, pod = self.pod().display(), container = self.container, kind, "retrying probe");
+
+            self.finish_attempt(false);
+            backoff.wait().await;
         }
     }
 
@@ -147,6 +166,7 @@ impl ProbeWorker {
     }
 
     async fn attempt(&mut self) -> ProbeResult {
+        failpoint::check(TASK_NAME);
         let pod = self.pod();
         let container = find_container(&pod, &self.container);
         let spec = container.and_then(|container| Some((container, self.kind.spec(container)?)));
