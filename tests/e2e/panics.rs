@@ -1,11 +1,22 @@
 //! Panics, injected through the failpoints of a debug build. Each must be logged and leave a working cluster.
 
-use std::{fs, net::SocketAddr};
+use std::{fs, net::SocketAddr, sync::Arc};
 
 use component_base::failpoint;
+use plugin_api::{
+    Request, dra,
+    registration::{DRA_PLUGIN, InfoRequest, PluginInfo, RegistrationStatus},
+};
 use tempfile::TempDir;
+use tonic::Status;
 
-use crate::{cluster::Cluster, http, manifest::Pod};
+use crate::{
+    cluster::Cluster,
+    http,
+    manifest::Pod,
+    plugin_server::{Call, PluginServer, Reply, Requests},
+    volumes::Unmounter,
+};
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
 
@@ -21,7 +32,7 @@ impl Fixture {
         Self::start_with(|environment| Cluster::split_with_environment(&[], environment))
     }
 
-    fn start_with(start: fn(&[(&str, &str)]) -> Cluster) -> Self {
+    fn start_with(start: impl FnOnce(&[(&str, &str)]) -> Cluster) -> Self {
         let failpoints = tempfile::tempdir().expect("create directory");
         let directory = failpoints.path().to_str().expect("UTF-8 path");
         let cluster = start(&[(failpoint::DIRECTORY_VARIABLE, directory)]);
@@ -127,4 +138,41 @@ fn panicked_probe_is_retried_without_restarting_the_container() {
     assert_eq!(cluster.field("pod/web", ".status.containerStatuses[0].restartCount"), "0");
     fixture.assert_logged("agent.log", &["task probe panicked", "web", "retrying"]);
     fixture.assert_counted("/api/v1/nodes/node/proxy/metrics", "probe");
+}
+
+#[test]
+fn panicked_plugin_registration_is_retried() {
+    test_support::require_root!();
+    let dir = tempfile::tempdir().expect("create directory");
+    let _mounts = Unmounter(dir.path().to_owned());
+    // The node claims a kubelet directory that has this subdirectory.
+    let registry = dir.path().join("plugins_registry");
+    fs::create_dir(&registry).expect("create directory");
+    let flag = format!("--kubelet-dir={}", dir.path().display());
+    let fixture = Fixture::start_with(|environment| Cluster::up_with_environment(&[&flag], environment));
+    fixture.arm("plugin");
+
+    let requests = Arc::new(Requests::default());
+    let received = requests.clone();
+    let _plugin =
+        PluginServer::start(&registry.join("test.sock"), move |call| serve_registration(received.clone(), call));
+    let status = fixture.cluster.poll(|| requests.of::<RegistrationStatus>().pop().ok_or("no status".into()));
+
+    assert!(status.plugin_registered, "{}", status.error);
+    fixture.assert_logged("coracle.log", &["task plugin panicked", "test.sock", "retrying"]);
+}
+
+/// Serves a DRA driver that only registers.
+async fn serve_registration(requests: Arc<Requests>, call: Call) -> Reply {
+    let info = PluginInfo {
+        kind: DRA_PLUGIN.into(),
+        name: "test.example.com".into(),
+        endpoint: String::new(),
+        supported_versions: vec![dra::V1.into()],
+    };
+    match call.uri().path() {
+        InfoRequest::PATH => requests.serve(call, |_: InfoRequest| Ok(info.clone())).await,
+        RegistrationStatus::PATH => requests.serve(call, |_: RegistrationStatus| Ok(())).await,
+        other => Status::unimplemented(other).into_http(),
+    }
 }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use component_base::Backoff;
+use component_base::{Backoff, failpoint, panics};
 use fs_utils::watch::Watch;
 use k8s_openapi::api::storage::v1::CSIDriver;
 use kube::Api;
@@ -27,6 +27,8 @@ use super::{
     devices::{dra, plugin},
 };
 
+/// The label under which panics are counted.
+const TASK_NAME: &str = "plugin";
 /// A socket appears just before its plugin listens on it, and outlives a plugin that crashes.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(120));
 const REGISTRAR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,22 +98,32 @@ impl Watcher {
             for (path, id) in found {
                 self.sockets.entry(path.clone()).or_insert_with(|| {
                     registrations.insert(path.clone(), Registration::Pending);
-                    (id, AbortOnDropHandle::new(tokio::spawn(follow(self.plugins.clone(), path))))
+                    (id, AbortOnDropHandle::new(tokio::spawn(supervise(self.plugins.clone(), path))))
                 });
             }
         });
     }
 }
 
-async fn follow(plugins: Arc<Plugins>, socket: PathBuf) {
-    let set = |new| {
+/// Follows the plugin at `socket`, and registers it again after a panic.
+async fn supervise(plugins: Arc<Plugins>, socket: PathBuf) {
+    let set = |new: Registration| {
         // The socket may just have been removed.
         plugins.registrations.send_if_modified(|all| all.get_mut(&socket).map(|known| *known = new).is_some());
     };
 
+    let mut backoff = OPERATION_BACKOFF;
+    while let Err(error) = panics::catch(TASK_NAME, follow(&plugins, &socket, &set)).await {
+        tracing::error!(%error, socket = %socket.display(), "retrying plugin registration");
+        set(Registration::NoDriver);
+        backoff.wait().await;
+    }
+}
+
+async fn follow(plugins: &Arc<Plugins>, socket: &Path, set: &(dyn Fn(Registration) + Sync)) {
     let mut backoff = BACKOFF;
     let plugin = loop {
-        match register(&plugins, &socket).await {
+        match register(plugins, socket).await {
             Ok(plugin) => break plugin,
             Err(error) => tracing::debug!(%error, socket = %socket.display(), "failed to register plugin"),
         }
@@ -122,7 +134,7 @@ async fn follow(plugins: Arc<Plugins>, socket: PathBuf) {
     };
 
     match plugin {
-        Plugin::Csi(driver) => follow_csi_driver(&plugins, driver, set).await,
+        Plugin::Csi(driver) => follow_csi_driver(plugins, driver, set).await,
         Plugin::Dra(driver) => {
             set(Registration::NoDriver);
             driver.follow(&plugins.devices).await;
@@ -134,7 +146,7 @@ async fn follow(plugins: Arc<Plugins>, socket: PathBuf) {
     }
 }
 
-async fn follow_csi_driver(plugins: &Plugins, mut driver: Driver, set: impl Fn(Registration)) {
+async fn follow_csi_driver(plugins: &Plugins, mut driver: Driver, set: &(dyn Fn(Registration) + Sync)) {
     tracing::info!(driver = driver.name, "registered CSI driver");
     set(Registration::Registered(Arc::new(driver.clone())));
 
@@ -152,6 +164,7 @@ async fn follow_csi_driver(plugins: &Plugins, mut driver: Driver, set: impl Fn(R
 }
 
 async fn register(plugins: &Plugins, socket: &Path) -> Result<Plugin, RegistrationError> {
+    failpoint::check(TASK_NAME);
     let registrar = Client::new(socket.to_owned());
     let info = registrar.call(InfoRequest {}, REGISTRAR_TIMEOUT).await.map_err(RpcError)?;
     let plugin = connect(plugins, &info, socket).await;
