@@ -176,3 +176,21 @@ async fn serve_registration(requests: Arc<Requests>, call: Call) -> Reply {
         other => Status::unimplemented(other).into_http(),
     }
 }
+
+#[test]
+fn panicked_scheduled_snapshot_is_reported_and_retried() {
+    let arguments = ["--snapshot-interval=1s"];
+    let fixture = Fixture::start_with(|environment| Cluster::up_with_environment(&arguments, environment));
+    let cluster = &fixture.cluster;
+    fixture.arm("snapshot");
+
+    cluster.poll(|| {
+        let log = fs::read_to_string(cluster.data().join("coracle.log")).expect("read log");
+        let after_panic = log.split_once("task snapshot panicked").map_or("", |(_, rest)| rest);
+        if after_panic.contains("saved a snapshot") { Ok(()) } else { Err("no snapshot since the panic".to_owned()) }
+    });
+
+    fixture.assert_logged("coracle.log", &["failed to save a snapshot", "task snapshot panicked"]);
+    // A restart of the server would have reset the counter.
+    fixture.assert_counted("/metrics", "snapshot");
+}

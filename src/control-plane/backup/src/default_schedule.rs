@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Schedule, SnapshotError, Source,
-    schedule::{Files, warn},
+    schedule::{Files, catch_panic, warn},
 };
 
 /// The interval of the default schedule.
@@ -160,7 +160,7 @@ impl Files {
             }
 
             let now = source.clock.now();
-            match self.save_if_changed(source, saved, stopping).await {
+            match catch_panic(self.save_if_changed(source, saved, stopping)).await {
                 Ok(fingerprint) => {
                     saved = Some(fingerprint);
                     unchanged_at = Some(now);

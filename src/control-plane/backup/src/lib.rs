@@ -45,6 +45,7 @@ use std::{
 };
 
 use cluster_pki::key_files::KeyFilesError;
+use component_base::Panic;
 use encryption::{KeyFileError, KeyId};
 use secret_encryption::EncryptionError;
 use storage::{DataDirError, StoreError, keyspace};
@@ -188,6 +189,9 @@ pub enum SnapshotError {
     /// The caller of [`Restore::run`] failed to write its files.
     #[error(transparent)]
     Server(Box<dyn Error + Send + Sync>),
+    /// Saving or uploading a scheduled snapshot panicked.
+    #[error(transparent)]
+    Panic(#[from] Panic),
     /// A file system operation failed.
     #[error("failed to {action} {}: {source}", path.display())]
     File {

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use component_base::{Backoff, blocking};
+use component_base::{Backoff, blocking, failpoint, panics};
 use encryption::KeyId;
 use event_recorder::{Recorder, Severity};
 use fs_utils::{disk_budget::DiskBudget, ignore_not_found};
@@ -38,6 +38,8 @@ use crate::{
     volumes::{self, save::Problems},
 };
 
+/// The label under which panics are counted.
+const TASK_NAME: &str = "snapshot";
 /// The delay after the first failure. It doubles up to the interval.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// A snapshot is often due at start-up. It waits this long for the nodes to start too, or for their volumes to be
@@ -101,7 +103,7 @@ impl Files {
                 stopping.run_until_cancelled(volumes::wait_for_data(source, started_at + NODES_TIMEOUT)).await;
             }
 
-            match self.save(source, u64::MAX, &stopping).await {
+            match catch_panic(self.save(source, u64::MAX, &stopping)).await {
                 Ok(problems) => {
                     problems.warnings.into_iter().for_each(|warning| warn(events, "VolumeBackupWarning", warning));
                     saved.notify_one();
@@ -164,6 +166,7 @@ impl Files {
         let dir = &self.schedule.dir;
         let file = PartialFile::create(dir, &self.prefix, self.disk_budget)?;
         let mut out = CancellableFile { file, bytes: 0, bytes_max, stopping: stopping.clone() };
+        failpoint::check(TASK_NAME);
         let problems = snapshot.write_to(&mut out, &stopping)?;
 
         let suffix = if problems.inventory.is_complete() { "" } else { INCOMPLETE_SUFFIX };
@@ -225,6 +228,13 @@ fn delay(newest: &Header, active_key: Option<KeyId>, pki_version: u64, now: Time
     // The age is negative on a host that has booted without a clock.
     let age = Duration::try_from(now.duration_since(newest.created)).unwrap_or_default();
     interval.saturating_sub(age)
+}
+
+/// Turns a panic into the failure of one attempt, so that it does not restart the server.
+pub(crate) async fn catch_panic<T>(
+    attempt: impl Future<Output = Result<T, SnapshotError>>,
+) -> Result<T, SnapshotError> {
+    panics::catch(TASK_NAME, attempt).await?
 }
 
 pub(crate) fn warn(events: &Recorder, reason: &'static str, message: String) {

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use crate::{
     BackupRecord, Bucket, Header, S3Settings, SnapshotError, Source, directory,
     retention::{self, Candidate},
-    schedule::{Files, warn},
+    schedule::{Files, catch_panic, warn},
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
@@ -35,7 +35,7 @@ impl Uploader {
     pub async fn run(self, source: &Source, saved: &Notify, events: &Recorder) -> Infallible {
         let mut backoff = BACKOFF;
         loop {
-            if let Err(error) = self.sync_and_record(source).await {
+            if let Err(error) = catch_panic(self.sync_and_record(source)).await {
                 let message = format!("failed to upload a snapshot to {}: {error}", self.settings.location);
                 warn(events, "SnapshotUploadFailed", message);
                 backoff.wait().await;
