@@ -27,6 +27,7 @@ use crate::{
     Config,
     backoff::KeyedBackoff,
     credentials::{Credential, CredentialProviders, PodAccount, PullSecrets},
+    duration::go_duration,
     pod::image_volumes::{image_sources, image_volumes},
     pull_records::PullRecords,
     pulls::Pulls,
@@ -429,20 +430,6 @@ fn parse(image: &str) -> Result<(String, Reference), ImageNameError> {
     Ok((if has_version { image.to_owned() } else { format!("{image}:latest") }, reference))
 }
 
-/// Formats a duration in Go syntax with millisecond precision.
-fn go_duration(duration: Duration) -> String {
-    let milliseconds = duration.as_millis();
-    if milliseconds < 1_000 {
-        return format!("{milliseconds}ms");
-    }
-    let trimmed = |text: String| {
-        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
-    };
-    let seconds = duration.as_secs();
-    let rest = trimmed(format!("{:.3}", (milliseconds % 60_000) as f64 / 1_000.0));
-    if seconds < 60 { format!("{rest}s") } else { format!("{}m{rest}s", seconds / 60) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -460,13 +447,6 @@ mod tests {
         }
         for image in ["", "Hello", "a b", "a//b", "hello:", "a@b", "a@sha256:00"] {
             assert!(parse(image).is_err(), "{image}");
-        }
-    }
-
-    #[test]
-    fn durations_are_formatted_like_go() {
-        for (milliseconds, expected) in [(5, "5ms"), (1_250, "1.25s"), (2_000, "2s"), (61_500, "1m1.5s")] {
-            assert_eq!(go_duration(Duration::from_millis(milliseconds)), expected);
         }
     }
 }

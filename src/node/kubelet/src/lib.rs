@@ -21,6 +21,7 @@ mod backoff;
 pub mod config;
 mod context;
 mod credentials;
+mod duration;
 mod eviction;
 mod image_archives;
 mod image_gc;

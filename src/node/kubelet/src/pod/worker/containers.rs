@@ -10,6 +10,7 @@ use kubelet_base::{
 use super::{NextSync, Worker};
 use crate::{
     backoff::{MAX_DELAY, RESTART_BACKOFF, Retry},
+    duration::go_duration,
     images::ImageError,
     pod::{
         actions::Kill,
@@ -164,7 +165,7 @@ impl Worker {
     fn set_crash_loop_backoff(&mut self, container: &Container, delay: Duration) {
         let name = &container.name;
         let message =
-            format!("back-off {} restarting failed container={name} pod={}", go_seconds(delay), self.pod.display());
+            format!("back-off {} restarting failed container={name} pod={}", go_duration(delay), self.pod.display());
         let waiting = Some(Waiting { reason: WaitingReason::CrashLoopBackOff, message });
         let record = self.containers.entry(name);
         if record.waiting != waiting {
@@ -278,10 +279,4 @@ impl Worker {
             OperationResult::GarbageCollected
         });
     }
-}
-
-/// Formats whole seconds in Go syntax: `10s`, `2m40s`, `5m0s`.
-fn go_seconds(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    if seconds < 60 { format!("{seconds}s") } else { format!("{}m{}s", seconds / 60, seconds % 60) }
 }
