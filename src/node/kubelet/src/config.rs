@@ -126,8 +126,6 @@ pub type TunnelHandler = Arc<dyn Fn(Option<String>, Request<()>) -> BoxFuture<'s
 pub const LOG_BYTES_MAX: u64 = 10 << 20;
 /// The upstream default of `containerLogMaxFiles`.
 pub const LOG_FILES_MAX: usize = 5;
-/// The default Pod limit. It is high because a Wasm Pod needs only kilobytes.
-pub const MAX_PODS: u32 = 10_000;
 /// The default port of the kubelet API.
 pub const PORT: u16 = 10_250;
 
