@@ -12,6 +12,7 @@ use crate::{
 };
 
 const LISTS: [&str; 3] = ["clusters", "users", "contexts"];
+const BOOLEAN_FIELDS: [&str; 4] = ["colors", "disable-compression", "insecure-skip-tls-verify", "provideClusterInfo"];
 
 /// The treatment of a different cluster that has the name of the new one.
 #[derive(Clone, Copy, PartialEq)]
@@ -43,8 +44,9 @@ pub fn merge_into(target: &Path, new: Value, other: OtherCluster) -> Result<Stri
         Err(error) if error.kind() == io::ErrorKind::NotFound => Value::Null,
         Err(error) => return Err(CliError::file(target)(error)),
     };
-    let merged =
+    let mut merged =
         merged(existing, new, other).ok_or_else(|| invalid(target, "not a kubeconfig; the file was left unchanged"))?;
+    resolve_booleans(&mut merged);
 
     let text = yaml::to_string(&merged).map_err(|error| invalid(target, error))?;
     let created = target.parent().map_or(Ok(()), files::create_private_dir);
@@ -55,6 +57,23 @@ pub fn merge_into(target: &Path, new: Value, other: OtherCluster) -> Result<Stri
 /// Finds the entry `name` in one of the lists of a kubeconfig.
 pub fn entry<'a>(kubeconfig: &'a Value, list: &str, name: &str) -> Option<&'a Value> {
     kubeconfig.get(list)?.as_sequence()?.iter().find(|entry| entry.get("name").and_then(Value::as_str) == Some(name))
+}
+
+/// Converts `yes`, `off` and the like in boolean fields. They are parsed as strings, and would be written with quotes.
+fn resolve_booleans(value: &mut Value) {
+    match value {
+        Value::Sequence(items) => items.iter_mut().for_each(resolve_booleans),
+        Value::Mapping(fields) => {
+            for (key, field) in fields.iter_mut() {
+                let is_boolean = key.as_str().is_some_and(|key| BOOLEAN_FIELDS.contains(&key));
+                match field.as_str().and_then(yaml::yaml_1_1_bool) {
+                    Some(boolean) if is_boolean => *field = Value::Bool(boolean),
+                    _ => resolve_booleans(field),
+                }
+            }
+        }
+        _ => {}
+    }
 }
 
 /// Returns `existing` with the entries of `new` added or replaced, or `None` if it is not a kubeconfig.
@@ -199,6 +218,17 @@ mod tests {
                 .join(" ")
         };
         entries_of(kubeconfig, "contexts").map(resolve).collect()
+    }
+
+    #[test]
+    fn merge_preserves_the_types_that_kubectl_reads() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("config");
+        fs::write(&file, "clusters: [{name: 'no', cluster: {insecure-skip-tls-verify: yes}}]").expect("write file");
+
+        merge_into(&file, kubeconfig("coracle", "new", "x"), OtherCluster::Replace).expect("merge");
+        let text = fs::read_to_string(file).expect("read file");
+        assert!(text.contains("name: 'no'\n") && text.contains("insecure-skip-tls-verify: true\n"), "{text}");
     }
 
     #[test]

@@ -60,10 +60,8 @@ impl Node<'_> {
 
 /// Resolves the booleans and integers that only YAML 1.1 has.
 fn resolve(plain: &str) -> Option<Value> {
-    match plain {
-        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => return Some(true.into()),
-        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => return Some(false.into()),
-        _ => {}
+    if let Some(boolean) = yaml::yaml_1_1_bool(plain) {
+        return Some(boolean.into());
     }
 
     let digits = plain.strip_prefix(['+', '-']).unwrap_or(plain);

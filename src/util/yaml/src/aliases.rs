@@ -10,7 +10,7 @@ pub const EXCESSIVE_ALIASING: &str = "document contains excessive aliasing";
 /// The size of a node apart from its text.
 const NODE_BYTES: usize = 3;
 
-/// Checks, without expanding them, that aliases do not make a document larger than about `max_bytes` of JSON.
+/// Checks, without expanding them, that aliases do not make the first document larger than about `max_bytes` of JSON.
 ///
 /// # Errors
 /// Fails if the document has aliases and is too large or malformed.
@@ -21,7 +21,7 @@ pub fn check_aliases(document: &str, mut max_bytes: usize) -> Result<(), crate::
         return Ok(());
     }
 
-    Node(&mut max_bytes).deserialize(crate::Deserializer::from_str(document))
+    crate::Deserializer::from_str(document).next().map_or(Ok(()), |first| Node(&mut max_bytes).deserialize(first))
 }
 
 /// Subtracts the size of one node from the bytes that remain.
@@ -66,6 +66,14 @@ impl<'de> Visitor<'de> for Node<'_> {
     }
 
     fn visit_u64<E: Error>(self, _: u64) -> Result<(), E> {
+        self.count(0)
+    }
+
+    fn visit_i128<E: Error>(self, _: i128) -> Result<(), E> {
+        self.count(0)
+    }
+
+    fn visit_u128<E: Error>(self, _: u128) -> Result<(), E> {
         self.count(0)
     }
 

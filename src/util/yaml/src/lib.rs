@@ -5,18 +5,25 @@
 //! kubeconfigs, does not: it rejects `[sh, -c, -]` and tab-indented JSON values, and appends a newline to a block
 //! scalar that ends a file without one. The tests pin such cases.
 //!
-//! Plain scalars are resolved as in YAML 1.2, so `yes` and `0644` are strings. `<<` is an ordinary key.
+//! Plain scalars are resolved as in YAML 1.2, so `yes` and `0644` are strings. `<<` is an ordinary key. The output
+//! has the same types in YAML 1.1, which kubectl reads.
 
 #![forbid(unsafe_code)]
 
 mod aliases;
+mod emit;
 mod errors;
+mod parse;
+mod scalars;
 #[cfg(test)]
 mod tests;
 
-pub use yaml_serde::{Deserializer, Error, Mapping, Value, from_slice, from_str, to_string};
+pub use yaml_serde::{Deserializer, Error, Mapping, Value};
 
 pub use self::{
     aliases::check_aliases,
+    emit::to_string,
     errors::{go_message, without_value},
+    parse::{deserializer, from_slice, from_str},
+    scalars::yaml_1_1_bool,
 };

@@ -1,6 +1,6 @@
 use serde_json::{Value, json};
 
-use super::{check_aliases, from_str, go_message, to_string, without_value};
+use super::{check_aliases, from_slice, from_str, go_message, to_string, without_value};
 
 fn read(text: &str) -> Value {
     from_str(text).unwrap_or_else(|error| panic!("{text:?}: {error}"))
@@ -51,6 +51,43 @@ fn deep_nesting_is_rejected() {
 fn output_keeps_key_order_and_string_types() {
     let text = "b: '1.10'\na:\n- 'true'\n- '0644'\n- ''\n- |\n  c\n";
     assert_eq!(to_string(&from_str::<super::Value>(text).unwrap()).unwrap(), text);
+}
+
+#[test]
+fn output_quotes_booleans_and_numbers_of_yaml_1_1() {
+    for text in ["yes", "on", "n", "OFF", "1_000", "0777", "0X1F", "0O17", "0b1_1", "-_1", "1_0.5", ".5_0", "1e_3"] {
+        assert_eq!(to_string(&json!({text: [text]})).unwrap(), format!("'{text}':\n- '{text}'\n"));
+    }
+}
+
+#[test]
+fn output_leaves_other_strings_plain() {
+    for text in ["yEs", "none", "_1", "10Mi", "10.0.0.1", "0x", "0xé", "-inf", "--port"] {
+        assert_eq!(to_string(text).unwrap(), format!("{text}\n"));
+    }
+}
+
+#[test]
+fn output_keeps_strings_that_contain_the_quoting_prefix() {
+    let value = json!(["@\u{e000}1yes", "\u{e000}0", "a\n'@\u{e000}1'\n", "\t\u{e000}"]);
+    assert_eq!(read(&to_string(&value).unwrap()), value);
+}
+
+#[test]
+fn byte_order_mark_is_skipped() {
+    for text in ["\u{feff}a: 1\nb: 2", "\u{feff}---\na: 1\nb: 2"] {
+        assert_eq!(read(text), json!({"a": 1, "b": 2}));
+        assert_eq!(from_slice::<Value>(text.as_bytes()).unwrap(), read(text));
+    }
+}
+
+#[test]
+fn parsing_limits_the_expansion_of_aliases() {
+    let document = |aliases: usize| format!("[&a {}, {}]", "x".repeat(100_000), "*a,".repeat(aliases));
+    assert_eq!(from_str::<Vec<String>>(&document(10)).unwrap().len(), 11);
+
+    let error = from_str::<Vec<String>>(&document(100)).map(drop).unwrap_err();
+    assert_eq!(go_message(&error), "yaml: document contains excessive aliasing");
 }
 
 #[test]

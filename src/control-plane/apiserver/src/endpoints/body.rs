@@ -20,8 +20,6 @@ use crate::{audit, core::Core, custom::CrdVersion, fail, resources::Resource, sc
 
 /// Maximum size of a request body in bytes.
 pub const LIMIT: usize = 3 * 1024 * 1024;
-/// Maximum size of a YAML body after its aliases are expanded.
-const EXPANDED_YAML_LIMIT: usize = 2 * LIMIT;
 /// Number of body bytes quoted in an error message.
 const SUMMARY_LEN: usize = 30;
 
@@ -155,9 +153,8 @@ fn from_protobuf(target: &Target, bytes: &Bytes) -> Result<Bytes, Failure> {
 /// Returns the parse error in the format of Go's YAML decoder.
 pub fn to_json(bytes: &Bytes) -> Result<Bytes, String> {
     let text = std::str::from_utf8(bytes).map_err(|error| format!("yaml: {error}"))?;
-    let value: Value = yaml::check_aliases(text, EXPANDED_YAML_LIMIT)
-        .and_then(|()| yaml::from_str(text))
-        .map_err(|error| format!("error converting YAML to JSON: {}", yaml::go_message(&error)))?;
+    let value: Value =
+        yaml::from_str(text).map_err(|error| format!("error converting YAML to JSON: {}", yaml::go_message(&error)))?;
     Ok(Bytes::from(value.to_string()))
 }
 

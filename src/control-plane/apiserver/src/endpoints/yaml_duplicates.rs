@@ -15,7 +15,11 @@ const DUPLICATES_MAX: usize = 100;
 pub fn find(yaml: &[u8]) -> Vec<String> {
     let mut scan = Scan::default();
     // Syntax errors are reported by the conversion to JSON.
-    let _ = Node { scan: &mut scan, siblings: None }.deserialize(yaml::Deserializer::from_slice(yaml));
+    if let Ok(text) = std::str::from_utf8(yaml)
+        && let Ok(document) = yaml::deserializer(text)
+    {
+        let _ = Node { scan: &mut scan, siblings: None }.deserialize(document);
+    }
     scan.messages
 }
 

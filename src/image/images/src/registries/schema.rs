@@ -34,7 +34,7 @@ pub enum Node {
 
 /// Parses the first document. Also returns whether another one with content follows.
 pub fn parse(text: &str, schema: &Schema) -> Result<(Node, bool), yaml::Error> {
-    let mut documents = yaml::Deserializer::from_str(text);
+    let mut documents = yaml::deserializer(text)?;
     let first = documents.next().map_or(Ok(Node::Mapping(Vec::new())), |first| schema.deserialize(first))?;
     let has_more = documents.any(|document| !matches!(Option::<IgnoredAny>::deserialize(document), Ok(None)));
     Ok((first, has_more))
