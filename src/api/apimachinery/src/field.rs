@@ -78,8 +78,6 @@ pub enum ErrorKind {
     TooLong,
     /// A list has too many items.
     TooMany,
-    /// A list has too few items.
-    TooFew,
     /// A string is too short.
     TooShort,
     /// Validation itself failed.
@@ -100,7 +98,6 @@ impl ErrorKind {
             Self::Forbidden => "FieldValueForbidden",
             Self::TooLong => "FieldValueTooLong",
             Self::TooMany => "FieldValueTooMany",
-            Self::TooFew => "FieldValueTooFew",
             Self::TooShort => "FieldValueTooShort",
             Self::Internal => "InternalError",
             Self::TypeInvalid => "FieldValueTypeInvalid",
@@ -119,7 +116,6 @@ impl fmt::Display for ErrorKind {
             Self::Forbidden => "Forbidden",
             Self::TooLong => "Too long",
             Self::TooMany => "Too many",
-            Self::TooFew => "Too few",
             Self::TooShort => "Too short",
             Self::Internal => "Internal error",
         })
@@ -188,22 +184,10 @@ impl FieldError {
         Self::new(ErrorKind::TooLong, path, None, format!("may not be more than {max} {unit}"))
     }
 
-    /// `Too long: may not be more than 63 characters`
-    pub fn too_long_characters(path: &Path, max: usize) -> Self {
-        let unit = if max == 1 { "character" } else { "characters" };
-        Self::new(ErrorKind::TooLong, path, None, format!("may not be more than {max} {unit}"))
-    }
-
     /// `Too many: 5: must have at most 3 items`
     pub fn too_many(path: &Path, actual: usize, max: usize) -> Self {
         let unit = if max == 1 { "item" } else { "items" };
         Self::new(ErrorKind::TooMany, path, Some(actual.into()), format!("must have at most {max} {unit}"))
-    }
-
-    /// `Too few: 0: must have at least 1 item`
-    pub fn too_few(path: &Path, actual: usize, min: usize) -> Self {
-        let unit = if min == 1 { "item" } else { "items" };
-        Self::new(ErrorKind::TooFew, path, Some(actual.into()), format!("must have at least {min} {unit}"))
     }
 
     /// `Internal error: …`

@@ -219,12 +219,6 @@ impl Registry {
         let group = self.groups.iter().find(|info| info.name == group)?;
         group.versions.iter().find_map(|version| self.resource(&group.name, version, resource))
     }
-
-    /// Looks up a resource by its kind, in the most preferred version that serves it.
-    pub fn preferred_kind(&self, group: &str, kind: &str) -> Option<&ResourceInfo> {
-        let group = self.groups.iter().find(|info| info.name == group)?;
-        group.versions.iter().find_map(|version| self.kind(&group.name, version, kind))
-    }
 }
 
 #[derive(Deserialize)]

@@ -164,12 +164,6 @@ impl Quantity {
         self.combine(other, i128::checked_sub);
     }
 
-    /// Negates the value in place.
-    pub fn neg(&mut self) {
-        self.text = None;
-        self.mantissa = self.mantissa.saturating_neg();
-    }
-
     /// Multiplies by an integer. Saturates on overflow.
     pub fn mul(&mut self, factor: i64) {
         self.text = None;

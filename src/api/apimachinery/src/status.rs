@@ -209,17 +209,6 @@ impl Status {
         Self::failure(409, "AlreadyExists", message).for_object(&resource.group, &resource.resource, name)
     }
 
-    /// 409 when `generateName` found no unused name.
-    pub fn generate_name_conflict(resource: &GroupResource, name: &str) -> Self {
-        let name_quoted = gotext::quote(name);
-        let message = format!(
-            "{resource} {name_quoted} already exists, the server was not able to generate a unique name for the object"
-        );
-        Self::failure(409, "AlreadyExists", message)
-            .for_object(&resource.group, &resource.resource, name)
-            .with_retry_after(1)
-    }
-
     /// 409 Conflict, with `reason` appended to the message.
     pub fn conflict(resource: &GroupResource, name: &str, reason: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {resource} {}: {reason}", gotext::quote(name));
@@ -289,13 +278,6 @@ impl Status {
             format!("{resource} {} is forbidden: {reason}", gotext::quote(name))
         };
         Self::failure(403, "Forbidden", message).for_object(&resource.group, &resource.resource, name)
-    }
-
-    /// 405 for a resource that does not support `action`.
-    pub fn method_not_supported(resource: &GroupResource, action: &str) -> Self {
-        let message =
-            format!("{action} is not supported on resources of kind {}", gotext::quote(&resource.to_string()));
-        Self::failure(405, "MethodNotAllowed", message).for_object(&resource.group, &resource.resource, "")
     }
 
     /// 405 for a path that does not support the HTTP method.

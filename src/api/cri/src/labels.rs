@@ -23,8 +23,6 @@ pub const CONTAINER_TERMINATION_MESSAGE_POLICY: &str = "io.kubernetes.container.
 pub const CONTAINER_PORTS: &str = "io.kubernetes.container.ports";
 /// Annotation: the container's preStop hook, as JSON.
 pub const CONTAINER_PRE_STOP_HANDLER: &str = "io.kubernetes.container.preStopHandler";
-/// Annotation: the Pod's deletion grace period.
-pub const POD_DELETION_GRACE_PERIOD: &str = "io.kubernetes.pod.deletionGracePeriod";
 /// Annotation: the Pod's termination grace period.
 pub const POD_TERMINATION_GRACE_PERIOD: &str = "io.kubernetes.pod.terminationGracePeriod";
 /// Pod annotation: when this kubelet first saw the Pod.

@@ -53,7 +53,7 @@ pub fn no_resource() -> Status {
 
 /// 405 `MethodNotAllowed`.
 pub fn no_method() -> Status {
-    status(405, "MethodNotAllowed", "the server does not allow this method on the requested resource", Some(json!({})))
+    Status::method_not_allowed()
 }
 
 /// 409 `AlreadyExists`.
@@ -157,7 +157,7 @@ pub fn unknown_patch() -> Status {
 
 /// 413 `RequestEntityTooLarge`; `limit` is in bytes.
 pub fn too_large(limit: usize) -> Status {
-    status(413, "RequestEntityTooLarge", format!("Request entity too large: limit is {limit}"), None)
+    Status::request_entity_too_large(format!("limit is {limit}"))
 }
 
 /// 410 `Expired` for a compacted revision.
@@ -183,7 +183,7 @@ pub fn internal(message: impl std::fmt::Display) -> Status {
 
 /// 503 `ServiceUnavailable`.
 pub fn unavailable(message: impl Into<String>) -> Status {
-    status(503, "ServiceUnavailable", message, None)
+    Status::service_unavailable(message)
 }
 
 /// 504 `Timeout`.
@@ -228,9 +228,7 @@ pub fn store(error: &StoreError) -> Status {
             expired("The provided continue parameter is too old to display a consistent list result.")
         }
         // Nothing was written, so a retry is safe on any server. client-go retries when `Retry-After` is set.
-        StoreError::Unavailable(_) => {
-            status(503, "ServiceUnavailable", error.to_string(), Some(json!({"retryAfterSeconds": 1})))
-        }
+        StoreError::Unavailable(_) => unavailable(error.to_string()).with_retry_after(1),
         StoreError::UnknownOutcome(_) => status(504, "Timeout", error.to_string(), None),
         // kube-apiserver passes etcd errors through without a reason.
         StoreError::NoSpace => status(500, "", format!("etcdserver: {error}"), None),

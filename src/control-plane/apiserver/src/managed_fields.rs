@@ -2,10 +2,11 @@
 
 use apimachinery::{
     schema::Schema,
+    status::{Status, StatusCause},
     structured::{self, ApplyError, Request},
 };
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::{
     endpoints::{Failure, body::Target},
@@ -65,14 +66,12 @@ pub fn apply(
     let request = Request { schema: &schema, api_version: &api_version, subresource, manager, now };
     let applied = structured::apply(&request, live, config, force).map_err(|error| match error {
         ApplyError::Conflicts(ref conflicts) => {
-            let causes: Vec<Value> = conflicts
-                .iter()
-                .map(|conflict| {
-                    let message = format!("conflict with {}", conflict.manager);
-                    json!({"reason": "FieldManagerConflict", "message": message, "field": conflict.path})
-                })
-                .collect();
-            fail::status(409, "Conflict", error.to_string(), Some(json!({"causes": causes})))
+            let causes = conflicts.iter().map(|conflict| StatusCause {
+                reason: "FieldManagerConflict".into(),
+                message: format!("conflict with {}", conflict.manager),
+                field: conflict.path.clone(),
+            });
+            Status::apply_conflict(error.to_string(), causes.collect())
         }
         ApplyError::ManagedFieldsSet => fail::bad_request(error.to_string()),
         ApplyError::SchemaMismatch(msg) => {
@@ -87,6 +86,8 @@ pub fn apply(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::resources::Table;
 

@@ -125,19 +125,11 @@ impl ClientValidation {
     }
 }
 
-/// Checks a bundle of CA certificates in PEM.
-///
-/// # Errors
-/// Fails like [`parse_ca_bundle`].
-pub fn validate_ca_bundle(pem: &str) -> Result<(), InvalidCertificate> {
-    parse_ca_bundle(pem).map(drop)
-}
-
 /// Loads a bundle of CA certificates in PEM. Other PEM sections are skipped.
 ///
 /// # Errors
 /// Fails if there is no certificate, or one is malformed.
-pub fn parse_ca_bundle(pem: &str) -> Result<RootCertStore, InvalidCertificate> {
+fn parse_ca_bundle(pem: &str) -> Result<RootCertStore, InvalidCertificate> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         let certificate = certificate.map_err(|_| InvalidCertificate::CaBundle)?;

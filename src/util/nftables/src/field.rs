@@ -18,7 +18,6 @@ pub mod ct_state {
 /// The bits of [`Field::CtStatus`].
 #[allow(missing_docs)]
 pub mod ct_status {
-    pub const SNAT: u32 = 1 << 4;
     pub const DNAT: u32 = 1 << 5;
 }
 
