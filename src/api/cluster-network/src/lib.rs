@@ -36,4 +36,4 @@ pub mod relays;
 pub mod service_cidrs;
 
 pub use config::{Backend, ClusterNetwork, Datapath, DualStack, InvalidBackend};
-pub use problems::{Problem, ProblemKind, Problems};
+pub use problems::{HOST_PORT_CONFLICT, Problem, ProblemKind, Problems};

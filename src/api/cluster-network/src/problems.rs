@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::sync::watch;
 
+/// The condition type of [`ProblemKind::HostPortConflict`], and the reason of most of its Events.
+pub const HOST_PORT_CONFLICT: &str = "HostPortConflict";
+
 /// The Node condition that a problem sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProblemKind {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use apimachinery::load_balancer::{Offer, port_name};
-use cluster_network::{Problem, ProblemKind, Problems};
+use cluster_network::{HOST_PORT_CONFLICT, Problem, ProblemKind, Problems};
 use component_helpers::messages;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Resource;
@@ -95,7 +95,7 @@ impl HostPorts {
         let (kind, reason, message) = if error.kind() == ErrorKind::AddrInUse {
             let cause = "a process on the host uses the port and receives the Service's traffic";
             let fix = "stop it, bind it to another address, or change the Service's port";
-            (ProblemKind::HostPortConflict, "HostPortConflict", format!("{failure}: {cause}; {fix}"))
+            (ProblemKind::HostPortConflict, HOST_PORT_CONFLICT, format!("{failure}: {cause}; {fix}"))
         } else {
             (ProblemKind::NetworkDegraded, "ServiceListenFailed", format!("{failure}: {error}"))
         };

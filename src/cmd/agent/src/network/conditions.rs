@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster_network::{Problem, ProblemKind};
+use cluster_network::{HOST_PORT_CONFLICT, Problem, ProblemKind};
 use component_base::SharedClock;
 use event_recorder::{Recorder, Severity};
 use jiff::Timestamp;
@@ -23,7 +23,7 @@ use super::Context;
 const CONDITIONS: [(ProblemKind, &str, &str); 4] = [
     (ProblemKind::NetworkUnavailable, "NetworkUnavailable", "NetworkAvailable"),
     (ProblemKind::NetworkDegraded, "NetworkDegraded", "NetworkHealthy"),
-    (ProblemKind::HostPortConflict, "HostPortConflict", "NoHostPortConflict"),
+    (ProblemKind::HostPortConflict, HOST_PORT_CONFLICT, "NoHostPortConflict"),
     (ProblemKind::FirewallBypassed, "FirewallBypassed", "FirewallNotBypassed"),
 ];
 /// A condition's message lists at most this many problems. Each still has its Event.

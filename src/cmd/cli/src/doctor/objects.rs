@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster_network::HOST_PORT_CONFLICT;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use kube::ResourceExt;
@@ -23,7 +24,7 @@ const PROBLEMS: [(&str, &str); 8] = [
     ("OutOfCapacity", "remove Pods, or raise that limit"),
     ("NetworkUnavailable", "run `coracle doctor` on the node"),
     ("NetworkDegraded", "run `coracle doctor` on the node"),
-    ("HostPortConflict", "stop the process that holds the port"),
+    (HOST_PORT_CONFLICT, "stop the process that holds the port"),
     (
         "FirewallBypassed",
         "set loadBalancerSourceRanges and allocateLoadBalancerNodePorts: false, or use a ClusterIP Service",

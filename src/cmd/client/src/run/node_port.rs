@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use cluster_network::HOST_PORT_CONFLICT;
 use component_helpers::messages;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -45,7 +46,7 @@ pub async fn find_conflict(client: &Client, pods: &[Arc<Pod>], service: &str) ->
     let nodes: BTreeSet<&String> = pods.iter().filter_map(|pod| pod.spec.as_ref()?.node_name.as_ref()).collect();
     for name in nodes.into_iter().take(NODES_MAX) {
         let conditions = Api::<Node>::all(client.clone()).get(name).await.ok()?.status?.conditions?;
-        let conflict = conditions.into_iter().find(|condition| condition.type_ == "HostPortConflict");
+        let conflict = conditions.into_iter().find(|condition| condition.type_ == HOST_PORT_CONFLICT);
         let message = conflict.and_then(|condition| condition.message);
         if let Some(message) = message.filter(|message| message.contains(&messages::service_on_node(service))) {
             return Some(message);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster_network::HOST_PORT_CONFLICT;
 use component_helpers::messages;
 use k8s_openapi::api::{
     core::v1::{ContainerStateTerminated, ContainerStatus, Event, Pod},
@@ -112,7 +113,7 @@ pub fn backends(slices: &[Arc<EndpointSlice>]) -> Vec<Backend> {
 /// Returns the reason if `event` reports that a quota or an admission plugin rejected a Pod, or that another program
 /// holds the node port.
 pub fn creation_failure(event: &Event) -> Option<&str> {
-    let is_failure = matches!(event.reason.as_deref()?, "FailedCreate" | "HostPortConflict");
+    let is_failure = matches!(event.reason.as_deref()?, "FailedCreate" | HOST_PORT_CONFLICT);
     let message = event.message.as_deref().filter(|_| is_failure)?;
     // A new namespace gets its ServiceAccount a moment later, and the controller retries.
     (!message.contains(&messages::service_account_not_found("default"))).then_some(message)

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use cluster_network::{Problem, ProblemKind};
+use cluster_network::{HOST_PORT_CONFLICT, Problem, ProblemKind};
 use parking_lot::Mutex;
 use runtime_ipc::{
     mesh::{self, Protocol},
@@ -159,7 +159,7 @@ impl Listeners {
              bind that process to specific addresses"
         );
         let problem =
-            Problem { kind: ProblemKind::HostPortConflict, reason: "HostPortConflict", message, object: None };
+            Problem { kind: ProblemKind::HostPortConflict, reason: HOST_PORT_CONFLICT, message, object: None };
         let listeners = self.clone();
         let key = format!("node-tunnel/UDP/{port}");
         self.tunnel.context.problems.set(&key, problem);
