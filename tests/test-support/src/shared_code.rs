@@ -21,8 +21,7 @@ impl SharedCode {
     /// Copies the code of `guest` into the image store at `store`, if a test has saved it. `compiler` is the executable
     /// that compiles guests. Call this before importing the guest.
     pub fn restore(compiler: &Path, guest: &Path, store: &Path) -> Self {
-        let digest = Sha256::digest(fs::read(guest).expect("read guest"));
-        let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest = hex::encode(Sha256::digest(fs::read(guest).expect("read guest")));
         let Ok(shared_dir) = shared_dir(compiler) else { return Self { files: Vec::new() } };
 
         let engines = fs::read_dir(store.join("compiled")).into_iter().flatten().flatten();
