@@ -142,8 +142,9 @@ impl<'a> Home<'a> {
             ("CARGO_HOME", in_real_home("CARGO_HOME", ".cargo")),
             ("RUSTUP_HOME", in_real_home("RUSTUP_HOME", ".rustup")),
             ("CARGO_TARGET_DIR", target_dir.display().to_string()),
-            // Caches the dependencies of a template that passes `--target-dir`.
-            ("CARGO_BUILD_BUILD_DIR", target_dir.display().to_string()),
+            // The tutorials share their dependencies, and Cargo locks this directory during a build. Their own packages
+            // cannot collide as long as each tutorial uses different names.
+            ("CARGO_BUILD_BUILD_DIR", target_dir.with_file_name("tutorial-build").display().to_string()),
             // `make guests` has downloaded the crates.
             ("CARGO_NET_OFFLINE", "true".to_owned()),
             ("no_proxy", node_ip.clone()),
