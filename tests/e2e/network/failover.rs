@@ -219,6 +219,6 @@ fn wait_for_pods(lab: &Lab, total: usize, ready: usize) -> Value {
     lab.poll(|| {
         let pods = lab.get(&["pods"]);
         let counts = (items(&pods).len(), items(&pods).iter().filter(|pod| has_condition(pod, "Ready")).count());
-        if counts == (total, ready) { Ok(pods) } else { Err(lab.kubectl(&["get", "pods,nodes", "-o", "wide"])) }
+        if counts == (total, ready) { Ok(pods) } else { Err(format!("(total, ready) is {counts:?}: {pods}")) }
     })
 }
