@@ -72,6 +72,7 @@ mod pressure;
 mod process;
 mod pull_credentials;
 mod random_kills;
+mod read;
 mod registry;
 mod request_isolation;
 mod restart_rules;

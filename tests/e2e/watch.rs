@@ -15,9 +15,14 @@ use crate::poll::TIMEOUT;
 
 /// Returns a client for a kubeconfig.
 pub async fn connect(kubeconfig: &Path) -> Option<Client> {
+    Client::try_from(config(kubeconfig).await?).ok()
+}
+
+/// Returns the client configuration for a kubeconfig.
+pub async fn config(kubeconfig: &Path) -> Option<Config> {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let kubeconfig = Kubeconfig::read_from(kubeconfig).ok()?;
-    Client::try_from(Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.ok()?).ok()
+    Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.ok()
 }
 
 /// Watches `object` (`KIND/NAME`) until it meets `condition`, a value of `kubectl wait --for`. Returns whether that
@@ -25,16 +30,10 @@ pub async fn connect(kubeconfig: &Path) -> Option<Client> {
 pub fn wait_for(kubeconfig: &Path, condition: &str, object: &str) -> Option<bool> {
     let condition = Condition::parse(condition)?;
     let (kind, name) = object.split_once('/')?;
-    let collection = match kind {
-        "node" => "/api/v1/nodes".to_owned(),
-        "pod" | "service" | "serviceaccount" => format!("/api/v1/namespaces/default/{kind}s"),
-        "deployment" => "/apis/apps/v1/namespaces/default/deployments".to_owned(),
-        _ => return None,
-    };
 
     // Without a resource version, the first event is the current state.
     let selector = WatchParams::default().fields(&format!("metadata.name={name}"));
-    let request = Request::new(collection).watch(&selector, "").ok()?;
+    let request = Request::new(collection(kind)?).watch(&selector, "").ok()?;
     let watch = async {
         let mut events = connect(kubeconfig).await?.request_events::<Value>(request).await.ok()?.boxed();
         loop {
@@ -48,8 +47,28 @@ pub fn wait_for(kubeconfig: &Path, condition: &str, object: &str) -> Option<bool
         }
     };
 
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
-    runtime.block_on(async { tokio::time::timeout(TIMEOUT, watch).await }).unwrap_or(Some(false))
+    block_on(async { tokio::time::timeout(TIMEOUT, watch).await }).unwrap_or(Some(false))
+}
+
+/// Runs a future on this thread, so that its sockets are in this thread's network namespace.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime").block_on(future)
+}
+
+/// Returns the URL path of a common kind's objects in the default namespace.
+pub fn collection(kind: &str) -> Option<String> {
+    match kind {
+        "node" => Some("/api/v1/nodes".to_owned()),
+        "pod" | "service" | "serviceaccount" => Some(format!("/api/v1/namespaces/default/{kind}s")),
+        "deployment" => Some("/apis/apps/v1/namespaces/default/deployments".to_owned()),
+        _ => None,
+    }
+}
+
+/// Converts a JSONPath that consists of field names and indexes to a JSON pointer.
+pub fn json_pointer(path: &str) -> Option<String> {
+    let is_plain = path.chars().all(|it| it.is_ascii_alphanumeric() || ".[]".contains(it));
+    is_plain.then(|| path.replace(['.', '['], "/").replace(']', ""))
 }
 
 enum Condition<'a> {
@@ -69,8 +88,7 @@ impl<'a> Condition<'a> {
         }
 
         let (path, value) = text.strip_prefix("jsonpath={")?.split_once("}=")?;
-        let is_plain = path.chars().all(|it| it.is_ascii_alphanumeric() || ".[]".contains(it));
-        is_plain.then(|| Self::Field { pointer: path.replace(['.', '['], "/").replace(']', ""), value })
+        Some(Self::Field { pointer: json_pointer(path)?, value })
     }
 
     fn is_met(&self, object: &Value) -> bool {
