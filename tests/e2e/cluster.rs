@@ -8,7 +8,7 @@ use std::{
     sync::LazyLock,
 };
 
-use rustix::process::Signal;
+use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 use test_support::{Process, SharedCode, Slot};
 
@@ -36,7 +36,7 @@ pub struct Cluster {
     split: bool,
     /// Extra arguments for `coracle up` or `coracle agent`.
     arguments: Vec<String>,
-    /// Shell script that runs before `coracle`, in a private mount namespace.
+    /// Shell script that runs before `coracle`; see [`coracle_after_script`].
     script: Option<String>,
     /// Extra environment variables for the server, the agent and the runtime.
     environment: Vec<(String, String)>,
@@ -63,12 +63,18 @@ pub fn isolate_from_host(mut command: Command) -> Command {
     command
 }
 
-/// Like [`coracle`], but first runs `script` in a new mount namespace. Requires root.
+/// Like [`coracle`], but first runs `script`. Root gets a new mount namespace, and only root's script can mount.
 pub fn coracle_after_script(script: &str) -> Command {
-    let mut command = Command::new("unshare");
-    // `unshare` makes the mounts private, so they are then shared only within the new namespace.
-    let script = format!("mount --make-rshared /; {script}; exec \"$0\" \"$@\"");
-    command.args(["--mount", "sh", "-c", &script, env!("CARGO_BIN_EXE_coracle")]);
+    let mut command = Command::new("sh");
+    let mut script = format!("{script}; exec \"$0\" \"$@\"");
+    if geteuid().is_root() {
+        command = Command::new("unshare");
+        command.args(["--mount", "sh"]);
+        // `unshare` makes the mounts private, so they are then shared only within the new namespace.
+        script.insert_str(0, "mount --make-rshared /; ");
+    }
+
+    command.args(["-c", &script, env!("CARGO_BIN_EXE_coracle")]);
     in_shared_namespace(command)
 }
 
@@ -134,7 +140,7 @@ impl Cluster {
         cluster
     }
 
-    /// Like [`Self::up_with`], but first runs `script` in the cluster's own mount namespace. Requires root.
+    /// Like [`Self::up_with`], but first runs `script`, as [`coracle_after_script`] does.
     pub fn up_after_script(script: &str, arguments: &[&str]) -> Self {
         let mut cluster = Self::new(false);
         cluster.script = Some(script.to_owned());

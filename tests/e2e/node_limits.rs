@@ -108,7 +108,6 @@ fn node_rejects_pods_at_its_limits_on_memory_maps_and_memory() {
 /// A Raspberry Pi's 39-bit address space has 340 GiB in one piece.
 #[test]
 fn small_address_space_runs_200_commands_and_500_http_pods() {
-    test_support::require_root!();
     let cluster = Cluster::up_after_script(&format!("ulimit -v {}", 340_u64 << 20), &[]);
     assert_eq!(cluster.field("node/node", WASM_COMMANDS), "426");
     cluster.import("probe-http.wasm", WEB);
