@@ -47,7 +47,8 @@ const RUNTIME_CLASSES: &str = "
 {apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {name: wasm}, handler: wasm}
 ";
 
-/// Returns a Deployment without container ports, and a Service for its port 80.
+/// Returns a Deployment without container ports, and a Service for its port 80. The Service has an unprivileged port,
+/// which is the same for every user.
 fn workload(name: &str, class: &str, image: &str) -> String {
     format!(
         "
@@ -65,7 +66,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata: {{name: {name}}}
-spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 80}}]}}
+spec: {{selector: {{app: {name}}}, ports: [{{port: 8080, targetPort: 80}}]}}
 "
     )
 }
@@ -146,7 +147,7 @@ fn spinkube_manifests_serve_both_image_forms_and_report_broken_ones() {
 
     let service = |name: &str| {
         cluster.wait_for("condition=Available", &format!("deployment/{name}"));
-        SocketAddr::new(cluster.field(&format!("service/{name}"), ".spec.clusterIP").parse().expect("an IP"), 80)
+        SocketAddr::new(cluster.field(&format!("service/{name}"), ".spec.clusterIP").parse().expect("an IP"), 8080)
     };
     assert_eq!(http::get_until_ok(service("bare"), "/").0.body, "probe\n");
     for name in ["pushed", "scratch"] {
