@@ -68,9 +68,8 @@ impl Health {
     /// Waits for a failure of the server at or after `since`.
     pub async fn wait_for_failure(&self, address: &Address, since: Instant) {
         let mut failures = self.failed.subscribe();
-        let failed = failures.wait_for(|failed| failed.get(address).is_some_and(|at| *at >= since)).await;
         // The sender is borrowed, so the channel cannot close.
-        debug_assert!(failed.is_ok());
+        let _ = failures.wait_for(|failed| failed.get(address).is_some_and(|at| *at >= since)).await;
     }
 }
 

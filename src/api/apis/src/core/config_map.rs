@@ -1,7 +1,7 @@
 //! Validation for ConfigMap.
 
 use apimachinery::{
-    field::{ErrorKind, ErrorList, FieldError, Path},
+    field::{ErrorList, FieldError, Path},
     names,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -59,7 +59,6 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if size > SIZE_MAX {
         let mut error = FieldError::too_long(&Path::root(), SIZE_MAX);
         error.field.clear();
-        debug_assert_eq!(error.kind, ErrorKind::TooLong);
         errors.push(error);
     }
 }

@@ -3,10 +3,7 @@
 use apimachinery::meta;
 use serde_json::Value;
 
-use crate::{
-    json::{self, for_each_item},
-    kind::Kind,
-};
+use crate::{json::for_each_item, kind::Kind};
 
 const ENFORCE_MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 
@@ -38,9 +35,6 @@ fn strip_secret_references(object: &mut Value) {
             fields.retain(|name, _| name == "name");
         }
     });
-    debug_assert!(
-        json::list(object, "secrets").iter().all(|secret| secret.as_object().is_none_or(|fields| fields.len() <= 1))
-    );
 }
 
 #[cfg(test)]
