@@ -136,7 +136,7 @@ where
 async fn relay(
     client: &Arc<Client>,
     mut stream: Rewind,
-    mut backend: Box<upstream::http1::Upgraded>,
+    mut backend: Box<upstream::http1::Connection>,
 ) -> io::Result<()> {
     let _in_flight = InFlight::new(client.clone());
     let relay = async {

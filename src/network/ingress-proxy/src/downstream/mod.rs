@@ -75,7 +75,7 @@ pub struct Client {
     /// Set for a connection of a TCP or TLS route.
     relayed_protocol: OnceLock<Protocol>,
     /// The backend connection of a request that got 101. It takes over when the response has been sent.
-    pub upgraded: Mutex<Option<Box<upstream::http1::Upgraded>>>,
+    pub upgraded: Mutex<Option<Box<upstream::http1::Connection>>>,
     /// Keeps that request in flight for its Service until the connection closes.
     pub upgraded_request: Mutex<Option<service_traffic::RequestGuard>>,
     /// Counts it against its route's concurrency limit for as long.

@@ -100,7 +100,7 @@ impl Body for ResponseBody {
         match &self.payload {
             Payload::Empty => true,
             Payload::Text(text) => text.is_empty(),
-            Payload::Http1(download) => download.body.is_end_stream(),
+            Payload::Http1(download) => download.remaining() == Some(0),
             Payload::Http2(download) => download.body.is_end_stream(),
         }
     }
@@ -109,7 +109,7 @@ impl Body for ResponseBody {
         match &self.payload {
             Payload::Empty => SizeHint::with_exact(0),
             Payload::Text(text) => SizeHint::with_exact(text.len() as u64),
-            Payload::Http1(download) => download.body.size_hint(),
+            Payload::Http1(download) => download.remaining().map(SizeHint::with_exact).unwrap_or_default(),
             Payload::Http2(download) => download.body.size_hint(),
         }
     }

@@ -37,7 +37,7 @@ impl<'a> Exchange<'a, '_> {
     }
 
     /// Sends the request, with the retries that are always safe.
-    pub async fn send(&mut self, head: &Parts, body: &RequestBody) -> Forwarded {
+    pub async fn send(&mut self, head: &mut Parts, body: &RequestBody) -> Forwarded {
         let use_http2 = match self.upstream.service.protocol {
             BackendProtocol::Http | BackendProtocol::Https => headers::is_grpc(head),
             BackendProtocol::H2c | BackendProtocol::H2 => !head.headers.contains_key(header::UPGRADE),
@@ -96,8 +96,10 @@ impl<'a> Exchange<'a, '_> {
     }
 
     /// Like [`Self::send`], and repeats the request as the route's policy allows, whatever its method. The last outcome is returned.
-    pub async fn send_with_policy(&mut self, policy: &Retry, head: &Parts, body: &RequestBody) -> Forwarded {
+    pub async fn send_with_policy(&mut self, policy: &Retry, head: &mut Parts, body: &RequestBody) -> Forwarded {
         for retry in 1..=policy.attempts {
+            // The HTTP/1 client takes the header map for the response.
+            let headers = head.headers.clone();
             let result = self.send(head, body).await;
             let is_retriable = match &result {
                 Ok(response) => policy.codes.contains(&response.status().as_u16()),
@@ -109,6 +111,7 @@ impl<'a> Exchange<'a, '_> {
             }
 
             drop(result);
+            head.headers = headers;
             self.shared.metrics.retries.inc();
             sleep(BACKOFF.delay_after(retry).max(Duration::from_millis(policy.backoff_millis))).await;
         }

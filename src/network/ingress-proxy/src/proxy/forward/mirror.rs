@@ -25,13 +25,13 @@ pub fn start(client: &Client, mirror: &Mirror, head: &Parts, body: &RequestBody)
         return;
     };
 
-    let copy = copy_head(head);
+    let mut copy = copy_head(head);
     let body = body.tee();
     let shared = client.shared.clone();
     let thread = client.thread;
     let upstream = mirror.upstream.clone();
     tokio::spawn(async move {
-        if let Err(error) = send(&shared, thread, &upstream, &copy, &body).await {
+        if let Err(error) = send(&shared, thread, &upstream, &mut copy, &body).await {
             tracing::debug!(%error, service = %upstream.service, "failed to mirror request");
             shared.metrics.dropped_mirrors.inc();
         }
@@ -58,7 +58,7 @@ async fn send(
     shared: &Shared,
     thread: usize,
     upstream: &Upstream,
-    head: &Parts,
+    head: &mut Parts,
     body: &RequestBody,
 ) -> Result<(), ProxyError> {
     let _counted = upstream.traffic.start_request();

@@ -1,9 +1,9 @@
-//! The fuzz target for the responses of backends.
+//! The fuzz target for the decoder of backends' responses.
 
 use fuzzer::Fuzzer;
 use http::Method;
 
-use super::tests::decode_for;
+use super::decode::tests::decode_for;
 
 /// A longer input can exceed a limit on buffered bytes in one segmentation and not in another.
 const MAX_SEGMENTED_BYTES: usize = 4 * 1024;
