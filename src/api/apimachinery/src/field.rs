@@ -78,8 +78,6 @@ pub enum ErrorKind {
     TooLong,
     /// A list has too many items.
     TooMany,
-    /// A string is too short.
-    TooShort,
     /// Validation itself failed.
     Internal,
     /// The value has the wrong type.
@@ -98,7 +96,6 @@ impl ErrorKind {
             Self::Forbidden => "FieldValueForbidden",
             Self::TooLong => "FieldValueTooLong",
             Self::TooMany => "FieldValueTooMany",
-            Self::TooShort => "FieldValueTooShort",
             Self::Internal => "InternalError",
             Self::TypeInvalid => "FieldValueTypeInvalid",
         }
@@ -116,7 +113,6 @@ impl fmt::Display for ErrorKind {
             Self::Forbidden => "Forbidden",
             Self::TooLong => "Too long",
             Self::TooMany => "Too many",
-            Self::TooShort => "Too short",
             Self::Internal => "Internal error",
         })
     }

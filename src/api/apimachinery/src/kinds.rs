@@ -213,12 +213,6 @@ impl Registry {
         let index = self.by_kind.get(&(group.to_owned(), version.to_owned(), kind.to_owned()))?;
         self.resources.get(*index)
     }
-
-    /// Looks up a resource by its plural name, in the most preferred version that serves it.
-    pub fn preferred(&self, group: &str, resource: &str) -> Option<&ResourceInfo> {
-        let group = self.groups.iter().find(|info| info.name == group)?;
-        group.versions.iter().find_map(|version| self.resource(&group.name, version, resource))
-    }
 }
 
 #[derive(Deserialize)]
@@ -333,7 +327,6 @@ mod tests {
         let deployments = registry.kind("apps", "v1", "Deployment").expect("deployments");
         let scale = deployments.subresource("scale").expect("scale subresource");
         assert_eq!(deployments.subresource_gvk(scale), GroupVersionKind::new("autoscaling", "v1", "Scale"));
-        assert_eq!(registry.preferred("autoscaling", "horizontalpodautoscalers").expect("autoscalers").version, "v2");
         assert!(registry.resource("apps", "v1", "pods").is_none());
     }
 

@@ -12,7 +12,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use api_client::node_liveness::{self, NameInUse};
-use apimachinery::names;
+use apimachinery::{names, status::Status};
 use apiserver::{ApiServer, endpoints::Failure, fail, respond};
 use auth::UserInfo;
 use axum::{
@@ -116,7 +116,7 @@ async fn join_member(
 
     let api = cluster.api.borrow().clone();
     let Some(client) = api.as_ref().map(crate::loopback_client) else {
-        return Err(fail::unavailable("the API is not ready yet").into());
+        return Err(Status::service_unavailable("the API is not ready yet").into());
     };
     if let Some(node_name) = node_name {
         check_node_name(client.clone(), &node_name).await?;
@@ -292,7 +292,7 @@ fn store_error(error: &StoreError) -> Failure {
 
 fn token_error(error: &TokenError) -> Failure {
     match error {
-        TokenError::Cluster(_) => fail::unavailable(error.to_string()).into(),
+        TokenError::Cluster(_) => Status::service_unavailable(error.to_string()).into(),
         other => status_error(409, "Conflict", &other.to_string()),
     }
 }

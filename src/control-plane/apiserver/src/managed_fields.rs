@@ -73,12 +73,12 @@ pub fn apply(
             });
             Status::apply_conflict(error.to_string(), causes.collect())
         }
-        ApplyError::ManagedFieldsSet => fail::bad_request(error.to_string()),
+        ApplyError::ManagedFieldsSet => Status::bad_request(error.to_string()),
         ApplyError::SchemaMismatch(msg) => {
             let namespace = meta::str_field(config, "namespace");
             let name = meta::str_field(config, "name");
             let kind = format!("{}/{}, Kind={}", resource.group, resource.version, resource.kind);
-            fail::unknown(format!("failed to create typed patch object ({namespace}/{name}; {kind}): {msg}"))
+            Status::unknown(format!("failed to create typed patch object ({namespace}/{name}; {kind}): {msg}"))
         }
     })?;
     Ok(applied.object)
@@ -99,7 +99,7 @@ mod tests {
         let config = |value: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": {"a": value}});
         let live = apply(resource, None, None, &config("1"), "one", false, now).unwrap();
         let failure = apply(resource, None, Some(&live), &config("2"), "two", false, now).unwrap_err();
-        assert_eq!(fail::code_of(&failure), 409);
+        assert_eq!(failure.code(), 409);
         assert_eq!(failure.message, "Apply failed with 1 conflict: conflict with \"one\": .data.a");
 
         let invalid = json!({"metadata": {"name": "c"}, "nope": 1});

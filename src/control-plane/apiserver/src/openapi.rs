@@ -6,6 +6,7 @@ use std::sync::Arc;
 use apimachinery::{
     VERSION, kinds,
     openapi::{ResourceSpec, SpecVersion, to_json, to_protobuf},
+    status::Status,
 };
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -94,7 +95,7 @@ async fn serve(context: &Context, format: Format, resources: Vec<Arc<Resource>>)
     } else {
         match generate(format, resources).await {
             Ok(response) => response,
-            Err(error) => return respond::status(&fail::internal(error)),
+            Err(error) => return respond::status(&Status::internal(error)),
         }
     };
 

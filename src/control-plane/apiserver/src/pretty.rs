@@ -1,9 +1,10 @@
 //! Pretty-printed JSON for `?pretty=true` and for browsers, curl and wget.
 
+use apimachinery::status::Status;
 use axum::body::{Body, to_bytes};
 use http::{HeaderValue, Request, Response, header};
 
-use crate::{fail, query::Query, respond};
+use crate::{query::Query, respond};
 
 /// `User-Agent` prefixes that get pretty-printed output by default.
 const INTERACTIVE_AGENTS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
@@ -41,7 +42,7 @@ pub async fn print(response: Response<Body>) -> Response<Body> {
     let (parts, body) = response.into_parts();
     match to_bytes(body, usize::MAX).await {
         Ok(json) => Response::from_parts(parts, Body::from(indented(&json))),
-        Err(error) => respond::status(&fail::internal(error)),
+        Err(error) => respond::status(&Status::internal(error)),
     }
 }
 

@@ -5,7 +5,10 @@
 
 use std::{iter, sync::Arc};
 
-use apimachinery::quantity::{Format, Quantity};
+use apimachinery::{
+    quantity::{Format, Quantity},
+    status::Status,
+};
 use component_base::rate::SAMPLE_INTERVAL;
 use http::StatusCode;
 use jiff::Timestamp;
@@ -107,7 +110,7 @@ pub async fn handle(core: &Arc<Core>, context: &Context, resource: &Arc<Resource
     let renderer = Renderer::negotiate(core, context, resource)?;
     let info = &context.info;
     let table = core.table();
-    let core_resource = table.find("", "v1", &resource.name).ok_or_else(|| Box::new(fail::no_resource()))?;
+    let core_resource = table.find("", "v1", &resource.name).ok_or_else(|| Box::new(Status::no_resource()))?;
     core.cacher.sync().await?;
 
     let cache = core_resource.cache(&core.cacher);

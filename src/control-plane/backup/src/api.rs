@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use apimachinery::status::Status;
 use apiserver::{fail, respond};
 use axum::{
     Router,
@@ -40,8 +41,10 @@ async fn save(State(source): State<Arc<Source>>, Query(parameters): Query<Parame
         Ok(snapshot) => snapshot,
         Err(SnapshotError::Store(error)) => return respond::status(&fail::store(&error)),
         // Clients would retry a 503.
-        Err(error @ SnapshotError::GuestStore(_)) => return respond::status(&fail::internal(error)),
-        Err(error) => return respond::status(&fail::unavailable(format!("failed to take a snapshot: {error}"))),
+        Err(error @ SnapshotError::GuestStore(_)) => return respond::status(&Status::internal(error)),
+        Err(error) => {
+            return respond::status(&Status::service_unavailable(format!("failed to take a snapshot: {error}")));
+        }
     };
 
     let (sender, mut chunks) = mpsc::channel(2);

@@ -8,6 +8,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use apimachinery::status::Status;
 use apiserver::{endpoints::Failure, fail, respond};
 use auth::{
     keyring::{Key, KeyName, Keyring},
@@ -65,7 +66,7 @@ struct Context {
 
 impl Context {
     fn client(&self) -> Result<Client, Failure> {
-        (self.client)().ok_or_else(|| fail::unavailable("the API is not ready yet").into())
+        (self.client)().ok_or_else(|| Status::service_unavailable("the API is not ready yet").into())
     }
 }
 
@@ -151,10 +152,10 @@ async fn handle_rotate(
 }
 
 async fn rotate(context: Context, request: Result<Json<RotateRequest>, JsonRejection>) -> Result<Value, Failure> {
-    let Json(request) = request.map_err(|error| fail::bad_request(error.body_text()))?;
+    let Json(request) = request.map_err(|error| Status::bad_request(error.body_text()))?;
     context.rotation.run(&request, &context.client()?).await.map_err(|error| match error {
         RotationError::Store(error) => fail::store(&error),
-        RotationError::Pki(_) | RotationError::Api(_) => fail::internal(error),
+        RotationError::Pki(_) | RotationError::Api(_) => Status::internal(error),
         _ => fail::status(409, "Conflict", error.to_string(), None),
     })?;
 

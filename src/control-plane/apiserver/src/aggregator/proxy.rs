@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::json::str_field;
+use apimachinery::{json::str_field, status::Status};
 use auth::UserInfo;
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
@@ -15,7 +15,7 @@ use super::ApiService;
 use crate::{
     core::Core,
     endpoints::{Context, Failure, HandlerResult, body::LIMIT},
-    fail, keys, query,
+    keys, query,
     subresources::{self, Backend},
     webhooks::{self, CaBundleError},
 };
@@ -49,7 +49,7 @@ pub async fn forward(
     mut request: Request<Body>,
 ) -> HandlerResult {
     if !service.is_available {
-        return Err(Box::new(fail::unavailable("service unavailable")));
+        return Err(Box::new(Status::service_unavailable("service unavailable")));
     }
 
     set_identity_headers(&context.user, request.headers_mut())?;
@@ -110,7 +110,7 @@ fn backend(core: &Core, service: &ApiService) -> Result<Backend, Failure> {
 }
 
 async fn send(core: &Core, service: &ApiService, request: Request<Body>) -> Result<Response<Incoming>, Failure> {
-    let tls = tls(core, &service.spec).map_err(|error| Box::new(fail::unavailable(error.to_string())))?;
+    let tls = tls(core, &service.spec).map_err(|error| Box::new(Status::service_unavailable(error.to_string())))?;
     let (namespace, name) = service_ref(service);
     let name = format!("{name}.{namespace}.svc");
     subresources::send(core, &backend(core, service)?, Some((name, Arc::new(tls))), request).await
@@ -139,7 +139,7 @@ fn set_identity_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), 
     }
 
     let mut add = |name: &str, value: &str| -> Result<(), Failure> {
-        let invalid = |error: http::Error| Box::new(fail::internal(format!("failed to set header {name}: {error}")));
+        let invalid = |error: http::Error| Box::new(Status::internal(format!("failed to set header {name}: {error}")));
         let header = HeaderName::from_bytes(name.as_bytes()).map_err(|error| invalid(error.into()))?;
         headers.append(header, HeaderValue::from_bytes(value.as_bytes()).map_err(|error| invalid(error.into()))?);
         Ok(())

@@ -9,7 +9,7 @@ use auth::{Attributes, UserInfo};
 use http::HeaderMap;
 
 use super::authorize::forbidden_status;
-use crate::{audit, fail, query};
+use crate::{audit, query};
 
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";
@@ -73,7 +73,7 @@ fn parse_headers(headers: &HeaderMap) -> Result<Option<UserInfo>, Box<Status>> {
     if target == UserInfo::default() {
         return Ok(None);
     }
-    Err(fail::bad_request(format!("requested {} without impersonating a user name", format_go_user(&target))).into())
+    Err(Status::bad_request(format!("requested {} without impersonating a user name", format_go_user(&target))).into())
 }
 
 /// Formats a nameless user like Go's `%#v`.
@@ -278,7 +278,7 @@ mod tests {
         let failure = try_impersonate(&[("impersonate-group", "devs")], &[]).unwrap_err();
         let expected = "requested &user.DefaultInfo{Name:\"\", UID:\"\", Groups:[]string{\"devs\"}, \
                       Extra:map[string][]string(nil)} without impersonating a user name";
-        assert_eq!((fail::code_of(&failure), failure.message.as_str()), (400, expected));
+        assert_eq!((failure.code(), failure.message.as_str()), (400, expected));
     }
 
     #[test]

@@ -260,7 +260,7 @@ fn unauthorized(error: AuthError) -> Box<Status> {
         }
         _ => tracing::debug!(%error, "failed to authenticate request"),
     }
-    fail::unauthorized().into()
+    Status::unauthorized().into()
 }
 
 fn authenticate(core: &Core, request: &Parts) -> Result<UserInfo, AuthError> {

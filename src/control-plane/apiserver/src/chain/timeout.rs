@@ -21,7 +21,7 @@ pub fn of_request(uri: &Uri) -> Result<Duration, Box<Status>> {
         let lacks_unit =
             duration::parse_go(&format!("{text}s")).is_some() && text.ends_with(|last: char| last.is_ascii_digit());
         let cause = if lacks_unit { "missing unit in duration" } else { "invalid duration" };
-        fail::bad_request(format!(
+        Status::bad_request(format!(
             "invalid timeout specified in the request URL - time: {cause} {}",
             gotext::quote(text)
         ))

@@ -23,7 +23,7 @@ use crate::{
     core::Core,
     encoding,
     endpoints::{Context, Warnings, delete_object, options::DeleteOptions},
-    fail, keys,
+    keys,
     registry::{commit::Mutation, meta},
     resources::Resource,
 };
@@ -265,7 +265,7 @@ async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Re
             let options = DeleteOptions::default();
             match delete_object(core, &context, &resource, object.name(), &options).await {
                 Ok(_) => {}
-                Err(failure) if fail::code_of(&failure) == 404 => {}
+                Err(failure) if failure.code() == 404 => {}
                 Err(failure) => {
                     log_delete_failure(&failure, object.name());
                     requeue.failed = true;

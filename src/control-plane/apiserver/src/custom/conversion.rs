@@ -9,6 +9,7 @@ use std::{iter, sync::Arc};
 use apimachinery::{
     field, gotext,
     json::{str_at, string_vec_at},
+    status::Status,
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -18,7 +19,7 @@ use crate::{
     cacher::{ConversionSender, Entry},
     core::Core,
     endpoints::Failure,
-    fail, lenient,
+    lenient,
     resources::Resource,
     webhooks::{self, CallError, ClientConfig},
 };
@@ -47,7 +48,7 @@ enum ConversionError {
 
 impl From<ConversionError> for Failure {
     fn from(error: ConversionError) -> Self {
-        Box::new(fail::unknown(error.to_string()))
+        Box::new(Status::unknown(error.to_string()))
     }
 }
 

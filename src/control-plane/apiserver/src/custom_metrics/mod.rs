@@ -9,7 +9,10 @@ mod service;
 
 use std::sync::Arc;
 
-use apimachinery::quantity::{Format, Quantity};
+use apimachinery::{
+    quantity::{Format, Quantity},
+    status::Status,
+};
 use http::StatusCode;
 use serde_json::{Value, json};
 use service_traffic::stats::{self, Load, Metric, PodLoads, Source};
@@ -63,7 +66,7 @@ pub fn is_built_in(table: &Table, group: &str, version: &str) -> bool {
 pub async fn handle(core: &Core, context: &Context) -> HandlerResult {
     let info = &context.info;
     if info.verb != "get" {
-        return Err(fail::no_method().into());
+        return Err(Status::method_not_allowed().into());
     }
     let is_pods = info.resource == "pods";
     let metric = Metric::find(&info.subresource)
@@ -71,7 +74,7 @@ pub async fn handle(core: &Core, context: &Context) -> HandlerResult {
         .filter(|_| !info.namespace.is_empty() && info.rest.is_empty())
         .ok_or_else(|| no_metric(&info.subresource, &info.resource))?;
     if Query::from_uri(&context.uri).text("metricLabelSelector").is_some_and(|selector| !selector.is_empty()) {
-        return Err(fail::bad_request(format!("the metric {} has no labels to select", metric.name)).into());
+        return Err(Status::bad_request(format!("the metric {} has no labels to select", metric.name)).into());
     }
 
     let objects = select(core, context).await?;
@@ -102,10 +105,11 @@ pub async fn handle(core: &Core, context: &Context) -> HandlerResult {
 /// Returns 404 for an unknown Service, and 503 if it seems idle but a node did not confirm that.
 pub async fn handle_activity(core: &Core, context: &Context) -> HandlerResult {
     if context.info.verb != "get" {
-        return Err(fail::no_method().into());
+        return Err(Status::method_not_allowed().into());
     }
     let path = context.info.path.strip_prefix(stats::ACTIVITY_PATH).and_then(|path| path.strip_prefix('/'));
-    let (namespace, name) = path.and_then(|path| path.split_once('/')).ok_or_else(|| Box::new(fail::no_resource()))?;
+    let (namespace, name) =
+        path.and_then(|path| path.split_once('/')).ok_or_else(|| Box::new(Status::no_resource()))?;
 
     core.cacher.sync().await?;
     let service = get(core, "services", &query::decode_path(namespace), &query::decode_path(name))?;
@@ -121,7 +125,7 @@ async fn select(core: &Core, context: &Context) -> Result<Vec<Arc<Entry>>, Failu
     }
 
     let table = core.table();
-    let resource = table.find("", "v1", &info.resource).ok_or_else(|| Box::new(fail::no_resource()))?;
+    let resource = table.find("", "v1", &info.resource).ok_or_else(|| Box::new(Status::no_resource()))?;
     let selection = Selection::new(resource, &ListOptions::parse(&context.uri, false)?)?;
     let scope = Scope::Namespace(info.namespace.clone());
     Ok(resource.cache(&core.cacher).list(&scope, None, |entry| selection.selects(entry)).0)

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use apimachinery::status::Status;
 use serde::Deserialize;
 use service_traffic::stats::{self, Load, Metric, PodLoads, ProxyLoad, Source};
 
@@ -9,7 +10,6 @@ use crate::{
     cacher::{Entry, Scope},
     core::Core,
     endpoints::Failure,
-    fail,
     kubelet_stats::{self, ScrapeError},
 };
 
@@ -34,7 +34,7 @@ impl Sum {
     /// An incomplete sum is still useful for scaling up, but must never make a workload look idle.
     fn checked(self, value: impl Fn(Load) -> u64) -> Result<Load, Failure> {
         match self.error {
-            Some(error) if value(self.load) == 0 => Err(fail::unavailable(error.to_string()).into()),
+            Some(error) if value(self.load) == 0 => Err(Status::service_unavailable(error.to_string()).into()),
             _ => Ok(self.load),
         }
     }

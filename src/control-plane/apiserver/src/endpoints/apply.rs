@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::{json::str_field, kinds, schema::parse_unique};
+use apimachinery::{json::str_field, kinds, schema::parse_unique, status::Status};
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
@@ -36,7 +36,7 @@ pub async fn apply(
         let now = core.clock.now();
         let mut applied = managed_fields::apply(resource, subresource, live, config, &manager, options.force, now)?;
         let target = body::Target::for_resource(resource);
-        schemas::canonicalize(&target, &mut applied).map_err(|msg| Box::new(fail::unknown(msg)))?;
+        schemas::canonicalize(&target, &mut applied).map_err(|msg| Box::new(Status::unknown(msg)))?;
         apis::set_defaults(&target.group, &target.version, &target.kind, &mut applied);
         update::check_name(&applied, &context.info.name)?;
         create::check_namespace(resource, &mut applied, &namespace)?;
@@ -60,7 +60,7 @@ pub async fn apply(
             attributes.verb = "create".into();
             chain::check_permission(core, &attributes).await?;
             match create::create_object(core, context, resource, object, &options).await {
-                Err(failure) if fail::code_of(&failure) == 409 && exists()? => continue,
+                Err(failure) if failure.code() == 409 && exists()? => continue,
                 created => return Ok((StatusCode::CREATED, created?)),
             }
         }
@@ -69,7 +69,7 @@ pub async fn apply(
         match update::update_object(core, context, resource, subresource, UpdatedObject::Computed(&transform), &options)
             .await
         {
-            Err(failure) if fail::code_of(&failure) == 404 && subresource.is_none() && !exists()? => {}
+            Err(failure) if failure.code() == 404 && subresource.is_none() && !exists()? => {}
             updated => return Ok((StatusCode::OK, updated?)),
         }
     }
@@ -99,13 +99,13 @@ pub fn read(
     let (group, version) = kinds::split_api_version(str_field(&config, "apiVersion"));
     if (group, version, str_field(&config, "kind")) != (&target.group, &target.version, &target.kind) {
         let msg = format!("invalid object type: {group}/{version}, Kind={}", str_field(&config, "kind"));
-        return Err(fail::bad_request(msg).into());
+        return Err(Status::bad_request(msg).into());
     }
     Ok(config)
 }
 
 fn parse_yaml(bytes: &Bytes, validation: FieldValidation, warnings: &Warnings) -> Result<Value, Failure> {
-    let malformed = |msg: String| Box::new(fail::bad_request(format!("error decoding YAML: {msg}")));
+    let malformed = |msg: String| Box::new(Status::bad_request(format!("error decoding YAML: {msg}")));
     let json = body::to_json(bytes).map_err(malformed)?;
     let config = serde_json::from_slice(&json).map_err(|error| malformed(error.to_string()))?;
 
@@ -117,7 +117,7 @@ fn parse_yaml(bytes: &Bytes, validation: FieldValidation, warnings: &Warnings) -
             if !duplicates.is_empty() {
                 let error = yaml_duplicates::error(&duplicates);
                 let msg = format!("error strict decoding YAML: error converting YAML to JSON: {error}");
-                return Err(fail::bad_request(msg).into());
+                return Err(Status::bad_request(msg).into());
             }
         }
     }

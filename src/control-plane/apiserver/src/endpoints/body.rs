@@ -65,7 +65,7 @@ pub async fn read(request: Request<Body>) -> Result<Bytes, Failure> {
             Ok(bytes)
         }
         Err(error) if error.downcast_ref::<LengthLimitError>().is_some() => Err(fail::too_large(LIMIT).into()),
-        Err(error) => Err(fail::bad_request(format!("failed to read request body: {error}")).into()),
+        Err(error) => Err(Status::bad_request(format!("failed to read request body: {error}")).into()),
     }
 }
 
@@ -130,7 +130,7 @@ pub fn decode_options(headers: &HeaderMap, bytes: &Bytes) -> Result<Option<Value
     let mut options = parse(&target, &json)?;
     let kind = options.get("kind").and_then(Value::as_str).unwrap_or("DeleteOptions");
     if kind != "DeleteOptions" {
-        return Err(fail::bad_request(format!("decoded object cannot be converted to DeleteOptions: {kind}")).into());
+        return Err(Status::bad_request(format!("decoded object cannot be converted to DeleteOptions: {kind}")).into());
     }
 
     check(&target, &json, &mut options, Vec::new(), FieldValidation::Ignore, &Warnings::default())?;
@@ -142,7 +142,7 @@ pub fn decode_options(headers: &HeaderMap, bytes: &Bytes) -> Result<Option<Value
 fn from_protobuf(target: &Target, bytes: &Bytes) -> Result<Bytes, Failure> {
     match protobuf::decode(bytes) {
         Ok(object) => Ok(Bytes::from(object.to_string())),
-        Err(error @ ProtobufError::Unknown { .. }) => Err(fail::unsupported_media_type(error.to_string()).into()),
+        Err(error @ ProtobufError::Unknown { .. }) => Err(Status::unsupported_media_type(error.to_string()).into()),
         Err(error) => Err(unrecognized(target, &error.to_string(), bytes).into()),
     }
 }
@@ -205,7 +205,7 @@ fn check_type_meta(core: &Core, target: &Target, object: &mut Value) -> Result<(
         let (group, version) = actual_version.rsplit_once('/').unwrap_or(("", &actual_version));
         let reject = |msg: String| {
             let message = format!("{actual_kind} in version {version:?} cannot be handled as a {}: {msg}", target.kind);
-            Err(Box::new(fail::bad_request(message)))
+            Err(Box::new(Status::bad_request(message)))
         };
         if !core.table().has_kind(group, version, &actual_kind) {
             return reject(format!(
@@ -217,7 +217,7 @@ fn check_type_meta(core: &Core, target: &Target, object: &mut Value) -> Result<(
             let message = format!(
                 "the API version in the data ({actual_version}) does not match the expected API version ({expected})"
             );
-            return Err(fail::bad_request(message).into());
+            return Err(Status::bad_request(message).into());
         }
 
         return reject(format!(
@@ -245,7 +245,7 @@ fn check_custom_type_meta(target: &Target, object: &Value, json: &Bytes) -> Resu
     if api_version != expected {
         let msg =
             format!("the API version in the data ({api_version}) does not match the expected API version ({expected})");
-        return Err(fail::bad_request(msg).into());
+        return Err(Status::bad_request(msg).into());
     }
 
     if kind != target.kind {
@@ -273,7 +273,7 @@ fn check(
     let reject = |msg: String| {
         let message =
             format!("{} in version {:?} cannot be handled as a {}: {msg}", target.kind, target.version, target.kind);
-        Box::new(fail::bad_request(message))
+        Box::new(Status::bad_request(message))
     };
     let problems = schemas::check(target, json, object).map_err(reject)?;
     match validation {
@@ -291,7 +291,7 @@ fn check(
 }
 
 fn unrecognized(target: &Target, msg: &str, body: &[u8]) -> Status {
-    fail::bad_request(format!(
+    Status::bad_request(format!(
         "the object provided is unrecognized (must be of type {}): {msg} ({})",
         target.kind,
         summary(body)
@@ -345,6 +345,6 @@ mod tests {
     async fn oversized_body_is_rejected() {
         let request = Request::new(Body::from(vec![b' '; LIMIT + 1]));
         let failure = read(request).await.unwrap_err();
-        assert_eq!(fail::code_of(&failure), 413);
+        assert_eq!(failure.code(), 413);
     }
 }

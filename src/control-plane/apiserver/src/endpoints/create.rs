@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use admission::Operation;
-use apimachinery::field::ErrorList;
+use apimachinery::{field::ErrorList, status::Status};
 use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::Value;
@@ -70,7 +70,7 @@ pub async fn create_object(
         for _ in 1..MAX_GENERATE_ATTEMPTS {
             let result = try_create(core, context, resource, object.clone(), &namespace, &base, options).await;
             match result {
-                Err(failure) if fail::code_of(&failure) == 409 => {}
+                Err(failure) if failure.code() == 409 => {}
                 other => return other,
             }
         }
@@ -151,7 +151,7 @@ async fn try_create(
 
     // In Kubernetes the storage layer makes this check, so admission and validation errors take precedence.
     if has_version {
-        return Err(fail::unknown("resourceVersion should not be set on objects to be created").into());
+        return Err(Status::unknown("resourceVersion should not be set on objects to be created").into());
     }
 
     // A retry can start from the previous attempt's result, unless that was converted or had something allocated.
@@ -186,7 +186,7 @@ async fn try_create(
         }
     }
 
-    Err(fail::internal("too many conflicts while allocating a cluster IP, node port or quota; try again").into())
+    Err(Status::internal("too many conflicts while allocating a cluster IP, node port or quota; try again").into())
 }
 
 /// Defaults the object's namespace to the request's, or clears it if the resource is cluster-scoped.
@@ -210,5 +210,5 @@ pub fn check_namespace(resource: &Resource, object: &mut Value, namespace: &str)
     }
 
     let msg = "the namespace of the provided object does not match the namespace sent on the request";
-    Err(fail::bad_request(msg).into())
+    Err(Status::bad_request(msg).into())
 }

@@ -234,7 +234,7 @@ pub async fn collection(
         async move {
             match delete_object(core, context, resource, name, options).await {
                 // Already deleted by another client.
-                Err(failure) if fail::code_of(&failure) == 404 => Ok(()),
+                Err(failure) if failure.code() == 404 => Ok(()),
                 result => result.map(drop),
             }
         }

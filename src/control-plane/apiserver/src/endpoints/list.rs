@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::status::Status;
 use serde_json::{Value, json};
 use storage::StoreError;
 
@@ -61,7 +62,7 @@ async fn read_page(core: &Core, resource: &Resource, scope: &Scope, options: &Li
     let listed = core.cacher.list(&resource.cache(&core.cacher), &query, &mut |entry| selection.may_match(entry)).await;
     let (listing, revision) = listed.map_err(|error| match error {
         StoreError::Compacted { .. } if !options.continue_token.is_empty() => expired_continue(&start),
-        StoreError::Compacted { .. } => fail::expired("The resourceVersion for the provided list is too old."),
+        StoreError::Compacted { .. } => Status::expired("The resourceVersion for the provided list is too old."),
         error => fail::store(&error),
     })?;
 
@@ -76,7 +77,7 @@ async fn resolve_position(core: &Core, options: &ListOptions) -> Result<(Option<
     } else {
         let token = ContinueToken::decode(&options.continue_token)?;
         if options.resource_version.as_deref().is_some_and(|version| version != "0") {
-            return Err(fail::bad_request("specifying resource version is not allowed when using continue").into());
+            return Err(Status::bad_request("specifying resource version is not allowed when using continue").into());
         }
         (token.revision, true, token.start)
     };
@@ -93,7 +94,7 @@ fn requested_revision(options: &ListOptions) -> Result<Option<u64>, Failure> {
     let Some(version) = &options.resource_version else { return Ok(None) };
     match parse_version(version) {
         Ok(revision) => Ok(Some(revision)),
-        Err(msg) => Err(fail::bad_request(format!("invalid resource version: {msg}")).into()),
+        Err(msg) => Err(Status::bad_request(format!("invalid resource version: {msg}")).into()),
     }
 }
 
@@ -195,7 +196,7 @@ impl ContinueToken {
 
     fn decode(token: &str) -> Result<Self, Failure> {
         let reject = |msg: String| {
-            Box::new(fail::bad_request(format!("invalid continue token: continue key is not valid: {msg}")))
+            Box::new(Status::bad_request(format!("invalid continue token: continue key is not valid: {msg}")))
         };
         let bytes =
             base64::Engine::decode(&TOKEN, token).map_err(|error| reject(format!("illegal base64 data: {error}")))?;

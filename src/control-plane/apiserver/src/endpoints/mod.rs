@@ -141,7 +141,7 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
         if !info.group.is_empty() && table.versions(&info.group).is_empty() {
             return Ok(respond::text(StatusCode::NOT_FOUND, "404 page not found\n"));
         }
-        return Err(fail::no_resource().into());
+        return Err(Status::no_resource().into());
     };
     let resource = resource.clone();
     if let Some(warning) = strategy::deprecation(&info.group, &info.version, &info.resource) {
@@ -159,13 +159,13 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
     }
 
     if !is_scope_valid(&resource, info) {
-        return Err(fail::no_resource().into());
+        return Err(Status::no_resource().into());
     }
     if !info.subresource.is_empty() {
         return Box::pin(subresources::route(core, &context, &resource, request)).await;
     }
     if !is_verb_allowed(&resource, info) {
-        return Err(fail::no_method().into());
+        return Err(Status::method_not_allowed().into());
     }
     if resource_metrics::is_metrics_resource(&resource) {
         return Box::pin(resource_metrics::handle(core, &context, &resource)).await;
@@ -183,7 +183,7 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
         "patch" => Box::pin(patch::patch(core, &context, &resource, None, request)).await,
         "delete" => Box::pin(delete::delete(core, &context, &resource, request)).await,
         "deletecollection" => Box::pin(delete::collection(core, &context, &resource, request)).await,
-        _ => Err(fail::no_method().into()),
+        _ => Err(Status::method_not_allowed().into()),
     }
 }
 
@@ -219,7 +219,7 @@ pub async fn handle_object_subresource(
         "get" => read::get(core, context, resource).await,
         "update" => update::update(core, context, resource, Some(&subresource), request).await,
         "patch" => patch::patch(core, context, resource, Some(&subresource), request).await,
-        _ => Err(fail::no_method().into()),
+        _ => Err(Status::method_not_allowed().into()),
     }
 }
 

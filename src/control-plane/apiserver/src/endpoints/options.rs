@@ -132,7 +132,7 @@ impl ListOptions {
     /// Returns 400 for a malformed number, and 422 for conflicting options.
     pub fn parse(uri: &Uri, watch: bool) -> Result<Self, Box<Status>> {
         let query = Query::from_uri(uri);
-        let integer = |name: &str| query.integer(name).map_err(|msg| Box::new(fail::bad_request(msg)));
+        let integer = |name: &str| query.integer(name).map_err(|msg| Box::new(Status::bad_request(msg)));
         let limit = integer("limit")?.unwrap_or(0);
         let timeout_seconds = integer("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok());
         let mut causes = Vec::new();
@@ -259,7 +259,7 @@ impl DeleteOptions {
             }
         } else {
             options.grace_period_seconds =
-                query.integer("gracePeriodSeconds").map_err(|msg| Box::new(fail::bad_request(msg)))?;
+                query.integer("gracePeriodSeconds").map_err(|msg| Box::new(Status::bad_request(msg)))?;
             options.orphan_dependents = query.get("orphanDependents").map(|_| query.flag("orphanDependents"));
             propagation = query.text("propagationPolicy").map(str::to_owned).or(propagation);
             dry_run.extend(query.all("dryRun").into_iter().map(str::to_owned));

@@ -9,6 +9,7 @@ use apimachinery::{
         decode::{check_conversion, duplicates},
         parse_unique, strategic,
     },
+    status::Status,
 };
 use axum::body::Body;
 use bytes::Bytes;
@@ -75,7 +76,7 @@ fn check_media(media: &str, resource: &Resource) -> Result<(), Failure> {
             let message = format!(
                 "the body of the request was in an unknown format - accepted media types include: {JSON_PATCH}, {MERGE_PATCH}, {APPLY_YAML}"
             );
-            Err(fail::unsupported_media_type(message).into())
+            Err(Status::unsupported_media_type(message).into())
         }
         _ => Err(fail::unknown_patch().into()),
     }
@@ -142,7 +143,7 @@ pub fn apply_patch(
 }
 
 fn malformed(msg: &str) -> Failure {
-    fail::bad_request(format!("error decoding patch: {msg}")).into()
+    Status::bad_request(format!("error decoding patch: {msg}")).into()
 }
 
 /// Returns the patch, and a message for each of its duplicate fields.
@@ -173,7 +174,7 @@ fn merge(target: &body::Target, media: &str, current: &Value, patch: &Value) -> 
                 );
                 return Err(fail::status(413, "RequestEntityTooLarge", message, None).into());
             }
-            super::json_patch::apply(current, patch).ok_or_else(|| Box::new(fail::unprocessable()))?
+            super::json_patch::apply(current, patch).ok_or_else(|| Box::new(Status::unprocessable()))?
         }
         MERGE_PATCH | STRATEGIC_PATCH if !patch.is_object() => {
             let msg =
@@ -189,7 +190,7 @@ fn merge(target: &body::Target, media: &str, current: &Value, patch: &Value) -> 
         _ => return Err(fail::unknown_patch().into()),
     };
     if !patched.is_object() {
-        return Err(fail::unprocessable().into());
+        return Err(Status::unprocessable().into());
     }
 
     // A patch cannot change the object's type.
@@ -201,8 +202,8 @@ fn merge(target: &body::Target, media: &str, current: &Value, patch: &Value) -> 
 fn strategic_patch(target: &body::Target, current: &Value, patch: &Value) -> Result<Value, Failure> {
     let Some(schema) = schemas::lookup(target) else { return Err(fail::unknown_patch().into()) };
     strategic::apply(&schema, current, patch).map_err(|error| match error {
-        strategic::Error::Malformed(_) => fail::bad_request(error.to_string()).into(),
-        strategic::Error::Unmergeable(_) => fail::unknown(error.to_string()).into(),
+        strategic::Error::Malformed(_) => Status::bad_request(error.to_string()).into(),
+        strategic::Error::Unmergeable(_) => Status::unknown(error.to_string()).into(),
     })
 }
 
@@ -247,7 +248,7 @@ mod tests {
     fn invalid_result_is_reported_on_patch_field() {
         let failure = patched(STRATEGIC_PATCH, r#"{"data": {"b": 2}}"#, FieldValidation::Warn).unwrap_err();
         let msg = r#" "" is invalid: patch: Invalid value: "map[data:map[b:2]]": cannot convert int64 to string"#;
-        assert_eq!((fail::code_of(&failure), failure.message.as_str()), (422, msg));
+        assert_eq!((failure.code(), failure.message.as_str()), (422, msg));
         let failure =
             patched(MERGE_PATCH, r#"{"nope": 1, "data": {"b": "1", "b": "2"}}"#, FieldValidation::Strict).unwrap_err();
         let msg = r#"strict decoding error: duplicate field "data.b", unknown field "nope""#;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::status::Status;
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::json;
@@ -30,7 +31,7 @@ pub async fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
         ["api", "v1"] => {
             Ok(discovery::resources(&table, "", "v1").map_or_else(not_found, |body| document(context, &body)))
         }
-        ["api", _] => Err(fail::no_resource().into()),
+        ["api", _] => Err(Status::no_resource().into()),
         ["apis", group] => match discovery::group(&table, group) {
             Some(body) => Ok(document(context, &body)),
             None => Ok(not_found()),
@@ -38,7 +39,7 @@ pub async fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
         ["apis", group, _] if table.versions(group).is_empty() => Ok(not_found()),
         ["apis", group, version] => match discovery::resources(&table, group, version) {
             Some(body) => Ok(document(context, &body)),
-            None => Err(fail::no_resource().into()),
+            None => Err(Status::no_resource().into()),
         },
         ["openapi", "v2"] => Ok(openapi::v2(core, context).await),
         ["openapi", "v3"] => Ok(openapi::index(core)),

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use apimachinery::status::Status;
+
 use super::{Context, HandlerResult, Renderer, list};
 use crate::{core::Core, custom::convert_entries, fail, keys, query::Query, resources::Resource};
 
@@ -11,7 +13,7 @@ pub async fn get(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) 
     match Query::from_uri(&context.uri).text("resourceVersion").map(list::parse_version) {
         None | Some(Ok(0)) => core.cacher.sync().await?,
         Some(Ok(revision)) => list::wait_for_revision(core, revision).await?,
-        Some(Err(msg)) => return Err(fail::unknown(msg).into()),
+        Some(Err(msg)) => return Err(Status::unknown(msg).into()),
     };
 
     let info = &context.info;

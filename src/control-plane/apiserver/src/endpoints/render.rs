@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::tables;
+use apimachinery::{status::Status, tables};
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use jiff::Timestamp;
@@ -85,7 +85,7 @@ impl Renderer {
                     "Unable to convert to Table as requested: includeObject: Invalid value: {other:?}: must be \
                      'Metadata', 'Object', 'None', or empty"
                 );
-                return Err(fail::bad_request(msg).into());
+                return Err(Status::bad_request(msg).into());
             }
         };
         Ok(Self { resource: resource.clone(), format, include, now: core.clock.now() })
@@ -149,7 +149,7 @@ impl Renderer {
             Encoding::Yaml => {}
         }
 
-        let text = yaml::to_string(value).map_err(|error| Box::new(fail::internal(error)))?;
+        let text = yaml::to_string(value).map_err(|error| Box::new(Status::internal(error)))?;
         let mut response = Response::new(Body::from(text));
         *response.status_mut() = code;
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/yaml"));

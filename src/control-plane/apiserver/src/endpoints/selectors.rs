@@ -1,13 +1,15 @@
 //! Label and field selectors, parsed once per request and evaluated per object.
 
-use apimachinery::selectors::{FieldSelector, LabelSelector};
+use apimachinery::{
+    selectors::{FieldSelector, LabelSelector},
+    status::Status,
+};
 use serde_json::Value;
 
 use super::{Failure, options::ListOptions};
 use crate::{
     cacher::{self, Entry, Index, IndexValue, Scope},
     custom::JsonPath,
-    fail,
     resources::Resource,
 };
 
@@ -57,14 +59,14 @@ impl Selection {
             None
         } else {
             let parsed = LabelSelector::parse(&options.label_selector);
-            Some(parsed.map_err(|msg| Box::new(fail::bad_request(msg.to_string())))?)
+            Some(parsed.map_err(|msg| Box::new(Status::bad_request(msg.to_string())))?)
         };
 
         let fields = if options.field_selector.is_empty() {
             Vec::new()
         } else {
             let parsed = FieldSelector::parse(&options.field_selector);
-            let parsed = parsed.map_err(|msg| Box::new(fail::bad_request(msg.to_string())))?;
+            let parsed = parsed.map_err(|msg| Box::new(Status::bad_request(msg.to_string())))?;
             requirements(resource, &parsed)?
         };
         let has_webhook = resource.custom.as_ref().is_some_and(|custom| custom.webhook.is_some());
@@ -130,7 +132,7 @@ fn requirements(resource: &Resource, selector: &FieldSelector) -> Result<Vec<Fie
     let mut requirements = Vec::new();
     for (field, equal, value) in selector.requirements() {
         let Some(field) = stored_field(&resource.group, field) else {
-            return Err(fail::bad_request(format!("field label not supported: {field}")).into());
+            return Err(Status::bad_request(format!("field label not supported: {field}")).into());
         };
         let custom =
             resource.custom.as_ref().and_then(|custom| custom.selectable.iter().find(|(name, _)| *name == field));
@@ -145,11 +147,11 @@ fn requirements(resource: &Resource, selector: &FieldSelector) -> Result<Vec<Fie
             && field != "metadata.name"
             && !(resource.namespaced && field == "metadata.namespace")
         {
-            return Err(fail::bad_request(format!("field label not supported: {field}")).into());
+            return Err(Status::bad_request(format!("field label not supported: {field}")).into());
         }
 
         if !cacher::is_selectable(group, name, &field) {
-            return Err(fail::bad_request(cacher::unsupported(group, name, &field)).into());
+            return Err(Status::bad_request(cacher::unsupported(group, name, &field)).into());
         }
         requirements.push(FieldRequirement { field, value: value.to_owned(), equal, path: None });
     }

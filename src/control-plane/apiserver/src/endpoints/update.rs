@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use admission::Operation;
-use apimachinery::{field::ErrorList, structured::equal_except_times};
+use apimachinery::{field::ErrorList, status::Status, structured::equal_except_times};
 use axum::body::Body;
 use http::{Request, StatusCode};
 use parking_lot::Mutex;
@@ -105,9 +105,9 @@ pub fn check_name(object: &Value, name: &str) -> Result<(), Failure> {
     }
     if provided.is_empty() {
         let msg = format!("the name of the object ({name} based on URL) was undeterminable: name must be provided");
-        return Err(fail::bad_request(msg).into());
+        return Err(Status::bad_request(msg).into());
     }
-    Err(fail::bad_request(format!("the name of the object ({provided}) does not match the name on the URL ({name})"))
+    Err(Status::bad_request(format!("the name of the object ({provided}) does not match the name on the URL ({name})"))
         .into())
 }
 
@@ -356,7 +356,7 @@ fn check_version(resource: &Resource, new: &Value, old: &Value, revision: u64, p
 
     if provided.parse::<u64>().is_err() {
         let msg = super::list::parse_version(provided).err().unwrap_or_default();
-        return Err(fail::bad_request(format!("invalid resource version: {msg}")).into());
+        return Err(Status::bad_request(format!("invalid resource version: {msg}")).into());
     }
     Err(fail::modified(&resource.group, &resource.name, name).into())
 }

@@ -2,6 +2,7 @@
 
 use std::{pin::Pin, sync::Arc, time::Duration, vec};
 
+use apimachinery::status::Status;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture, stream};
@@ -66,13 +67,13 @@ async fn events(
 
     let selection = Selection::new(resource, &options)?;
     if !name.is_empty() && selection.name() != Some(name.as_str()) {
-        return Err(fail::bad_request("fieldSelector metadata.name doesn't match requested name").into());
+        return Err(Status::bad_request("fieldSelector metadata.name doesn't match requested name").into());
     }
 
     let scope = resource.scope_of(&context.info);
     let requested = match &options.resource_version {
         None => None,
-        Some(version) => Some(list::parse_version(version).map_err(|msg| Box::new(fail::unknown(msg)))?),
+        Some(version) => Some(list::parse_version(version).map_err(|msg| Box::new(Status::unknown(msg)))?),
     };
 
     let cache = resource.cache(&core.cacher);

@@ -113,7 +113,7 @@ impl ServerMetrics {
         // The cache of a custom resource outlives its CRD.
         let stored = core.table().stored();
         for cache in core.cacher.resources() {
-            let labels = [("resource", crate::fail::qualified(&cache.group, &cache.resource))];
+            let labels = [("resource", apimachinery::status::qualified(&cache.group, &cache.resource))];
             if stored.binary_search(&(cache.group.clone(), cache.resource.clone())).is_ok() {
                 self.objects.get_or_create(&labels).set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
             } else {

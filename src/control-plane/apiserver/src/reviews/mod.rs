@@ -4,7 +4,7 @@ mod access;
 
 use std::sync::Arc;
 
-use apimachinery::json::string_vec_at;
+use apimachinery::{json::string_vec_at, status::Status};
 use auth::UserInfo;
 use axum::body::Body;
 use http::{Request, StatusCode};
@@ -61,13 +61,13 @@ pub async fn route(
         "selfsubjectrulesreviews" => {
             let namespace = review.pointer("/spec/namespace").and_then(Value::as_str).unwrap_or_default().to_owned();
             if namespace.is_empty() {
-                return Err(fail::bad_request("no namespace on request").into());
+                return Err(Status::bad_request("no namespace on request").into());
             }
             // kube-apiserver does not echo the spec.
             review["spec"] = json!({});
             rules(core, &context.user, &namespace)
         }
-        _ => return Err(fail::no_method().into()),
+        _ => return Err(Status::method_not_allowed().into()),
     };
     review["status"] = status;
     renderer.object(StatusCode::CREATED, review)
@@ -91,7 +91,7 @@ pub fn user_body(user: &UserInfo) -> Value {
 async fn token(core: &Core, review: &Value) -> Result<Value, Failure> {
     let token = review.pointer("/spec/token").and_then(Value::as_str).unwrap_or_default();
     if token.is_empty() {
-        return Err(fail::bad_request("token is required for TokenReview in authentication").into());
+        return Err(Status::bad_request("token is required for TokenReview in authentication").into());
     }
 
     let audiences = string_vec_at(review, "/spec/audiences");

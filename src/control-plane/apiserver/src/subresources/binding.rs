@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::status::Status;
 use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::{Value, json};
@@ -31,7 +32,7 @@ pub async fn bind(
 /// Fails like a request to `pods/binding`.
 pub async fn bind_named(core: &Arc<Core>, context: &Context, request: Request<Body>) -> HandlerResult {
     let (binding, options) = read(core, context, request).await?;
-    let pods = core.table().find("", "v1", "pods").cloned().ok_or_else(|| Box::new(fail::no_resource()))?;
+    let pods = core.table().find("", "v1", "pods").cloned().ok_or_else(|| Box::new(Status::no_resource()))?;
     let mut context = context.clone();
     context.info.resource = "pods".into();
     context.info.subresource = "binding".into();
@@ -58,18 +59,18 @@ async fn apply_binding(
     let renderer = Renderer::negotiate_without_table(core, context, resource)?;
     let name = context.info.name.as_str();
     if meta::str_field(binding, "name") != name {
-        return Err(fail::bad_request("name in URL does not match name in Binding object").into());
+        return Err(Status::bad_request("name in URL does not match name in Binding object").into());
     }
 
     let kind = binding.pointer("/target/kind").and_then(Value::as_str).unwrap_or_default();
     if !matches!(kind, "" | "Node") {
         let msg = format!("target.kind: Unsupported value: {kind:?}: supported values: \"Node\", \"<empty>\"");
-        return Err(fail::unknown(msg).into());
+        return Err(Status::unknown(msg).into());
     }
 
     let node = binding.pointer("/target/name").and_then(Value::as_str).unwrap_or_default().to_owned();
     if node.is_empty() {
-        return Err(fail::unknown("target.name: Required value").into());
+        return Err(Status::unknown("target.name: Required value").into());
     }
 
     // Copy the node's topology labels to the Pod (`PodTopologyLabels`).

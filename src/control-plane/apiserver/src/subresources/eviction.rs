@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use admission::Operation;
-use apimachinery::{json::is_condition_true, selectors::LabelSelector};
+use apimachinery::{json::is_condition_true, selectors::LabelSelector, status::Status};
 use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::{Value, json};
@@ -46,7 +46,7 @@ pub async fn evict(
         body::decode(core, &target, &context.headers, &bytes, write.field_validation, &context.warnings)?;
     let info = &context.info;
     if meta::str_field(&eviction, "name") != info.name {
-        return Err(fail::bad_request("name in URL does not match name in Eviction object").into());
+        return Err(Status::bad_request("name in URL does not match name in Eviction object").into());
     }
 
     core.cacher.sync().await?;
@@ -129,7 +129,7 @@ async fn check_and_decrement(core: &Core, pod: &Entry, namespace: &str, dry_run:
             _ => {
                 let msg =
                     "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
-                return Err(fail::unknown(msg).into());
+                return Err(Status::unknown(msg).into());
             }
         };
         let Some(updated) = decrement(&pdb.object(), &pod.object(), core.clock.now())? else { return Ok(()) };
@@ -238,7 +238,7 @@ mod tests {
             (pdb(1, 1), "The disruption budget b is still being processed by the server."),
         ] {
             let failure = decrement(&pdb, &ready, now).unwrap_err();
-            assert_eq!(fail::code_of(&failure), 429);
+            assert_eq!(failure.code(), 429);
             assert_eq!(failure.details.unwrap().causes[0].message, cause);
         }
 

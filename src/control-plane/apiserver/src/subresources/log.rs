@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::schema::time;
+use apimachinery::{schema::time, status::Status};
 use axum::body::Body;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use serde_json::Value;
@@ -76,22 +76,22 @@ pub async fn log(
 /// Converts a kubelet error response to a `Status`.
 fn kubelet_error(status: StatusCode, text: &str, name: &str) -> apimachinery::status::Status {
     match status {
-        StatusCode::BAD_REQUEST => fail::bad_request(text),
+        StatusCode::BAD_REQUEST => Status::bad_request(text),
         StatusCode::NOT_FOUND => {
             fail::status(404, "NotFound", text, Some(serde_json::json!({"kind": "pods/log", "name": name})))
         }
-        _ => fail::internal(text),
+        _ => Status::internal(text),
     }
 }
 
 fn check_options(query: &Query, name: &str) -> Result<(), Failure> {
     if let Some(since) = query.text("sinceTime") {
-        time::seconds(since).map_err(|error| Box::new(fail::bad_request(error.to_string())))?;
+        time::seconds(since).map_err(|error| Box::new(Status::bad_request(error.to_string())))?;
     }
 
     let mut causes = Vec::new();
     for (option, min) in [("tailLines", 0), ("limitBytes", 1), ("sinceSeconds", 1)] {
-        let value = query.integer(option).map_err(|msg| Box::new(fail::bad_request(msg)))?;
+        let value = query.integer(option).map_err(|msg| Box::new(Status::bad_request(msg)))?;
         if let Some(value) = value.filter(|value| *value < min) {
             let message = if min == 0 {
                 format!("Invalid value: {value}: must be greater than or equal to 0")
@@ -122,13 +122,13 @@ pub fn container(pod: &Value, requested: Option<&str>, name: &str) -> Result<Str
     match (requested, names("containers").collect::<Vec<_>>().as_slice()) {
         (Some(requested), _) if all.contains(&requested) => Ok(requested.to_owned()),
         (Some(requested), _) => {
-            Err(fail::bad_request(format!("container {requested} is not valid for pod {name}")).into())
+            Err(Status::bad_request(format!("container {requested} is not valid for pod {name}")).into())
         }
         (None, [only]) => Ok((*only).to_owned()),
         (None, _) => {
             let all = all.join(" ");
             let msg = format!("a container name must be specified for pod {name}, choose one of: [{all}]");
-            Err(fail::bad_request(msg).into())
+            Err(Status::bad_request(msg).into())
         }
     }
 }

@@ -13,6 +13,7 @@ pub mod websocket;
 
 use std::sync::Arc;
 
+use apimachinery::status::Status;
 use axum::body::Body;
 use http::{Method, Request};
 
@@ -24,7 +25,6 @@ pub use self::{
 use crate::{
     core::Core,
     endpoints::{self, Context, HandlerResult},
-    fail,
     resources::Resource,
 };
 
@@ -40,15 +40,15 @@ pub async fn route(
 ) -> HandlerResult {
     let info = &context.info;
     let sub = resource.subresources.iter().find(|sub| sub.name == info.subresource);
-    let sub = sub.ok_or_else(|| Box::new(fail::no_resource()))?;
+    let sub = sub.ok_or_else(|| Box::new(Status::no_resource()))?;
     if info.name.is_empty() || (resource.namespaced && info.namespace.is_empty()) {
-        return Err(fail::no_method().into());
+        return Err(Status::method_not_allowed().into());
     }
 
     // `OPTIONS` has no verb, but the proxy forwards it.
     let is_proxied_options = sub.name == "proxy" && request.method() == Method::OPTIONS;
     if !sub.verbs.contains(&info.verb) && !is_proxied_options {
-        return Err(fail::no_method().into());
+        return Err(Status::method_not_allowed().into());
     }
 
     // Infrequent handlers with large futures are boxed.

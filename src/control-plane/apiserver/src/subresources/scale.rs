@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::status::Status;
 use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::{Value, json};
@@ -41,7 +42,7 @@ pub async fn scale(
     if info.verb == "get" {
         let object = convert::read(core, resource, &entry).await?;
         if let Some(path) = missing_replicas(resource, &object) {
-            return Err(fail::internal(format!("the spec replicas field {path:?} does not exist")).into());
+            return Err(Status::internal(format!("the spec replicas field {path:?} does not exist")).into());
         }
         return renderer.write(StatusCode::OK, &to_scale(resource, &object));
     }
@@ -88,7 +89,7 @@ pub async fn scale(
                 if let Some(path) =
                     missing.filter(|_| patched.pointer("/spec/replicas") == Some(&UNSET_REPLICAS.into()))
                 {
-                    return Err(fail::bad_request(format!("the spec replicas field {path:?} cannot be empty")).into());
+                    return Err(Status::bad_request(format!("the spec replicas field {path:?} cannot be empty")).into());
                 }
 
                 check(resource, &patched, &info.name)?;

@@ -10,7 +10,10 @@ use std::{
 };
 
 use admission::Operation;
-use apimachinery::json::{array_field, str_field, strs_field};
+use apimachinery::{
+    json::{array_field, str_field, strs_field},
+    status::Status,
+};
 use auth::Attributes;
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, Request, Response, header};
@@ -59,10 +62,10 @@ pub async fn stream(
     let path = path(context, &options, &pod)?;
     let node = pod.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
     if node.is_empty() {
-        return Err(fail::bad_request(format!("pod {} does not have a host assigned", info.name)).into());
+        return Err(Status::bad_request(format!("pod {} does not have a host assigned", info.name)).into());
     }
     if !request.headers().contains_key(header::UPGRADE) {
-        return Err(fail::bad_request("Upgrade request required").into());
+        return Err(Status::bad_request("Upgrade request required").into());
     }
 
     let location = kubelet::locate(core, node)?;
@@ -145,7 +148,7 @@ fn options(subresource: &str, query: &Query) -> Result<Value, Failure> {
 fn parse_port(port: &str) -> Result<u16, Failure> {
     port.parse().map_err(|error: ParseIntError| {
         let cause = if *error.kind() == IntErrorKind::PosOverflow { "value out of range" } else { "invalid syntax" };
-        fail::bad_request(format!("cannot convert to []int32: strconv.ParseUint: parsing {port:?}: {cause}")).into()
+        Status::bad_request(format!("cannot convert to []int32: strconv.ParseUint: parsing {port:?}: {cause}")).into()
     })
 }
 

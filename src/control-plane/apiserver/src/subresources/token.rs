@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use admission::Operation;
-use apimachinery::json::{str_field, string_vec_at};
+use apimachinery::{
+    json::{str_field, string_vec_at},
+    status::Status,
+};
 use auth::tokens::ServiceAccountRef;
 use axum::body::Body;
 use http::{Request, StatusCode};
@@ -77,7 +80,7 @@ pub async fn request(
     let issued = core
         .tokens
         .sign(&account, bound_to.as_ref(), &audiences, seconds, now)
-        .map_err(|error| Box::new(fail::internal(error)))?;
+        .map_err(|error| Box::new(Status::internal(error)))?;
     let expires = now.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(now);
 
     // The response echoes the request's metadata, with the ServiceAccount's name and UID.
@@ -162,7 +165,7 @@ fn bound_object(
         (version, kind) => {
             let version = if version.contains('/') { version.to_owned() } else { format!("/{version}") };
             let msg = format!("cannot bind token to object of type {version}, Kind={kind}");
-            return Err(fail::bad_request(msg).into());
+            return Err(Status::bad_request(msg).into());
         }
     };
     let (resource, namespace) = location;
@@ -175,7 +178,7 @@ fn bound_object(
                 "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
                 account.name
             );
-            return Err(fail::bad_request(msg).into());
+            return Err(Status::bad_request(msg).into());
         }
     }
 

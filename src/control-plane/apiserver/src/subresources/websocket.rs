@@ -2,6 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
+use apimachinery::status::Status;
 use axum::{
     body::{Body, BodyDataStream, Bytes},
     extract::{
@@ -14,10 +15,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, Request, header};
 
-use crate::{
-    endpoints::{Failure, HandlerResult, protobuf},
-    fail,
-};
+use crate::endpoints::{Failure, HandlerResult, protobuf};
 
 /// Subprotocol for raw bytes.
 const BINARY: &str = "binary.k8s.io";
@@ -71,7 +69,7 @@ pub async fn send_events(request: Request<Body>, events: Body, is_protobuf: bool
 }
 
 fn bad_request(msg: String) -> Failure {
-    fail::bad_request(msg).into()
+    Status::bad_request(msg).into()
 }
 
 async fn upgrade(request: Request<Body>) -> Result<(WebSocketUpgrade, HeaderMap), Failure> {

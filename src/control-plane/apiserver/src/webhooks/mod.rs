@@ -9,6 +9,7 @@ mod review;
 use std::sync::Arc;
 
 use admission::Operation;
+use apimachinery::status::Status;
 use futures::future::join_all;
 use serde_json::Value;
 
@@ -22,7 +23,6 @@ pub use self::{
 use crate::{
     cacher::Scope,
     endpoints::Failure,
-    fail,
     policies::{self, MatchResult},
 };
 
@@ -87,7 +87,7 @@ async fn check(
     dispatch(attrs, &webhook, copy.as_mut(), old).await?;
     if copy.as_ref() != object {
         let msg = format!("admission webhook {:?} may not change the object", webhook.name);
-        return Err(fail::internal(msg).into());
+        return Err(Status::internal(msg).into());
     }
     Ok(())
 }
@@ -111,7 +111,7 @@ fn webhooks(attrs: &AdmissionAttributes<'_>, configurations: &str) -> Result<Vec
             Ok(decoded) => webhooks.extend(decoded.iter().cloned()),
             Err(error) => {
                 let message = format!("failed to decode {configurations} {:?}: {error}", entry.name());
-                return Err(fail::internal(message).into());
+                return Err(Status::internal(message).into());
             }
         }
     }
@@ -180,12 +180,12 @@ async fn invoke(
             return Ok(false);
         }
         MatchResult::Error(error) => {
-            return Err(fail::internal(format!("failed calling webhook {name:?}: {error}")).into());
+            return Err(Status::internal(format!("failed calling webhook {name:?}: {error}")).into());
         }
     }
 
     if attrs.dry_run && !webhook.supports_dry_run() {
-        return Err(fail::bad_request(format!("admission webhook {name:?} does not support dry run")).into());
+        return Err(Status::bad_request(format!("admission webhook {name:?} does not support dry run")).into());
     }
 
     match review::send(attrs, webhook, object.as_deref(), old).await {
@@ -194,7 +194,7 @@ async fn invoke(
             tracing::warn!(webhook = name, %error, "failed to call webhook; continuing because failurePolicy is Ignore");
             Ok(true)
         }
-        Err(error) => Err(fail::internal(format!("failed calling webhook {name:?}: {error}")).into()),
+        Err(error) => Err(Status::internal(format!("failed calling webhook {name:?}: {error}")).into()),
     }
 }
 

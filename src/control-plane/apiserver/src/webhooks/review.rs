@@ -8,7 +8,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{AdmissionAttributes, CallError, call, config::Webhook};
-use crate::{audit, endpoints::Failure, fail, lenient, schemas};
+use crate::{audit, endpoints::Failure, lenient, schemas};
 
 /// A call that yielded no decision. The webhook's `failurePolicy` applies.
 #[derive(Debug, thiserror::Error)]
@@ -132,7 +132,7 @@ fn apply_patch(object: &mut Value, encoded: &str) -> Result<(), PatchError> {
 }
 
 fn invalid_patch(name: &str, cause: impl std::fmt::Display) -> Status {
-    fail::internal(format!("failed calling webhook {name:?}: received an invalid patch: {cause}"))
+    Status::internal(format!("failed calling webhook {name:?}: received an invalid patch: {cause}"))
 }
 
 /// Builds the `Status` for a denied request.
@@ -188,7 +188,7 @@ mod tests {
             (json!({"code": 200, "reason": "Because"}), 400, "admission webhook \"w\" denied the request: Because"),
         ] {
             let status = denial("w", decode(json!({"status": result})).status);
-            assert_eq!((fail::code_of(&status), status.message.as_str()), (code, message));
+            assert_eq!((status.code(), status.message.as_str()), (code, message));
         }
     }
 

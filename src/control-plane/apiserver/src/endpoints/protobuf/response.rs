@@ -1,5 +1,6 @@
 //! Protobuf responses and watch streams.
 
+use apimachinery::status::Status;
 use axum::body::{Body, to_bytes};
 use futures::TryStreamExt;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -9,13 +10,13 @@ use super::{
     MEDIA_TYPE,
     encode::{encode, encode_event},
 };
-use crate::{fail, pretty, respond};
+use crate::{pretty, respond};
 
 /// Builds a protobuf response from a JSON object or list. The response is a 500 if it cannot be encoded.
 pub fn transcode(code: StatusCode, json: &[u8]) -> Response<Body> {
     let mut response = match encode(json) {
         Ok(bytes) => Response::new(Body::from(bytes)),
-        Err(error) => return respond::status(&fail::internal(error)),
+        Err(error) => return respond::status(&Status::internal(error)),
     };
     *response.status_mut() = code;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
@@ -39,7 +40,7 @@ pub async fn transcode_error(response: Response<Body>) -> Response<Body> {
 pub fn transcode_events(lines: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(|line| {
         encode_event(line).unwrap_or_else(|error| {
-            let event = json!({"type": "ERROR", "object": fail::internal(error)});
+            let event = json!({"type": "ERROR", "object": Status::internal(error)});
             encode_event(event.to_string().as_bytes()).expect("a Status has a protobuf message")
         })
     })

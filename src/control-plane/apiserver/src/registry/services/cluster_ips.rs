@@ -11,7 +11,7 @@ use apimachinery::{
 use serde_json::{Value, json};
 
 use super::{Reservations, ServiceRange, cidrs::allocatable_ranges, cluster_ips, family_of};
-use crate::{core::Core, fail, registry::meta};
+use crate::{core::Core, registry::meta};
 
 /// Completes `ipFamilyPolicy`, `ipFamilies`, `clusterIP` and `clusterIPs`. `old` is null for a new Service.
 pub(super) fn allocate(
@@ -123,7 +123,7 @@ fn pick_free(core: &Core, service: &Value, ranges: &[ServiceRange]) -> Result<Ip
     let mut candidates = ranges.iter().flat_map(|range| range.candidates(u128::from_be_bytes(random)));
     candidates.find(|address| !is_allocated(core, *address)).ok_or_else(|| {
         let name = meta::str_field(service, "name");
-        fail::internal(format!("failed to allocate a serviceIP for Service {name:?}: range is full")).into()
+        Status::internal(format!("failed to allocate a serviceIP for Service {name:?}: range is full")).into()
     })
 }
 

@@ -346,7 +346,7 @@ fn pick_free_port(core: &Core, chosen: &[(u16, String)]) -> Result<u16, Box<Stat
 
     let is_free = |port: &u16| !chosen.iter().any(|(number, _)| number == port) && !is_port_allocated(core, *port);
     let free = port_candidates(core.config.node_ports, u32::from_be_bytes(random)).find(is_free);
-    free.ok_or_else(|| fail::internal("failed to allocate a nodePort: range is full").into())
+    free.ok_or_else(|| Status::internal("failed to allocate a nodePort: range is full").into())
 }
 
 /// Yields every port of an inclusive range once. The static band at its start comes last, so that the ports in it stay

@@ -105,7 +105,7 @@ impl KubeletClient {
         };
 
         let Some(tls) = &self.tls else {
-            return Err(fail::unavailable("this API server has no kubelet client certificate").into());
+            return Err(Status::service_unavailable("this API server has no kubelet client certificate").into());
         };
         let response = async {
             let stream = match &self.relay_nodes {
@@ -229,7 +229,7 @@ pub fn locate(core: &Core, node: &str) -> Result<Location, Box<Status>> {
     let entry = core.cacher.resource("", "nodes").and_then(|nodes| nodes.get(&keys::object("", node)));
     let object = entry.ok_or_else(|| Box::new(fail::not_found("", "nodes", node)))?.object();
     Location::of(node, &object).ok_or_else(|| {
-        Box::new(fail::internal(format!("no preferred addresses found; known addresses of node {node:?}: []")))
+        Box::new(Status::internal(format!("no preferred addresses found; known addresses of node {node:?}: []")))
     })
 }
 
@@ -239,7 +239,7 @@ pub fn locate(core: &Core, node: &str) -> Result<Location, Box<Status>> {
 /// Returns 400 if `path_and_query` is not a valid URI.
 pub fn request(method: Method, path_and_query: &str) -> Result<Request<Body>, Box<Status>> {
     let uri: Uri =
-        path_and_query.parse().map_err(|error| Box::new(fail::bad_request(format!("invalid path: {error}"))))?;
+        path_and_query.parse().map_err(|error| Box::new(Status::bad_request(format!("invalid path: {error}"))))?;
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
     *request.uri_mut() = uri;

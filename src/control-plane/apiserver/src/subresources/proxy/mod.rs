@@ -11,7 +11,7 @@ mod path;
 use std::sync::Arc;
 
 use admission::Operation;
-use apimachinery::json::str_field;
+use apimachinery::{json::str_field, status::Status};
 use auth::Attributes;
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
@@ -80,8 +80,9 @@ pub async fn proxy(
     mut request: Request<Body>,
 ) -> HandlerResult {
     let info = &context.info;
-    let target = Target::parse(&info.name)
-        .ok_or_else(|| Box::new(fail::bad_request(format!("invalid {} request {:?}", resource.singular, info.name))))?;
+    let target = Target::parse(&info.name).ok_or_else(|| {
+        Box::new(Status::bad_request(format!("invalid {} request {:?}", resource.singular, info.name)))
+    })?;
     core.cacher.sync().await?;
     let upgrade = request.headers().contains_key(header::UPGRADE);
     if upgrade && resource.name == "nodes" {
@@ -136,7 +137,7 @@ fn redirect(location: &str) -> HandlerResult {
 }
 
 fn invalid_path(error: impl std::fmt::Display) -> Failure {
-    fail::bad_request(format!("invalid proxy path: {error}")).into()
+    Status::bad_request(format!("invalid proxy path: {error}")).into()
 }
 
 /// The server that receives a proxied request.
@@ -203,7 +204,7 @@ fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
 }
 
 fn parse_port(port: &str) -> Result<u16, Failure> {
-    port.parse().map_err(|_| Box::new(fail::bad_request(format!("invalid port {port:?}"))))
+    port.parse().map_err(|_| Box::new(Status::bad_request(format!("invalid port {port:?}"))))
 }
 
 fn pod_backend(core: &Core, context: &Context, target: &Target<'_>) -> Result<Backend, Failure> {
@@ -212,7 +213,7 @@ fn pod_backend(core: &Core, context: &Context, target: &Target<'_>) -> Result<Ba
     let pod = entry.ok_or_else(|| Box::new(fail::not_found("", "pods", target.name)))?.object();
     let address = pod.pointer("/status/podIP").and_then(Value::as_str).unwrap_or_default();
     if address.is_empty() {
-        return Err(fail::bad_request("address not allowed").into());
+        return Err(Status::bad_request("address not allowed").into());
     }
 
     let containers = pod.pointer("/spec/containers").and_then(Value::as_array).into_iter().flatten();
@@ -245,7 +246,7 @@ pub fn backend(core: &Core, namespace: &str, name: &str, service_port: &str) -> 
     };
     let port = ports.iter().find(is_match).ok_or_else(|| {
         let msg = format!("no service port {:?} found for service {:?}", service_port, name);
-        Box::new(fail::unavailable(msg))
+        Box::new(Status::service_unavailable(msg))
     })?;
     let port_name = port["name"].as_str().unwrap_or_default();
     let slices = core.cacher.resource("discovery.k8s.io", "endpointslices");
@@ -275,7 +276,8 @@ pub fn backend(core: &Core, namespace: &str, name: &str, service_port: &str) -> 
     core.entropy.fill(&mut byte);
     let count = backends.len();
     let chosen = (count > 0).then(|| backends.swap_remove(usize::from(u16::from_be_bytes(byte)) % count));
-    chosen.ok_or_else(|| Box::new(fail::unavailable(format!("no endpoints available for service {:?}", name))))
+    chosen
+        .ok_or_else(|| Box::new(Status::service_unavailable(format!("no endpoints available for service {:?}", name))))
 }
 
 /// Sends a request on a new connection. `tls` holds the server name and client configuration, if TLS is to be used.
@@ -290,7 +292,7 @@ pub async fn send(
 ) -> Result<Response<Incoming>, Failure> {
     let Backend { host, port, .. } = backend;
     let unreachable = |msg: String| -> Failure {
-        Box::new(fail::unavailable(format!("error trying to reach service: dial tcp {host}:{port}: {msg}")))
+        Box::new(Status::service_unavailable(format!("error trying to reach service: dial tcp {host}:{port}: {msg}")))
     };
     let tcp = kubelet::dial(core, backend).await.map_err(|error| unreachable(error.to_string()))?;
     let stream: Box<dyn Stream> = match tls {
