@@ -18,7 +18,7 @@ use std::{
 };
 
 use nemesis::machines::namespaces::Network;
-use rustix::process::Signal;
+use rustix::process::{Signal, geteuid};
 
 use crate::{
     cluster::{Cluster, coracle},
@@ -74,8 +74,10 @@ pub fn get(address: SocketAddr, path: &str) -> String {
 }
 
 /// Returns a directory that outlives the test run, locked against other tests and clones.
+///
+/// Each user has their own, because a test that drops root's capabilities cannot write to another user's files.
 fn cache_dir(name: &str) -> (PathBuf, fs::File) {
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("uid-{}", geteuid().as_raw())).join(name);
     fs::create_dir_all(&dir).expect("create directory");
     let lock = fs::File::create(dir.join("lock")).expect("create lock file");
     lock.lock().expect("lock file");
