@@ -26,6 +26,10 @@ const URL_ANNOTATION: &str = "coracle.dev/llm";
 const MODELS_ANNOTATION: &str = "coracle.dev/llm-models";
 const TOKEN_VARIABLE: &str = "OPENAI_API_KEY";
 
+const CHAT: &str = "chat/completions";
+/// Parts of the response to a parameter that a reasoning model rejects. Gateways often forward only the message.
+const REASONING_ERRORS: &[&str] = &["unsupported_parameter", "unsupported_value", "max_completion_tokens"];
+
 const TIMEOUT: Duration = Duration::from_secs(600);
 const BODY_BYTES_MAX: usize = 16 << 20;
 const ERROR_BYTES_MAX: usize = 512;
@@ -67,6 +71,7 @@ struct Completion {
 #[derive(Deserialize)]
 struct Choice {
     message: ChatMessage,
+    finish_reason: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -140,8 +145,6 @@ impl Capability for Llm {
 }
 
 impl Llm {
-    /// OpenAI's API has no `top-k` or repeat penalty, and rejects unknown fields. They are therefore sent, as llama.cpp names them,
-    /// only if the guest has changed them.
     async fn infer(&self, model: &str, prompt: String, params: InferencingParams) -> Result<InferencingResult, Error> {
         let mut request = json!({
             "messages": [{"role": "user", "content": prompt}],
@@ -149,36 +152,61 @@ impl Llm {
             "temperature": params.temperature,
             "top_p": params.top_p,
         });
-        let extensions = |params: InferencingParams| {
+        drop(prompt);
+        // OpenAI's API has no `top-k` or repeat penalty, and rejects unknown fields. They are therefore sent, as
+        // llama.cpp names them, only if the guest has changed them.
+        let sampling = |params: InferencingParams| {
             [
+                ("temperature", json!(params.temperature)),
+                ("top_p", json!(params.top_p)),
                 ("top_k", json!(params.top_k)),
                 ("repeat_penalty", json!(params.repeat_penalty)),
                 ("repeat_last_n", json!(params.repeat_penalty_last_n_token_count)),
             ]
         };
-        for (name, value) in extensions(params).into_iter().filter(|field| !extensions(PARAMS_DEFAULT).contains(field))
-        {
+        let mut changed = Vec::new();
+        for (name, value) in sampling(params).into_iter().filter(|field| !sampling(PARAMS_DEFAULT).contains(field)) {
             request[name] = value;
+            changed.push(name);
         }
 
-        let Completion { choices, usage } = self.call("chat/completions", model, request).await?;
+        // OpenAI's reasoning models reject `max_tokens` and the sampling parameters. Their form is not the default,
+        // because an older server would ignore `max_completion_tokens` and generate without a limit.
+        let mut result = self.call::<Completion>(CHAT, model, &mut request).await;
+        if matches!(&result, Err(Error::InvalidInput(body)) if REASONING_ERRORS.iter().any(|text| body.contains(text)))
+        {
+            request = json!({"messages": request["messages"].take(), "max_completion_tokens": params.max_tokens});
+            result = self.call(CHAT, model, &mut request).await;
+            if result.is_ok() && !changed.is_empty() {
+                self.host.log(&format!("llm: ignored {}, which the model does not support", changed.join(", ")));
+            }
+        }
+
+        let Completion { choices, usage } = result?;
         let choice = choices.into_iter().next().ok_or_else(|| failure("the response has no choices"))?;
+        let text = choice.message.content.unwrap_or_default();
+        if text.is_empty() && choice.finish_reason.as_deref() == Some("length") {
+            self.host.log("llm: the model reached max-tokens before it produced text; reasoning counts against it");
+        }
+
         let usage = InferencingUsage {
             prompt_token_count: usage.prompt_tokens,
             generated_token_count: usage.completion_tokens,
         };
-        Ok(InferencingResult { text: choice.message.content.unwrap_or_default(), usage })
+        Ok(InferencingResult { text, usage })
     }
 
     async fn embed(&self, model: &str, texts: Vec<String>) -> Result<EmbeddingsResult, Error> {
-        let Embeddings { mut data, usage } = self.call("embeddings", model, json!({"input": texts})).await?;
+        let mut request = json!({"input": texts});
+        drop(texts);
+        let Embeddings { mut data, usage } = self.call("embeddings", model, &mut request).await?;
         data.sort_by_key(|item| item.index);
 
         let embeddings = data.into_iter().map(|item| item.embedding).collect();
         Ok(EmbeddingsResult { embeddings, usage: EmbeddingsUsage { prompt_token_count: usage.prompt_tokens } })
     }
 
-    async fn call<R: DeserializeOwned>(&self, operation: &str, model: &str, mut body: Value) -> Result<R, Error> {
+    async fn call<R: DeserializeOwned>(&self, operation: &str, model: &str, body: &mut Value) -> Result<R, Error> {
         if self.allowed_models.as_ref().is_some_and(|allowed| !allowed.iter().any(|allowed| allowed == model)) {
             return Err(Error::InvalidInput("the model is not in the component's ai_models".to_owned()));
         }
@@ -188,7 +216,7 @@ impl Llm {
 
         let model = self.aliases.get(model).map_or(model, String::as_str);
         body["model"] = model.into();
-        let body = body.take().to_string();
+        let body = body.to_string();
         let _charge = Charge::of(&self.host, body.len() * 2).map_err(failure)?;
 
         let mut url = base_url.clone();
@@ -236,5 +264,45 @@ impl llm::Host for CapabilitiesCtxView<'_> {
 
     async fn generate_embeddings(&mut self, model: String, texts: Vec<String>) -> Outcome<EmbeddingsResult, Error> {
         Ok(configured(&self.state.container.llm)?.embed(&model, texts).await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestContainer;
+
+    const COMPLETION: &str = r#"{"choices": [{"message": {"content": "hi"}}]}"#;
+
+    /// Returns the text, the requests and the log of an inference whose first request gets `error`.
+    async fn infer(error: &'static str, params: InferencingParams) -> (Option<String>, Vec<Value>, Vec<String>) {
+        let container = TestContainer::new().annotation(URL_ANNOTATION, "http://models/v1");
+        container.host.responses.lock().extend([(400, error), (200, COMPLETION)]);
+        let llm = Llm::configure(&container.context(), &container.dyn_host()).expect("valid settings");
+        let text = llm.infer("m", "hello".to_owned(), params).await.ok().map(|result| result.text);
+
+        let requests = container.host.requests.lock();
+        let bodies = requests.iter().map(|request| serde_json::from_slice(request.body()).expect("JSON")).collect();
+        let log = container.host.log.lock().clone();
+        (text, bodies, log)
+    }
+
+    #[tokio::test]
+    async fn reasoning_model_gets_max_completion_tokens_and_no_sampling_parameters() {
+        let error = r#"{"error": {"param": "max_tokens", "code": "unsupported_parameter"}}"#;
+        let (text, requests, log) = infer(error, InferencingParams { temperature: 0.0, ..PARAMS_DEFAULT }).await;
+
+        assert_eq!(text.as_deref(), Some("hi"));
+        assert_eq!(requests[0]["max_tokens"], 100);
+        let messages = &requests[0]["messages"];
+        assert_eq!(requests[1], json!({"model": "m", "messages": messages, "max_completion_tokens": 100}));
+        assert_eq!(log, ["llm: ignored temperature, which the model does not support"]);
+    }
+
+    #[tokio::test]
+    async fn other_invalid_request_is_not_retried() {
+        let (text, requests, _) = infer("max_tokens is too large", PARAMS_DEFAULT).await;
+
+        assert_eq!((text, requests.len()), (None, 1));
     }
 }
