@@ -6,12 +6,16 @@
 use std::{io, mem, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes};
-use component_base::{SharedClock, SharedEntropy};
+use component_base::{Backoff, SharedClock, SharedEntropy};
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, header::CONTENT_TYPE};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::{runtime::Handle, sync::Notify, time::timeout};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, watch},
+    time::timeout,
+};
 
 use crate::{
     Config, Protocol, attribute,
@@ -29,6 +33,13 @@ const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// A queue of this size is exported without further delay.
 const BATCH_BYTES: usize = 128 << 10;
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRIES_MAX: u32 = 5;
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
+/// A batch is dropped if the collector requests a longer delay.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+/// The transient failures in OTLP's specification.
+const RETRYABLE_HTTP_STATUSES: [u16; 4] = [429, 502, 503, 504];
+const RETRYABLE_GRPC_STATUSES: [&str; 6] = ["1", "4", "10", "11", "14", "15"];
 /// The field number of `ExportTraceServiceRequest.resource_spans`.
 const RESOURCE_SPANS_FIELD: u32 = 1;
 
@@ -37,7 +48,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a request, with HTTP/2 if it is for gRPC. The response's headers include its trailers.
     fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, io::Result<Response<Bytes>>>;
 
-    /// Reports a loss of data. It is not called again until an export has succeeded.
+    /// Reports a failed export or a full queue. It is not called again until an export has succeeded.
     fn report(&self, problem: &str);
 }
 
@@ -50,6 +61,8 @@ pub struct Tracer {
     entropy: SharedEntropy,
     queues: Mutex<Queues>,
     batch_is_full: Notify,
+    /// Set while a flush waits for earlier exports, which then make their last attempt.
+    is_flush_waiting: watch::Sender<bool>,
     /// Locked during an export.
     has_reported: tokio::sync::Mutex<bool>,
 }
@@ -60,6 +73,16 @@ struct Queues {
     encoded: [Vec<u8>; 3],
     is_export_scheduled: bool,
     has_overflowed: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ExportError {
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    #[error("{status}")]
+    Transient { status: String, retry_after: Option<Duration> },
+    #[error("{0}")]
+    Permanent(String),
 }
 
 impl Tracer {
@@ -79,6 +102,7 @@ impl Tracer {
             entropy,
             queues: Mutex::default(),
             batch_is_full: Notify::new(),
+            is_flush_waiting: watch::Sender::new(false),
             has_reported: Default::default(),
         })
     }
@@ -136,17 +160,34 @@ impl Tracer {
             let tracer = self.clone();
             self.executor.spawn(async move {
                 let _ = timeout(tracer.config.delay, tracer.batch_is_full.notified()).await;
-                tracer.flush().await;
+                tracer.export(false).await;
             });
         }
     }
 
-    /// Exports everything that is queued.
+    /// Exports everything that is queued, before an exit. It does not wait for a collector that is down.
     pub async fn flush(&self) {
+        self.is_flush_waiting.send_replace(true);
+        self.export(true).await;
+    }
+
+    async fn export(&self, is_exiting: bool) {
         let mut has_reported = self.has_reported.lock().await;
+        if is_exiting {
+            self.is_flush_waiting.send_replace(false);
+        }
         let queues = mem::take(&mut *self.queues.lock());
-        let mut problem =
-            queues.has_overflowed.then(|| "dropped telemetry, because the export queue was full".to_owned());
+        let mut has_problem = false;
+        // A failure is reported before its retries, which an exit may cancel.
+        let mut report = |problem: &str| {
+            has_problem = true;
+            if !mem::replace(&mut *has_reported, true) {
+                self.transport.report(problem);
+            }
+        };
+        if queues.has_overflowed {
+            report("dropped telemetry, because the export queue was full");
+        }
 
         for (signal, mut body) in Signal::ALL.into_iter().zip(queues.encoded).filter(|(_, body)| !body.is_empty()) {
             let Some(endpoint) = &self.config.endpoints[signal as usize] else { continue };
@@ -157,30 +198,42 @@ impl Tracer {
                 );
                 prost::encoding::bytes::encode(RESOURCE_SPANS_FIELD, &spans, &mut body);
             }
-            if let Err(error) = self.send(endpoint, body).await {
-                problem =
-                    Some(format!("failed to export telemetry to {}: {error}", endpoint.uri.host().unwrap_or_default()));
+
+            let body = Bytes::from(body);
+            let mut backoff = BACKOFF;
+            while let Err(error) = self.send(endpoint, &body).await {
+                let is_flush_waiting = *self.is_flush_waiting.borrow();
+                let delay = match &error {
+                    _ if is_flush_waiting => None,
+                    ExportError::Connection(_) if !is_exiting => Some(backoff.next_delay()),
+                    ExportError::Transient { retry_after, .. } => {
+                        Some(backoff.next_delay().max(retry_after.unwrap_or_default()))
+                    }
+                    ExportError::Connection(_) | ExportError::Permanent(_) => None,
+                };
+                let delay = delay.filter(|&delay| delay <= RETRY_AFTER_MAX && backoff.failures() <= RETRIES_MAX);
+
+                let host = endpoint.uri.host().unwrap_or_default();
+                let outcome = if delay.is_some() { "; retrying" } else { "" };
+                report(&format!("failed to export telemetry to {host}: {error}{outcome}"));
+                let Some(delay) = delay else { break };
+                let _ = timeout(delay, self.is_flush_waiting.subscribe().wait_for(|is_waiting| *is_waiting)).await;
             }
         }
-
-        if !mem::replace(&mut *has_reported, problem.is_some())
-            && let Some(problem) = problem
-        {
-            self.transport.report(&problem);
-        }
+        *has_reported = has_problem;
     }
 
-    async fn send(&self, endpoint: &Endpoint, message: Vec<u8>) -> io::Result<()> {
+    async fn send(&self, endpoint: &Endpoint, message: &Bytes) -> Result<(), ExportError> {
         let (content_type, body) = match endpoint.protocol {
-            Protocol::Http => ("application/x-protobuf", message),
+            Protocol::Http => ("application/x-protobuf", message.clone()),
             Protocol::Grpc => {
                 let mut frame = vec![0];
                 frame.put_u32(message.len() as u32);
-                frame.extend(message);
-                ("application/grpc", frame)
+                frame.extend_from_slice(message);
+                ("application/grpc", Bytes::from(frame))
             }
         };
-        let mut request = Request::new(body.into());
+        let mut request = Request::new(body);
         *request.method_mut() = Method::POST;
         *request.uri_mut() = endpoint.uri.clone();
         *request.headers_mut() = endpoint.headers.clone();
@@ -189,11 +242,17 @@ impl Tracer {
             .try_insert(CONTENT_TYPE, HeaderValue::from_static(content_type))
             .map_err(io::Error::other)?;
 
-        let response = timeout(EXPORT_TIMEOUT, self.transport.send(request)).await??;
-        match response.headers().get("grpc-status").filter(|status| *status != "0") {
-            Some(status) => Err(io::Error::other(format!("gRPC status {status:?}"))),
-            None if response.status().is_success() => Ok(()),
-            None => Err(io::Error::other(format!("status {}", response.status()))),
-        }
+        let response = timeout(EXPORT_TIMEOUT, self.transport.send(request)).await.map_err(io::Error::from)??;
+        let header = |name: &str| response.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+        let (status, is_transient) = match header("grpc-status").filter(|&code| code != "0") {
+            Some(code) => (format!("gRPC status {code:?}"), RETRYABLE_GRPC_STATUSES.contains(&code)),
+            None if response.status().is_success() => return Ok(()),
+            None => {
+                (format!("status {}", response.status()), RETRYABLE_HTTP_STATUSES.contains(&response.status().as_u16()))
+            }
+        };
+
+        let retry_after = header("retry-after").and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
+        Err(if is_transient { ExportError::Transient { status, retry_after } } else { ExportError::Permanent(status) })
     }
 }

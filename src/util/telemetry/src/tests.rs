@@ -1,4 +1,4 @@
-use std::{io, sync::Arc};
+use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use component_base::{OsEntropy, SystemClock};
@@ -14,13 +14,16 @@ const PARENT: &str = "00-0123456789abcdef0123456789abcdef-0123456789abcdef-01";
 #[derive(Default)]
 struct Collector {
     requests: Mutex<Vec<Request<Bytes>>>,
+    /// The first responses. Later requests succeed.
+    responses: Mutex<VecDeque<io::Result<Response<Bytes>>>>,
     problems: Mutex<Vec<String>>,
 }
 
 impl Transport for Arc<Collector> {
     fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, io::Result<Response<Bytes>>> {
         self.requests.lock().push(request);
-        async { Ok(Response::default()) }.boxed()
+        let response = self.responses.lock().pop_front().unwrap_or_else(|| Ok(Response::default()));
+        async { response }.boxed()
     }
 
     fn report(&self, problem: &str) {
@@ -81,6 +84,69 @@ async fn full_queue_drops_spans_and_is_reported() {
 
     assert!(collector.requests.lock()[0].body().len() < 1_100_000);
     assert_eq!(collector.problems.lock().len(), 1);
+}
+
+fn response(status: u16, name: &str, value: &str) -> io::Result<Response<Bytes>> {
+    Response::builder().status(status).header(name, value).body(Bytes::new()).map_err(io::Error::other)
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_is_retried_after_the_requested_delay() {
+    let (tracer, collector) = tracer(&[]);
+    collector.responses.lock().push_back(response(503, "retry-after", "20"));
+    Span::start(&tracer, None, SpanKind::Server, "root");
+    let start = tokio::time::Instant::now();
+    tracer.flush().await;
+
+    assert_eq!(start.elapsed().as_secs(), 20);
+    let requests = collector.requests.lock();
+    assert_eq!(requests.len(), 2);
+    assert_eq!(requests[0].body(), requests[1].body());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_transient_failures_are_retried_and_at_most_five_times() {
+    for (status, name, value, attempts) in [
+        (429, "retry-after", "0", 6),
+        (200, "grpc-status", "14", 6),
+        (503, "retry-after", "3600", 1),
+        (400, "retry-after", "1", 1),
+        (200, "grpc-status", "3", 1),
+    ] {
+        let (tracer, collector) = tracer(&[]);
+        collector.responses.lock().extend((0..10).map(|_| response(status, name, value)));
+        Span::start(&tracer, None, SpanKind::Server, "root");
+        tracer.flush().await;
+
+        assert_eq!(collector.requests.lock().len(), attempts, "{status} {name}: {value}");
+        assert_eq!(collector.problems.lock().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_failure_is_retried_except_at_exit() {
+    for (is_exiting, attempts) in [(false, 2), (true, 1)] {
+        let (tracer, collector) = tracer(&[]);
+        collector.responses.lock().push_back(Err(io::ErrorKind::ConnectionRefused.into()));
+        Span::start(&tracer, None, SpanKind::Server, "root");
+        if is_exiting {
+            tracer.flush().await;
+        }
+        tokio::time::sleep(Duration::from_secs(60)).await;
+
+        assert_eq!(collector.requests.lock().len(), attempts);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn flush_ends_the_retries_of_a_background_export() {
+    let (tracer, collector) = tracer(&[]);
+    collector.responses.lock().extend((0..10).map(|_| response(503, "retry-after", "60")));
+    Span::start(&tracer, None, SpanKind::Server, "root");
+    tokio::time::sleep(Duration::from_secs(30)).await;
+
+    tokio::time::timeout(Duration::from_secs(1), tracer.flush()).await.expect("no delay");
+    assert_eq!(collector.requests.lock().len(), 2);
 }
 
 #[tokio::test]
