@@ -59,6 +59,7 @@ fn new_host_is_checked_without_changes() {
     report.assert("configuration", "ok", "coracle up is not running");
     report.assert("datapath", "ok", "userspace");
     report.assert("ports", "ok", "free");
+    report.assert("offline", "ok", "replicated key-value and SQLite calls fail");
     report.assert("api", "skip", "--kubeconfig");
 
     let taken = TcpListener::bind("127.0.0.1:0").expect("bind a port");
@@ -67,6 +68,7 @@ fn new_host_is_checked_without_changes() {
     report.assert("ports", "fail", "--listen");
     report.assert("wasm", "fail", "lower --wasm-max-instances");
 
+    doctor("autonomous: true").assert("offline", "ok", "this node is autonomous");
     doctor("registry-ca: /absent.pem").assert("configuration", "fail", "/absent.pem");
     let report = doctor("lisen: 127.0.0.1:1");
     report.assert("configuration", "fail", "config.yaml:3");

@@ -24,6 +24,7 @@ mod controllers;
 mod crashes;
 mod crds;
 mod cri_client;
+mod cut_off_nodes;
 mod dashboard;
 mod developer_loop;
 mod device_allocation;

@@ -39,6 +39,7 @@ const SOURCES: &[(&str, &str)] = sources![
     "src/route.ts",
     "src/style.css",
     "src/views/actions.tsx",
+    "src/views/dead_letters.tsx",
     "src/views/detail.tsx",
     "src/views/lists.tsx",
     "src/views/logs.tsx",

@@ -1,7 +1,11 @@
 //! Applications as people write them: old ABIs, whole manifests, triggers, backing services, tracing and the CLI.
 
+mod broker_readiness;
+mod client_tls;
 mod commands;
+mod dead_letters;
 mod manifests;
+mod mqtt_sessions;
 mod old_abis;
 mod own_stores;
 mod serial_sensor;

@@ -8,7 +8,7 @@ use test_support::{MariaDbServer, MqttBroker, NatsServer, RecordingServer, Redis
 use super::{deployment, roll_out, triggers::Site};
 use crate::{
     cluster::{Cluster, guest},
-    developer_loop::{deploy, get},
+    developer_loop::{cli, deploy, expect_exit, get},
     ports::free_port,
 };
 
@@ -60,7 +60,10 @@ fn async_handlers_reply_and_reject() {
     assert_eq!(site.wait_for_lines(3), ["orders.new ping", "orders.new pong", "redis one"]);
 
     get(address, "/nats-reject");
-    site.cluster.wait_for_events(&["MessageDropped: dropped a message on \"orders.bad\" after 1 failed attempts"]);
+    site.cluster.wait_for_events(&["MessageParked: parked a message on \"orders.bad\" as a dead letter"]);
+    let (list, _) = expect_exit(0, &mut cli(&site.cluster, &["dead-letters", "list", "-o", "json"]));
+    let letters: Value = serde_json::from_str(&list).unwrap();
+    assert!(letters[0]["state"] == "stopped" && letters[0]["attempts"] == 1, "{list}");
 }
 
 #[test]

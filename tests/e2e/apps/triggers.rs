@@ -23,13 +23,16 @@ pub(super) struct Site {
 
 impl Site {
     pub fn start() -> Self {
-        let cluster = Cluster::up();
+        Self::with(Cluster::up())
+    }
+
+    pub fn with(cluster: Cluster) -> Self {
         cluster.import("probe-events.wasm", "events:v1");
         Self { cluster, dir: tempfile::tempdir().expect("create directory") }
     }
 
     pub fn handler(&self, name: &str, replicas: usize, triggers: &Value) -> Value {
-        let annotations = json!({"coracle.dev/triggers": triggers.to_string(), "coracle.dev/message-attempts": "3"});
+        let annotations = json!({"coracle.dev/triggers": triggers.to_string()});
         let mut handler = deployment(name, "events:v1", self.dir.path(), &annotations, &[("OUT", "/host/out")]);
         handler["spec"]["replicas"] = replicas.into();
         handler
@@ -47,7 +50,7 @@ impl Site {
     }
 
     /// Times out only when messages stop arriving, since their rate depends on the host's load.
-    fn wait_for_distinct_lines(&self, count: usize) {
+    pub fn wait_for_distinct_lines(&self, count: usize) {
         let mut arrived = 0;
         while arrived < count {
             arrived = self.cluster.poll(|| {
@@ -59,11 +62,11 @@ impl Site {
     }
 }
 
-fn mqtt(address: &str, topic: &str) -> Value {
+pub fn mqtt(address: &str, topic: &str) -> Value {
     json!([{"type": "mqtt", "address": address, "topic": topic, "qos": 1}])
 }
 
-fn numbers(range: Range<usize>) -> String {
+pub fn numbers(range: Range<usize>) -> String {
     range.map(|number| number.to_string() + "\n").collect()
 }
 
@@ -71,12 +74,14 @@ fn numbers(range: Range<usize>) -> String {
 fn failing_and_oversized_messages_do_not_block_the_rest() {
     let site = Site::start();
     let broker = MqttBroker::start();
-    roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&broker.url(), "in/+")));
+    let mut handler = site.handler("app", 1, &mqtt(&broker.url(), "in/+"));
+    handler["spec"]["template"]["metadata"]["annotations"]["coracle.dev/message-attempts"] = "3".into();
+    roll_out(&site.cluster, &handler);
 
     broker.publish("in/a", &format!("{}\nfirst\n", "x".repeat(5 << 20)));
     site.cluster.wait_for_events(&["MessageTooLarge: dropped a message of 5242"]);
     broker.publish("in/a", "fail\ntrap\nlast\n");
-    site.cluster.wait_for_events(&["MessageDropped: dropped a message on \"in/a\" after 3 failed attempts"]);
+    site.cluster.wait_for_events(&["MessageParked: parked a message on \"in/a\" as a dead letter"]);
 
     let lines = site.wait_for_lines(8);
     let count = |payload| lines.iter().filter(|line| line.ends_with(payload)).count();
@@ -185,16 +190,18 @@ fn each_cron_tick_runs_on_one_replica() {
 #[test]
 fn backlog_of_a_killed_replica_is_handled_by_another() {
     // More than a subscriber reads ahead, so some are unacknowledged and some still queued.
-    const BACKLOG: usize = 300;
+    const BACKLOG: usize = 600;
     let site = Site::start();
     let broker = MqttBroker::start();
     let handler = site.handler("app", 1, &mqtt(&broker.url(), "$share/app/in"));
 
     let mut stuck = handler.clone();
     let pod = &mut stuck["spec"]["template"];
-    pod["metadata"]["annotations"]["coracle.dev/message-attempts"] = "1000".into();
+    pod["metadata"]["annotations"]["coracle.dev/dead-letter-quota"] = "0".into();
     pod["spec"]["containers"][0]["env"] = json!([{"name": "OUT", "value": "/absent/out"}]);
-    pod["spec"]["terminationGracePeriodSeconds"] = 1.into();
+    pod["spec"]["terminationGracePeriodSeconds"] = 0.into();
+    // The second replica's session has no successor.
+    stuck["spec"]["replicas"] = 2.into();
     roll_out(&site.cluster, &stuck);
     broker.publish("in", &numbers(0..BACKLOG));
 

@@ -3,7 +3,8 @@
 
 use std::{
     fs,
-    io::Write,
+    io::{Read, Write},
+    net::{Shutdown, TcpStream},
     path::Path,
     process::{Command, Stdio},
 };
@@ -19,6 +20,7 @@ const MOSQUITTO_READY: &str = " running";
 pub struct MqttBroker {
     process: Option<Process>,
     dir: TempDir,
+    listener: String,
     /// The plaintext port on 127.0.0.1.
     pub port: u16,
     /// The TLS port on 127.0.0.1.
@@ -33,6 +35,14 @@ impl MqttBroker {
     /// # Panics
     /// Panics if the broker is not installed or fails to start.
     pub fn start() -> Self {
+        Self::start_with_listener("certfile server.crt\nkeyfile server.key")
+    }
+
+    /// Like [`Self::start`], with these lines of `mosquitto.conf` for the listener on `tls_port`.
+    ///
+    /// # Panics
+    /// Panics if the broker is not installed or fails to start.
+    pub fn start_with_listener(listener: &str) -> Self {
         let dir = tempfile::tempdir().expect("create temp dir");
         let ca_pem = write_server_certificate(dir.path());
         let passwords = Command::new(tool("mosquitto_passwd"))
@@ -42,8 +52,8 @@ impl MqttBroker {
         assert!(passwords.expect("run mosquitto_passwd").success());
 
         let (process, [port, tls_port]) =
-            Process::start(MOSQUITTO_READY, Signal::TERM, |ports| mosquitto(dir.path(), ports));
-        Self { process: Some(process), dir, port, tls_port, ca_pem }
+            Process::start(MOSQUITTO_READY, Signal::TERM, |ports| mosquitto(dir.path(), listener, ports));
+        Self { process: Some(process), dir, listener: listener.to_owned(), port, tls_port, ca_pem }
     }
 
     /// Returns the `mqtt://` URL, with the credentials.
@@ -58,13 +68,19 @@ impl MqttBroker {
 
     /// Shuts the broker down.
     pub fn stop(&mut self) {
+        // Mosquitto loses a SIGTERM that arrives before its main loop, which is running once it closes a connection.
+        if self.process.is_some()
+            && let Ok(mut socket) = TcpStream::connect(("127.0.0.1", self.port))
+        {
+            let _ = socket.shutdown(Shutdown::Write).and_then(|()| socket.read(&mut [0]));
+        }
         self.process = None;
     }
 
     /// Starts the broker again, with its ports and sessions.
     pub fn restart(&mut self) {
         self.stop();
-        let command = |[]: [u16; 0]| mosquitto(self.dir.path(), [self.port, self.tls_port]);
+        let command = |[]: [u16; 0]| mosquitto(self.dir.path(), &self.listener, [self.port, self.tls_port]);
         self.process = Some(Process::start(MOSQUITTO_READY, Signal::TERM, command).0);
     }
 
@@ -81,10 +97,16 @@ impl MqttBroker {
     }
 }
 
-fn mosquitto(dir: &Path, [port, tls_port]: [u16; 2]) -> Command {
+impl Drop for MqttBroker {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn mosquitto(dir: &Path, listener: &str, [port, tls_port]: [u16; 2]) -> Command {
     let config = format!(
         "user root\npassword_file passwords\npersistence true\nmax_queued_messages 0\nset_tcp_nodelay true\n\
-         listener {port} 127.0.0.1\nlistener {tls_port} 127.0.0.1\ncertfile server.crt\nkeyfile server.key\n"
+         listener {port} 127.0.0.1\nlistener {tls_port} 127.0.0.1\n{listener}\n"
     );
     fs::write(dir.join("mosquitto.conf"), config).expect("write configuration");
 

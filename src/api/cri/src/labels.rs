@@ -32,6 +32,10 @@ pub const CONFIG_SOURCE: &str = "kubernetes.io/config.source";
 /// Sandbox annotation: a JSON list of the images of all the Pod's containers, so that the runtime can prepare the
 /// sandbox for Wasm or Linux containers. Coracle extension.
 pub const POD_IMAGES: &str = "coracle.dev/images";
+/// Sandbox annotation: the name of the Pod's top-level controller, or else of the Pod. Coracle extension.
+pub const POD_WORKLOAD: &str = "coracle.dev/workload";
+/// Sandbox annotation: the node's name, if the Pod belongs to a DaemonSet. Coracle extension.
+pub const POD_DAEMON_NODE: &str = "coracle.dev/daemon-node";
 /// `PullImage` annotation with which earlier releases imported a file. The runtime rejects it; see [`runtime_ipc::import`].
 pub const IMPORT_FILE: &str = "coracle.dev/import-file";
 /// Key in the verbose `ImageStatus` info during a pull or import: an encoded [`crate::PullProgress`]. Coracle extension.

@@ -22,6 +22,7 @@ pub mod keyvalue;
 pub mod mesh;
 pub mod probe;
 pub mod protocol;
+pub mod relay;
 pub mod rpc;
 pub mod service_env;
 pub mod sqlite;

@@ -74,6 +74,8 @@ pub enum FaultCode {
     Invalid = 1,
     /// The server has no handler for the call, or none yet.
     Unimplemented = 2,
+    /// See [`crate::relay::CutOff`]. A runtime of an older release takes it for [`Self::Failed`], and retries.
+    CutOff = 3,
 }
 
 /// To the runtime: responds once its container table and its guests' threads have proven to be available.

@@ -9,12 +9,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::FutureExt;
+use futures::TryFutureExt;
 use sqlite_proto::Reply;
 
 use crate::{
-    protocol::{RelaySqlite, Relayed},
-    rpc::{CallError, PooledClient, Server},
+    protocol::{Fault, RelaySqlite, Relayed},
+    relay::{CutOff, Dispatch, RelayClient},
+    rpc::Server,
 };
 
 /// The Pod annotation that selects where a guest's databases are.
@@ -38,15 +39,17 @@ pub fn is_replicated(value: &str) -> bool {
 /// disconnects.
 pub fn serve<F>(server: &Server, relay: impl Fn(Bytes) -> F + Send + Sync + 'static)
 where
-    F: Future<Output = Bytes> + Send + 'static,
+    F: Future<Output = Result<Bytes, CutOff>> + Send + 'static,
 {
-    server.handle(move |call: RelaySqlite| relay(call.request).map(|response| Ok(Relayed { response })));
+    server.handle(move |call: RelaySqlite| {
+        relay(call.request).map_ok(|response| Relayed { response }).map_err(Fault::from)
+    });
 }
 
-/// Sends an encoded request through the agent. Returns the reply, and whether the request may have reached a server.
-pub async fn call(agent: Arc<PooledClient>, request: Bytes) -> (Reply, bool) {
+/// Sends an encoded request through the agent.
+pub async fn call(agent: Arc<RelayClient>, request: Bytes) -> (Reply, Dispatch) {
     match agent.call(&RelaySqlite { request }).await {
-        Ok(relayed) => (Reply::from_response(relayed.response), true),
-        Err(error) => (Reply::Unavailable(error.to_string()), matches!(error, CallError::Exchange(..))),
+        Ok(response) => (Reply::from_response(response), Dispatch::Sent),
+        Err((cause, dispatch)) => (Reply::Unavailable(cause), dispatch),
     }
 }

@@ -6,9 +6,11 @@ use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
-use runtime_ipc::{keyvalue, rpc::Server, sqlite};
+use runtime_ipc::{keyvalue, relay::CutOff, rpc::Server, sqlite};
 use tokio::sync::Semaphore;
 use tower::BoxError;
+
+use crate::connectivity::Connectivity;
 
 /// Maximum concurrent key-value requests, so that guests leave HTTP/2 streams and bandwidth for the kubelet.
 const KEY_VALUE_IN_FLIGHT_MAX: usize = 16;
@@ -48,19 +50,32 @@ const SQLITE: Endpoint = Endpoint {
 };
 
 /// Adds the relays to the agent's socket.
-pub fn serve(server: &Server, client: kube::Client) {
-    keyvalue::serve(server, relay(client.clone(), KEY_VALUE));
-    sqlite::serve(server, relay(client, SQLITE));
+pub fn serve(server: &Server, client: kube::Client, connectivity: Arc<Connectivity>) {
+    let client = connectivity.observe(client);
+    keyvalue::serve(server, relay(client.clone(), connectivity.clone(), KEY_VALUE));
+    sqlite::serve(server, relay(client, connectivity, SQLITE));
 }
 
-fn relay(client: kube::Client, endpoint: Endpoint) -> impl Fn(Bytes) -> BoxFuture<'static, Bytes> {
+fn relay(
+    client: kube::Client,
+    connectivity: Arc<Connectivity>,
+    endpoint: Endpoint,
+) -> impl Fn(Bytes) -> BoxFuture<'static, Result<Bytes, CutOff>> {
     let slots = Arc::new(Semaphore::new(endpoint.in_flight_max));
     move |request| {
         let client = client.clone();
+        let connectivity = connectivity.clone();
         let slots = slots.clone();
         async move {
             let _slot = slots.acquire().await;
-            post(&client, endpoint, request).await.unwrap_or_else(|error| (endpoint.unavailable)(error.to_string()))
+            connectivity.admit()?;
+
+            let response = tokio::select! {
+                response = post(&client, endpoint, request) => response.map_err(|error| error.to_string()),
+                // This request may have been applied, so only its retry gets `CutOff`.
+                () = connectivity.wait_until_cut_off() => Err(CutOff.to_string()),
+            };
+            Ok(response.unwrap_or_else(endpoint.unavailable))
         }
         .boxed()
     }

@@ -1,6 +1,6 @@
 //! Opens the socket on which the agent's components serve the runtime's calls.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use component_base::Tasks;
 use runtime_ipc::{
@@ -8,10 +8,17 @@ use runtime_ipc::{
     rpc::{AGENT_SOCKET, Peer, Server},
 };
 
+use crate::connectivity::Connectivity;
+
 /// Serves the socket in `runtime_root`, with the relays of guests' data as its first handlers. `client` must bypass the offline cache.
 ///
 /// A failure is only logged, because the node can run most Pods without the socket.
-pub fn start(runtime_root: &Path, client: kube::Client, tasks: &Tasks) -> Option<Server> {
+pub fn start(
+    runtime_root: &Path,
+    client: kube::Client,
+    connectivity: Arc<Connectivity>,
+    tasks: &Tasks,
+) -> Option<Server> {
     let (server, serving) = match Server::bind(Peer::Agent, &runtime_root.join(AGENT_SOCKET)) {
         Ok(bound) => bound,
         Err(error) => {
@@ -23,7 +30,7 @@ pub fn start(runtime_root: &Path, client: kube::Client, tasks: &Tasks) -> Option
         tracing::warn!(%error, "failed to clean up after the previous agent");
     }
 
-    crate::guest_data::serve(&server, client);
+    crate::guest_data::serve(&server, client, connectivity);
     tasks.spawn("runtime-calls", serving);
     Some(server)
 }

@@ -3,6 +3,7 @@
 //! DNS, the service proxy and the kubelet.
 
 mod claim;
+mod connectivity;
 mod guest_data;
 mod ipc;
 mod local_server;
@@ -235,15 +236,18 @@ impl Agent {
         config.data_dir.warn_if_noexec();
         let node_name = config.identity.node_name().to_owned();
         let server_wait = if self.gate.is_offline() { Duration::ZERO } else { SERVER_WAIT };
+        let connectivity = Arc::new(connectivity::Connectivity::default());
+        let api = connectivity.observe(api);
         let cache = open_offline_cache(&config, api.clone(), server_wait, tasks);
         let client = cache.as_ref().map_or_else(|| api.clone(), OfflineCache::client);
         let uncached_client = local_server::client(config.local_server.clone(), config.identity.client());
+        tasks.spawn("connectivity", connectivity.clone().run(uncached_client.clone(), node_name.clone()));
         let serving = config.identity.serving();
         let offer = watch::Sender::new(offer(&config));
         let network = network::Context::start(&config, client.clone(), tasks);
         network::host::start(&network, tasks).await?;
         let runtime_root = config.data_dir.path().join(data_dir::RUNTIME);
-        let agent_socket = ipc::start(&runtime_root, uncached_client, tasks);
+        let agent_socket = ipc::start(&runtime_root, uncached_client, connectivity, tasks);
         let tunnel = network::tunnel::start(&network, &config, agent_socket.clone(), tasks);
 
         let handoff_socket = match config.runtime_endpoint {

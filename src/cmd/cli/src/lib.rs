@@ -67,6 +67,9 @@ enum Command {
     Kv(client::kv::Kv),
     /// Query, export and import a replicated SQLite database. Without SQL, opens a prompt
     Sql(client::sql::Sql),
+    /// List, retry and purge the messages whose handler has failed
+    #[command(subcommand)]
+    DeadLetters(client::dead_letters::Command),
     /// Stop the local cluster that `coracle run` started
     Down,
     /// Open the cluster's web dashboard, with the credentials of your kubeconfig
@@ -218,6 +221,7 @@ impl Command {
             Self::Apps(command) => block_on(command.run())?,
             Self::Kv(command) => block_on(command.run(snapshot::key_value::restore))?,
             Self::Sql(command) => block_on(command.run(snapshot::sqlite::restore))?,
+            Self::DeadLetters(command) => block_on(command.run())?,
             Self::Down => block_on(LocalCluster::locate()?.stop())?,
             Self::Dashboard(command) => block_on(command.run())?,
             Self::Doctor(command) => block_on(command.run())?,

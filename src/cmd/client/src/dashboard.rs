@@ -9,12 +9,16 @@ use std::{
 
 use clap::Args;
 use component_base::OsEntropy;
+use futures::FutureExt;
+use http::StatusCode;
+use runtime_ipc::keyvalue;
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 
 use crate::{
     CliError,
     cluster::ClusterOptions,
+    dead_letters,
     output::{print_hint, print_line},
     shutdown,
 };
@@ -41,7 +45,13 @@ impl Dashboard {
         client.apiserver_version().await?;
 
         let namespace = self.cluster.default_namespace();
-        let config = ::dashboard::Config { port: self.port, client, namespace, entropy: Arc::new(OsEntropy) };
+        let config = ::dashboard::Config {
+            port: self.port,
+            dead_letters: dead_letter_counter(client.clone()),
+            client,
+            namespace,
+            entropy: Arc::new(OsEntropy),
+        };
         let server = ::dashboard::Dashboard::bind(config).await?;
 
         let shutdown = shutdown::listen()?;
@@ -58,6 +68,19 @@ impl Dashboard {
             () = shutdown => Ok(()),
         }
     }
+}
+
+fn dead_letter_counter(client: kube::Client) -> ::dashboard::DeadLetterCounter {
+    Arc::new(move |namespace: String, workload: String| {
+        let client = client.clone();
+        let counting = async move {
+            dead_letters::count(client, &namespace, &workload).await.map_err(|error| match error {
+                keyvalue::Error::Rejected(message) => (StatusCode::FORBIDDEN, message),
+                error => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            })
+        };
+        counting.boxed()
+    })
 }
 
 /// Opens a private file that redirects to `url`, because every local user can read a process's arguments.

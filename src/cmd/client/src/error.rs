@@ -41,6 +41,9 @@ pub enum CliError {
     /// `coracle kv` failed.
     #[error(transparent)]
     Kv(#[from] crate::kv::KvError),
+    /// `coracle dead-letters` failed.
+    #[error(transparent)]
+    DeadLetters(#[from] crate::dead_letters::DeadLetterError),
     /// `coracle sql` failed.
     #[error(transparent)]
     Sql(#[from] crate::sql::SqlError),

@@ -1,11 +1,13 @@
-//! Sends the requests of `coracle kv` and `coracle sql` to the API server's endpoints for guest data.
+//! Sends the requests of `coracle kv`, `sql` and `dead-letters` to the API server's endpoints for guest data.
 
-use std::pin::pin;
+use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use component_base::errors::error_chain;
-use futures::AsyncReadExt;
+use futures::{AsyncReadExt, FutureExt};
 use http::Request;
+use keyvalue_proto::{MESSAGE_BYTES_MAX, PATH, Reply};
+use runtime_ipc::{keyvalue, relay::Dispatch};
 
 use crate::CliError;
 
@@ -24,6 +26,19 @@ impl From<kube::Error> for PostError {
             error => Self::Unavailable(error_chain(&CliError::from(error))),
         }
     }
+}
+
+/// Returns the client that Wasm guests use, with the API server as its transport.
+pub fn key_value_client(api: kube::Client, namespace: &str) -> keyvalue::Client {
+    let transport = move |request| {
+        let reply = post(api.clone(), PATH, request, MESSAGE_BYTES_MAX).map(|response| match response {
+            Ok(response) => Reply::from_response(response),
+            Err(PostError::Rejected(message)) => Reply::Forbidden(message),
+            Err(PostError::Unavailable(message)) => Reply::Unavailable(message),
+        });
+        reply.map(|reply| (reply, Dispatch::Sent)).boxed()
+    };
+    keyvalue::Client::with_transport(Arc::new(transport), namespace)
 }
 
 /// Sends an encoded request once, and returns up to `limit` bytes of the response.

@@ -5,8 +5,10 @@
 //! host through its files and listeners.
 
 mod apps;
+mod brokers;
 pub mod cluster;
 mod dashboard;
+pub mod dead_letters;
 mod error;
 mod export_file;
 mod guest_api;

@@ -1,9 +1,11 @@
 //! Output to the terminal.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use clap::ValueEnum;
 use component_base::errors::error_chain;
+
+use crate::CliError;
 
 /// The value of `--output`.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -16,6 +18,19 @@ pub enum Output {
 /// Prints a line to stdout. Errors are ignored, because a closed pipe only means that the reader is done.
 pub fn print_line(line: &str) {
     let _ = writeln!(io::stdout().lock(), "{line}");
+}
+
+/// Prints a stored value. A pipe or a file gets the exact bytes, and a terminal gets [`printable`] text.
+pub(crate) fn print_bytes(value: &[u8]) -> Result<(), CliError> {
+    let mut stdout = io::stdout();
+    if stdout.is_terminal() {
+        String::from_utf8_lossy(value).lines().for_each(|line| print_line(&printable(line)));
+        return Ok(());
+    }
+    stdout
+        .write_all(value)
+        .and_then(|()| stdout.flush())
+        .map_err(|source| CliError::System { action: "print the value", source })
 }
 
 /// Prints a hint for the operator to stderr, which keeps stdout machine-readable.

@@ -5,12 +5,14 @@
 //! |---|---|---|
 //! | `/` and the page's files | no | Static, without cluster data |
 //! | `/session` | yes | The default namespace |
+//! | `/dead-letters/NAMESPACE/WORKLOAD` | yes | Their count |
 //! | `/proxy/PATH` | yes | The API server's response for `PATH`, as opaque bytes |
 //! | `/stream/PATH` | yes | The same over a WebSocket, for watches and logs |
 
 #![forbid(unsafe_code)]
 
 mod access;
+mod dead_letters;
 mod page;
 mod proxy;
 mod stream;
@@ -35,6 +37,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::access::Token;
+pub use self::dead_letters::DeadLetterCounter;
 
 /// Options for [`Dashboard::bind`].
 pub struct Config {
@@ -44,6 +47,8 @@ pub struct Config {
     pub client: kube::Client,
     /// The namespace to start in if the caller cannot list Pods in all of them.
     pub namespace: String,
+    /// The source of the counts of dead letters.
+    pub dead_letters: DeadLetterCounter,
     /// The source of the token.
     pub entropy: SharedEntropy,
 }
@@ -95,7 +100,7 @@ impl Dashboard {
         let token = Token::generate(&*config.entropy);
         // Browsers do not send the fragment to a server or in a `Referer`.
         let url = format!("http://{}/#token={}", listener.local_addr().map_err(listen_error)?, token.as_str());
-        Ok(Self { listener, router: router(config.client, &config.namespace, token), url })
+        Ok(Self { listener, router: router(config.client, &config.namespace, config.dead_letters, token), url })
     }
 
     /// Returns the page's URL. It contains the token, and so grants the caller's access to the cluster.
@@ -122,11 +127,12 @@ impl Dashboard {
     }
 }
 
-fn router(client: kube::Client, namespace: &str, token: Token) -> Router {
+fn router(client: kube::Client, namespace: &str, counter: DeadLetterCounter, token: Token) -> Router {
     let session = Json(json!({"namespace": namespace}));
     // Nesting strips the prefix from the URI and leaves its escapes as they are.
     Router::new()
         .route("/session", get(session))
+        .route("/dead-letters/{namespace}/{workload}", get(dead_letters::count).with_state::<()>(counter))
         .nest_service("/proxy", any(proxy::forward).with_state::<()>(client.clone()))
         .nest_service("/stream", get(stream::upgrade).with_state::<()>(client))
         .route_layer(middleware::from_fn_with_state(Arc::new(token), access::require_token))

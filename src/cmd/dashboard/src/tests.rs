@@ -31,12 +31,22 @@ fn echo_client() -> kube::Client {
     kube::Client::new(echo, "default")
 }
 
+/// Only `shop/app` may be read.
+fn counter() -> DeadLetterCounter {
+    Arc::new(|namespace: String, workload: String| {
+        let is_allowed = namespace == "shop" && workload == "app";
+        let count: Result<usize, _> =
+            if is_allowed { Ok(3) } else { Err((StatusCode::FORBIDDEN, "denied".to_owned())) };
+        Box::pin(std::future::ready(count))
+    })
+}
+
 async fn send(method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response<String> {
     let request = Request::builder().method(method).uri(path);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let request = request.body(Body::from(body.to_owned())).expect("a valid request");
 
-    let response = router(echo_client(), "shop", token()).oneshot(request).await.expect("a response");
+    let response = router(echo_client(), "shop", counter(), token()).oneshot(request).await.expect("a response");
     let (head, body) = response.into_parts();
     let body = to_bytes(body, usize::MAX).await.expect("read the body");
     Response::from_parts(head, String::from_utf8_lossy(&body).into_owned())
@@ -51,7 +61,14 @@ async fn send_with_token(method: &str, path: &str, headers: &[(&str, &str)], bod
 async fn cluster_routes_need_the_token() {
     let truncated = format!("Bearer {}", &token().as_str()[1..]);
     let cookie = format!("token={}", token().as_str());
-    for path in ["/session", "/proxy", "/proxy/", "/proxy/api/v1/secrets", "/stream/api/v1/secrets?watch=1"] {
+    for path in [
+        "/session",
+        "/dead-letters/shop/app",
+        "/proxy",
+        "/proxy/",
+        "/proxy/api/v1/secrets",
+        "/stream/api/v1/secrets?watch=1",
+    ] {
         for credential in [
             ("accept", "*/*"),
             ("authorization", "Bearer "),
@@ -130,11 +147,21 @@ async fn unreachable_api_server_is_a_bad_gateway() {
 }
 
 #[tokio::test]
+async fn dead_letters_are_counted_or_the_failure_is_returned() {
+    assert_eq!(send_with_token("GET", "/dead-letters/shop/app", &[HOST], "").await.body(), r#"{"count":3}"#);
+
+    let response = send_with_token("GET", "/dead-letters/other/app", &[HOST], "").await;
+    assert_eq!(response.status(), StatusCode::FORBIDDEN);
+    assert!(response.body().contains("denied"), "{response:?}");
+}
+
+#[tokio::test]
 async fn port_in_use_names_the_flag() {
     let config = |port| Config {
         port,
         client: echo_client(),
         namespace: String::new(),
+        dead_letters: counter(),
         entropy: Arc::new(SeededEntropy::new(1)),
     };
     let first = Dashboard::bind(config(0)).await.expect("bind a free port");

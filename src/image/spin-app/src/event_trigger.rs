@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use crate::{AppError, CronSchedule};
+use crate::{AppError, CronSchedule, DayMatch};
 
 /// The Pod annotation with a YAML list of [`EventSource`]s, for a component that is not part of a Spin application.
 pub const TRIGGERS_ANNOTATION: &str = "coracle.dev/triggers";
@@ -141,7 +141,7 @@ impl EventSource {
     fn check_schedule(&self) -> Result<(), crate::CronError> {
         match self {
             Self::Cron { cron_expression } if !cron_expression.contains("{{") => {
-                CronSchedule::parse(cron_expression).map(drop)
+                CronSchedule::parse(cron_expression, DayMatch::Either).map(drop)
             }
             _ => Ok(()),
         }

@@ -29,13 +29,13 @@ mod variables_provider;
 
 pub use allowed_hosts::{AllowedHosts, AllowedHostsError, service_chaining_target};
 pub use app::{App, Build, Component, Executor, FileMount, Source, Variable};
-pub use cron::{CronError, CronSchedule};
+pub use cron::{CronError, CronSchedule, DayMatch};
 pub use dependency::{Dependency, Permission, denied_import};
 pub use error::AppError;
 pub use event_trigger::{EventSource, EventTrigger, MqttSource, TRIGGERS_ANNOTATION};
 pub use retain::COMPONENTS_TO_RETAIN;
 pub use route_match::RouteMatch;
 pub use router::{RouteTarget, Router};
-pub use runtime_config::{KeyValueStore, LlmServer, RUNTIME_CONFIG_PATH, RuntimeConfig, SqliteDatabase};
+pub use runtime_config::{ClientTls, KeyValueStore, LlmServer, RUNTIME_CONFIG_PATH, RuntimeConfig, SqliteDatabase};
 pub use template::{Template, TemplateError};
 pub use variables_provider::{AzureCloud, AzureKeyVaultConfig, VariablesProvider, VaultConfig};

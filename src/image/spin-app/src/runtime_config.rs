@@ -1,6 +1,6 @@
 //! `runtime-config.toml`, with which an operator selects the backends of an application's stores, models and variables.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::{Deserialize, de::DeserializeOwned};
 
@@ -20,6 +20,8 @@ pub struct RuntimeConfig {
     pub llm: Option<LlmServer>,
     /// In order of decreasing precedence.
     pub variables_providers: Vec<VariablesProvider>,
+    /// In order of decreasing precedence.
+    pub client_tls: Vec<ClientTls>,
     /// The settings that tune Spin's own process, and so have no effect.
     pub ignored: Vec<String>,
 }
@@ -68,6 +70,50 @@ pub struct LlmServer {
     pub auth_token: String,
 }
 
+/// A `[[client_tls]]` table: the client certificate and CAs with which some components connect to some hosts.
+#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClientTls {
+    /// The components to which the table applies.
+    pub component_ids: Vec<String>,
+    /// Names or IPs, without ports.
+    pub hosts: Vec<String>,
+    /// Whether to trust the public CAs.
+    pub ca_use_webpki_roots: Option<bool>,
+    /// Whether to trust the operating system's CAs.
+    pub ca_use_platform_roots: Option<bool>,
+    /// CA certificates, as PEM.
+    pub ca_roots_file: Option<PathBuf>,
+    /// The certificate chain, as PEM. It is set if the key is.
+    pub client_cert_file: Option<PathBuf>,
+    /// The private key, as PEM.
+    pub client_private_key_file: Option<PathBuf>,
+}
+
+impl ClientTls {
+    /// Returns whether the host's default CAs are trusted. They stand for both the public and the system's CAs.
+    pub fn uses_default_roots(&self) -> bool {
+        let is_default = self.ca_roots_file.is_none();
+        self.ca_use_webpki_roots.unwrap_or(is_default) || self.ca_use_platform_roots.unwrap_or(is_default)
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        if self.component_ids.is_empty() || self.hosts.is_empty() {
+            return Err("component_ids and hosts must not be empty".to_owned());
+        }
+        if let Some(host) = self.hosts.iter().find(|host| url::Host::parse(host).is_err()) {
+            return Err(format!("{host:?} is not a host name or IP without a port"));
+        }
+        if self.client_cert_file.is_some() != self.client_private_key_file.is_some() {
+            return Err("client_cert_file and client_private_key_file must be set together".to_owned());
+        }
+        if self.ca_roots_file.is_none() && !self.uses_default_roots() {
+            return Err("no CA is trusted; set ca_roots_file".to_owned());
+        }
+        Ok(())
+    }
+}
+
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Document {
@@ -76,6 +122,7 @@ struct Document {
     llm_compute: Option<toml::Table>,
     #[serde(alias = "config_provider")]
     variables_provider: Vec<toml::Table>,
+    client_tls: Vec<toml::Table>,
     #[serde(flatten)]
     others: toml::Table,
 }
@@ -122,6 +169,13 @@ impl RuntimeConfig {
         }
         for table in document.variables_provider {
             config.variables_providers.push(backend("variables_provider", table, VariablesProvider::TYPES)?);
+        }
+        for table in document.client_tls {
+            let tls: ClientTls = backend("client_tls", table, &[])?;
+            tls.validate().map_err(|problem| AppError::invalid("table", "client_tls", problem))?;
+            if is_used(&|component| tls.component_ids.contains(&component.id)) {
+                config.client_tls.push(tls);
+            }
         }
 
         for (key, _) in document.others {
@@ -174,6 +228,19 @@ mod tests {
     }
 
     #[test]
+    fn ca_roots_file_replaces_the_default_roots_unless_they_are_requested() {
+        for (keys, expected) in [
+            ("", true),
+            ("ca_roots_file = 'ca.pem'", false),
+            ("ca_roots_file = 'ca.pem'\nca_use_webpki_roots = true", true),
+            ("ca_roots_file = 'ca.pem'\nca_use_platform_roots = true", true),
+        ] {
+            let config = parse(&format!("[[client_tls]]\ncomponent_ids = ['a']\nhosts = ['h']\n{keys}"));
+            assert_eq!(config.expect("a valid file").client_tls[0].uses_default_roots(), expected, "{keys}");
+        }
+    }
+
+    #[test]
     fn errors_name_the_setting() {
         for (text, message) in [
             ("\n[key_value_store", "line 2 of the file"),
@@ -185,6 +252,9 @@ mod tests {
             ("[[config_provider]]\ntype = 'consul'", "type \"consul\" is not supported"),
             ("[[config_provider]]\ntype = 'vault'\nurl = 'u'\ntoken = 't'", "missing field `mount`"),
             ("[[variables_provider]]\ntype = 'env'\ndotenv_path = '.env'", "unknown field `dotenv_path`"),
+            ("[[client_tls]]\ncomponent_ids = ['a']\nhosts = []", "must not be empty"),
+            ("[[client_tls]]\ncomponent_ids = ['a']\nhosts = ['h:443']", "without a port"),
+            ("[[client_tls]]\ncomponent_ids = ['a']\nhosts = ['h']\nclient_cert_file = 'c'", "must be set together"),
             ("outbound_networking.block_networks = ['private']", "key \"outbound_networking\": it is not supported"),
         ] {
             let error = parse(text).err().expect(text).to_string();

@@ -26,6 +26,10 @@ use crate::{
 
 /// The kernel's maximum for `cpu.shares`.
 const CPU_SHARES_MAX: i64 = 1 << 18;
+/// Labels the Pods of a Deployment.
+const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
+/// Labels the Pods of a StatefulSet or DaemonSet.
+const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 
 /// A container config from which no Wasm spec can be built.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +102,7 @@ pub fn wasm_spec(
     let entrypoint = entrypoint(entry, selected, config.command.first(), &modules)?;
 
     let metadata = context.sandbox.metadata.clone().unwrap_or_default();
+    let labels = &context.sandbox.labels;
     let dns = context.sandbox.dns_config.clone().unwrap_or_default();
     let mount = |mount: v1::Mount| Mount {
         host: mount.host_path.into(),
@@ -109,7 +114,9 @@ pub fn wasm_spec(
         id: id.to_owned(),
         name: config.metadata.map(|metadata| metadata.name).unwrap_or_default(),
         pod: PodInfo {
-            workload: workload_name(&metadata.name, &context.sandbox.labels).to_owned(),
+            workload: workload_name(&metadata.name, labels).to_owned(),
+            revision: labels.get(TEMPLATE_HASH_LABEL).or(labels.get(REVISION_HASH_LABEL)).cloned().unwrap_or_default(),
+            is_unique: labels.contains_key(REVISION_HASH_LABEL),
             name: metadata.name,
             namespace: metadata.namespace,
             annotations: context.sandbox.annotations.clone(),
@@ -160,14 +167,14 @@ fn size_limits(limits: StorageLimits, dir: &Path, log_path: Option<&Path>) -> Ve
 fn workload_name<'a>(pod: &'a str, labels: &std::collections::HashMap<String, String>) -> &'a str {
     const RANDOM_SUFFIX_BYTES: usize = 5;
 
-    let owner = if let Some(hash) = labels.get("pod-template-hash") {
+    let owner = if let Some(hash) = labels.get(TEMPLATE_HASH_LABEL) {
         // A long name is truncated before the suffix is added, so some or all of the hash may be missing.
         pod.get(..pod.len().saturating_sub(RANDOM_SUFFIX_BYTES)).map(|prefix| {
             let prefix = prefix.trim_end_matches('-');
             prefix.rsplit_once('-').filter(|(_, last)| hash.starts_with(last)).map_or(prefix, |(name, _)| name)
         })
     } else {
-        pod.rsplit_once('-').filter(|_| labels.contains_key("controller-revision-hash")).map(|(name, _)| name)
+        pod.rsplit_once('-').filter(|_| labels.contains_key(REVISION_HASH_LABEL)).map(|(name, _)| name)
     };
     owner.unwrap_or(pod)
 }

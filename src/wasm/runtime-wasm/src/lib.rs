@@ -59,5 +59,5 @@ pub use self::{
         pool_size::{HostLimits, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, max_map_count},
     },
     stdio::AttachError,
-    trigger::invocation::{FailureReason, HttpStats, LatencyBucket},
+    trigger::invocation::{DeadLetterStats, FailureReason, HttpStats, LatencyBucket},
 };

@@ -60,7 +60,7 @@ pub enum Error {
     /// The request is invalid, or the caller may not access the namespace.
     #[error("{0}")]
     Rejected(String),
-    /// No server could run the call before the timeout.
+    /// No server could run the call before the timeout, or the node is cut off.
     #[error("the replicated database is unavailable: {0}")]
     Unavailable(String),
     /// The commit was sent, but its result did not arrive. It is applied at most once.

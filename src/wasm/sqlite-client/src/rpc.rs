@@ -6,6 +6,7 @@ use bytes::Bytes;
 use component_base::Backoff;
 use futures::future::BoxFuture;
 use prost::Message;
+use runtime_ipc::relay::Dispatch;
 use sqlite_proto::{Call, DatabaseInfo, Reply, Request};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
@@ -19,8 +20,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_
 /// How long a call waits for a database that is busy. It covers the largest commit on a slow disk.
 const BUSY_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Sends an encoded request once. Returns the reply, and whether the request may have reached a server.
-pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, bool)> + Send + Sync;
+/// Sends an encoded request once.
+pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, Dispatch)> + Send + Sync;
 
 /// Lists the databases of a namespace that are not empty.
 pub async fn list(transport: Arc<Transport>, namespace: &str) -> Result<Vec<DatabaseInfo>, Error> {
@@ -65,7 +66,7 @@ impl Rpc {
         let mut deadline = started + TIMEOUT;
         let mut backoff = BACKOFF;
         loop {
-            let (reply, sent) = self.attempt(request.clone(), deadline).await;
+            let (reply, dispatch) = self.attempt(request.clone(), deadline).await;
             let cause = match reply {
                 Reply::Busy(()) => {
                     *in_doubt = true;
@@ -75,8 +76,9 @@ impl Rpc {
                     deadline = Instant::now() + TIMEOUT;
                     continue;
                 }
+                Reply::Unavailable(cause) if dispatch == Dispatch::CutOff => return Err(Error::Unavailable(cause)),
                 Reply::Unavailable(cause) => {
-                    *in_doubt |= sent;
+                    *in_doubt |= dispatch == Dispatch::Sent;
                     cause
                 }
                 Reply::Overloaded(()) => "the server has too many requests".to_owned(),
@@ -94,10 +96,10 @@ impl Rpc {
         }
     }
 
-    async fn attempt(&self, request: Bytes, deadline: Instant) -> (Reply, bool) {
+    async fn attempt(&self, request: Bytes, deadline: Instant) -> (Reply, Dispatch) {
         timeout_at(deadline, (self.transport)(request))
             .await
-            .unwrap_or_else(|_| (Reply::Unavailable(no_response()), true))
+            .unwrap_or_else(|_| (Reply::Unavailable(no_response()), Dispatch::Sent))
     }
 
     fn encode(&self, call: Call) -> Bytes {
@@ -124,12 +126,30 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn commit_to_a_database_that_stays_busy_ends_with_an_unknown_outcome() {
-        let transport = |_| sleep(Duration::from_secs(2)).map(|()| (Reply::Busy(()), true)).boxed();
+        let transport = |_| sleep(Duration::from_secs(2)).map(|()| (Reply::Busy(()), Dispatch::Sent)).boxed();
         let rpc = Rpc { transport: Arc::new(transport), namespace: "a".to_owned(), database: "app/default".to_owned() };
 
         let started = Instant::now();
         let result = tokio::time::timeout(2 * BUSY_TIMEOUT, rpc.call(Call::Commit(Write::default()))).await;
         assert!(matches!(result, Ok(Err(Error::UnknownOutcome(_)))));
         assert_eq!(started.elapsed(), BUSY_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn commit_on_a_cut_off_node_fails_at_once_and_is_in_doubt_only_if_it_was_sent() {
+        let unavailable = Error::Unavailable("down".to_owned());
+        let unknown = Error::UnknownOutcome(unavailable.clone().into());
+        for (first, expected) in [(Dispatch::Unsent, unavailable), (Dispatch::Sent, unknown)] {
+            let next = parking_lot::Mutex::new(first);
+            let transport = move |_| {
+                let dispatch = std::mem::replace(&mut *next.lock(), Dispatch::CutOff);
+                std::future::ready((Reply::Unavailable("down".to_owned()), dispatch)).boxed()
+            };
+            let rpc = Rpc { transport: Arc::new(transport), namespace: "a".to_owned(), database: "app/a".to_owned() };
+
+            let started = Instant::now();
+            assert_eq!(rpc.call(Call::Commit(Write::default())).await.err(), Some(expected));
+            assert!(started.elapsed() < Duration::from_millis(20));
+        }
     }
 }

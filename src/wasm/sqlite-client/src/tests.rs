@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use raft::RaftStore;
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use runtime_ipc::relay::Dispatch;
 use rusqlite::{ErrorCode, types::Value};
 use sqlite_proto::{Call, Reply, Request};
 use sqlite_store::{Limits, Parts, Service, Term};
@@ -75,9 +76,9 @@ impl Cluster {
             async move {
                 let lost = Reply::Unavailable("lost".to_owned());
                 match delivery {
-                    Delivery::Normal => (service.execute(request).await, true),
-                    Delivery::LoseRequest => (lost, true),
-                    Delivery::LoseResponse => service.execute(request).map(|_| (lost, true)).await,
+                    Delivery::Normal => (service.execute(request).await, Dispatch::Sent),
+                    Delivery::LoseRequest => (lost, Dispatch::Sent),
+                    Delivery::LoseResponse => service.execute(request).map(|_| (lost, Dispatch::Sent)).await,
                 }
             }
             .boxed()

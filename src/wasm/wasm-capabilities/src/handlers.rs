@@ -60,7 +60,7 @@ pub enum Event<'a> {
 }
 
 /// An error that a handler returned.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[error("{description}")]
 pub struct HandlerError {
     description: String,

@@ -49,6 +49,14 @@ impl ContainerContext<'_> {
             .or_else(|| self.service_env.get(name))
     }
 
+    /// Identifies the connection pools. A container's components share them, except those with their own TLS settings.
+    pub(crate) fn pool_key(&self) -> PathBuf {
+        let has_own_tls = |spin: &&SpinContext| {
+            spin.runtime_config.client_tls.iter().any(|tls| tls.component_ids.contains(&spin.component_id))
+        };
+        self.scratch_dir.join(self.spin.filter(has_own_tls).map_or("", |spin| spin.component_id.as_str()))
+    }
+
     /// Returns the innermost volume that contains `path`.
     pub(crate) fn volume_of(&self, path: &Path) -> Option<&Volume> {
         let containing = self.volumes.iter().filter(|volume| path.starts_with(&volume.path));
@@ -68,6 +76,8 @@ pub struct Volume {
 /// The settings of one component in a Spin manifest.
 #[derive(Clone, Default)]
 pub struct SpinContext {
+    /// The component's ID, or empty for the application itself.
+    pub component_id: String,
     /// The application's variables and their defaults. A variable without a default is required.
     pub app_variables: BTreeMap<String, Option<String>>,
     /// The component's variables, as `{{ name }}` templates over the application's.
@@ -95,8 +105,11 @@ pub trait Host: Send + Sync + 'static {
     /// `allowed_outbound_hosts` restricts this.
     fn allows_outbound(&self, scheme: &str, host: &str, port: u16) -> bool;
 
-    /// Returns a TLS configuration that trusts the Pod's CA bundle.
-    fn tls_config(&self) -> Arc<rustls::ClientConfig>;
+    /// Returns the TLS configuration for a new connection to `host`: the current CAs and client certificate, and no ALPN.
+    fn tls_config(&self, host: &str) -> io::Result<rustls::ClientConfig>;
+
+    /// Returns a verifier with the CAs of [`Self::tls_config`], which does not expose its own.
+    fn tls_verifier(&self, host: &str) -> io::Result<Arc<dyn rustls::client::danger::ServerCertVerifier>>;
 
     /// Opens the directory at `path` in the container, without following a symlink out of its volume.
     fn open_dir(&self, path: &Path) -> io::Result<OwnedFd>;

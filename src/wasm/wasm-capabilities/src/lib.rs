@@ -45,9 +45,10 @@ use wasmtime::component::{HasData, Linker, Resource, ResourceTable};
 use self::capability::{Capability, capabilities, configured};
 pub use self::{
     config::resolve_template,
+    database::explain_tls_error,
     error::ConfigError,
     host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume, WarningRecorder},
-    keyvalue::{SessionLeases, TickClaims},
+    keyvalue::TickClaims,
     sqlite::{SchemaError, SchemaFiles},
 };
 

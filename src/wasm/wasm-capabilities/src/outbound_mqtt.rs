@@ -1,8 +1,7 @@
-//! Spin's interface for publishing MQTT messages. Connections are pooled per container.
+//! Spin's interface for publishing MQTT messages.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use tokio::time::timeout;
 use wasmtime::component::{Accessor, Linker, Resource};
 
 use self::bindings::{
@@ -13,10 +12,10 @@ use crate::{
     CapabilitiesCtxView, CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, Outcome,
     broker::{
         BrokerError, Message,
-        mqtt::{Client, Options},
+        mqtt::{Options, Publisher, Publishers},
     },
     configured,
-    database::{Client as _, Exclusive, Lease, Pool, Registry, cloned_resource},
+    database::cloned_resource,
 };
 
 mod bindings {
@@ -31,23 +30,11 @@ mod bindings {
     });
 }
 
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) struct OutboundMqtt(Publishers);
 
-/// The containers' pools, by scratch directory.
-static POOLS: Registry<PathBuf, Pool<Exclusive<Client>>> = Registry::new();
-
-pub(crate) struct OutboundMqtt {
-    host: Arc<dyn Host>,
-    pool: Arc<Pool<Exclusive<Client>>>,
-}
-
-/// A guest's connection. It sends no pings, and reconnects if the broker has closed it.
+/// A guest's connection.
 #[derive(Clone)]
-pub struct Connection {
-    host: Arc<dyn Host>,
-    options: Arc<Options>,
-    lease: Arc<Lease<Exclusive<Client>>>,
-}
+pub struct Connection(Arc<Publisher>);
 
 impl Capability for OutboundMqtt {
     const INTERFACES: &[&str] = &["fermyon:spin/mqtt@2.0.0", "spin:mqtt/mqtt@3.0.0"];
@@ -59,7 +46,7 @@ impl Capability for OutboundMqtt {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        Ok(Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) })
+        Ok(Self(Publishers::new(context, host.clone())))
     }
 }
 
@@ -71,25 +58,24 @@ impl OutboundMqtt {
         password: &str,
         keep_alive_seconds: u64,
     ) -> Result<Connection, Error> {
-        let unique = uuid::Uuid::new_v4().as_u64_pair().1.to_be_bytes();
-        let mut options = Options::new(address, username, password, unique).map_err(|error| {
+        let host = &self.0.host;
+        let mut options = Options::new(address, username, password).map_err(|error| {
             // The guest's `invalid-address` has no message.
-            self.host.log(&format!("mqtt: {error}"));
+            host.log(&format!("mqtt: {error}"));
             Error::InvalidAddress
         })?;
         // A shorter interval would expire in the pool.
         options.keep_alive_seconds = options.keep_alive_seconds.max(keep_alive_seconds.try_into().unwrap_or(u16::MAX));
 
-        let url = &options.url;
-        if !self.host.allows_outbound(url.scheme, &url.host, url.port) {
+        let url = options.url.clone();
+        if !host.allows_outbound(url.scheme, &url.host, url.port) {
             return Err(Error::ConnectionFailed(format!("{url} is not in the component's allowed_outbound_hosts")));
         }
-        let connect = async { Ok(Exclusive::new(url.clone(), Client::connect(&*self.host, &options).await?)) };
-        let lease = self.pool.acquire(url, connect).await.map_err(|error| match error {
+        let publisher = self.0.open(options).await.map_err(|error| match error {
             BrokerError::TooManyConnections => Error::TooManyConnections,
             error => Error::ConnectionFailed(format!("failed to connect to {url}: {error}")),
         })?;
-        Ok(Connection { host: self.host.clone(), options: Arc::new(options), lease: Arc::new(lease) })
+        Ok(Connection(Arc::new(publisher)))
     }
 }
 
@@ -97,25 +83,12 @@ impl Connection {
     async fn publish(self, topic: String, payload: Vec<u8>, qos: Qos) -> Result<(), Error> {
         let mut message = Message { topic, payload, ..Message::default() };
         let span = message.start_producer_span("mqtt");
-        self.send(&message, qos as u8).await.map_err(|error| {
+        self.0.publish(&message, qos as u8).await.map_err(|error| {
             if let Some(mut span) = span {
                 span.fail(&error);
             }
-            Error::Other(format!("failed to publish to {}: {error}", self.options.url))
+            Error::Other(format!("failed to publish to {}: {error}", self.0.options.url))
         })
-    }
-
-    async fn send(&self, message: &Message, qos: u8) -> Result<(), BrokerError> {
-        let _memory = self.host.reserve(message.topic.len() + message.payload.len() * 2)?;
-        let mut slot = self.lease.client.lock().await;
-        let mut client = match slot.take().take_if(Client::is_idle) {
-            Some(client) => client,
-            None => Client::connect(&*self.host, &self.options).await?,
-        };
-
-        timeout(PUBLISH_TIMEOUT, client.publish(message, qos)).await??;
-        *slot = Some(client);
-        Ok(())
     }
 }
 

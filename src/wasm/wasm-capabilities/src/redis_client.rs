@@ -54,6 +54,10 @@ impl RedisAddress {
         })
     }
 
+    pub(crate) fn scheme(&self) -> &'static str {
+        if self.tls { "rediss" } else { "redis" }
+    }
+
     /// Returns a meter for one connection. It allows for each line of a few bytes becoming a [`Value`].
     pub(crate) fn reply_meter(host: &Arc<dyn Host>) -> ReadMeter {
         ReadMeter::new(host, |received| {

@@ -8,17 +8,19 @@
 //! state is in the client and in the store, so a batch can be retried through a restarted agent or another server.
 
 mod client;
+pub mod dead_letters;
 mod scope;
 
 use bytes::Bytes;
-use futures::FutureExt;
+use futures::TryFutureExt;
 
 pub use self::{
     client::{Client, Error, Transport},
     scope::{ANNOTATION, DEFAULT_STORE, NODE_ANNOTATION, Scope, app_store},
 };
 use crate::{
-    protocol::{RelayKeyValue, Relayed},
+    protocol::{Fault, RelayKeyValue, Relayed},
+    relay::CutOff,
     rpc::Server,
 };
 
@@ -26,7 +28,9 @@ use crate::{
 /// client disconnects.
 pub fn serve<F>(server: &Server, relay: impl Fn(Bytes) -> F + Send + Sync + 'static)
 where
-    F: Future<Output = Bytes> + Send + 'static,
+    F: Future<Output = Result<Bytes, CutOff>> + Send + 'static,
 {
-    server.handle(move |call: RelayKeyValue| relay(call.request).map(|response| Ok(Relayed { response })));
+    server.handle(move |call: RelayKeyValue| {
+        relay(call.request).map_ok(|response| Relayed { response }).map_err(Fault::from)
+    });
 }

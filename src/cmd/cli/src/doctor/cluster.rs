@@ -22,7 +22,7 @@ use server::{Alarms, CertificateList, GuestStoreStatus, Member, Members};
 use super::{
     Doctor, backups,
     installation::Installation,
-    objects,
+    objects, offline,
     report::{Report, Status},
 };
 
@@ -63,6 +63,7 @@ pub async fn check(doctor: &Doctor, installation: Option<&Installation>, now: Ti
     run("certificates", certificates, report, |list, report| check_certificates(&list, now, report));
     run("nodes", nodes, report, |nodes, report| {
         objects::check_nodes(&nodes, report);
+        offline::check_nodes(&nodes, report);
         objects::check_versions(&version.git_version, &nodes, report);
     });
     run("pods", pods, report, |stuck, report| objects::report_stuck_pods(&stuck, report));

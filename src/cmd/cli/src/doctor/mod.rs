@@ -10,6 +10,7 @@ mod installation;
 mod kernel_network;
 mod network;
 mod objects;
+mod offline;
 mod report;
 
 use std::path::PathBuf;
@@ -77,6 +78,7 @@ impl Doctor {
             host::check(&installation, now, &mut report);
             data_dir::check(&installation, &mut report);
             network::check(&installation, &mut report);
+            offline::check_host(&installation, &mut report);
             cluster::check(&self, Some(&installation), now, &mut report).await;
         }
 

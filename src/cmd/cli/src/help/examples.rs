@@ -130,6 +130,18 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Restore an app's database from the newest snapshot", "coracle sql restore notes"),
         ("Restore it from another one", "coracle sql restore notes /mnt/backup/cluster.snapshot"),
     ]),
+    ("dead-letters list", &[
+        ("List the failed messages of an app", "coracle dead-letters list sensors"),
+    ]),
+    ("dead-letters show", &[
+        ("Save the payload of one", "coracle dead-letters show sensors 0641f0c2a9b3c5e1d2f3a --payload > data"),
+    ]),
+    ("dead-letters retry", &[
+        ("Deliver all of them, after fixing the handler", "coracle dead-letters retry sensors"),
+    ]),
+    ("dead-letters purge", &[
+        ("Discard one", "coracle dead-letters purge sensors 0641f0c2a9b3c5e1d2f3a"),
+    ]),
     ("sql delete", &[("Delete a database without confirmation", "coracle sql delete notes --database archive --yes")]),
     ("snapshot save", &[
         ("Save to the snapshot directory of the server on this host", "coracle snapshot save"),

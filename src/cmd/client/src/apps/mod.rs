@@ -18,6 +18,7 @@ use self::data::{Data, Location};
 use crate::{
     CliError,
     cluster::ClusterOptions,
+    dead_letters,
     output::{print_hint, print_line, printable},
     run::Objects,
     values,
@@ -35,7 +36,7 @@ pub enum Apps {
         #[command(flatten)]
         scope: Scope,
     },
-    /// Show an app's URLs, Pods and warnings, and where its data is
+    /// Show an app's URLs, Pods, warnings and dead letters, and where its data is
     Status(Target),
     /// Print the logs of all replicas of an app
     Logs(logs::Logs),
@@ -43,7 +44,7 @@ pub enum Apps {
     Scale(update::Scale),
     /// Return an app to its previous revision, and wait until that is ready
     Rollback(update::Update),
-    /// Delete an app that `coracle run` created. Its databases, key-value stores and volumes are kept
+    /// Delete an app that `coracle run` created. Its databases, key-value stores, dead letters and volumes are kept
     Delete(Target),
 }
 
@@ -124,7 +125,8 @@ impl Target {
 
     async fn delete(self) -> Result<(), CliError> {
         let namespace = self.scope.namespace();
-        let objects = Objects::new(self.scope.cluster.client()?, &namespace, &self.name);
+        let client = self.scope.cluster.client()?;
+        let objects = Objects::new(client.clone(), &namespace, &self.name);
         let template =
             objects.read().await?.template().and_then(|template| PodTemplateSpec::deserialize(template).ok());
         if !objects.delete().await? {
@@ -133,13 +135,14 @@ impl Target {
         }
         print_line(&format!("deleted {}", self.name));
         if let Some(template) = template {
-            print_remaining_data(&Data::of(&template, &self.name), &self.name, &namespace);
+            let letters = dead_letters::summary(&client, &namespace, &self.name).await;
+            print_remaining_data(&Data::of(&template, &self.name), letters, &self.name, &namespace);
         }
         Ok(())
     }
 }
 
-fn print_remaining_data(data: &Data, name: &str, namespace: &str) {
+fn print_remaining_data(data: &Data, dead_letters: Option<String>, name: &str, namespace: &str) {
     let print_list = |heading: &str, lines: Vec<String>| {
         if !lines.is_empty() {
             print_hint(heading);
@@ -147,10 +150,17 @@ fn print_remaining_data(data: &Data, name: &str, namespace: &str) {
         }
     };
 
-    print_list("Any data of the app stays:", data.describe());
+    let mut locations = data.describe();
+    let mut commands = data.delete_commands(name, namespace);
+    if let Some(letters) = dead_letters {
+        locations.push(format!("{letters}, which a new app of the same name would get"));
+        commands.push(format!("coracle dead-letters purge {name} -n {namespace}"));
+    }
+
+    print_list("Any data of the app stays:", locations);
     if data.key_value == Location::NamespaceStore {
         let option = format!("--annotation {}={}", keyvalue::ANNOTATION, keyvalue::Scope::Namespace);
         print_hint(&format!("A new Spin application uses the shared store only with {option}"));
     }
-    print_list("To delete the app's own data:", data.delete_commands(name, namespace));
+    print_list("To delete the app's own data:", commands);
 }

@@ -10,7 +10,7 @@ use super::{
     urls::Routes,
 };
 use crate::{
-    CliError,
+    CliError, brokers, dead_letters,
     output::{print_hint, print_line, printable},
     run::is_app_event,
     table::print_table,
@@ -48,10 +48,17 @@ pub(super) async fn status(client: &Client, app: &App) -> Result<(), CliError> {
 
     // Replicas have the same Events, which are printed once.
     let events = events.into_iter().filter(|event| is_app_event(event, &app.name, &pods));
-    let warnings: BTreeSet<_> = events.filter_map(|event| event.reason.zip(event.message)).collect();
+    let events = events.filter(|event| !pods.iter().any(|pod| brokers::supersedes(pod, event)));
+    let mut warnings: BTreeSet<_> = events.filter_map(|event| event.reason.zip(event.message)).collect();
+    warnings.extend(pods.iter().filter_map(brokers::warning));
     if !warnings.is_empty() {
         print_line("");
         print_table(&["WARNING", "MESSAGE"], warnings.into_iter().map(<[String; 2]>::from));
+    }
+
+    // Last, so that an unavailable store delays nothing else.
+    if let Some(letters) = dead_letters::summary(client, &app.namespace, &app.name).await {
+        print_line(&format!("\n{letters}; see `coracle dead-letters list {} -n {}`", app.name, app.namespace));
     }
     Ok(())
 }
@@ -66,7 +73,11 @@ fn pod_row(pod: &Pod) -> [String; 4] {
     });
     let terminating = pod.metadata.deletion_timestamp.as_ref().map(|_| "Terminating".to_owned());
 
-    let state = terminating.or(status.reason).or(unready).or(status.phase).unwrap_or_default();
+    let mut state = terminating.or(status.reason).or(unready).or(status.phase).unwrap_or_default();
+    if let Some((reason, _)) = brokers::warning(pod) {
+        state = format!("{state} ({reason})");
+    }
+
     let restarts: i64 = containers.iter().map(|container| i64::from(container.restart_count)).sum();
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
     [pod.name_any(), state, restarts.to_string(), node]

@@ -1,11 +1,14 @@
 //! `coracle scale` and `coracle rollback`.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use api_client::Reflector;
 use clap::Args;
 use futures::StreamExt;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::{
+    apps::v1::{Deployment, ReplicaSet},
+    core::v1::Pod,
+};
 use kube::{
     Api, Client, ResourceExt,
     api::{ListParams, Patch, PatchParams},
@@ -19,7 +22,7 @@ use super::{
     urls::Routes,
 };
 use crate::{
-    CliError,
+    CliError, brokers,
     output::{print_hint, print_line, printable},
     run::{RunError, template_removals},
 };
@@ -111,6 +114,14 @@ impl Update {
         let app = App::from(deployment);
         print_line(&format!("{name}: {}", app.status));
         Routes::read(client, Some(&namespace)).await?.urls(&app).iter().for_each(|url| print_line(url));
+
+        // The change has been made, also for a user who may not list Pods.
+        let selected = ListParams::default().labels_from(&app.selector()?);
+        let pods: Vec<Pod> = app::list(client, Some(&namespace), &selected).await.unwrap_or_default();
+        let current = pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        for (reason, message) in current.filter_map(brokers::warning).collect::<BTreeSet<_>>() {
+            print_hint(&printable(&format!("warning: {reason}: {message}")));
+        }
         Ok(())
     }
 }

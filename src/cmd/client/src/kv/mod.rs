@@ -4,14 +4,7 @@ mod file;
 mod prompt;
 mod store;
 
-use std::{
-    collections::BTreeSet,
-    ffi::OsString,
-    io::{self, IsTerminal, Write},
-    os::unix::ffi::OsStringExt,
-    path::PathBuf,
-    pin::pin,
-};
+use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStringExt, path::PathBuf, pin::pin};
 
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use futures::TryStreamExt;
@@ -22,7 +15,7 @@ pub use self::{file::write_batches, store::Store};
 use crate::{
     CliError, RestoreOptions,
     apps::{App, Scope},
-    output::{print_hint, print_line, printable},
+    output::{print_bytes, print_hint, print_line, printable},
     prompt::confirm,
 };
 
@@ -140,7 +133,7 @@ impl Operation {
                     print_line(&printable(&key));
                 }
             }
-            Self::Get(Key { key }) => print_value(&store.get(&key).await?.ok_or(KvError::NoSuchKey(key))?)?,
+            Self::Get(Key { key }) => print_bytes(&store.get(&key).await?.ok_or(KvError::NoSuchKey(key))?)?,
             Self::Set { key: Key { key }, value } => store.write(&key, Action::Set(value.into_vec().into())).await?,
             Self::Delete(Key { key }) => store.write(&key, Action::Delete(())).await?,
             Self::Clear { yes } => {
@@ -168,17 +161,4 @@ async fn print_app_stores(client: &kube::Client, namespace: &str) {
             "Using the namespace's store default. For an app's own, pass --store: {stores}"
         )));
     }
-}
-
-/// A pipe or a file gets the exact bytes.
-fn print_value(value: &[u8]) -> Result<(), CliError> {
-    let mut stdout = io::stdout();
-    if stdout.is_terminal() {
-        String::from_utf8_lossy(value).lines().for_each(|line| print_line(&printable(line)));
-        return Ok(());
-    }
-    stdout
-        .write_all(value)
-        .and_then(|()| stdout.flush())
-        .map_err(|source| CliError::System { action: "print the value", source })
 }

@@ -1,14 +1,12 @@
 //! One store, reached through the API server with the same client as Wasm guests use.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
-use keyvalue_proto::{Action, List, MESSAGE_BYTES_MAX, Operation, Output, PATH, Reply};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use keyvalue_proto::{Action, List, Operation, Output};
 use runtime_ipc::keyvalue::{Client, DEFAULT_STORE};
 
 use super::KvError;
-use crate::guest_api::{PostError, post};
+use crate::guest_api::key_value_client;
 
 /// A key-value store of a namespace.
 pub struct Store {
@@ -19,10 +17,7 @@ pub struct Store {
 
 impl Store {
     pub(super) fn new(api: kube::Client, namespace: &str, name: String) -> Self {
-        let transport = move |request| {
-            post(api.clone(), PATH, request, MESSAGE_BYTES_MAX).map(|response| (reply(response), true)).boxed()
-        };
-        Self { client: Client::with_transport(Arc::new(transport), namespace), name }
+        Self { client: key_value_client(api, namespace), name }
     }
 
     /// Returns the name under which guests open the store, and files list it. That of `APP/default` is `default`.
@@ -62,13 +57,5 @@ impl Store {
 
     async fn execute(&self, key: &str, action: Action) -> Result<Output, KvError> {
         Ok(self.client.execute(Operation::new(&self.name, key, action)).await?)
-    }
-}
-
-fn reply(response: Result<Bytes, PostError>) -> Reply {
-    match response {
-        Ok(response) => Reply::from_response(response),
-        Err(PostError::Rejected(message)) => Reply::Forbidden(message),
-        Err(PostError::Unavailable(message)) => Reply::Unavailable(message),
     }
 }

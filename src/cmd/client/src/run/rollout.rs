@@ -14,6 +14,7 @@ use super::{
     manifests::{Kind, REVISION_LABEL, Workload},
     objects::Applied,
 };
+use crate::brokers;
 
 /// A workload that has been applied.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ pub struct Rollout {
 /// The status of a [`Rollout`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Status {
-    /// Pods are starting, or old ones still receive connections.
+    /// Pods are starting or lack their brokers, or old ones still receive connections.
     Progressing,
     /// The Service has the desired number of endpoints, all of this revision; or the Job's container runs.
     Ready,
@@ -79,15 +80,18 @@ impl Rollout {
         if let Some(failure) = pods.iter().find_map(|pod| start_failure(pod).or_else(|| crash(pod))) {
             return Status::Failed(failure);
         }
+        if pods.iter().any(|pod| brokers::is_disconnected(pod)) {
+            return Status::Progressing;
+        }
 
         if self.workload.kind == Kind::Worker || self.workload.host_port.is_some() {
-            let ready = pods.iter().filter(|pod| container(pod).is_some_and(|container| container.ready)).count();
+            let ready = pods.iter().filter(|pod| has_ready_container(pod)).count();
             return if ready >= self.workload.replicas { Status::Ready } else { Status::Progressing };
         }
 
-        // The watch of Pods can lag behind that of EndpointSlices, and the URL needs the host IP from the status.
+        // The watch of Pods can lag behind that of EndpointSlices, and their status has the host IP and the brokers.
         let is_current =
-            |backend: &Backend| pods.iter().any(|pod| pod.name_any() == backend.pod && container(pod).is_some());
+            |backend: &Backend| pods.iter().any(|pod| pod.name_any() == backend.pod && has_ready_container(pod));
         let is_ready = backends.len() >= self.workload.replicas && backends.iter().all(is_current);
         if is_ready { Status::Ready } else { Status::Progressing }
     }
@@ -133,6 +137,10 @@ pub fn describe_event(event: &Event) -> Option<String> {
 /// The status of the Pod's only container.
 pub fn container(pod: &Pod) -> Option<&ContainerStatus> {
     pod.status.as_ref()?.container_statuses.as_ref()?.first()
+}
+
+fn has_ready_container(pod: &Pod) -> bool {
+    container(pod).is_some_and(|container| container.ready)
 }
 
 fn has_failed(pod: &Pod) -> bool {
@@ -204,7 +212,9 @@ mod tests {
     }
 
     fn in_state(state: Value) -> Value {
-        json!({"containerStatuses": [{"state": state, "lastState": {"terminated": {"exitCode": 3}}}]})
+        let is_ready = state.get("running").is_some();
+        let last_state = json!({"terminated": {"exitCode": 3}});
+        json!({"containerStatuses": [{"ready": is_ready, "state": state, "lastState": last_state}]})
     }
 
     fn status(rollout: &Rollout, pods: &[Arc<Pod>], ready: &[&str]) -> Status {
@@ -227,6 +237,18 @@ mod tests {
     fn deployment_is_not_ready_before_the_status_of_its_endpoint_is_known() {
         let pods = [pod("a", "new", json!({"phase": "Pending"}))];
         assert_eq!(status(&rollout(Kind::Http, 1), &pods, &["a"]), Status::Progressing);
+    }
+
+    #[test]
+    fn deployment_is_not_ready_without_its_brokers() {
+        for (is_connected, reason, expected) in
+            [("False", "BrokerUnavailable", Status::Progressing), ("True", "BrokerLimited", Status::Ready)]
+        {
+            let mut running = in_state(json!({"running": {}}));
+            running["conditions"] =
+                json!([{"type": "coracle.dev/BrokersConnected", "status": is_connected, "reason": reason}]);
+            assert_eq!(status(&rollout(Kind::Http, 1), &[pod("a", "new", running)], &["a"]), expected);
+        }
     }
 
     #[test]

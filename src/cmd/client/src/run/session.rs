@@ -32,7 +32,7 @@ use super::{
     rollout::{self, Backend, Rollout, Status},
 };
 use crate::{
-    CliError,
+    CliError, brokers,
     output::{print_error, print_hint, print_line, printable},
     prompt,
     push::push,
@@ -273,6 +273,12 @@ impl<'a> Session<'a> {
                 print_hint(&line);
             }
         }
+        for (reason, message) in pods.iter().filter_map(|pod| brokers::warning(pod)) {
+            let line = format!("warning: {reason}: {message}");
+            if current.printed.insert(line.clone()) {
+                print_hint(&printable(&line));
+            }
+        }
 
         let is_job = current.rollout.workload.kind == Kind::Job;
         if is_job && current.had_pods && pods.is_empty() {
@@ -380,12 +386,18 @@ impl<'a> Session<'a> {
     }
 
     fn time_out(&mut self) -> CliError {
+        let Target { namespace, name } = self.target;
+        let seconds = self.options.timeout;
         if let Some(current) = &mut self.current {
             current.deadline = None;
-        }
 
-        let Target { namespace, name } = self.target;
-        RunError::RolloutTimeout { namespace: namespace.clone(), name: name.clone(), seconds: self.options.timeout }
-            .into()
+            let pods = current.rollout.select(self.observer.pods());
+            let outage = pods.iter().filter(|pod| brokers::is_disconnected(pod)).find_map(|pod| brokers::warning(pod));
+            if let Some((reason, message)) = outage {
+                let description = printable(&format!("is not ready after {seconds} s: {reason}: {message}"));
+                return RunError::RolloutFailed { name: name.clone(), description }.into();
+            }
+        }
+        RunError::RolloutTimeout { namespace: namespace.clone(), name: name.clone(), seconds }.into()
     }
 }

@@ -4,6 +4,7 @@ use std::{convert::Infallible, sync::Arc};
 
 use component_base::OsEntropy;
 use futures::FutureExt;
+use runtime_ipc::relay::Dispatch;
 use sqlite_client::{Database, Transport};
 use sqlite_proto::{DatabaseInfo, LOCK_TTL, MESSAGE_BYTES_MAX, PATH, Reply};
 use tokio::{sync::oneshot, time::timeout};
@@ -25,9 +26,9 @@ impl Catalog {
         let transport = move |request| {
             let _owned_by_transport = &guard;
             let reply = post(api.clone(), PATH, request, MESSAGE_BYTES_MAX).map(|response| match response {
-                Ok(response) => (Reply::from_response(response), true),
-                Err(PostError::Rejected(message)) => (Reply::Rejected(message), false),
-                Err(PostError::Unavailable(message)) => (Reply::Unavailable(message), true),
+                Ok(response) => (Reply::from_response(response), Dispatch::Sent),
+                Err(PostError::Rejected(message)) => (Reply::Rejected(message), Dispatch::Unsent),
+                Err(PostError::Unavailable(message)) => (Reply::Unavailable(message), Dispatch::Sent),
             });
             reply.boxed()
         };

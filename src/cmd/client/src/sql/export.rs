@@ -54,6 +54,7 @@ mod tests {
     use component_base::entropy::SeededEntropy;
     use futures::{FutureExt, future::ready};
     use prost::Message;
+    use runtime_ipc::relay::Dispatch;
     use sqlite_proto::{Call, Head, Page, Pages, Read, Reply, Request};
 
     use super::*;
@@ -76,7 +77,7 @@ mod tests {
 
     #[tokio::test]
     async fn export_of_an_expired_snapshot_restarts_under_the_lock() {
-        let transport = Arc::new(|request| ready((reply(request), true)).boxed());
+        let transport = Arc::new(|request| ready((reply(request), Dispatch::Sent)).boxed());
         let database = Database::new(transport, "default", "app/default", &SeededEntropy::new(0));
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out.db");

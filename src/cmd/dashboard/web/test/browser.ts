@@ -180,6 +180,19 @@ describe("dashboard", () => {
     await shows(region("Owner tree"), /Deployment\s+web\s+Ready.*ReplicaSet\s+web-\w+.*Pod\s+web-/s);
   });
 
+  it("counts a workload's dead letters until they are purged", async () => {
+    // Only the keys are counted.
+    for (const key of ["web/app/01-600", "web/app/02-600", "web-2/app/03-600"]) {
+      await fixture.coracle(`kv --store dead-letters/messages set ${key} unread`);
+    }
+    await visit("deployments/default/web");
+    const notice = page.getByRole("status").filter({ hasText: "coracle dead-letters list web -n default" });
+    await shows(notice, "2 dead letters");
+
+    await fixture.coracle("dead-letters purge web --yes");
+    await notice.waitFor({ state: "detached" });
+  });
+
   it("plots a Wasm Pod's requests, latency, traps and instances, and follows its log", async () => {
     const address = `http://${await kubectl("get pod solo -o jsonpath={.status.podIP}")}:8080`;
     const get = (path: string) => fetch(address + path).then((response) => response.text());
@@ -334,6 +347,8 @@ describe("dashboard", () => {
 
     await visit("workloads", tab);
     await shows(tab.getByRole("main"), /No permission to read StatefulSets, DaemonSets.*web/s);
+    await visit("deployments/default/web", tab);
+    await shows(tab.getByRole("main"), "No permission to read dead letters");
     await visit("pods/default/solo", tab);
     await shows(tab.getByRole("main"), /No permission to read Wasm figures.*nodes\/proxy.*Running/s);
     await tab.getByTitle("No permission to delete this Pod").waitFor();

@@ -31,6 +31,12 @@ export async function kubectl(command: string, input?: unknown): Promise<string>
   return (await running).stdout.trim();
 }
 
+/** Runs a subcommand of `coracle` as the administrator. */
+export async function coracle(command: string) {
+  const words = [...command.split(" "), "--kubeconfig", ADMIN_KUBECONFIG];
+  await promisify(execFile)(setting("TEST_BINARY"), words, { timeout: TIMEOUT_MS });
+}
+
 export function apply(...items: object[]): Promise<string> {
   return kubectl("apply --validate=false -f -", { apiVersion: "v1", kind: "List", items });
 }

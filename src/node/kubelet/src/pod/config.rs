@@ -75,7 +75,7 @@ pub fn sandbox_config(
             .unwrap_or_default()
             .into_iter()
             .chain([(labels::CONFIG_SOURCE.to_owned(), source.to_owned()), (labels::POD_IMAGES.to_owned(), images)])
-            .chain(workload::sqlite_annotation(pod))
+            .chain(workload::annotations(pod))
             .collect(),
         linux: Some(v1::LinuxPodSandboxConfig {
             security_context: Some(v1::LinuxSandboxSecurityContext {

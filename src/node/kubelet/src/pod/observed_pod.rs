@@ -83,7 +83,7 @@ pub struct ObservedContainer {
     pub message_from_log: bool,
     /// Whether the termination message has been read into `message`.
     pub message_read: bool,
-    /// Set if the runtime knows more than probes do. Its Event is removed once it is recorded.
+    /// Set if the runtime knows more than probes do.
     pub health: Option<Box<Health>>,
 }
 
@@ -115,6 +115,12 @@ impl ObservedContainer {
     /// Orders the updates of one container.
     fn version(&self) -> (Phase, Option<u64>) {
         (self.phase, self.health.as_ref().map(|health| health.revision))
+    }
+
+    fn inherit_health(&mut self, previous: &Self) {
+        if let (Some(health), Some(previous)) = (&mut self.health, &previous.health) {
+            health.inherit(previous);
+        }
     }
 
     /// Converts a CRI status. Returns `None` if the container has no name.
@@ -229,10 +235,11 @@ impl ObservedPod {
     }
 
     /// Merges a container update. Returns whether it changed anything.
-    pub fn merge_container(&mut self, update: ObservedContainer) -> bool {
+    pub fn merge_container(&mut self, mut update: ObservedContainer) -> bool {
         match self.containers.iter_mut().find(|known| known.id == update.id) {
             Some(known) if known.version() >= update.version() => false,
             Some(known) => {
+                update.inherit_health(known);
                 let sandbox_id = std::mem::take(&mut known.sandbox_id);
                 *known = update;
                 if known.sandbox_id.is_empty() {
@@ -293,9 +300,7 @@ impl ObservedPod {
     pub fn replace(&mut self, mut update: ObservedPod) {
         for container in &mut update.containers {
             let Some(known) = self.containers.iter().find(|known| known.id == container.id) else { continue };
-            if container.version() == known.version() {
-                container.health.clone_from(&known.health);
-            }
+            container.inherit_health(known);
             if container.phase == Phase::Created && known.phase > Phase::Created {
                 *container = known.clone();
             } else if known.message_read {
@@ -394,20 +399,34 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn relist_keeps_only_a_health_event_that_is_not_yet_recorded() {
-        let with = |revision, has_event: bool| {
-            let event =
-                cri::start_events::StartEvent { is_warning: true, reason: "Lost".to_owned(), message: String::new() };
-            let health = Some(Box::new(Health { revision, is_ready: false, event: has_event.then_some(event) }));
-            let containers = vec![ObservedContainer { health, ..container("a", "s", 0, Phase::Running) }];
-            ObservedPod { sandboxes: Vec::new(), containers }
+    fn updates_and_relists_add_only_new_health_events() {
+        let with = |is_ready, reasons: &[&str]| {
+            let mut health = Health::default();
+            for reason in reasons {
+                let reason = (*reason).to_owned();
+                health.push_event(cri::start_events::StartEvent { is_warning: true, reason, message: String::new() });
+            }
+            health.is_ready = is_ready;
+            ObservedContainer { health: Some(Box::new(health)), ..container("a", "s", 0, Phase::Running) }
         };
-        let mut observed = with(1, false);
+        let listed = |container| ObservedPod { sandboxes: Vec::new(), containers: vec![container] };
+        let record = |observed: &mut ObservedPod| {
+            let health = observed.containers[0].health.as_mut().expect("is set");
+            let reasons: Vec<_> = health.take_new_events().into_iter().map(|event| event.reason).collect();
+            (health.is_ready, reasons.join(" "))
+        };
+        let mut observed = listed(with(true, &["A"]));
+        assert_eq!(record(&mut observed), (true, "A".to_owned()));
 
-        observed.replace(with(1, true));
-        assert_eq!(observed, with(1, false));
-        observed.replace(with(2, true));
-        assert_eq!(observed, with(2, true));
+        observed.replace(listed(with(true, &["A"])));
+        assert_eq!(record(&mut observed), (true, String::new()));
+        observed.replace(listed(with(true, &["A", "B"])));
+        observed.merge_container(with(true, &["A", "B", "C"]));
+        assert_eq!(record(&mut observed), (true, "B C".to_owned()));
+
+        // A new runtime has reached the same revision.
+        observed.replace(listed(with(false, &["X", "Y", "Z"])));
+        assert_eq!(record(&mut observed), (false, "X Y Z".to_owned()));
     }
 
     #[test]

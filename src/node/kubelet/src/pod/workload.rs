@@ -1,4 +1,5 @@
-//! Derives the name of a Pod's workload, under which its replicated SQLite databases are stored.
+//! Derives the name of a Pod's workload, under which its replicated SQLite databases, MQTT sessions and dead letters
+//! are stored.
 //!
 //! A node may not read ReplicaSets or Jobs, so the owner of the Pod's controller is inferred from the controller's
 //! name. The result selects persistent data: a change to these rules would give existing apps empty databases.
@@ -6,6 +7,7 @@
 //! The Job controller names the workload in the Pods that it creates, so the rule for Jobs applies only to those that
 //! an older release started.
 
+use cri::labels::{POD_DAEMON_NODE, POD_WORKLOAD};
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::PodExt;
 use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
@@ -16,9 +18,16 @@ const SCHEDULED_MINUTE_MIN: i64 = 26_297_280;
 /// Allows for a CronJob controller whose clock is ahead of the API server's.
 const CLOCK_SKEW_MINUTES: i64 = 24 * 60;
 
-/// Returns the annotation that replaces `coracle.dev/sqlite: cluster` for the runtime, which knows nothing of a Pod's
-/// owners.
-pub(super) fn sqlite_annotation(pod: &Pod) -> Option<(String, String)> {
+/// Returns the annotations that describe the workload to the runtime, which knows nothing of a Pod's owners.
+pub(super) fn annotations(pod: &Pod) -> impl Iterator<Item = (String, String)> {
+    let is_daemon = pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "DaemonSet");
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).filter(|_| is_daemon);
+    let workload = (POD_WORKLOAD.to_owned(), name(pod).to_owned());
+    [Some(workload), node.map(|node| (POD_DAEMON_NODE.to_owned(), node)), sqlite_annotation(pod)].into_iter().flatten()
+}
+
+/// Returns the annotation that replaces `coracle.dev/sqlite: cluster`.
+fn sqlite_annotation(pod: &Pod) -> Option<(String, String)> {
     let value = pod.metadata.annotations.as_ref()?.get(ANNOTATION)?;
     (value == CLUSTER).then(|| (ANNOTATION.to_owned(), format!("{CLUSTER}:{}", name(pod))))
 }

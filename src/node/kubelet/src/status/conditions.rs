@@ -1,5 +1,6 @@
 //! Pod conditions.
 
+use cri::health::BrokerState;
 use k8s_openapi::{
     api::core::v1::{ContainerStatus, Pod, PodCondition},
     apimachinery::pkg::apis::meta::v1::Time,
@@ -8,6 +9,9 @@ use kubelet_base::pod::{PodExt, is_sidecar};
 
 use super::{find, generate::StatusInputs};
 use crate::pod::restart_rounds;
+
+/// Present while a running container has connections to message brokers.
+pub(super) const BROKERS_CONNECTED: &str = "coracle.dev/BrokersConnected";
 
 /// The inputs from which the conditions are computed.
 pub(super) struct ConditionInputs<'a> {
@@ -21,7 +25,8 @@ pub(super) struct ConditionInputs<'a> {
 /// Returns all kubelet-owned conditions. An unchanged condition keeps its `lastTransitionTime`.
 pub(super) fn conditions(inputs: &ConditionInputs<'_>) -> Vec<PodCondition> {
     let containers_ready = containers_ready(inputs);
-    let ready = ready(inputs, &containers_ready);
+    let brokers = brokers_connected(inputs);
+    let ready = ready(inputs, &containers_ready, brokers.as_ref());
     let all = [network_ready(inputs), initialized(inputs), ready, containers_ready, condition("PodScheduled", true)];
     let resizing = inputs.status_inputs.resizing.conditions();
     let disruption = inputs
@@ -33,6 +38,7 @@ pub(super) fn conditions(inputs: &ConditionInputs<'_>) -> Vec<PodCondition> {
         .chain(disruption)
         .chain(resizing)
         .chain(restarting)
+        .chain(brokers)
         .map(|condition| with_transition_time(inputs, condition))
         .collect()
 }
@@ -75,6 +81,21 @@ fn all_containers_restarting(inputs: &ConditionInputs<'_>) -> PodCondition {
         }
         _ => condition(name, false),
     }
+}
+
+fn brokers_connected(inputs: &ConditionInputs<'_>) -> Option<PodCondition> {
+    let containers = inputs.status_inputs.observed.alive();
+    let worst = containers.filter_map(|container| container.health.as_ref()?.brokers.as_ref()).max()?;
+
+    let connected = |status| condition(BROKERS_CONNECTED, status);
+    Some(match worst {
+        BrokerState::Connected => connected(true),
+        BrokerState::Limited(message) => with_reason(connected(true), "BrokerLimited", message.clone()),
+        BrokerState::Connecting => {
+            PodCondition { status: "Unknown".to_owned(), ..with_reason(connected(false), "Connecting", String::new()) }
+        }
+        BrokerState::Unavailable(error) => with_reason(connected(false), "BrokerUnavailable", error.clone()),
+    })
 }
 
 fn initialized(inputs: &ConditionInputs<'_>) -> PodCondition {
@@ -140,7 +161,12 @@ fn containers_ready(inputs: &ConditionInputs<'_>) -> PodCondition {
     with_reason(condition(name, false), "ContainersNotReady", message)
 }
 
-fn ready(inputs: &ConditionInputs<'_>, containers_ready: &PodCondition) -> PodCondition {
+/// A readiness gate on `brokers` sees the new condition, which the API server may not have yet.
+fn ready(
+    inputs: &ConditionInputs<'_>,
+    containers_ready: &PodCondition,
+    brokers: Option<&PodCondition>,
+) -> PodCondition {
     if containers_ready.status != "True" {
         return PodCondition { type_: "Ready".to_owned(), ..containers_ready.clone() };
     }
@@ -148,7 +174,7 @@ fn ready(inputs: &ConditionInputs<'_>, containers_ready: &PodCondition) -> PodCo
     let present = inputs.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let mut messages = Vec::new();
     for gate in inputs.pod.pod_spec().and_then(|spec| spec.readiness_gates.as_ref()).into_iter().flatten() {
-        match present.iter().find(|condition| condition.type_ == gate.condition_type) {
+        match brokers.into_iter().chain(present).find(|condition| condition.type_ == gate.condition_type) {
             None => messages.push(format!(
                 "corresponding condition of pod readiness gate \"{}\" does not exist.",
                 gate.condition_type

@@ -1,3 +1,4 @@
+use cri::health::{BrokerState, Health};
 use k8s_openapi::api::core::v1::ContainerState;
 use serde_json::json;
 
@@ -38,6 +39,35 @@ fn status_after(pod: &Pod, observed: &ObservedPod, restarting: &[&str], failure:
         now: Timestamp::UNIX_EPOCH,
     };
     generate(pod, &inputs)
+}
+
+#[test]
+fn broker_condition_reports_the_worst_container() {
+    let reported = |states: &[BrokerState]| {
+        let mut observed = ObservedPod { sandboxes: vec![sandbox("s", 0, true)], containers: Vec::new() };
+        for (name, state) in ["c", "d"].into_iter().zip(states) {
+            let mut health = Health::ready();
+            health.brokers = Some(state.clone());
+            let mut running = container(name, "s", 0, Phase::Running);
+            running.health = Some(Box::new(health));
+            observed.containers.push(running);
+        }
+
+        let all = status(&pod("Always"), &observed, &[]).conditions.expect("is set");
+        let found = all.into_iter().find(|condition| condition.type_ == "coracle.dev/BrokersConnected");
+        found.map(|it| json!([it.status, it.reason, it.message]))
+    };
+    let limited = BrokerState::Limited("only QoS 0".to_owned());
+    let unavailable = BrokerState::Unavailable("timeout".to_owned());
+
+    assert_eq!(reported(&[]), None);
+    assert_eq!(reported(&[BrokerState::Connected]), Some(json!(["True", null, null])));
+    assert_eq!(reported(&[BrokerState::Connecting]), Some(json!(["Unknown", "Connecting", null])));
+    assert_eq!(
+        reported(&[limited.clone(), BrokerState::Connected]),
+        Some(json!(["True", "BrokerLimited", "only QoS 0"]))
+    );
+    assert_eq!(reported(&[limited, unavailable]), Some(json!(["False", "BrokerUnavailable", "timeout"])));
 }
 
 #[test]

@@ -3,14 +3,18 @@
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use serde_json::{Map, Value, json};
 
-use super::resize;
+use super::{conditions::BROKERS_CONNECTED, resize};
+
+/// The kubelet's conditions that are deleted when they no longer apply.
+const REMOVABLE_TYPES: [&str; 3] = [resize::TYPES[0], resize::TYPES[1], BROKERS_CONNECTED];
 
 /// A cheap check that `pod` has the status `desired`. If it is true, [`status_patch`] returns `None`.
 pub fn is_reported(pod: &Pod, desired: &PodStatus) -> bool {
     let Some(old) = &pod.status else { return false };
     let [old_conditions, new_conditions] =
         [old, desired].map(|status| status.conditions.as_deref().unwrap_or_default());
-    let is_obsolete = |old: &PodCondition| resize::TYPES.contains(&old.type_.as_str()) && !new_conditions.contains(old);
+    let is_obsolete =
+        |old: &PodCondition| REMOVABLE_TYPES.contains(&old.type_.as_str()) && !new_conditions.contains(old);
     let other_fields = |status: &PodStatus| PodStatus { conditions: None, ..status.clone() };
 
     new_conditions.iter().all(|condition| old_conditions.contains(condition))
@@ -44,7 +48,7 @@ pub fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
                 .map(|item| with_removed_fields(item, &before))
                 .collect();
 
-            for kind in resize::TYPES {
+            for kind in REMOVABLE_TYPES {
                 let has_type = |condition: &&Value| condition["type"] == kind;
                 if before.iter().any(|old| has_type(&old)) && !items.clone().any(|new| has_type(&new)) {
                     changed.push(json!({"type": kind, "$patch": "delete"}));
@@ -166,6 +170,7 @@ mod tests {
             (status("Pending", &[&ready]), false),
             (status("Running", &[&condition("Ready", "False")]), false),
             (status("Running", &[&ready, &condition(resize::TYPES[0], "True")]), false),
+            (status("Running", &[&ready, &condition(BROKERS_CONNECTED, "True")]), false),
         ] {
             let pod = serde_json::from_value(json!({"status": old})).expect("a pod");
             assert_eq!((is_reported(&pod, &desired), status_patch(&pod, &desired).is_none()), (expected, expected));

@@ -10,8 +10,14 @@ use serde_json::{Map, Value};
 use super::request::{POLICY_PEERS, VIRTUAL_HOSTS};
 
 /// Pod conditions that the kubelet determines itself.
-const KUBELET_CONDITIONS: [&str; 5] =
-    ["Ready", "ContainersReady", "Initialized", "PodReadyToStartContainers", "PodScheduled"];
+const KUBELET_CONDITIONS: [&str; 6] = [
+    "Ready",
+    "ContainersReady",
+    "Initialized",
+    "PodReadyToStartContainers",
+    "PodScheduled",
+    "coracle.dev/BrokersConnected",
+];
 
 /// Strips `object`, cached under `key`, to the fields that a starting node needs.
 pub fn strip(key: &str, object: &mut Value) {

@@ -12,6 +12,8 @@ const IN_FLIGHT: &str = "container_wasm_http_requests_in_flight";
 const REQUESTS: &str = "container_wasm_http_requests_total";
 const LOCAL_REQUESTS: &str = "container_wasm_http_local_requests_total";
 const LATENCY: &str = "container_wasm_http_request_duration_seconds_bucket";
+const DEAD_LETTERS: &str = "container_wasm_dead_letters";
+const DEAD_LETTER_BYTES: &str = "container_wasm_dead_letter_bytes";
 const INSTANCES: &str = "container_wasm_instances";
 const IMPORTS: &str = "container_wasm_import_info";
 const LABELS: [&str; 3] = ["container", "namespace", "pod"];
@@ -30,6 +32,8 @@ pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
         descriptor(REQUESTS, "Requests received, without the kubelet's probes.", &[]),
         descriptor(LOCAL_REQUESTS, "Requests received through memory from Wasm guests on the same node.", &[]),
         descriptor(LATENCY, "Requests by the time until the head of their response.", &["le"]),
+        descriptor(DEAD_LETTERS, "Dead letters of the container's workload.", &[]),
+        descriptor(DEAD_LETTER_BYTES, "Size of the dead letters of the container's workload.", &[]),
         descriptor(INSTANCES, "Live instances.", &[]),
         descriptor(IMPORTS, "Imports, and whether the host provides them.", &["import", "provided"]),
     ];
@@ -101,7 +105,10 @@ fn metric(container: &Container, name: &str, extra_labels: &[&str], value: u64, 
 fn http_metrics(container: &Container, stats: runtime_wasm::HttpStats, now: i64) -> Vec<v1::Metric> {
     let failures = stats.failures.map(|(reason, count)| metric(container, FAILURES, &[reason.label()], count, now));
     let requests = [(IN_FLIGHT, stats.in_flight), (REQUESTS, stats.requests), (LOCAL_REQUESTS, stats.local_requests)];
-    failures.into_iter().chain(requests.map(|(name, value)| metric(container, name, &[], value, now))).collect()
+    let dead_letters = stats.dead_letters.map(|it| [(DEAD_LETTERS, it.count), (DEAD_LETTER_BYTES, it.bytes)]);
+
+    let unlabelled = requests.into_iter().chain(dead_letters.into_iter().flatten());
+    failures.into_iter().chain(unlabelled.map(|(name, value)| metric(container, name, &[], value, now))).collect()
 }
 
 /// Returns about 50 series per container, which is too many for a scrape of the whole node.

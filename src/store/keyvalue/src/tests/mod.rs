@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use component_base::{OsEntropy, metrics::Metrics};
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use keyvalue_proto::{Action, Operation, Output, Reason, Session};
 use prost::Message;
 use raft::RaftStore;
@@ -76,7 +76,7 @@ impl Fixture {
     async fn restart_with_store(&mut self, store: SharedStore) {
         self.stop().await;
         let service = self.service.clone();
-        let relay = move |request| authorize_and_execute(service.clone(), request);
+        let relay = move |request| authorize_and_execute(service.clone(), request).map(Ok);
         self.tasks.push(tokio::spawn(self.service.clone().run_writer(store)));
         let (server, serving) = Server::bind(Peer::Agent, &self.socket()).unwrap();
         serve(&server, relay);

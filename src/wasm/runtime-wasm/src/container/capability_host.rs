@@ -18,6 +18,7 @@ pub(crate) struct CapabilityHost {
     container: Arc<ContainerResources>,
     filesystem: Arc<Filesystem>,
     allowed_hosts: Option<Arc<AllowedHosts>>,
+    component: Option<Arc<str>>,
 }
 
 impl CapabilityHost {
@@ -26,7 +27,12 @@ impl CapabilityHost {
         filesystem: Arc<Filesystem>,
         allowed_hosts: Option<Arc<AllowedHosts>>,
     ) -> Self {
-        Self { container, filesystem, allowed_hosts }
+        Self { container, filesystem, allowed_hosts, component: None }
+    }
+
+    /// Applies the `[[client_tls]]` tables of the Spin component with this ID.
+    pub fn with_component(self, component: Option<Arc<str>>) -> Self {
+        Self { component, ..self }
     }
 }
 
@@ -37,15 +43,19 @@ impl Host for CapabilityHost {
     }
 
     async fn fetch(&self, request: http::Request<Bytes>, limit: usize) -> io::Result<http::Response<Bytes>> {
-        self.container.network.fetch(request, limit).await
+        self.container.network.fetch(request, limit, self.component.clone()).await
     }
 
     fn allows_outbound(&self, scheme: &str, host: &str, port: u16) -> bool {
         self.allowed_hosts.as_ref().is_none_or(|allowed| allowed.allows_url(scheme, host, port))
     }
 
-    fn tls_config(&self) -> Arc<rustls::ClientConfig> {
-        self.container.network.tls_config()
+    fn tls_config(&self, host: &str) -> io::Result<rustls::ClientConfig> {
+        self.container.network.tls.config(self.component.as_deref(), host)
+    }
+
+    fn tls_verifier(&self, host: &str) -> io::Result<Arc<dyn rustls::client::danger::ServerCertVerifier>> {
+        self.container.network.tls.verifier(self.component.as_deref(), host)
     }
 
     fn open_dir(&self, path: &Path) -> io::Result<OwnedFd> {

@@ -30,9 +30,10 @@ use crate::{
     filesystem::{Filesystem, FilesystemSpec, check_host_access},
     loader::LinkedProgram,
     memory::{InstanceLimit, MemoryBudget},
-    network::{NetworkSpec, PodNetwork},
+    network::{ClientCertificate, NetworkSpec, PodNetwork, TlsClient},
     runtime::RuntimeState,
     stdio::Console,
+    trigger::invocation::DeadLetterStats,
 };
 
 /// Sets Spin variables. A component sees only the variables that its manifest grants it, so these are not passed on.
@@ -54,6 +55,7 @@ pub(crate) struct ContainerResources {
     pub start_warnings: Mutex<Vec<StartEvent>>,
     /// Whether the container has started, and its schema files have not been applied yet.
     pub awaits_schema: AtomicBool,
+    pub dead_letters: Mutex<Option<DeadLetterStats>>,
     /// Created on demand, because watching it costs a task and a container event.
     health: OnceLock<watch::Sender<Health>>,
 }
@@ -74,9 +76,12 @@ impl ContainerResources {
         cpu.set_shares(spec.limits.cpu_shares);
         cpu.set_quota(spec.limits.cpu);
 
+        let (certificates, unmounted): (Vec<_>, Vec<_>) =
+            ClientCertificate::parse_list(&spec.pod.annotations)?.into_iter().partition(|it| it.is_mounted(spec));
         let network = PodNetwork::new(NetworkSpec {
             pod: &spec.pod,
             env: &spec.env,
+            tls: TlsClient::new(&spec.env, certificates, filesystem.clone(), log.clone()),
             filesystem,
             budget: memory.clone(),
             descriptors: PodDescriptors::new(runtime.descriptors.clone(), pod.clone()),
@@ -100,9 +105,14 @@ impl ContainerResources {
             tracer: None,
             start_warnings: Mutex::default(),
             awaits_schema: AtomicBool::new(false),
+            dead_letters: Mutex::default(),
             health: OnceLock::new(),
         };
 
+        for certificate in unmounted {
+            let message = format!("The container mounts no volume at {}", certificate.directory.display());
+            resources.warn_at_start("ClientCertificateIgnored", message);
+        }
         match tracer::config(spec) {
             Ok(None) => {}
             Ok(Some(config)) => {
@@ -124,28 +134,18 @@ impl ContainerResources {
 
     /// Returns the channel of readiness and Events to the kubelet. It is watched only if the first call precedes the container's start.
     pub fn health(&self) -> &watch::Sender<Health> {
-        self.health.get_or_init(|| watch::Sender::new(Health { is_ready: true, ..Health::default() }))
+        self.health.get_or_init(|| watch::Sender::new(Health::ready()))
     }
 
     pub fn watch_health(&self) -> Option<watch::Receiver<Health>> {
         self.health.get().map(watch::Sender::subscribe)
     }
 
-    /// Has the kubelet record an Event for the running container, and changes its readiness if `is_ready` is set.
-    pub fn publish_health(&self, is_ready: Option<bool>, event: StartEvent) {
-        self.health().send_modify(|health| {
-            *health = Health {
-                revision: health.revision + 1,
-                is_ready: is_ready.unwrap_or(health.is_ready),
-                event: Some(event),
-            };
-        });
-    }
-
     /// Reports a problem of the running container in its log and in a Warning Event.
     pub fn warn(&self, reason: &str, message: String) {
         self.report(&message);
-        self.publish_health(None, StartEvent { is_warning: true, reason: reason.to_owned(), message });
+        let event = StartEvent { is_warning: true, reason: reason.to_owned(), message };
+        self.health().send_modify(|health| health.push_event(event));
     }
 
     pub fn descriptors(&self) -> PodDescriptors {
@@ -173,6 +173,8 @@ pub(crate) struct Environment {
     pub capabilities: Capabilities,
     /// Restricts a Spin component's outbound connections.
     pub allowed_hosts: Option<Arc<AllowedHosts>>,
+    /// The ID of a Spin component.
+    pub component: Option<Arc<str>>,
 }
 
 impl Environment {
@@ -209,6 +211,7 @@ impl Environment {
             filesystem,
             capabilities,
             allowed_hosts: None,
+            component: None,
         })
     }
 
@@ -236,6 +239,7 @@ impl Environment {
             filesystem,
             capabilities,
             allowed_hosts: None,
+            component: None,
         })
     }
 
@@ -266,14 +270,18 @@ impl Environment {
         })?);
 
         let spin = SpinContext {
+            component_id: component.id.clone(),
             variables: component.variables.clone(),
             key_value_stores: component.key_value_stores.clone(),
             sqlite_databases: component.sqlite_databases.clone(),
             ai_models: component.ai_models.clone(),
             ..app.clone()
         };
-        let host =
-            |allowed_hosts| Arc::new(CapabilityHost::new(container.clone(), self.filesystem.clone(), allowed_hosts));
+        let id: Option<Arc<str>> = Some(component.id.as_str().into());
+        let host = |allowed_hosts| {
+            let host = CapabilityHost::new(container.clone(), self.filesystem.clone(), allowed_hosts);
+            Arc::new(host.with_component(id.clone()))
+        };
         let (capabilities, allowed_hosts) = with_context(&container, spec, Some(&spin), |context| {
             let resolve = |template: &String| wasm_capabilities::resolve_template(template, context, host(None));
             let patterns: Vec<_> = component.allowed_outbound_hosts.iter().map(resolve).collect::<Result<_, _>>()?;
@@ -296,6 +304,7 @@ impl Environment {
             filesystem,
             capabilities,
             allowed_hosts,
+            component: id,
         })
     }
 }

@@ -67,7 +67,6 @@ async fn apply(files: &[SchemaFiles], resources: &ContainerResources) -> Result<
 fn replace_readiness(resources: &ContainerResources, mut is_ready: bool) -> bool {
     resources.health().send_modify(|health| {
         health.revision += 1;
-        health.event = None;
         mem::swap(&mut health.is_ready, &mut is_ready);
     });
     is_ready

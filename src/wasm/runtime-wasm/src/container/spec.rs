@@ -79,6 +79,10 @@ pub struct PodInfo {
     pub name: String,
     /// The name that all of the Pod's replicas share.
     pub workload: String,
+    /// The hash of the Pod's template, or empty.
+    pub revision: String,
+    /// Whether no other replica can stand in for the Pod, as in a StatefulSet or DaemonSet.
+    pub is_unique: bool,
     /// The Pod's Kubernetes namespace.
     pub namespace: String,
     /// The Pod's annotations, which configure capabilities.

@@ -36,6 +36,8 @@ pub(crate) fn runtime_config(
     let text = fs_utils::text::decode(&bytes).map_err(invalid)?;
     let mut config = RuntimeConfig::parse(&text, app).map_err(|error| RuntimeError::SpinRuntimeConfig(error.into()))?;
 
+    environment.container.network.tls.set_spin_tables(&config.client_tls).map_err(invalid)?;
+
     // Spin would lose a file outside the volumes with the container, so the Pod's own backend is no worse.
     let mut is_on_volume = |path: &mut String| {
         // A relative path starts at the file's directory.

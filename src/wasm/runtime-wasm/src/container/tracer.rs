@@ -35,7 +35,7 @@ pub(crate) fn config(spec: &ContainerSpec) -> Result<Option<Config>, ConfigError
 
 impl Transport for PodTransport {
     fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, io::Result<Response<Bytes>>> {
-        self.network.fetch(request, RESPONSE_BYTES_MAX).boxed()
+        self.network.fetch(request, RESPONSE_BYTES_MAX, None).boxed()
     }
 
     fn report(&self, problem: &str) {

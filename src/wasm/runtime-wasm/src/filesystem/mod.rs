@@ -243,17 +243,27 @@ impl Filesystem {
         if let Some(content) = self.deferred_content(&path) {
             return Ok(content.into());
         }
-        if let Some(mount) = self.file_mount(&path) {
-            return with_source(&mount.host, |host| read_regular_file(host, max_bytes));
+        self.with_file(&path, |host| read_regular_file(host, max_bytes))
+    }
+
+    /// Returns the metadata of the file that [`Self::read`] would read, unless that is deferred.
+    pub fn metadata(&self, guest_path: &Path) -> io::Result<fs::Metadata> {
+        self.with_file(&normalize(&self.working_dir, guest_path), |host| fs::metadata(host))
+    }
+
+    /// Calls `use_file` with a host path of the file at the normalized `path`.
+    fn with_file<T>(&self, path: &Path, use_file: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+        if let Some(mount) = self.file_mount(path) {
+            return with_source(&mount.host, use_file);
         }
 
-        let (preopen, relative) = self.preopen_of(&path);
+        let (preopen, relative) = self.preopen_of(path);
         let file = if preopen.private && !*self.prepared.lock() {
-            self.open_in_image(&path)?
+            self.open_in_image(path)?
         } else {
             preopen.open(Symlinks::Beneath)?.open_at(relative, OFlags::PATH)?
         };
-        read_regular_file(&proc_fd_path(&file), max_bytes)
+        use_file(&proc_fd_path(&file))
     }
 
     /// Opens a directory for reading. Its entries are untrusted, and the descriptor does not enforce a read-only mount.

@@ -21,6 +21,8 @@ type Sending = Box<dyn Future<Output = Result<(Response, IoResult), Error>> + Se
 /// The `wasi:http` hooks of one instance.
 pub(crate) struct HttpHooks {
     pub container: Arc<ContainerResources>,
+    /// The ID of a Spin component.
+    pub component: Option<Arc<str>>,
     allowed_hosts: Option<Arc<AllowedHosts>>,
     chain: Option<Chain>,
     bodies: usize,
@@ -30,6 +32,7 @@ impl HttpHooks {
     pub fn new(environment: &Environment, chain: Option<Chain>) -> Self {
         Self {
             container: environment.container.clone(),
+            component: environment.component.clone(),
             allowed_hosts: environment.allowed_hosts.clone(),
             chain,
             bodies: 0,
@@ -86,7 +89,10 @@ impl WasiHttpHooks for HttpHooks {
                 let response = chain.call(target, request).await?;
                 Ok((response, Box::new(std::future::ready(Ok(()))) as IoResult))
             }),
-            None => Box::new(self.container.network.clone().send_request(request, options.unwrap_or_default())),
+            None => {
+                let network = self.container.network.clone();
+                Box::new(network.send_request(request, options.unwrap_or_default(), self.component.clone()))
+            }
         };
 
         let Some(mut span) = span else { return sending };

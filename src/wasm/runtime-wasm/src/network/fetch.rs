@@ -11,8 +11,13 @@ use crate::http::full_body;
 
 impl PodNetwork {
     /// Sends a request as the guest would, and reads a body of up to `limit` bytes. The headers include any trailers.
-    pub async fn fetch(self: &Arc<Self>, request: Request<Bytes>, limit: usize) -> io::Result<Response<Bytes>> {
-        let sent = self.clone().send_request(request.map(full_body), Default::default()).await;
+    pub async fn fetch(
+        self: &Arc<Self>,
+        request: Request<Bytes>,
+        limit: usize,
+        component: Option<Arc<str>>,
+    ) -> io::Result<Response<Bytes>> {
+        let sent = self.clone().send_request(request.map(full_body), Default::default(), component).await;
         let (response, io) = sent.map_err(io::Error::other)?;
         let _io = wasmtime_wasi::runtime::spawn(Box::into_pin(io));
 

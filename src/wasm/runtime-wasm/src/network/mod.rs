@@ -21,13 +21,12 @@ use std::{
     fmt, io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::Duration,
 };
 
 use component_base::SharedEntropy;
 use runtime_ipc::mesh::UdpRoutes;
-use rustls::ClientConfig;
 use tokio::net::{TcpSocket, TcpStream};
 
 use self::{
@@ -38,10 +37,13 @@ use self::{
     resolver::{LookupError, Resolver},
     socket_limit::SocketLimit,
     sockets::UdpPeers,
-    tls::CaPaths,
 };
 pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
-pub(crate) use self::{sockets::NetworkState, tls::ca_locations, wasi_tls::INTERFACES};
+pub(crate) use self::{
+    sockets::NetworkState,
+    tls::{ClientCertificate, TlsClient, tls_locations},
+    wasi_tls::INTERFACES,
+};
 use crate::{
     SharedNamespace, container::spec::PodInfo, fairness::PodDescriptors, filesystem::Filesystem, memory::MemoryBudget,
 };
@@ -52,10 +54,11 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The inputs of a [`PodNetwork`].
 pub(crate) struct NetworkSpec<'a> {
     pub pod: &'a PodInfo,
-    /// The container's environment, for the proxy and CA variables.
+    /// The container's environment, for the proxy variables.
     pub env: &'a [(String, String)],
-    /// The source of `/etc/hosts` and of CA bundles.
+    /// The source of `/etc/hosts`.
     pub filesystem: Arc<Filesystem>,
+    pub tls: TlsClient,
     pub budget: Arc<MemoryBudget>,
     pub descriptors: PodDescriptors,
     /// The agent's socket for [`runtime_ipc::mesh`].
@@ -75,9 +78,7 @@ pub(crate) struct PodNetwork {
     socket_limit: SocketLimit,
     udp_peers: UdpPeers,
     budget: Arc<MemoryBudget>,
-    filesystem: Arc<Filesystem>,
-    ca_paths: CaPaths,
-    tls_config: OnceLock<Arc<ClientConfig>>,
+    pub tls: TlsClient,
     http: HttpClient,
 }
 
@@ -108,13 +109,11 @@ impl PodNetwork {
             is_dual_stack: ipv6.is_some(),
             mesh_socket: spec.mesh_socket,
             udp_routes: UdpRoutes::default(),
-            resolver: Resolver::new(dns.clone(), dns_dialer, spec.filesystem.clone(), spec.entropy),
+            resolver: Resolver::new(dns.clone(), dns_dialer, spec.filesystem, spec.entropy),
             socket_limit: SocketLimit::new(spec.budget.clone(), spec.descriptors),
             udp_peers: UdpPeers::default(),
             budget: spec.budget,
-            filesystem: spec.filesystem,
-            ca_paths: CaPaths::from_env(spec.env),
-            tls_config: OnceLock::new(),
+            tls: spec.tls,
             http: HttpClient::new(spec.env, spec.local_calls),
         })
     }
@@ -158,11 +157,6 @@ impl PodNetwork {
             ConnectError::Lookup(error) => io::Error::other(format!("failed to resolve {host}: {error}")),
             ConnectError::Io(error) => error,
         })
-    }
-
-    /// A TLS client configuration without ALPN that trusts the node's CAs and the container's.
-    pub fn tls_config(&self) -> Arc<ClientConfig> {
-        self.tls_config.get_or_init(|| Arc::new(tls::client_config(&self.filesystem, &self.ca_paths))).clone()
     }
 
     /// Tries the addresses of `host` in order.

@@ -1,4 +1,4 @@
-//! `wasi:tls`: TLS client sessions over a guest's own streams, with the Pod's CAs.
+//! `wasi:tls`: TLS client sessions over a guest's own streams, with the Pod's CAs and client certificates.
 
 use std::{
     io,
@@ -10,10 +10,9 @@ use std::{
 use futures::future::BoxFuture;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_rustls::{TlsConnector, client};
 use wasmtime_wasi_tls::{Error, TlsProvider, TlsStream, TlsTransport, WasiTlsCtxBuilder, WasiTlsCtxView, WasiTlsView};
 
-use super::PodNetwork;
+use super::{PodNetwork, tls::LoggedStream};
 use crate::{instance::InstanceState, memory::Reservation};
 
 /// The interfaces that this module provides.
@@ -25,13 +24,19 @@ const SESSION_BYTES: usize = 128 << 10;
 
 impl WasiTlsView for InstanceState {
     fn tls(&mut self) -> WasiTlsCtxView<'_> {
-        let new =
-            || WasiTlsCtxBuilder::new().provider(Box::new(Provider(self.http_hooks.container.network.clone()))).build();
+        let hooks = &self.http_hooks;
+        let new = || {
+            let provider = Provider { network: hooks.container.network.clone(), component: hooks.component.clone() };
+            WasiTlsCtxBuilder::new().provider(Box::new(provider)).build()
+        };
         WasiTlsCtxView { ctx: self.tls.get_or_insert_with(new), table: &mut self.table }
     }
 }
 
-struct Provider(Arc<PodNetwork>);
+struct Provider {
+    network: Arc<PodNetwork>,
+    component: Option<Arc<str>>,
+}
 
 impl TlsProvider for Provider {
     fn connect(
@@ -39,18 +44,19 @@ impl TlsProvider for Provider {
         server_name: String,
         transport: Box<dyn TlsTransport>,
     ) -> BoxFuture<'static, Result<Box<dyn TlsStream>, Error>> {
-        let network = self.0.clone();
+        let network = self.network.clone();
+        let profile = network.tls.select(self.component.as_deref(), &server_name);
         Box::pin(async move {
             let name = ServerName::try_from(server_name).map_err(Error::msg)?;
             let memory = network.budget.reserve(SESSION_BYTES).map_err(Error::msg)?;
-            let stream = TlsConnector::from(network.tls_config()).connect(name, transport).await?;
+            let stream = network.tls.connect(profile, name, &[], transport).await?;
             Ok(Box::new(Session { stream, _memory: memory }) as Box<dyn TlsStream>)
         })
     }
 }
 
 struct Session {
-    stream: client::TlsStream<Box<dyn TlsTransport>>,
+    stream: LoggedStream<Box<dyn TlsTransport>>,
     _memory: Reservation,
 }
 

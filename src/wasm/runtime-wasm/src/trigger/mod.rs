@@ -87,6 +87,14 @@ impl TriggerContext<'_> {
         let container = &self.guests.environment().container;
         self.invoker.get_or_init(|| Invoker::new(container.clone(), &self.spec.http, self.kill)).clone()
     }
+
+    /// Returns whether the container has an HTTP trigger.
+    pub fn serves_http(&self) -> bool {
+        match self.guests {
+            Guests::Program(guest) => guest.program.http_handler().is_some(),
+            Guests::Spin { app, .. } => app.serves_http(),
+        }
+    }
 }
 
 /// The main task of a trigger. The container runs until the tasks of all its triggers have returned.

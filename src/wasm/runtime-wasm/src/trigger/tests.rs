@@ -178,6 +178,8 @@ fn spec(dir: &TempDir, handler_timeout: Duration) -> ContainerSpec {
         pod: PodInfo {
             name: "pod".to_owned(),
             workload: "pod".to_owned(),
+            revision: String::new(),
+            is_unique: false,
             namespace: "default".to_owned(),
             annotations: Default::default(),
             ip: Ipv4Addr::LOCALHOST.into(),

@@ -1,6 +1,6 @@
 //! The bounded queue between a subscription and its handler.
 
-use std::sync::Arc;
+use std::{future::pending, sync::Arc};
 
 use telemetry::{Scope, Span, SpanContext, SpanKind};
 use tokio::{
@@ -9,16 +9,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    BrokerError,
-    wire::{self, Outbox},
-};
+use super::{BrokerError, mqtt::Ticket, wire};
 use crate::{Host, Reservation};
 
 /// The limit on a payload, and on all that a subscription holds at once.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// The limit on the messages that a subscription holds at once.
 pub(super) const WINDOW: u16 = 256;
+/// What an inbox holds in addition while its socket must be read, and the least that a message counts against that.
+const OVERFLOW_BYTES: usize = 16 << 20;
+const OVERFLOW_MESSAGE_BYTES: usize = 512;
 
 /// An event for a handler.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,104 +44,151 @@ impl Message {
     }
 }
 
-/// A received message, which occupies the inbox until it is dropped.
+/// A received message, which occupies the inbox until it is dropped. Dropping it unacknowledged leaves it with the broker.
 pub struct Delivery {
     /// The content.
     pub message: Message,
-    acknowledgement: Option<Acknowledgement>,
+    /// `None` if the broker keeps no copy.
+    pub(super) ticket: Option<Ticket>,
     _memory: Reservation,
     _capacity: OwnedSemaphorePermit,
-}
-
-/// A packet for the connection on which a message arrived.
-pub(super) struct Acknowledgement {
-    pub outbox: Outbox,
-    pub packet: Vec<u8>,
 }
 
 /// Receives the state changes of a subscription.
 pub trait Observer: Send + Sync {
     /// The broker has confirmed the subscription.
-    fn subscribed(&self);
+    fn subscribed(&self) {
+        self.subscribed_with(None);
+    }
 
-    /// A message exceeded [`MESSAGE_BYTES_MAX`], and was discarded.
-    fn oversized(&self, topic: &str, bytes: usize);
+    /// Like [`Self::subscribed`]. `limits` describes how the broker grants less than was requested.
+    fn subscribed_with(&self, limits: Option<String>);
+
+    /// Another replica has the connection, and this one takes over if that stops.
+    fn standing_by(&self);
+
+    /// Reports a problem that does not end the subscription, with the reason of its Event.
+    fn warn(&self, reason: &'static str, message: String);
 
     /// Returns whether another process continues the subscription, so that stopping must leave it in place.
     fn has_successor(&self) -> bool;
 }
 
-/// The destination of a subscription's messages. While it is full, the socket is not read.
+/// The destination of a trigger's messages. While it is full, the socket is not read.
 pub struct Inbox {
     pub(super) host: Arc<dyn Host>,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) stop: CancellationToken,
     /// In bytes. A small message counts as one [`WINDOW`]th.
     capacity: Arc<Semaphore>,
+    overflow: Arc<Semaphore>,
     deliveries: mpsc::UnboundedSender<Delivery>,
 }
 
 impl Delivery {
+    /// Whether the broker sends the message again unless it is acknowledged.
+    pub fn is_with_broker(&self) -> bool {
+        self.ticket.is_some()
+    }
+
+    /// Returns `false` if the message now belongs to another replica. After a disconnect, this waits until that is known.
+    pub async fn is_assigned(&self) -> bool {
+        match &self.ticket {
+            Some(ticket) => ticket.is_assigned().await,
+            None => true,
+        }
+    }
+
+    /// Waits until the message belongs to another replica.
+    pub async fn revoked(&self) {
+        match &self.ticket {
+            Some(ticket) => ticket.revoked().await,
+            None => pending().await,
+        }
+    }
+
+    /// Lets the acknowledgements of later messages overtake this one's, which may take long.
+    pub fn defer(&self) {
+        if let Some(ticket) = &self.ticket {
+            ticket.defer();
+        }
+    }
+
     /// Lets the broker delete the message, if its protocol has acknowledgements.
     pub fn acknowledge(self) {
-        if let Some(acknowledgement) = self.acknowledgement {
-            acknowledgement.send();
+        if let Some(ticket) = self.ticket {
+            ticket.acknowledge();
         }
     }
 }
 
-impl Acknowledgement {
-    fn send(self) {
-        self.outbox.send(self.packet);
-    }
-}
-
 impl Inbox {
-    /// Returns an inbox and its messages, which end when it is dropped. `stop` starts a graceful unsubscription.
+    /// Returns an inbox and its messages, which end when it is dropped. `stop` starts a graceful stop of the subscription.
     pub fn new(
         host: Arc<dyn Host>,
         observer: Arc<dyn Observer>,
         stop: CancellationToken,
     ) -> (Self, mpsc::UnboundedReceiver<Delivery>) {
         let (deliveries, receiver) = mpsc::unbounded_channel();
-        (Self { host, observer, stop, capacity: Arc::new(Semaphore::new(MESSAGE_BYTES_MAX)), deliveries }, receiver)
+        let capacity = Arc::new(Semaphore::new(MESSAGE_BYTES_MAX));
+        let overflow = Arc::new(Semaphore::new(OVERFLOW_BYTES));
+        (Self { host, observer, stop, capacity, overflow, deliveries }, receiver)
     }
 
-    /// Waits for capacity, reads the payload of `message` and queues it.
+    /// Reads and queues a message that has no acknowledgement.
     pub(super) async fn receive(
+        &self,
+        reader: &mut (impl AsyncRead + Unpin),
+        message: Message,
+        payload_bytes: usize,
+    ) -> Result<(), BrokerError> {
+        if let Some(delivery) = self.read(reader, message, payload_bytes, pending()).await? {
+            self.queue(delivery);
+        }
+        Ok(())
+    }
+
+    /// Waits for capacity, and reads the payload of `message`. Returns `None` if it is too large, and was discarded.
+    /// Once `is_urgent` completes, the message may exceed the capacity.
+    pub(super) async fn read(
         &self,
         reader: &mut (impl AsyncRead + Unpin),
         mut message: Message,
         payload_bytes: usize,
-        acknowledgement: Option<Acknowledgement>,
-    ) -> Result<(), BrokerError> {
+        is_urgent: impl Future<Output = ()>,
+    ) -> Result<Option<Delivery>, BrokerError> {
         if payload_bytes > MESSAGE_BYTES_MAX {
             wire::skip(reader, payload_bytes).await?;
-            self.observer.oversized(&message.topic, payload_bytes);
-            // The broker would otherwise send it again after every reconnect.
-            if let Some(acknowledgement) = acknowledgement {
-                acknowledgement.send();
-            }
-            return Ok(());
+            let topic = &message.topic;
+            let warning = format!(
+                "dropped a message of {payload_bytes} bytes on {topic:?}; the limit is {MESSAGE_BYTES_MAX} bytes"
+            );
+            self.observer.warn("MessageTooLarge", warning);
+            return Ok(None);
         }
 
         let bytes = payload_bytes + message.topic.len() + message.reply_to.as_ref().map_or(0, String::len);
-        let capacity = self.acquire(bytes.clamp(MESSAGE_BYTES_MAX / usize::from(WINDOW), MESSAGE_BYTES_MAX)).await;
+        let overflow = async {
+            is_urgent.await;
+            acquire(&self.overflow, bytes.max(OVERFLOW_MESSAGE_BYTES)).await
+        };
+        let capacity = tokio::select! {
+            biased;
+            permit = acquire(&self.capacity, bytes.max(MESSAGE_BYTES_MAX / usize::from(WINDOW))) => permit,
+            permit = overflow => permit,
+        };
         let memory = self.host.reserve(bytes)?;
         message.payload = vec![0; payload_bytes];
         reader.read_exact(&mut message.payload).await?;
+        Ok(Some(Delivery { message, ticket: None, _memory: memory, _capacity: capacity }))
+    }
 
+    pub(super) fn queue(&self, delivery: Delivery) {
         // The receiver is dropped only when the container is killed.
-        let _ = self.deliveries.send(Delivery { message, acknowledgement, _memory: memory, _capacity: capacity });
-        Ok(())
+        let _ = self.deliveries.send(delivery);
     }
+}
 
-    /// Waits until every message so far has been handled.
-    pub(super) async fn emptied(&self) {
-        let _all = self.acquire(MESSAGE_BYTES_MAX).await;
-    }
-
-    async fn acquire(&self, bytes: usize) -> OwnedSemaphorePermit {
-        self.capacity.clone().acquire_many_owned(bytes as u32).await.expect("it is never closed")
-    }
+async fn acquire(capacity: &Arc<Semaphore>, bytes: usize) -> OwnedSemaphorePermit {
+    capacity.clone().acquire_many_owned(bytes.min(MESSAGE_BYTES_MAX) as u32).await.expect("it is never closed")
 }

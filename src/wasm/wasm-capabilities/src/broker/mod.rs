@@ -2,26 +2,34 @@
 //!
 //! ```text
 //!   broker ──► Subscription::run ──► Inbox ──► Delivery ──► the trigger's handler
-//!      ▲                                          │
-//!      └────────────── acknowledge ◄──────────────┘
+//!      ▲                                          │          │ failure    ▲ retry
+//!      └────────────── acknowledge ◄──────────────┘          ▼            │
+//!                                                           DeadLetterQueue
 //! ```
 //!
 //! The protocols are implemented here, because the published clients open their own sockets, buffer without bound, or fail the
 //! connection on an oversized message, which the broker then sends again.
 
+mod dead_letters;
+mod heartbeat;
 mod inbox;
 pub(crate) mod mqtt;
 pub(crate) mod nats;
+#[cfg(test)]
+mod pubsub_tests;
 mod redis;
+mod subscription;
 #[cfg(test)]
 mod tests;
 mod wire;
 
-use std::{fmt, io};
+use std::{io, time::Duration};
 
-use spin_app::EventSource;
-
-pub use self::inbox::{Delivery, Inbox, MESSAGE_BYTES_MAX, Message, Observer};
+pub use self::{
+    dead_letters::{DeadLetterQueue, FailedMessage, Failure, Handlers, Origin, ParkError, RetryPolicy},
+    inbox::{Delivery, Inbox, MESSAGE_BYTES_MAX, Message, Observer},
+    subscription::{Replica, Subscription, Subscriptions},
+};
 use crate::{
     OutOfMemory,
     database::{InvalidUrl, TooManyConnections},
@@ -47,6 +55,26 @@ pub enum BrokerError {
     /// The broker closed the connection.
     #[error("the broker closed the connection")]
     Closed,
+    /// The broker closed the connection because of another one.
+    #[error("another client has connected with the same client ID")]
+    TakenOver,
+    /// The broker is starting, stopping or overloaded.
+    #[error("the broker is unavailable")]
+    Unavailable,
+    /// The broker was silent for this long.
+    #[error("the broker did not respond within {0:?}")]
+    Unresponsive(Duration),
+    /// The broker responds to pings, but not to a subscription.
+    #[error(
+        "the broker sent no SUBACK within {timeout:?}; {}",
+        if *qos == 2 { "it may not support QoS 2, so try qos 1" } else { "check that it allows the topic" }
+    )]
+    NoSubAck {
+        /// How long the client waited.
+        timeout: Duration,
+        /// The requested QoS.
+        qos: u8,
+    },
     /// The broker or a responder did not respond in time.
     #[error("timed out")]
     Timeout,
@@ -64,10 +92,31 @@ pub enum BrokerError {
     Io(io::Error),
 }
 
+impl BrokerError {
+    /// Whether the broker was reached, and the settings or credentials are at fault.
+    pub fn is_rejection(&self) -> bool {
+        match self {
+            Self::Invalid(_) | Self::Rejected { .. } | Self::Protocol | Self::NoSubAck { .. } => true,
+            // This kind comes from TLS, and from its certificate files.
+            Self::Io(error) => error.kind() == io::ErrorKind::InvalidData,
+            _ => false,
+        }
+    }
+
+    /// Whether a connection with the same client ID can be the cause. Many brokers just close the older one.
+    fn is_takeover(&self) -> bool {
+        matches!(self, Self::TakenOver | Self::Closed)
+    }
+
+    fn setting(key: &str, value: &str, rule: &str) -> Self {
+        Self::Invalid(format!("invalid {key} {value:?}: {rule}"))
+    }
+}
+
 impl From<io::Error> for BrokerError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => Self::Closed,
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Self::Closed,
             _ => Self::Io(error),
         }
     }
@@ -88,70 +137,5 @@ impl From<InvalidUrl> for BrokerError {
 impl From<TooManyConnections> for BrokerError {
     fn from(_: TooManyConnections) -> Self {
         Self::TooManyConnections
-    }
-}
-
-/// The unique part of an MQTT client ID.
-pub type SessionId = [u8; 8];
-
-/// The validated settings of a subscription. `Display` gives its topic and broker.
-pub struct Subscription(Protocol);
-
-enum Protocol {
-    Mqtt(mqtt::Subscription),
-    Nats(nats::Subscription),
-    Redis(redis::Subscription),
-}
-
-impl Subscription {
-    /// Validates `source`, whose templates are resolved. Returns `None` if it is not a broker. `identity` is unique among the
-    /// broker's clients, and the same after a restart.
-    ///
-    /// # Errors
-    /// Fails if a setting is invalid.
-    pub fn new(source: &EventSource, identity: &str) -> Result<Option<Self>, BrokerError> {
-        Ok(Some(Self(match source {
-            EventSource::Mqtt(source) => Protocol::Mqtt(mqtt::Subscription::new(source, identity)?),
-            EventSource::Nats { address, subject, queue_group } => {
-                Protocol::Nats(nats::Subscription::new(address, subject, queue_group)?)
-            }
-            EventSource::Redis { address, channel } => Protocol::Redis(redis::Subscription::new(address, channel)?),
-            EventSource::Command {} | EventSource::Cron { .. } => return Ok(None),
-        })))
-    }
-
-    /// Connects, and delivers messages until the inbox is stopped and the broker has none left for this subscriber.
-    ///
-    /// # Errors
-    /// Fails if the connection does. The caller reconnects.
-    pub async fn run(&self, inbox: &Inbox) -> Result<(), BrokerError> {
-        match &self.0 {
-            Protocol::Mqtt(subscription) => subscription.run(inbox).await,
-            Protocol::Nats(subscription) => subscription.run(inbox).await,
-            Protocol::Redis(subscription) => subscription.run(inbox).await,
-        }
-    }
-
-    /// Returns the subscriber's session, if the broker queues messages in it that no other replica receives.
-    pub fn shared_session(&self) -> Option<SessionId> {
-        if let Protocol::Mqtt(subscription) = &self.0 { subscription.shared_session } else { None }
-    }
-
-    /// Delivers the messages that remain in the [session](Self::shared_session) of another replica, and ends it.
-    ///
-    /// # Errors
-    /// Fails if the connection does, as when that replica reconnects.
-    pub async fn drain(&self, session: SessionId, inbox: &Inbox) -> Result<(), BrokerError> {
-        if let Protocol::Mqtt(subscription) = &self.0 { subscription.drain(session, inbox).await } else { Ok(()) }
-    }
-}
-
-impl fmt::Display for Subscription {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Protocol::Mqtt(it) => write!(formatter, "{:?} on {}", it.filter, it.options.url),
-            Protocol::Nats(it) => write!(formatter, "{:?} on {}", it.subject, it.url),
-            Protocol::Redis(it) => write!(formatter, "{:?} on redis://{}", it.channel, it.address),
-        }
     }
 }

@@ -1,5 +1,15 @@
 //! A client for core NATS, whose delivery is at most once.
 
+use std::{
+    fmt, io,
+    pin::pin,
+    sync::{
+        OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
 use serde::Deserialize;
 use serde_json::json;
 use telemetry::{SpanContext, TRACEPARENT};
@@ -10,11 +20,12 @@ use tokio::{
 
 use super::{
     BrokerError, Inbox, MESSAGE_BYTES_MAX, Message,
+    heartbeat::{self, RESPONSE_TIMEOUT, ReadTimeout},
     wire::{self, Outbox, Socket},
 };
 use crate::{
     Host,
-    database::{self, CONNECT_TIMEOUT, Scheme, ServerUrl, open_stream, start_tls},
+    database::{self, CONNECT_TIMEOUT, Scheme, ServerUrl, Stream, open_stream, start_tls},
 };
 
 const SCHEMES: &[Scheme] =
@@ -23,9 +34,81 @@ const SCHEMES: &[Scheme] =
 const SUBJECT_BYTES_MAX: usize = 1024;
 const PING: &str = "PING\r\n";
 const PONG: &str = "PONG\r\n";
+/// The servers of a list share [`CONNECT_TIMEOUT`], but each gets at least this.
+const SERVER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// Short enough for a server with `ping_interval: 1s`.
+const PONG_INTERVAL: Duration = Duration::from_millis(500);
+const NO_NKEYS: &str = "NKeys and credentials files are not supported; use a password or a token";
+const NKEY_SEED_BYTES: usize = 58;
 
-pub(crate) fn parse_url(address: &str) -> Result<ServerUrl, BrokerError> {
-    Ok(ServerUrl::parse(address, SCHEMES, &[])?)
+/// The servers of one cluster. `Display` omits the credentials.
+pub(crate) struct Servers {
+    /// Never empty.
+    urls: Vec<ServerUrl>,
+    /// The index of the server to try first.
+    preferred: AtomicUsize,
+}
+
+impl Servers {
+    /// Parses a comma-separated list of URLs.
+    pub fn parse(list: &str) -> Result<Self, BrokerError> {
+        let mut urls = Vec::new();
+        let mut start = 0;
+        for end in list.match_indices(',').map(|(index, _)| index).chain([list.len()]) {
+            let address = list[start..end].trim();
+            let is_before_host = list[end..].split("://").next().is_some_and(|rest| rest.contains('@'));
+            if is_before_host && !address.contains('@') {
+                // The comma is a part of the credentials.
+                continue;
+            }
+
+            let url = ServerUrl::parse(address, SCHEMES, &[])?;
+            if url.username.starts_with("SU") && url.username.len() == NKEY_SEED_BYTES {
+                return Err(BrokerError::Invalid(format!("invalid address: {NO_NKEYS}")));
+            }
+            urls.push(url);
+            start = end + 1;
+        }
+        Ok(Self { urls, preferred: AtomicUsize::new(0) })
+    }
+
+    /// Identifies the cluster in a pool.
+    pub fn key(&self) -> &ServerUrl {
+        &self.urls[0]
+    }
+
+    /// Tries each server once, starting with the last one that worked. If all fail, a rejection takes precedence over
+    /// outages.
+    pub async fn connect(&self, host: &dyn Host) -> Result<Client, BrokerError> {
+        let count = self.urls.len();
+        let limit = (CONNECT_TIMEOUT / count as u32).max(SERVER_TIMEOUT_MIN);
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut failures = Vec::new();
+        let mut rejection = None;
+
+        for offset in 0..count {
+            let index = (first + offset) % count;
+            let url = &self.urls[index];
+            // If the caller times out during this attempt, its next call starts with another server.
+            self.preferred.store(index + 1, Ordering::Relaxed);
+            match timeout(limit, Client::connect(host, url)).await.unwrap_or(Err(BrokerError::Unresponsive(limit))) {
+                Ok(client) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Ok(client);
+                }
+                Err(error) if count == 1 => return Err(error),
+                Err(error) if error.is_rejection() => rejection = Some(error),
+                Err(error) => failures.push(format!("{url}: {error}")),
+            }
+        }
+        Err(rejection.unwrap_or_else(|| BrokerError::Io(io::Error::other(failures.join("; ")))))
+    }
+}
+
+impl fmt::Display for Servers {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
+    }
 }
 
 #[derive(Deserialize)]
@@ -35,6 +118,8 @@ struct ServerInfo {
     headers: bool,
     #[serde(default)]
     tls_required: bool,
+    /// Present if the server accepts NKeys.
+    nonce: Option<String>,
 }
 
 pub(super) enum Operation {
@@ -61,11 +146,7 @@ impl database::Client for Client {
 }
 
 impl Client {
-    pub async fn connect(host: &dyn Host, url: &ServerUrl) -> Result<Self, BrokerError> {
-        timeout(CONNECT_TIMEOUT, Self::handshake(host, url)).await?
-    }
-
-    async fn handshake(host: &dyn Host, url: &ServerUrl) -> Result<Self, BrokerError> {
+    async fn connect(host: &dyn Host, url: &ServerUrl) -> Result<Self, BrokerError> {
         let mut socket = BufReader::new(open_stream(host, &url.host, url.port, false).await?);
         let line = wire::read_line(&mut socket).await?;
         let server: ServerInfo =
@@ -86,8 +167,12 @@ impl Client {
         }
 
         let mut client = Self { socket, server };
-        client.round_trip(format!("CONNECT {options}\r\n").into(), "the connection").await?;
-        Ok(client)
+        match client.round_trip(format!("CONNECT {options}\r\n").into(), "the connection").await {
+            Err(BrokerError::Rejected { operation, reason }) if client.server.nonce.is_some() => {
+                Err(BrokerError::Rejected { operation, reason: format!("{reason} ({NO_NKEYS})") })
+            }
+            result => result.map(|()| client),
+        }
     }
 
     /// Returns once the server has accepted the message.
@@ -155,8 +240,8 @@ impl Client {
 }
 
 pub(super) struct Subscription {
-    pub url: ServerUrl,
-    pub subject: String,
+    servers: Servers,
+    subject: String,
     queue_group: String,
 }
 
@@ -166,46 +251,87 @@ impl Subscription {
         if !queue_group.is_empty() {
             check_subject(queue_group)?;
         }
-        Ok(Self { url: parse_url(address)?, subject: subject.to_owned(), queue_group: queue_group.to_owned() })
+        Ok(Self { servers: Servers::parse(address)?, subject: subject.to_owned(), queue_group: queue_group.to_owned() })
     }
 
     pub async fn run(&self, inbox: &Inbox) -> Result<(), BrokerError> {
-        let Some(client) = inbox.stop.run_until_cancelled(Client::connect(&*inbox.host, &self.url)).await else {
-            return Ok(());
-        };
-        let (reader, writer) = tokio::io::split(client?.socket);
+        match inbox.stop.run_until_cancelled(self.servers.connect(&*inbox.host)).await {
+            Some(client) => self.consume(client?.socket, inbox).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Subscribes on an authenticated connection, and delivers its messages.
+    pub async fn consume(&self, socket: impl Stream, inbox: &Inbox) -> Result<(), BrokerError> {
+        let (reader, writer) = tokio::io::split(socket);
         let outbox = Outbox::default();
         outbox.send(format!("SUB {} {} 1\r\n{PING}", self.subject, self.queue_group));
 
+        let total_pings = OnceLock::new();
         let unsubscribe = async {
-            inbox.stop.cancelled().await;
+            let heartbeats = heartbeat::send_until(&inbox.stop, &outbox, PING.as_bytes()).await;
             outbox.send(format!("UNSUB 1\r\n{PING}"));
+            // `SUB` and `UNSUB` each have one too.
+            total_pings.get_or_init(|| heartbeats + 2);
             std::future::pending().await
         };
-        tokio::select! {
-            result = receive(BufReader::new(reader), inbox, &outbox) => result,
+        let result = tokio::select! {
+            result = receive(BufReader::new(ReadTimeout::new(reader)), inbox, &outbox, &total_pings) => result,
             error = outbox.write_to(writer) => Err(error),
             never = unsubscribe => never,
+        };
+        result.map_err(heartbeat::explain_timeout)
+    }
+}
+
+impl fmt::Display for Subscription {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:?} on {}", self.subject, self.servers)
+    }
+}
+
+/// The first `PONG` or message confirms the subscription, and the `PONG` for the last of `total_pings` its end.
+async fn receive(
+    mut reader: impl AsyncBufRead + Unpin,
+    inbox: &Inbox,
+    outbox: &Outbox,
+    total_pings: &OnceLock<u64>,
+) -> Result<(), BrokerError> {
+    let mut operation = timeout(RESPONSE_TIMEOUT, next_after_pings(&mut reader, outbox)).await??;
+    inbox.observer.subscribed();
+
+    let mut pongs = 0;
+    loop {
+        if let Operation::Message { message, payload_bytes, .. } = operation {
+            with_pongs(outbox, inbox.receive(&mut reader, message, payload_bytes)).await?;
+            wire::read_line(&mut reader).await?;
+        } else {
+            pongs += 1;
+            if total_pings.get() == Some(&pongs) {
+                return Ok(());
+            }
+        }
+        operation = next_after_pings(&mut reader, outbox).await?;
+    }
+}
+
+/// Keeps the connection alive during `work`. The server's pings cannot be read while the inbox is full, but it accepts
+/// any `PONG` as the response.
+async fn with_pongs<T>(outbox: &Outbox, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        match timeout(PONG_INTERVAL, &mut work).await {
+            Ok(output) => return output,
+            Err(_) => outbox.send(PONG),
         }
     }
 }
 
-/// The first `PONG` confirms the subscription, and the second its end.
-async fn receive(mut reader: impl AsyncBufRead + Unpin, inbox: &Inbox, outbox: &Outbox) -> Result<(), BrokerError> {
-    let mut is_subscribed = false;
+async fn next_after_pings(reader: &mut (impl AsyncBufRead + Unpin), outbox: &Outbox) -> Result<Operation, BrokerError> {
     loop {
-        match read_operation(&mut reader, "the subscription").await? {
+        match read_operation(reader, "the subscription").await? {
             Operation::Ping => outbox.send(PONG),
-            Operation::Pong if !is_subscribed => {
-                is_subscribed = true;
-                inbox.observer.subscribed();
-            }
-            Operation::Pong if inbox.stop.is_cancelled() => return Ok(()),
-            Operation::Pong => {}
-            Operation::Message { message, payload_bytes, .. } => {
-                inbox.receive(&mut reader, message, payload_bytes, None).await?;
-                wire::read_line(&mut reader).await?;
-            }
+            other => return Ok(other),
         }
     }
 }

@@ -1,19 +1,25 @@
 //! A subscription to a Redis Pub/Sub channel, in RESP2. Delivery is at most once, and to every subscriber.
 
+use std::fmt;
+
 use tokio::{
     io::{AsyncBufRead, BufReader},
     time::timeout,
 };
 
-use super::{BrokerError, Inbox, Message, wire};
+use super::{
+    BrokerError, Inbox, Message,
+    heartbeat::{self, ReadTimeout},
+    wire::{self, Outbox},
+};
 use crate::{
-    database::{CONNECT_TIMEOUT, open_stream},
+    database::{CONNECT_TIMEOUT, Stream, open_stream},
     redis_client::RedisAddress,
 };
 
 pub(super) struct Subscription {
-    pub address: RedisAddress,
-    pub channel: String,
+    address: RedisAddress,
+    channel: String,
 }
 
 pub(super) enum Push {
@@ -33,24 +39,42 @@ impl Subscription {
         let Some(socket) = inbox.stop.run_until_cancelled(timeout(CONNECT_TIMEOUT, self.connect(inbox))).await else {
             return Ok(());
         };
-        let (reader, mut writer) = tokio::io::split(socket??);
-        let mut reader = BufReader::new(reader);
+        self.consume(socket.map_err(|_| BrokerError::Unresponsive(CONNECT_TIMEOUT))??, inbox).await
+    }
+
+    /// Delivers the messages of a subscribed connection.
+    pub async fn consume(&self, socket: impl Stream, inbox: &Inbox) -> Result<(), BrokerError> {
+        let (reader, writer) = tokio::io::split(socket);
+        let outbox = Outbox::default();
         inbox.observer.subscribed();
 
-        let receive = async {
-            while let Push::Message(bytes) = read_push(&mut reader).await? {
-                inbox
-                    .receive(&mut reader, Message { topic: self.channel.clone(), ..Message::default() }, bytes, None)
-                    .await?;
-                wire::read_line(&mut reader).await?;
-            }
-            if inbox.stop.is_cancelled() { Ok(()) } else { Err(BrokerError::Protocol) }
-        };
         let unsubscribe = async {
-            inbox.stop.cancelled().await;
-            wire::write(&mut writer, &redis::cmd("UNSUBSCRIBE").get_packed_command()).await
+            // Subscribing again changes nothing. Unlike `PING`, it needs no further permission in an ACL.
+            heartbeat::send_until(&inbox.stop, &outbox, &self.subscribe_command()).await;
+            outbox.send(redis::cmd("UNSUBSCRIBE").get_packed_command());
+            std::future::pending().await
         };
-        tokio::try_join!(receive, unsubscribe).map(drop)
+        let result = tokio::select! {
+            result = self.receive(BufReader::new(ReadTimeout::new(reader)), inbox) => result,
+            error = outbox.write_to(writer) => Err(error),
+            never = unsubscribe => never,
+        };
+        result.map_err(heartbeat::explain_timeout)
+    }
+
+    async fn receive(&self, mut reader: impl AsyncBufRead + Unpin, inbox: &Inbox) -> Result<(), BrokerError> {
+        loop {
+            match read_push(&mut reader).await? {
+                Push::Subscribed => {}
+                Push::Unsubscribed if inbox.stop.is_cancelled() => return Ok(()),
+                Push::Unsubscribed => return Err(BrokerError::Protocol),
+                Push::Message(payload_bytes) => {
+                    let message = Message { topic: self.channel.clone(), ..Message::default() };
+                    inbox.receive(&mut reader, message, payload_bytes).await?;
+                    wire::read_line(&mut reader).await?;
+                }
+            }
+        }
     }
 
     async fn connect(&self, inbox: &Inbox) -> Result<wire::Socket, BrokerError> {
@@ -61,8 +85,18 @@ impl Subscription {
             read_reply(&mut socket, "the credentials").await?;
         }
 
-        wire::write(&mut socket, &redis::cmd("SUBSCRIBE").arg(&self.channel).get_packed_command()).await?;
+        wire::write(&mut socket, &self.subscribe_command()).await?;
         if let Push::Subscribed = read_push(&mut socket).await? { Ok(socket) } else { Err(BrokerError::Protocol) }
+    }
+
+    fn subscribe_command(&self) -> Vec<u8> {
+        redis::cmd("SUBSCRIBE").arg(&self.channel).get_packed_command()
+    }
+}
+
+impl fmt::Display for Subscription {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:?} on {}://{}", self.channel, self.address.scheme(), self.address)
     }
 }
 

@@ -1,18 +1,22 @@
 //! The parsers and settings. The end-to-end tests run the clients against real brokers.
 
+use spin_app::EventSource;
+
 use super::*;
 
 fn error(yaml: &str) -> String {
     let source = EventSource::parse_list(&format!("[{{{yaml}}}]")).expect("valid keys").remove(0);
-    Subscription::new(&source, "pod").err().expect("an invalid value").to_string()
+    Subscriptions::default().add(&source, "").expect_err("an invalid value").to_string()
 }
 
 #[test]
 fn invalid_settings_are_named_without_credentials() {
     for (yaml, message) in [
-        ("type: mqtt, address: 'ws://u:hunter2@a', topic: t", "the scheme must be mqtt or mqtts"),
+        ("type: mqtt, address: 'http://u:hunter2@a', topic: t", "the scheme must be mqtt or mqtts"),
         ("type: mqtt, address: 'a?insecure=1', topic: t", "the parameter \"insecure\" is not supported"),
         ("type: mqtt, address: a, topic: 'a/#/b'", "invalid topic"),
+        ("type: mqtt, address: 'a?keep_alive_secs=-1', topic: t", "invalid keep_alive_secs"),
+        ("type: mqtt, address: 'a?clean_session=no', topic: t", "invalid clean_session"),
         ("type: mqtt, address: a, topic: t, qos: 3", "invalid qos \"3\""),
         ("type: mqtt, address: a, topic: t, keep_alive_interval: 1m", "invalid keep_alive_interval"),
         ("type: nats, address: a, subject: \"a 1\\r\\nPUB b\"", "invalid subject"),
@@ -36,7 +40,7 @@ mod fuzz {
         let message =
             Message { topic: "a/b".into(), parent: telemetry::SpanContext::parse(PARENT), ..Message::default() };
         let seeds =
-            vec![Version::V5.publish(&message, 1), vec![0x20, 6, 0, 0, 3, 0x13, 0, 9], vec![0x90, 4, 0, 2, 0, 1]];
+            vec![Version::V5.publish(1, &message, 1), vec![0x20, 6, 0, 0, 3, 0x13, 0, 9], vec![0x90, 4, 0, 2, 0, 1]];
         let parsed = block_on(Version::V5.read(&mut seeds[0].as_slice())).expect("a valid seed");
         assert!(matches!(parsed, mqtt::packet::Packet::Publish { message: parsed, .. } if parsed == message));
 

@@ -10,13 +10,14 @@ use tokio::{
     time::timeout,
 };
 
-use super::BrokerError;
+use super::{BrokerError, MESSAGE_BYTES_MAX};
 use crate::database::Stream;
 
 /// The limit on anything but a payload.
 pub(super) const HEADER_BYTES_MAX: usize = 64 << 10;
-/// Only a peer that does not read lets this much accumulate. Further packets are dropped, and the blocked write times out.
-const OUTBOX_BYTES_MAX: usize = 256 << 10;
+/// Only a peer that does not read lets this much accumulate, since one message is published at a time. Further packets are dropped,
+/// and the blocked write times out.
+const OUTBOX_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (256 << 10);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) type Socket = BufReader<Box<dyn Stream>>;
@@ -35,12 +36,17 @@ impl Outbox {
         }
     }
 
+    /// Removes all packets.
+    pub fn take(&self) -> Vec<u8> {
+        std::mem::take(&mut *self.0.0.lock())
+    }
+
     /// Writes packets in batches until that fails.
     pub async fn write_to(&self, mut writer: impl AsyncWrite + Unpin) -> BrokerError {
-        let (buffer, is_filled) = &*self.0;
+        let (_, is_filled) = &*self.0;
         loop {
             is_filled.notified().await;
-            let batch = std::mem::take(&mut *buffer.lock());
+            let batch = self.take();
             if let Err(error) = write(&mut writer, &batch).await {
                 return error;
             }

@@ -6,16 +6,19 @@ mod registry;
 mod row_stream;
 mod server_url;
 mod socket;
+mod tls;
 
 use wasmtime::component::{Accessor, Resource};
 
+pub use self::tls::explain_tls_error;
 pub(crate) use self::{
     exclusive::{Client, Exclusive},
     pool::{ACQUIRE_TIMEOUT, Lease, MAX_CONNECTIONS, Pool, Poolable, TooManyConnections},
     registry::Registry,
     row_stream::{Batch, row_stream, try_row_stream},
     server_url::{InvalidUrl, Scheme, ServerUrl},
-    socket::{CONNECT_TIMEOUT, Keepalive, Metered, ReadMeter, Stream, open_stream, start_tls},
+    socket::{CONNECT_TIMEOUT, Keepalive, Metered, ReadMeter, Stream, open_stream},
+    tls::{start_tls, start_tls_with_alpn, start_tls_with_config},
 };
 use crate::HasCapabilities;
 

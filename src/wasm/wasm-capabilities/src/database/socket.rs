@@ -10,13 +10,12 @@ use std::{
 
 use parking_lot::Mutex;
 use rustix::net::sockopt;
-use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
-use tokio_rustls::TlsConnector;
 
+use super::start_tls;
 use crate::{
     Host,
     charge::{Charge, ChargeError},
@@ -39,16 +38,6 @@ pub(crate) async fn open_stream(host: &dyn Host, name: &str, port: u16, tls: boo
     stream.set_nodelay(true)?;
     Keepalive::default().apply(&stream)?;
     if tls { start_tls(host, name, Box::new(stream)).await } else { Ok(Box::new(stream)) }
-}
-
-/// Starts TLS with the server `name`, and trusts the Pod's CAs.
-pub(crate) async fn start_tls(host: &dyn Host, name: &str, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
-    let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    let mut config = host.tls_config();
-    if !config.alpn_protocols.is_empty() {
-        Arc::make_mut(&mut config).alpn_protocols.clear();
-    }
-    Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
 }
 
 /// TCP keepalive settings. The defaults fail a connection after 30 s without an acknowledgement, however long a query

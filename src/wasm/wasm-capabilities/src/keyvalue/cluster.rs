@@ -24,7 +24,7 @@ static CLIENTS: Mutex<BTreeMap<(PathBuf, String), Weak<Client>>> = Mutex::new(BT
 
 /// The stores of one namespace.
 pub(crate) struct ClusterBackend {
-    client: Arc<Client>,
+    pub(crate) client: Arc<Client>,
 }
 
 impl ClusterBackend {

@@ -5,8 +5,8 @@
 mod backend;
 mod cluster;
 mod file;
+mod leases;
 mod redis;
-mod session_leases;
 mod spin;
 mod store;
 #[cfg(test)]
@@ -20,15 +20,19 @@ use runtime_ipc::keyvalue::{ANNOTATION, DEFAULT_STORE, Scope, app_store};
 use spin_app::KeyValueStore;
 use wasmtime::component::Linker;
 
+pub use self::tick_claims::TickClaims;
 use self::{
-    backend::{Backend, STORE_NAME_BYTES_MAX},
-    cluster::ClusterBackend,
+    backend::STORE_NAME_BYTES_MAX,
     file::FileBackend,
     redis::RedisBackend,
     spin::StoreHandles,
     store::{Error, Store},
 };
-pub use self::{session_leases::SessionLeases, tick_claims::TickClaims};
+pub(crate) use self::{
+    backend::{Backend, BackendError},
+    cluster::ClusterBackend,
+    leases::{Holder, Lease, Leases, RELEASE_TIMEOUT, RENEW_INTERVAL},
+};
 use crate::{
     CapabilitiesCtxView, CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     configured, data_dir::DataDir, redis_client::RedisAddress,

@@ -11,9 +11,9 @@ use crate::{
     CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     broker::{
         BrokerError, Message,
-        nats::{self, Client},
+        nats::{Client, Servers},
     },
-    database::{Exclusive, Pool, Registry, ServerUrl},
+    database::{Exclusive, Pool, Registry},
     resolve_template,
 };
 
@@ -21,16 +21,16 @@ pub(crate) mod bindings {
     wasmtime::component::bindgen!({ path: "wit/messaging", world: "imports", imports: { default: async | trappable } });
 }
 
-/// The server's URL, as a template. It defaults to the address of the first NATS trigger in the Pod's annotation.
+/// The servers' URLs, as a template. It defaults to the address of the first NATS trigger in the Pod's annotation.
 const ANNOTATION: &str = "coracle.dev/messaging";
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The containers' pools, by scratch directory.
+/// The containers' pools, by [`ContainerContext::pool_key`].
 static POOLS: Registry<PathBuf, Pool<Exclusive<Client>>> = Registry::new();
 
 pub(crate) struct Messaging {
     host: Arc<dyn Host>,
-    url: Option<ServerUrl>,
+    servers: Option<Servers>,
     pool: Arc<Pool<Exclusive<Client>>>,
 }
 
@@ -67,16 +67,12 @@ impl Capability for Messaging {
         };
         let parse = |(annotation, template): (_, String)| {
             let address = resolve_template(&template, context, host.clone())?;
-            nats::parse_url(&address).map_err(|error| ConfigError::annotation(annotation, error))
+            Servers::parse(&address).map_err(|error| ConfigError::annotation(annotation, error))
         };
 
         let address =
             context.annotations.get(ANNOTATION).map(|address| (ANNOTATION, address.clone())).or_else(of_trigger);
-        Ok(Self {
-            host: host.clone(),
-            url: address.map(parse).transpose()?,
-            pool: POOLS.get(context.scratch_dir.to_owned()),
-        })
+        Ok(Self { host: host.clone(), servers: address.map(parse).transpose()?, pool: POOLS.get(context.pool_key()) })
     }
 }
 
@@ -92,13 +88,14 @@ impl Messaging {
 
     /// Returns the reply if there is a `reply_timeout`, and otherwise `message`.
     async fn exchange(&self, mut message: Message, reply_timeout: Option<Duration>) -> Result<Message, Error> {
-        let url = self.url.as_ref().ok_or(Error::NoServer)?;
+        let servers = self.servers.as_ref().ok_or(Error::NoServer)?;
         let span = message.start_producer_span("nats");
         let exchange = async {
             let _memory = self.host.reserve(message.topic.len() + message.payload.len() * 2)?;
+            let key = servers.key();
             let connect =
-                async { Client::connect(&*self.host, url).await.map(|client| Exclusive::new(url.clone(), client)) };
-            let lease = self.pool.acquire(url, connect).await?;
+                async { servers.connect(&*self.host).await.map(|client| Exclusive::new(key.clone(), client)) };
+            let lease = self.pool.acquire(key, connect).await?;
 
             let mut slot = lease.client.lock().await;
             let mut client = slot.take().ok_or(BrokerError::Closed)?;

@@ -9,11 +9,11 @@ use mysql_common::{
 };
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
-use super::Error;
+use super::{Error, options::SslMode, tls};
 use crate::{
     Host,
     charge::Charge,
-    database::{Stream, start_tls},
+    database::{Stream, start_tls_with_config},
 };
 
 pub(super) const OK: u8 = 0x00;
@@ -35,8 +35,10 @@ impl Channel {
         Self { host, stream: BufReader::new(stream), sequence: 0 }
     }
 
-    pub async fn start_tls(self, name: &str) -> Result<Self, Error> {
-        Ok(Self { stream: BufReader::new(start_tls(&*self.host, name, self.stream.into_inner()).await?), ..self })
+    pub async fn start_tls(self, name: &str, mode: SslMode) -> Result<Self, Error> {
+        let config = tls::config(&*self.host, name, mode)?;
+        let stream = start_tls_with_config(config, name, self.stream.into_inner()).await?;
+        Ok(Self { stream: BufReader::new(stream), ..self })
     }
 
     pub fn is_idle(&mut self) -> bool {

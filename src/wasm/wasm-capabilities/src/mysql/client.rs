@@ -1,4 +1,4 @@
-//! The command phase. Every statement is prepared, so parameters never become SQL text.
+//! The command phase. Statements are prepared, so parameters never become SQL text.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use mysql_common::{
         Column, ComStmtClose, ComStmtExecuteRequestBuilder, CommonOkPacket, OkPacketDeserializer, OldEofPacket,
         StmtPacket,
     },
-    proto::Binary,
+    proto::{Binary, Text},
     row::RowDeserializer,
     value::ServerSide,
 };
@@ -18,10 +18,13 @@ use mysql_common::{
 use super::{
     Error, ResultSet,
     channel::{Channel, EOF, OK, parse, serialize},
-    types::DbValue,
+    handshake,
+    options::Options,
+    types::{DbDataType, DbValue},
     values,
 };
 use crate::{
+    Host,
     charge::Charge,
     database::{self, Batch},
 };
@@ -29,11 +32,21 @@ use crate::{
 /// A command fits one frame.
 pub(super) const COMMAND_BYTES_MAX: usize = 15 << 20;
 const PROTOCOL: CapabilityFlags = CapabilityFlags::CLIENT_PROTOCOL_41;
+/// The error for a statement that cannot be prepared, such as `BEGIN` in MySQL.
+const ER_UNSUPPORTED_PS: u16 = 1295;
+
+/// The encoding of rows. Only prepared statements have the binary one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RowFormat {
+    Binary,
+    Text,
+}
 
 pub(super) struct Client {
     channel: Channel,
     /// The default database, or empty.
     database: String,
+    wait_timeout: Option<u32>,
 }
 
 impl database::Client for Client {
@@ -47,18 +60,34 @@ impl database::Client for Client {
         !database.is_empty()
             && self.call(Command::COM_RESET_CONNECTION, "").await.is_ok()
             && self.call(Command::COM_INIT_DB, &database).await.is_ok()
-            && self.call(Command::COM_QUERY, "SET NAMES utf8mb4").await.is_ok()
+            && self.start_session().await.is_ok()
     }
 }
 
 impl Client {
-    pub fn new(channel: Channel, database: String) -> Self {
-        Self { channel, database }
+    pub async fn connect(host: &Arc<dyn Host>, options: &Options) -> Result<Self, Error> {
+        let channel = handshake::connect(host, options).await?;
+        let mut client = Self { channel, database: options.url.path.clone(), wait_timeout: options.wait_timeout };
+        client.start_session().await?;
+        Ok(client)
+    }
+
+    /// Gives new and reused connections the same settings. The handshake's collation need not be the server's default.
+    async fn start_session(&mut self) -> Result<(), Error> {
+        let timeout = self.wait_timeout.map(|seconds| format!(", wait_timeout = {seconds}")).unwrap_or_default();
+        self.call(Command::COM_QUERY, &format!("SET NAMES utf8mb4{timeout}")).await?;
+        Ok(())
     }
 
     /// Runs a statement, and returns its first result.
     pub async fn query(&mut self, sql: &str, parameters: &[Value], mut charge: Charge) -> Result<ResultSet, Error> {
-        let statement: StmtPacket = parse(&self.call(Command::COM_STMT_PREPARE, sql).await?, ())?;
+        let statement: StmtPacket = match self.call(Command::COM_STMT_PREPARE, sql).await {
+            Err(Error::Server { code: ER_UNSUPPORTED_PS, .. }) if parameters.is_empty() => {
+                self.send(Command::COM_QUERY, sql).await?;
+                return self.read_results(RowFormat::Text, charge).await;
+            }
+            response => parse(&response?, ())?,
+        };
         for count in [statement.num_params(), statement.num_columns()].into_iter().filter(|&count| count > 0) {
             self.read_columns(count.into(), &mut charge).await?;
         }
@@ -81,17 +110,25 @@ impl Client {
         let (request, _needs_several_frames) =
             ComStmtExecuteRequestBuilder::new(statement.statement_id()).build(parameters);
         self.channel.command(&serialize(&request)).await?;
+        self.read_results(RowFormat::Binary, charge).await
+    }
 
+    async fn read_results(&mut self, format: RowFormat, charge: Charge) -> Result<ResultSet, Error> {
         let mut result = ResultSet { columns: Vec::new(), batch: Batch { rows: Vec::new(), charge } };
         let mut is_first = true;
-        while self.read_result(&mut result, is_first).await?.contains(StatusFlags::SERVER_MORE_RESULTS_EXISTS) {
+        while self.read_result(&mut result, format, is_first).await?.contains(StatusFlags::SERVER_MORE_RESULTS_EXISTS) {
             is_first = false;
         }
         Ok(result)
     }
 
     /// A procedure can have several results. Only the first is stored.
-    async fn read_result(&mut self, result: &mut ResultSet, is_first: bool) -> Result<StatusFlags, Error> {
+    async fn read_result(
+        &mut self,
+        result: &mut ResultSet,
+        format: RowFormat,
+        is_first: bool,
+    ) -> Result<StatusFlags, Error> {
         let header = self.channel.read().await?;
         if header.first() == Some(&OK) {
             return Ok(parse::<OkPacketDeserializer<'_, CommonOkPacket>>(&header, PROTOCOL)?
@@ -103,6 +140,11 @@ impl Client {
         let columns = self.read_columns(count, &mut result.batch.charge).await?;
         if is_first {
             result.columns = columns.iter().map(values::column).collect();
+            for column in &mut result.columns {
+                if format == RowFormat::Text && !matches!(column.data_type, DbDataType::Binary) {
+                    column.data_type = DbDataType::Str;
+                }
+            }
         }
 
         loop {
@@ -114,9 +156,16 @@ impl Client {
             }
             if is_first {
                 result.batch.charge.grow(packet.len() + (columns.len() + 1) * size_of::<DbValue>())?;
-                let row = parse::<RowDeserializer<ServerSide, Binary>>(&packet, columns.clone())?.into_inner();
-                let fields = row.unwrap_raw().into_iter().flatten().zip(&result.columns);
-                result.batch.rows.push(fields.map(|(value, column)| values::decode(value, column.data_type)).collect());
+                let row = match format {
+                    RowFormat::Binary => {
+                        parse::<RowDeserializer<ServerSide, Binary>>(&packet, columns.clone())?.into_inner()
+                    }
+                    RowFormat::Text => {
+                        parse::<RowDeserializer<ServerSide, Text>>(&packet, columns.clone())?.into_inner()
+                    }
+                };
+                let fields = row.unwrap_raw().into_iter().flatten().zip(columns.iter());
+                result.batch.rows.push(fields.map(|(value, column)| values::decode(value, column)).collect());
             }
         }
     }
@@ -134,7 +183,11 @@ impl Client {
 
     /// Returns the first packet of the response.
     async fn call(&mut self, command: Command, argument: &str) -> Result<Vec<u8>, Error> {
-        self.channel.command(&[&[command as u8], argument.as_bytes()].concat()).await?;
+        self.send(command, argument).await?;
         self.channel.read().await
+    }
+
+    async fn send(&mut self, command: Command, argument: &str) -> Result<(), Error> {
+        self.channel.command(&[&[command as u8], argument.as_bytes()].concat()).await
     }
 }

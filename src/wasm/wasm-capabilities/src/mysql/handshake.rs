@@ -11,11 +11,9 @@ use mysql_common::{
 use super::{
     Error,
     channel::{Channel, EOF, OK, parse, serialize, untrusted},
+    options::{Options, SslMode},
 };
-use crate::{
-    Host,
-    database::{ServerUrl, open_stream},
-};
+use crate::{Host, database::open_stream};
 
 const CAPABILITIES: CapabilityFlags = CapabilityFlags::CLIENT_PROTOCOL_41
     .union(CapabilityFlags::CLIENT_LONG_PASSWORD)
@@ -33,7 +31,8 @@ const SCRAMBLE_BYTES: usize = 20;
 const CHALLENGE_BYTES_MAX: usize = 1024;
 
 struct Credentials<'a> {
-    url: &'a ServerUrl,
+    password: &'a str,
+    tls: bool,
     scramble: Vec<u8>,
 }
 
@@ -42,7 +41,8 @@ struct Authentication<'a> {
     credentials: Credentials<'a>,
 }
 
-pub(super) async fn connect(host: &Arc<dyn Host>, url: &ServerUrl) -> Result<Channel, Error> {
+pub(super) async fn connect(host: &Arc<dyn Host>, options: &Options) -> Result<Channel, Error> {
+    let url = &options.url;
     let mut channel = Channel::new(host.clone(), open_stream(&**host, &url.host, url.port, false).await?);
     let greeting = channel.read().await?;
     let greeting: HandshakePacket<'_> = parse(&greeting, ())?;
@@ -50,17 +50,20 @@ pub(super) async fn connect(host: &Arc<dyn Host>, url: &ServerUrl) -> Result<Cha
     let database = Some(url.path.as_bytes()).filter(|name| !name.is_empty());
     let mut capabilities = CAPABILITIES;
     capabilities.set(CapabilityFlags::CLIENT_CONNECT_WITH_DB, database.is_some());
-    capabilities.set(CapabilityFlags::CLIENT_SSL, url.tls);
-    if url.tls {
-        if !greeting.capabilities().contains(CapabilityFlags::CLIENT_SSL) {
-            return Err(Error::NoTls);
-        }
+    capabilities.set(CapabilityFlags::CLIENT_FOUND_ROWS, options.client_found_rows);
+
+    let tls = options.ssl_mode != SslMode::Disabled;
+    if tls && !greeting.capabilities().contains(CapabilityFlags::CLIENT_SSL) {
+        return Err(Error::NoTls);
+    }
+    capabilities.set(CapabilityFlags::CLIENT_SSL, tls);
+    if tls {
         channel.write(&serialize(&SslRequest::new(capabilities, PACKET_BYTES_MAX, UTF8MB4_GENERAL_CI as u8))).await?;
-        channel = channel.start_tls(&url.host).await?;
+        channel = channel.start_tls(&url.host, options.ssl_mode).await?;
     }
 
     let plugin = greeting.auth_plugin().unwrap_or(AuthPlugin::MysqlNativePassword);
-    let (mut authentication, proof) = Authentication::start(url, &plugin, &greeting.nonce())?;
+    let (mut authentication, proof) = Authentication::start(&url.password, tls, &plugin, &greeting.nonce())?;
     let user = Some(url.username.as_bytes());
     let response = HandshakeResponse::new(
         proof,
@@ -82,7 +85,8 @@ pub(super) async fn connect(host: &Arc<dyn Host>, url: &ServerUrl) -> Result<Cha
             // The account uses another plugin than the server's default.
             [EOF, ..] => {
                 let switch: AuthSwitchRequest<'_> = parse(&packet, ())?;
-                let (switched, proof) = Authentication::start(url, &switch.auth_plugin(), switch.plugin_data())?;
+                let (switched, proof) =
+                    Authentication::start(&url.password, tls, &switch.auth_plugin(), switch.plugin_data())?;
                 authentication = switched;
                 proof
             }
@@ -96,10 +100,15 @@ pub(super) async fn connect(host: &Arc<dyn Host>, url: &ServerUrl) -> Result<Cha
 
 impl<'a> Authentication<'a> {
     /// Also returns the first response.
-    fn start(url: &'a ServerUrl, plugin: &AuthPlugin<'_>, nonce: &[u8]) -> Result<(Self, Option<Vec<u8>>), Error> {
+    fn start(
+        password: &'a str,
+        tls: bool,
+        plugin: &AuthPlugin<'_>,
+        nonce: &[u8],
+    ) -> Result<(Self, Option<Vec<u8>>), Error> {
         let is_safe = match plugin {
             AuthPlugin::MysqlNativePassword | AuthPlugin::CachingSha2Password | AuthPlugin::Sha256Password => true,
-            AuthPlugin::MysqlClearPassword => url.tls,
+            AuthPlugin::MysqlClearPassword => tls,
             _ => false,
         };
         let unsupported =
@@ -107,7 +116,8 @@ impl<'a> Authentication<'a> {
         let plugin = plugin.init().ok().filter(|_| is_safe).ok_or_else(unsupported)?;
 
         let scramble = &nonce[..nonce.len().min(SCRAMBLE_BYTES)];
-        let mut authentication = Self { plugin, credentials: Credentials { url, scramble: scramble.to_vec() } };
+        let mut authentication =
+            Self { plugin, credentials: Credentials { password, tls, scramble: scramble.to_vec() } };
         let proof = authentication.respond(scramble)?;
         Ok((authentication, proof))
     }
@@ -123,7 +133,7 @@ impl<'a> Authentication<'a> {
 
 impl Context for &Credentials<'_> {
     fn pass(&self) -> &[u8] {
-        self.url.password.as_bytes()
+        self.password.as_bytes()
     }
 
     fn is_ipc_transport(&self) -> bool {
@@ -131,7 +141,7 @@ impl Context for &Credentials<'_> {
     }
 
     fn is_tls_transport(&self) -> bool {
-        self.url.tls
+        self.tls
     }
 
     fn scramble(&self) -> &[u8] {

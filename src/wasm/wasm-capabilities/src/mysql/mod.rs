@@ -4,8 +4,10 @@ mod adapters;
 mod channel;
 mod client;
 mod handshake;
+mod options;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod values;
 
 use std::{io, path::PathBuf, sync::Arc};
@@ -15,13 +17,12 @@ use wasmtime::component::Linker;
 use self::{
     bindings::fermyon::spin2_0_0::rdbms_types::{self as types, Column, ParameterValue, Row},
     client::Client,
+    options::Options,
 };
 use crate::{
     CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::{Charge, ChargeError},
-    database::{
-        Batch, CONNECT_TIMEOUT, Exclusive, InvalidUrl, Lease, Pool, Registry, Scheme, ServerUrl, TooManyConnections,
-    },
+    database::{Batch, CONNECT_TIMEOUT, Exclusive, InvalidUrl, Lease, Pool, Registry, TooManyConnections},
 };
 
 mod bindings {
@@ -36,11 +37,7 @@ mod bindings {
     });
 }
 
-const SCHEMES: &[Scheme] = &[Scheme { name: "mysql", port: 3306, tls: false }];
-/// As in Spin, any value but `disabled` requires TLS with a verified certificate.
-const TLS_PARAMETERS: &[&str] = &["ssl-mode", "sslmode", "sslMode"];
-
-/// The containers' pools, by scratch directory.
+/// The containers' pools, by [`ContainerContext::pool_key`].
 static POOLS: Registry<PathBuf, Pool<Exclusive<Client>>> = Registry::new();
 
 pub(crate) struct Mysql {
@@ -64,6 +61,8 @@ struct ResultSet {
 enum Error {
     #[error(transparent)]
     InvalidUrl(#[from] InvalidUrl),
+    #[error("invalid address: the value of the parameter {0:?} is not supported")]
+    UnsupportedValue(&'static str),
     #[error("{0} is not in the component's allowed_outbound_hosts")]
     NotAllowed(String),
     #[error("the server does not offer TLS")]
@@ -100,7 +99,7 @@ impl Capability for Mysql {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        Ok(Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) })
+        Ok(Self { host: host.clone(), pool: POOLS.get(context.pool_key()) })
     }
 }
 
@@ -111,17 +110,17 @@ impl Mysql {
     }
 
     async fn acquire(&self, address: &str) -> Result<Lease<Exclusive<Client>>, Error> {
-        let mut url = ServerUrl::parse(address, SCHEMES, TLS_PARAMETERS)?;
-        url.tls = url.query.iter().any(|(_, mode)| !mode.eq_ignore_ascii_case("disabled"));
+        let options = Options::parse(address)?;
+        let url = &options.url;
         if !self.host.allows_outbound(url.scheme, &url.host, url.port) {
             return Err(Error::NotAllowed(url.to_string()));
         }
 
         let connect = async {
-            let channel = tokio::time::timeout(CONNECT_TIMEOUT, handshake::connect(&self.host, &url)).await;
-            Ok(Exclusive::new(url.clone(), Client::new(channel.map_err(io::Error::from)??, url.path.clone())))
+            let client = tokio::time::timeout(CONNECT_TIMEOUT, Client::connect(&self.host, &options)).await;
+            Ok(Exclusive::new(url.clone(), client.map_err(io::Error::from)??))
         };
-        self.pool.acquire(&url, connect).await
+        self.pool.acquire(url, connect).await
     }
 }
 

@@ -35,9 +35,13 @@ pub(super) fn size(value: &Value) -> usize {
 }
 
 pub(super) fn column(column: &packets::Column) -> Column {
+    Column { name: column.name_str().into_owned(), data_type: data_type(column) }
+}
+
+fn data_type(column: &packets::Column) -> DbDataType {
     let by_sign =
         |signed, unsigned| if column.flags().contains(ColumnFlags::UNSIGNED_FLAG) { unsigned } else { signed };
-    let data_type = match column.column_type() {
+    match column.column_type() {
         ColumnType::MYSQL_TYPE_TINY => by_sign(DbDataType::Int8, DbDataType::Uint8),
         ColumnType::MYSQL_TYPE_SHORT | ColumnType::MYSQL_TYPE_YEAR => by_sign(DbDataType::Int16, DbDataType::Uint16),
         ColumnType::MYSQL_TYPE_INT24 | ColumnType::MYSQL_TYPE_LONG => by_sign(DbDataType::Int32, DbDataType::Uint32),
@@ -50,13 +54,12 @@ pub(super) fn column(column: &packets::Column) -> Column {
         | ColumnType::MYSQL_TYPE_LONG_BLOB => DbDataType::Binary,
         other if other.is_character_type() && column.flags().contains(ColumnFlags::BINARY_FLAG) => DbDataType::Binary,
         _ => DbDataType::Str,
-    };
-    Column { name: column.name_str().into_owned(), data_type }
+    }
 }
 
 /// The casts are lossless, because the protocol sends an integer in its column's width.
-pub(super) fn decode(value: Value, data_type: DbDataType) -> DbValue {
-    match (value, data_type) {
+pub(super) fn decode(value: Value, column: &packets::Column) -> DbValue {
+    match (value, data_type(column)) {
         (Value::NULL, _) => DbValue::DbNull,
         (Value::Int(value), DbDataType::Int8) => DbValue::Int8(value as i8),
         (Value::Int(value), DbDataType::Int16) => DbValue::Int16(value as i16),
@@ -72,6 +75,9 @@ pub(super) fn decode(value: Value, data_type: DbDataType) -> DbValue {
         (Value::Bytes(bytes), DbDataType::Binary) => DbValue::Binary(bytes),
         (Value::Bytes(bytes), _) => {
             String::from_utf8(bytes).map_or_else(|error| DbValue::Binary(error.into_bytes()), DbValue::Str)
+        }
+        (Value::Date(year, month, day, ..), _) if column.column_type() == ColumnType::MYSQL_TYPE_DATE => {
+            DbValue::Str(format!("{year:04}-{month:02}-{day:02}"))
         }
         (Value::Date(year, month, day, hour, minute, second, micros), _) => {
             DbValue::Str(format!("{year:04}-{month:02}-{day:02} {}", time(hour.into(), minute, second, micros)))

@@ -21,7 +21,7 @@ use crate::{
     redis_client::{InvalidRedisUrl, RedisAddress},
 };
 
-/// The containers' pools, by scratch directory.
+/// The containers' pools, by [`ContainerContext::pool_key`].
 static POOLS: Registry<PathBuf, Pool<Session>> = Registry::new();
 
 /// The outbound Redis access of one component.
@@ -63,7 +63,7 @@ impl Capability for OutboundRedis {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        Ok(Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) })
+        Ok(Self { host: host.clone(), pool: POOLS.get(context.pool_key()) })
     }
 }
 
@@ -88,7 +88,7 @@ impl OutboundRedis {
         }
 
         let address = RedisAddress::parse(url)?;
-        let scheme = if address.tls { "rediss" } else { "redis" };
+        let scheme = address.scheme();
         match self.host.allows_outbound(scheme, &address.host, address.port) {
             true => Ok(address),
             false => Err(Error::NotAllowed(format!("{scheme}://{address}"))),

@@ -32,7 +32,7 @@ use crate::{
     database::{Pool, Registry, TooManyConnections},
 };
 
-/// The containers' pools, by scratch directory.
+/// The containers' pools, by [`ContainerContext::pool_key`].
 static POOLS: Registry<PathBuf, Pool<Session>> = Registry::new();
 
 /// The PostgreSQL access of one component.
@@ -62,7 +62,7 @@ impl Capability for Postgres {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        Ok(Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) })
+        Ok(Self { host: host.clone(), pool: POOLS.get(context.pool_key()) })
     }
 }
 

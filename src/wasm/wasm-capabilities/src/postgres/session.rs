@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     Host,
-    database::{Metered, Poolable, ReadMeter},
+    database::{Metered, Poolable, ReadMeter, explain_tls_error},
 };
 
 /// How long a dropped connection may take to shut down cleanly.
@@ -61,11 +61,11 @@ impl Session {
         for server in &target.servers {
             let cause = match timeout(target.connect_timeout(), Self::connect_to(host, target, server)).await {
                 Ok(Ok(session)) => return Ok(session),
-                Ok(Err(error)) => error_chain(&*error),
+                Ok(Err(error)) => explain_tls_error(&*error).unwrap_or_else(|| error_chain(&*error)),
                 Err(_) => "timed out".to_owned(),
             };
             let hint = match cause.contains("invalid peer certificate") {
-                true => "; add the server's CA to the Pod's CA bundle, or set sslmode=disable",
+                true => ", or set sslmode=disable",
                 false => "",
             };
             failures.push(format!("failed to connect to {server}: {cause}{hint}"));
@@ -175,6 +175,6 @@ async fn open_socket(host: &dyn Host, target: &Target, server: &Server) -> std::
 type TlsConnector = <MakeRustlsConnect as MakeTlsConnect<Metered<TcpStream>>>::TlsConnect;
 
 fn tls_connector(host: &dyn Host, target: &Target, server: &Server) -> Result<TlsConnector, BoxError> {
-    let mut tls = MakeRustlsConnect::new(target.tls_config(host)?);
+    let mut tls = MakeRustlsConnect::new(target.tls_config(host, server)?);
     Ok(MakeTlsConnect::<Metered<TcpStream>>::make_tls_connect(&mut tls, &server.tls_name)?)
 }

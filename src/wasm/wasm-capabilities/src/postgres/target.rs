@@ -1,15 +1,17 @@
 //! Connection strings.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, io, sync::Arc, time::Duration};
 
 use component_base::errors::error_chain;
+use net_utils::tls::TrustBundle;
 use rustls::{
     ClientConfig, RootCertStore,
+    crypto::ring,
     pki_types::{CertificateDer, pem::PemObject},
 };
 use tokio_postgres::{
     Config,
-    config::{Host as ConfigHost, LoadBalanceHosts},
+    config::{Host as ConfigHost, LoadBalanceHosts, SslMode},
 };
 
 use super::Error;
@@ -32,8 +34,8 @@ pub(super) struct Target {
     pub(super) config: Arc<Config>,
     /// The servers to try, in order. Never empty.
     pub(super) servers: Vec<Server>,
-    /// Replaces the Pod's CA bundle unless it is empty.
-    roots: Arc<[CertificateDer<'static>]>,
+    /// Replaces the Pod's CAs.
+    ca_pem: Option<Arc<str>>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -65,7 +67,7 @@ impl Target {
         if config.get_load_balance_hosts() != LoadBalanceHosts::Disable {
             return Err(invalid("load_balance_hosts is not supported"));
         }
-        Ok(Self { servers: servers(&config)?, config: Arc::new(config), roots: Arc::default() })
+        Ok(Self { servers: servers(&config)?, config: Arc::new(config), ca_pem: None })
     }
 
     pub(super) fn set_ca(&mut self, pem: &str) -> Result<(), Error> {
@@ -76,20 +78,25 @@ impl Target {
 
         let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
         let roots = roots.map_err(|error| invalid(&error))?;
-        if RootCertStore::empty().add_parsable_certificates(roots.iter().cloned()).0 == 0 {
+        if RootCertStore::empty().add_parsable_certificates(roots).0 == 0 {
             return Err(invalid(&"expected a certificate in PEM format"));
         }
-        self.roots = roots.into();
+        self.ca_pem = Some(pem.into());
         Ok(())
     }
 
-    pub(super) fn tls_config(&self, host: &dyn Host) -> Result<ClientConfig, rustls::Error> {
-        let mut config = Arc::unwrap_or_clone(host.tls_config());
-        if !self.roots.is_empty() {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(self.roots.iter().cloned());
-            let builder = ClientConfig::builder_with_provider(config.crypto_provider().clone());
-            config = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+    pub(super) fn tls_config(&self, host: &dyn Host, server: &Server) -> io::Result<ClientConfig> {
+        // The library needs a configuration even without TLS. An invalid client certificate must not fail that.
+        if self.config.get_ssl_mode() == SslMode::Disable {
+            let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+            let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+            return Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth());
+        }
+
+        let mut config = host.tls_config(&server.tls_name)?;
+        if let Some(pem) = &self.ca_pem {
+            let bundle = TrustBundle::from_pem(pem.as_bytes()).map_err(io::Error::other)?;
+            config.dangerous().set_certificate_verifier(bundle);
         }
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(config)

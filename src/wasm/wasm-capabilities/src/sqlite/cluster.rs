@@ -10,7 +10,7 @@ use std::{
 use component_base::OsEntropy;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use runtime_ipc::rpc::{AGENT_SOCKET, Peer, PooledClient};
+use runtime_ipc::{relay::RelayClient, rpc::AGENT_SOCKET};
 use sqlite_client::Database;
 use tokio::time::sleep;
 
@@ -65,7 +65,7 @@ impl Cluster {
             return database;
         }
 
-        let agent = Arc::new(PooledClient::new(Peer::Agent, &self.socket));
+        let agent = Arc::new(RelayClient::new(&self.socket));
         let transport = Arc::new(move |request| runtime_ipc::sqlite::call(agent.clone(), request).boxed());
         let database = Database::new(transport, &key.1, &key.2, &OsEntropy);
         databases.insert(key.clone(), Entry { database: Arc::downgrade(&database), was_opened: false });

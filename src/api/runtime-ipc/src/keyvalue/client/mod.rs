@@ -22,7 +22,7 @@ use tracing::Instrument;
 
 use crate::{
     protocol::RelayKeyValue,
-    rpc::{CallError, Peer, PooledClient},
+    relay::{Dispatch, RelayClient},
 };
 
 /// Time limit for an operation to be sent, and again for its batch to succeed. It covers a leader election and an
@@ -52,7 +52,7 @@ pub enum Error {
         or --keyvalue-read-rate"
     )]
     RateLimited,
-    /// No server could run the operation before the timeout.
+    /// No server could run the operation before the timeout, or the node is cut off.
     #[error("the cluster's key-value store is unavailable: {0}")]
     Unavailable(String),
     /// The write was sent, but its result did not arrive. It is applied at most once.
@@ -60,8 +60,8 @@ pub enum Error {
     UnknownOutcome(Box<Error>),
 }
 
-/// Sends an encoded request once. Returns the reply, and whether the request may have reached a server.
-pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, bool)> + Send + Sync;
+/// Sends an encoded request once.
+pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, Dispatch)> + Send + Sync;
 
 /// A client for one namespace. Share it between all guests of the namespace, so that their operations are batched.
 pub struct Client {
@@ -72,7 +72,7 @@ pub struct Client {
 impl Client {
     /// Creates a client that uses the agent's socket at `socket`. It does not connect yet.
     pub fn new(socket: &Path, namespace: &str) -> Self {
-        let agent = Arc::new(PooledClient::new(Peer::Agent, socket));
+        let agent = Arc::new(RelayClient::new(socket));
         Self::with_transport(Arc::new(move |request| call_agent(agent.clone(), request).boxed()), namespace)
     }
 
@@ -233,7 +233,7 @@ impl Queue {
         let deadline = Instant::now() + TIMEOUT;
         let mut backoff = BACKOFF;
         loop {
-            let (reply, sent) = self.attempt(request, deadline).await;
+            let (reply, dispatch) = self.attempt(request, deadline).await;
             self.state.lock().outage = if let Reply::Unavailable(cause) = &reply { Some(cause.clone()) } else { None };
 
             let delay = match reply {
@@ -252,9 +252,10 @@ impl Queue {
                     Duration::ZERO
                 }
                 Reply::Throttled(milliseconds) => Duration::from_millis(milliseconds).min(TIMEOUT),
+                Reply::Unavailable(cause) if dispatch == Dispatch::CutOff => return Err(Error::Unavailable(cause)),
                 Reply::Unavailable(_) => {
                     // A write without a session is never applied.
-                    *in_doubt |= sent && request.session.is_some();
+                    *in_doubt |= dispatch == Dispatch::Sent && request.session.is_some();
                     backoff.next_delay()
                 }
                 Reply::Forbidden(message) | Reply::Invalid(message) => return Err(Error::Rejected(message)),
@@ -269,18 +270,18 @@ impl Queue {
         }
     }
 
-    async fn attempt(&self, request: &Request, deadline: Instant) -> (Reply, bool) {
+    async fn attempt(&self, request: &Request, deadline: Instant) -> (Reply, Dispatch) {
         let attempt = timeout_at(deadline, (self.transport)(request.encode_to_vec().into())).await;
         attempt.unwrap_or_else(|_| {
-            (Reply::Unavailable(format!("no server responded within {} s", TIMEOUT.as_secs())), true)
+            (Reply::Unavailable(format!("no server responded within {} s", TIMEOUT.as_secs())), Dispatch::Sent)
         })
     }
 }
 
-async fn call_agent(agent: Arc<PooledClient>, request: Bytes) -> (Reply, bool) {
+async fn call_agent(agent: Arc<RelayClient>, request: Bytes) -> (Reply, Dispatch) {
     match agent.call(&RelayKeyValue { request }).await {
-        Ok(relayed) => (Reply::from_response(relayed.response), true),
-        Err(error) => (Reply::Unavailable(error.to_string()), matches!(error, CallError::Exchange(..))),
+        Ok(response) => (Reply::from_response(response), Dispatch::Sent),
+        Err((cause, dispatch)) => (Reply::Unavailable(cause), dispatch),
     }
 }
 

@@ -6,7 +6,8 @@ use keyvalue_proto::{Action, Results, VALUE_BYTES_MAX};
 use super::*;
 use crate::{
     keyvalue::serve,
-    rpc::{AGENT_SOCKET, Server},
+    relay::{CUT_OFF_TTL, CutOff},
+    rpc::{AGENT_SOCKET, Peer, PooledClient, Server},
 };
 
 const SESSION: Session = Session { id: 7, sequence: 1, since: 3 };
@@ -20,16 +21,19 @@ struct Fixture {
 impl Fixture {
     /// Starts an agent that sends `replies` in order, and then repeats the last.
     fn new(replies: &[Reply]) -> Self {
+        Self::with_results(replies.iter().cloned().map(Ok).collect())
+    }
+
+    fn with_results(replies: Vec<Result<Reply, CutOff>>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(AGENT_SOCKET);
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let replies = replies.to_vec();
         let log = requests.clone();
         let relay = move |request: Bytes| {
             let mut log = log.lock();
             let reply = replies[log.len().min(replies.len() - 1)].clone();
             log.push(Request::decode(request).unwrap());
-            std::future::ready(reply.into_response())
+            std::future::ready(reply.map(Reply::into_response))
         };
 
         let (server, serving) = Server::bind(Peer::Agent, &path).unwrap();
@@ -86,7 +90,7 @@ async fn write_in_doubt_is_not_repeated_in_a_new_session() {
 async fn largest_message_fits_into_a_frame_in_both_directions() {
     let dir = tempfile::tempdir().unwrap();
     let (server, serving) = Server::bind(Peer::Agent, &dir.path().join(AGENT_SOCKET)).unwrap();
-    serve(&server, std::future::ready);
+    serve(&server, |request| std::future::ready(Ok(request)));
     tokio::spawn(serving);
 
     let call = RelayKeyValue { request: vec![7; keyvalue_proto::MESSAGE_BYTES_MAX].into() };
@@ -128,4 +132,30 @@ async fn missing_agent_is_reported_as_unavailable() {
     let client = Client::new(&dir.path().join(AGENT_SOCKET), "team");
     let error = client.execute(Operation::new("default", "n", Action::Increment(1))).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable(cause) if cause.contains("connect to the agent")), "{error}");
+}
+
+#[tokio::test]
+async fn cut_off_node_fails_a_write_without_a_retry_and_recovers() {
+    let fixture = Fixture::with_results(vec![Ok(Reply::NewSession(SESSION)), Err(CutOff), Ok(results(&[1]))]);
+    assert_eq!(fixture.increment().await, Err(Error::Unavailable(CutOff.to_string())));
+
+    tokio::time::sleep(CUT_OFF_TTL).await;
+    assert_eq!(fixture.increment().await, Ok(Output::Number(1)));
+}
+
+#[tokio::test]
+async fn write_that_was_sent_before_the_node_was_cut_off_has_an_unknown_outcome() {
+    let fixture = Fixture::with_results(vec![Ok(Reply::NewSession(SESSION)), Ok(unavailable()), Err(CutOff)]);
+    assert_eq!(fixture.increment().await, Err(Error::UnknownOutcome(Error::Unavailable(CutOff.to_string()).into())));
+}
+
+#[tokio::test]
+async fn retry_loop_on_a_cut_off_node_rarely_calls_the_agent() {
+    let fixture = Fixture::with_results(vec![Err(CutOff)]);
+    let started = Instant::now();
+    for _ in 0..1000 {
+        assert!(matches!(fixture.increment().await, Err(Error::Unavailable(_))));
+    }
+    let calls = fixture.requests.lock().len() as u128;
+    assert!(calls <= 1 + started.elapsed().as_millis() / CUT_OFF_TTL.as_millis(), "{calls}");
 }

@@ -66,6 +66,11 @@ export async function request<T>(path: string, options: RequestOptions = {}): Pr
   return JSON.parse(await requestText(path, options));
 }
 
+export async function countDeadLetters(namespace: string, workload: string, signal: AbortSignal): Promise<number> {
+  const path = [namespace, workload].map(encodeURIComponent).join("/");
+  return JSON.parse(await send(`/dead-letters/${path}`, { signal })).count;
+}
+
 async function send(url: string, { method, body, contentType, signal }: RequestOptions): Promise<string> {
   const headers: Record<string, string> = { authorization: `Bearer ${token}` };
   if (body !== undefined) headers["content-type"] = contentType ?? "application/json";

@@ -9,6 +9,7 @@ import { Age, Badge, Card, Empty, ErrorNotice, Fields, ObjectLink, SmallTable } 
 import { formatBytes, formatCores, formatCount, parseQuantity } from "../format";
 import { type ObjectRoute, objectHref } from "../route";
 import { DeleteAction, WorkloadActions } from "./actions";
+import { DeadLetters } from "./dead_letters";
 import { EventList, PodList, PodTable } from "./lists";
 import { Logs } from "./logs";
 import { Network } from "./network";
@@ -122,6 +123,7 @@ function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: W
   const tabs = { Pods: <PodTable pods={pods} selection={selection} />, Logs: <Logs pods={pods.items} /> };
   return (
     <Frame route={route} object={workload} status={status.workloadStatus(workload)} actions={actions} tabs={tabs}>
+      <DeadLetters workload={workload} />
       <Network workload={workload} pods={pods.items} />
       <div class="plots">
         <UsagePlots resource="pods" selection={selection} objects={pods.items} isLoading={!pods.isLoaded} />

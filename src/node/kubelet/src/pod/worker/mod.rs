@@ -148,6 +148,10 @@ impl Worker {
         stale_status: Option<watch::Receiver<()>>,
     ) -> Box<Self> {
         observed.containers.iter_mut().for_each(|container| container.message_read = container.phase != Phase::Exited);
+        for health in observed.containers.iter_mut().filter_map(|container| container.health.as_mut()) {
+            health.skip_earlier_events();
+        }
+
         let mut containers = ContainerRecords::default();
         for container in observed.alive() {
             containers.entry(&container.name).adopted.push(container.id.clone());

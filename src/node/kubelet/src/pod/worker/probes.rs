@@ -80,11 +80,11 @@ impl Worker {
 
     /// Records the Events that came with changes of a container's [health](cri::health).
     pub(super) fn record_health_events(&mut self) {
-        let has_event = |container: &ObservedContainer| container.health.as_ref().is_some_and(|it| it.event.is_some());
+        let has_event = |container: &ObservedContainer| container.health.as_ref().is_some_and(|it| it.has_new_events());
         while let Some(index) = self.observed.containers.iter().position(has_event) {
             let container = &mut self.observed_mut().containers[index];
             let name = container.name.clone();
-            if let Some(event) = container.health.as_mut().and_then(|health| health.event.take()) {
+            for event in container.health.as_mut().map(|health| health.take_new_events()).unwrap_or_default() {
                 self.context.recorder.runtime_event(&self.pod, &name, event);
             }
         }

@@ -11,9 +11,8 @@ use hyper::{
     client::conn::{http1, http2},
 };
 use hyper_util::{client::proxy::matcher::Intercept, rt::TokioIo};
-use rustls::{ClientConfig, pki_types::ServerName};
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
 use wasmtime_wasi_http::{Error, WasiBody};
 
@@ -21,6 +20,7 @@ use super::{error, executor::ConnectionExecutor, proxy};
 use crate::network::{
     PodNetwork,
     local_calls::{self, Caller, Socket, SocketIo},
+    tls::{LoggedStream, ProfileId},
 };
 
 /// Flow-control windows, which bound the response data that is buffered for a guest that does not read.
@@ -38,6 +38,7 @@ pub(super) struct Origin {
     transport: Transport,
     pub host: String,
     port: u16,
+    pub tls_profile: ProfileId,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +57,7 @@ impl Origin {
             _ => return Err(Error::HttpRequestUriInvalid),
         };
         let host = uri.host().ok_or(Error::HttpRequestUriInvalid)?.to_ascii_lowercase();
-        Ok(Self { transport, host, port: uri.port_u16().unwrap_or(default_port) })
+        Ok(Self { transport, host, port: uri.port_u16().unwrap_or(default_port), tls_profile: ProfileId::default() })
     }
 
     pub fn uri(&self) -> Result<Uri, Error> {
@@ -110,8 +111,8 @@ impl Connection {
             Transport::Http1 => Protocol::http1(stream, executor, None).await?,
             Transport::H2c => Protocol::http2(stream, executor).await?,
             Transport::Tls => {
-                let stream = connect_tls(stream, origin, tls_config_with_alpn(network)).await?;
-                if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+                let stream = connect_tls(network, stream, origin, &["h2", "http/1.1"]).await?;
+                if stream.alpn_protocol() == Some(b"h2") {
                     Protocol::http2(Box::new(stream), executor).await?
                 } else {
                     Protocol::http1(Box::new(stream), executor, None).await?
@@ -222,25 +223,22 @@ async fn connect_cleartext(network: &PodNetwork, origin: &Origin) -> Result<(Str
 }
 
 async fn connect_to_proxy(network: &PodNetwork, proxy: &Intercept) -> Result<Stream, Error> {
-    let origin = Origin::new(proxy.uri(), false)?;
+    let mut origin = Origin::new(proxy.uri(), false)?;
     let stream = connect_tcp(network, &origin).await?;
     if origin.transport != Transport::Tls {
         return Ok(stream);
     }
-    Ok(Box::new(connect_tls(stream, &origin, network.tls_config()).await?))
+    origin.tls_profile = network.tls.select(None, &origin.host);
+    Ok(Box::new(connect_tls(network, stream, &origin, &[]).await?))
 }
 
-async fn connect_tls(stream: Stream, origin: &Origin, config: Arc<ClientConfig>) -> Result<TlsStream<Stream>, Error> {
+async fn connect_tls(
+    network: &PodNetwork,
+    stream: Stream,
+    origin: &Origin,
+    alpn: &[&str],
+) -> Result<LoggedStream<Stream>, Error> {
     let host = origin.host.trim_matches(['[', ']']).to_owned();
     let name = ServerName::try_from(host).map_err(|_| Error::HttpRequestUriInvalid)?;
-    TlsConnector::from(config).connect(name, stream).await.map_err(|error| error::from_io(&error))
-}
-
-fn tls_config_with_alpn(network: &PodNetwork) -> Arc<ClientConfig> {
-    let build = || {
-        let mut config = ClientConfig::clone(&network.tls_config());
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Arc::new(config)
-    };
-    network.http.tls_config.get_or_init(build).clone()
+    network.tls.connect(origin.tls_profile, name, alpn, stream).await.map_err(|error| error::from_io(&error))
 }

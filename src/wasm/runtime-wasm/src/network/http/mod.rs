@@ -12,10 +12,7 @@ mod executor;
 mod pool;
 mod proxy;
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use http::{
     HeaderValue, Method, Request, Response,
@@ -24,7 +21,6 @@ use http::{
 use http_body::Body;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use rustls::ClientConfig;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody};
@@ -47,21 +43,13 @@ pub(super) struct HttpClient {
     proxies: Proxies,
     pool: Arc<Pool>,
     local_calls: Option<Arc<LocalCalls>>,
-    /// The container's TLS configuration with ALPN.
-    tls_config: OnceLock<Arc<ClientConfig>>,
     /// Closes all connections.
     shutdown: CancellationToken,
 }
 
 impl HttpClient {
     pub fn new(env: &[(String, String)], local_calls: Option<Arc<LocalCalls>>) -> Self {
-        Self {
-            proxies: Proxies::from_env(env),
-            pool: Arc::default(),
-            local_calls,
-            tls_config: OnceLock::new(),
-            shutdown: CancellationToken::new(),
-        }
+        Self { proxies: Proxies::from_env(env), pool: Arc::default(), local_calls, shutdown: CancellationToken::new() }
     }
 }
 
@@ -73,10 +61,12 @@ impl Drop for HttpClient {
 
 impl PodNetwork {
     /// Implements `WasiHttpHooks::send_request`. Connections run on tasks of their own, so the returned I/O future is complete.
+    /// `component` is the ID of the calling Spin component.
     pub async fn send_request(
         self: Arc<Self>,
         mut request: Request<WasiBody>,
         options: RequestOptions,
+        component: Option<Arc<str>>,
     ) -> Result<(Response<WasiBody>, IoFuture), Error> {
         let is_grpc = is_grpc(&request);
         if is_grpc {
@@ -85,7 +75,8 @@ impl PodNetwork {
         }
         discard_undeclared_body(&mut request);
 
-        let origin = Origin::new(request.uri(), is_grpc)?;
+        let mut origin = Origin::new(request.uri(), is_grpc)?;
+        origin.tls_profile = self.tls.select(component.as_deref(), &origin.host);
         let response = self.send_with_retry(&origin, request, options).await?;
 
         let between_bytes = options.between_bytes_timeout.unwrap_or(READ_TIMEOUT_DEFAULT);

@@ -1,28 +1,34 @@
 //! The triggers for messages and timers, from a Spin manifest or the Pod's annotation.
 //!
 //! ```text
-//!   subscriber: reconnects, orders and retries ─┐
-//!   cron: claims each tick ─────────────────────┴─► target ─► Callee::invoke: a new instance per event
+//!   subscriber: reconnects ─► consumer: orders and parks ─┐
+//!   DeadLetterQueue: retries ─────────────────────────────┼─► target ─► Callee::invoke: a new instance per event
+//!   cron: claims each tick ───────────────────────────────┘
 //! ```
 //!
 //! `wasm_capabilities::broker` has the protocols, and `status` reports to the kubelet.
 
+mod consumer;
 mod cron;
-mod shared_session;
 mod status;
 mod subscriber;
 mod target;
 
 use std::{error::Error, num::NonZeroU16, str::FromStr, sync::Arc};
 
+use apimachinery::quantity::Quantity;
+use async_trait::async_trait;
+use cri::labels::{POD_DAEMON_NODE, POD_WORKLOAD};
 use futures::FutureExt;
-use spin_app::{CronSchedule, EventSource, TRIGGERS_ANNOTATION};
+use spin_app::{EventSource, TRIGGERS_ANNOTATION};
 use tokio::task::JoinSet;
 use wasm_capabilities::{
-    ContainerContext, Host, SessionLeases, TickClaims, broker::Subscription, handlers, resolve_template,
+    ContainerContext, Host,
+    broker::{DeadLetterQueue, Failure, Handlers, Message, Origin, Replica, RetryPolicy, Subscriptions},
+    handlers, resolve_template,
 };
 
-use self::{cron::Cron, shared_session::SharedSession, status::Status, subscriber::Subscriber, target::Target};
+use self::{consumer::Consumer, cron::Cron, status::Status, subscriber::Subscriber, target::Target};
 use super::{Task, Trigger, TriggerContext, invocation::Invoker};
 use crate::{
     container::{
@@ -38,14 +44,15 @@ use crate::{
 
 const CONCURRENCY_ANNOTATION: &str = "coracle.dev/message-concurrency";
 const ATTEMPTS_ANNOTATION: &str = "coracle.dev/message-attempts";
-const EVERY_REPLICA_ANNOTATION: &str = "coracle.dev/cron-on-every-replica";
-const ATTEMPTS_DEFAULT: u16 = 5;
+const QUOTA_ANNOTATION: &str = "coracle.dev/dead-letter-quota";
+const QUOTA_BYTES_DEFAULT: u64 = 16 << 20;
 
 /// All message and cron triggers of a container.
 pub(crate) struct EventTriggers {
     invoker: Arc<Invoker>,
     status: Arc<Status>,
     subscribers: Vec<Arc<Subscriber>>,
+    consumers: Vec<Arc<Consumer>>,
     crons: Vec<Arc<Cron>>,
 }
 
@@ -70,19 +77,34 @@ impl Trigger for EventTriggers {
 
         let environment = context.guests.environment();
         let container = &environment.container;
-        let host: Arc<dyn Host> =
-            Arc::new(CapabilityHost::new(container.clone(), environment.filesystem.clone(), None));
         let spin = if let Guests::Spin { context, .. } = context.guests { Some(&**context) } else { None };
-        let status = Arc::new(Status::new(container.clone()));
+        let status = Arc::new(Status::new(container.clone(), context.serves_http()));
 
-        let mut triggers = Self { invoker: context.invoker(), status, subscribers: Vec::new(), crons: Vec::new() };
-        for trigger in &declared {
-            with_context(container, context.spec, spin, |settings| {
-                triggers.add(trigger, context.spec, settings, &host)
-            })
-            .map_err(|source| RuntimeError::Trigger { kind: trigger.source.type_name(), source })?;
-        }
-        Ok(Some(triggers))
+        let mut triggers = Self {
+            invoker: context.invoker(),
+            status,
+            subscribers: Vec::new(),
+            consumers: Vec::new(),
+            crons: Vec::new(),
+        };
+        with_context(container, context.spec, spin, |settings| {
+            let replica = triggers.replica(context.spec);
+            let mut subscriptions = Subscriptions::default();
+            for trigger in &declared {
+                let host = CapabilityHost::new(container.clone(), environment.filesystem.clone(), None);
+                let host = Arc::new(host.with_component(trigger.guest.environment.component.clone()));
+                triggers
+                    .add(trigger, context.spec, settings, host, &mut subscriptions)
+                    .map_err(|source| RuntimeError::Trigger { kind: trigger.source.type_name(), source })?;
+            }
+
+            for (subscription, members) in subscriptions.finish(&replica, settings) {
+                let consumers = members.into_iter().map(|index| triggers.consumers[index].clone()).collect();
+                let subscriber = Subscriber::new(subscription, consumers, context.invoker(), triggers.status.clone());
+                triggers.subscribers.push(Arc::new(subscriber));
+            }
+            Ok(Some(triggers))
+        })
     }
 
     fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
@@ -96,50 +118,53 @@ impl EventTriggers {
         declared: &Declared<'_>,
         spec: &ContainerSpec,
         settings: &ContainerContext<'_>,
-        host: &Arc<dyn Host>,
+        host: Arc<dyn Host>,
+        subscriptions: &mut Subscriptions,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let source = declared.source.resolve(|template| resolve_template(template, settings, host.clone()))?;
         let target = Target::new(self.invoker.clone(), declared)?;
         let status = self.status.clone();
-        let pod = &spec.pod;
 
-        let identity = format!("{}/{}/{}/{}", pod.namespace, pod.name, spec.name, self.subscribers.len());
-        if let Some(subscription) = Subscription::new(&source, &identity)? {
-            let count = |name| annotation::<NonZeroU16>(spec, name, "a number from 1 to 65535");
-            let shared_session = subscription.shared_session().map(|id| {
-                let identity = format!("{}/{}/{}/{subscription}", pod.workload, spec.name, declared.component);
-                SharedSession { id, leases: SessionLeases::new(settings, &identity) }
-            });
-            self.subscribers.push(Arc::new(Subscriber {
-                shared_session,
-                subscription,
-                target,
-                host: host.clone(),
-                connection: status.add_connection(),
-                status,
-                concurrency: count(CONCURRENCY_ANNOTATION)?.map_or(1, NonZeroU16::get),
-                attempts: count(ATTEMPTS_ANNOTATION)?.map_or(ATTEMPTS_DEFAULT, NonZeroU16::get),
-                was_subscribed: Default::default(),
-            }));
-        } else if let EventSource::Cron { cron_expression } = source {
-            let schedule = CronSchedule::parse(&cron_expression)?;
-            let now = self.invoker.container.runtime.config.clock.now().as_second();
-            schedule
-                .next_after(now)
-                .ok_or_else(|| format!("the cron expression {cron_expression:?} matches no future time"))?;
-
-            let identity = format!("{}/{}/{}/{cron_expression}", pod.workload, spec.name, declared.component);
-            let is_shared = annotation(spec, EVERY_REPLICA_ANNOTATION, "true or false")? != Some(true);
-            let claims = is_shared.then(|| TickClaims::new(settings, &identity));
-            self.crons.push(Arc::new(Cron { schedule, target, claims, status }));
+        if let Some(filter) = subscriptions.add(&source, declared.component)? {
+            let dead_letters = match self.consumers.first() {
+                Some(first) => first.dead_letters.clone(),
+                None => {
+                    Arc::new(DeadLetterQueue::new(settings, &self.replica(spec), host.clone(), retry_policy(spec)?))
+                }
+            };
+            let component = declared.component.to_owned();
+            let origin = Origin { trigger: source.type_name(), filter: filter.to_owned(), component };
+            self.consumers.push(Arc::new(Consumer { origin, target, host, status, dead_letters }));
+        } else if let EventSource::Cron { cron_expression } = &source {
+            self.crons.push(Arc::new(Cron::new(cron_expression, declared, spec, settings, target, status)?));
         }
         Ok(())
+    }
+
+    fn replica(&self, spec: &ContainerSpec) -> Replica {
+        let pod = &spec.pod;
+        // A sandbox that an earlier release created lacks the annotations, so its name stands in for its node's.
+        let workload = pod.annotations.get(POD_WORKLOAD);
+        let stable_name = pod.is_unique.then(|| pod.name.clone());
+        Replica {
+            workload: workload.unwrap_or(&pod.workload).clone(),
+            container: spec.name.clone(),
+            revision: pod.revision.clone(),
+            node: if workload.is_some() { pod.annotations.get(POD_DAEMON_NODE).cloned() } else { stable_name.clone() },
+            stable_name,
+            clock: self.invoker.container.runtime.config.clock.clone(),
+        }
     }
 
     async fn run(self: Arc<Self>) -> ExitStatus {
         let mut tasks = JoinSet::new();
         for subscriber in &self.subscribers {
             subscriber.spawn(&mut tasks);
+        }
+        if let Some(consumer) = self.consumers.first() {
+            let dead_letters = consumer.dead_letters.clone();
+            let this = self.clone();
+            tasks.spawn(async move { dead_letters.run(&*this, &this.invoker.drain).await });
         }
         for cron in &self.crons {
             tasks.spawn(cron.clone().run());
@@ -152,6 +177,43 @@ impl EventTriggers {
         }
         tasks.shutdown().await;
         self.invoker.finish().await
+    }
+}
+
+#[async_trait]
+impl Handlers for EventTriggers {
+    fn origins(&self) -> Vec<&Origin> {
+        self.consumers.iter().map(|consumer| &consumer.origin).collect()
+    }
+
+    async fn call(&self, index: usize, message: &Message) -> Result<(), Failure> {
+        self.consumers[index].call(message).await
+    }
+
+    fn report_usage(&self, count: u64, bytes: u64) {
+        self.status.set_dead_letters(count, bytes);
+    }
+}
+
+fn retry_policy(spec: &ContainerSpec) -> Result<RetryPolicy, RuntimeError> {
+    let count = |name| annotation::<NonZeroU16>(spec, name, "a number from 1 to 65535");
+    let quota = annotation::<Size>(spec, QUOTA_ANNOTATION, "a size such as 16Mi")?;
+    Ok(RetryPolicy {
+        attempts: count(ATTEMPTS_ANNOTATION)?.map(|attempts| attempts.get().into()),
+        concurrency: count(CONCURRENCY_ANNOTATION)?.map_or(1, |concurrency| concurrency.get().into()),
+        quota_bytes: quota.map_or(QUOTA_BYTES_DEFAULT, |Size(bytes)| bytes),
+    })
+}
+
+/// A quantity of bytes that is not negative.
+struct Size(u64);
+
+impl FromStr for Size {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let quantity: Quantity = text.parse().map_err(drop)?;
+        quantity.value().try_into().map(Self).map_err(drop)
     }
 }
 

@@ -1,20 +1,24 @@
-//! Reports the state of a container's triggers, as its readiness, in Events and in its log.
+//! Reports the state of a container's triggers, as its readiness, in Events, in metrics and in its log.
+//!
+//! A container with only message triggers is ready while all of its connections are up. One that also serves HTTP stays
+//! ready during an outage, because its Service would otherwise lose all endpoints at once. It is unready only until each
+//! broker has accepted it or proved unreachable, so that a revision with wrong credentials does not complete a rollout.
 
 use std::{sync::Arc, time::Duration};
 
-use cri::start_events::StartEvent;
+use cri::{health::BrokerState, start_events::StartEvent};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::container::environment::ContainerResources;
+use crate::{container::environment::ContainerResources, trigger::invocation::DeadLetterStats};
 
 /// Any publisher can cause a warning, so at most one of each reason is reported in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Status {
     container: Arc<ContainerResources>,
-    /// The error of each connection, which is empty before its first attempt.
-    connections: Mutex<Vec<Result<(), String>>>,
+    serves_http: bool,
+    connections: Mutex<Vec<ConnectionState>>,
     recent_warnings: Mutex<Vec<(&'static str, Instant)>>,
 }
 
@@ -23,37 +27,38 @@ pub(super) struct Status {
 pub(super) struct Connection(usize);
 
 impl Status {
-    pub fn new(container: Arc<ContainerResources>) -> Self {
+    pub fn new(container: Arc<ContainerResources>, serves_http: bool) -> Self {
         // A cron trigger has no connection, but reports warnings.
         container.health();
-        Self { container, connections: Mutex::default(), recent_warnings: Mutex::default() }
+        Self { container, serves_http, connections: Mutex::default(), recent_warnings: Mutex::default() }
     }
 
-    /// The container is ready while all of its connections are up.
+    /// Must precede the container's start.
     pub fn add_connection(&self) -> Connection {
         let mut connections = self.connections.lock();
-        connections.push(Err(String::new()));
-        self.container.health().send_modify(|health| health.is_ready = false);
+        connections.push(ConnectionState::new());
+        self.publish(&connections, []);
         Connection(connections.len() - 1)
     }
 
-    pub fn connected(&self, Connection(index): Connection, message: String) {
+    /// `limits` describes how the broker grants less than was requested. Unchanged limits cause no further Warning.
+    pub fn connected(&self, Connection(index): Connection, message: String, limits: Option<String>) {
         let mut connections = self.connections.lock();
-        connections[index] = Ok(());
+        let new_limits = connections[index].connect(limits);
+        if let Some(limits) = &new_limits {
+            self.container.report(limits);
+        }
 
-        // The kubelet may see only the latest change, which must not hide the failure of another connection.
-        let failure = connections.iter().find_map(|state| state.as_ref().err().filter(|error| !error.is_empty()));
-        let event = failure.map_or_else(|| event(false, "Subscribed", message), |error| unavailable(error));
-        self.container.publish_health(Some(connections.iter().all(Result::is_ok)), event);
+        let warning = new_limits.map(|limits| event(true, "BrokerLimited", limits));
+        self.publish(&connections, [event(false, "Subscribed", message)].into_iter().chain(warning));
     }
 
-    /// A repeated error is not reported again.
-    pub fn disconnected(&self, Connection(index): Connection, error: String) {
+    /// `is_rejected` means that the broker was reached and denied the client. A repeated error is not reported again.
+    pub fn disconnected(&self, Connection(index): Connection, error: String, is_rejected: bool) {
         let mut connections = self.connections.lock();
-        if connections[index].as_ref().err() != Some(&error) {
+        if connections[index].disconnect(error.clone(), is_rejected) {
             self.container.report(&error);
-            self.container.publish_health(Some(false), unavailable(&error));
-            connections[index] = Err(error);
+            self.publish(&connections, [event(true, "BrokerUnavailable", error)]);
         }
     }
 
@@ -65,12 +70,114 @@ impl Status {
             self.container.warn(reason, message);
         }
     }
+
+    /// Sets the gauges of the workload's dead letters, which a container has only after the first call.
+    pub fn set_dead_letters(&self, count: u64, bytes: u64) {
+        *self.container.dead_letters.lock() = Some(DeadLetterStats { count, bytes });
+    }
+
+    fn publish(&self, connections: &[ConnectionState], events: impl IntoIterator<Item = StartEvent>) {
+        self.container.health().send_modify(|health| {
+            health.is_ready = connections.iter().all(|connection| connection.allows_readiness(self.serves_http));
+            health.brokers = connections.iter().map(|connection| &connection.broker).max().cloned();
+            for event in events {
+                health.push_event(event);
+            }
+        });
+    }
 }
 
-fn unavailable(error: &str) -> StartEvent {
-    event(true, "BrokerUnavailable", error.to_owned())
+struct ConnectionState {
+    broker: BrokerState,
+    /// The limits of the last subscription, which outlast an outage.
+    limits: Option<String>,
+    was_accepted: bool,
+    /// Stays set during a later outage, which does not correct the credentials.
+    was_rejected: bool,
+}
+
+impl ConnectionState {
+    fn new() -> Self {
+        Self { broker: BrokerState::Connecting, limits: None, was_accepted: false, was_rejected: false }
+    }
+
+    /// Returns `limits` if they differ from those of the previous subscription.
+    fn connect(&mut self, limits: Option<String>) -> Option<String> {
+        self.was_accepted = true;
+        self.broker = limits.clone().map_or(BrokerState::Connected, BrokerState::Limited);
+        if self.limits == limits {
+            return None;
+        }
+        self.limits.clone_from(&limits);
+        limits
+    }
+
+    /// Returns whether the state has changed.
+    fn disconnect(&mut self, error: String, is_rejected: bool) -> bool {
+        let broker = BrokerState::Unavailable(error);
+        let has_changed = self.broker != broker || (is_rejected && !self.was_rejected);
+        self.broker = broker;
+        self.was_rejected |= is_rejected;
+        has_changed
+    }
+
+    fn allows_readiness(&self, serves_http: bool) -> bool {
+        match self.broker {
+            BrokerState::Connected | BrokerState::Limited(_) => true,
+            BrokerState::Connecting => false,
+            BrokerState::Unavailable(_) => serves_http && (self.was_accepted || !self.was_rejected),
+        }
+    }
 }
 
 fn event(is_warning: bool, reason: &str, message: String) -> StartEvent {
     StartEvent { is_warning, reason: reason.to_owned(), message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the readiness with and without HTTP.
+    fn readiness(state: &ConnectionState) -> [bool; 2] {
+        [true, false].map(|serves_http| state.allows_readiness(serves_http))
+    }
+
+    #[test]
+    fn only_an_http_server_becomes_ready_during_an_outage() {
+        let mut state = ConnectionState::new();
+        assert_eq!(readiness(&state), [false, false]);
+
+        assert!(state.disconnect("connection refused".to_owned(), false));
+        assert!(!state.disconnect("connection refused".to_owned(), false));
+        assert_eq!(readiness(&state), [true, false]);
+    }
+
+    #[test]
+    fn rejection_blocks_an_http_server_until_it_is_first_accepted() {
+        let mut state = ConnectionState::new();
+        state.disconnect("not authorized".to_owned(), true);
+        assert_eq!(readiness(&state), [false, false]);
+        state.disconnect("connection refused".to_owned(), false);
+        assert_eq!(readiness(&state), [false, false]);
+
+        state.connect(None);
+        assert_eq!(readiness(&state), [true, true]);
+        state.disconnect("not authorized".to_owned(), true);
+        assert_eq!(readiness(&state), [true, false]);
+    }
+
+    #[test]
+    fn unchanged_limits_are_not_reported_after_a_reconnect() {
+        let limits = || Some("only QoS 0".to_owned());
+        let mut state = ConnectionState::new();
+        assert_eq!(state.connect(limits()), limits());
+
+        state.disconnect("connection reset".to_owned(), false);
+        assert_eq!(state.connect(limits()), None);
+        assert_eq!(state.broker, BrokerState::Limited("only QoS 0".to_owned()));
+
+        assert_eq!(state.connect(None), None);
+        assert_eq!(state.connect(limits()), limits());
+    }
 }

@@ -1,4 +1,4 @@
-//! Keeps one subscription connected, and passes its messages to a handler.
+//! Keeps one subscription connected, and reports its state.
 
 use std::{
     sync::{
@@ -9,153 +9,109 @@ use std::{
 };
 
 use component_base::Backoff;
-use futures::{FutureExt, StreamExt, stream};
 use net_utils::inherited::is_handed_over;
-use tokio::{
-    sync::{Semaphore, SemaphorePermit, mpsc},
-    task::JoinSet,
-    time::{Instant, sleep},
-};
-use wasm_capabilities::{
-    Host,
-    broker::{Delivery, Inbox, MESSAGE_BYTES_MAX, Observer, Subscription},
-    handlers::Event,
-};
+use tokio::{task::JoinSet, time::Instant};
+use wasm_capabilities::broker::{Inbox, Observer, Subscription};
 
 use super::{
-    shared_session::SharedSession,
+    consumer::Consumer,
     status::{Connection, Status},
-    target::Target,
 };
-use crate::trigger::invocation::FailureReason;
+use crate::trigger::invocation::Invoker;
 
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// A connection that lasted this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(15);
-/// How long a stopping subscriber tries to reach the broker that has its remaining messages.
-const RECONNECT_TO_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
 pub(super) struct Subscriber {
-    pub subscription: Subscription,
-    pub shared_session: Option<SharedSession>,
-    pub target: Target,
-    pub host: Arc<dyn Host>,
-    pub status: Arc<Status>,
-    pub connection: Connection,
-    /// With 1, messages are handled in order, apart from retries.
-    pub concurrency: u16,
-    pub attempts: u16,
-    pub was_subscribed: AtomicBool,
+    subscription: Subscription,
+    /// One for each of the subscription's triggers.
+    consumers: Vec<Arc<Consumer>>,
+    invoker: Arc<Invoker>,
+    status: Arc<Status>,
+    connection: Connection,
+    was_subscribed: AtomicBool,
 }
 
 impl Subscriber {
+    pub fn new(
+        subscription: Subscription,
+        consumers: Vec<Arc<Consumer>>,
+        invoker: Arc<Invoker>,
+        status: Arc<Status>,
+    ) -> Self {
+        let connection = status.add_connection();
+        Self { subscription, consumers, invoker, status, connection, was_subscribed: AtomicBool::new(false) }
+    }
+
     /// The connection has its own task, so that a busy guest delays no ping.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
-        let (inbox, deliveries) = Inbox::new(self.host.clone(), self.clone(), self.target.callee.invoker.drain.clone());
-        tasks.spawn(self.clone().stay_connected(inbox));
-        tasks.spawn(self.clone().dispatch(deliveries));
+        let mut inboxes = Vec::new();
+        for consumer in &self.consumers {
+            let (inbox, deliveries) = Inbox::new(consumer.host.clone(), self.clone(), self.invoker.drain.clone());
+            inboxes.push(inbox);
+            tasks.spawn(consumer.clone().dispatch(deliveries));
+        }
+        tasks.spawn(self.clone().stay_connected(inboxes));
     }
 
-    async fn stay_connected(self: Arc<Self>, inbox: Inbox) {
-        let invoker = &self.target.callee.invoker;
-        // Unsubscribing would discard the messages that a container which fails or is killed has not handled.
+    async fn stay_connected(self: Arc<Self>, inboxes: Vec<Inbox>) {
+        // A container that has failed, or was never subscribed, has nothing to finish.
         let aborted = async {
-            invoker.drain.cancelled().await;
-            if !invoker.has_failed() && self.was_subscribed.load(Ordering::Relaxed) {
-                invoker.kill.cancelled().await;
+            self.invoker.drain.cancelled().await;
+            if !self.invoker.has_failed() && self.was_subscribed.load(Ordering::Relaxed) {
+                self.invoker.kill.cancelled().await;
             }
         };
-        let is_finished = tokio::select! {
+        tokio::select! {
             biased;
-            () = aborted => false,
-            is_finished = self.reconnect(&inbox) => is_finished,
-            never = self.maintain_sessions(&inbox) => match never {},
-        };
-
-        if let Some(session) = self.shared_session.as_ref().filter(|_| is_finished && !self.has_successor()) {
-            session.leases.release(session.id).await;
+            () = aborted => {}
+            () = self.reconnect(&inboxes) => {}
         }
+        self.subscription.release(self.has_successor()).await;
     }
 
-    /// Returns whether the subscription has stopped gracefully.
-    async fn reconnect(&self, inbox: &Inbox) -> bool {
-        let drain = &self.target.callee.invoker.drain;
+    async fn reconnect(&self, inboxes: &[Inbox]) {
+        let drain = &self.invoker.drain;
         let mut backoff = RECONNECT_BACKOFF;
-        let mut deadline = None;
         loop {
             let started_at = Instant::now();
-            let Err(error) = self.subscription.run(inbox).await else { return true };
+            let Err(error) = self.subscription.run(inboxes).await else { return };
             // The next runtime has connected with the same client ID.
-            if is_handed_over() {
-                drain.cancelled().await;
-                return false;
+            if is_handed_over() || drain.is_cancelled() {
+                return drain.cancelled().await;
             }
 
-            self.status.disconnected(self.connection, format!("failed to subscribe to {}: {error}", self.subscription));
+            let message = format!("failed to subscribe to {}: {error}", self.subscription);
+            self.status.disconnected(self.connection, message, error.is_rejection());
             if started_at.elapsed() >= STABLE_AFTER {
                 backoff.reset();
             }
-            if !drain.is_cancelled() {
-                drain.run_until_cancelled(backoff.wait()).await;
-            } else if Instant::now() < *deadline.get_or_insert(Instant::now() + RECONNECT_TO_DRAIN_TIMEOUT) {
-                backoff.wait().await;
-            } else {
-                return false;
-            }
-        }
-    }
-
-    /// The inbox bounds the messages that are here at once.
-    async fn dispatch(self: Arc<Self>, mut deliveries: mpsc::UnboundedReceiver<Delivery>) {
-        let first_attempts = Semaphore::new(self.concurrency.into());
-        let retries = Semaphore::new(self.concurrency.into());
-
-        // Each message takes its permit before the next one is received, which keeps their order.
-        let admitted = stream::poll_fn(|context| deliveries.poll_recv(context))
-            .then(|delivery| first_attempts.acquire().map(|permit| (delivery, permit.ok())));
-        admitted.for_each_concurrent(None, |(delivery, permit)| self.deliver(delivery, permit, &retries)).await;
-    }
-
-    /// Retries have their own permits, so that a failing message does not hold up new ones.
-    async fn deliver<'a>(&self, delivery: Delivery, mut permit: Option<SemaphorePermit<'a>>, retries: &'a Semaphore) {
-        let invoker = &self.target.callee.invoker;
-        let mut failures = 0;
-        while let Err(failure) = self.target.call(Event::Message(&delivery.message)).await {
-            // Without an acknowledgement, the container's next start receives the message.
-            if failure.reason == FailureReason::Cancelled || invoker.has_failed() {
+            if drain.run_until_cancelled(backoff.wait()).await.is_none() {
                 return;
             }
-
-            failures += u16::from(failure.reason != FailureReason::Overloaded);
-            if failure.is_permanent || failures == self.attempts {
-                let topic = &delivery.message.topic;
-                self.status
-                    .warn("MessageDropped", format!("dropped a message on {topic:?} after {failures} failed attempts"));
-                break;
-            }
-
-            drop(permit);
-            sleep(RETRY_BACKOFF.delay_after(failures.max(1).into())).await;
-            permit = retries.acquire().await.ok();
         }
-        delivery.acknowledge();
     }
 }
 
 impl Observer for Subscriber {
-    fn subscribed(&self) {
+    fn subscribed_with(&self, limits: Option<String>) {
         self.was_subscribed.store(true, Ordering::Relaxed);
-        self.status.connected(self.connection, format!("Subscribed to {}", self.subscription));
+        let limits =
+            limits.map(|limits| format!("the broker limits the subscription to {}: {limits}", self.subscription));
+        self.status.connected(self.connection, format!("Subscribed to {}", self.subscription), limits);
     }
 
-    fn oversized(&self, topic: &str, bytes: usize) {
-        let message =
-            format!("dropped a message of {bytes} bytes on {topic:?}; the limit is {MESSAGE_BYTES_MAX} bytes");
-        self.status.warn("MessageTooLarge", message);
+    fn standing_by(&self) {
+        let message = format!("Standing by for {}, to which another replica is subscribed", self.subscription);
+        self.status.connected(self.connection, message, None);
+    }
+
+    fn warn(&self, reason: &'static str, message: String) {
+        self.status.warn(reason, message);
     }
 
     fn has_successor(&self) -> bool {
-        is_handed_over() || self.target.callee.invoker.has_failed()
+        is_handed_over() || self.invoker.has_failed()
     }
 }

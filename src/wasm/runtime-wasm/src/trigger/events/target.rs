@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use spin_app::EventSource;
 use telemetry::{Scope, SpanKind};
-use wasm_capabilities::handlers::{Event, Handler};
+use wasm_capabilities::handlers::{Event, Handler, HandlerError};
 
 use super::Declared;
 use crate::{
@@ -24,8 +24,8 @@ pub(super) struct Target {
 /// A failed call, which has been counted and logged.
 pub(super) struct Failure {
     pub reason: FailureReason,
-    /// Whether the guest has stated that a retry would fail too.
-    pub is_permanent: bool,
+    /// The handler's own error, unless it trapped or did not run.
+    pub returned: Option<HandlerError>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -57,11 +57,11 @@ impl Target {
             span.set("messaging.destination.name", &message.topic);
         }
 
-        let mut is_permanent = false;
-        let verdict = &mut is_permanent;
+        let mut returned = None;
+        let verdict = &mut returned;
         let invocation = self.callee.invoke(&self.code, move |mut store, instance| async move {
             let result = self.handler.call(&mut store, instance, event).await?;
-            *verdict = result.as_ref().is_err_and(|error| error.is_permanent);
+            *verdict = result.as_ref().err().cloned();
             Ok(result)
         });
 
@@ -70,6 +70,6 @@ impl Target {
         if let (Some(mut span), Err(reason)) = (span, result) {
             span.fail(&reason.label());
         }
-        result.map_err(|reason| Failure { reason, is_permanent })
+        result.map_err(|reason| Failure { reason, returned })
     }
 }

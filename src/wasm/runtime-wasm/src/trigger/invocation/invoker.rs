@@ -41,6 +41,17 @@ pub struct HttpStats {
     pub in_flight: u64,
     /// The number of failed requests since the container started.
     pub failures: [(FailureReason, u64); FailureReason::ALL.len()],
+    /// `None` unless a message trigger has counted them.
+    pub dead_letters: Option<DeadLetterStats>,
+}
+
+/// The dead letters of a container's whole workload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeadLetterStats {
+    /// The number of messages.
+    pub count: u64,
+    /// Their total size.
+    pub bytes: u64,
 }
 
 /// Counts a request as in flight until its last clone is dropped.
@@ -90,6 +101,7 @@ impl Invoker {
             local_requests: 0,
             in_flight: self.in_flight.len() as u64,
             failures: self.failures.counts(),
+            dead_letters: *self.container.dead_letters.lock(),
         }
     }
 

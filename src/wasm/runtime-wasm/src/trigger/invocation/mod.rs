@@ -22,4 +22,8 @@ pub(crate) use self::{
     callee::Callee,
     invoker::{InFlight, Invoker},
 };
-pub use self::{failures::FailureReason, invoker::HttpStats, latency::LatencyBucket};
+pub use self::{
+    failures::FailureReason,
+    invoker::{DeadLetterStats, HttpStats},
+    latency::LatencyBucket,
+};

@@ -1,27 +1,45 @@
 //! A client for MQTT 5, which falls back to 3.1.1 if the broker lacks that.
 
+mod client_ids;
+mod connection;
+mod filter;
+mod ledger;
 pub(super) mod packet;
+mod publisher;
+mod recovery;
+mod sessions;
+mod slots;
 mod subscription;
+#[cfg(test)]
+mod tests;
+mod transport;
+mod uplink;
 
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
 use tokio::{io::BufReader, time::timeout};
 
-use self::packet::{FAILURE, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, Version, WRONG_VERSION};
-pub(super) use self::subscription::Subscription;
+use self::packet::{Accepted, FAILURE, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, Version, WRONG_VERSION};
+pub(crate) use self::publisher::{Publisher, Publishers};
+pub(super) use self::{
+    ledger::Ticket,
+    subscription::{Subscription, Triggers},
+};
 use super::{
-    BrokerError, MESSAGE_BYTES_MAX, Message, SessionId,
+    BrokerError, MESSAGE_BYTES_MAX, Message,
     wire::{self, Socket},
 };
 use crate::{
     Host,
-    database::{self, CONNECT_TIMEOUT, Scheme, ServerUrl, open_stream},
+    database::{self, CONNECT_TIMEOUT, ServerUrl},
 };
 
-const SCHEMES: &[Scheme] = &[
-    Scheme { name: "mqtt", port: 1883, tls: false },
-    Scheme { name: "mqtts", port: 8883, tls: true },
-    Scheme { name: "tcp", port: 1883, tls: false },
-    Scheme { name: "ssl", port: 8883, tls: true },
-];
+/// The query parameters of an address. Apart from `alpn`, they are those of Spin's client.
+const PARAMETERS: &[&str] = &["alpn", "clean_session", "client_id", "keep_alive_secs"];
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+/// A client without a session has one message in flight, so all have the same ID.
+const PUBLISH_ID: u16 = 1;
 const KEEP_ALIVE_SECONDS_DEFAULT: u16 = 30;
 const STRING_BYTES_MAX: usize = u16::MAX as usize;
 
@@ -36,9 +54,9 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// The client ID is the URL's `client_id` parameter, or else derived from `unique`.
-    pub fn new(address: &str, username: &str, password: &str, unique: SessionId) -> Result<Self, BrokerError> {
-        let mut url = ServerUrl::parse(address, SCHEMES, &["client_id"])?;
+    /// The client ID is the URL's `client_id` parameter. Without one, the caller sets it.
+    pub fn new(address: &str, username: &str, password: &str) -> Result<Self, BrokerError> {
+        let mut url = ServerUrl::parse(address, transport::SCHEMES, PARAMETERS)?;
         for (field, value) in [(&mut url.username, username), (&mut url.password, password)] {
             if value.len() > STRING_BYTES_MAX {
                 return Err(BrokerError::Invalid(format!("the username or password exceeds {STRING_BYTES_MAX} bytes")));
@@ -47,8 +65,31 @@ impl Options {
             }
         }
 
-        let client_id = url.parameter("client_id").map_or_else(|| client_id(unique), str::to_owned);
-        Ok(Self { url, client_id, keep_alive_seconds: KEEP_ALIVE_SECONDS_DEFAULT, session_seconds: 0 })
+        if let Some(value) = url.parameter("clean_session").filter(|value| !matches!(*value, "true" | "false")) {
+            return Err(BrokerError::setting("clean_session", value, "expected true or false"));
+        }
+        let keep_alive = url.parameter("keep_alive_secs").map(|value| parse_seconds("keep_alive_secs", value));
+        let keep_alive_seconds = keep_alive.transpose()?.unwrap_or(KEEP_ALIVE_SECONDS_DEFAULT);
+        let client_id = url.parameter("client_id").unwrap_or_default().to_owned();
+        Ok(Self { url, client_id, keep_alive_seconds, session_seconds: 0 })
+    }
+
+    /// Returns the client ID that the user has set.
+    fn fixed_id(&self) -> Option<&str> {
+        self.url.parameter("client_id").filter(|id| !id.is_empty())
+    }
+
+    /// Whether a connection with `other` would evict one with these options.
+    fn is_same_client(&self, other: &Self) -> bool {
+        self.fixed_id().is_some()
+            && self.fixed_id() == other.fixed_id()
+            && (&self.url.host, self.url.port) == (&other.url.host, other.url.port)
+    }
+
+    fn has_same_credentials(&self, other: &Self) -> bool {
+        self.url.tls == other.url.tls
+            && self.url.username == other.url.username
+            && self.url.password == other.url.password
     }
 }
 
@@ -56,6 +97,7 @@ impl Options {
 pub(crate) struct Client {
     socket: Socket,
     version: Version,
+    accepted: Accepted,
     keep_alive_seconds: u16,
 }
 
@@ -76,31 +118,24 @@ impl Client {
             };
             if code == 0 { Ok(client) } else { Err(packet::rejected("the connection", code)) }
         };
-        timeout(CONNECT_TIMEOUT, connect).await?
+        timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| BrokerError::Unresponsive(CONNECT_TIMEOUT))?
     }
 
     /// Also returns the reason code.
     async fn handshake(host: &dyn Host, options: &Options, version: Version) -> Result<(Self, u8), BrokerError> {
-        let url = &options.url;
-        let mut socket = BufReader::new(open_stream(host, &url.host, url.port, url.tls).await?);
+        let mut socket = BufReader::new(transport::open(host, &options.url).await?);
         wire::write(&mut socket, &version.connect(options)).await?;
 
-        let Packet::ConnAck { code, keep_alive } = version.read(&mut socket).await? else {
+        let Packet::ConnAck { code, accepted } = version.read(&mut socket).await? else {
             return Err(BrokerError::Protocol);
         };
-        Ok((Self { socket, version, keep_alive_seconds: keep_alive.unwrap_or(options.keep_alive_seconds) }, code))
+        let keep_alive_seconds = accepted.keep_alive_seconds.unwrap_or(options.keep_alive_seconds);
+        Ok((Self { socket, version, accepted, keep_alive_seconds }, code))
     }
 
     /// Returns once the broker has acknowledged the message or, with QoS 0, once it is written.
-    pub async fn publish(&mut self, message: &Message, qos: u8) -> Result<(), BrokerError> {
-        if !is_valid_string(&message.topic) || message.topic.contains(['+', '#']) {
-            return Err(BrokerError::Invalid(format!("a topic has 1 to {STRING_BYTES_MAX} bytes and no wildcard")));
-        }
-        if message.payload.len() > MESSAGE_BYTES_MAX {
-            return Err(BrokerError::TooLarge(MESSAGE_BYTES_MAX));
-        }
-
-        wire::write(&mut self.socket, &self.version.publish(message, qos)).await?;
+    async fn publish(&mut self, message: &Message, qos: u8) -> Result<(), BrokerError> {
+        wire::write(&mut self.socket, &self.version.publish(PUBLISH_ID, message, qos)).await?;
         if qos == 1 {
             self.read_ack(PUBACK).await?;
         } else if qos == 2 {
@@ -120,9 +155,20 @@ impl Client {
     }
 }
 
-/// Every broker accepts 23 letters and digits.
-fn client_id(unique: SessionId) -> String {
-    format!("coracle{}", hex::encode(unique))
+/// Derives an ID from `name`. Every broker accepts 23 letters and digits.
+fn client_id(name: &str) -> String {
+    format!("coracle{}", hex::encode(&Sha256::digest(name)[..8]))
+}
+
+fn parse_seconds(key: &str, value: &str) -> Result<u16, BrokerError> {
+    value.parse().map_err(|_| BrokerError::setting(key, value, "expected up to 65535 seconds"))
+}
+
+fn check_message(message: &Message) -> Result<(), BrokerError> {
+    if !is_valid_string(&message.topic) || message.topic.contains(['+', '#']) {
+        return Err(BrokerError::Invalid(format!("a topic has 1 to {STRING_BYTES_MAX} bytes and no wildcard")));
+    }
+    if message.payload.len() > MESSAGE_BYTES_MAX { Err(BrokerError::TooLarge(MESSAGE_BYTES_MAX)) } else { Ok(()) }
 }
 
 fn is_valid_string(text: &str) -> bool {

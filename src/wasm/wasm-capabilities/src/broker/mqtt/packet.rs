@@ -1,6 +1,7 @@
 //! The packets that an MQTT 3.1.1 or 5 client sends and receives.
 
 use bytes::{Buf, BufMut};
+use futures::FutureExt;
 use telemetry::{SpanContext, TRACEPARENT};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -23,25 +24,29 @@ const PINGRESP: u8 = 0xd0;
 const DISCONNECT: u8 = 0xe0;
 pub const PINGREQ: [u8; 2] = [0xc0, 0];
 
+const FLAG_SESSION_PRESENT: u8 = 0x01;
+const FLAG_DUPLICATE: u8 = 0x08;
 const FLAG_CLEAN_START: u8 = 0x02;
 const FLAG_PASSWORD: u8 = 0x40;
 const FLAG_USERNAME: u8 = 0x80;
 /// Retained messages are sent for a new subscription, and not when a session resumes.
 const RETAIN_IF_NEW: u8 = 0x10;
 
+const SUBSCRIPTION_IDENTIFIER: u8 = 0x0b;
 const SESSION_EXPIRY: u8 = 0x11;
 const SERVER_KEEP_ALIVE: u8 = 0x13;
 const RECEIVE_MAXIMUM: u8 = 0x21;
 const USER_PROPERTY: u8 = 0x26;
+const SUBSCRIPTION_IDENTIFIERS_AVAILABLE: u8 = 0x29;
 
 /// The lowest reason code that is a failure, apart from those in a 3.1.1 `CONNACK`.
 pub const FAILURE: u8 = 0x80;
 /// The reason codes for an unsupported protocol version.
 pub const WRONG_VERSION: [u8; 2] = [0x01, 0x84];
 
-const PUBLISH_ID: u16 = 1;
-const SUBSCRIBE_ID: u16 = 2;
-const UNSUBSCRIBE_ID: u16 = 3;
+/// The reason codes for a broker that is starting, stopping or overloaded.
+const UNAVAILABLE: [u8; 4] = [0x03, 0x88, 0x89, 0x8b];
+const SESSION_TAKEN_OVER: u8 = 0x8e;
 
 /// The values are the protocol levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,13 +59,14 @@ pub enum Version {
 pub enum Packet {
     ConnAck {
         code: u8,
-        keep_alive: Option<u16>,
+        accepted: Accepted,
     },
     /// The payload follows.
     Publish {
+        header: Header,
         message: Message,
-        qos: u8,
-        id: u16,
+        /// Those of the subscriptions that the message matches.
+        identifiers: Vec<usize>,
         payload_bytes: usize,
     },
     /// Any packet that consists of an ID and a reason code.
@@ -72,9 +78,31 @@ pub enum Packet {
     PingResp,
 }
 
+/// The terms of a `CONNACK`. `None` means that the broker has accepted the client's value.
+#[derive(Debug, Clone, Copy)]
+pub struct Accepted {
+    /// Whether the broker had a session for the client ID.
+    pub is_resumed: bool,
+    pub keep_alive_seconds: Option<u16>,
+    pub session_seconds: Option<u32>,
+    pub has_subscription_identifiers: bool,
+}
+
+/// The parts of a `PUBLISH` that concern its delivery.
+#[derive(Debug, Clone, Copy)]
+pub struct Header {
+    pub id: u16,
+    pub qos: u8,
+    /// The `DUP` flag.
+    pub is_repeated: bool,
+}
+
 #[derive(Default)]
 struct Properties {
     keep_alive: Option<u16>,
+    session_seconds: Option<u32>,
+    lacks_identifiers: bool,
+    identifiers: Vec<usize>,
     parent: Option<SpanContext>,
 }
 
@@ -108,23 +136,28 @@ impl Version {
         frame(CONNECT, &body)
     }
 
-    pub fn subscribe(self, filter: &str, qos: u8) -> Vec<u8> {
-        let mut body = SUBSCRIBE_ID.to_be_bytes().to_vec();
-        self.put_properties(&mut body, &[]);
+    pub fn subscribe(self, id: u16, filter: &str, qos: u8, identifier: Option<usize>) -> Vec<u8> {
+        let mut properties = Vec::new();
+        if let Some(identifier) = identifier {
+            properties.put_u8(SUBSCRIPTION_IDENTIFIER);
+            put_varint(&mut properties, identifier);
+        }
+
+        let mut body = id.to_be_bytes().to_vec();
+        self.put_properties(&mut body, &properties);
         put_string(&mut body, filter);
         body.put_u8(if self == Self::V5 { qos | RETAIN_IF_NEW } else { qos });
         frame(SUBSCRIBE, &body)
     }
 
-    pub fn unsubscribe(self, filter: &str) -> Vec<u8> {
-        let mut body = UNSUBSCRIBE_ID.to_be_bytes().to_vec();
+    pub fn unsubscribe(self, id: u16, filter: &str) -> Vec<u8> {
+        let mut body = id.to_be_bytes().to_vec();
         self.put_properties(&mut body, &[]);
         put_string(&mut body, filter);
         frame(UNSUBSCRIBE, &body)
     }
 
-    /// A client has one message in flight, so all have the same ID.
-    pub fn publish(self, message: &Message, qos: u8) -> Vec<u8> {
+    pub fn publish(self, id: u16, message: &Message, qos: u8) -> Vec<u8> {
         let mut properties = Vec::new();
         if let Some(span) = message.parent {
             properties.put_u8(USER_PROPERTY);
@@ -135,7 +168,7 @@ impl Version {
         let mut body = Vec::new();
         put_string(&mut body, &message.topic);
         if qos > 0 {
-            body.put_u16(PUBLISH_ID);
+            body.put_u16(id);
         }
         self.put_properties(&mut body, &properties);
         body.extend(&message.payload);
@@ -169,14 +202,24 @@ impl Version {
             let topic_bytes = body.read_u16().await?;
             let topic = String::from_utf8_lossy(&wire::read_header(body, topic_bytes.into()).await?).into_owned();
             let id = if qos > 0 { body.read_u16().await? } else { 0 };
-            let message = Message { topic, parent: self.read_properties(body).await?.parent, ..Message::default() };
-            return Ok(Packet::Publish { message, qos, id, payload_bytes: body.limit() as usize });
+            let Properties { parent, identifiers, .. } = self.read_properties(body).await?;
+            let header = Header { id, qos, is_repeated: kind & FLAG_DUPLICATE != 0 };
+            let message = Message { topic, parent, ..Message::default() };
+            return Ok(Packet::Publish { header, message, identifiers, payload_bytes: body.limit() as usize });
         }
 
         match (kind, wire::read_header(body, length).await?.as_slice()) {
-            (CONNACK, &[_, code]) => Ok(Packet::ConnAck { code, keep_alive: None }),
-            (CONNACK, &[_, code, ref properties @ ..]) => {
-                Ok(Packet::ConnAck { code, keep_alive: self.read_properties(&mut &*properties).await?.keep_alive })
+            (CONNACK, &[flags, code, ref rest @ ..]) => {
+                // A broker that lacks version 5 responds without properties.
+                let properties =
+                    if rest.is_empty() { Properties::default() } else { self.read_properties(&mut &*rest).await? };
+                let accepted = Accepted {
+                    is_resumed: flags & FLAG_SESSION_PRESENT != 0,
+                    keep_alive_seconds: properties.keep_alive,
+                    session_seconds: properties.session_seconds,
+                    has_subscription_identifiers: self == Self::V5 && !properties.lacks_identifiers,
+                };
+                Ok(Packet::ConnAck { code, accepted })
             }
             (PUBACK | PUBREC | PUBREL | PUBCOMP | SUBACK | UNSUBACK, &[high, low, ref rest @ ..]) => {
                 // Only in these two do the properties precede the code.
@@ -210,6 +253,18 @@ impl Properties {
                 self.keep_alive = Some(rest.try_get_u16().ok()?);
                 0
             }
+            SESSION_EXPIRY => {
+                self.session_seconds = Some(rest.try_get_u32().ok()?);
+                0
+            }
+            SUBSCRIPTION_IDENTIFIERS_AVAILABLE => {
+                self.lacks_identifiers = rest.try_get_u8().ok()? == 0;
+                0
+            }
+            SUBSCRIPTION_IDENTIFIER => {
+                self.identifiers.push(read_varint(rest).now_or_never()?.ok()?);
+                0
+            }
             USER_PROPERTY => {
                 let name = take_string(rest)?;
                 let value = take_string(rest)?;
@@ -218,9 +273,9 @@ impl Properties {
                 }
                 0
             }
-            0x01 | 0x24 | 0x25 | 0x28..=0x2a => 1,
+            0x01 | 0x24 | 0x25 | 0x28 | 0x2a => 1,
             0x21..=0x23 => 2,
-            0x02 | SESSION_EXPIRY | 0x27 => 4,
+            0x02 | 0x27 => 4,
             0x03 | 0x08 | 0x09 | 0x12 | 0x15 | 0x16 | 0x1a | 0x1c | 0x1f => rest.try_get_u16().ok()?.into(),
             _ => return None,
         };
@@ -234,12 +289,12 @@ pub fn ack(kind: u8, id: u16) -> Vec<u8> {
 
 pub fn rejected(operation: &'static str, code: u8) -> BrokerError {
     let reason = match code {
+        SESSION_TAKEN_OVER => return BrokerError::TakenOver,
+        _ if UNAVAILABLE.contains(&code) => return BrokerError::Unavailable,
         0x01 | 0x84 => "unsupported protocol version",
         0x02 | 0x85 => "invalid client ID",
-        0x03 | 0x88 | 0x89 | 0x8b => "server unavailable",
         0x04 | 0x86 => "wrong username or password",
         0x05 | 0x87 => "not authorized",
-        0x8e => "another client has the same ID",
         0x8f | 0x90 => "invalid topic",
         0x95 => "packet too large",
         0x96 | 0x97 => "quota exceeded",

@@ -1,202 +1,305 @@
 //! An MQTT subscription that loses no message of QoS 1 or 2.
 //!
-//! The session is persistent and its client ID stable, so the broker sends unacknowledged messages again after a restart of either
-//! side. A replacement Pod has another ID, and brokers do not move queued messages between the members of a shared subscription.
-//! A subscriber that stops therefore first handles everything in its session, and another replica drains the session if it is
-//! killed before that.
+//! The broker keeps unacknowledged messages in a persistent session, which belongs to the workload. A replica holds one session
+//! (`sessions`), and empties those that have no holder (`recovery`).
 
-use std::{convert::Infallible, time::Duration};
-
-use sha2::{Digest, Sha256};
-use spin_app::MqttSource;
-use tokio::{
-    io::AsyncRead,
-    sync::watch,
-    time::{Instant, sleep, timeout},
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
 };
+
+use parking_lot::Mutex;
+use spin_app::MqttSource;
+use tokio::time::{Instant, sleep};
 
 use super::{
-    Client, KEEP_ALIVE_SECONDS_DEFAULT, Options, client_id, is_valid_string,
-    packet::{self, FAILURE, PINGREQ, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, SUBACK, Version},
+    Client, Options, client_id,
+    connection::{Connection, Ending},
+    filter::Filter,
+    ledger::{Ledger, Ownership},
+    packet::Version,
+    recovery::Recovery,
+    sessions::{Acquired, Assignment, Sessions, Settings},
+    slots::Session,
+    uplink::Uplink,
 };
-use crate::broker::{
-    BrokerError, Inbox, SessionId,
-    inbox::Acknowledgement,
-    wire::{self, Outbox},
+use crate::{
+    ContainerContext,
+    broker::{BrokerError, Inbox, Replica},
+    keyvalue::RENEW_INTERVAL,
 };
 
-const SHARED_PREFIX: &str = "$share/";
-const SESSION_SECONDS: u32 = 3600;
-/// Shorter, because some brokers keep assigning messages to a member that will never return.
-const SHARED_SESSION_SECONDS: u32 = 300;
-/// How long a stopping subscriber that stays subscribed tries to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Outlasts a site's holiday, or a scale to zero over a weekend.
+pub(super) const SESSION_SECONDS: u32 = 7 * 24 * 3600;
+/// The interval of reads while another replica is about to release a session. The store has no watches.
+pub(super) const HANDOVER_INTERVAL: Duration = Duration::from_millis(500);
+/// A replica without a lease yields for this long to a client that keeps evicting it.
+const YIELD_DURATION: Duration = Duration::from_secs(120);
+const EVICTIONS_MAX: u32 = 3;
+/// A connection that lasted this long was not contested.
+const CONTESTED_WITHIN: Duration = Duration::from_secs(15);
 
-pub struct Subscription {
-    pub options: Options,
-    pub filter: String,
-    pub shared_session: Option<SessionId>,
-    qos: u8,
+/// The validated settings of the triggers that share one connection.
+pub(in crate::broker) struct Triggers {
+    options: Options,
+    filters: Vec<Filter>,
+    component: String,
+    /// The position of the first trigger among the container's subscriptions.
+    index: usize,
+    /// Stays the same when other triggers are added or removed.
+    name: String,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    /// Subscribes, and runs until the inbox is stopped.
-    Owner,
-    /// Unsubscribes at once, and runs until the session is empty.
-    Drainer,
+pub(in crate::broker) struct Subscription {
+    options: Options,
+    filters: Vec<Filter>,
+    sessions: Sessions,
+    /// Whether the connection needs a lease, because it has a persistent session or a fixed client ID.
+    is_leased: bool,
+    /// Set if the client ID is fixed.
+    uplink: Option<Arc<Uplink>>,
+    /// The client ID and the ledger of the latest connection.
+    current: Mutex<Option<(String, Arc<Ledger>)>>,
+    /// The consecutive connections without a confirmed lease that the broker has closed soon.
+    evictions: AtomicU32,
 }
 
-/// The state of one connection.
-struct Session<'a> {
-    inbox: &'a Inbox,
-    outbox: Outbox,
-    version: Version,
-    keep_alive: Duration,
-    progress: watch::Sender<Progress>,
-}
+impl Triggers {
+    /// Adds a trigger to `all`, and returns the index of its connection. `index` is its position among the container's subscriptions.
+    pub fn add(all: &mut Vec<Self>, source: &MqttSource, component: &str, index: usize) -> Result<usize, BrokerError> {
+        let MqttSource { address, username, password, keep_alive_interval, topic, qos } = source;
+        let filter = Filter::new(topic, qos)?;
+        let mut options = Options::new(address, username, password)?;
+        if !keep_alive_interval.is_empty() {
+            options.keep_alive_seconds = super::parse_seconds("keep_alive_interval", keep_alive_interval)?;
+        }
+        if filter.qos > 0 && options.url.parameter("clean_session") != Some("true") {
+            options.session_seconds = SESSION_SECONDS;
+        }
 
-#[derive(Default)]
-struct Progress {
-    messages: u64,
-    unanswered_pings: u64,
+        if let Some(position) = all.iter().position(|other| other.options.is_same_client(&options)) {
+            let other = &mut all[position];
+            if !other.options.has_same_credentials(&options) {
+                return Err(BrokerError::Invalid("triggers with one client_id need the same credentials".to_owned()));
+            }
+            other.options.session_seconds = other.options.session_seconds.max(options.session_seconds);
+            other.filters.push(filter);
+            return Ok(position);
+        }
+
+        let twins = all.iter().filter(|other| other.component == component && other.filters[0].text == *topic).count();
+        let name = options.fixed_id().map_or_else(|| format!("{component} {twins} {topic}"), str::to_owned);
+        all.push(Self { options, filters: vec![filter], component: component.to_owned(), index, name });
+        Ok(all.len() - 1)
+    }
+
+    pub fn into_subscriptions(all: Vec<Self>, replica: &Replica, context: &ContainerContext<'_>) -> Vec<Subscription> {
+        let has_slots =
+            |triggers: &&Self| triggers.options.session_seconds > 0 && triggers.options.fixed_id().is_none();
+        let siblings: Vec<_> = all.iter().filter(has_slots).map(|triggers| triggers.name.clone()).collect();
+
+        let subscription = |Self { options, filters, component, index, name }: Self| {
+            let first = &filters[0];
+            let pod = format!("{}/{}/{}", context.namespace, context.pod_name, replica.container);
+            let session = Session {
+                name,
+                revision: replica.revision.clone(),
+                broker: options.url.to_string(),
+                component,
+                filters: filters.iter().map(|filter| filter.text.clone()).collect(),
+                ..Session::default()
+            };
+            let settings = Settings {
+                replica,
+                session,
+                siblings: siblings.clone(),
+                fixed_id: options.fixed_id(),
+                // Earlier releases used this ID for every session, so an upgrade finds their queues.
+                provisional_id: client_id(&format!("{pod}/{index} {}", first.text)),
+                group: (filters.len() == 1 && first.is_shared()).then_some(first.text.as_str()),
+            };
+            Subscription {
+                sessions: Sessions::new(context, settings),
+                is_leased: options.session_seconds > 0 || options.fixed_id().is_some(),
+                uplink: Uplink::register(context.scratch_dir, &options),
+                options,
+                filters,
+                current: Mutex::default(),
+                evictions: AtomicU32::new(0),
+            }
+        };
+        all.into_iter().map(subscription).collect()
+    }
 }
 
 impl Subscription {
-    pub fn new(source: &MqttSource, identity: &str) -> Result<Self, BrokerError> {
-        let MqttSource { address, username, password, keep_alive_interval, topic, qos } = source;
-        let invalid =
-            |key: &str, value: &str, rule: &str| BrokerError::Invalid(format!("invalid {key} {value:?}: {rule}"));
-        if !is_valid_filter(topic) {
-            return Err(invalid("topic", topic, "a wildcard is a whole level, and # is the last one"));
+    /// `inboxes` has one entry for each trigger.
+    pub async fn run(&self, inboxes: &[Inbox]) -> Result<(), BrokerError> {
+        let Inbox { stop, observer, .. } = &inboxes[0];
+        while let Some(own) = stop.run_until_cancelled(self.acquire(&inboxes[0])).await {
+            let ledger = self.ledger(&own.client_id);
+            let started_at = Instant::now();
+            let Err(error) = self.serve(&own, &ledger, inboxes).await else { continue };
+
+            // A broker closes a connection when another has the same client ID, and then sends that one the waiting messages.
+            ledger.set_ownership(Ownership::InDoubt);
+            if self.is_leased && !observer.has_successor() && self.sessions.is_taken(&own).await {
+                ledger.set_ownership(Ownership::Revoked);
+                // The Pod that has the lease may be unable to connect as well, so this must not hide a failure.
+                if self.sessions.has_subscribed.load(Ordering::Relaxed) && error.is_takeover() {
+                    continue;
+                }
+            }
+
+            let is_evicted = !own.is_confirmed && error.is_takeover() && started_at.elapsed() < CONTESTED_WITHIN;
+            let evictions = if is_evicted { self.evictions.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
+            self.evictions.store(evictions, Ordering::Relaxed);
+            let is_revoked = observer.has_successor() || evictions >= EVICTIONS_MAX;
+            ledger.set_ownership(if is_revoked { Ownership::Revoked } else { Ownership::Assigned });
+            return Err(error);
         }
-        let qos = match qos.as_str() {
-            "0" => 0,
-            "1" | "" => 1,
-            "2" => 2,
-            _ => return Err(invalid("qos", qos, "expected 0, 1 or 2")),
+        Ok(())
+    }
+
+    /// Leaves the waiting messages and the sessions to other replicas.
+    pub async fn release(&self, has_successor: bool) {
+        if let Some((_, ledger)) = &*self.current.lock() {
+            ledger.set_ownership(Ownership::Revoked);
+        }
+        if self.is_leased && !has_successor {
+            self.sessions.release(&self.sessions.store).await;
+        }
+    }
+
+    /// Waits until this replica has a session.
+    async fn acquire(&self, inbox: &Inbox) -> Assignment {
+        if !self.is_leased {
+            let client_id = self.sessions.ids.provisional.clone();
+            return Assignment { client_id, slot: 0, stale_filters: Vec::new(), is_confirmed: true };
+        }
+
+        let is_contested = self.evictions.load(Ordering::Relaxed) >= EVICTIONS_MAX;
+        let mut yield_until = Instant::now() + if is_contested { YIELD_DURATION } else { Duration::ZERO };
+        let mut is_reported = false;
+        loop {
+            match self.sessions.acquire().await {
+                Acquired::Session(own) if own.is_confirmed || Instant::now() >= yield_until => return own,
+                Acquired::Session(_) => {}
+                Acquired::StandBy { is_covered } => {
+                    // If the store becomes unavailable, the holder probably still has the connection.
+                    yield_until = Instant::now() + YIELD_DURATION;
+                    if is_covered && !std::mem::replace(&mut is_reported, true) {
+                        inbox.observer.standing_by();
+                    }
+                }
+            }
+            sleep(HANDOVER_INTERVAL).await;
+        }
+    }
+
+    /// Returns the ledger of a session, and revokes that of any other.
+    fn ledger(&self, client_id: &str) -> Arc<Ledger> {
+        let mut current = self.current.lock();
+        match &*current {
+            Some((id, ledger)) if id == client_id && !ledger.is_revoked() => return ledger.clone(),
+            Some((_, ledger)) => ledger.set_ownership(Ownership::Revoked),
+            None => {}
+        }
+        current.insert((client_id.to_owned(), Ledger::new())).1.clone()
+    }
+
+    /// Runs one connection, until the container stops or this replica is to use another session.
+    async fn serve(&self, own: &Assignment, ledger: &Arc<Ledger>, inboxes: &[Inbox]) -> Result<(), BrokerError> {
+        let inbox = &inboxes[0];
+        let options = Options { client_id: own.client_id.clone(), ..self.options.clone() };
+        let Some(client) = inbox.stop.run_until_cancelled(Client::connect(&*inbox.host, &options)).await else {
+            return Ok(());
         };
+        let client = client?;
+        // No replica renews its lease while the broker is down.
+        self.sessions.leases.reset();
+        // Another replica has deleted the session. If this one recreated it without a lease, no replica would ever empty it.
+        let is_deleted = own.slot > 0 && !own.is_confirmed && !client.accepted.is_resumed;
 
-        // A session keeps its subscriptions, so another filter needs another session.
-        let digest = Sha256::digest(format!("{identity} {topic}"));
-        let session = *digest.first_chunk().expect("it has 32 bytes");
-        let mut options = Options::new(address, username, password, session)?;
-        if !keep_alive_interval.is_empty() {
-            options.keep_alive_seconds = (keep_alive_interval.parse())
-                .map_err(|_| invalid("keep_alive_interval", keep_alive_interval, "expected up to 65535 seconds"))?;
-        }
-        if qos > 0 {
-            options.session_seconds =
-                if topic.starts_with(SHARED_PREFIX) { SHARED_SESSION_SECONDS } else { SESSION_SECONDS };
-        }
-
-        let is_shared = qos > 0 && topic.starts_with(SHARED_PREFIX) && options.client_id == client_id(session);
-        Ok(Self { options, filter: topic.clone(), shared_session: is_shared.then_some(session), qos })
-    }
-
-    /// A subscriber that is already stopping still connects, for the messages in its session.
-    pub async fn run(&self, inbox: &Inbox) -> Result<(), BrokerError> {
-        self.connect(&self.options, Role::Owner, inbox).await
-    }
-
-    pub async fn drain(&self, session: SessionId, inbox: &Inbox) -> Result<(), BrokerError> {
-        self.connect(&Options { client_id: client_id(session), ..self.options.clone() }, Role::Drainer, inbox).await
-    }
-
-    async fn connect(&self, options: &Options, role: Role, inbox: &Inbox) -> Result<(), BrokerError> {
-        let Client { socket, version, keep_alive_seconds } = Client::connect(&*inbox.host, options).await?;
-        let (reader, mut writer) = tokio::io::split(socket);
-        let seconds = if keep_alive_seconds == 0 { KEEP_ALIVE_SECONDS_DEFAULT } else { keep_alive_seconds };
-        let keep_alive = Duration::from_secs(seconds.into());
-        let session =
-            Session { inbox, outbox: Outbox::default(), version, keep_alive, progress: watch::Sender::default() };
-        if role == Role::Owner {
-            session.outbox.send(version.subscribe(&self.filter, self.qos));
-        }
-
-        let has_unsubscribed = tokio::select! {
-            Err(error) = session.receive(reader) => return Err(error),
-            error = session.outbox.write_to(&mut writer) => return Err(error),
-            never = session.ping_periodically() => match never {},
-            has_unsubscribed = session.stop(&self.filter, role) => has_unsubscribed,
+        let version = client.version;
+        let connection = Connection::new(&client, &self.filters, inboxes, ledger);
+        let work = async {
+            if is_deleted {
+                self.sessions.record_slot(0).await;
+                return Ok(Ending::Emptied);
+            }
+            tokio::select! {
+                ending = self.subscribe(&connection, own, ledger, inboxes) => ending,
+                error = Uplink::serve(self.uplink.as_deref(), &connection) => Err(error),
+            }
         };
-        wire::write(&mut writer, &version.disconnect(has_unsubscribed)).await
+        if connection.run(client.socket, work).await? == Ending::Emptied && options.session_seconds > 0 {
+            end_session(inbox, &options, version).await?;
+            self.sessions.delete(&self.sessions.store, &own.client_id).await;
+        }
+        Ok(())
+    }
+
+    async fn subscribe(
+        &self,
+        connection: &Connection<'_>,
+        own: &Assignment,
+        ledger: &Ledger,
+        inboxes: &[Inbox],
+    ) -> Result<Ending, BrokerError> {
+        let Inbox { stop, observer, .. } = &inboxes[0];
+        let receive = async {
+            // The new filters come first, in case they overlap the stale ones.
+            let subscribe = async {
+                let limits = connection.subscribe().await?;
+                connection.unsubscribe(&own.stale_filters).await;
+                Ok::<_, BrokerError>(limits)
+            };
+            let limits = tokio::select! {
+                never = self.sessions.hold(own, false, RENEW_INTERVAL), if self.is_leased => match never {},
+                limits = subscribe => limits?,
+            };
+            self.sessions.has_subscribed.store(true, Ordering::Relaxed);
+            observer.subscribed_with(limits);
+
+            let leased = self.is_leased.then_some(own);
+            let recovery = Recovery::new(&self.sessions, &self.options, &self.filters, inboxes, leased);
+            tokio::select! {
+                never = self.sessions.hold(own, true, Duration::ZERO), if self.is_leased => match never {},
+                reassigned = recovery.run() => Ok::<_, BrokerError>(reassigned),
+            }
+        };
+        let reassigned = stop.run_until_cancelled(receive).await.transpose()?;
+
+        let is_last = reassigned.is_none() && !observer.has_successor();
+        let is_covered = reassigned.map_or(is_last, |reassigned| reassigned.is_subscribed);
+        if self.options.session_seconds == 0 || is_covered && own.slot > 0 && !self.sessions.is_taken(own).await {
+            let filters: Vec<_> = self.filters.iter().map(|filter| filter.text.clone()).collect();
+            return Ok(connection.empty(&filters).await);
+        }
+
+        ledger.set_ownership(Ownership::Revoked);
+        // The release comes first, so that a replacement which starts now finds the session free.
+        let (ending, ()) = tokio::join!(connection.leave(), self.release(!is_last));
+        Ok(ending)
     }
 }
 
-impl Session<'_> {
-    async fn receive(&self, mut reader: impl AsyncRead + Unpin) -> Result<Infallible, BrokerError> {
-        loop {
-            match timeout(self.keep_alive * 2, self.version.read(&mut reader)).await?? {
-                Packet::Publish { message, qos, id, payload_bytes } => {
-                    self.progress.send_modify(|progress| progress.messages += 1);
-                    let packet = packet::ack(if qos == 1 { PUBACK } else { PUBREC }, id);
-                    let acknowledgement = (qos > 0).then(|| Acknowledgement { outbox: self.outbox.clone(), packet });
-                    self.inbox.receive(&mut reader, message, payload_bytes, acknowledgement).await?;
-                }
-                Packet::Ack { kind: SUBACK, code: code @ FAILURE.., .. } => {
-                    return Err(packet::rejected("the subscription", code));
-                }
-                Packet::Ack { kind: SUBACK, .. } => self.inbox.observer.subscribed(),
-                Packet::Ack { kind: PUBREL, id, .. } => {
-                    // The broker sends its next message only after this.
-                    self.progress.send_modify(|progress| progress.messages += 1);
-                    self.outbox.send(packet::ack(PUBCOMP, id));
-                }
-                Packet::Ack { .. } => {}
-                Packet::PingResp => {
-                    self.progress.send_modify(|progress| {
-                        progress.unanswered_pings = progress.unanswered_pings.saturating_sub(1)
-                    });
-                }
-                Packet::ConnAck { .. } => return Err(BrokerError::Protocol),
-            }
-        }
+/// In MQTT 3.1.1, only a clean connection deletes a session. In version 5, the `DISCONNECT` has done so.
+pub(super) async fn end_session(inbox: &Inbox, options: &Options, version: Version) -> Result<(), BrokerError> {
+    if version == Version::V311 {
+        Client::connect(&*inbox.host, &Options { session_seconds: 0, ..options.clone() }).await?;
     }
-
-    fn ping(&self) {
-        self.progress.send_modify(|progress| progress.unanswered_pings += 1);
-        self.outbox.send(PINGREQ);
-    }
-
-    async fn ping_periodically(&self) -> Infallible {
-        loop {
-            sleep(self.keep_alive * 3 / 4).await;
-            self.ping();
-        }
-    }
-
-    /// Waits for the owner's stop, and returns whether it must unsubscribe.
-    async fn owner_stopped(&self, filter: &str) -> bool {
-        self.inbox.stop.cancelled().await;
-
-        // A session that stays subscribed collects messages for the container's next start. One in a group would take them from
-        // the other members, and one of MQTT 3.1.1 would never expire.
-        (filter.starts_with(SHARED_PREFIX) || self.version == Version::V311) && !self.inbox.observer.has_successor()
-    }
-
-    /// Waits until the session is stopped and empty. Returns whether it has unsubscribed.
-    async fn stop(&self, filter: &str, role: Role) -> bool {
-        let unsubscribes = role == Role::Drainer || self.owner_stopped(filter).await;
-        if unsubscribes {
-            self.outbox.send(self.version.unsubscribe(filter));
-        }
-
-        // The session is empty if nothing arrives between the last acknowledgement and the response to a later ping.
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        loop {
-            let before = self.progress.borrow().messages;
-            self.inbox.emptied().await;
-            self.ping();
-            let _ = self.progress.subscribe().wait_for(|progress| progress.unanswered_pings == 0).await;
-            if self.progress.borrow().messages == before || !unsubscribes && Instant::now() >= deadline {
-                return unsubscribes;
-            }
-        }
-    }
+    Ok(())
 }
 
-fn is_valid_filter(filter: &str) -> bool {
-    let before_hash = if filter == "#" { "" } else { filter.strip_suffix("/#").unwrap_or(filter) };
-    is_valid_string(filter) && before_hash.split('/').all(|level| level == "+" || !level.contains(['+', '#']))
+impl fmt::Display for Subscription {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let filters: Vec<_> = self.filters.iter().map(|filter| format!("{:?}", filter.text)).collect();
+        write!(formatter, "{} on {}", filters.join(", "), self.options.url)
+    }
 }

@@ -1,0 +1,140 @@
+//! Connections to Mosquitto, and to scripted brokers that run in memory with a paused clock.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future::try_join_all;
+use spin_app::MqttSource;
+use test_support::{MqttBroker, require_tool};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, BufReader, duplex},
+    sync::Notify,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Client, Options, Publishers, Triggers,
+    connection::{Connection, Ending},
+    filter::Filter,
+    ledger::Ledger,
+    packet::{Accepted, PINGREQ, Version},
+};
+use crate::{
+    broker::{BrokerError, Inbox, Message, Observer, Replica},
+    testing::TestContainer,
+};
+
+#[derive(Default)]
+struct Subscribed(Notify);
+
+impl Observer for Subscribed {
+    fn subscribed_with(&self, _: Option<String>) {
+        self.0.notify_one();
+    }
+
+    fn standing_by(&self) {}
+
+    fn warn(&self, _: &'static str, _: String) {}
+
+    fn has_successor(&self) -> bool {
+        false
+    }
+}
+
+/// Subscribes with QoS 2 to a broker that responds to nothing but, optionally, pings. Returns the error.
+async fn subscribe_to_silent_broker(responds_to_pings: bool) -> BrokerError {
+    let (socket, mut broker) = duplex(1024);
+    tokio::spawn(async move {
+        let mut header = [0; 2];
+        while broker.read_exact(&mut header).await.is_ok() {
+            broker.read_exact(&mut vec![0; header[1].into()]).await.expect("read");
+            if responds_to_pings && header == PINGREQ {
+                broker.write_all(&[0xd0, 0]).await.expect("write");
+            }
+        }
+    });
+
+    let accepted = Accepted {
+        is_resumed: false,
+        keep_alive_seconds: None,
+        session_seconds: None,
+        has_subscription_identifiers: false,
+    };
+    let client =
+        Client { socket: BufReader::new(Box::new(socket)), version: Version::V5, accepted, keep_alive_seconds: 30 };
+    let filters = [Filter::new("in", "2").unwrap()];
+    let host = TestContainer::new().dyn_host();
+    let inboxes = [Inbox::new(host, Arc::new(Subscribed::default()), CancellationToken::new()).0];
+    let ledger = Ledger::new();
+
+    let connection = Connection::new(&client, &filters, &inboxes, &ledger);
+    let subscribe = async { connection.subscribe().await.map(|_| Ending::Kept) };
+    connection.run(client.socket, subscribe).await.err().expect("an error")
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_suback_is_distinguished_from_a_frozen_broker() {
+    let error = subscribe_to_silent_broker(true).await;
+    assert_eq!(error.to_string(), "the broker sent no SUBACK within 10s; it may not support QoS 2, so try qos 1");
+
+    let error = subscribe_to_silent_broker(false).await;
+    assert!(matches!(error, BrokerError::Unresponsive(limit) if limit == Duration::from_secs(45)), "{error}");
+}
+
+/// Publishes 100 messages from 10 instances at once. Every QoS is used, and 2 is never repeated after an eviction.
+async fn publish_concurrently(container: &TestContainer, address: &str) {
+    let publishers = &Publishers::new(&container.context(), container.dyn_host());
+    let instances = (0..10).map(|_| async move {
+        let publisher = publishers.open(Options::new(address, "", "")?).await?;
+        for number in 0..10 {
+            publisher.publish(&Message { topic: "in".into(), ..Message::default() }, number % 3).await?;
+        }
+        Ok::<(), BrokerError>(())
+    });
+    try_join_all(instances).await.expect("every publication succeeds");
+}
+
+#[tokio::test]
+async fn instances_with_one_client_id_do_not_evict_each_other() {
+    require_tool!("mosquitto");
+    let broker = MqttBroker::start();
+
+    publish_concurrently(&TestContainer::new(), &format!("{}?client_id=app", broker.url())).await;
+}
+
+#[tokio::test]
+async fn publisher_does_not_evict_the_trigger_with_its_client_id() {
+    require_tool!("mosquitto");
+    let broker = MqttBroker::start();
+    let container = TestContainer::new();
+    let address = format!("{}?client_id=app", broker.url());
+    let source: MqttSource = serde_json::from_value(serde_json::json!({"address": address, "topic": "in"})).unwrap();
+    let mut triggers = Vec::new();
+    Triggers::add(&mut triggers, &source, "", 0).unwrap();
+    let replica = Replica {
+        workload: "app".into(),
+        container: "app".into(),
+        revision: String::new(),
+        node: None,
+        stable_name: None,
+        clock: Arc::new(component_base::SystemClock),
+    };
+    let subscription = Triggers::into_subscriptions(triggers, &replica, &container.context()).remove(0);
+    let subscribed = Arc::new(Subscribed::default());
+    let (inbox, mut deliveries) = Inbox::new(container.dyn_host(), subscribed.clone(), CancellationToken::new());
+    let inboxes = [inbox];
+
+    let round_trip = async {
+        subscribed.0.notified().await;
+        // This is more than the inbox holds, and nothing is handled until all are published.
+        for _ in 0..10 {
+            publish_concurrently(&container, &address).await;
+        }
+        for _ in 0..1000 {
+            deliveries.recv().await.expect("a message").acknowledge();
+        }
+    };
+    tokio::select! {
+        result = subscription.run(&inboxes) => panic!("the trigger's connection has ended: {result:?}"),
+        () = round_trip => {}
+    }
+}
