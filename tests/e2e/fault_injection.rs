@@ -32,6 +32,7 @@ fn options(agents: usize, plan: Plan) -> Options {
         plan,
         outages: Vec::new(),
         has_bank: true,
+        mosquitto: None,
         failovers: 0,
         seed: 1,
     }

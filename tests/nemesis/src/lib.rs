@@ -4,7 +4,7 @@
 //! it as Kubernetes clients do and records a [`history`] while the nemesis injects [`faults`]. After [`recovery`],
 //! [`check`] verifies the history, including linearizability. The nodes run [`pods`] with Service traffic throughout,
 //! and each [`outage`] checks [`liveness`] during a fault that lasts. A [`bank`] makes transfers on replicated
-//! SQLite. [`run`] drives these steps.
+//! SQLite, or apps store MQTT [`messages`] in it. [`run`] drives these steps.
 
 pub mod bank;
 pub mod check;
@@ -14,6 +14,7 @@ pub mod faults;
 pub mod history;
 pub mod liveness;
 pub mod machines;
+pub mod messages;
 pub mod outage;
 pub mod pods;
 pub mod process;

@@ -42,6 +42,13 @@ struct Arguments {
     /// Do not run the bank on replicated SQLite, for example with a --next-binary that predates it
     #[arg(long, conflicts_with = "failovers")]
     no_bank: bool,
+    /// Instead of the bank, send MQTT messages to apps that must store them all. Adds broker restarts, updates, drains,
+    /// scaling to zero, a failing handler and one long loss of the quorum
+    #[arg(long, conflicts_with_all = ["failovers", "no_bank", "rolling"])]
+    messages: bool,
+    /// Path to the broker for --messages
+    #[arg(long, default_value = ".tools/bin/mosquitto", value_name = "FILE")]
+    mosquitto: PathBuf,
     /// Run `coracle server` instead of `coracle up` on the servers, so that they run no Pods
     #[arg(long)]
     dedicated_servers: bool,
@@ -71,6 +78,10 @@ enum RunError {
     NoBinary(PathBuf),
     #[error("{0} not found: run `make guests`, or pass --guests")]
     NoGuests(PathBuf),
+    #[error("{0} not found: run `scripts/setup.sh test`, or pass --mosquitto")]
+    NoMosquitto(PathBuf),
+    #[error("--messages measures the memory of an agent's runtime: pass --nodes 1 or more")]
+    NoAgent,
     #[error("--minutes: {0}")]
     Minutes(#[source] TryFromFloatSecsError),
     #[error("interrupted")]
@@ -103,7 +114,13 @@ impl Arguments {
         if !outages.is_empty() {
             words.push(format!("--outages {}", outages.join(",")));
         }
-        words.push(if self.no_bank { "--no-bank".to_owned() } else { format!("--failovers {}", self.failovers()) });
+        if self.messages {
+            words.push("--messages".to_owned());
+        } else if self.no_bank {
+            words.push("--no-bank".to_owned());
+        } else {
+            words.push(format!("--failovers {}", self.failovers()));
+        }
         words.push(format!("--seed {seed} --nodes {}", self.nodes));
         if self.dedicated_servers {
             words.push("--dedicated-servers".to_owned());
@@ -153,6 +170,13 @@ fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, RunError> {
         return Err(RunError::NoGuests(arguments.guests.clone()));
     }
 
+    if arguments.messages && !arguments.mosquitto.exists() {
+        return Err(RunError::NoMosquitto(arguments.mosquitto.clone()));
+    }
+    if arguments.messages && arguments.nodes == 0 {
+        return Err(RunError::NoAgent);
+    }
+
     let duration = Duration::try_from_secs_f64(arguments.minutes * 60.0).map_err(RunError::Minutes)?;
     let plan = if arguments.rolling { Plan::Rolling } else { Plan::Random(weighted(&arguments.faults), duration) };
     let options = Options {
@@ -163,7 +187,8 @@ fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, RunError> {
         agents: arguments.nodes,
         plan,
         outages: arguments.outages(),
-        has_bank: !arguments.no_bank,
+        has_bank: !arguments.no_bank && !arguments.messages,
+        mosquitto: arguments.messages.then(|| arguments.mosquitto.clone()),
         failovers: arguments.failovers(),
         seed,
     };

@@ -8,14 +8,19 @@ use std::{
 };
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tokio::{runtime::Runtime, sync::watch, time::timeout};
+use tokio::{
+    runtime::Runtime,
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use crate::{
     bank::{Bank, Failover, Load},
     check::check,
-    cluster::{Cluster, ClusterError},
+    cluster::{Cluster, ClusterError, Host},
     faults::{Fault, FaultSpec, Nemesis, inject_randomly},
     history::History,
+    messages::Messages,
     outage::{Outage, Site},
     pods::Workload,
     recovery,
@@ -27,6 +32,10 @@ use crate::{
 const SERVERS: usize = 3;
 /// Maximum duration of a round's fault phase. It bounds the history, which stays in memory until it is checked.
 const MAX_ROUND: Duration = Duration::from_secs(75);
+/// No further round starts if less time than this remains.
+const MIN_ROUND: Duration = Duration::from_secs(5);
+/// Maximum duration of the loss of the quorum in a run with [`Messages`]. It lasts for at most a sixth of the run.
+const MAX_QUORUM_LOSS: Duration = Duration::from_secs(600);
 /// Time allowed for tasks to stop at the end of a run.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of violations printed.
@@ -41,7 +50,7 @@ pub struct Options {
     pub binary: PathBuf,
     /// A second `coracle` binary. Each server switches binaries whenever it restarts.
     pub next_binary: Option<PathBuf>,
-    /// The directory with `hello-http.wasm`, `probe.wasm` and `probe-bank.wasm`, which the Pods run.
+    /// The directory with the guests that the Pods run.
     pub guests: PathBuf,
     /// Whether the servers are whole nodes, which run `coracle up`.
     pub whole_nodes: bool,
@@ -53,6 +62,8 @@ pub struct Options {
     pub outages: Vec<Outage>,
     /// Whether the nodes run the [`Bank`].
     pub has_bank: bool,
+    /// Path to Mosquitto, if the nodes run the [`Messages`] workload. It excludes the bank.
+    pub mosquitto: Option<PathBuf>,
     /// The number of the bank's [`Failover`]s in each round. The kinds take turns.
     pub failovers: usize,
     /// Seed for all random choices.
@@ -125,11 +136,11 @@ async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Res
     cluster.form(SERVERS).await.map_err(single)?;
 
     let violations = match add_nodes(options, &cluster).await {
-        Ok((workload, bank)) => {
+        Ok(Workloads { workload, bank, messages }) => {
             print_line(&format!("cluster formed in {:.1} s", started.elapsed().as_secs_f64()));
             summary.nodes = cluster.nodes().len();
-            let nemesis = Arc::new(Nemesis::new(cluster.clone(), SERVERS));
-            let mut run = Run { options, cluster: &cluster, nemesis, workload, bank, summary };
+            let nemesis = Arc::new(Nemesis::new(cluster.clone(), SERVERS, messages.is_some()));
+            let mut run = Run { options, cluster: &cluster, nemesis, workload, bank, messages, summary };
             tokio::select! {
                 violations = run.rounds() => violations,
                 Err(error) = cluster.supervise() => single(error),
@@ -145,10 +156,17 @@ async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Res
     Err(violations)
 }
 
+#[derive(Default)]
+struct Workloads {
+    workload: Option<Workload>,
+    bank: Option<Arc<Bank>>,
+    messages: Option<Arc<Messages>>,
+}
+
 /// Joins the agents, and deploys the Pods if the cluster then has nodes.
-async fn add_nodes(options: &Options, cluster: &Arc<Cluster>) -> Result<(Option<Workload>, Option<Arc<Bank>>), String> {
+async fn add_nodes(options: &Options, cluster: &Arc<Cluster>) -> Result<Workloads, String> {
     if cluster.nodes().is_empty() {
-        return Ok((None, None));
+        return Ok(Workloads::default());
     }
 
     let token = cluster.token(&[0], "agent").await?;
@@ -156,13 +174,16 @@ async fn add_nodes(options: &Options, cluster: &Arc<Cluster>) -> Result<(Option<
         cluster.start_agent(agent, Some(&token)).await?;
     }
     let workload = Workload::deploy(cluster.clone(), &options.guests).await?;
-    if !options.has_bank {
-        return Ok((Some(workload), None));
-    }
 
-    let bank = Bank::deploy(cluster.clone(), &options.guests).await?;
-    bank.create().await?;
-    Ok((Some(workload), Some(bank)))
+    let mut workloads = Workloads { workload: Some(workload), ..Workloads::default() };
+    if let Some(mosquitto) = &options.mosquitto {
+        workloads.messages = Some(Arc::new(Messages::deploy(cluster.clone(), &options.guests, mosquitto).await?));
+    } else if options.has_bank {
+        let bank = Bank::deploy(cluster.clone(), &options.guests).await?;
+        bank.create().await?;
+        workloads.bank = Some(bank);
+    }
+    Ok(workloads)
 }
 
 fn total_duration(plan: &Plan) -> Duration {
@@ -179,6 +200,7 @@ struct Run<'a> {
     nemesis: Arc<Nemesis>,
     workload: Option<Workload>,
     bank: Option<Arc<Bank>>,
+    messages: Option<Arc<Messages>>,
     summary: &'a mut Summary,
 }
 
@@ -194,18 +216,67 @@ impl Run<'_> {
     /// Runs rounds until the plan is complete or one has violations, and returns those.
     async fn rounds(&mut self) -> Vec<String> {
         let mut random = StdRng::seed_from_u64(self.options.seed);
-        let deadline = Instant::now() + total_duration(&self.options.plan);
+        let total = total_duration(&self.options.plan);
+        let deadline = Instant::now() + total;
+        let mut quorum_loss = self.messages.is_some().then_some(MAX_QUORUM_LOSS.min(total / 6));
         loop {
             self.summary.rounds += 1;
             let started = Instant::now();
             let remaining = deadline.saturating_duration_since(started);
-            let violations =
+            let mut violations =
                 self.round(&Round { number: self.summary.rounds, seed: random.random(), started, remaining }).await;
             self.summary.faults = self.nemesis.injected();
-            if !violations.is_empty() || Instant::now() + Duration::from_secs(5) > deadline {
+
+            let is_second_half = Instant::now() + MIN_ROUND + total / 2 > deadline;
+            if let Some(duration) = quorum_loss.take_if(|_| is_second_half && violations.is_empty()) {
+                violations.extend(self.lose_quorum(random.random_range(0..SERVERS), duration).await.err());
+                violations.extend(self.take_background_violations().await);
+            }
+
+            if !violations.is_empty() {
                 return violations;
             }
+            if Instant::now() + MIN_ROUND > deadline {
+                return self.finish_messages().await;
+            }
         }
+    }
+
+    /// Cuts the power of all servers but one for `duration`, and waits for recovery. No API traffic runs, because the
+    /// requests with an unknown outcome would be too many to check.
+    async fn lose_quorum(&mut self, survivor: usize, duration: Duration) -> Result<(), String> {
+        let down: Vec<Host> = (0..SERVERS).filter(|server| *server != survivor).map(Host::Server).collect();
+        self.cluster.annotate_logs(&format!("no quorum for {duration:?}"));
+        let unplugged = self.cluster.cut_power(&down).await?;
+        sleep(duration).await;
+        drop(unplugged);
+
+        let took = self.recover().await.map_err(|cause| format!("after {duration:?} without a quorum: {cause}"))?;
+        let line = format!("{duration:?} without a quorum: recovered in {took:.1?}");
+        print_line(&line);
+        self.summary.messages.push(line);
+        Ok(())
+    }
+
+    /// Waits for the apps to store the remaining messages, and returns the violations.
+    async fn finish_messages(&mut self) -> Vec<String> {
+        let Some(messages) = self.messages.clone() else { return Vec::new() };
+        match messages.finish().await {
+            Ok(lines) => self.summary.messages.extend(lines),
+            Err(violations) => return violations,
+        }
+        self.take_background_violations().await
+    }
+
+    /// Returns the crashes and the violations in the Pods' responses since the last call.
+    async fn take_background_violations(&mut self) -> Vec<String> {
+        let mut violations = self.cluster.crashes().await;
+        if let Some(workload) = &self.workload {
+            let (counts, failures) = workload.take_results();
+            self.summary.http += counts;
+            violations.extend(failures);
+        }
+        violations
     }
 
     async fn round(&mut self, round: &Round) -> Vec<String> {
@@ -218,7 +289,16 @@ impl Run<'_> {
         };
 
         let load = self.bank.as_ref().map(|bank| Load::start(bank, LARGE_TRANSFER_SHARE, round.seed));
-        let mut violations = self.inject_faults(round, &traffic).await;
+        let messages = self.messages.clone();
+        let disruptions = async {
+            match &messages {
+                Some(messages) => messages.disrupt(round.seed).await,
+                None => Ok(()),
+            }
+        };
+        let (mut violations, disrupted) = tokio::join!(self.inject_faults(round, &traffic), disruptions);
+        violations.extend(disrupted.err());
+
         let recovery_time = match self.recover().await {
             Ok(took) => took,
             Err(cause) => {
@@ -234,19 +314,16 @@ impl Run<'_> {
             violations.extend(self.test_outages(round).await.err());
         }
         violations.extend(self.check_bank(load, write_stall).await);
+        if let Some(messages) = messages.filter(|_| violations.is_empty()) {
+            violations.extend(messages.report_backlog().await.err());
+        }
 
         let (history, missing) = traffic.end().await;
         violations.extend(missing);
-        violations.extend(cluster.crashes().await);
+        violations.extend(self.take_background_violations().await);
         match recovery::compare_replicas(cluster, SERVERS).await {
             Ok((_, differences)) => violations.extend(differences),
             Err(cause) => violations.push(cause),
-        }
-
-        if let Some(workload) = &self.workload {
-            let (counts, failures) = workload.take_results();
-            self.summary.http += counts;
-            violations.extend(failures);
         }
 
         let elapsed = round.started.elapsed();
@@ -284,6 +361,9 @@ impl Run<'_> {
     async fn recover(&mut self) -> Result<Duration, String> {
         let started = Instant::now();
         recovery::heal(self.cluster, SERVERS).await?;
+        if let Some(messages) = &self.messages {
+            messages.verify_recovery().await?;
+        }
         if let Some(workload) = &mut self.workload {
             workload.verify_recovery().await?;
         }

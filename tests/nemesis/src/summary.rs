@@ -37,6 +37,8 @@ pub struct Summary {
     pub write_stall: Duration,
     /// The times from the loss of a host until all other replicas of the bank committed again.
     pub failovers: BTreeMap<Failover, Vec<Duration>>,
+    /// The results of the messages workload, one per line.
+    pub messages: Vec<String>,
 }
 
 impl Summary {
@@ -82,6 +84,7 @@ impl Summary {
         if self.bank.audits > 0 {
             lines.extend(self.bank_lines());
         }
+        lines.extend_from_slice(&self.messages);
         lines.join("\n- ")
     }
 

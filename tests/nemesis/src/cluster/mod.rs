@@ -239,7 +239,7 @@ impl Cluster {
         Ok(unplugged)
     }
 
-    /// Sends one request to a server as admin.
+    /// Sends one request to a server as admin. The body of a PATCH is a merge patch.
     ///
     /// # Errors
     /// Fails if the request fails or times out.
@@ -251,7 +251,11 @@ impl Cluster {
         body: Option<&Value>,
     ) -> Result<Value, ClusterError> {
         let body = body.map(Value::to_string).unwrap_or_default().into_bytes();
-        let request = http::Request::builder().method(&method).uri(path).body(body).expect("a request");
+        let mut request = http::Request::builder().method(&method).uri(path);
+        if method == Method::PATCH {
+            request = request.header("content-type", "application/merge-patch+json");
+        }
+        let request = request.body(body).expect("a request");
         let response = tokio::time::timeout(REQUEST_TIMEOUT, self.client(server).request(request)).await;
 
         let host = Host::Server(server);

@@ -39,6 +39,8 @@ pub struct Nemesis {
     members: AtomicBool,
     /// The number of faults injected so far.
     injected: AtomicU64,
+    /// Whether no fault kills the runtime of an agent.
+    spares_agent_runtimes: bool,
 }
 
 /// Holds a flag set until dropped.
@@ -89,10 +91,18 @@ impl FaultSpec {
 }
 
 impl Nemesis {
-    /// Creates a nemesis for the first `servers` servers of `cluster`.
-    pub fn new(cluster: Arc<Cluster>, servers: usize) -> Self {
+    /// Creates a nemesis for the first `servers` servers of `cluster`. With `spares_agent_runtimes`, those run from
+    /// start to end, so that a memory leak accumulates.
+    pub fn new(cluster: Arc<Cluster>, servers: usize, spares_agent_runtimes: bool) -> Self {
         let processes = cluster.hosts(servers).into_iter().map(|host| (host, AtomicBool::default())).collect();
-        Self { cluster, servers, processes, members: AtomicBool::default(), injected: AtomicU64::default() }
+        Self {
+            cluster,
+            servers,
+            processes,
+            members: AtomicBool::default(),
+            injected: AtomicU64::default(),
+            spares_agent_runtimes,
+        }
     }
 
     /// The number of faults injected so far.
@@ -134,12 +144,16 @@ impl Nemesis {
     }
 
     async fn target(&self, spec: FaultSpec) -> Option<Host> {
-        let candidates = match spec.fault {
+        let mut candidates = match spec.fault {
             Fault::Agent => self.cluster.agents(),
             Fault::Runtime | Fault::Writer => self.cluster.nodes(),
             Fault::FullDisks | Fault::HoardDisk | Fault::PowerCut => self.cluster.hosts(self.servers),
             _ => (0..self.servers).map(Host::Server).collect(),
         };
+        if self.spares_agent_runtimes && matches!(spec.fault, Fault::Runtime | Fault::PowerCut) {
+            candidates.retain(|host| matches!(host, Host::Server(_)));
+        }
+
         if spec.prefers_guest_leader
             && let Some(leader) = self.cluster.guest_leader().await.map(Host::Server)
             && candidates.contains(&leader)

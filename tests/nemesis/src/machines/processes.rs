@@ -1,4 +1,4 @@
-//! Kills processes that the nemesis did not spawn itself, such as a container runtime.
+//! Kills and measures processes that the nemesis did not spawn itself, such as a container runtime.
 //!
 //! A process belongs to a machine if it is in the machine's network namespace, or in a cgroup of its runtime.
 
@@ -24,6 +24,14 @@ impl Machine {
         let runtimes: Vec<Pid> = self.processes()?.into_iter().filter(|pid| is_runtime(*pid)).collect();
         kill_and_wait(&runtimes).await;
         Ok(())
+    }
+
+    /// Returns the anonymous resident memory of the container runtime, if there is one.
+    pub fn runtime_memory_kib(&self) -> Option<u64> {
+        let runtime = self.processes().ok()?.into_iter().find(|pid| is_runtime(*pid))?;
+        let status = fs::read_to_string(format!("/proc/{runtime}/status")).ok()?;
+        let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+        value.trim_end_matches("kB").trim().parse().ok()
     }
 
     /// Kills every process on the machine, and removes their cgroups and the mounts that they have made on its disk.

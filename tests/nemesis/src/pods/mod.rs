@@ -178,7 +178,12 @@ async fn delete_pod(cluster: &Cluster, name: &str) -> Result<Value, String> {
 }
 
 /// Sends an idempotent request to all servers, and returns the first success.
-async fn request_any(cluster: &Cluster, method: Method, path: &str, body: Option<&Value>) -> Result<Value, String> {
+pub(crate) async fn request_any(
+    cluster: &Cluster,
+    method: Method,
+    path: &str,
+    body: Option<&Value>,
+) -> Result<Value, String> {
     let requests =
         (0..cluster.server_slots()).map(|server| Box::pin(cluster.request(server, method.clone(), path, body)));
     let (response, _) = futures::future::select_ok(requests).await?;
