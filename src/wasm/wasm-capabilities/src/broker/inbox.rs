@@ -16,8 +16,9 @@ use crate::{Host, Reservation};
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// The limit on the messages that a subscription holds at once.
 pub(super) const WINDOW: u16 = 256;
-/// What an inbox holds in addition while its socket must be read, and the least that a message counts against that.
+/// The additional capacity of an inbox while its socket must be read.
 const OVERFLOW_BYTES: usize = 16 << 20;
+/// The minimum charge of a message against [`OVERFLOW_BYTES`].
 const OVERFLOW_MESSAGE_BYTES: usize = 512;
 
 /// An event for a handler.

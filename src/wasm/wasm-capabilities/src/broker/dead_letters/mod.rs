@@ -173,7 +173,7 @@ impl RetryPolicy {
 impl Failure {
     /// Shortens a guest's error to the length that a letter and an Event hold.
     pub fn truncate(mut error: String) -> String {
-        error.truncate((0..=ERROR_BYTES_MAX).rfind(|&length| error.is_char_boundary(length)).unwrap_or(0));
+        error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
         error
     }
 }
