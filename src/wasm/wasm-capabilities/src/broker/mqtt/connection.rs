@@ -48,6 +48,8 @@ struct Progress {
     messages: u64,
     pings: u64,
     pongs: u64,
+    /// Whether a message has had to wait for an inbox.
+    has_backlog: bool,
     /// The packet ID and reason code of the latest response of each type.
     responses: BTreeMap<u8, (u16, u8)>,
 }
@@ -127,6 +129,11 @@ impl<'a> Connection<'a> {
             limits.push(format!("it discards the queued messages of a client that is disconnected for {seconds} s"));
         }
         Ok((!limits.is_empty()).then(|| limits.join("; ")))
+    }
+
+    /// Waits until an inbox is full, so that responses arrive only as fast as the handlers make room.
+    pub async fn backlogged(&self) {
+        let _ = self.progress.subscribe().wait_for(|progress| progress.has_backlog).await.is_ok();
     }
 
     /// Returns the granted QoS.
@@ -243,8 +250,10 @@ impl<'a> Connection<'a> {
             return wire::skip(reader, payload_bytes).await;
         }
 
-        // A handler that publishes waits for a response behind this message, and frees no capacity until then.
+        // This is polled only while an inbox is full.
         let is_publishing = || async {
+            self.progress.send_modify(|progress| progress.has_backlog = true);
+            // A handler that publishes waits for a response behind this message, and frees no capacity until then.
             let _ = self.is_publishing.subscribe().wait_for(|is_publishing| *is_publishing).await.is_ok();
         };
         let Some(first) = self.inboxes[inboxes[0]].read(reader, message, payload_bytes, is_publishing()).await? else {

@@ -4,7 +4,9 @@
 //! (`sessions`), and empties those that have no holder (`recovery`).
 
 use std::{
+    convert::Infallible,
     fmt,
+    future::pending,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -259,8 +261,17 @@ impl Subscription {
                 connection.unsubscribe(&own.stale_filters).await;
                 Ok::<_, BrokerError>(limits)
             };
+            // The SUBACK follows a resumed session's backlog, which can take minutes. Those messages prove the
+            // subscription, unless they may be those of another filter.
+            let report_backlog = async {
+                connection.backlogged().await;
+                self.sessions.has_subscribed.store(true, Ordering::Relaxed);
+                observer.subscribed();
+                pending::<Infallible>().await
+            };
             let limits = tokio::select! {
                 never = self.sessions.hold(own, false, RENEW_INTERVAL), if self.is_leased => match never {},
+                never = report_backlog, if self.filters.len() == 1 && own.stale_filters.is_empty() => match never {},
                 limits = subscribe => limits?,
             };
             self.sessions.has_subscribed.store(true, Ordering::Relaxed);

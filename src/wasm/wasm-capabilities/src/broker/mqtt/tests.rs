@@ -8,6 +8,7 @@ use test_support::{MqttBroker, require_tool};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, BufReader, duplex},
     sync::Notify,
+    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -17,6 +18,7 @@ use super::{
     filter::Filter,
     ledger::Ledger,
     packet::{Accepted, PINGREQ, Version},
+    subscription::Subscription,
 };
 use crate::{
     broker::{BrokerError, Inbox, Message, Observer, Replica},
@@ -101,12 +103,8 @@ async fn instances_with_one_client_id_do_not_evict_each_other() {
     publish_concurrently(&TestContainer::new(), &format!("{}?client_id=app", broker.url())).await;
 }
 
-#[tokio::test]
-async fn publisher_does_not_evict_the_trigger_with_its_client_id() {
-    require_tool!("mosquitto");
-    let broker = MqttBroker::start();
-    let container = TestContainer::new();
-    let address = format!("{}?client_id=app", broker.url());
+/// Returns a subscription to the topic `in`.
+fn subscription(container: &TestContainer, address: &str) -> Subscription {
     let source: MqttSource = serde_json::from_value(serde_json::json!({"address": address, "topic": "in"})).unwrap();
     let mut triggers = Vec::new();
     Triggers::add(&mut triggers, &source, "", 0).unwrap();
@@ -118,7 +116,16 @@ async fn publisher_does_not_evict_the_trigger_with_its_client_id() {
         stable_name: None,
         clock: Arc::new(component_base::SystemClock),
     };
-    let subscription = Triggers::into_subscriptions(triggers, &replica, &container.context()).remove(0);
+    Triggers::into_subscriptions(triggers, &replica, &container.context()).remove(0)
+}
+
+#[tokio::test]
+async fn publisher_does_not_evict_the_trigger_with_its_client_id() {
+    require_tool!("mosquitto");
+    let broker = MqttBroker::start();
+    let container = TestContainer::new();
+    let address = format!("{}?client_id=app", broker.url());
+    let subscription = subscription(&container, &address);
     let subscribed = Arc::new(Subscribed::default());
     let (inbox, mut deliveries) = Inbox::new(container.dyn_host(), subscribed.clone(), CancellationToken::new());
     let inboxes = [inbox];
@@ -137,4 +144,32 @@ async fn publisher_does_not_evict_the_trigger_with_its_client_id() {
         result = subscription.run(&inboxes) => panic!("the trigger's connection has ended: {result:?}"),
         () = round_trip => {}
     }
+}
+
+#[tokio::test]
+async fn backlog_ahead_of_the_suback_does_not_delay_readiness() {
+    require_tool!("mosquitto");
+    let broker = MqttBroker::start();
+    let container = TestContainer::new();
+    let subscribe_without_handling = async || {
+        let subscription = subscription(&container, &format!("{}?client_id=app", broker.url()));
+        let subscribed = Arc::new(Subscribed::default());
+        let (inbox, _deliveries) = Inbox::new(container.dyn_host(), subscribed.clone(), CancellationToken::new());
+        let inboxes = [inbox];
+        tokio::select! {
+            result = subscription.run(&inboxes) => panic!("the connection has ended: {result:?}"),
+            result = timeout(Duration::from_secs(20), subscribed.0.notified()) => result.expect("readiness"),
+        }
+    };
+    subscribe_without_handling().await;
+
+    // Together, these are more than the inbox holds.
+    let publishers = Publishers::new(&container.context(), container.dyn_host());
+    let publisher = publishers.open(Options::new(&broker.url(), "", "").unwrap()).await.unwrap();
+    let message = Message { topic: "in".into(), payload: vec![0; 1 << 20], ..Message::default() };
+    for _ in 0..8 {
+        publisher.publish(&message, 1).await.unwrap();
+    }
+
+    subscribe_without_handling().await;
 }
