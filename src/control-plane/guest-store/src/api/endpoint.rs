@@ -127,13 +127,13 @@ impl Endpoint {
     async fn authorize(&self, user: &UserInfo, namespace: &str) -> Result<String, Failure> {
         let api = self.api.borrow().clone();
         let api = api.ok_or_else(|| Failure::Unavailable("the API is not ready yet".to_owned()))?;
-        if let Ok(uid) = access::authorize(api.cacher(), user, namespace) {
+        if let Ok(uid) = access::authorize(&api, user, namespace).await {
             return Ok(uid);
         }
 
-        // The Pod may have been bound through another server.
+        // The Pod or the role may have been bound through another server.
         api.cacher().sync().await.map_err(|error| Failure::Unavailable(error.to_string()))?;
-        access::authorize(api.cacher(), user, namespace).map_err(|error| Failure::Forbidden(error.to_string()))
+        access::authorize(&api, user, namespace).await.map_err(|error| Failure::Forbidden(error.to_string()))
     }
 }
 

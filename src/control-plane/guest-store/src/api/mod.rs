@@ -2,8 +2,8 @@
 //! `POST /coracle/v1/sqlite`.
 //!
 //! An agent relays each request of its guests with the node's identity. RBAC admits nodes to the paths, and this module
-//! limits a node to the namespaces of its Pods. A server forwards what it cannot serve itself to the leader of the
-//! store that has the data.
+//! limits a node to the namespaces of its Pods, and other users to those that RBAC grants. A server forwards what it
+//! cannot serve itself to the leader of the store that has the data.
 //!
 //! The protocols' replies, including rejections, have status 200: the agent's connection pool must not retry them or
 //! fail over.
