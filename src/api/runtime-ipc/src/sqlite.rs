@@ -25,10 +25,16 @@ pub const ANNOTATION: &str = "coracle.dev/sqlite";
 pub const CLUSTER: &str = "cluster";
 /// The Pod annotation that names the directory of the schema file.
 pub const SCHEMA_ANNOTATION: &str = "coracle.dev/sqlite-schema";
+/// The Pod annotation that names the directory of migrations.
+pub const MIGRATIONS_ANNOTATION: &str = "coracle.dev/sqlite-migrations";
+/// The Pod annotation whose value `false` turns off the copy of the database before its migrations.
+pub const MIGRATIONS_COPY_ANNOTATION: &str = "coracle.dev/sqlite-migrations-copy";
 /// The Job annotation with the `APP` that the Job controller adds to [`CLUSTER`] in the Job's Pods.
 pub const JOB_ANNOTATION: &str = "coracle.dev/sqlite-app";
 /// Marks a Node that accepts [`CLUSTER`]. One of an older release takes that value for an invalid path.
 pub const NODE_ANNOTATION: &str = "coracle.dev/replicated-sqlite";
+/// Marks a Node that applies migrations. One of an older release ignores [`MIGRATIONS_ANNOTATION`].
+pub const MIGRATIONS_NODE_ANNOTATION: &str = "coracle.dev/applies-sqlite-migrations";
 
 /// Returns whether a value of [`ANNOTATION`] selects replicated databases, and not a directory.
 pub fn is_replicated(value: &str) -> bool {

@@ -257,6 +257,7 @@ impl Agent {
                 if let Err(error) = registry_relay::start(&registry_socket, &config, self.gate.clone(), tasks) {
                     tracing::error!(%error, "this node cannot pull from the cluster registry");
                 }
+                tasks.spawn("ingress-ips", network::ingress_ips::publish(network.clone(), runtime_root.clone()));
                 let command = RuntimeCommand {
                     executable: config.executable.clone(),
                     socket: self.cri_socket.clone(),

@@ -10,6 +10,7 @@
 //! | 5 | `application/vnd.module.wasm.config.v1+json` | `application/vnd.module.wasm.content.layer.v1+wasm` |
 //! | 6 | an image config, marked as or pointing at WebAssembly | tar archives with Wasm binaries or a `spin.toml` |
 //! | ORAS | any other | one file or directory each, named by an annotation |
+//! | assets | `application/vnd.coracle.assets.config.v1+json` | those of type 1 or 3, then one of [`crate::assets`] |
 //!
 //! Any other container image is a Linux image and is handled by [`crate::linux`].
 //!
@@ -32,6 +33,10 @@ pub const WASM_LAYER: &str = "application/wasm";
 pub(crate) const WASM_CONTENT: &str = "application/vnd.wasm.content.layer.v1+wasm";
 pub(crate) const SPIN_APPLICATION: &str = "application/vnd.fermyon.spin.application.v1+config";
 pub(crate) const SPIN_BUNDLE: &str = "application/vnd.wasm.content.bundle.v1.tar+gzip";
+pub(crate) const ASSETS_CONFIG: &str = "application/vnd.coracle.assets.config.v1+json";
+pub(crate) const ASSETS_LAYER: &str = "application/vnd.coracle.assets.layer.v1";
+/// Replaces [`SPIN_APPLICATION`] in an image with assets, which earlier releases would otherwise run without them.
+pub(crate) const ASSETS_SPIN_APPLICATION: &str = "application/vnd.coracle.assets.spin.v1+json";
 /// The layer annotation with the file name, which `oras push` sets.
 const TITLE: &str = "org.opencontainers.image.title";
 /// The layer annotation with which `oras push` marks an archived directory.
@@ -66,6 +71,8 @@ pub struct WasmPlan {
     pub content: Content,
     /// The layers to fetch.
     pub layers: Vec<Digest>,
+    /// The one among `layers` that holds static assets.
+    pub assets: Option<Digest>,
     /// See [`crate::ImageRecord`].
     pub entrypoint: Vec<String>,
     /// See [`crate::ImageRecord`].
@@ -125,6 +132,7 @@ pub fn plan(image: &str, manifest: &Manifest, config: &[u8]) -> Result<ImagePlan
 
     let plan = match kind {
         WASM_CONFIG => plan_single_layer(image, manifest, Layout::WasmArtifact),
+        ASSETS_CONFIG => plan_with_assets(image, manifest),
         WASM_TO_OCI_CONFIG => plan_single_layer(image, manifest, Layout::WasmToOci),
         MODULE_CONFIG => plan_single_layer(image, manifest, Layout::ModuleImage),
         // The config type is unknown, so go by the layers.
@@ -162,6 +170,7 @@ fn new_plan(layout: Layout, layers: Vec<Digest>, content: Content) -> WasmPlan {
     WasmPlan {
         layout,
         layers,
+        assets: None,
         content,
         entrypoint: Vec::new(),
         cmd: Vec::new(),
@@ -185,6 +194,22 @@ fn plan_spin(manifest: &Manifest, locked: &Descriptor) -> Result<WasmPlan, Image
     let bundles = digests(manifest.layers.iter().filter(|layer| layer.media_type == SPIN_BUNDLE))?;
     let content = Content::Spin { application: Digest::parse(&locked.digest)?, bundles };
     Ok(new_plan(Layout::SpinApplication, digests(&manifest.layers)?, content))
+}
+
+/// Type 1 or 3, followed by a layer of static assets.
+fn plan_with_assets(image: &str, manifest: &Manifest) -> Result<WasmPlan, ImageError> {
+    let mut app = manifest.clone();
+    let assets = app.layers.pop().filter(|layer| layer.media_type == ASSETS_LAYER);
+    let assets = assets.ok_or_else(|| problem(image, format!("the last layer is not of type {ASSETS_LAYER}")))?;
+    let assets = Digest::parse(&assets.digest)?;
+
+    let mut plan = match app.layers.iter().find(|layer| layer.media_type == ASSETS_SPIN_APPLICATION) {
+        Some(locked) => plan_spin(&app, locked)?,
+        None => plan_single_layer(image, &app, Layout::WasmArtifact)?,
+    };
+    plan.layers.push(assets.clone());
+    plan.assets = Some(assets);
+    Ok(plan)
 }
 
 /// An artifact from `oras push`, which labels every file as a tar layer unless it is given a media type.

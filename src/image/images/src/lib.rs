@@ -19,6 +19,7 @@
 //! low-priority child process, on this node or on a server. Only that child's output is ever loaded as machine code.
 
 mod archive;
+pub mod assets;
 pub mod blobs;
 pub mod cluster;
 pub mod compile;
@@ -52,7 +53,7 @@ pub use inspect::{InspectError, Interface, Kind, inspect};
 pub use layout::Format;
 pub use linux::{LinuxConfig, LinuxImage, LinuxRecord};
 pub use pull::Phase;
-pub use record::{ImageRecord, Layout};
+pub use record::{AssetsRecord, ImageRecord, Layout};
 pub use registries::{Credentials, InvalidAuth, Registries, Registry};
 pub use root::IdMapping;
 pub use signatures::{Signature, SignatureError};

@@ -3,6 +3,9 @@
 //! A binary becomes a CNCF Wasm OCI artifact, and an application gets the layout of `spin registry push`. The result
 //! depends only on the content of the files, not on their location, owner or timestamps.
 
+mod asset_dir;
+mod assets;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -13,6 +16,7 @@ use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use spin_app::{App, FileMount, Source};
 
+pub use self::assets::{Assets, AssetsError};
 use crate::{
     ImageError, InspectError, Interface,
     blobs::Digest,
@@ -64,6 +68,9 @@ pub enum PackageError {
     /// A component's files exceed the size limit of a layer.
     #[error("its compressed files are larger than {PROGRAM_BYTES_MAX} bytes")]
     TooLarge,
+    /// A directory of static files cannot be packaged.
+    #[error(transparent)]
+    Assets(AssetsError),
 }
 
 /// A complete OCI artifact.

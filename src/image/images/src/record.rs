@@ -28,6 +28,9 @@ pub struct ImageRecord {
     /// The digest of the locked Spin application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spin: Option<Digest>,
+    /// Set for an image with static assets, in place of `program` and `spin`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assets: Option<Box<AssetsRecord>>,
     /// The Wasm binaries among the image's files, by absolute path. Earlier releases did not record them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub modules: Option<BTreeMap<String, Digest>>,
@@ -59,7 +62,8 @@ pub struct ImageRecord {
     /// Whether the image was imported from a file, in which case no registry may have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub imported: bool,
-    /// The names that an import, and not a pull, gave to this image: tags, and digests that were imported without a tag.
+    /// The names that an import, and not a pull, gave to this image: tags, and digests that were imported without a
+    /// tag.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub imported_tags: BTreeSet<String>,
     /// The image's cosign signatures, by any key. See [`crate::Store::verify`].
@@ -67,7 +71,29 @@ pub struct ImageRecord {
     pub signatures: Vec<Signature>,
 }
 
+/// The static assets of an image, and the code that runs beside them. After a downgrade, a release that cannot serve
+/// the assets finds no code in the record, and so rejects the image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AssetsRecord {
+    /// The digest of the [assets layer](crate::assets).
+    pub layer: Digest,
+    /// See [`ImageRecord::program`].
+    pub program: Option<Digest>,
+    /// See [`ImageRecord::spin`].
+    pub spin: Option<Digest>,
+}
+
 impl ImageRecord {
+    /// Returns the digest of the default binary, with or without assets.
+    pub(crate) fn binary(&self) -> Option<&Digest> {
+        self.assets.as_ref().map_or(&self.program, |assets| &assets.program).as_ref()
+    }
+
+    /// Returns the digest of the locked Spin application, with or without assets.
+    pub(crate) fn locked_app(&self) -> Option<&Digest> {
+        self.assets.as_ref().map_or(&self.spin, |assets| &assets.spin).as_ref()
+    }
+
     /// Returns whether image garbage collection must skip the image. An imported image cannot be pulled again, so it is
     /// pinned until its tags move to another image. One that was imported by digest stays pinned.
     pub fn is_pinned(&self) -> bool {

@@ -19,6 +19,8 @@ pub struct WasmImage {
     pub files: Option<PathBuf>,
     /// The Wasm binaries among `files`.
     pub modules: Modules,
+    /// The path of the [assets layer](crate::assets), if the image has one.
+    pub assets: Option<PathBuf>,
 }
 
 /// The default code of a Wasm image.

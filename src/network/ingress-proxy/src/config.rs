@@ -69,6 +69,11 @@ pub trait Connector: Send + Sync {
     /// Connects to a Pod IP and port from an EndpointSlice. The proxy applies the timeout.
     fn connect(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>>;
 
+    /// Like [`Self::connect`], for a connection that carries only requests whose forwarded headers the proxy has set.
+    fn connect_http(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
+        self.connect(endpoint)
+    }
+
     /// Returns a socket that is connected to a Pod IP and UDP port from an EndpointSlice. `closed` is cancelled when the socket is
     /// no longer used.
     fn connect_udp(&self, endpoint: SocketAddr, closed: &CancellationToken) -> io::Result<UdpSocket>;

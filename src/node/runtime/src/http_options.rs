@@ -8,6 +8,8 @@ use serde::Deserialize;
 
 /// The Pod annotation that keeps a Pod's outgoing requests on TCP if it is `false`.
 pub const LOCAL_CALLS: &str = "coracle.dev/local-calls";
+/// The Pod annotation that trusts the `X-Forwarded-Proto` of all clients, or of none.
+const TRUST_FORWARDED_PROTO: &str = "coracle.dev/trust-forwarded-proto";
 
 /// The variable that sets the port in SpinKube's shim.
 const SPIN_LISTEN_ADDRESS: &str = "SPIN_HTTP_LISTEN_ADDR";
@@ -68,6 +70,7 @@ pub fn http_options(
         request_timeout: timeout(REQUEST_TIMEOUT_SECONDS_DEFAULT),
         handler_timeout: timeout(HANDLER_TIMEOUT_SECONDS_DEFAULT),
         local_calls: parse(annotations, LOCAL_CALLS, "true or false")?.unwrap_or(true),
+        trusts_forwarded_proto: parse(annotations, TRUST_FORWARDED_PROTO, "true or false")?,
     })
 }
 

@@ -81,7 +81,7 @@ pub fn wasm_spec(
     image: WasmImage,
     context: SandboxContext<'_>,
 ) -> Result<ContainerSpec, SpecError> {
-    let WasmImage { record, entry, files, modules } = image;
+    let WasmImage { record, entry, files, modules, assets } = image;
     // SpinKube's shim also serves a bare component as an application.
     let is_spin = matches!(entry, Entry::Spin(_)) || context.runtime_handler.contains("spin");
     let http = http_options(&config, &context.sandbox.annotations, is_spin)?;
@@ -128,6 +128,7 @@ pub fn wasm_spec(
         entrypoint,
         modules,
         image_files: files,
+        assets,
         dir: context.dir,
         args,
         env,

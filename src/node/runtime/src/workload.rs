@@ -171,7 +171,7 @@ impl Workload {
         }
     }
 
-    /// Returns the health of a container that has message or cron triggers.
+    /// Returns the health of a Wasm container that has reported any.
     pub fn health(&self) -> Option<tokio::sync::watch::Receiver<cri::health::Health>> {
         match self {
             Self::Wasm(container) => container.health(),
@@ -292,7 +292,9 @@ pub fn wasm_status(error: RuntimeError) -> Status {
         | RuntimeError::NoTrigger
         | RuntimeError::SpinSelection(_) => Status::invalid_argument(message),
         RuntimeError::NoSlot { .. } => Status::resource_exhausted(message),
-        RuntimeError::Engine(_) | RuntimeError::Thread(_) | RuntimeError::Log { .. } => Status::internal(message),
+        RuntimeError::Engine(_) | RuntimeError::Thread(_) | RuntimeError::Log { .. } | RuntimeError::Assets(_) => {
+            Status::internal(message)
+        }
     }
 }
 

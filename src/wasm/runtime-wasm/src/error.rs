@@ -74,6 +74,9 @@ pub enum RuntimeError {
         /// The cause.
         source: io::Error,
     },
+    /// The image's layer of static assets is unreadable or corrupt.
+    #[error("failed to load the static assets: {0}")]
+    Assets(#[from] images::assets::IndexError),
     /// The HTTP listener could not be bound. The error names the address.
     #[error(transparent)]
     Listen(io::Error),

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use crate::{Access, Error, Snapshot, WriteLock, page_buffer::PageBuffer};
 
 /// The offset of the schema cookie in SQLite's header.
-const SCHEMA_COOKIE: usize = 40;
+pub(crate) const SCHEMA_COOKIE: usize = 40;
 /// A file of up to this many pages is likely to fit into the cache.
 const SMALL_FILE_PAGES: u32 = 4096;
 /// A transaction that has missed the cache more often than a point read does fetches a small file in blocks.
@@ -190,7 +190,7 @@ impl File {
 /// Returns the schema cookie for a database that is created again after the deletion with this version.
 ///
 /// SQLite would count from 1 again, and a connection with the old schema and the same count would write to the wrong pages.
-fn fresh_schema_cookie(version: u64) -> u32 {
+pub(crate) fn fresh_schema_cookie(version: u64) -> u32 {
     // Fibonacci hashing spreads consecutive versions over 30 bits, far below the overflow of SQLite's signed counter.
     (version.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 34) as u32
 }

@@ -406,3 +406,40 @@ fn scan_of_a_large_file_reads_ahead_and_a_point_read_does_not() {
     assert_eq!(guest.number("SELECT sum(id) FROM t"), 4200 * 4201 / 2);
     assert!(counts.lock().len() < 200, "{counts:?}");
 }
+
+#[test]
+fn copy_of_an_expired_snapshot_is_completed_by_a_replacement() {
+    let cluster = Cluster::start(Limits::default());
+    let has_expired = Arc::new(AtomicUsize::new(0));
+    let open = |name: &str| {
+        let service = cluster.service.clone();
+        let has_expired = has_expired.clone();
+        let transport = move |request: Bytes| {
+            let service = service.clone();
+            let request = Request { namespace_uid: "uid".to_owned(), ..Request::decode(request).unwrap() };
+            let is_second_part =
+                matches!(&request.call, Some(Call::Read(read)) if read.first == 256 && read.count == 256);
+            let expires = is_second_part && has_expired.fetch_add(1, Ordering::Relaxed) == 0;
+            async move { (if expires { Reply::Expired(()) } else { service.execute(request).await }, Dispatch::Sent) }
+                .boxed()
+        };
+        Database::new(Arc::new(transport), "a", name, &OsEntropy)
+    };
+    let writer = cluster.connect(&cluster.node());
+    writer.run("CREATE TABLE t AS SELECT randomblob(3000000) AS x");
+
+    let source = open("app/default");
+    let target = open("app/copy");
+    let outdated = cluster.runtime.block_on(source.snapshot()).unwrap();
+    writer.run("UPDATE t SET x = randomblob(3000000)");
+    writer.run("CREATE TABLE u AS SELECT 1");
+
+    cluster.runtime.block_on(async {
+        let mut lock = target.lock(LOCK_TIMEOUT).await.unwrap();
+        assert_eq!(lock.prefill(outdated).await, Ok(false));
+        lock.replace(&source.snapshot().await.unwrap()).await.unwrap();
+    });
+    let copy = cluster.connect(&target);
+    copy.assert_intact();
+    assert!(copy.run("SELECT * FROM t, u") == writer.run("SELECT * FROM t, u"), "the rows differ");
+}

@@ -30,7 +30,7 @@ mod bindings {
     });
 }
 
-const DIR: &str = "/etc/secrets";
+pub(crate) const DIR: &str = "/etc/secrets";
 
 pub(crate) struct Secrets {
     host: Arc<dyn Host>,

@@ -18,8 +18,9 @@ use ingress_proxy::{Clients, Connector, Limits, Stream};
 use ipnet::IpNet;
 use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
 use node_tunnel::{StreamTunnel, Tunnel};
+use runtime_ipc::ingress_ips::{HTTP_TTL, RELAY_TTL};
 use rustix::{
-    net::SendFlags,
+    net::{SendFlags, sockopt},
     process::{Resource, getrlimit},
 };
 use tokio::{
@@ -32,6 +33,9 @@ use super::Context;
 
 /// Each thread has its own connection pools, so more of them mostly add idle connections.
 const MAX_THREADS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
+/// A node with enough RAM exceeds the default limit on connections, so that a Service's half of it outlasts a replica's streams.
+const RAM_PER_CONNECTION: u64 = 256 << 10;
+const MAX_CONNECTIONS: usize = 40_000;
 const MAX_DATAGRAM_BYTES: usize = 65_535;
 
 /// The settings of the node's ingress proxy.
@@ -58,15 +62,15 @@ pub fn start(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> watch::Receiver<ProxyStatus> {
+    let blocks = (!context.has_external_cni).then(|| context.primary_blocks.clone());
+    let source = IngressIp { blocks, network: context.network };
     let (listen_ip, connector): (IpAddr, Arc<dyn Connector>) = match context.network.datapath() {
-        Datapath::Kernel => {
-            let blocks = (!context.has_external_cni).then(|| context.primary_blocks.clone());
-            (Ipv6Addr::UNSPECIFIED.into(), Arc::new(KernelConnector { blocks, network: context.network }))
-        }
+        Datapath::Kernel => (Ipv6Addr::UNSPECIFIED.into(), Arc::new(KernelConnector(source))),
         // Pods and Services listen in the host's network namespace, and a wildcard listener would take the port from them.
-        Datapath::Userspace => {
-            (context.node_ip, Arc::new(UserspaceConnector { tunnel: tunnel.streams(), node_ip: context.node_ip }))
-        }
+        Datapath::Userspace => (
+            context.node_ip,
+            Arc::new(UserspaceConnector { tunnel: tunnel.streams(), node_ip: context.node_ip, source }),
+        ),
     };
 
     let (status, receiver) = watch::channel(ProxyStatus::default());
@@ -97,36 +101,44 @@ pub fn start(
 fn limits() -> Limits {
     let open_files = getrlimit(Resource::Nofile).current.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX);
     let defaults = Limits::default();
-    Limits { max_connections: defaults.max_connections.min(open_files / 4), ..defaults }
+    let by_memory = usize::try_from(kubelet::memory_capacity().unwrap_or(0) / RAM_PER_CONNECTION).unwrap_or(usize::MAX);
+    let max_connections = by_memory.min(MAX_CONNECTIONS).max(defaults.max_connections);
+    Limits { max_connections: max_connections.min(open_files / 4), ..defaults }
 }
 
-/// Connects from the node's ingress IP, by which NetworkPolicy recognizes the proxy.
-struct KernelConnector {
+/// The node's ingress IP, by which NetworkPolicy and the Wasm runtime recognize the proxy.
+struct IngressIp {
     /// `None` if CNI plugins own the Pod network, in which case the node has no ingress IP.
     blocks: Option<watch::Receiver<Vec<IpNet>>>,
     network: ClusterNetwork,
 }
 
-impl KernelConnector {
-    fn source_ip(&self, endpoint: SocketAddr) -> Option<IpAddr> {
+impl IngressIp {
+    fn towards(&self, endpoint: SocketAddr) -> Option<IpAddr> {
         let blocks = self.blocks.as_ref()?.borrow();
         blocks.iter().copied().map(blocks::ingress_ip).find(|ip| ip.is_ipv4() == endpoint.is_ipv4())
     }
 
     /// NetworkPolicy always admits a Pod's own node, so a name that resolves to a Pod or a Service must not get the node's address.
-    fn external_source_ip(&self, address: SocketAddr) -> Option<IpAddr> {
+    fn towards_external(&self, address: SocketAddr) -> Option<IpAddr> {
         let is_in_cluster = self.network.pods.contains(address.ip()) || self.network.services.contains(address.ip());
-        self.source_ip(address).filter(|_| is_in_cluster)
+        self.towards(address).filter(|_| is_in_cluster)
     }
 }
 
+struct KernelConnector(IngressIp);
+
 impl Connector for KernelConnector {
     fn connect(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
-        connect_tcp(self.source_ip(endpoint), endpoint).boxed()
+        connect_tcp(self.0.towards(endpoint), endpoint, RELAY_TTL).boxed()
+    }
+
+    fn connect_http(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
+        connect_tcp(self.0.towards(endpoint), endpoint, HTTP_TTL).boxed()
     }
 
     fn connect_udp(&self, endpoint: SocketAddr, _: &CancellationToken) -> io::Result<UdpSocket> {
-        connect_udp(self.source_ip(endpoint), endpoint)
+        connect_udp(self.0.towards(endpoint), endpoint)
     }
 
     fn resolve(&self, name: String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
@@ -134,20 +146,30 @@ impl Connector for KernelConnector {
     }
 
     fn connect_external(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
-        connect_tcp(self.external_source_ip(address), address).boxed()
+        connect_tcp(self.0.towards_external(address), address, RELAY_TTL).boxed()
     }
 
     fn connect_external_udp(&self, address: SocketAddr, _: &CancellationToken) -> io::Result<UdpSocket> {
-        connect_udp(self.external_source_ip(address), address)
+        connect_udp(self.0.towards_external(address), address)
     }
 }
 
 struct UserspaceConnector {
     tunnel: Arc<StreamTunnel>,
     node_ip: IpAddr,
+    source: IngressIp,
 }
 
 impl UserspaceConnector {
+    async fn connect_from(&self, source: Option<IpAddr>, endpoint: SocketAddr) -> io::Result<Stream> {
+        // The tunnel fails its streams when the other node stops responding.
+        if self.tunnel.is_remote(endpoint.ip()) {
+            let stream = self.tunnel.connect_tcp(endpoint, source.unwrap_or(self.node_ip)).await?;
+            return Ok(Stream::Other(Box::new(stream)));
+        }
+        connect_tcp(source, cni::dial_address(endpoint), HTTP_TTL).await
+    }
+
     /// Returns a socket whose loopback peer relays to a Pod on another node until `closed`.
     fn tunnel_udp(&self, pod: SocketAddr, closed: &CancellationToken) -> io::Result<UdpSocket> {
         let relay = bind_udp(Ipv4Addr::LOCALHOST.into())?;
@@ -162,14 +184,13 @@ impl UserspaceConnector {
 
 impl Connector for UserspaceConnector {
     fn connect(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
-        async move {
-            // The tunnel fails its streams when the other node stops responding.
-            if self.tunnel.is_remote(endpoint.ip()) {
-                return Ok(Stream::Other(Box::new(self.tunnel.connect_tcp(endpoint, self.node_ip).await?)));
-            }
-            connect_tcp(None, cni::dial_address(endpoint)).await
-        }
-        .boxed()
+        self.connect_from(None, endpoint).boxed()
+    }
+
+    fn connect_http(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
+        // Only a loopback IP can be bound without being assigned, and it reaches no other host.
+        let is_pod = self.source.network.pods.contains(endpoint.ip());
+        self.connect_from(self.source.towards(endpoint).filter(|ip| is_pod && ip.is_loopback()), endpoint).boxed()
     }
 
     fn connect_udp(&self, endpoint: SocketAddr, closed: &CancellationToken) -> io::Result<UdpSocket> {
@@ -184,12 +205,17 @@ impl Connector for UserspaceConnector {
     }
 }
 
-async fn connect_tcp(source: Option<IpAddr>, address: SocketAddr) -> io::Result<Stream> {
+/// `ttl` applies only with a `source`.
+async fn connect_tcp(source: Option<IpAddr>, address: SocketAddr, ttl: u8) -> io::Result<Stream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if let Some(ip) = source {
         // The port is then chosen at `connect`, and only has to be unique per endpoint.
         setsockopt(&socket, IpBindAddressNoPort, &true)?;
         socket.bind(SocketAddr::new(ip, 0))?;
+        match ip {
+            IpAddr::V4(_) => sockopt::set_ip_ttl(&socket, ttl.into())?,
+            IpAddr::V6(_) => sockopt::set_ipv6_unicast_hops(&socket, Some(ttl))?,
+        }
     }
     socket.set_nodelay(true)?;
     net_utils::keepalive::enable(&socket)?;

@@ -6,6 +6,7 @@ pub mod cluster_dns;
 mod conditions;
 pub mod host;
 pub mod ingress;
+pub mod ingress_ips;
 mod pod_links;
 pub mod policy;
 mod service_cidrs;

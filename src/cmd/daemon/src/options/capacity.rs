@@ -23,7 +23,7 @@ pub struct CapacityOptions {
     #[arg(long, env = "CORACLE_MAX_PODS", value_name = "COUNT")]
     max_pods: Option<u32>,
     /// Maximum number of Wasm commands and requests that run at once. Defaults to what RAM and address space allow, and
-    /// at most 5000
+    /// at most 6600
     #[arg(long, env = "CORACLE_WASM_MAX_INSTANCES", value_name = "COUNT", value_parser = instances())]
     wasm_max_instances: Option<u32>,
     /// Maximum linear memory of a Wasm instance, such as 256Mi. Defaults to 4Gi, or less in a small address space

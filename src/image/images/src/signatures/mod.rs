@@ -72,7 +72,7 @@ impl Store {
         find_trusted(keys, &record.signatures).map_err(|problem| problem.of(image))?;
 
         // The image may have been extracted, with its downloads, before the node had keys.
-        if record.spin.is_some() && record.has_files {
+        if record.locked_app().is_some() && record.has_files {
             let app = AppDir::in_image(&self.files_dir(&record.id)).load(Path::new(spin::MANIFEST));
             self.verify_sources(image, &app.map_err(|source| ImageError::Spin { image: image.to_owned(), source })?)?;
         }

@@ -100,6 +100,7 @@ impl Store {
             program: None,
             program_name: String::new(),
             spin: None,
+            assets: None,
             modules: None,
             linux: Some(LinuxRecord { layers, stop_signal: start.stop_signal.filter(|signal| !signal.is_empty()) }),
             blobs,

@@ -13,7 +13,8 @@ use spin_app::App;
 
 use super::{Lease, NewImage, Store, extract::Extractor};
 use crate::{
-    Entry, ImageError, ImageRecord, Interface, Modules, Program, SpinComponent, SpinImage, WasmImage,
+    AssetsRecord, Entry, ImageError, ImageRecord, Interface, Modules, Program, SpinComponent, SpinImage, WasmImage,
+    assets,
     blobs::{Digest, Scratch, sync_dir},
     compile::CODE_BYTES_PER_WASM_BYTE,
     files, image_root, inspect,
@@ -56,6 +57,7 @@ impl Store {
             program: extracted.program,
             program_name: extracted.program_name.unwrap_or_else(|| default_name(image, &plan)),
             spin: extracted.spin,
+            assets: None,
             modules: extracted.files.as_ref().map(|_| extracted.modules),
             linux: None,
             blobs: plan.layers.into_iter().chain([id.clone()]).collect(),
@@ -70,6 +72,11 @@ impl Store {
             imported_tags: BTreeSet::new(),
             signatures: Vec::new(),
         };
+        if let Some(layer) = plan.assets {
+            blocking::in_place(|| self.check_assets(image, &layer))?;
+            let assets = AssetsRecord { layer, program: record.program.take(), spin: record.spin.take() };
+            record.assets = Some(Box::new(assets));
+        }
         blocking::in_place(|| {
             move_into_place(extracted.files, &self.files_dir(&id))?;
             move_into_place(extracted.component_roots, &self.components_dir(&id))
@@ -79,7 +86,8 @@ impl Store {
         let usable = self.prepare(image, record.clone(), progress).await?.modules.paths();
         record.modules.iter_mut().for_each(|modules| modules.retain(|path, _| usable.contains(path)));
         let binaries = self.binaries(image, &record)?;
-        record.blobs.extend(binaries.into_values().chain(record.spin.clone()));
+        let locked = record.locked_app().cloned();
+        record.blobs.extend(binaries.into_values().chain(locked));
         record.blobs.extend(record.modules.iter().flat_map(BTreeMap::values).cloned());
         if let Some(config) = &manifest.config {
             record.blobs.insert(Digest::parse(&config.digest)?);
@@ -88,6 +96,14 @@ impl Store {
         let sizes = record.blobs.iter().filter_map(|blob| fs::metadata(self.blobs.path(blob)).ok());
         record.size = sizes.map(|data| data.len()).sum();
         self.change(|index| index.insert(record, names))
+    }
+
+    fn check_assets(&self, image: &str, layer: &Digest) -> Result<(), ImageError> {
+        let path = self.blobs.path(layer);
+        let file = fs::File::open(&path).map_err(ImageError::io("open", &path))?;
+        let bytes = file.metadata().map_err(ImageError::io("read", &path))?.len();
+        let invalid = |error| ImageError::Layout { image: image.to_owned(), problem: format!("assets layer: {error}") };
+        assets::Index::read(file, bytes).map(drop).map_err(invalid)
     }
 
     /// Checks that the disk budget allows the machine code of a new image. A stored image is always compiled, because
@@ -128,7 +144,7 @@ impl Store {
 
     /// Returns the binaries that [`Self::interfaces`] describes.
     fn binaries(&self, image: &str, record: &ImageRecord) -> Result<BTreeMap<String, Digest>, ImageError> {
-        Ok(match (&record.program, &record.spin) {
+        Ok(match (record.binary(), record.locked_app()) {
             (Some(program), _) => BTreeMap::from([(record.program_name.clone(), program.clone())]),
             (None, Some(locked)) => self.stored_app(image, locked)?.binaries,
             (None, None) => record.modules.clone().unwrap_or_default(),
@@ -136,13 +152,13 @@ impl Store {
     }
 
     async fn prepare(&self, image: &str, record: ImageRecord, progress: &Progress) -> Result<WasmImage, ImageError> {
-        let spin = record.spin.as_ref().map(|locked| self.stored_app(image, locked)).transpose()?;
+        let spin = record.locked_app().map(|locked| self.stored_app(image, locked)).transpose()?;
         let mut binaries: BTreeSet<&Digest> = record.modules.iter().flat_map(BTreeMap::values).collect();
-        binaries.extend(&record.program);
+        binaries.extend(record.binary());
         binaries.extend(spin.iter().flat_map(|spin| spin.binaries.values()));
         let mut code = self.compile_all(image, binaries, progress).await;
 
-        let entry = match (&record.program, spin) {
+        let entry = match (record.binary(), spin) {
             (Some(program), _) => Entry::Program(required(&mut code, image, program)?),
             (None, Some(StoredApp { app, binaries })) => {
                 let mut components = BTreeMap::new();
@@ -172,7 +188,8 @@ impl Store {
 
         let files = record.has_files.then(|| self.files_dir(&record.id));
         let modules = files.as_deref().map(|root| Modules::new(root, programs)).unwrap_or_default();
-        Ok(WasmImage { record, entry, files, modules })
+        let assets = record.assets.as_ref().map(|assets| self.blobs.path(&assets.layer));
+        Ok(WasmImage { record, entry, files, modules, assets })
     }
 
     fn stored_app(&self, image: &str, locked: &Digest) -> Result<StoredApp, ImageError> {
@@ -191,7 +208,7 @@ impl Store {
         known.blobs.iter().for_each(|blob| lease.add(blob));
         let complete = known.blobs.iter().all(|blob| self.blobs.has(blob))
             && (!known.has_files || self.files_dir(id).is_dir())
-            && (known.spin.is_none() || self.components_dir(id).is_dir());
+            && (known.locked_app().is_none() || self.components_dir(id).is_dir());
         complete.then_some(known)
     }
 

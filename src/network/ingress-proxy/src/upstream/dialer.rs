@@ -104,10 +104,10 @@ impl Dialer {
 
     async fn connect(&self, attempt: &Attempt<'_>, tls: Option<&TlsClient>, alpn: Alpn) -> io::Result<Stream> {
         let address = attempt.endpoint.address;
-        let connecting = if attempt.upstream.is_external() {
-            self.connector.connect_external(address)
-        } else {
-            self.connector.connect(address)
+        let connecting = match alpn {
+            _ if attempt.upstream.is_external() => self.connector.connect_external(address),
+            Alpn::Http1 | Alpn::Http2 => self.connector.connect_http(address),
+            Alpn::None => self.connector.connect(address),
         };
         let stream = connecting.await?;
         let Some(tls) = tls else { return Ok(stream) };

@@ -14,18 +14,6 @@ use super::{
     Signal,
     pressure::{Observation, Observations},
 };
-use crate::node::meminfo;
-
-/// The limit, usage and statistics files of the root cgroup, and the key of its inactive page cache, for v2 and v1.
-const CGROUP_FILES: [[&str; 4]; 2] = [
-    ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory.current", "/sys/fs/cgroup/memory.stat", "inactive_file "],
-    [
-        "/sys/fs/cgroup/memory/memory.limit_in_bytes",
-        "/sys/fs/cgroup/memory/memory.usage_in_bytes",
-        "/sys/fs/cgroup/memory/memory.stat",
-        "total_inactive_file ",
-    ],
-];
 
 /// Observes the node's available resources.
 pub struct SignalObserver {
@@ -128,25 +116,8 @@ fn record(observations: &mut Observations, signal: Signal, observation: Option<O
 /// Returns the available and total memory of the host, or of the enclosing cgroup if its limit is lower.
 pub fn memory() -> Option<Observation> {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let host = Observation {
-        available: number(meminfo(&text, "MemAvailable")?),
-        capacity: number(meminfo(&text, "MemTotal")?),
-    };
-
-    let cgroup = CGROUP_FILES.iter().find_map(|[limit, used, statistics, cached]| {
-        let read = |path: &str| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-        let limit = read(limit)?;
-        let used = read(used)?;
-        let statistics = fs::read_to_string(statistics).ok()?;
-        let cached = statistics.lines().find_map(|line| line.strip_prefix(cached)?.trim().parse().ok()).unwrap_or(0);
-        let available = limit.saturating_sub(used.saturating_sub(cached));
-        Some(Observation { available: number(available), capacity: number(limit) })
-    });
-    match cgroup.filter(|cgroup| cgroup.capacity < host.capacity) {
-        Some(cgroup) => Some(Observation { available: cgroup.available.min(host.available), ..cgroup }),
-        None => Some(host),
-    }
+    let memory = runtime_ipc::node_memory::read()?;
+    Some(Observation { available: number(memory.available), capacity: number(memory.capacity) })
 }
 
 /// Returns the available and total PIDs. Each thread uses one.

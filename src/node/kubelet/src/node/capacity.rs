@@ -63,13 +63,6 @@ pub fn memory_capacity() -> Option<u64> {
     u64::try_from(eviction::memory()?.capacity).ok()
 }
 
-/// Returns a field of `/proc/meminfo` in bytes.
-pub fn meminfo(text: &str, name: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kibibytes.checked_mul(1024)
-}
-
 /// Returns the node's `status.nodeInfo`.
 pub(super) fn system_info(version: &str, runtime: &str) -> NodeSystemInfo {
     let read = |path: &str| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
@@ -109,6 +102,8 @@ pub(super) fn architecture() -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use runtime_ipc::node_memory::meminfo;
+
     use super::*;
 
     #[test]

@@ -466,6 +466,7 @@ fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>>
         (KUBELET_IP_ANNOTATION, kubelet_ip),
         (PARTICIPANT_ANNOTATION, context.config.peer_report.as_ref().map(|_| "true".to_owned())),
         (runtime_ipc::sqlite::NODE_ANNOTATION, Some("true".to_owned())),
+        (runtime_ipc::sqlite::MIGRATIONS_NODE_ANNOTATION, Some("true".to_owned())),
         (runtime_ipc::keyvalue::NODE_ANNOTATION, Some("true".to_owned())),
     ]
     .into_iter()

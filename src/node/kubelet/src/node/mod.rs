@@ -10,7 +10,7 @@ mod registration;
 mod resources;
 mod status;
 
-pub use capacity::{Capacity, meminfo, memory_capacity};
+pub use capacity::{Capacity, memory_capacity};
 pub use fence::stop_all_pods;
 pub use limits::NodeLimits;
 pub use manager::{NodeManager, RuntimeLink, node_labels};

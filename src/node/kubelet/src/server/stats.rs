@@ -19,7 +19,7 @@ use super::{
     },
     traffic::RequestMeters,
 };
-use crate::{context::Context, node, pod::worker::Snapshot, status::seconds};
+use crate::{context::Context, pod::worker::Snapshot, status::seconds};
 
 /// Concurrent CRI calls for the stats of single Pods.
 const CRI_CONCURRENCY: usize = 16;
@@ -190,7 +190,7 @@ fn node_stats(api: &Api, now: Timestamp, time: Time) -> NodeStats {
 
 /// Sets every field, because Go clients of the Summary API dereference them unchecked.
 fn node_memory(meminfo: &str, time: Time) -> Memory {
-    let bytes = |name: &str| node::meminfo(meminfo, name).unwrap_or(0);
+    let bytes = |name: &str| runtime_ipc::node_memory::meminfo(meminfo, name).unwrap_or(0);
     let available = bytes("MemAvailable");
     let used = Some(bytes("MemTotal").saturating_sub(available));
     Memory {

@@ -13,6 +13,7 @@ use cri::{
 };
 use futures::FutureExt;
 use images::Store;
+use tokio::runtime::Handle;
 use tonic::Status;
 
 use super::{Container, EXIT_KILLED, Lifecycle, Pods, Sandbox};
@@ -93,16 +94,23 @@ impl Pods {
 
     /// Spawns the tasks that record the exit of a running container and publish changes of its health.
     pub(super) fn watch_exit(self: &Arc<Self>, container: Arc<Container>, workload: &Workload) {
-        if let Some(mut health) = workload.health() {
-            let pods = self.clone();
-            let container = container.clone();
-            // It may have changed since the last event. The channel closes when the workload is dropped.
-            health.mark_changed();
-            self.tasks.spawn(supervised("container-health", async move {
-                while let Some(Ok(())) = pods.shutdown.run_until_cancelled(health.changed()).await {
-                    pods.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
-                }
-            }));
+        if let Workload::Wasm(wasm) = workload {
+            // The workload owns the closure, so strong references would form a cycle.
+            let pods = Arc::downgrade(self);
+            let container = Arc::downgrade(&container);
+            let executor = Handle::current();
+            wasm.on_health(move |mut health| {
+                let Some((pods, container)) = pods.upgrade().zip(container.upgrade()) else { return };
+                let tasks = pods.tasks.clone();
+                // It may have changed since the last event. The channel closes when the workload is dropped.
+                health.mark_changed();
+                let publish = supervised("container-health", async move {
+                    while let Some(Ok(())) = pods.shutdown.run_until_cancelled(health.changed()).await {
+                        pods.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
+                    }
+                });
+                tasks.spawn_on(publish, &executor);
+            });
         }
 
         // The task does not keep the workload alive. The container holds it until it exits.

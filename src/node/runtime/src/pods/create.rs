@@ -168,7 +168,8 @@ impl Pods {
         config: &v1::ContainerConfig,
         deferred: &DeferredFiles,
     ) -> bool {
-        let ResolvedImage::Wasm(WasmImage { entry: Entry::Program(program), files: None, .. }) = image else {
+        let ResolvedImage::Wasm(WasmImage { entry: Entry::Program(program), files: None, assets: None, .. }) = image
+        else {
             return false;
         };
         // Even inspecting any other mount can block, because it may be on a file server.

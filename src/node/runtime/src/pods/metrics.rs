@@ -8,6 +8,7 @@ use super::{Container, Pods, cadvisor, containers::running};
 use crate::workload::Workload;
 
 const FAILURES: &str = "container_wasm_http_request_failures_total";
+const SERVER_ERRORS: &str = "container_wasm_http_server_errors_total";
 const IN_FLIGHT: &str = "container_wasm_http_requests_in_flight";
 const REQUESTS: &str = "container_wasm_http_requests_total";
 const LOCAL_REQUESTS: &str = "container_wasm_http_local_requests_total";
@@ -28,6 +29,7 @@ pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
 
     let wasm = [
         descriptor(FAILURES, "Requests that failed, by reason.", &["reason"]),
+        descriptor(SERVER_ERRORS, "5xx responses that the guest returned, without those to probes.", &[]),
         descriptor(IN_FLIGHT, "Requests that are queued or running.", &[]),
         descriptor(REQUESTS, "Requests received, without the kubelet's probes.", &[]),
         descriptor(LOCAL_REQUESTS, "Requests received through memory from Wasm guests on the same node.", &[]),
@@ -104,7 +106,12 @@ fn metric(container: &Container, name: &str, extra_labels: &[&str], value: u64, 
 
 fn http_metrics(container: &Container, stats: runtime_wasm::HttpStats, now: i64) -> Vec<v1::Metric> {
     let failures = stats.failures.map(|(reason, count)| metric(container, FAILURES, &[reason.label()], count, now));
-    let requests = [(IN_FLIGHT, stats.in_flight), (REQUESTS, stats.requests), (LOCAL_REQUESTS, stats.local_requests)];
+    let requests = [
+        (IN_FLIGHT, stats.in_flight),
+        (REQUESTS, stats.requests),
+        (LOCAL_REQUESTS, stats.local_requests),
+        (SERVER_ERRORS, stats.server_errors),
+    ];
     let dead_letters = stats.dead_letters.map(|it| [(DEAD_LETTERS, it.count), (DEAD_LETTER_BYTES, it.bytes)]);
 
     let unlabelled = requests.into_iter().chain(dead_letters.into_iter().flatten());

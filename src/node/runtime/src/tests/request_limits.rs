@@ -98,6 +98,19 @@ async fn probe_is_not_counted_and_gets_an_instance_of_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn server_errors_are_those_that_the_guest_returns_to_clients() {
+    let web = Web::start("probe-http", 0, &[]).await;
+
+    for (path, code) in [("/status/500", 500), ("/status/503", 503), ("/status/404", 404), ("/trap", 500)] {
+        assert_eq!(web.status_of(path).await, Some(code));
+    }
+    assert!(web.exchange("GET /status/500 HTTP/1.0\r\nuser-agent: kube-probe/1.36\r\n\r\n").await.contains(" 500 "));
+
+    let labels = ["web", "default", "web"];
+    assert_eq!(web.node.metric(&web.id, "container_wasm_http_server_errors_total", &labels).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn timeout_fails_only_its_own_request() {
     let web = Web::start("probe-http", 0, &[(labels::REQUEST_TIMEOUT_SECONDS, "1")]).await;
 

@@ -72,7 +72,6 @@ impl Host for CapabilityHost {
 
     fn warning_recorder(&self) -> WarningRecorder {
         let container = self.container.clone();
-        container.health();
         Box::new(move |reason, message| container.warn(reason, message))
     }
 

@@ -58,7 +58,10 @@ pub(crate) struct ContainerResources {
     pub dead_letters: Mutex<Option<DeadLetterStats>>,
     /// Created on demand, because watching it costs a task and a container event.
     health: OnceLock<watch::Sender<Health>>,
+    health_watcher: Mutex<Option<HealthWatcher>>,
 }
+
+type HealthWatcher = Box<dyn FnOnce(watch::Receiver<Health>) + Send>;
 
 impl ContainerResources {
     fn new(
@@ -107,6 +110,7 @@ impl ContainerResources {
             awaits_schema: AtomicBool::new(false),
             dead_letters: Mutex::default(),
             health: OnceLock::new(),
+            health_watcher: Mutex::default(),
         };
 
         for certificate in unmounted {
@@ -132,9 +136,22 @@ impl ContainerResources {
         self.start_warnings.lock().push(StartEvent { is_warning: true, reason: reason.to_owned(), message });
     }
 
-    /// Returns the channel of readiness and Events to the kubelet. It is watched only if the first call precedes the container's start.
+    /// Returns the channel of readiness and Events to the kubelet.
     pub fn health(&self) -> &watch::Sender<Health> {
-        self.health.get_or_init(|| watch::Sender::new(Health::ready()))
+        let health = self.health.get_or_init(|| watch::Sender::new(Health::ready()));
+        let watcher = self.health_watcher.lock().take();
+        if let Some(watcher) = watcher {
+            watcher(health.subscribe());
+        }
+        health
+    }
+
+    /// Calls `watcher` as soon as the channel of [`Self::health`] exists.
+    pub fn on_health(&self, watcher: impl FnOnce(watch::Receiver<Health>) + Send + 'static) {
+        *self.health_watcher.lock() = Some(Box::new(watcher));
+        if self.health.get().is_some() {
+            self.health();
+        }
     }
 
     pub fn watch_health(&self) -> Option<watch::Receiver<Health>> {
@@ -144,6 +161,11 @@ impl ContainerResources {
     /// Reports a problem of the running container in its log and in a Warning Event.
     pub fn warn(&self, reason: &str, message: String) {
         self.report(&message);
+        self.record_warning(reason, message);
+    }
+
+    /// Records a Warning Event.
+    pub fn record_warning(&self, reason: &str, message: String) {
         let event = StartEvent { is_warning: true, reason: reason.to_owned(), message };
         self.health().send_modify(|health| health.push_event(event));
     }

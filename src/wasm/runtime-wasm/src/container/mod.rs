@@ -1,5 +1,6 @@
 //! The life cycle of a container, from creation to exit.
 
+mod annotations;
 pub(crate) mod capability_host;
 pub(crate) mod environment;
 pub(crate) mod exec;
@@ -82,16 +83,15 @@ impl Container {
         let kill = CancellationToken::new();
         let guests = Guests::load(runtime, &spec)?;
         let triggers = Triggers::configure(&spec, &guests, &kill)?;
+        if let Some(message) = annotations::unknown_keys(&spec.pod.annotations) {
+            guests.environment().container.warn_at_start("UnknownAnnotation", message);
+        }
 
         Ok(Self {
             id: spec.id.clone(),
             environment: guests.environment().clone(),
             programs: guests.all().iter().map(|guest| guest.program.clone()).collect(),
-            schema_files: guests
-                .all()
-                .iter()
-                .filter_map(|guest| guest.environment.capabilities.schema_files())
-                .collect(),
+            schema_files: schema_gate::files(&spec, &guests),
             triggers,
             exec: ExecState::new(&spec, guests.is_command()),
             termination_log,
@@ -196,6 +196,11 @@ impl Container {
     /// Returns the readiness and Events that the triggers and capabilities report, if any of them does.
     pub fn health(&self) -> Option<watch::Receiver<Health>> {
         self.resources().watch_health()
+    }
+
+    /// Calls `watcher`, on any thread, as soon as [`Self::health`] has a channel. Most containers never get one.
+    pub fn on_health(&self, watcher: impl FnOnce(watch::Receiver<Health>) + Send + 'static) {
+        self.resources().on_health(watcher);
     }
 
     /// Returns whether the container has no state between requests: it runs neither a command nor a schema file.

@@ -1,4 +1,4 @@
-//! Holds a new container back until its SQLite schema files have been applied.
+//! Holds a new container back until its SQLite schema files and migrations have been applied.
 //!
 //! Until then it is not ready, its command does not run and it takes no messages. A file that fails makes it exit, so a rolling
 //! update keeps the previous version.
@@ -7,12 +7,26 @@ use std::{mem, sync::atomic::Ordering, time::Duration};
 
 use component_base::Backoff;
 use futures::FutureExt;
+use runtime_ipc::sqlite::{MIGRATIONS_ANNOTATION, SCHEMA_ANNOTATION};
 use wasm_capabilities::{SchemaError, SchemaFiles};
 
-use super::{Container, environment::ContainerResources, exit::ExitStatus};
+use super::{Container, environment::ContainerResources, exit::ExitStatus, guest::Guests, spec::ContainerSpec};
 use crate::trigger::Task;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+
+/// Returns the guests' schema files and migrations. Warns if the Pod has some and no guest imports SQLite.
+pub(super) fn files(spec: &ContainerSpec, guests: &Guests) -> Box<[SchemaFiles]> {
+    let files: Box<[SchemaFiles]> =
+        guests.all().iter().filter_map(|guest| guest.environment.capabilities.schema_files()).collect();
+    if files.is_empty() {
+        for dir in [SCHEMA_ANNOTATION, MIGRATIONS_ANNOTATION].iter().filter_map(|key| spec.pod.annotations.get(*key)) {
+            let message = format!("The SQL files in {dir} do not run, because the guest does not import SQLite");
+            guests.environment().container.warn_at_start("SchemaIgnored", message);
+        }
+    }
+    files
+}
 
 impl Container {
     /// Returns a task that runs `task` after the schema files.

@@ -34,6 +34,8 @@ pub struct ContainerSpec {
     pub modules: Modules,
     /// The directory with the image's files, if it has any.
     pub image_files: Option<PathBuf>,
+    /// The image's layer of static assets, if it has one.
+    pub assets: Option<PathBuf>,
     /// A directory that is private to the container. It is created on demand.
     pub dir: PathBuf,
     /// The arguments, including `argv[0]`.
@@ -132,4 +134,6 @@ pub struct HttpOptions {
     pub handler_timeout: Option<Duration>,
     /// Whether outgoing requests to HTTP components on this node may bypass TCP.
     pub local_calls: bool,
+    /// Whether `X-Forwarded-Proto` sets the scheme of a request's URL. With `None`, only that of the built-in ingress does.
+    pub trusts_forwarded_proto: Option<bool>,
 }

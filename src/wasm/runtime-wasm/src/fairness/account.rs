@@ -23,6 +23,10 @@ pub(crate) struct PodAccount {
     pub(super) virtual_time: Mutex<i128>,
     pub(super) slots: AtomicU32,
     pub(super) descriptors: AtomicU32,
+    /// The part of `slots` that streams hold.
+    pub(super) parked_slots: AtomicU32,
+    /// The part of `descriptors` that streams hold.
+    pub(super) parked_descriptors: AtomicU32,
 }
 
 impl PodAccount {

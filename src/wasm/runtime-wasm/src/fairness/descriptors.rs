@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 use rustix::{io::Errno, process};
 
-use super::{Demand, FairPool, Permit, PodAccount, Resource};
+use super::{Demand, FairPool, Parked, Permit, PodAccount, Resource};
 
 /// An acquisition repeats a measurement that is older than this.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(100);
@@ -74,6 +74,11 @@ impl PodDescriptors {
     pub fn acquire(&self, demand: Demand, count: u32) -> Result<Permit, OutOfDescriptors> {
         self.pool.refresh();
         self.pool.permits.try_acquire(&self.pod, demand, count).ok_or(OutOfDescriptors)
+    }
+
+    /// See [`FairPool::try_park`].
+    pub fn try_park(&self, count: u32) -> Option<Parked> {
+        self.pool.permits.try_park(&self.pod, count)
     }
 }
 

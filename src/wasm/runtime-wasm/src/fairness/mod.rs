@@ -12,6 +12,6 @@ mod scheduler;
 pub(crate) use self::{
     account::{PodAccount, PodAccounts},
     descriptors::{DescriptorPool, OutOfDescriptors, PodDescriptors},
-    pool::{Demand, FairPool, Permit, Resource},
+    pool::{Demand, FairPool, Parked, Permit, Resource},
     scheduler::{Admission, Scheduler, Ticket},
 };

@@ -3,6 +3,9 @@
 //! The threshold has two terms. One is proportional to the Pod's usage, so that greedy Pods converge to equal parts. With that
 //! alone, a few Pods that arrive in sequence and release nothing would each take most of the remainder. The other term therefore
 //! rises steeply to an eighth of the pool, and keeps a sixteenth for the Pods that hold next to nothing.
+//!
+//! Units that streams hold are *parked*. They count against further streams but not against the Pod's requests, so a Pod that is
+//! full of streams still serves.
 
 use std::{
     collections::VecDeque,
@@ -31,6 +34,13 @@ impl Resource {
         match self {
             Self::Slots => &pod.slots,
             Self::Descriptors => &pod.descriptors,
+        }
+    }
+
+    fn parked_by(self, pod: &PodAccount) -> &AtomicU32 {
+        match self {
+            Self::Slots => &pod.parked_slots,
+            Self::Descriptors => &pod.parked_descriptors,
         }
     }
 
@@ -78,6 +88,13 @@ pub(crate) struct Permit {
     count: u32,
 }
 
+/// Units of a Pod's permits that are parked until this is dropped.
+pub(crate) struct Parked {
+    resource: Resource,
+    pod: Arc<PodAccount>,
+    count: u32,
+}
+
 impl FairPool {
     pub fn new(resource: Resource, capacity: u32) -> Arc<Self> {
         Arc::new(Self { resource, state: Mutex::new(State { capacity, used: 0, queues: Vec::new() }) })
@@ -115,6 +132,18 @@ impl FairPool {
         self.allows(&state, self.usage(pod, demand), count).then(|| self.grant(&mut state, pod.clone(), count))
     }
 
+    /// Parks `count` units that the Pod holds, unless it has reached its threshold with the parked ones included.
+    pub fn try_park(self: &Arc<Self>, pod: &Arc<PodAccount>, count: u32) -> Option<Parked> {
+        let state = self.state.lock();
+        if !self.allows(&state, self.resource.held_by(pod).load(Relaxed).saturating_sub(count), 1) {
+            return None;
+        }
+
+        self.resource.parked_by(pod).fetch_add(count, Relaxed);
+        self.dispatch(state);
+        Some(Parked { resource: self.resource, pod: pod.clone(), count })
+    }
+
     /// Waits for `count` units. The Pod that holds the least is served first. This is cancel safe.
     pub async fn acquire(self: &Arc<Self>, pod: &Arc<PodAccount>, demand: Demand, count: u32) -> Permit {
         let receiver = {
@@ -142,7 +171,8 @@ impl FairPool {
 
     /// Returns the usage that determines the Pod's threshold.
     fn usage(&self, pod: &PodAccount, demand: Demand) -> u32 {
-        let held = self.resource.held_by(pod).load(Relaxed);
+        let parked = self.resource.parked_by(pod).load(Relaxed);
+        let held = self.resource.held_by(pod).load(Relaxed).saturating_sub(parked);
         match demand {
             Demand::NewWork => held,
             Demand::Continuation => held / 2,
@@ -204,6 +234,12 @@ impl Drop for Permit {
     }
 }
 
+impl Drop for Parked {
+    fn drop(&mut self) {
+        self.resource.parked_by(&self.pod).fetch_sub(self.count, Relaxed);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::iter::from_fn;
@@ -215,6 +251,17 @@ mod tests {
 
     fn take_all(pool: &Arc<FairPool>, pod: &Arc<PodAccount>) -> Vec<Permit> {
         from_fn(|| pool.try_acquire(pod, Demand::NewWork, 1)).collect()
+    }
+
+    fn park_all(pool: &Arc<FairPool>, pod: &Arc<PodAccount>) -> Vec<(Permit, Parked)> {
+        from_fn(|| Some((pool.try_acquire(pod, Demand::NewWork, 1)?, pool.try_park(pod, 1)?))).collect()
+    }
+
+    #[test]
+    fn largest_default_pool_holds_five_thousand_streams_of_one_pod() {
+        let pool = FairPool::new(Resource::Slots, crate::runtime::pool_size::SLOTS_DEFAULT_MAX);
+
+        assert!(park_all(&pool, &PodAccount::new(1)).len() > 5000);
     }
 
     #[test]
@@ -271,6 +318,20 @@ mod tests {
             prop_assert!(held.iter().all(|permits| !permits.is_empty()));
             drop(held);
             prop_assert_eq!(pool.available(), capacity);
+        }
+
+        #[test]
+        fn streams_leave_capacity_for_the_requests_of_all_pods(capacity in 2u32..2000, pods in 1u64..20) {
+            let pool = FairPool::new(Resource::Slots, capacity);
+            let pods: Vec<_> = (0..pods).map(PodAccount::new).collect();
+
+            let streams: Vec<_> = pods.iter().map(|pod| park_all(&pool, pod)).collect();
+
+            for pod in pods.iter().chain([&PodAccount::new(20)]) {
+                prop_assert!(pool.try_acquire(pod, Demand::NewWork, 1).is_some());
+            }
+            drop(streams);
+            prop_assert!(pods.iter().all(|pod| pod.parked_slots.load(Relaxed) == 0));
         }
     }
 }

@@ -4,19 +4,20 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use wasmtime::component::Accessor;
 use wasmtime_wasi_http::{
     WasiHttpView,
     handler::Proxy,
     p2::{
         self,
+        bindings::http::types::Scheme,
         body::{HostOutgoingBody, StreamContext},
     },
     p3,
 };
 
-use super::{Request, Response};
+use super::{Request, Response, streams::Occupancy};
 use crate::{instance::InstanceState, memory::Evictable, trigger::invocation::InFlight};
 
 /// The handler export of an instance.
@@ -45,7 +46,7 @@ pub(super) struct Job {
     /// Resolves when the request's lease is dropped.
     pub released: oneshot::Receiver<()>,
     pub in_flight: InFlight,
-    pub permit: Arc<OwnedSemaphorePermit>,
+    pub occupancy: Occupancy,
 }
 
 /// Delivers the first result of a request. If all clones are dropped without one, the instance has failed.
@@ -72,7 +73,7 @@ impl Responder {
 
 /// Handles one request, and returns its in-flight marker for work that the guest continues in the background.
 pub(super) async fn call(accessor: &Accessor<InstanceState>, export: &Export, job: Job) -> wasmtime::Result<InFlight> {
-    let Job { request, responder, released, in_flight, permit: _permit } = job;
+    let Job { request, responder, released, in_flight, occupancy: _occupancy } = job;
     accessor.with(|mut store| store.get().http_hooks.begin_request());
 
     match export {
@@ -93,9 +94,10 @@ async fn call_p2(
     request: Request,
     responder: Responder,
 ) -> wasmtime::Result<()> {
+    let scheme = if request.uri().scheme_str() == Some("https") { Scheme::Https } else { Scheme::Http };
     let arguments = accessor.with(|mut store| {
         let mut http = store.get().http();
-        let request = http.new_incoming_request(p2::bindings::http::types::Scheme::Http, request)?;
+        let request = http.new_incoming_request(scheme, request)?;
 
         let responder = responder.clone();
         let response = http.new_response_outparam_from_callback(move |result| {

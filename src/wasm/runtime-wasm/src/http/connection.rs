@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use http::{Method, StatusCode, Uri, header};
+use http::{Method, StatusCode, Uri, header, uri::Scheme};
 use http_body_util::BodyExt;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -21,8 +21,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tracing::Instrument;
+use wasmtime_wasi_http::WasiBody;
 
-use super::{Request, Response, full_body, probe::is_probe, server::HttpServer, text_response};
+use super::{
+    Request, Response, forwarded::ForwardedProto, full_body, probe::is_probe, server::HttpServer, text_response,
+};
 use crate::{
     fairness::Demand,
     network::local_calls::{Offer, Socket, SocketIo},
@@ -33,7 +36,7 @@ use crate::{
 const LINGER: Duration = Duration::from_secs(5);
 /// A FIN means either that the client is gone or that it has finished sending. It gets this long to receive its response.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the body that a guest writes in response to `HEAD` is read and discarded.
+/// How long a body that is not sent, as in response to `HEAD`, is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An accepted connection.
@@ -42,6 +45,7 @@ struct Connection {
     socket: Arc<Socket>,
     local: SocketAddr,
     client: SocketAddr,
+    forwarded: ForwardedProto,
     /// Decided at the first request.
     offer: OnceLock<Option<Offer>>,
 }
@@ -66,8 +70,9 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     let unspecified = |_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     let local = stream.local_addr().unwrap_or_else(unspecified);
     let client = stream.peer_addr().unwrap_or_else(unspecified);
+    let forwarded = ForwardedProto::new(&stream, client.ip(), server.trusts_forwarded_proto);
     let connection =
-        Arc::new(Connection { server, socket: Socket::new(stream), local, client, offer: OnceLock::new() });
+        Arc::new(Connection { server, socket: Socket::new(stream), local, client, forwarded, offer: OnceLock::new() });
 
     let service = service_fn(|request| connection.clone().handle(request));
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -95,7 +100,10 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
 impl Connection {
     async fn handle(self: Arc<Self>, request: http::Request<Incoming>) -> Result<Response, Infallible> {
         let runtime = &self.server.invoker.container.runtime;
-        let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+        let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+        if self.forwarded.is_https(request.headers(), &runtime.config.socket_dir) {
+            request.extensions_mut().insert(Scheme::HTTPS);
+        }
 
         let offer = self.offer.get_or_init(|| runtime.local_calls.offer(&self.socket, self.client));
         let is_local = offer.is_some() && self.socket.is_spliced();
@@ -140,19 +148,28 @@ pub(super) async fn respond(
     let response = server.handle(request, client).instrument(span).await;
     if let Some(received_at) = received_at {
         server.invoker.latency.observe(received_at.elapsed());
+        if response.status().is_server_error() && response.extensions().get::<FailureReason>().is_none() {
+            server.invoker.failures.record_server_error();
+        }
     }
     if !is_head {
         return response;
     }
 
-    // hyper would drop the body, and many frameworks trap when a write fails.
-    response.map(|mut body| {
-        tokio::spawn(timeout(DISCARD_TIMEOUT, async move { while let Some(Ok(_)) = body.frame().await {} }));
+    response.map(|body| {
+        discard(body);
         full_body("")
     })
 }
 
+/// Reads a body that is not sent. Dropping it would fail the guest's writes, on which many frameworks trap.
+pub(super) fn discard(mut body: WasiBody) {
+    tokio::spawn(timeout(DISCARD_TIMEOUT, async move { while let Some(Ok(_)) = body.frame().await {} }));
+}
+
 /// Completes the request's target with a scheme and an authority. WASI hides the `Host` header from the guest.
+///
+/// The client chooses the target's own scheme, so only a [`Scheme`] among the request's extensions counts.
 fn absolute_uri<B>(request: &http::Request<B>, local: SocketAddr) -> Option<Uri> {
     let authority = match (request.uri().authority(), request.headers().get(header::HOST)) {
         (Some(authority), _) => authority.clone(),
@@ -161,5 +178,6 @@ fn absolute_uri<B>(request: &http::Request<B>, local: SocketAddr) -> Option<Uri>
     };
 
     let path = request.uri().path_and_query().cloned().unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
-    Uri::builder().scheme(http::uri::Scheme::HTTP).authority(authority).path_and_query(path).build().ok()
+    let scheme = request.extensions().get::<Scheme>().cloned().unwrap_or(Scheme::HTTP);
+    Uri::builder().scheme(scheme).authority(authority).path_and_query(path).build().ok()
 }

@@ -2,10 +2,7 @@
 
 use std::{num::NonZeroU32, pin::pin, sync::Arc};
 
-use tokio::{
-    sync::{OwnedSemaphorePermit, oneshot},
-    time::Instant,
-};
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     Chain, Request, Response,
@@ -15,6 +12,7 @@ use super::{
     probe::is_probe,
     replay::ReplayableRequest,
     reuse::{Offer, Reusable, ReusePool},
+    streams::{Occupancy, StartedRequest},
     worker::{self, Instance},
 };
 use crate::{
@@ -39,7 +37,7 @@ struct Admitted {
     request: ReplayableRequest,
     chain: Option<Chain>,
     in_flight: InFlight,
-    permit: Arc<OwnedSemaphorePermit>,
+    occupancy: Occupancy,
 }
 
 /// A request that an instance is working on.
@@ -54,10 +52,10 @@ impl Admitted {
         let (lease, released) = leases.acquire(self.in_flight.clone());
         let (responder, result) = Responder::new(evictable);
         let in_flight = self.in_flight.clone();
-        let permit = self.permit.clone();
+        let occupancy = self.occupancy.clone();
 
         (
-            Job { request: self.request.issue(), responder, released, in_flight, permit },
+            Job { request: self.request.issue(), responder, released, in_flight, occupancy },
             Attempt { lease, result, is_reuse },
         )
     }
@@ -99,8 +97,8 @@ impl Handler {
         let in_flight = invoker.begin_request()?;
         let queued_at = Instant::now();
         let queue = pin!(self.callee.acquire_permit(is_nested));
-        let permit = Arc::new(invoker.wait_in_queue(queued_at, queue).await?);
-        let admitted = Admitted { request: ReplayableRequest::new(request), chain, in_flight, permit };
+        let occupancy = Occupancy::new(invoker.wait_in_queue(queued_at, queue).await?);
+        let admitted = Admitted { request: ReplayableRequest::new(request), chain, in_flight, occupancy };
 
         // Only the first attempt may reuse an instance. A new one first waits for memory and a slot, under the same queue timeout.
         let mut attempt = match may_share.then(|| self.reuse_instance(&admitted)).flatten() {
@@ -122,7 +120,14 @@ impl Handler {
                         // The same request failed in a reused instance and succeeded in a new one, so reuse was the cause.
                         self.reuse.record_failure(invoker);
                     }
-                    return Ok(response);
+                    let started = StartedRequest {
+                        callee: &self.callee,
+                        head: admitted.request.head(),
+                        is_nested,
+                        occupancy: &admitted.occupancy,
+                        leases: &leases,
+                    };
+                    return started.admit(response);
                 }
                 Err(Termination::Failed(reason)) => {
                     // A request that had the instance to itself caused the failure, and would cause it again.

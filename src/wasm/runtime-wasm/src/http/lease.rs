@@ -6,7 +6,7 @@
 use std::{
     future::pending,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Weak},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use wasmtime_wasi_http::{Error, WasiBody};
 
 use super::Response;
-use crate::trigger::invocation::{FailureReason, InFlight};
+use crate::trigger::invocation::{FailureReason, InFlight, StreamInstance};
 
 /// How long a guest may keep running after its client has disconnected.
 const CANCEL_GRACE: Duration = Duration::from_secs(1);
@@ -63,6 +63,7 @@ pub(super) struct Leases(Arc<Shared>);
 struct Shared {
     state: Mutex<State>,
     changed: Notify,
+    streams: Mutex<Weak<StreamInstance>>,
 }
 
 impl Leases {
@@ -100,6 +101,16 @@ impl Leases {
 
     pub fn is_reusable(&self) -> bool {
         self.state().worst == Outcome::Completed
+    }
+
+    /// Returns the admission that the instance's streams share.
+    pub fn streams(&self) -> &Mutex<Weak<StreamInstance>> {
+        &self.0.streams
+    }
+
+    /// Makes the instance end with its last lease, without a grace period.
+    pub fn fail(&self) {
+        self.update(|state| state.worst = Outcome::Failed);
     }
 
     /// Publishes the instance's end. This must precede dropping the store, which ends all response bodies.

@@ -4,13 +4,17 @@
 //!   server ──► connection ──► (spin: routing) ──► handler: queueing, retries ──► worker: one instance ──► call
 //! ```
 //!
+//! Requests for an image's static files end in `assets`, before any routing.
+//!
 //! An idle container holds no instance. By default each request gets a new one, which takes tens of microseconds.
 //!
 //! [`crate::trigger::invocation`] has the limits and the failure handling, which other triggers share.
 
+mod assets;
 mod call;
 mod connection;
 mod container;
+mod forwarded;
 mod handler;
 mod hooks;
 mod lease;
@@ -22,6 +26,7 @@ mod server;
 mod shims;
 mod spans;
 mod spin;
+mod streams;
 mod wagi;
 mod worker;
 
@@ -34,6 +39,7 @@ use wasmtime_wasi_http::{
 };
 
 pub(crate) use self::{
+    assets::SiteCache,
     hooks::HttpHooks,
     server::HttpServer,
     shims::{add_to_linker, send_p2},
@@ -54,8 +60,9 @@ fn text_response(status: StatusCode, text: &'static str) -> Response {
 }
 
 /// Builds the response to a failed request. The cause is only in the log, since it may reveal the guest's internals.
+/// It has `reason` as an extension, which distinguishes it from a 5xx response of the guest.
 fn failure_response(reason: FailureReason) -> Response {
-    match reason {
+    let mut response = match reason {
         FailureReason::Timeout => text_response(StatusCode::GATEWAY_TIMEOUT, "the request timed out\n"),
         FailureReason::Overloaded => {
             let mut response = text_response(StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting\n");
@@ -63,5 +70,7 @@ fn failure_response(reason: FailureReason) -> Response {
             response
         }
         _ => text_response(StatusCode::INTERNAL_SERVER_ERROR, "the guest failed to handle the request\n"),
-    }
+    };
+    response.extensions_mut().insert(reason);
+    response
 }

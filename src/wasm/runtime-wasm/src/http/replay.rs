@@ -30,6 +30,10 @@ impl ReplayableRequest {
         Self { head, body: (!body.is_end_stream()).then(|| Arc::new(Mutex::new(Some(body)))) }
     }
 
+    pub fn head(&self) -> &Parts {
+        &self.head
+    }
+
     /// Returns whether no instance has started to read the body.
     pub fn is_intact(&self) -> bool {
         self.body.as_ref().is_none_or(|body| body.lock().is_some())

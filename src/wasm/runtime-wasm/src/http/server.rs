@@ -3,7 +3,10 @@
 use std::{
     net::SocketAddr,
     pin::pin,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -12,11 +15,19 @@ use futures::{
     FutureExt,
     future::{BoxFuture, select},
 };
-use http::{HeaderValue, Version, header::CONNECTION};
+use http::{HeaderValue, StatusCode, Version, header::CONNECTION};
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::Instant};
 
-use super::{Request, Response, connection, handler::Handler, listener::Listeners, spans, spin::SpinApp};
+use super::{
+    Request, Response,
+    assets::{Action, Site},
+    connection,
+    handler::Handler,
+    listener::Listeners,
+    spans,
+    spin::SpinApp,
+};
 use crate::{
     container::{Container, exit::ExitStatus, guest::Guests},
     error::RuntimeError,
@@ -36,11 +47,15 @@ pub(crate) struct HttpServer {
     pub(super) invoker: Arc<Invoker>,
     /// The Pod IP and the port.
     pub(super) address: SocketAddr,
+    pub(super) trusts_forwarded_proto: Option<bool>,
     /// Requests that arrived through memory instead of TCP, without probes.
     pub(super) local_requests: AtomicU64,
     /// When the latest request arrived that was not a probe.
     last_request: Mutex<Option<Instant>>,
+    /// Set when the container starts to stop, which is before the drain.
+    is_stopping: AtomicBool,
     app: App,
+    site: Option<Arc<Site>>,
 }
 
 enum App {
@@ -63,12 +78,18 @@ impl Trigger for HttpServer {
             }
         };
 
+        let sites = &context.guests.environment().container.runtime.sites;
+        let site = context.spec.assets.as_deref().map(|layer| sites.load(layer)).transpose()?;
+
         Ok(Some(Self {
             invoker: context.invoker(),
             address,
+            trusts_forwarded_proto: options.trusts_forwarded_proto,
             local_requests: AtomicU64::new(0),
             last_request: Mutex::new(None),
+            is_stopping: AtomicBool::new(false),
             app,
+            site,
         }))
     }
 
@@ -88,8 +109,10 @@ impl Trigger for HttpServer {
     }
 
     /// Proxies learn of a Pod's termination later than its node, and a request that meets a closing connection is lost. The
-    /// server therefore first waits for a pause in the requests, for at most half of `grace`.
+    /// server therefore first waits for a pause in the requests, for at most half of `grace`. Meanwhile, each HTTP/1
+    /// response closes its connection, so that busy clients move to another Pod.
     fn before_drain(&self, grace: Duration) -> BoxFuture<'_, ()> {
+        self.is_stopping.store(true, Ordering::Relaxed);
         Box::pin(async move {
             let _ = tokio::time::timeout(DRAIN_DELAY_MAX.min(grace / 2), quiet_period(&self.last_request)).await;
         })
@@ -123,16 +146,29 @@ impl HttpServer {
     /// Handles a request with an absolute URI.
     pub(super) async fn handle(&self, mut request: Request, client: SocketAddr) -> Response {
         let is_http1 = request.version() < Version::HTTP_2;
-        let mut response = match &self.app {
-            App::Component(handler) => {
-                let span = spans::start(&self.invoker.container, &mut request);
-                spans::end(span, handler.handle(request, None).await)
+        let action = self.site.as_ref().map(|site| site.handle(&request, &self.invoker));
+        let mut response = match action.unwrap_or(Action::CallGuest { not_found: None }) {
+            Action::Respond(response) => response,
+            Action::CallGuest { not_found } => {
+                let response = match &self.app {
+                    App::Component(handler) => {
+                        let span = spans::start(&self.invoker.container, &mut request);
+                        spans::end(span, handler.handle(request, None).await)
+                    }
+                    App::Spin(app) => app.handle(request, client).await,
+                };
+                match not_found.filter(|_| response.status() == StatusCode::NOT_FOUND) {
+                    Some(replacement) => {
+                        connection::discard(response.into_body());
+                        *replacement
+                    }
+                    None => response,
+                }
             }
-            App::Spin(app) => app.handle(request, client).await,
         };
 
         // Closing the connection later could lose the client's next request.
-        if is_http1 && net_utils::inherited::is_handed_over() {
+        if is_http1 && (self.is_stopping.load(Ordering::Relaxed) || net_utils::inherited::is_handed_over()) {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response

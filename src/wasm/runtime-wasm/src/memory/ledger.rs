@@ -130,6 +130,14 @@ impl Ledger {
         self.accounts.values().filter(|entry| entry.held > 0 || entry.pending.is_none()).count()
     }
 
+    /// Applies rule 1 to instances of the average size.
+    pub fn instances_fitting(&self) -> u64 {
+        // Only new instances hold nothing, and they are waiting.
+        let instances = if self.has_waiters() { self.instances() } else { self.accounts.len() };
+        let average = self.guest_bytes / instances.max(1) as u64;
+        self.limit / 2 / average.max(1) + 1
+    }
+
     pub fn has_waiters(&self) -> bool {
         self.waiters > 0
     }

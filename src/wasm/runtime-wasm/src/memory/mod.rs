@@ -6,6 +6,7 @@
 pub(crate) mod host_resources;
 mod ledger;
 mod limiter;
+mod node;
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,6 +18,7 @@ use self::ledger::{AccountId, Ledger};
 pub(crate) use self::{
     ledger::{Evictable, GrowError, Policy},
     limiter::{InstanceLimit, Limiter},
+    node::NodeMemory,
 };
 
 /// How long an instance waits for memory that others hold.
@@ -54,6 +56,11 @@ impl MemoryBudget {
     /// Returns the number of live instances.
     pub fn instances(&self) -> usize {
         self.ledger.lock().instances()
+    }
+
+    /// Returns how many requests of the live instances' average size can run at once.
+    pub fn instances_fitting(&self) -> u64 {
+        self.ledger.lock().instances_fitting()
     }
 
     /// Charges host memory until the reservation is dropped.

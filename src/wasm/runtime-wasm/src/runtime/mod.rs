@@ -24,8 +24,10 @@ use crate::{
     cpu::executors::NodeExecutors,
     error::RuntimeError,
     fairness::{DescriptorPool, FairPool, PodAccounts, Resource, Scheduler},
+    http::SiteCache,
     linking::NewLinker,
     loader::Loader,
+    memory::NodeMemory,
     network::local_calls::LocalCalls,
 };
 
@@ -60,10 +62,12 @@ pub(crate) struct RuntimeState {
     pub mesh_socket: Arc<Path>,
     pub engine: Engine,
     pub loader: Loader,
+    pub sites: SiteCache,
     pub pods: PodAccounts,
     /// Spans all executors.
     pub scheduler: Arc<Scheduler>,
     pub descriptors: Arc<DescriptorPool>,
+    pub node_memory: NodeMemory,
     pub local_calls: Arc<LocalCalls>,
     /// One permit per slot of the engine's pool.
     pub slots: Arc<FairPool>,
@@ -101,9 +105,11 @@ impl WasmRuntime {
             config,
             engine,
             loader,
+            sites: SiteCache::default(),
             pods: PodAccounts::default(),
             scheduler,
             descriptors: DescriptorPool::new(),
+            node_memory: NodeMemory::default(),
             slots: FairPool::new(Resource::Slots, pool.slots),
             command_slots: Arc::new(Semaphore::new(pool.command_slots() as usize)),
             pool,

@@ -19,8 +19,8 @@ const SLOT_OVERHEAD_BYTES: u64 = 38 << 20;
 /// The RAM of a small command and its Pod.
 const RAM_PER_SLOT: u64 = 512 << 10;
 /// Each slot adds 5 µs to the runtime's start, which all Pods of the node wait for after a crash. Only running commands
-/// and requests occupy one.
-const SLOTS_DEFAULT_MAX: u32 = 5_000;
+/// and requests occupy one. A lone Pod's share of this many holds 5,000 streams.
+pub(crate) const SLOTS_DEFAULT_MAX: u32 = 6_600;
 const SLOTS_DEFAULT_MIN: u32 = 10;
 /// By default, slots shrink only until this many fit.
 const SLOTS_SUFFICIENT: u32 = 400;
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn default_pool_follows_address_space_memory_and_maps() {
         let large = 87_000 * GIB;
-        assert_eq!(choose(host(large, 24 * GIB), None, None), Some((5000, 4096)));
+        assert_eq!(choose(host(large, 24 * GIB), None, None), Some((6600, 4096)));
         assert_eq!(choose(host(large, 430 << 20), None, None), Some((1024, 4096)));
         assert_eq!(choose(HostLimits { max_map_count: 14_000, ..host(large, GIB) }, None, None), Some((1000, 4096)));
         assert_eq!(choose(host(340 * GIB, 430 << 20), None, None), Some((474, 512)));

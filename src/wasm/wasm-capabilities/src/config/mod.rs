@@ -62,7 +62,8 @@ enum Error {
     #[error("variable {0:?} is not declared in the application's [variables]")]
     Undeclared(String),
     #[error(
-        "required variable {0:?} has no value; set the environment variable SPIN_VARIABLE_{upper}",
+        "required variable {0:?} has no value; pass --variable {0}=VALUE to `coracle run`, use `coracle secret set \
+         {upper}`, or set the environment variable SPIN_VARIABLE_{upper}",
         upper = .0.to_ascii_uppercase()
     )]
     Required(String),

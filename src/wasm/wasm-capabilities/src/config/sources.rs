@@ -1,7 +1,7 @@
 //! The sources of configuration values: the environment, and directories with one file per key.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, Read},
     path::{Path, PathBuf},
@@ -12,8 +12,8 @@ use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
 use runtime_ipc::service_env::ServiceEnv;
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{Error, VALUE_BYTES_MAX};
-use crate::{ConfigError, ContainerContext, Host, charge::Charge, error::PathError};
+use super::{Error, VALUE_BYTES_MAX, variables::check_name};
+use crate::{ConfigError, ContainerContext, Host, charge::Charge, error::PathError, secrets};
 
 /// Volumes that are mounted at or below this path hold configuration.
 const DEFAULT_DIR: &str = "/etc/config";
@@ -28,6 +28,8 @@ pub(super) struct Sources {
     host: Arc<dyn Host>,
     env: BTreeMap<String, String>,
     service_env: ServiceEnv,
+    /// The names in `env` that are those of a Spin variable and of a mounted secret.
+    secret_names: BTreeSet<String>,
     /// In order of decreasing precedence.
     dirs: Vec<PathBuf>,
 }
@@ -48,7 +50,19 @@ impl Sources {
         }
 
         dirs.reverse();
-        Ok(Self { host, env: context.env.iter().cloned().collect(), service_env: context.service_env.clone(), dirs })
+
+        let mut secret_names = BTreeSet::new();
+        if context.volumes.iter().any(|volume| volume.path == Path::new(secrets::DIR)) {
+            for (name, _) in context.env.iter().filter(|(name, _)| check_name(name).is_ok()) {
+                let failed = |error: Error| ConfigError::Variable { name: name.clone(), source: error.into() };
+                if is_secret(&*host, name).map_err(failed)? {
+                    secret_names.insert(name.clone());
+                }
+            }
+        }
+
+        let env = context.env.iter().cloned().collect();
+        Ok(Self { host, env, service_env: context.service_env.clone(), secret_names, dirs })
     }
 
     /// Returns whether the other methods block.
@@ -67,6 +81,11 @@ impl Sources {
     /// Like [`Self::env`], without the variables of Service links.
     pub(super) fn declared_env(&self, name: &str) -> Option<String> {
         self.env.get(name).cloned()
+    }
+
+    /// Returns the value that a secret had when the container started.
+    pub(super) fn secret(&self, name: &str) -> Option<String> {
+        self.env.get(name).filter(|_| self.secret_names.contains(name)).cloned()
     }
 
     pub(super) fn file(&self, key: &str) -> Result<Option<String>, Error> {
@@ -101,6 +120,13 @@ impl Sources {
         }
         Ok(values)
     }
+}
+
+fn is_secret(host: &dyn Host, name: &str) -> Result<bool, Error> {
+    let path = Path::new(secrets::DIR);
+    let failed = |source| Error::Read { path: path.join(name), source };
+    let Some(dir) = open_keys(host, path).map_err(failed)? else { return Ok(false) };
+    Ok(read_key(&dir, name).map_err(failed)?.is_some())
 }
 
 /// Opens a mounted ConfigMap or Secret. Returns `None` for a single file that is mounted with `subPath`, which has no keys.

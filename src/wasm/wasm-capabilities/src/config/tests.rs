@@ -138,6 +138,19 @@ fn spin_variable_comes_from_file_then_prefixed_env_then_env_then_default() {
 }
 
 #[test]
+fn spin_variable_reads_env_in_lower_case_only_for_a_secret() {
+    let spin = spin(&[("a", None), ("b", None), ("c", Some("default"))], &[("all", "{{ a }} {{ b }} {{ c }}")]);
+    let container = TestContainer::new().spin(spin).volume("/etc/secrets", true);
+    let container = container.env("A", "upper").env("a", "secret").env("b", "secret").env("c", "plain");
+    write(&container, "/etc/secrets/a", "secret");
+    write(&container, "/etc/secrets/b", "secret");
+    let config = configure(&container).expect("valid config");
+
+    write(&container, "/etc/secrets/b", "rotated");
+    assert_eq!(config.variable("all").expect("defined"), "upper secret default");
+}
+
+#[test]
 fn spin_component_sees_only_its_own_variables() {
     let container = TestContainer::new().spin(spin(&[("password", None)], &[("mode", "fast")]));
     let config = configure(&container.env("SPIN_VARIABLE_PASSWORD", "secret")).expect("valid config");
@@ -151,6 +164,7 @@ fn spin_component_sees_only_its_own_variables() {
 fn invalid_spin_variables_fail_configuration() {
     for (spin, message) in [
         (spin(&[("api_key", None)], &[]), "set the environment variable SPIN_VARIABLE_API_KEY"),
+        (spin(&[("key", None)], &[]), "--variable key=VALUE to `coracle run`, use `coracle secret set KEY`"),
         (spin(&[], &[("url", "{{ host }}")]), r#"invalid variable url: variable "host" is not declared"#),
         (spin(&[], &[("url", "{{ host")]), "unmatched"),
     ] {

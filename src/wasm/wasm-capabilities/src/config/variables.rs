@@ -81,7 +81,8 @@ impl Variables {
     }
 }
 
-/// Finds the variable `api_key` in the file `api_key`, in `SPIN_VARIABLE_API_KEY` or in `API_KEY`, in this order.
+/// Finds the variable `api_key` in the file `api_key`, in `SPIN_VARIABLE_API_KEY`, in `API_KEY` or in the secret
+/// `api_key`, in this order.
 ///
 /// Service links do not count, or a Service named `redis` would replace the default of `redis_port`.
 pub(super) fn lookup(name: &str, sources: &Sources) -> Result<Option<String>, Error> {
@@ -89,7 +90,8 @@ pub(super) fn lookup(name: &str, sources: &Sources) -> Result<Option<String>, Er
     Ok(sources
         .file(name)?
         .or_else(|| sources.env(&format!("SPIN_VARIABLE_{env_name}")))
-        .or_else(|| sources.declared_env(&env_name)))
+        .or_else(|| sources.declared_env(&env_name))
+        .or_else(|| sources.secret(name)))
 }
 
 /// Accepts words of lower-case letters and digits, joined by single underscores and starting with a letter.

@@ -11,7 +11,7 @@ use component_base::OsEntropy;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use runtime_ipc::{relay::RelayClient, rpc::AGENT_SOCKET};
-use sqlite_client::Database;
+use sqlite_client::{Database, Transport};
 use tokio::time::sleep;
 
 use crate::ContainerContext;
@@ -65,12 +65,22 @@ impl Cluster {
             return database;
         }
 
-        let agent = Arc::new(RelayClient::new(&self.socket));
-        let transport = Arc::new(move |request| runtime_ipc::sqlite::call(agent.clone(), request).boxed());
-        let database = Database::new(transport, &key.1, &key.2, &OsEntropy);
+        let database = Database::new(self.transport(), &key.1, &key.2, &OsEntropy);
         databases.insert(key.clone(), Entry { database: Arc::downgrade(&database), was_opened: false });
         tokio::spawn(retain_until_idle(key, database.clone()));
         database
+    }
+
+    /// Returns the labels of the app's databases that are not empty.
+    pub(super) async fn labels(&self) -> Result<Vec<String>, sqlite_client::Error> {
+        let databases = sqlite_client::list(self.transport(), &self.namespace).await?;
+        let prefix = format!("{}/", self.app);
+        Ok(databases.iter().filter_map(|database| database.name.strip_prefix(&prefix)).map(str::to_owned).collect())
+    }
+
+    fn transport(&self) -> Arc<Transport> {
+        let agent = Arc::new(RelayClient::new(&self.socket));
+        Arc::new(move |request| runtime_ipc::sqlite::call(agent.clone(), request).boxed())
     }
 }
 

@@ -1,6 +1,6 @@
 //! A guest's connection, to a database of any kind.
 
-use std::sync::Arc;
+use std::{os::fd::OwnedFd, sync::Arc};
 
 use tokio::time::timeout;
 
@@ -30,7 +30,7 @@ enum Backend {
 }
 
 impl Connection {
-    /// Opens or creates the database `name` for the guest, once its schema file has been applied.
+    /// Opens or creates the database `name` for the guest, once its schema file and migrations have been applied.
     pub(super) async fn open(sqlite: Arc<Sqlite>, name: String) -> Result<Self, Error> {
         sqlite.check_name(&name)?;
         if let Some(files) = SchemaFiles::of(&sqlite)
@@ -69,6 +69,25 @@ impl Connection {
             return Ok(connection.begin_script(statements).await?);
         }
         self.execute("BEGIN IMMEDIATE".to_owned(), Vec::new()).await.map(drop)
+    }
+
+    /// Begins the write transaction of migrations. Only libSQL needs its foreign key setting in advance.
+    pub(super) async fn begin_migrations(&self, enforces_foreign_keys: bool) -> Result<(), Error> {
+        match &self.backend {
+            Backend::Embedded(_) => self.begin_script(&[]).await,
+            Backend::Libsql(connection) => Ok(connection.begin(enforces_foreign_keys).await?),
+        }
+    }
+
+    /// Whether a server runs the SQL.
+    pub(super) fn is_remote(&self) -> bool {
+        matches!(self.backend, Backend::Libsql(_))
+    }
+
+    /// Copies a database file to the new file `name`, without flushing it. The connection must be in a read transaction.
+    pub(super) async fn copy_to(&self, dir: OwnedFd, name: String) -> Result<(), Error> {
+        let Backend::Embedded(connection) = &self.backend else { return Err(Error::OpenFile) };
+        connection.copy_to(dir, name).await
     }
 
     /// Runs the statements of a schema file, and discards their rows.

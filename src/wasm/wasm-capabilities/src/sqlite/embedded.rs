@@ -5,9 +5,12 @@
 //! runs again. All containers on the node share that lock, and for a replicated database those on other nodes too. So they
 //! never see `SQLITE_BUSY` from each other, and a queued statement holds no thread.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    os::fd::OwnedFd,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use rusqlite::ErrorCode;
@@ -101,6 +104,11 @@ impl Connection {
     pub(super) async fn run_script(&self, statements: Vec<Statement>) -> Result<(), Error> {
         let slot = self.slot.clone().lock_owned().await;
         run(slot, move |session, cancelled| session.run_script(&statements, &cancelled)).await.map(drop)
+    }
+
+    pub(super) async fn copy_to(&self, dir: OwnedFd, name: String) -> Result<(), Error> {
+        let slot = self.slot.clone().lock_owned().await;
+        run(slot, move |session, cancelled| session.copy_to(dir, &name, &cancelled)).await.map(drop)
     }
 
     pub(super) async fn execute(&self, query: &Arc<Query>) -> Result<Output, Error> {

@@ -20,7 +20,7 @@ mod tests;
 use std::{
     collections::{BTreeMap, HashSet},
     io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -28,20 +28,23 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use runtime_ipc::sqlite::{ANNOTATION, CLUSTER, SCHEMA_ANNOTATION};
+use runtime_ipc::sqlite::{ANNOTATION, CLUSTER, MIGRATIONS_COPY_ANNOTATION, SCHEMA_ANNOTATION};
 use rusqlite::ErrorCode;
 use spin_app::SqliteDatabase;
+use sqlite_client::migrations::MigrationError;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 use wasmtime::component::Linker;
 
 pub use self::schema::{SchemaError, SchemaFiles};
-use self::{cluster::Cluster, schema::ScriptError};
+use self::{
+    cluster::Cluster,
+    schema::{Migrations, ScriptError},
+};
 use crate::{
     CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, WarningRecorder,
     charge::ChargeError,
     data_dir::DataDir,
     database::{MAX_CONNECTIONS, Registry, TooManyConnections},
-    error::PathError,
 };
 
 /// Maximum threads that run one container's read-only statements.
@@ -62,6 +65,7 @@ pub(crate) struct Sqlite {
     /// The server of each database that a Spin runtime configuration places on one.
     servers: BTreeMap<String, Arc<libsql::Server>>,
     schema_dir: Option<PathBuf>,
+    migrations: Option<Migrations>,
     /// `None` outside a Spin application, where every name is allowed.
     allowed: Option<Vec<String>>,
     shared: Arc<Shared>,
@@ -81,6 +85,7 @@ struct Shared {
     reader_threads: Arc<Semaphore>,
     /// The databases whose schema file was applied since the container started.
     initialized: Mutex<HashSet<String>>,
+    is_migrated: AtomicBool,
     has_reported_scratch_write: AtomicBool,
 }
 
@@ -90,6 +95,7 @@ impl Default for Shared {
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             reader_threads: Arc::new(Semaphore::new(MAX_READER_THREADS)),
             initialized: Mutex::default(),
+            is_migrated: AtomicBool::new(false),
             has_reported_scratch_write: AtomicBool::new(false),
         }
     }
@@ -115,6 +121,17 @@ enum Error {
     Statement { line: usize, source: Box<Error> },
     #[error("{0} (a changed schema file runs again from its first line)")]
     Rerun(Box<Error>),
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
+    #[error(
+        "failed to copy the database first: {0}; to migrate without a copy, set the Pod annotation \
+         {MIGRATIONS_COPY_ANNOTATION} to false"
+    )]
+    Copy(Box<Error>),
+    #[error("libSQL cannot cascade a DELETE in the transaction of a table rebuild; deploy them one after the other")]
+    MissedCascade,
+    #[error(transparent)]
+    Io(io::Error),
     #[error("expected an SQL statement")]
     NoStatement,
     #[error("the statement is nested too deeply")]
@@ -162,7 +179,9 @@ impl Error {
         use sqlite_client::Error::{Full, Rejected};
 
         match self {
-            Self::ApplySchema { source, .. } | Self::Statement { source, .. } => source.is_transient(),
+            Self::ApplySchema { source, .. } | Self::Statement { source, .. } | Self::Copy(source) => {
+                source.is_transient()
+            }
             Self::Cluster(error) => !matches!(error, Full(_) | Rejected(_)),
             Self::Libsql(error) => error.is_transient(),
             Self::Locked | Self::TooManyConnections(_) => true,
@@ -212,17 +231,13 @@ impl Capability for Sqlite {
             }
         }
 
-        let schema_dir = context.annotations.get(SCHEMA_ANNOTATION);
-        if let Some(path) = schema_dir.filter(|path| context.volume_of(Path::new(path)).is_none()) {
-            return Err(ConfigError::annotation(SCHEMA_ANNOTATION, PathError::NotOnVolume(path.into())));
-        }
-
         Ok(Self {
             host: host.clone(),
             location,
             files,
             servers,
-            schema_dir: schema_dir.map(PathBuf::from),
+            schema_dir: schema::mounted_dir(context, SCHEMA_ANNOTATION)?,
+            migrations: Migrations::configure(context)?,
             allowed: context.spin.map(|spin| spin.sqlite_databases.clone()),
             shared: CONTAINERS.get(context.scratch_dir.to_owned()),
         })

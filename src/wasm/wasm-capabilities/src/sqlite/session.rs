@@ -11,8 +11,13 @@ use std::{
 };
 
 use rusqlite::{
-    Connection, ErrorCode, Statement, config::DbConfig, fallible_iterator::FallibleIterator, limits::Limit,
-    params_from_iter, types::ValueRef,
+    Connection, ErrorCode, Statement,
+    backup::{Backup, StepResult},
+    config::DbConfig,
+    fallible_iterator::FallibleIterator,
+    limits::Limit,
+    params_from_iter,
+    types::ValueRef,
 };
 use sqlite_client::{SqliteFile, with_quota};
 use tokio::sync::OwnedSemaphorePermit;
@@ -34,6 +39,9 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Virtual machine instructions between two checks for cancellation and CPU throttling.
 const PROGRESS_INTERVAL: i32 = 1000;
+
+/// Pages that are copied between two checks for cancellation.
+const COPY_STEP_PAGES: i32 = 1024;
 
 /// Maximum size of a string, blob or table row.
 const MAX_VALUE_BYTES: i32 = 32 << 20;
@@ -181,6 +189,25 @@ impl Session {
             result.map_err(|source| Error::Statement { line: statement.line, source: Box::new(source) })?;
         }
         Ok(())
+    }
+
+    /// Copies the database, as the open read transaction sees it, to the new file `name`.
+    pub(super) fn copy_to(&mut self, dir: OwnedFd, name: &str, cancelled: &Arc<AtomicBool>) -> Result<(), Error> {
+        let quota = self.host.disk_quota().clone();
+        self.run(cancelled.clone(), |source| {
+            let mut target = SqliteFile::open(dir, name, &quota)?;
+            target.pragma_update(None, "synchronous", "off")?;
+
+            let backup = Backup::new(source, &mut target)?;
+            while !cancelled.load(Ordering::Relaxed) {
+                match backup.step(COPY_STEP_PAGES)? {
+                    StepResult::Done => return Ok(()),
+                    StepResult::More => {}
+                    _ => return Err(Error::Locked),
+                }
+            }
+            Err(Error::Closed)
+        })
     }
 
     /// Runs `work` within the limits, and then releases the write lock unless a transaction is open.

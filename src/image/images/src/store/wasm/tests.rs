@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     Config, Phase, ResolvedImage,
-    layout::{SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONTENT},
+    layout::{ASSETS_CONFIG, ASSETS_LAYER, SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONTENT},
     manifest::{OCI_CONFIG, OCI_MANIFEST},
-    package::Artifact,
+    package::{Artifact, Assets},
     testing::{COMPILER, Image, LAYER, TarEntry, layer},
 };
 
@@ -332,6 +332,39 @@ async fn packaging_is_reproducible_and_matches_import() {
     let binary = first.path().join("web.wasm");
     let imported = node.import_path(&binary).await.expect("import succeeds");
     assert_eq!(imported.record.id, Artifact::from_path(&binary).expect("a valid binary").manifest.digest);
+}
+
+#[tokio::test]
+async fn assets_survive_a_restart_and_are_removed_with_the_image() {
+    let site = project(&[("index.html", "home")]);
+    let assets = Assets { directory: site.path().to_owned(), fallback: None };
+    let artifact = Artifact::from_path(project(&SPIN_FILES).path()).and_then(|app| app.with_assets(&assets));
+    let Artifact { manifest, config, layers, .. } = artifact.expect("a valid project");
+    assert!(layers.iter().all(|layer| layer.media_type != SPIN_APPLICATION), "an earlier release would run it");
+
+    let layout = tempfile::tempdir().expect("a temporary directory");
+    let layers = layers.iter().map(|layer| layer.content.to_vec()).collect();
+    Image { manifest: manifest.content.to_vec(), config: config.content.to_vec(), layers }.write_to(layout.path());
+    let node = Node::new();
+    node.import_path(layout.path()).await.expect("import succeeds");
+
+    let node = node.upgrade();
+    let image = node.resolve().await;
+    assert_is_shop(&image);
+    assert!(fs::read(image.assets.as_ref().expect("a layer")).expect("readable").ends_with(b"\nhome"));
+    assert_eq!(image.record.spin, None, "an earlier release would run it");
+
+    node.store.remove(image.record.id.as_str(), |_| None).expect("removal succeeds");
+    node.assert_empty();
+}
+
+#[tokio::test]
+async fn image_with_invalid_assets_is_rejected() {
+    let node = Node::new();
+    let layers = [(WASM_CONTENT, json!({}), COMPONENT.as_bytes()), (ASSETS_LAYER, json!({}), b"{}\n".as_slice())];
+    let error = node.import((ASSETS_CONFIG, json!({})), &layers).await.expect_err("must be rejected");
+    assert!(error.to_string().contains("assets layer: malformed index"), "{error}");
+    node.assert_empty();
 }
 
 #[tokio::test]

@@ -108,6 +108,7 @@ impl Worker {
             if current.phase != Phase::Running
                 || self.in_flight.is_starting(&container.name)
                 || self.in_flight.is_stopping(&current.id)
+                || self.is_held_back(container, current)
                 || self.probes.tasks.iter().any(|probe| probe.container_id == current.id)
             {
                 continue;
@@ -118,6 +119,14 @@ impl Worker {
                 self.probes.tasks.extend(task);
             }
         }
+    }
+
+    /// Returns whether an HTTP startup probe must wait for the runtime, which reports the container as not ready while
+    /// it runs migrations. The probe then sees the new schema, and a long migration uses up none of its failures.
+    fn is_held_back(&self, container: &Container, current: &ObservedContainer) -> bool {
+        container.startup_probe.as_ref().is_some_and(|probe| probe.http_get.is_some())
+            && current.health.as_ref().is_some_and(|health| !health.is_ready)
+            && self.probes.results.get(current.id.as_str(), ProbeKind::Startup) != Some(Outcome::Success)
     }
 
     /// Returns `None` if the container has no such probe, or no longer needs it.

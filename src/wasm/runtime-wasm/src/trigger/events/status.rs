@@ -28,8 +28,6 @@ pub(super) struct Connection(usize);
 
 impl Status {
     pub fn new(container: Arc<ContainerResources>, serves_http: bool) -> Self {
-        // A cron trigger has no connection, but reports warnings.
-        container.health();
         Self { container, serves_http, connections: Mutex::default(), recent_warnings: Mutex::default() }
     }
 

@@ -23,7 +23,7 @@ use crate::{
     memory::{Evictable, GrowError, Limiter, Policy},
 };
 
-/// Maximum running requests per component. Further requests queue.
+/// Maximum running requests per component, without streams. Further requests queue.
 const CONCURRENCY_MAX: usize = 256;
 
 /// A component that a trigger calls.
@@ -31,7 +31,7 @@ pub(crate) struct Callee {
     pub invoker: Arc<Invoker>,
     pub environment: Arc<Environment>,
     initial_memory_bytes: u64,
-    slots: u32,
+    pub(super) slots: u32,
     external_permits: Arc<Semaphore>,
     /// Calls from other components have their own permits, since their callers hold one each.
     nested_permits: Arc<Semaphore>,

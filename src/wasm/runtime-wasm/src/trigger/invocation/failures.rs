@@ -1,24 +1,24 @@
 //! Classifies and counts failed requests, and logs them at a bounded rate.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    fmt::Display,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use wasm_capabilities::OutOfMemory;
 use wasmtime::PoolConcurrencyLimitError;
 use wasmtime_wasi::I32Exit;
 
+use super::failure_events::{self, Totals};
 use crate::{container::environment::ContainerResources, fairness::OutOfDescriptors, memory::GrowError};
 
 /// Any client can cause a failure, so at most this many of each reason are logged per [`LOG_WINDOW`].
 const LOG_BURST: u32 = 5;
 const LOG_WINDOW: Duration = Duration::from_secs(60);
+const ERROR_CHARS_MAX: usize = 400;
 const REASONS: usize = FailureReason::ALL.len();
 
 /// Why a request failed.
@@ -75,20 +75,47 @@ impl FailureReason {
 /// The failed requests of one container.
 pub(crate) struct Failures {
     container: Arc<ContainerResources>,
-    counts: [AtomicU64; REASONS],
-    /// Allocated at the first failure, which most containers never have.
+    /// Created with the task that reports it at the first failure, which most containers never have.
+    totals: OnceLock<watch::Sender<Totals>>,
+    /// Allocated at the first failure.
     limiters: Mutex<Option<Box<[LogLimiter; REASONS]>>>,
 }
 
 impl Failures {
     pub fn new(container: Arc<ContainerResources>) -> Self {
-        Self { container, counts: Default::default(), limiters: Mutex::default() }
+        Self { container, totals: OnceLock::new(), limiters: Mutex::default() }
     }
 
     /// Counts a failure and logs `cause`, unless the rate limit is exceeded. Returns `reason`.
-    pub fn record(&self, reason: FailureReason, cause: impl std::fmt::Display) -> FailureReason {
-        self.counts[reason as usize].fetch_add(1, Ordering::Relaxed);
+    pub fn record(&self, reason: FailureReason, cause: impl Display) -> FailureReason {
+        self.log(reason, &cause);
+        self.count(reason, cause);
+        reason
+    }
 
+    /// Records an error that terminated an instance. Only the log gets the guest's backtrace.
+    pub fn record_error(&self, error: &wasmtime::Error) -> FailureReason {
+        let reason = FailureReason::of(error);
+        self.log(reason, format_args!("{error:?}"));
+        self.count(reason, error.root_cause());
+        reason
+    }
+
+    /// Counts a 5xx response that the guest itself returned.
+    pub fn record_server_error(&self) {
+        self.totals().send_modify(|totals| totals.server_errors += 1);
+    }
+
+    pub fn counts(&self) -> [(FailureReason, u64); REASONS] {
+        let counts = self.totals.get().map(|totals| totals.borrow().failures).unwrap_or_default();
+        FailureReason::ALL.map(|reason| (reason, counts[reason as usize]))
+    }
+
+    pub fn server_errors(&self) -> u64 {
+        self.totals.get().map_or(0, |totals| totals.borrow().server_errors)
+    }
+
+    fn log(&self, reason: FailureReason, cause: impl Display) {
         let admitted = self.limiters.lock().get_or_insert_default()[reason as usize].admit(Instant::now());
         if let Some(suppressed @ 1..) = admitted {
             self.container.report(format_args!("{suppressed} failed requests were not logged"));
@@ -96,16 +123,33 @@ impl Failures {
         if admitted.is_some() {
             self.container.report(format_args!("request failed: {cause}"));
         }
-        reason
     }
 
-    /// Records an error that terminated an instance, with the guest's backtrace.
-    pub fn record_error(&self, error: &wasmtime::Error) -> FailureReason {
-        self.record(FailureReason::of(error), format_args!("{error:?}"))
+    fn count(&self, reason: FailureReason, cause: impl Display) {
+        let is_reported = failure_events::noun(reason).is_some();
+        self.totals().send_if_modified(|totals| {
+            totals.failures[reason as usize] += 1;
+            if is_reported {
+                // A guest can choose the message, and so its length.
+                totals.last_error = format!("{:.ERROR_CHARS_MAX$}", cause.to_string());
+            }
+            is_reported
+        });
     }
 
-    pub fn counts(&self) -> [(FailureReason, u64); REASONS] {
-        FailureReason::ALL.map(|reason| (reason, self.counts[reason as usize].load(Ordering::Relaxed)))
+    fn totals(&self) -> &watch::Sender<Totals> {
+        self.totals.get_or_init(|| {
+            let (sender, receiver) = watch::channel(Totals::default());
+            // The task may pause for minutes after the container's exit, and must not hold its resources.
+            let container = Arc::downgrade(&self.container);
+            let report = move |message: String| {
+                if let Some(container) = container.upgrade() {
+                    container.record_warning(failure_events::REASON, message);
+                }
+            };
+            self.container.runtime.executors.shared.http.spawn(failure_events::report_changes(receiver, report));
+            sender
+        })
     }
 }
 

@@ -18,6 +18,7 @@ use tokio_util::{
 use super::{
     failures::{FailureReason, Failures},
     latency::LatencyHistogram,
+    streams::Streams,
 };
 use crate::container::{
     environment::ContainerResources,
@@ -25,7 +26,7 @@ use crate::container::{
     spec::HttpOptions,
 };
 
-/// Maximum queued and running requests per container. Further requests fail as [`FailureReason::Overloaded`].
+/// Maximum queued and running requests per container, without streams. Further requests fail as [`FailureReason::Overloaded`].
 const IN_FLIGHT_MAX: usize = 8192;
 /// A request that has not started by then fails as [`FailureReason::Overloaded`].
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,6 +42,8 @@ pub struct HttpStats {
     pub in_flight: u64,
     /// The number of failed requests since the container started.
     pub failures: [(FailureReason, u64); FailureReason::ALL.len()],
+    /// The number of 5xx responses that the guest itself returned, without those to probes.
+    pub server_errors: u64,
     /// `None` unless a message trigger has counted them.
     pub dead_letters: Option<DeadLetterStats>,
 }
@@ -67,6 +70,7 @@ pub(crate) struct Invoker {
     pub failures: Failures,
     /// The time until the guest responds, without probes.
     pub latency: LatencyHistogram,
+    pub streams: Streams,
     /// Makes the triggers stop taking events. It is a child of `kill`.
     pub drain: CancellationToken,
     /// Terminates all instances.
@@ -86,6 +90,7 @@ impl Invoker {
             request_timeout: options.request_timeout,
             handler_timeout: options.handler_timeout,
             latency: LatencyHistogram::default(),
+            streams: Streams::default(),
             drain: kill.child_token(),
             kill: kill.clone(),
             in_flight: TaskTracker::new(),
@@ -101,6 +106,7 @@ impl Invoker {
             local_requests: 0,
             in_flight: self.in_flight.len() as u64,
             failures: self.failures.counts(),
+            server_errors: self.failures.server_errors(),
             dead_letters: *self.container.dead_letters.lock(),
         }
     }
@@ -113,7 +119,7 @@ impl Invoker {
 
     /// Registers a new request, unless the queue is full.
     pub fn begin_request(&self) -> Result<InFlight, FailureReason> {
-        if self.in_flight.len() >= IN_FLIGHT_MAX {
+        if self.in_flight.len() >= IN_FLIGHT_MAX + self.streams.open() {
             let cause = format_args!("{IN_FLIGHT_MAX} requests are already in flight");
             return Err(self.failures.record(FailureReason::Overloaded, cause));
         }

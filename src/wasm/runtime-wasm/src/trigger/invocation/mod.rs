@@ -14,13 +14,16 @@
 //! outlives the call and an instance can serve several requests.
 
 mod callee;
+mod failure_events;
 mod failures;
 mod invoker;
 mod latency;
+mod streams;
 
 pub(crate) use self::{
     callee::Callee,
     invoker::{InFlight, Invoker},
+    streams::{Shortage, Stream, StreamInstance},
 };
 pub use self::{
     failures::FailureReason,

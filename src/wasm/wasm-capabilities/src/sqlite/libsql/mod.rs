@@ -130,7 +130,7 @@ impl Connection {
     /// Begins a write transaction. Its foreign key setting cannot change, so it is on only if all of `statements` need it.
     pub(super) async fn begin_script(&self, statements: &[Statement]) -> Result<(), Error> {
         if statements.iter().all(|statement| statement.enforces_foreign_keys) {
-            return self.call(Request::Sequence("PRAGMA foreign_keys = ON; BEGIN IMMEDIATE")).await.map(drop);
+            return self.begin(true).await;
         }
 
         let may_cascade =
@@ -138,7 +138,13 @@ impl Connection {
         if let Some(statement) = statements.iter().find(may_cascade) {
             return Err(Error::PartialForeignKeys(statement.line));
         }
-        self.call(Request::Sequence("PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE")).await.map(drop)
+        self.begin(false).await
+    }
+
+    /// Begins a write transaction. The pragma is in the same request, because an idle stream can expire.
+    pub(super) async fn begin(&self, enforces_foreign_keys: bool) -> Result<(), Error> {
+        let setting = if enforces_foreign_keys { "ON" } else { "OFF" };
+        self.call(Request::Sequence(&format!("PRAGMA foreign_keys = {setting}; BEGIN IMMEDIATE"))).await.map(drop)
     }
 
     /// Runs `statements` in one request.

@@ -13,6 +13,7 @@ use crate::{
     sqlite::{
         Error, SCHEMA_ANNOTATION, Sqlite,
         bindings::Value,
+        schema::migrate_tests::{REBUILD, TABLES, deploy, query, with_migrations},
         tests::{configure, error, open, open_error, run, try_run},
     },
     testing::TestContainer,
@@ -230,6 +231,22 @@ async fn failed_schema_file_leaves_no_trace() {
 
     let container = client_of(&server, TOKEN);
     assert_eq!(run(&open(&configure(&container)).await, "SELECT count(*) FROM sqlite_schema").await, "Integer(0)");
+}
+
+#[tokio::test]
+async fn migrations_run_once_and_a_failure_names_its_line() {
+    let mut container = with_migrations(client_of(&TestServer::new(), TOKEN));
+    let rebuild = ("2_rebuild.sql", REBUILD);
+    let delete = ("3_delete.sql", "DELETE FROM users WHERE id = 2");
+
+    let error = deploy(&mut container, &[TABLES, ("2_bad.sql", "DELETE FROM orders;\nDROP TABLE missing;")]).await;
+    assert_eq!(error.unwrap_err(), "failed to apply /migrations/2_bad.sql: line 2: no such table: missing");
+    let error = deploy(&mut container, &[TABLES, rebuild, delete]).await.unwrap_err();
+    assert!(error.contains("libSQL cannot cascade a DELETE"), "{error}");
+
+    deploy(&mut container, &[TABLES, rebuild]).await.unwrap();
+    deploy(&mut container, &[TABLES, rebuild, delete]).await.unwrap();
+    assert_eq!(query(&container, "default", "SELECT count(*) FROM orders").await, "Integer(2)");
 }
 
 #[tokio::test]

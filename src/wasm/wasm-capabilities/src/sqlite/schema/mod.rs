@@ -1,8 +1,12 @@
-//! Schema files, the equivalent of `spin up --sqlite @FILE`.
+//! Schema files, the equivalent of `spin up --sqlite @FILE`, and the [migrations](migrate) that follow them.
 //!
 //! Each content of `NAME.sql` runs once on the database `NAME`, in one transaction that also records its checksum. The runtime
 //! applies the files before the container becomes ready. `open` checks too, for callers that do not wait for readiness.
 
+mod copies;
+mod migrate;
+#[cfg(test)]
+pub(super) mod migrate_tests;
 mod script;
 #[cfg(test)]
 pub(super) mod tests;
@@ -10,32 +14,35 @@ pub(super) mod tests;
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
 };
 
 use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_file};
+use futures::FutureExt;
 use rustix::{fs::OFlags, io::Errno};
 use sha2::{Digest, Sha256};
-use sqlite_client::schema_record;
+use sqlite_client::{migrations::DATABASE, schema_record};
 
 use self::script::Script;
-pub(super) use self::script::{ScriptError, Statement};
+pub(super) use self::{
+    migrate::Migrations,
+    script::{ScriptError, Statement},
+};
 use super::{
     Error, Sqlite,
     bindings::{RowResult, Value},
     connection::Connection,
     session::MAX_SQL_BYTES,
 };
-use crate::Host;
+use crate::{ConfigError, ContainerContext, Host, error::PathError};
 
-/// The schema files of one component's databases.
+/// The schema files and migrations of one component's databases.
 #[derive(Clone)]
 pub struct SchemaFiles {
     sqlite: Arc<Sqlite>,
-    dir: PathBuf,
 }
 
-/// A schema file was not applied, and its database is unchanged.
+/// A schema file or migration was not applied, and its database is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct SchemaError(Error);
@@ -48,34 +55,56 @@ impl SchemaError {
 }
 
 impl SchemaFiles {
-    /// Returns `None` unless the Pod has schema files.
+    /// Returns `None` unless the Pod has schema files or migrations.
     pub(crate) fn of(sqlite: &Arc<Sqlite>) -> Option<Self> {
-        Some(Self { dir: sqlite.schema_dir.clone()?, sqlite: sqlite.clone() })
+        (sqlite.schema_dir.is_some() || sqlite.migrations.is_some()).then(|| Self { sqlite: sqlite.clone() })
     }
 
-    /// Applies the file of each database that the component may open. Dropping the future rolls back the current one.
+    /// Applies the file of each database that the component may open, and then the migrations. Dropping the future
+    /// rolls back the current transaction.
     ///
     /// # Errors
     /// Fails at the first file that cannot be read or applied.
     pub async fn apply_all(&self) -> Result<(), SchemaError> {
-        let dir = self.dir.clone();
-        let list = move |host: &dyn Host| list(host, &dir).map_err(|source| Error::ReadSchema { path: dir, source });
-
-        for name in self.sqlite.run_blocking(list).await.map_err(SchemaError)? {
-            if self.sqlite.check_name(&name).is_ok() {
-                self.apply(&name).await.map_err(SchemaError)?;
+        if let Some(dir) = self.sqlite.schema_dir.clone() {
+            let list =
+                move |host: &dyn Host| list(host, &dir).map_err(|source| Error::ReadSchema { path: dir, source });
+            for name in self.sqlite.run_blocking(list).await.map_err(SchemaError)? {
+                if self.sqlite.check_name(&name).is_ok() {
+                    self.apply_file(&name).await.map_err(SchemaError)?;
+                }
             }
+        }
+        self.migrate().await.map_err(SchemaError)
+    }
+
+    /// Applies the file and the migrations of the database `name`, unless the container has done so.
+    pub(super) async fn apply(&self, name: &str) -> Result<(), Error> {
+        self.apply_file(name).await?;
+        if name == DATABASE { self.migrate().await } else { Ok(()) }
+    }
+
+    async fn migrate(&self) -> Result<(), Error> {
+        let is_migrated = &self.sqlite.shared.is_migrated;
+        if let Some(migrations) = &self.sqlite.migrations
+            && !is_migrated.load(Ordering::Relaxed)
+        {
+            // Another component may be the one that opens the database, and its schema file comes first.
+            self.apply_file(DATABASE).await?;
+            // Boxed, because every `open` allocates the enclosing future.
+            migrations.apply(&self.sqlite).boxed().await?;
+            is_migrated.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    /// Applies the file of the database `name`, if there is one and the container has not done so.
-    pub(super) async fn apply(&self, name: &str) -> Result<(), Error> {
+    async fn apply_file(&self, name: &str) -> Result<(), Error> {
+        let Some(dir) = &self.sqlite.schema_dir else { return Ok(()) };
         if self.sqlite.shared.initialized.lock().contains(name) {
             return Ok(());
         }
 
-        let path = self.dir.join(format!("{name}.sql"));
+        let path = dir.join(format!("{name}.sql"));
         let read = {
             let path = path.clone();
             move |host: &dyn Host| SchemaFile::read(host, &path).map_err(|source| Error::ReadSchema { path, source })
@@ -102,19 +131,7 @@ impl SchemaFile {
     /// Returns `None` if the file does not exist. This blocks.
     fn read(host: &dyn Host, path: &Path) -> io::Result<Option<Self>> {
         let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidFilename)?;
-        // The files of a ConfigMap are symlinks within the volume.
-        let dir = host.open_dir(dir)?;
-        let dir = ConfinedDir::open(&proc_fd_path(&dir), Symlinks::Beneath)?;
-        let file = match dir.open_at(Path::new(name), OFlags::PATH) {
-            Err(Errno::NOENT) => return Ok(None),
-            file => file?,
-        };
-
-        let limit = u64::from(MAX_SQL_BYTES.unsigned_abs());
-        let bytes = read_regular_file(&proc_fd_path(&file), limit + 1)?;
-        if bytes.len() as u64 > limit {
-            return Err(io::Error::other(format!("the file is larger than {} MiB", limit >> 20)));
-        }
+        let Some(bytes) = read_file(host, dir, Path::new(name))? else { return Ok(None) };
         Ok(Some(Self { sql: fs_utils::text::decode(&bytes)?, checksum: Sha256::digest(&bytes).to_vec() }))
     }
 
@@ -146,13 +163,48 @@ impl SchemaFile {
         connection.execute(schema_record::INSERT.to_owned(), vec![Value::Blob(checksum)]).await?;
         execute(connection, "COMMIT").await?;
 
-        // The file has been applied, and must not be reported as failed.
-        if script.has_vacuum
-            && let Err(error) = execute(connection, "VACUUM").await
-        {
-            sqlite.host.log(&format!("sqlite: failed to run the VACUUM of a schema file: {error}"));
+        if script.has_vacuum {
+            vacuum(sqlite, connection).await;
         }
         Ok(())
+    }
+}
+
+/// Returns the directory that a Pod annotation names, which must be on a volume.
+pub(super) fn mounted_dir(
+    context: &ContainerContext<'_>,
+    annotation: &'static str,
+) -> Result<Option<PathBuf>, ConfigError> {
+    match context.annotations.get(annotation).map(PathBuf::from) {
+        Some(dir) if context.volume_of(&dir).is_none() => {
+            Err(ConfigError::annotation(annotation, PathError::NotOnVolume(dir)))
+        }
+        dir => Ok(dir),
+    }
+}
+
+/// Reads the file at `path` in `dir`. Returns `None` if it does not exist. This blocks.
+fn read_file(host: &dyn Host, dir: &Path, path: &Path) -> io::Result<Option<Vec<u8>>> {
+    // The files of a ConfigMap are symlinks within the volume.
+    let dir = host.open_dir(dir)?;
+    let dir = ConfinedDir::open(&proc_fd_path(&dir), Symlinks::Beneath)?;
+    let file = match dir.open_at(path, OFlags::PATH) {
+        Err(Errno::NOENT | Errno::NOTDIR) => return Ok(None),
+        file => file?,
+    };
+
+    let limit = u64::from(MAX_SQL_BYTES.unsigned_abs());
+    let bytes = read_regular_file(&proc_fd_path(&file), limit + 1)?;
+    if bytes.len() as u64 > limit {
+        return Err(io::Error::other(format!("the file is larger than {} MiB", limit >> 20)));
+    }
+    Ok(Some(bytes))
+}
+
+/// Only logs an error, because the file has been applied and must not be reported as failed.
+async fn vacuum(sqlite: &Sqlite, connection: &Connection) {
+    if let Err(error) = execute(connection, "VACUUM").await {
+        sqlite.host.log(&format!("sqlite: failed to run the VACUUM of a schema file or migration: {error}"));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Translates a schema file into statements that have its effect within one transaction.
+//! Translates a schema file or a migration into statements that have its effect within one transaction.
 //!
 //! `sqlite3` commits each statement separately, and starts with foreign keys off. Inside a transaction, SQLite rejects or ignores
 //! `BEGIN`, `VACUUM` and several pragmas, so those are interpreted here.
@@ -37,6 +37,7 @@ pub(in crate::sqlite) struct Script {
     pub has_vacuum: bool,
 }
 
+#[derive(Clone)]
 pub(in crate::sqlite) struct Statement {
     pub sql: String,
     /// The line on which it ends.
@@ -47,6 +48,7 @@ pub(in crate::sqlite) struct Statement {
 #[derive(Default)]
 struct Parser {
     script: Script,
+    is_migration: bool,
     enforces_foreign_keys: bool,
     transaction: Option<Transaction>,
 }
@@ -60,7 +62,15 @@ struct Transaction {
 
 impl Script {
     pub fn parse(sql: &str) -> Result<Self, ScriptError> {
-        let mut parser = Parser::default();
+        Self::parse_with(Parser::default(), sql)
+    }
+
+    /// Foreign keys start on, as in the tools that generate migrations, but no `DROP TABLE` cascades.
+    pub fn parse_migration(sql: &str) -> Result<Self, ScriptError> {
+        Self::parse_with(Parser { is_migration: true, enforces_foreign_keys: true, ..Parser::default() }, sql)
+    }
+
+    fn parse_with(mut parser: Parser, sql: &str) -> Result<Self, ScriptError> {
         let mut splitter = Splitter::default();
         let mut line = 0;
         for text in sql.split_inclusive('\n') {
@@ -77,6 +87,10 @@ impl Script {
         }
 
         match parser.transaction {
+            // A migration for sqlx that leaves the tool's transaction ends by opening another for it to commit.
+            Some(last) if parser.is_migration && last.first_statement == parser.script.statements.len() => {
+                Ok(parser.script)
+            }
             Some(transaction) => Err(ScriptError::OpenTransaction(transaction.line)),
             None => Ok(parser.script),
         }
@@ -121,7 +135,8 @@ impl Parser {
             {
                 drop.enforces_foreign_keys = false;
             }
-            statements.push(Statement { sql, line, enforces_foreign_keys: self.enforces_foreign_keys });
+            let is_exempt = self.is_migration && starts_with(&sql, &["DROP", "TABLE"]);
+            statements.push(Statement { sql, line, enforces_foreign_keys: self.enforces_foreign_keys && !is_exempt });
         }
         Ok(())
     }
@@ -162,7 +177,7 @@ mod fuzz {
         ];
         Fuzzer::new("sql_script", seeds).run(|input| {
             let sql = String::from_utf8_lossy(input);
-            if let Ok(script) = super::Script::parse(&sql) {
+            for script in [super::Script::parse(&sql), super::Script::parse_migration(&sql)].into_iter().flatten() {
                 assert!(script.statements.iter().all(|statement| sql.contains(&statement.sql)));
             }
             Ok(())

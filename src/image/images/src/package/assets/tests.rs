@@ -1,0 +1,134 @@
+//! Tests the selection and packaging of static files.
+
+use std::fs;
+
+use tempfile::TempDir;
+
+use super::*;
+
+/// Creates files whose content is their name.
+fn site(names: &[&str]) -> TempDir {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    for name in names {
+        let path = dir.path().join(name);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+        fs::write(path, name).expect("a file");
+    }
+    dir
+}
+
+fn assets(dir: &TempDir, fallback: Option<&str>) -> Assets {
+    Assets { directory: dir.path().to_owned(), fallback: fallback.map(str::to_owned) }
+}
+
+fn index(assets: &Assets) -> Result<Index, AssetsError> {
+    let layer = pack(assets, false)?;
+    Ok(Index::read(layer.as_slice(), layer.len() as u64)?.0)
+}
+
+fn published(dir: &TempDir) -> Vec<String> {
+    index(&assets(dir, None)).expect("a valid site").files.into_keys().collect()
+}
+
+#[test]
+fn artifact_depends_only_on_names_and_content() {
+    let package = |names: &[&str]| Artifact::from_assets(&assets(&site(names), None)).expect("a valid site");
+    assert_eq!(package(&["a", "b/c", "d"]), package(&["d", "b/c", "a", ".git/HEAD"]));
+    assert_ne!(package(&["a"]).manifest, package(&["b"]).manifest);
+}
+
+#[test]
+fn placeholder_is_the_documented_component() {
+    let text = r#"(component (instance) (export "fermyon:spin/inbound-http" (instance 0)))"#;
+    assert_eq!(wat::parse_str(text).expect("a component"), PLACEHOLDER);
+}
+
+#[test]
+fn dotfiles_other_than_well_known_are_skipped() {
+    let dir = site(&["a", ".env", ".git/config", "b/.htpasswd", ".well-known/security.txt", ".well-known/.x"]);
+    assert_eq!(published(&dir), ["/.well-known/security.txt", "/a"]);
+}
+
+#[test]
+fn project_files_are_skipped_only_in_a_project() {
+    let root = site(&["index.html", "coracle.toml", "prod.env", "migrations/1.sql", "node_modules/a/b.js"]);
+    assert_eq!(published(&root), ["/index.html"]);
+
+    let output = site(&["assets/node_modules/a.ttf", "migrations/index.html"]);
+    assert_eq!(published(&output), ["/assets/node_modules/a.ttf", "/migrations/index.html"]);
+}
+
+#[test]
+fn source_directory_is_rejected() {
+    for (manifest, has_handler) in [("Cargo.toml", false), ("coracle.toml", true)] {
+        let packed = pack(&assets(&site(&["index.html", manifest]), None), has_handler);
+        assert!(matches!(packed, Err(AssetsError::SourceDirectory(name)) if name == manifest));
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn symlink_is_followed_only_to_a_published_file() {
+    let outside = site(&["secret"]);
+    let with_link = |target: &Path| {
+        let dir = site(&["docs/a", ".env", ".git/config"]);
+        std::os::unix::fs::symlink(target, dir.path().join("link")).expect("a symlink");
+        dir
+    };
+    assert_eq!(published(&with_link(Path::new("docs"))), ["/docs/a", "/link/a"]);
+
+    let secret = outside.path().join("secret");
+    for target in ["..", ".", ".env", ".git/config"].map(Path::new).into_iter().chain([secret.as_path()]) {
+        let result = index(&assets(&with_link(target), None));
+        assert!(matches!(&result, Err(AssetsError::Symlink { link, .. }) if link.ends_with("link")), "{result:?}");
+    }
+}
+
+#[test]
+fn oversized_site_is_rejected_before_it_is_read() {
+    let dir = site(&["a"]);
+    File::create(dir.path().join("b")).and_then(|file| file.set_len(BYTES_MAX)).expect("a sparse file");
+    assert!(matches!(asset_dir::list(dir.path(), false), Err(AssetsError::TooLarge)));
+}
+
+#[test]
+fn fallback_must_be_a_published_file() {
+    let dir = site(&["app/index.html", ".env"]);
+    for name in ["app/index.html", "/app/index.html", r".\app\index.html"] {
+        let index = index(&assets(&dir, Some(name))).expect("a valid fallback");
+        assert_eq!(index.fallback.as_deref(), Some("/app/index.html"));
+    }
+    for name in ["index.html", ".env", "../app/index.html", "app", ""] {
+        assert!(matches!(index(&assets(&dir, Some(name))), Err(AssetsError::Fallback(_))), "{name}");
+    }
+}
+
+#[test]
+fn text_is_compressed_regardless_of_stale_siblings() {
+    let dir = site(&["a.js.br", "a.js.gz"]);
+    let script = "let a = 1;".repeat(100).into_bytes();
+    for name in ["a.js", "b.png"] {
+        fs::write(dir.path().join(name), &script).expect("a file");
+    }
+
+    let files = index(&assets(&dir, None)).expect("a valid site").files;
+    let gzip = files["/a.js"].gzip.as_ref().expect("a compressed copy");
+    assert!(Digest::of(&compress(&script).expect("gzip")).hex().starts_with(&gzip.hash));
+    assert_eq!(files["/b.png"].gzip, None);
+}
+
+#[test]
+fn content_type_follows_the_extension() {
+    for (path, expected) in [
+        ("/a.HTML", "text/html; charset=utf-8"),
+        ("/a.js", "text/javascript; charset=utf-8"),
+        ("/a.mjs", "text/javascript; charset=utf-8"),
+        ("/a.js.map", "application/json"),
+        ("/a.wasm", "application/wasm"),
+        ("/a.webmanifest", "application/manifest+json"),
+        ("/a.svg", "image/svg+xml"),
+        ("/a.html/css", "application/octet-stream"),
+    ] {
+        assert_eq!(content_type(path), expected, "{path}");
+    }
+}
