@@ -15,6 +15,7 @@ mod sqlite;
 mod tracing;
 mod triggers;
 mod variables;
+mod web_behaviour;
 
 use std::{
     fs,

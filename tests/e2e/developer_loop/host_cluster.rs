@@ -138,3 +138,16 @@ fn kubeconfig_for_a_user_is_written_with_their_privileges() {
     assert!(first.contains("precious") && read() == first, "{first}");
     expect_exit(0, &mut host.user("list"));
 }
+
+#[test]
+fn list_says_how_to_start_the_local_cluster() {
+    let mut host = Host::new();
+    host.cluster.stop();
+    assert!(host.error("list").contains("start one with `coracle run`"));
+
+    // The state that `coracle down` leaves.
+    let dir = host.home.path().join(".local/share/coracle");
+    fs::create_dir_all(&dir).expect("create directory");
+    fs::copy(host.cluster.data().join("admin.kubeconfig"), dir.join("admin.kubeconfig")).expect("copy kubeconfig");
+    assert!(host.error("list").contains("stopped; start it with `coracle run`"));
+}

@@ -2,8 +2,16 @@
 
 mod examples;
 mod host_cluster;
+mod laptop_access;
+mod migrations;
+mod project_file;
+mod rollouts;
 mod run;
+mod secrets;
+mod static_files;
+mod traffic;
 mod tutorial;
+mod verbs;
 mod watch;
 
 use std::{

@@ -2,18 +2,23 @@
 //!
 //! A line that starts with `$ ` is a command, and the lines after it must appear in its output in that order, with `…`
 //! matching anything. A command with `--watch` runs until the end of its section, as in a second terminal.
+//! A command must exit with 0, or with 1 if an `error: ` line is expected. `^C` interrupts it after the preceding line.
 
 use std::{
+    collections::BTreeMap,
     env, fs,
     io::Write,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    time::Duration,
 };
 
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;
 use test_support::{Slot, require_root};
 
-use super::{BUILD_TIMEOUT, Process, cache_dir, enter_own_lan, enter_own_network, expect_exit};
+use super::{BUILD_TIMEOUT, Process, address, cache_dir, enter_own_lan, enter_own_network, traffic::Traffic};
 use crate::{
     admin::kubectl_path,
     cluster::{coracle, root},
@@ -23,6 +28,8 @@ use crate::{
 };
 
 const END_MARKER: &str = "@exit-code=";
+const PID_MARKER: &str = "@pid=";
+const CTRL_C: &str = "^C";
 
 #[test]
 fn tutorial_works_as_root() {
@@ -40,45 +47,64 @@ fn sensor_tutorial_works() {
 
 #[test]
 fn tutorial_works_without_root() {
+    follow_tutorial("tutorial", without_root(), false);
+}
+
+#[test]
+fn deployments_tutorial_fails_no_request_and_loses_no_row() {
+    let text = read_tutorial("deployments");
+    let sections: Vec<_> = text.split("\n## ").map(steps).collect();
+    let [_introduction, first, later @ .., clean_up] = &sections[..] else { panic!("the tutorial is too short") };
+
+    let (target_dir, _lock) = cache_dir("deployments");
+    let mut home = Home::new(without_root(), target_dir);
+    home.hide_kubectl();
+    let mut shell = Shell::new(&home);
+    shell.output("! command -v kubectl");
+    shell.follow(first);
+
+    // The pause leaves CPU time for the builds.
+    let traffic = Traffic::start(address(&shell.output("echo $URL")[0]), "/orders", Duration::from_millis(20));
+    for section in later {
+        shell.follow(section);
+        traffic.wait_for_progress();
+    }
+    let acknowledged = traffic.stop();
+
+    let rows = shell.output("coracle sql shop 'SELECT item FROM orders'");
+    let mut stored = BTreeMap::<&str, usize>::new();
+    for row in &rows {
+        *stored.entry(row.as_str()).or_default() += 1;
+    }
+    let wrong: Vec<_> = acknowledged.iter().filter(|item| stored.get(item.as_str()) != Some(&1)).collect();
+    assert!(wrong.is_empty(), "of {} orders, these are lost or duplicated: {wrong:?}", acknowledged.len());
+    shell.follow(clean_up);
+}
+
+/// Returns the command that the shell must run in to have no privileges.
+fn without_root() -> &'static [&'static str] {
     // In this user namespace, root is an ordinary user without capabilities who can still read the Rust toolchain.
-    let is_root = expect_exit(0, Command::new("id").arg("-u")).0.trim() == "0";
-    follow_tutorial("tutorial", if is_root { &["unshare", "--map-user=1000", "--map-group=1000"] } else { &[] }, false);
+    if geteuid().is_root() { &["unshare", "--map-user=1000", "--map-group=1000"] } else { &[] }
+}
+
+fn read_tutorial(name: &str) -> String {
+    let text = fs::read_to_string(root().join(format!("docs/start/{name}.md"))).expect("read tutorial");
+    assert!(steps(&text).len() > 10, "the tutorial has too few commands");
+    // The tests' broker is in `.tools/bin`, which is in the shell's `PATH`.
+    text.replace("/usr/sbin/mosquitto", "mosquitto")
 }
 
 fn follow_tutorial(name: &str, wrapper: &[&str], has_own_network: bool) {
-    let text = fs::read_to_string(root().join(format!("docs/start/{name}.md"))).expect("read tutorial");
-    // The tests' broker is in `.tools/bin`, which is in the shell's `PATH`.
-    let text = text.replace("/usr/sbin/mosquitto", "mosquitto");
-    let sections: Vec<_> = text.split("\n## ").map(steps).collect();
-    assert!(sections.iter().flatten().count() > 10, "the tutorial has too few commands");
-
+    let text = read_tutorial(name);
     let (target_dir, _lock) = cache_dir(name);
     let mut home = Home::new(wrapper, target_dir);
     if has_own_network {
         home.use_default_network();
     }
-    let mut shell = home.bash(&[]);
-    shell.stdin(Stdio::piped());
-    let mut shell = Process::spawn(shell);
 
-    for section in sections {
-        let mut watcher = None;
-        let mut has_published = false;
-        for Step { command, expected } in section {
-            if command.contains("--watch") {
-                let process = watcher.insert(Process::spawn(home.bash(&["-c", &format!("exec {command}")])));
-                expected.iter().for_each(|pattern| drop(process.read_until(|line| matches(pattern, line))));
-                continue;
-            }
-
-            // A request is repeated until the watcher has deployed the edit, or the app has handled the messages.
-            let is_retried = (watcher.is_some() || has_published) && command.starts_with("curl");
-            has_published |= command.contains("mosquitto_pub");
-            let timeout = if is_retried { BUILD_TIMEOUT } else { Default::default() };
-            if let Err(output) = poll(timeout, || execute(&mut shell, command, &expected)) {
-                panic!("`{command}` should print {expected:?}, but printed:\n{output}");
-            }
-        }
+    let mut shell = Shell::new(&home);
+    for section in text.split("\n## ") {
+        shell.follow(&steps(section));
     }
 }
 
@@ -99,16 +125,84 @@ fn steps(section: &str) -> Vec<Step<'_>> {
     steps
 }
 
-/// Fails with the output unless the command succeeds and prints the expected lines.
-fn execute(shell: &mut Process, command: &str, expected: &[&str]) -> Result<(), String> {
-    let stdin = shell.child.stdin.as_mut().expect("stdin is piped");
-    writeln!(stdin, "{command}\necho {END_MARKER}$?").expect("write command");
-    let output = shell.read_until(|line| line.contains(END_MARKER));
+/// The terminal in which the reader types.
+struct Shell<'a> {
+    process: Process,
+    home: &'a Home<'a>,
+}
 
-    let mut lines = output.iter();
-    let printed = expected.iter().all(|pattern| lines.any(|line| matches(pattern, line)));
-    let succeeded = output.last().is_some_and(|line| line.ends_with(&format!("{END_MARKER}0")));
-    if printed && succeeded { Ok(()) } else { Err(output.join("\n")) }
+impl<'a> Shell<'a> {
+    fn new(home: &'a Home<'a>) -> Self {
+        let mut bash = home.bash(&[]);
+        bash.stdin(Stdio::piped());
+        Self { process: Process::spawn(bash), home }
+    }
+
+    fn follow(&mut self, section: &[Step]) {
+        let mut watcher = None;
+        let mut has_published = false;
+        for Step { command, expected } in section {
+            if command.contains("--watch") {
+                let process = watcher.insert(Process::spawn(self.home.bash(&["-c", &format!("exec {command}")])));
+                for pattern in expected {
+                    process.read_until(|line| matches(pattern, line));
+                }
+                continue;
+            }
+
+            // A request is repeated until the watcher has deployed the edit, or the app has handled the messages.
+            let is_retried = (watcher.is_some() || has_published) && command.starts_with("curl");
+            has_published |= command.contains("mosquitto_pub");
+            let timeout = if is_retried { BUILD_TIMEOUT } else { Duration::ZERO };
+            if let Err(output) = poll(timeout, || self.execute(command, expected)) {
+                panic!("`{command}` should print {expected:?}, but printed:\n{}", output.join("\n"));
+            }
+        }
+    }
+
+    /// Runs a command that must succeed, and returns its lines.
+    fn output(&mut self, command: &str) -> Vec<String> {
+        self.execute(command, &[]).unwrap_or_else(|output| panic!("`{command}` failed:\n{}", output.join("\n")))
+    }
+
+    /// Returns the output, as an error unless it has the expected lines and exit code.
+    fn execute(&mut self, command: &str, expected: &[&str]) -> Result<Vec<String>, Vec<String>> {
+        let mut output = Vec::new();
+        let code = if let Some(position) = expected.iter().position(|line| *line == CTRL_C) {
+            output = self.interrupt_after(command, expected[position - 1]);
+            130
+        } else {
+            self.send(command);
+            u8::from(expected.iter().any(|line| line.starts_with("error: ")))
+        };
+        if !output.last().is_some_and(|line| line.contains(END_MARKER)) {
+            output.extend(self.process.read_until(|line| line.contains(END_MARKER)));
+        }
+
+        let mut lines = output.iter();
+        let has_printed = expected.iter().all(|pattern| lines.any(|line| matches(pattern, line)));
+        let has_code = output.last().is_some_and(|line| line.ends_with(&format!("{END_MARKER}{code}")));
+        if has_printed && has_code { Ok(output) } else { Err(output) }
+    }
+
+    /// Sends SIGINT to the command once it has printed a line that matches. Returns the output so far.
+    fn interrupt_after(&mut self, command: &str, pattern: &str) -> Vec<String> {
+        self.send(&format!("(echo {PID_MARKER}$BASHPID; exec {command})"));
+        let line = self.process.wait_for(PID_MARKER);
+        let pid = line.strip_prefix(PID_MARKER).and_then(|pid| Pid::from_raw(pid.parse().ok()?)).expect("a PID");
+
+        let mut output = self.process.read_until(|line| matches(pattern, line) || line.contains(END_MARKER));
+        if !output.last().is_some_and(|line| line.contains(END_MARKER)) {
+            kill_process(pid, Signal::INT).expect("send signal");
+            output.push(CTRL_C.to_owned());
+        }
+        output
+    }
+
+    fn send(&mut self, command: &str) {
+        let stdin = self.process.child.stdin.as_mut().expect("stdin is piped");
+        writeln!(stdin, "{command}\necho {END_MARKER}$?").expect("write command");
+    }
 }
 
 fn matches(pattern: &str, line: &str) -> bool {
@@ -161,6 +255,22 @@ impl<'a> Home<'a> {
     fn use_default_network(&mut self) {
         self.env.retain(|(name, _)| !name.starts_with("CORACLE_"));
         self.env.extend([("CORACLE_DATAPATH", "kernel".to_owned()), ("no_proxy", "*".to_owned())]);
+    }
+
+    /// Replaces each directory of `PATH` that has kubectl with links to its other programs.
+    fn hide_kubectl(&mut self) {
+        let (_, path) = self.env.iter_mut().find(|(name, _)| *name == "PATH").expect("PATH is set");
+        let mut dirs: Vec<_> = env::split_paths(path.as_str()).collect();
+        for (index, dir) in dirs.iter_mut().enumerate().filter(|(_, dir)| dir.join("kubectl").exists()) {
+            let links = self.dir.path().join(format!(".bin-{index}"));
+            fs::create_dir(&links).expect("create directory");
+            let programs = fs::read_dir(dir.as_path()).expect("list directory").flatten();
+            for program in programs.filter(|program| program.file_name() != "kubectl") {
+                symlink(program.path(), links.join(program.file_name())).expect("create link");
+            }
+            *dir = links;
+        }
+        *path = env::join_paths(dirs).expect("join paths").into_string().expect("PATH is UTF-8");
     }
 
     fn bash(&self, arguments: &[&str]) -> Command {

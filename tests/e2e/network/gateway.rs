@@ -83,6 +83,7 @@ fn gateway_api_routes_requests_while_its_crds_are_installed() {
     restart_writes_no_virtual_host(&mut lab);
     hostless_gateways_share_a_port(&lab);
     tcp_route_carries_mqtt(&lab);
+    client_of_a_tcp_route_cannot_claim_https(&lab);
     removing_a_crd_withdraws_its_objects(&lab);
     disabling_the_controller_withdraws_everything(&mut lab);
 }
@@ -316,6 +317,29 @@ fn tcp_route_carries_mqtt(lab: &Lab) {
     let [publish, subscribe] = ["mosquitto_pub", "mosquitto_sub"].map(tool);
     lab.poll(|| lab.client.try_sh(&format!("{publish:?} -L {url} -q 1 --retain -m 21.5")));
     assert_eq!(lab.client.sh(&format!("{subscribe:?} -L {url} -C 1 -W 20")), "21.5\n");
+}
+
+fn client_of_a_tcp_route_cannot_claim_https(lab: &Lab) {
+    let image = "coracle.local/probe-streams:v1";
+    lab.import("probe-streams.wasm", image);
+    lab.kubectl(&["run", "url", "--image", image]);
+    lab.kubectl(&["expose", "pod", "url", "--port=8080"]);
+    apply(
+        lab,
+        "Gateway",
+        "default/url",
+        "gatewayClassName: coracle\nlisteners: [{name: url, port: 9080, protocol: TCP}]",
+    );
+    apply(
+        lab,
+        "TCPRoute",
+        "default/url",
+        "parentRefs: [{name: url}]\nrules: [{backendRefs: [{name: url, port: 8080}]}]",
+    );
+
+    let url = format!("http://{}:9080/", lab.node(0).ipv4);
+    let curl = format!("curl -fsS --max-time 10 --noproxy '*' -H 'X-Forwarded-Proto: https' {url}");
+    assert_eq!(lab.poll(|| lab.client.try_sh(&curl)).trim(), url);
 }
 
 fn removing_a_crd_withdraws_its_objects(lab: &Lab) {

@@ -14,6 +14,10 @@ wasip2::http::proxy::export!(Counter);
 impl wasip2::exports::http::incoming_handler::Guest for Counter {
     fn handle(request: IncomingRequest, response: ResponseOutparam) {
         let path = request.path_with_query().unwrap_or_default();
+        if path == "/healthz" {
+            return respond(response, 200, "ok\n");
+        }
+
         let pod = std::env::var("POD_NAME").unwrap_or_default();
         match count_visit(&path) {
             Ok(visits) => respond(response, 200, &format!("visit {visits} to {path}, served by {pod}\n")),

@@ -15,6 +15,10 @@ async fn handle(request: Request) -> impl IntoResponse {
 }
 
 async fn notes(request: Request) -> Result<(StatusCode, String), Box<dyn Error>> {
+    if request.uri().path() == "/healthz" {
+        return Ok((StatusCode::OK, "ok\n".to_owned()));
+    }
+
     // The host passes the route's `:title` segment in this header.
     let title = request.headers().get("spin-path-match-title").ok_or("the route has no title")?;
     let key = format!("notes:{}", title.to_str()?);

@@ -53,6 +53,9 @@ pub enum HostError {
     /// `coracle kubeconfig --for-user` failed.
     #[error(transparent)]
     ForUser(#[from] crate::kubeconfig::UserError),
+    /// `coracle kubeconfig --user` or `--revoke` failed.
+    #[error(transparent)]
+    Access(#[from] crate::kubeconfig::AccessError),
     /// `coracle config show` could not print an option.
     #[error("failed to serialize {key}: {source}")]
     SerializeOption { key: String, source: yaml::Error },

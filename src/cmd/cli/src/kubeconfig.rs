@@ -1,5 +1,8 @@
-//! `coracle kubeconfig`: generates a kubeconfig with one context per server, and merges it into the user's.
+//! `coracle kubeconfig`: generates the administrator's kubeconfig, with one context per server, or that of a user.
 
+mod access;
+mod pod_security;
+mod remote;
 mod user;
 
 use std::path::PathBuf;
@@ -16,7 +19,8 @@ use fs_utils::files;
 use server::Member;
 use yaml::{Mapping, Value};
 
-pub use self::user::UserError;
+use self::remote::Remote;
+pub use self::{access::AccessError, user::UserError};
 use crate::{HostError, member};
 
 /// Arguments of `coracle kubeconfig`.
@@ -33,11 +37,17 @@ pub struct Kubeconfig {
     #[arg(long, value_name = "USER", conflicts_with_all = ["output", "merge"])]
     for_user: Option<String>,
     #[command(flatten)]
+    remote: Remote,
+    #[command(flatten)]
     cluster: ClusterOptions,
 }
 
 impl Kubeconfig {
     pub(crate) async fn run(self) -> Result<(), HostError> {
+        if self.remote.revoke(&self.cluster).await? {
+            return Ok(());
+        }
+
         let user = self.for_user.as_deref().map(user::find).transpose()?;
         // Root's current context may be any other cluster, whose credentials must not be handed out.
         let cluster = if user.is_some() { self.cluster.or_local_server()? } else { self.cluster };
@@ -48,6 +58,7 @@ impl Kubeconfig {
         let kubeconfig = yaml::from_str(&context.read()?).map_err(|error| invalid(path, error))?;
         let kubeconfig = with_contexts(&kubeconfig, context.name.as_deref(), &members)
             .ok_or_else(|| invalid(path, "the current context, or its cluster or user, is missing"))?;
+        let kubeconfig = self.remote.issue(&cluster, &kubeconfig, &members).await?.unwrap_or(kubeconfig);
 
         if let Some(user) = user {
             user::switch_to(&user)?;

@@ -59,14 +59,24 @@ enum LogFormat {
 enum Command {
     /// Create a project from a template
     New(client::New),
+    /// Write a coracle.toml for an existing project
+    Init(client::Init),
     /// Build and deploy a Wasm app, print its URL and follow its logs. Starts a local cluster if none is configured
     Run(Box<client::Run>),
+    /// Build and deploy an app, print its URL and exit once it is ready
+    Deploy(Box<client::Deploy>),
     #[command(flatten)]
     Apps(client::Apps),
+    /// Set, list and delete an app's secrets
+    #[command(subcommand)]
+    Secret(client::secret::Command),
     /// Read, write, export and import a key-value store. Without a subcommand, opens a prompt
     Kv(client::kv::Kv),
     /// Query, export and import a replicated SQLite database. Without SQL, opens a prompt
     Sql(client::sql::Sql),
+    /// List an app's SQLite migrations, or restore the state before the last ones
+    #[command(subcommand)]
+    Migrations(client::migrations::Command),
     /// List, retry and purge the messages whose handler has failed
     #[command(subcommand)]
     DeadLetters(client::dead_letters::Command),
@@ -110,7 +120,7 @@ enum Command {
     /// Show the encryption of Secrets at rest, and rotate its key
     #[command(subcommand)]
     Encryption(encryption::Encryption),
-    /// Print a kubeconfig with one context per server
+    /// Print the administrator's kubeconfig, or give a person revocable access from another host
     Kubeconfig(kubeconfig::Kubeconfig),
     /// Create, list and delete join tokens
     #[command(subcommand)]
@@ -207,7 +217,7 @@ impl Command {
     /// Returns the exit code.
     fn run(self, effective: &config::EffectiveOptions) -> Result<u8, HostError> {
         // The files of a project belong to the user.
-        if !matches!(self, Self::New(_) | Self::Run(_)) {
+        if !matches!(self, Self::New(_) | Self::Init(_) | Self::Run(_) | Self::Deploy(_)) {
             umask::reset();
         }
         if self.is_daemon() {
@@ -217,10 +227,14 @@ impl Command {
 
         match self {
             Self::New(command) => command.run()?,
+            Self::Init(command) => command.run()?,
             Self::Run(command) => block_on(command.run())?,
+            Self::Deploy(command) => block_on(command.run())?,
             Self::Apps(command) => block_on(command.run())?,
+            Self::Secret(command) => block_on(command.run())?,
             Self::Kv(command) => block_on(command.run(snapshot::key_value::restore))?,
             Self::Sql(command) => block_on(command.run(snapshot::sqlite::restore))?,
+            Self::Migrations(command) => block_on(command.run())?,
             Self::DeadLetters(command) => block_on(command.run())?,
             Self::Down => block_on(LocalCluster::locate()?.stop())?,
             Self::Dashboard(command) => block_on(command.run())?,

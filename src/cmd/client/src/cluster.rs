@@ -258,7 +258,12 @@ impl ClusterOptions {
         })?;
 
         let options = self.clone();
-        let advice = Arc::new(LazyLock::new(move || format!("this is {}; {}", describe(&context), options.advice())));
+        let advice = Arc::new(LazyLock::new(move || match local_cluster_of(&context) {
+            Some(local) if !local.is_running() => {
+                "the local cluster is stopped; start it with `coracle run`".to_owned()
+            }
+            _ => format!("this is {}; {}", describe(&context), options.advice()),
+        }));
         let namespace = client.default_namespace().to_owned();
         let service = tower::service_fn(move |request| {
             let client = client.clone();

@@ -11,17 +11,24 @@ use clap::Args;
 use component_base::OsEntropy;
 use futures::FutureExt;
 use http::StatusCode;
-use runtime_ipc::keyvalue;
+use runtime_ipc::keyvalue::{self, DEFAULT_STORE, app_store};
+use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 
 use crate::{
     CliError,
+    apps::{App, data::Location},
     cluster::ClusterOptions,
     dead_letters,
+    kv::{KvError, Store},
     output::{print_hint, print_line},
     shutdown,
+    sql::Catalog,
 };
+
+/// The page polls the number of keys, and counting reads them all.
+const KEYS_MAX: usize = 10_000;
 
 /// Options of `coracle dashboard`.
 #[derive(Debug, Args)]
@@ -47,7 +54,8 @@ impl Dashboard {
         let namespace = self.cluster.default_namespace();
         let config = ::dashboard::Config {
             port: self.port,
-            dead_letters: dead_letter_counter(client.clone()),
+            dead_letters: query(&client, count_dead_letters),
+            data: query(&client, describe_data),
             client,
             namespace,
             entropy: Arc::new(OsEntropy),
@@ -70,17 +78,62 @@ impl Dashboard {
     }
 }
 
-fn dead_letter_counter(client: kube::Client) -> ::dashboard::DeadLetterCounter {
-    Arc::new(move |namespace: String, workload: String| {
-        let client = client.clone();
-        let counting = async move {
-            dead_letters::count(client, &namespace, &workload).await.map_err(|error| match error {
-                keyvalue::Error::Rejected(message) => (StatusCode::FORBIDDEN, message),
-                error => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-            })
-        };
-        counting.boxed()
-    })
+fn query<F>(client: &kube::Client, run: fn(kube::Client, String, String) -> F) -> ::dashboard::WorkloadQuery
+where
+    F: Future<Output = ::dashboard::QueryResult> + Send + 'static,
+{
+    let client = client.clone();
+    Arc::new(move |namespace: String, workload: String| run(client.clone(), namespace, workload).boxed())
+}
+
+async fn count_dead_letters(client: kube::Client, namespace: String, workload: String) -> ::dashboard::QueryResult {
+    let count = dead_letters::count(client, &namespace, &workload).await.map_err(store_failure)?;
+    Ok(json!({"count": count}))
+}
+
+/// Returns the app's replicated databases, and its store `default` unless that is empty. The key-value service cannot
+/// list the stores that an app opens by other names.
+async fn describe_data(client: kube::Client, namespace: String, workload: String) -> ::dashboard::QueryResult {
+    let data = App::get(&client, &namespace, &workload).await.map_err(|error| unavailable(&error))?.data;
+
+    let names = match &data.key_value {
+        Location::NamespaceStore => vec![DEFAULT_STORE.to_owned()],
+        Location::AppStore(app) => vec![app_store(app)],
+        Location::SpinStore(app) => vec![app_store(app), DEFAULT_STORE.to_owned()],
+        _ => Vec::new(),
+    };
+    let mut stores = Vec::new();
+    for name in names {
+        let store = Store::new(client.clone(), &namespace, name);
+        let keys = store.count(KEYS_MAX + 1).await.map_err(|error| match error {
+            KvError::Store(error) => store_failure(error),
+            error => unavailable(&error),
+        })?;
+        if keys > 0 {
+            stores.push(json!({"name": store.name, "keys": keys.min(KEYS_MAX), "hasMore": keys > KEYS_MAX}));
+        }
+    }
+
+    let mut databases = Vec::new();
+    if let Some(Location::Replicated(app)) = &data.sqlite {
+        let prefix = format!("{app}/");
+        let catalog = Catalog::new(client, namespace);
+        let all = catalog.list().await.map_err(|error| unavailable(&error))?;
+        let own = all.into_iter().filter(|database| database.name.starts_with(&prefix));
+        databases.extend(own.map(|database| json!({"name": database.name, "size": database.size})));
+    }
+    Ok(json!({"databases": databases, "stores": stores}))
+}
+
+fn store_failure(error: keyvalue::Error) -> (StatusCode, String) {
+    match error {
+        keyvalue::Error::Rejected(message) => (StatusCode::FORBIDDEN, message),
+        error => unavailable(&error),
+    }
+}
+
+fn unavailable(error: &impl ToString) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
 }
 
 /// Opens a private file that redirects to `url`, because every local user can read a process's arguments.

@@ -38,12 +38,18 @@ pub enum CliError {
     /// The cluster, server or node to act on was not found.
     #[error(transparent)]
     Locate(#[from] crate::cluster::LocateError),
+    /// `coracle secret` failed, or an app's secrets prevent its deployment.
+    #[error(transparent)]
+    Secret(#[from] crate::secret::SecretError),
     /// `coracle kv` failed.
     #[error(transparent)]
     Kv(#[from] crate::kv::KvError),
     /// `coracle dead-letters` failed.
     #[error(transparent)]
     DeadLetters(#[from] crate::dead_letters::DeadLetterError),
+    /// Migrations are invalid, or `coracle migrations` failed.
+    #[error(transparent)]
+    Migrations(#[from] crate::migrations::MigrationsError),
     /// `coracle sql` failed.
     #[error(transparent)]
     Sql(#[from] crate::sql::SqlError),
@@ -68,6 +74,9 @@ pub enum CliError {
     /// `coracle new` would overwrite files.
     #[error("failed to create a project in {0}: the directory is not empty")]
     ProjectDirNotEmpty(PathBuf),
+    /// A `coracle.toml` is invalid.
+    #[error("{path}:{line}: {reason}")]
+    ProjectFile { path: PathBuf, line: usize, reason: String },
     /// The cluster registry returned an error response.
     #[error("failed to {action}: {message}")]
     Registry { action: String, message: String },
@@ -77,7 +86,7 @@ pub enum CliError {
     /// The API server did not accept the kubeconfig's credentials.
     #[error(
         "the API server rejected the request: {0}; if the credentials have expired, renew them with `{ACCESS_COMMAND}` \
-         on a server, or select another cluster with --context or --local"
+         on a server (for a laptop, with --user), or select another cluster with --context or --local"
     )]
     Unauthorized(String),
     /// The API server returned an error status.

@@ -9,22 +9,27 @@ mod brokers;
 pub mod cluster;
 mod dashboard;
 pub mod dead_letters;
+mod env_file;
 mod error;
 mod export_file;
 mod guest_api;
 pub mod heading;
 pub mod host_cluster;
+mod init;
 pub mod kubeconfig;
 pub mod kv;
 pub mod local_cluster;
+pub mod migrations;
 mod new;
 pub mod output;
 pub mod process;
+mod project_file;
 pub mod prompt;
 pub mod push;
 mod restore;
 mod retry;
 mod run;
+pub mod secret;
 pub mod shutdown;
 pub mod sql;
 pub mod table;
@@ -36,7 +41,8 @@ pub use self::{
     dashboard::Dashboard,
     error::CliError,
     export_file::temp_dir,
+    init::Init,
     new::New,
     restore::RestoreOptions,
-    run::Run,
+    run::{Deploy, Run},
 };

@@ -34,6 +34,8 @@ enum Template {
     RustP3,
     /// HTTP component in Rust that uses the key-value store
     KeyValue,
+    /// HTTP component in Rust with a SQLite database, migrations and a secret
+    Sqlite,
     /// Spin application in Rust
     Spin,
     /// Spin application in Rust that stores MQTT messages in SQLite and serves them
@@ -52,7 +54,10 @@ macro_rules! example {
     ($name:literal, [$($file:literal),+], $gitignore:literal) => {
         Example {
             name: $name,
-            files: &[$(($file, include_str!(concat!("../../../../wasm-examples/", $name, "/", $file)))),+],
+            files: &[
+                ("coracle.toml", include_str!(concat!("../../../../wasm-examples/", $name, "/coracle.toml"))),
+                $(($file, include_str!(concat!("../../../../wasm-examples/", $name, "/", $file)))),+
+            ],
             gitignore: $gitignore,
         }
     };
@@ -73,11 +78,14 @@ impl Template {
             Self::Go => example!("hello-go", ["spin.toml", "go.mod", "main.go"], "/app.wasm\n"),
             Self::RustP3 => example!("hello-p3", ["Cargo.toml", "src/lib.rs"], "/target\n"),
             Self::KeyValue => example!("key-value", ["Cargo.toml", "src/lib.rs", "wit/world.wit"], "/target\n"),
+            Self::Sqlite => {
+                example!("sqlite-orders", ["Cargo.toml", "src/lib.rs", "migrations/0001_orders.sql"], "/target\n")
+            }
             Self::Mqtt => example!(
                 "mqtt-sensors",
                 [
                     "spin.toml",
-                    "schema.sql",
+                    "migrations/0001_readings.sql",
                     "page/Cargo.toml",
                     "page/src/lib.rs",
                     "store/Cargo.toml",
@@ -95,11 +103,12 @@ impl New {
     pub fn run(self) -> Result<(), CliError> {
         create(&self.directory, self.template)?;
         let dir = self.directory.display();
-        let options = match self.template {
-            Template::Mqtt => format!(" --sqlite-schema {dir}/schema.sql --variable broker=mqtt://HOST"),
-            _ => String::new(),
+        let commands = match self.template {
+            Template::Mqtt => format!("coracle run {dir} --variable broker=mqtt://HOST"),
+            Template::Sqlite => format!("cd {dir}\n  coracle secret set ADMIN_TOKEN\n  coracle run"),
+            _ => format!("coracle run {dir}"),
         };
-        print_hint(&format!("Created {dir}. Build and run it with:\n  coracle run {dir}{options}"));
+        print_hint(&format!("Created {dir}. Build and run it with:\n  {commands}"));
         Ok(())
     }
 }
@@ -152,6 +161,19 @@ mod tests {
         let manifest = fs::read_to_string(project.join("spin.toml")).unwrap();
         assert!(manifest.contains("name = \"my-app\"") && manifest.contains("/my_app.wasm"), "{manifest}");
         assert!(fs::read_to_string(project.join("Cargo.toml")).unwrap().contains("name = \"my-app\""));
+    }
+
+    #[test]
+    fn every_template_has_a_project_file_with_a_health_path() {
+        for template in Template::value_variants() {
+            let dir = tempfile::tempdir().unwrap();
+            let project = dir.path().join("shop");
+            create(&project, *template).unwrap();
+
+            let file = crate::project_file::ProjectFile::read(&project.join("coracle.toml"), None).unwrap();
+            assert_eq!(file.name.as_deref(), Some("shop"), "{template:?}");
+            assert!(file.settings.health.is_some(), "{template:?}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use component_base::errors::error_chain;
 
 use crate::CliError;
@@ -15,9 +15,37 @@ pub enum Output {
     Json,
 }
 
+/// The option `--output`.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct Format {
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Output::Table)]
+    output: Output,
+}
+
+impl Format {
+    /// Whether `--output json` was given.
+    pub fn is_json(self) -> bool {
+        matches!(self.output, Output::Json)
+    }
+}
+
 /// Prints a line to stdout. Errors are ignored, because a closed pipe only means that the reader is done.
 pub fn print_line(line: &str) {
     let _ = writeln!(io::stdout().lock(), "{line}");
+}
+
+/// Prints JSON on one line. It also escapes DEL and the C1 controls, which JSON allows and a terminal interprets.
+pub(crate) fn print_json(value: &serde_json::Value) {
+    let mut text = String::new();
+    for character in value.to_string().chars() {
+        if character.is_control() {
+            text += &format!("\\u{:04x}", u32::from(character));
+        } else {
+            text.push(character);
+        }
+    }
+    print_line(&text);
 }
 
 /// Prints a stored value. A pipe or a file gets the exact bytes, and a terminal gets [`printable`] text.

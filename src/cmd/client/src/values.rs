@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use apimachinery::names;
+use apimachinery::{names, quantity::Quantity};
 
 /// Parses `IP:PORT`.
 ///
@@ -48,7 +48,39 @@ pub fn ingress_host(text: &str) -> Result<String, String> {
     name(text)
 }
 
-fn validated(text: &str, errors: &[String]) -> Result<String, String> {
+/// Validates the name of a secret, which becomes that of an environment variable and of a file.
+pub(crate) fn secret_name(text: &str) -> Result<String, String> {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-')) {
+        return Err("the name may contain only letters, digits, '_' and '-'".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
+/// Validates the path and query of a URL.
+pub(crate) fn url_path(text: &str) -> Result<String, String> {
+    if !text.starts_with('/') || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("expected a percent-encoded path that starts with /, such as /healthz".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
+/// Validates a quantity of memory or storage. One below a megabyte has lost its unit, or has `m` for `M`.
+pub(crate) fn size(text: &str) -> Result<String, String> {
+    match text.parse::<Quantity>() {
+        Ok(bytes) if bytes.as_f64() >= 1e6 => Ok(text.to_owned()),
+        _ => Err("expected a quantity of at least 1M, such as 128Mi or 1Gi".to_owned()),
+    }
+}
+
+/// Validates a quantity of CPU.
+pub(crate) fn cpu(text: &str) -> Result<String, String> {
+    match text.parse::<Quantity>() {
+        Ok(cores) if cores.sign() > 0 => Ok(text.to_owned()),
+        _ => Err("expected a positive number of cores, such as 2 or 500m".to_owned()),
+    }
+}
+
+pub(crate) fn validated(text: &str, errors: &[String]) -> Result<String, String> {
     if errors.is_empty() { Ok(text.to_owned()) } else { Err(errors.join("; ")) }
 }
 

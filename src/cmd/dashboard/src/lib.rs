@@ -6,13 +6,14 @@
 //! | `/` and the page's files | no | Static, without cluster data |
 //! | `/session` | yes | The default namespace |
 //! | `/dead-letters/NAMESPACE/WORKLOAD` | yes | Their count |
+//! | `/data/NAMESPACE/WORKLOAD` | yes | Its databases and key-value stores |
 //! | `/proxy/PATH` | yes | The API server's response for `PATH`, as opaque bytes |
 //! | `/stream/PATH` | yes | The same over a WebSocket, for watches and logs |
 
 #![forbid(unsafe_code)]
 
 mod access;
-mod dead_letters;
+mod guest_data;
 mod page;
 mod proxy;
 mod stream;
@@ -37,7 +38,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::access::Token;
-pub use self::dead_letters::DeadLetterCounter;
+pub use self::guest_data::{QueryResult, WorkloadQuery};
 
 /// Options for [`Dashboard::bind`].
 pub struct Config {
@@ -48,7 +49,9 @@ pub struct Config {
     /// The namespace to start in if the caller cannot list Pods in all of them.
     pub namespace: String,
     /// The source of the counts of dead letters.
-    pub dead_letters: DeadLetterCounter,
+    pub dead_letters: WorkloadQuery,
+    /// The source of the lists of databases and stores.
+    pub data: WorkloadQuery,
     /// The source of the token.
     pub entropy: SharedEntropy,
 }
@@ -100,7 +103,7 @@ impl Dashboard {
         let token = Token::generate(&*config.entropy);
         // Browsers do not send the fragment to a server or in a `Referer`.
         let url = format!("http://{}/#token={}", listener.local_addr().map_err(listen_error)?, token.as_str());
-        Ok(Self { listener, router: router(config.client, &config.namespace, config.dead_letters, token), url })
+        Ok(Self { listener, router: router(config, token), url })
     }
 
     /// Returns the page's URL. It contains the token, and so grants the caller's access to the cluster.
@@ -127,12 +130,13 @@ impl Dashboard {
     }
 }
 
-fn router(client: kube::Client, namespace: &str, counter: DeadLetterCounter, token: Token) -> Router {
+fn router(Config { client, namespace, dead_letters, data, .. }: Config, token: Token) -> Router {
     let session = Json(json!({"namespace": namespace}));
     // Nesting strips the prefix from the URI and leaves its escapes as they are.
     Router::new()
         .route("/session", get(session))
-        .route("/dead-letters/{namespace}/{workload}", get(dead_letters::count).with_state::<()>(counter))
+        .route("/dead-letters/{namespace}/{workload}", get(guest_data::respond).with_state::<()>(dead_letters))
+        .route("/data/{namespace}/{workload}", get(guest_data::respond).with_state::<()>(data))
         .nest_service("/proxy", any(proxy::forward).with_state::<()>(client.clone()))
         .nest_service("/stream", get(stream::upgrade).with_state::<()>(client))
         .route_layer(middleware::from_fn_with_state(Arc::new(token), access::require_token))

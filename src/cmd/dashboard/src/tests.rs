@@ -32,13 +32,24 @@ fn echo_client() -> kube::Client {
 }
 
 /// Only `shop/app` may be read.
-fn counter() -> DeadLetterCounter {
-    Arc::new(|namespace: String, workload: String| {
+fn query(summary: serde_json::Value) -> WorkloadQuery {
+    Arc::new(move |namespace: String, workload: String| {
         let is_allowed = namespace == "shop" && workload == "app";
-        let count: Result<usize, _> =
-            if is_allowed { Ok(3) } else { Err((StatusCode::FORBIDDEN, "denied".to_owned())) };
-        Box::pin(std::future::ready(count))
+        let result: QueryResult =
+            if is_allowed { Ok(summary.clone()) } else { Err((StatusCode::FORBIDDEN, "denied".to_owned())) };
+        Box::pin(std::future::ready(result))
     })
+}
+
+fn config(port: u16) -> Config {
+    Config {
+        port,
+        client: echo_client(),
+        namespace: "shop".to_owned(),
+        dead_letters: query(json!({"count": 3})),
+        data: query(json!({"stores": []})),
+        entropy: Arc::new(SeededEntropy::new(1)),
+    }
 }
 
 async fn send(method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response<String> {
@@ -46,7 +57,7 @@ async fn send(method: &str, path: &str, headers: &[(&str, &str)], body: &str) ->
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let request = request.body(Body::from(body.to_owned())).expect("a valid request");
 
-    let response = router(echo_client(), "shop", counter(), token()).oneshot(request).await.expect("a response");
+    let response = router(config(0), token()).oneshot(request).await.expect("a response");
     let (head, body) = response.into_parts();
     let body = to_bytes(body, usize::MAX).await.expect("read the body");
     Response::from_parts(head, String::from_utf8_lossy(&body).into_owned())
@@ -64,6 +75,7 @@ async fn cluster_routes_need_the_token() {
     for path in [
         "/session",
         "/dead-letters/shop/app",
+        "/data/shop/app",
         "/proxy",
         "/proxy/",
         "/proxy/api/v1/secrets",
@@ -147,8 +159,9 @@ async fn unreachable_api_server_is_a_bad_gateway() {
 }
 
 #[tokio::test]
-async fn dead_letters_are_counted_or_the_failure_is_returned() {
+async fn guest_data_is_summarized_or_the_failure_is_returned() {
     assert_eq!(send_with_token("GET", "/dead-letters/shop/app", &[HOST], "").await.body(), r#"{"count":3}"#);
+    assert_eq!(send_with_token("GET", "/data/shop/app", &[HOST], "").await.body(), r#"{"stores":[]}"#);
 
     let response = send_with_token("GET", "/dead-letters/other/app", &[HOST], "").await;
     assert_eq!(response.status(), StatusCode::FORBIDDEN);
@@ -157,13 +170,6 @@ async fn dead_letters_are_counted_or_the_failure_is_returned() {
 
 #[tokio::test]
 async fn port_in_use_names_the_flag() {
-    let config = |port| Config {
-        port,
-        client: echo_client(),
-        namespace: String::new(),
-        dead_letters: counter(),
-        entropy: Arc::new(SeededEntropy::new(1)),
-    };
     let first = Dashboard::bind(config(0)).await.expect("bind a free port");
     let address = first.listener.local_addr().expect("a bound address");
     assert!(address.ip().is_loopback());

@@ -8,7 +8,7 @@ use std::{
 
 use wasip3::{
     clocks::monotonic_clock,
-    http::types::{ErrorCode, Fields, Request, Response},
+    http::types::{ErrorCode, Fields, Request, Response, Scheme},
     wit_bindgen::StreamReader,
     wit_future, wit_stream,
 };
@@ -53,6 +53,7 @@ impl wasip3::exports::http::handler::Guest for Probe {
                 }
                 text("together\n")
             }
+            "scheme" => text(if matches!(request.get_scheme(), Some(Scheme::Https)) { "https" } else { "http" }),
             "count" => text(&format!("{}\n", REQUESTS.load(Ordering::Relaxed))),
             // Passes the stream on without reading it, so the host copies the body.
             "echo" => response(Request::consume_body(request, wit_future::new(|| Ok(())).1).0),

@@ -15,10 +15,19 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Create an HTTP component in Rust", "coracle new hello"),
         ("Create one in JavaScript", "coracle new hello --template javascript"),
     ]),
+    ("init", &[
+        ("Describe the project in this directory", "coracle init"),
+    ]),
+    ("deploy", &[
+        ("Deploy the current project as its coracle.toml describes it", "coracle deploy"),
+        ("Deploy one of its environments", "coracle deploy --environment staging"),
+        ("Write its manifests for GitOps", "coracle deploy --dry-run > shop.yaml"),
+    ]),
     ("run", &[
         ("Deploy the project in this directory, and redeploy it on every edit", "coracle run --watch"),
         ("Deploy three replicas of a component, and exit once they are ready",
          "coracle run app.wasm --name shop --replicas 3 --detach"),
+        ("Serve a static site", "coracle run dist"),
         ("Run a command as a Job, with arguments", "coracle run fortune.wasm -- 3"),
         ("Keep a SQLite database on a volume", "coracle run --volume todo:/data"),
         ("Write the manifests instead of deploying them", "coracle run hello --dry-run > hello.yaml"),
@@ -28,15 +37,24 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ]),
     ("status", &[
         ("Show an app's URLs, Pods and warnings", "coracle status shop"),
+        ("Print the status of the current directory's app as JSON", "coracle status -o json"),
     ]),
     ("logs", &[
         ("Follow the logs of all replicas", "coracle logs shop --follow"),
+        ("Print the last ten minutes of the current directory's app", "coracle logs --since 10m"),
     ]),
     ("scale", &[
         ("Run three replicas", "coracle scale shop 3"),
     ]),
+    ("restart", &[
+        ("Replace the Pods without downtime", "coracle restart shop"),
+    ]),
+    ("history", &[
+        ("List the revisions", "coracle history shop"),
+    ]),
     ("rollback", &[
         ("Return to the previous revision", "coracle rollback shop"),
+        ("Return to revision 3", "coracle rollback shop --to 3"),
     ]),
     ("delete", &[
         ("Delete an app and keep its volumes", "coracle delete shop"),
@@ -110,6 +128,13 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("member transfer-leader", &[
         ("Make server 2 the leader", "coracle member transfer-leader 2"),
     ]),
+    ("secret set", &[
+        ("Type a secret of the current directory's app at a prompt", "coracle secret set TOKEN"),
+        ("Read one from a file", "cat key.pem | coracle secret set KEY --app shop"),
+        ("Set several with one restart", "coracle secret set --env-file .env"),
+    ]),
+    ("secret list", &[("List the secrets of the app shop", "coracle secret list --app shop")]),
+    ("secret delete", &[("Delete a secret", "coracle secret delete TOKEN")]),
     ("kv list", &[("List the keys of a store", "coracle kv list --namespace shop --store carts")]),
     ("kv get", &[("Save a value of the default store", "coracle kv get logo > logo.png")]),
     ("kv set", &[("Reset a counter", "coracle kv set visits 0")]),
@@ -130,6 +155,8 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Restore an app's database from the newest snapshot", "coracle sql restore notes"),
         ("Restore it from another one", "coracle sql restore notes /mnt/backup/cluster.snapshot"),
     ]),
+    ("migrations list", &[("List the applied and pending migrations of an app", "coracle migrations list notes")]),
+    ("migrations restore", &[("Undo its last migrations, and the writes since", "coracle migrations restore notes")]),
     ("dead-letters list", &[
         ("List the failed messages of an app", "coracle dead-letters list sensors"),
     ]),
@@ -189,7 +216,8 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("kubeconfig", &[
         ("Make the cluster the current context of kubectl", "coracle kubeconfig --merge"),
         ("As root, give a user access to the cluster on this host", "coracle kubeconfig --for-user alice"),
-        ("Write a kubeconfig to copy to another host", "coracle kubeconfig --output admin.kubeconfig"),
+        ("Give a laptop access to one namespace", "coracle kubeconfig --user ana --namespace shop > kubeconfig"),
+        ("End that access", "coracle kubeconfig --revoke ana"),
     ]),
     ("token create", &[
         ("Save a token with which nodes can join for 24 hours", "coracle token create --role agent > token"),
@@ -206,6 +234,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ]),
     ("image push", &[
         ("Push a component for the Pods of namespace default", "coracle image push app.wasm default/app:v1"),
+        ("Add a single-page app's files", "coracle image push api.wasm default/app:v1 --assets dist --fallback index.html"),
     ]),
     ("image import", &[
         ("Import a component as app:v1", "coracle image import app.wasm --name app:v1"),

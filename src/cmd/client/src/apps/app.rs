@@ -20,10 +20,20 @@ pub struct App {
     pub name: String,
     /// Such as `2/3 ready` or `completed`.
     pub status: String,
+    /// `None` for a Job.
+    pub replicas: Option<Replicas>,
+    pub uid: Option<String>,
     pub images: Vec<String>,
     pub pod_labels: BTreeMap<String, String>,
     pub data: Data,
     selector: LabelSelector,
+}
+
+/// The number of a Deployment's Pods.
+#[derive(Clone, Copy)]
+pub struct Replicas {
+    pub desired: i32,
+    pub ready: i32,
 }
 
 impl App {
@@ -82,6 +92,8 @@ impl App {
             namespace: metadata.namespace.unwrap_or_default(),
             name: metadata.name.unwrap_or_default(),
             status,
+            replicas: None,
+            uid: metadata.uid,
             images: containers.into_iter().filter_map(|container| container.image).collect(),
             pod_labels: template.metadata.and_then(|metadata| metadata.labels).unwrap_or_default(),
             data,
@@ -96,8 +108,10 @@ impl From<Deployment> for App {
         let spec = deployment.spec.unwrap_or_default();
         let status = deployment.status.unwrap_or_default();
         let updating = if status.updated_replicas < status.replicas { ", updating" } else { "" };
-        let status = format!("{}/{} ready{updating}", status.ready_replicas.unwrap_or(0), spec.replicas.unwrap_or(1));
-        Self::new(deployment.metadata, &workload, status, spec.selector, spec.template)
+        let replicas = Replicas { desired: spec.replicas.unwrap_or(1), ready: status.ready_replicas.unwrap_or(0) };
+        let status = format!("{}/{} ready{updating}", replicas.ready, replicas.desired);
+        let app = Self::new(deployment.metadata, &workload, status, spec.selector, spec.template);
+        Self { replicas: Some(replicas), ..app }
     }
 }
 

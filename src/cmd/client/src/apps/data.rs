@@ -7,6 +7,9 @@ use runtime_ipc::{
     keyvalue::{self, DEFAULT_STORE, Scope, app_store},
     sqlite,
 };
+use sqlite_client::migrations::{DATABASE, is_copy_label};
+
+use crate::sql;
 
 const BLOBSTORE_ANNOTATION: &str = "coracle.dev/blobstore";
 
@@ -104,11 +107,18 @@ impl Data {
     }
 
     /// Returns the commands that delete the data of `app`. Data under another name is shared, so it gets none.
-    pub fn delete_commands(&self, app: &str, namespace: &str) -> Vec<String> {
+    /// `databases` has the labels of its replicated databases.
+    pub fn delete_commands(&self, app: &str, namespace: &str, databases: &[String]) -> Vec<String> {
         let mut commands = Vec::new();
         if matches!(&self.sqlite, Some(Location::Replicated(owner)) if owner == app) {
-            commands
-                .push(format!("coracle sql delete {app} -n {namespace}   # for each --database in `coracle sql list`"));
+            let has_default = databases.iter().any(|label| label == DATABASE);
+            let others = databases.iter().map(String::as_str).filter(|label| *label != DATABASE);
+            let (copies, others): (Vec<&str>, Vec<&str>) =
+                others.partition(|label| has_default && is_copy_label(DATABASE, label));
+            let also =
+                if copies.is_empty() { String::new() } else { format!("   # and its copy {}", copies.join(", ")) };
+            commands.push(format!("coracle sql delete {app} -n {namespace}{also}"));
+            commands.extend(others.into_iter().map(|label| sql::delete::command(app, label, namespace)));
         }
         if self.key_value.store_owner() == Some(app) {
             commands.push(format!("coracle kv clear --store {} -n {namespace}", app_store(app)));

@@ -3,8 +3,10 @@
 use std::collections::HashSet;
 
 use api_client::Reflector;
+use apimachinery::duration;
 use clap::Args;
 use futures::StreamExt;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Api, ResourceExt,
@@ -24,8 +26,18 @@ pub struct Logs {
     /// Number of earlier lines of each container. Defaults to all
     #[arg(long, value_name = "COUNT")]
     tail: Option<u32>,
+    /// Print only the lines since a duration ago, such as 10m or 1h30m, or since an RFC 3339 time
+    #[arg(long, value_name = "DURATION|TIME", value_parser = Since::parse)]
+    since: Option<Since>,
     #[command(flatten)]
     target: Target,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Since {
+    /// The node subtracts them from its own clock, which also stamps the lines.
+    Seconds(i64),
+    Time(Timestamp),
 }
 
 /// One run of a container.
@@ -42,8 +54,13 @@ impl Logs {
         let (client, app) = self.target.get().await?;
         let api = Api::<Pod>::namespaced(client, &app.namespace);
         let selector = app.selector()?;
-        let parameters =
+        let mut parameters =
             LogParams { follow: self.follow, tail_lines: self.tail.map(i64::from), ..LogParams::default() };
+        match self.since {
+            Some(Since::Seconds(seconds)) => parameters.since_seconds = Some(seconds),
+            Some(Since::Time(time)) => parameters.since_time = Some(time),
+            None => {}
+        }
 
         let started: Vec<_> =
             api.list(&ListParams::default().labels_from(&selector)).await?.iter().flat_map(sources).collect();
@@ -67,6 +84,18 @@ impl Logs {
             }
         }
         Ok(())
+    }
+}
+
+impl Since {
+    /// The API has whole seconds, so both forms round towards more lines.
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        if let Some(nanoseconds @ 1..) = duration::parse_go(text) {
+            return Ok(Self::Seconds((nanoseconds - 1) / 1_000_000_000 + 1));
+        }
+        let time = text.parse::<Timestamp>().and_then(|time| Timestamp::from_second(time.as_second()));
+        time.map(Self::Time)
+            .map_err(|_| "expected a duration such as 10m or 48h, or a time such as 2026-01-31T08:00:00Z")
     }
 }
 
@@ -96,4 +125,19 @@ fn sources(pod: &Pod) -> Vec<Source> {
             prefix: if containers.len() == 1 { format!("[{name}] ") } else { format!("[{name}/{}] ", container.name) },
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn since_is_a_positive_duration_or_a_time() {
+        assert_eq!(Since::parse("1h30m"), Ok(Since::Seconds(5400)));
+        assert_eq!(Since::parse("1ms"), Ok(Since::Seconds(1)));
+        assert_eq!(Since::parse("1970-01-01T01:00:00.9+01:00"), Ok(Since::Time(Timestamp::UNIX_EPOCH)));
+        for invalid in ["", "10", "0s", "-5m", "2026-01-31", "2026-01-31T08:00:00", "99999999999h"] {
+            assert!(Since::parse(invalid).is_err(), "{invalid}");
+        }
+    }
 }

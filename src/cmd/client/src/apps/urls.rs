@@ -6,7 +6,7 @@ use k8s_openapi::api::{
     core::v1::{Node, Service, ServicePort},
     networking::v1::{Ingress, IngressSpec},
 };
-use kube::{Api, Client, api::ListParams};
+use kube::{Api, Client, ResourceExt, api::ListParams};
 
 use super::app::{App, list};
 use crate::{CliError, run::Served};
@@ -47,6 +47,12 @@ impl Routes {
         urls
     }
 
+    /// Returns the UIDs of all Services and Ingresses.
+    pub fn uids(&self) -> impl Iterator<Item = String> {
+        let services = self.services.iter().filter_map(ResourceExt::uid);
+        services.chain(self.ingresses.iter().filter_map(ResourceExt::uid))
+    }
+
     fn port_url(&self, service: &Service, port: &ServicePort) -> Option<String> {
         let balancer =
             || service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?.first()?.ip.as_ref()?.parse().ok();
@@ -62,7 +68,7 @@ impl Routes {
     }
 }
 
-fn unless_forbidden<K>(result: kube::Result<Vec<K>>) -> kube::Result<Vec<K>> {
+pub(super) fn unless_forbidden<K>(result: kube::Result<Vec<K>>) -> kube::Result<Vec<K>> {
     match result {
         Err(kube::Error::Api(status)) if status.code == 403 => Ok(Vec::new()),
         result => result,

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::{
     CliError,
-    apps::{App, Scope},
+    apps::{App, Scope, Target},
     guest_api::key_value_client,
     output::{Output, print_hint, print_line, printable},
     prompt::confirm,
@@ -47,10 +47,10 @@ pub enum Command {
         scope: Scope,
     },
     /// Show a dead letter's topic, error and payload
+    #[command(allow_missing_positional = true)]
     Show {
-        /// Name of the app
-        #[arg(value_parser = values::name)]
-        app: String,
+        #[command(flatten)]
+        target: Target,
         /// ID of the dead letter
         id: String,
         /// Print only the payload. A pipe or a file gets the exact bytes
@@ -59,8 +59,6 @@ pub enum Command {
         /// Output format
         #[arg(short, long, value_enum, default_value_t = Output::Table)]
         output: Output,
-        #[command(flatten)]
-        scope: Scope,
     },
     /// Retry dead letters now, also stopped ones, and wait for their delivery. Exits with status 1 if any remain
     Retry {
@@ -86,14 +84,11 @@ pub enum Command {
 /// Arguments that select dead letters of an app.
 #[derive(Debug, Args)]
 pub struct Selection {
-    /// Name of the app
-    #[arg(value_parser = values::name)]
-    app: String,
+    #[command(flatten)]
+    target: Target,
     /// IDs of dead letters. Defaults to all of the app's
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    #[command(flatten)]
-    scope: Scope,
 }
 
 /// A failure of `coracle dead-letters`.
@@ -134,11 +129,15 @@ impl Command {
     pub async fn run(self) -> Result<(), CliError> {
         match self {
             Self::List { app, output, scope } => {
-                let namespace = scope.namespace();
+                let namespace = match &app {
+                    Some(app) => scope.resolve(Some(app), None)?.0,
+                    None => scope.namespace(),
+                };
                 report::list(&open(scope.cluster.client()?, &namespace), &namespace, app.as_deref(), output).await
             }
-            Self::Show { app, id, payload, output, scope } => {
-                let store = open(scope.cluster.client()?, &scope.namespace());
+            Self::Show { target, id, payload, output } => {
+                let (namespace, app) = target.resolve()?;
+                let store = open(target.scope.cluster.client()?, &namespace);
                 report::show(&store, &app, &id, (!payload).then_some(output)).await
             }
             Self::Retry { timeout, pod, selection } => {
@@ -156,22 +155,22 @@ impl Command {
 impl Selection {
     /// Fails if an ID or the app is unknown, so that a typo changes nothing and does not look like success.
     async fn resolve(&self) -> Result<Selected, CliError> {
-        let client = self.scope.cluster.client()?;
-        let namespace = self.scope.namespace();
+        let (namespace, app) = self.target.resolve()?;
+        let client = self.target.scope.cluster.client()?;
         let store = open(client.clone(), &namespace);
-        let mut keys = store.list(Some(&self.app)).await?;
-        if keys.is_empty() && retry::replicas(&client, &namespace, &self.app).await?.is_empty() {
-            App::get(&client, &namespace, &self.app).await?;
+        let mut keys = store.list(Some(&app)).await?;
+        if keys.is_empty() && retry::replicas(&client, &namespace, &app).await?.is_empty() {
+            App::get(&client, &namespace, &app).await?;
         }
 
         if !self.ids.is_empty() {
             let mut missing: BTreeSet<&str> = self.ids.iter().map(String::as_str).collect();
             keys.retain(|key| missing.remove(key.id.as_str()));
             if let Some(id) = missing.pop_first() {
-                return Err(DeadLetterError::NotFound { app: self.app.clone(), id: id.to_owned() }.into());
+                return Err(DeadLetterError::NotFound { app, id: id.to_owned() }.into());
             }
         }
-        Ok(Selected { client, store, namespace, app: self.app.clone(), keys })
+        Ok(Selected { client, store, namespace, app, keys })
     }
 
     async fn purge(&self, is_confirmed: bool) -> Result<(), CliError> {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{DeadLetterError, concurrently};
 use crate::{
     CliError,
-    output::{Output, print_bytes, print_hint, print_line, printable},
+    output::{Output, print_bytes, print_hint, print_json, print_line, printable},
     table::print_table,
 };
 
@@ -121,19 +121,6 @@ fn to_json(key: &LetterKey, letter: &Letter) -> Value {
         "error": letter.error,
         "bytes": letter.payload_bytes,
     })
-}
-
-/// Also escapes DEL and the C1 control characters, which JSON allows and a terminal interprets.
-fn print_json(value: &Value) {
-    let mut text = String::new();
-    for character in value.to_string().chars() {
-        if character.is_control() {
-            text += &format!("\\u{:04x}", u32::from(character));
-        } else {
-            text.push(character);
-        }
-    }
-    print_line(&text);
 }
 
 fn state(letter: &Letter) -> &'static str {

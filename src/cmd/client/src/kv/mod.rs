@@ -10,12 +10,13 @@ use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use futures::TryStreamExt;
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX};
 use runtime_ipc::keyvalue::{DEFAULT_STORE, app_store};
+use serde_json::json;
 
 pub use self::{file::write_batches, store::Store};
 use crate::{
     CliError, RestoreOptions,
-    apps::{App, Scope},
-    output::{print_bytes, print_hint, print_line, printable},
+    apps::{App, AppError, Scope, data::Location, has_project_file},
+    output::{Format, print_bytes, print_hint, print_json, print_line, printable},
     prompt::confirm,
 };
 
@@ -23,9 +24,13 @@ use crate::{
 #[derive(Debug, Args)]
 #[command(mut_args = |option: clap::Arg| option.global(true))]
 pub struct Kv {
-    /// Name of the store, as guests open it. The store `default` that an app has for itself is APP/default
-    #[arg(long, default_value = "default", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
-    store: String,
+    /// Name of the store, as guests open it. The store `default` that an app has for itself is APP/default. Defaults to
+    /// `default`, or beside a coracle.toml to the store that its app opens by that name
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    store: Option<String>,
+    /// Environment of coracle.toml that selects the app and its namespace
+    #[arg(long, value_name = "NAME")]
+    environment: Option<String>,
     #[command(flatten)]
     scope: Scope,
     #[command(subcommand)]
@@ -43,7 +48,7 @@ enum Command {
 #[derive(Debug, Subcommand)]
 enum Operation {
     /// Print the keys
-    List,
+    List(Format),
     /// Print the value of a key
     Get(Key),
     /// Set the value of a key
@@ -108,26 +113,43 @@ pub enum KvError {
 impl Kv {
     /// Runs the subcommand. `restore` implements `coracle kv restore`.
     pub async fn run<E: From<CliError>>(
-        self,
+        mut self,
         restore: impl AsyncFnOnce(&Store, &Scope, &RestoreOptions) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.store == DEFAULT_STORE {
-            print_app_stores(&self.scope.cluster.client()?, &self.scope.namespace()).await;
-        }
-
-        let mut store = Store::new(self.scope.cluster.client()?, &self.scope.namespace(), self.store);
+        let mut store = self.open().await?;
         match self.command {
             Some(Command::Operation(operation)) => Ok(operation.run(&store).await?),
             Some(Command::Restore(options)) => restore(&store, &self.scope, &options).await,
             None => Ok(crate::prompt::run(&mut store).await?),
         }
     }
+
+    async fn open(&mut self) -> Result<Store, CliError> {
+        let is_in_project = self.environment.is_some() || has_project_file();
+        let app = is_in_project.then(|| self.scope.select(None, self.environment.as_deref())).transpose()?;
+        let client = self.scope.cluster.client()?;
+        let namespace = self.scope.namespace();
+
+        let name = match (self.store.take(), app) {
+            (Some(name), _) => name,
+            (None, Some(app)) => default_store(&client, &namespace, &app).await?,
+            (None, None) => DEFAULT_STORE.to_owned(),
+        };
+        if name == DEFAULT_STORE {
+            print_app_stores(&client, &namespace).await;
+        }
+        Ok(Store::new(client, &namespace, name))
+    }
 }
 
 impl Operation {
     async fn run(self, store: &Store) -> Result<(), CliError> {
         match self {
-            Self::List => {
+            Self::List(format) if format.is_json() => {
+                let keys: Vec<String> = store.keys().try_collect().await?;
+                print_json(&json!({"keys": keys}));
+            }
+            Self::List(_) => {
                 let mut keys = pin!(store.keys());
                 while let Some(key) = keys.try_next().await? {
                     print_line(&printable(&key));
@@ -148,6 +170,18 @@ impl Operation {
         }
         Ok(())
     }
+}
+
+/// Returns the store that `app` opens as `default`. It fails instead of selecting one that the app does not read.
+async fn default_store(client: &kube::Client, namespace: &str, app: &str) -> Result<String, CliError> {
+    let reason = match App::get(client, namespace, app).await.map(|app| app.data.key_value) {
+        Ok(Location::NamespaceStore) => return Ok(DEFAULT_STORE.to_owned()),
+        Ok(Location::AppStore(owner)) => return Ok(app_store(&owner)),
+        Ok(location) => format!("uses {location}"),
+        Err(CliError::App(AppError::NotFound { .. })) => format!("is not deployed in namespace {namespace}"),
+        Err(error) => return Err(error),
+    };
+    Err(CliError::Usage(printable(&format!("{app} {reason}; select a store with --store"))))
 }
 
 /// Names the stores that apps use instead of the namespace's `default`. The command does not depend on this, so errors

@@ -1,5 +1,7 @@
 //! One store, reached through the API server with the same client as Wasm guests use.
 
+use std::future::ready;
+
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use keyvalue_proto::{Action, List, Operation, Output};
@@ -16,7 +18,7 @@ pub struct Store {
 }
 
 impl Store {
-    pub(super) fn new(api: kube::Client, namespace: &str, name: String) -> Self {
+    pub(crate) fn new(api: kube::Client, namespace: &str, name: String) -> Self {
         Self { client: key_value_client(api, namespace), name }
     }
 
@@ -53,6 +55,11 @@ impl Store {
             Ok(Some((stream::iter(page.keys).map(Ok), next)))
         });
         pages.try_flatten()
+    }
+
+    /// Counts the keys, up to `limit`.
+    pub(crate) async fn count(&self, limit: usize) -> Result<usize, KvError> {
+        self.keys().take(limit).try_fold(0, |count, _| ready(Ok(count + 1))).await
     }
 
     async fn execute(&self, key: &str, action: Action) -> Result<Output, KvError> {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use images::{
     cluster::{HOST, Location},
-    package::{self, Artifact},
+    package::{self, Artifact, Assets},
 };
 
 pub use self::publish::publish;
@@ -26,10 +26,16 @@ use crate::{
 /// Arguments of `coracle image push`.
 #[derive(Debug, Args)]
 pub struct Push {
-    /// A .wasm file, a spin.toml or its directory, or an OCI or `docker save` archive
+    /// A .wasm file, a spin.toml or its directory, a static site's directory, or an OCI or `docker save` archive
     file: PathBuf,
     /// Name in the cluster registry, as [NAMESPACE/]NAME[:TAG]. Defaults to the file's name
     name: Option<String>,
+    /// Directory of static files to serve beside the app. For a site without an index.html, repeat FILE
+    #[arg(long, value_name = "DIR")]
+    assets: Option<PathBuf>,
+    /// Page of a single-page app, relative to the static files, for paths that have no file
+    #[arg(long, value_name = "PAGE")]
+    fallback: Option<String>,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
@@ -37,9 +43,9 @@ pub struct Push {
 impl Push {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), CliError> {
-        let name = self.name.unwrap_or_else(|| default_name(&self.file));
+        let name = self.name.clone().unwrap_or_else(|| default_name(&self.file));
         let location = parse_name(&name)?;
-        let file = ImageFile::open(&self.file)?;
+        let file = self.open()?;
         let payload = file.payload(&name)?;
         let uploaded = RegistryClient(self.cluster.client()?).push(&payload, &location).await?;
 
@@ -47,6 +53,25 @@ impl Push {
         print_line(&pinned(location, &payload));
         Ok(())
     }
+
+    fn open(&self) -> Result<ImageFile, CliError> {
+        let assets = |directory: &Path| Assets { directory: directory.to_owned(), fallback: self.fallback.clone() };
+        let artifact = match &self.assets {
+            Some(directory) if *directory == self.file => Artifact::from_assets(&assets(directory))?,
+            Some(directory) => Artifact::from_path(&self.file)?.with_assets(&assets(directory))?,
+            None if is_site(&self.file) => Artifact::from_assets(&assets(&self.file))?,
+            None if self.fallback.is_some() => {
+                return Err(CliError::Usage("--fallback needs --assets, or a static site's directory".to_owned()));
+            }
+            None => return ImageFile::open(&self.file),
+        };
+        Ok(ImageFile::Artifact(Box::new(artifact)))
+    }
+}
+
+/// Returns whether `path` is the directory of a static site, and not of an image or a Spin application.
+fn is_site(path: &Path) -> bool {
+    path.join("index.html").is_file() && package::spin_manifest(path).is_none()
 }
 
 /// Pushes `artifact` to the cluster registry and returns its [`reference()`]. Progress is shown if stderr is a terminal.
@@ -66,6 +91,20 @@ pub async fn push(client: &kube::Client, artifact: &Artifact, name: &str) -> Res
 /// Fails if the name is invalid.
 pub fn reference(artifact: &Artifact, name: &str) -> Result<String, CliError> {
     Ok(pinned(parse_name(name)?, &Payload::from(artifact)))
+}
+
+/// Returns the command that pushes the artifact of `file` and `assets`. For a site without a handler, `file` is its
+/// directory.
+pub(crate) fn command(file: &Path, assets: Option<&Assets>, name: &str) -> String {
+    let quote = |word: &str| shlex::try_quote(word).map_or_else(|_| word.to_owned(), |word| word.into_owned());
+    let mut command = format!("coracle image push {} {name}", quote(&file.to_string_lossy()));
+    if let Some(assets) = assets.filter(|assets| assets.directory != file || !is_site(file)) {
+        command += &format!(" --assets {}", quote(&assets.directory.to_string_lossy()));
+    }
+    if let Some(fallback) = assets.and_then(|assets| assets.fallback.as_deref()) {
+        command += &format!(" --fallback {}", quote(fallback));
+    }
+    command
 }
 
 fn pinned(location: Location, payload: &Payload) -> String {

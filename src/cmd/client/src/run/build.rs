@@ -10,7 +10,7 @@ use serde::Deserialize;
 use spin_app::Source;
 use tokio::process::Command;
 
-use super::project::{Language, Project, parent, read_spin_manifest};
+use super::project::{Language, Project, parent, read_package, read_spin_manifest, wasm_main};
 use crate::{CliError, output::print_hint};
 
 const RUST_TARGET: &str = "wasm32-wasip2";
@@ -62,6 +62,8 @@ pub enum Built {
     File(PathBuf),
     /// An image reference, which needs no build.
     Reference(String),
+    /// Static files without a handler.
+    Site,
 }
 
 /// Builds `project`.
@@ -70,6 +72,14 @@ pub enum Built {
 /// Fails if a tool is missing or fails.
 pub async fn build(project: &Project) -> Result<Built, CliError> {
     let file = match project {
+        Project::Command { dir, line, output } => {
+            if line.starts_with("npm ") && dir.join("package.json").exists() {
+                install_npm_packages(dir).await?;
+            }
+            run_shell(dir, line).await?;
+            return Box::pin(build(output)).await;
+        }
+        Project::Site(_) => return Ok(Built::Site),
         Project::Image(reference) => return Ok(Built::Reference(reference.clone())),
         Project::Binary(file) | Project::PrebuiltSpin(file) => Ok(file.clone()),
         Project::Spin(manifest) => build_spin(manifest).await.map(|()| manifest.clone()),
@@ -93,30 +103,36 @@ async fn build_spin(manifest: &Path) -> Result<(), CliError> {
         fs::read_dir(&workdir).map_err(CliError::file(&workdir))?;
 
         for line in build.commands {
-            let mut step = Step::new(&workdir, "/bin/sh", &["-c", &line], "install a POSIX shell");
-            step.line.clone_from(&line);
-            let result = step.run().await;
+            let result = run_shell(&workdir, &line).await;
             if result.is_err()
                 && matches!(&component.source, Source::Path(path) if parent(manifest).join(path).exists())
             {
                 print_hint("To deploy the existing binaries, pass --no-build");
             }
-            result.map_err(|error| match error {
-                BuildError::Command { status, .. } if status.code() == Some(COMMAND_NOT_FOUND) => {
-                    let fix = line.split_whitespace().find_map(|word| match word {
-                        "cargo" => Some(INSTALL_RUST),
-                        "npm" | "npx" => Some(INSTALL_NODE),
-                        "go" => Some(INSTALL_GO),
-                        _ => None,
-                    });
-                    let fix = fix.unwrap_or("install the command that the shell did not find");
-                    BuildError::MissingTool { tool: format!("a command in `{line}`"), fix }
-                }
-                other => other,
-            })?;
+            result?;
         }
     }
     Ok(())
+}
+
+async fn run_shell(dir: &Path, line: &str) -> Result<(), BuildError> {
+    let (shell, flag) = if cfg!(windows) { ("cmd", "/C") } else { ("/bin/sh", "-c") };
+    let mut step = Step::new(dir, shell, &[flag, line], "install a shell");
+    step.line = line.to_owned();
+
+    step.run().await.map(drop).map_err(|error| match error {
+        BuildError::Command { status, .. } if status.code() == Some(COMMAND_NOT_FOUND) => {
+            let fix = line.split_whitespace().find_map(|word| match word {
+                "cargo" => Some(INSTALL_RUST),
+                "npm" | "npx" => Some(INSTALL_NODE),
+                "go" => Some(INSTALL_GO),
+                _ => None,
+            });
+            let fix = fix.unwrap_or("install the command that the shell did not find");
+            BuildError::MissingTool { tool: format!("a command in `{line}`"), fix }
+        }
+        other => other,
+    })
 }
 
 async fn build_rust(dir: &Path) -> Result<PathBuf, BuildError> {
@@ -157,19 +173,20 @@ async fn is_rust_target_missing(dir: &Path) -> bool {
 }
 
 async fn build_javascript(dir: &Path) -> Result<PathBuf, CliError> {
-    let manifest = dir.join("package.json");
-    let package = fs::read(&manifest).map_err(CliError::file(&manifest))?;
-    let package: serde_json::Value =
-        serde_json::from_slice(&package).map_err(|error| BuildError::Settings(format!("package.json: {error}")))?;
-    let Some(output) = package["main"].as_str().map(|main| dir.join(main)).filter(|main| is_wasm(main)) else {
-        let fix = "set \"main\" in package.json to the .wasm file that `npm run build` writes";
+    let Some(output) = wasm_main(&read_package(dir)?).map(|main| dir.join(main)) else {
+        let fix = "set \"main\" in package.json to the .wasm file that `npm run build` writes; for a static site, run \
+                   `coracle init`";
         return Err(BuildError::Settings(fix.to_owned()).into());
     };
 
-    let npm = |arguments| Step::new(dir, "npm", arguments, INSTALL_NODE);
-    install_if_changed(&manifest, &dir.join("node_modules"), npm(&["install", "--no-audit", "--no-fund"])).await?;
-    npm(&["run", "build"]).run().await?;
+    install_npm_packages(dir).await?;
+    Step::new(dir, "npm", &["run", "build"], INSTALL_NODE).run().await?;
     Ok(output)
+}
+
+async fn install_npm_packages(dir: &Path) -> Result<(), CliError> {
+    let install = Step::new(dir, "npm", &["install", "--no-audit", "--no-fund"], INSTALL_NODE);
+    install_if_changed(&dir.join("package.json"), &dir.join("node_modules"), install).await
 }
 
 /// The `[tool.coracle]` table of `pyproject.toml`.

@@ -12,8 +12,8 @@ use runtime_ipc::{
 };
 use serde_json::Value;
 
-use super::Image;
-use crate::output::print_hint;
+use super::{Image, RunError};
+use crate::{CliError, output::print_hint};
 
 /// The state that the defaults depend on.
 pub struct DataDefaults<'a> {
@@ -84,6 +84,14 @@ impl DataDefaults<'_> {
             ));
         }
         Ok(Some(scope.to_string()))
+    }
+
+    /// Fails if a node would ignore the app's migrations, and so run it against the old schema.
+    pub async fn check_migrations(&self) -> Result<(), CliError> {
+        match self.outdated_node(sqlite::MIGRATIONS_NODE_ANNOTATION).await? {
+            Some(node) => Err(RunError::MigrationsUnsupported(node).into()),
+            None => Ok(()),
+        }
     }
 
     /// Breaks with the deployed value, or its absence. A value that is not `in_cluster` is removed with its option.

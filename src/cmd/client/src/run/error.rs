@@ -9,8 +9,9 @@ use super::project;
 pub enum RunError {
     /// The directory has no file that identifies a kind of project.
     #[error(
-        "{0} contains none of {files}; name a .wasm file, or create a project with `coracle new`",
-        files = project::marker_files().join(", ")
+        "{0} contains none of {files}, {index}; name a .wasm file, or create a project with `coracle new`",
+        files = project::marker_files().join(", "),
+        index = project::INDEX_PAGE
     )]
     UnknownProject(PathBuf),
     /// The Spin manifest is invalid.
@@ -33,10 +34,20 @@ pub enum RunError {
     /// The app was not ready within `--timeout`.
     #[error("{name} is not ready after {seconds} s; see `coracle status {name} -n {namespace}`, or raise --timeout")]
     RolloutTimeout { namespace: String, name: String, seconds: u32 },
+    /// Another command changed the Deployment's template, or deleted the Deployment.
+    #[error("another command has changed or deleted {0} in the meantime, and its change stays; see `coracle history`")]
+    Superseded(String),
+    /// The node would run the app without applying its migrations.
+    #[error("node {0} does not support migrations; upgrade it first")]
+    MigrationsUnsupported(String),
     /// Another program listens on the node port. The text is the node's.
     #[error("{0} (--node-port)")]
     NodePortConflict(String),
     /// The Ingress of `--host` is not served. `cause` is its latest Warning Event, if it has one.
-    #[error("Ingress {namespace}/{name} has no address: {cause}")]
+    #[error(
+        "Ingress {namespace}/{name} has no address: {cause}\n\
+         Ingress options belong to the node's `coracle up` or `coracle agent`. For the local cluster, run \
+         `coracle down`, and set them in the environment of the next run, such as CORACLE_INGRESS_HTTP_PORT=8000."
+    )]
     IngressNotServed { namespace: String, name: String, cause: String },
 }

@@ -40,13 +40,14 @@ enum Https {
     Port(i32),
 }
 
-/// Returns the URL of `host` once the Ingress has an address, and its automatic certificate has been issued or has
-/// failed.
+/// Returns the URLs of `hosts`, one per line, once the Ingress has an address, and its automatic certificate has been
+/// issued or has failed.
 ///
 /// # Errors
 /// Fails with the Ingress's latest Warning Event if it gets no address.
-pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String, CliError> {
+pub async fn urls(client: &Client, target: &Target, hosts: &[String]) -> Result<String, CliError> {
     let Target { namespace, name } = target;
+    let host = hosts.join(", ");
     let by_name = Config::default().fields(&format!("metadata.name={name}"));
     let ingresses = Api::<Ingress>::namespaced(client.clone(), namespace);
     let mut statuses = Reflector::new(ingresses, by_name, |ingress| Served::of(&ingress)).into_applied();
@@ -66,7 +67,7 @@ pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String,
                     print_hint(&format!("{host} must resolve to {}", status.addresses.join(" or ")));
                 }
                 match status.https {
-                    Https::Absent | Https::Port(_) => return Ok(status.origin(host)),
+                    Https::Absent | Https::Port(_) => return Ok(status.origins(hosts)),
                     https if served.as_ref().is_some_and(|served| served.https == https) => {}
                     Https::Pending => {
                         print_hint(&format!("Waiting for a certificate for {host}"));
@@ -94,7 +95,7 @@ pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String,
         format!("{host} has no certificate yet; see `kubectl describe ingress {name} -n {namespace}`")
     });
     print_hint(&format!("warning: {cause}"));
-    Ok(served.origin(host))
+    Ok(served.origins(hosts))
 }
 
 impl Served {
@@ -125,6 +126,10 @@ impl Served {
             Https::Port(port) => format!("https://{host}:{port}"),
             Https::Absent | Https::Pending | Https::Failed => self.http_origin(host),
         }
+    }
+
+    fn origins(&self, hosts: &[String]) -> String {
+        Vec::from_iter(hosts.iter().map(|host| self.origin(host))).join("\n")
     }
 
     /// Returns the start of an `http://` URL.
@@ -162,6 +167,11 @@ mod tests {
 
     fn port(number: u16, error: Option<&str>) -> Value {
         json!({"port": number, "protocol": "TCP", "error": error})
+    }
+
+    #[test]
+    fn every_host_gets_a_url() {
+        assert_eq!(served(json!(null)).origins(&["a".to_owned(), "b".to_owned()]), "http://a\nhttp://b");
     }
 
     #[test]

@@ -71,7 +71,19 @@ impl Logs {
     pub async fn print_tail(&self, pods: &[Arc<Pod>]) {
         let is_unready = |pod: &Pod| container(pod).is_some_and(|container| !container.ready);
         let Some(pod) = pods.iter().find(|pod| attempt(pod).is_some() && is_unready(pod)) else { return };
-        let parameters = LogParams { tail_lines: Some(TAIL_LINES), ..LogParams::default() };
+        let Some(status) = container(pod) else { return };
+        let parameters =
+            LogParams { container: Some(status.name.clone()), tail_lines: Some(TAIL_LINES), ..LogParams::default() };
+
+        // A container that fails its health check logs the same lines for each probe. They would hide the first error.
+        if status.restart_count == 0 && status.state.as_ref().is_some_and(|state| state.running.is_some()) {
+            let parameters = LogParams { tail_lines: Some(TAIL_LINES * 20), ..parameters };
+            let log = self.api.logs(&pod.name_any(), &parameters).await.unwrap_or_default();
+            let mut seen = HashSet::new();
+            let lines: Vec<_> = log.lines().filter(|line| seen.insert(*line)).collect();
+            lines.iter().rev().take(TAIL_LINES as usize).rev().for_each(|line| print_hint(line));
+            return;
+        }
 
         // The first restart has no backoff, so the current log may be that of a container that has not failed yet. In
         // that case the second request finds the container that has.

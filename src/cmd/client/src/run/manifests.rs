@@ -1,47 +1,82 @@
 //! The Kubernetes objects that run an app.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use clap::Args;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::{
-    Target,
+    Target, autoscaler,
     mounts::{MountOptions, file_content},
+    overrides::variable_env,
+    rollout,
 };
-use crate::{CliError, heading, output::print_hint, values};
+use crate::{
+    CliError, heading,
+    migrations::{self, Migrations},
+    output::print_hint,
+    project_file::settings::Autoscaling,
+    secret, values,
+};
 
 /// The label whose value is the app's name. All of the app's objects and Pods have it.
 pub const APP_LABEL: &str = "coracle.dev/app";
 /// The Pod label whose value is a hash of the Pod's spec.
 pub const REVISION_LABEL: &str = "coracle.dev/revision";
+/// The Pod label that marks an image with static assets, so that a run can name their removal.
+pub const ASSETS_LABEL: &str = "coracle.dev/assets";
 /// The environment variable that every Pod gets.
 pub const POD_NAME: &str = "POD_NAME";
 /// Turns the name of a Spin variable, in upper case, into that of an environment variable.
 pub const VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
 const DEFAULT_PORT: u16 = 8080;
 
-/// The options of `coracle run` that shape the objects.
-#[derive(Debug, Args)]
+/// The options of `coracle run` that shape the objects. The skipped fields come from the project file.
+#[derive(Debug, Clone, Args)]
 pub struct WorkloadOptions {
     /// Number of Pods [default: 1]
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::WORKLOAD)]
     pub replicas: Option<u16>,
     /// Environment variable. May be repeated
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
-    env: Vec<(String, String)>,
+    pub(super) env: Vec<(String, String)>,
+    /// File of NAME=VALUE lines with environment variables, which are not secret. May be repeated
+    #[arg(long, value_name = "FILE", help_heading = heading::WORKLOAD)]
+    pub(super) env_file: Vec<PathBuf>,
     /// Spin variable. A VALUE of @FILE reads a file. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = variable, help_heading = heading::WORKLOAD)]
-    variable: Vec<(String, String)>,
+    pub(super) variable: Vec<(String, String)>,
     /// Pod annotation. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
-    annotation: Vec<(String, String)>,
+    pub(super) annotation: Vec<(String, String)>,
+    /// Memory limit of each Pod, such as 128Mi
+    #[arg(long, value_name = "QUANTITY", value_parser = values::size, help_heading = heading::WORKLOAD)]
+    pub(super) memory: Option<String>,
+    /// CPU limit of each Pod, such as 500m
+    #[arg(long, value_name = "QUANTITY", value_parser = values::cpu, help_heading = heading::WORKLOAD)]
+    pub(super) cpu: Option<String>,
+    /// URL path that a new version must answer before it gets traffic
+    #[arg(long, value_name = "PATH", value_parser = values::url_path, help_heading = heading::WORKLOAD)]
+    pub health: Option<String>,
+    /// Directory of static files, which are served before the handler
+    #[arg(long, value_name = "DIR", help_heading = heading::WORKLOAD)]
+    pub(super) assets: Option<PathBuf>,
+    /// File among the static files that a single-page app serves for unknown paths
+    #[arg(long, value_name = "FILE", help_heading = heading::WORKLOAD)]
+    pub(super) fallback: Option<String>,
     /// Run an image reference to completion, instead of as an HTTP server
-    #[arg(long, conflicts_with_all = ["port", "replicas", "node_port", "port_forward", "host"], help_heading = heading::WORKLOAD)]
-    job: bool,
+    #[arg(long, conflicts_with_all = ["port", "replicas", "node_port", "port_forward", "hosts"], help_heading = heading::WORKLOAD)]
+    pub(super) job: bool,
     #[command(flatten)]
     pub(super) mounts: MountOptions,
+    /// Directory of SQL migrations. Each runs once on the default SQLite database, before the new version gets traffic
+    #[arg(long, value_name = "DIR", conflicts_with = "sqlite_schema", help_heading = heading::STORAGE)]
+    pub(super) migrations: Option<PathBuf>,
     /// Container port. A command that is given one runs as a server instead of a Job [default: 8080]
     #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::NETWORKING)]
     pub port: Option<u16>,
@@ -51,15 +86,46 @@ pub struct WorkloadOptions {
     /// Forward this port of 127.0.0.1, or a free one, to the app instead of exposing it on the nodes
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0", conflicts_with_all = ["node_port", "detach"], help_heading = heading::NETWORKING)]
     pub port_forward: Option<u16>,
-    /// Serve the app at this host name through an Ingress, instead of on a node port
-    #[arg(long, value_name = "NAME", value_parser = values::ingress_host, conflicts_with_all = ["node_port", "port_forward"], help_heading = heading::NETWORKING)]
-    pub host: Option<String>,
+    /// Serve the app at this host name through an Ingress, instead of on a node port. May be repeated
+    #[arg(long = "host", value_name = "NAME", value_parser = values::ingress_host, conflicts_with_all = ["node_port", "port_forward"], help_heading = heading::NETWORKING)]
+    pub hosts: Vec<String>,
     /// Run in the node's network, where localhost is the node. A server listens on --port there, and gets no Service
-    #[arg(long, conflicts_with_all = ["node_port", "port_forward", "host"], help_heading = heading::NETWORKING)]
+    #[arg(long, conflicts_with_all = ["node_port", "port_forward", "hosts"], help_heading = heading::NETWORKING)]
     pub host_network: bool,
     /// Arguments for a command
     #[arg(last = true)]
-    arguments: Vec<String>,
+    pub(super) arguments: Vec<String>,
+
+    /// Whether the app has a project file.
+    #[arg(skip)]
+    pub has_project_file: bool,
+    /// The names of the secrets that must be set.
+    #[arg(skip)]
+    pub required_secrets: Vec<String>,
+    #[arg(skip)]
+    pub(super) autoscaling: Option<Autoscaling>,
+    /// The environment variables below `env` and `variable`. Once read, it includes those of all files.
+    #[arg(skip)]
+    pub(super) base_env: Vec<(String, String)>,
+    #[arg(skip)]
+    pub(super) base_env_file: Option<PathBuf>,
+    #[arg(skip)]
+    pub(super) has_triggers: bool,
+    /// Whether an app that is no server ignores `health`. `coracle init` sets the key before the kind is known.
+    #[arg(skip)]
+    pub(super) is_health_optional: bool,
+    /// The content of `migrations`, once read.
+    #[arg(skip)]
+    pub(super) migration_files: Option<Arc<Migrations>>,
+}
+
+/// The state of a deployed app that its next version depends on.
+#[derive(Debug, Default)]
+pub struct Existing {
+    /// Whether the Secret of `coracle secret` exists.
+    pub has_secrets: bool,
+    /// The scale of its Deployment.
+    pub replicas: Option<u16>,
 }
 
 /// How an app runs.
@@ -98,8 +164,10 @@ impl WorkloadOptions {
     pub fn kind(&self, exports: Option<images::Kind>) -> Result<Kind, CliError> {
         use images::Kind::{Command, Events, Http};
 
-        let is_exposed = self.node_port.is_some() || self.port_forward.is_some() || self.host.is_some();
+        let is_exposed = self.node_port.is_some() || self.port_forward.is_some() || !self.hosts.is_empty();
+        let is_scaled = self.replicas.is_some() || self.autoscaling.is_some();
         let reason = match exports {
+            Some(Command) if self.has_triggers => "`triggers` need a handler, and this app is a command",
             None => return Ok(if self.job { Kind::Job } else { Kind::Http }),
             Some(Http | Events) if self.job => "--job needs a command, and this app is a handler",
             Some(Http) if self.arguments.is_empty() => return Ok(Kind::Http),
@@ -107,14 +175,37 @@ impl WorkloadOptions {
             Some(Events) if is_exposed || self.port.is_some() => {
                 "--port, --node-port, --port-forward and --host need a server, and this app has no HTTP handler"
             }
+            Some(Events) if self.autoscaling.is_some_and(|autoscaling| autoscaling.follows_traffic()) => {
+                "an app without an HTTP handler can be autoscaled only by `cpu_percent`"
+            }
             Some(Events) => return Ok(Kind::Worker),
             Some(Command) if self.port.is_some() => return Ok(Kind::TcpServer),
-            Some(Command) if !is_exposed && self.replicas.is_none() => return Ok(Kind::Job),
+            Some(Command) if !is_exposed && !is_scaled => return Ok(Kind::Job),
             Some(Command) => {
                 "--replicas, --node-port, --port-forward and --host need a server; give the command's --port"
             }
         };
         Err(CliError::Usage(reason.to_owned()))
+    }
+
+    /// Drops the health path of an app that is no server.
+    ///
+    /// # Errors
+    /// Fails if a flag gave it.
+    pub(super) fn check_health(&mut self, kind: Kind) -> Result<(), CliError> {
+        if self.health.take_if(|_| !kind.is_server()).is_none() {
+            return Ok(());
+        }
+        if !self.is_health_optional {
+            return Err(CliError::Usage("--health needs a server, and this app has no port".to_owned()));
+        }
+        print_hint("warning: `health` is ignored, because this app has no port");
+        Ok(())
+    }
+
+    /// Whether the app has a directory of migrations.
+    pub fn has_migrations(&self) -> bool {
+        self.migrations.is_some()
     }
 
     /// Returns the value of a Pod annotation, if an option sets it.
@@ -131,13 +222,14 @@ impl WorkloadOptions {
         image: &str,
         secret: &str,
         defaults: &[(&str, &str)],
+        existing: &Existing,
     ) -> Workload {
         let Target { namespace, name } = target;
         let selector = json!({APP_LABEL: name});
         let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
         let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
-        let (template, revision) = self.template(kind, name, image, secret, defaults);
-        let replicas = self.replicas.unwrap_or(1);
+        let (template, revision) = self.template(kind, name, image, secret, defaults, existing);
+        let replicas = self.scale(existing);
         let host_port = (self.host_network && kind.is_server()).then(|| self.port.unwrap_or(DEFAULT_PORT));
 
         let mut objects: Vec<Value> = self.mounts.claims(namespace).collect();
@@ -146,11 +238,12 @@ impl WorkloadOptions {
             let metadata = json!({"name": secret, "namespace": namespace, "labels": selector});
             objects.push(json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}));
         }
+        objects.extend(self.migration_files.as_ref().map(|files| files.config_map(namespace, name)));
         if kind.is_server() && host_port.is_none() {
             objects.push(object("v1", "Service", self.service_spec(kind, &selector)));
         }
-        if let Some(host) = &self.host {
-            objects.push(object("networking.k8s.io/v1", "Ingress", ingress_spec(kind, name, host)));
+        if !self.hosts.is_empty() {
+            objects.push(object("networking.k8s.io/v1", "Ingress", ingress_spec(kind, name, &self.hosts)));
         }
 
         objects.push(if kind == Kind::Job {
@@ -162,15 +255,32 @@ impl WorkloadOptions {
                 // All new Pods start at once, and an old one is deleted only when its replacement is ready.
                 None => json!({"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}}),
             };
-            let deployment = json!({
-                "replicas": replicas,
-                "selector": {"matchLabels": selector},
-                "strategy": strategy,
-                "template": template,
-            });
+            let mut deployment =
+                json!({"selector": {"matchLabels": selector}, "strategy": strategy, "template": template});
+            if let Some(replicas) = replicas {
+                deployment["replicas"] = replicas.into();
+            }
             object("apps/v1", "Deployment", deployment)
         });
-        Workload { kind, replicas: replicas.into(), host_port, revision, objects }
+        if let Some(autoscaling) = &self.autoscaling {
+            objects.push(object(
+                "autoscaling/v2",
+                "HorizontalPodAutoscaler",
+                autoscaler::spec(autoscaling, kind, name),
+            ));
+        }
+        Workload { kind, replicas: replicas.unwrap_or(1).into(), host_port, revision, objects }
+    }
+
+    /// Returns `spec.replicas`. A kept scale is repeated, because server-side apply resets a field that its manager
+    /// omits. It is at least 1, because only a running version can pass its health check.
+    fn scale(&self, existing: &Existing) -> Option<u16> {
+        if self.replicas.is_some() || !self.has_project_file {
+            return Some(self.replicas.unwrap_or(1));
+        }
+
+        let current = existing.replicas?.max(1);
+        Some(self.autoscaling.map_or(current, |bounds| current.max(bounds.min).min(bounds.max.get())))
     }
 
     /// Returns the Pod template and its revision.
@@ -181,6 +291,7 @@ impl WorkloadOptions {
         image: &str,
         secret: &str,
         defaults: &[(&str, &str)],
+        existing: &Existing,
     ) -> (Value, String) {
         let mut pod = self.pod_spec(kind, name, image, secret);
         if self.host_network {
@@ -188,6 +299,12 @@ impl WorkloadOptions {
             pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
         }
         self.mounts.mount(&mut pod, secret);
+        if let Some(files) = &self.migration_files {
+            files.attach(&mut pod, name);
+        }
+        if self.has_project_file || existing.has_secrets {
+            secret::attach(&mut pod, name, &self.required_secrets);
+        }
         let annotations: BTreeMap<_, _> = defaults.iter().copied().chain(self.annotations()).collect();
 
         let mut hash = Sha256::new_with_prefix(pod.to_string());
@@ -195,6 +312,10 @@ impl WorkloadOptions {
         let revision = hex::encode(&hash.finalize()[..5]);
 
         let mut metadata = json!({"labels": {APP_LABEL: name, REVISION_LABEL: revision}});
+        if self.assets.is_some() {
+            // The image differs too, so the revision does.
+            metadata["labels"][ASSETS_LABEL] = "true".into();
+        }
         if !annotations.is_empty() {
             metadata["annotations"] = json!(annotations);
         }
@@ -203,6 +324,7 @@ impl WorkloadOptions {
 
     fn annotations(&self) -> BTreeMap<&str, &str> {
         let mut annotations = self.mounts.annotations();
+        annotations.extend(self.has_migrations().then_some(migrations::ANNOTATION));
         annotations.extend(self.annotation.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         annotations
     }
@@ -212,12 +334,20 @@ impl WorkloadOptions {
         if !self.arguments.is_empty() {
             container["args"] = self.arguments.iter().map(|argument| escape(argument)).collect();
         }
+        for (resource, limit) in [("memory", &self.memory), ("cpu", &self.cpu)] {
+            if let Some(limit) = limit {
+                container["resources"]["limits"][resource] = limit.as_str().into();
+            }
+        }
         if kind == Kind::Job {
             return json!({"restartPolicy": "Never", "containers": [container]});
         }
 
         if kind.is_server() {
             container["ports"] = json!([{"name": kind.scheme(), "containerPort": self.port.unwrap_or(DEFAULT_PORT)}]);
+        }
+        if let Some(path) = &self.health {
+            container["startupProbe"] = rollout::startup_probe(path, kind.scheme());
         }
         if kind == Kind::TcpServer {
             container["readinessProbe"] = json!({"tcpSocket": {"port": kind.scheme()}, "periodSeconds": 1});
@@ -227,11 +357,8 @@ impl WorkloadOptions {
 
     /// The last value of a repeated name wins, because server-side apply rejects duplicates.
     fn env(&self, secret: &str) -> Vec<Value> {
-        let variables = self
-            .variable
-            .iter()
-            .map(|(name, value)| (format!("{VARIABLE_PREFIX}{}", name.to_ascii_uppercase()), value));
-        let given = self.env.iter().map(|(name, value)| (name.clone(), value)).chain(variables);
+        let variables = self.variable.iter().map(|(name, value)| (variable_env(name), value));
+        let given = self.base_env.iter().chain(&self.env).map(|(name, value)| (name.clone(), value)).chain(variables);
 
         // Without the defaulted `apiVersion`, this atomic field would conflict with a later `kubectl apply`.
         let field = json!({"apiVersion": "v1", "fieldPath": "metadata.name"});
@@ -252,7 +379,7 @@ impl WorkloadOptions {
             port["nodePort"] = node_port.into();
         }
 
-        let service_type = if self.port_forward.is_some() || self.host.is_some() { "ClusterIP" } else { "NodePort" };
+        let service_type = if self.port_forward.is_some() || !self.hosts.is_empty() { "ClusterIP" } else { "NodePort" };
         json!({"type": service_type, "selector": selector, "ports": [port]})
     }
 }
@@ -280,9 +407,10 @@ fn variable(text: &str) -> Result<(String, String), String> {
     Ok((name, value))
 }
 
-fn ingress_spec(kind: Kind, service: &str, host: &str) -> Value {
+fn ingress_spec(kind: Kind, service: &str, hosts: &[String]) -> Value {
     let backend = json!({"service": {"name": service, "port": {"name": kind.scheme()}}});
-    json!({"rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}]})
+    let http = json!({"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]});
+    json!({"rules": Vec::from_iter(hosts.iter().map(|host| json!({"host": host, "http": http})))})
 }
 
 /// Prevents the kubelet from expanding `$(NAME)` and `$$`.
@@ -299,7 +427,7 @@ mod tests {
         let options = parse_workload(arguments);
         let exports = if serves_http { images::Kind::Http } else { images::Kind::Command };
         let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
-        Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret", &[]))
+        Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret", &[], &Existing::default()))
     }
 
     fn container(workload: &Workload) -> &Value {

@@ -1,16 +1,19 @@
-//! `coracle run`: from a Wasm binary or a project to a URL.
+//! `coracle run` and `coracle deploy`: from a Wasm binary or a project to a URL.
 //!
 //! ```text
-//!   project ─► build ─► manifests ─► removals ─► push ─► objects ─► observer ─► rollout ─► node_port, port_forward or ingress; logs
+//!   plan ─► build ─► manifests ─► removals ─► push ─► objects ─► observer ─► rollout ─► node_port, port_forward or ingress; logs
 //!      ▲
 //!   sources (--watch)
 //! ```
 //!
 //! `session` drives the steps from `manifests` on. Stdout carries only the URL and the app's logs.
 
+mod autoscaler;
 mod build;
+pub(crate) mod completion;
 mod data_defaults;
 mod error;
+mod health;
 mod ingress;
 mod logs;
 mod manifests;
@@ -18,19 +21,23 @@ mod mounts;
 mod node_port;
 mod objects;
 mod observer;
+mod overrides;
+mod ownership;
+mod plan;
 mod port_forward;
 mod project;
 mod removals;
+pub(crate) mod revisions;
 mod rollout;
-mod secrets;
 mod session;
 mod sources;
+mod volume_sources;
 
-use std::{path::PathBuf, pin::pin};
+use std::{io, path::PathBuf, pin::pin};
 
-use clap::Args;
+use clap::{Arg, Args};
 use futures::{Stream, StreamExt, stream};
-use images::package::Artifact;
+use images::package::{Artifact, Assets};
 use kube::Client;
 use runtime_ipc::keyvalue;
 use serde_json::json;
@@ -41,35 +48,44 @@ pub use self::{
     observer::is_app_event, removals::between_templates as template_removals,
 };
 use self::{
-    manifests::{Kind, WorkloadOptions},
-    project::Project,
+    build::Built,
+    manifests::{Existing, Kind, WorkloadOptions},
+    plan::{Origin, Plan},
     session::Session,
-    sources::SourceWatcher,
+    sources::{Source, SourceWatcher},
+};
+pub(crate) use self::{
+    manifests::APP_LABEL,
+    objects::is_managed,
+    overrides::variable_env,
+    project::{Language, Project, derive_name, is_image_reference, marker_files, read_package, read_spin_manifest},
 };
 use crate::{
     CliError,
     cluster::ClusterOptions,
-    local_cluster,
+    heading, local_cluster,
     output::{print_error, print_hint, print_line},
-    push, shutdown, values,
+    push, secret, shutdown, values,
 };
 
 /// Arguments of `coracle run`.
 #[derive(Debug, Args)]
 pub struct Run {
-    /// A .wasm file, a spin.toml, the directory of a Spin, Rust, JavaScript, Python or Go project, or an image
-    /// reference with a tag or digest
-    #[arg(default_value = ".")]
-    path: PathBuf,
-    /// Name of the app's objects. Defaults to the name of the file or directory
+    /// A .wasm file, a coracle.toml, a spin.toml, the directory of a project or a static site, or an image reference
+    /// with a tag or digest. Defaults to the current project
+    path: Option<PathBuf>,
+    /// Name of the app's objects. Defaults to that in coracle.toml, or the name of the file or directory
     #[arg(long, value_parser = values::app_name)]
     name: Option<String>,
-    /// Namespace to run in. Defaults to that of the kubeconfig's context
+    /// Namespace to run in. Defaults to that in coracle.toml, or of the kubeconfig's context
     #[arg(short, long, value_parser = values::namespace)]
     namespace: Option<String>,
+    /// Environment of coracle.toml to apply
+    #[arg(long, value_name = "NAME", help_heading = heading::WORKLOAD)]
+    environment: Option<String>,
     #[command(flatten)]
     workload: WorkloadOptions,
-    /// Deploy the existing binaries of a Spin application, without running its build commands
+    /// Deploy the existing files, without running the build commands of spin.toml or coracle.toml
     #[arg(long)]
     no_build: bool,
     /// Rebuild and redeploy whenever a source file changes
@@ -97,6 +113,14 @@ pub struct Run {
     cluster: ClusterOptions,
 }
 
+/// Arguments of `coracle deploy`.
+#[derive(Debug, Args)]
+#[command(mut_args = hide_if_attached)]
+pub struct Deploy {
+    #[command(flatten)]
+    run: Run,
+}
+
 /// The namespace and name of an app's objects.
 struct Target {
     namespace: String,
@@ -109,10 +133,12 @@ struct Build {
     kind: Kind,
     /// When the build tools exited.
     finished: Instant,
+    /// The flags, merged with the project file as it was read for this build.
+    options: WorkloadOptions,
 }
 
 enum Image {
-    /// `output` is the Wasm binary or the Spin manifest.
+    /// `output` is the Wasm binary, the Spin manifest, or the directory of a static site.
     Built {
         output: PathBuf,
         artifact: Box<Artifact>,
@@ -137,17 +163,26 @@ impl Target {
     }
 }
 
+impl Deploy {
+    /// Runs the subcommand.
+    pub async fn run(self) -> Result<(), CliError> {
+        let Self { run } = self;
+        if run.watch || run.rm || run.workload.port_forward.is_some() {
+            return Err(CliError::Usage("--watch, --rm and --port-forward need `coracle run`".to_owned()));
+        }
+        Run { detach: true, ..run }.run().await
+    }
+}
+
 impl Run {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), CliError> {
-        let project = Project::detect(&self.path)?;
-        let project = if self.no_build { project.without_build()? } else { project };
-        let target = Target {
-            namespace: self.namespace.clone().unwrap_or_else(|| self.cluster.default_namespace()),
-            name: self.name.clone().map_or_else(|| project.default_name(), Ok)?,
-        };
+        let origin = Origin::locate(&self)?;
+        let Plan { project, name, namespace, mut options } = origin.plan(&self)?;
+        let target = Target { namespace: namespace.unwrap_or_else(|| self.cluster.default_namespace()), name };
         if self.dry_run {
-            return self.print_manifests(&target, &self.build(&project).await?);
+            options.read_files()?;
+            return self.print_manifests(&target, &package(build::build(&project).await?, options)?);
         }
 
         // Fails before the build, which may take minutes.
@@ -155,7 +190,7 @@ impl Run {
 
         let mut connected = None;
         let result = tokio::select! {
-            result = self.develop(&project, &target, &mut connected) => result,
+            result = self.develop(&origin, &target, &options.required_secrets, &mut connected) => result,
             () = shutdown::listen()? => Err(CliError::Exit(shutdown::INTERRUPTED)),
         };
 
@@ -165,11 +200,15 @@ impl Run {
                 let deleted = Objects::new(client, namespace, name).delete().await;
                 result.and(deleted.map(drop))
             }
-            Some(_) if matches!(result, Err(CliError::Exit(shutdown::INTERRUPTED))) => {
-                print_hint(&format!(
-                    "\n{name} stays in the cluster. Delete it with\n  coracle delete {name} -n {namespace}{}",
-                    self.cluster.flags()
-                ));
+            Some(client) if matches!(result, Err(CliError::Exit(shutdown::INTERRUPTED))) => {
+                if completion::print_interruption(&client, namespace, name).await {
+                    print_hint("To finish the deployment, repeat the command");
+                } else if !self.detach {
+                    print_hint(&format!(
+                        "\n{name} stays in the cluster. Delete it with\n  coracle delete {name} -n {namespace}{}",
+                        self.cluster.flags()
+                    ));
+                }
                 result
             }
             _ => result,
@@ -179,11 +218,20 @@ impl Run {
     /// Builds and deploys. Sets `connected` before it changes the app, and after any confirmation.
     async fn develop(
         &self,
-        project: &Project,
+        origin: &Origin,
         target: &Target,
+        required_secrets: &[String],
         connected: &mut Option<Client>,
     ) -> Result<(), CliError> {
-        let mut builds = pin!(self.builds(project)?);
+        // A missing secret is reported before the build, even if the local cluster has to start for that.
+        let mut connection = None;
+        if !required_secrets.is_empty() {
+            let (client, started) = self.connect().await?;
+            secret::check(&client, &target.namespace, &target.name, required_secrets).await?;
+            connection = Some((client, started));
+        }
+
+        let mut builds = pin!(self.builds(origin, target)?);
         let first = loop {
             match builds.next().await {
                 Some(Ok(build)) => break build,
@@ -193,7 +241,10 @@ impl Run {
             }
         };
 
-        let (client, started) = self.connect().await?;
+        let (client, started) = match connection {
+            Some(connection) => connection,
+            None => self.connect().await?,
+        };
         let mut session = Session::start(self, target, client, connected).await?;
         if started {
             session.expect_cluster_start_up();
@@ -202,41 +253,46 @@ impl Run {
     }
 
     /// Yields one build and, with `--watch`, another after each change.
-    fn builds(&self, project: &Project) -> Result<impl Stream<Item = Result<Build, CliError>>, CliError> {
-        let failed = |source| CliError::System { action: "watch the source files", source };
+    fn builds(
+        &self,
+        origin: &Origin,
+        target: &Target,
+    ) -> Result<impl Stream<Item = Result<Build, CliError>>, CliError> {
         // The watcher starts first, so that it sees edits made during the first build.
-        let watcher = self.watch.then(|| SourceWatcher::new(|| project.sources())).transpose().map_err(failed)?;
+        let watcher =
+            self.watch.then(|| SourceWatcher::new(move || origin.sources(self))).transpose().map_err(watch_failed)?;
 
-        let rebuilds = stream::unfold(watcher, move |watcher| async move {
-            let mut watcher = watcher?;
-            Some(match watcher.changed().await {
-                Ok(()) => (self.build(project).await, Some(watcher)),
-                Err(error) => (Err(failed(error)), None),
-            })
+        // The state is `None` after the last build.
+        let builds = stream::unfold(Some((watcher, true)), move |state| async move {
+            let (mut watcher, is_first) = state?;
+            if !is_first && let Err(error) = watcher.as_mut()?.changed().await {
+                return Some((Err(watch_failed(error)), None));
+            }
+            let build = self.build(origin, target, watcher.as_mut()).await;
+            Some((build, Some((watcher, false))))
         });
-        Ok(stream::once(self.build(project)).chain(rebuilds).fuse())
+        Ok(builds.fuse())
     }
 
-    async fn build(&self, project: &Project) -> Result<Build, CliError> {
-        let output = match build::build(project).await? {
-            build::Built::Reference(reference) => {
-                let image = Image::Reference(reference);
-                return Ok(Build { image, kind: self.workload.kind(None)?, finished: Instant::now() });
-            }
-            build::Built::File(output) => output,
-        };
-        let finished = Instant::now();
-        let artifact = Box::new(Artifact::from_path(&output)?);
-        let exports = match &artifact.app {
-            Some(app) if app.serves_http() => Some(images::Kind::Http),
-            Some(app) if app.is_command() => Some(images::Kind::Command),
-            Some(_) => Some(images::Kind::Events),
-            None => artifact.interfaces.values().next().and_then(images::Interface::kind),
-        };
-        if exports.is_none() {
-            return Err(RunError::NoEntryPoint(output).into());
+    async fn build(
+        &self,
+        origin: &Origin,
+        target: &Target,
+        watcher: Option<&mut SourceWatcher<impl Fn() -> Vec<Source>>>,
+    ) -> Result<Build, CliError> {
+        let plan = origin.plan(self)?;
+        if plan.name != target.name || plan.namespace.as_ref().is_some_and(|namespace| *namespace != target.namespace) {
+            return Err(CliError::Usage("the app's name or namespace has changed; run the command again".to_owned()));
         }
-        Ok(Build { image: Image::Built { output, artifact }, kind: self.workload.kind(exports)?, finished })
+
+        let Plan { project, mut options, .. } = plan;
+        options.read_files()?;
+        let built = build::build(&project).await;
+        if let Some(watcher) = watcher {
+            // Otherwise a build that generates assets would trigger itself.
+            options.packaged_dirs().try_for_each(|dir| watcher.skip_changes(&dir)).map_err(watch_failed)?;
+        }
+        package(built?, options)
     }
 
     /// Starts the local cluster if it is selected and not running. Returns a client, and whether it was started.
@@ -260,7 +316,8 @@ impl Run {
         let mut defaults = vec![(runtime_ipc::sqlite::ANNOTATION, runtime_ipc::sqlite::CLUSTER)];
         defaults.extend(scope.as_deref().map(|scope| (keyvalue::ANNOTATION, scope)));
 
-        let objects = self.workload.workload(build.kind, target, &image, &target.name, &defaults).objects;
+        let existing = Existing::default();
+        let objects = build.options.workload(build.kind, target, &image, &target.name, &defaults, &existing).objects;
         if self.output.as_deref() == Some("json") {
             print_line(&format!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": objects})));
         } else {
@@ -270,14 +327,83 @@ impl Run {
 
         if let Image::Built { output, .. } = &build.image {
             print_hint("Unless this version has run before, push its image first:");
-            print_hint(&format!("  coracle image push {} {}", output.display(), target.repository()));
+            let assets = static_files(&build.options);
+            print_hint(&format!("  {}", push::command(output, assets.as_ref(), &target.repository())));
         }
         Ok(())
     }
 }
 
+fn static_files(options: &WorkloadOptions) -> Option<Assets> {
+    Some(Assets { directory: options.assets.clone()?, fallback: options.fallback.clone() })
+}
+
+/// Packages the output of a build, and checks that the options apply to it.
+fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError> {
+    let finished = Instant::now();
+    let unusable = |reason: &str| Err(CliError::Usage(reason.to_owned()));
+    let assets = static_files(&options);
+
+    let (image, exports) = match (built, assets) {
+        (_, None) if options.fallback.is_some() => return unusable("--fallback needs --assets"),
+        (Built::Reference(_), Some(_)) => return unusable("assets (--assets) cannot be added to an image reference"),
+        (Built::Reference(reference), None) => (Image::Reference(reference), None),
+        (Built::Site, _) if options.has_migrations() || options.mounts.has_schema() || options.has_triggers => {
+            return unusable("migrations, a schema and triggers need a handler, and this app is a static site");
+        }
+        (Built::Site, None) => return unusable("a static site needs --assets"),
+        (Built::Site, Some(assets)) => {
+            let artifact = Box::new(Artifact::from_assets(&assets)?);
+            (Image::Built { output: assets.directory, artifact }, Some(images::Kind::Http))
+        }
+        (Built::File(output), assets) => {
+            let mut artifact = Artifact::from_path(&output)?;
+            if options.has_triggers && artifact.app.is_some() {
+                return unusable("a Spin application declares its triggers in spin.toml, not in coracle.toml");
+            }
+            let exports = entry_point(&artifact).ok_or_else(|| RunError::NoEntryPoint(output.clone()))?;
+            if let Some(assets) = &assets {
+                artifact = artifact.with_assets(assets)?;
+            }
+            (Image::Built { output, artifact: Box::new(artifact) }, Some(exports))
+        }
+    };
+
+    let kind = options.kind(exports)?;
+    options.check_health(kind)?;
+    options.read_migrations()?;
+    Ok(Build { image, kind, finished, options })
+}
+
+fn watch_failed(source: io::Error) -> CliError {
+    CliError::System { action: "watch the source files", source }
+}
+
+fn entry_point(artifact: &Artifact) -> Option<images::Kind> {
+    match &artifact.app {
+        Some(app) if app.serves_http() => Some(images::Kind::Http),
+        Some(app) if app.is_command() => Some(images::Kind::Command),
+        Some(_) => Some(images::Kind::Events),
+        None => artifact.interfaces.values().next().and_then(images::Interface::kind),
+    }
+}
+
+/// Hides the options that concern a command which stays attached to the app.
+fn hide_if_attached(option: Arg) -> Arg {
+    if ["watch", "detach", "rm", "port_forward"].contains(&option.get_id().as_str()) {
+        option.hide(true)
+    } else {
+        option
+    }
+}
+
 #[cfg(test)]
 fn parse_workload(arguments: &[&str]) -> WorkloadOptions {
+    parse(arguments).workload
+}
+
+#[cfg(test)]
+fn parse(arguments: &[&str]) -> Run {
     use clap::Parser;
 
     #[derive(Parser)]
@@ -286,5 +412,5 @@ fn parse_workload(arguments: &[&str]) -> WorkloadOptions {
         run: Run,
     }
 
-    TestCli::parse_from([&["run"], arguments].concat()).run.workload
+    TestCli::parse_from([&["run"], arguments].concat()).run
 }

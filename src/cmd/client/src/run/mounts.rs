@@ -1,22 +1,26 @@
 //! The options of `coracle run` that give an app files: secrets, volumes, a SQLite schema and a runtime configuration.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
 use k8s_openapi::ByteString;
 use runtime_ipc::sqlite::SCHEMA_ANNOTATION;
 use serde_json::{Value, json};
 
-use crate::{heading, values};
+use crate::{CliError, heading, project_file::ProjectFile, values};
 
 const SECRETS_DIR: &str = "/etc/secrets";
 const SCHEMA_DIR: &str = "/etc/sqlite-schema";
 /// Keys of the app's Secret. The dot separates them from the names of `--secret`.
 const SCHEMA_KEY: &str = "default.sql";
 const RUNTIME_CONFIG_KEY: &str = "runtime-config.toml";
+const DEFAULT_VOLUME_SIZE: &str = "1Gi";
 
-/// Files are read once, while the command line is parsed.
-#[derive(Debug, Args)]
+/// The files of flags are read once, while the command line is parsed.
+#[derive(Debug, Clone, Args)]
 pub struct MountOptions {
     /// Secret, as an environment variable and a file in /etc/secrets. A VALUE of @FILE reads a file. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = secret, help_heading = heading::WORKLOAD)]
@@ -28,15 +32,82 @@ pub struct MountOptions {
     /// servers. May be repeated
     #[arg(short, long, value_name = "CLAIM:DIR", value_parser = volume, help_heading = heading::STORAGE)]
     volume: Vec<(String, String)>,
-    /// Size of a claim that --volume creates
-    #[arg(long, value_name = "QUANTITY", default_value = "1Gi", help_heading = heading::STORAGE)]
-    volume_size: String,
+    /// Size of a claim that --volume creates [default: 1Gi]
+    #[arg(long, value_name = "QUANTITY", help_heading = heading::STORAGE)]
+    volume_size: Option<String>,
     /// SQL file that runs once on the default SQLite database, before the new version gets traffic
     #[arg(long, value_name = "FILE", value_parser = file_content, help_heading = heading::STORAGE)]
     sqlite_schema: Option<String>,
+    /// Unlike `volume`, these never hold the SQLite databases by default.
+    #[arg(skip)]
+    project_volumes: Vec<ProjectVolume>,
+    #[arg(skip)]
+    runtime_config_path: Option<PathBuf>,
+    #[arg(skip)]
+    sqlite_schema_path: Option<PathBuf>,
+}
+
+/// A volume of the project file.
+#[derive(Debug, Clone)]
+struct ProjectVolume {
+    claim: String,
+    dir: String,
+    size: Option<String>,
 }
 
 impl MountOptions {
+    /// Adds the settings of `file` that no flag replaces.
+    pub fn add_project_file(&mut self, file: &ProjectFile, app: &str) {
+        let settings = &file.settings;
+        let runtime_config = settings.runtime_config.as_ref().filter(|_| self.runtime_config.is_none());
+        self.runtime_config_path = runtime_config.map(|path| file.resolve(path));
+        let schema = settings.sqlite_schema.as_ref().filter(|_| self.sqlite_schema.is_none());
+        self.sqlite_schema_path = schema.map(|path| file.resolve(path));
+
+        for (name, volume) in &settings.volumes {
+            // With the app's name in it, environments that share a namespace do not share the claim.
+            let claim = volume.claim.clone().map_or_else(|| format!("{app}-{}", name.0), |claim| claim.0);
+            let dir = volume.path.0.clone();
+            if !self.volume.iter().any(|flag| flag.0 == claim || Path::new(&flag.1) == Path::new(&dir)) {
+                self.project_volumes.push(ProjectVolume { claim, dir, size: volume.size.clone().map(|size| size.0) });
+            }
+        }
+    }
+
+    /// Reads the [`paths`](Self::paths).
+    ///
+    /// # Errors
+    /// Fails if one is unreadable.
+    pub fn read_files(&mut self) -> Result<(), CliError> {
+        let files = [
+            (&self.runtime_config_path, &mut self.runtime_config),
+            (&self.sqlite_schema_path, &mut self.sqlite_schema),
+        ];
+        for (path, content) in files {
+            if let Some(path) = path {
+                *content = Some(fs_utils::text::read(path).map_err(CliError::file(path))?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the files that the project file names.
+    pub fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.runtime_config_path.iter().chain(&self.sqlite_schema_path)
+    }
+
+    /// Whether a schema file is given.
+    pub fn has_schema(&self) -> bool {
+        self.sqlite_schema.is_some() || self.sqlite_schema_path.is_some()
+    }
+
+    /// Returns the claim, mount path and size of each volume.
+    fn volumes(&self) -> impl Iterator<Item = (&str, &str, Option<&str>)> {
+        let flags = self.volume.iter().map(|(claim, dir)| (claim.as_str(), dir.as_str(), None));
+        let project = self.project_volumes.iter();
+        flags.chain(project.map(|volume| (volume.claim.as_str(), volume.dir.as_str(), volume.size.as_deref())))
+    }
+
     /// Returns the data of the app's Secret.
     pub fn secret_data(&self) -> BTreeMap<String, ByteString> {
         let files = [(SCHEMA_KEY, &self.sqlite_schema), (RUNTIME_CONFIG_KEY, &self.runtime_config)];
@@ -52,10 +123,10 @@ impl MountOptions {
 
     /// Returns the manifests of the claims.
     pub fn claims(&self, namespace: &str) -> impl Iterator<Item = Value> {
-        self.volume.iter().map(move |(claim, _)| {
+        self.volumes().map(move |(claim, _, size)| {
+            let size = self.volume_size.as_deref().or(size).unwrap_or(DEFAULT_VOLUME_SIZE);
             let metadata = json!({"name": claim, "namespace": namespace});
-            let spec =
-                json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": self.volume_size}}});
+            let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
             json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec})
         })
     }
@@ -75,7 +146,7 @@ impl MountOptions {
         };
 
         let mut mounts = Vec::new();
-        for (claim, dir) in &self.volume {
+        for (claim, dir, _) in self.volumes() {
             mounts.push((json!({"persistentVolumeClaim": {"claimName": claim}}), json!({"mountPath": dir})));
         }
         if !self.secret.is_empty() {
@@ -107,9 +178,7 @@ pub(super) fn file_content(path: &str) -> Result<String, String> {
 
 fn secret(text: &str) -> Result<(String, String), String> {
     let (name, value) = values::assignment(text)?;
-    if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-')) {
-        return Err("the name may contain only letters, digits, '_' and '-'".to_owned());
-    }
+    values::secret_name(&name)?;
     match value.strip_prefix('@') {
         Some(path) => Ok((name, file_content(path)?.trim_end_matches(['\r', '\n']).to_owned())),
         None => Ok((name, value)),

@@ -22,7 +22,7 @@ use kube::{
     runtime::watcher::{self, Config},
 };
 
-use super::manifests::APP_LABEL;
+use super::{health::probe_error, manifests::APP_LABEL};
 use crate::CliError;
 
 /// Maximum number of Events that wait for their Pod to appear in the cache.
@@ -39,6 +39,8 @@ pub struct Observer {
     slices: Cache<EndpointSlice>,
     event_reflector: Reflector<Event>,
     events: VecDeque<Event>,
+    /// Includes those from before the start, because the kubelet limits the rate of repeated Events.
+    probe_failures: BTreeMap<ObjectKey, Event>,
 }
 
 struct Cache<K> {
@@ -52,9 +54,16 @@ impl Observer {
     /// # Errors
     /// Fails if a list fails.
     pub async fn start(client: &Client, namespace: &str, name: &str) -> Result<Self, CliError> {
-        let labelled = |label: &str| Config::default().labels(&format!("{label}={name}"));
-        let pods = watch(client, namespace, labelled(APP_LABEL));
-        let slices = watch(client, namespace, labelled("kubernetes.io/service-name"));
+        Self::with_pods(client, namespace, name, labelled(APP_LABEL, name)).await
+    }
+
+    /// Like [`Self::start`], for an app whose Pods `pods` selects.
+    ///
+    /// # Errors
+    /// Fails if a list fails.
+    pub async fn with_pods(client: &Client, namespace: &str, name: &str, pods: Config) -> Result<Self, CliError> {
+        let pods = watch(client, namespace, pods);
+        let slices = watch(client, namespace, labelled("kubernetes.io/service-name", name));
         let events = watch(client, namespace, Config::default());
         Self::from_watches(name, pods, slices, events).await
     }
@@ -74,10 +83,13 @@ impl Observer {
             slices: Cache::new(slices),
             event_reflector: Reflector::from_events::<Event, _>(events, select).with_backoff(BACKOFF),
             events: VecDeque::new(),
+            probe_failures: BTreeMap::new(),
         };
 
         // A reflector's first delta is its list.
-        tokio::try_join!(observer.pods.update(), observer.slices.update(), next(&mut observer.event_reflector))?;
+        let ((), (), events) =
+            tokio::try_join!(observer.pods.update(), observer.slices.update(), next(&mut observer.event_reflector))?;
+        observer.update_probe_failures(events);
         Ok(observer)
     }
 
@@ -93,13 +105,24 @@ impl Observer {
         };
 
         // A relist is ignored, because it includes the Events of earlier runs.
-        if let Delta::Apply(_, event) = delta {
+        if let Delta::Apply(_, event) = &delta {
             if self.events.len() == UNMATCHED_EVENTS_MAX {
                 self.events.pop_front();
             }
-            self.events.push_back(event);
+            self.events.push_back(event.clone());
         }
+        self.update_probe_failures(delta);
         Ok(())
+    }
+
+    fn update_probe_failures(&mut self, delta: Delta<Event>) {
+        delta.apply_to(&mut self.probe_failures);
+        self.probe_failures.retain(|_, event| probe_error(event).is_some());
+    }
+
+    /// The Events of failed startup probes.
+    pub fn probe_failures(&self) -> Vec<&Event> {
+        self.probe_failures.values().collect()
     }
 
     /// The app's Pods of all revisions, sorted by name.
@@ -147,6 +170,10 @@ pub fn is_app_event(event: &Event, app: &str, pods: &[impl Borrow<Pod>]) -> bool
         Some("ReplicaSet") => name.rsplit_once('-').is_some_and(|(deployment, _)| deployment == app),
         _ => name == app,
     }
+}
+
+fn labelled(label: &str, value: &str) -> Config {
+    Config::default().labels(&format!("{label}={value}"))
 }
 
 fn watch<K>(client: &Client, namespace: &str, config: Config) -> Watch<K>

@@ -1,16 +1,24 @@
 //! Detects what a path contains, and which files it is built from.
 
 use std::{
+    ffi::OsStr,
     fs,
     path::{Path, PathBuf},
 };
 
+use serde_json::Value;
 use spin_app::{App, FileMount};
 
-use super::{RunError, sources::Source};
-use crate::{CliError, values};
+use super::{BuildError, RunError, sources::Source};
+use crate::{
+    CliError,
+    project_file::{FILE_NAME, ProjectFile},
+    values,
+};
 
 const SPIN_MANIFEST: &str = "spin.toml";
+/// Identifies a static site, in a directory without any of the other files.
+pub const INDEX_PAGE: &str = "index.html";
 /// The files that identify a project's language, in order of precedence.
 const MARKERS: [(&str, Language); 4] = [
     ("Cargo.toml", Language::Rust),
@@ -20,7 +28,7 @@ const MARKERS: [(&str, Language); 4] = [
 ];
 
 /// The input of `coracle run`. Paths are absolute.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Project {
     /// A module or component, which needs no build.
     Binary(PathBuf),
@@ -32,6 +40,10 @@ pub enum Project {
     PrebuiltSpin(PathBuf),
     /// A directory with sources.
     Directory(PathBuf, Language),
+    /// Static files without a handler. They are in this directory, unless an option names another.
+    Site(PathBuf),
+    /// A shell command that runs in `dir`, and produces `output`.
+    Command { dir: PathBuf, line: String, output: Box<Project> },
 }
 
 /// A language whose toolchain `coracle run` can invoke.
@@ -48,11 +60,11 @@ pub enum Language {
 }
 
 impl Project {
-    /// Detects the kind of project at `given`.
+    /// Detects the kind of project at `given`. With `has_assets`, a directory without a handler is a static site.
     ///
     /// # Errors
     /// Fails if the path does not exist, or is a directory without a known project file.
-    pub fn detect(given: &Path) -> Result<Self, CliError> {
+    pub fn detect(given: &Path, has_assets: bool) -> Result<Self, CliError> {
         if let Some(reference) = given.to_str().filter(|text| is_image_reference(text) && !given.exists()) {
             return Ok(Self::Image(reference.to_owned()));
         }
@@ -62,18 +74,69 @@ impl Project {
             // A symlink stays unresolved, because a build may replace it.
             let path = std::path::absolute(given).map_err(CliError::file(given))?;
             if let Some((_, language)) = MARKERS.iter().find(|(marker, _)| path.ends_with(marker)) {
-                return Ok(Self::Directory(parent(&path).to_owned(), *language));
+                return Ok(Self::directory(parent(&path).to_owned(), *language, has_assets));
             }
-            let is_manifest = path.extension().is_some_and(|extension| extension == "toml");
-            return Ok(if is_manifest { Self::Spin(path) } else { Self::Binary(path) });
+            return Ok(Self::file(path));
         }
         if path.join(SPIN_MANIFEST).exists() {
             return Ok(Self::Spin(path.join(SPIN_MANIFEST)));
         }
 
         match MARKERS.iter().find(|(marker, _)| path.join(marker).exists()) {
-            Some((_, language)) => Ok(Self::Directory(path, *language)),
+            Some((_, language)) => Ok(Self::directory(path, *language, has_assets)),
+            None if has_assets || path.join(INDEX_PAGE).is_file() => Ok(Self::Site(path)),
             None => Err(RunError::UnknownProject(path).into()),
+        }
+    }
+
+    /// Returns the project that `file` describes. Without `image` or `build.output`, it is detected at `entry`.
+    ///
+    /// # Errors
+    /// Fails if the keys do not identify one image.
+    pub fn configured(file: &ProjectFile, entry: &Path, has_assets: bool) -> Result<Self, CliError> {
+        let invalid = |reason: &str| CliError::Usage(format!("{}: {reason}", file.dir().join(FILE_NAME).display()));
+        let build = &file.settings.build;
+        if let Some(image) = &file.settings.image {
+            if build.command.is_some() || build.output.is_some() {
+                return Err(invalid("`image` cannot be used with `build`"));
+            }
+            return Ok(Self::Image(image.0.clone()));
+        }
+
+        let project = match &build.output {
+            Some(output) => Ok(Self::file(file.resolve(output))),
+            None => Self::detect(entry, has_assets),
+        };
+        let Some(line) = build.command.clone() else { return project };
+        match project.and_then(Self::without_build) {
+            Ok(output) => Ok(Self::Command { dir: file.dir().to_owned(), line, output: Box::new(output) }),
+            Err(_) => Err(invalid("set `build.output` to the .wasm file that `build.command` writes")),
+        }
+    }
+
+    fn file(path: PathBuf) -> Self {
+        if path.extension().is_some_and(|extension| extension == "toml") {
+            Self::Spin(path)
+        } else {
+            Self::Binary(path)
+        }
+    }
+
+    /// The `package.json` of a front end names no Wasm binary.
+    fn directory(dir: PathBuf, language: Language, has_assets: bool) -> Self {
+        let has_no_handler = || read_package(&dir).is_ok_and(|package| wasm_main(&package).is_none());
+        if language == Language::JavaScript && has_assets && has_no_handler() {
+            return Self::Site(dir);
+        }
+        Self::Directory(dir, language)
+    }
+
+    /// Returns the directory of a static site.
+    pub fn site(&self) -> Option<&Path> {
+        match self {
+            Self::Site(dir) => Some(dir),
+            Self::Command { output, .. } => output.site(),
+            _ => None,
         }
     }
 
@@ -85,6 +148,7 @@ impl Project {
         match self {
             Self::Spin(manifest) => Ok(Self::PrebuiltSpin(manifest)),
             Self::Directory(..) => Err(CliError::Usage("--no-build needs a spin.toml or a .wasm file".to_owned())),
+            Self::Command { output, .. } => Ok(*output),
             built => Ok(built),
         }
     }
@@ -102,24 +166,20 @@ impl Project {
             Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {
                 fs::canonicalize(parent(manifest)).ok().and_then(|dir| dir.file_name().map(ToOwned::to_owned))
             }
-            Self::Directory(dir, _) => dir.file_name().map(ToOwned::to_owned),
+            Self::Directory(dir, _) | Self::Site(dir) | Self::Command { dir, .. } => {
+                dir.file_name().map(ToOwned::to_owned)
+            }
         };
-        let source = source.unwrap_or_default().to_string_lossy().to_ascii_lowercase();
-
-        let words = source.trim_start_matches(|first: char| !first.is_ascii_alphabetic());
-        let words = words.split(|character: char| !character.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-        let mut name = words.collect::<Vec<_>>().join("-");
-        name.truncate(63);
-        values::app_name(name.trim_end_matches('-'))
-            .map_err(|_| CliError::Usage(format!("failed to derive a name from {source:?}; pass --name")))
+        derive_name(&source.unwrap_or_default())
     }
 
     /// Lists the files whose changes require a new version.
     pub fn sources(&self) -> Vec<Source> {
         match self {
-            Self::Image(_) => Vec::new(),
+            // The files of a site are among the options' paths.
+            Self::Image(_) | Self::Site(_) => Vec::new(),
             Self::Binary(file) => vec![Source::Path(file.clone())],
-            Self::Directory(dir, _) => vec![Source::Project(dir.clone())],
+            Self::Directory(dir, _) | Self::Command { dir, .. } => vec![Source::Project(dir.clone())],
             Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {
                 // The build reports an invalid manifest.
                 let app = read_spin_manifest(manifest);
@@ -135,6 +195,35 @@ impl Project {
 /// The names of the files that identify a project, in order of precedence.
 pub fn marker_files() -> Vec<&'static str> {
     [SPIN_MANIFEST].into_iter().chain(MARKERS.map(|(marker, _)| marker)).collect()
+}
+
+/// Turns the name of a file or directory into an app's name.
+///
+/// # Errors
+/// Fails if it contains no ASCII letter.
+pub fn derive_name(source: &OsStr) -> Result<String, CliError> {
+    let source = source.to_string_lossy().to_ascii_lowercase();
+    let words = source.trim_start_matches(|first: char| !first.is_ascii_alphabetic());
+    let words = words.split(|character: char| !character.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    let mut name = words.collect::<Vec<_>>().join("-");
+    name.truncate(63);
+    values::app_name(name.trim_end_matches('-'))
+        .map_err(|_| CliError::Usage(format!("failed to derive a name from {source:?}; pass --name")))
+}
+
+/// Reads the `package.json` in `dir`.
+///
+/// # Errors
+/// Fails if the file is unreadable or not JSON.
+pub fn read_package(dir: &Path) -> Result<Value, CliError> {
+    let path = dir.join("package.json");
+    let text = fs_utils::text::read(&path).map_err(CliError::file(&path))?;
+    serde_json::from_str(&text).map_err(|error| BuildError::Settings(format!("package.json: {error}")).into())
+}
+
+/// Returns the `main` of a `package.json`, if that is a Wasm binary.
+pub fn wasm_main(package: &Value) -> Option<&str> {
+    package["main"].as_str().filter(|main| main.ends_with(".wasm"))
 }
 
 /// Reads and validates a Spin manifest.
@@ -153,7 +242,7 @@ pub fn parent(file: &Path) -> &Path {
 }
 
 /// A tag or digest is required, so that a mistyped path is not looked up in a registry.
-fn is_image_reference(text: &str) -> bool {
+pub fn is_image_reference(text: &str) -> bool {
     !text.starts_with(['.', '/']) && text.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
@@ -187,12 +276,27 @@ mod tests {
     fn spin_manifest_takes_precedence_over_language() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().canonicalize().unwrap();
-        assert!(Project::detect(&dir).unwrap_err().to_string().contains("coracle new"));
+        assert!(Project::detect(&dir, false).unwrap_err().to_string().contains("coracle new"));
 
         fs::write(dir.join("Cargo.toml"), "").unwrap();
-        assert_eq!(Project::detect(&dir).unwrap(), Project::Directory(dir.clone(), Language::Rust));
+        assert_eq!(Project::detect(&dir, false).unwrap(), Project::Directory(dir.clone(), Language::Rust));
         fs::write(dir.join("spin.toml"), "").unwrap();
-        assert_eq!(Project::detect(&dir).unwrap(), Project::Spin(dir.join("spin.toml")));
+        assert_eq!(Project::detect(&dir, false).unwrap(), Project::Spin(dir.join("spin.toml")));
+    }
+
+    #[test]
+    fn directory_without_a_handler_is_a_site() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().canonicalize().unwrap();
+        fs::write(dir.join("index.html"), "").unwrap();
+        assert_eq!(Project::detect(&dir, false).unwrap(), Project::Site(dir.clone()));
+
+        let handler = Project::Directory(dir.clone(), Language::JavaScript);
+        fs::write(dir.join("package.json"), "{}").unwrap();
+        assert_eq!(Project::detect(&dir, false).unwrap(), handler);
+        assert_eq!(Project::detect(&dir, true).unwrap(), Project::Site(dir.clone()));
+        fs::write(dir.join("package.json"), r#"{"main": "app.wasm"}"#).unwrap();
+        assert_eq!(Project::detect(&dir, true).unwrap(), handler);
     }
 
     #[test]

@@ -15,9 +15,13 @@ use serde_json::Value;
 
 use super::{
     Served,
-    manifests::{POD_NAME, VARIABLE_PREFIX, WorkloadOptions},
+    manifests::{ASSETS_LABEL, POD_NAME, VARIABLE_PREFIX, WorkloadOptions},
+    revisions::RESTARTED_AT,
 };
-use crate::apps::data::{Data, Location, annotations};
+use crate::{
+    apps::data::{Data, Location, annotations},
+    migrations, secret,
+};
 
 /// The objects of an app, as JSON.
 #[derive(Default)]
@@ -37,9 +41,11 @@ pub fn between(before: &Snapshot, after: &Snapshot, name: &str, options: &Worklo
         }
     }
 
-    let replicas = |snapshot: &Snapshot| snapshot.get::<u32>("Deployment", "/spec/replicas");
+    // A manifest that leaves the scale to the cluster gets one replica.
+    let replicas =
+        |snapshot: &Snapshot| Some(snapshot.get::<Value>("Deployment", "/spec")?["replicas"].as_u64().unwrap_or(1));
     match (replicas(before), replicas(after)) {
-        (Some(old), Some(new)) if new < old && options.replicas.is_none() => {
+        (Some(old), Some(new)) if new < old && options.replicas.is_none() && options.autoscaling.is_none() => {
             removals.push(format!("reduces the replicas from {old} to {new} (--replicas)"));
         }
         (Some(_), None) => removals.push("replaces the Deployment and its revisions with a Job (--port)".to_owned()),
@@ -47,6 +53,11 @@ pub fn between(before: &Snapshot, after: &Snapshot, name: &str, options: &Worklo
             removals.push("replaces the Job with a Deployment (--job)".to_owned());
         }
         _ => {}
+    }
+
+    let has_autoscaler = before.0.iter().any(|object| object["kind"] == "HorizontalPodAutoscaler");
+    if has_autoscaler && options.autoscaling.is_none() {
+        removals.push("removes the autoscaler (`autoscaling` in coracle.toml)".to_owned());
     }
 
     removals.extend(removed(&before.ingress_settings(), &after.ingress_settings()));
@@ -58,10 +69,13 @@ pub fn between(before: &Snapshot, after: &Snapshot, name: &str, options: &Worklo
 pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &str) -> Vec<String> {
     let old_data = Data::of(old, name);
     let new_data = Data::of(new, name);
-    let mut remaining = settings(new, &new_data);
+    let mut remaining = settings(new, &new_data, name);
     // A variable that has become a secret is still set.
     remaining.extend(env(new).filter(|variable| is_secret(variable)).map(|variable| plain_variable(&variable.name)));
-    let mut removals: Vec<_> = removed(&settings(old, &old_data), &remaining).collect();
+    // So is a `--secret` that has become a required one.
+    let required = env(new).filter(|variable| secret::is_requirement(variable, name));
+    remaining.extend(required.map(|variable| secret_variable(&variable.name)));
+    let mut removals: Vec<_> = removed(&settings(old, &old_data, name), &remaining).collect();
 
     for ((kind, from), (_, to)) in old_data.locations().into_iter().zip(new_data.locations()) {
         let Some(from) = from.filter(|from| Some(*from) != to) else { continue };
@@ -81,6 +95,18 @@ pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &st
         ));
     }
     removals
+}
+
+/// Whether the app `name` would leave any of its data behind.
+pub fn leaves_data(before: &Snapshot, after: &Snapshot, name: &str) -> bool {
+    let Some((old, new)) = before.template().zip(after.template()) else { return false };
+    let old = Data::of(&old, name);
+    let new = Data::of(&new, name);
+    let is_unmounted = |claim: &String| new.volumes.iter().all(|mount| mount.claim != *claim);
+
+    old.locations().into_iter().zip(new.locations()).any(|((_, from), (_, to))| from.is_some() && from != to)
+        || old.volumes.iter().any(|mount| is_unmounted(&mount.claim))
+        || (old.has_runtime_config && !new.has_runtime_config)
 }
 
 impl Snapshot {
@@ -130,27 +156,37 @@ fn removed<'a>(old: &'a BTreeSet<String>, new: &'a BTreeSet<String>) -> impl Ite
 }
 
 /// Returns the settings of a Pod template, each with its option. The locations of data are compared separately.
-fn settings(template: &PodTemplateSpec, data: &Data) -> BTreeSet<String> {
+fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<String> {
     let mut settings = BTreeSet::new();
-    for variable in env(template) {
+    // A secret of `coracle secret` stays set when it is no longer required.
+    for variable in env(template).filter(|variable| !secret::is_requirement(variable, app)) {
         if is_secret(variable) {
-            settings.insert(format!("the secret {} (--secret)", variable.name));
+            settings.insert(secret_variable(&variable.name));
         } else if variable.name != POD_NAME || variable.value_from.is_none() {
             settings.insert(plain_variable(&variable.name));
         }
     }
 
     let is_location = |name: &str| data.locations().iter().any(|(kind, _)| kind.annotation == name);
-    settings.extend(annotations(template).keys().filter(|name| !is_location(name)).map(|name| match name.as_str() {
+    let names = annotations(template).keys().filter(|name| !is_location(name) && *name != RESTARTED_AT);
+    settings.extend(names.map(|name| match name.as_str() {
+        key if key == migrations::ANNOTATION.0 => "the migrations (--migrations)".to_owned(),
+        spin_app::TRIGGERS_ANNOTATION => format!("the annotation {name} (--annotation, or `triggers` in coracle.toml)"),
         SCHEMA_ANNOTATION => "the schema file (--sqlite-schema)".to_owned(),
         _ => format!("the annotation {name} (--annotation)"),
     }));
     settings.extend(data.volumes.iter().map(|mount| format!("the mount {}:{} (--volume)", mount.claim, mount.path)));
 
     let spec = template.spec.as_ref();
-    let has_arguments = spec.iter().flat_map(|spec| &spec.containers).any(|container| container.args.is_some());
+    let container = spec.and_then(|spec| spec.containers.first());
+    let limits = container.and_then(|container| container.resources.as_ref()?.limits.as_ref());
+    let labels = template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
     let flags = [
-        (has_arguments, "the arguments (after --)"),
+        (container.is_some_and(|container| container.args.is_some()), "the arguments (after --)"),
+        (container.is_some_and(|container| container.startup_probe.is_some()), "the health check (--health)"),
+        (limits.is_some_and(|limits| limits.contains_key("memory")), "the memory limit (--memory)"),
+        (limits.is_some_and(|limits| limits.contains_key("cpu")), "the CPU limit (--cpu)"),
+        (labels.is_some_and(|labels| labels.contains_key(ASSETS_LABEL)), "the static files (--assets)"),
         (
             data.has_runtime_config,
             "the runtime configuration, with the stores and databases that it selects (--runtime-config)",
@@ -163,6 +199,10 @@ fn settings(template: &PodTemplateSpec, data: &Data) -> BTreeSet<String> {
 
 fn is_secret(variable: &EnvVar) -> bool {
     variable.value_from.as_ref().is_some_and(|source| source.secret_key_ref.is_some())
+}
+
+fn secret_variable(name: &str) -> String {
+    format!("the secret {name} (--secret)")
 }
 
 fn plain_variable(name: &str) -> String {
@@ -185,14 +225,15 @@ mod tests {
     use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
 
     use super::*;
-    use crate::run::{Target, parse_workload};
+    use crate::run::{Existing, Target, parse_workload};
 
     /// Returns the options of a run of an image reference, and the objects that it creates.
     fn plan(arguments: &str) -> (WorkloadOptions, Snapshot) {
         let options = parse_workload(&Vec::from_iter(arguments.split_whitespace()));
         let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
         let kind = options.kind(None).unwrap();
-        let objects = options.workload(kind, &target, "image", "secret", &[(ANNOTATION, CLUSTER)]).objects;
+        let objects =
+            options.workload(kind, &target, "image", "secret", &[(ANNOTATION, CLUSTER)], &Existing::default()).objects;
         (options, Snapshot(objects))
     }
 
@@ -217,6 +258,10 @@ mod tests {
                 "--volume data:/data",
                 &["the mount data:/data", "SQLite data in the volume data, and uses the replicated"],
             ),
+            ("--health /hunter2", &["the health check"]),
+            ("--memory 64Mi --cpu 1", &["the CPU limit", "the memory limit"]),
+            ("--assets dist", &["the static files"]),
+            ("--migrations migrations", &["the migrations"]),
             ("--replicas 3", &["the replicas from 3 to 1"]),
             ("--port 3000", &["the port from 3000 to 8080"]),
             ("--host cart.example", &["the host name cart.example", "opens a node port"]),
@@ -261,6 +306,16 @@ mod tests {
         assert!(is_moved("-v a:/a --annotation coracle.dev/sqlite=/a/db", "-v a:/a"));
         assert!(is_moved("-v a:/a --annotation coracle.dev/sqlite=cluster", "-v a:/a"));
         assert!(!is_moved("-v a:/data", "-v a:/other/"));
+    }
+
+    #[test]
+    fn only_a_change_of_storage_leaves_data() {
+        let leaves = |before, after| leaves_data(&plan(before).1, &plan(after).1, "cart");
+
+        assert!(leaves("-v a:/a", "-v a:/a --annotation coracle.dev/sqlite=cluster"));
+        assert!(leaves("-v a:/a -v b:/b", "-v a:/a"));
+        assert!(leaves("--runtime-config Cargo.toml", ""));
+        assert!(!leaves("-v a:/a --env A=1", "-v a:/other -v b:/b"));
     }
 
     #[test]

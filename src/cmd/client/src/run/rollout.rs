@@ -10,9 +10,11 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 
+pub use super::health::startup_probe;
 use super::{
     manifests::{Kind, REVISION_LABEL, Workload},
     objects::Applied,
+    revisions::{self, RESTARTED_AT},
 };
 use crate::brokers;
 
@@ -55,12 +57,14 @@ pub struct Backend {
 impl Rollout {
     /// Selects the Pods that belong to this rollout. A Deployment's evicted and terminating Pods do not.
     pub fn select(&self, mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
+        let template = self.applied.deployment.as_ref().and_then(revisions::template);
+        let restarted_at = template.and_then(revisions::restarted_at);
         pods.retain(|pod| match &self.applied.job_uid {
             Some(uid) => pod.owner_references().iter().any(|owner| owner.uid == *uid),
             None => {
                 pod.labels().get(REVISION_LABEL) == Some(&self.workload.revision)
-                    && pod.metadata.deletion_timestamp.is_none()
-                    && !has_failed(pod)
+                    && pod.annotations().get(RESTARTED_AT) == restarted_at
+                    && is_active(pod)
             }
         });
         pods
@@ -72,29 +76,41 @@ impl Rollout {
             return pods.first().map_or(Status::Progressing, |pod| job_status(pod));
         }
 
-        // An earlier container may have been stopped with its node. It has failed only once it backs off.
-        let crash = |pod: &Pod| {
-            let exit = container(pod)?.state.as_ref()?.terminated.as_ref()?;
-            (!self.applied.is_unchanged).then(|| describe_exit(exit))
-        };
-        if let Some(failure) = pods.iter().find_map(|pod| start_failure(pod).or_else(|| crash(pod))) {
+        if let Some(failure) = server_failure(pods, self.applied.is_unchanged) {
             return Status::Failed(failure);
         }
         if pods.iter().any(|pod| brokers::is_disconnected(pod)) {
             return Status::Progressing;
         }
 
+        let replicas = if self.applied.is_autoscaled { 1 } else { self.workload.replicas };
         if self.workload.kind == Kind::Worker || self.workload.host_port.is_some() {
             let ready = pods.iter().filter(|pod| has_ready_container(pod)).count();
-            return if ready >= self.workload.replicas { Status::Ready } else { Status::Progressing };
+            return if ready >= replicas { Status::Ready } else { Status::Progressing };
         }
 
         // The watch of Pods can lag behind that of EndpointSlices, and their status has the host IP and the brokers.
         let is_current =
             |backend: &Backend| pods.iter().any(|pod| pod.name_any() == backend.pod && has_ready_container(pod));
-        let is_ready = backends.len() >= self.workload.replicas && backends.iter().all(is_current);
+        let is_ready = backends.len() >= replicas && backends.iter().all(is_current);
         if is_ready { Status::Ready } else { Status::Progressing }
     }
+}
+
+/// Describes why one of a Deployment's `pods` cannot start or has exited. `is_unchanged` means that they may predate
+/// the command.
+pub fn server_failure(pods: &[Arc<Pod>], is_unchanged: bool) -> Option<String> {
+    // An earlier container may have been stopped with its node. It has failed only once it backs off.
+    let crash = |pod: &Pod| {
+        let exit = container(pod)?.state.as_ref()?.terminated.as_ref()?;
+        (!is_unchanged).then(|| describe_exit(exit))
+    };
+    pods.iter().find_map(|pod| start_failure(pod).or_else(|| crash(pod)))
+}
+
+/// Whether the Pod is neither terminating nor evicted.
+pub fn is_active(pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_none() && !has_failed(pod)
 }
 
 /// Lists the ready endpoints.
@@ -134,9 +150,13 @@ pub fn describe_event(event: &Event) -> Option<String> {
     }
 }
 
-/// The status of the Pod's only container.
+/// The status of the container that keeps the Pod from being ready, or else of its first container.
 pub fn container(pod: &Pod) -> Option<&ContainerStatus> {
-    pod.status.as_ref()?.container_statuses.as_ref()?.first()
+    let status = pod.status.as_ref()?;
+    let is_waiting = |container: &&ContainerStatus| container.state.as_ref().is_some_and(|it| it.waiting.is_some());
+    let containers = status.container_statuses.as_ref()?;
+    let unready = containers.iter().find(|container| !container.ready);
+    status.init_container_statuses.iter().flatten().find(is_waiting).or(unready).or(containers.first())
 }
 
 fn has_ready_container(pod: &Pod) -> bool {

@@ -111,6 +111,17 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
         }
     }
 
+    /// Discards the changes below `dir` so far. A build calls it before it reads a directory that it may have written.
+    ///
+    /// # Errors
+    /// Fails if an inotify limit is reached.
+    pub fn skip_changes(&mut self, dir: &Path) -> io::Result<()> {
+        let current = self.scan()?;
+        self.checksums.retain(|path, _| !path.starts_with(dir));
+        self.checksums.extend(current.into_iter().filter(|(path, _)| path.starts_with(dir)));
+        Ok(())
+    }
+
     /// Watches each directory before it reads it, so that no change is missed.
     fn scan(&self) -> io::Result<BTreeMap<PathBuf, u64>> {
         let mut checksums = BTreeMap::new();
@@ -221,6 +232,20 @@ mod tests {
 
         write(dir.path(), "generated.rs", "same");
         assert_eq!(watcher.scan().unwrap(), watcher.checksums);
+    }
+
+    #[tokio::test]
+    async fn skipping_generated_assets_keeps_other_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut watcher = SourceWatcher::new(|| vec![Source::Project(dir.path().to_owned())]).unwrap();
+
+        write(dir.path(), "out/index.html", "generated");
+        watcher.skip_changes(&dir.path().join("out")).unwrap();
+        assert_eq!(watcher.scan().unwrap(), watcher.checksums);
+
+        write(dir.path(), "main.js", "edited during the build");
+        watcher.skip_changes(&dir.path().join("out")).unwrap();
+        expect_change(&mut watcher).await;
     }
 
     #[tokio::test]

@@ -1,6 +1,6 @@
 //! The databases of one namespace, reached through the API server.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
 use component_base::OsEntropy;
 use futures::FutureExt;
@@ -9,7 +9,7 @@ use sqlite_client::{Database, Transport};
 use sqlite_proto::{DatabaseInfo, LOCK_TTL, MESSAGE_BYTES_MAX, PATH, Reply};
 use tokio::{sync::oneshot, time::timeout};
 
-use super::SqlError;
+use super::{LOCK_TIMEOUT, SqlError};
 use crate::guest_api::{PostError, post};
 
 /// A client of a namespace's databases.
@@ -21,7 +21,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    pub(super) fn new(api: kube::Client, namespace: String) -> Self {
+    pub(crate) fn new(api: kube::Client, namespace: String) -> Self {
         let (guard, transport_dropped) = oneshot::channel();
         let transport = move |request| {
             let _owned_by_transport = &guard;
@@ -35,8 +35,21 @@ impl Catalog {
         Self { transport: Arc::new(transport), namespace, transport_dropped }
     }
 
-    pub(super) async fn list(&self) -> Result<Vec<DatabaseInfo>, SqlError> {
+    pub(crate) async fn list(&self) -> Result<Vec<DatabaseInfo>, SqlError> {
         Ok(sqlite_client::list(self.transport.clone(), &self.namespace).await?)
+    }
+
+    /// Returns the labels and sizes of the databases of `app`.
+    pub(crate) async fn labels(&self, app: &str) -> Result<BTreeMap<String, u64>, SqlError> {
+        let prefix = format!("{app}/");
+        let all = self.list().await?;
+        Ok(all.iter().filter_map(|info| Some((info.name.strip_prefix(&prefix)?.to_owned(), info.size))).collect())
+    }
+
+    /// Deletes the database `APP/LABEL`.
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), SqlError> {
+        let mut lock = self.open(name).lock(LOCK_TIMEOUT).await?;
+        Ok(lock.begin_commit(0).finish().await?)
     }
 
     /// Returns the size of a database in bytes, or [`SqlError::NotFound`].

@@ -22,7 +22,7 @@ use sqlite_proto::{DATABASE_BYTES_MAX, PAGE_BYTES, Page, page_count};
 use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 
-use super::{LOCK_TIMEOUT, SqlError, progress_bar, schema_record};
+use super::{LOCK_TIMEOUT, SqlError, migration_record, progress_bar, schema_record};
 use crate::{
     CliError,
     export_file::journals,
@@ -54,6 +54,7 @@ pub async fn import_file(
             return Err(SqlError::NotConfirmed { action: "replace", name: name.to_owned() });
         }
         schema_record::carry_over(lock.snapshot(), copy.path())?;
+        migration_record::carry_over(lock.snapshot(), copy.path())?;
 
         // This unlinks the file, so that not even SIGKILL leaves it behind.
         let copy = copy.into_file();

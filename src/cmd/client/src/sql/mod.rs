@@ -4,9 +4,11 @@
 
 mod authorizer;
 mod catalog;
+pub(crate) mod delete;
 mod dump;
 mod export;
 mod import;
+pub(crate) mod migration_record;
 mod output;
 mod schema_record;
 mod session;
@@ -29,16 +31,15 @@ use crate::{
 };
 
 /// How long a command waits for the transactions of other connections.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `coracle sql`.
 #[derive(Debug, Args)]
-#[command(subcommand_negates_reqs = true)]
-#[command(override_usage = "coracle sql [OPTIONS] <APP> [SQL]\n       coracle sql [OPTIONS] <COMMAND>")]
+#[command(override_usage = "coracle sql [OPTIONS] [APP] [SQL]\n       coracle sql [OPTIONS] <COMMAND>")]
 #[command(mut_args = |option: clap::Arg| if option.is_positional() { option } else { option.global(true) })]
 pub struct Sql {
-    /// Name of the app. If a subcommand has the same name, put `--` before it
-    #[arg(required = true, value_parser = name_part)]
+    /// Name of the app. Defaults to the app of the current directory. If a subcommand has the same name, put `--`
+    /// before it
     app: Option<String>,
     /// Statements to run. Defaults to those on standard input
     sql: Option<String>,
@@ -48,6 +49,9 @@ pub struct Sql {
     /// Output format of queries and of the list
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
+    /// Environment of coracle.toml that selects the app and its namespace
+    #[arg(long, value_name = "NAME")]
+    environment: Option<String>,
     #[command(flatten)]
     scope: Scope,
     #[command(subcommand)]
@@ -59,6 +63,7 @@ enum Operation {
     /// List the databases of a namespace and their sizes
     List,
     /// Write a consistent copy of a database to an SQLite file
+    #[command(allow_missing_positional = true)]
     Export {
         #[command(flatten)]
         app: App,
@@ -66,6 +71,7 @@ enum Operation {
         file: PathBuf,
     },
     /// Atomically replace a database with the content of an SQLite file. Needs space for a copy in $TMPDIR or /var/tmp
+    #[command(allow_missing_positional = true)]
     Import {
         #[command(flatten)]
         app: App,
@@ -82,7 +88,7 @@ enum Operation {
         #[command(flatten)]
         options: RestoreOptions,
     },
-    /// Delete a database
+    /// Delete a database, and its copy from before the last migrations
     Delete {
         #[command(flatten)]
         app: App,
@@ -94,9 +100,9 @@ enum Operation {
 
 #[derive(Debug, Args)]
 struct App {
-    /// Name of the app
+    /// Name of the app. Defaults to the app of the current directory
     #[arg(value_parser = name_part)]
-    app: String,
+    app: Option<String>,
 }
 
 /// A failure of `coracle sql`. Text from a database or from SQLite is printable.
@@ -145,7 +151,7 @@ impl From<rusqlite::Error> for SqlError {
 impl Sql {
     /// Runs the subcommand. `restore` implements `coracle sql restore`, and receives the name of the database.
     pub async fn run<E: From<CliError>>(
-        self,
+        mut self,
         restore: impl AsyncFnOnce(&Catalog, &Scope, &str, &RestoreOptions) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.app.is_some() && self.operation.is_some() {
@@ -155,41 +161,62 @@ impl Sql {
             .into());
         }
 
+        let name = format!("{}/{}", self.select_app()?, self.database);
         let catalog = Catalog::new(self.scope.cluster.client()?, self.scope.namespace());
-        let result = self.run_in(&catalog, restore).await;
+        let result = self.run_in(&catalog, name, restore).await;
         catalog.close().await;
         result
+    }
+
+    /// Selects the app's namespace, and returns the app's name. `list` needs no app.
+    fn select_app(&mut self) -> Result<String, CliError> {
+        // A single argument that cannot be a name is a statement, or a command such as `.tables`.
+        if self.sql.is_none() {
+            self.sql = self.app.take_if(|first| first.starts_with('.') || first.contains(char::is_whitespace));
+        }
+
+        let app = match &self.operation {
+            Some(Operation::List) if self.environment.is_none() => return Ok(String::new()),
+            Some(Operation::List) => None,
+            Some(
+                Operation::Export { app, .. }
+                | Operation::Import { app, .. }
+                | Operation::Restore { app, .. }
+                | Operation::Delete { app, .. },
+            ) => app.app.clone(),
+            None => {
+                let app = self.app.as_deref().map(name_part).transpose();
+                app.map_err(|reason| CliError::Usage(format!("invalid app name: {reason}")))?
+            }
+        };
+        self.scope.select(app.as_deref(), self.environment.as_deref())
     }
 
     async fn run_in<E: From<CliError>>(
         &self,
         catalog: &Catalog,
+        name: String,
         restore: impl AsyncFnOnce(&Catalog, &Scope, &str, &RestoreOptions) -> Result<(), E>,
     ) -> Result<(), E> {
-        let name = |app: &str| format!("{app}/{}", self.database);
         match &self.operation {
-            None => self.run_sql(catalog, name(self.app.as_deref().expect("clap requires an app"))).await?,
+            None => self.run_sql(catalog, name).await?,
             Some(Operation::List) => {
                 output::print_databases(&catalog.list().await.map_err(CliError::from)?, self.output)
             }
-            Some(Operation::Export { app: App { app }, file }) => {
-                let name = name(app);
+            Some(Operation::Export { file, .. }) => {
                 catalog.size(&name).await.map_err(CliError::from)?;
                 let size = interruptible(export::run(&catalog.open(&name), file)).await?;
                 print_hint(&format!("exported {} from database {name}", HumanBytes(size)));
             }
-            Some(Operation::Import { app: App { app }, file, yes }) => {
-                let name = name(app);
+            Some(Operation::Import { file, yes, .. }) => {
                 let may_replace = *yes || confirm_replacement(catalog, &name).await.map_err(CliError::from)?;
                 let size = interruptible(import_file(&catalog.open(&name), &name, file, may_replace)).await?;
                 print_hint(&format!("imported {} into database {name}", HumanBytes(size)));
             }
-            Some(Operation::Restore { app: App { app }, options }) => {
-                interruptible(restore(catalog, &self.scope, &name(app), options)).await?;
+            Some(Operation::Restore { options, .. }) => {
+                interruptible(restore(catalog, &self.scope, &name, options)).await?;
             }
-            Some(Operation::Delete { app: App { app }, yes }) => {
-                delete(catalog, name(app), *yes).await.map_err(CliError::from)?
-            }
+            Some(Operation::Delete { yes, .. }) => delete::run(catalog, &self.scope, name, *yes).await?,
         }
         Ok(())
     }
@@ -219,27 +246,8 @@ async fn confirm_replacement(catalog: &Catalog, name: &str) -> Result<bool, SqlE
     }
 }
 
-async fn delete(catalog: &Catalog, name: String, is_confirmed: bool) -> Result<(), SqlError> {
-    let size = catalog.size(&name).await?;
-    if !is_confirmed && !confirm(&format!("Delete database {name} ({})?", HumanBytes(size))) {
-        return Err(SqlError::NotConfirmed { action: "delete", name });
-    }
-
-    let mut lock = catalog.open(&name).lock(LOCK_TIMEOUT).await?;
-    let had_schema_file = schema_record::exists(lock.snapshot());
-    lock.begin_commit(0).finish().await?;
-
-    print_hint(&format!("deleted database {name}"));
-    if had_schema_file {
-        print_hint(
-            "warning: the app's schema file runs again when its next Pod starts; restart the app before you load or import data",
-        );
-    }
-    Ok(())
-}
-
 /// Drops `transfer` on SIGINT or SIGTERM, which deletes its temporary file and releases its lock.
-async fn interruptible<T, E: From<CliError>>(transfer: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+pub(crate) async fn interruptible<T, E: From<CliError>>(transfer: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     let signal = shutdown::listen()?;
     tokio::select! {
         result = transfer => result,

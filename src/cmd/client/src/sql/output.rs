@@ -7,7 +7,7 @@ use sqlite_proto::DatabaseInfo;
 
 use super::session::ResultSet;
 use crate::{
-    output::{Output, print_line},
+    output::{Output, print_json, print_line},
     table::print_table,
 };
 
@@ -76,20 +76,11 @@ fn to_json(value: &Value) -> serde_json::Value {
     }
 }
 
-/// serde_json does not escape DEL and the C1 controls, which terminals also interpret.
-fn print_json(value: &serde_json::Value) {
-    print_line(&replace_controls(&value.to_string(), |control| format!("\\u{:04x}", u32::from(control))));
-}
-
 fn escape(text: &str) -> String {
-    replace_controls(text, |control| control.escape_default().to_string())
-}
-
-fn replace_controls(text: &str, replacement: impl Fn(char) -> String) -> String {
     let mut replaced = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() {
-            replaced.push_str(&replacement(character));
+            replaced.extend(character.escape_default());
         } else {
             replaced.push(character);
         }

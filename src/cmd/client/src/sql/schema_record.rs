@@ -50,6 +50,14 @@ pub fn exists(snapshot: &Snapshot) -> bool {
 }
 
 fn read_replicated(snapshot: &Snapshot) -> Result<Checksums, SqlError> {
+    on_snapshot(snapshot, read)
+}
+
+/// Runs queries on a version of a replicated database.
+pub fn on_snapshot<T>(
+    snapshot: &Snapshot,
+    read: fn(&rusqlite::Connection) -> rusqlite::Result<T>,
+) -> Result<T, SqlError> {
     let connection = Connection::open()?;
     connection.begin(Access::Read(snapshot.clone()), Handle::current());
     block_in_place(|| read(&connection))

@@ -193,6 +193,28 @@ describe("dashboard", () => {
     await notice.waitFor({ state: "detached" });
   });
 
+  it("keeps the status of workloads on a phone's screen", async () => {
+    const size = page.viewportSize();
+    await page.setViewportSize({ width: 390, height: 800 });
+    await visit("workloads");
+    const badge = await region("List of workloads").getByText("Suspended").boundingBox();
+    assert.ok(badge && badge.x + badge.width <= 390, JSON.stringify(badge));
+    if (size) await page.setViewportSize(size);
+  });
+
+  it("shows an app's own databases and stores", async () => {
+    const notes = workload("Deployment", "notes", { replicas: 0 });
+    const annotations = { "coracle.dev/sqlite": "cluster", "coracle.dev/key-value": "cluster:notes" };
+    Object.assign(notes.spec.template.metadata, { annotations });
+    await apply(notes);
+    for (const app of ["notes", "notes-2"]) await fixture.coracle(`sql ${app} CREATE/**/TABLE/**/t(a)`);
+    for (const key of ["a", "b"]) await fixture.coracle(`kv --store notes/default set ${key} 1`);
+
+    await visit("deployments/default/notes");
+    await shows(region("Data"), /Database notes\/default\s+[\d.]+ KiB\s+Key-value store notes\/default\s+2 keys/);
+    await kubectl("delete deployment notes");
+  });
+
   it("plots a Wasm Pod's requests, latency, traps and instances, and follows its log", async () => {
     const address = `http://${await kubectl("get pod solo -o jsonpath={.status.podIP}")}:8080`;
     const get = (path: string) => fetch(address + path).then((response) => response.text());
@@ -200,7 +222,7 @@ describe("dashboard", () => {
     await shows(region("Imports"), "wasi:http/types");
     await shows(region("Memory"), /working set \d/);
 
-    await Promise.all([get("/trap"), get("/trap")]);
+    await Promise.all([get("/trap"), get("/trap"), get("/status/500")]);
     const upload = new AbortController();
     const body = new ReadableStream({ start: (controller) => controller.enqueue(new Uint8Array(1)) });
     const options = { method: "POST", body, duplex: "half", signal: upload.signal };
@@ -211,7 +233,8 @@ describe("dashboard", () => {
       assert.match(await region("Latency").innerText(), /p99 [\d.]+ m?s/);
       assert.match(await region("Instances").innerText(), /live [1-9]/);
     });
-    await shows(region("Since container start"), /Traps\s+2\b/);
+    await shows(region("Since container start"), /Traps\s+2\s+5xx responses\s+1\b/);
+    await shows(page.getByRole("main"), /Requests failed in solo.*traps: 2, 5xx responses: 1; last error: wasm trap/);
     await screenshot(page, "pod");
     upload.abort();
     await uploading;

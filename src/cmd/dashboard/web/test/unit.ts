@@ -6,6 +6,8 @@ import type { StreamHandler } from "../src/cluster/api";
 import { Informer } from "../src/cluster/informer";
 import { formatSelector } from "../src/cluster/kinds";
 import { LINE_LENGTH_MAX, LINES_MAX, LogBuffer } from "../src/cluster/log_buffer";
+import { latestEvents } from "../src/cluster/status";
+import type { KubeEvent, Pod } from "../src/cluster/types";
 import { LATENCY, parseSeries, REQUESTS, ratesBetween } from "../src/cluster/wasm";
 import { parseQuantity } from "../src/format";
 import { eventually } from "./fixture";
@@ -58,6 +60,14 @@ it("rates and quantiles cover only the interval between two scrapes", () => {
   assert.equal(ratesBetween(before, { ...before, time: 2 }).p50, null);
   const restarted = ratesBetween(before, scrapeAt(2, { a: [4, 4, 4] }));
   assert.deepEqual([restarted.requests, restarted.p50], [2, 0.05]);
+});
+
+it("only the latest Event of each active Pod is selected", () => {
+  const event = (uid: string, second: number) =>
+    ({ metadata: {}, involvedObject: { uid }, lastTimestamp: `2026-01-01T00:00:0${second}Z` }) as KubeEvent;
+  const pods = [{ metadata: { uid: "new" } }, { metadata: { uid: "old", deletionTimestamp: "now" } }] as Pod[];
+  const events = [event("new", 2), event("new", 1), event("old", 3), event("deleted", 4)];
+  assert.deepEqual(latestEvents(events, pods), [event("new", 2)]);
 });
 
 it("label values are unescaped", () => {

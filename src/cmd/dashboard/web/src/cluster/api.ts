@@ -66,9 +66,18 @@ export async function request<T>(path: string, options: RequestOptions = {}): Pr
   return JSON.parse(await requestText(path, options));
 }
 
-export async function countDeadLetters(namespace: string, workload: string, signal: AbortSignal): Promise<number> {
-  const path = [namespace, workload].map(encodeURIComponent).join("/");
-  return JSON.parse(await send(`/dead-letters/${path}`, { signal })).count;
+/** The summaries of a workload's guest data, by their route. */
+interface GuestData {
+  "dead-letters": { count: number };
+  data: { databases: { name: string; size: number }[]; stores: { name: string; keys: number; hasMore: boolean }[] };
+}
+
+export async function readGuestData<Route extends keyof GuestData>(
+  route: Route,
+  { namespace = "", name }: { namespace?: string; name: string },
+  signal: AbortSignal,
+): Promise<GuestData[Route]> {
+  return JSON.parse(await send(`/${[route, namespace, name].map(encodeURIComponent).join("/")}`, { signal }));
 }
 
 async function send(url: string, { method, body, contentType, signal }: RequestOptions): Promise<string> {

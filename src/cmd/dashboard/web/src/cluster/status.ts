@@ -119,3 +119,19 @@ export function memberStatus({ corrupt, silent, leader, voter }: Member): Status
 export function eventTime(event: KubeEvent): string {
   return event.series?.lastObservedTime ?? event.lastTimestamp ?? event.eventTime ?? event.metadata.creationTimestamp;
 }
+
+/** Returns the latest Event of each container of `pods`, newest first. Terminating Pods are left out. */
+export function latestEvents(events: KubeEvent[], pods: Pod[]): KubeEvent[] {
+  const uids = new Set(pods.filter(({ metadata }) => !metadata.deletionTimestamp).map(({ metadata }) => metadata.uid));
+  // Timestamps have whole seconds. The name ends in the nanoseconds of the first occurrence.
+  const order = (event: KubeEvent) => `${eventTime(event)} ${event.metadata.name}`;
+  const newestFirst = (one: KubeEvent, other: KubeEvent) => (order(one) < order(other) ? 1 : -1);
+
+  const latest = new Map<string, KubeEvent>();
+  for (const event of [...events].sort(newestFirst)) {
+    const { uid = "", fieldPath } = event.involvedObject;
+    const key = `${uid}/${fieldPath}`;
+    if (uids.has(uid) && !latest.has(key)) latest.set(key, event);
+  }
+  return [...latest.values()];
+}

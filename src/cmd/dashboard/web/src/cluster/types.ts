@@ -157,7 +157,7 @@ export interface KubeEvent extends KubeObject {
   lastTimestamp?: string;
   eventTime?: string;
   series?: { count?: number; lastObservedTime?: string };
-  involvedObject: { apiVersion?: string; kind?: string; namespace?: string; name?: string };
+  involvedObject: Partial<Record<"apiVersion" | "kind" | "namespace" | "name" | "uid" | "fieldPath", string>>;
 }
 
 /** A Raft member, from `/coracle/v1/members`. */

@@ -28,6 +28,7 @@ export interface Rates {
 const PREFIX = "container_wasm_";
 export const REQUESTS = `${PREFIX}http_requests_total`;
 export const FAILURES = `${PREFIX}http_request_failures_total`;
+export const SERVER_ERRORS = `${PREFIX}http_server_errors_total`;
 export const IN_FLIGHT = `${PREFIX}http_requests_in_flight`;
 export const LATENCY = `${PREFIX}http_request_duration_seconds_bucket`;
 export const INSTANCES = `${PREFIX}instances`;
@@ -110,7 +111,7 @@ export function ratesBetween(before: Scrape, after: Scrape): Rates {
   const rate = (name: string) => (sum(increases, name) ?? 0) / (after.time - before.time);
   return {
     requests: rate(REQUESTS),
-    failures: rate(FAILURES),
+    failures: rate(FAILURES) + rate(SERVER_ERRORS),
     p50: quantile(buckets, 0.5),
     p99: quantile(buckets, 0.99),
   };

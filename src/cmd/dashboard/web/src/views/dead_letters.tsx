@@ -1,6 +1,6 @@
 /** The number of a workload's messages whose handler has failed. */
 
-import { countDeadLetters } from "../cluster/api";
+import { readGuestData } from "../cluster/api";
 import { usePoll } from "../cluster/hooks";
 import type { Workload } from "../cluster/types";
 import { ErrorNotice } from "../components/common";
@@ -13,7 +13,8 @@ const KINDS = ["Deployment", "StatefulSet", "DaemonSet"];
 export function DeadLetters({ workload }: { workload: Workload }) {
   const { namespace = "", name, uid } = workload.metadata;
   const key = KINDS.includes(workload.kind) ? uid : undefined;
-  const { value: count, error } = usePoll(key, INTERVAL_MS, (signal) => countDeadLetters(namespace, name, signal));
+  const { value, error } = usePoll(key, INTERVAL_MS, (it) => readGuestData("dead-letters", workload.metadata, it));
+  const count = value?.count;
   if (error || !count) return <ErrorNotice error={error} what="dead letters" />;
 
   return (

@@ -9,7 +9,9 @@ import { Age, Badge, Card, Empty, ErrorNotice, Fields, ObjectLink, SmallTable } 
 import { formatBytes, formatCores, formatCount, parseQuantity } from "../format";
 import { type ObjectRoute, objectHref } from "../route";
 import { DeleteAction, WorkloadActions } from "./actions";
+import { Data } from "./data";
 import { DeadLetters } from "./dead_letters";
+import { FailedRequests } from "./failures";
 import { EventList, PodList, PodTable } from "./lists";
 import { Logs } from "./logs";
 import { Network } from "./network";
@@ -92,6 +94,7 @@ function PodDetail({ route, pod }: { route: ObjectRoute; pod: Pod }) {
       actions={actions}
       tabs={{ Logs: <Logs pods={[pod]} /> }}
     >
+      <FailedRequests namespace={namespace} pods={[pod]} />
       <div class="plots">
         <UsagePlots resource="pods" selection={{ namespace, fieldSelector: fieldEquals("metadata.name", name) }} />
         <WasmPlots {...figures} />
@@ -123,6 +126,7 @@ function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: W
   const tabs = { Pods: <PodTable pods={pods} selection={selection} />, Logs: <Logs pods={pods.items} /> };
   return (
     <Frame route={route} object={workload} status={status.workloadStatus(workload)} actions={actions} tabs={tabs}>
+      <FailedRequests namespace={workload.metadata.namespace} pods={pods.items} />
       <DeadLetters workload={workload} />
       <Network workload={workload} pods={pods.items} />
       <div class="plots">
@@ -133,6 +137,7 @@ function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: W
         <OwnerTree object={workload} descendants={descendants} />
         <Details object={workload} fields={fields} />
       </div>
+      <Data workload={workload} />
       <Volumes spec={status.templateOf(workload)?.spec} />
       <WasmImports {...figures} />
       <Conditions conditions={workload.status?.conditions} />

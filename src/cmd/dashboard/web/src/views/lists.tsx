@@ -93,9 +93,10 @@ export function NodeList() {
 
 const WORKLOAD_COLUMNS: Column<Workload>[] = [
   NAME,
+  // On a phone, only the first two columns are on screen.
+  statusColumn(status.workloadStatus, "Status", "9.5rem"),
   NAMESPACE,
   { title: "Kind", width: "8rem", value: ({ kind }) => kind },
-  statusColumn(status.workloadStatus),
   { title: "Ready", width: "7rem", value: (workload) => status.replicaCounts(workload)?.join("/") ?? "–" },
   { title: "Images", value: (workload) => status.imagesOf(status.templateOf(workload)) },
   AGE,

@@ -74,6 +74,7 @@ function Totals({ series }: { series: wasm.Series[] }) {
   const fields = {
     Requests: formatCount(wasm.sum(series, wasm.REQUESTS) ?? 0),
     Traps: formatCount(failures.get("trap") ?? 0),
+    "5xx responses": formatCount(wasm.sum(series, wasm.SERVER_ERRORS) ?? 0),
     "Other failures": others.map(([reason, count]) => `${formatCount(count)} ${reason}`).join(", ") || "0",
   };
   return (

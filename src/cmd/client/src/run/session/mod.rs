@@ -1,41 +1,33 @@
 //! Deploys each build and reports on its rollout.
 
-use std::{
-    collections::HashSet,
-    io::{self, IsTerminal},
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+mod deploy;
+mod outcome;
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use component_helpers::messages::UNTOLERATED_TAINT;
 use futures::{Stream, StreamExt};
-use k8s_openapi::api::core::v1::Pod;
-use kube::{Api, Client, ResourceExt, api::DeleteParams};
+use k8s_openapi::api::{apps::v1::DeploymentSpec, core::v1::Pod};
+use kube::{Api, Client, ResourceExt};
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{Instant, sleep_until, timeout},
 };
 
 use super::{
-    Build, Image, Run, RunError, Target,
-    data_defaults::DataDefaults,
-    ingress,
-    logs::{FOLLOWED_PODS_MAX, Logs},
-    manifests::{Kind, Workload},
-    node_port,
+    Build, Run, RunError, Target, completion,
+    health::HealthFailure,
+    logs::Logs,
+    manifests::{Kind, WorkloadOptions},
     objects::{Deployed, Objects},
     observer::Observer,
     port_forward::PortForward,
-    removals,
+    revisions,
     rollout::{self, Backend, Rollout, Status},
 };
 use crate::{
     CliError, brokers,
-    output::{print_error, print_hint, print_line, printable},
-    prompt,
-    push::push,
+    output::{print_error, print_hint, printable},
 };
 
 /// How long a failure waits for the last log lines. The streams of healthy Pods never end.
@@ -66,6 +58,11 @@ pub struct Session<'a> {
 /// A rollout and what has been reported about it.
 struct Progress {
     rollout: Rollout,
+    options: WorkloadOptions,
+    /// The spec of the version that served before.
+    fallback: Option<DeploymentSpec>,
+    /// The objects of a staged deployment, until it has succeeded or been undone.
+    staged: Option<Deployed>,
     built_at: Instant,
     /// Cleared once the status has left `Progressing`.
     deadline: Option<Instant>,
@@ -152,109 +149,30 @@ impl<'a> Session<'a> {
                     }
                 },
                 () = async { sleep_until(deadline.expect("checked by the guard")).await }, if deadline.is_some() => {
-                    Err(self.time_out())
+                    let error = self.time_out();
+                    Err(self.recover(error).await)
                 }
             };
         }
     }
 
-    async fn deploy(&mut self, build: Build) -> Result<Flow, CliError> {
-        let Target { namespace, name } = self.target;
-        let image = build.image.reference(self.target)?;
-        let objects = Objects::new(self.client.clone(), namespace, name);
-        let deployed = objects.read().await?;
-        let workload = self.plan(&build, &image, &objects, &deployed).await?;
-        let preview = objects.preview(&deployed, &workload).await?;
-        self.confirm(&removals::between(&deployed.snapshot(), &preview, name, &self.options.workload)).await?;
-
-        *self.connected = Some(self.client.clone());
-        if let Image::Built { artifact, .. } = &build.image {
-            push(&self.client, artifact, &self.target.repository()).await?;
-        }
-        let applied = objects.apply(deployed, &workload).await?;
-        self.delete_stale_pods().await?;
-
-        print_hint(&format!("Starting {image}"));
-        if workload.replicas > FOLLOWED_PODS_MAX && !self.options.detach {
-            print_hint(&format!("Following the logs of {FOLLOWED_PODS_MAX} Pods"));
-        }
-        self.current = Some(Progress {
-            rollout: Rollout { workload, applied },
-            built_at: build.finished,
-            deadline: Some(Instant::now() + Duration::from_secs(self.options.timeout.into())),
-            status: Status::Progressing,
-            was_ready: false,
-            had_pods: false,
-            printed: HashSet::new(),
-        });
-        self.report().await
-    }
-
-    /// Builds the objects, with the locations of the app's data that no option selects.
-    async fn plan(
-        &self,
-        build: &Build,
-        image: &str,
-        objects: &Objects,
-        deployed: &Deployed,
-    ) -> Result<Workload, CliError> {
-        use runtime_ipc::{keyvalue::ANNOTATION as KEY_VALUE, sqlite::ANNOTATION as SQLITE};
-
-        let options = &self.options.workload;
-        let secret = objects.secrets.name_for(&options.mounts.secret_data()).await?;
-        let data =
-            DataDefaults { client: &self.client, template: deployed.template(), is_cluster_new: self.is_cluster_new };
-        let mut defaults = Vec::new();
-        if options.annotation(SQLITE).is_none() {
-            defaults.push((SQLITE, data.sqlite().await?));
-        }
-        if options.annotation(KEY_VALUE).is_none() {
-            defaults.push((KEY_VALUE, data.key_value(&build.image, &self.target.name).await?));
-        }
-
-        let defaults: Vec<_> = defaults.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
-        Ok(options.workload(build.kind, self.target, image, &secret, &defaults))
-    }
-
-    /// Prints the removals. Before the session's first change, a user at a terminal must confirm them.
-    async fn confirm(&self, removals: &[String]) -> Result<(), RunError> {
-        for removal in removals {
-            print_hint(&printable(&format!("warning: this run {removal}")));
-        }
-
-        // A prompt on a redirected stderr would be invisible.
-        let is_at_terminal = prompt::is_interactive() && io::stderr().is_terminal();
-        if removals.is_empty() || self.options.yes || self.connected.is_some() || !is_at_terminal {
-            return Ok(());
-        }
-
-        // On a thread of its own, so that Ctrl-C is still handled.
-        let question = format!("Deploy {} with these changes?", self.target.name);
-        let is_confirmed = spawn_blocking(move || prompt::confirm(&question)).await.unwrap_or(false);
-        if is_confirmed { Ok(()) } else { Err(RunError::Declined) }
-    }
-
-    async fn delete_stale_pods(&mut self) -> Result<(), CliError> {
-        let api = Api::<Pod>::namespaced(self.client.clone(), &self.target.namespace);
-        let names: Vec<_> = self.observer.pods().iter().map(|pod| pod.name_any()).collect();
-        for name in names.iter().filter(|name| self.stale_pods.contains(*name)) {
-            match api.delete(name, &DeleteParams::default()).await {
-                Ok(_) => {}
-                Err(kube::Error::Api(status)) if status.code == 404 => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(())
+    fn objects(&self) -> Objects {
+        Objects::new(self.client.clone(), &self.target.namespace, &self.target.name)
     }
 
     /// Reports what has changed in the cache.
     async fn report(&mut self) -> Result<Flow, CliError> {
+        let backends = rollout::backends(&self.observer.slices());
+        self.backends.send_replace(backends.clone());
         let Some(current) = &mut self.current else { return Ok(Flow::Continue) };
+
         let mut pods = current.rollout.select(self.observer.pods());
         pods.retain(|pod| !self.stale_pods.contains(&pod.name_any()));
-        let backends = rollout::backends(&self.observer.slices());
-        let mut status = current.rollout.status(&pods, &backends);
-        self.backends.send_replace(backends);
+        let health_failure = HealthFailure::find(&pods, &self.observer.probe_failures());
+        let mut status = match &health_failure {
+            Some(failure) => Status::Failed(failure.describe("")),
+            None => current.rollout.status(&pods, &backends),
+        };
         if !self.options.detach {
             self.logs.follow(&current.rollout.workload, &pods);
         }
@@ -281,8 +199,16 @@ impl<'a> Session<'a> {
         }
 
         let is_job = current.rollout.workload.kind == Kind::Job;
-        if is_job && current.had_pods && pods.is_empty() {
+        let has_lost_pods = current.had_pods && pods.is_empty();
+        if is_job && has_lost_pods {
             status = Status::Failed("was deleted".to_owned());
+        }
+        if let Some(deployment) = current.rollout.applied.deployment.as_ref().filter(|_| has_lost_pods)
+            && !current.was_ready
+            && matches!(revisions::refresh(&self.client, deployment).await, Ok(None))
+        {
+            self.current = None;
+            return Err(RunError::Superseded(self.target.name.clone()).into());
         }
         current.had_pods |= !pods.is_empty();
         if status == current.status || matches!(current.status, Status::Exited { .. }) {
@@ -294,7 +220,16 @@ impl<'a> Session<'a> {
         let was_ready = current.was_ready;
         current.was_ready |= status == Status::Ready;
         match status {
-            Status::Ready if !was_ready => self.report_ready(&pods).await,
+            Status::Ready if !was_ready => {
+                let flow = self.finish(&pods).await?;
+
+                // The next command reads the Deployment's status, which lags behind the endpoints.
+                let applied = self.current.as_ref().and_then(|current| current.rollout.applied.deployment.as_ref());
+                if let Some(applied) = applied.filter(|_| flow == Flow::Done) {
+                    completion::settle(&self.client, applied).await;
+                }
+                Ok(flow)
+            }
             Status::Progressing | Status::Ready => Ok(Flow::Continue),
             Status::Exited { code, description } => self.report_exit(&pods, code, &description).await,
             // Kubernetes restarts a server that has worked.
@@ -303,70 +238,17 @@ impl<'a> Session<'a> {
                 Ok(Flow::Continue)
             }
             Status::Failed(description) => {
+                let description = match health_failure {
+                    Some(failure) => failure.explain(&self.client).await,
+                    None => description,
+                };
                 let limit = if self.options.detach { FAILURE_TAIL_TIMEOUT } else { FAILURE_LOGS_TIMEOUT };
                 let _ = timeout(limit, self.finish_logs(&pods)).await;
-                Err(RunError::RolloutFailed { name: self.target.name.clone(), description }.into())
+
+                let error = RunError::RolloutFailed { name: self.target.name.clone(), description };
+                Err(self.recover(error.into()).await)
             }
         }
-    }
-
-    async fn report_ready(&mut self, pods: &[Arc<Pod>]) -> Result<Flow, CliError> {
-        let flow = if self.options.detach { Flow::Done } else { Flow::Continue };
-        let Some(current) = self.current.as_ref().filter(|current| current.rollout.workload.kind != Kind::Job) else {
-            return Ok(flow);
-        };
-
-        let scheme = current.rollout.workload.kind.scheme();
-        let node_port = current.rollout.applied.node_port;
-        print_hint(&format!("{} is ready after {} ms", self.target.name, current.built_at.elapsed().as_millis()));
-        if !current.rollout.workload.kind.is_server() {
-            return Ok(flow);
-        }
-
-        let url = match (&self.options.workload.host, current.rollout.workload.host_port) {
-            (Some(host), _) => Some(ingress::url(&self.client, self.target, host).await?),
-            (None, Some(port)) => {
-                let ip = pods.iter().find_map(|pod| node_port::host_ip(pod));
-                ip.map(|ip| format!("{scheme}://{}", SocketAddr::new(ip, port)))
-            }
-            (None, None) => self.address(pods, node_port).await?.map(|address| format!("{scheme}://{address}")),
-        };
-        if let Some(url) = url.as_ref().filter(|_| url != self.url) {
-            print_line(url);
-        }
-        self.url = url;
-        Ok(flow)
-    }
-
-    /// Returns an address that works from this host, and starts forwarding a port if there is no other.
-    async fn address(&mut self, pods: &[Arc<Pod>], node_port: Option<u16>) -> Result<Option<SocketAddr>, CliError> {
-        if let Some(forward) = &self.port_forward {
-            return Ok(Some(forward.address));
-        }
-
-        if let Some(port) = node_port {
-            let Target { namespace, name } = self.target;
-            if let Some(conflict) = node_port::find_conflict(&self.client, pods, &format!("{namespace}/{name}")).await {
-                return Err(RunError::NodePortConflict(conflict).into());
-            }
-            if let Some(address) = node_port::find_reachable(pods, port).await {
-                return Ok(Some(address));
-            }
-            print_hint(&format!("warning: node port {port} is not reachable from this host"));
-        }
-        if self.options.detach {
-            print_hint("To forward a local port instead, run without --detach");
-            return Ok(None);
-        }
-
-        let client = self.options.cluster.direct_client()?;
-        let namespace = self.target.namespace.clone();
-        let port = self.options.workload.port_forward.unwrap_or(0);
-        let forward = PortForward::start(client, namespace, port, self.backends.subscribe())
-            .await
-            .map_err(|source| CliError::System { action: "listen on the port to forward", source })?;
-        print_hint("Forwarding a local port while this command runs");
-        Ok(Some(self.port_forward.insert(forward).address))
     }
 
     async fn report_exit(&mut self, pods: &[Arc<Pod>], code: i32, description: &str) -> Result<Flow, CliError> {

@@ -1,0 +1,309 @@
+//! `coracle init`: derives a `coracle.toml` from an existing project.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use serde_json::{Value, json};
+use spin_app::App;
+
+use crate::{
+    CliError, env_file,
+    migrations::Migrations,
+    output::print_hint,
+    project_file::FILE_NAME,
+    run::{Language, Project, read_package, read_spin_manifest, variable_env},
+    values,
+};
+
+/// The default directories of wrangler and sqlx, Drizzle, and Prisma, and common alternatives.
+const MIGRATION_DIRS: [&str; 5] = ["migrations", "drizzle/migrations", "drizzle", "prisma/migrations", "db/migrations"];
+/// Packages that build a site, with their output directory and whether the site is a single-page app.
+const SITE_BUILDERS: [(&str, &str, bool); 7] = [
+    ("astro", "dist", false),
+    ("@11ty/eleventy", "_site", false),
+    ("@docusaurus/core", "build", false),
+    ("@sveltejs/adapter-static", "build", false),
+    ("react-scripts", "build", true),
+    ("parcel", "dist", true),
+    ("vite", "dist", true),
+];
+/// Lock files, and the build commands of their package managers. `coracle run` itself installs npm's packages.
+const PACKAGE_MANAGERS: [(&str, &str); 3] = [
+    ("pnpm-lock.yaml", "pnpm install && pnpm run build"),
+    ("yarn.lock", "yarn install && yarn run build"),
+    ("bun.lock", "bun install && bun run build"),
+];
+const HEALTH_PATHS: [&str; 2] = ["/healthz", "/health"];
+const SOURCE_PATTERNS: [&str; 2] = ["*", "src/**/*"];
+const SOURCE_EXTENSIONS: [&str; 5] = ["rs", "go", "py", "js", "ts"];
+/// The runtime answers this path without calling a component.
+const SPIN_HEALTH_PATH: &str = "/.well-known/spin/health";
+
+/// Arguments of `coracle init`.
+#[derive(Debug, Args)]
+pub struct Init {
+    /// Directory of the project
+    #[arg(default_value = ".")]
+    directory: PathBuf,
+    /// Name of the app. Defaults to the name that `coracle run` gives it
+    #[arg(long, value_parser = values::app_name)]
+    name: Option<String>,
+}
+
+impl Init {
+    /// Runs the subcommand.
+    pub fn run(self) -> Result<(), CliError> {
+        let path = self.directory.join(FILE_NAME);
+        let exists = || CliError::Usage(format!("{} already exists; edit it, or delete it first", path.display()));
+        if path.exists() {
+            return Err(exists());
+        }
+
+        let dir = fs::canonicalize(&self.directory).map_err(CliError::file(&self.directory))?;
+        let project = Project::detect(&dir, false).or_else(|error| only_binary(&dir).ok_or(error))?;
+        let name = self.name.map_or_else(|| project.default_name(), Ok)?;
+        let text = format!("name = {}\n{}", json!(name), describe(&dir, project)?);
+        match File::create_new(&path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(exists()),
+            file => file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(CliError::file(&path))?,
+        }
+
+        print_hint(&format!("Created {}:\n\n{text}", path.display()));
+        print_hint("If the app is deployed already, add the flags of its last run, including --name and --namespace.");
+        print_hint(&format!(
+            "Review the file, and deploy the app with:\n  coracle deploy {}",
+            self.directory.display()
+        ));
+        Ok(())
+    }
+}
+
+/// Returns all keys but `name`. Strings are quoted as JSON, whose escapes are valid in TOML.
+fn describe(dir: &Path, project: Project) -> Result<String, CliError> {
+    match project {
+        Project::Site(_) => Ok(format!("{}\n[assets]\ndirectory = \".\"\n", health("/"))),
+        // Without `main`, it is no handler.
+        Project::Directory(_, Language::JavaScript) if Project::detect(dir, true)?.site().is_some() => {
+            built_site(dir, &read_package(dir)?)
+        }
+        Project::Spin(manifest) => Ok(spin_application(dir, &read_spin_manifest(&manifest)?)),
+        // A Go project without a Spin manifest is a command, which cannot listen.
+        Project::Directory(_, Language::Go) => Ok(data(dir, &[])),
+        project => {
+            let mut text = health(health_routes(dir).next().unwrap_or("/")) + &data(dir, &[]);
+            if let Project::Binary(binary) = project {
+                let output = binary.file_name().unwrap_or_default().to_string_lossy();
+                text += &format!("\n[build]\noutput = {}\n", json!(output));
+            }
+            Ok(text)
+        }
+    }
+}
+
+fn built_site(dir: &Path, package: &Value) -> Result<String, CliError> {
+    let has = |name: &str| ["dependencies", "devDependencies"].iter().any(|table| package[*table].get(name).is_some());
+    let script = package["scripts"]["build"].as_str();
+    let builder =
+        SITE_BUILDERS.iter().find(|(name, ..)| has(name) || script.is_some_and(|line| line.starts_with(*name)));
+    let has_index = |output: &&str| dir.join(output).join("index.html").is_file();
+
+    let (output, is_single_page) = match (builder, ["dist", "build", "out", "public"].into_iter().find(has_index)) {
+        (Some((_, output, is_single_page)), _) => (*output, *is_single_page),
+        (None, Some(output)) => (output, false),
+        (None, None) => {
+            let fix =
+                "set \"main\" in package.json to the .wasm file that `npm run build` writes, or build the site first";
+            return Err(CliError::Usage(format!("failed to recognise the project in {}: {fix}", dir.display())));
+        }
+    };
+
+    let mut text = health("/");
+    if script.is_some() {
+        let manager = PACKAGE_MANAGERS.iter().find(|(lock_file, _)| dir.join(lock_file).exists());
+        text += &format!("\n[build]\ncommand = {}\n", json!(manager.map_or("npm run build", |(_, command)| *command)));
+    }
+    text += &format!("\n[assets]\ndirectory = {}\n", json!(output));
+    if is_single_page {
+        text += "fallback = \"index.html\"\n";
+    }
+    Ok(text)
+}
+
+fn spin_application(dir: &Path, app: &App) -> String {
+    let mut text = String::new();
+    if app.serves_http() {
+        let declared = |path: &&str| app.router.triggers().any(|(route, _)| route == Some(*path));
+        let candidates = HEALTH_PATHS.into_iter().filter(declared).chain(health_routes(dir)).chain(["/"]);
+        let mut routed = candidates.filter(|path| app.router.route(path).is_some());
+        text += &health(routed.next().unwrap_or(SPIN_HEALTH_PATH));
+    }
+
+    let required = app.variables.iter().filter(|(_, variable)| variable.default.is_none());
+    let (secrets, plain): (Vec<_>, Vec<_>) = required.partition(|(_, variable)| variable.secret);
+    text += &data(dir, &Vec::from_iter(secrets.into_iter().map(|(name, _)| variable_env(name))));
+    if !plain.is_empty() {
+        text += "\n# spin.toml requires these.\n# [variables]\n";
+        for (name, _) in plain {
+            text += &format!("# {name} = \"\"\n");
+        }
+    }
+    text
+}
+
+fn health(path: &str) -> String {
+    format!("\n# A new version gets traffic only after it has answered a GET of this path.\nhealth = {}\n", json!(path))
+}
+
+/// Returns the keys for migrations and secrets. The app does not start without the `required` secrets.
+fn data(dir: &Path, required: &[String]) -> String {
+    let mut text = String::new();
+    let has_migrations =
+        |name: &&str| files(&dir.join(name), "**/*.sql").next().is_some() && !is_other_dialect(&dir.join(name));
+    if let Some(name) = MIGRATION_DIRS.into_iter().find(has_migrations) {
+        match Migrations::read(&dir.join(name)) {
+            Ok(_) => text += &format!("\nmigrations = {}\n", json!(name)),
+            Err(error) => print_hint(&format!("warning: skipping the migrations: {error}")),
+        }
+    } else if dir.join("schema.sql").is_file() {
+        text += "\n# If this file is for the app's SQLite database:\n# sqlite_schema = \"schema.sql\"\n";
+    }
+    if !required.is_empty() {
+        text += &format!("\n# Set each with `coracle secret set`.\nsecrets = {}\n", json!(required));
+    }
+
+    // An example does not say which of its variables are secret or required.
+    let examples = env_file::read(&dir.join(".env.example")).unwrap_or_default();
+    let names = Vec::from_iter(examples.into_iter().map(|(name, _)| name));
+    if !names.is_empty() {
+        text += "\n# From .env.example. List those without which a deployment must stop.\n";
+        text += &format!("# secrets = {}\n", json!(names));
+    }
+    text
+}
+
+/// Whether Prisma or Drizzle has recorded that the migrations in `dir` are for another database than SQLite.
+fn is_other_dialect(dir: &Path) -> bool {
+    let records = ["migration_lock.toml", "meta/_journal.json"].map(|file| fs_utils::text::read(&dir.join(file)));
+    records.iter().flatten().any(|text| text.contains("\"postgresql\"") || text.contains("\"mysql\""))
+}
+
+/// Returns the conventional health paths that the sources contain as string literals.
+fn health_routes(dir: &Path) -> impl Iterator<Item = &'static str> + use<> {
+    let is_source =
+        |path: &PathBuf| SOURCE_EXTENSIONS.iter().any(|known| path.extension().is_some_and(|it| it == *known));
+    let paths = SOURCE_PATTERNS.into_iter().flat_map(|pattern| files(dir, pattern)).filter(is_source);
+    let sources = Vec::from_iter(paths.filter_map(|path| fs_utils::text::read(&path).ok()));
+
+    HEALTH_PATHS.into_iter().filter(move |path| {
+        let literals = [format!("\"{path}\""), format!("'{path}'"), format!("\"GET {path}\"")];
+        sources.iter().any(|source| literals.iter().any(|literal| source.contains(literal.as_str())))
+    })
+}
+
+fn only_binary(dir: &Path) -> Option<Project> {
+    match Vec::from_iter(files(dir, "*.wasm")).as_slice() {
+        [binary] => Some(Project::Binary(binary.clone())),
+        _ => None,
+    }
+}
+
+fn files(dir: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> + use<> {
+    let pattern = format!("{}/{pattern}", glob::Pattern::escape(&dir.to_string_lossy()));
+    glob::glob(&pattern).into_iter().flatten().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::project_file::{ProjectFile, settings::Settings};
+
+    fn init(files: &[(&str, &str)]) -> Result<Settings, CliError> {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("My [Shop]");
+        for (file, content) in files {
+            fs::create_dir_all(dir.join(file).parent().unwrap()).unwrap();
+            fs::write(dir.join(file), content).unwrap();
+        }
+
+        Init { directory: dir.clone(), name: None }.run()?;
+        let file = ProjectFile::read(&dir.join(FILE_NAME), None).unwrap();
+        assert_eq!(file.name.as_deref(), Some("my-shop"));
+        Ok(file.settings)
+    }
+
+    #[test]
+    fn existing_file_is_not_overwritten() {
+        let error = init(&[("Cargo.toml", ""), (FILE_NAME, "")]).unwrap_err();
+        assert!(error.to_string().contains("already exists"), "{error}");
+    }
+
+    #[test]
+    fn health_path_is_a_route_of_the_sources() {
+        let health = |source| init(&[("Cargo.toml", ""), ("src/api/mod.rs", source)]).unwrap().health.unwrap().0;
+        assert_eq!(health(r#"route("/health", get(ok))"#), "/health");
+        assert_eq!(health(r#"route("/healthy-food", get(list))"#), "/");
+    }
+
+    #[test]
+    fn static_site_is_checked_at_its_root() {
+        assert_eq!(init(&[("index.html", "")]).unwrap().health.unwrap().0, "/");
+    }
+
+    #[test]
+    fn binary_keeps_the_name_that_run_gives_it() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("cart_api.wasm"), "").unwrap();
+        Init { directory: dir.path().to_owned(), name: None }.run().unwrap();
+
+        let file = ProjectFile::read(&dir.path().join(FILE_NAME), None).unwrap();
+        assert_eq!(file.name.as_deref(), Some("cart-api"));
+        assert_eq!(file.settings.build.output.unwrap().0, "cart_api.wasm");
+    }
+
+    #[test]
+    fn vite_project_is_a_single_page_app() {
+        let package = r#"{"scripts": {"build": "tsc && vite build"}, "devDependencies": {"vite": "7"}}"#;
+        let settings = init(&[("package.json", package), ("index.html", "")]).unwrap();
+
+        assert_eq!(settings.build.command.as_deref(), Some("npm run build"));
+        let assets = settings.assets.unwrap();
+        assert_eq!(assets.directory.0, "dist");
+        assert_eq!(assets.fallback.unwrap().0, "index.html");
+    }
+
+    #[test]
+    fn migration_directories_are_recognised() {
+        for (file, expected) in [
+            ("migrations/0001_create.sql", "migrations"),
+            ("drizzle/0000_create.sql", "drizzle"),
+            ("prisma/migrations/20250101000000_create/migration.sql", "prisma/migrations"),
+        ] {
+            let settings = init(&[("Cargo.toml", ""), (file, "CREATE TABLE a (b);")]).unwrap();
+            assert_eq!(settings.migrations.unwrap().0, expected);
+        }
+        assert!(init(&[("Cargo.toml", ""), ("migrations/0001_initial.py", "")]).unwrap().migrations.is_none());
+
+        let lock = ("prisma/migrations/migration_lock.toml", "provider = \"postgresql\"");
+        let postgres = [("Cargo.toml", ""), ("prisma/migrations/1_a/migration.sql", "SELECT 1;"), lock];
+        assert!(init(&postgres).unwrap().migrations.is_none());
+    }
+
+    #[test]
+    fn spin_application_gets_a_routed_health_path_and_its_required_secrets() {
+        let manifest = r#"
+            spin_manifest_version = 2
+            application = { name = "shop" }
+            variables = { token = { required = true, secret = true }, region = { required = true } }
+            trigger.http = [{ route = "/api/...", component = "api" }]
+            component.api = { source = "api.wasm" }
+        "#;
+        let settings = init(&[("spin.toml", manifest), (".env.example", "OPTIONAL=\n")]).unwrap();
+
+        assert_eq!(settings.health.unwrap().0, SPIN_HEALTH_PATH);
+        assert_eq!(Vec::from_iter(settings.secrets.unwrap().into_iter().map(|name| name.0)), ["SPIN_VARIABLE_TOKEN"]);
+    }
+}

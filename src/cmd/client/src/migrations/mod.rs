@@ -1,0 +1,144 @@
+//! An app's SQLite migrations: their ConfigMap, and `coracle migrations`. The runtime applies them.
+
+mod deployed;
+mod files;
+mod list;
+mod restore;
+
+use clap::{Args, Subcommand};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use kube::Client;
+use runtime_ipc::sqlite::{MIGRATIONS_ANNOTATION, MIGRATIONS_COPY_ANNOTATION};
+use serde::Deserialize;
+use serde_json::Value;
+use sqlite_client::migrations::{DATABASE, current_copy, last_batch};
+
+use self::deployed::Deployed;
+pub(crate) use self::files::Migrations;
+use crate::{
+    CliError,
+    apps::Scope,
+    output::{Format, printable},
+    values,
+};
+
+/// The key and value of the Pod annotation for the volume of [`Migrations::attach`].
+pub(crate) const ANNOTATION: (&str, &str) = (MIGRATIONS_ANNOTATION, "/etc/sqlite-migrations");
+
+/// Subcommands of `coracle migrations`.
+#[derive(Debug, Subcommand)]
+#[expect(missing_docs, reason = "flattened options are documented by their types")]
+pub enum Command {
+    /// List an app's applied and pending migrations, and the copy of the database from before the last ones
+    List {
+        #[command(flatten)]
+        format: Format,
+        #[command(flatten)]
+        app: Selection,
+    },
+    /// Return an app and its database to the state before its last migrations. The replaced database is kept
+    Restore {
+        /// Restore without confirmation
+        #[arg(short, long)]
+        yes: bool,
+        /// How long to wait for the earlier revision to become ready
+        #[arg(long, default_value_t = 300, value_name = "SECONDS")]
+        timeout: u32,
+        #[command(flatten)]
+        app: Selection,
+    },
+}
+
+/// Arguments that select an app, and the project file that has its migrations.
+#[derive(Debug, Args)]
+pub struct Selection {
+    /// Name of the app. Defaults to the app of the current directory
+    #[arg(value_name = "APP", value_parser = values::name)]
+    name: Option<String>,
+    /// Environment of coracle.toml that selects the app and its namespace
+    #[arg(long, value_name = "NAME")]
+    environment: Option<String>,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+/// The reason that migrations cannot be deployed, listed or restored.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum MigrationsError {
+    #[error("invalid migrations in {}: {}", printable(.location), printable(.reason))]
+    Invalid { location: String, reason: String },
+    #[error(
+        "the database of {app} is in {}, which this command cannot reach\n\
+         `coracle logs {app}` shows the migrations that ran, and the table _coracle_migrations records them. To restore:\n  \
+         1. Run `coracle scale {app} 0`, and `coracle rollback {app}` to a revision without them.\n  \
+         2. From a Pod or host that mounts the volume, move default.db and any default.db-journal to another directory.\n  \
+         3. Rename default.before-migration-NUMBER.db to default.db, and scale the app up again",
+        printable(.location)
+    )]
+    OnVolume { app: String, location: String },
+    #[error(
+        "the database of {0} is on a libSQL server, which this command cannot reach and of which Coracle keeps no copy\n\
+         Its table _coracle_migrations has the time of each migration. To restore, run `coracle rollback {0}` to a \
+         revision without it, and then use the server's own backups"
+    )]
+    OnLibsql(String),
+    #[error("the database of {0} is deleted with its container, and every new container runs all migrations")]
+    Ephemeral(String),
+    #[error(
+        "{0} has no copy from before a migration: the database was empty or has been replaced since, or \
+         {MIGRATIONS_COPY_ANNOTATION} was false; `coracle sql restore` restores a snapshot"
+    )]
+    NoCopy(String),
+    #[error("nothing was changed; pass --yes to restore database {0} without a prompt")]
+    NotConfirmed(String),
+    #[error("database {0} was not restored, because its migrations changed meanwhile; see `coracle migrations list`")]
+    Changed(String),
+}
+
+impl Command {
+    /// Runs the subcommand.
+    pub async fn run(self) -> Result<(), CliError> {
+        let (Self::List { app: selection, .. } | Self::Restore { app: selection, .. }) = &self;
+        let environment = selection.environment.as_deref();
+        let (namespace, name) = selection.scope.resolve(selection.name.as_deref(), environment)?;
+        let app = Deployed::get(&selection.scope.cluster.client()?, &namespace, &name).await?;
+
+        let result = match &self {
+            Self::List { format, .. } => list::run(&app, environment, *format).await,
+            Self::Restore { yes, timeout, .. } => restore::run(&app, *yes, *timeout).await,
+        };
+        app.catalog.close().await;
+        result
+    }
+}
+
+/// Returns a note for a failed rollout if the database now has migrations that the `previous` Pod template lacks.
+pub(crate) async fn failure_hint(
+    client: &Client,
+    namespace: &str,
+    app: &str,
+    previous: Option<&Value>,
+) -> Option<String> {
+    let deployed = Deployed::get(client, namespace, app).await.ok()?;
+    let records = deployed.records(DATABASE).await.ok()?;
+    let template = previous.and_then(|template| PodTemplateSpec::deserialize(template).ok()).unwrap_or_default();
+    let known = deployed.files(&template).await.ok()?;
+
+    let names = last_batch(&records).into_iter().map(|record| record.name.as_str());
+    let names: Vec<&str> = names.filter(|name| known.iter().all(|file| file.name != *name)).collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    // Without a previous version, the failed Pods stay, and would run the migrations again.
+    let stop = if previous.is_none() { format!("`coracle scale {app} 0 -n {namespace}` and ") } else { String::new() };
+    let mut hint = format!("The database keeps the changes of {}, which must not be edited now", names.join(", "));
+    if current_copy(&records).is_some() {
+        hint += &format!(". To undo them, run {stop}`coracle migrations restore {app} -n {namespace}`");
+    } else if names.len() == records.len() {
+        let owner = &deployed.owner;
+        hint += &format!(". To discard all its data instead, run {stop}`coracle sql delete {owner} -n {namespace}`");
+    }
+    Some(printable(&hint))
+}

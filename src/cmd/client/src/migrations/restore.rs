@@ -1,0 +1,163 @@
+//! `coracle migrations restore`.
+//!
+//! The app is rolled back first, because a Pod that has the migrations would apply them again. One commit then replaces
+//! the database. Every step before that commit can be repeated, and after it the record names no existing copy.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec};
+use kube::{Api, ResourceExt, api::ListParams};
+use runtime_ipc::sqlite::MIGRATIONS_ANNOTATION;
+use sqlite_client::migrations::{DATABASE, Migration, Record, State, current_copy, is_copy_label, last_batch, states};
+
+use super::{
+    MigrationsError,
+    deployed::{Deployed, config_map_name, files_of},
+};
+use crate::{
+    CliError,
+    apps::{
+        AppError,
+        data::{Data, Location, annotations},
+        update,
+    },
+    output::{print_hint, print_line, printable},
+    prompt::confirm,
+    sql::{LOCK_TIMEOUT, SqlError, interruptible, migration_record},
+};
+
+/// The start of a replaced database's label. The digits of its last migration's time follow.
+const REPLACED_PREFIX: &str = "default.replaced-";
+
+pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(), CliError> {
+    let database = app.database(DATABASE);
+    let records = app.records(DATABASE).await?;
+    let labels: Vec<String> = app.catalog.labels(&app.owner).await?.into_keys().collect();
+
+    let batch = last_batch(&records);
+    let time = batch.first().map_or("", |record| record.applied_at.as_str());
+    let replaced = replaced_label(time);
+    let exists = |copy: &&str| is_copy_label(DATABASE, copy) && labels.iter().any(|label| label == copy);
+    let Some(copy) = current_copy(&records).filter(exists) else {
+        let later = labels.iter().rfind(|label| label.starts_with(REPLACED_PREFIX) && **label > replaced);
+        let later = match later {
+            Some(label) if is_restored(&records, &app.records(label).await?) => label,
+            _ => return Err(MigrationsError::NoCopy(app.name.clone()).into()),
+        };
+        print_line(&format!("database {database} is already restored; the replaced state is {}", app.database(later)));
+        return Ok(());
+    };
+
+    let names: Vec<&str> = batch.iter().map(|record| record.name.as_str()).collect();
+    let undone = names.join(", ");
+    print_hint(&printable(&format!("This undoes {undone}, and discards every write to {database} since {time}.")));
+    if !is_confirmed && !confirm(&format!("Roll back {} and restore its database?", app.name)) {
+        return Err(MigrationsError::NotConfirmed(database).into());
+    }
+
+    let earlier: Vec<Record> = records.iter().filter(|record| !batch.contains(record)).cloned().collect();
+    roll_back(app, &earlier, timeout).await?;
+    // With an older copy left, a repeated command would go back further.
+    for label in labels.iter().filter(|label| is_copy_label(DATABASE, label) && label.as_str() != copy) {
+        app.catalog.delete(&app.database(label)).await?;
+        print_hint(&format!("deleted the unused copy {}", app.database(label)));
+    }
+    interruptible(replace(app, &records, copy, &replaced)).await?;
+
+    print_line(&printable(&format!("restored database {database} to {time}")));
+    let arguments = format!("{} --database {replaced} -n {}", app.owner, app.namespace);
+    print_hint(&format!(
+        "The discarded writes are in `coracle sql {arguments}`, until `coracle sql delete {arguments}`"
+    ));
+    Ok(app.catalog.delete(&app.database(copy)).await?)
+}
+
+/// Returns the label for a replaced database whose last migrations ran at `time`. Labels sort by that time.
+fn replaced_label(time: &str) -> String {
+    format!("{REPLACED_PREFIX}{}", time.replace(|character: char| !character.is_ascii_digit(), ""))
+}
+
+/// Whether `records` are those of `replaced` before its last batch, and not those of an import or a new database.
+fn is_restored(records: &[Record], replaced: &[Record]) -> bool {
+    let undone = last_batch(replaced);
+    let has_run = |record: &&Record| !record.applied_at.is_empty();
+    replaced.iter().filter(|record| !undone.contains(record)).filter(has_run).eq(records.iter().filter(has_run))
+}
+
+/// Returns once the app has no Pod with a migration that is not in `records`.
+async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(), CliError> {
+    let Some(deployment) = &app.deployment else {
+        print_hint("warning: a Job has no revisions, so its next run applies these migrations again");
+        return Ok(());
+    };
+
+    let api = Api::<ConfigMap>::namespaced(app.client.clone(), &app.namespace);
+    let have_run = |files: Vec<Migration>| {
+        states(&files, records).iter().all(|state| matches!(state, Ok(State::Applied | State::Adoptable)))
+    };
+    let config_maps = api.list(&ListParams::default()).await?.items;
+    let earlier: BTreeSet<String> =
+        config_maps.iter().filter(|it| files_of(it).is_ok_and(have_run)).map(ResourceExt::name_any).collect();
+    let accept = |template: &PodTemplateSpec| {
+        Data::of(template, &app.name).sqlite == Some(Location::Replicated(app.owner.clone()))
+            && (!annotations(template).contains_key(MIGRATIONS_ANNOTATION)
+                || config_map_name(template).is_some_and(|name| earlier.contains(name)))
+    };
+
+    let status = deployment.status.clone().unwrap_or_default();
+    let has_other_pods = status.observed_generation < deployment.metadata.generation
+        || status.updated_replicas.unwrap_or(0) < status.replicas.unwrap_or(0);
+    // The Pods need not be ready, because the migrations may be what breaks them.
+    if accept(&app.template) && !has_other_pods {
+        return Ok(());
+    }
+
+    let result = update::roll_back_where(&app.client, &app.namespace, &app.name, timeout, accept).await;
+    let is_stopped =
+        deployment.spec.as_ref().and_then(|spec| spec.replicas) == Some(0) && status.replicas.unwrap_or(0) == 0;
+    if is_stopped && matches!(result, Err(CliError::App(AppError::NoEarlierRevision(_)))) {
+        print_hint("warning: no revision lacks these migrations, so scaling up applies them again; deploy instead");
+        return Ok(());
+    }
+    if result.is_err() {
+        print_hint(&format!(
+            "The database is unchanged. If {0} has no revision without these migrations that can start before the \
+             restore, run `coracle scale {0} 0 -n {1}` first",
+            app.name, app.namespace
+        ));
+    }
+    result
+}
+
+/// Saves the database as `replaced`, and replaces it with `copy`. Writers wait, so that each write is in one of the two.
+async fn replace(app: &Deployed, records: &[Record], copy: &str, replaced: &str) -> Result<(), CliError> {
+    let open = |label: &str| app.catalog.open(&app.database(label));
+    let replacing = async {
+        // Most pages are saved before the writers are blocked. An earlier attempt may have done that already.
+        let database = open(DATABASE);
+        let mut saved = open(replaced).lock(LOCK_TIMEOUT).await?;
+        if saved.snapshot().size() == 0 {
+            saved.prefill(database.snapshot().await?).await?;
+        }
+
+        let mut lock = database.lock(LOCK_TIMEOUT).await?;
+        let source = open(copy).snapshot().await?;
+        if source.size() == 0 || migration_record::read(lock.snapshot())? != records {
+            return Ok(false);
+        }
+        saved.replace(lock.snapshot()).await?;
+        lock.replace(&source).await?;
+        Ok::<bool, SqlError>(true)
+    };
+    if replacing.await? { Ok(()) } else { Err(MigrationsError::Changed(app.database(DATABASE)).into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_of_a_replaced_database_is_stable() {
+        assert_eq!(replaced_label("2026-12-31T12:00:00.123Z"), "default.replaced-20261231120000123");
+    }
+}

@@ -1,0 +1,187 @@
+//! Reads `coracle.toml`, the shorthand for an app's objects. The cluster never sees the file.
+
+pub mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    env, mem,
+    path::{Path, PathBuf},
+};
+
+use self::settings::{FilePath, Settings};
+use crate::{
+    CliError,
+    output::printable,
+    run::{Project, derive_name, marker_files},
+    values,
+};
+
+/// The name of a project file.
+pub const FILE_NAME: &str = "coracle.toml";
+
+/// A project file, with the selected environment applied.
+#[derive(Debug)]
+pub struct ProjectFile {
+    dir: PathBuf,
+    /// The app's name. It is `None` if neither the file nor its directory gives a valid one.
+    pub name: Option<String>,
+    pub settings: Settings,
+}
+
+/// The app of the current directory.
+#[derive(Debug, PartialEq, Eq)]
+pub struct CurrentApp {
+    pub name: String,
+    /// `None` selects the namespace of the kubeconfig's context.
+    pub namespace: Option<String>,
+}
+
+/// Returns the app that `coracle run` deploys without a path.
+///
+/// # Errors
+/// Fails outside a project, if its file is invalid, or if it lacks `environment`.
+pub fn current_app(environment: Option<&str>) -> Result<CurrentApp, CliError> {
+    let dir = current_project()?;
+    let path = dir.join(FILE_NAME);
+    if path.exists() {
+        let file = ProjectFile::read(&path, environment)?;
+        return Ok(CurrentApp { name: file.app_name()?, namespace: file.settings.namespace.map(|name| name.0) });
+    }
+
+    reject_environment(environment)?;
+    let project = Project::detect(&dir, false).map_err(|_| {
+        CliError::Usage(format!(
+            "name an app, or run this command in its project; {} has no {FILE_NAME}",
+            dir.display()
+        ))
+    })?;
+    Ok(CurrentApp { name: project.default_name()?, namespace: None })
+}
+
+/// Returns the current directory if it is the root of a project, and otherwise the nearest parent with a project file.
+/// Without such a parent, it returns the current directory too.
+///
+/// # Errors
+/// Fails if the current directory has been deleted.
+pub fn current_project() -> Result<PathBuf, CliError> {
+    let current =
+        env::current_dir().map_err(|source| CliError::System { action: "find the current directory", source })?;
+    if marker_files().iter().any(|marker| current.join(marker).exists()) {
+        return Ok(current);
+    }
+    Ok(current.ancestors().find(|dir| dir.join(FILE_NAME).exists()).unwrap_or(&current).to_owned())
+}
+
+/// Checks `--environment` for a project without a file.
+///
+/// # Errors
+/// Fails if it was given.
+pub fn reject_environment(environment: Option<&str>) -> Result<(), CliError> {
+    match environment {
+        Some(_) => Err(CliError::Usage(format!("--environment needs a {FILE_NAME}; create one with `coracle init`"))),
+        None => Ok(()),
+    }
+}
+
+impl ProjectFile {
+    /// Reads the file at the absolute `path`, and applies `environment`.
+    ///
+    /// # Errors
+    /// Fails if any part of the file is invalid, or if it lacks `environment`.
+    pub fn read(path: &Path, environment: Option<&str>) -> Result<Self, CliError> {
+        let text = fs_utils::text::read(path).map_err(CliError::file(path))?;
+        let invalid = |offset: usize, reason: &str| {
+            let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
+            CliError::ProjectFile { path: path.to_owned(), line, reason: printable(reason) }
+        };
+        let mut settings: Settings = toml::from_str(&text)
+            .map_err(|error| invalid(error.span().unwrap_or_default().start, &explain(error.message())))?;
+
+        let dir = path.parent().unwrap_or(path).to_owned();
+        let name = settings.name.clone().map(|name| name.0).or_else(|| derive_name(dir.file_name()?).ok());
+        let environments = mem::take(&mut settings.environments);
+        let top_level = Self { dir, name, settings };
+
+        let mut owners = BTreeMap::from([(top_level.identity(), "the top level".to_owned())]);
+        let mut files = BTreeMap::new();
+        for (key, overrides) in environments {
+            let offset = key.span().start;
+            let key = key.into_inner();
+            let file = top_level.environment(&key, overrides).map_err(|reason| invalid(offset, &reason))?;
+            if let Some(owner) = owners.insert(file.identity(), format!("environment {key}")) {
+                let reason = format!("environment {key} is the same app as {owner}; give it another name or namespace");
+                return Err(invalid(offset, &reason));
+            }
+            files.insert(key, file);
+        }
+
+        let Some(environment) = environment else { return Ok(top_level) };
+        files.remove(environment).ok_or_else(|| {
+            let known = Vec::from_iter(files.into_keys()).join(", ");
+            let known = if known.is_empty() { "none" } else { &known };
+            CliError::Usage(format!("{} has no environment {environment:?}; it defines {known}", path.display()))
+        })
+    }
+
+    /// Returns the app's name.
+    ///
+    /// # Errors
+    /// Fails if there is none.
+    pub fn app_name(&self) -> Result<String, CliError> {
+        let missing = || format!("failed to derive a name from {}; set `name` in {FILE_NAME}", self.dir.display());
+        self.name.clone().ok_or_else(|| CliError::Usage(missing()))
+    }
+
+    /// The directory that contains the file.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Makes a path of the file absolute.
+    pub fn resolve(&self, path: &FilePath) -> PathBuf {
+        self.dir.join(&path.0)
+    }
+
+    fn environment(&self, key: &str, overrides: Settings) -> Result<Self, String> {
+        values::namespace(key).map_err(|reason| format!("invalid environment name {key:?}: {reason}"))?;
+        if !overrides.environments.is_empty() {
+            return Err("environments cannot be nested".to_owned());
+        }
+
+        let name = match (&overrides.name, &self.name) {
+            (Some(name), _) => Some(name.0.clone()),
+            (None, Some(name)) if overrides.namespace.is_none() => {
+                let name = format!("{name}-{key}");
+                Some(values::app_name(&name).map_err(|reason| format!("invalid name {name:?}: {reason}"))?)
+            }
+            (None, Some(name)) => Some(name.clone()),
+            (None, None) => return Err("an environment needs a `name`, here or at the top level".to_owned()),
+        };
+        Ok(Self { dir: self.dir.clone(), name, settings: self.settings.clone().with_overrides(overrides) })
+    }
+
+    /// The namespace and name. Most contexts select the namespace `default`.
+    fn identity(&self) -> (String, Option<String>) {
+        let namespace = self.settings.namespace.as_ref().map_or("default", |namespace| namespace.0.as_str());
+        (namespace.to_owned(), self.name.clone())
+    }
+}
+
+/// Adds the fix to a message of the parser. serde exposes the valid keys only as a part of its message.
+fn explain(message: &str) -> String {
+    let unknown = message.strip_prefix("unknown field `").and_then(|rest| rest.rsplit_once("`, expected "));
+    let suggestion = unknown.and_then(|(key, expected)| {
+        let similarity = |valid: &str| strsim::jaro_winkler(&key.to_ascii_lowercase(), valid);
+        let nearest = expected.split('`').skip(1).step_by(2).max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
+        Some(format!("unknown key `{key}`; the nearest valid key is `{nearest}`"))
+    });
+    match suggestion {
+        Some(suggestion) => suggestion,
+        None if message.starts_with("missing escaped value") => {
+            "invalid escape; write a path with / or in single quotes".to_owned()
+        }
+        None => message.to_owned(),
+    }
+}

@@ -1,0 +1,268 @@
+//! The keys of `coracle.toml`. Values are validated while they are deserialized, so that each error has a position.
+
+use std::{collections::BTreeMap, num::NonZeroU16};
+
+use apimachinery::names;
+use serde::{Deserialize, Deserializer, de::Error};
+use spin_app::{CronSchedule, DayMatch, EventSource};
+use toml::{Spanned, Value};
+
+use crate::values;
+
+/// The top level of the file, or one environment. `docs/reference/project-file.md` describes the keys.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Settings {
+    pub name: Option<AppName>,
+    pub namespace: Option<Namespace>,
+    pub build: Build,
+    pub image: Option<ImageReference>,
+    pub job: Option<bool>,
+    pub args: Option<Vec<String>>,
+    pub health: Option<HealthPath>,
+    pub replicas: Option<NonZeroU16>,
+    pub autoscaling: Option<Autoscaling>,
+    pub resources: Resources,
+    pub hosts: Vec<Host>,
+    pub port: Option<NonZeroU16>,
+    pub node_port: Option<NonZeroU16>,
+    pub host_network: Option<bool>,
+    pub env: BTreeMap<EnvName, Text>,
+    pub env_file: Option<FilePath>,
+    pub variables: BTreeMap<VariableName, Text>,
+    pub secrets: Option<Vec<SecretName>>,
+    pub annotations: BTreeMap<AnnotationName, Text>,
+    pub runtime_config: Option<FilePath>,
+    pub migrations: Option<FilePath>,
+    pub sqlite_schema: Option<FilePath>,
+    pub assets: Option<Assets>,
+    pub volumes: BTreeMap<VolumeName, Volume>,
+    pub triggers: Option<Vec<Trigger>>,
+    pub environments: BTreeMap<Spanned<String>, Settings>,
+}
+
+/// Replaces the build that the project's files select.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Build {
+    /// A shell command line.
+    pub command: Option<String>,
+    /// A Wasm binary or a Spin manifest.
+    pub output: Option<FilePath>,
+}
+
+/// The limits of the container.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Resources {
+    pub memory: Option<Memory>,
+    pub cpu: Option<Cpu>,
+}
+
+/// The bounds and targets of a HorizontalPodAutoscaler.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(remote = "Self", deny_unknown_fields)]
+pub struct Autoscaling {
+    #[serde(default = "default_min")]
+    pub min: u16,
+    pub max: NonZeroU16,
+    pub requests_per_second: Option<NonZeroU16>,
+    pub cpu_percent: Option<NonZeroU16>,
+}
+
+/// Static files.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Assets {
+    pub directory: FilePath,
+    /// Relative to `directory`.
+    pub fallback: Option<FilePath>,
+}
+
+/// A PersistentVolumeClaim and its mount.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Volume {
+    pub path: MountPath,
+    pub size: Option<Memory>,
+    pub claim: Option<ClaimName>,
+}
+
+/// A message or cron trigger.
+#[derive(Debug, Clone)]
+pub struct Trigger(pub EventSource);
+
+impl Settings {
+    /// Applies an environment, except for its name.
+    pub(super) fn with_overrides(self, new: Self) -> Self {
+        let has_build = new.build.command.is_some() || new.build.output.is_some();
+        let build = if new.image.is_some() { Build::default() } else { self.build };
+        // An inherited claim would share the files of another environment.
+        let volumes = self.volumes.into_iter().map(|(name, volume)| (name, Volume { claim: None, ..volume }));
+        Self {
+            name: self.name,
+            namespace: new.namespace.or(self.namespace),
+            build: Build { command: new.build.command.or(build.command), output: new.build.output.or(build.output) },
+            image: new.image.or(self.image.filter(|_| !has_build)),
+            job: new.job.or(self.job),
+            args: new.args.or(self.args),
+            health: new.health.or(self.health),
+            replicas: new.replicas.or(self.replicas.filter(|_| new.autoscaling.is_none())),
+            autoscaling: new.autoscaling.or(self.autoscaling.filter(|_| new.replicas.is_none())),
+            resources: Resources {
+                memory: new.resources.memory.or(self.resources.memory),
+                cpu: new.resources.cpu.or(self.resources.cpu),
+            },
+            // An inherited host name or node port would take the traffic of another environment.
+            hosts: new.hosts,
+            node_port: new.node_port,
+            port: new.port.or(self.port),
+            host_network: new.host_network.or(self.host_network),
+            env: self.env.into_iter().chain(new.env).collect(),
+            env_file: new.env_file.or(self.env_file),
+            variables: self.variables.into_iter().chain(new.variables).collect(),
+            secrets: new.secrets.or(self.secrets),
+            annotations: self.annotations.into_iter().chain(new.annotations).collect(),
+            runtime_config: new.runtime_config.or(self.runtime_config),
+            migrations: new.migrations.or(self.migrations),
+            sqlite_schema: new.sqlite_schema.or(self.sqlite_schema),
+            assets: new.assets.or(self.assets),
+            volumes: volumes.chain(new.volumes).collect(),
+            triggers: new.triggers.or(self.triggers),
+            environments: BTreeMap::new(),
+        }
+    }
+}
+
+impl Autoscaling {
+    /// Whether traffic is a target. It is unless CPU is the only one.
+    pub fn follows_traffic(&self) -> bool {
+        self.requests_per_second.is_some() || self.cpu_percent.is_none()
+    }
+}
+
+impl<'de> Deserialize<'de> for Autoscaling {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // `remote = "Self"` derives this inherent function.
+        let autoscaling = Self::deserialize(deserializer)?;
+        if autoscaling.min > autoscaling.max.get() {
+            return Err(D::Error::custom("`min` exceeds `max`"));
+        }
+        if autoscaling.min == 0 && !autoscaling.follows_traffic() {
+            return Err(D::Error::custom("`min = 0` needs `requests_per_second`, because only traffic wakes an app"));
+        }
+        Ok(autoscaling)
+    }
+}
+
+impl<'de> Deserialize<'de> for Trigger {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let source = EventSource::deserialize(deserializer)?;
+        match &source {
+            EventSource::Command {} => return Err(D::Error::custom("a command needs no trigger")),
+            EventSource::Cron { cron_expression } if !cron_expression.contains("{{") => {
+                CronSchedule::parse(cron_expression, DayMatch::Either).map_err(D::Error::custom)?;
+            }
+            _ => {}
+        }
+        Ok(Self(source))
+    }
+}
+
+/// Defines string types, each with its noun in errors, its deserializer and its validator.
+macro_rules! validated_strings {
+    ($($name:ident: $noun:literal, $read:path, $validate:path;)+) => {$(
+        #[doc = concat!("A valid ", $noun, ".")]
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+        pub struct $name(pub String);
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let text = $read(deserializer)?;
+                let result: Result<String, String> = $validate(&text);
+                result.map(Self).map_err(|reason| D::Error::custom(format!("invalid {} {text:?}: {reason}", $noun)))
+            }
+        }
+    )+};
+}
+
+validated_strings! {
+    AppName: "name", String::deserialize, values::app_name;
+    Namespace: "namespace", String::deserialize, values::namespace;
+    Host: "host", String::deserialize, values::ingress_host;
+    HealthPath: "health path", String::deserialize, values::url_path;
+    Memory: "size", quantity, values::size;
+    Cpu: "CPU limit", quantity, values::cpu;
+    VolumeName: "volume name", String::deserialize, values::app_name;
+    ClaimName: "claim name", String::deserialize, values::name;
+    MountPath: "mount path", String::deserialize, mount_path;
+    FilePath: "path", String::deserialize, file_path;
+    ImageReference: "image", String::deserialize, image_reference;
+    EnvName: "environment variable name", String::deserialize, env_name;
+    VariableName: "variable name", String::deserialize, variable_name;
+    SecretName: "secret name", String::deserialize, values::secret_name;
+    AnnotationName: "annotation name", String::deserialize, annotation_name;
+    Text: "value", scalar, text_value;
+}
+
+fn default_min() -> u16 {
+    1
+}
+
+/// Rejects floats, because `1.10` would become `1.1`.
+fn scalar<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::String(text) => Ok(text),
+        Value::Integer(number) => Ok(number.to_string()),
+        Value::Boolean(value) => Ok(value.to_string()),
+        other => Err(D::Error::custom(format!(
+            "invalid type: {}, expected a string; quote the value, or a key that contains a dot",
+            other.type_str()
+        ))),
+    }
+}
+
+fn quantity<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::String(text) => Ok(text),
+        Value::Integer(number) => Ok(number.to_string()),
+        Value::Float(number) => Ok(number.to_string()),
+        other => Err(D::Error::custom(format!("invalid type: {}, expected a quantity", other.type_str()))),
+    }
+}
+
+/// Accepts the separators of Windows on every host.
+fn file_path(text: &str) -> Result<String, String> {
+    if text.contains(char::is_control) {
+        return Err("a backslash in double quotes starts an escape; use / or single quotes".to_owned());
+    }
+    require(text, !text.is_empty(), "it is empty").map(|path| path.replace('\\', "/"))
+}
+
+fn mount_path(text: &str) -> Result<String, String> {
+    require(text, text.starts_with('/'), "expected an absolute path, such as /data")
+}
+
+fn image_reference(text: &str) -> Result<String, String> {
+    require(text, crate::run::is_image_reference(text), "expected a reference with a tag or digest")
+}
+
+fn text_value(text: &str) -> Result<String, String> {
+    require(text, !text.contains('\0'), "it contains NUL")
+}
+
+fn env_name(text: &str) -> Result<String, String> {
+    values::validated(text, &names::is_relaxed_env_var_name(text))
+}
+
+fn variable_name(text: &str) -> Result<String, String> {
+    values::validated(text, &names::is_c_identifier(text))
+}
+
+fn annotation_name(text: &str) -> Result<String, String> {
+    values::validated(text, &names::is_qualified_name(&text.to_ascii_lowercase()))
+}
+
+fn require(text: &str, is_valid: bool, reason: &str) -> Result<String, String> {
+    if is_valid { Ok(text.to_owned()) } else { Err(reason.to_owned()) }
+}

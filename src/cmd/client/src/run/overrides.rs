@@ -1,0 +1,153 @@
+//! Merges the flags of `coracle run` with the project file. Flags win, and maps merge by key.
+
+use std::{num::NonZeroU16, path::PathBuf, sync::Arc};
+
+use serde_json::json;
+
+use super::manifests::{VARIABLE_PREFIX, WorkloadOptions};
+use crate::{
+    CliError, env_file,
+    migrations::Migrations,
+    project_file::{FILE_NAME, ProjectFile, settings::FilePath},
+};
+
+impl WorkloadOptions {
+    /// Returns the flags, completed from `file`. `app` is the app's name.
+    ///
+    /// # Errors
+    /// Fails if two of the resulting options conflict.
+    pub(super) fn with_project_file(&self, file: &ProjectFile, app: &str) -> Result<Self, CliError> {
+        let settings = &file.settings;
+        let resolve = |path: &Option<FilePath>| path.as_ref().map(|path| file.resolve(path));
+        let mut options = self.clone();
+        options.has_project_file = true;
+        options.mounts.add_project_file(file, app);
+
+        options.job |= settings.job == Some(true);
+        options.host_network |= settings.host_network == Some(true);
+        options.replicas = self.replicas.or(settings.replicas.map(NonZeroU16::get));
+        options.port = self.port.or(settings.port.map(NonZeroU16::get));
+        options.node_port = self.node_port.or(settings.node_port.map(NonZeroU16::get));
+        options.autoscaling = settings.autoscaling;
+        options.memory = self.memory.clone().or_else(|| Some(settings.resources.memory.clone()?.0));
+        options.cpu = self.cpu.clone().or_else(|| Some(settings.resources.cpu.clone()?.0));
+        options.migrations = self.migrations.clone().or_else(|| resolve(&settings.migrations));
+        if self.health.is_none() {
+            options.health = settings.health.clone().map(|path| path.0);
+            options.is_health_optional = true;
+        }
+        if self.hosts.is_empty() {
+            options.hosts = settings.hosts.iter().map(|host| host.0.clone()).collect();
+        }
+        if self.arguments.is_empty() {
+            options.arguments = settings.args.clone().unwrap_or_default();
+        }
+        if let Some(assets) = &settings.assets {
+            options.assets.get_or_insert_with(|| file.resolve(&assets.directory));
+            options.fallback = self.fallback.clone().or_else(|| Some(assets.fallback.clone()?.0));
+        }
+
+        // The last entry of a name wins.
+        let annotations = settings.annotations.iter().map(|(name, value)| (name.0.clone(), value.0.clone()));
+        let triggers = Vec::from_iter(settings.triggers.iter().flatten().map(|trigger| &trigger.0));
+        options.has_triggers = !triggers.is_empty();
+        let triggers =
+            options.has_triggers.then(|| (spin_app::TRIGGERS_ANNOTATION.to_owned(), json!(triggers).to_string()));
+        options.annotation = annotations.chain(triggers).chain(self.annotation.iter().cloned()).collect();
+
+        let env = settings.env.iter().map(|(name, value)| (name.0.clone(), value.0.clone()));
+        let variables = settings.variables.iter().map(|(name, value)| (variable_env(&name.0), value.0.clone()));
+        options.base_env = env.chain(variables).collect();
+        options.base_env_file = resolve(&settings.env_file);
+
+        for secret in settings.secrets.iter().flatten().map(|name| &name.0) {
+            if options.base_env.iter().any(|(name, _)| name == secret) {
+                return Err(CliError::Usage(format!("{FILE_NAME} has {secret} both in `secrets` and as a variable")));
+            }
+            let is_flag = self.env.iter().any(|(name, _)| name == secret)
+                || self.variable.iter().any(|(name, _)| variable_env(name) == *secret)
+                || self.mounts.secret_names().any(|name| name == secret);
+            if !is_flag && !options.required_secrets.contains(secret) {
+                options.required_secrets.push(secret.clone());
+            }
+        }
+
+        if options.cpu.is_none() && settings.autoscaling.is_some_and(|autoscaling| autoscaling.cpu_percent.is_some()) {
+            return Err(CliError::Usage(format!("`cpu_percent` in {FILE_NAME} needs `resources.cpu` (--cpu)")));
+        }
+        options.check_conflicts()?;
+        Ok(options)
+    }
+
+    /// Repeats the `conflicts_with` rules of the flags, which clap cannot apply to the project file.
+    fn check_conflicts(&self) -> Result<(), CliError> {
+        let job = (self.job, "`job` (--job)");
+        let port = (self.port.is_some(), "`port` (--port)");
+        let replicas = (self.replicas.is_some(), "`replicas` (--replicas)");
+        let autoscaling = (self.autoscaling.is_some(), "`autoscaling`");
+        let node_port = (self.node_port.is_some(), "`node_port` (--node-port)");
+        let port_forward = (self.port_forward.is_some(), "--port-forward");
+        let hosts = (!self.hosts.is_empty(), "`hosts` (--host)");
+        let host_network = (self.host_network, "`host_network` (--host-network)");
+        let migrations = (self.migrations.is_some(), "`migrations` (--migrations)");
+        let schema = (self.mounts.has_schema(), "`sqlite_schema` (--sqlite-schema)");
+
+        let exclusive_groups: [&[(bool, &str)]; 6] = [
+            &[node_port, port_forward, hosts, host_network],
+            &[job, node_port, port_forward, hosts],
+            &[job, replicas, autoscaling],
+            &[job, port],
+            &[autoscaling, host_network],
+            &[migrations, schema],
+        ];
+        for group in exclusive_groups {
+            let mut given = group.iter().filter(|(is_set, _)| *is_set).map(|(_, name)| name);
+            if let Some((first, second)) = given.next().zip(given.next()) {
+                return Err(CliError::Usage(format!("{first} cannot be used with {second}; see {FILE_NAME}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the configuration files that the options name.
+    ///
+    /// # Errors
+    /// Fails if one is unreadable or invalid.
+    pub(super) fn read_files(&mut self) -> Result<(), CliError> {
+        let mut env = self.base_env_file.as_deref().map(env_file::read).transpose()?.unwrap_or_default();
+        env.append(&mut self.base_env);
+        for path in &self.env_file {
+            env.extend(env_file::read(path)?);
+        }
+
+        // A required secret's value must not end up in the Pod template because a `.env` file has it too.
+        env.retain(|(name, _)| !self.required_secrets.contains(name));
+        self.base_env = env;
+        self.mounts.read_files()
+    }
+
+    /// Reads the migrations, which the build may have generated.
+    ///
+    /// # Errors
+    /// Fails if they are unreadable or invalid.
+    pub(super) fn read_migrations(&mut self) -> Result<(), CliError> {
+        self.migration_files = self.migrations.as_deref().map(Migrations::read).transpose()?.map(Arc::new);
+        Ok(())
+    }
+
+    /// Lists the files and directories that each build reads again.
+    pub(super) fn paths(&self) -> Vec<PathBuf> {
+        let files = self.base_env_file.iter().chain(&self.env_file).chain(self.mounts.paths());
+        files.filter_map(|path| std::path::absolute(path).ok()).chain(self.packaged_dirs()).collect()
+    }
+
+    /// Lists the directories that are read after the build tools have exited.
+    pub(super) fn packaged_dirs(&self) -> impl Iterator<Item = PathBuf> {
+        self.assets.iter().chain(&self.migrations).filter_map(|path| std::path::absolute(path).ok())
+    }
+}
+
+/// Returns the environment variable that sets a Spin variable.
+pub fn variable_env(name: &str) -> String {
+    format!("{VARIABLE_PREFIX}{}", name.to_ascii_uppercase())
+}

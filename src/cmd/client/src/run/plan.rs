@@ -1,0 +1,122 @@
+//! Combines the path, the flags and the project file into the inputs of one build.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use runtime_ipc::keyvalue;
+
+use super::{
+    Run,
+    manifests::WorkloadOptions,
+    project::{Project, marker_files, parent},
+    sources::Source,
+};
+use crate::{
+    CliError,
+    project_file::{self, FILE_NAME, ProjectFile},
+};
+
+/// The meaning of the path argument, which stays the same while `--watch` runs.
+pub enum Origin {
+    /// `entry` is the directory of `file`, or the manifest in it that the argument names.
+    ProjectFile {
+        file: PathBuf,
+        entry: PathBuf,
+    },
+    Detected(Project),
+}
+
+/// The inputs of one build.
+pub struct Plan {
+    pub project: Project,
+    pub name: String,
+    pub namespace: Option<String>,
+    pub options: WorkloadOptions,
+}
+
+impl Origin {
+    /// Resolves the path argument.
+    ///
+    /// # Errors
+    /// Fails if it names no project.
+    pub fn locate(run: &Run) -> Result<Self, CliError> {
+        let given = run.path.clone().map_or_else(project_file::current_project, Ok)?;
+        if let Some(origin) = Self::with_project_file(&given) {
+            return Ok(origin);
+        }
+
+        let project = Project::detect(&given, run.workload.assets.is_some())?;
+        project_file::reject_environment(run.environment.as_deref())?;
+        Ok(Self::Detected(project))
+    }
+
+    /// A manifest stands for its directory, so the project file beside it applies. A binary does not.
+    fn with_project_file(given: &Path) -> Option<Self> {
+        let is_manifest = given.is_file()
+            && (given.extension().is_some_and(|extension| extension == "toml")
+                || marker_files().iter().any(|marker| given.ends_with(marker)));
+        let absolute = std::path::absolute(given).ok()?;
+        let dir = fs::canonicalize(if is_manifest { parent(&absolute) } else { absolute.as_path() }).ok()?;
+
+        let file = dir.join(FILE_NAME);
+        let entry = if is_manifest && !given.ends_with(FILE_NAME) { dir.join(given.file_name()?) } else { dir };
+        file.exists().then_some(Self::ProjectFile { file, entry })
+    }
+
+    /// Reads the project file, if there is one, and applies the flags.
+    ///
+    /// # Errors
+    /// Fails if the file is invalid or contradicts a flag.
+    pub fn plan(&self, run: &Run) -> Result<Plan, CliError> {
+        let mut plan = match self {
+            Self::Detected(project) => Plan {
+                project: project.clone(),
+                name: run.name.clone().map_or_else(|| project.default_name(), Ok)?,
+                namespace: run.namespace.clone(),
+                options: run.workload.clone(),
+            },
+            Self::ProjectFile { file, entry } => {
+                let file = ProjectFile::read(file, run.environment.as_deref())?;
+                let name = run.name.clone().map_or_else(|| file.app_name(), Ok)?;
+                let mut options = run.workload.with_project_file(&file, &name)?;
+                if run.environment.is_some() && options.annotation(keyvalue::ANNOTATION).is_none() {
+                    // A component would otherwise share the namespace's store with the other environments.
+                    options.annotation.push((keyvalue::ANNOTATION.to_owned(), keyvalue::Scope::App(&name).to_string()));
+                }
+                let project = Project::configured(&file, entry, options.assets.is_some())?;
+                let namespace = run.namespace.clone().or(file.settings.namespace.map(|namespace| namespace.0));
+                Plan { project, name, namespace, options }
+            }
+        };
+
+        if run.no_build {
+            plan.project = plan.project.without_build()?;
+        }
+        if let Some(dir) = plan.project.site() {
+            plan.options.assets.get_or_insert_with(|| dir.to_owned());
+        }
+        Ok(plan)
+    }
+
+    /// Lists the files whose changes require a new version.
+    pub fn sources(&self, run: &Run) -> Vec<Source> {
+        let mut sources = Vec::new();
+        let plan = self.plan(run);
+        if let Ok(plan) = &plan {
+            sources.extend(plan.project.sources());
+            sources.extend(plan.options.paths().into_iter().map(Source::Path));
+        }
+
+        if let Self::ProjectFile { file, .. } = self {
+            sources.push(Source::Path(file.clone()));
+            // The build reports the error, whose fix may be in any file.
+            sources.extend(plan.is_err().then(|| Source::Project(parent(file).to_owned())));
+        }
+        sources
+    }
+}
+
+#[cfg(test)]
+mod tests;

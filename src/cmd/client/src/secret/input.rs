@@ -1,0 +1,122 @@
+//! Reads and validates the names and values of secrets. Errors contain neither a value nor an invalid name, which may
+//! be a misplaced value.
+
+use std::{
+    io::{self, Read},
+    path::Path,
+};
+
+use console::Term;
+
+use super::{SecretError, store::Changes};
+use crate::{CliError, env_file, prompt, values};
+
+/// Linux limits an environment variable, including its name, to 128 KiB.
+pub(super) const VALUE_BYTES_MAX: usize = 127 << 10;
+/// The limit of a Secret's key.
+pub(super) const NAME_BYTES_MAX: usize = 253;
+/// A terminal drops the rest of a longer line.
+const TERMINAL_LINE_BYTES_MAX: usize = 4095;
+/// Allows for UTF-16 with CRLF line endings.
+const INPUT_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX + 8;
+
+pub(super) fn check_name(name: &str) -> Result<(), SecretError> {
+    if name.len() > NAME_BYTES_MAX || values::secret_name(name).is_err() {
+        return Err(SecretError::InvalidName);
+    }
+    if name.eq_ignore_ascii_case("POD_NAME") { Err(SecretError::Reserved) } else { Ok(()) }
+}
+
+/// Reads one secret from a prompt without echo, or else from standard input.
+pub(super) fn from_stdin(name: &str) -> Result<Changes, CliError> {
+    check_name(name)?;
+    let read_error = |source| CliError::System { action: "read the value", source };
+    let value = if prompt::is_interactive() { from_terminal(name) } else { from_pipe(io::stdin()) };
+    let value = value.map_err(read_error)?;
+
+    // An unset shell variable, or a command that failed before the pipe, must not erase a secret.
+    if value.is_empty() {
+        return Err(SecretError::Empty.into());
+    }
+    Ok(Changes::from([change(name.to_owned(), value)?]))
+}
+
+/// Reads the secrets of a `.env` file. The last value of a repeated name wins.
+pub(super) fn from_file(path: &Path) -> Result<Changes, CliError> {
+    let variables = env_file::read(path)?.into_iter();
+    let changes = variables.map(|(name, value)| change(name, value)).collect::<Result<Changes, _>>()?;
+    if changes.is_empty() { Err(SecretError::EmptyFile(path.to_owned()).into()) } else { Ok(changes) }
+}
+
+fn change(name: String, value: String) -> Result<(String, Option<Vec<u8>>), SecretError> {
+    check_name(&name)?;
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(SecretError::TooLarge(name));
+    }
+    if value.contains('\0') {
+        return Err(SecretError::Nul(name));
+    }
+    Ok((name, Some(value.into_bytes())))
+}
+
+fn from_terminal(name: &str) -> io::Result<String> {
+    let terminal = Term::stderr();
+    if !terminal.is_term() {
+        return Err(io::Error::other("the prompt needs a terminal on standard error; pipe the value in instead"));
+    }
+
+    terminal.write_str(&format!("Value of {name} (one line, not shown): "))?;
+    let value = terminal.read_secure_line()?;
+    if value.len() >= TERMINAL_LINE_BYTES_MAX {
+        return Err(io::Error::other("it is too long for a terminal; pipe it in instead"));
+    }
+    Ok(value)
+}
+
+/// Converts CRLF to LF, and drops one trailing newline.
+fn from_pipe(input: impl Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if input.take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? > INPUT_BYTES_MAX {
+        return Err(io::Error::other(format!("it exceeds {} KiB", VALUE_BYTES_MAX >> 10)));
+    }
+
+    // Without its BOM, UTF-16 cannot be told from binary data.
+    let text = if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+        fs_utils::text::decode(&bytes).ok()
+    } else {
+        str::from_utf8(&bytes).ok().map(|text| text.trim_start_matches('\u{feff}').replace("\r\n", "\n"))
+    };
+    let text = text.ok_or_else(|| io::Error::other("it is not UTF-8; encode binary data, for example as base64"))?;
+    Ok(text.strip_suffix('\n').unwrap_or(&text).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_trailing_newline_is_dropped() {
+        for (input, value) in [("a", "a"), (" a \n", " a "), ("a\r\n", "a"), ("a\n\n", "a\n"), ("a\rb\n", "a\rb")] {
+            assert_eq!(from_pipe(input.as_bytes()).unwrap(), value);
+        }
+    }
+
+    #[test]
+    fn powershell_encodings_are_decoded() {
+        let text = "\u{feff}caf\u{e9}\r\nb\r\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), utf16.as_slice()] {
+            assert_eq!(from_pipe(bytes).unwrap(), "caf\u{e9}\nb");
+        }
+    }
+
+    #[test]
+    fn values_that_cannot_be_environment_variables_are_rejected() {
+        let check = |value: String| change("A".to_owned(), value);
+        assert!(matches!(check(from_pipe(&b"a\0bc"[..]).unwrap()), Err(SecretError::Nul(_))));
+        assert!(matches!(check("a".repeat(VALUE_BYTES_MAX + 1)), Err(SecretError::TooLarge(_))));
+        assert!(check("a".repeat(VALUE_BYTES_MAX)).is_ok());
+        assert!(from_pipe(&b"caf\xe9"[..]).is_err());
+        assert!(from_pipe(io::repeat(b'a')).is_err());
+    }
+}

@@ -1,0 +1,234 @@
+//! Health checks, and `restart`, `history` and `rollback` after good, failed and interrupted rollouts.
+
+use std::{net::SocketAddr, process::Command, time::Duration};
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::{Process, address, cli, expect_exit, get, run, traffic::Traffic};
+use crate::{
+    cluster::{Cluster, guest},
+    ports::free_node_port,
+};
+
+const DEPLOYMENT: &str = "deployment/shop";
+
+/// The app `shop`, whose version is its variable `VERSION`.
+struct Shop {
+    cluster: Cluster,
+    node_port: String,
+}
+
+impl Shop {
+    fn new() -> Self {
+        Self { cluster: Cluster::up(), node_port: free_node_port().to_string() }
+    }
+
+    fn command(&self, version: &str, health: &str, arguments: &[&str]) -> Command {
+        let version = format!("VERSION={version}");
+        let mut command = run(&self.cluster, &guest("probe-http.wasm"), arguments);
+        command.args(["-d", "--name", "shop", "--env", &version, "--health", health]);
+        if !arguments.contains(&"--host") {
+            command.args(["--node-port", &self.node_port]);
+        }
+        command
+    }
+
+    fn deploy(&self, version: &str, arguments: &[&str]) -> SocketAddr {
+        address(&expect_exit(0, &mut self.command(version, "/", arguments)).0)
+    }
+
+    /// Leaves the Deployment with a version that traps, as a closed laptop does.
+    fn abandon_bad_version(&self) {
+        let process = Process::spawn(self.command("bad", "/trap", &[]));
+        process.wait_for("Starting ");
+        drop(process);
+    }
+
+    fn succeed(&self, arguments: &[&str]) -> String {
+        expect_exit(0, &mut cli(&self.cluster, arguments)).0
+    }
+
+    fn variable(&self, name: &str) -> String {
+        let path = format!(".spec.template.spec.containers[0].env[?(@.name==\"{name}\")].value");
+        self.cluster.field(DEPLOYMENT, &path)
+    }
+
+    /// Returns `NUMBER STATUS` for each revision.
+    fn history(&self) -> Vec<String> {
+        let entries: Vec<Value> = serde_json::from_str(&self.succeed(&["history", "shop", "-o", "json"])).unwrap();
+        entries.iter().map(|entry| format!("{} {}", entry["revision"], entry["status"].as_str().unwrap())).collect()
+    }
+}
+
+#[test]
+fn version_that_traps_is_undone_without_a_failed_request() {
+    let shop = Shop::new();
+    let address = shop.deploy("1", &["--replicas", "2"]);
+    let traffic = Traffic::start(address, "/echo", Duration::from_millis(10));
+
+    // This version would also remove a replica and the node port.
+    let (_, stderr) = expect_exit(1, &mut shop.command("2", "/trap", &["--host", "shop.example"]));
+    for part in ["failed its health check: GET /trap returned 500", "wasm trap", "Restored the previous version"] {
+        assert!(stderr.contains(part), "{part}: {stderr}");
+    }
+    assert_eq!(shop.variable("VERSION"), "1");
+    assert_eq!(shop.cluster.field(DEPLOYMENT, ".spec.replicas"), "2");
+    assert_eq!(shop.cluster.kubectl(&["get", "ingresses", "-o", "name"]), "");
+    assert_eq!(shop.history(), ["2 failed", "3 current"]);
+
+    shop.succeed(&["restart", "shop"]);
+    shop.succeed(&["scale", "shop", "1"]);
+    traffic.wait_for_progress();
+    traffic.stop();
+    assert_eq!(get(address, "/env/VERSION"), "1");
+}
+
+#[test]
+fn next_command_sees_the_deployment_as_finished() {
+    let shop = Shop::new();
+    shop.deploy("1", &["--replicas", "3"]);
+
+    shop.deploy("2", &["--replicas", "2"]);
+    assert!(shop.succeed(&["status", "shop"]).starts_with("shop: 2/2 ready\n"));
+    shop.deploy("3", &[]);
+    assert_eq!(shop.history(), ["1 replaced", "2 replaced", "3 current"]);
+}
+
+#[test]
+fn failed_first_deployment_is_retried_with_new_pods() {
+    let shop = Shop::new();
+    let fail = || {
+        expect_exit(1, &mut shop.command("1", "/trap", &[]));
+        shop.cluster.kubectl(&["get", "pods", "-o", "name"])
+    };
+    let first = fail();
+    assert!(fail().lines().any(|pod| pod != first.trim()), "no Pod has replaced {first}");
+
+    assert_eq!(get(shop.deploy("2", &[]), "/env/VERSION"), "2");
+    assert_eq!(shop.history(), ["1 failed", "2 current"]);
+}
+
+#[test]
+fn abandoned_first_deployment_is_no_target_for_a_rollback() {
+    let shop = Shop::new();
+    shop.abandon_bad_version();
+    shop.cluster.poll(|| if shop.history().is_empty() { Err("no revision".to_owned()) } else { Ok(()) });
+    shop.deploy("1", &[]);
+
+    let (_, stderr) = expect_exit(1, &mut cli(&shop.cluster, &["rollback", "shop"]));
+    assert!(stderr.contains("shop has no earlier revision"), "{stderr}");
+}
+
+#[test]
+fn interrupted_redeployment_does_not_advise_deleting_the_app() {
+    let shop = Shop::new();
+    shop.deploy("1", &[]);
+    let process = Process::spawn(shop.command("2", "/sleep/600000", &[]));
+    process.wait_for("Starting ");
+
+    let Process { child, lines } = process;
+    assert_eq!(child.stop_with(Signal::INT).code(), Some(130));
+    let output = lines.iter().collect::<Vec<_>>().join("\n");
+    assert!(output.contains("continues in the cluster") && !output.contains("coracle delete"), "{output}");
+}
+
+#[test]
+fn scale_outside_the_bounds_of_an_autoscaler_is_rejected() {
+    let shop = Shop::new();
+    shop.deploy("1", &[]);
+    shop.cluster.kubectl(&["autoscale", DEPLOYMENT, "--min=1", "--max=2"]);
+
+    let (_, stderr) = expect_exit(1, &mut cli(&shop.cluster, &["scale", "shop", "3"]));
+    assert!(stderr.contains("an autoscaler keeps shop at 1 to 2 replicas"), "{stderr}");
+    let (_, stderr) = expect_exit(0, &mut cli(&shop.cluster, &["scale", "shop", "1"]));
+    assert!(stderr.contains("warning: shop is autoscaled"), "{stderr}");
+}
+
+#[test]
+fn missing_health_path_is_reported_with_its_body() {
+    let shop = Shop::new();
+    let (_, stderr) = expect_exit(1, &mut shop.command("1", "/healthz", &[]));
+
+    assert!(stderr.contains("GET /healthz returned 404: unknown path; set `health`"), "{stderr}");
+}
+
+#[test]
+fn commands_after_an_abandoned_rollout_keep_the_version_that_serves() {
+    let shop = Shop::new();
+    let address = shop.deploy("1", &[]);
+
+    for arguments in [&["scale", "shop", "2"][..], &["restart", "shop"], &["rollback", "shop"]] {
+        shop.abandon_bad_version();
+        shop.succeed(arguments);
+        assert_eq!(shop.variable("VERSION"), "1", "{arguments:?}");
+    }
+
+    shop.abandon_bad_version();
+    expect_exit(1, &mut shop.command("worse", "/status/500", &[]));
+    assert_eq!(shop.variable("VERSION"), "1");
+    assert_eq!(get(address, "/env/VERSION"), "1");
+}
+
+#[test]
+fn rollback_skips_restarts_and_failed_versions() {
+    let shop = Shop::new();
+    shop.deploy("1", &[]);
+    shop.deploy("2", &[]);
+    expect_exit(1, &mut shop.command("3", "/trap", &[]));
+    shop.succeed(&["restart", "shop"]);
+
+    shop.succeed(&["rollback", "shop"]);
+    assert_eq!(shop.variable("VERSION"), "1");
+    shop.succeed(&["rollback", "shop", "--to", "2"]);
+    assert_eq!(shop.variable("VERSION"), "2");
+
+    let (_, stderr) = expect_exit(1, &mut cli(&shop.cluster, &["rollback", "shop", "--to", "3"]));
+    assert!(stderr.contains("failed its health check"), "{stderr}");
+    assert_eq!(shop.variable("VERSION"), "2");
+    let (_, stderr) = expect_exit(1, &mut cli(&shop.cluster, &["rollback", "shop", "--to", "99"]));
+    assert!(stderr.contains("shop has no revision 99"), "{stderr}");
+}
+
+#[test]
+fn deployment_removes_what_a_rollback_brought_back() {
+    let shop = Shop::new();
+    shop.deploy("1", &["--env", "OLD=1"]);
+    shop.deploy("2", &[]);
+    shop.succeed(&["rollback", "shop"]);
+    assert_eq!(shop.variable("OLD"), "1");
+
+    shop.deploy("3", &[]);
+    assert_eq!(shop.variable("OLD"), "");
+}
+
+#[test]
+fn unchanged_deployment_after_a_restart_does_not_roll() {
+    let shop = Shop::new();
+    shop.deploy("1", &[]);
+    shop.succeed(&["restart", "shop"]);
+
+    shop.deploy("1", &[]);
+    assert_eq!(shop.history(), ["1 replaced", "2 current"]);
+}
+
+#[test]
+fn failed_deployment_leaves_a_newer_one_alone() {
+    let shop = Shop::new();
+    shop.deploy("1", &[]);
+    // Each probe outlasts its timeout, so this rollout is still waiting when the next one starts.
+    let slow = Process::spawn(shop.command("2", "/sleep/600000", &[]));
+    slow.wait_for("Startup probe failed");
+
+    shop.deploy("3", &[]);
+    slow.wait_for("error: ");
+    assert_eq!(shop.variable("VERSION"), "3");
+}
+
+#[test]
+fn missing_namespace_is_created() {
+    let shop = Shop::new();
+    let (_, stderr) = expect_exit(0, &mut shop.command("1", "/", &["-n", "staging"]));
+
+    assert!(stderr.contains("Created namespace staging"), "{stderr}");
+}

@@ -1,0 +1,170 @@
+//! Static sites, and static files beside a handler.
+
+use std::{
+    fs,
+    io::{Read, Write},
+    net::{SocketAddr, TcpStream},
+};
+
+use flate2::read::GzDecoder;
+use tempfile::TempDir;
+
+use super::{cli, deploy, expect_exit, get, run};
+use crate::{
+    cluster::{Cluster, guest},
+    http::get_until_ok,
+    poll::TIMEOUT,
+};
+
+const NAVIGATION: &str = "Sec-Fetch-Mode: navigate";
+const PROBE: &str = "User-Agent: kube-probe/1.36";
+
+struct Response {
+    code: u16,
+    head: String,
+    body: Vec<u8>,
+}
+
+impl Response {
+    fn header(&self, name: &str) -> &str {
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap_or_default()
+    }
+
+    fn text(&self) -> (u16, &str) {
+        (self.code, str::from_utf8(&self.body).expect("UTF-8 body"))
+    }
+}
+
+/// Sends a request such as `GET /`. HTTP/1.0 keeps the response from being chunked.
+fn send(address: SocketAddr, request: &str, headers: &[&str]) -> Response {
+    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).expect("connect");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("set timeout");
+    let headers = headers.iter().fold(String::new(), |lines, header| lines + header + "\r\n");
+    stream.write_all(format!("{request} HTTP/1.0\r\nHost: site\r\n{headers}\r\n").as_bytes()).expect("send request");
+
+    let mut bytes = Vec::new();
+    stream.read_to_end(&mut bytes).expect("read response");
+    let body = bytes.split_off(memchr::memmem::find(&bytes, b"\r\n\r\n").expect("complete head") + 4);
+    let head = String::from_utf8(bytes).expect("UTF-8 head");
+    Response { code: head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("status code"), head, body }
+}
+
+fn script() -> String {
+    "console.log(1);\n".repeat(100)
+}
+
+fn site() -> TempDir {
+    let dir = tempfile::tempdir().expect("create directory");
+    for (name, content) in [
+        ("index.html", "home"),
+        ("404.html", "lost"),
+        ("about.html", "about"),
+        ("docs/index.html", "docs"),
+        ("app.js", script().as_str()),
+        ("app.js.br", "stale"),
+        (".env", "secret"),
+        (".well-known/security.txt", "contact"),
+    ] {
+        let path = dir.path().join(name);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("create directory");
+        fs::write(path, content).expect("write file");
+    }
+    dir
+}
+
+#[test]
+fn site_is_served_with_validators_ranges_and_compression() {
+    let cluster = Cluster::up();
+    let site = site();
+    let video: Vec<u8> = (0..5_000_000_u32).map(|offset| (offset % 251) as u8).collect();
+    fs::write(site.path().join("video.mp4"), &video).expect("write file");
+    let address = deploy(&cluster, site.path(), &["--name", "site"]);
+
+    let plain = send(address, "GET /app.js", &[]);
+    assert_eq!(plain.text(), (200, script().as_str()));
+    assert_eq!(plain.header("content-type"), "text/javascript; charset=utf-8");
+    assert_eq!([plain.header("cache-control"), plain.header("vary")], ["no-cache", "accept-encoding"]);
+    let head = send(address, "HEAD /app.js", &[]);
+    assert_eq!((head.text(), head.header("content-length")), ((200, ""), "1600"));
+
+    let etag = plain.header("etag");
+    let unless_cached = format!("If-None-Match: W/{etag}");
+    assert_eq!(send(address, "GET /app.js", &[&unless_cached]).text(), (304, ""));
+    let gzip = send(address, "GET /app.js", &[&unless_cached, "Accept-Encoding: br, gzip"]);
+    assert_eq!((gzip.code, gzip.header("content-encoding")), (200, "gzip"));
+    assert_eq!(std::io::read_to_string(GzDecoder::new(gzip.body.as_slice())).expect("decompress"), script());
+
+    let part = send(address, "GET /app.js", &["Range: bytes=8-10", &format!("If-Range: {etag}")]);
+    assert_eq!((part.text(), part.header("content-range")), ((206, "log"), "bytes 8-10/1600"));
+    assert_eq!(send(address, "GET /app.js", &["Range: bytes=8-10", "If-Range: \"old\""]).code, 200);
+    assert_eq!(send(address, "GET /app.js", &["Range: bytes=1600-"]).code, 416);
+    assert!(send(address, "GET /video.mp4", &["Range: bytes=7-"]).body == video[7..]);
+
+    assert_eq!(["/", "/about", "/docs/"].map(|path| get(address, path)), ["home", "about", "docs"]);
+    assert_eq!(send(address, "GET /docs?a=b", &[]).header("location"), "/docs/?a=b");
+    assert_eq!(send(address, "POST /", &["Content-Length: 0"]).code, 405);
+
+    assert_eq!(get(address, "/.well-known/security.txt"), "contact");
+    for path in ["/missing", "/.env", "/%2eenv", "//docs", "/docs/../index.html", "/..%2f..%2fimages.json"] {
+        assert_eq!(send(address, &format!("GET {path}"), &[]).text(), (404, "lost"), "{path}");
+    }
+}
+
+#[test]
+fn fallback_of_a_site_follows_deployments_and_survives_a_runtime_restart() {
+    let cluster = Cluster::up();
+    let site = site();
+    let arguments = ["--name", "site", "--fallback", "index.html", "--health", "/"];
+    let address = deploy(&cluster, site.path(), &arguments);
+
+    let page = send(address, "GET /users/7", &[]);
+    assert_eq!(page.text(), (200, "home"));
+    assert_eq!(send(address, "GET /missing.js", &[NAVIGATION]).code, 404);
+    assert_eq!(send(address, "GET /healthz", &[PROBE]).code, 404);
+
+    fs::write(site.path().join("index.html"), "next").expect("write file");
+    let address = deploy(&cluster, site.path(), &arguments);
+    let unless_cached = format!("If-None-Match: {}", page.header("etag"));
+    cluster.poll(|| match send(address, "GET /users/7", &[&unless_cached]).text() {
+        (200, "next") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+
+    cluster.kill_runtime();
+    assert_eq!(get_until_ok(address, "/about").0.body, "about");
+}
+
+#[test]
+fn handler_gets_every_request_that_is_not_for_a_file() {
+    let cluster = Cluster::up();
+    let site = site();
+    let assets = ["--assets", site.path().to_str().expect("UTF-8 path"), "--fallback", "index.html"];
+    let address = deploy(&cluster, &guest("probe-http.wasm"), &assets);
+
+    assert_eq!(get(address, "/"), "home");
+    assert_eq!(send(address, "POST /", &["Content-Length: 0"]).text(), (200, "probe\n"));
+    assert_eq!(send(address, "GET /status/201", &[NAVIGATION]).code, 201);
+    assert_eq!(send(address, "GET /users/7", &[NAVIGATION]).text(), (200, "home"));
+    assert_eq!(send(address, "GET /users/7", &[]).text(), (404, "unknown path\n"));
+    assert_eq!(send(address, "GET /missing.js", &[NAVIGATION]).text(), (404, "lost"));
+
+    assert_eq!(send(address, "GET /", &[PROBE]).text(), (200, "probe\n"));
+    assert_eq!(send(address, "GET /users/7", &[PROBE, NAVIGATION]).code, 404);
+}
+
+#[test]
+fn hint_of_a_dry_run_pushes_the_image_of_its_manifests() {
+    let cluster = Cluster::up();
+    let site = site();
+    let handler = guest("probe-http.wasm");
+    let assets = ["--assets", site.path().to_str().expect("UTF-8 path")];
+
+    for (path, assets) in [(site.path(), &assets[..0]), (handler.as_path(), &assets[..])] {
+        let arguments = [&["--name", "site", "--dry-run", "--fallback", "index.html"], assets].concat();
+        let (manifests, hint) = expect_exit(0, &mut run(&cluster, path, &arguments));
+
+        let push = hint.lines().find_map(|line| line.trim().strip_prefix("coracle image push ")).expect("a hint");
+        let (image, _) = expect_exit(0, cli(&cluster, &["image", "push"]).args(push.replace('\'', "").split(' ')));
+        assert!(image.contains("@sha256:") && manifests.contains(image.trim()), "{image}{manifests}");
+    }
+}
