@@ -36,6 +36,10 @@ pub enum Benchmark {
     Components,
     /// Requests per second to one Pod, compared with `wasmtime serve`
     Requests,
+    /// Requests per second for a static site's files, compared with nginx
+    StaticFiles,
+    /// Requests to a replica without and with many idle event streams, and the memory of a stream
+    Streams,
     /// Deploy times and requests per second in Rust, JavaScript, Python and Go, compared with wasmtime and workerd
     Languages,
     /// Calls per second between two Wasm Pods, through memory and over TCP
@@ -146,6 +150,9 @@ pub struct Arguments {
     /// Number of components for `components`
     #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = count(1..=MAX_COMPONENTS), help_heading = "Sizes")]
     pub components: usize,
+    /// Number of idle event streams for `streams`
+    #[arg(long, default_value_t = 5000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
+    pub streams: usize,
     /// Number of simulated nodes for `scheduling` and `control-plane`
     #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = count(1..=4000), help_heading = "Sizes")]
     pub nodes: usize,
@@ -170,7 +177,7 @@ pub struct Arguments {
     /// Idle connections in `overload`
     #[arg(long, default_value_t = 10_000, value_name = "COUNT", help_heading = "Sizes")]
     pub overload_connections: usize,
-    /// Duration of each round of load in `api`, `requests`, `languages` and `calls`
+    /// Duration of each round of load in `api`, `requests`, `static-files`, `streams`, `languages` and `calls`
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=50), help_heading = "Sizes")]
     pub load_seconds: u64,
     /// Period over which `idle` measures. `density` and `control-plane` use at most 20 s
@@ -282,7 +289,7 @@ pub struct Arguments {
     /// Path to `workerd`, for `languages`
     #[arg(long, default_value = ".tools/bin/workerd", value_name = "FILE", help_heading = "Binaries")]
     pub workerd: PathBuf,
-    /// Path to `nginx`, for `network`
+    /// Path to `nginx`, for `network` and `static-files`
     #[arg(long, default_value = ".tools/bin/nginx", value_name = "FILE", help_heading = "Binaries")]
     pub nginx: PathBuf,
     /// Path to `valkey-server`, for `state`

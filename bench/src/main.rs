@@ -46,7 +46,9 @@ mod scale_from_zero;
 mod size;
 mod start;
 mod state;
+mod static_files;
 mod store;
+mod streams;
 mod testbed;
 mod triggers;
 mod watch;
@@ -108,6 +110,10 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Watch => with_any_cluster(arguments, async |c| watch::measure(arguments, c, report).await),
         Benchmark::Requests => with_any_cluster(arguments, async |c| requests::measure(arguments, c, report).await),
         Benchmark::Fairness => with_new_cluster(arguments, async |c| fairness::measure(arguments, c, report).await),
+        Benchmark::StaticFiles => {
+            with_new_cluster(arguments, async |c| static_files::measure(arguments, c, report).await)
+        }
+        Benchmark::Streams => with_new_cluster(arguments, async |c| streams::measure(arguments, c, report).await),
         Benchmark::Calls => with_any_cluster(arguments, async |c| calls::measure(arguments, c, report).await),
         Benchmark::Triggers => with_new_cluster(arguments, async |c| triggers::measure(arguments, c, report).await),
         Benchmark::ScaleFromZero => {

@@ -82,6 +82,8 @@ impl Project {
         if let Some(template) = language.template() {
             let mut new = Command::new(&arguments.coracle);
             command::output(new.args(["new", "--template", template]).arg(project.dir())).await?;
+            // Its health check would apply only to the languages that are deployed from a Spin manifest.
+            let _ = fs::remove_file(project.dir().join("coracle.toml"));
         } else {
             for file in GUESTBOOK_FILES {
                 copy(&Path::new(GUESTBOOK_DIR).join(file), &project.dir().join(file))?;

@@ -1,13 +1,10 @@
 //! Requests per second through the built-in ingress, alternating with nginx in front of the same Pods.
 
-use std::{fs, net::SocketAddr, num::NonZeroUsize, path::Path, process::Stdio, thread};
+use std::{fs, net::SocketAddr};
 
 use nemesis::machines::namespaces::Network;
 use serde_json::json;
-use tokio::{
-    net::TcpStream,
-    process::{Child, Command},
-};
+use tokio::net::TcpStream;
 
 use crate::{
     Arguments,
@@ -15,7 +12,7 @@ use crate::{
     command::terminate,
     deadline::poll,
     error::BenchError,
-    load,
+    load, peers,
     report::{Better, Report},
     testbed::NODE_IP,
     wrk::{self, Target, Throughput},
@@ -48,7 +45,7 @@ pub async fn measure(
     let dir = arguments.temp_dir()?;
     let pem = dir.path().join("tls.pem");
     fs::write(&pem, chain + &key).map_err(BenchError::file(&pem))?;
-    let mut nginx = start_nginx(&arguments.nginx, dir.path(), &pods)?;
+    let mut nginx = peers::nginx::start(&arguments.nginx, dir.path(), &nginx_config(&pods))?;
     let results = compare(cluster, outside).await;
     terminate(&mut nginx).await?;
 
@@ -90,39 +87,25 @@ async fn compare(cluster: &Cluster, outside: &Network) -> Result<Vec<Throughput>
     wrk::compare(&targets, ROUNDS, ROUND_SECONDS).await
 }
 
-/// nginx gets one worker per core and the same forwarded headers. It logs nothing, and never closes a busy keep-alive connection.
-fn start_nginx(binary: &Path, dir: &Path, pods: &[SocketAddr]) -> Result<Child, BenchError> {
-    let workers = thread::available_parallelism().map_or(1, NonZeroUsize::get);
+/// nginx sets the same forwarded headers.
+fn nginx_config(pods: &[SocketAddr]) -> String {
     let servers: String = pods.iter().map(|pod| format!("server {pod}; ")).collect();
-    let temp_paths =
-        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name};")).join(" ");
-    let config = format!(
-        "daemon off; pid nginx.pid; error_log stderr; worker_processes {workers};
-        events {{ worker_connections 1024; }}
-        http {{
-            access_log off; keepalive_requests 1000000000; {temp_paths}
-            upstream pods {{ {servers} keepalive 128; keepalive_requests 1000000000; }}
-            server {{
-                listen {NGINX_PORT} reuseport;
-                listen {NGINX_TLS_PORT} ssl reuseport;
-                ssl_protocols TLSv1.3; ssl_certificate tls.pem; ssl_certificate_key tls.pem;
-                location / {{
-                    proxy_pass http://pods;
-                    proxy_http_version 1.1;
-                    proxy_set_header Connection '';
-                    proxy_set_header Host $http_host;
-                    proxy_set_header X-Forwarded-For $remote_addr;
-                    proxy_set_header X-Forwarded-Host $http_host;
-                    proxy_set_header X-Forwarded-Proto $scheme;
-                    proxy_set_header X-Real-IP $remote_addr;
-                }}
+    format!(
+        "upstream pods {{ {servers} keepalive 128; keepalive_requests 1000000000; }}
+        server {{
+            listen {NGINX_PORT} reuseport;
+            listen {NGINX_TLS_PORT} ssl reuseport;
+            ssl_protocols TLSv1.3; ssl_certificate tls.pem; ssl_certificate_key tls.pem;
+            location / {{
+                proxy_pass http://pods;
+                proxy_http_version 1.1;
+                proxy_set_header Connection '';
+                proxy_set_header Host $http_host;
+                proxy_set_header X-Forwarded-For $remote_addr;
+                proxy_set_header X-Forwarded-Host $http_host;
+                proxy_set_header X-Forwarded-Proto $scheme;
+                proxy_set_header X-Real-IP $remote_addr;
             }}
         }}"
-    );
-    let path = dir.join("nginx.conf");
-    fs::write(&path, config).map_err(BenchError::file(&path))?;
-
-    let mut command = Command::new(binary);
-    command.args(["-e", "stderr", "-p"]).arg(dir).arg("-c").arg(&path).stdin(Stdio::null());
-    command.spawn().map_err(BenchError::spawn(binary))
+    )
 }

@@ -2,6 +2,7 @@
 
 mod http;
 mod kubernetes;
+pub mod nginx;
 mod valkey;
 
 use std::{path::Path, process::Stdio};
