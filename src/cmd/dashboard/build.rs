@@ -102,7 +102,8 @@ fn bundle(work_dir: &Path, out_dir: &Path) -> Result<(), Box<dyn Error>> {
 
 /// Cargo shows npm's output if this script fails, or with `-vv`.
 fn npm(dir: &Path, arguments: &[&str]) -> Result<(), Box<dyn Error>> {
-    let mut command = Command::new(env::var_os("NPM").unwrap_or_else(|| "npm".into()));
+    let default = if cfg!(windows) { "npm.cmd" } else { "npm" };
+    let mut command = Command::new(env::var_os("NPM").unwrap_or_else(|| default.into()));
     let status = command.args(arguments).current_dir(dir).stdout(io::stderr()).status();
     let status = status.map_err(|error| format!("failed to run npm: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("`npm {}` failed", arguments.join(" ")).into()) }

@@ -6,17 +6,11 @@
 //!
 //! The agent relays each request unchanged, with the node's credentials, and holds no state.
 
-use std::sync::Arc;
+#[cfg(target_os = "linux")]
+mod agent;
 
-use bytes::Bytes;
-use futures::TryFutureExt;
-use sqlite_proto::Reply;
-
-use crate::{
-    protocol::{Fault, RelaySqlite, Relayed},
-    relay::{CutOff, Dispatch, RelayClient},
-    rpc::Server,
-};
+#[cfg(target_os = "linux")]
+pub use self::agent::{call, serve};
 
 /// The Pod annotation that selects where a guest's databases are.
 pub const ANNOTATION: &str = "coracle.dev/sqlite";
@@ -39,23 +33,4 @@ pub const MIGRATIONS_NODE_ANNOTATION: &str = "coracle.dev/applies-sqlite-migrati
 /// Returns whether a value of [`ANNOTATION`] selects replicated databases, and not a directory.
 pub fn is_replicated(value: &str) -> bool {
     value.split(':').next() == Some(CLUSTER)
-}
-
-/// Serves the runtime on the agent's socket. `relay` maps an encoded request to an encoded response, and is cancelled if the runtime
-/// disconnects.
-pub fn serve<F>(server: &Server, relay: impl Fn(Bytes) -> F + Send + Sync + 'static)
-where
-    F: Future<Output = Result<Bytes, CutOff>> + Send + 'static,
-{
-    server.handle(move |call: RelaySqlite| {
-        relay(call.request).map_ok(|response| Relayed { response }).map_err(Fault::from)
-    });
-}
-
-/// Sends an encoded request through the agent.
-pub async fn call(agent: Arc<RelayClient>, request: Bytes) -> (Reply, Dispatch) {
-    match agent.call(&RelaySqlite { request }).await {
-        Ok(response) => (Reply::from_response(response), Dispatch::Sent),
-        Err((cause, dispatch)) => (Reply::Unavailable(cause), dispatch),
-    }
 }

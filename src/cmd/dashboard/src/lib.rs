@@ -22,6 +22,7 @@ use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 
 use axum::{
@@ -39,6 +40,9 @@ use tokio::net::TcpListener;
 
 use self::access::Token;
 pub use self::guest_data::{QueryResult, WorkloadQuery};
+
+/// The delay after a failed `accept`, in which other connections can free their file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Options for [`Dashboard::bind`].
 pub struct Config {
@@ -114,7 +118,16 @@ impl Dashboard {
     /// Serves until the future is dropped.
     pub async fn serve(self) {
         let Self { listener, router, .. } = self;
-        net_utils::accept(listener, |stream, _| {
+        loop {
+            let stream = match listener.accept().await {
+                Ok((stream, _)) => stream,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept connection");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
+                }
+            };
+
             let service = TowerToHyperService::new(router.clone());
             tokio::spawn(async move {
                 // Without it, log lines and watch events are only delayed.
@@ -125,8 +138,7 @@ impl Dashboard {
                     tracing::debug!(%error, "dashboard connection failed");
                 }
             });
-        })
-        .await;
+        }
     }
 }
 

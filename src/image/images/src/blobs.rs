@@ -12,7 +12,6 @@ use std::{
 
 use fs_utils::{
     disk_budget::{BudgetedFile, DiskBudget, Writer},
-    filesystem::Space,
     ignore_not_found,
 };
 use sha2::{Digest as _, Sha256};
@@ -238,8 +237,9 @@ impl Scratch {
     ///
     /// # Errors
     /// Fails with [`io::ErrorKind::StorageFull`] if it does not.
+    #[cfg(target_os = "linux")]
     pub(crate) fn check_space(&self, bytes: u64) -> io::Result<()> {
-        let space = Space::of(self.path.parent().unwrap_or(&self.path))?;
+        let space = fs_utils::filesystem::Space::of(self.path.parent().unwrap_or(&self.path))?;
         self.budget.check_create(Writer::Image, space)?;
         Ok(self.budget.check(Writer::Image, space, bytes)?)
     }
@@ -327,7 +327,7 @@ impl Drop for BlobWriter {
 
 /// Fsyncs `dir` so that a rename in it is durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), ImageError> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(ImageError::io("sync", dir))
+    fs_utils::files::sync_dir(dir).map_err(ImageError::io("sync", dir))
 }
 
 #[cfg(test)]

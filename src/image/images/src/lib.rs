@@ -17,47 +17,69 @@
 //!
 //! [`blobs`] is the content-addressed store and never exposes a partial file. [`compile`] compiles Wasm binaries in a
 //! low-priority child process, on this node or on a server. Only that child's output is ever loaded as machine code.
+//!
+//! The store and its users need Linux. The other modules also build for macOS and Windows, where the CLI packages and pushes images.
+
+// Some items serve only the Linux modules.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports))]
 
 mod archive;
 pub mod assets;
 pub mod blobs;
 pub mod cluster;
+#[cfg(target_os = "linux")]
 pub mod compile;
 mod error;
 mod files;
 mod image_root;
 mod inspect;
+#[cfg(target_os = "linux")]
 mod keyed_locks;
+#[cfg(target_os = "linux")]
 mod layers;
 pub mod layout;
 pub mod linux;
 mod manifest;
+#[cfg(target_os = "linux")]
 mod overlay;
 pub mod package;
 mod platform;
+#[cfg(target_os = "linux")]
 mod pull;
 mod record;
 pub mod registries;
+mod registry_client;
+#[cfg(target_os = "linux")]
 mod root;
 mod signatures;
 mod spin;
+#[cfg(target_os = "linux")]
 mod store;
+mod tar_reader;
 #[cfg(test)]
 mod testing;
+#[cfg(target_os = "linux")]
 mod wasm;
+#[cfg(target_os = "linux")]
+mod wasm_layers;
 
 pub use archive::{ArchiveError, ExtractedArchive, ExtractedImage, ExtractedSignature};
-pub use compile::{Compiler, compile_main};
 pub use error::ImageError;
 pub use inspect::{InspectError, Interface, Kind, inspect};
 pub use layout::Format;
 pub use linux::{LinuxConfig, LinuxImage, LinuxRecord};
-pub use pull::Phase;
 pub use record::{AssetsRecord, ImageRecord, Layout};
 pub use registries::{Credentials, InvalidAuth, Registries, Registry};
-pub use root::IdMapping;
 pub use signatures::{Signature, SignatureError};
-pub use spin::{ContentError, RemoteSources, SpinError, compose_main};
-pub use store::{Config, ResolvedImage, Store};
-pub use wasm::{Entry, Modules, Program, SpinComponent, SpinImage, WasmImage};
+pub use spin::{ContentError, RemoteSources, SpinError};
 pub use wasm_binary::backend::MEMORY_RESERVATION_MAX;
+
+#[cfg(target_os = "linux")]
+pub use self::{
+    compile::{Compiler, compile_main},
+    pull::Phase,
+    root::IdMapping,
+    spin::compose_main,
+    store::{Config, ResolvedImage, Store},
+    wasm::{Entry, Modules, Program, SpinComponent, SpinImage, WasmImage},
+};

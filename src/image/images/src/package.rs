@@ -1,7 +1,7 @@
 //! Packages a local Wasm binary or Spin application as an OCI artifact in memory.
 //!
 //! A binary becomes a CNCF Wasm OCI artifact, and an application gets the layout of `spin registry push`. The result
-//! depends only on the content of the files, not on their location, owner or timestamps.
+//! depends only on the content of the files, not on their location, owner or timestamps, or on the operating system.
 
 mod asset_dir;
 mod assets;
@@ -20,12 +20,11 @@ pub use self::assets::{Assets, AssetsError};
 use crate::{
     ImageError, InspectError, Interface,
     blobs::Digest,
-    files::read_bounded,
+    files::{PROGRAM_BYTES_MAX, read_bounded},
     inspect,
     layout::{Format, SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONFIG, WASM_CONTENT, WASM_LAYER, detect_format},
     manifest::{Descriptor, EMPTY_CONFIG, Manifest, OCI_CONFIG, OCI_MANIFEST},
     spin::{self, AppDir, RemoteSources, SpinError},
-    store::PROGRAM_BYTES_MAX,
 };
 
 /// The reason that a binary or Spin application cannot be packaged.
@@ -255,14 +254,16 @@ fn bundle(files: BTreeMap<PathBuf, PathBuf>) -> Result<(Vec<FileMount>, Option<B
     let mut mounts = Vec::new();
     for (guest, host) in files {
         let failed = |source| PackageError::File { path: host.clone(), source };
-        let path = guest.to_str().ok_or_else(|| PackageError::FileName(guest.clone()))?.to_owned();
+        // On Windows, `guest` has backslashes.
+        let names: Option<Vec<&str>> = guest.iter().map(|name| name.to_str()).collect();
+        let path = names.ok_or_else(|| PackageError::FileName(guest.clone()))?.join("/");
         let content = read_bounded(&host, PROGRAM_BYTES_MAX).map_err(failed)?;
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);
         header.set_mode(0o644);
         header.set_uid(0);
         header.set_gid(0);
-        archive.append_data(&mut header, &guest, content.as_slice()).map_err(failed)?;
+        archive.append_data(&mut header, &path, content.as_slice()).map_err(failed)?;
         mounts.push(FileMount::Blob { path, digest: Digest::of(&content).to_string() });
 
         if archive.get_ref().get_ref().len() as u64 > PROGRAM_BYTES_MAX {

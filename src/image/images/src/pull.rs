@@ -8,14 +8,10 @@
 
 mod client;
 mod download;
-mod failure;
 mod layer;
 mod progress;
-mod redirect;
-mod remote;
 mod signatures;
 mod source;
-mod token;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -23,25 +19,24 @@ use component_base::Backoff;
 use http::StatusCode;
 use image_reference::Reference;
 
-use self::{client::Client, download::Download, failure::is_timeout, source::is_interruption};
+use self::{client::Client, download::Download, source::is_interruption};
 use crate::{
     ImageError, ImageRecord, Store,
     blobs::Digest,
     cluster,
+    files::PROGRAM_BYTES_MAX,
     layout::{self, ImagePlan},
     manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
-    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX},
+    registry_client::{
+        CONNECT_TIMEOUT, MANIFEST_BYTES_MAX,
+        failure::{RequestError, is_timeout},
+    },
+    store::{Lease, Names, NewImage},
 };
 
 pub use progress::Phase;
-pub(crate) use {
-    failure::RequestError,
-    progress::Progress,
-    remote::{RemoteClient, check, client_builder, read_limited, read_message},
-};
+pub(crate) use progress::Progress;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The delays before the retries of a request, unless `Retry-After` is longer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 const RETRIES_MAX: u32 = 4;

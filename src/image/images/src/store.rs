@@ -58,9 +58,6 @@ use crate::{
     root::Roots,
 };
 
-/// Maximum size of a Wasm binary.
-pub(crate) const PROGRAM_BYTES_MAX: u64 = 512 << 20;
-
 /// Configuration of a [`Store`].
 #[derive(Debug, Clone)]
 pub struct Config {

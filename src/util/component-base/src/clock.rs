@@ -1,17 +1,13 @@
 //! An injectable wall clock.
 
-use std::{fmt::Debug, future::Future, io, os::fd::OwnedFd, pin::Pin, sync::Arc};
+#[cfg(target_os = "linux")]
+mod timerfd;
+
+use std::{fmt::Debug, future::Future, pin::Pin, sync::Arc};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use rustix::{
-    io::Errno,
-    time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime},
-};
-use tokio::{
-    io::{Interest, unix::AsyncFd},
-    sync::watch,
-};
+use tokio::sync::watch;
 
 /// 2026-01-01. A clock that reads earlier is unset (a board without an RTC battery, for example) and will jump forward.
 pub const EARLIEST_PLAUSIBLE_TIME: Timestamp = Timestamp::constant(1_767_225_600, 0);
@@ -44,40 +40,15 @@ impl Clock for SystemClock {
         Timestamp::now()
     }
 
+    #[cfg(target_os = "linux")]
     fn jump(&self) -> Jump {
-        let timer = cancel_on_set_timer();
-        Box::pin(async move {
-            let jumped = match timer {
-                Ok(timer) => wait_for_cancel(timer).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = jumped {
-                tracing::debug!(%error, "failed to watch for clock jumps");
-                std::future::pending::<()>().await;
-            }
-        })
+        timerfd::jump()
     }
-}
 
-/// Creates a timerfd that never expires but is cancelled when the clock is set (`TFD_TIMER_CANCEL_ON_SET`).
-fn cancel_on_set_timer() -> io::Result<OwnedFd> {
-    let timer = timerfd_create(TimerfdClockId::Realtime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-    let zero = Timespec { tv_sec: 0, tv_nsec: 0 };
-    let never = Itimerspec { it_interval: zero, it_value: Timespec { tv_sec: i64::MAX, ..zero } };
-    timerfd_settime(&timer, TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET, &never)?;
-    Ok(timer)
-}
-
-async fn wait_for_cancel(timer: OwnedFd) -> io::Result<()> {
-    // SAFETY: an `OwnedFd` keeps its descriptor open until it is dropped, and nothing here can replace it.
-    let timer = unsafe { AsyncFd::register_with_interest(timer, Interest::READABLE) }?;
-    loop {
-        let mut ready = timer.readable().await?;
-        match rustix::io::read(timer.get_ref(), &mut [0; 8]) {
-            Err(Errno::AGAIN) => ready.clear_ready(),
-            Err(Errno::INTR) => {}
-            _cancelled => return Ok(()),
-        }
+    /// Only the roles wait for jumps, and they run only on Linux.
+    #[cfg(not(target_os = "linux"))]
+    fn jump(&self) -> Jump {
+        Box::pin(std::future::pending())
     }
 }
 

@@ -147,6 +147,8 @@ impl BudgetedFile {
 
 impl Write for BudgetedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // Only the hosts of a cluster have a budget.
+        #[cfg(target_os = "linux")]
         self.budget.check(self.writer, Space::of_file(&self.file)?, bytes.len() as u64)?;
         self.file.write(bytes)
     }

@@ -1,6 +1,8 @@
 //! Recursive disk usage of a directory, like `du -x`.
 
-use std::{collections::HashSet, fs, ops::AddAssign, os::unix::fs::MetadataExt, path::Path};
+use std::ops::AddAssign;
+#[cfg(target_os = "linux")]
+use std::{collections::HashSet, fs, os::unix::fs::MetadataExt, path::Path};
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +25,7 @@ impl AddAssign for DiskUsage {
     }
 }
 
+#[cfg(target_os = "linux")]
 impl DiskUsage {
     /// Measures everything under `dir` that is on the same filesystem, excluding `dir` itself.
     ///

@@ -1,10 +1,10 @@
 //! Owner-only files and directories, created atomically and durably.
+//!
+//! Windows has no modes. There they inherit their parent's ACL, which is private within a user's profile.
 
-use std::{
-    fs, io,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::Path,
-};
+#[cfg(unix)]
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::{fs, io, path::Path};
 
 /// Treats a missing file as success, with the default value: `()`, `None` or empty content.
 ///
@@ -28,7 +28,10 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
         if let Some(parent) = path.parent().filter(|parent| *parent != Path::new("")) {
             create_private_dir(parent)?;
         }
-        match fs::DirBuilder::new().mode(0o700).create(path) {
+        let builder = &mut fs::DirBuilder::new();
+        #[cfg(unix)]
+        builder.mode(0o700);
+        match builder.create(path) {
             // Another process may have created it concurrently.
             Err(error) if !path.is_dir() => return Err(error),
             _ => {}
@@ -43,11 +46,19 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Fsyncs a directory, which makes its entries durable. Windows has no such call, and NTFS journals them.
+///
+/// # Errors
+/// Fails if the directory cannot be opened or synced.
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    if cfg!(windows) { Ok(()) } else { fs::File::open(dir)?.sync_all() }
+}
+
 /// Fsyncs the parent directory, which makes the directory entry of `path` durable.
 fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
-        Some(dir) if dir != Path::new("") => fs::File::open(dir)?.sync_all(),
-        Some(_) => fs::File::open(".")?.sync_all(),
+        Some(dir) if dir != Path::new("") => sync_dir(dir),
+        Some(_) => sync_dir(Path::new(".")),
         // The root has no parent.
         None => Ok(()),
     }
@@ -61,7 +72,10 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp = path.with_extension("coracle-new");
     // A temporary file left by an earlier crash may have any mode.
     ignore_not_found(fs::remove_file(&temp))?;
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp)?;
+    let mut options = fs::OpenOptions::new();
+    #[cfg(unix)]
+    options.mode(0o600);
+    let mut file = options.write(true).create_new(true).open(&temp)?;
     io::Write::write_all(&mut file, bytes)?;
     file.sync_all()?;
     fs::rename(&temp, path)?;

@@ -1,7 +1,9 @@
 //! Free space and mount flags of the filesystem that holds a path.
 
+#[cfg(target_os = "linux")]
 use std::{io, os::fd::AsFd, path::Path};
 
+#[cfg(target_os = "linux")]
 use rustix::fs::{StatVfs, StatVfsMountFlags, fstatvfs, statvfs};
 
 /// The size and free space of a filesystem.
@@ -19,6 +21,7 @@ pub struct Space {
     pub free_inodes: u64,
 }
 
+#[cfg(target_os = "linux")]
 impl Space {
     /// Measures the filesystem that holds `path`.
     ///
@@ -50,6 +53,7 @@ impl Space {
 }
 
 /// Returns whether `path` is known to be on a filesystem that is mounted `noexec`.
+#[cfg(target_os = "linux")]
 pub fn is_noexec(path: &Path) -> bool {
     statvfs(path).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::NOEXEC))
 }

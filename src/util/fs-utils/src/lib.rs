@@ -1,5 +1,9 @@
 //! Filesystem helpers: atomic private files, confined path resolution, PID files, text decoding and disk space.
 
+// Some items serve only the Linux modules.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code))]
+
+#[cfg(target_os = "linux")]
 pub mod confined_dir;
 pub mod data_dir;
 pub mod disk_budget;
@@ -9,6 +13,7 @@ pub mod filesystem;
 pub mod pid_file;
 pub mod state_files;
 pub mod text;
+#[cfg(target_os = "linux")]
 pub mod watch;
 
 pub use disk_usage::DiskUsage;

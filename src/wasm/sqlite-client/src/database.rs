@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use component_base::Entropy;
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use sqlite_proto::{Begin, Call, Head, PAGE_BYTES, Page, Read, Reply, TransactionId, page_count};
 use tokio::time::timeout;
 
@@ -13,6 +12,7 @@ use crate::{
     Error, Transport,
     cache::{Cache, Version},
     rpc::{self, Rpc},
+    uptime::uptime,
 };
 
 /// A handle to a replicated database. Share it between all connections, so that they share its cache and round trips.
@@ -160,9 +160,4 @@ impl Snapshot {
     pub(crate) fn cache(&self, pages: &[Page]) {
         self.database.state.lock().cache.fill(self.version, pages);
     }
-}
-
-/// Unlike [`std::time::Instant`], this clock advances while the host is suspended.
-fn uptime() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Boottime)).expect("the time since boot is not negative")
 }

@@ -16,9 +16,11 @@
 //! The other uses of SQLite's C interface are here too: [`SqliteFile`] opens a local file in a guest's directory, and
 //! [`with_quota`] and [`with_accounting`] limit a statement's disk space and memory.
 
+#[cfg(target_os = "linux")]
 mod allocator;
 pub mod authorizer;
 mod cache;
+#[cfg(target_os = "linux")]
 mod confined;
 mod connection;
 mod copy;
@@ -32,12 +34,16 @@ pub mod splitter;
 pub mod statement;
 #[cfg(test)]
 mod tests;
+mod uptime;
 mod vfs;
 mod write;
 
+#[cfg(target_os = "linux")]
 pub use self::{
     allocator::{Accounting, with_accounting},
     confined::{SqliteFile, initialize, with_quota},
+};
+pub use self::{
     connection::{Access, Connection, harden},
     database::{Database, Snapshot},
     rpc::{Transport, list},

@@ -33,6 +33,7 @@ const PING_TIMEOUT: Duration = Duration::from_millis(1250);
 const SINGLE_SERVER_PING_INTERVAL: Duration = Duration::from_secs(20);
 const SINGLE_SERVER_PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged.
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT_MS: u32 = 2000;
 
 /// Errors from connecting to a server.
@@ -187,6 +188,8 @@ pub async fn connect_tls(
     let stream = TcpStream::connect((address.host.as_str(), address.port)).await.map_err(network)?;
     stream.set_nodelay(true).map_err(network)?;
     if can_fail_over {
+        // Other systems lack this option, and rely on the HTTP/2 pings.
+        #[cfg(target_os = "linux")]
         rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS).map_err(|e| network(e.into()))?;
     }
     let name = ServerName::try_from(SERVER_NAME).expect("a valid name");

@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     io::{self, BufReader, Read},
-    os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
 
@@ -18,13 +17,12 @@ use super::{
 use crate::{
     ImageError,
     blobs::{Blobs, Digest},
-    files::open_maybe_compressed,
-    layers::{
-        entries::{Entries, Kind},
-        stream::LAYER_BYTES_MAX,
-        tree::sanitize_path,
-    },
+    files::{LAYER_BYTES_MAX, open_maybe_compressed},
     manifest::{DOCKER_CONFIG, Descriptor, Manifest, OCI_MANIFEST},
+    tar_reader::{
+        entries::{Entries, Kind},
+        path::{from_bytes, sanitize_path},
+    },
 };
 
 const INDEX_BYTES_MAX: u64 = 4 << 20;
@@ -168,9 +166,8 @@ impl Contents {
                 Kind::Symlink | Kind::HardLink => {
                     // A symlink target is relative to the link, a hard link target to the archive root.
                     let base = if entry.kind == Kind::Symlink { path.parent() } else { None };
-                    let target =
-                        base.unwrap_or(Path::new("")).join(Path::new(std::ffi::OsStr::from_bytes(&entry.link)));
-                    self.links.insert(path, sanitize_path(target.as_os_str().as_bytes()).map_err(invalid)?);
+                    let target = base.unwrap_or(Path::new("")).join(from_bytes(&entry.link));
+                    self.links.insert(path, sanitize_path(target.as_os_str().as_encoded_bytes()).map_err(invalid)?);
                 }
                 _other => {}
             }

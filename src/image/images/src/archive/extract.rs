@@ -5,7 +5,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{ArchiveError, Contents, Listing, selection, signatures::Attachment};
+use super::{
+    ArchiveError,
+    contents::{Contents, Listing},
+    selection,
+    signatures::Attachment,
+};
 use crate::{
     ImageError,
     blobs::{Blobs, Digest},

@@ -4,7 +4,7 @@ use std::io;
 
 use fuzzer::{Fuzzer, tar};
 
-use super::entries::Entries;
+use crate::tar_reader::entries::Entries;
 
 fn read(archive: &[u8]) -> io::Result<()> {
     let mut entries = Entries::new(archive);

@@ -16,7 +16,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{entries::Entry, malformed};
+use crate::tar_reader::{entries::Entry, malformed};
 
 /// Returns the entry's UID and GID. IDs wider than 32 bits are rejected, because they would be truncated to another
 /// user's.

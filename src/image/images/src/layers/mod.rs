@@ -11,14 +11,11 @@
 //!
 //! [`crate::Store`] decides which layers are needed, and [`crate::root`] mounts them.
 
-pub mod entries;
 mod finalize;
 #[cfg(test)]
 mod fuzz;
 mod lower;
 pub mod metadata;
-mod pax;
-mod sparse;
 pub mod stream;
 pub mod tree;
 pub mod unpack;
@@ -82,11 +79,6 @@ impl From<io::Error> for LayerError {
     fn from(error: io::Error) -> Self {
         Self::Invalid(error.to_string())
     }
-}
-
-/// Builds the error for a malformed layer.
-fn malformed(problem: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, problem.into())
 }
 
 /// The directory of unpacked layers, named by chain ID.

@@ -11,11 +11,9 @@ use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
 use flate2::bufread::MultiGzDecoder;
 use sha2::{Digest as _, Sha256};
 
-use super::{LayerError, malformed};
-use crate::blobs::Digest;
+use super::LayerError;
+use crate::{blobs::Digest, files::LAYER_BYTES_MAX, tar_reader::malformed};
 
-/// The largest known layers are models of some 50 GB.
-pub const LAYER_BYTES_MAX: u64 = 128 << 30;
 /// Decompression bomb limits: beyond this size, the compression ratio may not exceed [`RATIO_MAX`]. Binaries compress
 /// about 5:1, and files of zeros about 1000:1.
 const RATIO_CHECK_BYTES: u64 = 512 << 20;

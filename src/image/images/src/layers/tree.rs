@@ -19,13 +19,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::malformed;
+use crate::tar_reader::path::check_depth;
 
-/// Maximum directory depth after resolving symlinks. Removing a tree takes one file descriptor per level.
-pub const DEPTH_MAX: usize = 256;
 /// The kernel's `MAXSYMLINKS`.
 const LINKS_MAX: usize = 40;
-const PATH_BYTES_MAX: usize = 4095;
 pub const OPAQUE: &str = "trusted.overlay.opaque";
 
 /// A directory tree under construction.
@@ -179,35 +176,6 @@ pub fn node_type(dir: &OwnedFd, name: &OsStr) -> io::Result<Option<NodeType>> {
     }))
 }
 
-/// Normalizes an archive path to a relative path without `..`. Fails if it escapes the root.
-pub fn sanitize_path(name: &[u8]) -> io::Result<PathBuf> {
-    let quoted = || format!("{:?}", String::from_utf8_lossy(&name[..name.len().min(200)]));
-    if name.len() > PATH_BYTES_MAX {
-        return Err(malformed(format!("path {} is too long ({} bytes)", quoted(), name.len())));
-    }
-
-    let mut path = PathBuf::new();
-    for component in Path::new(OsStr::from_bytes(name)).components() {
-        match component {
-            Component::Normal(name) => path.push(name),
-            Component::ParentDir if !path.pop() => {
-                return Err(malformed(format!("{} escapes the layer root", quoted())));
-            }
-            Component::ParentDir | Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
-        }
-    }
-
-    check_depth(&path)?;
-    Ok(path)
-}
-
-fn check_depth(path: &Path) -> io::Result<()> {
-    if path.components().count() > DEPTH_MAX {
-        return Err(malformed(format!("directories are nested more than {DEPTH_MAX} levels deep")));
-    }
-    Ok(())
-}
-
 /// Returns the components of `path` in reverse order, for use as a stack.
 fn reversed_components(path: &Path) -> Vec<OsString> {
     let names = path.components().filter_map(|component| match component {
@@ -227,6 +195,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::tar_reader::path::{DEPTH_MAX, sanitize_path};
 
     fn tree() -> (tempfile::TempDir, Tree) {
         let dir = tempfile::tempdir().expect("a temporary directory");
@@ -287,16 +256,6 @@ mod tests {
                 .to_string()
                 .contains("deep")
         );
-    }
-
-    #[test]
-    fn archive_paths_are_normalized_or_rejected() {
-        for (name, path) in [("./a//b/", "a/b"), ("/etc/x", "etc/x"), ("a/../b", "b"), ("./", ""), ("...", "...")] {
-            assert_eq!(sanitize_path(name.as_bytes()).expect(name), Path::new(path));
-        }
-        for name in ["..", "../x", "a/../../x", "/..", &"a/".repeat(DEPTH_MAX + 1), &"a".repeat(5000)] {
-            assert!(sanitize_path(name.as_bytes()).is_err(), "{name}");
-        }
     }
 
     proptest! {

@@ -22,13 +22,19 @@ use rustix::{
 
 use super::{
     LayerError,
-    entries::{Entries, Entry, Kind},
-    malformed,
     metadata::{apply_metadata, owner, times},
-    stream::{LAYER_BYTES_MAX, LayerDigests, Stream},
-    tree::{NodeType, OpenDir, Tree, node_type, sanitize_path},
+    stream::{LayerDigests, Stream},
+    tree::{NodeType, OpenDir, Tree, node_type},
 };
-use crate::blobs::Scratch;
+use crate::{
+    blobs::Scratch,
+    files::LAYER_BYTES_MAX,
+    tar_reader::{
+        entries::{Entries, Entry, Kind},
+        malformed,
+        path::sanitize_path,
+    },
+};
 
 /// The largest known layers have a million files.
 const ENTRIES_MAX: u64 = 4_000_000;

@@ -11,14 +11,14 @@ use image_reference::Reference;
 use net_utils::http1;
 use tokio::net::UnixStream;
 
-use super::{
-    MANIFEST_BYTES_MAX,
-    failure::{BoxError, ErrorResponse, RequestError},
-    remote::{RemoteClient, read_limited},
-};
 use crate::{
     blobs::Digest,
     cluster::{HOST, Location},
+    registry_client::{
+        MANIFEST_BYTES_MAX,
+        failure::{BoxError, ErrorResponse, RequestError},
+        remote::{RemoteClient, read_limited},
+    },
 };
 
 pub type BlobStream = BoxStream<'static, Result<Bytes, RequestError>>;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures::StreamExt;
 
-use super::{Pull, client::BlobStream, failure::RequestError};
-use crate::{ImageError, manifest::Descriptor};
+use super::{Pull, client::BlobStream};
+use crate::{ImageError, manifest::Descriptor, registry_client::failure::RequestError};
 
 /// A blob that is being downloaded. It is resumed as long as each attempt makes progress, so a large blob eventually
 /// arrives over an unreliable connection. The caller verifies the digest.

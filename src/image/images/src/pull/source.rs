@@ -5,15 +5,14 @@ use std::path::PathBuf;
 use image_reference::Reference;
 
 use super::{
-    CONNECT_TIMEOUT, Pull,
+    Pull,
     client::{Client, ClusterClient},
-    failure::RequestError,
-    remote::RemoteClient,
 };
 use crate::{
     Credentials, ImageError, ImageRecord, Registries, SignatureError, Store,
     cluster::{HOST, Location},
     registries::Endpoint,
+    registry_client::{CONNECT_TIMEOUT, failure::RequestError, remote::RemoteClient},
     store::Lease,
 };
 

@@ -11,9 +11,8 @@ use spin_app::{App, Component, FileMount, Source};
 
 use super::{ContentError, RemoteSources, SpinError};
 use crate::{
-    files::{FILES_COUNT_MAX, read_bounded, strip_root},
+    files::{FILES_COUNT_MAX, PROGRAM_BYTES_MAX, read_bounded, strip_root},
     image_root,
-    store::PROGRAM_BYTES_MAX,
 };
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;

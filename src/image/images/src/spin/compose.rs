@@ -17,7 +17,7 @@ use wac_graph::{
 use wasm_binary::binary::{Extern, rename_externs};
 
 use super::{ContentError, SpinError};
-use crate::{compile::CompileError, layout::detect_format, store::PROGRAM_BYTES_MAX};
+use crate::{files::PROGRAM_BYTES_MAX, layout::detect_format};
 
 /// The reason why dependencies do not fit a component.
 #[derive(Debug, thiserror::Error)]
@@ -30,8 +30,9 @@ pub enum ComposeError {
     TooLarge,
     #[error("failed to compose: {0}")]
     Invalid(String),
+    #[cfg(target_os = "linux")]
     #[error(transparent)]
-    Child(CompileError),
+    Child(crate::compile::CompileError),
 }
 
 /// An instance in the composition.

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     Compiler,
     compile::{CompileError, child_main, run_child},
-    store::PROGRAM_BYTES_MAX,
+    files::PROGRAM_BYTES_MAX,
 };
 
 #[derive(Serialize, Deserialize)]

@@ -2,9 +2,11 @@
 
 mod app_dir;
 mod compose;
+#[cfg(target_os = "linux")]
 mod compose_child;
 mod error;
 mod remote;
+#[cfg(target_os = "linux")]
 mod roots;
 
 use std::{io, path::Path, thread};
@@ -15,9 +17,11 @@ use crate::image_root::read_format;
 
 pub use app_dir::AppDir;
 pub use compose::compose;
+#[cfg(target_os = "linux")]
 pub use compose_child::compose_main;
 pub use error::{ContentError, SpinError};
 pub use remote::RemoteSources;
+#[cfg(target_os = "linux")]
 pub use roots::{LayerContent, RootWriter};
 
 /// The manifest's file name.

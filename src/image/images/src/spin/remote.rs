@@ -15,10 +15,13 @@ use super::{ContentError, on_own_thread};
 use crate::{
     ImageError, Registries,
     blobs::Digest,
+    files::PROGRAM_BYTES_MAX,
     manifest::Manifest,
-    pull::{RemoteClient, RequestError, check, client_builder, read_limited, read_message},
     registries::Scheme,
-    store::PROGRAM_BYTES_MAX,
+    registry_client::{
+        failure::RequestError,
+        remote::{RemoteClient, check, client_builder, read_limited, read_message},
+    },
 };
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,10 +74,11 @@ pub enum DownloadError {
 }
 
 impl RemoteSources {
-    /// Uses the cache in the user's `$XDG_CACHE_HOME`.
+    /// Uses the cache in the user's `$XDG_CACHE_HOME`, which defaults to `~/.cache`, and on Windows to `%LOCALAPPDATA%`.
     pub fn of_user() -> Self {
         let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
+        let default = || if cfg!(windows) { variable("LOCALAPPDATA") } else { Some(variable("HOME")?.join(".cache")) };
+        let cache = variable("XDG_CACHE_HOME").or_else(default);
         Self { cache: cache.map(|dir| dir.join("coracle/components")), ..Self::default() }
     }
 

@@ -15,7 +15,7 @@ use super::{ContentError, SpinError};
 use crate::{
     blobs::{Blobs, Digest, Scratch},
     files::{FILES_BYTES_MAX, FILES_COUNT_MAX, open_maybe_compressed, strip_root},
-    layers::entries::{Entries, Kind},
+    tar_reader::entries::{Entries, Kind},
 };
 
 /// Writes files into root directories, within the size limits of one image.

@@ -8,14 +8,15 @@ use std::{
 
 use spin_app::{App, Component, Source};
 
-use super::{Lease, PROGRAM_BYTES_MAX, Store};
+use super::{Lease, Store};
 use crate::{
     ImageError,
     blobs::{Digest, Scratch},
-    files,
+    files::PROGRAM_BYTES_MAX,
     image_root::{self, host_path},
     layout::{Content, FileLayer, WasmPlan},
     spin::{self, AppDir, ContentError, LayerContent, RemoteSources, RootWriter, SpinError},
+    wasm_layers,
 };
 
 /// Limits on the binaries among an image's files that are compiled in addition to its entrypoint.
@@ -75,8 +76,10 @@ impl Extractor<'_, '_> {
         let root = scratch.path();
         for layer in layers {
             match layer {
-                FileLayer::Archive(layer) => files::unpack_layer(&self.store.blobs.path(layer), &scratch)?,
-                FileLayer::File { path, layer } => files::copy_layer(&self.store.blobs.path(layer), path, &scratch)?,
+                FileLayer::Archive(layer) => wasm_layers::unpack_layer(&self.store.blobs.path(layer), &scratch)?,
+                FileLayer::File { path, layer } => {
+                    wasm_layers::copy_layer(&self.store.blobs.path(layer), path, &scratch)?
+                }
             }
         }
 

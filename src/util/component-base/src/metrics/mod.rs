@@ -1,5 +1,6 @@
 //! The process-wide Prometheus registry, with one name prefix per component.
 
+#[cfg(target_os = "linux")]
 mod process;
 mod rest_client;
 pub mod text;
@@ -39,6 +40,7 @@ impl Metrics {
     }
 
     /// Registers the metrics of the whole process: `process_*`, `kubernetes_build_info` and `coracle_task_panics`.
+    #[cfg(target_os = "linux")]
     pub fn register_process(&self, git_version: &'static str) {
         self.register("process", |registry| registry.register_collector(Box::new(process::ProcessCollector)));
         let panics = crate::panics::COUNTS.clone();

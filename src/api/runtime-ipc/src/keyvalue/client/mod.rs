@@ -4,11 +4,11 @@
 //! form the next batch, so the load on the servers does not grow with the number of guests. A queue has a task only
 //! while it is not empty.
 
-use std::{collections::VecDeque, path::Path, sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use component_base::Backoff;
-use futures::{FutureExt, future::BoxFuture};
+use futures::future::BoxFuture;
 use keyvalue_proto::{
     BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
 };
@@ -20,10 +20,7 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use crate::{
-    protocol::RelayKeyValue,
-    relay::{Dispatch, RelayClient},
-};
+use crate::relay::Dispatch;
 
 /// Time limit for an operation to be sent, and again for its batch to succeed. It covers a leader election and an
 /// agent restart.
@@ -70,13 +67,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client that uses the agent's socket at `socket`. It does not connect yet.
-    pub fn new(socket: &Path, namespace: &str) -> Self {
-        let agent = Arc::new(RelayClient::new(socket));
-        Self::with_transport(Arc::new(move |request| call_agent(agent.clone(), request).boxed()), namespace)
-    }
-
-    /// Creates a client that reaches the servers in another way.
+    /// Creates a client that reaches the servers through `transport`.
     pub fn with_transport(transport: Arc<Transport>, namespace: &str) -> Self {
         let queue = || {
             Arc::new(Queue {
@@ -275,13 +266,6 @@ impl Queue {
         attempt.unwrap_or_else(|_| {
             (Reply::Unavailable(format!("no server responded within {} s", TIMEOUT.as_secs())), Dispatch::Sent)
         })
-    }
-}
-
-async fn call_agent(agent: Arc<RelayClient>, request: Bytes) -> (Reply, Dispatch) {
-    match agent.call(&RelayKeyValue { request }).await {
-        Ok(response) => (Reply::from_response(response), Dispatch::Sent),
-        Err((cause, dispatch)) => (Reply::Unavailable(cause), dispatch),
     }
 }
 

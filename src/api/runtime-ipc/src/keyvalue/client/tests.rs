@@ -6,6 +6,7 @@ use keyvalue_proto::{Action, Results, VALUE_BYTES_MAX};
 use super::*;
 use crate::{
     keyvalue::serve,
+    protocol::RelayKeyValue,
     relay::{CUT_OFF_TTL, CutOff},
     rpc::{AGENT_SOCKET, Peer, PooledClient, Server},
 };

@@ -10,7 +10,8 @@ use std::{
     io::{self, Read},
 };
 
-use rustix::fs::Timespec;
+// This is the type of `rustix::fs`, a module that Windows lacks.
+use rustix::event::Timespec;
 use tar::Header;
 
 use super::{

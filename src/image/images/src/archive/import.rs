@@ -1,11 +1,5 @@
 //! Imports images from files: a bare Wasm binary, a Spin application, an OCI image layout, or a `docker save` archive.
 
-mod contents;
-mod error;
-mod extract;
-mod selection;
-mod signatures;
-
 use std::{
     fs::{self, File},
     io::Read,
@@ -15,18 +9,19 @@ use std::{
 use component_base::blocking;
 use image_reference::Reference;
 
-use self::contents::{Contents, Listing, descriptor};
-pub use self::{
-    error::ArchiveError,
-    extract::{ExtractedArchive, ExtractedImage, ExtractedSignature},
+use super::{
+    ArchiveError,
+    contents::{Contents, Listing, descriptor},
+    selection, signatures,
 };
 use crate::{
     ImageError, ImageRecord, RemoteSources, Store,
     blobs::Digest,
+    files::PROGRAM_BYTES_MAX,
     layout::{self, Format, ImagePlan, WASM_LAYER, detect_format},
     manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
     package::{self, Artifact, Blob},
-    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX},
+    store::{Lease, Names, NewImage},
 };
 
 const WASM_MAGIC: &[u8] = b"\0asm";

@@ -4,7 +4,7 @@
 
 use std::{io, str::FromStr};
 
-use rustix::fs::Timespec;
+use rustix::event::Timespec;
 
 use super::malformed;
 

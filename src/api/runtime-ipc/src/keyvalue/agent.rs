@@ -1,0 +1,40 @@
+//! Both ends of the relay on the agent's socket.
+
+use std::{path::Path, sync::Arc};
+
+use bytes::Bytes;
+use futures::{FutureExt, TryFutureExt};
+use keyvalue_proto::Reply;
+
+use super::Client;
+use crate::{
+    protocol::{Fault, RelayKeyValue, Relayed},
+    relay::{CutOff, Dispatch, RelayClient},
+    rpc::Server,
+};
+
+/// Serves the clients on the agent's socket. `relay` maps an encoded request to an encoded response, and is cancelled if the
+/// client disconnects.
+pub fn serve<F>(server: &Server, relay: impl Fn(Bytes) -> F + Send + Sync + 'static)
+where
+    F: Future<Output = Result<Bytes, CutOff>> + Send + 'static,
+{
+    server.handle(move |call: RelayKeyValue| {
+        relay(call.request).map_ok(|response| Relayed { response }).map_err(Fault::from)
+    });
+}
+
+impl Client {
+    /// Creates a client that uses the agent's socket at `socket`. It does not connect yet.
+    pub fn new(socket: &Path, namespace: &str) -> Self {
+        let agent = Arc::new(RelayClient::new(socket));
+        Self::with_transport(Arc::new(move |request| call_agent(agent.clone(), request).boxed()), namespace)
+    }
+}
+
+async fn call_agent(agent: Arc<RelayClient>, request: Bytes) -> (Reply, Dispatch) {
+    match agent.call(&RelayKeyValue { request }).await {
+        Ok(response) => (Reply::from_response(response), Dispatch::Sent),
+        Err((cause, dispatch)) => (Reply::Unavailable(cause), dispatch),
+    }
+}
