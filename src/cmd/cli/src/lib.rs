@@ -9,6 +9,7 @@ mod encryption;
 mod error;
 #[cfg(test)]
 mod generated_docs;
+#[cfg(test)]
 mod help;
 mod image;
 mod kubeconfig;
@@ -19,71 +20,33 @@ mod snapshot;
 mod umask;
 mod uninstall;
 mod upgrade;
-mod version;
 
 use std::{ffi::OsString, io::Write, ops::ControlFlow, path::PathBuf, process::ExitCode};
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use client::{CliError, heading, local_cluster::LocalCluster, output::print_error};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use client::{CliError, Logging, local_cluster::LocalCluster, output::print_error};
 use component_base::logs;
 use daemon::{Role, block_on, oom_score, open_files};
 
 use self::error::HostError;
 
-const DEFAULT_LOG: &str = "warn";
-const CLIENT_LOG: &str = "warn,kube=off,api_client=off,hyper=off,tower=off";
-
 /// A lightweight Kubernetes in one binary that runs WebAssembly natively.
 #[derive(Debug, Parser)]
-#[command(name = "coracle", version = version::VERSION, max_term_width = help::WIDTH_MAX)]
-#[command(after_help = help::root_examples(), mut_subcommands = help::add_examples)]
+#[command(name = "coracle", version = apimachinery::VERSION, max_term_width = client::help::WIDTH_MAX)]
+#[command(after_help = client::help::root_examples(), mut_subcommands = client::help::add_examples)]
 struct Arguments {
-    /// Log level, or per-component filter such as `info,kubelet=debug`. `openraft` only logs errors unless the filter
-    /// names it
-    #[arg(long, global = true, env = "CORACLE_LOG", default_value = DEFAULT_LOG, value_name = "FILTER", help_heading = heading::LOGGING)]
-    log: String,
-    /// Log output format
-    #[arg(long, global = true, env = "CORACLE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, help_heading = heading::LOGGING)]
-    log_format: LogFormat,
+    #[command(flatten)]
+    logging: Logging,
     #[command(subcommand)]
     command: Command,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum LogFormat {
-    Text,
-    Json,
-}
-
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a project from a template
-    New(client::New),
-    /// Write a coracle.toml for an existing project
-    Init(client::Init),
-    /// Build and deploy a Wasm app, print its URL and follow its logs. Starts a local cluster if none is configured
-    Run(Box<client::Run>),
-    /// Build and deploy an app, print its URL and exit once it is ready
-    Deploy(Box<client::Deploy>),
     #[command(flatten)]
-    Apps(client::Apps),
-    /// Set, list and delete an app's secrets
-    #[command(subcommand)]
-    Secret(client::secret::Command),
-    /// Read, write, export and import a key-value store. Without a subcommand, opens a prompt
-    Kv(client::kv::Kv),
-    /// Query, export and import a replicated SQLite database. Without SQL, opens a prompt
-    Sql(client::sql::Sql),
-    /// List an app's SQLite migrations, or restore the state before the last ones
-    #[command(subcommand)]
-    Migrations(client::migrations::Command),
-    /// List, retry and purge the messages whose handler has failed
-    #[command(subcommand)]
-    DeadLetters(client::dead_letters::Command),
+    Client(Box<client::Command>),
     /// Stop the local cluster that `coracle run` started
     Down,
-    /// Open the cluster's web dashboard, with the credentials of your kubeconfig
-    Dashboard(client::Dashboard),
     /// Run a single-node cluster: server and agent in this process, and the container runtime in a child process
     Up(Box<daemon::Up>),
     /// Run a control-plane server: API server, store, controllers and scheduler
@@ -122,9 +85,6 @@ enum Command {
     Encryption(encryption::Encryption),
     /// Print the administrator's kubeconfig, or give a person revocable access from another host
     Kubeconfig(kubeconfig::Kubeconfig),
-    /// Create, list and delete join tokens
-    #[command(subcommand)]
-    Token(client::token::Token),
     /// Run the container runtime (normally started by the agent)
     #[command(subcommand)]
     Runtime(daemon::Runtime),
@@ -133,14 +93,8 @@ enum Command {
     Image(image::Image),
     /// Stop Coracle and its Pods, and remove its data and files from this host. Persistent volumes are kept
     Uninstall(uninstall::Uninstall),
-    /// Print the version
-    Version(version::Version),
-    /// Print a shell completion script
-    Completion {
-        /// Shell to generate the script for
-        #[arg(value_enum)]
-        shell: clap_complete::Shell,
-    },
+    #[command(flatten)]
+    About(client::About),
     /// Write a man page for every subcommand
     #[command(hide = true)]
     Man {
@@ -183,15 +137,8 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Result<u8, HostError> {
     let (arguments, effective) = parse(arguments)?;
     client::cluster::set_configured_data_dirs(|| Ok(config::data_dirs(&[Role::Server, Role::Up])?));
 
-    let format = match arguments.log_format {
-        LogFormat::Text if daemon::has_journal() => logs::Format::Journal,
-        LogFormat::Text => logs::Format::Text,
-        LogFormat::Json => logs::Format::Json,
-    };
-    // A client reports failures in its own words, so the API client's log would repeat them.
-    let is_quiet = !arguments.command.is_daemon() && arguments.log == DEFAULT_LOG;
-    let filter = if is_quiet { CLIENT_LOG } else { &arguments.log };
-    logs::init(format, filter)?;
+    let text = if daemon::has_journal() { logs::Format::Journal } else { logs::Format::Text };
+    arguments.logging.init(text, arguments.command.is_daemon())?;
     arguments.command.run(&effective)
 }
 
@@ -217,7 +164,7 @@ impl Command {
     /// Returns the exit code.
     fn run(self, effective: &config::EffectiveOptions) -> Result<u8, HostError> {
         // The files of a project belong to the user.
-        if !matches!(self, Self::New(_) | Self::Init(_) | Self::Run(_) | Self::Deploy(_)) {
+        if !matches!(&self, Self::Client(command) if command.writes_project_files()) {
             umask::reset();
         }
         if self.is_daemon() {
@@ -226,25 +173,14 @@ impl Command {
         }
 
         match self {
-            Self::New(command) => command.run()?,
-            Self::Init(command) => command.run()?,
-            Self::Run(command) => block_on(command.run())?,
-            Self::Deploy(command) => block_on(command.run())?,
-            Self::Apps(command) => block_on(command.run())?,
-            Self::Secret(command) => block_on(command.run())?,
-            Self::Kv(command) => block_on(command.run(snapshot::key_value::restore))?,
-            Self::Sql(command) => block_on(command.run(snapshot::sqlite::restore))?,
-            Self::Migrations(command) => block_on(command.run())?,
-            Self::DeadLetters(command) => block_on(command.run())?,
+            Self::Client(command) => block_on(command.run(snapshot::key_value::restore, snapshot::sqlite::restore))?,
             Self::Down => block_on(LocalCluster::locate()?.stop())?,
-            Self::Dashboard(command) => block_on(command.run())?,
             Self::Doctor(command) => block_on(command.run())?,
             Self::Config(command) => command.run(effective)?,
             Self::Up(command) => return Ok(command.run()?),
             Self::Server(command) => return Ok(command.run()?),
             Self::Agent(command) => return Ok(command.run()?),
             Self::Node(command) => command.run()?,
-            Self::Token(command) => block_on(command.run())?,
             Self::Runtime(command) => command.run()?,
             Self::Kubeconfig(command) => block_on(command.run())?,
             Self::Network(command) => block_on(command.run())?,
@@ -257,10 +193,7 @@ impl Command {
             Self::Image(command) => block_on(command.run())?,
             Self::Uninstall(command) => block_on(command.run())?,
             Self::Man { dir } => clap_mangen::generate_to(Arguments::command(), &dir).map_err(CliError::file(&dir))?,
-            Self::Version(command) => command.run()?,
-            Self::Completion { shell } => {
-                clap_complete::generate(shell, &mut Arguments::command(), "coracle", &mut std::io::stdout());
-            }
+            Self::About(command) => command.run(Arguments::command),
         }
         Ok(0)
     }
@@ -273,6 +206,19 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         Arguments::command().debug_assert();
+    }
+
+    /// Installed binaries compare versions with `Ord` of `semver::Version`, which includes the build metadata.
+    #[test]
+    fn version_orders_after_earlier_releases_and_by_cargo_version() {
+        let prefix =
+            apimachinery::VERSION.strip_suffix(env!("CARGO_PKG_VERSION")).expect("the version ends with Cargo's");
+        let releases = ["0.1.0", "0.1.9", "0.1.10", "0.2.0", "0.10.0", "1.0.0"].map(|cargo| format!("{prefix}{cargo}"));
+
+        let all = ["v1.36.0+coracle.1"].into_iter().chain(releases.iter().map(String::as_str));
+        let parsed: Vec<::upgrade::Version> = all.map(|text| text[1..].parse().expect("a semantic version")).collect();
+        assert!(parsed.is_sorted_by(|earlier, later| earlier < later), "{parsed:?}");
+        assert!(::upgrade::running_version() > parsed[0] && ::upgrade::running_version().pre.is_empty());
     }
 
     #[test]

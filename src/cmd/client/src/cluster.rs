@@ -16,7 +16,7 @@ use kube::{Client, config::Kubeconfig};
 use tower::BoxError;
 
 pub use self::client::{ConnectionSettings, KubeContext};
-use crate::{CliError, heading, host_cluster::ACCESS_COMMAND, local_cluster::LocalCluster};
+use crate::{CliError, heading, host_cluster::ACCESS_COMMAND, local_cluster::LocalCluster, platform::HOME_VARIABLE};
 
 /// The default kubeconfig, relative to a home directory.
 pub const HOME_KUBECONFIG: &str = ".kube/config";
@@ -30,6 +30,11 @@ static CONFIGURED_DATA_DIRS: OnceLock<ConfiguredDataDirs> = OnceLock::new();
 /// options.
 pub fn set_configured_data_dirs(read: ConfiguredDataDirs) {
     CONFIGURED_DATA_DIRS.get_or_init(|| read);
+}
+
+/// Whether this is the full binary, which can run a cluster on this host.
+fn has_roles() -> bool {
+    CONFIGURED_DATA_DIRS.get().is_some()
 }
 
 /// The reason that the target of an admin subcommand was not found.
@@ -59,6 +64,13 @@ pub enum LocateError {
     /// Nothing selects a cluster, and the local one has never run.
     #[error("no cluster found; start one with `coracle run`, or select one with --context or --kubeconfig")]
     NotConfigured,
+    /// Nothing selects a cluster, and the client binary cannot start one.
+    #[error(
+        "no cluster is configured, and only the full binary on a Linux host can run one; get access to a device with \
+         `ssh DEVICE sudo coracle kubeconfig --user NAME --namespace NAME > kubeconfig`, and set KUBECONFIG to that file \
+         (see docs/start/laptop.md)"
+    )]
+    NoAccess,
     /// No kubeconfig has the context of `--context`.
     #[error("no context {name:?} in {files}; {}", list_contexts(known))]
     NoContext { name: String, files: String, known: Vec<String> },
@@ -66,7 +78,7 @@ pub enum LocateError {
     #[error("found no kubeconfig for this node's cluster; pass one with --kubeconfig")]
     NoNodeKubeconfig,
     /// The path of the user's kubeconfig is unknown.
-    #[error("neither KUBECONFIG nor HOME is set; set KUBECONFIG to the path of a kubeconfig")]
+    #[error("neither KUBECONFIG nor {HOME_VARIABLE} is set; set KUBECONFIG to the path of a kubeconfig")]
     HomeUnset,
 }
 
@@ -285,7 +297,9 @@ impl ClusterOptions {
         const OTHER: &str = "select a cluster with --kubeconfig or --context";
 
         let names_a_file = self.selector.kubeconfig.is_some() || self.data_dir.is_some();
-        if !names_a_file && matches!(host_context(), Err(CliError::Locate(LocateError::NoCredentials(_)))) {
+        if !has_roles() {
+            OTHER.to_owned()
+        } else if !names_a_file && matches!(host_context(), Err(CliError::Locate(LocateError::NoCredentials(_)))) {
             format!("{OTHER}, or run `{ACCESS_COMMAND}` and use the one on this host with --local")
         } else {
             format!("{OTHER}, or the one on this host with --local")
@@ -299,6 +313,10 @@ fn host_context() -> Result<KubeContext, CliError> {
     if let Some(path) = local_kubeconfig()? {
         return Ok(KubeContext::current(path));
     }
+    if !has_roles() {
+        return Err(LocateError::NoAccess.into());
+    }
+
     let local = LocalCluster::locate()?;
     let Some(cluster) = local.conflicting_cluster() else { return Ok(KubeContext::current(local.kubeconfig())) };
 
@@ -310,7 +328,7 @@ fn host_context() -> Result<KubeContext, CliError> {
 }
 
 fn local_cluster_of(context: &KubeContext) -> Option<LocalCluster> {
-    LocalCluster::locate().ok().filter(|local| local.kubeconfig() == context.path)
+    LocalCluster::locate().ok().filter(|local| has_roles() && local.kubeconfig() == context.path)
 }
 
 fn describe(context: &KubeContext) -> String {
@@ -394,5 +412,5 @@ fn listed_kubeconfigs() -> Vec<PathBuf> {
 }
 
 fn home_kubeconfig() -> Option<PathBuf> {
-    Some(PathBuf::from(std::env::var_os("HOME")?).join(HOME_KUBECONFIG))
+    Some(PathBuf::from(std::env::var_os(HOME_VARIABLE)?).join(HOME_KUBECONFIG))
 }

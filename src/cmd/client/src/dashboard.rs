@@ -1,7 +1,6 @@
 //! `coracle dashboard`: serves the web dashboard on loopback and opens it in a browser.
 
 use std::{
-    env,
     io::{self, Write},
     process::Stdio,
     sync::Arc,
@@ -13,7 +12,7 @@ use futures::FutureExt;
 use http::StatusCode;
 use runtime_ipc::keyvalue::{self, DEFAULT_STORE, app_store};
 use serde_json::json;
-use tempfile::NamedTempFile;
+use tempfile::TempPath;
 use tokio::process::Command;
 
 use crate::{
@@ -23,6 +22,7 @@ use crate::{
     dead_letters,
     kv::{KvError, Store},
     output::{print_hint, print_line},
+    platform::{self, BROWSER},
     shutdown,
     sql::Catalog,
 };
@@ -65,10 +65,9 @@ impl Dashboard {
         let shutdown = shutdown::listen()?;
         print_line(server.url());
         print_hint("This URL grants your access to the cluster until you press Ctrl-C.");
-        let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| env::var_os(name).is_some());
-        let opened = (has_display && !self.no_browser).then(|| open_browser(server.url()));
+        let opened = (platform::has_display() && !self.no_browser).then(|| open_browser(server.url()));
         if let Some(Err(error)) = &opened {
-            print_hint(&format!("Open it in a browser (failed to run xdg-open: {error})."));
+            print_hint(&format!("Open it in a browser (failed to run {BROWSER}: {error})."));
         }
 
         tokio::select! {
@@ -137,18 +136,14 @@ fn unavailable(error: &impl ToString) -> (StatusCode, String) {
 }
 
 /// Opens a private file that redirects to `url`, because every local user can read a process's arguments.
-fn open_browser(url: &str) -> io::Result<NamedTempFile> {
+fn open_browser(url: &str) -> io::Result<TempPath> {
     let mut file = tempfile::Builder::new().prefix("coracle-dashboard-").suffix(".html").tempfile()?;
     write!(file, r#"<!doctype html><meta http-equiv="refresh" content="0; url={url}"><title>Coracle</title>"#)?;
 
-    // In a process group of its own, the browser survives Ctrl-C.
-    let mut command = Command::new("xdg-open");
-    command
-        .arg(file.path())
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .process_group(0)
-        .spawn()?;
-    Ok(file)
+    // On Windows, a browser may fail to open a file that is still open for writing.
+    let path = file.into_temp_path();
+    let mut command = Command::new(BROWSER);
+    platform::detach(&mut command);
+    command.arg(&path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    Ok(path)
 }

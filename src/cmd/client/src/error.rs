@@ -104,6 +104,11 @@ pub enum CliError {
     /// A syscall failed.
     #[error("failed to {action}: {source}")]
     System { action: &'static str, source: io::Error },
+    /// The client binary lacks this subcommand.
+    #[error(
+        "`coracle {0}` needs the full binary on a Linux host, and this is the client; run it on a host of the cluster"
+    )]
+    NeedsHost(&'static str),
     /// The arguments are invalid or contradict each other in a way that clap cannot check.
     #[error("{0}")]
     Usage(String),

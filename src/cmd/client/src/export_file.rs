@@ -42,12 +42,15 @@ impl ExportFile {
         let dir = self.path().with_file_name(".");
         self.file().sync_all().map_err(CliError::file(&self.target))?;
         self.partial.persist_noclobber(&self.target).map_err(|failure| CliError::file(&self.target)(failure.error))?;
-        File::open(&dir).and_then(|dir| dir.sync_all()).map_err(CliError::file(&dir))
+        fs_utils::files::sync_dir(&dir).map_err(CliError::file(&dir))
     }
 }
 
 /// Returns the directory for temporary copies of databases. Unlike `/tmp`, `/var/tmp` is not in memory.
 pub fn temp_dir() -> PathBuf {
+    if cfg!(windows) {
+        return std::env::temp_dir();
+    }
     std::env::var_os("TMPDIR").map_or("/var/tmp".into(), PathBuf::from)
 }
 

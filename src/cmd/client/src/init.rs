@@ -1,7 +1,7 @@
 //! `coracle init`: derives a `coracle.toml` from an existing project.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
 };
@@ -63,7 +63,7 @@ impl Init {
             return Err(exists());
         }
 
-        let dir = fs::canonicalize(&self.directory).map_err(CliError::file(&self.directory))?;
+        let dir = dunce::canonicalize(&self.directory).map_err(CliError::file(&self.directory))?;
         let project = Project::detect(&dir, false).or_else(|error| only_binary(&dir).ok_or(error))?;
         let name = self.name.map_or_else(|| project.default_name(), Ok)?;
         let text = format!("name = {}\n{}", json!(name), describe(&dir, project)?);
@@ -218,6 +218,8 @@ fn files(dir: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> + use<> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::project_file::{ProjectFile, settings::Settings};
 

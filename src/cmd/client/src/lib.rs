@@ -2,11 +2,12 @@
 //! share.
 //!
 //! This crate links neither the server nor the runtime. [`local_cluster`] and [`host_cluster`] find a cluster on this
-//! host through its files and listeners.
+//! host through its files and listeners. [`standalone`] is the client binary, which also builds for macOS and Windows.
 
 mod apps;
 mod brokers;
 pub mod cluster;
+mod command;
 mod dashboard;
 pub mod dead_letters;
 mod env_file;
@@ -14,14 +15,18 @@ mod error;
 mod export_file;
 mod guest_api;
 pub mod heading;
+pub mod help;
 pub mod host_cluster;
 mod init;
 pub mod kubeconfig;
 pub mod kv;
 pub mod local_cluster;
+mod logging;
 pub mod migrations;
 mod new;
 pub mod output;
+mod platform;
+#[cfg(target_os = "linux")]
 pub mod process;
 mod project_file;
 pub mod prompt;
@@ -32,16 +37,19 @@ mod run;
 pub mod secret;
 pub mod shutdown;
 pub mod sql;
+pub mod standalone;
 pub mod table;
 pub mod token;
 pub mod values;
 
 pub use self::{
     apps::{Apps, Scope},
+    command::{About, Command},
     dashboard::Dashboard,
     error::CliError,
     export_file::temp_dir,
     init::Init,
+    logging::Logging,
     new::New,
     restore::RestoreOptions,
     run::{Deploy, Run},

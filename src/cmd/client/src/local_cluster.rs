@@ -15,7 +15,6 @@ use fs_utils::{data_dir, pid_file::PidFile};
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, runtime::watcher};
-use rustix::process::setsid;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Command,
@@ -25,7 +24,6 @@ use crate::{
     CliError,
     host_cluster::{HostCluster, KUBELET_PORT},
     output::print_hint,
-    process::{current_executable, terminate},
 };
 
 /// The start of the line on stdout with which `coracle up` reports a completed start-up.
@@ -112,14 +110,17 @@ impl LocalCluster {
         }
 
         let log = self.dir.join(data_dir::LOCAL_CLUSTER_LOG);
-        let mut command = Command::new(current_executable()?);
+        let failed = |source| CliError::System { action: "start a local cluster", source };
+        let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         // The host's configuration file belongs to a system-wide installation.
         command.args(["up", "--config", "/dev/null", "--data-dir"]).arg(&self.dir).current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log).map_err(CliError::file(&log))?);
         // SAFETY: `setsid` is async-signal-safe. The new session keeps Ctrl-C and SIGHUP away from the cluster.
-        unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
-        let mut child =
-            command.spawn().map_err(|source| CliError::System { action: "start a local cluster", source })?;
+        #[cfg(target_os = "linux")]
+        unsafe {
+            command.pre_exec(|| Ok(rustix::process::setsid().map(drop)?))
+        };
+        let mut child = command.spawn().map_err(failed)?;
 
         let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
         let ready = async {
@@ -145,10 +146,11 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if a process cannot be signalled.
+    #[cfg(target_os = "linux")]
     pub async fn stop(&self) -> Result<(), CliError> {
         let mut was_running = false;
         for file in data_dir::node_locks(&self.dir.join(data_dir::AGENT)) {
-            was_running |= terminate(&file)
+            was_running |= crate::process::terminate(&file)
                 .await
                 .map_err(|source| CliError::System { action: "stop the local cluster", source })?;
         }

@@ -1,12 +1,11 @@
-//! Graceful shutdown on SIGTERM and SIGINT.
+//! Graceful shutdown on SIGTERM and SIGINT, or on Ctrl-C on Windows.
 
 use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
-use tokio::signal::unix::{SignalKind, signal};
 
-use crate::CliError;
+use crate::{CliError, platform};
 
 /// The conventional exit code of a command that Ctrl-C has interrupted.
 pub const INTERRUPTED: u8 = 130;
@@ -20,16 +19,8 @@ pub type Shutdown = Shared<BoxFuture<'static, ()>>;
 /// # Errors
 /// Fails if a handler cannot be installed.
 pub fn listen() -> Result<Shutdown, CliError> {
-    let install = |kind| signal(kind).map_err(|source| CliError::System { action: "install signal handlers", source });
-    let mut terminate = install(SignalKind::terminate())?;
-    let mut interrupt = install(SignalKind::interrupt())?;
-
-    let received = async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    };
+    let received =
+        platform::interruption().map_err(|source| CliError::System { action: "install signal handlers", source })?;
     Ok(received.boxed().shared())
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use apimachinery::VERSION;
 use cluster_network::HOST_PORT_CONFLICT;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use kube::ResourceExt;
 
 use super::report::{Report, Status};
-use crate::version::VERSION;
 
 /// Each check names at most this many objects.
 pub const LISTED_MAX: usize = 10;

@@ -1,9 +1,10 @@
 //! Generates `docs/reference/cli.md` from the clap definitions.
 
 use clap::{Arg, Command, builder::StyledStr};
+use client::help::{examples_of, join};
 use daemon::Role;
 
-use super::{examples_of, join, tests::visible_commands};
+use super::tests::visible_commands;
 use crate::{
     config::OptionCatalog,
     generated_docs::{self, escape},

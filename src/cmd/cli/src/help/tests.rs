@@ -1,8 +1,11 @@
 //! Tests of the help against the real commands.
 
-use clap::{CommandFactory, FromArgMatches, error::ErrorKind};
+use clap::{Command, CommandFactory, FromArgMatches, error::ErrorKind};
+use client::{
+    help::{EXAMPLES, join, render},
+    standalone,
+};
 
-use super::*;
 use crate::{Arguments, config};
 
 const UNGROUPED_OPTIONS_MAX: usize = 12;
@@ -75,6 +78,16 @@ fn every_visible_command_shows_an_example() {
     for (path, command) in visible_commands() {
         let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
         assert!(text.contains(&format!("coracle {path}")), "add an example of `coracle {path}` to help/examples.rs");
+    }
+}
+
+#[test]
+fn client_binary_has_or_explains_every_command() {
+    let client = standalone::Arguments::command();
+    for (path, _) in visible_commands() {
+        let words = Vec::from_iter(path.split_whitespace());
+        let is_present = words.iter().try_fold(&client, |parent, word| parent.find_subcommand(word)).is_some();
+        assert_ne!(is_present, standalone::host_command(&words).is_some(), "`coracle {path}`");
     }
 }
 

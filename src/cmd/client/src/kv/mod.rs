@@ -4,7 +4,7 @@ mod file;
 mod prompt;
 mod store;
 
-use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStringExt, path::PathBuf, pin::pin};
+use std::{collections::BTreeSet, ffi::OsString, path::PathBuf, pin::pin};
 
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use futures::TryStreamExt;
@@ -156,7 +156,9 @@ impl Operation {
                 }
             }
             Self::Get(Key { key }) => print_bytes(&store.get(&key).await?.ok_or(KvError::NoSuchKey(key))?)?,
-            Self::Set { key: Key { key }, value } => store.write(&key, Action::Set(value.into_vec().into())).await?,
+            Self::Set { key: Key { key }, value } => {
+                store.write(&key, Action::Set(value.into_encoded_bytes().into())).await?
+            }
             Self::Delete(Key { key }) => store.write(&key, Action::Delete(())).await?,
             Self::Clear { yes } => {
                 if !yes && !confirm(&format!("Delete all keys of store {:?}?", store.name)) {

@@ -4,7 +4,6 @@ use std::{
     fs::File,
     io::{self, Read},
     ops::Range,
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
@@ -16,7 +15,7 @@ use images::{
 };
 use tempfile::TempDir;
 
-use crate::CliError;
+use crate::{CliError, platform::FileExt};
 
 /// An image that is ready to be pushed.
 pub struct Payload {

@@ -11,7 +11,11 @@ use spin_app::Source;
 use tokio::process::Command;
 
 use super::project::{Language, Project, parent, read_package, read_spin_manifest, wasm_main};
-use crate::{CliError, output::print_hint};
+use crate::{
+    CliError,
+    output::print_hint,
+    platform::{self, NPM, PYTHON, SHELL, VENV_COMPONENTIZE, VENV_PIP},
+};
 
 const RUST_TARGET: &str = "wasm32-wasip2";
 /// The file that Python and Go projects are built to.
@@ -116,8 +120,8 @@ async fn build_spin(manifest: &Path) -> Result<(), CliError> {
 }
 
 async fn run_shell(dir: &Path, line: &str) -> Result<(), BuildError> {
-    let (shell, flag) = if cfg!(windows) { ("cmd", "/C") } else { ("/bin/sh", "-c") };
-    let mut step = Step::new(dir, shell, &[flag, line], "install a shell");
+    let mut step = Step::new(dir, SHELL, &[], "install a shell");
+    platform::set_script(&mut step.command, line);
     step.line = line.to_owned();
 
     step.run().await.map(drop).map_err(|error| match error {
@@ -180,12 +184,12 @@ async fn build_javascript(dir: &Path) -> Result<PathBuf, CliError> {
     };
 
     install_npm_packages(dir).await?;
-    Step::new(dir, "npm", &["run", "build"], INSTALL_NODE).run().await?;
+    Step::new(dir, NPM, &["run", "build"], INSTALL_NODE).run().await?;
     Ok(output)
 }
 
 async fn install_npm_packages(dir: &Path) -> Result<(), CliError> {
-    let install = Step::new(dir, "npm", &["install", "--no-audit", "--no-fund"], INSTALL_NODE);
+    let install = Step::new(dir, NPM, &["install", "--no-audit", "--no-fund"], INSTALL_NODE);
     install_if_changed(&dir.join("package.json"), &dir.join("node_modules"), install).await
 }
 
@@ -203,19 +207,19 @@ async fn build_python(dir: &Path) -> Result<PathBuf, CliError> {
     })?;
 
     let venv = dir.join(".venv");
-    if !venv.join("bin/pip").exists() {
-        let created = Step::new(dir, "python3", &["-m", "venv", ".venv"], INSTALL_PYTHON).run().await;
+    if !dir.join(VENV_PIP).exists() {
+        let created = Step::new(dir, PYTHON, &["-m", "venv", ".venv"], INSTALL_PYTHON).run().await;
         created.map_err(|error| match error {
             BuildError::Command { .. } => BuildError::MissingTool { tool: "venv".to_owned(), fix: INSTALL_PYTHON },
             other => other,
         })?;
     }
-    let pip = Step::new(dir, ".venv/bin/pip", &["install", "-r", "requirements.txt"], "delete .venv and try again");
+    let pip = Step::new(dir, VENV_PIP, &["install", "-r", "requirements.txt"], "delete .venv and try again");
     install_if_changed(&dir.join("requirements.txt"), &venv, pip).await?;
 
     let mut arguments = if dir.join("wit").is_dir() { vec!["-d", "wit"] } else { Vec::new() };
     arguments.extend(["-w", &settings.world, "componentize", &settings.module, "-o", OUTPUT]);
-    let mut componentize = Step::new(dir, ".venv/bin/componentize-py", &arguments, "add it to requirements.txt");
+    let mut componentize = Step::new(dir, VENV_COMPONENTIZE, &arguments, "add it to requirements.txt");
     componentize.command.env("VIRTUAL_ENV", venv);
     componentize.run().await?;
     Ok(dir.join(OUTPUT))
@@ -263,7 +267,7 @@ impl Step {
     /// Returns stdout if it is piped.
     async fn run(mut self) -> Result<Vec<u8>, BuildError> {
         print_hint(&format!("Running {}", self.line));
-        match async { self.command.spawn()?.wait_with_output().await }.await {
+        match async { platform::wait_for_build(self.command.spawn()?).await }.await {
             Ok(output) if output.status.success() => Ok(output.stdout),
             Ok(output) => Err(BuildError::Command { command: self.line, status: output.status }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -1,9 +1,6 @@
 //! Combines the path, the flags and the project file into the inputs of one build.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use runtime_ipc::keyvalue;
 
@@ -58,7 +55,7 @@ impl Origin {
             && (given.extension().is_some_and(|extension| extension == "toml")
                 || marker_files().iter().any(|marker| given.ends_with(marker)));
         let absolute = std::path::absolute(given).ok()?;
-        let dir = fs::canonicalize(if is_manifest { parent(&absolute) } else { absolute.as_path() }).ok()?;
+        let dir = dunce::canonicalize(if is_manifest { parent(&absolute) } else { absolute.as_path() }).ok()?;
 
         let file = dir.join(FILE_NAME);
         let entry = if is_manifest && !given.ends_with(FILE_NAME) { dir.join(given.file_name()?) } else { dir };

@@ -2,7 +2,6 @@
 
 use std::{
     ffi::OsStr,
-    fs,
     path::{Path, PathBuf},
 };
 
@@ -69,7 +68,7 @@ impl Project {
             return Ok(Self::Image(reference.to_owned()));
         }
 
-        let path = fs::canonicalize(given).map_err(CliError::file(given))?;
+        let path = dunce::canonicalize(given).map_err(CliError::file(given))?;
         if !path.is_dir() {
             // A symlink stays unresolved, because a build may replace it.
             let path = std::path::absolute(given).map_err(CliError::file(given))?;
@@ -164,7 +163,7 @@ impl Project {
             }
             Self::Binary(file) => file.file_stem().map(ToOwned::to_owned),
             Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {
-                fs::canonicalize(parent(manifest)).ok().and_then(|dir| dir.file_name().map(ToOwned::to_owned))
+                dunce::canonicalize(parent(manifest)).ok().and_then(|dir| dir.file_name().map(ToOwned::to_owned))
             }
             Self::Directory(dir, _) | Self::Site(dir) | Self::Command { dir, .. } => {
                 dir.file_name().map(ToOwned::to_owned)
@@ -243,7 +242,10 @@ pub fn parent(file: &Path) -> &Path {
 
 /// A tag or digest is required, so that a mistyped path is not looked up in a registry.
 pub fn is_image_reference(text: &str) -> bool {
-    !text.starts_with(['.', '/']) && text.rsplit('/').next().is_some_and(|last| last.contains(':'))
+    // A backslash tells a Windows path with a drive letter from a name with a tag.
+    !text.starts_with(['.', '/'])
+        && !text.contains('\\')
+        && text.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
 fn spin_sources(app: &App, dir: &Path, is_built: bool) -> Vec<Source> {
@@ -270,7 +272,15 @@ fn spin_sources(app: &App, dir: &Path, is_built: bool) -> Vec<Source> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+
+    #[test]
+    fn drive_letter_is_not_an_image_name() {
+        assert!(!is_image_reference(r"C:\shop\app.wasm"));
+        assert!(!is_image_reference("C:/shop/app.wasm"));
+    }
 
     #[test]
     fn spin_manifest_takes_precedence_over_language() {

@@ -1,12 +1,12 @@
 //! Copies one version of a database to a file, page by page.
 
-use std::{os::unix::fs::FileExt, path::Path, sync::Arc};
+use std::{path::Path, sync::Arc};
 
 use sqlite_client::{Database, Error, Snapshot};
 use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, page_count};
 
 use super::{LOCK_TIMEOUT, SqlError, progress_bar};
-use crate::{CliError, export_file::ExportFile, output::print_hint};
+use crate::{CliError, export_file::ExportFile, output::print_hint, platform::FileExt};
 
 /// Returns the size of the file. Writers are not blocked, unless the servers compact a page that the export still
 /// needs.

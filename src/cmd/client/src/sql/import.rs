@@ -6,7 +6,6 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::{ffi::OsStrExt, fs::FileExt},
     path::Path,
     sync::Arc,
 };
@@ -27,6 +26,7 @@ use crate::{
     CliError,
     export_file::journals,
     output::{print_hint, printable},
+    platform::FileExt,
 };
 
 /// The offset of the header's write and read versions, and their values for a database that is not in WAL mode.
@@ -109,7 +109,7 @@ fn check(copy: &Connection, table: Option<&str>) -> Result<(), SqlError> {
 /// Opens a database in a read transaction, and checks its size.
 fn open_source(path: &Path) -> Result<Connection, SqlError> {
     // An absolute path is never taken for a URI.
-    let path = fs::canonicalize(path)?;
+    let path = dunce::canonicalize(path)?;
     if !fs::metadata(&path)?.is_file() {
         return Err(io::Error::other("not a regular file").into());
     }
@@ -122,7 +122,8 @@ fn open_source(path: &Path) -> Result<Connection, SqlError> {
     let (source, size) = match begin_read(&path) {
         // WAL mode needs a writable directory. Without a log, no other process has the database open.
         Err(error) if is_read_only(&error) && !journals(&path).iter().any(|journal| journal.exists()) => {
-            let escaped: String = path.as_os_str().as_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
+            let escaped: String =
+                path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
             begin_read(format!("file:{escaped}?immutable=1").as_ref())?
         }
         result => result?,

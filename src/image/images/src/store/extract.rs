@@ -12,7 +12,7 @@ use super::{Lease, Store};
 use crate::{
     ImageError,
     blobs::{Digest, Scratch},
-    files::PROGRAM_BYTES_MAX,
+    files::{self, PROGRAM_BYTES_MAX},
     image_root::{self, host_path},
     layout::{Content, FileLayer, WasmPlan},
     spin::{self, AppDir, ContentError, LayerContent, RemoteSources, RootWriter, SpinError},

@@ -1,5 +1,7 @@
 //! Tests of the objects that result from a project file and flags.
 
+use std::fs;
+
 use serde_json::{Value, json};
 
 use super::*;

@@ -1,7 +1,11 @@
 //! Waits for a project's source files to change.
 //!
-//! inotify only triggers a scan, and the scan decides whether anything changed. So it does not matter how an editor
+//! An event only triggers a scan, and the scan decides whether anything changed. So it does not matter how an editor
 //! saves a file or whether the event queue overflowed, and a build that regenerates a file does not trigger itself.
+
+#[cfg_attr(target_os = "linux", path = "linux.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "recursive.rs")]
+mod events;
 
 use std::{
     collections::BTreeMap,
@@ -12,9 +16,9 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, StreamExt};
 use glob::{MatchOptions, Pattern};
-use inotify::{EventStream, Inotify, WatchMask};
+
+use self::events::Events;
 
 /// The delay between an event and the scan, in which an editor finishes the steps of one save.
 const DEBOUNCE: Duration = Duration::from_millis(25);
@@ -75,7 +79,7 @@ fn is_generated_file(name: &str) -> bool {
 /// Watches the sources that `list` returns, which may differ after each change.
 pub struct SourceWatcher<F> {
     list: F,
-    events: EventStream<Vec<u8>>,
+    events: Events,
     checksums: BTreeMap<PathBuf, u64>,
 }
 
@@ -83,10 +87,9 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
     /// Records the current state of the sources and starts watching.
     ///
     /// # Errors
-    /// Fails if an inotify limit is reached.
+    /// Fails if the limit on watches is reached.
     pub fn new(list: F) -> io::Result<Self> {
-        let events = Inotify::init()?.into_event_stream(vec![0; 4096])?;
-        let mut watcher = Self { list, events, checksums: BTreeMap::new() };
+        let mut watcher = Self { list, events: Events::new()?, checksums: BTreeMap::new() };
         watcher.checksums = watcher.scan()?;
         Ok(watcher)
     }
@@ -94,14 +97,12 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
     /// Waits until the sources differ from their state at the last call.
     ///
     /// # Errors
-    /// Fails if an inotify limit is reached.
+    /// Fails if the limit on watches is reached.
     pub async fn changed(&mut self) -> io::Result<()> {
         loop {
-            self.events.next().await.ok_or(io::ErrorKind::UnexpectedEof)??;
+            self.events.wait().await?;
             tokio::time::sleep(DEBOUNCE).await;
-            while let Some(Some(event)) = self.events.next().now_or_never() {
-                event?;
-            }
+            self.events.discard()?;
 
             let checksums = self.scan()?;
             if checksums != self.checksums {
@@ -114,7 +115,7 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
     /// Discards the changes below `dir` so far. A build calls it before it reads a directory that it may have written.
     ///
     /// # Errors
-    /// Fails if an inotify limit is reached.
+    /// Fails if the limit on watches is reached.
     pub fn skip_changes(&mut self, dir: &Path) -> io::Result<()> {
         let current = self.scan()?;
         self.checksums.retain(|path, _| !path.starts_with(dir));
@@ -129,7 +130,7 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
             // A rename replaces a file's inode, and the root may not exist yet, so watch the closest directory.
             let root = source.root();
             if let Some(dir) = root.ancestors().find(|ancestor| ancestor.is_dir()) {
-                self.watch(dir)?;
+                self.events.watch(dir)?;
             }
 
             let mut pending = vec![(root.to_owned(), root.is_dir())];
@@ -139,7 +140,9 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
                     continue;
                 }
 
-                self.watch(&path)?;
+                if !Events::IS_RECURSIVE {
+                    self.events.watch(&path)?;
+                }
                 for entry in fs::read_dir(&path).into_iter().flatten().flatten() {
                     // Symlinks to directories are not followed, because they can form a cycle.
                     let path = entry.path();
@@ -151,17 +154,6 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
             }
         }
         Ok(checksums)
-    }
-
-    fn watch(&self, dir: &Path) -> io::Result<()> {
-        let mask = WatchMask::CLOSE_WRITE | WatchMask::CREATE | WatchMask::DELETE | WatchMask::MOVE;
-        match self.events.watches().add(dir, mask | WatchMask::MOVE_SELF) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                Err(io::Error::other("too many directories; raise the sysctl fs.inotify.max_user_watches"))
-            }
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => Ok(()),
-            result => result.map(drop),
-        }
     }
 }
 

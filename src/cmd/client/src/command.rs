@@ -1,0 +1,112 @@
+//! The subcommands that the full binary and the client binary share.
+
+use clap::Subcommand;
+
+use crate::{
+    CliError, RestoreOptions,
+    apps::{Apps, Scope},
+    dashboard::Dashboard,
+    dead_letters,
+    init::Init,
+    kv, migrations,
+    new::New,
+    output::print_line,
+    run::{Deploy, Run},
+    secret, sql, token,
+};
+
+/// The subcommands for projects, apps and their data.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Create a project from a template
+    New(New),
+    /// Write a coracle.toml for an existing project
+    Init(Init),
+    /// Build and deploy a Wasm app, print its URL and follow its logs. The full binary starts a local cluster if none is configured
+    Run(Box<Run>),
+    /// Build and deploy an app, print its URL and exit once it is ready
+    Deploy(Box<Deploy>),
+    /// The verbs of an app
+    #[command(flatten)]
+    Apps(Apps),
+    /// Set, list and delete an app's secrets
+    #[command(subcommand)]
+    Secret(secret::Command),
+    /// Read, write, export and import a key-value store. Without a subcommand, opens a prompt
+    Kv(kv::Kv),
+    /// Query, export and import a replicated SQLite database. Without SQL, opens a prompt
+    Sql(sql::Sql),
+    /// List an app's SQLite migrations, or restore the state before the last ones
+    #[command(subcommand)]
+    Migrations(migrations::Command),
+    /// List, retry and purge the messages whose handler has failed
+    #[command(subcommand)]
+    DeadLetters(dead_letters::Command),
+    /// Open the cluster's web dashboard, with the credentials of your kubeconfig
+    Dashboard(Dashboard),
+    /// Create, list and delete join tokens
+    #[command(subcommand)]
+    Token(token::Token),
+}
+
+impl Command {
+    /// Whether the subcommand or its build tools create files in a project.
+    pub fn writes_project_files(&self) -> bool {
+        matches!(self, Self::New(_) | Self::Init(_) | Self::Run(_) | Self::Deploy(_))
+    }
+
+    /// Runs the subcommand. The caller implements `coracle kv restore` and `coracle sql restore`.
+    pub async fn run<E: From<CliError>>(
+        self,
+        restore_store: impl AsyncFnOnce(&kv::Store, &Scope, &RestoreOptions) -> Result<(), E>,
+        restore_database: impl AsyncFnOnce(&sql::Catalog, &Scope, &str, &RestoreOptions) -> Result<(), E>,
+    ) -> Result<(), E> {
+        match self {
+            Self::New(command) => command.run()?,
+            Self::Init(command) => command.run()?,
+            Self::Run(command) => Box::pin(command.run()).await?,
+            Self::Deploy(command) => Box::pin(command.run()).await?,
+            Self::Apps(command) => Box::pin(command.run()).await?,
+            Self::Secret(command) => Box::pin(command.run()).await?,
+            Self::Kv(command) => Box::pin(command.run(restore_store)).await?,
+            Self::Sql(command) => Box::pin(command.run(restore_database)).await?,
+            Self::Migrations(command) => Box::pin(command.run()).await?,
+            Self::DeadLetters(command) => Box::pin(command.run()).await?,
+            Self::Dashboard(command) => Box::pin(command.run()).await?,
+            Self::Token(command) => Box::pin(command.run()).await?,
+        }
+        Ok(())
+    }
+}
+
+/// The subcommands that describe the binary.
+#[derive(Debug, Subcommand)]
+pub enum About {
+    /// Print the version
+    Version {
+        /// Output format. Defaults to plain text
+        #[arg(short, long, value_parser = ["json"])]
+        output: Option<String>,
+    },
+    /// Print a shell completion script
+    Completion {
+        /// Shell to generate the script for
+        #[arg(value_enum)]
+        shell: clap_complete::Shell,
+    },
+}
+
+impl About {
+    /// Runs the subcommand. `root` builds the binary's command line.
+    pub fn run(self, root: fn() -> clap::Command) {
+        use apimachinery::VERSION;
+
+        match self {
+            Self::Version { output: Some(_) } => print_line(&serde_json::json!({ "version": VERSION }).to_string()),
+            Self::Version { output: None } => print_line(&format!("coracle {VERSION}")),
+            Self::Completion { shell } => {
+                clap_complete::generate(shell, &mut root(), "coracle", &mut std::io::stdout())
+            }
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Linux and macOS.
+
+pub use std::os::unix::fs::FileExt;
+use std::{env, io, process::Output};
+
+use tokio::{
+    process::{Child, Command},
+    signal::unix::{SignalKind, signal},
+};
+
+pub const HOME_VARIABLE: &str = "HOME";
+pub const BROWSER: &str = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
+pub const SHELL: &str = "/bin/sh";
+pub const NPM: &str = "npm";
+pub const PYTHON: &str = "python3";
+pub const VENV_PIP: &str = ".venv/bin/pip";
+pub const VENV_COMPONENTIZE: &str = ".venv/bin/componentize-py";
+
+/// Installs the handlers of SIGTERM and SIGINT, and returns a future that resolves at the first signal.
+pub fn interruption() -> io::Result<impl Future<Output = ()> + Send> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+/// Makes a [`SHELL`] command run `line`.
+pub fn set_script(shell: &mut Command, line: &str) {
+    shell.args(["-c", line]);
+}
+
+/// Waits for a build tool. It shares this process group, so it can prompt, and Ctrl-C reaches all its descendants.
+pub async fn wait_for_build(child: Child) -> io::Result<Output> {
+    child.wait_with_output().await
+}
+
+pub fn has_display() -> bool {
+    cfg!(target_os = "macos") || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| env::var_os(name).is_some())
+}
+
+/// Lets the command survive Ctrl-C.
+pub fn detach(command: &mut Command) {
+    command.process_group(0);
+}

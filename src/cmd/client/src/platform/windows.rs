@@ -1,0 +1,93 @@
+//! Windows.
+
+use std::{
+    fs::File,
+    io::{self, Read, Seek, SeekFrom, Write},
+    pin::pin,
+    process::Output,
+};
+
+use tokio::{
+    process::{Child, Command},
+    signal::windows::{ctrl_break, ctrl_c},
+};
+
+pub const HOME_VARIABLE: &str = "USERPROFILE";
+pub const BROWSER: &str = "explorer";
+pub const SHELL: &str = "cmd";
+pub const NPM: &str = "npm.cmd";
+pub const PYTHON: &str = "python";
+pub const VENV_PIP: &str = ".venv/Scripts/pip.exe";
+pub const VENV_COMPONENTIZE: &str = ".venv/Scripts/componentize-py.exe";
+
+const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
+
+/// Installs the handlers of Ctrl-C and Ctrl-Break, and returns a future that resolves at the first event.
+pub fn interruption() -> io::Result<impl Future<Output = ()> + Send> {
+    let mut terminate = ctrl_break()?;
+    let mut interrupt = ctrl_c()?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+/// Makes a [`SHELL`] command run `line`. `cmd` does not parse the escapes that `arg` adds. With `/S`, it removes only the
+/// outer quotes.
+pub fn set_script(shell: &mut Command, line: &str) {
+    shell.raw_arg(format!("/D /S /C \"{line}\""));
+}
+
+/// Waits for a build tool. Dropping the future kills its descendants too, because `cmd` and `npm.cmd` are only wrappers.
+pub async fn wait_for_build(child: Child) -> io::Result<Output> {
+    let pid = child.id();
+    let output = pin!(child.wait_with_output());
+    // This is dropped before `output`, whose process handle keeps the PID from being reused.
+    let mut tree = KillTreeOnDrop(pid);
+
+    let output = output.await;
+    tree.0 = None;
+    output
+}
+
+struct KillTreeOnDrop(Option<u32>);
+
+impl Drop for KillTreeOnDrop {
+    fn drop(&mut self) {
+        if let Some(pid) = self.0 {
+            // It fails if the process has exited already.
+            let _ = std::process::Command::new("taskkill").args(["/F", "/T", "/PID", &pid.to_string()]).output();
+        }
+    }
+}
+
+pub fn has_display() -> bool {
+    true
+}
+
+/// Lets the command survive Ctrl-C.
+pub fn detach(command: &mut Command) {
+    command.creation_flags(CREATE_NEW_PROCESS_GROUP);
+}
+
+/// The methods of Unix's `FileExt`. These move the file's cursor.
+pub trait FileExt {
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+}
+
+impl FileExt for File {
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let mut file = self;
+        file.seek(SeekFrom::Start(offset))?;
+        file.read_exact(buffer)
+    }
+
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let mut file = self;
+        file.seek(SeekFrom::Start(offset))?;
+        file.write_all(bytes)
+    }
+}
