@@ -1,10 +1,13 @@
 # make run      builds Coracle, starts a cluster and deploys the demo
 # make test     runs the tests that every change must pass
 # make test-unit  runs only the unit tests, and fetches no servers
-# make test-full  also runs the long fault, browser and toolchain tests, and unless ARCHS is empty, `make dist test-system`
+# make test-windows  runs the Windows client under Wine against a cluster
+# make test-full  also runs the long fault, browser, toolchain and Windows tests, and unless ARCHS is empty, `make dist test-system`
 # make build    builds every binary of the workspace
 # make guests   builds the Wasm guests of wasm-examples
 # make release  builds the optimised binary for deployment
+# make client   builds the optimised client binary, for this host or the Rust target CLIENT_TARGET
+# make check-macos  type-checks the client for macOS, without its C dependencies
 # make dist     builds the release files for ARCHS into DIST; with BINARY, packages that binary instead of compiling,
 #               and with SIGNING_KEY, signs their checksums
 # make test-install  runs the next three
@@ -37,7 +40,7 @@ BENCHMARKS ?= size idle first-answer crash pods density components requests stat
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib
 DEV = $(if $(shell test -e "$(PREBUILT_ROCKSDB)/librocksdb.so" && echo found),ROCKSDB_LIB_DIR="$(PREBUILT_ROCKSDB)")
 
-.PHONY: run build release dist guests test test-unit test-full test-install test-setup test-packages test-cargo-install test-system fuzz lint verify advisories fix bench clean toolchain dev-toolchain
+.PHONY: run build release client windows-client check-macos dist guests test test-unit test-windows test-full test-install test-setup test-packages test-cargo-install test-system fuzz lint verify advisories fix bench clean toolchain dev-toolchain
 
 run: dev-toolchain
 	@scripts/guests.sh demo
@@ -57,6 +60,19 @@ build: dev-toolchain
 release: toolchain
 	@cargo build --locked --release -p coracle
 	@echo "$(CARGO_TARGET_DIR)/release/coracle"
+
+# This also runs on macOS, so it installs nothing. It needs Rust, a C compiler for the target, and npm.
+client:
+	@cargo build --locked --release -p client $(if $(CLIENT_TARGET),--target $(CLIENT_TARGET))
+	@echo "$(CARGO_TARGET_DIR)/$(if $(CLIENT_TARGET),$(CLIENT_TARGET)/)release/coracle-client$(if $(findstring windows,$(CLIENT_TARGET)),.exe)"
+
+windows-client: toolchain
+	@scripts/setup.sh test-windows
+	@cargo build --locked -p client --target x86_64-pc-windows-gnu
+
+check-macos: toolchain
+	@scripts/setup.sh check-macos
+	@scripts/check-macos.sh
 
 dist: toolchain
 	@set -e; for arch in $(ARCHS); do \
@@ -78,7 +94,11 @@ test-unit: dev-toolchain guests
 	@scripts/setup.sh test-unit
 	@$(DEV) PATH="$$PATH:/usr/sbin" cargo test --locked --workspace --lib
 
-test-full: dev-toolchain guests
+test-windows: dev-toolchain guests windows-client
+	@scripts/setup.sh test
+	@$(DEV) scripts/test.sh full client_binary::windows_
+
+test-full: dev-toolchain guests windows-client check-macos
 	@scripts/setup.sh test-full
 	@$(DEV) scripts/test.sh full
 	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)

@@ -47,6 +47,11 @@ add_tier() {
             steps+=("optional_tool oras oras>=1.2" "optional_tool cosign cosign>=3")
             steps+=("optional_tool vault vault>=1.15" "optional_tool minio minio-server")
             ;;
+        test-windows)
+            packages+=(gcc-mingw-w64-x86-64:x86_64-w64-mingw32-gcc wine:wine wine64:wine)
+            steps+=("rust_targets x86_64-pc-windows-gnu")
+            ;;
+        check-macos) steps+=("rust_targets aarch64-apple-darwin") ;;
         test-full)
             add_tier test
             packages+=(python3-venv fontconfig fonts-dejavu-core)

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Saves the kubeconfig of `ana` for `scope` in the file `name`.
-fn grant(cluster: &Cluster, name: &str, scope: &str) -> PathBuf {
+pub fn grant(cluster: &Cluster, name: &str, scope: &str) -> PathBuf {
     let arguments = ["kubeconfig", "--user", "ana", scope, "--server", &cluster.url()];
     let (kubeconfig, stderr) = expect_exit(0, &mut cli(cluster, &arguments));
     assert!(stderr.contains(" until 2"), "{stderr}");

@@ -1,5 +1,6 @@
 //! `coracle new` and `coracle run`, the examples and the tutorial.
 
+mod client_binary;
 mod examples;
 mod host_cluster;
 mod laptop_access;
