@@ -6,10 +6,12 @@
 set -euo pipefail
 
 if [ $# -gt 0 ]; then
+    # The build scripts identify the compiler by preprocessing a file.
+    [ "$1" != -E ] || exec clang "$@"
     arguments=()
     for argument; do
         case $argument in
-            *.c | *.S) arguments+=(-x c /dev/null) ;;
+            *.c | *.[Ss]) arguments+=(-x c /dev/null) ;;
             *) arguments+=("$argument") ;;
         esac
     done

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use prometheus_client::{
     encoding::text::encode,
-    metrics::{family::Family, gauge::Gauge, histogram::Histogram},
+    metrics::{family::Family, histogram::Histogram},
     registry::Registry,
 };
 
@@ -37,20 +37,6 @@ impl Metrics {
     /// Calls `register` with a sub-registry whose metric names start with `prefix`.
     pub fn register(&self, prefix: &str, register: impl FnOnce(&mut Registry)) {
         register(self.0.lock().sub_registry_with_prefix(prefix));
-    }
-
-    /// Registers the metrics of the whole process: `process_*`, `kubernetes_build_info` and `coracle_task_panics`.
-    #[cfg(target_os = "linux")]
-    pub fn register_process(&self, git_version: &'static str) {
-        self.register("process", |registry| registry.register_collector(Box::new(process::ProcessCollector)));
-        let panics = crate::panics::COUNTS.clone();
-        self.register("coracle", |registry| registry.register("task_panics", "Panics by task or controller", panics));
-
-        let mut numbers = git_version.trim_start_matches('v').split('.');
-        let mut number = || numbers.next().unwrap_or_default();
-        let build = Family::<_, Gauge>::default();
-        build.get_or_create(&[("git_version", git_version), ("major", number()), ("minor", number())]).set(1);
-        self.register("kubernetes", |registry| registry.register("build_info", "The Kubernetes version", build));
     }
 
     /// Renders all metrics in the OpenMetrics text format.

@@ -5,15 +5,32 @@ use std::{fmt, fs};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, NoLabelSet},
-    metrics::MetricType,
+    metrics::{MetricType, family::Family, gauge::Gauge},
 };
 use rustix::process::{Resource, getrlimit};
+
+use super::Metrics;
 
 /// The unit of times in `/proc` (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
+impl Metrics {
+    /// Registers the metrics of the whole process: `process_*`, `kubernetes_build_info` and `coracle_task_panics`.
+    pub fn register_process(&self, git_version: &'static str) {
+        self.register("process", |registry| registry.register_collector(Box::new(ProcessCollector)));
+        let panics = crate::panics::COUNTS.clone();
+        self.register("coracle", |registry| registry.register("task_panics", "Panics by task or controller", panics));
+
+        let mut numbers = git_version.trim_start_matches('v').split('.');
+        let mut number = || numbers.next().unwrap_or_default();
+        let build = Family::<_, Gauge>::default();
+        build.get_or_create(&[("git_version", git_version), ("major", number()), ("minor", number())]).set(1);
+        self.register("kubernetes", |registry| registry.register("build_info", "The Kubernetes version", build));
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct ProcessCollector;
+struct ProcessCollector;
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
