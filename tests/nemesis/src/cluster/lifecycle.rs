@@ -13,7 +13,10 @@ use nix::sys::signal::Signal;
 use tokio::sync::Mutex;
 
 use super::{Cluster, ClusterError, Host, STEP_TIMEOUT, Server};
-use crate::{machines::conditions::Condition, process::Process};
+use crate::{
+    machines::conditions::Condition,
+    process::{Process, ProcessError},
+};
 
 /// Delay before a process that has exited is restarted, like systemd's `RestartSec`.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -51,17 +54,20 @@ impl Cluster {
             // Release the lock before waiting, so that other faults can still signal the process.
             let process = self.slot(host).lock().await.clone();
             let process = process.ok_or(ClusterError::NotStarted(host))?;
-            let Err(source) = process.ready_within(STEP_TIMEOUT).await else {
+            let Err(source) = process.ready_within(self.time_left(started)).await else {
                 process.forbid_exit();
                 return Ok(());
             };
 
+            let is_starting = matches!(source, ProcessError::NotReady { .. });
             let is_restartable = process.unexpected_exit().is_some() && self.exited_for_lack_of_space(host, &process);
-            if !is_restartable || started.elapsed() > STEP_TIMEOUT {
+            if !(is_starting || is_restartable) || self.time_left(started).is_zero() {
                 return Err(ClusterError::Process { host, source });
             }
-            tokio::time::sleep(RESTART_DELAY).await;
-            self.start(host, None).await?;
+            if is_restartable {
+                tokio::time::sleep(RESTART_DELAY).await;
+                self.start(host, None).await?;
+            }
         }
     }
 

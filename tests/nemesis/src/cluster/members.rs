@@ -9,7 +9,7 @@ use std::{
 use futures::future::join_all;
 use serde_json::Value;
 
-use super::{Cluster, ClusterError, Host, STEP_TIMEOUT, Server, poll_delay};
+use super::{Cluster, ClusterError, Host, Server, poll_delay};
 use crate::machines::conditions::Condition;
 
 /// Timeout for one run of a `coracle` subcommand.
@@ -38,7 +38,7 @@ impl Cluster {
     /// its member ID.
     ///
     /// # Errors
-    /// Fails if the server is still not ready after [`STEP_TIMEOUT`] and one last attempt.
+    /// Fails if the server is still not ready after [`super::STEP_TIMEOUT`] and one last attempt.
     pub async fn join(&self, server: Server, through: &[Server]) -> Result<(), ClusterError> {
         let started = Instant::now();
         loop {
@@ -46,7 +46,7 @@ impl Cluster {
                 Ok(()) => return Ok(()),
                 Err(cause) => cause,
             };
-            if started.elapsed() > STEP_TIMEOUT {
+            if self.time_left(started).is_zero() {
                 return Err(ClusterError::Join { host: Host::Server(server), source: Box::new(cause) });
             }
             self.discard(server, through).await?;
@@ -62,7 +62,7 @@ impl Cluster {
     /// Creates a join token for `role` (`server` or `agent`) and returns the file that holds it.
     ///
     /// # Errors
-    /// Fails if no token is created within [`STEP_TIMEOUT`].
+    /// Fails if no token is created within [`super::STEP_TIMEOUT`].
     pub async fn token(&self, through: &[Server], role: &str) -> Result<PathBuf, ClusterError> {
         let text = self.subcommand(through, &["token", "create", "--role", role]).await?;
         let file = self.dir.join(format!("{role}-token"));
@@ -73,7 +73,7 @@ impl Cluster {
     /// Runs a `coracle` subcommand as admin against each server in turn until it succeeds, and returns its stdout.
     ///
     /// # Errors
-    /// Returns the last error if no attempt succeeds within [`STEP_TIMEOUT`].
+    /// Returns the last error if no attempt succeeds within [`super::STEP_TIMEOUT`].
     pub async fn subcommand(&self, through: &[Server], arguments: &[&str]) -> Result<String, ClusterError> {
         let started = Instant::now();
         let mut last_error = ClusterError::NoServer { action: "try" };
@@ -82,7 +82,7 @@ impl Cluster {
                 Ok(text) => return Ok(text),
                 Err(cause) => last_error = cause,
             }
-            if started.elapsed() > STEP_TIMEOUT {
+            if self.time_left(started).is_zero() {
                 break;
             }
             poll_delay().await;
@@ -172,7 +172,7 @@ impl Cluster {
     /// Waits until a server reports exactly `count` members, all voters, and one leader.
     ///
     /// # Errors
-    /// Fails after [`STEP_TIMEOUT`].
+    /// Fails after [`super::STEP_TIMEOUT`].
     pub async fn wait_for_voters(&self, through: Server, count: usize) -> Result<(), ClusterError> {
         let started = Instant::now();
         loop {
@@ -185,7 +185,7 @@ impl Cluster {
                 return Ok(());
             }
 
-            if started.elapsed() > STEP_TIMEOUT {
+            if self.time_left(started).is_zero() {
                 return Err(ClusterError::Voters { count, through: Host::Server(through), members: Box::new(members) });
             }
             poll_delay().await;
@@ -196,7 +196,7 @@ impl Cluster {
     /// disk.
     ///
     /// # Errors
-    /// Fails after [`STEP_TIMEOUT`].
+    /// Fails after [`super::STEP_TIMEOUT`].
     pub async fn wait_until_voter(&self, server: Server, through: &[Server]) -> Result<(), ClusterError> {
         let started = Instant::now();
         for other in through.iter().cycle() {
@@ -212,7 +212,7 @@ impl Cluster {
                 return Ok(());
             }
 
-            if started.elapsed() > STEP_TIMEOUT {
+            if self.time_left(started).is_zero() {
                 return Err(ClusterError::NotPromoted {
                     host: Host::Server(server),
                     through: Host::Server(*other),
@@ -228,7 +228,7 @@ impl Cluster {
     /// Removes a server, running or not, from the cluster through other servers and wipes its data directory.
     ///
     /// # Errors
-    /// Fails if it is still a member after [`STEP_TIMEOUT`].
+    /// Fails if it is still a member after [`super::STEP_TIMEOUT`].
     pub async fn discard(&self, server: Server, through: &[Server]) -> Result<(), ClusterError> {
         // A removed member is allowed to exit, which stops its Pods.
         let _stopping = self.machine(Host::Server(server)).conditions().begin(Condition::RuntimeStopping);
@@ -244,7 +244,7 @@ impl Cluster {
                 // The removal can commit even if the command fails, so the next member list decides.
                 let _ = self.try_subcommand(*other, &["member", "remove", &member.id.to_string()]).await;
             }
-            if started.elapsed() > STEP_TIMEOUT {
+            if self.time_left(started).is_zero() {
                 return Err(ClusterError::NotRemoved {
                     host: Host::Server(server),
                     through: Host::Server(*other),

@@ -11,7 +11,7 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex as StdMutex, OnceLock, PoisonError, atomic::AtomicUsize},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use http::Method;
@@ -23,7 +23,7 @@ use kube::{
 use nix::sys::signal::Signal;
 use rustls::ClientConfig;
 use serde_json::Value;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 pub use self::{
     error::ClusterError,
@@ -40,7 +40,8 @@ use crate::{
     process::Process,
 };
 
-/// Timeout for each step of forming or changing a cluster, with headroom for slow hosts.
+/// Timeout for each step of forming or changing a cluster, with headroom for slow hosts. It counts from the last fault:
+/// while a server is replaced, any fault on one of the two remaining voters stops all progress.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for [`Cluster::request`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,6 +70,8 @@ pub struct Cluster {
     etcd: OnceLock<Arc<ClientConfig>>,
     /// Reports of processes that exited unexpectedly.
     crashes: StdMutex<Vec<String>>,
+    /// When a fault last began or ended.
+    last_fault: watch::Sender<Instant>,
 }
 
 /// Sleeps for one polling interval.
@@ -95,6 +98,7 @@ impl Cluster {
             kubeconfig: StdMutex::default(),
             etcd: OnceLock::new(),
             crashes: StdMutex::default(),
+            last_fault: watch::Sender::new(Instant::now()),
         })
     }
 
@@ -103,6 +107,17 @@ impl Cluster {
     pub fn with_server_nodes(mut self, count: usize) -> Self {
         self.server_nodes = count;
         self
+    }
+
+    /// Logs that a fault begins or ends, and restarts the [`STEP_TIMEOUT`] of the steps in progress.
+    pub fn record_fault(&self, text: &str) {
+        self.annotate_logs(text);
+        self.last_fault.send_replace(Instant::now());
+    }
+
+    /// The rest of the [`STEP_TIMEOUT`] of a step.
+    fn time_left(&self, started: Instant) -> Duration {
+        STEP_TIMEOUT.saturating_sub(started.max(*self.last_fault.borrow()).elapsed())
     }
 
     /// The machine of a host.

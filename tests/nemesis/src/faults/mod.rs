@@ -128,7 +128,7 @@ impl Nemesis {
         let members = FlagGuard::acquire(fault.changes_members(), &self.members);
         let (Some(_process), Some(_members)) = (process, members) else { return Ok(()) };
         let record = |text: String| {
-            self.cluster.annotate_logs(&text);
+            self.cluster.record_fault(&text);
             recorder.fault(text);
         };
         record(format!("{fault} {host} for {duration:?}"));
