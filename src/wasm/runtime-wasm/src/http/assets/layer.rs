@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     fs::File,
-    io,
+    io::{self, IoSliceMut},
     ops::Range,
     os::{
         fd::{AsRawFd, RawFd},
@@ -16,6 +16,7 @@ use std::{
 use bytes::Bytes;
 use futures::{Stream, stream};
 use parking_lot::RwLock;
+use rustix::io::{ReadWriteFlags, preadv2};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::spawn_blocking,
@@ -61,7 +62,7 @@ impl Layer {
         self.cache.read().files.get(&(self.file.as_raw_fd(), range.start, range.end)).cloned()
     }
 
-    /// Reads `range` on the blocking pool, and caches it if it is a whole small file.
+    /// Reads `range` without blocking the caller's thread, and caches it if it is a whole small file.
     ///
     /// The consumer must drop each chunk before it gets the next one, so a slow client holds the memory of only one.
     pub fn stream(self: Arc<Self>, range: Range<u64>, is_whole_file: bool) -> impl Stream<Item = io::Result<Bytes>> {
@@ -84,18 +85,27 @@ impl Layer {
         let permit = window.acquire_owned().await.map_err(io::Error::other)?;
         let start = range.start;
         let end = range.end.min(start + CHUNK_BYTES);
-        let read = spawn_blocking(move || -> io::Result<Bytes> {
-            let mut content = vec![0; (end - start) as usize];
-            self.file.read_exact_at(&mut content, start)?;
-            if !is_cacheable {
-                return Ok(Bytes::from_owner(Chunk { content, _permit: permit }));
-            }
+        let mut content = vec![0; (end - start) as usize];
+        if !self.read_from_page_cache(&mut content, start) {
+            let layer = self.clone();
+            content = spawn_blocking(move || layer.file.read_exact_at(&mut content, start).map(|()| content)).await??;
+        }
 
+        let chunk = if is_cacheable {
             let content = Bytes::from(content);
             self.cache.write().insert((self.file.as_raw_fd(), start, end), content.clone());
-            Ok(content)
-        });
-        Ok(Some((read.await??, end..range.end)))
+            content
+        } else {
+            Bytes::from_owner(Chunk { content, _permit: permit })
+        };
+        Ok(Some((chunk, end..range.end)))
+    }
+
+    /// Fills `buffer` without waiting for the disk, which saves two thread switches. Returns `false` if a page is not
+    /// cached, or if the filesystem lacks `RWF_NOWAIT`.
+    fn read_from_page_cache(&self, buffer: &mut [u8], offset: u64) -> bool {
+        let length = buffer.len();
+        preadv2(&self.file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) == Ok(length)
     }
 }
 
@@ -154,6 +164,15 @@ mod tests {
         let cache = layer.cache.clone();
         drop(layer);
         assert!(cache.read().files.is_empty());
+    }
+
+    #[tokio::test]
+    async fn content_outside_the_page_cache_is_read() {
+        let layer = layer();
+        layer.file.sync_all().expect("a sync");
+        rustix::fs::fadvise(&layer.file, CHUNK_BYTES / 2, None, rustix::fs::Advice::DontNeed).expect("an eviction");
+
+        assert!(read(&layer, 0..LENGTH).await.expect("a read") == content(0..LENGTH));
     }
 
     #[tokio::test]
