@@ -10,9 +10,8 @@ use k8s_openapi::ByteString;
 use runtime_ipc::sqlite::SCHEMA_ANNOTATION;
 use serde_json::{Value, json};
 
-use crate::{CliError, heading, project_file::ProjectFile, values};
+use crate::{CliError, heading, project_file::ProjectFile, secret, values};
 
-const SECRETS_DIR: &str = "/etc/secrets";
 const SCHEMA_DIR: &str = "/etc/sqlite-schema";
 /// Keys of the app's Secret. The dot separates them from the names of `--secret`.
 const SCHEMA_KEY: &str = "default.sql";
@@ -150,7 +149,7 @@ impl MountOptions {
             mounts.push((json!({"persistentVolumeClaim": {"claimName": claim}}), json!({"mountPath": dir})));
         }
         if !self.secret.is_empty() {
-            mounts.push((projection(self.secret_names().collect()), json!({"mountPath": SECRETS_DIR})));
+            mounts.push((projection(self.secret_names().collect()), json!({"mountPath": secret::DIR})));
         }
         if self.sqlite_schema.is_some() {
             mounts.push((projection(vec![SCHEMA_KEY]), json!({"mountPath": SCHEMA_DIR})));

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::object_name;
 
-const DIR: &str = "/etc/secrets";
+/// The directory in which a container finds its secrets.
+pub const DIR: &str = "/etc/secrets";
 const VOLUME: &str = "secrets";
 const SPIN_VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
 
