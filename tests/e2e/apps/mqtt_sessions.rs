@@ -142,6 +142,36 @@ fn renamed_app_receives_what_its_shared_subscription_has_queued() {
 }
 
 #[test]
+fn shared_subscription_has_no_gap_when_a_replica_changes_its_session_after_a_broker_restart() {
+    let site = Site::start();
+    let mut broker = MqttBroker::start();
+    roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&broker.url(), "$share/group/in")));
+    // The Pod leaves its ReplicaSet and keeps the first session, so its replacement gets a second one.
+    let first = site.cluster.kubectl(&["get", "pods", "-o", "name"]);
+    site.cluster.kubectl(&["label", first.trim(), "app-"]);
+    wait_for_pods(&site.cluster, 2, 2);
+
+    broker.stop();
+    site.cluster.kubectl(&["delete", first.trim()]);
+    broker.restart();
+
+    // Mosquitto discards messages until the replacement has subscribed again. It then moves to the first session.
+    let mut end = 0;
+    let mut publish_batch = || {
+        broker.publish("in", &numbers(end..end + 200));
+        end += 200;
+    };
+    while site.lines().is_empty() {
+        publish_batch();
+    }
+    (0..3).for_each(|_| publish_batch());
+
+    let number = |line: &String| line.strip_prefix("in ")?.parse::<usize>().ok();
+    let start = site.wait_for_lines(1).first().and_then(number).expect("a number");
+    site.wait_for_distinct_lines(end - start);
+}
+
+#[test]
 fn triggers_and_replicas_with_one_client_id_share_one_connection() {
     let site = Site::start();
     let broker = MqttBroker::start();

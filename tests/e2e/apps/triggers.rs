@@ -38,7 +38,7 @@ impl Site {
         handler
     }
 
-    fn lines(&self) -> Vec<String> {
+    pub fn lines(&self) -> Vec<String> {
         fs::read_to_string(self.dir.path().join("out")).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 

@@ -43,20 +43,13 @@ pub(super) struct Recovery<'a> {
     postponed: BTreeMap<String, Instant>,
 }
 
-/// The replica is to continue in session 0.
-pub(super) struct Reassigned {
-    /// Whether that session is known to collect messages already.
-    pub is_subscribed: bool,
-}
-
 enum Search {
-    Reassigned(Reassigned),
+    /// The replica is to continue in session 0.
+    Reassigned,
     /// This replica has acquired the session.
     Abandoned(Box<Lease<Session>>),
     /// `is_expected` means that an earlier revision is about to abandon a session.
-    Empty {
-        is_expected: bool,
-    },
+    Empty { is_expected: bool },
 }
 
 /// Leaves a session's waiting messages with the broker when it is dropped.
@@ -79,13 +72,14 @@ impl<'a> Recovery<'a> {
         Self { sessions, options, filters, inboxes, own, postponed: BTreeMap::new() }
     }
 
-    pub async fn run(mut self) -> Reassigned {
+    /// Returns once the replica is to continue in session 0.
+    pub async fn run(mut self) {
         let ids = &self.sessions.ids;
         let mut has_provisional = ids.fixed.is_none() && self.own.is_some_and(|own| own.client_id != ids.provisional);
         loop {
             let mut delay = RENEW_INTERVAL;
             match self.search().await {
-                Ok(Search::Reassigned(reassigned)) => return reassigned,
+                Ok(Search::Reassigned) => return,
                 Ok(Search::Abandoned(lease)) => match self.empty(&lease).await {
                     Ok(()) => continue,
                     Err(error) => {
@@ -114,15 +108,14 @@ impl<'a> Recovery<'a> {
         let Sessions { leases, ids, workload_store, .. } = sessions;
         if self.own.is_some_and(|own| own.client_id == ids.provisional) {
             ids.fetch_salt(&leases.backend).await?;
-            return Ok(Search::Reassigned(Reassigned { is_subscribed: false }));
+            return Ok(Search::Reassigned);
         }
         if self.own.is_some_and(|own| own.slot > 0)
             && let Some(client_id) = ids.of_slot(0)
         {
             let first = leases.get(&sessions.store, &client_id, Session::default()).await?;
-            let is_subscribed = first.data.is_subscribed;
             if first.holder != Holder::Other && sessions.claim(first, 0, &[], false).await? {
-                return Ok(Search::Reassigned(Reassigned { is_subscribed }));
+                return Ok(Search::Reassigned);
             }
         }
 

@@ -1,7 +1,7 @@
 //! The rules by which replicas choose among their workload's sessions.
 //!
 //! A subscription has numbered sessions, one for each replica. Session 0 outlasts its replica, so it collects messages
-//! while no Pod runs. Any other is emptied and deleted when its replica stops, or by another replica if that is killed.
+//! while no Pod runs. Any other is emptied and deleted: on a plain topic by its replica when that stops, and otherwise by another.
 //!
 //! A Pod of a new revision takes the session of an old one, which then stands by. So a rolling update neither leaves a gap nor receives
 //! each message twice. The old Pod keeps its connection until the broker closes it, so a revision that cannot connect disturbs nothing.

@@ -281,14 +281,16 @@ impl Subscription {
             let recovery = Recovery::new(&self.sessions, &self.options, &self.filters, inboxes, leased);
             tokio::select! {
                 never = self.sessions.hold(own, true, Duration::ZERO), if self.is_leased => match never {},
-                reassigned = recovery.run() => Ok::<_, BrokerError>(reassigned),
+                () = recovery.run() => Ok::<_, BrokerError>(()),
             }
         };
-        let reassigned = stop.run_until_cancelled(receive).await.transpose()?;
+        let is_reassigned = stop.run_until_cancelled(receive).await.transpose()?.is_some();
 
-        let is_last = reassigned.is_none() && !observer.has_successor();
-        let is_covered = reassigned.map_or(is_last, |reassigned| reassigned.is_subscribed);
-        if self.options.session_seconds == 0 || is_covered && own.slot > 0 && !self.sessions.is_taken(own).await {
+        // A broker's restart may have ended the subscription of session 0, so this session remains until a subscribed replica
+        // empties it. Only on a plain topic does a stopping replica delete it, since it would queue a copy of every message.
+        let is_last = !is_reassigned && !observer.has_successor();
+        let is_copy = is_last && own.slot > 0 && self.sessions.group_store.is_none();
+        if self.options.session_seconds == 0 || is_copy && !self.sessions.is_taken(own).await {
             let filters: Vec<_> = self.filters.iter().map(|filter| filter.text.clone()).collect();
             return Ok(connection.empty(&filters).await);
         }
