@@ -1,0 +1,6 @@
+#!/usr/bin/env bash
+# Runs the unit tests of the language adapters, which need no engine and no cluster.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+export PATH=$PWD/.tools/go/bin:$PATH
+cd adapters
