@@ -138,7 +138,7 @@ pub struct Arguments {
     pub languages_plot: PathBuf,
 
     /// Number of samples per latency measurement. Defaults to 100 for `first-answer` and `density`, and otherwise to 20. In `state`
-    /// and `languages`, the number of rounds of load per figure, by default 3
+    /// and `languages`, the number of rounds of load per figure, by default 3. In `languages`, also of edits, by default 7
     #[arg(long, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     rounds: Option<usize>,
     /// Pod counts for `pods`
@@ -208,9 +208,9 @@ pub struct Arguments {
         help_heading = "Languages"
     )]
     pub language_parts: Vec<languages::Part>,
-    /// Directory in which `languages` caches the built projects across runs
-    #[arg(long, default_value = "wasm-examples/target/languages", value_name = "DIR", help_heading = "Languages")]
-    pub build_cache: PathBuf,
+    /// Build cache that `languages` keeps across runs, instead of an empty one. The first build is then not reported
+    #[arg(long, value_name = "DIR", help_heading = "Languages")]
+    pub build_cache: Option<PathBuf>,
 
     /// Parts of `state`
     #[arg(
@@ -289,6 +289,12 @@ pub struct Arguments {
     /// Path to `workerd`, for `languages`
     #[arg(long, default_value = ".tools/bin/workerd", value_name = "FILE", help_heading = "Binaries")]
     pub workerd: PathBuf,
+    /// Path to `esbuild`, which bundles the app for workerd
+    #[arg(long, default_value = ".tools/bin/esbuild", value_name = "FILE", help_heading = "Binaries")]
+    pub esbuild: PathBuf,
+    /// Path to a `gunicorn` that can import Flask, for `languages`
+    #[arg(long, default_value = ".tools/gunicorn/bin/gunicorn", value_name = "FILE", help_heading = "Binaries")]
+    pub gunicorn: PathBuf,
     /// Path to `nginx`, for `network` and `static-files`
     #[arg(long, default_value = ".tools/bin/nginx", value_name = "FILE", help_heading = "Binaries")]
     pub nginx: PathBuf,
@@ -327,6 +333,11 @@ impl Arguments {
     /// The number of rounds of load per figure in `state` and `languages`.
     pub fn load_rounds(&self) -> usize {
         self.rounds.unwrap_or(3)
+    }
+
+    /// The number of edits per project in `languages`.
+    pub fn edit_rounds(&self) -> usize {
+        self.rounds.unwrap_or(7)
     }
 
     /// The duration of a phase in `state`.

@@ -23,22 +23,46 @@ wasmtime_cli() {
     cargo install --locked --force --root .tools "wasmtime-cli@^$major"
 }
 
-# Cloudflare's JavaScript runtime. Its npm package depends on one package per architecture, which contains the binary.
-workerd_binary() {
-    local version=1.20261211.1 platform integrity
-    case $(uname -m) in
-        x86_64) platform=64 integrity=yKgtx8aOxOEKI1M0Oiisq7Yt2EkW6sDOnrATwPi5O+Qo19rPLLLxEEz+8FC8taWOHgjdNbM+QoC1pXtE0TYjYA== ;;
-        aarch64) platform=arm64 integrity=drxdKW9jzxRBLEnBkgXoGzDsM/sUQsgyjMtp3IOQzqepqGi4MdHq8Q36kC0Cjfc3NzW7AfpV2C2upUD4n2PrBg== ;;
-        *) log "workerd has no build for $(uname -m), so \`bench languages\` cannot measure JavaScript"; return ;;
-    esac
-    local dir=workerd/$version
-    local binary=../$dir/node_modules/@cloudflare/workerd-linux-$platform/bin/workerd
-    [ -x .tools/bin/workerd ] && [ "$(readlink .tools/bin/workerd)" = "$binary" ] && return
+# npm_binary NAME VERSION PLATFORM-PACKAGE SHA512: links the binary of an npm package that depends on one package per
+# architecture.
+npm_binary() {
+    local dir=$1/$2
+    local binary=../$dir/node_modules/$3/bin/$1
+    [ -x ".tools/bin/$1" ] && [ "$(readlink ".tools/bin/$1")" = "$binary" ] && return
 
-    log "fetching workerd $version from npm"
+    log "fetching $1 $2 from npm"
     mkdir -p ".tools/$dir"
-    npm install --loglevel=error --ignore-scripts --no-audit --no-fund --package-lock --prefix ".tools/$dir" "workerd@$version"
+    npm install --loglevel=error --ignore-scripts --no-audit --no-fund --package-lock \
+        --prefix "$(realpath ".tools/$dir")" "$1@$2"
     # npm has verified the download against the checksum that it wrote to the lock file.
-    grep -qF "sha512-$integrity" ".tools/$dir/package-lock.json" || fail "failed to verify workerd $version: its checksum differs"
-    ln -sf "$binary" .tools/bin/workerd
+    grep -qF "sha512-$4" ".tools/$dir/package-lock.json" || fail "failed to verify $1 $2: its checksum differs"
+    ln -sf "$binary" ".tools/bin/$1"
+}
+
+# Cloudflare's JavaScript runtime, and the bundler of its input.
+workerd_and_esbuild() {
+    local workerd=1.20261211.1 esbuild=0.28.2
+    case $(uname -m) in
+        x86_64)
+            npm_binary workerd $workerd @cloudflare/workerd-linux-64 \
+                yKgtx8aOxOEKI1M0Oiisq7Yt2EkW6sDOnrATwPi5O+Qo19rPLLLxEEz+8FC8taWOHgjdNbM+QoC1pXtE0TYjYA==
+            npm_binary esbuild $esbuild @esbuild/linux-x64 \
+                4xTZr1FUmSoQW4XIWmit3tzQrUTZM+N3P0XV8xROKYF50XfI7xeO90+1bZvNwxIufQ9hDQVRJH5YhgPVF8A/HQ==
+            ;;
+        aarch64)
+            npm_binary workerd $workerd @cloudflare/workerd-linux-arm64 \
+                drxdKW9jzxRBLEnBkgXoGzDsM/sUQsgyjMtp3IOQzqepqGi4MdHq8Q36kC0Cjfc3NzW7AfpV2C2upUD4n2PrBg==
+            npm_binary esbuild $esbuild @esbuild/linux-arm64 \
+                pW4AC0P3it8c7do9MVM4p51FzHzdM/TZrerurgRcHJ2WTa1VQ1CIq18xncfpBJw4ojkiZZrKW2yIBWBP92j6Ug==
+            ;;
+        *) log "workerd has no build for $(uname -m), so \`bench languages\` cannot measure JavaScript" ;;
+    esac
+}
+
+gunicorn_and_flask() {
+    cmp -s {scripts/tools,.tools/gunicorn}/bench.txt && return
+    log "fetching gunicorn and Flask from PyPI"
+    python3 -m venv --clear --without-pip .tools/gunicorn
+    pip --python .tools/gunicorn/bin/python install --only-binary :all: -r scripts/tools/bench.txt
+    cp scripts/tools/bench.txt .tools/gunicorn
 }

@@ -25,7 +25,7 @@ use tokio::process::Command;
 pub use self::{
     client::{client, connect, load_config, send},
     pod_watch::{PodSummary, PodWatch},
-    workload::{REUSE_ANNOTATION, Workload},
+    workload::Workload,
 };
 use crate::{
     command::{self, Log},

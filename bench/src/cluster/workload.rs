@@ -10,7 +10,7 @@ use super::{Cluster, core_path, group_path};
 use crate::error::BenchError;
 
 /// The Pod annotation that sets how many requests an instance serves.
-pub const REUSE_ANNOTATION: &str = "coracle.dev/requests-per-instance";
+const REUSE_ANNOTATION: &str = "coracle.dev/requests-per-instance";
 
 /// A Deployment with one container. Its Pods have the labels `app`, which several Deployments may share, and `deployment`.
 pub struct Workload {

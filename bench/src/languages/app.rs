@@ -1,115 +1,120 @@
-//! An app that `coracle run` deploys, and the time until each of its rollouts serves.
+//! An app under `coracle run --watch`, and the time until each of its versions responds.
 
 use std::{
-    collections::HashSet,
+    fs,
     net::SocketAddr,
     time::{Duration, Instant},
 };
 
-use k8s_openapi::api::apps::v1::Deployment;
-use kube::api::{Patch, PatchParams};
-use serde_json::json;
-use tokio::process::Command;
+use tokio::time::sleep;
 
-use super::{COMPILE_TIMEOUT, project::Project};
+use super::{
+    BUILD_TIMEOUT,
+    project::{GREETING, Project},
+    relay::Relay,
+};
 use crate::{
     Arguments,
-    cluster::{Cluster, NAMESPACE, PodWatch, REUSE_ANNOTATION, core_path},
-    command,
-    deadline::{poll, with_timeout},
+    cluster::{Cluster, NAMESPACE},
     error::BenchError,
     load,
+    peers::Daemon,
 };
 
-/// An app with one replica.
+/// With a shorter one, the old version would take CPU from the build.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// An app with one replica. Dropping it stops the client, and leaves the app deployed.
 pub struct App<'a> {
-    arguments: &'a Arguments,
+    /// The address in the URL that the client printed.
+    pub address: SocketAddr,
+    /// The time from starting the client to the first response.
+    pub first_deploy: Duration,
     cluster: &'a Cluster,
-    name: String,
-    /// The Pods of earlier rollouts.
-    old_pods: HashSet<String>,
+    project: &'a Project,
+    client: Daemon,
+    relay: Relay,
 }
 
-/// A finished rollout.
-pub struct Rollout {
-    /// The new Pod's IP and port.
-    pub address: SocketAddr,
-    /// The time until the new Pod's first 200.
+/// The cost of one edit.
+pub struct Edit {
+    /// The time from saving the file to the first response of the new version.
     pub time: Duration,
+    /// The bytes that the client sent to the API server, until the cluster was idle again.
+    pub bytes_sent: u64,
 }
 
 impl<'a> App<'a> {
-    pub fn new(arguments: &'a Arguments, cluster: &'a Cluster, name: &str) -> Self {
-        Self { arguments, cluster, name: name.to_owned(), old_pods: HashSet::new() }
-    }
+    /// Starts the client, and waits for the app's first response.
+    pub async fn start(arguments: &Arguments, cluster: &'a Cluster, project: &'a Project) -> Result<Self, BenchError> {
+        let kubeconfig = project.scratch_dir().join("kubeconfig");
+        let relay = Relay::start(cluster, &kubeconfig).await?;
+        let mut run = project.run_command(arguments)?;
+        run.args(["--watch", "--namespace", NAMESPACE, "--kubeconfig"]).arg(kubeconfig);
 
-    /// Deploys `project`. Each instance serves `reuse` requests, or else the default of one.
-    pub async fn run(&mut self, project: &Project, reuse: Option<u32>) -> Result<Rollout, BenchError> {
-        let mut run = self.command("run");
-        run.args(["--detach", "--name", &self.name, "--port", &self.arguments.port.to_string()]);
-        project.add_run_arguments(&mut run);
-        if let Some(requests) = reuse {
-            run.args(["--annotation", &format!("{REUSE_ANNOTATION}={requests}")]);
-        }
-
-        self.time_rollout(project, command::output_within(COMPILE_TIMEOUT, &mut run)).await
-    }
-
-    /// Moves the Pod, which runs `project`, to `node`.
-    pub async fn move_to(&mut self, node: &str, project: &Project) -> Result<Rollout, BenchError> {
-        let deployments = self.cluster.api::<Deployment>();
-        let name = self.name.clone();
-        let patch = Patch::Merge(json!({"spec": {"template": {"spec": {"nodeName": node}}}}));
-        let update = async { Ok(deployments.patch(&name, &PatchParams::default(), &patch).await?) };
-        self.time_rollout(project, update).await
-    }
-
-    /// Deletes the app, and waits until its nodes have removed its Pods.
-    pub async fn delete(self) -> Result<(), BenchError> {
-        command::output(self.command("delete").arg(&self.name)).await?;
-        let pods = format!("{}?{}", core_path("pods"), self.selector());
-        poll("the app's Pods to be deleted", async || Ok((self.cluster.count(&pods).await? == 0).then_some(()))).await
-    }
-
-    /// Awaits `update` on an idle cluster, and meanwhile waits for the new Pod to respond with the greeting of `project`.
-    async fn time_rollout<T>(
-        &mut self,
-        project: &Project,
-        update: impl Future<Output = Result<T, BenchError>>,
-    ) -> Result<Rollout, BenchError> {
-        self.cluster.processes.until_idle().await;
-        // Polling the Service instead would make the old version take CPU from the compiler.
-        let mut watch = PodWatch::open(&self.cluster.client, &core_path("pods"), &self.selector()).await?;
-
+        cluster.processes.until_idle().await;
         let started = Instant::now();
+        let mut client = Daemon::spawn(arguments, project.scratch_dir(), "coracle-run", &mut run)?;
+        let log = client.log().clone();
         let served = async {
-            let pod = loop {
-                let pod = watch.next().await?;
-                if pod.is_ready() && self.old_pods.insert(pod.name().to_owned()) {
-                    break pod;
+            let address = loop {
+                if let Some(address) = printed_address(&log.read()) {
+                    break address;
                 }
+                sleep(POLL_INTERVAL).await;
             };
-            let address = SocketAddr::new(pod.ip()?, self.arguments.port);
-            load::until_ok(address, "/").await?;
-            let time = started.elapsed();
-
-            load::expect_ok(address, "/", project.greeting).await?;
-            Ok(Rollout { address, time })
+            load::expect_ok(address, "/", GREETING).await.map(|()| address)
         };
-        let (_, rollout) = tokio::try_join!(update, with_timeout(COMPILE_TIMEOUT, "the new Pod", served))?;
-        Ok(rollout)
+        let address = client.wait_within(BUILD_TIMEOUT, "the app's URL", served).await?;
+        Ok(Self { address, first_deploy: started.elapsed(), cluster, project, client, relay })
     }
 
-    fn selector(&self) -> String {
-        format!("labelSelector=coracle.dev%2Fapp%3D{}", self.name)
-    }
+    /// Changes the greeting in the source, and waits for it at the app's URL. Any failed request is an error.
+    pub async fn edit(&mut self, number: usize) -> Result<Edit, BenchError> {
+        let greeting = format!("Edit {number} from");
+        let text = self.project.original_source.replace(GREETING, &greeting);
+        let source = self.project.source();
+        let address = self.address;
 
-    fn command(&self, subcommand: &str) -> Command {
-        let mut command = Command::new(&self.arguments.coracle);
-        command.args([subcommand, "--namespace", NAMESPACE]);
-        if let Some(kubeconfig) = &self.cluster.kubeconfig {
-            command.arg("--kubeconfig").arg(kubeconfig);
+        self.cluster.processes.until_idle().await;
+        let sent_before = self.relay.bytes_sent();
+        let started = Instant::now();
+        fs::write(&source, text).map_err(BenchError::file(&source))?;
+        let served = until_body_contains(address, &greeting);
+        self.client.wait_within(BUILD_TIMEOUT, "the edited response", served).await?;
+        let time = started.elapsed();
+
+        self.cluster.processes.until_idle().await;
+        Ok(Edit { time, bytes_sent: self.relay.bytes_sent() - sent_before })
+    }
+}
+
+async fn until_body_contains(address: SocketAddr, text: &str) -> Result<(), BenchError> {
+    loop {
+        let body = load::get(address, "/").await.and_then(load::Response::into_ok_body);
+        let body = body.map_err(|error| BenchError::Other(format!("failed to get {address}/: {error}")))?;
+        if String::from_utf8_lossy(&body).contains(text) {
+            return Ok(());
         }
-        command
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Finds the app's URL among the complete lines of the client's output.
+fn printed_address(output: &str) -> Option<SocketAddr> {
+    output.split_inclusive('\n').find_map(|line| line.strip_prefix("http://")?.strip_suffix('\n')?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_read_only_from_a_complete_line() {
+        assert_eq!(printed_address("app is ready after 9 ms\nhttp://10.0.0.1:300"), None);
+        assert_eq!(
+            printed_address("app is ready after 9 ms\nhttp://10.0.0.1:30080\n"),
+            Some(SocketAddr::from(([10, 0, 0, 1], 30080)))
+        );
     }
 }

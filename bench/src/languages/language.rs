@@ -7,13 +7,13 @@ use clap::ValueEnum;
 /// A project. The variant names are the command-line values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Language {
-    /// The Rust template
+    /// The Rust template: axum
     Rust,
-    /// The JavaScript template
+    /// The JavaScript template: Hono
     Javascript,
-    /// The Python template
+    /// The Python template: Flask
     Python,
-    /// The Go template
+    /// The Go template: `net/http`
     Go,
     /// A Spin application in Rust that uses the key-value store and SQLite
     Guestbook,
@@ -35,18 +35,9 @@ impl Language {
     pub(super) fn source(self) -> &'static str {
         match self {
             Self::Rust | Self::Guestbook => "src/lib.rs",
-            Self::Javascript => "app.js",
+            Self::Javascript => "src/index.ts",
             Self::Python => "app.py",
             Self::Go => "main.go",
-        }
-    }
-
-    /// The output of the build, relative to a project whose directory is named `app`.
-    pub(super) fn binary(self) -> &'static str {
-        match self {
-            Self::Rust => "target/wasm32-wasip2/release/app.wasm",
-            Self::Guestbook => "target/wasm32-wasip2/release/guestbook.wasm",
-            Self::Javascript | Self::Python | Self::Go => "app.wasm",
         }
     }
 }

@@ -1,34 +1,42 @@
-//! `bench languages`: deploy times and request rates of the project templates, and of an application with state.
+//! `bench languages`: the edit loop and the request rates of the project templates, and of an application with state.
 //!
-//! Each language gets a fresh cluster, so its first deploy finds no compiled code. Builds are not timed. A deploy lasts from starting
-//! `coracle run` on a built binary to the first 200 of that version from its Pod IP. The steps are:
+//! Each language gets a fresh cluster and an empty `CORACLE_CACHE_DIR`. The caches of npm, pip, Cargo and Go are left
+//! as they are. The steps are:
 //!
-//! 1. The first deploy.
-//! 2. A deploy of the same app, after one string in its source has changed.
-//! 3. `wasmtime compile` of the first version, the peer of all deploy times.
-//! 4. The request rates of the first version and its peers.
-//! 5. A `coracle agent` joins, and the Deployment moves to it. The time runs from that update. The agent's CPU time, which includes
-//!    its exited children, shows whether it compiled.
+//! 1. The first build, with `coracle run --dry-run`. It runs outside the testbed, which reaches no package registry.
+//! 2. The first deploy, from starting `coracle run --watch` to the first response at the URL that it prints.
+//! 3. The request rates at that URL, and those of the peer.
+//! 4. Edits of one string, each from saving the file to the new response at that URL. The client reaches the API
+//!    server through a relay, which counts the bytes that it sends.
+//! 5. A `coracle agent` joins, and the Deployment moves to it. The time runs from that update to the first response of
+//!    the new Pod. The agent's CPU time, which includes its exited children, shows whether it compiled.
 
 mod app;
 mod language;
 mod project;
 mod rates;
+mod relay;
 
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use clap::ValueEnum;
-use tokio::process::Command;
+use k8s_openapi::api::apps::v1::Deployment;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
 
 pub use self::language::Language;
 use self::{app::App, project::Project};
 use crate::{
     Arguments,
     agent::Agent,
-    cluster::Cluster,
-    command,
+    cluster::{Cluster, PodWatch, core_path},
+    deadline::with_timeout,
     error::BenchError,
-    report::{Better, Report, progress},
+    load,
+    report::{Report, progress},
     testbed::{Role, Testbed, on_new_thread, with_testbed},
 };
 
@@ -36,19 +44,19 @@ use crate::{
 pub const DEPLOY: &str = "deploy";
 pub const REQUESTS: &str = "requests";
 /// The limit on a step that builds or compiles a guest.
-const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(600);
 const FURTHER_NODE: &str = "further-node";
 
 /// A part of `languages`. The variant names are the command-line values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Part {
-    /// The first deploy, a deploy after a change, and one on a further node, compared with `wasmtime compile`
+    /// The first build and deploy, the time and bytes of an edit, and a deploy on a further node
     Deploy,
-    /// Requests per second, compared with `wasmtime serve`, workerd or a native build
+    /// Requests per second, compared with `wasmtime serve`, workerd, gunicorn or a native build
     Requests,
 }
 
-/// A fresh cluster, and the first version of one language's project.
+/// A fresh cluster, and one language's built project.
 struct Setup<'a> {
     arguments: &'a Arguments,
     testbed: &'a Testbed<'a>,
@@ -58,12 +66,15 @@ struct Setup<'a> {
 
 pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     for &language in &arguments.languages {
-        // The toolchains download packages, which they cannot do in the testbed's network namespace.
-        let [project, changed] = &on_new_thread(async || Project::build_versions(arguments, language).await)?;
+        progress(&format!("languages: building {language}"));
+        let project = &on_new_thread(async || Project::create(arguments, language).await)?;
+        let build_time = on_new_thread(async || project.build(arguments).await)?;
+        if arguments.language_parts.contains(&Part::Deploy) && arguments.build_cache.is_none() {
+            report.record(deploy_figure(language, "first build"), "s", build_time.as_secs_f64());
+        }
 
         with_testbed(arguments, async |testbed| {
-            let work =
-                async |cluster: &Cluster| Setup { arguments, testbed, cluster, project }.measure(changed, report).await;
+            let work = async |cluster: &Cluster| Setup { arguments, testbed, cluster, project }.measure(report).await;
             testbed.run(Role::Up, &[], work).await
         })?;
     }
@@ -75,55 +86,78 @@ pub fn figure(language: Language, what: &str) -> String {
     format!("languages, {language}: {what}")
 }
 
+fn deploy_figure(language: Language, step: &str) -> String {
+    figure(language, &format!("{DEPLOY}, Coracle, {step}"))
+}
+
 impl Setup<'_> {
-    async fn measure(&self, changed: &Project, report: &mut Report) -> Result<(), BenchError> {
+    async fn measure(&self, report: &mut Report) -> Result<(), BenchError> {
         let language = self.project.language;
-        let has_part = |part| self.arguments.language_parts.contains(&part);
-        if !has_part(Part::Deploy) {
-            return rates::measure(self, report).await;
-        }
-
         progress(&format!("languages: deploying {language}"));
-        let mut app = App::new(self.arguments, self.cluster, "app");
-        let first = app.run(self.project, None).await?;
-        let after_change = app.run(changed, None).await?;
-        let compile_time = self.compile_with_wasmtime().await?;
+        let app = App::start(self.arguments, self.cluster, self.project).await?;
 
-        let record = |report: &mut Report, step: &str, time: Duration| {
-            report.record(figure(language, &format!("{DEPLOY}, Coracle, {step}")), "s", time.as_secs_f64());
-            let ratio = figure(language, &format!("{DEPLOY}, {step}, Coracle / wasmtime compile"));
-            report.record_ratio(ratio, Better::Lower, time.div_duration_f64(compile_time));
-        };
-        report.record(figure(language, &format!("{DEPLOY}, wasmtime compile")), "s", compile_time.as_secs_f64());
-        record(report, "first time", first.time);
-        record(report, "after a change", after_change.time);
+        if self.arguments.language_parts.contains(&Part::Requests) {
+            rates::measure(self, app.address, report).await?;
+        }
+        if self.arguments.language_parts.contains(&Part::Deploy) {
+            report.record(deploy_figure(language, "first deploy"), "s", app.first_deploy.as_secs_f64());
+            self.measure_edits(app, report).await?;
+            self.measure_further_node(report).await?;
+        }
+        Ok(())
+    }
 
-        // Until the agent joins, all Pods run on the first node.
-        if has_part(Part::Requests) {
-            rates::measure(self, report).await?;
+    async fn measure_edits(&self, mut app: App<'_>, report: &mut Report) -> Result<(), BenchError> {
+        let language = self.project.language;
+        progress(&format!("languages: editing {language}"));
+
+        let mut seconds = Vec::new();
+        let mut kilobytes = Vec::new();
+        for number in 1..=self.arguments.edit_rounds() {
+            let edit = app.edit(number).await?;
+            seconds.push(edit.time.as_secs_f64());
+            kilobytes.push(edit.bytes_sent as f64 / 1e3);
         }
 
+        report.record_rounds(deploy_figure(language, "edit to response"), "s", &seconds);
+        report.record_rounds(figure(language, "sent to the cluster per edit"), "kB", &kilobytes);
+        Ok(())
+    }
+
+    async fn measure_further_node(&self, report: &mut Report) -> Result<(), BenchError> {
+        let language = self.project.language;
         progress(&format!("languages: moving {language} to a further node"));
         let agent = Agent::join(self.arguments, self.testbed, self.cluster, FURTHER_NODE).await?;
         agent.processes.until_idle().await;
-        let cpu_before = agent.processes.cpu_with_exited_children();
-        let moved = app.move_to(FURTHER_NODE, changed).await.map_err(|error| agent.log.explain(error))?;
-        agent.processes.until_idle().await;
+        self.cluster.processes.until_idle().await;
 
-        record(report, "on a further node", moved.time);
+        let cpu_before = agent.processes.cpu_with_exited_children();
+        let moved = with_timeout(BUILD_TIMEOUT, "the Pod on the further node", self.move_to(FURTHER_NODE)).await;
+        let time = moved.map_err(|error| agent.log.explain(error))?;
+        agent.processes.until_idle().await;
         let cpu = agent.processes.cpu_with_exited_children() - cpu_before;
+
+        report.record(deploy_figure(language, "on a further node"), "s", time.as_secs_f64());
         report.record(figure(language, "CPU of the further node for the deploy"), "s", cpu);
-        app.delete().await
+        // The agent must remove its Pod before it is killed.
+        self.cluster.delete_namespace().await
     }
 
-    /// Compiles the project to [`Project::precompiled`], and returns the wall time.
-    async fn compile_with_wasmtime(&self) -> Result<Duration, BenchError> {
-        let mut compile = Command::new(self.arguments.wasmtime());
-        compile.args(["compile", "-Ccache=n", "-o"]).arg(self.project.precompiled()).arg(self.project.binary());
+    /// Moves the app to `node`, and returns the time until its Pod there responds.
+    async fn move_to(&self, node: &str) -> Result<Duration, BenchError> {
+        let selector = format!("fieldSelector=spec.nodeName%3D{node}");
+        let mut watch = PodWatch::open(&self.cluster.client, &core_path("pods"), &selector).await?;
+        let patch = Patch::Merge(json!({"spec": {"template": {"spec": {"nodeName": node}}}}));
 
-        self.cluster.processes.until_idle().await;
         let started = Instant::now();
-        command::output_within(COMPILE_TIMEOUT, &mut compile).await?;
+        self.cluster.api::<Deployment>().patch(project::NAME, &PatchParams::default(), &patch).await?;
+        let pod = loop {
+            let pod = watch.next().await?;
+            if pod.is_ready() {
+                break pod;
+            }
+        };
+        load::until_ok(SocketAddr::new(pod.ip()?, self.arguments.port), "/").await?;
         Ok(started.elapsed())
     }
 }

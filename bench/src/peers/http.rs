@@ -1,6 +1,6 @@
-//! The HTTP servers that run the same app as a Pod: `wasmtime serve` and workerd.
+//! The HTTP servers that run the same app as a Pod: `wasmtime serve`, workerd and gunicorn.
 
-use std::{fs, net::SocketAddr, path::Path};
+use std::{fs, net::SocketAddr, num::NonZero, path::Path, thread};
 
 use tokio::process::Command;
 
@@ -34,7 +34,7 @@ impl HttpServer {
     }
 }
 
-/// Serves `component`, which may be precompiled. Each instance serves `reuse` requests, or else one.
+/// Serves `component`. Each instance serves `reuse` requests, or else one.
 pub async fn wasmtime_serve(
     arguments: &Arguments,
     dir: &Path,
@@ -43,19 +43,26 @@ pub async fn wasmtime_serve(
 ) -> Result<HttpServer, BenchError> {
     let address = free_address()?;
     let mut serve = Command::new(arguments.wasmtime());
-    serve.args(["serve", "-Scli", "--allow-precompiled", "--addr", &address.to_string()]);
+    serve.args(["serve", "-Scli", "--addr", &address.to_string()]);
     serve.args(["--max-instance-reuse-count", &reuse.unwrap_or(1).to_string()]).arg(component);
     HttpServer::start(arguments, dir, "wasmtime", title(&arguments.wasmtime()).await?, address, &mut serve).await
 }
 
-/// Serves `script`, a file in `dir`, as a service worker. One V8 isolate on one thread serves all requests.
-pub async fn workerd(arguments: &Arguments, dir: &Path, script: &Path) -> Result<HttpServer, BenchError> {
+/// Bundles the module `entry` into `dir`, and serves it. One V8 isolate on one thread serves all requests.
+pub async fn workerd(arguments: &Arguments, dir: &Path, entry: &Path) -> Result<HttpServer, BenchError> {
+    let mut bundle = Command::new(&arguments.esbuild);
+    let script = command::output(bundle.args(["--bundle", "--format=esm"]).arg(entry)).await?;
+    let module = dir.join("worker.js");
+    fs::write(&module, script).map_err(BenchError::file(&module))?;
+
     let address = free_address()?;
-    let script = script.strip_prefix(dir).unwrap_or(script).display();
     let config = format!(
         r#"using Workerd = import "/workerd/workerd.capnp";
 const config :Workerd.Config = (
-  services = [(name = "app", worker = (serviceWorkerScript = embed "{script}", compatibilityDate = "2026-01-01"))],
+  services = [(name = "app", worker = (
+    modules = [(name = "worker.js", esModule = embed "worker.js")],
+    compatibilityDate = "2026-01-01",
+  ))],
   sockets = [(name = "http", address = "{address}", http = (), service = "app")],
 );
 "#
@@ -64,13 +71,23 @@ const config :Workerd.Config = (
     fs::write(&file, config).map_err(BenchError::file(&file))?;
 
     let mut serve = Command::new(&arguments.workerd);
-    // Without `--verbose`, workerd discards the output of `console.log`.
-    serve.args(["serve", "--verbose"]).arg(file);
+    serve.arg("serve").arg(file);
     HttpServer::start(arguments, dir, "workerd", title(&arguments.workerd).await?, address, &mut serve).await
 }
 
-/// Returns the name and version that `program` prints.
+/// Serves the WSGI app `app:app` of `project`, with one sync worker per core.
+pub async fn gunicorn(arguments: &Arguments, dir: &Path, project: &Path) -> Result<HttpServer, BenchError> {
+    let address = free_address()?;
+    let workers = thread::available_parallelism().map_or(1, NonZero::get);
+    let mut serve = Command::new(&arguments.gunicorn);
+    serve.args(["--bind", &address.to_string(), "--workers", &workers.to_string(), "--no-control-socket"]);
+    serve.arg("--chdir").arg(project).arg("app:app").env("PYTHONDONTWRITEBYTECODE", "1");
+    HttpServer::start(arguments, dir, "gunicorn", title(&arguments.gunicorn).await?, address, &mut serve).await
+}
+
+/// Returns the name and version that `program` prints, as `NAME VERSION` or `NAME (version VERSION)`.
 async fn title(program: &Path) -> Result<String, BenchError> {
     let version = command::output(Command::new(program).arg("--version")).await?;
+    let version = version.replace("(version", "").replace(')', "");
     Ok(version.split_whitespace().take(2).collect::<Vec<_>>().join(" "))
 }

@@ -5,16 +5,22 @@ mod kubernetes;
 pub mod nginx;
 mod valkey;
 
-use std::{path::Path, process::Stdio};
+use std::{path::Path, process::Stdio, time::Duration};
 
 use tokio::process::{Child, Command};
 
 pub use self::{
-    http::{HttpServer, wasmtime_serve, workerd},
+    http::{HttpServer, gunicorn, wasmtime_serve, workerd},
     kubernetes::Kubernetes,
     valkey::Valkey,
 };
-use crate::{Arguments, command::Log, deadline::with_deadline, error::BenchError, processes::Processes};
+use crate::{
+    Arguments,
+    command::Log,
+    deadline::{DEADLINE, with_timeout},
+    error::BenchError,
+    processes::Processes,
+};
 
 /// A peer's process, killed on drop.
 pub struct Daemon {
@@ -38,12 +44,26 @@ impl Daemon {
         Ok(Self { name, child, log })
     }
 
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
     /// Awaits `ready`, and fails with the end of the log if the process exits or the deadline passes.
     pub async fn wait_until<T>(&mut self, ready: impl Future<Output = Result<T, BenchError>>) -> Result<T, BenchError> {
         let what = format!("{} to start", self.name);
+        self.wait_within(DEADLINE, &what, ready).await
+    }
+
+    /// Like [`Self::wait_until`], for a step that is known to be slow. `what` names the awaited event.
+    pub async fn wait_within<T>(
+        &mut self,
+        timeout: Duration,
+        what: &str,
+        event: impl Future<Output = Result<T, BenchError>>,
+    ) -> Result<T, BenchError> {
         let result = tokio::select! {
-            result = with_deadline(&what, ready) => result,
-            _ = self.child.wait() => Err(BenchError::Other(format!("failed to start {}: it exited", self.name))),
+            result = with_timeout(timeout, what, event) => result,
+            _ = self.child.wait() => Err(BenchError::Other(format!("failed to wait for {what}: {} exited", self.name))),
         };
         result.map_err(|error| self.log.explain(error))
     }

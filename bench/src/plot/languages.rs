@@ -42,11 +42,10 @@ pub fn render(run: &StoredRun) -> Option<String> {
     }
 
     let panels = [
-        panel("Seconds to deploy a built binary (lower is better)", &headings, &deploys, bottom),
+        panel("Seconds to build and deploy (lower is better)", &headings, &deploys, bottom),
         panel("Requests per second (higher is better)", &headings, &requests, bottom),
     ];
-    let caption =
-        "Logarithmic axes. Peers are grey. Coracle uses a new instance per request, except where a number is given.";
+    let caption = "Logarithmic axes. Peers are grey. The templates reuse instances, and the guestbook does not.";
     Some(document("Deploy times and request rates by language", &panels, PANEL_WIDTH, bottom + FOOTER_HEIGHT, caption))
 }
 
