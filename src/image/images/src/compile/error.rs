@@ -8,7 +8,7 @@ use std::{
 
 use wasm_binary::backend::BackendError;
 
-use super::child::COMPILE_TIMEOUT;
+use super::child::{CPU_SECONDS_MAX, STALL_TIMEOUT};
 
 /// A compilation failure.
 #[derive(Debug, thiserror::Error)]
@@ -37,9 +37,12 @@ pub enum CompileError {
     /// The child's exit status or stderr cannot be read.
     #[error("failed to wait for the compiler: {0}")]
     Wait(#[source] io::Error),
-    /// The child did not finish in time.
-    #[error("the compiler timed out after {} s", COMPILE_TIMEOUT.as_secs())]
-    Timeout,
+    /// The child exceeded its `RLIMIT_CPU`.
+    #[error("the compiler exceeded its limit of {} s of CPU time", CPU_SECONDS_MAX)]
+    CpuLimit,
+    /// The child hangs.
+    #[error("the compiler made no progress for {} s", STALL_TIMEOUT.as_secs())]
+    Stalled,
     /// The child failed for another reason than invalid input.
     #[error("the compiler exited with code {code}: {stderr}")]
     Exited {

@@ -10,7 +10,7 @@ use k8s_openapi::api::{apps::v1::DeploymentSpec, core::v1::Pod};
 use kube::{Api, ResourceExt, api::DeleteParams};
 use tokio::{task::spawn_blocking, time::Instant};
 
-use super::{Flow, Progress, Session};
+use super::{Flow, Progress, Pulls, Session};
 use crate::{
     CliError,
     output::{print_hint, printable},
@@ -78,6 +78,7 @@ impl Session<'_> {
             staged: is_staged.then_some(deployed),
             built_at: build.finished,
             deadline: Some(Instant::now() + Duration::from_secs(self.options.timeout.into())),
+            pulls: Pulls::default(),
             status: Status::Progressing,
             was_ready: false,
             had_pods: false,

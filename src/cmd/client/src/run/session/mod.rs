@@ -2,6 +2,7 @@
 
 mod deploy;
 mod outcome;
+mod pulls;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -14,6 +15,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
+use self::pulls::Pulls;
 use super::{
     Build, Run, RunError, Target, completion,
     health::HealthFailure,
@@ -66,6 +68,7 @@ struct Progress {
     built_at: Instant,
     /// Cleared once the status has left `Progressing`.
     deadline: Option<Instant>,
+    pulls: Pulls,
     status: Status,
     was_ready: bool,
     had_pods: bool,
@@ -136,6 +139,7 @@ impl<'a> Session<'a> {
             }
 
             let deadline = self.current.as_ref().and_then(|current| current.deadline);
+            let reminder = deadline.and(self.current.as_ref()).and_then(|current| current.pulls.next_reminder());
             step = tokio::select! {
                 Some(build) = builds.next() => match build {
                     Ok(build) => self.deploy(build).await,
@@ -148,6 +152,12 @@ impl<'a> Session<'a> {
                         Ok(Flow::Continue)
                     }
                 },
+                () = async { sleep_until(reminder.expect("checked by the guard")).await }, if reminder.is_some() => {
+                    if let Some(line) = self.current.as_mut().and_then(|current| current.pulls.remind(Instant::now())) {
+                        print_hint(&printable(&line));
+                    }
+                    Ok(Flow::Continue)
+                }
                 () = async { sleep_until(deadline.expect("checked by the guard")).await }, if deadline.is_some() => {
                     let error = self.time_out();
                     Err(self.recover(error).await)
@@ -182,6 +192,10 @@ impl<'a> Session<'a> {
             status = Status::Progressing;
         }
         for event in self.observer.take_events(&pods) {
+            if let Some(restart) = current.deadline.and_then(|_| current.pulls.observe(&event, Instant::now())) {
+                current.deadline = Some(restart + Duration::from_secs(self.options.timeout.into()));
+            }
+
             if let Some(cause) = rollout::creation_failure(&event) {
                 status = Status::Failed(format!("failed to start: {cause}"));
             } else if let Some(line) = rollout::describe_event(&event)
