@@ -43,6 +43,11 @@ impl InstanceOptions {
             true => builder.envs(&environment.service_env.merged(&environment.env)),
             false => builder.envs(&environment.env),
         };
+        // Go takes its working directory from this variable.
+        let working_dir = environment.filesystem.working_dir();
+        if working_dir.parent().is_some() && environment.env.iter().all(|(name, _)| name != "PWD") {
+            builder.env("PWD", working_dir.to_string_lossy());
+        }
         environment.container.console.configure_wasi(&mut builder);
         environment.filesystem.configure_wasi(&mut builder, is_module)?;
 
@@ -66,6 +71,8 @@ pub struct InstanceState {
     pub(crate) file_permits: FilePermits,
     /// The open devices, by the index of their descriptor in `table`.
     pub(crate) devices: BTreeMap<u32, Arc<DeviceFile>>,
+    /// The indexes in `table` of the directories that paths are redirected to, by the index of their preopen.
+    pub(crate) redirect_dirs: BTreeMap<usize, u32>,
     http: WasiHttpCtx,
     capabilities: CapabilitiesState,
     host_resources: HostResources,
@@ -92,6 +99,7 @@ impl InstanceState {
             capabilities: environment.capabilities.instance_state(),
             file_permits,
             devices: BTreeMap::new(),
+            redirect_dirs: BTreeMap::new(),
             host_resources: HostResources::new(container.memory.clone()),
             limiter: options.limiter,
         };

@@ -146,3 +146,40 @@ async fn container_stopped_before_its_start_has_a_start_time() {
     assert_eq!((status.state(), status.exit_code), (ContainerState::ContainerExited, 137));
     assert!(status.started_at >= status.created_at && status.started_at == status.finished_at, "{status:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relative_and_absolute_paths_open_with_a_working_directory() {
+    let node = Node::start().await;
+    for (name, content) in [("root/app/near", "near\n"), ("root/srv/far", "far\n"), ("volume/key", "key\n")] {
+        let path = node.path(name);
+        std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+        std::fs::write(path, content).expect("a file");
+    }
+    std::fs::create_dir(node.path("root/app/data")).expect("a mount point");
+    let mount = |host: &str, container: &str, readonly| v1::Mount {
+        host_path: node.path(host).to_string_lossy().into_owned(),
+        container_path: container.to_owned(),
+        readonly,
+        ..Default::default()
+    };
+
+    for guest in ["probe", "probe-p1"] {
+        let image = node.image(guest).await;
+        let (sandbox, _) = node.sandbox(guest).await;
+        let run = async |name: &str, args: &[&str]| {
+            let mounts = vec![mount("root", "/", false), mount("volume", "/app/data", true)];
+            let config =
+                v1::ContainerConfig { mounts, working_dir: "/app".to_owned(), ..container(name, &image, args) };
+            node.run_to_completion(&sandbox, config).await
+        };
+
+        let status = run("read", &["cat", "near", "/app/near", "/srv/far", "data/key"]).await;
+        assert_eq!(node.log(&status), ["stdout near", "stdout near", "stdout far", "stdout key"], "{guest}");
+        assert_eq!(node.log(&run("list", &["ls", "data"]).await), ["stdout key"], "{guest}");
+        assert_eq!(node.log(&run("env", &["env"]).await), ["stdout PWD=/app"], "{guest}");
+
+        assert_eq!(run("read-only", &["write", "data/key", "x"]).await.exit_code, 1, "{guest}");
+        assert_eq!(run("write", &["write", "/srv/new", guest]).await.exit_code, 0, "{guest}");
+        assert_eq!(std::fs::read_to_string(node.path("root/srv/new")).expect("a file"), guest);
+    }
+}

@@ -188,7 +188,10 @@ async fn guest_has_only_the_given_devices_and_permissions() {
             format!("{other} Err(NotFound) Err(NotFound) Err(NotFound)"),
         ];
         assert_eq!(run("try", &args).await, expected, "{guest}");
-        assert_eq!(run("list", &["ls", "/dev"]).await, ["bus", "empty", "in", "termination-log"], "{guest}");
+        let names = ["bus", "empty", "in", "null", "random", "termination-log", "urandom", "zero"];
+        assert_eq!(run("list", &["ls", "/dev"]).await, names, "{guest}");
+        let standard = run("standard", &["try-devices", "/dev/zero"]).await;
+        assert_eq!(standard, ["/dev/zero Ok(true) Ok(2) Ok(1)"], "{guest}");
 
         run("say", &["write", "/dev/termination-log", guest]).await;
         assert_eq!(fs::read_to_string(&message).expect("a message"), guest);

@@ -3,13 +3,14 @@
 //! WASI has no mount table. A guest gets a list of open directories with their names, and its libc resolves a path in
 //! the preopen with the longest matching name. So the root and each mounted directory are preopens, and a mounted
 //! *file* is linked or copied into the container's private root (see [`rootfs`]). So is a placeholder for each of its
-//! [`devices`].
+//! [`devices`]. A path that a guest resolves in the wrong directory gets a [`redirect`].
 //!
 //! Paths that the host resolves for a guest follow the same rule, and a symlink never leaves its preopen.
 
 mod deferred;
 pub(crate) mod devices;
 mod file_permits;
+mod redirect;
 mod rootfs;
 pub(crate) mod shadows;
 mod termination_log;
@@ -309,7 +310,7 @@ impl Filesystem {
     }
 
     /// Preview 1 has no working directory, so its libc resolves relative paths in a preopen named `.`. That preopen
-    /// also shadows `/`, so the directories that guests commonly address by absolute path get preopens of their own.
+    /// also shadows `/`, which [`redirect`] makes up for. The most common absolute paths get preopens of their own.
     fn preopen_working_dir(&self, builder: &mut WasiCtxBuilder) -> wasmtime::Result<()> {
         let working_dir = self.working_dir.as_path();
         let open = |path: &Path| {

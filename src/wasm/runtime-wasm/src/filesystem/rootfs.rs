@@ -16,7 +16,7 @@ use fs_utils::{
 use runtime_ipc::deferred_files::create_file;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags};
 
-use super::{Device, Filesystem, HOSTS, Mount, MountError, Preopen, TMP, with_source};
+use super::{DEV, Device, Filesystem, HOSTS, Mount, MountError, Preopen, TMP, devices::standard, with_source};
 
 /// The file beside the private directories that marks them as complete.
 const POPULATED: &str = "populated";
@@ -65,6 +65,16 @@ fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
     {
         let tmp = create_dirs(&preopen.mount.host, relative)?;
         fs::set_permissions(&tmp, fs::Permissions::from_mode(0o1777)).map_err(prepare_error("chmod", &tmp))?;
+    }
+
+    if let (preopen, relative) = filesystem.preopen_of(Path::new(DEV))
+        && preopen.private
+    {
+        let dev = create_dirs(&preopen.mount.host, relative)?;
+        for name in standard::DEVICES {
+            // The image may have the entry already, and the device opens without one.
+            let _ = create_socket_node(&dev.join(name));
+        }
     }
 
     for mount in &filesystem.file_mounts {
@@ -138,8 +148,12 @@ fn create_placeholder(filesystem: &Filesystem, device: &Device) -> Result<(), Mo
     let parent = create_dirs(&preopen.mount.host, relative.parent().unwrap_or(relative))?;
     let target = parent.join(relative.file_name().unwrap_or_default());
     ignore_not_found(fs::remove_file(&target))
-        .and_then(|()| Ok(rustix::fs::mknodat(CWD, &target, FileType::Socket, Mode::RUSR | Mode::WUSR, 0)?))
+        .and_then(|()| create_socket_node(&target))
         .map_err(prepare_error("add a device at", &target))
+}
+
+fn create_socket_node(path: &Path) -> io::Result<()> {
+    Ok(rustix::fs::mknodat(CWD, path, FileType::Socket, Mode::RUSR | Mode::WUSR, 0)?)
 }
 
 /// A hard link lets the host see the guest's writes. WASI has no per-file permissions, so a read-only file is copied,

@@ -236,3 +236,25 @@ fn host_reads_of_deferred_files_create_nothing_and_need_no_kubelet() {
     let error = filesystem.resolve(&ca).expect_err("exec needs the kubelet for a volume");
     assert!(error.to_string().contains("the kubelet is unreachable"), "{error}");
 }
+
+#[test]
+fn path_from_a_directory_of_the_root_enters_the_deepest_mount() {
+    use super::redirect::Intent::{Change, Lookup};
+
+    let host = Host::new();
+    let mounts = [writable(host.dir("outer"), "/var/data"), read_only(host.dir("inner"), "/var/data/inner")];
+    let filesystem = host.filesystem(&mounts, false, true).expect("a file system");
+
+    for (dir, path, intent, expected) in [
+        ("", "var/data/key", Change, Some((1, "key"))),
+        ("", "./var/data/inner/a/b", Lookup, Some((2, "a/b"))),
+        ("var", "data/", Lookup, Some((1, ""))),
+        ("var", "data", Change, None),
+        ("var", "database", Lookup, None),
+        ("var", "data/../log", Lookup, None),
+        ("app", "data/key", Lookup, None),
+    ] {
+        let dir = fs::File::open(host.path("container/root").join(dir)).expect("open a directory");
+        assert_eq!(filesystem.find_mount(&dir, path, intent), expected, "{path}");
+    }
+}

@@ -46,8 +46,11 @@ impl Filesystem {
         }
     }
 
-    /// Returns whether `path` is one of the container's devices.
+    /// Returns whether `path` is a standard device or one of the container's.
     pub(in crate::filesystem) async fn is_device(&self, path: GuestPath<'_>) -> bool {
+        if self.device_dir(&path.dir, path.path).is_some() {
+            return true;
+        }
         !self.devices.is_empty() && matches!(self.find_device(path).await, Ok(Some(_)))
     }
 

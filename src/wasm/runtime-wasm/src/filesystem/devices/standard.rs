@@ -1,7 +1,7 @@
 //! `/dev/null`, `/dev/zero`, `/dev/random` and `/dev/urandom`, which every container has.
 //!
-//! Placeholders would cost files in every container. Instead, a guest's `open` of exactly such a path is redirected to the host's
-//! directory. The devices do not appear in listings or to `stat`.
+//! Each has a placeholder for listings and `stat`. A guest's `open` of exactly such a path is redirected to the host's
+//! directory.
 
 use std::{
     fs::{self, File},
@@ -17,7 +17,7 @@ use wasmtime_wasi::{
 
 use crate::filesystem::{DEV, Filesystem};
 
-const DEVICES: [&str; 4] = ["null", "zero", "random", "urandom"];
+pub(in crate::filesystem) const DEVICES: [&str; 4] = ["null", "zero", "random", "urandom"];
 const MAJOR: u32 = 1;
 const MINORS: [u32; 4] = [3, 5, 8, 9];
 

@@ -4,7 +4,7 @@
 //! reservation from the container's [`DiskQuota`] and call wasmtime's implementation. Output streams are implemented
 //! here, because they write after the call has returned. The functions that open a file also take a permit from the
 //! instance's [`FilePermits`](super::FilePermits). A function can be shadowed only once, so these also dispatch to the
-//! container's [`devices`](super::devices).
+//! container's [`devices`](super::devices), and apply each path's [`redirect`](super::redirect).
 
 pub(crate) mod p1;
 mod p2;
@@ -30,7 +30,10 @@ use wasmtime::{
 use wasmtime_wasi::{FsPerms, OpenMode, filesystem::Descriptor, runtime::spawn_blocking};
 
 pub(crate) use self::p2::open_at;
-use super::devices::{DeviceFile, lookup};
+use super::{
+    devices::{DeviceFile, lookup},
+    redirect::{Intent, has_entry, missing_name},
+};
 use crate::{fairness::Permit, instance::InstanceState};
 
 /// Shadows the functions of `wasi:filesystem`, which must be in `linker` already.
@@ -157,6 +160,54 @@ fn device_dir(state: &mut InstanceState, dir: &Resource<Descriptor>, path: &str)
     let devices = state.table.push(devices).ok()?;
     attach_permit(state, &devices, permit);
     Some(devices.rep())
+}
+
+/// Returns the directory and the path that a component's call applies to.
+fn locate(
+    state: &mut InstanceState,
+    mut dir: Resource<Descriptor>,
+    path: String,
+    intent: Intent,
+) -> (Resource<Descriptor>, String) {
+    if let Some(working_dir) = fall_back(state, &dir, &path, intent) {
+        dir = working_dir;
+    }
+
+    let mount = state.table.get(&dir).ok().and_then(|dir| state.files.find_mount(host_file(dir), &path, intent));
+    let Some((index, rest)) = mount else { return (dir, path) };
+    match redirect_dir(state, index) {
+        Some(mount) if rest.is_empty() => (mount, ".".to_owned()),
+        Some(mount) => (mount, rest.to_owned()),
+        None => (dir, path),
+    }
+}
+
+/// Returns the working directory if it has the start of `path`, and `dir` is the root and lacks that.
+fn fall_back(
+    state: &mut InstanceState,
+    dir: &Resource<Descriptor>,
+    path: &str,
+    intent: Intent,
+) -> Option<Resource<Descriptor>> {
+    let index = state.files.working_dir_index()?;
+    let dir = host_file(state.table.get(dir).ok()?);
+    let name = missing_name(dir, path, intent).filter(|_| state.files.is_in_root(dir, Path::new("/")))?;
+
+    let working_dir = redirect_dir(state, index)?;
+    has_entry(host_file(state.table.get(&working_dir).ok()?), name).then_some(working_dir)
+}
+
+/// Opens the target of a redirect once per instance. The guest has no handle to it.
+fn redirect_dir(state: &mut InstanceState, index: usize) -> Option<Resource<Descriptor>> {
+    if let Some(rep) = state.redirect_dirs.get(&index) {
+        return Some(Resource::new_borrow(*rep));
+    }
+
+    let permit = state.file_permits.acquire().ok()?;
+    let dir = state.table.push(state.files.open_index(index)?).ok()?;
+    attach_permit(state, &dir, permit);
+    state.redirect_dirs.insert(index, dir.rep());
+    Some(Resource::new_borrow(dir.rep()))
 }
 
 fn is_writable(descriptor: &Descriptor) -> bool {

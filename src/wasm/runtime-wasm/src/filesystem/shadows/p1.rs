@@ -34,6 +34,7 @@ use crate::{
             p1::{OpenDevice, OpenDevices, to_errno},
             standard,
         },
+        redirect::{Intent, ROOT, has_entry, missing_name},
     },
     instance::ModuleState,
 };
@@ -50,6 +51,8 @@ const FILETYPE_OFFSET: u32 = 16;
 pub(crate) struct OpenFiles {
     filesystem: Arc<Filesystem>,
     files: HashMap<i32, OpenFile>,
+    /// In their original order, since the guest can close and renumber them.
+    preopens: Vec<Weak<File>>,
     devices: OpenDevices,
 }
 
@@ -65,8 +68,27 @@ impl OpenFiles {
     pub fn new(filesystem: Arc<Filesystem>, wasi: &mut WasiP1Ctx) -> Self {
         // The first call on any file descriptor adds the preopens to the resource table. Stdin is not seekable, so this one fails.
         let _ = wasi.fd_tell(&mut GuestMemory::Unshared(&mut []), Fd::from(0));
-        let files = (FIRST_PREOPEN..).zip(unknown_files(wasi, false)).collect();
-        Self { filesystem, files, devices: OpenDevices::new() }
+        let opened: Vec<_> = unknown_files(wasi, false).collect();
+        let preopens = opened.iter().map(|open| open.file.clone()).collect();
+        Self { filesystem, files: (FIRST_PREOPEN..).zip(opened).collect(), preopens, devices: OpenDevices::new() }
+    }
+
+    /// Returns the preopen that `path` belongs to instead of `dir`, and the suffix of `path` to resolve in it.
+    fn redirect<'p>(&self, dir: i32, path: &'p str, intent: Intent) -> Option<(i32, &'p str)> {
+        let preopen = |index: usize| self.preopens.get(index)?.upgrade();
+        let dir = self.files.get(&dir)?.file.upgrade()?;
+        let root = self
+            .filesystem
+            .working_dir_index()
+            .and_then(preopen)
+            .filter(|working_dir| Arc::ptr_eq(working_dir, &dir))
+            .and_then(|_| missing_name(&dir, path, intent))
+            .and_then(|name| preopen(ROOT).filter(|root| has_entry(root, name)));
+
+        let mount = self.filesystem.find_mount(root.as_ref().unwrap_or(&dir), path, intent);
+        let (index, rest) = mount.or(root.map(|_| (ROOT, path)))?;
+        let target = Arc::downgrade(&preopen(index)?);
+        self.files.iter().find(|(_, open)| open.file.ptr_eq(&target)).map(|(fd, _)| (*fd, rest))
     }
 
     fn guest_path<'a>(&self, dir: i32, lookup: i32, path: &'a str) -> Option<GuestPath<'a>> {
@@ -107,12 +129,19 @@ macro_rules! shadow {
     };
 }
 
-/// Defines the function `$name` as wasmtime's, preceded by the reservation `$reserve`.
+/// Defines the function `$name` as wasmtime's, preceded by the redirects of its paths and the reservation `$reserve`.
 macro_rules! metered {
-    ($linker:ident, $module:ident, $name:ident, |$call:ident, $($argument:ident: $type:ty),+| $reserve:expr) => {
-        shadow!($linker, $module, $name, |$call, $($argument: $type),+| match $reserve.await {
-            Ok(_reservation) => abi::$name($call.wasi, &mut $call.memory, $($argument),+).await?,
-            Err(errno) => errno as i32,
+    (
+        $linker:ident, $module:ident, $name:ident,
+        $([$dir:ident, $path:ident, $length:ident, $intent:ident],)*
+        |$call:ident, $($argument:ident: $type:ty),+| $reserve:expr
+    ) => {
+        shadow!($linker, $module, $name, |$call, $($argument: $type),+| {
+            $(let ($dir, $path, $length) = $call.locate($dir, $path, $length, Intent::$intent);)*
+            match $reserve.await {
+                Ok(_reservation) => abi::$name($call.wasi, &mut $call.memory, $($argument),+).await?,
+                Err(errno) => errno as i32,
+            }
         })
     };
 }
@@ -144,31 +173,76 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
     metered!(linker, module, fd_filestat_set_size, |call, fd: i32, size: i64| {
         call.reserve(fd, Operation::SetSize(size.cast_unsigned()))
     });
-    metered!(linker, module, path_create_directory, |call, dir: i32, path: i32, length: i32| {
-        call.reserve(dir, Operation::Create(call.path(path, length)))
+    metered!(
+        linker,
+        module,
+        path_create_directory,
+        [dir, path, length, Change],
+        |call, dir: i32, path: i32, length: i32| call.reserve(dir, Operation::Create(call.path(path, length)))
+    );
+    metered!(
+        linker,
+        module,
+        path_symlink,
+        [dir, path, length, Change],
+        |call, old: i32, old_length: i32, dir: i32, path: i32, length: i32| {
+            call.reserve(dir, Operation::Create(call.path(path, length)))
+        }
+    );
+    metered!(
+        linker,
+        module,
+        path_link,
+        [old_dir, old, old_length, Lookup],
+        [dir, path, length, Change],
+        |call, old_dir: i32, flags: i32, old: i32, old_length: i32, dir: i32, path: i32, length: i32| {
+            call.reserve(dir, Operation::Create(call.path(path, length)))
+        }
+    );
+    metered!(
+        linker,
+        module,
+        path_rename,
+        [old_dir, old, old_length, Change],
+        [dir, path, length, Change],
+        |call, old_dir: i32, old: i32, old_length: i32, dir: i32, path: i32, length: i32| {
+            call.reserve(dir, Operation::Rename(call.path(path, length)))
+        }
+    );
+
+    shadow!(linker, module, path_remove_directory, |call, dir: i32, path: i32, length: i32| {
+        let (dir, path, length) = call.locate(dir, path, length, Intent::Change);
+        abi::path_remove_directory(call.wasi, &mut call.memory, dir, path, length).await?
     });
-    metered!(linker, module, path_symlink, |call, old: i32, old_length: i32, dir: i32, path: i32, length: i32| {
-        call.reserve(dir, Operation::Create(call.path(path, length)))
+    shadow!(linker, module, path_unlink_file, |call, dir: i32, path: i32, length: i32| {
+        let (dir, path, length) = call.locate(dir, path, length, Intent::Change);
+        abi::path_unlink_file(call.wasi, &mut call.memory, dir, path, length).await?
     });
-    metered!(linker, module, path_link, |call,
-                                         old_dir: i32,
-                                         flags: i32,
-                                         old: i32,
-                                         old_length: i32,
-                                         dir: i32,
-                                         path: i32,
-                                         length: i32| {
-        call.reserve(dir, Operation::Create(call.path(path, length)))
+    shadow!(linker, module, path_readlink, |call,
+                                            dir: i32,
+                                            path: i32,
+                                            length: i32,
+                                            buffer: i32,
+                                            size: i32,
+                                            out: i32| {
+        match call.locate(dir, path, length, Intent::Lookup) {
+            (_, _, 0) if length != 0 => Errno::Inval as i32,
+            (dir, path, length) => {
+                abi::path_readlink(call.wasi, &mut call.memory, dir, path, length, buffer, size, out).await?
+            }
+        }
     });
-    metered!(linker, module, path_rename, |call,
-                                           old_dir: i32,
-                                           old: i32,
-                                           old_length: i32,
-                                           dir: i32,
-                                           path: i32,
-                                           length: i32| {
-        call.reserve(dir, Operation::Rename(call.path(path, length)))
-    });
+    shadow!(
+        linker,
+        module,
+        path_filestat_set_times,
+        |call, dir: i32, lookup: i32, path: i32, length: i32, accessed: i64, modified: i64, flags: i32| {
+            let (dir, path, length) = call.locate(dir, path, length, Intent::Change);
+            let memory = &mut call.memory;
+            abi::path_filestat_set_times(call.wasi, memory, dir, lookup, path, length, accessed, modified, flags)
+                .await?
+        }
+    );
 
     shadow!(linker, module, path_open, |call,
                                         dir: i32,
@@ -181,6 +255,9 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
                                         fdflags: i32,
                                         out: i32| {
         let Ok(permit) = call.permits.acquire() else { return Ok(Errno::Mfile as i32) };
+        let creates = oflags & i32::from(Oflags::CREAT.bits()) != 0;
+        let has_path = length != 0;
+        let (dir, path, length) = call.locate(dir, path, length, Intent::of_open(creates));
         let name = call.path(path, length);
         let guest_path = call.open.guest_path(dir, lookup, &name);
         let guest_dir = guest_path.as_ref().map(|path| path.dir.clone());
@@ -197,7 +274,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
 
         let devices = guest_dir.as_ref().and_then(|dir| call.open.filesystem.device_dir(dir, &name));
         let mut _reservation = Reservation::default();
-        if devices.is_none() && oflags & i32::from(Oflags::CREAT.bits()) != 0 {
+        if devices.is_none() && creates {
             match call.reserve(dir, Operation::Create(name)).await {
                 Ok(reservation) => _reservation = reservation,
                 Err(errno) => return Ok(errno as i32),
@@ -206,15 +283,20 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
 
         // Preview 1 cannot open a file in a directory that has no descriptor. The guest does not run until the swap is undone.
         let swapped = guest_dir.zip(devices).and_then(|(dir, devices)| swap(call.wasi, &dir, devices));
-        let memory = &mut call.memory;
-        let errno =
+        let errno = if has_path && length == 0 {
+            let opened = call.reopen_dir(dir).await;
+            call.finish(opened, out)?
+        } else {
+            let memory = &mut call.memory;
             abi::path_open(call.wasi, memory, dir, lookup, path, length, oflags, rights, inherited, fdflags, out)
-                .await?;
+                .await?
+        };
         if let Some((devices, original)) = swapped {
             swap(call.wasi, &devices, original);
         }
 
         if errno == SUCCESS {
+            let memory = &mut call.memory;
             let fd = memory.read(GuestPtr::<i32>::new(out.cast_unsigned()))?;
             let file = unknown_files(call.wasi, appends(fdflags)).next().context("the opened file has no resource")?;
             if let Some(Err(error)) = file.file.upgrade().map(|file| lookup::check_opened(&file)) {
@@ -264,6 +346,12 @@ pub(crate) fn add_snapshot_1_to_linker(linker: &mut Linker<ModuleState>) -> wasm
         abi::poll_oneoff(call.wasi, &mut call.memory, subscriptions, events, count, out).await?
     });
     shadow!(linker, module, path_filestat_get, |call, dir: i32, lookup: i32, path: i32, length: i32, out: i32| {
+        let has_path = length != 0;
+        let (dir, path, length) = call.locate(dir, path, length, Intent::Lookup);
+        if has_path && length == 0 {
+            return abi::fd_filestat_get(call.wasi, &mut call.memory, dir, out).await;
+        }
+
         let name = call.path(path, length);
         let errno = abi::path_filestat_get(call.wasi, &mut call.memory, dir, lookup, path, length, out).await?;
         if errno == SUCCESS
@@ -341,6 +429,33 @@ impl<'a> Call<'a> {
     fn path(&self, pointer: i32, length: i32) -> String {
         let path = GuestPtr::<str>::new((pointer.cast_unsigned(), length.cast_unsigned().min(PATH_BYTES_MAX)));
         self.memory.as_cow_str(path).map(String::from).unwrap_or_default()
+    }
+
+    /// Returns the directory and the path that a call applies to. The path of a mount point becomes empty.
+    fn locate(&self, dir: i32, pointer: i32, length: i32, intent: Intent) -> (i32, i32, i32) {
+        let path = self.path(pointer, length);
+        let is_whole = !path.is_empty() && path.len() == length.cast_unsigned() as usize;
+        match self.open.redirect(dir, &path, intent).filter(|_| is_whole) {
+            Some((preopen, rest)) => {
+                let rest = rest.len() as i32;
+                (preopen, pointer.wrapping_add(length - rest), rest)
+            }
+            None => (dir, pointer, length),
+        }
+    }
+
+    /// Returns a new file descriptor for the directory `dir`.
+    async fn reopen_dir(&mut self, dir: i32) -> Result<u32, Error> {
+        let mut name = *b".";
+        let path = GuestPtr::<str>::new((0, name.len() as u32));
+        let memory = &mut GuestMemory::Unshared(&mut name);
+        let lookup = Lookupflags::empty();
+        let flags = Fdflags::empty();
+        let opened = self
+            .wasi
+            .path_open(memory, dir.into(), lookup, path, Oflags::DIRECTORY, Rights::FD_READ, Rights::empty(), flags)
+            .await;
+        Ok(opened?.into())
     }
 
     /// Stores the result of a function at `out`, and returns its errno.

@@ -14,13 +14,15 @@ use wasmtime_wasi::{
     p2::{
         DynInputStream, DynOutputStream, FsResult, OutputStream, Pollable, StreamError, StreamResult,
         bindings::filesystem::types::{
-            DescriptorFlags, DescriptorType, ErrorCode, HostDescriptor, OpenFlags, PathFlags,
+            DescriptorFlags, DescriptorType, ErrorCode, HostDescriptor, NewTimestamp, OpenFlags, PathFlags,
         },
     },
     runtime::{AbortOnDropJoinHandle, spawn_blocking},
 };
 
-use super::{Operation, Target, add_device, admit, device, device_dir, drop_descriptor, host_file, reserve};
+use super::{
+    Intent, Operation, Target, add_device, admit, device, device_dir, drop_descriptor, host_file, locate, reserve,
+};
 use crate::{
     filesystem::devices::{
         self, OpenRequest,
@@ -78,6 +80,7 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
 
     define(types, "stat-at", |state, (dir, flags, path): (Fd, PathFlags, String)| {
         Box::pin(async move {
+            let (dir, path) = locate(state, dir, path, Intent::Lookup);
             let guest_path = guest_path(state, &dir, flags, &path)?;
             let is_device = state.files.is_device(guest_path).await;
             let mut stat = state.filesystem().stat_at(dir, flags, path).await?;
@@ -87,27 +90,67 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
             Ok(stat)
         })
     })?;
+    define(types, "readlink-at", |state, (dir, path): (Fd, String)| {
+        Box::pin(async move {
+            let (dir, path) = locate(state, dir, path, Intent::Lookup);
+            state.filesystem().readlink_at(dir, path).await
+        })
+    })?;
+    define(types, "metadata-hash-at", |state, (dir, flags, path): (Fd, PathFlags, String)| {
+        Box::pin(async move {
+            let (dir, path) = locate(state, dir, path, Intent::Lookup);
+            state.filesystem().metadata_hash_at(dir, flags, path).await
+        })
+    })?;
+    define(
+        types,
+        "set-times-at",
+        |state, (dir, flags, path, accessed, modified): (Fd, PathFlags, String, NewTimestamp, NewTimestamp)| {
+            Box::pin(async move {
+                let (dir, path) = locate(state, dir, path, Intent::Lookup);
+                state.filesystem().set_times_at(dir, flags, path, accessed, modified).await
+            })
+        },
+    )?;
+    define(types, "remove-directory-at", |state, (dir, path): (Fd, String)| {
+        Box::pin(async move {
+            let (dir, path) = locate(state, dir, path, Intent::Change);
+            state.filesystem().remove_directory_at(dir, path).await
+        })
+    })?;
+    define(types, "unlink-file-at", |state, (dir, path): (Fd, String)| {
+        Box::pin(async move {
+            let (dir, path) = locate(state, dir, path, Intent::Change);
+            state.filesystem().unlink_file_at(dir, path).await
+        })
+    })?;
     define(types, "open-at", |state, params| Box::pin(open_at(state, params)))?;
     define(types, "create-directory-at", |state, (dir, path): (Fd, String)| {
         Box::pin(async move {
+            let (dir, path) = locate(state, dir, path, Intent::Change);
             let _reservation = reserve(target(state, &dir)?, Operation::Create(path.clone())).await?;
             state.filesystem().create_directory_at(dir, path).await
         })
     })?;
     define(types, "symlink-at", |state, (dir, old_path, path): (Fd, String, String)| {
         Box::pin(async move {
+            let (dir, path) = locate(state, dir, path, Intent::Change);
             let _reservation = reserve(target(state, &dir)?, Operation::Create(path.clone())).await?;
             state.filesystem().symlink_at(dir, old_path, path).await
         })
     })?;
     define(types, "link-at", |state, (old_dir, flags, old_path, dir, path): (Fd, PathFlags, String, Fd, String)| {
         Box::pin(async move {
+            let (old_dir, old_path) = locate(state, old_dir, old_path, Intent::Lookup);
+            let (dir, path) = locate(state, dir, path, Intent::Change);
             let _reservation = reserve(target(state, &dir)?, Operation::Create(path.clone())).await?;
             state.filesystem().link_at(old_dir, flags, old_path, dir, path).await
         })
     })?;
     define(types, "rename-at", |state, (old_dir, old_path, dir, path): (Fd, String, Fd, String)| {
         Box::pin(async move {
+            let (old_dir, old_path) = locate(state, old_dir, old_path, Intent::Change);
+            let (dir, path) = locate(state, dir, path, Intent::Change);
             let _reservation = reserve(target(state, &dir)?, Operation::Rename(path.clone())).await?;
             state.filesystem().rename_at(old_dir, old_path, dir, path).await
         })
@@ -118,6 +161,7 @@ pub(crate) async fn open_at(
     state: &mut InstanceState,
     (dir, path_flags, path, open_flags, flags): (Fd, PathFlags, String, OpenFlags, DescriptorFlags),
 ) -> FsResult<Fd> {
+    let (dir, path) = locate(state, dir, path, Intent::of_open(open_flags.contains(OpenFlags::CREATE)));
     let permit = state.file_permits.acquire()?;
     let guest_path = guest_path(state, &dir, path_flags, &path)?;
     if let Some(device) = state.files.find_device(guest_path).await? {

@@ -21,13 +21,13 @@ use wasmtime_wasi::{
     filesystem::{Descriptor, WasiFilesystem, WasiFilesystemView},
     p3::{
         bindings::filesystem::types::{
-            DescriptorFlags, DescriptorType, ErrorCode, HostDescriptorWithStore, OpenFlags, PathFlags,
+            DescriptorFlags, DescriptorType, ErrorCode, HostDescriptorWithStore, NewTimestamp, OpenFlags, PathFlags,
         },
         filesystem::{FilesystemError, FilesystemResult},
     },
 };
 
-use super::{Operation, Target, add_device, admit, device, device_dir, drop_descriptor, host_file, reserve};
+use super::{Intent, Operation, Target, add_device, admit, device, device_dir, drop_descriptor, host_file, reserve};
 use crate::{
     filesystem::{
         Filesystem,
@@ -78,6 +78,7 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
 
     define(types, "stat-at", |files, (dir, flags, path): (Fd, PathFlags, String)| {
         Box::pin(async move {
+            let (dir, path) = locate(files, dir, path, Intent::Lookup);
             let (filesystem, guest_path) = guest_path(files, &dir, flags, &path)?;
             let is_device = filesystem.is_device(guest_path).await;
             let mut stat = WasiFilesystem::stat_at(files, dir, flags, path).await?;
@@ -87,27 +88,67 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
             Ok(stat)
         })
     })?;
+    define(types, "readlink-at", |files, (dir, path): (Fd, String)| {
+        Box::pin(async move {
+            let (dir, path) = locate(files, dir, path, Intent::Lookup);
+            WasiFilesystem::readlink_at(files, dir, path).await
+        })
+    })?;
+    define(types, "metadata-hash-at", |files, (dir, flags, path): (Fd, PathFlags, String)| {
+        Box::pin(async move {
+            let (dir, path) = locate(files, dir, path, Intent::Lookup);
+            WasiFilesystem::metadata_hash_at(files, dir, flags, path).await
+        })
+    })?;
+    define(
+        types,
+        "set-times-at",
+        |files, (dir, flags, path, accessed, modified): (Fd, PathFlags, String, NewTimestamp, NewTimestamp)| {
+            Box::pin(async move {
+                let (dir, path) = locate(files, dir, path, Intent::Lookup);
+                WasiFilesystem::set_times_at(files, dir, flags, path, accessed, modified).await
+            })
+        },
+    )?;
+    define(types, "remove-directory-at", |files, (dir, path): (Fd, String)| {
+        Box::pin(async move {
+            let (dir, path) = locate(files, dir, path, Intent::Change);
+            WasiFilesystem::remove_directory_at(files, dir, path).await
+        })
+    })?;
+    define(types, "unlink-file-at", |files, (dir, path): (Fd, String)| {
+        Box::pin(async move {
+            let (dir, path) = locate(files, dir, path, Intent::Change);
+            WasiFilesystem::unlink_file_at(files, dir, path).await
+        })
+    })?;
     define(types, "open-at", |files, params| Box::pin(open_at(files, params)))?;
     define(types, "create-directory-at", |files, (dir, path): (Fd, String)| {
         Box::pin(async move {
+            let (dir, path) = locate(files, dir, path, Intent::Change);
             let _reservation = reserve(target(files, &dir)?, Operation::Create(path.clone())).await?;
             WasiFilesystem::create_directory_at(files, dir, path).await
         })
     })?;
     define(types, "symlink-at", |files, (dir, old_path, path): (Fd, String, String)| {
         Box::pin(async move {
+            let (dir, path) = locate(files, dir, path, Intent::Change);
             let _reservation = reserve(target(files, &dir)?, Operation::Create(path.clone())).await?;
             WasiFilesystem::symlink_at(files, dir, old_path, path).await
         })
     })?;
     define(types, "link-at", |files, (old_dir, flags, old_path, dir, path): (Fd, PathFlags, String, Fd, String)| {
         Box::pin(async move {
+            let (old_dir, old_path) = locate(files, old_dir, old_path, Intent::Lookup);
+            let (dir, path) = locate(files, dir, path, Intent::Change);
             let _reservation = reserve(target(files, &dir)?, Operation::Create(path.clone())).await?;
             WasiFilesystem::link_at(files, old_dir, flags, old_path, dir, path).await
         })
     })?;
     define(types, "rename-at", |files, (old_dir, old_path, dir, path): (Fd, String, Fd, String)| {
         Box::pin(async move {
+            let (old_dir, old_path) = locate(files, old_dir, old_path, Intent::Change);
+            let (dir, path) = locate(files, dir, path, Intent::Change);
             let _reservation = reserve(target(files, &dir)?, Operation::Rename(path.clone())).await?;
             WasiFilesystem::rename_at(files, old_dir, old_path, dir, path).await
         })
@@ -118,6 +159,7 @@ async fn open_at(
     files: &Files,
     (dir, path_flags, path, open_flags, flags): (Fd, PathFlags, String, OpenFlags, DescriptorFlags),
 ) -> FilesystemResult<Fd> {
+    let (dir, path) = locate(files, dir, path, Intent::of_open(open_flags.contains(OpenFlags::CREATE)));
     let acquire = || files.with(|mut access| access.data_mut().file_permits.acquire());
     let permit = acquire()?;
     let (filesystem, guest_path) = guest_path(files, &dir, path_flags, &path)?;
@@ -142,6 +184,10 @@ async fn open_at(
         WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await?
     };
     Ok(files.with(|mut access| admit(access.data_mut(), fd, permit))?)
+}
+
+fn locate(files: &Files, dir: Fd, path: String, intent: Intent) -> (Fd, String) {
+    files.with(|mut access| super::locate(access.data_mut(), dir, path, intent))
 }
 
 fn guest_path<'a>(

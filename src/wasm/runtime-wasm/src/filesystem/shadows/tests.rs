@@ -1,6 +1,6 @@
 //! Compares the functions that wasmtime-wasi declares with those that are known to respect the quota.
 //!
-//! When an update adds a function, shadow it if it can allocate disk space, open a file or reach a device. Then list it here.
+//! When an update adds a function, shadow it if it can allocate disk space, take a path or reach a device. Then list it here.
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
@@ -8,18 +8,18 @@ use serde_json::Value;
 
 use super::{p2, p3};
 
-const SHADOWED: &str = "append-via-stream create-directory-at link-at open-at read-via-stream rename-at set-size stat-at \
-    symlink-at write-via-stream";
-const UNSHADOWED: &str = "advise get-directories get-flags get-type is-same-object metadata-hash metadata-hash-at \
-    read-directory readlink-at remove-directory-at set-times set-times-at stat sync sync-data unlink-file-at";
+const SHADOWED: &str = "append-via-stream create-directory-at link-at metadata-hash-at open-at read-via-stream \
+    readlink-at remove-directory-at rename-at set-size set-times-at stat-at symlink-at unlink-file-at write-via-stream";
+const UNSHADOWED: &str = "advise get-directories get-flags get-type is-same-object metadata-hash read-directory \
+    set-times stat sync sync-data";
 const SHADOWED_P2: &str = "read write";
 const UNSHADOWED_P2: &str = "filesystem-error-code read-directory-entry";
 
 const SHADOWED_P1: &str = "fd_close fd_fdstat_set_flags fd_filestat_set_size fd_pwrite fd_read fd_renumber fd_write \
-    path_create_directory path_filestat_get path_link path_open path_rename path_symlink";
+    path_create_directory path_filestat_get path_filestat_set_times path_link path_open path_readlink \
+    path_remove_directory path_rename path_symlink path_unlink_file";
 const UNSHADOWED_P1: &str = "fd_advise fd_allocate fd_datasync fd_fdstat_get fd_fdstat_set_rights fd_filestat_get \
-    fd_filestat_set_times fd_pread fd_prestat_dir_name fd_prestat_get fd_readdir fd_seek fd_sync fd_tell \
-    path_filestat_set_times path_readlink path_remove_directory path_unlink_file";
+    fd_filestat_set_times fd_pread fd_prestat_dir_name fd_prestat_get fd_readdir fd_seek fd_sync fd_tell";
 
 /// Reads files of the locked wasmtime-wasi package. A component linker cannot list its definitions.
 fn read_sources<const N: usize>(paths: [&str; N]) -> [String; N] {
