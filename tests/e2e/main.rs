@@ -7,6 +7,7 @@
 mod admin;
 mod api;
 mod apps;
+mod assets_binding;
 mod audit;
 mod auth;
 mod autonomous_nodes;

@@ -28,6 +28,7 @@ use crate::{
     error::{RuntimeError, SpinComponentError},
     fairness::{PodAccount, PodDescriptors},
     filesystem::{Filesystem, FilesystemSpec, check_host_access},
+    http::AssetsBinding,
     loader::LinkedProgram,
     memory::{InstanceLimit, MemoryBudget},
     network::{ClientCertificate, NetworkSpec, PodNetwork, TlsClient},
@@ -51,6 +52,8 @@ pub(crate) struct ContainerResources {
     pub cpu: CpuMeter,
     pub instance_limit: InstanceLimit,
     pub tracer: Option<Arc<Tracer>>,
+    /// Set by the HTTP server, if the image has static files.
+    pub assets: OnceLock<AssetsBinding>,
     /// Taken when the container starts.
     pub start_warnings: Mutex<Vec<StartEvent>>,
     /// Whether the container has started, and its schema files have not been applied yet.
@@ -106,6 +109,7 @@ impl ContainerResources {
             cpu,
             instance_limit,
             tracer: None,
+            assets: OnceLock::new(),
             start_warnings: Mutex::default(),
             awaits_schema: AtomicBool::new(false),
             dead_letters: Mutex::default(),

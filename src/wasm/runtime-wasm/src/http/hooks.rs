@@ -6,7 +6,7 @@ use http::uri::Scheme;
 use spin_app::AllowedHosts;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiHttpHooks, p2, p3};
 
-use super::{Chain, Request, Response, spin::LocalTarget};
+use super::{AssetsBinding, Chain, Request, Response, spin::LocalTarget};
 use crate::{
     container::environment::{ContainerResources, Environment},
     memory::host_resources::SMALL_BODY_CHUNK_BYTES,
@@ -78,6 +78,12 @@ impl WasiHttpHooks for HttpHooks {
         options: Option<RequestOptions>,
         _response_result: IoResult,
     ) -> Sending {
+        if AssetsBinding::is_target(request.uri()) {
+            let response = self.container.assets.get_or_init(AssetsBinding::default).respond(request);
+            let io: IoResult = Box::new(std::future::ready(Ok(())));
+            return Box::new(std::future::ready(Ok((response, io))));
+        }
+
         let target = self.chain.as_ref().and_then(|_| LocalTarget::of(request.uri()));
         if !self.is_allowed(&request, target.as_ref()) {
             return Box::new(std::future::ready(Err(Error::HttpRequestDenied)));

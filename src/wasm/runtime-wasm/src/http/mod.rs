@@ -6,7 +6,7 @@
 //!
 //! Requests for an image's static files end in `assets`, before any routing.
 //!
-//! An idle container holds no instance. By default each request gets a new one, which takes tens of microseconds.
+//! By default an idle container holds no instance, and each request gets a new one, which takes tens of microseconds.
 //!
 //! [`crate::trigger::invocation`] has the limits and the failure handling, which other triggers share.
 
@@ -39,7 +39,7 @@ use wasmtime_wasi_http::{
 };
 
 pub(crate) use self::{
-    assets::SiteCache,
+    assets::{SiteCache, binding::AssetsBinding},
     hooks::HttpHooks,
     server::HttpServer,
     shims::{add_to_linker, send_p2},

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::Instant};
 
 use super::{
-    Request, Response,
+    AssetsBinding, Request, Response,
     assets::{Action, Site},
     connection,
     handler::Handler,
@@ -80,6 +80,10 @@ impl Trigger for HttpServer {
 
         let sites = &context.guests.environment().container.runtime.sites;
         let site = context.spec.assets.as_deref().map(|layer| sites.load(layer)).transpose()?;
+        if let Some(site) = &site {
+            let invoker = context.invoker();
+            invoker.container.assets.get_or_init(|| AssetsBinding::new(site.clone(), &invoker));
+        }
 
         Ok(Some(Self {
             invoker: context.invoker(),

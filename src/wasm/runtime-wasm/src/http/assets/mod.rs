@@ -3,6 +3,7 @@
 //! A request's path is only ever a key of the index, and never a path on disk. All containers of an image share one
 //! index and one descriptor of the layer.
 
+pub(super) mod binding;
 mod headers;
 mod layer;
 mod response;
@@ -71,7 +72,10 @@ impl SiteCache {
 
 impl Site {
     pub fn handle(&self, request: &Request, invoker: &Arc<Invoker>) -> Action {
-        let has_handler = self.index.has_handler;
+        self.dispatch(request, self.index.has_handler, invoker)
+    }
+
+    fn dispatch(&self, request: &Request, has_handler: bool, invoker: &Arc<Invoker>) -> Action {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             return if has_handler {
                 Action::CallGuest { not_found: None }
@@ -96,7 +100,7 @@ impl Site {
             Route::Missing(_) if is_probe => {
                 (!has_handler && request.uri().path() == "/").then(|| text_response(StatusCode::OK, "ok\n"))
             }
-            Route::Missing(kind) => self.missing_response(kind, request, invoker),
+            Route::Missing(kind) => self.missing_response(kind, request, has_handler, invoker),
         };
         match response {
             Some(response) if !is_guest_first => Action::Respond(response),
@@ -107,9 +111,15 @@ impl Site {
 
     /// Returns the fallback or the 404 page. Beside a handler, only a navigation gets either, so an API keeps its own
     /// errors.
-    fn missing_response(&self, kind: routing::PathKind, request: &Request, invoker: &Arc<Invoker>) -> Option<Response> {
+    fn missing_response(
+        &self,
+        kind: routing::PathKind,
+        request: &Request,
+        has_handler: bool,
+        invoker: &Arc<Invoker>,
+    ) -> Option<Response> {
         let is_navigation = headers::is_navigation(request.headers());
-        if self.index.has_handler && !is_navigation {
+        if has_handler && !is_navigation {
             return None;
         }
 
