@@ -226,3 +226,15 @@ async fn faulty_requests_under_load_affect_no_others() {
     };
     tokio::join!(check("probe-http"), check("probe-http-p3"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_instance_keeps_its_state_and_does_not_delay_a_stop() {
+    let web = Web::start("probe-http", 0, &[(labels::REQUESTS_PER_INSTANCE, "100")]).await;
+    assert_eq!(get(web.address, "/count").await, Some((200, "1\n".to_owned())));
+    web.wait_for_in_flight(0).await;
+
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(get(web.address, "/count").await, Some((200, "2\n".to_owned())));
+
+    tokio::time::timeout(DEADLINE, web.node.stop(&web.id, 600)).await.expect("an idle instance is not in flight");
+}

@@ -42,6 +42,10 @@ impl DescriptorPool {
         Arc::new(Self { permits, measured_at: Some(Mutex::new(Instant::now())) })
     }
 
+    pub fn is_mostly_free(&self) -> bool {
+        self.permits.is_mostly_free()
+    }
+
     fn refresh(&self) {
         if let Some(mut measured_at) = self.measured_at.as_ref().and_then(|time| time.try_lock())
             && measured_at.elapsed() >= MEASUREMENT_TTL

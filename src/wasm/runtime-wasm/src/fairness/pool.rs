@@ -16,7 +16,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::PodAccount;
 
@@ -63,6 +63,7 @@ pub(crate) enum Demand {
 pub(crate) struct FairPool {
     resource: Resource,
     state: Mutex<State>,
+    shortage: Notify,
 }
 
 struct State {
@@ -97,12 +98,27 @@ pub(crate) struct Parked {
 
 impl FairPool {
     pub fn new(resource: Resource, capacity: u32) -> Arc<Self> {
-        Arc::new(Self { resource, state: Mutex::new(State { capacity, used: 0, queues: Vec::new() }) })
+        let state = Mutex::new(State { capacity, used: 0, queues: Vec::new() });
+        Arc::new(Self { resource, state, shortage: Notify::new() })
     }
 
     pub fn available(&self) -> u32 {
         let state = self.state.lock();
         state.capacity.saturating_sub(state.used)
+    }
+
+    pub fn is_mostly_free(&self) -> bool {
+        let state = self.state.lock();
+        state.used <= state.capacity / 2
+    }
+
+    /// Resolves while work is queued for units, and when a withdrawal fails.
+    pub async fn contended(&self) {
+        let shortage = self.shortage.notified();
+        let has_waiters = !self.state.lock().queues.is_empty();
+        if !has_waiters {
+            shortage.await;
+        }
     }
 
     pub(super) fn used(&self) -> u32 {
@@ -120,6 +136,7 @@ impl FairPool {
     pub fn try_withdraw(self: &Arc<Self>, count: u32) -> Option<Permit> {
         let mut state = self.state.lock();
         if state.used.saturating_add(count) > state.capacity {
+            self.shortage.notify_waiters();
             return None;
         }
 
@@ -166,6 +183,7 @@ impl FairPool {
             }
             receiver
         };
+        self.shortage.notify_waiters();
         receiver.await.expect("the pool drops only cancelled waiters")
     }
 
@@ -262,6 +280,21 @@ mod tests {
         let pool = FairPool::new(Resource::Slots, crate::runtime::pool_size::SLOTS_DEFAULT_MAX);
 
         assert!(park_all(&pool, &PodAccount::new(1)).len() > 5000);
+    }
+
+    #[test]
+    fn queued_work_signals_contention() {
+        let pool = FairPool::new(Resource::Slots, 4);
+        let pod = PodAccount::new(1);
+        let _held = take_all(&pool, &pod);
+        let mut contended = Box::pin(pool.contended());
+        assert!(contended.as_mut().now_or_never().is_none());
+
+        let mut queued = Box::pin(pool.acquire(&pod, Demand::NewWork, 1));
+        assert!(queued.as_mut().now_or_never().is_none());
+
+        assert!(contended.now_or_never().is_some());
+        assert!(pool.contended().now_or_never().is_some());
     }
 
     #[test]

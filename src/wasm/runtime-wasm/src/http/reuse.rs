@@ -10,13 +10,18 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::{Notify, oneshot},
+    time::Instant,
+};
 
 use super::{call::Job, lease::Leases, worker::Instance};
 use crate::trigger::invocation::Invoker;
 
-/// How long an instance waits for its next request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a surplus instance waits for its next request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for the most recently used instance. An interpreted app takes up to a second to load into a new one.
+const WARM_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An instance that can take a request.
 pub(super) enum Reusable {
@@ -37,15 +42,19 @@ pub(super) struct ReusePool {
     is_disabled: AtomicBool,
     has_worked: AtomicBool,
     state: Mutex<State>,
+    /// Wakes a reaper that waits for [`WARM_TIMEOUT`].
+    released: Notify,
 }
 
 /// Both collections are stacks, so that surplus instances stay idle and expire.
 #[derive(Default)]
 struct State {
     offers: Vec<Offer>,
-    /// Ordered by expiry.
+    /// Ordered by the time of their release.
     idle: VecDeque<(Instant, Instance)>,
     has_reaper: bool,
+    /// Whether the reaper waits for [`WARM_TIMEOUT`]. Otherwise it wakes before a newly released instance expires.
+    is_warm: bool,
 }
 
 impl ReusePool {
@@ -121,33 +130,43 @@ impl ReusePool {
         }
 
         let mut state = self.state.lock();
-        state.idle.push_back((Instant::now() + IDLE_TIMEOUT, instance));
+        state.idle.push_back((Instant::now(), instance));
+        if std::mem::take(&mut state.is_warm) {
+            self.released.notify_one();
+        }
         if !std::mem::replace(&mut state.has_reaper, true) {
             tokio::spawn(self.clone().reap(invoker.clone()));
         }
     }
 
-    /// Discards idle instances when they expire, and at once if their memory is needed or the server stops.
+    /// Discards idle instances when they expire, and at once if their memory or slots are needed or the server stops.
     async fn reap(self: Arc<Self>, invoker: Arc<Invoker>) {
-        let mut horizon = Duration::ZERO;
-        while let Some(expiry) = self.discard_expiring(horizon) {
-            horizon = tokio::select! {
-                () = tokio::time::sleep_until(expiry) => Duration::ZERO,
-                () = invoker.container.memory.contended() => IDLE_TIMEOUT,
-                () = invoker.drain.cancelled() => IDLE_TIMEOUT,
+        let container = &invoker.container;
+        let mut retention = Retention::Warm;
+        while let Some(expiry) = self.discard_expired(retention) {
+            retention = tokio::select! {
+                biased;
+                () = invoker.drain.cancelled() => Retention::Nothing,
+                () = container.memory.contended() => Retention::Nothing,
+                () = container.runtime.slots.contended() => Retention::Nothing,
+                () = self.released.notified() => Retention::Warm,
+                () = tokio::time::sleep_until(expiry) => {
+                    if container.runtime.has_spare_capacity() { Retention::Warm } else { Retention::Recent }
+                }
             };
         }
     }
 
-    /// Discards the instances that expire within `horizon`, and returns the next expiry. The reaper must exit if there is none.
-    fn discard_expiring(&self, horizon: Duration) -> Option<Instant> {
+    /// Returns the next expiry. The reaper must exit if there is none.
+    fn discard_expired(&self, retention: Retention) -> Option<Instant> {
         let mut state = self.state.lock();
-        let cutoff = Instant::now() + horizon;
-        let count = state.idle.partition_point(|(expiry, _)| *expiry <= cutoff);
-        let expired = Vec::from_iter(state.idle.drain(..count));
+        let now = Instant::now();
+        let expired = retention.take_expired(&mut state.idle, now);
 
-        let next = state.idle.front().map(|(expiry, _)| *expiry);
-        if next.is_none() {
+        let oldest = state.idle.front().map(|(released_at, _)| *released_at);
+        state.is_warm = oldest.is_some_and(|released_at| released_at + IDLE_TIMEOUT <= now);
+        let timeout = if state.is_warm { WARM_TIMEOUT } else { IDLE_TIMEOUT };
+        if oldest.is_none() {
             state.idle = VecDeque::new();
             state.has_reaper = false;
             state.offers.shrink_to_fit();
@@ -156,6 +175,55 @@ impl ReusePool {
         // Dropping an instance resets its memory, which requests should not wait for.
         drop(state);
         drop(expired);
-        next
+        oldest.map(|released_at| released_at + timeout)
+    }
+}
+
+/// The idle instances to keep.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Retention {
+    Nothing,
+    /// Those within [`IDLE_TIMEOUT`].
+    Recent,
+    /// Also the most recently used one, within [`WARM_TIMEOUT`].
+    Warm,
+}
+
+impl Retention {
+    fn take_expired<T>(self, idle: &mut VecDeque<(Instant, T)>, now: Instant) -> Vec<(Instant, T)> {
+        let mut count =
+            idle.partition_point(|(released_at, _)| self == Self::Nothing || *released_at + IDLE_TIMEOUT <= now);
+        if self == Self::Warm && idle.back().is_some_and(|(released_at, _)| now < *released_at + WARM_TIMEOUT) {
+            count = count.min(idle.len() - 1);
+        }
+        idle.drain(..count).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Releases instances at seconds 0, 1 and 2, and returns those that remain at `second`.
+    fn remaining(retention: Retention, second: u64) -> Vec<u64> {
+        let start = Instant::now();
+        let mut idle: VecDeque<_> = (0..3).map(|second| (start + Duration::from_secs(second), second)).collect();
+        retention.take_expired(&mut idle, start + Duration::from_secs(second));
+        idle.into_iter().map(|(_, second)| second).collect()
+    }
+
+    #[test]
+    fn most_recent_instance_outlives_the_surplus() {
+        assert_eq!(remaining(Retention::Warm, 9), [0, 1, 2]);
+        assert_eq!(remaining(Retention::Warm, 10), [1, 2]);
+        assert_eq!(remaining(Retention::Warm, 301), [2]);
+        assert!(remaining(Retention::Warm, 302).is_empty());
+    }
+
+    #[test]
+    fn no_instance_stays_warm_without_spare_capacity() {
+        assert_eq!(remaining(Retention::Recent, 11), [2]);
+        assert!(remaining(Retention::Recent, 12).is_empty());
+        assert!(remaining(Retention::Nothing, 2).is_empty());
     }
 }

@@ -22,6 +22,13 @@ pub struct EngineUsage {
     pub memory_maps: u64,
 }
 
+impl RuntimeState {
+    /// Returns whether the node can afford to keep idle instances for minutes.
+    pub(crate) fn has_spare_capacity(&self) -> bool {
+        self.slots.is_mostly_free() && self.descriptors.is_mostly_free() && !self.node_memory.is_low()
+    }
+}
+
 impl EngineUsage {
     pub(crate) fn of(runtime: &RuntimeState) -> Self {
         let slots = runtime.pool.slots;
