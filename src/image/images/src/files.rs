@@ -3,7 +3,9 @@
 use std::{
     fs::{self, File},
     io::{self, BufReader, Read},
+    panic::resume_unwind,
     path::{Component, Path, PathBuf},
+    thread,
 };
 
 use flate2::bufread::MultiGzDecoder;
@@ -16,6 +18,8 @@ pub const LAYER_BYTES_MAX: u64 = 128 << 30;
 pub const FILES_BYTES_MAX: u64 = 2 << 30;
 /// Maximum number of entries in one layer, and of files in a Spin application.
 pub const FILES_COUNT_MAX: usize = 200_000;
+/// Concurrent fsyncs share journal commits and cache flushes.
+const SYNC_THREADS: usize = 16;
 
 /// Opens a file and decompresses it if its magic number is that of gzip or zstd.
 pub fn open_maybe_compressed(path: &Path) -> io::Result<Box<dyn Read>> {
@@ -48,6 +52,7 @@ pub fn read_bounded(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
 
 /// Fsyncs the files and directories below `root`. Unlike `syncfs`, this does not wait for other writers on the disk.
 pub fn sync_tree(root: &Path) -> io::Result<()> {
+    let mut paths = Vec::new();
     let mut dirs = vec![root.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(&dir)? {
@@ -56,14 +61,27 @@ pub fn sync_tree(root: &Path) -> io::Result<()> {
             if kind.is_dir() {
                 dirs.push(entry.path());
             } else if kind.is_file() {
-                match File::open(entry.path()) {
-                    // Without root, a file whose mode denies reading cannot be opened here or by a guest.
-                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                    file => file?.sync_all()?,
-                }
+                paths.push(entry.path());
             }
         }
-        File::open(&dir)?.sync_all()?;
+        paths.push(dir);
+    }
+
+    thread::scope(|scope| {
+        let chunks = paths.chunks(paths.len().div_ceil(SYNC_THREADS));
+        let spawned = chunks.map(|chunk| thread::Builder::new().spawn_scoped(scope, || sync_all(chunk)));
+        let threads = spawned.collect::<io::Result<Vec<_>>>()?;
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+fn sync_all(paths: &[PathBuf]) -> io::Result<()> {
+    for path in paths {
+        match File::open(path) {
+            // Without root, a file whose mode denies reading cannot be opened here or by a guest.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            file => file?.sync_all()?,
+        }
     }
     Ok(())
 }

@@ -10,7 +10,8 @@
 //! | 5 | `application/vnd.module.wasm.config.v1+json` | `application/vnd.module.wasm.content.layer.v1+wasm` |
 //! | 6 | an image config, marked as or pointing at WebAssembly | tar archives with Wasm binaries or a `spin.toml` |
 //! | ORAS | any other | one file or directory each, named by an annotation |
-//! | assets | `application/vnd.coracle.assets.config.v1+json` | those of type 1 or 3, then one of [`crate::assets`] |
+//! | files | that of type 1 | `application/wasm`, then `application/vnd.coracle.files.layer.v1.tar+gzip` |
+//! | assets | `application/vnd.coracle.assets.config.v1+json` | those of type 1, 3 or files, then one of [`crate::assets`] |
 //!
 //! Any other container image is a Linux image and is handled by [`crate::linux`].
 //!
@@ -33,6 +34,8 @@ pub const WASM_LAYER: &str = "application/wasm";
 pub(crate) const WASM_CONTENT: &str = "application/vnd.wasm.content.layer.v1+wasm";
 pub(crate) const SPIN_APPLICATION: &str = "application/vnd.fermyon.spin.application.v1+config";
 pub(crate) const SPIN_BUNDLE: &str = "application/vnd.wasm.content.bundle.v1.tar+gzip";
+/// An archive of files for the root directory of the binary in the first layer.
+pub(crate) const FILES_LAYER: &str = "application/vnd.coracle.files.layer.v1.tar+gzip";
 pub(crate) const ASSETS_CONFIG: &str = "application/vnd.coracle.assets.config.v1+json";
 pub(crate) const ASSETS_LAYER: &str = "application/vnd.coracle.assets.layer.v1";
 /// Replaces [`SPIN_APPLICATION`] in an image with assets, which earlier releases would otherwise run without them.
@@ -90,6 +93,8 @@ pub struct WasmPlan {
 pub enum Content {
     /// The layer is the binary.
     Binary(Digest),
+    /// A binary, and the archives of its files. The binary is not among them, so a new version does not copy it.
+    BinaryWithFiles(Digest, Vec<Digest>),
     /// The layers form a file system with binaries or a `spin.toml`.
     Files(Vec<FileLayer>),
     /// The layers are the content of a locked Spin application.
@@ -180,10 +185,14 @@ fn new_plan(layout: Layout, layers: Vec<Digest>, content: Content) -> WasmPlan {
     }
 }
 
-/// Types 1, 4 and 5: the only layer is the binary.
+/// Types 1, 4 and 5: the only layer is the binary, apart from any of type [`FILES_LAYER`].
 fn plan_single_layer(image: &str, manifest: &Manifest, layout: Layout) -> Result<WasmPlan, ImageError> {
     match manifest.layers.as_slice() {
         [layer] => Ok(plan_for_layer(layout, Digest::parse(&layer.digest)?)),
+        [binary, files @ ..] if files.iter().all(|layer| layer.media_type == FILES_LAYER) => {
+            let content = Content::BinaryWithFiles(Digest::parse(&binary.digest)?, digests(files)?);
+            Ok(new_plan(layout, digests(&manifest.layers)?, content))
+        }
         [] => Err(problem(image, "the artifact has no layer")),
         layers => Err(problem(image, format!("the artifact has {} layers, expected one", layers.len()))),
     }

@@ -71,7 +71,7 @@ pub use linux::{LinuxConfig, LinuxImage, LinuxRecord};
 pub use record::{AssetsRecord, ImageRecord, Layout};
 pub use registries::{Credentials, InvalidAuth, Registries, Registry};
 pub use signatures::{Signature, SignatureError};
-pub use spin::{ContentError, RemoteSources, SpinError};
+pub use spin::{ContentError, RemoteSources, SpinError, user_cache_dir};
 pub use wasm_binary::backend::MEMORY_RESERVATION_MAX;
 
 #[cfg(target_os = "linux")]

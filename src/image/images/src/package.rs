@@ -5,6 +5,7 @@
 
 mod asset_dir;
 mod assets;
+mod contents;
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +17,10 @@ use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use spin_app::{App, FileMount, Source};
 
-pub use self::assets::{Assets, AssetsError};
+pub use self::{
+    assets::{Assets, AssetsError},
+    contents::Contents,
+};
 use crate::{
     ImageError, InspectError, Interface,
     blobs::Digest,
@@ -67,6 +71,9 @@ pub enum PackageError {
     /// A component's files exceed the size limit of a layer.
     #[error("its compressed files are larger than {PROGRAM_BYTES_MAX} bytes")]
     TooLarge,
+    /// A file of [`Contents`] is malformed.
+    #[error(transparent)]
+    Contents(serde_json::Error),
     /// A directory of static files cannot be packaged.
     #[error(transparent)]
     Assets(AssetsError),
@@ -112,7 +119,8 @@ impl Blob {
 }
 
 impl Artifact {
-    /// Packages a Wasm binary, a Spin manifest (`*.toml`), or a directory with a `spin.toml`. Nothing is built.
+    /// Packages a Wasm binary, a file of [`Contents`], a Spin manifest (`*.toml`), or a directory with a `spin.toml`.
+    /// Nothing is built.
     ///
     /// # Errors
     /// Fails if a file cannot be read or downloaded, a binary is malformed, or the manifest is invalid.
@@ -125,12 +133,13 @@ impl Artifact {
     /// # Errors
     /// Fails like [`Self::from_path`].
     pub fn with_sources(path: &Path, remote: &RemoteSources) -> Result<Self, ImageError> {
-        match spin_manifest(path) {
-            Some(manifest) => {
-                Self::from_spin(&manifest, remote).map_err(|source| ImageError::Package { file: manifest, source })
-            }
-            None => Self::from_binary(path).map_err(|source| ImageError::Package { file: path.to_owned(), source }),
+        if let Some(manifest) = spin_manifest(path) {
+            return Self::from_spin(&manifest, remote).map_err(|source| ImageError::Package { file: manifest, source });
         }
+
+        let artifact =
+            if path.ends_with(Contents::FILE_NAME) { Self::from_contents(path) } else { Self::from_binary(path) };
+        artifact.map_err(|source| ImageError::Package { file: path.to_owned(), source })
     }
 
     /// Wraps files that are not an image, each in a layer of `media_type`.
@@ -250,13 +259,28 @@ fn bundle(files: BTreeMap<PathBuf, PathBuf>) -> Result<(Vec<FileMount>, Option<B
         return Ok((Vec::new(), None));
     }
 
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
-    let mut mounts = Vec::new();
+    let mut named = Vec::new();
     for (guest, host) in files {
-        let failed = |source| PackageError::File { path: host.clone(), source };
         // On Windows, `guest` has backslashes.
         let names: Option<Vec<&str>> = guest.iter().map(|name| name.to_str()).collect();
-        let path = names.ok_or_else(|| PackageError::FileName(guest.clone()))?.join("/");
+        named.push((names.ok_or_else(|| PackageError::FileName(guest.clone()))?.join("/"), host));
+    }
+
+    let mut mounts = Vec::new();
+    let add_mount =
+        |path, content: &[u8]| mounts.push(FileMount::Blob { path, digest: Digest::of(content).to_string() });
+    let content = archive(named, add_mount)?;
+    Ok((mounts, Some(Blob::new(SPIN_BUNDLE, content))))
+}
+
+/// Returns a compressed tar archive of files, given by guest and host path. `added` gets each path and its content.
+fn archive(
+    files: impl IntoIterator<Item = (String, PathBuf)>,
+    mut added: impl FnMut(String, &[u8]),
+) -> Result<Vec<u8>, PackageError> {
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+    for (path, host) in files {
+        let failed = |source| PackageError::File { path: host.clone(), source };
         let content = read_bounded(&host, PROGRAM_BYTES_MAX).map_err(failed)?;
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);
@@ -264,13 +288,12 @@ fn bundle(files: BTreeMap<PathBuf, PathBuf>) -> Result<(Vec<FileMount>, Option<B
         header.set_uid(0);
         header.set_gid(0);
         archive.append_data(&mut header, &path, content.as_slice()).map_err(failed)?;
-        mounts.push(FileMount::Blob { path, digest: Digest::of(&content).to_string() });
+        added(path, &content);
 
         if archive.get_ref().get_ref().len() as u64 > PROGRAM_BYTES_MAX {
             return Err(PackageError::TooLarge);
         }
     }
 
-    let content = archive.into_inner().and_then(GzEncoder::finish).map_err(PackageError::Io)?;
-    Ok((mounts, Some(Blob::new(SPIN_BUNDLE, content))))
+    archive.into_inner().and_then(GzEncoder::finish).map_err(PackageError::Io)
 }

@@ -20,7 +20,7 @@ pub use compose::compose;
 #[cfg(target_os = "linux")]
 pub use compose_child::compose_main;
 pub use error::{ContentError, SpinError};
-pub use remote::RemoteSources;
+pub use remote::{RemoteSources, user_cache_dir};
 #[cfg(target_os = "linux")]
 pub use roots::{LayerContent, RootWriter};
 

@@ -73,13 +73,17 @@ pub enum DownloadError {
     Io(#[from] io::Error),
 }
 
+/// Returns `coracle` in the user's `$XDG_CACHE_HOME`, which defaults to `~/.cache`, and on Windows to `%LOCALAPPDATA%`.
+pub fn user_cache_dir() -> Option<PathBuf> {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let default = || if cfg!(windows) { variable("LOCALAPPDATA") } else { Some(variable("HOME")?.join(".cache")) };
+    Some(variable("XDG_CACHE_HOME").or_else(default)?.join("coracle"))
+}
+
 impl RemoteSources {
-    /// Uses the cache in the user's `$XDG_CACHE_HOME`, which defaults to `~/.cache`, and on Windows to `%LOCALAPPDATA%`.
+    /// Uses the cache in [`user_cache_dir`].
     pub fn of_user() -> Self {
-        let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        let default = || if cfg!(windows) { variable("LOCALAPPDATA") } else { Some(variable("HOME")?.join(".cache")) };
-        let cache = variable("XDG_CACHE_HOME").or_else(default);
-        Self { cache: cache.map(|dir| dir.join("coracle/components")), ..Self::default() }
+        Self { cache: user_cache_dir().map(|dir| dir.join("components")), ..Self::default() }
     }
 
     pub(super) fn url(&self, url: &str, digest: &str) -> Result<Vec<u8>, ContentError> {

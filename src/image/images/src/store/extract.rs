@@ -49,6 +49,13 @@ impl Extractor<'_, '_> {
     pub fn extract(&mut self, plan: &mut WasmPlan) -> Result<Extracted, ImageError> {
         match plan.content.clone() {
             Content::Binary(program) => Ok(Extracted { program: Some(program), ..Extracted::default() }),
+            Content::BinaryWithFiles(program, layers) => {
+                let files = self.store.blobs.scratch_dir()?;
+                for layer in &layers {
+                    wasm_layers::unpack_layer(&self.store.blobs.path(layer), &files)?;
+                }
+                Ok(Extracted { program: Some(program), files: Some(files), ..Extracted::default() })
+            }
             Content::Files(layers) => self.extract_files(&layers, plan),
             Content::Spin { application, bundles } => self.extract_locked(&application, &bundles, plan),
         }

@@ -10,7 +10,7 @@ use crate::{
     Config, Phase, ResolvedImage,
     layout::{ASSETS_CONFIG, ASSETS_LAYER, SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONTENT},
     manifest::{OCI_CONFIG, OCI_MANIFEST},
-    package::{Artifact, Assets},
+    package::{Artifact, Assets, Contents},
     testing::{COMPILER, Image, LAYER, TarEntry, layer},
 };
 
@@ -354,6 +354,34 @@ async fn assets_survive_a_restart_and_are_removed_with_the_image() {
     assert!(fs::read(image.assets.as_ref().expect("a layer")).expect("readable").ends_with(b"\nhome"));
     assert_eq!(image.record.spin, None, "an earlier release would run it");
 
+    node.store.remove(image.record.id.as_str(), |_| None).expect("removal succeeds");
+    node.assert_empty();
+}
+
+#[tokio::test]
+async fn versions_of_a_binary_with_files_differ_only_in_the_changed_layer() {
+    let dir = project(&[("engine.wasm", COMPONENT), ("flask.py", "flask"), ("app.py", "one")]);
+    let layers = json!([{"lib/flask.py": dir.path().join("flask.py")}, {"app/app.py": dir.path().join("app.py")}]);
+    let path = dir.path().join(Contents::FILE_NAME);
+    fs::write(&path, json!({"component": dir.path().join("engine.wasm"), "layers": layers}).to_string())
+        .expect("a file");
+    let first = Artifact::from_path(&path).expect("valid contents");
+    fs::write(dir.path().join("app.py"), "two").expect("a file");
+    let Artifact { manifest, config, layers, .. } = Artifact::from_path(&path).expect("valid contents");
+    assert_eq!(Vec::from_iter(first.layers.iter().zip(&layers).map(|(old, new)| old == new)), [true, true, false]);
+
+    let layout = tempfile::tempdir().expect("a temporary directory");
+    let layers = layers.iter().map(|layer| layer.content.to_vec()).collect();
+    Image { manifest: manifest.content.to_vec(), config: config.content.to_vec(), layers }.write_to(layout.path());
+    let node = Node::new();
+    let image = node.import_path(layout.path()).await.expect("import succeeds");
+
+    let files = image.files.as_ref().expect("a root directory");
+    assert_eq!(
+        ["lib/flask.py", "app/app.py"].map(|name| fs::read_to_string(files.join(name)).expect(name)),
+        ["flask", "two"]
+    );
+    assert_eq!(image.record.program, Some(digest(COMPONENT)));
     node.store.remove(image.record.id.as_str(), |_| None).expect("removal succeeds");
     node.assert_empty();
 }
