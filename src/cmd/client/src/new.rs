@@ -21,15 +21,19 @@ pub struct New {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Template {
-    /// HTTP component in Rust
+    /// axum app in Rust
+    #[value(alias = "axum")]
     Rust,
-    /// HTTP component in JavaScript
-    #[value(alias = "js")]
+    /// Hono app in TypeScript
+    #[value(aliases = ["js", "typescript", "ts", "hono"])]
     Javascript,
-    /// HTTP component in Python
+    /// Flask app in Python
+    #[value(alias = "flask")]
     Python,
-    /// HTTP app in Go
+    /// net/http server in Go
     Go,
+    /// HTTP component in Rust on the bindings of WASI 0.2
+    RustWasi,
     /// HTTP component in Rust that streams its response with WASI 0.3
     RustP3,
     /// HTTP component in Rust that uses the key-value store
@@ -66,16 +70,13 @@ macro_rules! example {
 impl Template {
     fn example(self) -> Example {
         match self {
-            Self::Rust => example!("hello-http", ["Cargo.toml", "src/lib.rs"], "/target\n"),
-            Self::Javascript => {
-                example!("hello-js", ["package.json", "app.js", "wit/world.wit"], "/node_modules\n/app.wasm\n")
+            Self::Rust => example!("hello-axum", ["Cargo.toml", "src/lib.rs"], "/target\n"),
+            Self::Javascript => example!("hello-js", ["app.js", "package.json", "wit/world.wit"], "/node_modules\n"),
+            Self::Python => {
+                example!("hello-python", ["app.py", "pyproject.toml", "requirements.txt"], "/.venv\n__pycache__\n")
             }
-            Self::Python => example!(
-                "hello-python",
-                ["pyproject.toml", "requirements.txt", "app.py"],
-                "/.venv\n/app.wasm\n__pycache__\n"
-            ),
-            Self::Go => example!("hello-go", ["spin.toml", "go.mod", "main.go"], "/app.wasm\n"),
+            Self::Go => example!("hello-go", ["go.mod", "main.go", "spin.toml"], "/hello-go\n"),
+            Self::RustWasi => example!("hello-http", ["Cargo.toml", "src/lib.rs"], "/target\n"),
             Self::RustP3 => example!("hello-p3", ["Cargo.toml", "src/lib.rs"], "/target\n"),
             Self::KeyValue => example!("key-value", ["Cargo.toml", "src/lib.rs", "wit/world.wit"], "/target\n"),
             Self::Sqlite => {
@@ -172,7 +173,8 @@ mod tests {
 
             let file = crate::project_file::ProjectFile::read(&project.join("coracle.toml"), None).unwrap();
             assert_eq!(file.name.as_deref(), Some("shop"), "{template:?}");
-            assert!(file.settings.health.is_some(), "{template:?}");
+            let is_adapted = matches!(template, Template::Javascript | Template::Python | Template::Go);
+            assert!(file.settings.health.is_some() || is_adapted, "{template:?}");
         }
     }
 

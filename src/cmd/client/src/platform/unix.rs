@@ -12,6 +12,8 @@ pub const HOME_VARIABLE: &str = "HOME";
 pub const BROWSER: &str = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
 pub const SHELL: &str = "/bin/sh";
 pub const NPM: &str = "npm";
+/// The suffix of the commands that npm installs.
+pub const NPM_SUFFIX: &str = "";
 pub const PYTHON: &str = "python3";
 pub const VENV_PIP: &str = ".venv/bin/pip";
 pub const VENV_COMPONENTIZE: &str = ".venv/bin/componentize-py";

@@ -16,6 +16,8 @@ pub const HOME_VARIABLE: &str = "USERPROFILE";
 pub const BROWSER: &str = "explorer";
 pub const SHELL: &str = "cmd";
 pub const NPM: &str = "npm.cmd";
+/// The suffix of the commands that npm installs.
+pub const NPM_SUFFIX: &str = ".cmd";
 pub const PYTHON: &str = "python";
 pub const VENV_PIP: &str = ".venv/Scripts/pip.exe";
 pub const VENV_COMPONENTIZE: &str = ".venv/Scripts/componentize-py.exe";

@@ -12,7 +12,7 @@ use std::{
 
 use self::settings::{FilePath, Settings};
 use crate::{
-    CliError,
+    CliError, init,
     output::printable,
     run::{Project, derive_name, marker_files},
     values,
@@ -91,15 +91,31 @@ impl ProjectFile {
     /// # Errors
     /// Fails if any part of the file is invalid, or if it lacks `environment`.
     pub fn read(path: &Path, environment: Option<&str>) -> Result<Self, CliError> {
-        let text = fs_utils::text::read(path).map_err(CliError::file(path))?;
+        Self::parse(path, &fs_utils::text::read(path).map_err(CliError::file(path))?, environment)
+    }
+
+    /// Returns the file that a project without one behaves as if it had, if its own configuration implies any settings.
+    ///
+    /// # Errors
+    /// Fails if that configuration is invalid.
+    pub fn implied(dir: &Path) -> Result<Option<Self>, CliError> {
+        let file = Self::parse(&dir.join(FILE_NAME), "", None)?;
+        Ok((file.settings.build.is_set() || file.settings.assets.is_some()).then_some(file))
+    }
+
+    fn parse(path: &Path, text: &str, environment: Option<&str>) -> Result<Self, CliError> {
         let invalid = |offset: usize, reason: &str| {
             let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
             CliError::ProjectFile { path: path.to_owned(), line, reason: printable(reason) }
         };
-        let mut settings: Settings = toml::from_str(&text)
+        let mut settings: Settings = toml::from_str(text)
             .map_err(|error| invalid(error.span().unwrap_or_default().start, &explain(error.message())))?;
 
         let dir = path.parent().unwrap_or(path).to_owned();
+        if let Some(defaults) = init::defaults(&dir, &settings)? {
+            settings = settings.with_defaults(defaults);
+        }
+
         let name = settings.name.clone().map(|name| name.0).or_else(|| derive_name(dir.file_name()?).ok());
         let environments = mem::take(&mut settings.environments);
         let top_level = Self { dir, name, settings };

@@ -1,6 +1,9 @@
 //! The keys of `coracle.toml`. Values are validated while they are deserialized, so that each error has a position.
 
-use std::{collections::BTreeMap, num::NonZeroU16};
+use std::{
+    collections::BTreeMap,
+    num::{NonZeroU16, NonZeroU32},
+};
 
 use apimachinery::names;
 use serde::{Deserialize, Deserializer, de::Error};
@@ -23,6 +26,8 @@ pub struct Settings {
     pub replicas: Option<NonZeroU16>,
     pub autoscaling: Option<Autoscaling>,
     pub resources: Resources,
+    pub requests_per_instance: Option<NonZeroU32>,
+    pub service_links: Option<bool>,
     pub hosts: Vec<Host>,
     pub port: Option<NonZeroU16>,
     pub node_port: Option<NonZeroU16>,
@@ -38,6 +43,7 @@ pub struct Settings {
     pub assets: Option<Assets>,
     pub volumes: BTreeMap<VolumeName, Volume>,
     pub triggers: Option<Vec<Trigger>>,
+    pub bindings: BTreeMap<String, Binding>,
     pub environments: BTreeMap<Spanned<String>, Settings>,
 }
 
@@ -49,6 +55,28 @@ pub struct Build {
     pub command: Option<String>,
     /// A Wasm binary or a Spin manifest.
     pub output: Option<FilePath>,
+    /// A JavaScript module, a Python `MODULE:NAME` or a Go package.
+    pub entry: Option<FilePath>,
+    /// The files that a Python or Go app does not need.
+    pub exclude: Option<Vec<Glob>>,
+}
+
+/// A pattern for paths relative to the project.
+#[derive(Debug, Clone)]
+pub struct Glob(pub glob::Pattern);
+
+/// An entry of a JavaScript handler's `env`.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Binding {
+    /// A database, with the interface of D1.
+    Sqlite(String),
+    /// A store, with the interface of KV.
+    KeyValue(String),
+    /// The static files. `false` removes the binding in an environment.
+    Assets(bool),
+    /// A constant.
+    Json(serde_json::Value),
 }
 
 /// The limits of the container.
@@ -92,17 +120,36 @@ pub struct Volume {
 #[derive(Debug, Clone)]
 pub struct Trigger(pub EventSource);
 
+impl Build {
+    /// Whether any key selects a build.
+    pub fn is_set(&self) -> bool {
+        self.command.is_some() || self.output.is_some() || self.entry.is_some()
+    }
+}
+
 impl Settings {
+    /// Completes the top level from `defaults`.
+    pub(super) fn with_defaults(self, defaults: Self) -> Self {
+        let name = self.name.clone();
+        let environments = self.environments.clone();
+        Self { name, environments, ..defaults.with_overrides(self) }
+    }
+
     /// Applies an environment, except for its name.
     pub(super) fn with_overrides(self, new: Self) -> Self {
-        let has_build = new.build.command.is_some() || new.build.output.is_some();
+        let has_build = new.build.is_set();
         let build = if new.image.is_some() { Build::default() } else { self.build };
         // An inherited claim would share the files of another environment.
         let volumes = self.volumes.into_iter().map(|(name, volume)| (name, Volume { claim: None, ..volume }));
         Self {
             name: self.name,
             namespace: new.namespace.or(self.namespace),
-            build: Build { command: new.build.command.or(build.command), output: new.build.output.or(build.output) },
+            build: Build {
+                command: new.build.command.or(build.command),
+                output: new.build.output.or(build.output),
+                entry: new.build.entry.or(build.entry),
+                exclude: new.build.exclude.or(build.exclude),
+            },
             image: new.image.or(self.image.filter(|_| !has_build)),
             job: new.job.or(self.job),
             args: new.args.or(self.args),
@@ -113,6 +160,8 @@ impl Settings {
                 memory: new.resources.memory.or(self.resources.memory),
                 cpu: new.resources.cpu.or(self.resources.cpu),
             },
+            requests_per_instance: new.requests_per_instance.or(self.requests_per_instance),
+            service_links: new.service_links.or(self.service_links),
             // An inherited host name or node port would take the traffic of another environment.
             hosts: new.hosts,
             node_port: new.node_port,
@@ -129,6 +178,7 @@ impl Settings {
             assets: new.assets.or(self.assets),
             volumes: volumes.chain(new.volumes).collect(),
             triggers: new.triggers.or(self.triggers),
+            bindings: self.bindings.into_iter().chain(new.bindings).collect(),
             environments: BTreeMap::new(),
         }
     }
@@ -152,6 +202,14 @@ impl<'de> Deserialize<'de> for Autoscaling {
             return Err(D::Error::custom("`min = 0` needs `requests_per_second`, because only traffic wakes an app"));
         }
         Ok(autoscaling)
+    }
+}
+
+impl<'de> Deserialize<'de> for Glob {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let FilePath(text) = FilePath::deserialize(deserializer)?;
+        let pattern = glob::Pattern::new(text.trim_start_matches("./").trim_end_matches('/'));
+        pattern.map(Self).map_err(|error| D::Error::custom(format!("invalid glob {text:?}: {}", error.msg)))
     }
 }
 

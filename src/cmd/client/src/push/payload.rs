@@ -65,7 +65,10 @@ impl From<&Artifact> for Payload {
 impl ImageFile {
     /// Packages a Wasm binary or Spin application, or extracts an archive.
     pub fn open(file: &Path) -> Result<Self, CliError> {
-        if package::spin_manifest(file).is_some() || is_wasm(file).map_err(CliError::file(file))? {
+        if package::spin_manifest(file).is_some()
+            || file.ends_with(package::Contents::FILE_NAME)
+            || is_wasm(file).map_err(CliError::file(file))?
+        {
             return Ok(Self::Artifact(Box::new(Artifact::from_path(file)?)));
         }
 

@@ -25,10 +25,10 @@ pub struct DataDefaults<'a> {
     pub is_cluster_new: bool,
 }
 
-/// Returns the scope of a new app. It is `None` unless the image may be a Spin application.
+/// Returns the scope of a new app. It is `None` unless the image has an adapter or may be a Spin application.
 pub fn new_scope<'a>(image: &Image, name: &'a str) -> Option<Scope<'a>> {
     match image {
-        Image::Built { artifact, .. } => artifact.app.as_ref().map(|_| Scope::App(name)),
+        Image::Built { artifact, .. } => (artifact.app.is_some() || artifact.has_files()).then_some(Scope::App(name)),
         Image::Reference(_) => Some(Scope::AppIfSpin(name)),
     }
 }

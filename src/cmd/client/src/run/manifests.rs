@@ -9,6 +9,7 @@ use std::{
 use clap::Args;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use spin_app::EventSource;
 
 use super::{
     Target, autoscaler,
@@ -20,7 +21,7 @@ use crate::{
     CliError, heading,
     migrations::{self, Migrations},
     output::print_hint,
-    project_file::settings::Autoscaling,
+    project_file::settings::{Autoscaling, Binding},
     secret, values,
 };
 
@@ -34,7 +35,8 @@ pub const ASSETS_LABEL: &str = "coracle.dev/assets";
 pub const POD_NAME: &str = "POD_NAME";
 /// Turns the name of a Spin variable, in upper case, into that of an environment variable.
 pub const VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
-const DEFAULT_PORT: u16 = 8080;
+/// The container port of a server.
+pub const DEFAULT_PORT: u16 = 8080;
 
 /// The options of `coracle run` that shape the objects. The skipped fields come from the project file.
 #[derive(Debug, Clone, Args)]
@@ -110,7 +112,13 @@ pub struct WorkloadOptions {
     #[arg(skip)]
     pub(super) base_env_file: Option<PathBuf>,
     #[arg(skip)]
-    pub(super) has_triggers: bool,
+    pub(super) triggers: Vec<EventSource>,
+    #[arg(skip)]
+    pub(super) bindings: BTreeMap<String, Binding>,
+    #[arg(skip)]
+    pub(super) exclude: Vec<glob::Pattern>,
+    #[arg(skip)]
+    pub(super) service_links: Option<bool>,
     /// Whether an app that is no server ignores `health`. `coracle init` sets the key before the kind is known.
     #[arg(skip)]
     pub(super) is_health_optional: bool,
@@ -167,7 +175,7 @@ impl WorkloadOptions {
         let is_exposed = self.node_port.is_some() || self.port_forward.is_some() || !self.hosts.is_empty();
         let is_scaled = self.replicas.is_some() || self.autoscaling.is_some();
         let reason = match exports {
-            Some(Command) if self.has_triggers => "`triggers` need a handler, and this app is a command",
+            Some(Command) if !self.triggers.is_empty() => "`triggers` need a handler, and this app is a command",
             None => return Ok(if self.job { Kind::Job } else { Kind::Http }),
             Some(Http | Events) if self.job => "--job needs a command, and this app is a handler",
             Some(Http) if self.arguments.is_empty() => return Ok(Kind::Http),
@@ -297,6 +305,9 @@ impl WorkloadOptions {
         if self.host_network {
             pod["hostNetwork"] = true.into();
             pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
+        }
+        if let Some(is_enabled) = self.service_links {
+            pod["enableServiceLinks"] = is_enabled.into();
         }
         self.mounts.mount(&mut pod, secret);
         if let Some(files) = &self.migration_files {

@@ -58,12 +58,15 @@ pub(crate) use self::{
     manifests::APP_LABEL,
     objects::is_managed,
     overrides::variable_env,
-    project::{Language, Project, derive_name, is_image_reference, marker_files, read_package, read_spin_manifest},
+    project::{
+        Adapter, Language, Project, derive_name, is_image_reference, javascript, marker_files, read_package,
+        read_spin_manifest,
+    },
 };
 use crate::{
     CliError,
     cluster::ClusterOptions,
-    heading, local_cluster,
+    heading, init, local_cluster,
     output::{print_error, print_hint, print_line},
     push, secret, shutdown, values,
 };
@@ -138,7 +141,7 @@ struct Build {
 }
 
 enum Image {
-    /// `output` is the Wasm binary, the Spin manifest, or the directory of a static site.
+    /// `output` is the Wasm binary, the Spin manifest, the list of an adapted app's files, or the directory of a static site.
     Built {
         output: PathBuf,
         artifact: Box<Artifact>,
@@ -180,9 +183,13 @@ impl Run {
         let origin = Origin::locate(&self)?;
         let Plan { project, name, namespace, mut options } = origin.plan(&self)?;
         let target = Target { namespace: namespace.unwrap_or_else(|| self.cluster.default_namespace()), name };
+        for warning in init::warnings(&project) {
+            print_hint(&format!("warning: {warning}"));
+        }
         if self.dry_run {
             options.read_files()?;
-            return self.print_manifests(&target, &package(build::build(&project).await?, options)?);
+            return self
+                .print_manifests(&target, &package(build::build(&project, &target.name, &options).await?, options)?);
         }
 
         // Fails before the build, which may take minutes.
@@ -287,7 +294,7 @@ impl Run {
 
         let Plan { project, mut options, .. } = plan;
         options.read_files()?;
-        let built = build::build(&project).await;
+        let built = build::build(&project, &target.name, &options).await;
         if let Some(watcher) = watcher {
             // Otherwise a build that generates assets would trigger itself.
             options.packaged_dirs().try_for_each(|dir| watcher.skip_changes(&dir)).map_err(watch_failed)?;
@@ -343,12 +350,15 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
     let finished = Instant::now();
     let unusable = |reason: &str| Err(CliError::Usage(reason.to_owned()));
     let assets = static_files(&options);
+    if matches!(built, Built::Adapted(_)) {
+        options.add_adapter_defaults();
+    }
 
     let (image, exports) = match (built, assets) {
         (_, None) if options.fallback.is_some() => return unusable("--fallback needs --assets"),
         (Built::Reference(_), Some(_)) => return unusable("assets (--assets) cannot be added to an image reference"),
         (Built::Reference(reference), None) => (Image::Reference(reference), None),
-        (Built::Site, _) if options.has_migrations() || options.mounts.has_schema() || options.has_triggers => {
+        (Built::Site, _) if options.has_migrations() || options.mounts.has_schema() || !options.triggers.is_empty() => {
             return unusable("migrations, a schema and triggers need a handler, and this app is a static site");
         }
         (Built::Site, None) => return unusable("a static site needs --assets"),
@@ -356,9 +366,9 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
             let artifact = Box::new(Artifact::from_assets(&assets)?);
             (Image::Built { output: assets.directory, artifact }, Some(images::Kind::Http))
         }
-        (Built::File(output), assets) => {
+        (Built::File(output) | Built::Adapted(output), assets) => {
             let mut artifact = Artifact::from_path(&output)?;
-            if options.has_triggers && artifact.app.is_some() {
+            if !options.triggers.is_empty() && artifact.app.is_some() {
                 return unusable("a Spin application declares its triggers in spin.toml, not in coracle.toml");
             }
             let exports = entry_point(&artifact).ok_or_else(|| RunError::NoEntryPoint(output.clone()))?;

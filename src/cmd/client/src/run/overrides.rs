@@ -11,6 +11,12 @@ use crate::{
     project_file::{FILE_NAME, ProjectFile, settings::FilePath},
 };
 
+const REQUESTS_PER_INSTANCE: &str = "coracle.dev/requests-per-instance";
+/// An adapter loads the app in each new instance, which is too slow for each request.
+const ADAPTER_REQUESTS_PER_INSTANCE: &str = "10000";
+/// An adapter answers this path with 200 once the app has loaded.
+const ADAPTER_HEALTH_PATH: &str = "/.well-known/coracle/health";
+
 impl WorkloadOptions {
     /// Returns the flags, completed from `file`. `app` is the app's name.
     ///
@@ -29,6 +35,9 @@ impl WorkloadOptions {
         options.port = self.port.or(settings.port.map(NonZeroU16::get));
         options.node_port = self.node_port.or(settings.node_port.map(NonZeroU16::get));
         options.autoscaling = settings.autoscaling;
+        options.service_links = settings.service_links;
+        options.bindings = settings.bindings.clone();
+        options.exclude = settings.build.exclude.iter().flatten().map(|glob| glob.0.clone()).collect();
         options.memory = self.memory.clone().or_else(|| Some(settings.resources.memory.clone()?.0));
         options.cpu = self.cpu.clone().or_else(|| Some(settings.resources.cpu.clone()?.0));
         options.migrations = self.migrations.clone().or_else(|| resolve(&settings.migrations));
@@ -49,11 +58,12 @@ impl WorkloadOptions {
 
         // The last entry of a name wins.
         let annotations = settings.annotations.iter().map(|(name, value)| (name.0.clone(), value.0.clone()));
-        let triggers = Vec::from_iter(settings.triggers.iter().flatten().map(|trigger| &trigger.0));
-        options.has_triggers = !triggers.is_empty();
-        let triggers =
-            options.has_triggers.then(|| (spin_app::TRIGGERS_ANNOTATION.to_owned(), json!(triggers).to_string()));
-        options.annotation = annotations.chain(triggers).chain(self.annotation.iter().cloned()).collect();
+        options.triggers = settings.triggers.iter().flatten().map(|trigger| trigger.0.clone()).collect();
+        let triggers = Some(&options.triggers).filter(|triggers| !triggers.is_empty());
+        let triggers = triggers.map(|triggers| (spin_app::TRIGGERS_ANNOTATION.to_owned(), json!(triggers).to_string()));
+        let reuse = settings.requests_per_instance.map(|count| (REQUESTS_PER_INSTANCE.to_owned(), count.to_string()));
+        options.annotation =
+            reuse.into_iter().chain(annotations).chain(triggers).chain(self.annotation.clone()).collect();
 
         let env = settings.env.iter().map(|(name, value)| (name.0.clone(), value.0.clone()));
         let variables = settings.variables.iter().map(|(name, value)| (variable_env(&name.0), value.0.clone()));
@@ -77,6 +87,13 @@ impl WorkloadOptions {
         }
         options.check_conflicts()?;
         Ok(options)
+    }
+
+    /// Adds the defaults of an app that runs in an adapter.
+    pub(super) fn add_adapter_defaults(&mut self) {
+        self.health.get_or_insert_with(|| ADAPTER_HEALTH_PATH.to_owned());
+        self.service_links.get_or_insert(false);
+        self.annotation.insert(0, (REQUESTS_PER_INSTANCE.to_owned(), ADAPTER_REQUESTS_PER_INSTANCE.to_owned()));
     }
 
     /// Repeats the `conflicts_with` rules of the flags, which clap cannot apply to the project file.

@@ -7,7 +7,7 @@ use runtime_ipc::keyvalue;
 use super::{
     Run,
     manifests::WorkloadOptions,
-    project::{Project, marker_files, parent},
+    project::{Adapter, Project, marker_files, parent},
     sources::Source,
 };
 use crate::{
@@ -68,23 +68,17 @@ impl Origin {
     /// Fails if the file is invalid or contradicts a flag.
     pub fn plan(&self, run: &Run) -> Result<Plan, CliError> {
         let mut plan = match self {
-            Self::Detected(project) => Plan {
-                project: project.clone(),
-                name: run.name.clone().map_or_else(|| project.default_name(), Ok)?,
-                namespace: run.namespace.clone(),
-                options: run.workload.clone(),
+            Self::Detected(project) => match implied_file(project, run)? {
+                Some(file) => Plan::from_file(run, &file, file.dir())?,
+                None => Plan {
+                    project: project.clone(),
+                    name: run.name.clone().map_or_else(|| project.default_name(), Ok)?,
+                    namespace: run.namespace.clone(),
+                    options: run.workload.clone(),
+                },
             },
             Self::ProjectFile { file, entry } => {
-                let file = ProjectFile::read(file, run.environment.as_deref())?;
-                let name = run.name.clone().map_or_else(|| file.app_name(), Ok)?;
-                let mut options = run.workload.with_project_file(&file, &name)?;
-                if run.environment.is_some() && options.annotation(keyvalue::ANNOTATION).is_none() {
-                    // A component would otherwise share the namespace's store with the other environments.
-                    options.annotation.push((keyvalue::ANNOTATION.to_owned(), keyvalue::Scope::App(&name).to_string()));
-                }
-                let project = Project::configured(&file, entry, options.assets.is_some())?;
-                let namespace = run.namespace.clone().or(file.settings.namespace.map(|namespace| namespace.0));
-                Plan { project, name, namespace, options }
+                Plan::from_file(run, &ProjectFile::read(file, run.environment.as_deref())?, entry)?
             }
         };
 
@@ -106,13 +100,49 @@ impl Origin {
             sources.extend(plan.options.paths().into_iter().map(Source::Path));
         }
 
-        if let Self::ProjectFile { file, .. } = self {
-            sources.push(Source::Path(file.clone()));
-            // The build reports the error, whose fix may be in any file.
-            sources.extend(plan.is_err().then(|| Source::Project(parent(file).to_owned())));
-        }
+        let dir = match self {
+            Self::ProjectFile { file, .. } => {
+                sources.push(Source::Path(file.clone()));
+                Some(parent(file))
+            }
+            Self::Detected(project) => project.dir(),
+        };
+        // The build reports the error, whose fix may be in any file.
+        sources.extend(dir.filter(|_| plan.is_err()).map(|dir| Source::Project(dir.to_owned())));
         sources
     }
+}
+
+impl Plan {
+    fn from_file(run: &Run, file: &ProjectFile, entry: &Path) -> Result<Self, CliError> {
+        let name = run.name.clone().map_or_else(|| file.app_name(), Ok)?;
+        let mut options = run.workload.with_project_file(file, &name)?;
+        if run.environment.is_some() && options.annotation(keyvalue::ANNOTATION).is_none() {
+            // A component would otherwise share the namespace's store with the other environments.
+            options.annotation.push((keyvalue::ANNOTATION.to_owned(), keyvalue::Scope::App(&name).to_string()));
+        }
+
+        let project = Project::configured(file, entry, options.assets.is_some())?;
+        let adapter = match project.innermost() {
+            Project::Adapted { adapter, .. } => Some(*adapter),
+            _ => None,
+        };
+        if !options.bindings.is_empty() && adapter != Some(Adapter::JavaScript) {
+            return Err(CliError::Usage(format!("`bindings` in {FILE_NAME} need a JavaScript handler")));
+        }
+        if !options.exclude.is_empty() && !matches!(adapter, Some(Adapter::Python | Adapter::Go)) {
+            return Err(CliError::Usage(format!("`build.exclude` in {FILE_NAME} needs a Python or Go app")));
+        }
+
+        let namespace = run.namespace.clone().or_else(|| Some(file.settings.namespace.clone()?.0));
+        Ok(Self { project, name, namespace, options })
+    }
+}
+
+/// Returns the settings that a project's own configuration implies. `--assets` selects a site as it is, without a build.
+fn implied_file(project: &Project, run: &Run) -> Result<Option<ProjectFile>, CliError> {
+    let dir = project.dir().filter(|_| project.site().is_none() || run.workload.assets.is_none());
+    Ok(dir.map(ProjectFile::implied).transpose()?.flatten())
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! `coracle init`: derives a `coracle.toml` from an existing project.
+//! `coracle init`: derives a `coracle.toml` from an existing project. `coracle run` takes its [`defaults`] from the same
+//! sources.
+
+mod site;
+pub mod wrangler;
 
 use std::{
     fs::File,
@@ -7,41 +11,34 @@ use std::{
 };
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 use spin_app::App;
 
+use self::wrangler::Wrangler;
 use crate::{
     CliError, env_file,
     migrations::Migrations,
     output::print_hint,
-    project_file::FILE_NAME,
-    run::{Language, Project, read_package, read_spin_manifest, variable_env},
+    project_file::{FILE_NAME, settings::Settings},
+    run::{Adapter, Language, Project, javascript, read_package, read_spin_manifest, variable_env},
     values,
 };
 
 /// The default directories of wrangler and sqlx, Drizzle, and Prisma, and common alternatives.
 const MIGRATION_DIRS: [&str; 5] = ["migrations", "drizzle/migrations", "drizzle", "prisma/migrations", "db/migrations"];
-/// Packages that build a site, with their output directory and whether the site is a single-page app.
-const SITE_BUILDERS: [(&str, &str, bool); 7] = [
-    ("astro", "dist", false),
-    ("@11ty/eleventy", "_site", false),
-    ("@docusaurus/core", "build", false),
-    ("@sveltejs/adapter-static", "build", false),
-    ("react-scripts", "build", true),
-    ("parcel", "dist", true),
-    ("vite", "dist", true),
-];
-/// Lock files, and the build commands of their package managers. `coracle run` itself installs npm's packages.
-const PACKAGE_MANAGERS: [(&str, &str); 3] = [
-    ("pnpm-lock.yaml", "pnpm install && pnpm run build"),
-    ("yarn.lock", "yarn install && yarn run build"),
-    ("bun.lock", "bun install && bun run build"),
-];
 const HEALTH_PATHS: [&str; 2] = ["/healthz", "/health"];
 const SOURCE_PATTERNS: [&str; 2] = ["*", "src/**/*"];
-const SOURCE_EXTENSIONS: [&str; 5] = ["rs", "go", "py", "js", "ts"];
+const SOURCE_EXTENSIONS: [&str; 4] = ["rs", "py", "js", "ts"];
 /// The runtime answers this path without calling a component.
 const SPIN_HEALTH_PATH: &str = "/.well-known/spin/health";
+
+/// The keys that make an app in an adapter fast.
+const ADAPTER_KEYS: &str = "
+# An instance loads the app once, and then serves this many requests.
+requests_per_instance = 10000
+# The app gets no environment variables for the namespace's Services.
+service_links = false
+";
 
 /// Arguments of `coracle init`.
 #[derive(Debug, Args)]
@@ -82,17 +79,66 @@ impl Init {
     }
 }
 
+/// Returns the settings that apply below `given`: those of a wrangler configuration, or of a known site builder. A project
+/// file that says what to run has none.
+///
+/// # Errors
+/// Fails if the project's own configuration is invalid, or builds a server that cannot run.
+pub fn defaults(dir: &Path, given: &Settings) -> Result<Option<Settings>, CliError> {
+    let build = &given.build;
+    let has_site = given.assets.is_some();
+    if given.image.is_some() || build.output.is_some() || build.entry.is_some() || (has_site && build.command.is_some())
+    {
+        return Ok(None);
+    }
+
+    let Ok(project) = Project::detect(dir, false) else { return Ok(None) };
+    let text = match wrangler_of(dir, &project)? {
+        Some(wrangler) if wrangler.main.is_some() || !has_site => wrangler.describe(dir),
+        None if !has_site && is_front_end(dir, &project)? => site::describe(dir, &read_package(dir)?)?,
+        _ => return Ok(None),
+    };
+    let invalid =
+        |error: toml::de::Error| format!("failed to derive settings from {}: {}", dir.display(), error.message());
+    toml::from_str(&text).map(Some).map_err(|error| CliError::Usage(invalid(error)))
+}
+
+/// Lists the parts of a project that its deployment leaves out.
+pub fn warnings(project: &Project) -> Vec<String> {
+    let (Project::Site(dir) | Project::Adapted { dir, adapter: Adapter::JavaScript, .. }) = project.innermost() else {
+        return Vec::new();
+    };
+
+    let mut warnings = Wrangler::read(dir).ok().flatten().map(|wrangler| wrangler.warnings(dir)).unwrap_or_default();
+    let handler = read_package(dir).ok().and_then(|package| javascript::find_handler(dir, &package, false));
+    if let Some(handler) = handler.filter(|_| project.site().is_some()) {
+        warnings.push(format!(
+            "only the static files are deployed; to run {handler} too, set `build.entry` in {FILE_NAME}"
+        ));
+    }
+    warnings
+}
+
 /// Returns all keys but `name`. Strings are quoted as JSON, whose escapes are valid in TOML.
 fn describe(dir: &Path, project: Project) -> Result<String, CliError> {
+    if let Some(wrangler) = wrangler_of(dir, &project)? {
+        for warning in wrangler.warnings(dir) {
+            print_hint(&format!("warning: {warning}"));
+        }
+        return Ok(if wrangler.main.is_some() { ADAPTER_KEYS } else { "" }.to_owned() + &wrangler.describe(dir));
+    }
+    if is_front_end(dir, &project)? {
+        return site::describe(dir, &read_package(dir)?);
+    }
+
     match project {
         Project::Site(_) => Ok(format!("{}\n[assets]\ndirectory = \".\"\n", health("/"))),
-        // Without `main`, it is no handler.
-        Project::Directory(_, Language::JavaScript) if Project::detect(dir, true)?.site().is_some() => {
-            built_site(dir, &read_package(dir)?)
-        }
         Project::Spin(manifest) => Ok(spin_application(dir, &read_spin_manifest(&manifest)?)),
-        // A Go project without a Spin manifest is a command, which cannot listen.
-        Project::Directory(_, Language::Go) => Ok(data(dir, &[])),
+        // Without `health`, the adapter checks that the app loads. A route may be a client's, or below a prefix.
+        Project::Adapted { entry, .. } => {
+            let build = entry.map(|entry| format!("\n[build]\nentry = {}\n", json!(entry)));
+            Ok(format!("{ADAPTER_KEYS}{}{}", data(dir, &[]), build.unwrap_or_default()))
+        }
         project => {
             let mut text = health(health_routes(dir).next().unwrap_or("/")) + &data(dir, &[]);
             if let Project::Binary(binary) = project {
@@ -104,33 +150,18 @@ fn describe(dir: &Path, project: Project) -> Result<String, CliError> {
     }
 }
 
-fn built_site(dir: &Path, package: &Value) -> Result<String, CliError> {
-    let has = |name: &str| ["dependencies", "devDependencies"].iter().any(|table| package[*table].get(name).is_some());
-    let script = package["scripts"]["build"].as_str();
-    let builder =
-        SITE_BUILDERS.iter().find(|(name, ..)| has(name) || script.is_some_and(|line| line.starts_with(*name)));
-    let has_index = |output: &&str| dir.join(output).join("index.html").is_file();
-
-    let (output, is_single_page) = match (builder, ["dist", "build", "out", "public"].into_iter().find(has_index)) {
-        (Some((_, output, is_single_page)), _) => (*output, *is_single_page),
-        (None, Some(output)) => (output, false),
-        (None, None) => {
-            let fix =
-                "set \"main\" in package.json to the .wasm file that `npm run build` writes, or build the site first";
-            return Err(CliError::Usage(format!("failed to recognise the project in {}: {fix}", dir.display())));
-        }
-    };
-
-    let mut text = health("/");
-    if script.is_some() {
-        let manager = PACKAGE_MANAGERS.iter().find(|(lock_file, _)| dir.join(lock_file).exists());
-        text += &format!("\n[build]\ncommand = {}\n", json!(manager.map_or("npm run build", |(_, command)| *command)));
+/// Returns the wrangler configuration, if it has a Worker or a site and the project builds no component of its own.
+fn wrangler_of(dir: &Path, project: &Project) -> Result<Option<Wrangler>, CliError> {
+    let is_candidate = matches!(project, Project::Site(_) | Project::Adapted { adapter: Adapter::JavaScript, .. });
+    if !is_candidate && !is_front_end(dir, project)? {
+        return Ok(None);
     }
-    text += &format!("\n[assets]\ndirectory = {}\n", json!(output));
-    if is_single_page {
-        text += "fallback = \"index.html\"\n";
-    }
-    Ok(text)
+    Ok(Wrangler::read(dir)?.filter(Wrangler::has_app))
+}
+
+/// Whether the project is a package that has no handler and builds no component.
+fn is_front_end(dir: &Path, project: &Project) -> Result<bool, CliError> {
+    Ok(matches!(project, Project::Directory(_, Language::JavaScript)) && Project::detect(dir, true)?.site().is_some())
 }
 
 fn spin_application(dir: &Path, app: &App) -> String {
@@ -199,7 +230,7 @@ fn health_routes(dir: &Path) -> impl Iterator<Item = &'static str> + use<> {
     let sources = Vec::from_iter(paths.filter_map(|path| fs_utils::text::read(&path).ok()));
 
     HEALTH_PATHS.into_iter().filter(move |path| {
-        let literals = [format!("\"{path}\""), format!("'{path}'"), format!("\"GET {path}\"")];
+        let literals = [format!("\"{path}\""), format!("'{path}'")];
         sources.iter().any(|source| literals.iter().any(|literal| source.contains(literal.as_str())))
     })
 }
@@ -221,7 +252,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::project_file::{ProjectFile, settings::Settings};
+    use crate::project_file::{ProjectFile, settings::Binding};
 
     fn init(files: &[(&str, &str)]) -> Result<Settings, CliError> {
         let temp = tempfile::tempdir().unwrap();
@@ -275,6 +306,68 @@ mod tests {
         let assets = settings.assets.unwrap();
         assert_eq!(assets.directory.0, "dist");
         assert_eq!(assets.fallback.unwrap().0, "index.html");
+    }
+
+    #[test]
+    fn vite_configuration_selects_the_output_and_loses_its_base_path() {
+        let package = ("package.json", r#"{"scripts": {"build": "vite build"}, "devDependencies": {"vite": "7"}}"#);
+        let config =
+            "export default { base: '/shop/', root: 'web',\n // outDir: 'old'\n build: { outDir: '../site' } }";
+        let settings = init(&[package, ("vite.config.ts", config)]).unwrap();
+
+        assert_eq!(settings.build.command.as_deref(), Some("npm run build -- --base=/"));
+        assert_eq!(settings.assets.unwrap().directory.0, "web/../site");
+    }
+
+    #[test]
+    fn server_rendering_framework_is_rejected() {
+        let package = r#"{"scripts": {"build": "vite build"}, "devDependencies": {"vite": "7", "@sveltejs/kit": "2"}}"#;
+        let error = init(&[("package.json", package)]).unwrap_err().to_string();
+        assert!(error.contains("@sveltejs/kit builds a server") && error.contains("Linux container"), "{error}");
+    }
+
+    #[test]
+    fn wrangler_configuration_is_translated() {
+        let config = r#"{
+            // A comment.
+            "main": "src/worker.ts",
+            "vars": {"MODE": "live", "LIMITS": {"max": [1, 2.5], "a b": true}},
+            "d1_databases": [{"binding": "ORDERS", "migrations_dir": "sql"}, {"binding": "LOG"}],
+            "kv_namespaces": [{"binding": "CACHE"}],
+            "assets": {"directory": "./public", "binding": "FILES", "not_found_handling": "single-page-application"},
+            "triggers": {"crons": ["0 3 * * 2-6"]},
+        }"#;
+        let files = [("wrangler.jsonc", config), ("sql/0001_a.sql", "SELECT 1;"), ("public/index.html", "")];
+        let settings = init(&files).unwrap();
+
+        assert_eq!(settings.build.entry.unwrap().0, "src/worker.ts");
+        assert_eq!(Vec::from_iter(settings.env.values().map(|value| value.0.as_str())), ["live"]);
+        let expected = [
+            ("CACHE", Binding::KeyValue("default".to_owned())),
+            ("FILES", Binding::Assets(true)),
+            ("LIMITS", Binding::Json(json!({"max": [1, 2.5], "a b": true}))),
+            ("LOG", Binding::Sqlite("log".to_owned())),
+            ("ORDERS", Binding::Sqlite("default".to_owned())),
+        ];
+        assert_eq!(settings.bindings, expected.map(|(name, binding)| (name.to_owned(), binding)).into());
+        assert_eq!(settings.migrations.unwrap().0, "sql");
+        assert_eq!(settings.assets.unwrap().fallback.unwrap().0, "index.html");
+        assert_eq!(json!(settings.triggers.unwrap()[0].0)["cron_expression"], "0 3 * * 1-5");
+    }
+
+    #[test]
+    fn wrangler_configuration_applies_until_the_project_file_has_an_entry() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("wrangler.toml"), "main = 'a.js'\nvars = { A = 'wrangler', B = 'wrangler' }")
+            .unwrap();
+        let env = |text: &str| {
+            fs::write(dir.path().join(FILE_NAME), text).unwrap();
+            let settings = ProjectFile::read(&dir.path().join(FILE_NAME), None).unwrap().settings;
+            Vec::from_iter(settings.env.into_values().map(|value| value.0))
+        };
+
+        assert_eq!(env("env.B = 'file'"), ["wrangler", "file"]);
+        assert_eq!(env("env.B = 'file'\nbuild.entry = 'a.js'"), ["file"]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Detects what a path contains, and which files it is built from.
 
+pub mod javascript;
+
 use std::{
     ffi::OsStr,
     path::{Path, PathBuf},
@@ -11,6 +13,7 @@ use spin_app::{App, FileMount};
 use super::{BuildError, RunError, sources::Source};
 use crate::{
     CliError,
+    init::wrangler,
     project_file::{FILE_NAME, ProjectFile},
     values,
 };
@@ -19,12 +22,25 @@ const SPIN_MANIFEST: &str = "spin.toml";
 /// Identifies a static site, in a directory without any of the other files.
 pub const INDEX_PAGE: &str = "index.html";
 /// The files that identify a project's language, in order of precedence.
-const MARKERS: [(&str, Language); 4] = [
-    ("Cargo.toml", Language::Rust),
-    ("go.mod", Language::Go),
-    ("requirements.txt", Language::Python),
-    ("package.json", Language::JavaScript),
+const MARKERS: [(&str, Marker); 9] = [
+    ("Cargo.toml", Marker::Rust),
+    ("go.mod", Marker::Go),
+    ("requirements.txt", Marker::Python),
+    ("package.json", Marker::JavaScript),
+    ("pyproject.toml", Marker::Python),
+    ("Pipfile", Marker::Python),
+    (wrangler::FILE_NAMES[0], Marker::JavaScript),
+    (wrangler::FILE_NAMES[1], Marker::JavaScript),
+    (wrangler::FILE_NAMES[2], Marker::JavaScript),
 ];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Marker {
+    Rust,
+    Go,
+    Python,
+    JavaScript,
+}
 
 /// The input of `coracle run`. Paths are absolute.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,8 +53,10 @@ pub enum Project {
     Spin(PathBuf),
     /// A Spin manifest whose components are not to be built.
     PrebuiltSpin(PathBuf),
-    /// A directory with sources.
+    /// A directory with sources, whose toolchain writes a whole component.
     Directory(PathBuf, Language),
+    /// A directory with an ordinary app, which runs in an adapter. Without `entry`, the builder finds it.
+    Adapted { dir: PathBuf, adapter: Adapter, entry: Option<String> },
     /// Static files without a handler. They are in this directory, unless an option names another.
     Site(PathBuf),
     /// A shell command that runs in `dir`, and produces `output`.
@@ -54,8 +72,28 @@ pub enum Language {
     JavaScript,
     /// Built with componentize-py.
     Python,
-    /// Built with `go build`.
+}
+
+/// A directory of `adapters`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Adapter {
+    /// For a module that exports `fetch`.
+    JavaScript,
+    /// For a WSGI or ASGI app.
+    Python,
+    /// For a `net/http` server. Any other program is built as a command.
     Go,
+}
+
+impl Adapter {
+    /// The name of the directory.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::JavaScript => "javascript",
+            Self::Python => "python",
+            Self::Go => "go",
+        }
+    }
 }
 
 impl Project {
@@ -72,8 +110,8 @@ impl Project {
         if !path.is_dir() {
             // A symlink stays unresolved, because a build may replace it.
             let path = std::path::absolute(given).map_err(CliError::file(given))?;
-            if let Some((_, language)) = MARKERS.iter().find(|(marker, _)| path.ends_with(marker)) {
-                return Ok(Self::directory(parent(&path).to_owned(), *language, has_assets));
+            if let Some((_, marker)) = MARKERS.iter().find(|(marker, _)| path.ends_with(marker)) {
+                return Ok(Self::directory(parent(&path).to_owned(), *marker, has_assets));
             }
             return Ok(Self::file(path));
         }
@@ -82,7 +120,8 @@ impl Project {
         }
 
         match MARKERS.iter().find(|(marker, _)| path.join(marker).exists()) {
-            Some((_, language)) => Ok(Self::directory(path, *language, has_assets)),
+            Some((_, marker)) => Ok(Self::directory(path, *marker, has_assets)),
+            None if path.join("main.go").is_file() => Ok(Self::directory(path, Marker::Go, has_assets)),
             None if has_assets || path.join(INDEX_PAGE).is_file() => Ok(Self::Site(path)),
             None => Err(RunError::UnknownProject(path).into()),
         }
@@ -96,21 +135,48 @@ impl Project {
         let invalid = |reason: &str| CliError::Usage(format!("{}: {reason}", file.dir().join(FILE_NAME).display()));
         let build = &file.settings.build;
         if let Some(image) = &file.settings.image {
-            if build.command.is_some() || build.output.is_some() {
+            if build.is_set() {
                 return Err(invalid("`image` cannot be used with `build`"));
             }
             return Ok(Self::Image(image.0.clone()));
         }
 
-        let project = match &build.output {
-            Some(output) => Ok(Self::file(file.resolve(output))),
-            None => Self::detect(entry, has_assets),
+        let project = match (&build.output, &build.entry) {
+            (Some(_), Some(_)) => return Err(invalid("`build.entry` cannot be used with `build.output`")),
+            (Some(output), None) => Ok(Self::file(file.resolve(output))),
+            (None, Some(entry)) => Ok(Self::with_entry(file.dir(), &entry.0).map_err(invalid)?),
+            (None, None) => Self::detect(entry, has_assets),
         };
         let Some(line) = build.command.clone() else { return project };
-        match project.and_then(Self::without_build) {
+
+        let output = match project {
+            // The command builds the site, and the module that looks like a handler may be its development server.
+            Ok(Self::Adapted { dir, adapter: Adapter::JavaScript, .. }) if has_assets && build.entry.is_none() => {
+                Ok(Self::Site(dir))
+            }
+            Ok(adapted @ Self::Adapted { .. }) => Ok(adapted),
+            project => project.and_then(Self::without_build),
+        };
+        match output {
             Ok(output) => Ok(Self::Command { dir: file.dir().to_owned(), line, output: Box::new(output) }),
-            Err(_) => Err(invalid("set `build.output` to the .wasm file that `build.command` writes")),
+            Err(_) => Err(invalid(
+                "set `build.output` to the .wasm file that `build.command` writes, or `assets.directory` to the site",
+            )),
         }
+    }
+
+    fn with_entry(dir: &Path, entry: &str) -> Result<Self, &'static str> {
+        let has = |file: &str| dir.join(file).exists();
+        let adapter = if javascript::is_module(entry) {
+            Adapter::JavaScript
+        } else if has("go.mod") || has("main.go") {
+            Adapter::Go
+        } else if has("Cargo.toml") || has(SPIN_MANIFEST) {
+            return Err("`build.entry` needs a JavaScript, Python or Go project");
+        } else {
+            Adapter::Python
+        };
+        Ok(Self::Adapted { dir: dir.to_owned(), adapter, entry: Some(entry.to_owned()) })
     }
 
     fn file(path: PathBuf) -> Self {
@@ -121,20 +187,62 @@ impl Project {
         }
     }
 
-    /// The `package.json` of a front end names no Wasm binary.
-    fn directory(dir: PathBuf, language: Language, has_assets: bool) -> Self {
-        let has_no_handler = || read_package(&dir).is_ok_and(|package| wasm_main(&package).is_none());
-        if language == Language::JavaScript && has_assets && has_no_handler() {
-            return Self::Site(dir);
+    fn directory(dir: PathBuf, marker: Marker, has_assets: bool) -> Self {
+        let pyproject = || fs_utils::text::read(&dir.join("pyproject.toml")).unwrap_or_default();
+        match marker {
+            Marker::Rust => Self::Directory(dir, Language::Rust),
+            Marker::Go => Self::Adapted { dir, adapter: Adapter::Go, entry: None },
+            Marker::Python if has_coracle_table(&pyproject()) => Self::Directory(dir, Language::Python),
+            Marker::Python => Self::Adapted { dir, adapter: Adapter::Python, entry: None },
+            Marker::JavaScript => Self::package(dir, has_assets),
         }
-        Self::Directory(dir, language)
+    }
+
+    /// Classifies a directory with a `package.json` or a wrangler configuration.
+    fn package(dir: PathBuf, has_assets: bool) -> Self {
+        let has = |file: &str| dir.join(file).exists();
+        let package = match read_package(&dir) {
+            Ok(package) if wasm_main(&package).is_none() => package,
+            Err(_) if !has("package.json") => Value::Null,
+            // The build reports an invalid file.
+            _ => return Self::Directory(dir, Language::JavaScript),
+        };
+
+        let is_site = javascript::site_builder(&package).is_some();
+        if let Some(entry) = javascript::find_handler(&dir, &package, !has_assets).filter(|_| !is_site) {
+            Self::Adapted { dir, adapter: Adapter::JavaScript, entry: Some(entry) }
+        } else if (has("pyproject.toml") || has("Pipfile")) && !(is_site && has(INDEX_PAGE)) {
+            // The packages build the style sheets or scripts of a Python app.
+            Self::directory(dir, Marker::Python, has_assets)
+        } else if has_assets || (package["scripts"]["build"].is_null() && !is_site && has(INDEX_PAGE)) {
+            Self::Site(dir)
+        } else {
+            Self::Directory(dir, Language::JavaScript)
+        }
+    }
+
+    /// Returns the project without any command that runs before its build.
+    pub fn innermost(&self) -> &Self {
+        match self {
+            Self::Command { output, .. } => output,
+            project => project,
+        }
+    }
+
+    /// Returns the project's directory, unless it is a single file or an image.
+    pub fn dir(&self) -> Option<&Path> {
+        match self {
+            Self::Directory(dir, _) | Self::Adapted { dir, .. } | Self::Site(dir) | Self::Command { dir, .. } => {
+                Some(dir)
+            }
+            Self::Binary(_) | Self::Image(_) | Self::Spin(_) | Self::PrebuiltSpin(_) => None,
+        }
     }
 
     /// Returns the directory of a static site.
     pub fn site(&self) -> Option<&Path> {
-        match self {
+        match self.innermost() {
             Self::Site(dir) => Some(dir),
-            Self::Command { output, .. } => output.site(),
             _ => None,
         }
     }
@@ -146,7 +254,9 @@ impl Project {
     pub fn without_build(self) -> Result<Self, CliError> {
         match self {
             Self::Spin(manifest) => Ok(Self::PrebuiltSpin(manifest)),
-            Self::Directory(..) => Err(CliError::Usage("--no-build needs a spin.toml or a .wasm file".to_owned())),
+            Self::Directory(..) | Self::Adapted { .. } => {
+                Err(CliError::Usage("--no-build needs a spin.toml or a .wasm file".to_owned()))
+            }
             Self::Command { output, .. } => Ok(*output),
             built => Ok(built),
         }
@@ -165,7 +275,7 @@ impl Project {
             Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {
                 dunce::canonicalize(parent(manifest)).ok().and_then(|dir| dir.file_name().map(ToOwned::to_owned))
             }
-            Self::Directory(dir, _) | Self::Site(dir) | Self::Command { dir, .. } => {
+            Self::Directory(dir, _) | Self::Adapted { dir, .. } | Self::Site(dir) | Self::Command { dir, .. } => {
                 dir.file_name().map(ToOwned::to_owned)
             }
         };
@@ -178,7 +288,9 @@ impl Project {
             // The files of a site are among the options' paths.
             Self::Image(_) | Self::Site(_) => Vec::new(),
             Self::Binary(file) => vec![Source::Path(file.clone())],
-            Self::Directory(dir, _) | Self::Command { dir, .. } => vec![Source::Project(dir.clone())],
+            Self::Directory(dir, _) | Self::Adapted { dir, .. } | Self::Command { dir, .. } => {
+                vec![Source::Project(dir.clone())]
+            }
             Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {
                 // The build reports an invalid manifest.
                 let app = read_spin_manifest(manifest);
@@ -248,6 +360,12 @@ pub fn is_image_reference(text: &str) -> bool {
         && text.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
+/// Whether a `pyproject.toml` has the settings with which componentize-py builds the whole app.
+fn has_coracle_table(pyproject: &str) -> bool {
+    let parsed = toml::from_str::<Value>(pyproject);
+    parsed.map_or_else(|_| pyproject.contains("[tool.coracle]"), |project| project["tool"]["coracle"].is_object())
+}
+
 fn spin_sources(app: &App, dir: &Path, is_built: bool) -> Vec<Source> {
     let mut sources = Vec::new();
     for component in &app.components {
@@ -302,11 +420,36 @@ mod tests {
         assert_eq!(Project::detect(&dir, false).unwrap(), Project::Site(dir.clone()));
 
         let handler = Project::Directory(dir.clone(), Language::JavaScript);
-        fs::write(dir.join("package.json"), "{}").unwrap();
+        fs::write(dir.join("package.json"), r#"{"scripts": {"build": "make"}}"#).unwrap();
         assert_eq!(Project::detect(&dir, false).unwrap(), handler);
         assert_eq!(Project::detect(&dir, true).unwrap(), Project::Site(dir.clone()));
         fs::write(dir.join("package.json"), r#"{"main": "app.wasm"}"#).unwrap();
         assert_eq!(Project::detect(&dir, true).unwrap(), handler);
+    }
+
+    #[test]
+    fn ordinary_projects_get_their_adapter() {
+        let detect = |files: &[(&str, &str)], has_assets| {
+            let dir = tempfile::tempdir().unwrap();
+            files.iter().for_each(|(file, content)| fs::write(dir.path().join(file), content).unwrap());
+            match Project::detect(dir.path(), has_assets).unwrap() {
+                Project::Adapted { adapter, entry, .. } => {
+                    Some(format!("{} {}", adapter.name(), entry.unwrap_or_default()))
+                }
+                _ => None,
+            }
+        };
+        let hono = ("package.json", r#"{"dependencies": {"hono": "4"}}"#);
+        let vite = ("package.json", r#"{"devDependencies": {"vite": "7"}}"#);
+        let express = ("server.js", "express().listen(3000)");
+
+        assert_eq!(detect(&[hono, ("index.ts", "export default app")], true).unwrap(), "javascript index.ts");
+        assert_eq!(detect(&[("package.json", "{}"), express], false).unwrap(), "javascript server.js");
+        assert_eq!(detect(&[("package.json", "{}"), express], true), None, "a site's development server");
+        assert_eq!(detect(&[vite, ("app.js", "export default { mounted() { fetch(url) } }")], false), None);
+        assert_eq!(detect(&[("package.json", "{}"), ("pyproject.toml", "")], false).unwrap(), "python ");
+        assert_eq!(detect(&[("requirements.txt", ""), ("pyproject.toml", "[tool.coracle]")], false), None);
+        assert_eq!(detect(&[("main.go", ""), ("index.html", "")], false).unwrap(), "go ");
     }
 
     #[test]

@@ -1,0 +1,113 @@
+//! The user's cache of adapters, toolchains, engines and build outputs. Each entry is a directory `GROUP/KIND/KEY`, whose
+//! modification time is its last use.
+
+use std::{
+    env, fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use sha2::{Digest, Sha256};
+
+use super::embedded::FILES;
+use crate::CliError;
+
+const DIR_VARIABLE: &str = "CORACLE_CACHE_DIR";
+const UNUSED_AGE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+pub struct Cache {
+    root: PathBuf,
+}
+
+impl Cache {
+    /// Locates the cache, and deletes the entries that have expired.
+    pub fn open() -> Result<Self, CliError> {
+        let given = env::var_os(DIR_VARIABLE).and_then(|dir| std::path::absolute(dir).ok());
+        let missing = || CliError::Usage(format!("failed to find a directory for the build cache; set {DIR_VARIABLE}"));
+        let cache = Self { root: given.or_else(images::user_cache_dir).ok_or_else(missing)?.join("builds") };
+        cache.prune();
+        Ok(cache)
+    }
+
+    /// Returns the directory with the files of `adapters`, which it extracts on first use.
+    pub fn adapters(&self) -> Result<PathBuf, CliError> {
+        let parent = self.root.join("client/adapters");
+        let dir = parent.join(key(FILES.iter().flat_map(|(path, content)| [path.as_bytes(), content])));
+        let extract = || {
+            fs::create_dir_all(&parent)?;
+            let temp = tempfile::tempdir_in(&parent)?;
+            for (path, content) in FILES {
+                let path = temp.path().join(path);
+                path.parent().map_or(Ok(()), fs::create_dir_all)?;
+                fs::write(path, content)?;
+            }
+            // A concurrent build may have been faster.
+            fs::rename(temp.path(), &dir).or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) })
+        };
+
+        if dir.is_dir() { touch(&dir) } else { extract() }.map_err(CliError::file(&dir))?;
+        Ok(dir)
+    }
+
+    /// Returns the directory for the outputs of one app's builds.
+    pub fn project(&self, dir: &Path, name: &str) -> Result<PathBuf, CliError> {
+        let output = self.root.join("client/projects").join(key([dir.as_os_str().as_encoded_bytes(), name.as_bytes()]));
+        fs::create_dir_all(&output).and_then(|()| touch(&output)).map_err(CliError::file(&output))?;
+        Ok(output)
+    }
+
+    /// Returns the directory that a language's builder fills.
+    pub fn language(&self, name: &str) -> Result<PathBuf, CliError> {
+        let dir = self.root.join(name);
+        fs::create_dir_all(&dir).map_err(CliError::file(&dir))?;
+        Ok(dir)
+    }
+
+    fn prune(&self) {
+        let children = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        for entry in children(self.root.clone()).flat_map(children).flat_map(children) {
+            let age = fs::symlink_metadata(&entry).and_then(|metadata| metadata.modified()).map(|time| time.elapsed());
+            if !age.is_ok_and(|age| age.is_ok_and(|age| age > UNUSED_AGE_MAX)) {
+                continue;
+            }
+
+            // An interrupted deletion must not leave a partial entry under its key. A later build tries again.
+            let expired = entry.with_extension("expired");
+            let _ = fs::rename(&entry, &expired);
+            let _ = fs::remove_dir_all(expired);
+        }
+    }
+}
+
+fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
+    let hash = parts.into_iter().fold(Sha256::new(), |hash, part| hash.chain_update(part).chain_update([0]));
+    hex::encode(&hash.finalize()[..8])
+}
+
+/// Updates the modification time of a directory, also on Windows, where `File::open` rejects one.
+fn touch(dir: &Path) -> io::Result<()> {
+    tempfile::NamedTempFile::new_in(dir).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs::File, time::UNIX_EPOCH};
+
+    use super::*;
+
+    #[test]
+    fn only_unused_entries_are_pruned() {
+        let root = tempfile::tempdir().unwrap();
+        let cache = Cache { root: root.path().to_owned() };
+        let [used, unused] = ["used", "unused"].map(|name| cache.project(Path::new("/shop"), name).unwrap());
+        let adapters = cache.adapters().unwrap();
+        for dir in [&used, &unused, &adapters] {
+            File::open(dir).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        }
+
+        cache.project(Path::new("/shop"), "used").unwrap();
+        cache.adapters().unwrap();
+        cache.prune();
+        assert_eq!([used.exists(), unused.exists(), adapters.join("wit/world.wit").exists()], [true, false, true]);
+    }
+}

@@ -1,0 +1,77 @@
+//! Tells a package that handles requests from one that builds a static site.
+
+use std::path::Path;
+
+use regex::Regex;
+use serde_json::Value;
+
+const EXTENSIONS: [&str; 6] = ["ts", "tsx", "mts", "js", "jsx", "mjs"];
+const CONVENTIONAL_ENTRIES: [&str; 10] =
+    ["src/index", "src/worker", "src/server", "src/main", "src/app", "index", "worker", "server", "app", "api/index"];
+/// Frameworks whose apps have a `fetch` method.
+const FETCH_FRAMEWORKS: [&str; 4] = ["hono", "itty-router", "elysia", "h3"];
+
+/// A package that builds a static site.
+pub struct SiteBuilder {
+    pub package: &'static str,
+    /// The default output directory.
+    pub output: &'static str,
+    pub is_single_page: bool,
+}
+
+/// Those that are built on Vite precede it.
+const SITE_BUILDERS: [SiteBuilder; 11] = [
+    SiteBuilder { package: "astro", output: "dist", is_single_page: false },
+    SiteBuilder { package: "@11ty/eleventy", output: "_site", is_single_page: false },
+    SiteBuilder { package: "@docusaurus/core", output: "build", is_single_page: false },
+    SiteBuilder { package: "@sveltejs/adapter-static", output: "build", is_single_page: false },
+    SiteBuilder { package: "gatsby", output: "public", is_single_page: false },
+    SiteBuilder { package: "@vue/cli-service", output: "dist", is_single_page: true },
+    SiteBuilder { package: "react-scripts", output: "build", is_single_page: true },
+    SiteBuilder { package: "parcel", output: "dist", is_single_page: true },
+    SiteBuilder { package: "@rsbuild/core", output: "dist", is_single_page: true },
+    SiteBuilder { package: "vite-plus", output: "dist", is_single_page: true },
+    SiteBuilder { package: "vite", output: "dist", is_single_page: true },
+];
+
+/// Returns whether a `package.json` has the dependency `name`.
+pub fn depends_on(package: &Value, name: &str) -> bool {
+    ["dependencies", "devDependencies"].iter().any(|table| package[*table].get(name).is_some())
+}
+
+/// Returns whether `path` names a JavaScript or TypeScript file.
+pub fn is_module(path: &str) -> bool {
+    path.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension) || extension == "cjs")
+}
+
+/// Returns the site builder of a package, unless it only bundles a server or runs its tests.
+pub fn site_builder(package: &Value) -> Option<&'static SiteBuilder> {
+    let script = package["scripts"]["build"].as_str().unwrap_or_default();
+    let is_server = ["@hono/vite-build", "@hono/vite-dev-server"].iter().any(|plugin| depends_on(package, plugin))
+        || (has_fetch_framework(package) && !script.contains("build"));
+    let is_used = |builder: &&SiteBuilder| depends_on(package, builder.package) || script.starts_with(builder.package);
+    SITE_BUILDERS.iter().find(is_used).filter(|_| !is_server)
+}
+
+/// Returns the module that handles requests, relative to `dir`. With `includes_listeners`, that may be a server which
+/// opens its own socket.
+pub fn find_handler(dir: &Path, package: &Value, includes_listeners: bool) -> Option<String> {
+    let scripts = ["dev", "start"].into_iter().filter_map(|script| package["scripts"][script].as_str());
+    let declared = ["main", "module"].into_iter().filter_map(|key| package[key].as_str());
+    let named = scripts.flat_map(str::split_whitespace).chain(declared).filter(|word| is_module(word));
+    // A build's output is stale after an edit.
+    let named = named.map(|path| path.trim_start_matches("./")).filter(|path| !path.starts_with("dist/"));
+    let conventional = CONVENTIONAL_ENTRIES.iter().flat_map(|stem| EXTENSIONS.map(|suffix| format!("{stem}.{suffix}")));
+
+    let mut patterns = vec![r"export default\s*\{(?s:.)*fetch"];
+    patterns.extend(has_fetch_framework(package).then_some(r"export default|as default|serve\(|\.fire\("));
+    patterns.extend(includes_listeners.then_some(r"\.listen\(|\.serve\("));
+    let handler = Regex::new(&patterns.join("|")).expect("a valid pattern");
+
+    let mut candidates = named.map(str::to_owned).chain(conventional);
+    candidates.find(|path| fs_utils::text::read(&dir.join(path)).is_ok_and(|source| handler.is_match(&source)))
+}
+
+fn has_fetch_framework(package: &Value) -> bool {
+    FETCH_FRAMEWORKS.iter().any(|name| depends_on(package, name))
+}
