@@ -88,6 +88,7 @@ guests:
 
 test: dev-toolchain guests
 	@scripts/setup.sh test
+	@scripts/test-adapters.sh
 	@$(DEV) scripts/test.sh default
 
 test-unit: dev-toolchain guests
@@ -100,6 +101,7 @@ test-windows: dev-toolchain guests windows-client
 
 test-full: dev-toolchain guests windows-client check-macos
 	@scripts/setup.sh test-full
+	@scripts/test-adapters.sh
 	@$(DEV) scripts/test.sh full
 	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)
 

@@ -43,6 +43,9 @@ add_tier() {
             add_tier test-unit
             add_tier client
             packages+=(bindfs libfaketime tzdata)
+            # The language adapters build with these, and with npm.
+            packages+=(python3-venv)
+            steps+=(go_toolchain)
             steps+=("once test_servers" "once web_server_and_broker" etcd_tools python_clients "rust_tool cargo-nextest 0.9.132")
             steps+=("optional_tool oras oras>=1.2" "optional_tool cosign cosign>=3")
             steps+=("optional_tool vault vault>=1.15" "optional_tool minio minio-server")
@@ -54,8 +57,8 @@ add_tier() {
         check-macos) steps+=("rust_targets aarch64-apple-darwin") ;;
         test-full)
             add_tier test
-            packages+=(python3-venv fontconfig fonts-dejavu-core)
-            steps+=("once chromium_browser" go_toolchain dashboard_libraries)
+            packages+=(fontconfig fonts-dejavu-core)
+            steps+=("once chromium_browser" dashboard_libraries)
             ;;
         lint)
             add_tier build

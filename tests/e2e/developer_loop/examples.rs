@@ -1,10 +1,11 @@
-//! Runs each example once. The tutorial's test covers `hello-http` and `key-value`.
+//! Runs each example once. The tutorials' tests cover `hello-http`, `key-value`, `sqlite-orders` and `mqtt-sensors`.
 
-use std::{collections::BTreeSet, env, fs, path::Path, process::Command};
+use std::{fs, path::Path, process::Command};
 
-use sha2::{Digest, Sha256};
-
-use super::{address, cache_dir, deploy, expect_exit, get, serve};
+use super::{
+    cache_dir, deploy, expect_exit, get,
+    projects::{build_and_deploy, dry_run},
+};
 use crate::{
     cluster::{Cluster, coracle, guest, root},
     http,
@@ -14,37 +15,14 @@ fn create(project: &Path, template: &str) {
     expect_exit(0, coracle().arg("new").arg(project).args(["--template", template]));
 }
 
-/// Runs a template whose packages and build take a minute, and returns its response. The binary is cached until the
-/// template or the build steps change.
+/// Builds and deploys a template, and returns its response.
 fn greeting(template: &str) -> String {
-    let (cache, _lock) = cache_dir(template);
-    let dir = tempfile::tempdir_in(&cache).expect("create directory");
+    let dir = tempfile::tempdir().expect("create directory");
     let project = dir.path().join("app");
     create(&project, template);
 
-    let mut hash = Sha256::new();
-    hash_files(&project, &mut hash);
-    hash_files(&root().join("src/cmd/client/src/run/build.rs"), &mut hash);
-    let cached = cache.join(format!("{}.wasm", hex::encode(hash.finalize())));
-
     let cluster = Cluster::up();
-    if cached.exists() {
-        return get(deploy(&cluster, &cached, &["--name", "app"]), "/?name=test");
-    }
-    let greeting = get(deploy(&cluster, &project, &[]), "/?name=test");
-    fs::rename(project.join("app.wasm"), cached).expect("cache binary");
-    greeting
-}
-
-/// Adds the Go toolchain that `scripts/setup.sh test-full` may have installed.
-fn path_with_go() -> String {
-    format!("{}:{}", root().join(".tools/go/bin").display(), env::var("PATH").expect("PATH is set"))
-}
-
-fn hash_files(path: &Path, hash: &mut Sha256) {
-    let Ok(entries) = fs::read_dir(path) else { return hash.update(fs::read(path).expect("read file")) };
-    let paths: BTreeSet<_> = entries.map(|entry| entry.expect("list directory").path()).collect();
-    paths.iter().for_each(|path| hash_files(path, hash));
+    get(build_and_deploy(&cluster, &project), "/?name=test")
 }
 
 #[test]
@@ -59,24 +37,38 @@ fn python_template_serves() {
 
 #[test]
 fn go_template_serves() {
-    let cluster = Cluster::up();
-    let dir = tempfile::tempdir().expect("create directory");
-    let project = dir.path().join("app");
-    create(&project, "go");
-
-    let (url, _) = expect_exit(0, serve(&cluster, &project, &["--detach"]).env("PATH", path_with_go()));
-    assert_eq!(get(address(&url), "/?name=test"), "Hello from Go, test\n");
+    assert_eq!(greeting("go"), "Hello from Go, test\n");
 }
 
 #[test]
-fn go_project_without_spin_manifest_is_a_command() {
+fn rust_template_serves_without_service_links_and_reuses_instances() {
+    let cluster = Cluster::up();
     let dir = tempfile::tempdir().expect("create directory");
     let project = dir.path().join("app");
-    create(&project, "go");
-    fs::remove_file(project.join("spin.toml")).expect("remove manifest");
+    create(&project, "rust");
 
-    let (manifests, _) = expect_exit(0, coracle().arg("run").arg(project).arg("--dry-run").env("PATH", path_with_go()));
-    assert!(manifests.contains("kind: Job"), "{manifests}");
+    // `make guests` has built the component.
+    fs::copy(guest("hello-axum.wasm"), project.join("app.wasm")).expect("copy guest");
+    let settings = fs::read_to_string(project.join("coracle.toml")).expect("read project file");
+    fs::write(project.join("coracle.toml"), settings + "build.output = 'app.wasm'\n").expect("write project file");
+    assert_eq!(get(deploy(&cluster, &project, &[]), "/?name=test"), "Hello from Rust, test\n");
+
+    let deployment = cluster.get(&["deployment/app"]);
+    let pod = &deployment["spec"]["template"];
+    assert_eq!(pod["metadata"]["annotations"]["coracle.dev/requests-per-instance"], "10000");
+    assert_eq!(pod["spec"]["enableServiceLinks"], false);
+}
+
+#[test]
+fn rust_template_passes_its_unit_test() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let project = dir.path().join("app");
+    create(&project, "rust");
+
+    let (target_dir, _lock) = cache_dir("rust-template");
+    let mut cargo = Command::new("cargo");
+    let (report, _) = expect_exit(0, cargo.arg("test").current_dir(project).env("CARGO_TARGET_DIR", target_dir));
+    assert!(report.contains("1 passed"), "{report}");
 }
 
 #[test]
@@ -86,7 +78,7 @@ fn missing_toolchain_error_says_what_to_install() {
         let project = dir.path().join(template);
         create(&project, template);
 
-        let (_, stderr) = expect_exit(1, coracle().arg("run").arg(project).arg("--dry-run").env("PATH", dir.path()));
+        let (_, stderr) = expect_exit(1, dry_run(&project).env("PATH", dir.path()));
         assert!(stderr.contains("is missing; install") && stderr.contains(fix), "{stderr}");
     }
 }

@@ -1,11 +1,16 @@
 //! `coracle new` and `coracle run`, the examples and the tutorial.
 
+mod build_errors;
 mod client_binary;
 mod examples;
+mod existing_projects;
+mod home;
 mod host_cluster;
 mod laptop_access;
 mod migrations;
+mod notes;
 mod project_file;
+mod projects;
 mod rollouts;
 mod run;
 mod secrets;
@@ -82,12 +87,18 @@ pub fn get(address: SocketAddr, path: &str) -> String {
     response.body
 }
 
-/// Returns a directory that outlives the test run, locked against other tests and clones.
+/// Returns a directory that outlives the test run.
 ///
 /// Each user has their own, because a test that drops root's capabilities cannot write to another user's files.
-fn cache_dir(name: &str) -> (PathBuf, fs::File) {
+fn persistent_dir(name: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("uid-{}", geteuid().as_raw())).join(name);
     fs::create_dir_all(&dir).expect("create directory");
+    dir
+}
+
+/// Returns a [`persistent_dir`], locked against other tests and clones.
+fn cache_dir(name: &str) -> (PathBuf, fs::File) {
+    let dir = persistent_dir(name);
     let lock = fs::File::create(dir.join("lock")).expect("create lock file");
     lock.lock().expect("lock file");
     (dir, lock)

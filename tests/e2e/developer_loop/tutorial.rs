@@ -4,28 +4,17 @@
 //! matching anything. A command with `--watch` runs until the end of its section, as in a second terminal.
 //! A command must exit with 0, or with 1 if an `error: ` line is expected. `^C` interrupts it after the preceding line.
 
-use std::{
-    collections::BTreeMap,
-    env, fs,
-    io::Write,
-    os::unix::fs::symlink,
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fs, io::Write, process::Stdio, time::Duration};
 
-use rustix::process::{Pid, Signal, geteuid, kill_process};
-use tempfile::TempDir;
-use test_support::{Slot, require_root};
+use rustix::process::{Pid, Signal, kill_process};
+use test_support::require_root;
 
-use super::{BUILD_TIMEOUT, Process, address, cache_dir, enter_own_lan, enter_own_network, traffic::Traffic};
-use crate::{
-    admin::kubectl_path,
-    cluster::{coracle, root},
-    host_resources::HostResources,
-    poll::poll,
-    ports::free_port,
+use super::{
+    BUILD_TIMEOUT, Process, address, cache_dir, enter_own_lan, enter_own_network,
+    home::{Home, without_root},
+    traffic::Traffic,
 };
+use crate::{cluster::root, poll::poll};
 
 const END_MARKER: &str = "@exit-code=";
 const PID_MARKER: &str = "@pid=";
@@ -35,19 +24,23 @@ const CTRL_C: &str = "^C";
 fn tutorial_works_as_root() {
     require_root!();
     enter_own_network();
-    follow_tutorial("tutorial", &[], true);
+    follow_tutorial("tutorial", &read_tutorial("tutorial"), &[], true);
 }
 
 #[test]
 fn sensor_tutorial_works() {
     require_root!();
     enter_own_lan();
-    follow_tutorial("sensor-tutorial", &[], true);
+    follow_tutorial("sensor-tutorial", &read_tutorial("sensor-tutorial"), &[], true);
 }
 
 #[test]
 fn tutorial_works_without_root() {
-    follow_tutorial("tutorial", without_root(), false);
+    // This template compiles much faster than the default one, which the test as root builds.
+    let text = read_tutorial("tutorial")
+        .replace("coracle new hello", "coracle new hello --template rust-wasi")
+        .replace("from Rust, world", "from a WebAssembly component in pod hello-…");
+    follow_tutorial("tutorial", &text, without_root(), false);
 }
 
 #[test]
@@ -81,12 +74,6 @@ fn deployments_tutorial_fails_no_request_and_loses_no_row() {
     shell.follow(clean_up);
 }
 
-/// Returns the command that the shell must run in to have no privileges.
-fn without_root() -> &'static [&'static str] {
-    // In this user namespace, root is an ordinary user without capabilities who can still read the Rust toolchain.
-    if geteuid().is_root() { &["unshare", "--map-user=1000", "--map-group=1000"] } else { &[] }
-}
-
 fn read_tutorial(name: &str) -> String {
     let text = fs::read_to_string(root().join(format!("docs/start/{name}.md"))).expect("read tutorial");
     assert!(steps(&text).len() > 10, "the tutorial has too few commands");
@@ -94,8 +81,7 @@ fn read_tutorial(name: &str) -> String {
     text.replace("/usr/sbin/mosquitto", "mosquitto")
 }
 
-fn follow_tutorial(name: &str, wrapper: &[&str], has_own_network: bool) {
-    let text = read_tutorial(name);
+fn follow_tutorial(name: &str, text: &str, wrapper: &[&str], has_own_network: bool) {
     let (target_dir, _lock) = cache_dir(name);
     let mut home = Home::new(wrapper, target_dir);
     if has_own_network {
@@ -209,87 +195,4 @@ fn matches(pattern: &str, line: &str) -> bool {
     let Some((prefix, pattern)) = pattern.split_once('…') else { return pattern == line };
     let Some(rest) = line.strip_prefix(prefix) else { return false };
     (0..=rest.len()).filter_map(|start| rest.get(start..)).any(|rest| matches(pattern, rest))
-}
-
-/// A user without a kubeconfig, whose local cluster gets its own ports and CIDRs. Dropping it stops that cluster.
-struct Home<'a> {
-    dir: TempDir,
-    wrapper: &'a [&'a str],
-    env: Vec<(&'static str, String)>,
-    slot: Slot,
-}
-
-impl<'a> Home<'a> {
-    fn new(wrapper: &'a [&'a str], target_dir: PathBuf) -> Self {
-        let dir = tempfile::tempdir().expect("create directory");
-        let slot = Slot::claim("network");
-        let parent = |file: &Path| file.parent().expect("a parent directory").display().to_string();
-        let variable = |name: &str| env::var(name).unwrap_or_else(|_| panic!("{name} is not set"));
-        let in_real_home = |name, dir| env::var(name).unwrap_or_else(|_| format!("{}/{dir}", variable("HOME")));
-        let binaries = [parent(Path::new(coracle().get_program())), parent(&kubectl_path()), variable("PATH")];
-        // Node ports are allocated at random, so the node needs an IP of its own.
-        let node_ip = format!("127.1.0.{}", 1 + slot.number);
-
-        let env = vec![
-            ("HOME", dir.path().display().to_string()),
-            ("PATH", binaries.join(":")),
-            ("CARGO_HOME", in_real_home("CARGO_HOME", ".cargo")),
-            ("RUSTUP_HOME", in_real_home("RUSTUP_HOME", ".rustup")),
-            ("CARGO_TARGET_DIR", target_dir.display().to_string()),
-            // The tutorials share their dependencies, and Cargo locks this directory during a build. Their own packages
-            // cannot collide as long as each tutorial uses different names.
-            ("CARGO_BUILD_BUILD_DIR", target_dir.with_file_name("tutorial-build").display().to_string()),
-            // `make guests` has downloaded the crates.
-            ("CARGO_NET_OFFLINE", "true".to_owned()),
-            ("no_proxy", node_ip.clone()),
-            ("CORACLE_LISTEN", format!("127.0.0.1:{}", free_port())),
-            ("CORACLE_KUBELET_LISTEN", format!("{node_ip}:{}", free_port())),
-            ("CORACLE_NODE_IP", node_ip),
-            ("CORACLE_CLUSTER_CIDR", format!("127.{}.0.0/16", 64 + slot.number)),
-            ("CORACLE_SERVICE_CIDR", format!("127.{}.0.0/16", 96 + slot.number)),
-        ];
-        Self { dir, wrapper, env, slot }
-    }
-
-    /// Drops the options that keep clusters in one network namespace apart.
-    fn use_default_network(&mut self) {
-        self.env.retain(|(name, _)| !name.starts_with("CORACLE_"));
-        self.env.extend([("CORACLE_DATAPATH", "kernel".to_owned()), ("no_proxy", "*".to_owned())]);
-    }
-
-    /// Replaces each directory of `PATH` that has kubectl with links to its other programs.
-    fn hide_kubectl(&mut self) {
-        let (_, path) = self.env.iter_mut().find(|(name, _)| *name == "PATH").expect("PATH is set");
-        let mut dirs: Vec<_> = env::split_paths(path.as_str()).collect();
-        for (index, dir) in dirs.iter_mut().enumerate().filter(|(_, dir)| dir.join("kubectl").exists()) {
-            let links = self.dir.path().join(format!(".bin-{index}"));
-            fs::create_dir(&links).expect("create directory");
-            let programs = fs::read_dir(dir.as_path()).expect("list directory").flatten();
-            for program in programs.filter(|program| program.file_name() != "kubectl") {
-                symlink(program.path(), links.join(program.file_name())).expect("create link");
-            }
-            *dir = links;
-        }
-        *path = env::join_paths(dirs).expect("join paths").into_string().expect("PATH is UTF-8");
-    }
-
-    fn bash(&self, arguments: &[&str]) -> Command {
-        let words = [self.wrapper, &["bash"], arguments].concat();
-        let mut command = Command::new(words[0]);
-        command.args(&words[1..]).current_dir(self.dir.path()).env_remove("KUBECONFIG").env_remove("XDG_DATA_HOME");
-        command.envs(coracle().get_envs().filter_map(|(name, value)| Some((name, value?)))).envs(self.env.clone());
-        command
-    }
-}
-
-impl Drop for Home<'_> {
-    fn drop(&mut self) {
-        // The tutorials end with this too, unless a step failed.
-        let _ = self.bash(&["-c", "coracle down; kill $(cat broker.pid)"]).output();
-        if let Some(resources) =
-            HostResources::new(&self.dir.path().join(".local/share/coracle"), 64 + self.slot.number)
-        {
-            resources.clear();
-        }
-    }
 }

@@ -7,7 +7,7 @@ import { validator } from "hono/validator";
 import { z } from "zod";
 
 const VERSION = "first";
-const token = z.string().parse(process.env.TOKEN);
+const { TOKEN: token } = z.object({ TOKEN: z.string() }).parse(process.env);
 
 const Draft = z.object({ text: z.string().min(1).max(200) });
 const validDraft = validator("json", (body, c) => Draft.safeParse(body).data ?? c.text("invalid note", 400));

@@ -32,7 +32,7 @@ async fn handle(request: Request) -> impl spin_sdk::http::IntoResponse {
 }
 
 fn app() -> Router {
-    let authorization = format!("Bearer {}", env::var("TOKEN").expect("the secret is set"));
+    let authorization = format!("Bearer {}", env::var("TOKEN").expect("TOKEN is not set"));
     Router::new()
         .route("/api/notes", get(list_notes).post(move |headers, body| create_note(authorization, headers, body)))
         .route("/api/notes/{id}", get(get_note))

@@ -1,0 +1,301 @@
+//! One test for the app that `wasm-examples/testing/notes/README.md` describes, in each of its four languages.
+
+use std::{
+    fmt::Debug,
+    fs,
+    net::SocketAddr,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
+
+use serde_json::{Value, json};
+use test_support::{MqttBroker, require_root};
+
+use super::{
+    Process, address, cache_dir, enter_own_lan, expect_exit, get,
+    home::{Home, without_root},
+    projects::{copy, dry_run},
+};
+use crate::{
+    cluster::root,
+    http,
+    poll::{TIMEOUT, poll},
+    ports::free_port,
+};
+
+const TOKEN: &str = "s3cret";
+/// The message of the exception that `/api/crash` throws.
+const CRASH: &str = "requested by the client";
+
+struct Language {
+    /// The directory in `wasm-examples/testing`.
+    project: &'static str,
+    source: &'static str,
+    /// The text between a file's name and a line number in a stack trace.
+    line_separator: &'static str,
+    /// Whether the first build needs a package registry.
+    fetches_packages: bool,
+}
+
+const JAVASCRIPT: Language =
+    Language { project: "notes-js", source: "src/index.ts", line_separator: ":", fetches_packages: true };
+const PYTHON: Language =
+    Language { project: "notes-python", source: "app.py", line_separator: "\", line ", fetches_packages: true };
+const GO: Language = Language { project: "notes-go", source: "main.go", line_separator: ":", fetches_packages: false };
+const RUST: Language =
+    Language { project: "notes-rust", source: "src/lib.rs", line_separator: ":", fetches_packages: false };
+
+#[derive(Clone, Copy, PartialEq)]
+enum User {
+    Root,
+    Ordinary,
+}
+
+#[test]
+fn javascript_app_works_without_root() {
+    exercise(&JAVASCRIPT, User::Ordinary);
+}
+
+#[test]
+fn python_app_works_without_root() {
+    exercise(&PYTHON, User::Ordinary);
+}
+
+#[test]
+fn go_app_works_without_root() {
+    exercise(&GO, User::Ordinary);
+}
+
+#[test]
+fn rust_app_works_without_root() {
+    exercise(&RUST, User::Ordinary);
+}
+
+#[test]
+fn javascript_app_works_as_root() {
+    require_root!();
+    exercise(&JAVASCRIPT, User::Root);
+}
+
+#[test]
+fn python_app_works_as_root() {
+    require_root!();
+    exercise(&PYTHON, User::Root);
+}
+
+#[test]
+fn go_app_works_as_root() {
+    require_root!();
+    exercise(&GO, User::Root);
+}
+
+#[test]
+fn rust_app_works_as_root() {
+    require_root!();
+    exercise(&RUST, User::Root);
+}
+
+/// The steps share one cluster, because compiling an engine takes most of the time.
+fn exercise(language: &'static Language, user: User) {
+    let (target_dir, _lock) = cache_dir(language.project);
+    let app = App::new(language, user, target_dir);
+    expect_exit(0, &mut app.home.bash(&["-c", &format!("echo {TOKEN} | coracle secret set TOKEN --app notes")]));
+    let address = app.deploy();
+
+    assets_and_outgoing_call_work(address);
+    notes_are_authorized_validated_and_stored(address);
+    events_are_streamed(address);
+    exception_is_logged_with_its_line(&app, address);
+    message_is_stored_or_becomes_a_dead_letter(&app, address);
+    tick_has_its_scheduled_time(&app);
+
+    let address = edit_keeps_the_rows_and_the_secret(&app, address);
+    version_that_fails_to_load_replaces_nothing(&app, address);
+}
+
+fn assets_and_outgoing_call_work(address: SocketAddr) {
+    assert!(get(address, "/").contains("<title>Notes</title>"));
+    assert_eq!(get(address, "/api/quote"), "Brevity is the soul of wit.\n");
+}
+
+fn notes_are_authorized_validated_and_stored(address: SocketAddr) {
+    assert_eq!(post(address, "wrong", r#"{"text": "a"}"#).code, 401);
+    let too_long = json!({"text": "x".repeat(201)}).to_string();
+    for invalid in ["{", "{}", r#"{"text": ""}"#, r#"{"text": 1}"#, too_long.as_str()] {
+        assert_eq!(post(address, TOKEN, invalid).code, 400, "{invalid}");
+    }
+    assert_eq!(notes(address), json!([]));
+
+    let note = json!({"id": 1, "text": "it's größer 🛶"});
+    assert_eq!(create(address, "it's größer 🛶"), note);
+    assert_eq!(parse(&get(address, "/api/notes/1")), note);
+    assert_eq!(notes(address), json!([note]));
+    for path in ["/api/notes/2", "/api/missing"] {
+        assert_eq!(http::get(address, path).expect("get response").code, 404, "{path}");
+    }
+}
+
+/// The stream never ends, so a buffered response would deliver no event.
+fn events_are_streamed(address: SocketAddr) {
+    let mut command = curl(address, "/api/events");
+    command.args(["--no-buffer", "--include"]);
+    let stream = Process::spawn(command);
+    stream.wait_for("content-type: text/event-stream");
+    stream.wait_for("data: 1");
+
+    create(address, "during a stream");
+    stream.wait_for("data: 2");
+}
+
+fn exception_is_logged_with_its_line(app: &App, address: SocketAddr) {
+    assert_eq!(http::get(address, "/api/crash").expect("get response").code, 500);
+    assert_eq!(get(address, "/api/version"), "first");
+
+    let Language { source, line_separator, .. } = app.language;
+    let line = 1 + app.read_source().lines().position(|line| line.contains(CRASH)).expect("the line that throws");
+    let location = format!("{source}{line_separator}{line}");
+    wait_until(|| app.output(&["logs"]), |log| log.contains(CRASH) && log.contains(&location));
+}
+
+fn message_is_stored_or_becomes_a_dead_letter(app: &App, address: SocketAddr) {
+    // An app that also serves HTTP can be ready before it has subscribed.
+    let condition = r#"jsonpath={.items[*].status.conditions[?(@.type=="coracle.dev/BrokersConnected")].status}"#;
+    let arguments = ["--kubeconfig", ".local/share/coracle/admin.kubeconfig", "get", "pods", "-o", condition];
+    wait_until(|| expect_exit(0, &mut app.home.command("kubectl", &arguments)).0, |status| status == "True");
+
+    app.broker.publish("notes/invalid", "{\"text\": \"\"}\n");
+    app.broker.publish("notes/valid", "{\"text\": \"from a message\"}\n");
+    wait_until(|| notes(address), |notes| notes[2] == json!({"id": 3, "text": "from a message"}));
+
+    let letters = || parse(&app.output(&["dead-letters", "list", "-o", "json"]));
+    wait_until(letters, |letters| letters[0]["topic"] == "notes/invalid" && letters[1].is_null());
+}
+
+fn tick_has_its_scheduled_time(app: &App) {
+    let sql = "SELECT scheduled % 10, abs(unixepoch() - scheduled) < 3600 FROM ticks LIMIT 1";
+    wait_until(|| parse(&app.output(&["sql", "notes", sql, "-o", "json"])), |result| result["rows"] == json!([[0, 1]]));
+}
+
+fn edit_keeps_the_rows_and_the_secret(app: &App, old_address: SocketAddr) -> SocketAddr {
+    let before = notes(old_address);
+    app.edit("\"first\"", "\"second\"");
+    let address = app.deploy();
+
+    // The node's proxy may not have left the old Pod yet.
+    wait_until(|| get(address, "/api/version"), |version| version == "second");
+    assert_eq!(notes(address), before);
+    assert_eq!(create(address, "after an edit")["id"], 4);
+    address
+}
+
+fn version_that_fails_to_load_replaces_nothing(app: &App, address: SocketAddr) {
+    app.edit("\"second\"", "\"third\"");
+    app.edit("TOKEN", "MISSPELT");
+    let (_, stderr) = expect_exit(1, &mut app.deploy_command());
+    assert!(stderr.contains("MISSPELT"), "the cause is missing from:\n{stderr}");
+
+    assert_eq!(get(address, "/api/version"), "second");
+    assert_eq!(create(address, "after a failure")["id"], 5);
+}
+
+/// A copy of the project in the home directory of a user, and its broker.
+struct App {
+    language: &'static Language,
+    home: Home<'static>,
+    project: PathBuf,
+    broker: MqttBroker,
+    /// The broker's address for guests.
+    broker_url: String,
+}
+
+impl App {
+    fn new(language: &'static Language, user: User, target_dir: PathBuf) -> Self {
+        let mut home = Home::new(if user == User::Root { &[] } else { without_root() }, target_dir);
+        for name in ["notes", language.project] {
+            copy(&root().join("wasm-examples/testing").join(name), &home.path().join(name));
+        }
+
+        // Later builds have neither the real home directory's settings for registries nor, as root, a network.
+        let project = home.path().join(language.project);
+        if language.fetches_packages {
+            expect_exit(0, &mut dry_run(&project));
+        }
+
+        let broker_ip = if user == User::Root {
+            home.use_default_network();
+            enter_own_lan().to_owned()
+        } else {
+            home.spare_ip()
+        };
+        let port = free_port();
+        let broker = MqttBroker::start_with_listener(&format!("listener {port} {broker_ip}"));
+        Self { language, home, project, broker, broker_url: format!("mqtt://app:secret@{broker_ip}:{port}") }
+    }
+
+    fn coracle(&self, arguments: &[&str]) -> Command {
+        let mut command = self.home.command("coracle", arguments);
+        command.current_dir(&self.project).stdin(Stdio::null());
+        command
+    }
+
+    fn output(&self, arguments: &[&str]) -> String {
+        expect_exit(0, &mut self.coracle(arguments)).0
+    }
+
+    fn deploy_command(&self) -> Command {
+        self.coracle(&["deploy", "--variable", &format!("broker={}", self.broker_url)])
+    }
+
+    fn deploy(&self) -> SocketAddr {
+        address(&expect_exit(0, &mut self.deploy_command()).0)
+    }
+
+    fn read_source(&self) -> String {
+        fs::read_to_string(self.project.join(self.language.source)).expect("read source")
+    }
+
+    fn edit(&self, from: &str, to: &str) {
+        let source = self.read_source();
+        assert!(source.contains(from), "{} lacks {from}", self.language.source);
+        fs::write(self.project.join(self.language.source), source.replace(from, to)).expect("write source");
+    }
+}
+
+#[track_caller]
+fn wait_until<T: Debug>(observe: impl Fn() -> T, condition: impl Fn(&T) -> bool) {
+    let attempt = || {
+        let value = observe();
+        if condition(&value) { Ok(()) } else { Err(value) }
+    };
+    poll(TIMEOUT, attempt).expect("the condition is met");
+}
+
+fn curl(address: SocketAddr, path: &str) -> Command {
+    let mut command = Command::new("curl");
+    command.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", &TIMEOUT.as_secs().to_string()]);
+    command.arg(format!("http://{address}{path}"));
+    command
+}
+
+fn post(address: SocketAddr, token: &str, body: &str) -> http::Response {
+    let mut command = curl(address, "/api/notes");
+    command.args(["--oauth2-bearer", token, "--header", "Content-Type: application/json", "--data-raw", body]);
+    let (output, _) = expect_exit(0, command.args(["--write-out", "\n%{http_code}"]));
+
+    let (body, code) = output.rsplit_once('\n').expect("a status line");
+    http::Response { code: code.parse().expect("a status code"), body: body.to_owned() }
+}
+
+fn create(address: SocketAddr, text: &str) -> Value {
+    let response = post(address, TOKEN, &json!({"text": text}).to_string());
+    assert_eq!(response.code, 201, "{response:?}");
+    parse(&response.body)
+}
+
+fn notes(address: SocketAddr) -> Value {
+    parse(&get(address, "/api/notes"))
+}
+
+fn parse(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|error| panic!("{error} in {text:?}"))
+}
