@@ -45,7 +45,7 @@ add_tier() {
             packages+=(bindfs libfaketime tzdata)
             # The language adapters build with these, and with npm.
             packages+=(python3-venv)
-            steps+=(go_toolchain)
+            steps+=(go_toolchain adapter_libraries)
             steps+=("once test_servers" "once web_server_and_broker" etcd_tools python_clients "rust_tool cargo-nextest 0.9.132")
             steps+=("optional_tool oras oras>=1.2" "optional_tool cosign cosign>=3")
             steps+=("optional_tool vault vault>=1.15" "optional_tool minio minio-server")
@@ -64,7 +64,7 @@ add_tier() {
             add_tier build
             packages+=(shellcheck:shellcheck)
             steps+=("rust_tool cargo-deny 0.19.0" "optional_tool actionlint actionlint=1.7")
-            steps+=(go_toolchain node_linters python_linters dashboard_libraries)
+            steps+=(go_toolchain node_linters python_linters dashboard_libraries adapter_libraries)
             ;;
         advisories) steps+=("rust_tool cargo-deny 0.19.0") ;;
         bench)

@@ -134,3 +134,11 @@ dashboard_libraries() {
     log "fetching the dashboard's libraries and Playwright from npm"
     npm_ci $web
 }
+
+# The JavaScript adapter's libraries, for its unit tests and type check. The client installs its own copy.
+adapter_libraries() {
+    local adapter=adapters/javascript
+    [ "$adapter/node_modules/.package-lock.json" -nt "$adapter/package-lock.json" ] && return
+    log "fetching the JavaScript adapter's libraries from npm"
+    npm_ci $adapter
+}
