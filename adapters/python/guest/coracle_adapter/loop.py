@@ -7,7 +7,8 @@ loop, as in a thread of its own. If that work blocks on the loop, `block_until` 
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from wit_world.imports import monotonic_clock
@@ -69,13 +70,35 @@ def block(pollable: Pollable, timeout: float | None) -> None:
 
 def block_until(is_done: Callable[[], bool], timeout: float | None) -> bool:
     """Waits as one thread waits for another, and returns `is_done()`. Only a suspended loop can make progress."""
-    if _suspended:
-        _suspended[-1].resume_until(is_done, timeout)
+    if _suspended and (suspended := _suspended[-1]) and asyncio._get_running_loop() is None:
+        suspended.resume_until(is_done, timeout)
     elif timeout is None:
         raise DeadlockError
     else:
         time.sleep(max(timeout, 0))
     return is_done()
+
+
+@contextmanager
+def outside_loop() -> Iterator[None]:
+    """Hides the running loop and task, as another thread would. The loop cannot be resumed from inside a callback."""
+    running = asyncio._get_running_loop()
+    if running is None:
+        yield
+        return
+
+    task = asyncio.current_task()
+    if task is not None:
+        asyncio._leave_task(running, task)
+    asyncio._set_running_loop(None)
+    _suspended.append(None)
+    try:
+        yield
+    finally:
+        _suspended.pop()
+        asyncio._set_running_loop(running)
+        if task is not None:
+            asyncio._enter_task(running, task)
 
 
 def nanoseconds(seconds: float) -> int:
@@ -99,13 +122,12 @@ class EventLoop(asyncio.BaseEventLoop):
 
     def resume_until(self, is_done: Callable[[], bool], timeout: float | None) -> None:
         timer = None if timeout is None else self.call_later(timeout, lambda: None)
-        previous = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
         try:
             while not is_done() and (timer is None or self.time() < timer.when()):
                 self._run_once()
         finally:
-            asyncio._set_running_loop(previous)
+            asyncio._set_running_loop(None)
             if timer is not None:
                 timer.cancel()
 
@@ -145,6 +167,11 @@ class EventLoop(asyncio.BaseEventLoop):
             asyncio._set_running_loop(self)
             _suspended.pop()
 
+    def _make_socket_transport(self, *_args: object, **_kwargs: object) -> None:
+        raise NotImplementedError("failed to connect: asyncio has no sockets in WebAssembly; for HTTP, use httpx")
+
+    sock_connect = sock_accept = _start_serving = _make_socket_transport  # type: ignore[assignment]
+
     def _write_to_self(self) -> None:
         """`call_soon_threadsafe` has no other thread to wake."""
 
@@ -164,5 +191,5 @@ def _poll(pollables: list[Pollable], timeout: float | None) -> list[int]:
 
 
 _waiters: dict["asyncio.Future[None]", Pollable] = {}
-_suspended: list[EventLoop] = []
+_suspended: list[EventLoop | None] = []
 _instance_loop = EventLoop()

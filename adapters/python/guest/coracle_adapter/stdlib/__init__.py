@@ -1,0 +1,13 @@
+"""Supplies the parts of the standard library that CPython lacks on WASI, and that ordinary packages need."""
+
+import sys
+
+from . import hashes, system, threads, tls
+
+
+def install() -> None:
+    """Must run before anything imports `ssl` or `http.client`."""
+    sys.modules["_ssl"] = tls
+    hashes.install()
+    system.install()
+    threads.install()
