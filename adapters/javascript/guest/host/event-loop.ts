@@ -1,0 +1,104 @@
+// The event loop of one call from the host. The engine's own loop cannot wait for the adapter's pollables, so it only
+// runs microtasks and calls `turn`.
+
+import { subscribeDuration } from "wasi:clocks/monotonic-clock@0.2.0";
+import { type Pollable, poll } from "wasi:io/poll@0.2.0";
+import { drop, freeArguments } from "./bindings.ts";
+import { nextDeadline, now, runTimer } from "./timers.ts";
+
+/** An owner of host resources. `close` is idempotent. */
+export interface Closeable {
+  close(): void;
+}
+
+const { setTimeout: setEngineTimeout, clearTimeout: clearEngineTimeout } = globalThis;
+
+const waiting = new Map<Pollable, () => void>();
+let nextTurn: ReturnType<typeof setEngineTimeout> | undefined;
+let onStall: ((error: Error) => void) | undefined;
+
+/** Whatever is still in this set when the call ends is closed. */
+export const openResources = new Set<Closeable>();
+
+/** Waits for a resource. Close it before that resource, which is the pollable's parent. */
+export class Readiness implements Closeable {
+  #resource: { subscribe(): Pollable };
+  #pollable: Pollable | undefined;
+
+  constructor(resource: { subscribe(): Pollable }) {
+    this.#resource = resource;
+  }
+
+  /** Resolves when the resource is ready, or on `close`. */
+  wait(): Promise<void> {
+    this.#pollable ??= this.#resource.subscribe();
+    const pollable = this.#pollable;
+    return new Promise((resolve) => waiting.set(pollable, resolve));
+  }
+
+  close(): void {
+    if (!this.#pollable) return;
+    wake(this.#pollable);
+    drop(this.#pollable);
+    this.#pollable = undefined;
+  }
+}
+
+/** Runs timers and I/O until `promise` settles. Rejects if nothing is left that could settle it. */
+export function drive<T>(promise: PromiseLike<T>): Promise<T> {
+  nextTurn ??= setEngineTimeout(turn, 0);
+  return new Promise((resolve, reject) => {
+    onStall = reject;
+    promise.then(resolve, reject);
+  });
+}
+
+/** Runs the timers that became due while the instance was idle. */
+export function beginCall(): void {
+  if (nextDeadline() === undefined) return;
+  const time = now();
+  while (runTimer(time));
+}
+
+/** Abandons the call's pending I/O. */
+export function endCall(): void {
+  if (nextTurn !== undefined) clearEngineTimeout(nextTurn);
+  nextTurn = undefined;
+  onStall = undefined;
+
+  if (openResources.size > 0) {
+    waiting.clear();
+    for (const resource of openResources) resource.close();
+  }
+  freeArguments();
+}
+
+/** Waits for the next events, and dispatches them. The engine runs all microtasks before the next turn. */
+function turn(): void {
+  nextTurn = setEngineTimeout(turn, 0);
+  freeArguments();
+
+  const deadline = nextDeadline();
+  const pollables = [...waiting.keys()];
+  if (deadline === undefined && pollables.length === 0) {
+    onStall?.(new Error("the app awaits a promise that can never settle: no timer or I/O is pending"));
+    return;
+  }
+
+  const delay = deadline === undefined ? undefined : Math.max(0, Math.ceil((deadline - now()) * 1e6));
+  const timeout = delay === undefined ? undefined : subscribeDuration(BigInt(delay));
+  for (const index of poll(timeout ? [...pollables, timeout] : pollables)) {
+    const pollable = pollables[index];
+    if (pollable) wake(pollable);
+  }
+
+  if (timeout) {
+    drop(timeout);
+    runTimer(now());
+  }
+}
+
+function wake(pollable: Pollable): void {
+  waiting.get(pollable)?.();
+  waiting.delete(pollable);
+}

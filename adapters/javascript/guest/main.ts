@@ -1,0 +1,9 @@
+// The component's exports. This module runs when the engine is built; the app is loaded on an instance's first call.
+
+import "./web/globals.ts";
+import { handle } from "./http/server.ts";
+import { handleCronEvent, handleMessage } from "./triggers.ts";
+
+export const incomingHandler = { handle };
+export const handler = { handleMessage };
+export { handleCronEvent };

@@ -1,0 +1,45 @@
+// The message and cron handlers.
+
+import { type App, currentApp, requireHandler, startApp } from "./app.ts";
+import { backgroundWork, context } from "./context.ts";
+import { closeDatabases } from "./d1.ts";
+import { beginCall, drive, endCall } from "./host/event-loop.ts";
+import { formatError } from "./loader.ts";
+
+export async function handleMessage({ subject, body }: { subject: string; body: Uint8Array }): Promise<void> {
+  const failure = await run("message", () => ({ topic: subject, payload: new Uint8Array(body) }));
+  if (failure !== undefined) throw { payload: failure };
+}
+
+export async function handleCronEvent({ timestamp }: { timestamp: bigint }): Promise<void> {
+  const scheduledTime = Number(timestamp) * 1000;
+  const failure = await run("scheduled", (app) => ({
+    cron: String(app.env.CORACLE_CRON_EXPRESSION ?? ""),
+    scheduledTime,
+    // A failed tick is never repeated.
+    noRetry() {},
+  }));
+  if (failure !== undefined) throw { payload: { tag: "other", val: failure } };
+}
+
+/** Returns the first failure. One in `waitUntil` counts too, or the message would be acknowledged and lost. */
+async function run(name: "message" | "scheduled", createEvent: (app: App) => object): Promise<string | undefined> {
+  let failure: string | undefined;
+  const onError = (error: unknown) => {
+    reportError(error);
+    failure ??= formatError(error).toWellFormed();
+  };
+
+  beginCall();
+  try {
+    const app = currentApp() ?? (await drive(startApp()));
+    await drive(Promise.resolve(requireHandler(app, name)(createEvent(app), app.env, context())));
+  } catch (error) {
+    onError(error);
+  }
+  await backgroundWork(onError);
+
+  closeDatabases();
+  endCall();
+  return failure;
+}

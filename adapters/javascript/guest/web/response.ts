@@ -1,0 +1,109 @@
+// `Response`.
+
+import { Body, type BodyInit, cloneContent, extractContent, setContent } from "./body.ts";
+import { Headers, type HeadersInit, headerValues } from "./headers.ts";
+
+export interface ResponseInit {
+  status?: number;
+  statusText?: string;
+  headers?: HeadersInit;
+}
+
+export const NULL_BODY_STATUSES = [204, 205, 304];
+export const REDIRECT_STATUSES = [301, 302, 303, 307, 308];
+
+/** Records where `fetch` got a response. */
+export let setOrigin: (response: Response, url: string, redirected: boolean) => void;
+
+export class Response extends Body {
+  #status = 200;
+  #statusText = "";
+  #headers: Headers;
+  #origin: { url: string; redirected: boolean } | undefined;
+
+  static {
+    setOrigin = (response, url, redirected) => {
+      response.#origin = { url, redirected };
+    };
+  }
+
+  constructor(body?: BodyInit | null, init?: ResponseInit | null) {
+    super();
+    this.#headers = new Headers(init?.headers);
+    if (init) {
+      this.#status = Math.trunc(init.status ?? 200);
+      this.#statusText = init.statusText ?? "";
+      if (this.#status === 101) throw new RangeError("WebSocket upgrades are not supported in an HTTP component");
+      if (!(this.#status >= 200 && this.#status <= 599)) throw new RangeError(`invalid status ${init.status}`);
+    }
+
+    if (body === undefined || body === null) return;
+    if (this.#status === 200 || !NULL_BODY_STATUSES.includes(this.#status)) {
+      setContent(this, extractContent(body, this.#headers));
+    } else if (body !== "") {
+      throw new TypeError(`a response with status ${this.#status} cannot have a body`);
+    }
+  }
+
+  static json(data: unknown, init?: ResponseInit): Response {
+    const text = JSON.stringify(data);
+    if (text === undefined) throw new TypeError(`failed to create a response: ${typeof data} is not valid JSON`);
+
+    const response = new Response(null, init);
+    const values = headerValues(response.#headers);
+    if (!values.has("content-type")) values.set("content-type", ["application/json"]);
+    if (!NULL_BODY_STATUSES.includes(response.#status)) setContent(response, text);
+    return response;
+  }
+
+  static redirect(url: string | URL, status = 302): Response {
+    if (!REDIRECT_STATUSES.includes(status)) throw new RangeError(`invalid redirect status ${status}`);
+    return new Response(null, { status, headers: { location: String(url) } });
+  }
+
+  static error(): Response {
+    const response = new Response();
+    response.#status = 0;
+    return response;
+  }
+
+  get status(): number {
+    return this.#status;
+  }
+
+  get statusText(): string {
+    return this.#statusText;
+  }
+
+  get ok(): boolean {
+    return this.#status >= 200 && this.#status < 300;
+  }
+
+  get headers(): Headers {
+    return this.#headers;
+  }
+
+  get type(): ResponseType {
+    return this.#status === 0 ? "error" : "default";
+  }
+
+  get url(): string {
+    return this.#origin?.url ?? "";
+  }
+
+  get redirected(): boolean {
+    return this.#origin?.redirected ?? false;
+  }
+
+  get [Symbol.toStringTag](): string {
+    return "Response";
+  }
+
+  clone(): Response {
+    const copy = new Response(null, { statusText: this.#statusText, headers: this.#headers });
+    copy.#status = this.#status;
+    copy.#origin = this.#origin;
+    setContent(copy, cloneContent(this));
+    return copy;
+  }
+}
