@@ -1,0 +1,173 @@
+// Bundles the app with esbuild, with wrangler's settings, into the body of an async function.
+
+import { readFileSync } from "node:fs";
+import { posix } from "node:path";
+import querystring from "node:querystring";
+import { pathToFileURL } from "node:url";
+import { BuildError, UnsupportedError } from "./errors.js";
+import { displayName, isSource, ROOT_MODULE } from "./project.js";
+import { substitutionsPlugin } from "./resolve.js";
+
+/**
+ * @typedef {object} Line A line of the bundle.
+ * @property {string} text
+ * @property {string} module The ID of the module that it belongs to.
+ * @property {{file: string, line: number}} [origin] `line` counts from 0.
+ *
+ * @typedef {object} Bundle
+ * @property {Line[]} lines
+ * @property {import("esbuild").Metafile["inputs"]} modules All modules and their imports, by ID.
+ * @property {Set<string>} included The modules that are left after tree shaking.
+ * @property {import("./resolve.js").Gaps} gaps
+ * @property {string[]} warnings
+ */
+
+/**
+ * @param {import("./project.js").Project} project
+ * @returns {Promise<Bundle>}
+ */
+export async function bundle(project) {
+  /** @type {typeof import("esbuild")} */
+  const esbuild = project.require("esbuild");
+  /** @type {import("./resolve.js").Gaps} */
+  const gaps = { stubs: new Map(), members: [] };
+
+  const result = await esbuild
+    .build({
+      stdin: {
+        contents: `import * as app from ${JSON.stringify(project.entryPath)}; __coracle.setExports(app);`,
+        resolveDir: project.directory,
+      },
+      absWorkingDir: project.directory,
+      outfile: "bundle.js",
+      write: false,
+      bundle: true,
+      format: "esm",
+      conditions: ["workerd", "worker", "browser"],
+      target: "firefox140",
+      supported: { "dynamic-import": false, "regexp-unicode-property-escapes": false },
+      loader: { ".js": "jsx", ".html": "text", ".txt": "text", ".sql": "text" },
+      define: definitions(project),
+      inject: ["coracle:globals"],
+      keepNames: true,
+      legalComments: "inline",
+      sourcemap: "external",
+      sourcesContent: false,
+      metafile: true,
+      logLevel: "silent",
+      plugins: [substitutionsPlugin(project, gaps), loadersPlugin(project)],
+    })
+    .catch((/** @type {import("esbuild").BuildFailure} */ failure) => {
+      throw failure.errors ? toBuildError(failure.errors) : failure;
+    });
+
+  const output = (/** @type {string} */ name) => result.outputFiles.find(({ path }) => path.endsWith(name))?.text ?? "";
+  // A call of `RegExp` gets the loader's wrapper, which supports `\p{...}`. Any other use keeps the identity of the original.
+  const code = output("bundle.js").replaceAll("__NativeRegExp(", "RegExp(");
+  const modules = result.metafile.inputs;
+  const warnings = result.warnings.filter(({ location }) => location && isSource(location.file)).map(formatMessage);
+
+  return {
+    lines: annotate(project, code, JSON.parse(output("bundle.js.map")), modules),
+    modules,
+    included: includedModules(result.metafile),
+    gaps,
+    warnings,
+  };
+}
+
+/** @param {import("./project.js").Project} project */
+function definitions(project) {
+  // A bundle is a single module, which takes the entry module's place.
+  const filename = posix.join("/app", project.entry);
+  const dirname = posix.dirname(filename);
+  const url = Object.assign(pathToFileURL("/"), { pathname: filename }).href;
+  const env = { MODE: "production", PROD: true, DEV: false, SSR: true };
+
+  return {
+    "process.env.NODE_ENV": '"production"',
+    "import.meta": JSON.stringify({ url, filename, dirname, env, main: false }),
+    __filename: JSON.stringify(filename),
+    __dirname: JSON.stringify(dirname),
+    __assets: JSON.stringify({ binding: project.assetsBinding, directory: project.assetsDirectory }),
+    global: "globalThis",
+    RegExp: "__NativeRegExp",
+  };
+}
+
+/**
+ * @param {import("./project.js").Project} project
+ * @returns {import("esbuild").Plugin}
+ */
+function loadersPlugin(project) {
+  return {
+    name: "loaders",
+    setup(build) {
+      // esbuild's own loader gives a Uint8Array, and wrangler an ArrayBuffer.
+      build.onLoad({ filter: /\.bin$/, namespace: "file" }, ({ path }) => ({
+        contents: `export default Uint8Array.from(atob("${readFileSync(path, "base64")}"), (c) => c.charCodeAt(0)).buffer;`,
+      }));
+
+      // `import.meta.main` is true only in the entry module.
+      const filter = new RegExp(`^${project.entryPath.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")}$`);
+      build.onLoad({ filter, namespace: "file" }, ({ path }) => {
+        const text = project.read(path);
+        if (!text.includes("import.meta.main")) return undefined;
+        return { contents: text.replaceAll("import.meta.main", "true"), loader: "default" };
+      });
+    },
+  };
+}
+
+/** @param {import("esbuild").Metafile} metafile */
+function includedModules(metafile) {
+  const inputs = Object.entries(metafile.outputs["bundle.js"]?.inputs ?? {});
+  return new Set(inputs.filter(([, { bytesInOutput }]) => bytesInOutput > 0).map(([id]) => id));
+}
+
+/**
+ * Splits the bundle into lines, without the comment `// ID` that precedes each module.
+ * @param {import("./project.js").Project} project
+ * @param {string} code
+ * @param {{sources: string[], mappings: string}} sourceMap
+ * @param {Bundle["modules"]} modules
+ */
+function annotate(project, code, sourceMap, modules) {
+  /** @type {typeof import("@jridgewell/sourcemap-codec")} */
+  const codec = project.require("@jridgewell/sourcemap-codec");
+  const mappings = codec.decode(sourceMap.mappings);
+  const files = sourceMap.sources.map((url) => displayName(querystring.unescape(url)));
+
+  /** @type {Line[]} */
+  const lines = [];
+  let module = ROOT_MODULE;
+  for (const [index, text] of code.trimEnd().split("\n").entries()) {
+    const [, source, line] = mappings[index]?.[0] ?? [];
+    if (source !== undefined && line !== undefined) {
+      lines.push({ text, module, origin: { file: files[source] ?? module, line } });
+    } else if (text.startsWith("// ") && Object.hasOwn(modules, text.slice(3))) {
+      module = text.slice(3);
+    } else {
+      lines.push({ text, module });
+    }
+  }
+  return lines;
+}
+
+/** @param {import("esbuild").Message[]} errors */
+function toBuildError(errors) {
+  for (const { text, location } of errors) {
+    const [, specifier, name] = /^No matching export in "facade:(\S+) in .* for import "(.*)"$/.exec(text) ?? [];
+    if (!name || !location) continue;
+    const site = `${displayName(location.file)}:${location.line}`;
+    return new UnsupportedError(`${site} needs ${name} of ${specifier}, which is not available`);
+  }
+  return new BuildError(errors.slice(0, 5).map(formatMessage).join("\n"));
+}
+
+/** @param {import("esbuild").Message} message */
+function formatMessage({ text, location }) {
+  const cause = text.replace(/^[A-Z](?=[a-z])/, (letter) => letter.toLowerCase());
+  const hint = /^Could not resolve "[^./]/.test(text) ? ": add its package to package.json" : "";
+  return location ? `${displayName(location.file)}:${location.line}: ${cause}${hint}` : cause;
+}

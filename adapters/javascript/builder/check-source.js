@@ -1,0 +1,82 @@
+// Reports the globals in the user's code that cannot work. It reads the bundle, which has no types or dead code.
+
+import { UnsupportedError } from "./errors.js";
+import { isSource } from "./project.js";
+import { DURABLE_OBJECTS, WEBSOCKETS } from "./substitutions.js";
+
+/** @type {[RegExp, string][]} */
+const UNSUPPORTED = [
+  [/\bnew WebSocketPair\b/, WEBSOCKETS],
+  [/\.(?:idFromName|newUniqueId)\(/, DURABLE_OBJECTS],
+];
+
+/** @type {[RegExp, string][]} Code can test for these, or use them only in a rare path. */
+const UNAVAILABLE = [
+  [/\bIntl\.[A-Z]/, "uses Intl, which the engine does not have"],
+  [
+    /\bnew (?:WebSocket|Worker|HTMLRewriter)\(/,
+    "uses WebSocket, Worker or HTMLRewriter, which the engine does not have",
+  ],
+  [/\bWebAssembly\.\w/, "uses WebAssembly, which the engine does not have"],
+  [/\b(?:Bun|Deno)\.\w/, "uses an API of Bun or Deno, of which only Bun.serve and Bun.env are available"],
+  [/\bgetConnInfo\d*\(/, "calls getConnInfo, which has no address: read X-Forwarded-For behind an ingress"],
+];
+
+/**
+ * Throws for a feature that cannot work, and returns warnings.
+ * @param {import("./project.js").Project} project
+ * @param {import("./bundle.js").Bundle} bundle
+ */
+export function checkSource(project, { lines, modules }) {
+  const source = lines.filter(({ module }) => isSource(module));
+  /** @type {string[] | undefined} */
+  let code;
+
+  /** @param {RegExp} pattern */
+  function firstUse(pattern) {
+    // Most projects have no match, and need no parser.
+    if (!source.some(({ text }) => pattern.test(text))) return undefined;
+    code ??= withoutText(project, source.map(({ text }) => text).join("\n")).split("\n");
+
+    const origin = source[code.findIndex((text) => pattern.test(text))]?.origin;
+    return origin && `${origin.file}:${origin.line + 1}`;
+  }
+
+  for (const [pattern, need] of UNSUPPORTED) {
+    const site = firstUse(pattern);
+    if (site) throw new UnsupportedError(`${site} needs ${need}`);
+  }
+
+  const warnings = UNAVAILABLE.flatMap(([pattern, warning]) => {
+    const site = firstUse(pattern);
+    return site ? `${site} ${warning}` : [];
+  });
+  if ("shim:dotenv" in modules && project.read(".env") !== "") {
+    warnings.push(".env is not deployed: put its values into [env] of coracle.toml, or use `coracle secret set`");
+  }
+  return warnings;
+}
+
+/**
+ * Removes comments and literal text, which can hold a script for the browser, and keeps the line breaks.
+ * @param {import("./project.js").Project} project
+ * @param {string} code
+ */
+function withoutText(project, code) {
+  /** @type {typeof import("acorn")} */
+  const { parse, tokTypes } = project.require("acorn");
+  const literals = [tokTypes.string, tokTypes.template, tokTypes.invalidTemplate, tokTypes.regexp];
+
+  let result = "";
+  let end = 0;
+  parse(code, {
+    ecmaVersion: "latest",
+    sourceType: "module",
+    onToken(token) {
+      if (literals.includes(token.type)) return;
+      result += code.slice(end, token.start).replace(/[^\n]+/g, " ") + code.slice(token.start, token.end);
+      end = token.end;
+    },
+  });
+  return result;
+}

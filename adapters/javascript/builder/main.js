@@ -1,0 +1,27 @@
+// Builds a JavaScript or TypeScript project. Reads the client's request from stdin, and writes the result to stdout.
+
+import { readFileSync } from "node:fs";
+import { buildApp } from "./app.js";
+import { BuildError } from "./errors.js";
+import { cachedEngine, cachedToolchain } from "./toolchain.js";
+
+const MIN_NODE_VERSION = 20;
+
+/** @param {import("./app.js").Request} request */
+async function build(request) {
+  if (Number.parseInt(process.versions.node, 10) < MIN_NODE_VERSION) {
+    throw new BuildError(`Node.js ${process.versions.node} is too old: install version ${MIN_NODE_VERSION} or later`);
+  }
+
+  const toolchain = await cachedToolchain(request.cache);
+  // The app comes first, so that its errors do not wait for the engine.
+  const { layers, warnings } = await buildApp(request, toolchain);
+  return { component: await cachedEngine(request.cache, toolchain), layers, warnings };
+}
+
+try {
+  console.log(JSON.stringify(await build(JSON.parse(readFileSync(0, "utf8")))));
+} catch (error) {
+  if (!(error instanceof BuildError)) throw error;
+  console.log(JSON.stringify({ error: error.message, unsupported: error.unsupported }));
+}

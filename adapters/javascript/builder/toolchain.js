@@ -1,0 +1,90 @@
+// The toolchain and the engine, which all projects share through the cache.
+
+import { spawnSync } from "node:child_process";
+import { createHash } from "node:crypto";
+import fs from "node:fs";
+import { dirname, join } from "node:path";
+import { fileURLToPath } from "node:url";
+import { BuildError } from "./errors.js";
+
+const ADAPTER = fileURLToPath(new URL("..", import.meta.url));
+const PACKAGE_FILES = ["package.json", "package-lock.json"];
+const ENGINE_INPUTS = ["guest", "../wit", "builder/engine.js", "tsconfig.json", ...PACKAGE_FILES];
+const NPM_CI = "npm ci --omit=dev --include=optional --ignore-scripts --no-audit --no-fund --loglevel=error";
+
+/**
+ * Returns the directory that has the adapter's `node_modules`.
+ * @param {string} cache
+ */
+export function cachedToolchain(cache) {
+  // The packages include binaries, and a home directory can be shared between hosts.
+  const key = `${hashFiles(PACKAGE_FILES)}-${process.platform}-${process.arch}`;
+  return cachedDirectory(join(cache, "toolchain", key), async (directory) => {
+    console.error("Installing the JavaScript toolchain, once for all projects");
+    for (const file of PACKAGE_FILES) fs.writeFileSync(join(directory, file), fs.readFileSync(join(ADAPTER, file)));
+
+    // On Windows, npm is a batch file, which needs a shell.
+    const { status } = spawnSync(NPM_CI, { cwd: directory, shell: true, stdio: ["ignore", 2, 2] });
+    if (status !== 0) throw new BuildError("failed to install the JavaScript toolchain: `npm ci` failed");
+  });
+}
+
+/**
+ * Returns the path of the engine.
+ * @param {string} cache
+ * @param {string} toolchain
+ */
+export async function cachedEngine(cache, toolchain) {
+  const entry = await cachedDirectory(join(cache, "engine", hashFiles(ENGINE_INPUTS)), async (directory) => {
+    console.error("Building the JavaScript engine, once for all projects");
+    const { buildEngine } = await import("./engine.js");
+    await buildEngine(toolchain, join(directory, "engine.wasm"));
+  });
+  return join(entry, "engine.wasm");
+}
+
+/**
+ * Fills a cache entry unless it exists, and marks it as used. Concurrent and interrupted builds never see a part of it.
+ * @param {string} entry
+ * @param {(directory: string) => Promise<void>} fill
+ */
+export async function cachedDirectory(entry, fill) {
+  if (!fs.existsSync(entry)) {
+    fs.mkdirSync(dirname(entry), { recursive: true });
+    const temporary = fs.mkdtempSync(`${entry}.partial-`);
+    try {
+      await fill(temporary);
+      fs.renameSync(temporary, entry);
+    } catch (error) {
+      // Another build may have finished first.
+      if (!fs.existsSync(entry)) throw error;
+    } finally {
+      fs.rmSync(temporary, { recursive: true, force: true });
+    }
+  }
+
+  const now = new Date();
+  fs.utimesSync(entry, now, now);
+  return entry;
+}
+
+/** @param {string[]} paths Files and directories, relative to the adapter. */
+function hashFiles(paths) {
+  const hash = createHash("sha256");
+  for (const file of paths.flatMap(listFiles)) {
+    const contents = fs.readFileSync(join(ADAPTER, file));
+    hash.update(`${file}\0${contents.length}\0`).update(contents);
+  }
+  return hash.digest("hex").slice(0, 16);
+}
+
+/**
+ * @param {string} path
+ * @returns {string[]}
+ */
+function listFiles(path) {
+  if (!fs.statSync(join(ADAPTER, path)).isDirectory()) return [path];
+
+  const names = fs.readdirSync(join(ADAPTER, path)).filter((name) => !name.startsWith(".") && !name.includes(".test."));
+  return names.sort().flatMap((name) => listFiles(`${path}/${name}`));
+}

@@ -1,0 +1,19 @@
+// `node:timers/promises`.
+
+export function setTimeout<T>(delay?: number, value?: T, options?: { signal?: AbortSignal }): Promise<T | undefined> {
+  const signal = options?.signal;
+  return new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    const timer = globalThis.setTimeout(() => resolve(value), delay);
+    signal?.addEventListener("abort", () => {
+      clearTimeout(timer);
+      reject(signal.reason);
+    });
+  });
+}
+
+export function setImmediate<T>(value?: T): Promise<T | undefined> {
+  return setTimeout(0, value);
+}
+
+export default { setImmediate, setTimeout };

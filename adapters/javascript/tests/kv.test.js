@@ -1,0 +1,81 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { importGuest } from "./support.js";
+
+/** An entry as the first version of the format stores it. It must stay readable. */
+const SAMPLE_V1 = '\0coracle-kv-1\n{"expiration":4102444800,"metadata":{"note":"a\\nb"}}\nfirst\nsecond';
+
+/** @type {Map<string, Uint8Array>} */
+const stored = new Map();
+const bucket = {
+  get: stored.get.bind(stored),
+  set: stored.set.bind(stored),
+  delete: stored.delete.bind(stored),
+  /** Returns one key per page, in insertion order. */
+  listKeys(cursor = "0") {
+    const next = Number(cursor) + 1;
+    return { keys: [...stored.keys()].slice(next - 1, next), cursor: next < stored.size ? String(next) : undefined };
+  },
+};
+/** @type {typeof import("../guest/kv.ts")} */
+const { KVNamespace } = importGuest("kv.ts", { open: () => bucket });
+const kv = new KVNamespace("default");
+const storedText = (/** @type {string} */ key) => new TextDecoder().decode(stored.get(key));
+
+test.beforeEach(() => stored.clear());
+
+test("a plain value is stored as its bytes, and read as any type", async () => {
+  await kv.put("key", new Response('{"a":1}').body);
+
+  assert.equal(storedText("key"), '{"a":1}');
+  assert.deepEqual(await kv.get("key", "json"), { a: 1 });
+  assert.deepEqual(await kv.get("key", { type: "arrayBuffer" }), new TextEncoder().encode('{"a":1}').buffer);
+  assert.deepEqual(
+    [.../** @type {Map<string, unknown>} */ (await kv.get(["key", "absent"])).values()],
+    ['{"a":1}', null],
+  );
+});
+
+test("metadata and the expiration are stored with the value, as in the sample", async () => {
+  await kv.put("key", "first\nsecond", { expiration: 4102444800, metadata: { note: "a\nb" } });
+
+  assert.equal(storedText("key"), SAMPLE_V1);
+  const expected = { value: "first\nsecond", metadata: { note: "a\nb" }, cacheStatus: null };
+  assert.deepEqual(await kv.getWithMetadata("key"), expected);
+});
+
+test("a value that looks like a stored entry is returned unchanged", async () => {
+  await kv.put("key", SAMPLE_V1);
+
+  assert.equal(await kv.get("key"), SAMPLE_V1);
+});
+
+test("an expired key is hidden, and list deletes it a day later", async (context) => {
+  await kv.put("key", "value", { expirationTtl: 60 });
+  let now = Date.now() + 62_000;
+  context.mock.method(Date, "now", () => now);
+
+  assert.equal(await kv.get("key"), null);
+  assert.deepEqual((await kv.list()).keys, []);
+  assert.equal(stored.size, 1);
+
+  now += 86_400_000;
+  await kv.list();
+  assert.equal(stored.size, 0);
+});
+
+test("list pages through a prefix in order", async () => {
+  for (const key of ["aé", "b", "a1", "aü"]) await kv.put(key, "", key === "a1" ? { metadata: 1 } : {});
+
+  const first = await kv.list({ prefix: "a", limit: 2 });
+  assert.deepEqual(first.keys, [{ name: "a1", metadata: 1 }, { name: "aé" }]);
+  const second = await kv.list({ prefix: "a", limit: 1, cursor: first.cursor });
+  assert.deepEqual(second, { keys: [{ name: "aü" }], list_complete: true, cacheStatus: null });
+});
+
+test("invalid writes store nothing", async () => {
+  await assert.rejects(kv.put("key", { a: 1 }), TypeError);
+  await assert.rejects(kv.put("", "value"), /Key name cannot be empty/);
+  await assert.rejects(kv.put("key", "value", { expiration: 1 }), /Invalid expiration of 1/);
+  assert.equal(stored.size, 0);
+});

@@ -1,0 +1,110 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { build, load } from "./support.js";
+
+const USES_LIBRARY = { "index.ts": '// "library"\nimport library from "library";\nexport default library;' };
+const LIBRARY = "node_modules/library/index.js";
+
+/** @type {[string, import("./support.js").Files, RegExp][]} */
+const REJECTED = [
+  [
+    "a built-in",
+    { "index.ts": '\nimport { readFileSync } from "fs"; readFileSync("a");' },
+    /^index.ts:2 needs the Node.js built-in node:fs,/,
+  ],
+  [
+    "a built-in of an indirect dependency",
+    {
+      ...USES_LIBRARY,
+      [LIBRARY]: 'module.exports = require("inner");',
+      "node_modules/inner/index.js": '(function () { require("node:net"); }).call(this);',
+    },
+    /^index.ts:2 imports library, whose dependency inner needs the Node.js built-in node:net,/,
+  ],
+  [
+    "a native addon",
+    { ...USES_LIBRARY, [LIBRARY]: 'require("fs");', "node_modules/library/binding.gyp": "{}" },
+    /^index.ts:2 imports library, which is a native addon/,
+  ],
+  ["a Wasm module", { "index.ts": 'export { default } from "./a.wasm";' }, /needs the WebAssembly module .\/a.wasm/],
+  ["a worker thread", { "index.ts": 'require("worker_threads") as unknown;' }, /^index.ts:1 needs worker threads/],
+  ["Express", { "index.ts": 'import express from "express"; express();' }, /needs express, which runs only on Node/],
+  [
+    "a Durable Object",
+    { "index.ts": 'import { DurableObject } from "cloudflare:workers"; export class A extends DurableObject {}' },
+    /^index.ts:1 needs Durable Objects/,
+  ],
+  [
+    "WebSocketPair",
+    { "index.ts": "\nexport default () => new WebSocketPair();" },
+    /^index.ts:2 needs WebSocket upgrades/,
+  ],
+  [
+    "upgradeWebSocket",
+    { "index.ts": 'import { upgradeWebSocket } from "hono/bun"; upgradeWebSocket();' },
+    /^index.ts:1 needs WebSocket upgrades/,
+  ],
+  [
+    "serveStatic without assets",
+    { "index.ts": 'import { serveStatic } from "hono/bun"; serveStatic();' },
+    /set assets.directory in coracle.toml/,
+  ],
+  [
+    "a missing export of a built-in",
+    { ...USES_LIBRARY, [LIBRARY]: 'import { createSign } from "crypto"; export default createSign;' },
+    /^index.ts:2 imports library, which needs createSign of node:crypto/,
+  ],
+  ["an API of Bun", { "index.ts": 'import { sql } from "bun"; sql();' }, /^index.ts:1 needs sql of bun/],
+];
+
+for (const [name, files, message] of REJECTED) {
+  test(`${name} fails the build`, () => assert.rejects(build(files), { message, unsupported: true }));
+}
+
+/** @type {[string, import("./support.js").Files][]} */
+const ACCEPTED = [
+  ["in a try block", { [LIBRARY]: 'try { require("fs"); } catch { module.exports = "ok"; }' }],
+  ["in a function", { [LIBRARY]: 'module.exports = "ok"; exports.read = () => require("fs");' }],
+  ["imported dynamically", { [LIBRARY]: 'export default await import("node:fs").catch(() => "ok");' }],
+  ["that is unused", { [LIBRARY]: 'import fs from "fs"; export const read = () => fs; export default "ok";' }],
+  [
+    "below an optional dependency",
+    {
+      [LIBRARY]: 'try { require("inner"); } catch { module.exports = "ok"; }',
+      "node_modules/inner/index.js": 'require("fs");',
+    },
+  ],
+  [
+    "that the browser field disables",
+    {
+      [LIBRARY]: 'module.exports = require("fs").open || require("crypto").createHash || "ok";',
+      "node_modules/library/package.json": '{"browser": {"fs": false, "crypto": false}}',
+    },
+  ],
+];
+
+for (const [name, files] of ACCEPTED) {
+  test(`a dependency's built-in ${name} is accepted`, async () => {
+    const { app, warnings } = await load({ ...USES_LIBRARY, ...files });
+
+    assert.equal(app.default, "ok");
+    assert.deepEqual(warnings, []);
+  });
+}
+
+test("features that fail only when they run are warnings", async () => {
+  const { warnings } = await build({
+    "index.ts": `import crypto from "node:crypto";
+      export const read = () => import("node:fs");
+      export const format = () => new Intl.NumberFormat();
+      export const sign = () => crypto.createSign("sha256");
+      export const page = \`<script>
+        new WebSocket("/")</script>\`;`,
+  });
+
+  assert.deepEqual(warnings, [
+    "a part of index.ts needs createSign of node:crypto, which is not available",
+    "index.ts:2 needs the Node.js built-in node:fs, which is not available; the import fails if it runs",
+    "index.ts:3 uses Intl, which the engine does not have",
+  ]);
+});
