@@ -5,8 +5,15 @@ cd "$(dirname "$0")/.."
 export PATH=$PWD/.tools/node/node_modules/.bin:$PWD/.tools/venv/bin:$PWD/.tools/go/bin:$PATH
 cd wasm-examples
 
-biome ci --indent-style=space --line-width=120 --error-on-warnings hello-js/app.js hello-js/package.json
-tsc --noEmit --strict --allowJs --checkJs --target es2022 --lib es2022,webworker hello-js/app.js
+(cd ../adapters/javascript && biome ci --error-on-warnings && tsc)
+biome ci --indent-style=space --line-width=120 --error-on-warnings hello-js/{src,package.json,tsconfig.json} testing/notes-js/src
+# The examples' packages are development dependencies of the adapter.
+examples=$(mktemp -d)
+trap 'rm -r "$examples"' EXIT
+cp -r hello-js/{src,package.json,tsconfig.json} "$examples"
+cp -r testing/notes-js/src "$examples/src/notes"
+ln -s "$PWD/../adapters/javascript/node_modules" "$examples"
+tsc --project "$examples"
 
 ruff check --no-cache --quiet hello-python
 ruff format --no-cache --quiet --diff hello-python

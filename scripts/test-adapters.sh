@@ -4,3 +4,5 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH=$PWD/.tools/go/bin:$PATH
 cd adapters
+
+(cd javascript && node --test tests/*.test.js)
