@@ -1,0 +1,6 @@
+package signal
+
+// WASI has no signals, and the loop that waits for one would spin.
+func init() {
+	watchSignalLoop = nil
+}

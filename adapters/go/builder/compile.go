@@ -1,0 +1,130 @@
+package main
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"time"
+)
+
+const (
+	serveFunction    = "net/http.(*Server).Serve\x00"
+	progressInterval = 10 * time.Second
+)
+
+// failedPackage matches the heading of a package's errors in the output of go build.
+var failedPackage = regexp.MustCompile(`(?m)^# (\S+)`)
+
+// A module is a linked program. Even when stripped, it has the names of its functions, for stack traces.
+type module []byte
+
+func (m module) has(function string) bool { return bytes.Contains(m, []byte(function)) }
+
+// compile links the program and the adapter into the file path.
+func (r request) compile(p *program, path string) (module, error) {
+	if err := p.toolchain.leaveModuleCache(r.Cache); err != nil {
+		return nil, err
+	}
+	if err := p.overlay.addTree("_std", filepath.Join(p.toolchain.GOROOT, "src")); err != nil {
+		return nil, err
+	}
+	defer showProgress(!exists(path))()
+
+	linked, err := r.link(p, path, p.mayServe())
+	// The adapter must not wait for a server that main cannot start.
+	if err == nil && p.hasHandler() && p.mayServe() && !linked.has(serveFunction) {
+		return r.link(p, path, false)
+	}
+	return linked, err
+}
+
+func (r request) link(p *program, path string, servesHTTP bool) (module, error) {
+	if err := p.overlay.add(filepath.Join(p.main().Dir, adapterDir+".go"), p.glue(r.Port, servesHTTP)); err != nil {
+		return nil, err
+	}
+	overlay, err := p.overlay.flag()
+	if err != nil {
+		return nil, err
+	}
+
+	// Without paths and VCS data, the same sources give the same module.
+	_, err = p.toolchain.run("build", overlay, "-buildmode=c-shared", "-trimpath", "-buildvcs=false",
+		fmt.Sprintf("-gcflags=%s/guest/...=-lang=%s", p.overlay.importPath(), adapterLanguage),
+		fmt.Sprintf("-ldflags=-s -w -X os.coraclePort=%d", r.Port), "-o", path, ".")
+	if err != nil {
+		return nil, p.explain(err)
+	}
+	return os.ReadFile(path)
+}
+
+// glue returns the file that connects the main package to the adapter.
+func (p *program) glue(port int, servesHTTP bool) []byte {
+	var file bytes.Buffer
+	fmt.Fprintf(&file, "package main\n\nimport _coracle %q\n", p.overlay.importPath()+"/guest")
+	if p.find("database/sql") != nil {
+		fmt.Fprintf(&file, "import _ %q\n", p.overlay.importPath()+"/guest/sqlite")
+	}
+
+	fmt.Fprintf(&file, "\nfunc init() {\n_coracle.App.Port = %d\n_coracle.App.ServesHTTP = %t\n", port, servesHTTP)
+	file.WriteString("_coracle.App.Main = main\n")
+	// The directive makes the compiler report a wrong signature at the handler.
+	assign := func(name string, at *location) {
+		if at != nil {
+			fmt.Fprintf(&file, "//line %s:%d\n_coracle.App.%[3]s = %[3]s\n", filepath.Base(at.path), at.line, name)
+		}
+	}
+	assign("OnMessage", p.onMessage)
+	assign("OnCron", p.onCron)
+	file.WriteString("}\n")
+	return file.Bytes()
+}
+
+// explain adds the cause to compile errors that are not mistakes in the app's code.
+func (p *program) explain(err error) error {
+	for _, heading := range failedPackage.FindAllStringSubmatch(err.Error(), -1) {
+		pkg := p.find(heading[1])
+		if pkg == nil || pkg.Standard || strings.HasPrefix(pkg.ImportPath, p.overlay.importPath()+"/") {
+			return fmt.Errorf("the adapter does not support %s; upgrade coracle, or set GOTOOLCHAIN to an earlier release\n%w",
+				p.toolchain.GOVERSION, err)
+		}
+		if err := p.checkCgo(pkg); err != nil {
+			return err
+		}
+
+		for _, shim := range sqliteShims {
+			if p.imports[shim.module] != nil && strings.Contains(err.Error(), "undefined: sqlite") {
+				err = errors.Join(err, fmt.Errorf("the replacement for %s has only its driver and errors", shim.module))
+			}
+		}
+		if !p.owns(pkg) {
+			return unsupported("%s does not compile for GOOS=wasip1; a later version may (`go get %s@latest`)\n%w",
+				p.describe(pkg.ImportPath), pkg.ImportPath, err)
+		}
+	}
+	return fmt.Errorf("%s does not compile for GOOS=wasip1\n%w", p.name, err)
+}
+
+// showProgress reports a slow build until the returned function is called.
+func showProgress(isFirstBuild bool) (stop func()) {
+	if isFirstBuild {
+		log.Print("Compiling the app and its dependencies for WebAssembly")
+	}
+
+	done := make(chan struct{})
+	go func() {
+		for elapsed := progressInterval; ; elapsed += progressInterval {
+			select {
+			case <-done:
+				return
+			case <-time.After(progressInterval):
+				log.Printf("Still compiling (%v)", elapsed)
+			}
+		}
+	}()
+	return func() { close(done) }
+}

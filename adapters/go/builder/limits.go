@@ -1,0 +1,174 @@
+package main
+
+import (
+	"fmt"
+	"go/parser"
+	"go/token"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+const (
+	noSockets   = "needs sockets, which a Go component lacks"
+	noUpgrade   = "takes over connections, as for WebSockets, which a component cannot do"
+	orContainer = "; if the app uses this, run it as a Linux container, with `image` in coracle.toml"
+
+	sqliteHeader = "SQLite format 3\x00"
+)
+
+// Each of these lists has modules, whose packages all count.
+var (
+	databaseDrivers = []string{
+		"github.com/lib/pq", "github.com/jackc/pgx", "github.com/go-pg/pg", "github.com/uptrace/bun/driver/pgdriver",
+		"github.com/go-sql-driver/mysql", "github.com/microsoft/go-mssqldb", "github.com/denisenkom/go-mssqldb",
+		"gorm.io/driver/postgres", "gorm.io/driver/mysql", "gorm.io/driver/sqlserver",
+		"go.mongodb.org/mongo-driver/mongo", "go.mongodb.org/mongo-driver/v2/mongo", "github.com/gocql/gocql",
+	}
+	socketClients = []string{
+		"github.com/redis/go-redis", "github.com/go-redis/redis", "github.com/gomodule/redigo",
+		"github.com/redis/rueidis", "github.com/valkey-io/valkey-go", "github.com/bradfitz/gomemcache",
+		"github.com/nats-io/nats.go", "github.com/eclipse/paho.mqtt.golang", "github.com/rabbitmq/amqp091-go",
+		"github.com/streadway/amqp", "github.com/segmentio/kafka-go", "github.com/IBM/sarama",
+		"google.golang.org/grpc/internal/transport", "net/smtp",
+	}
+	webSocketPackages = []string{
+		"github.com/gorilla/websocket", "github.com/coder/websocket", "nhooyr.io/websocket", "github.com/gobwas/ws",
+		"golang.org/x/net/websocket", "github.com/lxzan/gws",
+	}
+	// These would write to a file that is deleted with the Pod.
+	embeddedDatabases = []string{
+		"github.com/ncruces/go-sqlite3", "zombiezen.com/go/sqlite", "crawshaw.io/sqlite", "go.etcd.io/bbolt",
+		"github.com/boltdb/bolt", "github.com/dgraph-io/badger",
+	}
+	otherServers = []string{"github.com/valyala/fasthttp", "github.com/cloudwego/hertz"}
+)
+
+// callWarnings apply to the app's own code. A name without an operand matches any.
+var callWarnings = []struct {
+	names   []string
+	problem string
+}{
+	{[]string{"net.Dial", "net.DialTimeout", "net.DialTCP", "net.DialUDP", "net.ListenPacket", "net.ListenUDP",
+		"net.LookupHost", "net.LookupIP", "tls.Dial", "tls.DialWithDialer"}, noSockets + orContainer},
+	{[]string{".Hijack"}, noUpgrade + orContainer},
+	{[]string{".ListenAndServeTLS", ".ServeTLS", ".RunTLS"},
+		"still loads its certificate, but the app gets plain HTTP; for HTTPS, set `hosts` in coracle.toml"},
+}
+
+func isIn(importPath, module string) bool { return strings.HasPrefix(importPath+"/", module+"/") }
+
+// dependenciesIn returns the outermost dependency in each of the modules.
+func (p *program) dependenciesIn(modules []string) (paths []string) {
+	for _, module := range modules {
+		for index := len(p.packages) - 1; index >= 0; index-- {
+			if path := p.packages[index].ImportPath; isIn(path, module) {
+				paths = append(paths, path)
+				break
+			}
+		}
+	}
+	return paths
+}
+
+// checkDependencies rejects what surely cannot work.
+func (p *program) checkDependencies() error {
+	for _, path := range p.dependenciesIn(embeddedDatabases) {
+		if p.imports[path] != nil {
+			return unsupported(`%s keeps its data in a file, which instances cannot share; use sql.Open("sqlite", "default")`,
+				p.describe(path))
+		}
+	}
+
+	// An app that supports several databases can select SQLite at run time.
+	for _, path := range p.dependenciesIn(databaseDrivers) {
+		if p.imports[path] != nil && !p.usesSQLite() {
+			return unsupported(`%s %s; use sql.Open("sqlite", "default"), or move an optional import to a file with `+
+				"`//go:build !wasip1`", p.describe(path), noSockets)
+		}
+	}
+	return nil
+}
+
+func (p *program) usesSQLite() bool {
+	return p.namesSQLite || p.find(p.overlay.importPath()+"/guest/sqlite") != nil
+}
+
+// checkOtherServers rejects a program that would run as a command, and wait for connections forever.
+func (p *program) checkOtherServers() error {
+	for _, path := range p.dependenciesIn(otherServers) {
+		if p.uses[".Listen"] != nil || p.uses[".ListenAndServe"] != nil || p.uses[".Spin"] != nil {
+			return unsupported("%s %s; only servers of net/http are adapted", p.describe(path), noSockets)
+		}
+	}
+	return nil
+}
+
+// checkCgo rejects a package that has lost files, because cgo is disabled.
+func (p *program) checkCgo(pkg *goPackage) error {
+	for _, name := range pkg.IgnoredGoFiles {
+		file, err := parser.ParseFile(token.NewFileSet(), filepath.Join(pkg.Dir, name), nil, parser.ImportsOnly)
+		if err != nil {
+			continue
+		}
+		for _, spec := range file.Imports {
+			if spec.Path.Value == `"C"` {
+				return unsupported("%s needs cgo for %s, which WebAssembly lacks", p.describe(pkg.ImportPath), name)
+			}
+		}
+	}
+	return nil
+}
+
+// warnings describes the code that fails if it runs. It omits dependencies that the linker has removed.
+func (p *program) warnings(linked module) (warnings []string) {
+	warn := func(modules []string, problem string) {
+		for _, path := range p.dependenciesIn(modules) {
+			// The linker escapes the dots in the last element of a path.
+			dir, name := filepath.Split(path)
+			if p.imports[path] != nil || linked.has(dir+strings.ReplaceAll(name, ".", "%2e")+".(*") {
+				warnings = append(warnings, p.describe(path)+" "+problem+orContainer)
+			}
+		}
+	}
+	warn(slices.Concat(databaseDrivers, socketClients), noSockets)
+	warn(webSocketPackages, noUpgrade)
+	warn([]string{"os/exec"}, "starts processes, which WASI lacks")
+
+	for _, rule := range callWarnings {
+		for _, name := range rule.names {
+			if at := p.uses[name]; at != nil {
+				warnings = append(warnings, fmt.Sprintf("%s: %s %s", at, strings.TrimPrefix(name, "."), rule.problem))
+			}
+		}
+	}
+	return warnings
+}
+
+// databaseWarnings names the SQLite files of the project, whose rows the app does not see.
+func (r request) databaseWarnings(p *program) (warnings []string) {
+	if !p.usesSQLite() {
+		return nil
+	}
+	for _, name := range r.Files {
+		if isSQLiteFile(filepath.Join(r.Project, name)) {
+			warnings = append(warnings, fmt.Sprintf("sql.Open connects to the app's database instead of %[1]s; "+
+				"copy its rows once with `coracle sql import APP %[1]s`, and add it to build.exclude", name))
+		}
+	}
+	return warnings
+}
+
+func isSQLiteFile(path string) bool {
+	file, err := os.Open(path)
+	if err != nil {
+		return false
+	}
+	defer file.Close()
+
+	header := make([]byte, len(sqliteHeader))
+	_, err = io.ReadFull(file, header)
+	return err == nil && string(header) == sqliteHeader
+}

@@ -1,0 +1,128 @@
+// The builder compiles a Go project into a core module for the world of adapters/wit. It reads a JSON request from stdin,
+// and writes a JSON result to stdout. It must compile with Go 1.22, which can still build commands.
+package main
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"path/filepath"
+)
+
+type request struct {
+	Project     string   `json:"project"`
+	Cache       string   `json:"cache"`
+	Output      string   `json:"output"`
+	Entry       string   `json:"entry"`
+	Files       []string `json:"files"`
+	Port        int      `json:"port"`
+	HasMessages bool     `json:"has_messages"`
+	Crons       []string `json:"crons"`
+
+	// adapter is the directory of this module.
+	adapter string
+}
+
+type result struct {
+	Component   string   `json:"component,omitempty"`
+	Command     bool     `json:"command,omitempty"`
+	Warnings    []string `json:"warnings,omitempty"`
+	Error       string   `json:"error,omitempty"`
+	Unsupported bool     `json:"unsupported,omitempty"`
+}
+
+// An unsupportedError means that the program needs something that WASI lacks.
+type unsupportedError struct{ error }
+
+func unsupported(format string, arguments ...any) error {
+	return unsupportedError{fmt.Errorf(format, arguments...)}
+}
+
+func main() {
+	log.SetFlags(0)
+	var r request
+	err := json.NewDecoder(os.Stdin).Decode(&r)
+	if err == nil {
+		r.adapter, err = os.Getwd()
+	}
+	if err != nil {
+		log.Fatalf("failed to read the request: %v", err)
+	}
+
+	outcome, err := r.build()
+	if err != nil {
+		outcome = result{Error: err.Error(), Unsupported: errors.As(err, new(unsupportedError))}
+	}
+	if err := json.NewEncoder(os.Stdout).Encode(outcome); err != nil {
+		log.Fatalf("failed to write the result: %v", err)
+	}
+}
+
+func (r request) build() (result, error) {
+	scratch, err := os.MkdirTemp("", "coracle-go-")
+	if err != nil {
+		return result{}, err
+	}
+	defer os.RemoveAll(scratch)
+
+	p, err := r.findProgram(scratch)
+	if err != nil {
+		return result{}, err
+	}
+	if err := r.checkTriggers(p); err != nil {
+		return result{}, err
+	}
+	if !p.mayServe() && !p.hasHandler() {
+		return r.command(p)
+	}
+	if !p.toolchain.exportsFunctions() {
+		if p.startsServer == nil && !p.hasHandler() {
+			outcome, err := r.command(p)
+			outcome.Warnings = []string{fmt.Sprintf("building a command; if it serves HTTP, %v", p.toolchain.tooOld())}
+			return outcome, err
+		}
+		return result{}, p.toolchain.tooOld()
+	}
+	if err := p.checkDependencies(); err != nil {
+		return result{}, err
+	}
+
+	path := filepath.Join(r.Output, "app.wasm")
+	module, err := r.compile(p, path)
+	if err != nil {
+		return result{}, err
+	}
+	if !module.has(serveFunction) && !p.hasHandler() {
+		return r.command(p)
+	}
+	return result{Component: path, Warnings: append(p.warnings(module), r.databaseWarnings(p)...)}, nil
+}
+
+func (r request) checkTriggers(p *program) error {
+	if r.HasMessages && p.onMessage == nil {
+		return fmt.Errorf("a message trigger needs `func OnMessage(topic string, payload []byte) error` in %s", p.name)
+	}
+	if len(r.Crons) > 0 && p.onCron == nil {
+		return fmt.Errorf("a cron trigger needs `func OnCron(scheduled time.Time) error` in %s", p.name)
+	}
+	return nil
+}
+
+// command hands a program without handlers back to the client, which builds the root package.
+func (r request) command(p *program) (result, error) {
+	if err := p.checkOtherServers(); err != nil {
+		return result{}, err
+	}
+
+	const cause = "starts no net/http server and has no handler"
+	switch {
+	case p.toolchain.GOMOD == "":
+		return result{}, fmt.Errorf("%s %s; to build it as a command, run `go mod init app`", p.name, cause)
+	case p.toolchain.dir != r.Project:
+		return result{}, fmt.Errorf(`%[1]s %s; to run it as a command, set build.output = "app.wasm" and `+
+			`build.command = "GOOS=wasip1 GOARCH=wasm go build -o app.wasm %[1]s" in coracle.toml`, p.name, cause)
+	}
+	return result{Command: true}, nil
+}

@@ -1,0 +1,231 @@
+package main
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// A program is a main package and its dependencies.
+type program struct {
+	// name is the package's directory in messages.
+	name      string
+	project   string
+	toolchain *toolchain
+	overlay   *overlay
+	// packages are in dependency order, so the main package is last.
+	packages []*goPackage
+
+	// The rest describes the app's own packages.
+	syntaxError       error
+	onMessage, onCron *location
+	startsServer      *location
+	namesSQLite       bool
+	// imports and uses have the first occurrence of each import path, and of each "operand.Name" and ".Name".
+	imports, uses map[string]*location
+}
+
+// A goPackage is an entry in the output of go list.
+type goPackage struct {
+	ImportPath, Dir         string
+	Standard                bool
+	Module                  *struct{ Main bool }
+	GoFiles, IgnoredGoFiles []string
+	Imports                 []string
+	Error                   *struct{ Pos, Err string }
+}
+
+// A location has a path relative to the project.
+type location struct {
+	path string
+	line int
+}
+
+func (l *location) String() string { return fmt.Sprintf("%s:%d", l.path, l.line) }
+
+// load also returns the program if only its sources or dependencies have an error.
+func (r request) load(dir, scratch string) (*program, error) {
+	t, err := findToolchain(filepath.Join(r.Project, dir))
+	if err != nil {
+		return nil, err
+	}
+	o, err := newOverlay(r, t, scratch)
+	if err != nil {
+		return nil, err
+	}
+	p := &program{name: "./" + dir, project: r.Project, toolchain: t, overlay: o}
+	if dir == "." {
+		p.name = "package main"
+	}
+
+	if err := p.listPackages(); err != nil {
+		return nil, err
+	}
+	p.imports = map[string]*location{}
+	p.uses = map[string]*location{}
+	for _, pkg := range p.packages {
+		if p.owns(pkg) {
+			for _, name := range pkg.GoFiles {
+				p.scan(pkg, filepath.Join(pkg.Dir, name))
+			}
+		}
+	}
+	return p, p.loadError()
+}
+
+func (p *program) listPackages() error {
+	overlay, err := p.overlay.flag()
+	if err != nil {
+		return err
+	}
+	const fields = "-json=ImportPath,Dir,Standard,Module,GoFiles,IgnoredGoFiles,Imports,Error"
+	output, err := p.toolchain.run("list", overlay, "-e", "-deps", "-buildvcs=false", fields, ".")
+	if err != nil {
+		return err
+	}
+
+	for decoder := json.NewDecoder(bytes.NewReader(output)); decoder.More(); {
+		var pkg goPackage
+		if err := decoder.Decode(&pkg); err != nil {
+			return fmt.Errorf("failed to parse the output of go list: %w", err)
+		}
+		p.packages = append(p.packages, &pkg)
+	}
+	return nil
+}
+
+func (p *program) loadError() error {
+	for _, pkg := range p.packages {
+		if pkg.Error == nil {
+			continue
+		}
+		if err := p.checkCgo(pkg); err != nil {
+			return err
+		}
+		if len(pkg.GoFiles) == 0 && len(pkg.IgnoredGoFiles) > 0 {
+			return unsupported("%s has no files for GOOS=wasip1", p.describe(pkg.ImportPath))
+		}
+		return errors.New(strings.TrimPrefix(pkg.Error.Pos+": "+pkg.Error.Err, ": "))
+	}
+	return p.syntaxError
+}
+
+func (p *program) scan(pkg *goPackage, path string) {
+	name := p.relative(path)
+	source, err := os.ReadFile(path)
+	files := token.NewFileSet()
+	file, parseErr := parser.ParseFile(files, name, source, parser.SkipObjectResolution)
+	if p.syntaxError == nil {
+		p.syntaxError = errors.Join(err, parseErr)
+	}
+	at := func(node ast.Node) *location { return &location{name, files.Position(node.Pos()).Line} }
+	record := func(table map[string]*location, key string, node ast.Node) {
+		if table[key] == nil {
+			table[key] = at(node)
+		}
+	}
+
+	ast.Inspect(file, func(node ast.Node) bool {
+		switch node := node.(type) {
+		case *ast.ImportSpec:
+			importPath, _ := strconv.Unquote(node.Path.Value)
+			record(p.imports, importPath, node)
+		case *ast.BasicLit:
+			p.namesSQLite = p.namesSQLite || node.Value == `"sqlite"` || node.Value == `"sqlite3"`
+		case *ast.FuncDecl:
+			if isEntry := node.Recv == nil && pkg == p.main(); isEntry && node.Name.Name == "OnMessage" {
+				p.onMessage = at(node)
+			} else if isEntry && node.Name.Name == "OnCron" {
+				p.onCron = at(node)
+			}
+			// Middleware forwards this method without needing it.
+			return node.Name.Name != "Hijack"
+		case *ast.SelectorExpr:
+			operand := ""
+			if identifier, ok := node.X.(*ast.Ident); ok {
+				operand = identifier.Name
+			}
+			record(p.uses, "."+node.Sel.Name, node)
+			record(p.uses, operand+"."+node.Sel.Name, node)
+			if p.startsServer == nil && isServerStart(pkg, operand, node.Sel.Name) {
+				p.startsServer = at(node)
+			}
+		}
+		return true
+	})
+}
+
+func isServerStart(pkg *goPackage, operand, name string) bool {
+	isServe := slices.Contains([]string{"ListenAndServe", "ListenAndServeTLS", "Serve", "ServeTLS"}, name)
+	return isServe && operand != "cgi" && operand != "fasthttp" && slices.Contains(pkg.Imports, "net/http")
+}
+
+// mayServe reports whether the app, or a dependency such as a framework, has code that starts an http.Server. Only the
+// linker shows whether main reaches it.
+func (p *program) mayServe() bool {
+	if p.startsServer != nil {
+		return true
+	}
+	for _, pkg := range p.packages {
+		if pkg.Standard || !slices.Contains(pkg.Imports, "net/http") {
+			continue
+		}
+		for _, name := range pkg.GoFiles {
+			source, _ := os.ReadFile(filepath.Join(pkg.Dir, name))
+			if bytes.Contains(source, []byte("http.Server")) || bytes.Contains(source, []byte("http.ListenAndServe")) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func (p *program) hasHandler() bool { return p.onMessage != nil || p.onCron != nil }
+
+func (p *program) main() *goPackage { return p.packages[len(p.packages)-1] }
+
+func (p *program) owns(pkg *goPackage) bool {
+	return pkg.Module != nil && pkg.Module.Main && !strings.HasPrefix(pkg.ImportPath, p.overlay.importPath()+"/")
+}
+
+func (p *program) find(importPath string) *goPackage {
+	if index := slices.IndexFunc(p.packages, func(pkg *goPackage) bool { return pkg.ImportPath == importPath }); index >= 0 {
+		return p.packages[index]
+	}
+	return nil
+}
+
+// describe names a package, and the import in the app's own code that leads to it.
+func (p *program) describe(importPath string) string {
+	via := importPath
+	// The bound ends the search in an import cycle.
+	for range p.packages {
+		if at := p.imports[via]; at != nil && via == importPath {
+			return fmt.Sprintf("%s (imported at %s)", importPath, at)
+		} else if at != nil {
+			return fmt.Sprintf("%s (imported through %s at %s)", importPath, via, at)
+		}
+
+		isImporter := func(pkg *goPackage) bool { return !pkg.Standard && slices.Contains(pkg.Imports, via) }
+		if index := slices.IndexFunc(p.packages, isImporter); index >= 0 {
+			via = p.packages[index].ImportPath
+		}
+	}
+	return importPath
+}
+
+func (p *program) relative(path string) string {
+	if relative, err := filepath.Rel(p.project, path); err == nil {
+		return filepath.ToSlash(relative)
+	}
+	return path
+}

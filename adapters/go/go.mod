@@ -1,0 +1,3 @@
+module coracle.dev/adapter
+
+go 1.22

@@ -1,0 +1,18 @@
+// Package sqlite3 replaces modernc.org/sqlite/lib.
+package sqlite3
+
+// SQLite's result codes.
+const (
+	SQLITE_ERROR      = 1
+	SQLITE_BUSY       = 5
+	SQLITE_LOCKED     = 6
+	SQLITE_READONLY   = 8
+	SQLITE_FULL       = 13
+	SQLITE_CONSTRAINT = 19
+
+	SQLITE_CONSTRAINT_CHECK      = 275
+	SQLITE_CONSTRAINT_FOREIGNKEY = 787
+	SQLITE_CONSTRAINT_NOTNULL    = 1299
+	SQLITE_CONSTRAINT_PRIMARYKEY = 1555
+	SQLITE_CONSTRAINT_UNIQUE     = 2067
+)
