@@ -49,7 +49,7 @@ pub use self::{
     error::ConfigError,
     host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume, WarningRecorder},
     keyvalue::TickClaims,
-    sqlite::{SchemaError, SchemaFiles},
+    sqlite::{SchemaError, SchemaFiles, blocks_other_instances},
 };
 
 // Each line names a field of `Container` and of `CapabilitiesState`, and the `Capability` that it belongs to.

@@ -13,6 +13,7 @@ use std::{
 use futures::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
 use telemetry::Scope;
 use tokio::sync::oneshot;
+use wasm_capabilities::blocks_other_instances;
 use wasm_compat::InboundHttp;
 use wasmtime::{Store, component::Accessor};
 
@@ -82,7 +83,11 @@ async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
     match result {
         Ok(_in_flight) => {
             // A request that never crosses an epoch tick must not be able to leak handles for free.
-            if instance.remaining > 0 && instance.store.data_mut().charge_host_resources().is_ok() {
+            let state = instance.store.data_mut();
+            if instance.remaining > 0
+                && state.charge_host_resources().is_ok()
+                && !blocks_other_instances(&mut state.table)
+            {
                 handler.reuse.release(instance, invoker);
             } else {
                 leases.terminate(Termination::Retired);

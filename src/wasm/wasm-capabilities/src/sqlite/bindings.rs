@@ -2,7 +2,7 @@
 
 use futures::{future, stream};
 use rusqlite::ErrorCode;
-use wasmtime::component::{Accessor, FutureReader, Resource, StreamReader};
+use wasmtime::component::{Accessor, FutureReader, Resource, ResourceTable, StreamReader};
 
 pub(super) use self::generated::{
     Imports,
@@ -54,6 +54,15 @@ async fn execute(connection: Connection, statement: String, parameters: Vec<Valu
 /// A connection of the unversioned interface. Its handles are table indexes that the guest can forge, so they have a type
 /// that matches no other entry.
 struct IndexedConnection(Connection);
+
+/// Returns whether an instance has an open SQLite transaction, or one of its container's last connections. It must then
+/// be dropped instead of staying idle.
+pub fn blocks_other_instances(table: &mut ResourceTable) -> bool {
+    table.iter_mut().any(|entry| {
+        let indexed = || entry.downcast_ref::<IndexedConnection>().map(|indexed| &indexed.0);
+        entry.downcast_ref::<Connection>().or_else(indexed).is_some_and(Connection::blocks_others)
+    })
+}
 
 impl v1::Host for CapabilitiesCtxView<'_> {
     async fn open(&mut self, database: String) -> Reply<u32> {

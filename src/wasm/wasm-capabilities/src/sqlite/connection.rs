@@ -2,7 +2,7 @@
 
 use std::{os::fd::OwnedFd, sync::Arc};
 
-use tokio::time::timeout;
+use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
     Error, Sqlite,
@@ -16,11 +16,16 @@ use crate::{
     database::{ACQUIRE_TIMEOUT, TooManyConnections},
 };
 
+/// Idle instances leave this many of a container's connections to new ones, such as those of triggers.
+const SPARE_CONNECTIONS: usize = 8;
+
 /// A guest's connection. Its calls run one at a time, in order.
 #[derive(Clone)]
 pub struct Connection {
     host: Arc<dyn Host>,
     backend: Backend,
+    /// The connections that the container has left.
+    permits: Arc<Semaphore>,
 }
 
 #[derive(Clone)]
@@ -52,6 +57,7 @@ impl Connection {
         let Ok(Ok(permit)) = permit else { return Err(TooManyConnections.into()) };
 
         let host = sqlite.host.clone();
+        let permits = sqlite.shared.connections.clone();
         let backend = match sqlite.servers.get(&name) {
             Some(server) => Backend::Libsql(libsql::Connection::new(host.clone(), server.clone(), permit)),
             None => {
@@ -60,7 +66,7 @@ impl Connection {
                 Backend::Embedded(sqlite.run_blocking(open).await?)
             }
         };
-        Ok(Self { host, backend })
+        Ok(Self { host, backend, permits })
     }
 
     /// Begins the write transaction in which [`Self::run_script`] runs `statements`.
@@ -77,6 +83,15 @@ impl Connection {
             Backend::Embedded(_) => self.begin_script(&[]).await,
             Backend::Libsql(connection) => Ok(connection.begin(enforces_foreign_keys).await?),
         }
+    }
+
+    /// Whether other instances would have to wait if this connection stayed in an idle one.
+    pub(super) fn blocks_others(&self) -> bool {
+        let is_in_transaction = match &self.backend {
+            Backend::Embedded(connection) => connection.is_in_transaction(),
+            Backend::Libsql(connection) => connection.is_in_transaction(),
+        };
+        is_in_transaction || self.permits.available_permits() < SPARE_CONNECTIONS
     }
 
     /// Whether a server runs the SQL.

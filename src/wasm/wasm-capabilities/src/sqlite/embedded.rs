@@ -139,6 +139,11 @@ impl Connection {
         }
     }
 
+    /// A connection that still runs a cancelled call counts as in a transaction.
+    pub(super) fn is_in_transaction(&self) -> bool {
+        !self.slot.try_lock().is_ok_and(|slot| slot.session.as_ref().is_none_or(|it| it.handle.is_autocommit()))
+    }
+
     pub(super) async fn last_insert_rowid(&self) -> i64 {
         self.slot.lock().await.session.as_ref().map_or(0, Session::last_insert_rowid)
     }

@@ -35,7 +35,10 @@ use sqlite_client::migrations::MigrationError;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 use wasmtime::component::Linker;
 
-pub use self::schema::{SchemaError, SchemaFiles};
+pub use self::{
+    bindings::blocks_other_instances,
+    schema::{SchemaError, SchemaFiles},
+};
 use self::{
     cluster::Cluster,
     schema::{Migrations, ScriptError},

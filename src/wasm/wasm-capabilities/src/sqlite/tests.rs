@@ -298,6 +298,24 @@ async fn open_transaction_blocks_only_writers_and_rolls_back_on_drop() {
     assert_eq!(run(&second, "SELECT * FROM t").await, "Integer(3)");
 }
 
+#[tokio::test]
+async fn instance_cannot_idle_with_a_transaction_or_one_of_the_last_connections() {
+    let container = TestContainer::new();
+    let sqlite = configure(&container);
+    let connection = open(&sqlite).await;
+    let mut table = wasmtime::component::ResourceTable::new();
+    table.push(connection.clone()).expect("a free entry");
+
+    for (sql, blocks) in [("CREATE TABLE t (x)", false), ("BEGIN", true), ("COMMIT", false)] {
+        run(&connection, sql).await;
+        assert_eq!(blocks_other_instances(&mut table), blocks, "{sql}");
+    }
+
+    let _others =
+        try_join_all((1..MAX_CONNECTIONS).map(|_| Connection::open(sqlite.clone(), "default".to_owned()))).await;
+    assert!(blocks_other_instances(&mut table));
+}
+
 #[tokio::test(start_paused = true)]
 async fn connections_are_bounded_across_components() {
     let container = TestContainer::new();

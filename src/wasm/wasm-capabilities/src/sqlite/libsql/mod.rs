@@ -153,6 +153,11 @@ impl Connection {
         if sql.is_empty() { Ok(()) } else { self.call(Request::Sequence(&sql)).await.map(drop) }
     }
 
+    /// A connection that still runs a cancelled call counts as in a transaction.
+    pub(super) fn is_in_transaction(&self) -> bool {
+        !self.0.try_lock().is_ok_and(|stream| stream.transaction == Transaction::None)
+    }
+
     pub(super) async fn last_insert_rowid(&self) -> i64 {
         self.0.lock().await.last_insert_rowid
     }
