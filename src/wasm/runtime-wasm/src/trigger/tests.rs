@@ -76,7 +76,7 @@ impl Trigger for QueueTrigger {
 
 impl QueueTrigger {
     async fn deliver(&self, message: u32) -> Outcome {
-        let invocation = self.callee.invoke(&self.code, move |mut store, instance| async move {
+        let invocation = self.callee.invoke(&self.code, None, move |mut store, instance| async move {
             let interface = instance.get_export_index(&mut store, None, HANDLER);
             let index = instance.get_export_index(&mut store, interface.as_ref(), "handle").expect("an export");
             let handle = instance.get_typed_func::<(u32,), (Result<(), ()>,)>(&mut store, index)?;

@@ -9,9 +9,13 @@ use wasm_capabilities::handlers::{Event, Handler, HandlerError};
 use super::Declared;
 use crate::{
     container::guest::Guest,
+    instance::ConfigureWasi,
     loader::HandlerCode,
     trigger::invocation::{Callee, FailureReason, Invoker},
 };
+
+/// Tells a handler with several schedules which one a tick belongs to.
+const CRON_VARIABLE: &str = "CORACLE_CRON_EXPRESSION";
 
 pub(super) struct Target {
     pub callee: Callee,
@@ -19,6 +23,7 @@ pub(super) struct Target {
     handler: Handler,
     trigger_type: &'static str,
     span_name: String,
+    cron_expression: Option<String>,
 }
 
 /// A failed call, which has been counted and logged.
@@ -44,7 +49,11 @@ impl Target {
         let (code, handler) = select_handler(guest, source)?;
         let trigger_type = source.type_name();
         let span_name = format!("{trigger_type} process {component}").trim_end().to_owned();
-        Ok(Self { callee: Callee::new(invoker, guest), code, handler, trigger_type, span_name })
+        let cron_expression = match source {
+            EventSource::Cron { cron_expression } => Some(cron_expression.clone()),
+            _ => None,
+        };
+        Ok(Self { callee: Callee::new(invoker, guest), code, handler, trigger_type, span_name, cron_expression })
     }
 
     pub async fn call(&self, event: Event<'_>) -> Result<(), Failure> {
@@ -57,9 +66,15 @@ impl Target {
             span.set("messaging.destination.name", &message.topic);
         }
 
+        let configure_wasi = self.cron_expression.clone().map(|expression| -> ConfigureWasi {
+            Box::new(move |wasi| {
+                wasi.env(CRON_VARIABLE, expression);
+            })
+        });
+
         let mut returned = None;
         let verdict = &mut returned;
-        let invocation = self.callee.invoke(&self.code, move |mut store, instance| async move {
+        let invocation = self.callee.invoke(&self.code, configure_wasi, move |mut store, instance| async move {
             let result = self.handler.call(&mut store, instance, event).await?;
             *verdict = result.as_ref().err().cloned();
             Ok(result)

@@ -18,7 +18,7 @@ use super::{FailureReason, Invoker};
 use crate::{
     container::{environment::Environment, exit::ExitStatus, guest::Guest},
     fairness::{Demand, Permit},
-    instance::{InstanceOptions, InstanceState},
+    instance::{ConfigureWasi, InstanceOptions, InstanceState},
     loader::HandlerCode,
     memory::{Evictable, GrowError, Limiter, Policy},
 };
@@ -64,6 +64,7 @@ impl Callee {
     pub async fn invoke<T, E: Display, F: Future<Output = wasmtime::Result<Result<T, E>>>>(
         &self,
         code: &HandlerCode,
+        configure_wasi: Option<ConfigureWasi>,
         call: impl FnOnce(Store<InstanceState>, Instance) -> F,
     ) -> Result<T, FailureReason> {
         let invoker = &self.invoker;
@@ -74,7 +75,8 @@ impl Callee {
         let serve = async {
             let (limiter, _permits) = self.admit(false).await?;
             let guest = container.cpu.run(async {
-                let mut store = InstanceState::new_store(&self.environment, InstanceOptions::new(limiter))?;
+                let options = InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) };
+                let mut store = InstanceState::new_store(&self.environment, options)?;
                 let pre = container.runtime.loader.handler_pre(code)?;
                 let instance = pre.instance.instantiate_async(&mut store).await?;
                 self.mark_instantiated();
