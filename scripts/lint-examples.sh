@@ -15,9 +15,14 @@ cp -r testing/notes-js/src "$examples/src/notes"
 ln -s "$PWD/../adapters/javascript/node_modules" "$examples"
 tsc --project "$examples"
 
-ruff check --no-cache --quiet hello-python
-ruff format --no-cache --quiet --diff hello-python
-mypy --cache-dir=/dev/null --config-file hello-python/pyproject.toml hello-python/app.py
+python=(../adapters/python hello-python testing/notes-python)
+ruff check --no-cache --quiet --config ../adapters/python/.ruff.toml "${python[@]}"
+ruff format --no-cache --quiet --diff --config ../adapters/python/.ruff.toml "${python[@]}"
+componentize-py --quiet --wit-path ../adapters/wit --world app bindings "$examples/bindings"
+mypy=(mypy --strict --cache-dir="$examples/mypy" --follow-imports=silent --python-version 3.14)
+MYPYPATH=$examples/bindings "${mypy[@]}" ../adapters/python/{builder,guest,tests}
+"${mypy[@]}" hello-python
+"${mypy[@]}" testing/notes-python
 
 (cd hello-go && GOOS=wasip1 GOARCH=wasm go vet)
 unformatted=$(gofmt -d hello-go)

@@ -6,3 +6,4 @@ export PATH=$PWD/.tools/go/bin:$PATH
 cd adapters
 
 (cd javascript && node --test tests/*.test.js)
+(cd python && PYTHONPATH=guest python3 -B -m unittest discover --quiet --start-directory tests)

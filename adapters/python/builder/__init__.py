@@ -1,0 +1,1 @@
+"""Builds a Python project into an engine and a layer that tells the engine what to load."""

@@ -1,0 +1,63 @@
+"""The steps of a build."""
+
+import json
+from pathlib import Path, PurePosixPath
+from typing import TypedDict
+
+from . import checks, engine, entry, packages
+from .cache import Cache, write_atomically
+from .project import Project
+from .tools import Tools
+
+_CONFIG_NAME = "coracle-app.json"
+
+
+class Request(TypedDict):
+    project: str
+    cache: str
+    output: str
+    entry: str | None
+    files: list[str]
+    has_messages: bool
+    crons: list[str]
+
+
+def build(request: Request) -> dict[str, object]:
+    output = Path(request["output"])
+    output.mkdir(parents=True, exist_ok=True)
+    cache = Cache(Path(request["cache"]))
+    tools = Tools(cache)
+    project = Project(Path(request["project"]), request["files"], tools.confirm_syntax_error)
+    project.load_summaries(output)
+
+    triggers = {"on_message": request["has_messages"], "on_cron": bool(request["crons"])}
+    handlers = [name for name, is_configured in triggers.items() if is_configured]
+    app = entry.find(project, request["entry"], handlers)
+    reachable = project.reachable(app.file, app.search_path())
+    project.save_summaries(output)
+
+    # Building an engine is slow, so the checks that need none come first.
+    warnings = checks.check_source(project, app, reachable)
+    installed = packages.install(project.root, cache, tools)
+    checks.check_imports(reachable, installed, None)
+    built = engine.build(installed, cache, tools)
+    warnings += checks.check_imports(reachable, installed, built)
+
+    config = {
+        "file": _in_guest(app.file),
+        "module": app.module,
+        "expression": app.expression,
+        "path": [_in_guest(directory) for directory in app.roots],
+        "top_level": project.top_level_modules(app.roots),
+        "handlers": handlers,
+    }
+    write_atomically(output / _CONFIG_NAME, json.dumps(config).encode())
+    return {
+        "component": str(built.component),
+        "layers": [{_CONFIG_NAME: str(output / _CONFIG_NAME)}],
+        "warnings": installed.warnings + warnings,
+    }
+
+
+def _in_guest(path: str) -> str:
+    return str(PurePosixPath("/app", path))

@@ -1,0 +1,63 @@
+"""Well-known packages that need special treatment. Names are normalised (PEP 503)."""
+
+# Servers and their accelerators. They are not installed, even if another package requires them.
+SERVERS = frozenset(
+    """
+    daphne eventlet gevent gevent-websocket granian greenlet gunicorn httptools hypercorn meinheld mod-wsgi uvicorn
+    uvicorn-worker uvloop uwsgi waitress watchfiles
+    """.split()
+)
+
+# These are installed only if another package requires them.
+DEVELOPMENT_TOOLS = frozenset(
+    """
+    astroid autoflake autopep8 bandit black build componentize-py coverage coveralls debugpy distlib flake8 ipdb
+    ipykernel ipython isort jedi jupyter jupyterlab mccabe mkdocs mypy nodeenv nose notebook parso pip pip-tools pipenv
+    pkg-resources playwright poetry pre-commit pycodestyle pydocstyle pyflakes pyinstaller pylint pypiwin32 pyright
+    pytest pywin32 pywinpty ruff selenium sphinx spin-sdk tox twine typed-ast uv virtualenv wheel yapf
+    """.split()
+)
+DEVELOPMENT_PREFIXES = ("flake8-", "jupyter-", "jupyterlab-", "mkdocs-", "pylint-", "pytest-", "sphinx-", "types-")
+
+# Native packages without a pure fallback, by the module that they provide. Listing one only saves its download: any
+# other native package is installed without its binaries, and fails the build if it then cannot be imported.
+NATIVE = {
+    "Crypto": "pycryptodome pycrypto",
+    "Cryptodome": "pycryptodomex",
+    "MySQLdb": "mysqlclient mysql-python",
+    "PIL": "pillow",
+    "cv2": "opencv-python opencv-python-headless opencv-contrib-python",
+    "grpc": "grpcio",
+    "psycopg2": "psycopg2 psycopg2-binary",
+    "psycopg_binary": "psycopg-binary",
+    "pydantic_core": "pydantic-core",
+    "sklearn": "scikit-learn",
+    "zmq": "pyzmq",
+} | {
+    name: name
+    for name in """
+    asyncpg bcrypt cffi cryptography lxml matplotlib numpy orjson pandas psutil pyarrow pyodbc scipy tensorflow torch
+    ujson
+    """.split()
+}
+NATIVE_PACKAGES = frozenset(" ".join(NATIVE.values()).split())
+
+# Modules that Python used to include, and the packages that provide them now.
+BACKPORTS = {
+    "cgi": "legacy-cgi",
+    "distutils": "setuptools<81",
+    "imghdr": "standard-imghdr",
+    "pkg_resources": "setuptools<81",
+}
+
+# Modules of the standard library that CPython lacks on WASI.
+MISSING_STDLIB = frozenset(
+    """
+    _bz2 _ctypes _curses _lzma _multiprocessing _posixsubprocess _tkinter bz2 ctypes curses fcntl grp lzma mmap msvcrt
+    pty readline resource syslog termios tkinter tty turtle winreg winsound
+    """.split()
+)
+
+
+def is_development_tool(name: str) -> bool:
+    return name in DEVELOPMENT_TOOLS or name.startswith(DEVELOPMENT_PREFIXES)

@@ -1,0 +1,111 @@
+"""Reports what cannot work in the guest: as an error if the app surely runs it, and otherwise as a warning."""
+
+from . import catalog
+from .engine import Engine, Failure
+from .entry import Entry
+from .errors import BuildError
+from .packages import Installed
+from .project import Module, Project
+from .requirements import name_of
+from .source import Certainty, Import
+from .tools import GUEST_PYTHON
+
+_SQLITE_SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")
+_SQLITE_MAGIC = b"SQLite format 3\0"
+
+
+def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
+    warnings = []
+    for module in modules:
+        for call in module.summary.unsupported:
+            message = f"{module.file}:{call.line}: {call.name} needs {call.feature}, which components do not have"
+            if min(module.certainty, call.certainty) is Certainty.CERTAIN:
+                raise BuildError(message, is_unsupported=True)
+            warnings.append(message)
+
+    if calls := project.summary(entry.file).main_calls:
+        warnings.append(
+            f'{entry.file}:{min(calls.values())}: the block under `if __name__ == "__main__"` does not run; move '
+            f"{', '.join(f'{name}()' for name in calls)} out of it if the app needs that"
+        )
+
+    imported = {statement.module for module in modules for statement in module.external}
+    if imported & {"dotenv", "decouple", "environ", "starlette.config"} and (project.root / ".env").is_file():
+        warnings.append(".env is not deployed; set its variables in coracle.toml, or with `coracle secret set`")
+
+    for name in sorted(name for name in project.files if name.endswith(_SQLITE_SUFFIXES)):
+        with (project.root / name).open("rb") as file:
+            if file.read(len(_SQLITE_MAGIC)) == _SQLITE_MAGIC:
+                warnings.append(f"{name} only seeds an empty database; to load later changes, use `coracle sql import`")
+    return warnings
+
+
+def check_imports(modules: list[Module], installed: Installed, engine: Engine | None) -> list[str]:
+    """Without an engine, finds only some of the problems."""
+    warnings = []
+    for module in modules:
+        for statement in module.external:
+            if statement.certainty is Certainty.OPTIONAL or not (problem := _diagnose(statement, installed, engine)):
+                continue
+
+            message = f"{module.file}:{statement.line}: {problem}"
+            if min(module.certainty, statement.certainty) is Certainty.CERTAIN:
+                raise BuildError(message, is_unsupported=problem.is_unsupported)
+            warnings.append(message)
+    return warnings
+
+
+def _diagnose(statement: Import, installed: Installed, engine: Engine | None) -> BuildError | None:
+    top_level = statement.module.partition(".")[0]
+    for name in (statement.module, *(f"{statement.module}.{name}" for name in statement.names)):
+        if package := _native_package(name, installed):
+            return BuildError(f"{package} has native code, which cannot run in WebAssembly", is_unsupported=True)
+
+    if top_level in catalog.MISSING_STDLIB:
+        return BuildError(f"Python has no module {top_level} in WebAssembly", is_unsupported=True)
+    if engine is None:
+        return None
+    if top_level not in engine.available:
+        return BuildError(_not_installed(top_level, installed))
+    if top_level in engine.failures:
+        return _explain(top_level, engine.failures[top_level], installed)
+    return None
+
+
+def _explain(top_level: str, failure: Failure, installed: Installed) -> BuildError:
+    chain = list(dict.fromkeys(installed.owners.get(name, name) for name in [top_level, *failure["importers"]]))
+    needs = f"{chain[0]} needs " + "".join(f"{package}, which needs " for package in chain[1:])
+    missing = failure["missing"] or ""
+    missing_top_level = missing.partition(".")[0]
+
+    if package := _native_package(missing, installed):
+        subject = f"{needs}the module {missing}, which" if package in chain else f"{needs}{package}, which"
+        return BuildError(f"{subject} has native code and cannot run in WebAssembly", is_unsupported=True)
+    if missing_top_level in catalog.MISSING_STDLIB | catalog.SERVERS:
+        return BuildError(f"{needs}the module {missing}, which does not exist in WebAssembly", is_unsupported=True)
+    if missing and missing_top_level not in installed.owners:
+        return BuildError(f"{needs}{missing}, but {_not_installed(missing_top_level, installed)}")
+    return BuildError(
+        f"importing {chain[0]} on Python {GUEST_PYTHON} fails in {chain[-1]} with {failure['error']}; upgrade "
+        f"{chain[-1].split()[0]}, or pin its dependencies to the versions that it was written for"
+    )
+
+
+def _native_package(module: str, installed: Installed) -> str | None:
+    top_level = module.partition(".")[0]
+    if module in installed.binaries:
+        return installed.owners.get(top_level, top_level)
+    if top_level in catalog.NATIVE and top_level not in installed.owners:
+        packages = catalog.NATIVE[top_level].split()
+        return next((name for name in packages if name in installed.omitted), packages[0])
+    return None
+
+
+def _not_installed(module: str, installed: Installed) -> str:
+    name = name_of(module)
+    for package in (name, f"python-{name}", f"py{name}"):
+        if package in installed.omitted:
+            return f"{package} is not installed, because {installed.omitted[package]}"
+    if module in catalog.BACKPORTS:
+        return f"Python {GUEST_PYTHON} has no module {module}; add {catalog.BACKPORTS[module]} to the dependencies"
+    return f"no dependency provides the module {module}; add its package to requirements.txt or pyproject.toml"

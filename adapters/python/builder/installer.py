@@ -1,0 +1,161 @@
+"""Resolves and installs dependencies for the guest.
+
+Many projects list the output of `pip freeze`, with packages that the app never imports. So a package that cannot be
+installed is only recorded, and fails the build if the app imports it.
+"""
+
+import re
+import shutil
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from subprocess import CompletedProcess
+
+from . import catalog
+from .cache import digest
+from .errors import BuildError
+from .packages import Installed
+from .requirements import Requirements, name_of
+from .tools import GUEST_PYTHON, Tools, progress
+
+# A native package's wheel for any interpreter has its pure fallback, and old releases have no wheels for new ones.
+_WHEEL_PYTHONS = (GUEST_PYTHON, "3.12", "3.10", "3.8", "3.7")
+_PLATFORM = ("--python-platform", "x86_64-manylinux_2_28")
+# uv exits with 1 if the requirements cannot be met, and with 2 after other errors, such as those of the network.
+_UNSATISFIABLE = 1
+_CONCURRENCY = 6
+
+_BINARY_SUFFIXES = (".so", ".pyd", ".dylib", ".dll")
+# Some of these differ between installations of one wheel.
+_UNUSED_NAMES = ("RECORD", "componentize-py.toml", "uv_cache.json")
+_UNUSED_SUFFIXES = (".c", ".cpp", ".exe", ".h", ".po", ".pxd", ".pyc", ".pyx")
+_BACKPORTED_IMPORT = re.compile(rf"^(?:import|from) ({'|'.join(catalog.BACKPORTS)})\b".encode(), re.MULTILINE)
+
+
+class Installer:
+    def __init__(self, root: Path, directory: Path, tools: Tools) -> None:
+        self._root = root
+        self._scratch = directory / "scratch"
+        self._tools = tools
+        self._result = Installed(directory / "site-packages")
+        self._options: list[str] = []
+        self._contents: list[str | bytes] = []
+        self._backports: set[str] = set()
+
+    def install(self, declared: Requirements) -> Installed:
+        progress("Installing the dependencies")
+        self._scratch.mkdir()
+        self._result.directory.mkdir()
+        self._options = declared.options
+
+        lines = [line for line in declared.lines if not self._omit(name_of(line))]
+        pins = [line for line in declared.lines if line not in lines and re.fullmatch(r"[\w.-]+==[\w.]+", line)]
+        hashes = {name_of(line): re.findall(r"--hash[= ]\S+", line) for line in lines}
+
+        # WASI has no time zone database.
+        resolved = self._resolve([*lines, "tzdata"], declared.constraints + pins)
+        self._install_all([" ".join([pin, *hashes.get(name_of(pin), [])]) for pin in resolved])
+        self._install_all(sorted({catalog.BACKPORTS[name] for name in self._backports - self._result.owners.keys()}))
+
+        native = sorted(self._result.omitted.keys() & catalog.NATIVE_PACKAGES)
+        self._result.warnings = declared.warnings
+        if native:
+            self._result.warnings.append(f"native packages are not installed: {', '.join(native)}")
+        self._result.digest = digest(self._contents)
+        shutil.rmtree(self._scratch)
+        return self._result
+
+    def _omit(self, name: str) -> bool:
+        if name in catalog.NATIVE_PACKAGES:
+            self._result.omitted[name] = "it has native code"
+        elif name in catalog.SERVERS:
+            self._result.omitted[name] = "Coracle is the server"
+        elif catalog.is_development_tool(name):
+            self._result.omitted[name] = "it is a development tool"
+        return name in self._result.omitted
+
+    def _resolve(self, lines: list[str], constraints: list[str]) -> list[str]:
+        result = self._compile(lines, constraints)
+        if result.returncode == _UNSATISFIABLE:
+            with ThreadPoolExecutor(_CONCURRENCY) as pool:
+                probes = list(pool.map(lambda line: self._compile([line], [], "--no-deps"), lines))
+            lines = [line for line, probe in zip(lines, probes, strict=True) if self._succeeded(line, probe)]
+            result = self._compile(lines, constraints)
+
+        # Frozen pins are complete, and work together even if their metadata disagrees.
+        if result.returncode == _UNSATISFIABLE and all("==" in line for line in lines[:-1]):
+            frozen = self._compile(lines, [], "--no-deps")
+            if frozen.returncode == 0:
+                progress(f"Installing only the pinned versions, because they conflict:\n{result.stderr.strip()}")
+                result = frozen
+
+        if result.returncode != 0:
+            raise BuildError(f"the dependencies cannot be resolved for Python {GUEST_PYTHON}:\n{result.stderr.strip()}")
+        return result.stdout.splitlines()
+
+    def _compile(self, lines: list[str], constraints: list[str], *options: str) -> CompletedProcess[str]:
+        return self._tools.uv(
+            *("compile", self._write([*self._options, *lines]), "--constraints", self._write(constraints)),
+            *("--excludes", self._write(sorted(catalog.SERVERS | catalog.NATIVE_PACKAGES))),
+            *("--python-version", GUEST_PYTHON, *_PLATFORM, "--no-annotate", "--no-header", *options),
+            cwd=self._root,
+        )
+
+    def _succeeded(self, line: str, result: CompletedProcess[str]) -> bool:
+        if result.returncode == _UNSATISFIABLE:
+            self._result.omitted[name_of(line)] = f"uv cannot install it:\n{result.stderr.strip()}"
+            progress(f"Skipping {line.partition(' --')[0]}, which cannot be installed")
+        elif result.returncode != 0:
+            raise BuildError(f"{line} cannot be installed:\n{result.stderr.strip()}")
+        return result.returncode == 0
+
+    def _install_all(self, pins: list[str]) -> None:
+        with ThreadPoolExecutor(_CONCURRENCY) as pool:
+            targets = list(pool.map(self._download, pins))
+        for target in filter(None, targets):
+            self._merge(target)
+
+    def _download(self, pin: str) -> Path | None:
+        target = Path(tempfile.mkdtemp(dir=self._scratch))
+        command = ("install", "--no-deps", "-r", self._write([*self._options, pin]), "--target", target)
+        for version in _WHEEL_PYTHONS:
+            options = ("--only-binary", ":all:", "--python-version", version, *_PLATFORM)
+            result = self._tools.uv(*command, *options, cwd=self._root)
+            if result.returncode == 0:
+                return target
+            if "Hash mismatch" in result.stderr:
+                raise BuildError(result.stderr.strip())
+
+        # Without a compiler, a source distribution builds its pure fallback, or fails quickly.
+        result = self._tools.uv(*command, cwd=self._root, env={"CC": "false", "CXX": "false", "CARGO": "false"})
+        return target if self._succeeded(pin, result) else None
+
+    def _merge(self, target: Path) -> None:
+        """Moves one package's files into site-packages, except those that the guest cannot use."""
+        owner = next(target.glob("*.dist-info")).stem.replace("-", " ")
+        for path in sorted(path for path in target.rglob("*") if path.is_file()):
+            relative = path.relative_to(target)
+            top_level = relative.parts[0].partition(".")[0]
+            if top_level in ("", "bin", "Scripts") or path.name in _UNUSED_NAMES:
+                continue
+
+            is_binary = path.suffix in _BINARY_SUFFIXES or ".so." in path.name
+            if top_level.isidentifier() and (is_binary or path.suffix == ".py"):
+                self._result.owners[top_level] = owner
+            if is_binary:
+                module = path.name.partition(".")[0]
+                if not path.with_name(f"{module}.py").exists():
+                    self._result.binaries.append(".".join([*relative.parent.parts, module]))
+            elif path.suffix not in _UNUSED_SUFFIXES:
+                content = path.read_bytes()
+                self._contents += [relative.as_posix(), digest([content])]
+                if path.suffix == ".py" and not {"test", "tests", "testing"} & set(relative.parts):
+                    self._backports.update(name.decode() for name in _BACKPORTED_IMPORT.findall(content))
+                destination = self._result.directory / relative
+                destination.parent.mkdir(parents=True, exist_ok=True)
+                destination.write_bytes(content)
+
+    def _write(self, lines: list[str]) -> str:
+        with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt", dir=self._scratch, delete=False) as file:
+            file.write("\n".join(lines))
+        return file.name

@@ -1,0 +1,68 @@
+"""Accommodates apps that were written for an older Python, or that start a server of their own."""
+
+import ast
+import collections
+import collections.abc
+import importlib.util
+import inspect
+import pkgutil
+import sys
+from collections.abc import Callable
+from importlib.abc import Loader
+from types import ModuleType
+
+from . import hooks
+
+# The builder does not install these servers. Apps import them to call one function.
+_SERVER_FUNCTIONS = {"uvicorn": "run", "waitress": "serve"}
+
+
+def install() -> None:
+    """Restores the removed names that Flask 1.0 to 2.2, Werkzeug, Jinja and their extensions use."""
+    vars(ast).update(Str=_constant_class(str), Num=_constant_class(int, float, complex))
+    for field in ("s", "n"):
+        setattr(ast.Constant, field, property(lambda node: node.value))
+    vars(pkgutil).update(get_loader=_get_loader, find_loader=_get_loader)
+    vars(inspect).update(getargspec=_getargspec)
+    for name in ("Callable", "Iterable", "Mapping", "MutableMapping", "MutableSet", "Sequence"):
+        setattr(collections, name, getattr(collections.abc, name))
+
+    for name, function in _SERVER_FUNCTIONS.items():
+        module = sys.modules[name] = ModuleType(name)
+        setattr(module, function, _do_not_serve)
+
+    # A module-level `app.run()` must return at once.
+    hooks.after_import("flask", lambda module: setattr(module.Flask, "run", _do_not_serve))
+    hooks.after_import("quart", lambda module: setattr(module.Quart, "run", _do_not_serve))
+    hooks.after_import("bottle", lambda module: setattr(module, "run", _do_not_serve))
+    hooks.after_import("werkzeug.serving", lambda module: setattr(module, "run_simple", _do_not_serve))
+
+
+def _do_not_serve(*_args: object, **_kwargs: object) -> None:
+    """The runtime is the server."""
+
+
+def _constant_class(*kinds: type) -> type:
+    class Meta(type):
+        def __call__(cls, *args: str, s: str | None = None, n: int | None = None) -> ast.Constant:
+            return ast.Constant(args[0] if args else n if s is None else s)
+
+        def __instancecheck__(cls, node: object) -> bool:
+            return isinstance(node, ast.Constant) and type(node.value) in kinds
+
+    return Meta("Constant", (), {})
+
+
+def _get_loader(name: str) -> Loader | None:
+    try:
+        spec = importlib.util.find_spec(name)
+    except ValueError:
+        return None
+    return spec.loader if spec else None
+
+
+_ArgSpec = collections.namedtuple("_ArgSpec", "args varargs keywords defaults")
+
+
+def _getargspec(function: Callable[..., object]) -> _ArgSpec:
+    return _ArgSpec(*inspect.getfullargspec(function)[:4])

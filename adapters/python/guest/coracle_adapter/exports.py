@@ -1,0 +1,76 @@
+"""The component's exports. componentize-py finds the classes by their names."""
+
+import functools
+import inspect
+import traceback
+from datetime import UTC, datetime
+
+import wit_world
+from componentize_py_types import Err
+from wit_world import exports
+from wit_world.imports.wasi_http_types import IncomingRequest, ResponseOutparam
+from wit_world.imports.wasmcloud_messaging_types import BrokerMessage
+
+from . import loader, snapshot, sqlite, tasks
+from .exchange import Exchange
+
+HEALTH_PATH = "/.well-known/coracle/health"
+
+
+class IncomingHandler(exports.IncomingHandler):
+    def handle(self, request: IncomingRequest, response_out: ResponseOutparam) -> None:
+        exchange = Exchange(request, response_out)
+        try:
+            _serve(exchange)
+        except BaseException as error:
+            exchange.fail(error)
+        finally:
+            exchange.close()
+            sqlite.end_call()
+
+
+class Handler(exports.Handler):
+    def handle_message(self, msg: BrokerMessage) -> None:
+        if (error := _call_handler("on_message", msg.subject, msg.body)) is not None:
+            raise Err(error)
+
+
+class WitWorld(wit_world.WitWorld):
+    def handle_cron_event(self, tick: wit_world.Tick) -> None:
+        if (error := _call_handler("on_cron", datetime.fromtimestamp(tick.timestamp, UTC))) is not None:
+            raise Err(wit_world.CronError_Other(error))
+
+
+@functools.cache
+def _app() -> loader.App:
+    snapshot.resume()
+    try:
+        return loader.load()
+    finally:
+        sqlite.end_call()
+
+
+def _serve(exchange: Exchange) -> None:
+    app = _app()
+    if exchange.raw_path == HEALTH_PATH and exchange.method in ("GET", "HEAD"):
+        for name in app.required_handlers:
+            app.handler(name)
+        exchange.respond(200, "ok\n")
+    elif app.server is None:
+        exchange.respond(404, "Not Found\n")
+    else:
+        app.server.serve(exchange)
+
+
+def _call_handler(name: str, *arguments: object) -> str | None:
+    """Logs the handler's exception, and returns its description."""
+    try:
+        result = _app().handler(name)(*arguments)
+        if inspect.isawaitable(result):
+            tasks.run(result)
+    except BaseException as error:
+        traceback.print_exception(error)
+        return f"{type(error).__name__}: {error}".encode(errors="replace").decode()
+    finally:
+        sqlite.end_call()
+    return None

@@ -1,0 +1,25 @@
+"""The module that componentize-py imports at build time, before it takes the snapshot.
+
+It mounts the adapter at /0, the dependencies at /1, and the directory of the build's plan and report at /2.
+"""
+
+import sys
+
+from coracle_adapter.overlay import Overlay
+
+sys.dont_write_bytecode = True
+
+overlay = Overlay()
+for source, target in (("/python", "/python"), ("/0", "/0"), ("/1", "/site-packages")):
+    overlay.add_tree(source, target)
+overlay.install()
+
+sys.path[:] = ["/python", "/site-packages", "/world", "/bundled", "/2"]
+
+# These imports must follow the overlay.
+from coracle_adapter import preload  # noqa: E402
+from coracle_adapter.exports import Handler, IncomingHandler, WitWorld  # noqa: E402
+
+__all__ = ["Handler", "IncomingHandler", "WitWorld"]
+
+preload.run(overlay, "/2")

@@ -1,0 +1,73 @@
+"""The formats in which projects declare dependencies."""
+
+import json
+import tempfile
+import unittest
+from pathlib import Path
+
+from builder import requirements
+from builder.cache import Cache
+from builder.errors import BuildError
+from builder.tools import Tools
+
+
+def read(files: dict[str, str], encoding: str = "utf-8") -> requirements.Requirements:
+    with tempfile.TemporaryDirectory() as directory:
+        root = Path(directory)
+        for name, text in files.items():
+            (root / name).parent.mkdir(exist_ok=True)
+            (root / name).write_text(text, encoding)
+        return requirements.read(root, Tools(Cache(root / "cache")).parse_toml)
+
+
+class RequirementsTest(unittest.TestCase):
+    def test_reads_utf16_with_comments(self) -> None:
+        result = read({"requirements.txt": "# web\r\nFlask==3.0.0  # pinned\r\n"}, "utf-16")
+
+        self.assertEqual(result.lines, ["Flask==3.0.0"])
+
+    def test_follows_includes_relative_to_their_file(self) -> None:
+        result = read({"requirements.txt": "-r r/a.txt", "r/a.txt": "flask\n-c b.txt", "r/b.txt": "flask<3"})
+
+        self.assertEqual((result.lines, result.constraints), (["flask"], ["flask<3"]))
+
+    def test_rejects_an_include_cycle(self) -> None:
+        with self.assertRaisesRegex(BuildError, "includes itself"):
+            read({"requirements.txt": "-r requirements.txt"})
+
+    def test_replaces_the_project_itself_with_its_dependencies(self) -> None:
+        result = read({"requirements.txt": "-e .\nrequests", "pyproject.toml": '[project]\ndependencies = ["flask"]'})
+
+        self.assertEqual(result.lines, ["requests", "flask"])
+
+    def test_drops_the_build_directories_of_conda(self) -> None:
+        result = read({"requirements.txt": "Flask @ file:///home/conda/feedstock_root/flask_1/work"})
+
+        self.assertEqual(result.lines, ["flask"])
+
+    def test_translates_poetry_constraints(self) -> None:
+        table = (
+            'python = "^3.9"\na = "^1.2.3"\nb = "^0.2"\nc = "~1.2.3"\nd = { version = "1.0", extras = ["x"] }\ne = "*"'
+        )
+
+        result = read({"pyproject.toml": f"[tool.poetry.dependencies]\n{table}"})
+
+        self.assertEqual(result.lines, ["a>=1.2.3,<2", "b>=0.2,<0.3", "c>=1.2.3,<1.3", "d[x]==1.0", "e"])
+
+    def test_lock_file_pins_versions(self) -> None:
+        lock = '[[package]]\nname = "flask"\nversion = "3.0.1"'
+
+        result = read({"pyproject.toml": '[project]\ndependencies = ["flask"]', "uv.lock": lock})
+
+        self.assertEqual((result.lines, result.constraints), (["flask"], ["flask==3.0.1"]))
+
+    def test_pipfile_lock_omits_development_packages(self) -> None:
+        lock = {"default": {"flask": {"version": "==2.0.1"}}, "develop": {"pytest": {"version": "==7.0.0"}}}
+
+        result = read({"Pipfile": '[packages]\nflask = "*"', "Pipfile.lock": json.dumps(lock)})
+
+        self.assertEqual(result.lines, ["flask==2.0.1"])
+
+    def test_names_an_invalid_manifest(self) -> None:
+        with self.assertRaisesRegex(BuildError, "pyproject.toml is invalid"):
+            read({"pyproject.toml": "[project"})
