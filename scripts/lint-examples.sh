@@ -25,5 +25,6 @@ MYPYPATH=$examples/bindings "${mypy[@]}" ../adapters/python/{builder,guest,tests
 "${mypy[@]}" testing/notes-python
 
 (cd hello-go && GOOS=wasip1 GOARCH=wasm go vet)
-unformatted=$(gofmt -d hello-go)
+(cd testing/notes-go && GOOS=wasip1 GOARCH=wasm go vet)
+unformatted=$(gofmt -d hello-go testing/notes-go)
 [ -z "$unformatted" ] || { echo "$unformatted"; exit 1; }

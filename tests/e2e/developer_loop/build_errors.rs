@@ -58,5 +58,5 @@ func main() {
 	http.ListenAndServe(":8080", nil)
 }
 "#;
-    assert_unsupported(&[("go.mod", "module app\n\ngo 1.24\n"), ("main.go", source)], &["cgo", "main.go"]);
+    assert_unsupported(&[("go.mod", "module app\n\ngo 1.22\n"), ("main.go", source)], &["cgo", "main.go"]);
 }
