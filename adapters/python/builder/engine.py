@@ -25,7 +25,7 @@ import pathlib, sys
 sys.path.insert(0, sys.argv.pop(1))
 import componentize_py, wasmtime
 extension = wasmtime.wat2wasm(pathlib.Path(sys.argv.pop(1)).read_text("utf-8"))
-pathlib.Path("work/_coracle_romix.cpython-314-wasm32-wasi.so").write_bytes(extension)
+pathlib.Path("work/_coracle_kdf.cpython-314-wasm32-wasi.so").write_bytes(extension)
 try:
     componentize_py.script()
 except AssertionError as error:
@@ -64,6 +64,8 @@ def _componentize(installed: Installed, directory: Path, tools: Tools) -> None:
     progress("Building the Python engine, which is reused until the dependencies change")
 
     work = directory / "work"
+    # The guest's interpreter writes bytecode beside its first modules.
+    shutil.copytree(_GUEST, work / "guest", ignore=shutil.ignore_patterns("__pycache__"), copy_function=shutil.copyfile)
     # componentize-py would otherwise add the host's packages.
     (work / "venv/lib/site-packages").mkdir(parents=True)
     names = [name for name in installed.owners if not name.startswith("_") and name not in _NOT_PRELOADED]
@@ -72,9 +74,9 @@ def _componentize(installed: Installed, directory: Path, tools: Tools) -> None:
     while True:
         (work / "plan.json").write_text(json.dumps(plan))
         result = run(
-            *(sys.executable, "-I", "-c", _COMPONENTIZE, compiler, _GUEST / "coracle_adapter/stdlib/romix.wat"),
+            *(sys.executable, "-I", "-c", _COMPONENTIZE, compiler, _GUEST / "coracle_adapter/stdlib/kdf.wat"),
             *("--wit-path", _WIT, "--world", "app", "componentize", "coracle_engine", "--output", "engine.wasm"),
-            *("-p", _GUEST, "-p", installed.directory, "-p", work),
+            *("-p", work / "guest", "-p", installed.directory, "-p", work),
             cwd=directory,
             env={"VIRTUAL_ENV": str(work / "venv"), "RUST_BACKTRACE": "0"},
         )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from componentize_py_types import Ok
 from wit_world.imports import wasi_http_types as types
 
-from . import streams
+from . import sqlite, streams
 from .streams import BodyError, BodyReader, BodyWriter
 
 # `wasi:http` has no client address, but apps expect a valid one. Loopback would pass their checks for local access.
@@ -70,6 +70,8 @@ class Exchange:
     def write(self, data: bytes) -> None:
         if self._writer is not None:
             self._count(data)
+            if self._unsent_bytes is None:
+                sqlite.release_idle()
             try:
                 self._writer.write(data)
             except BodyError as error:
@@ -78,6 +80,8 @@ class Exchange:
     async def awrite(self, data: bytes) -> None:
         if self._writer is not None:
             self._count(data)
+            if self._unsent_bytes is None:
+                sqlite.release_idle()
             try:
                 await self._writer.awrite(data)
             except BodyError as error:

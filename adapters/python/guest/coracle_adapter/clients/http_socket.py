@@ -5,6 +5,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
+from ..streams import BodyReader
 from .request import PROXY_ERROR, ConnectError, Origin, Request, Response
 
 if TYPE_CHECKING:
@@ -45,18 +46,21 @@ class HTTPSocket:
             self._send_body(self._request)
 
     def makefile(self, mode: str) -> io.BufferedReader:
-        """Waits for the response. Its file outlives the socket."""
-        assert self._request is not None, "http.client sends a request before it reads"
-        try:
-            return io.BufferedReader(_ResponseFile(self._request.response(self._timeout)))
-        except ConnectError as error:
-            raise self._convert(error.cause) from None
-        finally:
-            self.close()
+        """The file outlives the socket, once the response's head has been read."""
+        return io.BufferedReader(_ResponseFile(self._receive))
 
     def close(self) -> None:
         if self._request is not None:
             self._request.close()
+
+    def _receive(self) -> Response:
+        assert self._request is not None, "http.client sends a request before it reads"
+        try:
+            return self._request.response(self._timeout)
+        except ConnectError as error:
+            raise self._convert(error.cause) from None
+        finally:
+            self.close()
 
     def _start(self, head: bytes) -> Request:
         request_line, *lines = head.replace(b"\r\n ", b" ").replace(b"\r\n\t", b" ").split(_CRLF)
@@ -99,21 +103,20 @@ class HTTPSocket:
 class _ResponseFile(io.RawIOBase):
     """A response in HTTP/1.1. It closes the connection, since the runtime has the pool of real connections."""
 
-    def __init__(self, response: Response) -> None:
-        self._body = response.body
-        self._is_chunked = all(name != "content-length" for name, _ in response.headers)
+    def __init__(self, receive: Callable[[], Response]) -> None:
+        self._receive = receive
+        self._body: BodyReader | None = None
+        self._is_chunked = False
         self._is_complete = False
-
-        lines = [f"HTTP/1.1 {response.status} {_REASONS.get(response.status, '')}".encode()]
-        lines += [name.encode() + b": " + value for name, value in response.headers]
-        lines += [b"transfer-encoding: chunked"] if self._is_chunked and response.status not in (204, 304) else []
-        self._pending = memoryview(_CRLF.join([*lines, b"connection: close", _CRLF]))
+        self._pending = memoryview(b"")
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: "WriteableBuffer") -> int:
-        if not self._pending and not self._is_complete:
+        if self._body is None:
+            self._pending = memoryview(self._read_head())
+        elif not self._pending and not self._is_complete:
             data = self._body.read()
             self._is_complete = not data
             self._pending = memoryview(b"%x\r\n%b\r\n" % (len(data), data) if self._is_chunked else data)
@@ -125,5 +128,15 @@ class _ResponseFile(io.RawIOBase):
         return size
 
     def close(self) -> None:
-        self._body.close()
+        if self._body is not None:
+            self._body.close()
         super().close()
+
+    def _read_head(self) -> bytes:
+        status, headers, self._body = self._receive()
+        self._is_chunked = status not in (204, 304) and all(name != "content-length" for name, _ in headers)
+
+        lines = [f"HTTP/1.1 {status} {_REASONS.get(status, '')}".encode()]
+        lines += [name.encode() + b": " + value for name, value in headers]
+        lines += [b"transfer-encoding: chunked"] if self._is_chunked else []
+        return _CRLF.join([*lines, b"connection: close", _CRLF])

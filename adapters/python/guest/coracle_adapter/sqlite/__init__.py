@@ -11,9 +11,9 @@ from .. import hooks
 from . import files
 from .connection import Connection, connect
 from .cursor import Cursor, Row
-from .replicated import end_call
+from .replicated import end_call, release_idle
 
-__all__ = ["end_call", "install"]
+__all__ = ["end_call", "install", "release_idle"]
 
 
 def install() -> None:

@@ -12,7 +12,9 @@ from .statement import Statement, parse
 
 _LEGACY_TRANSACTION_CONTROL = -1
 _ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
-_EXCEPTIONS = {name for name, value in vars(_sqlite3).items() if isinstance(value, type) and issubclass(value, Exception)}
+_EXCEPTIONS = {
+    name for name, value in vars(_sqlite3).items() if isinstance(value, type) and issubclass(value, Exception)
+}
 # Apps override these to support Unicode. The host would silently use its own.
 _BUILT_IN_FUNCTIONS = frozenset({"GLOB", "LIKE", "LOWER", "NOCASE", "UPPER"})
 _REGISTRATIONS = ("create_aggregate", "create_collation", "create_function", "create_window_function")
@@ -106,7 +108,7 @@ class Connection:
         self._session = None
 
     def iterdump(self, **options: Any) -> Iterator[str]:
-        from sqlite3.dump import _iterdump  # type: ignore[import-not-found]
+        from sqlite3.dump import _iterdump  # type: ignore[attr-defined]
 
         lines: Iterator[str] = _iterdump(self, **options)
         return lines

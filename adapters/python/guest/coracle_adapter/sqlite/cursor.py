@@ -34,7 +34,8 @@ class Cursor:
         statement = self._begin(sql)
         result = self.connection._run(statement, parameters)
         session = self.connection._open_session()
-        self.lastrowid = session.last_insert_rowid
+        if statement.sql:
+            self.lastrowid = session.last_insert_rowid
         if statement.is_dml:
             self.rowcount = session.changes
         if result.columns:

@@ -20,7 +20,7 @@ _default_path: str | None = None
 
 
 def install() -> None:
-    """Makes the database's file seem to exist. Otherwise `if not exists(path): init_db()` would run in each instance."""
+    """Makes the database's file seem to exist, or `if not exists(path): init_db()` would run in each instance."""
     real_stat = os.stat
 
     def stat_or_database(path: Any, **options: Any) -> os.stat_result:

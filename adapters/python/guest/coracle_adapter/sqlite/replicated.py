@@ -53,6 +53,13 @@ def end_call() -> None:
         session.release()
 
 
+def release_idle() -> None:
+    """Releases the host connections that have no transaction. An event stream can wait for hours."""
+    for session in list(_active) if _active else ():
+        if not session.in_transaction:
+            session.release()
+
+
 class ReplicatedSession(Session):
     """Opens a host connection at the first statement of each call."""
 
@@ -156,7 +163,7 @@ class ReplicatedSession(Session):
         """Tracks the connection's state after a statement has succeeded."""
         verb = statement.verb
         if statement.changes_rows:
-            self._count_changes()
+            self._count_changes(statement)
         elif verb == "PRAGMA":
             names = _SETTINGS.intersection(statement.words[1:3])
             # In a transaction, SQLite ignores a change of foreign_keys.

@@ -42,8 +42,11 @@ class Session(ABC):
         select = "SELECT name, sql FROM {} WHERE type IN ('table', 'view') AND substr(name, 1, 7) != 'sqlite_'"
         return tuple(self.query(" UNION ALL ".join(map(select.format, ("sqlite_master", "sqlite_temp_master")))).rows)
 
-    def _count_changes(self) -> None:
-        [(self.changes, self.last_insert_rowid)] = self.query("SELECT changes(), last_insert_rowid()").rows
+    def _count_changes(self, statement: Statement) -> None:
+        [(self.changes, rowid)] = self.query("SELECT changes(), last_insert_rowid()").rows
+        # A new host connection reports 0 until its first insert.
+        if rowid or statement.verb in ("INSERT", "REPLACE"):
+            self.last_insert_rowid = rowid
         self.total_changes += self.changes
 
 
@@ -60,7 +63,7 @@ class LocalSession(Session):
     def execute(self, statement: Statement, values: Sequence[Value] = ()) -> Result:
         result = self.query(statement.sql, values, statement.parameters)
         if statement.changes_rows:
-            self._count_changes()
+            self._count_changes(statement)
         return result
 
     def query(self, sql: str, values: Sequence[Value] = (), names: Sequence[str | None] = ()) -> Result:

@@ -1,16 +1,22 @@
 """The key derivation functions that `hashlib` has only with OpenSSL. Password hashing needs them."""
 
 import hashlib
+import math
 import struct
 from importlib import import_module
 
 _HEADER = struct.Struct("<II")
 _DEFAULT_MAXMEM = 32 << 20
 
+# FIPS 180-4 defines these as the first 32 fractional bits of roots of the first primes.
+_PRIMES = [number for number in range(2, 312) if all(number % factor for factor in range(2, number))]
+_SHA256_INITIAL_STATE = [int(math.sqrt(prime) % 1 * 2**32) for prime in _PRIMES[:8]]
+_SHA256_ROUND_CONSTANTS = [int(math.cbrt(prime) % 1 * 2**32) for prime in _PRIMES]
+
 
 def install() -> None:
     # An extension module can be loaded only while the engine is built.
-    import_module("_coracle_romix")
+    import_module("_coracle_kdf")
     vars(hashlib).update(pbkdf2_hmac=pbkdf2_hmac, scrypt=scrypt)
 
 
@@ -28,21 +34,29 @@ def pbkdf2_hmac(hash_name: str, password: bytes, salt: bytes, iterations: int, d
     if len(key) > inner.block_size:
         key = hashlib.new(hash_name, key).digest()
     key = key.ljust(inner.block_size, b"\0")
-    inner.update(bytes(byte ^ 0x36 for byte in key))
-    outer.update(bytes(byte ^ 0x5C for byte in key))
+    inner_key = bytes(byte ^ 0x36 for byte in key)
+    outer_key = bytes(byte ^ 0x5C for byte in key)
+    inner.update(inner_key)
+    outer.update(outer_key)
+
+    def hmac(message: bytes) -> bytes:
+        first = inner.copy()
+        first.update(message)
+        second = outer.copy()
+        second.update(first.digest())
+        return second.digest()
 
     derived = b""
-    from_bytes = int.from_bytes
     while len(derived) < dklen:
-        digest = bytes(memoryview(salt)) + (len(derived) // outer.digest_size + 1).to_bytes(4)
-        block = 0
-        for _ in range(iterations):
-            first = inner.copy()
-            first.update(digest)
-            second = outer.copy()
-            second.update(first.digest())
-            digest = second.digest()
-            block ^= from_bytes(digest)
+        digest = hmac(bytes(memoryview(salt)) + (len(derived) // outer.digest_size + 1).to_bytes(4))
+        if outer.name == "sha256" and iterations > 1:
+            derived += _iterate_sha256(inner_key, outer_key, digest, iterations - 1)
+            continue
+
+        block = int.from_bytes(digest)
+        for _ in range(iterations - 1):
+            digest = hmac(digest)
+            block ^= int.from_bytes(digest)
         derived += block.to_bytes(outer.digest_size)
     return derived[:dklen]
 
@@ -54,7 +68,7 @@ def scrypt(password: bytes, *, salt: bytes, n: int, r: int, p: int, maxmem: int 
     if r < 1 or p < 1 or size * (n + 2 + p) > (maxmem or _DEFAULT_MAXMEM):
         raise ValueError("Invalid parameter combination for n, r, p, maxmem.")
 
-    romix = import_module("_coracle_romix").romix
+    romix = import_module("_coracle_kdf").romix
     memory = bytearray(_HEADER.size + size * (n + 2))
     _HEADER.pack_into(memory, 0, n, size)
     blocks = pbkdf2_hmac("sha256", password, salt, 1, size * p)
@@ -64,3 +78,13 @@ def scrypt(password: bytes, *, salt: bytes, n: int, r: int, p: int, maxmem: int 
         romix(memory)
         mixed += memory[-2 * size : -size]
     return pbkdf2_hmac("sha256", password, mixed, 1, dklen)
+
+
+def _iterate_sha256(inner_key: bytes, outer_key: bytes, digest: bytes, count: int) -> bytes:
+    # The message is a key block and a digest.
+    padded = digest + b"\x80" + ((64 + 32) * 8).to_bytes(31)
+    schedules = b"".join(block.ljust(256, b"\0") for block in (inner_key, outer_key, padded))
+    words = (*_SHA256_ROUND_CONSTANTS, *struct.unpack(">192I", schedules), *_SHA256_INITIAL_STATE)
+    memory = bytearray(struct.pack("<273I", *words, *struct.unpack(">8I", digest), count))
+    import_module("_coracle_kdf").pbkdf2(memory)
+    return struct.pack(">8I", *struct.unpack_from("<8I", memory, 4 * len(words)))

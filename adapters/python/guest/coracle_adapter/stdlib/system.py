@@ -28,6 +28,10 @@ def install() -> None:
     )
     vars(os).update(dict.fromkeys(("getuid", "geteuid"), lambda: user.pw_uid))
     vars(os).update(dict.fromkeys(("getgid", "getegid"), lambda: user.pw_gid))
+    # WASI's files have no permissions.
+    vars(os).update(getlogin=lambda: user.pw_name, umask=lambda _mask: 0o022)
+    # Otherwise urllib3 binds a socket when it is imported, and libc keeps a handle of the build's host.
+    vars(socket).update(has_ipv6=False)
     vars(socket).update(gethostname=_hostname, getfqdn=lambda name="": name or _hostname())
 
 

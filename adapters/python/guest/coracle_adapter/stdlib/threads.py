@@ -7,6 +7,7 @@ import contextvars
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from importlib import import_module
 from typing import Any, NoReturn, TypeVar
 
 from .. import hooks, loop
@@ -68,7 +69,7 @@ def _submit(executor: Any, function: Callable[..., T], /, *args: Any, **kwargs: 
 
 
 def _patch_anyio(module: Any) -> None:
-    import anyio
+    anyio = import_module("anyio")
 
     async def run_sync(function: Callable[..., T], *args: Any, **_options: Any) -> T:
         """The options limit and abandon threads, and so do not apply."""
