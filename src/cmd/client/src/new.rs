@@ -71,11 +71,15 @@ impl Template {
     fn example(self) -> Example {
         match self {
             Self::Rust => example!("hello-axum", ["Cargo.toml", "src/lib.rs"], "/target\n"),
-            Self::Javascript => example!("hello-js", ["app.js", "package.json", "wit/world.wit"], "/node_modules\n"),
+            Self::Javascript => example!(
+                "hello-js",
+                ["package.json", "src/env.d.ts", "src/index.test.ts", "src/index.ts", "tsconfig.json"],
+                "/node_modules\n"
+            ),
             Self::Python => {
-                example!("hello-python", ["app.py", "pyproject.toml", "requirements.txt"], "/.venv\n__pycache__\n")
+                example!("hello-python", ["app.py", "requirements.txt", "test_app.py"], "/.venv\n__pycache__\n")
             }
-            Self::Go => example!("hello-go", ["go.mod", "main.go", "spin.toml"], "/hello-go\n"),
+            Self::Go => example!("hello-go", ["go.mod", "main.go", "main_test.go"], "/hello-go\n"),
             Self::RustWasi => example!("hello-http", ["Cargo.toml", "src/lib.rs"], "/target\n"),
             Self::RustP3 => example!("hello-p3", ["Cargo.toml", "src/lib.rs"], "/target\n"),
             Self::KeyValue => example!("key-value", ["Cargo.toml", "src/lib.rs", "wit/world.wit"], "/target\n"),

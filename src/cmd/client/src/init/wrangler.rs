@@ -82,7 +82,8 @@ impl Wrangler {
         let parsed = if path.ends_with("wrangler.toml") {
             toml::from_str(&text).map_err(|error| error.message().to_owned())
         } else {
-            json5::from_str(&text).map_err(|error| error.to_string())
+            jsonc_parser::parse_to_serde_value(&text, &jsonc_parser::ParseOptions::default())
+                .map_err(|error| error.to_string())
         };
         parsed.map(Some).map_err(|reason| CliError::Usage(printable(&format!("{}: {reason}", path.display()))))
     }

@@ -70,6 +70,9 @@ pub async fn build(
         _ => None,
     });
     let crons = Vec::from_iter(crons);
+    let assets = options.assets.as_deref().and_then(|assets| dunce::canonicalize(assets).ok());
+    let assets_directory =
+        assets.map(|assets| assets.strip_prefix(dir).unwrap_or(&assets).to_string_lossy().replace('\\', "/"));
     let request = json!({
         "project": dir.to_string_lossy(),
         "cache": cache.language(adapter.name())?.to_string_lossy(),
@@ -77,6 +80,7 @@ pub async fn build(
         "entry": entry,
         "files": Vec::from_iter(files.iter().map(|file| &file.path)),
         "has_assets": options.assets.is_some(),
+        "assets_directory": assets_directory,
         "port": options.port.unwrap_or(DEFAULT_PORT),
         "has_messages": options.triggers.len() > crons.len(),
         "crons": crons,
