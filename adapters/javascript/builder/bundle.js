@@ -30,7 +30,7 @@ export async function bundle(project) {
   /** @type {typeof import("esbuild")} */
   const esbuild = project.require("esbuild");
   /** @type {import("./resolve.js").Gaps} */
-  const gaps = { stubs: new Map(), members: [] };
+  const gaps = { stubs: new Map(), members: new Map() };
 
   const result = await esbuild
     .build({
@@ -45,7 +45,8 @@ export async function bundle(project) {
       format: "esm",
       conditions: ["workerd", "worker", "browser"],
       target: "firefox140",
-      supported: { "dynamic-import": false, "regexp-unicode-property-escapes": false },
+      // Every literal that can have `\p{...}` becomes a call of `RegExp`. esbuild's own test misses one in a class.
+      supported: { "dynamic-import": false, "regexp-sticky-and-unicode-flags": false, "regexp-set-notation": false },
       loader: { ".js": "jsx", ".html": "text", ".txt": "text", ".sql": "text" },
       define: definitions(project),
       inject: ["coracle:globals"],
@@ -62,10 +63,10 @@ export async function bundle(project) {
     });
 
   const output = (/** @type {string} */ name) => result.outputFiles.find(({ path }) => path.endsWith(name))?.text ?? "";
-  // A call of `RegExp` gets the loader's wrapper, which supports `\p{...}`. Any other use keeps the identity of the original.
+  // Calls of `RegExp` get the loader's wrapper, which supports `\p{...}`. Other uses get the original.
   const code = output("bundle.js").replaceAll("__NativeRegExp(", "RegExp(");
   const modules = result.metafile.inputs;
-  const warnings = result.warnings.filter(({ location }) => location && isSource(location.file)).map(formatMessage);
+  const warnings = result.warnings.filter(isRelevant).map(formatMessage);
 
   return {
     lines: annotate(project, code, JSON.parse(output("bundle.js.map")), modules),
@@ -104,9 +105,10 @@ function loadersPlugin(project) {
     name: "loaders",
     setup(build) {
       // esbuild's own loader gives a Uint8Array, and wrangler an ArrayBuffer.
-      build.onLoad({ filter: /\.bin$/, namespace: "file" }, ({ path }) => ({
-        contents: `export default Uint8Array.from(atob("${readFileSync(path, "base64")}"), (c) => c.charCodeAt(0)).buffer;`,
-      }));
+      build.onLoad({ filter: /\.bin$/, namespace: "file" }, ({ path }) => {
+        const bytes = `Uint8Array.from(atob("${readFileSync(path, "base64")}"), (byte) => byte.charCodeAt(0))`;
+        return { contents: `export default ${bytes}.buffer;` };
+      });
 
       // `import.meta.main` is true only in the entry module.
       const filter = new RegExp(`^${project.entryPath.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")}$`);
@@ -152,6 +154,13 @@ function annotate(project, code, sourceMap, modules) {
     }
   }
   return lines;
+}
+
+/** @param {import("esbuild").Message} warning */
+function isRelevant({ id, text, location }) {
+  // A replaced module, such as `dotenv/config`, has nothing to run.
+  const isReplaced = id === "ignored-bare-import" && text.includes('by plugin "substitutions"');
+  return location !== null && isSource(location.file) && !isReplaced;
 }
 
 /** @param {import("esbuild").Message[]} errors */

@@ -31,14 +31,21 @@ export function checkImports(project, { modules, included, gaps }) {
       continue;
     }
 
-    // A package that falls back by itself is fine, but the user's own code is not known to.
-    const lazyChain = findChain(stub, importsOf, (edge) => isSource(edge.importer) || isUnconditional(project, edge));
+    // A package that falls back by itself is fine. The user's code is not known to, and a database driver has no
+    // alternative to sockets.
+    const isSocket = stub.startsWith("unsupported:cloudflare:sockets ");
+    const isNeeded = (/** @type {Import} */ edge) =>
+      isSource(edge.importer) || (isSocket && edge.module === stub) || isUnconditional(project, edge);
+    const lazyChain = findChain(stub, importsOf, isNeeded);
     if (lazyChain) warnings.push(`${explain(project, lazyChain, need).message}; the import fails if it runs`);
   }
   if (errors.size > 0) throw new UnsupportedError([...errors.values()].slice(0, 5).join("\n"));
 
-  for (const { module, need } of gaps.members) {
-    if (included.has(module)) warnings.push(`a part of ${packageOf(module)?.name ?? module} needs ${need}`);
+  for (const [module, members] of gaps.members) {
+    if (included.has(module)) warnings.push(`a part of ${packageOf(module)?.name ?? module} calls ${members}`);
+  }
+  if ([...included].some((module) => packageOf(module)?.name === "bcryptjs")) {
+    warnings.push("bcryptjs is very slow without a JIT compiler: a hash of the default cost takes tens of seconds");
   }
   return warnings.sort();
 }

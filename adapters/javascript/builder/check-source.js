@@ -22,6 +22,9 @@ const UNAVAILABLE = [
   [/\bgetConnInfo\d*\(/, "calls getConnInfo, which has no address: read X-Forwarded-For behind an ingress"],
 ];
 
+/** esbuild indents everything but top-level statements. */
+const TOP_LEVEL_DELETION = /^(?:await )?[\w.]+\.(?:exec|prepare)\(["'`]\s*(?:DROP TABLE|DELETE FROM \w+\s*[;"'`])/i;
+
 /**
  * Throws for a feature that cannot work, and returns warnings.
  * @param {import("./project.js").Project} project
@@ -51,6 +54,8 @@ export function checkSource(project, { lines, modules }) {
     const site = firstUse(pattern);
     return site ? `${site} ${warning}` : [];
   });
+  const drop = source.find(({ text }) => TOP_LEVEL_DELETION.test(text))?.origin;
+  if (drop) warnings.push(`${drop.file}:${drop.line + 1} deletes rows in every new instance: move it to a migration`);
   if ("shim:dotenv" in modules && project.read(".env") !== "") {
     warnings.push(".env is not deployed: put its values into [env] of coracle.toml, or use `coracle secret set`");
   }

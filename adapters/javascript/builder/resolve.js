@@ -5,16 +5,18 @@
 
 import { readFileSync } from "node:fs";
 import { builtinModules, isBuiltin } from "node:module";
+import { displayName } from "./project.js";
 import { describeUnsupported, KNOWN_PACKAGES, replacementFor } from "./substitutions.js";
 
 /**
  * @typedef {object} Gaps
  * @property {Map<string, string>} stubs What each stub stands for, by module ID.
- * @property {{module: string, need: string}[]} members Uses such as `crypto.createSign`, which tree shaking cannot see.
+ * @property {Map<string, string>} members Calls such as `crypto.sign()`, which tree shaking cannot see, by module ID.
  */
 
 const NAMES = [...builtinModules, ...KNOWN_PACKAGES].map((name) => name.replaceAll(".", "\\.")).join("|");
-const SUBSTITUTED = new RegExp(`^(?:${NAMES})$|^(?:node|bun|cloudflare):|\\.node$|\\.wasm(?:\\?|$)`);
+const BINARY = /\.(?:node|wasm)(?:\?|$)/;
+const SUBSTITUTED = new RegExp(`^(?:${NAMES})$|^(?:node|bun|cloudflare):|${BINARY.source}`);
 const EXPORT = /^export (?:(?:async )?(?:const|function|class) (\w+)|(?:const )?\{([^}]*)\})/gm;
 const DEFAULT_RESOLUTION = Symbol("resolve without this plugin");
 
@@ -34,13 +36,11 @@ export function substitutionsPlugin(project, gaps) {
   /**
    * @param {string} path
    * @param {string} need
-   * @param {"module" | "export"} kind A module throws when it is evaluated, and an export when it is called.
+   * @param {"module" | "export"} kind
    */
   function stub(path, need, kind) {
     gaps.stubs.set(`unsupported:${path}`, need);
-    const fail = `throw Object.assign(new Error(${JSON.stringify(`the app needs ${need}`)}), { code: "MODULE_NOT_FOUND" });`;
-    const contents = kind === "module" ? `module.exports = {}; ${fail}` : `export default function () { ${fail} }`;
-    return generated("unsupported", path, contents);
+    return generated("unsupported", path, stubCode(need, kind));
   }
 
   /**
@@ -54,10 +54,10 @@ export function substitutionsPlugin(project, gaps) {
     const text = project.read(importer);
     const mentioned = Object.entries(lacking).filter(([name]) => new RegExp(`\\b${name}\\b`).test(text));
 
-    for (const [name, need] of mentioned) {
-      const call = new RegExp(`\\b${specifier.replace(/^node:/, "")}(?:_?\\d)?\\.${name}\\(`);
-      if (call.test(text)) gaps.members.push({ module: importer, need });
-    }
+    const object = specifier.replace(/^node:/, "");
+    const called = mentioned.filter(([name]) => new RegExp(`\\b${object}(?:_?\\d)?\\.${name}\\(`).test(text));
+    const calls = called.map(([name]) => `${object}.${name}()`).join(", ");
+    if (calls) gaps.members.set(importer, `${calls}, which the engine does not have`);
     return mentioned;
   }
 
@@ -78,11 +78,9 @@ export function substitutionsPlugin(project, gaps) {
         if (pluginData === DEFAULT_RESOLUTION) return undefined;
         const replacement = replacementFor(path, project);
 
-        // A `browser` field or a path of tsconfig.json can redirect a built-in's name, and a package can provide it.
-        if (isBuiltin(path) && !path.startsWith("node:") && namespace === "file") {
+        if (namespace === "file" && (BINARY.test(path) || builtinModules.includes(path))) {
           const own = await build.resolve(path, { importer, kind, resolveDir, pluginData: DEFAULT_RESOLUTION });
-          const isPackage = own.path.replaceAll("\\", "/").includes(`/node_modules/${path.split("/")[0]}/`);
-          if (own.errors.length === 0 && !(replacement && isPackage)) return undefined;
+          if (own.errors.length === 0 && isOrdinaryModule(path, own.path, replacement !== undefined)) return undefined;
         }
 
         const importerId = namespace === "file" ? project.moduleId(importer) : importer;
@@ -109,6 +107,14 @@ export function substitutionsPlugin(project, gaps) {
         return generated("facade", `${path} in ${importerId}`, exports.join("\n"));
       });
 
+      // The `exports` of a package can lead to a binary under any name.
+      build.onLoad({ filter: BINARY, namespace: "file" }, ({ path }) => {
+        const id = project.moduleId(path);
+        const need = describeUnsupported(displayName(id));
+        gaps.stubs.set(id, need);
+        return { contents: stubCode(need, "module") };
+      });
+
       for (const namespace of ["shim", "facade", "commonjs", "unsupported"]) {
         build.onLoad({ filter: /./, namespace }, ({ pluginData }) => ({
           contents: pluginData,
@@ -118,6 +124,28 @@ export function substitutionsPlugin(project, gaps) {
       }
     },
   };
+}
+
+/**
+ * @param {string} need
+ * @param {"module" | "export"} kind A module throws when it is evaluated, and an export when it is called.
+ */
+function stubCode(need, kind) {
+  const error = `new Error(${JSON.stringify(`the app needs ${need}`)})`;
+  const fail = `throw Object.assign(${error}, { code: "MODULE_NOT_FOUND" });`;
+  return kind === "module" ? `module.exports = {}; ${fail}` : `export default function () { ${fail} }`;
+}
+
+/**
+ * Whether a specifier only looks like a built-in or a binary. A `browser` field or tsconfig.json can redirect a
+ * built-in's name, a package can provide it, and `./server.node` can be `server.node.js`.
+ * @param {string} specifier
+ * @param {string} resolved
+ * @param {boolean} hasReplacement A replacement wins over an installed package, as the built-in would.
+ */
+function isOrdinaryModule(specifier, resolved, hasReplacement) {
+  const isPackage = resolved.replaceAll("\\", "/").includes(`/node_modules/${specifier.split("/")[0]}/`);
+  return !BINARY.test(resolved) && !(hasReplacement && isPackage);
 }
 
 /** @param {string} name */

@@ -97,7 +97,7 @@ export function replacementFor(specifier, project) {
  */
 export function describeUnsupported(specifier) {
   if (NODE_FRAMEWORKS.includes(specifier)) {
-    return `${specifier}, which runs only on Node.js's HTTP server (frameworks with a fetch handler, such as Hono, work)`;
+    return `${specifier}, which runs only on Node.js's HTTP server (Hono and other fetch handlers work)`;
   }
   if (WEBSOCKET_SERVERS.includes(specifier)) return `${specifier} and ${WEBSOCKETS}`;
   if (/\.wasm(\?|$)/.test(specifier)) return `the WebAssembly module ${specifier}, which the engine cannot run`;

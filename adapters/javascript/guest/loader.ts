@@ -38,7 +38,8 @@ export async function loadApp(readFile: ReadFile): Promise<Namespace> {
     },
   };
 
-  const body = `"use strict"; return (async () => {\n${joinChunks(readFile, manifest)}})();\n//# sourceURL=${BUNDLE_NAME}`;
+  const bundle = joinChunks(readFile, manifest);
+  const body = `"use strict"; return (async () => {\n${bundle}})();\n//# sourceURL=${BUNDLE_NAME}`;
   const evaluate = new Function("__coracle", "__NativeRegExp", "RegExp", body);
   const readUnicodeTable = () => JSON.parse(readFile("/coracle/unicode.json"));
   await evaluate(host, RegExp, withUnicodeProperties(readUnicodeTable));
@@ -61,11 +62,19 @@ export async function loadApp(readFile: ReadFile): Promise<Namespace> {
 /** Formats a thrown value with its causes. The stack has the app's frames, with their original files and lines. */
 export function formatError(error: unknown): string {
   const parts = [describe(error)];
+  let depth = 0;
   for (let outer = error; outer instanceof Error && outer.cause !== undefined; outer = outer.cause) {
-    if (parts.length > MAX_CAUSES) break;
+    if (++depth > MAX_CAUSES) break;
+    if (outer.cause instanceof Error && describesCause(outer, outer.cause)) continue;
     parts.push(`caused by ${describe(outer.cause)}`);
   }
   return parts.join("\n");
+}
+
+/** Whether an error already has the message and the location of its cause, as D1's errors do. */
+function describesCause(error: Error, cause: Error): boolean {
+  const location = ({ stack }: Error) => BUNDLE_POSITION.exec(stack ?? "")?.[0];
+  return error.message.endsWith(cause.message) && location(error) === location(cause);
 }
 
 function readManifest(readFile: ReadFile): Manifest {
@@ -106,7 +115,7 @@ function describe(value: unknown): string {
 function mapFrame(frame: string): string | undefined {
   const position = BUNDLE_POSITION.exec(frame);
   const location = position && locate(Number(position[1]) - 1 - PREAMBLE_LINES);
-  if (!location) return undefined;
+  if (!location || location.startsWith("shim:")) return undefined;
 
   const name = /([\w$]+)@/.exec(frame)?.[1];
   return name ? `${name} (${location})` : location;

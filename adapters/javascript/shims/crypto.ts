@@ -116,6 +116,10 @@ export function timingSafeEqual(first: Data, second: Data): boolean {
   return left.reduce((difference, byte, index) => difference | (byte ^ (right[index] as number)), 0) === 0;
 }
 
+function rejectAsymmetricKey(): never {
+  throw new Error("node:crypto has no asymmetric keys in this engine: use crypto.subtle");
+}
+
 function findAlgorithm(name: string): CHash {
   const algorithm = ALGORITHMS[name.toLowerCase().replace(/^rsa-|-/g, "")];
   if (!algorithm) throw new Error(`Digest method not supported: ${name}`);
@@ -133,6 +137,9 @@ function toBytes(data: Data, encoding?: BufferEncoding): Uint8Array {
 export default {
   createHash,
   createHmac,
+  // `jsonwebtoken` accepts a secret key only if these exist, and falls back to one when they throw.
+  createPrivateKey: rejectAsymmetricKey,
+  createPublicKey: rejectAsymmetricKey,
   createSecretKey,
   getHashes,
   getRandomValues,

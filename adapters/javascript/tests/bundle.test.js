@@ -64,7 +64,8 @@ test("modules are loaded as by wrangler", async () => {
 
 test("Unicode property escapes are expanded for the engine", async () => {
   const { app } = await load({
-    "index.ts": String.raw`export const patterns = [/^\p{L}+$/u, new RegExp("^[^\\P{Lu}\\d]\\p{Ll}$", "u"), /^[\p{L}--[a-z]]+$/v];
+    "index.ts": String.raw`export const patterns = [/^\p{L}+$/u, /^[\p{L}_]+$/iu,
+        new RegExp("^[^\\P{Lu}\\d]\\p{Ll}$", "u"), /^[\p{L}--[a-z]]+$/v];
       export const isNative = patterns[0].constructor === RegExp && patterns[0] instanceof RegExp;`,
   });
 

@@ -4,7 +4,7 @@ import { test } from "node:test";
 import { load } from "./support.js";
 
 test("serve() provides the handler, also when it is called after loading", async () => {
-  const { app } = await load({
+  const { app, warnings } = await load({
     "index.ts": `import "dotenv/config"; import { serve } from "@hono/node-server";
       export const seen = {};
       setTimeout(() => serve({ fetch: () => "served", port: 80 }, ({ port }) => { seen.port = port; }), 1);`,
@@ -12,6 +12,7 @@ test("serve() provides the handler, also when it is called after loading", async
 
   assert.equal(app.default.fetch(), "served");
   assert.equal(app.seen.port, 80);
+  assert.deepEqual(warnings, []);
 });
 
 test("Bun.serve provides the handler beside the exported ones", async () => {

@@ -27,6 +27,15 @@ const REJECTED = [
     /^index.ts:2 imports library, which is a native addon/,
   ],
   ["a Wasm module", { "index.ts": 'export { default } from "./a.wasm";' }, /needs the WebAssembly module .\/a.wasm/],
+  [
+    "a Wasm module behind a package's exports",
+    {
+      ...USES_LIBRARY,
+      "node_modules/library/package.json": '{"exports": "./a.wasm"}',
+      "node_modules/library/a.wasm": "",
+    },
+    /^index.ts:2 needs the WebAssembly module library\/a.wasm/,
+  ],
   ["a worker thread", { "index.ts": 'require("worker_threads") as unknown;' }, /^index.ts:1 needs worker threads/],
   ["Express", { "index.ts": 'import express from "express"; express();' }, /needs express, which runs only on Node/],
   [
@@ -64,6 +73,10 @@ for (const [name, files, message] of REJECTED) {
 /** @type {[string, import("./support.js").Files][]} */
 const ACCEPTED = [
   ["in a try block", { [LIBRARY]: 'try { require("fs"); } catch { module.exports = "ok"; }' }],
+  [
+    "that is only a file's name",
+    { [LIBRARY]: 'export { default } from "./fs.node";', "node_modules/library/fs.node.js": 'export default "ok";' },
+  ],
   ["in a function", { [LIBRARY]: 'module.exports = "ok"; exports.read = () => require("fs");' }],
   ["imported dynamically", { [LIBRARY]: 'export default await import("node:fs").catch(() => "ok");' }],
   ["that is unused", { [LIBRARY]: 'import fs from "fs"; export const read = () => fs; export default "ok";' }],
@@ -103,8 +116,27 @@ test("features that fail only when they run are warnings", async () => {
   });
 
   assert.deepEqual(warnings, [
-    "a part of index.ts needs createSign of node:crypto, which is not available",
+    "a part of index.ts calls crypto.createSign(), which the engine does not have",
     "index.ts:2 needs the Node.js built-in node:fs, which is not available; the import fails if it runs",
     "index.ts:3 uses Intl, which the engine does not have",
   ]);
+});
+
+test("dropping a table in top-level code is a warning", async () => {
+  const { warnings } = await build({
+    "index.ts": `import { env } from "cloudflare:workers";
+      export const reset = () => env.DB.exec("DROP TABLE notes");
+      await env.DB.exec("DROP TABLE IF EXISTS notes");`,
+  });
+
+  assert.deepEqual(warnings, ["index.ts:3 deletes rows in every new instance: move it to a migration"]);
+});
+
+test("a dependency's dynamic import of sockets is a warning", async () => {
+  const { warnings } = await build({
+    ...USES_LIBRARY,
+    [LIBRARY]: 'export default () => import("cloudflare:sockets");',
+  });
+
+  assert.match(warnings.join(), /^index.ts:2 imports library, which needs cloudflare:sockets/);
 });
