@@ -32,9 +32,9 @@ export async function buildEngine(toolchainDir, outputFile) {
     await cp(join(SHARED_WIT, "world.wit"), join(witPath, "deps", "adapter.wit"));
 
     const sourcePath = join(directory, "coracle-adapter.js");
-    await esbuild.build({
+    const { outputFiles } = await esbuild.build({
       entryPoints: [join(GUEST, "main.ts")],
-      outfile: sourcePath,
+      write: false,
       bundle: true,
       format: "esm",
       target: "es2023",
@@ -42,6 +42,7 @@ export async function buildEngine(toolchainDir, outputFile) {
       nodePaths: [modules],
       logLevel: "silent",
     });
+    await writeFile(sourcePath, expandIdentifierClasses(outputFiles[0]?.text ?? ""));
 
     // The engine's own `fetch` event serves only one request per instance.
     const { component } = await componentize({ sourcePath, witPath, disableFeatures: ["fetch-event"] });
@@ -49,4 +50,14 @@ export async function buildEngine(toolchainDir, outputFile) {
   } finally {
     await rm(directory, { recursive: true, force: true });
   }
+}
+
+/**
+ * The engine has no Unicode tables. The URLPattern polyfill needs them only for the names of groups.
+ *
+ * @param {string} code
+ */
+function expandIdentifierClasses(code) {
+  const letters = String.raw`A-Za-z\xc0-\uffff`;
+  return code.replaceAll(String.raw`\p{ID_Start}`, letters).replaceAll(String.raw`\p{ID_Continue}`, `0-9${letters}`);
 }

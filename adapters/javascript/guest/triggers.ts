@@ -33,7 +33,7 @@ async function run(name: "message" | "scheduled", createEvent: (app: App) => obj
   beginCall();
   try {
     const app = currentApp() ?? (await drive(startApp()));
-    await drive(Promise.resolve(requireHandler(app, name)(createEvent(app), app.env, context())));
+    await drive(requireHandler(app, name)(createEvent(app), app.env, context()));
   } catch (error) {
     onError(error);
   }

@@ -1,6 +1,7 @@
-// Secret keys. The engine has HMAC keys but cannot export them, and has no keys for AES or derivation.
+// Secret keys: those of HMAC, AES and key derivation.
 
 import { type Bytes, toBytes } from "../web/bytes.ts";
+import { blockSize } from "./hmac.ts";
 
 /** The union of all algorithms' parameters, with the name in upper case. */
 export interface Parameters {
@@ -19,10 +20,6 @@ export interface Parameters {
 export const AES_ALGORITHMS = ["AES-GCM", "AES-CBC", "AES-CTR"];
 export const DERIVATION_ALGORITHMS = ["PBKDF2", "HKDF"];
 
-export const engineImportKey = crypto.subtle.importKey.bind(crypto.subtle) as (
-  ...args: [format: KeyFormat, data: unknown, algorithm: unknown, extractable: boolean, usages: KeyUsage[]]
-) => Promise<CryptoKey>;
-
 const secrets = new WeakMap<CryptoKey, Bytes>();
 
 export function normalize(algorithm: AlgorithmIdentifier): Parameters {
@@ -34,27 +31,37 @@ export function unsupported(operation: string, name: string): DOMException {
   return new DOMException(`crypto.subtle.${operation} does not support ${name}`, "NotSupportedError");
 }
 
+export function hashName({ name, hash }: Parameters): string {
+  if (hash === undefined) throw new TypeError(`${name} needs a hash`);
+  const normalized = normalize(hash).name;
+  if (/^SHA-(1|256|384|512)$/.test(normalized)) return normalized;
+  throw new DOMException(`${name} does not support ${normalized}`, "NotSupportedError");
+}
+
 export function isSecretAlgorithm(name: string): boolean {
   return name === "HMAC" || AES_ALGORITHMS.includes(name) || DERIVATION_ALGORITHMS.includes(name);
 }
 
-export async function importSecret(bytes: Bytes, algorithm: Parameters, extractable: boolean, usages: KeyUsage[]) {
-  const { name } = algorithm;
-  const isAes = AES_ALGORITHMS.includes(name);
-  if (isAes && ![16, 24, 32].includes(bytes.length)) {
-    throw new DOMException(`an AES key has 128, 192 or 256 bits, not ${bytes.length * 8}`, "DataError");
+export function importSecret(bytes: Bytes, parameters: Parameters, extractable: boolean, usages: KeyUsage[]) {
+  const { name } = parameters;
+  const length = bytes.length * 8;
+  let algorithm: object = { name };
+  if (name === "HMAC") {
+    // An unset secret must not give valid signatures.
+    if (length === 0) throw new DOMException("an HMAC key cannot be empty", "DataError");
+    algorithm = { name, hash: { name: hashName(parameters) }, length };
+  } else if (AES_ALGORITHMS.includes(name)) {
+    if (![128, 192, 256].includes(length)) throw new DOMException(`an AES key cannot have ${length} bits`, "DataError");
+    algorithm = { name, length };
   }
 
-  const key: CryptoKey =
-    name === "HMAC"
-      ? await engineImportKey("raw", bytes, algorithm, extractable, usages)
-      : Object.create(CryptoKey.prototype, {
-          type: { value: "secret" },
-          algorithm: { value: isAes ? { name, length: bytes.length * 8 } : { name } },
-          extractable: { value: Boolean(extractable) },
-          usages: { value: Object.freeze([...usages]) },
-          [Symbol.toStringTag]: { value: "CryptoKey" },
-        });
+  const key: CryptoKey = Object.create(CryptoKey.prototype, {
+    type: { value: "secret" },
+    algorithm: { value: algorithm },
+    extractable: { value: Boolean(extractable) },
+    usages: { value: Object.freeze([...usages]) },
+    [Symbol.toStringTag]: { value: "CryptoKey" },
+  });
   secrets.set(key, bytes);
   return key;
 }
@@ -90,8 +97,9 @@ export function exportSecret(format: KeyFormat, key: CryptoKey): ArrayBuffer | J
 }
 
 /** The size in bytes of a new key. An HMAC key defaults to the block size of its hash. */
-export function keySize(operation: string, { name, length, hash }: Parameters): number {
+export function keySize(operation: string, parameters: Parameters): number {
+  const { name, length } = parameters;
   if (AES_ALGORITHMS.includes(name)) return (length ?? 0) / 8;
-  if (name !== "HMAC" || !hash) throw unsupported(operation, name);
-  return length ? Math.ceil(length / 8) : /384|512/.test(normalize(hash).name) ? 128 : 64;
+  if (name !== "HMAC") throw unsupported(operation, name);
+  return length ? Math.ceil(length / 8) : blockSize(hashName(parameters));
 }

@@ -1,13 +1,20 @@
-// Adds secret-key operations to the engine's `crypto.subtle`, which has only digests, `importKey` and signatures.
+// Adds secret-key operations to the engine's `crypto.subtle`, which keeps digests, RSA and ECDSA.
 
 import { cbc, ctr, gcm } from "@noble/ciphers/aes.js";
 import { equalBytes } from "@noble/ciphers/utils.js";
 import { type Bytes, toBytes } from "../web/bytes.ts";
 import { derive } from "./derivation.ts";
+import { hmac } from "./hmac.ts";
 import * as keys from "./keys.ts";
 
 type Algorithm = AlgorithmIdentifier;
 type KeyOptions = [extractable: boolean, usages: KeyUsage[]];
+
+const engine = {
+  importKey: crypto.subtle.importKey.bind(crypto.subtle) as (...args: unknown[]) => Promise<CryptoKey>,
+  sign: crypto.subtle.sign.bind(crypto.subtle),
+  verify: crypto.subtle.verify.bind(crypto.subtle),
+};
 
 export const secretKeyMethods = {
   async importKey(format: KeyFormat, data: unknown, algorithm: Algorithm, ...options: KeyOptions) {
@@ -16,7 +23,17 @@ export const secretKeyMethods = {
       return keys.importSecret(keys.decodeSecret(format, data), parameters, ...options);
     }
     if (!["ECDSA", "RSASSA-PKCS1-V1_5"].includes(parameters.name)) throw keys.unsupported("importKey", parameters.name);
-    return keys.engineImportKey(format, data, algorithm, ...options);
+    return engine.importKey(format, data, algorithm, ...options);
+  },
+
+  async sign(algorithm: Algorithm, key: CryptoKey, data: BufferSource) {
+    if (keys.normalize(algorithm).name !== "HMAC") return engine.sign(algorithm, key, data);
+    return (await authenticate(key, "sign", data)).buffer;
+  },
+
+  async verify(algorithm: Algorithm, key: CryptoKey, signature: BufferSource, data: BufferSource) {
+    if (keys.normalize(algorithm).name !== "HMAC") return engine.verify(algorithm, key, signature, data);
+    return equalBytes(toBytes(signature).slice(), await authenticate(key, "verify", data));
   },
 
   async exportKey(format: KeyFormat, key: CryptoKey) {
@@ -56,6 +73,12 @@ export const secretKeyMethods = {
 
 export function installSubtleCrypto(): void {
   Object.assign(Object.getPrototypeOf(crypto.subtle), secretKeyMethods);
+}
+
+async function authenticate(key: CryptoKey, usage: KeyUsage, data: BufferSource): Promise<Bytes> {
+  const secret = keys.secretFor(key, "HMAC", usage);
+  const message = toBytes(data).slice();
+  return (await hmac(keys.hashName(key.algorithm), secret))(message);
 }
 
 function deriveFrom(algorithm: Algorithm, key: CryptoKey, usage: KeyUsage, bits: number): Promise<Bytes> {

@@ -11,10 +11,11 @@ export interface Closeable {
   close(): void;
 }
 
-const { setTimeout: setEngineTimeout, clearTimeout: clearEngineTimeout } = globalThis;
+const setEngineTimeout = globalThis.setTimeout;
 
 const waiting = new Map<Pollable, () => void>();
-let nextTurn: ReturnType<typeof setEngineTimeout> | undefined;
+/** Delivers the result of the promise that `drive` waits for, once it has settled. */
+let onSettled: (() => void) | undefined;
 let onStall: ((error: Error) => void) | undefined;
 
 /** Whatever is still in this set when the call ends is closed. */
@@ -44,12 +45,22 @@ export class Readiness implements Closeable {
   }
 }
 
-/** Runs timers and I/O until `promise` settles. Rejects if nothing is left that could settle it. */
-export function drive<T>(promise: PromiseLike<T>): Promise<T> {
-  nextTurn ??= setEngineTimeout(turn, 0);
+/**
+ * Runs timers and I/O until `value` has settled and no microtask is left, so that work that the app did not await has
+ * started. Rejects if nothing is left that could settle it.
+ */
+export function drive<T>(value: T | PromiseLike<T>): Promise<T> {
+  setEngineTimeout(turn, 0);
   return new Promise((resolve, reject) => {
     onStall = reject;
-    promise.then(resolve, reject);
+    const deliver = (settle: () => void) => {
+      // A stalled promise can still be settled by a later call.
+      if (onStall === reject) onSettled = settle;
+    };
+    Promise.resolve(value).then(
+      (result) => deliver(() => resolve(result)),
+      (error) => deliver(() => reject(error)),
+    );
   });
 }
 
@@ -62,10 +73,6 @@ export function beginCall(): void {
 
 /** Abandons the call's pending I/O. */
 export function endCall(): void {
-  if (nextTurn !== undefined) clearEngineTimeout(nextTurn);
-  nextTurn = undefined;
-  onStall = undefined;
-
   if (openResources.size > 0) {
     waiting.clear();
     for (const resource of openResources) resource.close();
@@ -75,15 +82,22 @@ export function endCall(): void {
 
 /** Waits for the next events, and dispatches them. The engine runs all microtasks before the next turn. */
 function turn(): void {
-  nextTurn = setEngineTimeout(turn, 0);
-  freeArguments();
+  if (onSettled) {
+    onSettled();
+    onSettled = undefined;
+    return;
+  }
 
   const deadline = nextDeadline();
   const pollables = [...waiting.keys()];
   if (deadline === undefined && pollables.length === 0) {
     onStall?.(new Error("the app awaits a promise that can never settle: no timer or I/O is pending"));
+    onStall = undefined;
     return;
   }
+
+  setEngineTimeout(turn, 0);
+  freeArguments();
 
   const delay = deadline === undefined ? undefined : Math.max(0, Math.ceil((deadline - now()) * 1e6));
   const timeout = delay === undefined ? undefined : subscribeDuration(BigInt(delay));

@@ -19,15 +19,12 @@ export async function handle(incoming: IncomingRequest, outparam: ResponseOutpar
   beginCall();
   const request = new HostRequest(incoming);
 
-  // A synchronous handler with a small body never starts the event loop, hence the checks before each `await`.
   let sendBody: () => boolean | Promise<boolean>;
   let earlierTimers = lastTimerId();
   try {
     const app = currentApp() ?? (await drive(startApp()));
     earlierTimers = lastTimerId();
-    const result = dispatch(app, request);
-    const response = result instanceof Response ? result : await drive(Promise.resolve(result));
-    sendBody = sendHead(response, request.method, outparam);
+    sendBody = sendHead(await drive(dispatch(app, request)), request.method, outparam);
   } catch (error) {
     reportError(error);
     sendBody = sendHead(new Response("Internal Server Error\n", { status: 500 }), request.method, outparam);
@@ -42,9 +39,8 @@ export async function handle(incoming: IncomingRequest, outparam: ResponseOutpar
   }
 
   if (!isDelivered) {
-    // The timer lets the stream's `cancel` and the signal's listeners run, which may call `waitUntil`.
-    request.abort();
-    await drive(new Promise((resolve) => setTimeout(resolve)));
+    // The stream's `cancel` and the signal's listeners may call `waitUntil`.
+    await drive(request.abort());
   }
   if (hasBackgroundWork()) await backgroundWork(reportError);
   // The producer of an abandoned stream may loop for ever, and would resume in each later request.

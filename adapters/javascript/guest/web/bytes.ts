@@ -22,9 +22,13 @@ export function toBytes(data: unknown): Bytes {
 
 /** Copies the chunks into a buffer of their total size. */
 export function concat(chunks: Uint8Array[]): Bytes {
-  const bytes = new Uint8Array(chunks.reduce((length, chunk) => length + chunk.length, 0));
-  let offset = 0;
-  for (const chunk of chunks) {
+  // Iterators are slow without a JIT, and PBKDF2 calls this twice per iteration.
+  let length = 0;
+  for (let index = 0; index < chunks.length; index++) length += (chunks[index] as Uint8Array).length;
+
+  const bytes = new Uint8Array(length);
+  for (let index = 0, offset = 0; index < chunks.length; index++) {
+    const chunk = chunks[index] as Uint8Array;
     bytes.set(chunk, offset);
     offset += chunk.length;
   }

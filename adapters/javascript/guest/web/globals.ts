@@ -1,5 +1,6 @@
 // Completes and replaces the engine's globals.
 
+import "unorm"; // Adds `String.prototype.normalize`.
 import { URLPattern } from "urlpattern-polyfill/urlpattern";
 import { waitUntil } from "../context.ts";
 import { installSubtleCrypto } from "../crypto/subtle.ts";
@@ -12,6 +13,7 @@ import { Headers } from "./headers.ts";
 import { installLocale } from "./locale.ts";
 import { Request } from "./request.ts";
 import { Response } from "./response.ts";
+import { abortSignalMethods, abortSignalStatics, urlStatics } from "./small-apis.ts";
 import { streamFrom, streamValues, TextDecoderStream, TextEncoderStream } from "./streams.ts";
 
 const queueEngineMicrotask = globalThis.queueMicrotask;
@@ -21,19 +23,15 @@ define(globalThis, { fetch, Headers, Request, Response });
 
 // Everything that waits has to do so in the adapter's event loop.
 define(globalThis, { setTimeout, setInterval, clearTimeout, clearInterval: clearTimeout });
-define(AbortSignal, {
-  timeout(milliseconds: number) {
-    const controller = new AbortController();
-    setTimeout(() => controller.abort(new DOMException("the operation timed out", "TimeoutError")), milliseconds);
-    return controller.signal;
-  },
-});
+define(AbortSignal, abortSignalStatics);
 define(Blob.prototype, {
   stream(this: Blob) {
     return toStream(this);
   },
 });
 
+define(AbortSignal.prototype, abortSignalMethods);
+define(URL, urlStatics);
 define(ReadableStream, { from: streamFrom });
 define(ReadableStream.prototype, { values: streamValues, [Symbol.asyncIterator]: streamValues });
 define(globalThis, {
@@ -55,6 +53,13 @@ define(globalThis, {
   URLPattern,
   [Symbol.for("coracle.waitUntil")]: waitUntil,
 });
+
+// Libraries take `location` for a sign of a browser, and the engine sets it only in its own `fetch` event.
+Reflect.deleteProperty(globalThis, "location");
+
+// The engine's is on the monotonic clock, not the wall clock.
+let timeOrigin: number | undefined;
+Object.defineProperty(performance, "timeOrigin", { get: () => (timeOrigin ??= Date.now() - performance.now()) });
 
 installConsole();
 installLocale();

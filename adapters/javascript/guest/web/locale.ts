@@ -30,7 +30,10 @@ export function formatNumber(number: number, locales?: Locales, options: Intl.Nu
   warnAboutIgnored(locales, others);
   if (!Number.isFinite(number)) return String(number).replace("Infinity", "∞");
 
-  const [integer = "", fraction = ""] = number.toFixed(max).split(".");
+  // `toFixed` alone rounds the binary value, and so rounds 1.005 down.
+  const [mantissa, exponent] = Math.abs(number).toExponential().split("e");
+  const rounded = (Math.sign(number) * Math.round(Number(`${mantissa}e${Number(exponent) + max}`))) / 10 ** max;
+  const [integer = "", fraction = ""] = rounded.toFixed(max).split(".");
   const digits = fraction.replace(/0+$/, "").padEnd(min, "0");
   return integer.replace(/\B(?=(\d{3})+$)/g, ",") + (digits && `.${digits}`);
 }
