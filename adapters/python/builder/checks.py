@@ -6,8 +6,8 @@ from .entry import Entry
 from .errors import BuildError
 from .packages import Installed
 from .project import Module, Project
-from .requirements import name_of
-from .source import Certainty, Import
+from .requirements import name_of, read_text
+from .source import DROP_TABLE, Certainty, Import
 from .tools import GUEST_PYTHON
 
 _SQLITE_SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")
@@ -15,7 +15,7 @@ _SQLITE_MAGIC = b"SQLite format 3\0"
 
 
 def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
-    warnings = []
+    warnings = _check_drops(project, entry, modules)
     for module in modules:
         for call in module.summary.unsupported:
             message = f"{module.file}:{call.line}: {call.name} needs {call.feature}, which components do not have"
@@ -53,6 +53,28 @@ def check_imports(modules: list[Module], installed: Installed, engine: Engine | 
                 raise BuildError(message, is_unsupported=problem.is_unsupported)
             warnings.append(message)
     return warnings
+
+
+def _check_drops(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
+    """Finds start-up code that drops tables. It follows calls by their last name only."""
+    startup: set[str] = set()
+    called = {"", (entry.expression or "").partition("(")[0], "lifespan"}
+    while called:
+        startup |= called
+        called = {name for module in modules for caller in called for name in module.summary.calls.get(caller, ())}
+        called -= startup
+
+    def drops_tables(text: str) -> bool:
+        files = (file for file in project.files if f"/{file}".endswith("/" + text.removeprefix("./")))
+        return not text.endswith(".sql") or any(DROP_TABLE.search(read_text(project.root / file)) for file in files)
+
+    return [
+        f"{module.file}:{line}: start-up code drops tables, and runs again in every new instance, which loses their "
+        "rows; create the tables with migrations instead"
+        for module in modules
+        for function, line, text in module.summary.drops
+        if function in startup and drops_tables(text)
+    ]
 
 
 def _diagnose(statement: Import, installed: Installed, engine: Engine | None) -> BuildError | None:

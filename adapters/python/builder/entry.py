@@ -1,6 +1,7 @@
 """Finds the module that defines the app."""
 
 import ast
+import itertools
 import posixpath
 import re
 from collections.abc import Iterator
@@ -15,6 +16,9 @@ _FILE_NAMES = ("app", "main", "wsgi", "asgi", "run", "application", "server", "i
 _APP_NAMES = ("app", "application")
 _FACTORY_NAMES = ("create_app", "make_app")
 _IGNORED_DIRECTORIES = {"test", "tests", "docs", "migrations"}
+
+_SCRIPT_NAME = re.compile(r"(^|_)(tests?|conftest|db|seed|init|create|setup|populate|reset|drop|migrate)($|_)")
+_CONSTRUCTS_APP = r"^\w+\s*=\s*(\w+\.)?(Flask|Starlette|FastAPI|Quart|Bottle)\("
 
 _SERVER_COMMAND = re.compile(r"\b(?:gunicorn|uvicorn|hypercorn|daphne|granian|waitress-serve)\s(.*)")
 _SERVER_TARGET = re.compile(r"""(?<!\S)["']?([A-Za-z_][\w.-]*(?::[A-Za-z_][\w.]*(?:\(.*\))?)?)["']?(?!\S)""")
@@ -74,26 +78,20 @@ def _candidates(project: Project) -> Iterator[Entry | None]:
     stems = {file: posixpath.basename(file).removesuffix(".py") for file in files}
     conventional = [file for file in files if stems[file] in _FILE_NAMES]
     conventional.sort(key=lambda file: (file.removeprefix("src/").count("/"), _FILE_NAMES.index(stems[file])))
-    others = [
-        file for file in files if stems[file] not in _FILE_NAMES and not stems[file].startswith(("test", "conft"))
-    ]
+    # A script that fills or resets the database often creates the app too, and must not run in every instance.
+    others = [file for file in files if stems[file] not in _FILE_NAMES and not _SCRIPT_NAME.search(stems[file])]
 
-    # A script in the root directory that calls a package's factory knows the factory's arguments.
-    top = [file for file in conventional if "/" not in file.removeprefix("src/")]
-    scripts = [file for file in others if "/" not in file and _may_define_app(project, file)]
-    for file in dict.fromkeys([*top, *scripts, *conventional]):
+    def containing(pattern: str, files: list[str]) -> Iterator[str]:
+        """Avoids parsing unrelated scripts, whose errors must not fail the build."""
+        return (file for file in files if re.search(pattern, read_text(project.root / file), re.MULTILINE))
+
+    for file in itertools.chain(
+        (file for file in conventional if "/" not in file.removeprefix("src/")),
+        containing(_CONSTRUCTS_APP, [file for file in others if "/" not in file]),
+        conventional,
+        containing(rf"{_CONSTRUCTS_APP}|^(app|application)\s*[:=]|^(async )?def on_(message|cron)\(", others),
+    ):
         yield _from_file(project, file, None, None)
-    for file in others:
-        if _may_define_app(project, file):
-            yield _from_file(project, file, None, None)
-
-
-def _may_define_app(project: Project, file: str) -> bool:
-    """Avoids parsing unrelated scripts, whose errors must not fail the build."""
-    pattern = (
-        r"(?m)^((app|application)\s*[:=]|\w+ = (\w+\.)?(Flask|Starlette|FastAPI)\(|(async )?def on_(message|cron))"
-    )
-    return bool(re.search(pattern, read_text(project.root / file)))
 
 
 def _declared_targets(project: Project) -> Iterator[tuple[str, str]]:

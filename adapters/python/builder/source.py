@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+DROP_TABLE = re.compile(r"\bdrop\s+table\b", re.IGNORECASE)
+
 _UNSUPPORTED_CALLS = {
     "threads": r"threading\.(Thread|Timer)|_thread\.start_new_thread|apscheduler\..*BackgroundScheduler",
     "subprocesses": r"subprocess\.(run|call|check_call|check_output|getoutput|Popen)|os\.(system|popen|fork)"
@@ -62,6 +64,10 @@ class Summary:
     parameterized: set[str] = field(default_factory=set)
     # The calls of a `__main__` block that do more than start a server, and their lines.
     main_calls: dict[str, int] = field(default_factory=dict)
+    # The names that each function calls. Here and below, "" stands for the module's top level.
+    calls: dict[str, set[str]] = field(default_factory=dict)
+    # The function, line and text of each `drop_all`, DROP TABLE statement and name of an SQL file.
+    drops: list[tuple[str, int, str]] = field(default_factory=list)
 
 
 def summarize(tree: ast.Module) -> Summary:
@@ -92,6 +98,7 @@ class _Visitor(ast.NodeVisitor):
         self._aliases: dict[str, str] = {}
         self._certainty = Certainty.CERTAIN
         self._is_global = True
+        self._function = ""
 
     def visit_Import(self, node: ast.Import) -> None:
         for alias in node.names:
@@ -108,7 +115,7 @@ class _Visitor(ast.NodeVisitor):
             self._define(alias.asname or alias.name)
 
     def visit_Constant(self, node: ast.Constant) -> None:
-        """Django's settings and URLs name modules in strings."""
+        # Django's settings and URLs name modules in strings.
         if isinstance(node.value, str) and _DOTTED_NAME.fullmatch(node.value):
             self.summary.imports.append(Import(node.value, (), node.lineno, Certainty.OPTIONAL))
 
@@ -123,6 +130,12 @@ class _Visitor(ast.NodeVisitor):
 
     def visit_Call(self, node: ast.Call) -> None:
         name = self._name(node.func)
+        self.summary.calls.setdefault(self._function, set()).add(name.rpartition(".")[2])
+        texts = [arg.value for arg in node.args if isinstance(arg, ast.Constant) and isinstance(arg.value, str)]
+        for text in (name, *texts):
+            if DROP_TABLE.search(text) or text.endswith((".drop_all", ".sql")):
+                self.summary.drops.append((self._function, node.lineno, text))
+
         if (match := _UNSUPPORTED_CALL.fullmatch(name)) and match.lastgroup:
             self.summary.unsupported.append(UnsupportedCall(name, match.lastgroup, node.lineno, self._certainty))
         self.generic_visit(node)
@@ -132,7 +145,11 @@ class _Visitor(ast.NodeVisitor):
         if self._is_global and len(node.args.args) > len(node.args.defaults):
             self.summary.parameterized.add(node.name)
         self._visit_block(node.decorator_list, Certainty.CERTAIN)
+
+        outer = self._function
+        self._function = node.name
         self._visit_block(node.body, Certainty.POSSIBLE, is_scope=True)
+        self._function = outer
 
     def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> None:
         self.visit_FunctionDef(node)

@@ -45,8 +45,9 @@ class EntryTest(ProjectTest):
     def test_finds_a_factory_in_a_src_layout(self) -> None:
         self.assertEqual(self.find({"src/shop/__init__.py": FACTORY}), ("src", "shop", "create_app()"))
 
-    def test_script_precedes_the_factory_that_it_calls(self) -> None:
-        files = {"app/__init__.py": FACTORY, "blog.py": "from app import create_app\napp = create_app('prod')"}
+    def test_factory_with_parameters_needs_a_script_that_is_not_for_the_database(self) -> None:
+        script = "from app import create_app\napp = create_app('prod')"
+        files = {"app/__init__.py": "def create_app(name): ...", "seed_db.py": script, "blog.py": script}
 
         self.assertEqual(self.find(files), ("", "blog", "app"))
 
@@ -117,6 +118,11 @@ class ChecksTest(ProjectTest):
         [warning] = self.check("if __name__ == '__main__':\n    db.create_all()\n    app.run(debug=True)")
 
         self.assertIn("move db.create_all() out of it", warning)
+
+    def test_dropping_tables_at_start_up_is_a_warning(self) -> None:
+        [warning] = self.check("def init():\n    db.drop_all()\ndef reset_view():\n    db.drop_all()\ninit()")
+
+        self.assertIn("app.py:4: start-up code drops tables", warning)
 
     def test_syntax_error_names_its_line(self) -> None:
         with self.assertRaisesRegex(BuildError, "views.py:2: syntax error"):

@@ -4,6 +4,7 @@ import functools
 import gc
 import os
 import random
+import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,12 +25,20 @@ def record_import() -> Iterator[None]:
 
     before = set(sys.modules)
     os.environ.__class__ = RecordingEnviron
+    # The C library would keep the build's handle of the network. urllib3 creates a socket to detect IPv6.
+    create_socket = socket.socket.__init__
+    socket.socket.__init__ = _reject_socket  # type: ignore[method-assign]
     try:
         yield
     finally:
+        socket.socket.__init__ = create_socket  # type: ignore[method-assign]
         os.environ.__class__ = os._Environ
         packages = {name for name in sys.modules.keys() - before if "." not in name} - sys.stdlib_module_names
         _imports.append((variables, packages))
+
+
+def _reject_socket(*_args: object, **_kwargs: object) -> None:
+    raise OSError("failed to create a socket: the build has no network")
 
 
 def freeze() -> None:
