@@ -26,5 +26,6 @@ MYPYPATH=$examples/bindings "${mypy[@]}" ../adapters/python/{builder,guest,tests
 
 (cd hello-go && GOOS=wasip1 GOARCH=wasm go vet)
 (cd testing/notes-go && GOOS=wasip1 GOARCH=wasm go vet)
-unformatted=$(gofmt -d hello-go testing/notes-go)
+(cd ../adapters/go && go vet ./builder && GOOS=wasip1 GOARCH=wasm go vet ./guest/... ./shims/...)
+unformatted=$(gofmt -d ../adapters/go hello-go testing/notes-go)
 [ -z "$unformatted" ] || { echo "$unformatted"; exit 1; }

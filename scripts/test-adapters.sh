@@ -7,3 +7,5 @@ cd adapters
 
 (cd javascript && node --test tests/*.test.js)
 (cd python && PYTHONPATH=guest python3 -B -m unittest discover --quiet --start-directory tests)
+(cd go && go test ./...)
+(cd ../wasm-examples/hello-go && go test)

@@ -1,28 +1,27 @@
-// An HTTP app that needs only the standard library. Spin's Wagi executor runs it as a CGI program, once per request.
+// An ordinary net/http server. `go run .` serves it on this computer, and `coracle run` as a WebAssembly component.
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"log"
 	"net/http"
-	"net/http/cgi"
+	"os"
 )
 
 func main() {
-	http.HandleFunc("GET /{$}", greet)
-	if err := cgi.Serve(nil); err != nil {
-		log.Fatal(err)
-	}
+	port := cmp.Or(os.Getenv("PORT"), "8080")
+	log.Fatal(http.ListenAndServe(":"+port, routes()))
+}
+
+func routes() http.Handler {
+	mux := http.NewServeMux()
+	mux.HandleFunc("GET /{$}", greet)
+	return mux
 }
 
 func greet(response http.ResponseWriter, request *http.Request) {
-	// Stdout carries the response. The log package writes to stderr, which goes to the Pod's log.
-	log.Println(request.Method, request.URL.Path)
-
-	name := request.FormValue("name")
-	if name == "" {
-		name = "world"
-	}
+	name := cmp.Or(request.FormValue("name"), "world")
 	response.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	fmt.Fprintf(response, "Hello from Go, %s\n", name)
 }

@@ -33,6 +33,9 @@ func (r request) compile(p *program, path string) (module, error) {
 	if err := p.overlay.addTree("_std", filepath.Join(p.toolchain.GOROOT, "src")); err != nil {
 		return nil, err
 	}
+	if err := p.importDriver(); err != nil {
+		return nil, err
+	}
 	defer showProgress(!exists(path))()
 
 	linked, err := r.link(p, path, p.mayServe())
@@ -62,14 +65,28 @@ func (r request) link(p *program, path string, servesHTTP bool) (module, error) 
 	return os.ReadFile(path)
 }
 
+func (p *program) driverPath() string { return p.overlay.importPath() + "/guest/sqlite" }
+
+// importDriver adds the SQLite driver to each of the app's packages, whose variables may open a database.
+func (p *program) importDriver() error {
+	if p.find("database/sql") == nil {
+		return nil
+	}
+	for _, pkg := range p.packages {
+		if p.owns(pkg) {
+			source := fmt.Sprintf("package %s\n\nimport _ %q\n", pkg.Name, p.driverPath())
+			if err := p.overlay.add(filepath.Join(pkg.Dir, adapterDir+"_driver.go"), []byte(source)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
 // glue returns the file that connects the main package to the adapter.
 func (p *program) glue(port int, servesHTTP bool) []byte {
 	var file bytes.Buffer
 	fmt.Fprintf(&file, "package main\n\nimport _coracle %q\n", p.overlay.importPath()+"/guest")
-	if p.find("database/sql") != nil {
-		fmt.Fprintf(&file, "import _ %q\n", p.overlay.importPath()+"/guest/sqlite")
-	}
-
 	fmt.Fprintf(&file, "\nfunc init() {\n_coracle.App.Port = %d\n_coracle.App.ServesHTTP = %t\n", port, servesHTTP)
 	file.WriteString("_coracle.App.Main = main\n")
 	// The directive makes the compiler report a wrong signature at the handler.
@@ -89,7 +106,7 @@ func (p *program) explain(err error) error {
 	for _, heading := range failedPackage.FindAllStringSubmatch(err.Error(), -1) {
 		pkg := p.find(heading[1])
 		if pkg == nil || pkg.Standard || strings.HasPrefix(pkg.ImportPath, p.overlay.importPath()+"/") {
-			return fmt.Errorf("the adapter does not support %s; upgrade coracle, or set GOTOOLCHAIN to an earlier release\n%w",
+			return fmt.Errorf("the adapter does not support %s; upgrade coracle, or set GOTOOLCHAIN to an older Go\n%w",
 				p.toolchain.GOVERSION, err)
 		}
 		if err := p.checkCgo(pkg); err != nil {

@@ -57,7 +57,8 @@ func (r request) findProgram(scratch string) (*program, error) {
 		direct = indirect
 	}
 	if len(direct) != 1 {
-		return nil, fmt.Errorf("set build.entry in coracle.toml to one of the main packages: ./%s", strings.Join(dirs, ", ./"))
+		names := "./" + strings.Join(dirs, ", ./")
+		return nil, fmt.Errorf("set build.entry in coracle.toml to one of the main packages: %s", names)
 	}
 	return direct[0], direct[0].loadError()
 }

@@ -43,6 +43,7 @@ var (
 		"github.com/ncruces/go-sqlite3", "zombiezen.com/go/sqlite", "crawshaw.io/sqlite", "go.etcd.io/bbolt",
 		"github.com/boltdb/bolt", "github.com/dgraph-io/badger",
 	}
+	schedulers   = []string{"github.com/robfig/cron", "github.com/go-co-op/gocron", "github.com/jasonlvhit/gocron"}
 	otherServers = []string{"github.com/valyala/fasthttp", "github.com/cloudwego/hertz"}
 )
 
@@ -77,7 +78,7 @@ func (p *program) dependenciesIn(modules []string) (paths []string) {
 func (p *program) checkDependencies() error {
 	for _, path := range p.dependenciesIn(embeddedDatabases) {
 		if p.imports[path] != nil {
-			return unsupported(`%s keeps its data in a file, which instances cannot share; use sql.Open("sqlite", "default")`,
+			return unsupported(`%s needs a file that all instances share; use sql.Open("sqlite", "default")`,
 				p.describe(path))
 		}
 	}
@@ -93,7 +94,7 @@ func (p *program) checkDependencies() error {
 }
 
 func (p *program) usesSQLite() bool {
-	return p.namesSQLite || p.find(p.overlay.importPath()+"/guest/sqlite") != nil
+	return p.namesSQLite || p.find(p.driverPath()) != nil
 }
 
 // checkOtherServers rejects a program that would run as a command, and wait for connections forever.
@@ -129,13 +130,16 @@ func (p *program) warnings(linked module) (warnings []string) {
 			// The linker escapes the dots in the last element of a path.
 			dir, name := filepath.Split(path)
 			if p.imports[path] != nil || linked.has(dir+strings.ReplaceAll(name, ".", "%2e")+".(*") {
-				warnings = append(warnings, p.describe(path)+" "+problem+orContainer)
+				warnings = append(warnings, p.describe(path)+" "+problem)
 			}
 		}
 	}
-	warn(slices.Concat(databaseDrivers, socketClients), noSockets)
-	warn(webSocketPackages, noUpgrade)
-	warn([]string{"os/exec"}, "starts processes, which WASI lacks")
+	warn(slices.Concat(databaseDrivers, socketClients), noSockets+orContainer)
+	warn(webSocketPackages, noUpgrade+orContainer)
+	if linked.has("os/exec.(*Cmd).Start") {
+		warnings = append(warnings, p.describe("os/exec")+" starts processes, which WASI lacks"+orContainer)
+	}
+	warn(schedulers, "runs its jobs only during requests, and in every instance; use OnCron and a cron trigger")
 
 	for _, rule := range callWarnings {
 		for _, name := range rule.names {
@@ -147,10 +151,14 @@ func (p *program) warnings(linked module) (warnings []string) {
 	return warnings
 }
 
-// databaseWarnings names the SQLite files of the project, whose rows the app does not see.
+// databaseWarnings describes the ways in which the app can lose, repeat or miss rows.
 func (r request) databaseWarnings(p *program) (warnings []string) {
 	if !p.usesSQLite() {
 		return nil
+	}
+	if p.startupWrite != nil {
+		warnings = append(warnings, fmt.Sprintf("%s: main runs again in every new instance; "+
+			"if it runs this statement, rows are lost or repeated, so move it to a migration", p.startupWrite))
 	}
 	for _, name := range r.Files {
 		if isSQLiteFile(filepath.Join(r.Project, name)) {

@@ -1,5 +1,5 @@
-// The builder compiles a Go project into a core module for the world of adapters/wit. It reads a JSON request from stdin,
-// and writes a JSON result to stdout. It must compile with Go 1.22, which can still build commands.
+// The builder compiles a Go project into a core module for the world of adapters/wit. It reads a JSON request from
+// stdin, and writes a JSON result to stdout. It must compile with Go 1.22, which still builds commands.
 package main
 
 import (

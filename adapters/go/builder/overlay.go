@@ -13,8 +13,8 @@ import (
 
 const (
 	adapterModule = "coracle.dev/adapter"
-	// adapterDir is where the adapter appears in the app's module. As part of that, it needs no entry in go.mod, go.work
-	// or the vendor directory.
+	// adapterDir is where the adapter appears in the app's module. As part of that, it needs no entry in go.mod,
+	// go.work or the vendor directory.
 	adapterDir = "coracle_adapter"
 	// adapterLanguage is the go line of the adapter's go.mod.
 	adapterLanguage = "go1.22"

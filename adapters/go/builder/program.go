@@ -5,13 +5,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"go/ast"
-	"go/parser"
-	"go/token"
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 )
 
@@ -25,32 +21,18 @@ type program struct {
 	// packages are in dependency order, so the main package is last.
 	packages []*goPackage
 
-	// The rest describes the app's own packages.
-	syntaxError       error
-	onMessage, onCron *location
-	startsServer      *location
-	namesSQLite       bool
-	// imports and uses have the first occurrence of each import path, and of each "operand.Name" and ".Name".
-	imports, uses map[string]*location
+	sources
 }
 
 // A goPackage is an entry in the output of go list.
 type goPackage struct {
-	ImportPath, Dir         string
+	ImportPath, Name, Dir   string
 	Standard                bool
 	Module                  *struct{ Main bool }
 	GoFiles, IgnoredGoFiles []string
 	Imports                 []string
 	Error                   *struct{ Pos, Err string }
 }
-
-// A location has a path relative to the project.
-type location struct {
-	path string
-	line int
-}
-
-func (l *location) String() string { return fmt.Sprintf("%s:%d", l.path, l.line) }
 
 // load also returns the program if only its sources or dependencies have an error.
 func (r request) load(dir, scratch string) (*program, error) {
@@ -70,12 +52,12 @@ func (r request) load(dir, scratch string) (*program, error) {
 	if err := p.listPackages(); err != nil {
 		return nil, err
 	}
-	p.imports = map[string]*location{}
-	p.uses = map[string]*location{}
+	p.sources = sources{imports: map[string]*location{}, uses: map[string]*location{}}
 	for _, pkg := range p.packages {
 		if p.owns(pkg) {
 			for _, name := range pkg.GoFiles {
-				p.scan(pkg, filepath.Join(pkg.Dir, name))
+				path := filepath.Join(pkg.Dir, name)
+				p.scan(pkg, path, p.relative(path))
 			}
 		}
 	}
@@ -87,7 +69,7 @@ func (p *program) listPackages() error {
 	if err != nil {
 		return err
 	}
-	const fields = "-json=ImportPath,Dir,Standard,Module,GoFiles,IgnoredGoFiles,Imports,Error"
+	const fields = "-json=ImportPath,Name,Dir,Standard,Module,GoFiles,IgnoredGoFiles,Imports,Error"
 	output, err := p.toolchain.run("list", overlay, "-e", "-deps", "-buildvcs=false", fields, ".")
 	if err != nil {
 		return err
@@ -119,56 +101,6 @@ func (p *program) loadError() error {
 	return p.syntaxError
 }
 
-func (p *program) scan(pkg *goPackage, path string) {
-	name := p.relative(path)
-	source, err := os.ReadFile(path)
-	files := token.NewFileSet()
-	file, parseErr := parser.ParseFile(files, name, source, parser.SkipObjectResolution)
-	if p.syntaxError == nil {
-		p.syntaxError = errors.Join(err, parseErr)
-	}
-	at := func(node ast.Node) *location { return &location{name, files.Position(node.Pos()).Line} }
-	record := func(table map[string]*location, key string, node ast.Node) {
-		if table[key] == nil {
-			table[key] = at(node)
-		}
-	}
-
-	ast.Inspect(file, func(node ast.Node) bool {
-		switch node := node.(type) {
-		case *ast.ImportSpec:
-			importPath, _ := strconv.Unquote(node.Path.Value)
-			record(p.imports, importPath, node)
-		case *ast.BasicLit:
-			p.namesSQLite = p.namesSQLite || node.Value == `"sqlite"` || node.Value == `"sqlite3"`
-		case *ast.FuncDecl:
-			if isEntry := node.Recv == nil && pkg == p.main(); isEntry && node.Name.Name == "OnMessage" {
-				p.onMessage = at(node)
-			} else if isEntry && node.Name.Name == "OnCron" {
-				p.onCron = at(node)
-			}
-			// Middleware forwards this method without needing it.
-			return node.Name.Name != "Hijack"
-		case *ast.SelectorExpr:
-			operand := ""
-			if identifier, ok := node.X.(*ast.Ident); ok {
-				operand = identifier.Name
-			}
-			record(p.uses, "."+node.Sel.Name, node)
-			record(p.uses, operand+"."+node.Sel.Name, node)
-			if p.startsServer == nil && isServerStart(pkg, operand, node.Sel.Name) {
-				p.startsServer = at(node)
-			}
-		}
-		return true
-	})
-}
-
-func isServerStart(pkg *goPackage, operand, name string) bool {
-	isServe := slices.Contains([]string{"ListenAndServe", "ListenAndServeTLS", "Serve", "ServeTLS"}, name)
-	return isServe && operand != "cgi" && operand != "fasthttp" && slices.Contains(pkg.Imports, "net/http")
-}
-
 // mayServe reports whether the app, or a dependency such as a framework, has code that starts an http.Server. Only the
 // linker shows whether main reaches it.
 func (p *program) mayServe() bool {
@@ -198,8 +130,10 @@ func (p *program) owns(pkg *goPackage) bool {
 }
 
 func (p *program) find(importPath string) *goPackage {
-	if index := slices.IndexFunc(p.packages, func(pkg *goPackage) bool { return pkg.ImportPath == importPath }); index >= 0 {
-		return p.packages[index]
+	for _, pkg := range p.packages {
+		if pkg.ImportPath == importPath {
+			return pkg
+		}
 	}
 	return nil
 }

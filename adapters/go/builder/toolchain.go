@@ -61,7 +61,7 @@ func (t *toolchain) release() string {
 func (t *toolchain) exportsFunctions() bool { return version.Compare(t.release(), minimumVersion) >= 0 }
 
 func (t *toolchain) tooOld() error {
-	return fmt.Errorf("a server or handler needs %s or later, but this is %s; upgrade Go, or run `go get toolchain@latest`",
+	return fmt.Errorf("a server or handler needs %s or later, not %s; upgrade Go, or run `go get toolchain@latest`",
 		minimumVersion, t.GOVERSION)
 }
 

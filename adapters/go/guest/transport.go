@@ -88,8 +88,8 @@ func ignoredOption(transport *http.Transport) string {
 	return ""
 }
 
-// outgoingHeader adds the fields that net/http would add.
-func outgoingHeader(transport *http.Transport, request *http.Request, hasBody bool) (_ http.Header, isGzipImplied bool) {
+// outgoingHeader adds the fields that net/http would add, and reports whether it has requested gzip.
+func outgoingHeader(transport *http.Transport, request *http.Request, hasBody bool) (http.Header, bool) {
 	header := request.Header.Clone()
 	if _, isSet := header["User-Agent"]; !isSet {
 		header.Set("User-Agent", "Go-http-client/1.1")
@@ -109,7 +109,7 @@ func outgoingHeader(transport *http.Transport, request *http.Request, hasBody bo
 		header.Add("Trailer", name)
 	}
 
-	isGzipImplied = !transport.DisableCompression && request.Method != http.MethodHead &&
+	isGzipImplied := !transport.DisableCompression && request.Method != http.MethodHead &&
 		header.Get("Accept-Encoding") == "" && header.Get("Range") == ""
 	if isGzipImplied {
 		header.Set("Accept-Encoding", "gzip")

@@ -142,7 +142,7 @@ func (r *response) CloseNotify() <-chan bool {
 }
 
 func (r *response) Hijack() (net.Conn, *bufio.ReadWriter, error) {
-	return nil, nil, fmt.Errorf("a component cannot take over a connection, as for a WebSocket: %w", http.ErrNotSupported)
+	return nil, nil, fmt.Errorf("a component cannot hijack a connection or serve WebSockets: %w", http.ErrNotSupported)
 }
 
 // finish completes the response after the handler has returned.

@@ -9,18 +9,25 @@ import (
 	"time"
 )
 
-// lockTimeout is the same as the host's.
-const lockTimeout = 30 * time.Second
+const (
+	// lockTimeout is the same as the host's.
+	lockTimeout = 30 * time.Second
+	// idleTimeout keeps waiting requests, such as event streams, from using up the container's connections.
+	idleTimeout = 20 * time.Millisecond
+)
 
 var errRolledBack = errors.New("the transaction was rolled back, because the call that began it has ended")
 
-// A connection stays in the pool of database/sql, but has a connection in the host only during a call.
+// A connection stays in the pool of database/sql, but has a connection in the host only while it is in use.
 type connection struct {
 	driver   *Driver
 	database *database
 	host     hostConnection
 	// settings are repeated on each new connection in the host.
 	settings []statement
+	idle     *time.Timer
+	// hasTemporaryTables keeps the host's connection until the end of the call.
+	hasTemporaryTables bool
 
 	hasWriteLock bool
 	// savepoints has the levels of the open transaction. That of BEGIN has the name "".
@@ -29,11 +36,11 @@ type connection struct {
 	isRolledBack bool
 }
 
-func (c *connection) ExecContext(ctx context.Context, script string, values []driver.NamedValue) (driver.Result, error) {
+func (c *connection) ExecContext(ctx context.Context, script string, args []driver.NamedValue) (driver.Result, error) {
 	instance.Lock()
 	defer instance.Unlock()
 
-	statements, _, err := c.runScript(ctx, script, values)
+	statements, _, err := c.runScript(ctx, script, args)
 	if err != nil {
 		return nil, err
 	}
@@ -49,11 +56,11 @@ func (c *connection) ExecContext(ctx context.Context, script string, values []dr
 	return result{id: counts[0][0].(int64), count: counts[0][1].(int64)}, nil
 }
 
-func (c *connection) QueryContext(ctx context.Context, script string, values []driver.NamedValue) (driver.Rows, error) {
+func (c *connection) QueryContext(ctx context.Context, script string, args []driver.NamedValue) (driver.Rows, error) {
 	instance.Lock()
 	defer instance.Unlock()
 
-	statements, output, err := c.runScript(ctx, script, values)
+	statements, output, err := c.runScript(ctx, script, args)
 	if err != nil || len(output.columns) == 0 {
 		return &output, err
 	}
@@ -68,10 +75,10 @@ func (c *connection) QueryContext(ctx context.Context, script string, values []d
 }
 
 // runScript returns the script's statements and the rows of the last one.
-func (c *connection) runScript(ctx context.Context, script string, values []driver.NamedValue) ([]statement, rows, error) {
+func (c *connection) runScript(ctx context.Context, script string, args []driver.NamedValue) ([]statement, rows, error) {
 	var output rows
 	statements := split(script)
-	arguments := arguments{all: values}
+	arguments := arguments{all: args}
 	for _, s := range statements {
 		parameters, err := arguments.bind(s)
 		if err == nil {
@@ -108,6 +115,7 @@ func (c *connection) run(ctx context.Context, s statement, parameters []any) (ou
 		output.columns, output.values, err = c.host.Execute(s.text, parameters)
 	}
 	c.track(s, err == nil)
+	c.resetIdleTimer()
 	if err != nil {
 		return rows{}, c.driver.newError(err.Error())
 	}
@@ -119,6 +127,10 @@ func (c *connection) track(s statement, hasSucceeded bool) {
 	keyword := s.at(0)
 	if keyword == "create" || keyword == "alter" || keyword == "drop" || keyword == "rollback" {
 		c.database.schema = nil
+	}
+
+	if keyword == "attach" || keyword == "create" && slices.Contains([]string{"temp", "temporary"}, s.at(1)) {
+		c.hasTemporaryTables = true
 	}
 
 	level := len(c.savepoints) - 1
@@ -195,12 +207,28 @@ func (c *connection) connect() error {
 	return nil
 }
 
+func (c *connection) resetIdleTimer() {
+	if c.idle != nil {
+		c.idle.Reset(idleTimeout)
+		return
+	}
+	c.idle = time.AfterFunc(idleTimeout, func() {
+		instance.Lock()
+		defer instance.Unlock()
+
+		if len(c.savepoints) == 0 && !c.hasTemporaryTables {
+			c.disconnect()
+		}
+	})
+}
+
 func (c *connection) disconnect() {
 	if c.host == nil {
 		return
 	}
 	c.host.Close()
 	c.host = nil
+	c.hasTemporaryTables = false
 	delete(instance.connected, c)
 
 	if len(c.savepoints) > 0 {
@@ -268,12 +296,12 @@ type prepared struct {
 	script     string
 }
 
-func (p prepared) ExecContext(ctx context.Context, values []driver.NamedValue) (driver.Result, error) {
-	return p.connection.ExecContext(ctx, p.script, values)
+func (p prepared) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
+	return p.connection.ExecContext(ctx, p.script, args)
 }
 
-func (p prepared) QueryContext(ctx context.Context, values []driver.NamedValue) (driver.Rows, error) {
-	return p.connection.QueryContext(ctx, p.script, values)
+func (p prepared) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
+	return p.connection.QueryContext(ctx, p.script, args)
 }
 
 // database/sql calls the methods with a context instead of these two.

@@ -101,7 +101,8 @@ func parseSource(source string) (name string, settings []statement, err error) {
 			return "", nil, err
 		}
 		if instance.file != "" && instance.file != file {
-			return "", nil, fmt.Errorf("%s is already the default database; append ?database=NAME for another", instance.file)
+			return "", nil, fmt.Errorf("%s is already the default database; append ?database=NAME for another",
+				instance.file)
 		}
 		instance.file = file
 	}

@@ -118,7 +118,8 @@ func (s statement) at(index int) string {
 func (s statement) last() string { return s.at(len(s.tokens) - 1) }
 
 func (s statement) hasKeyword(keywords ...string) bool {
-	return slices.ContainsFunc(s.tokens, func(t token) bool { return t.kind == word && slices.Contains(keywords, t.text) })
+	matches := func(t token) bool { return t.kind == word && slices.Contains(keywords, t.text) }
+	return slices.ContainsFunc(s.tokens, matches)
 }
 
 // isInTrigger reports whether a semicolon after these tokens belongs to the body of a trigger.

@@ -1,5 +1,5 @@
-// Package sqlite replaces modernc.org/sqlite and github.com/glebarez/go-sqlite. It has the driver and the errors, but no
-// hooks or functions.
+// Package sqlite replaces modernc.org/sqlite and github.com/glebarez/go-sqlite. It has the driver and the errors, but
+// no hooks or functions.
 package sqlite
 
 import "coracle.dev/adapter/guest/sqlite"

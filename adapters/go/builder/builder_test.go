@@ -1,0 +1,208 @@
+package main
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const (
+	goMod   = "module example.com/app\n\ngo 1.22\n"
+	command = "package main\n\nfunc main() {}\n"
+	server  = "package main\n\nimport \"net/http\"\n\nfunc main() { http.ListenAndServe(\":80\", nil) }\n"
+)
+
+type files map[string]string
+
+// project writes files into a new directory. Loading it runs go list, but compiles nothing.
+func project(t *testing.T, contents files) request {
+	t.Helper()
+	t.Parallel()
+	r := request{Project: filepath.Join(t.TempDir(), "my äpp"), Output: t.TempDir(), Cache: t.TempDir()}
+	r.adapter, _ = filepath.Abs("..")
+
+	for name, content := range contents {
+		path := filepath.Join(r.Project, name)
+		err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o777), os.WriteFile(path, []byte(content), 0o666))
+		if err != nil {
+			t.Fatal(err)
+		}
+		r.Files = append(r.Files, name)
+	}
+	return r
+}
+
+func mustLoad(t *testing.T, r request) *program {
+	t.Helper()
+	p, err := r.findProgram(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+func expectError(t *testing.T, r request, isUnsupported bool, text string) {
+	t.Helper()
+	_, err := r.build()
+	if err == nil || !strings.Contains(err.Error(), text) || errors.As(err, new(unsupportedError)) != isUnsupported {
+		t.Errorf("got %#v, want %q (unsupported: %t)", err, text, isUnsupported)
+	}
+}
+
+func withImport(source, path string) string {
+	return strings.Replace(source, "\n\n", "\n\nimport _ \""+path+"\"\n", 1)
+}
+
+// withModule adds a dependency that needs no download.
+func withModule(path, source string, contents files) files {
+	contents["go.mod"] = goMod + "require " + path + " v1.0.0\nreplace " + path + " => ./_dependency\n"
+	contents["_dependency/go.mod"] = "module " + path + "\n"
+	contents["_dependency/source.go"] = source
+	return contents
+}
+
+func TestHTTPClientIsACommand(t *testing.T) {
+	outcome, err := project(t, files{"go.mod": goMod, "main.go": withImport(command, "net/http")}).build()
+	if err != nil || !outcome.Command {
+		t.Errorf("got %+v, %v", outcome, err)
+	}
+}
+
+func TestCommandOutsideTheRootNeedsABuildCommand(t *testing.T) {
+	expectError(t, project(t, files{"go.mod": goMod, "cmd/tool/main.go": command}), false, "app.wasm ./cmd/tool")
+}
+
+func TestOnlyServerBelowCmdIsSelected(t *testing.T) {
+	r := project(t, files{"go.mod": goMod, "cmd/a/a.go": command, "cmd/b/b.go": server, "example/c.go": server})
+	if name := mustLoad(t, r).name; name != "./cmd/b" {
+		t.Errorf("got %s", name)
+	}
+}
+
+func TestTwoServersNeedAnEntry(t *testing.T) {
+	r := project(t, files{"go.mod": goMod, "cmd/a/a.go": server, "cmd/b/b.go": server})
+	expectError(t, r, false, "./cmd/a, ./cmd/b")
+
+	r.Entry = "./cmd/b/b.go"
+	if name := mustLoad(t, r).name; name != "./cmd/b" {
+		t.Errorf("got %s", name)
+	}
+}
+
+func TestProjectNeedsNoGoMod(t *testing.T) {
+	if mustLoad(t, project(t, files{"main.go": "\uFEFF" + server})).startsServer == nil {
+		t.Error("found no server")
+	}
+}
+
+func TestFrameworkMayServe(t *testing.T) {
+	framework := "package web\n\nimport \"net/http\"\n\nfunc Run() { http.ListenAndServe(\":80\", nil) }\n"
+	r := project(t, withModule("example.com/web", framework, files{"main.go": withImport(command, "example.com/web")}))
+	if !mustLoad(t, r).mayServe() {
+		t.Error("found no server")
+	}
+}
+
+func TestSyntaxErrorHasItsLocation(t *testing.T) {
+	expectError(t, project(t, files{"go.mod": goMod, "main.go": server + "func {"}), false, "main.go:6:")
+}
+
+func TestTriggerNeedsItsHandler(t *testing.T) {
+	r := project(t, files{"go.mod": goMod, "main.go": server})
+	r.Crons = []string{"* * * * *"}
+	expectError(t, r, false, "func OnCron(")
+}
+
+func TestCgoIsUnsupported(t *testing.T) {
+	contents := files{"main.go": withImport(server, "example.com/c")}
+	r := project(t, withModule("example.com/c", "package c\n\nimport \"C\"\n", contents))
+	expectError(t, r, true, "example.com/c (imported at main.go:3) needs cgo")
+}
+
+func TestDatabaseServerIsUnsupported(t *testing.T) {
+	const driver = "github.com/lib/pq"
+	r := project(t, withModule(driver, "package pq\n", files{"main.go": withImport(server, driver)}))
+	expectError(t, r, true, "github.com/lib/pq (imported at main.go:3) needs sockets")
+}
+
+func TestSQLiteDriverIsReplaced(t *testing.T) {
+	const driver = "github.com/mattn/go-sqlite3"
+	source := withImport(server, driver)
+	requirement := goMod + "require " + driver + " v1.14.22\n"
+
+	for name, contents := range map[string]files{
+		"module":    {"go.mod": requirement, "main.go": source},
+		"workspace": {"go.work": "go 1.22\nuse ./api\n", "api/go.mod": requirement, "api/main.go": source},
+		"vendor": {
+			"go.mod": requirement, "main.go": source,
+			"vendor/modules.txt":         "# " + driver + " v1.14.22\n## explicit\n" + driver + "\n",
+			"vendor/" + driver + "/c.go": "package sqlite3\n",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			sources := mustLoad(t, project(t, contents)).find(driver).GoFiles
+			if !slices.Equal(sources, []string{"sqlite3.go"}) {
+				t.Errorf("got %v", sources)
+			}
+		})
+	}
+}
+
+func TestDriverIsRegisteredBeforeEveryPackage(t *testing.T) {
+	p := mustLoad(t, project(t, files{
+		"go.mod": goMod, "main.go": withImport(server, "example.com/app/store"),
+		"store/store.go": "package store\n\nimport _ \"database/sql\"\n",
+	}))
+	if err := p.importDriver(); err != nil {
+		t.Fatal(err)
+	}
+
+	p.packages = nil
+	if err := p.listPackages(); err != nil {
+		t.Fatal(err)
+	}
+	if imports := p.find("example.com/app/store").Imports; !slices.Contains(imports, p.driverPath()) {
+		t.Errorf("got %v", imports)
+	}
+}
+
+func TestWarningsNameTheirCause(t *testing.T) {
+	r := project(t, files{"go.mod": goMod, "main.go": server, "old.db": sqliteHeader, "more.go": `package main
+import "os/exec"
+func upgrade() { w.Hijack() }
+func (w wrapper) Hijack() { net.Dial() }
+func initDatabase() { open("sqlite", func() { exec("DELETE FROM a") }).
+	Exec("DROP TABLE a") }`})
+	p := mustLoad(t, r)
+
+	warnings := append(p.warnings(module("os/exec.(*Cmd).Start")), r.databaseWarnings(p)...)
+	causes := []string{"os/exec (imported at more.go:2)", "more.go:3: Hijack", "more.go:6: main runs again", "old.db"}
+	if !slices.EqualFunc(warnings, causes, strings.Contains) {
+		t.Errorf("got %q", warnings)
+	}
+}
+
+func TestDownloadedToolchainIsCopied(t *testing.T) {
+	r := project(t, files{"toolchain/bin/go": "binary"})
+	for range 2 {
+		tools := toolchain{GOMODCACHE: r.Project, GOROOT: filepath.Join(r.Project, "toolchain")}
+		if err := tools.leaveModuleCache(r.Cache); err != nil {
+			t.Fatal(err)
+		}
+		content, _ := os.ReadFile(tools.command)
+		if string(content) != "binary" || !strings.HasPrefix(tools.GOROOT, r.Cache) {
+			t.Errorf("got %q in %s", content, tools.GOROOT)
+		}
+	}
+}
+
+func TestOldToolchainExportsNoFunctions(t *testing.T) {
+	for version, expected := range map[string]bool{"go1.23.4": false, "go1.24rc1": true, "go1.26.3 X:nodwarf5": true} {
+		if tools := (toolchain{GOVERSION: version}); tools.exportsFunctions() != expected {
+			t.Errorf("%s: want %t", version, expected)
+		}
+	}
+}

@@ -1,0 +1,115 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+)
+
+var (
+	startupFunction = regexp.MustCompile(`^(main$|(?i:init|seed|setup|migrate))`)
+	repeatedWrite   = regexp.MustCompile(`(?i)\b(drop\s+table|delete\s+from|insert\s+into)\b`)
+	guardedWrite    = regexp.MustCompile(`(?i)\b(on\s+conflict|where|trigger)\b`)
+)
+
+// sources describes the app's own packages. It rests on syntax alone, and has the first occurrence of each finding.
+type sources struct {
+	syntaxError       error
+	onMessage, onCron *location
+	startsServer      *location
+	// startupWrite is an SQL statement that seems to run at startup, and is not idempotent.
+	startupWrite *location
+	namesSQLite  bool
+	// The keys of uses are "operand.Name" and ".Name".
+	imports, uses map[string]*location
+}
+
+// A location has a path relative to the project.
+type location struct {
+	path string
+	line int
+}
+
+func (l *location) String() string { return fmt.Sprintf("%s:%d", l.path, l.line) }
+
+// scan adds the findings of one file, which has the given name in messages.
+func (s *sources) scan(pkg *goPackage, path, name string) {
+	source, readErr := os.ReadFile(path)
+	files := token.NewFileSet()
+	file, parseErr := parser.ParseFile(files, name, source, parser.SkipObjectResolution)
+	if s.syntaxError == nil {
+		s.syntaxError = errors.Join(readErr, parseErr)
+	}
+	at := func(node ast.Node) *location { return &location{name, files.Position(node.Pos()).Line} }
+	record := func(table map[string]*location, key string, node ast.Node) {
+		if table[key] == nil {
+			table[key] = at(node)
+		}
+	}
+
+	ast.Inspect(file, func(node ast.Node) bool {
+		switch node := node.(type) {
+		case *ast.ImportSpec:
+			importPath, _ := strconv.Unquote(node.Path.Value)
+			record(s.imports, importPath, node)
+		case *ast.BasicLit:
+			s.namesSQLite = s.namesSQLite || node.Value == `"sqlite"` || node.Value == `"sqlite3"`
+		case *ast.FuncDecl:
+			if isExport := node.Recv == nil && pkg.Name == "main"; isExport && node.Name.Name == "OnMessage" {
+				s.onMessage = at(node)
+			} else if isExport && node.Name.Name == "OnCron" {
+				s.onCron = at(node)
+			}
+			if write := findStartupWrite(node); write != nil && s.startupWrite == nil {
+				s.startupWrite = at(write)
+			}
+			// Middleware forwards this method without needing it.
+			return node.Name.Name != "Hijack"
+		case *ast.SelectorExpr:
+			operand := ""
+			if identifier, ok := node.X.(*ast.Ident); ok {
+				operand = identifier.Name
+			}
+			record(s.uses, "."+node.Sel.Name, node)
+			record(s.uses, operand+"."+node.Sel.Name, node)
+			if s.startsServer == nil && isServerStart(pkg, operand, node.Sel.Name) {
+				s.startsServer = at(node)
+			}
+		}
+		return true
+	})
+}
+
+func isServerStart(pkg *goPackage, operand, name string) bool {
+	isServe := slices.Contains([]string{"ListenAndServe", "ListenAndServeTLS", "Serve", "ServeTLS"}, name)
+	return isServe && operand != "cgi" && operand != "fasthttp" && slices.Contains(pkg.Imports, "net/http")
+}
+
+func findStartupWrite(function *ast.FuncDecl) (write ast.Node) {
+	if !startupFunction.MatchString(function.Name.Name) {
+		return nil
+	}
+	ast.Inspect(function, func(node ast.Node) bool {
+		switch node := node.(type) {
+		case *ast.FuncLit:
+			// This is usually a handler.
+			return false
+		case *ast.BasicLit:
+			if write == nil && repeatedWrite.MatchString(node.Value) && !guardedWrite.MatchString(node.Value) {
+				write = node
+			}
+		case *ast.SelectorExpr:
+			if write == nil && node.Sel.Name == "DropTable" {
+				write = node
+			}
+		}
+		return true
+	})
+	return write
+}
