@@ -11,7 +11,10 @@ spec:
     metadata:
       labels:
         app: hello-python
+      annotations:
+        coracle.dev/requests-per-instance: "10000"
     spec:
+      enableServiceLinks: false
       containers:
         - name: hello-python
           image: registry.coracle.internal/default/hello-python:v1

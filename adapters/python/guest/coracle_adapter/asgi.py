@@ -89,7 +89,7 @@ class _Connection:
     async def _send_body(self, chunk: bytes, has_more: bool) -> None:
         try:
             # Nothing else would stop an endless stream in response to HEAD.
-            if has_more and not self._exchange.has_body:
+            if chunk and has_more and self._exchange.method == "HEAD":
                 raise DisconnectedError("failed to write the body: the response has none")
             await self._exchange.awrite(chunk)
         except DisconnectedError:

@@ -2,7 +2,7 @@
 
 import io
 import sys
-from collections.abc import Buffer, Callable
+from collections.abc import Callable
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import unquote
 from wsgiref.util import FileWrapper
@@ -11,6 +11,7 @@ from .exchange import UNKNOWN_CLIENT, Exchange
 from .streams import CHUNK_BYTES
 
 if TYPE_CHECKING:
+    from collections.abc import Buffer
     from wsgiref.types import WSGIApplication
 
     from _typeshed import OptExcInfo
@@ -86,7 +87,7 @@ class _Input(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: Buffer) -> int:
+    def readinto(self, buffer: "Buffer") -> int:
         view = memoryview(buffer)
         chunk = self._exchange.reader().read(min(len(view), CHUNK_BYTES))
         view[: len(chunk)] = chunk
