@@ -11,7 +11,10 @@ spec:
     metadata:
       labels:
         app: hello-js
+      annotations:
+        coracle.dev/requests-per-instance: "10000"
     spec:
+      enableServiceLinks: false
       containers:
         - name: hello-js
           image: registry.coracle.internal/default/hello-js:v1
