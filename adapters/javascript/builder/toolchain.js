@@ -23,8 +23,10 @@ export function cachedToolchain(cache) {
     console.error("Installing the JavaScript toolchain, once for all projects");
     for (const file of PACKAGE_FILES) fs.writeFileSync(join(directory, file), fs.readFileSync(join(ADAPTER, file)));
 
+    // The client has renamed this variable, which slows the start of Node.js.
+    const env = { NODE_EXTRA_CA_CERTS: process.env.CORACLE_EXTRA_CA_CERTS, ...process.env };
     // On Windows, npm is a batch file, which needs a shell.
-    const { status } = spawnSync(NPM_CI, { cwd: directory, shell: true, stdio: ["ignore", 2, 2] });
+    const { status } = spawnSync(NPM_CI, { cwd: directory, env, shell: true, stdio: ["ignore", 2, 2] });
     if (status !== 0) throw new BuildError("failed to install the JavaScript toolchain: `npm ci` failed");
   });
 }

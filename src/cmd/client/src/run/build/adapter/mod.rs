@@ -8,7 +8,7 @@ mod project_files;
 
 use std::{
     collections::BTreeMap,
-    fs,
+    env, fs,
     path::{Path, PathBuf},
 };
 
@@ -116,7 +116,14 @@ fn builder(dir: &Path, adapter: Adapter, adapters: &Path) -> Step {
     let root = adapters.join(adapter.name());
     let path = |relative: &str| root.join(relative).to_string_lossy().into_owned();
     match adapter {
-        Adapter::JavaScript => Step::new(dir, "node", &[&path("builder/main.js")], INSTALL_NODE),
+        Adapter::JavaScript => {
+            let mut step = Step::new(dir, "node", &[&path("builder/main.js")], INSTALL_NODE);
+            // Node.js would parse all CAs at each start, for longer than an edit takes. Only the builder's npm needs them.
+            if let Some(file) = env::var_os("NODE_EXTRA_CA_CERTS") {
+                step.command.env_remove("NODE_EXTRA_CA_CERTS").env("CORACLE_EXTRA_CA_CERTS", file);
+            }
+            step
+        }
         Adapter::Python => Step::new(dir, PYTHON, &["-I", "-B", &path("builder/main.py")], INSTALL_PYTHON),
         Adapter::Go => {
             let mut step = Step::new(dir, "go", &["run", "-C", &root.to_string_lossy(), "./builder"], INSTALL_GO);
