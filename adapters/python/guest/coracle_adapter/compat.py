@@ -9,7 +9,9 @@ import pkgutil
 import sys
 from collections.abc import Callable
 from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any
 
 from . import hooks
 
@@ -26,6 +28,7 @@ def install() -> None:
     vars(inspect).update(getargspec=_getargspec)
     for name in ("Callable", "Iterable", "Mapping", "MutableMapping", "MutableSet", "Sequence"):
         setattr(collections, name, getattr(collections.abc, name))
+    sys.meta_path.append(_LegacyFinderUpgrade())
 
     for name, function in _SERVER_FUNCTIONS.items():
         module = sys.modules[name] = ModuleType(name)
@@ -36,6 +39,20 @@ def install() -> None:
     hooks.after_import("quart", lambda module: setattr(module.Quart, "run", _do_not_serve))
     hooks.after_import("bottle", lambda module: setattr(module, "run", _do_not_serve))
     hooks.after_import("werkzeug.serving", lambda module: setattr(module, "run_simple", _do_not_serve))
+
+
+class _LegacyFinderUpgrade:
+    """Adds `find_spec` to the finders after it that have only `find_module`, as in six 1.15 and urllib3 1.25."""
+
+    def find_spec(self, name: str, path: object, target: object = None) -> None:
+        for kind in map(type, sys.meta_path):
+            if hasattr(kind, "find_module") and not hasattr(kind, "find_spec"):
+                setattr(kind, "find_spec", _find_legacy_spec)  # noqa: B010
+
+
+def _find_legacy_spec(finder: Any, name: str, path: object, target: object = None) -> ModuleSpec | None:
+    loader = finder.find_module(name, path)
+    return importlib.util.spec_from_loader(name, loader) if loader else None
 
 
 def _do_not_serve(*_args: object, **_kwargs: object) -> None:
