@@ -138,3 +138,14 @@ class AsgiTest(unittest.TestCase):
 
         self.assertFalse(call.body.is_finished)
         self.assertIn("returned before completing", call.log)
+
+    def test_error_raised_out_of_its_group_is_logged(self) -> None:
+        async def app(scope: Any, receive: Any, send: Any) -> None:
+            error = ValueError("in a task")
+            error.__context__ = BaseExceptionGroup("tasks", [error])
+            raise error
+
+        call = Call(app)
+
+        self.assertEqual(call.status, 500)
+        self.assertIn("ValueError: in a task", call.log)

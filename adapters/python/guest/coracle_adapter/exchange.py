@@ -129,7 +129,12 @@ class DisconnectedError(ConnectionError):
     """The client no longer receives the response."""
 
 
-def _is_disconnect(error: BaseException | None) -> bool:
+def _is_disconnect(error: BaseException | None, outer: tuple[int, ...] = ()) -> bool:
+    # An exception that is raised again out of its group has that group as its context.
+    if error is None or id(error) in outer:
+        return False
+
+    outer = (*outer, id(error))
     if isinstance(error, BaseExceptionGroup):
-        return all(map(_is_disconnect, error.exceptions))
-    return error is not None and (isinstance(error, DisconnectedError) or _is_disconnect(error.__context__))
+        return all(_is_disconnect(member, outer) for member in error.exceptions)
+    return isinstance(error, DisconnectedError) or _is_disconnect(error.__context__, outer)
