@@ -37,6 +37,8 @@ pub const POD_NAME: &str = "POD_NAME";
 pub const VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
 /// The container port of a server.
 pub const DEFAULT_PORT: u16 = 8080;
+/// An adapter loads the app during each probe, which takes seconds on a slow or busy node.
+const LOAD_TIMEOUT_SECONDS: u32 = 30;
 
 /// The options of `coracle run` that shape the objects. The skipped fields come from the project file.
 #[derive(Debug, Clone, Args)]
@@ -119,6 +121,9 @@ pub struct WorkloadOptions {
     pub(super) exclude: Vec<glob::Pattern>,
     #[arg(skip)]
     pub(super) service_links: Option<bool>,
+    /// Whether the build has put the app into an adapter.
+    #[arg(skip)]
+    pub(super) is_adapted: bool,
     /// Whether an app that is no server ignores `health`. `coracle init` sets the key before the kind is known.
     #[arg(skip)]
     pub(super) is_health_optional: bool,
@@ -359,6 +364,9 @@ impl WorkloadOptions {
         }
         if let Some(path) = &self.health {
             container["startupProbe"] = rollout::startup_probe(path, kind.scheme());
+            if self.is_adapted {
+                container["startupProbe"]["timeoutSeconds"] = LOAD_TIMEOUT_SECONDS.into();
+            }
         }
         if kind == Kind::TcpServer {
             container["readinessProbe"] = json!({"tcpSocket": {"port": kind.scheme()}, "periodSeconds": 1});

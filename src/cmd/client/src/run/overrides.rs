@@ -91,6 +91,7 @@ impl WorkloadOptions {
 
     /// Adds the defaults of an app that runs in an adapter.
     pub(super) fn add_adapter_defaults(&mut self) {
+        self.is_adapted = true;
         self.health.get_or_insert_with(|| ADAPTER_HEALTH_PATH.to_owned());
         self.service_links.get_or_insert(false);
         self.annotation.insert(0, (REQUESTS_PER_INSTANCE.to_owned(), ADAPTER_REQUESTS_PER_INSTANCE.to_owned()));

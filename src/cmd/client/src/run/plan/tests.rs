@@ -110,6 +110,25 @@ fn every_setting_of_the_template_changes_the_revision() {
 }
 
 #[test]
+fn adapted_app_reuses_instances_and_has_a_probe_unless_its_file_differs() {
+    let settings = |file| {
+        let Plan { name, mut options, .. } = plan(file, "").unwrap();
+        options.add_adapter_defaults();
+        let target = Target { namespace: "default".to_owned(), name };
+        let objects = options.workload(Kind::Http, &target, "image", "secret", &[], &Existing::default()).objects;
+        let template = &objects.last().unwrap()["spec"]["template"];
+        json!([
+            template["metadata"]["annotations"]["coracle.dev/requests-per-instance"],
+            template["spec"]["enableServiceLinks"],
+            template["spec"]["containers"][0]["startupProbe"]["httpGet"]["path"],
+        ])
+    };
+
+    assert_eq!(settings(""), json!(["10000", false, "/.well-known/coracle/health"]));
+    assert_eq!(settings("requests_per_instance = 1\nservice_links = true\nhealth = '/'"), json!(["1", true, "/"]));
+}
+
+#[test]
 fn health_of_a_job_is_an_error_only_as_a_flag() {
     assert!(plan("health = '/'", "").unwrap().options.check_health(Kind::Job).is_ok());
     assert!(plan("", "--health /").unwrap().options.check_health(Kind::Job).is_err());
