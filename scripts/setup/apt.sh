@@ -148,16 +148,16 @@ etcd_tools() {
     fi
 }
 
-# Debian 12 has Go 1.19, which cannot target wasip1. Debian 13's is statically linked, so it runs there too.
+# The Go adapter needs 1.24, and Debian 12 has 1.19. Debian 13's is statically linked, so it runs there too.
 go_toolchain() {
     [ ! -x .tools/go/bin/go ] || return 0
-    go tool dist list 2>/dev/null | grep -x wasip1/wasm >/dev/null && return
+    go list -f '{{context.ReleaseTags}}' runtime 2>/dev/null | grep -w go1.24 >/dev/null && return
     if has_conda; then
         conda_create .tools/go go-nocgo
         return
     fi
 
-    has_apt || fail "please install Go 1.22 or later"
+    has_apt || fail "please install Go 1.24 or later"
     if [ -n "$(debian_mirror)" ]; then private_apt trixie "$(dpkg --print-architecture)"; else private_apt; fi
     local version
     version=$(apt-cache "${apt[@]}" pkgnames golang-1. | sed -n 's/^golang-\([0-9.]*\)-go$/\1/p' | sort -V | tail -n 1)

@@ -152,7 +152,7 @@ fn exception_is_logged_with_its_line(app: &App, address: SocketAddr) {
     assert_eq!(get(address, "/api/version"), "first");
 
     let Language { source, line_separator, .. } = app.language;
-    let line = 1 + app.read_source().lines().position(|line| line.contains(CRASH)).expect("the line that throws");
+    let line = 1 + app.read(source).lines().position(|line| line.contains(CRASH)).expect("the line that throws");
     let location = format!("{source}{line_separator}{line}");
     wait_until(|| app.output(&["logs"]), |log| log.contains(CRASH) && log.contains(&location));
 }
@@ -178,7 +178,7 @@ fn tick_has_its_scheduled_time(app: &App) {
 
 fn edit_keeps_the_rows_and_the_secret(app: &App, old_address: SocketAddr) -> SocketAddr {
     let before = notes(old_address);
-    app.edit("\"first\"", "\"second\"");
+    app.edit(app.language.source, "\"first\"", "\"second\"");
     let address = app.deploy();
 
     // The node's proxy may not have left the old Pod yet.
@@ -188,13 +188,15 @@ fn edit_keeps_the_rows_and_the_secret(app: &App, old_address: SocketAddr) -> Soc
     address
 }
 
+/// The app's top-level code throws without the variable. Unlike an edit of the source, this needs no compilation.
 fn version_that_fails_to_load_replaces_nothing(app: &App, address: SocketAddr) {
-    app.edit("\"second\"", "\"third\"");
-    app.edit("TOKEN", "MISSPELT");
+    app.edit("coracle.toml", "QUOTE_URL", "MISSPELT");
     let (_, stderr) = expect_exit(1, &mut app.deploy_command());
-    assert!(stderr.contains("MISSPELT"), "the cause is missing from:\n{stderr}");
+    // An earlier warning also names the variable.
+    let (_, rollout) = stderr.split_once("Starting ").unwrap_or_default();
+    assert!(rollout.contains("QUOTE_URL"), "the cause is missing from:\n{stderr}");
 
-    assert_eq!(get(address, "/api/version"), "second");
+    assets_and_outgoing_call_work(address);
     assert_eq!(create(address, "after a failure")["id"], 5);
 }
 
@@ -250,14 +252,14 @@ impl App {
         address(&expect_exit(0, &mut self.deploy_command()).0)
     }
 
-    fn read_source(&self) -> String {
-        fs::read_to_string(self.project.join(self.language.source)).expect("read source")
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.project.join(file)).expect("read file")
     }
 
-    fn edit(&self, from: &str, to: &str) {
-        let source = self.read_source();
-        assert!(source.contains(from), "{} lacks {from}", self.language.source);
-        fs::write(self.project.join(self.language.source), source.replace(from, to)).expect("write source");
+    fn edit(&self, file: &str, from: &str, to: &str) {
+        let text = self.read(file);
+        assert!(text.contains(from), "{file} lacks {from}");
+        fs::write(self.project.join(file), text.replace(from, to)).expect("write file");
     }
 }
 

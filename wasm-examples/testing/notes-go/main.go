@@ -18,6 +18,7 @@ const version = "first"
 
 var (
 	authorization = "Bearer " + mustGetenv("TOKEN")
+	quoteURL      = mustGetenv("QUOTE_URL")
 	db            *sql.DB
 
 	errInvalidNote = errors.New("text must have 1 to 200 characters")
@@ -145,7 +146,7 @@ func createNote(w http.ResponseWriter, r *http.Request) error {
 }
 
 func quote(w http.ResponseWriter, _ *http.Request) error {
-	response, err := http.Get(os.Getenv("QUOTE_URL"))
+	response, err := http.Get(quoteURL)
 	if err != nil {
 		return err
 	}

@@ -14,6 +14,7 @@ from flask import Flask, Response, abort, request
 
 VERSION = "first"
 AUTHORIZATION = "Bearer " + os.environ["TOKEN"]
+QUOTE_URL = os.environ["QUOTE_URL"]
 
 Row = dict[str, Any]
 
@@ -62,7 +63,7 @@ def create_note() -> tuple[Row, int]:
 
 @app.get("/api/quote")
 def quote() -> str:
-    return requests.get(os.environ["QUOTE_URL"], timeout=30).text
+    return requests.get(QUOTE_URL, timeout=30).text
 
 
 @app.get("/api/events")

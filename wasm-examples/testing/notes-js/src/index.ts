@@ -4,10 +4,10 @@ import { Hono } from "hono";
 import { bearerAuth } from "hono/bearer-auth";
 import { streamSSE } from "hono/streaming";
 import { validator } from "hono/validator";
-import { z } from "zod";
+import * as z from "zod";
 
 const VERSION = "first";
-const { TOKEN: token } = z.object({ TOKEN: z.string() }).parse(process.env);
+const { TOKEN, QUOTE_URL } = z.object({ TOKEN: z.string(), QUOTE_URL: z.string() }).parse(process.env);
 
 const Draft = z.object({ text: z.string().min(1).max(200) });
 const validDraft = validator("json", (body, c) => Draft.safeParse(body).data ?? c.text("invalid note", 400));
@@ -16,7 +16,7 @@ function insert(env: Env, draft: z.infer<typeof Draft>) {
   return env.DB.prepare("INSERT INTO notes (text) VALUES (?) RETURNING id, text").bind(draft.text).first();
 }
 
-const app = new Hono<{ Bindings: Env & { QUOTE_URL: string } }>().basePath("/api");
+const app = new Hono<{ Bindings: Env }>().basePath("/api");
 
 app.get("/notes", async (c) => {
   const { results } = await c.env.DB.prepare("SELECT id, text FROM notes ORDER BY id").all();
@@ -28,12 +28,12 @@ app.get("/notes/:id", async (c) => {
   return note ? c.json(note) : c.notFound();
 });
 
-app.post("/notes", bearerAuth({ token }), validDraft, async (c) => {
+app.post("/notes", bearerAuth({ token: TOKEN }), validDraft, async (c) => {
   return c.json(await insert(c.env, c.req.valid("json")), 201);
 });
 
 app.get("/quote", async (c) => {
-  const response = await fetch(c.env.QUOTE_URL);
+  const response = await fetch(QUOTE_URL);
   return c.text(await response.text());
 });
 

@@ -33,10 +33,11 @@ async fn handle(request: Request) -> impl spin_sdk::http::IntoResponse {
 
 fn app() -> Router {
     let authorization = format!("Bearer {}", env::var("TOKEN").expect("TOKEN is not set"));
+    let quote_url = env::var("QUOTE_URL").expect("QUOTE_URL is not set");
     Router::new()
         .route("/api/notes", get(list_notes).post(move |headers, body| create_note(authorization, headers, body)))
         .route("/api/notes/{id}", get(get_note))
-        .route("/api/quote", get(quote))
+        .route("/api/quote", get(move || quote(quote_url)))
         .route("/api/events", get(events))
         .route("/api/version", get(VERSION))
         .route("/api/crash", get(crash))
@@ -104,8 +105,8 @@ async fn create_note(authorization: String, headers: HeaderMap, body: Bytes) -> 
     Ok((StatusCode::CREATED, Json(draft.insert().await.map_err(internal)?)).into_response())
 }
 
-async fn quote() -> Result<Body, Failure> {
-    let response = spin_sdk::http::get(env::var("QUOTE_URL").map_err(internal)?).await.map_err(internal)?;
+async fn quote(url: String) -> Result<Body, Failure> {
+    let response = spin_sdk::http::get(url).await.map_err(internal)?;
     Ok(Body::new(response.into_body()))
 }
 
