@@ -144,7 +144,10 @@ function annotate(project, code, sourceMap, modules) {
   const lines = [];
   let module = ROOT_MODULE;
   for (const [index, text] of code.trimEnd().split("\n").entries()) {
-    const [, source, line] = mappings[index]?.[0] ?? [];
+    // esbuild repeats the previous line's mapping in the indentation.
+    const segments = mappings[index] ?? [];
+    const indentation = text.search(/\S/);
+    const [, source, line] = segments.find(([column]) => column >= indentation) ?? segments[0] ?? [];
     if (source !== undefined && line !== undefined) {
       lines.push({ text, module, origin: { file: files[source] ?? module, line } });
     } else if (text.startsWith("// ") && Object.hasOwn(modules, text.slice(3))) {
