@@ -75,7 +75,9 @@ func (c *connection) QueryContext(ctx context.Context, script string, args []dri
 }
 
 // runScript returns the script's statements and the rows of the last one.
-func (c *connection) runScript(ctx context.Context, script string, args []driver.NamedValue) ([]statement, rows, error) {
+func (c *connection) runScript(
+	ctx context.Context, script string, args []driver.NamedValue,
+) ([]statement, rows, error) {
 	var output rows
 	statements := split(script)
 	arguments := arguments{all: args}
