@@ -15,6 +15,7 @@ use super::{
     Target, autoscaler,
     mounts::{MountOptions, file_content},
     overrides::variable_env,
+    project::Adapter,
     rollout,
 };
 use crate::{
@@ -121,9 +122,9 @@ pub struct WorkloadOptions {
     pub(super) exclude: Vec<glob::Pattern>,
     #[arg(skip)]
     pub(super) service_links: Option<bool>,
-    /// Whether the build has put the app into an adapter.
+    /// The adapter that the build has put the app into.
     #[arg(skip)]
-    pub(super) is_adapted: bool,
+    pub(super) adapter: Option<Adapter>,
     /// Whether an app that is no server ignores `health`. `coracle init` sets the key before the kind is known.
     #[arg(skip)]
     pub(super) is_health_optional: bool,
@@ -183,7 +184,7 @@ impl WorkloadOptions {
             Some(Command) if !self.triggers.is_empty() => "`triggers` need a handler, and this app is a command",
             None => return Ok(if self.job { Kind::Job } else { Kind::Http }),
             Some(Http | Events) if self.job => "--job needs a command, and this app is a handler",
-            Some(Http) if self.arguments.is_empty() => return Ok(Kind::Http),
+            Some(Http) if self.arguments.is_empty() || self.adapter == Some(Adapter::Go) => return Ok(Kind::Http),
             Some(Http) => "an HTTP component takes no arguments; configure it with --env",
             Some(Events) if is_exposed || self.port.is_some() => {
                 "--port, --node-port, --port-forward and --host need a server, and this app has no HTTP handler"
@@ -364,7 +365,7 @@ impl WorkloadOptions {
         }
         if let Some(path) = &self.health {
             container["startupProbe"] = rollout::startup_probe(path, kind.scheme());
-            if self.is_adapted {
+            if self.adapter.is_some() {
                 container["startupProbe"]["timeoutSeconds"] = LOAD_TIMEOUT_SECONDS.into();
             }
         }

@@ -350,8 +350,8 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
     let finished = Instant::now();
     let unusable = |reason: &str| Err(CliError::Usage(reason.to_owned()));
     let assets = static_files(&options);
-    if matches!(built, Built::Adapted(_)) {
-        options.add_adapter_defaults();
+    if let Built::Adapted(_, adapter) = built {
+        options.add_adapter_defaults(adapter);
     }
 
     let (image, exports) = match (built, assets) {
@@ -366,7 +366,7 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
             let artifact = Box::new(Artifact::from_assets(&assets)?);
             (Image::Built { output: assets.directory, artifact }, Some(images::Kind::Http))
         }
-        (Built::File(output) | Built::Adapted(output), assets) => {
+        (Built::File(output) | Built::Adapted(output, _), assets) => {
             let mut artifact = Artifact::from_path(&output)?;
             if !options.triggers.is_empty() && artifact.app.is_some() {
                 return unusable("a Spin application declares its triggers in spin.toml, not in coracle.toml");

@@ -4,7 +4,10 @@ use std::{num::NonZeroU16, path::PathBuf, sync::Arc};
 
 use serde_json::json;
 
-use super::manifests::{VARIABLE_PREFIX, WorkloadOptions};
+use super::{
+    manifests::{VARIABLE_PREFIX, WorkloadOptions},
+    project::Adapter,
+};
 use crate::{
     CliError, env_file,
     migrations::Migrations,
@@ -90,8 +93,8 @@ impl WorkloadOptions {
     }
 
     /// Adds the defaults of an app that runs in an adapter.
-    pub(super) fn add_adapter_defaults(&mut self) {
-        self.is_adapted = true;
+    pub(super) fn add_adapter_defaults(&mut self, adapter: Adapter) {
+        self.adapter = Some(adapter);
         self.health.get_or_insert_with(|| ADAPTER_HEALTH_PATH.to_owned());
         self.service_links.get_or_insert(false);
         self.annotation.insert(0, (REQUESTS_PER_INSTANCE.to_owned(), ADAPTER_REQUESTS_PER_INSTANCE.to_owned()));

@@ -80,7 +80,7 @@ pub enum Built {
     /// The Wasm binary or the Spin manifest to package.
     File(PathBuf),
     /// The [`images::package::Contents`] of an app that runs in an adapter.
-    Adapted(PathBuf),
+    Adapted(PathBuf, Adapter),
     /// An image reference, which needs no build.
     Reference(String),
     /// Static files without a handler.
@@ -102,7 +102,7 @@ pub async fn build(project: &Project, name: &str, options: &WorkloadOptions) -> 
         }
         Project::Adapted { dir, adapter, entry } => {
             return match adapter::build(dir, *adapter, entry.as_deref(), name, options).await? {
-                Some(contents) => Ok(Built::Adapted(contents)),
+                Some(contents) => Ok(Built::Adapted(contents, *adapter)),
                 None => Ok(Built::File(build_go_command(dir).await?)),
             };
         }

@@ -113,7 +113,7 @@ fn every_setting_of_the_template_changes_the_revision() {
 fn adapted_app_reuses_instances_and_has_a_probe_unless_its_file_differs() {
     let settings = |file| {
         let Plan { name, mut options, .. } = plan(file, "").unwrap();
-        options.add_adapter_defaults();
+        options.add_adapter_defaults(Adapter::Python);
         let target = Target { namespace: "default".to_owned(), name };
         let objects = options.workload(Kind::Http, &target, "image", "secret", &[], &Existing::default()).objects;
         let template = &objects.last().unwrap()["spec"]["template"];
