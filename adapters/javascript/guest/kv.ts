@@ -26,8 +26,6 @@ interface ListResult {
 }
 
 const MAX_LIST_LIMIT = 1000;
-/** The store has no conditional delete, so a key is deleted only long after its expiration, when it is out of use. */
-const DELETE_AFTER_SECONDS = 24 * 60 * 60;
 
 const READERS: Record<string, (bytes: Uint8Array<ArrayBuffer>) => unknown> = {
   text: (bytes) => new TextDecoder().decode(bytes),
@@ -79,8 +77,6 @@ export class KVNamespace {
     for (const name of names.sort()) {
       const entry = this.#read(name);
       if (!entry) continue;
-      if (secondsSinceExpiration(entry) > DELETE_AFTER_SECONDS) this.#call("DELETE", (bucket) => bucket.delete(name));
-      if (secondsSinceExpiration(entry) >= 0) continue;
 
       const last = keys[limit - 1];
       if (last) return { keys, list_complete: false, cursor: btoa(encodeURIComponent(last.name)), cacheStatus: null };
@@ -96,13 +92,15 @@ export class KVNamespace {
       throw new TypeError('Unknown response type. Possible types are "text", "arrayBuffer", "json", and "stream".');
 
     const entry = this.#read(key);
-    if (!entry || secondsSinceExpiration(entry) >= 0) return { value: null, metadata: null };
+    if (!entry) return { value: null, metadata: null };
     return { value: read(entry.value), metadata: entry.metadata ?? null };
   }
 
+  /** An expired entry is hidden but not deleted: without a conditional delete, that could undo a concurrent `put`. */
   #read(key: string): Entry | undefined {
     const stored = this.#call("GET", (bucket) => bucket.get(checkKey(key)));
-    return stored && decodeEntry(stored);
+    const entry = stored && decodeEntry(stored);
+    return entry?.expiration !== undefined && entry.expiration <= Date.now() / 1000 ? undefined : entry;
   }
 
   /** Backends differ in the order of their pages, and Redis can repeat a key. */
@@ -154,9 +152,4 @@ function expirationOf({ expiration, expirationTtl }: PutOptions): number | undef
     `KV PUT failed: 400 Invalid expiration of ${expiration}. ` +
       "Please specify integer greater than the current number of seconds since the UNIX epoch.",
   );
-}
-
-/** Negative while the entry is valid. */
-function secondsSinceExpiration({ expiration }: Entry): number {
-  return Date.now() / 1000 - (expiration ?? Number.POSITIVE_INFINITY);
 }

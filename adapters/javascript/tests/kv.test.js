@@ -50,18 +50,27 @@ test("a value that looks like a stored entry is returned unchanged", async () =>
   assert.equal(await kv.get("key"), SAMPLE_V1);
 });
 
-test("an expired key is hidden, and list deletes it a day later", async (context) => {
+test("an expired key is hidden", async (context) => {
   await kv.put("key", "value", { expirationTtl: 60 });
-  let now = Date.now() + 62_000;
+  const now = Date.now() + 62_000;
   context.mock.method(Date, "now", () => now);
 
   assert.equal(await kv.get("key"), null);
   assert.deepEqual((await kv.list()).keys, []);
-  assert.equal(stored.size, 1);
+});
 
-  now += 86_400_000;
+test("list keeps a value that another instance puts over an expired one", async (context) => {
+  await kv.put("key", "old", { expirationTtl: 60 });
+  const now = Date.now() + 365 * 86_400_000;
+  context.mock.method(Date, "now", () => now);
+  context.mock.method(bucket, "get", (/** @type {string} */ key) => {
+    const value = stored.get(key);
+    stored.set(key, new TextEncoder().encode("new"));
+    return value;
+  });
+
   await kv.list();
-  assert.equal(stored.size, 0);
+  assert.equal(storedText("key"), "new");
 });
 
 test("list pages through a prefix in order", async () => {
