@@ -61,3 +61,9 @@ test("an empty HMAC key is rejected", async () => {
   const algorithm = { name: "HMAC", hash: "SHA-256" };
   await assert.rejects(guest.importKey("raw", bytes(0), algorithm, false, ["sign"]), { name: "DataError" });
 });
+
+test("a derivation without a length is rejected instead of giving an empty hash", async () => {
+  const key = await guest.importKey("raw", bytes(5), "PBKDF2", false, ["deriveBits"]);
+  const algorithm = { name: "PBKDF2", hash: "SHA-256", salt: bytes(1), iterations: 1 };
+  await assert.rejects(guest.deriveBits(algorithm, key, null), { name: "OperationError" });
+});

@@ -100,3 +100,16 @@ test("an unavailable locale is reported once", (context) => {
   assert.equal(warn.mock.callCount(), 1);
   assert.match(warn.mock.calls[0]?.arguments[0], /ignores the locale de/);
 });
+
+test("a status without a body drops the one that it is given", () => {
+  const response = new guest.Response("{}", { status: 204 });
+  assert.deepEqual([response.status, response.body], [204, null]);
+});
+
+test("a redirect encodes its URL and converts its status as in Node.js", () => {
+  const [actual, expected] = [guest.Response, Response].map((Class) => {
+    const { status, headers } = Class.redirect("https://bücher.example/a b?q=é", /** @type {any} */ ("301"));
+    return [status, headers.get("location")];
+  });
+  assert.deepEqual(actual, expected);
+});

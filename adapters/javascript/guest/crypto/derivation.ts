@@ -4,8 +4,10 @@ import { type Bytes, concat, toBytes } from "../web/bytes.ts";
 import { hmac } from "./hmac.ts";
 import { hashName, type Parameters } from "./keys.ts";
 
-export async function derive(parameters: Parameters, secret: Bytes, bits: number): Promise<Bytes> {
-  if (!(bits >= 0 && bits % 8 === 0)) throw new DOMException("the length is not a multiple of 8", "OperationError");
+export async function derive(parameters: Parameters, secret: Bytes, bits: number | null): Promise<Bytes> {
+  if (bits === null || !(bits >= 0 && bits % 8 === 0)) {
+    throw new DOMException("the length is not a multiple of 8", "OperationError");
+  }
   const nextBlock = await (parameters.name === "PBKDF2" ? pbkdf2 : hkdf)(parameters, secret);
 
   const blocks: Bytes[] = [];

@@ -46,7 +46,7 @@ export const secretKeyMethods = {
     return keys.importSecret(bytes, parameters, ...options);
   },
 
-  async deriveBits(algorithm: Algorithm, key: CryptoKey, bits: number) {
+  async deriveBits(algorithm: Algorithm, key: CryptoKey, bits: number | null) {
     return (await deriveFrom(algorithm, key, "deriveBits", bits)).buffer;
   },
 
@@ -81,7 +81,7 @@ async function authenticate(key: CryptoKey, usage: KeyUsage, data: BufferSource)
   return (await hmac(keys.hashName(key.algorithm), secret))(message);
 }
 
-function deriveFrom(algorithm: Algorithm, key: CryptoKey, usage: KeyUsage, bits: number): Promise<Bytes> {
+function deriveFrom(algorithm: Algorithm, key: CryptoKey, usage: KeyUsage, bits: number | null): Promise<Bytes> {
   const parameters = keys.normalize(algorithm);
   if (!keys.DERIVATION_ALGORITHMS.includes(parameters.name)) throw keys.unsupported(usage, parameters.name);
   return derive(parameters, keys.secretFor(key, parameters.name, usage), bits);

@@ -38,11 +38,9 @@ export class Response extends Body {
     }
 
     if (body === undefined || body === null) return;
-    if (this.#status === 200 || !NULL_BODY_STATUSES.includes(this.#status)) {
-      setContent(this, extractContent(body, this.#headers));
-    } else if (body !== "") {
-      throw new TypeError(`a response with status ${this.#status} cannot have a body`);
-    }
+    // The standard throws here, but apps for Bun and Hono's Node.js server return `c.json({}, 204)` after a write.
+    if (this.#status !== 200 && NULL_BODY_STATUSES.includes(this.#status)) return;
+    setContent(this, extractContent(body, this.#headers));
   }
 
   static json(data: unknown, init?: ResponseInit): Response {
@@ -57,8 +55,9 @@ export class Response extends Body {
   }
 
   static redirect(url: string | URL, status = 302): Response {
-    if (!REDIRECT_STATUSES.includes(status)) throw new RangeError(`invalid redirect status ${status}`);
-    return new Response(null, { status, headers: { location: String(url) } });
+    if (!REDIRECT_STATUSES.includes(Number(status))) throw new RangeError(`invalid redirect status ${status}`);
+    const target = String(url);
+    return new Response(null, { status, headers: { location: URL.canParse(target) ? new URL(target).href : target } });
   }
 
   static error(): Response {
