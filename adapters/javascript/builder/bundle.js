@@ -8,6 +8,8 @@ import { BuildError, UnsupportedError } from "./errors.js";
 import { displayName, isSource, ROOT_MODULE } from "./project.js";
 import { substitutionsPlugin } from "./resolve.js";
 
+const IMPORTABLE_FILES = "a plain import gives a .css, .html, .sql or .txt file as a string, and a .bin file as bytes";
+
 /**
  * @typedef {object} Line A line of the bundle.
  * @property {string} text
@@ -47,7 +49,7 @@ export async function bundle(project) {
       target: "firefox140",
       // Every literal that can have `\p{...}` becomes a call of `RegExp`. esbuild's own test misses one in a class.
       supported: { "dynamic-import": false, "regexp-sticky-and-unicode-flags": false, "regexp-set-notation": false },
-      loader: { ".js": "jsx", ".html": "text", ".txt": "text", ".sql": "text" },
+      loader: { ".js": "jsx", ".css": "text", ".html": "text", ".txt": "text", ".sql": "text" },
       define: definitions(project),
       inject: ["coracle:globals"],
       keepNames: true,
@@ -108,6 +110,12 @@ function loadersPlugin(project) {
       build.onLoad({ filter: /\.bin$/, namespace: "file" }, ({ path }) => {
         const bytes = `Uint8Array.from(atob("${readFileSync(path, "base64")}"), (byte) => byte.charCodeAt(0))`;
         return { contents: `export default ${bytes}.buffer;` };
+      });
+
+      // esbuild ignores Vite's suffixes, so it would run a script that the app wants as a string.
+      build.onResolve({ filter: /\?(?:raw|url|inline|worker)\b/ }, ({ path }) => {
+        if (/\.(?:css|html|sql|txt)\?raw$/.test(path)) return undefined;
+        return { errors: [{ text: `the import ${path} needs Vite: ${IMPORTABLE_FILES}` }] };
       });
 
       // `import.meta.main` is true only in the entry module.
@@ -180,6 +188,8 @@ function toBuildError(errors) {
 /** @param {import("esbuild").Message} message */
 function formatMessage({ text, location }) {
   const cause = text.replace(/^[A-Z](?=[a-z])/, (letter) => letter.toLowerCase());
-  const hint = /^Could not resolve "[^./]/.test(text) ? ": add its package to package.json" : "";
+  let hint = "";
+  if (/^Could not resolve "[^./]/.test(text)) hint = ": add its package to package.json";
+  if (text.startsWith("No loader is configured")) hint = `: wrangler's rules do not apply; ${IMPORTABLE_FILES}`;
   return location ? `${displayName(location.file)}:${location.line}: ${cause}${hint}` : cause;
 }

@@ -19,6 +19,11 @@ const UNAVAILABLE = [
   ],
   [/\bWebAssembly\.\w/, "uses WebAssembly, which the engine does not have"],
   [/\b(?:Bun|Deno)\.\w/, "uses an API of Bun or Deno, of which only Bun.serve and Bun.env are available"],
+  [
+    // This is esbuild's name for the value of `import.meta`.
+    /\bdefine_import_meta_default\.env\??\.(?!(?:MODE|PROD|DEV|SSR)\b)/,
+    "reads a variable of import.meta.env, which is undefined: use process.env",
+  ],
   [/\bgetConnInfo\d*\(/, "calls getConnInfo, which has no address: read X-Forwarded-For behind an ingress"],
 ];
 

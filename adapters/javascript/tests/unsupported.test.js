@@ -140,3 +140,29 @@ test("a dependency's dynamic import of sockets is a warning", async () => {
 
   assert.match(warnings.join(), /^index.ts:2 imports library, which needs cloudflare:sockets/);
 });
+
+test("a style sheet is imported as a string, also with ?raw", async () => {
+  const { app, warnings } = await load({
+    "index.ts": 'import "./a.css"; import a from "./a.css"; import b from "./a.css?raw"; export default a + b;',
+    "a.css": "p{}",
+  });
+
+  assert.equal(app.default, "p{}p{}");
+  assert.match(warnings.join(), /^index.ts:1: ignoring this import because "a.css"/);
+});
+
+test("a variable in import.meta.env is a warning", async () => {
+  const { warnings } = await build({
+    "index.ts": "export const mode = import.meta.env.MODE;\nexport const token = import.meta.env.TOKEN;",
+  });
+
+  assert.deepEqual(warnings, ["index.ts:2 reads a variable of import.meta.env, which is undefined: use process.env"]);
+});
+
+test("an import that needs Vite or wrangler's rules fails the build", async () => {
+  const importing = (/** @type {string} */ path) =>
+    build({ "index.ts": `export { default } from "${path}";`, "a.js": "export default 1;", "a.md": "" });
+
+  await assert.rejects(importing("./a.js?raw"), { message: /^index.ts:1: the import .\/a.js\?raw needs Vite/ });
+  await assert.rejects(importing("./a.md"), { message: /^index.ts:1: .* wrangler's rules do not apply/ });
+});
