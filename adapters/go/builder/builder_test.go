@@ -185,6 +185,62 @@ func initDatabase() { open("sqlite", func() { exec("DELETE FROM a") }).
 	}
 }
 
+func TestServerOnARawListenerIsUnsupported(t *testing.T) {
+	const source = "package main\n\nimport \"net\"\n\nfunc main() { net.Listen(\"tcp\", \":80\") }\n"
+	expectError(t, project(t, files{"go.mod": goMod, "main.go": source}), true, "main.go:5: net.Listen needs sockets")
+}
+
+func TestCallsThatLoseDataOrClientsAreReported(t *testing.T) {
+	for body, causes := range map[string][]string{
+		`os.WriteFile("todos.json")`: {"more.go:2: os.WriteFile writes a file"},
+		`open("sqlite", ":memory:")`: {"more.go:2: an in-memory database"},
+		`net.Listen().Accept()`:      {"more.go:2: Accept needs sockets"},
+		`http.Serve(net.Listen())`:   nil,
+	} {
+		t.Run(body, func(t *testing.T) {
+			source := "package main\nfunc f() {" + body + "}"
+			r := project(t, files{"go.mod": goMod, "main.go": server, "more.go": source})
+			p := mustLoad(t, r)
+
+			warnings := append(p.warnings(nil), r.databaseWarnings(p)...)
+			if !slices.EqualFunc(warnings, causes, strings.Contains) {
+				t.Errorf("got %q", warnings)
+			}
+		})
+	}
+}
+
+func TestGodotenvGetsAnEmptyFile(t *testing.T) {
+	contents := files{"main.go": withImport(server, dotenvModule), ".env": "TOKEN=secret\n"}
+	r := project(t, withModule(dotenvModule, "package godotenv\n", contents))
+	p := mustLoad(t, r)
+
+	layers, err := r.dotenvLayers(p)
+	if err != nil || len(layers) != 1 {
+		t.Fatalf("got %v, %v", layers, err)
+	}
+	if content, err := os.ReadFile(layers[0]["app/.env"]); err != nil || len(content) > 0 {
+		t.Errorf("got %q, %v", content, err)
+	}
+	if warnings := p.warnings(nil); !slices.EqualFunc(warnings, []string{"--env-file .env"}, strings.Contains) {
+		t.Errorf("got %q", warnings)
+	}
+}
+
+func TestUnavailableToolchainNamesTheRemedy(t *testing.T) {
+	// This mode searches PATH, and downloads nothing.
+	t.Setenv("GOTOOLCHAIN", "path")
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "go.mod"), []byte("module app\n\ngo 1.999.0\n"), 0o666); err != nil {
+		t.Fatal(err)
+	}
+
+	_, err := findToolchain(dir)
+	if err == nil || !strings.Contains(err.Error(), "lines of go.mod") || !strings.Contains(err.Error(), "go1.999.0") {
+		t.Errorf("got %v", err)
+	}
+}
+
 func TestDownloadedToolchainIsCopied(t *testing.T) {
 	r := project(t, files{"toolchain/bin/go": "binary"})
 	for range 2 {

@@ -16,6 +16,7 @@ const (
 	noUpgrade   = "takes over connections, as for WebSockets, which a component cannot do"
 	orContainer = "; if the app uses this, run it as a Linux container, with `image` in coracle.toml"
 
+	dotenvModule = "github.com/joho/godotenv"
 	sqliteHeader = "SQLite format 3\x00"
 )
 
@@ -47,6 +48,9 @@ var (
 	otherServers = []string{"github.com/valyala/fasthttp", "github.com/cloudwego/hertz"}
 )
 
+// listenCalls succeed, but their network is in memory, so no client can connect.
+var listenCalls = []string{"net.Listen", "net.ListenTCP", "net.ListenPacket", "net.ListenUDP", "tls.Listen"}
+
 // callWarnings apply to the app's own code. A name without an operand matches any.
 var callWarnings = []struct {
 	names   []string
@@ -57,6 +61,9 @@ var callWarnings = []struct {
 	{[]string{".Hijack"}, noUpgrade + orContainer},
 	{[]string{".ListenAndServeTLS", ".ServeTLS", ".RunTLS"},
 		"still loads its certificate, but the app gets plain HTTP; for HTTPS, set `hosts` in coracle.toml"},
+	{[]string{"os.WriteFile", "ioutil.WriteFile", "os.Create", "os.OpenFile"},
+		"writes a file, which is lost at each restart unless it is on a volume, and which concurrent instances " +
+			`overwrite; keep data in sql.Open("sqlite", "default")`},
 }
 
 func isIn(importPath, module string) bool { return strings.HasPrefix(importPath+"/", module+"/") }
@@ -94,7 +101,8 @@ func (p *program) checkDependencies() error {
 }
 
 func (p *program) usesSQLite() bool {
-	return p.namesSQLite || p.find(p.driverPath()) != nil
+	_, at := p.firstUse(`"sqlite"`, `"sqlite3"`)
+	return at != nil || p.find(p.driverPath()) != nil
 }
 
 // checkOtherServers rejects a program that would run as a command, and wait for connections forever.
@@ -103,6 +111,9 @@ func (p *program) checkOtherServers() error {
 		if p.uses[".Listen"] != nil || p.uses[".ListenAndServe"] != nil || p.uses[".Spin"] != nil {
 			return unsupported("%s %s; only servers of net/http are adapted", p.describe(path), noSockets)
 		}
+	}
+	if name, at := p.firstUse(listenCalls...); at != nil {
+		return unsupported("%s: %s %s; only servers of net/http are adapted", at, name, noSockets)
 	}
 	return nil
 }
@@ -142,11 +153,20 @@ func (p *program) warnings(linked module) (warnings []string) {
 	warn(schedulers, "runs its jobs only during requests, and in every instance; use OnCron and a cron trigger")
 
 	for _, rule := range callWarnings {
-		for _, name := range rule.names {
-			if at := p.uses[name]; at != nil {
-				warnings = append(warnings, fmt.Sprintf("%s: %s %s", at, strings.TrimPrefix(name, "."), rule.problem))
-			}
+		if name, at := p.firstUse(rule.names...); at != nil {
+			warnings = append(warnings, fmt.Sprintf("%s: %s %s", at, strings.TrimPrefix(name, "."), rule.problem))
 		}
+	}
+
+	// A listener that is only passed to http.Serve works.
+	_, listener := p.firstUse(listenCalls...)
+	if _, at := p.firstUse(".Accept", ".AcceptTCP"); at != nil && listener != nil {
+		warnings = append(warnings, fmt.Sprintf("%s: Accept %s%s", at, noSockets, orContainer))
+	}
+
+	readsDotenv := p.find(dotenvModule) != nil || p.uses[`".env"`] != nil
+	if readsDotenv && exists(filepath.Join(p.project, ".env")) {
+		warnings = append(warnings, ".env is not deployed; set its variables with `coracle secret set --env-file .env`")
 	}
 	return warnings
 }
@@ -159,6 +179,10 @@ func (r request) databaseWarnings(p *program) (warnings []string) {
 	if p.startupWrite != nil {
 		warnings = append(warnings, fmt.Sprintf("%s: main runs again in every new instance; "+
 			"if it runs this statement, rows are lost or repeated, so move it to a migration", p.startupWrite))
+	}
+	if _, at := p.firstUse(`":memory:"`, `"file::memory:"`, `"file::memory:?cache=shared"`); at != nil {
+		warnings = append(warnings, fmt.Sprintf(`%s: an in-memory database fails to open, `+
+			`because instances share no memory; open "default"`, at))
 	}
 	for _, name := range r.Files {
 		if isSQLiteFile(filepath.Join(r.Project, name)) {

@@ -27,11 +27,15 @@ type request struct {
 
 type result struct {
 	Component   string   `json:"component,omitempty"`
+	Layers      []layer  `json:"layers,omitempty"`
 	Command     bool     `json:"command,omitempty"`
 	Warnings    []string `json:"warnings,omitempty"`
 	Error       string   `json:"error,omitempty"`
 	Unsupported bool     `json:"unsupported,omitempty"`
 }
+
+// A layer maps paths in the image to files on this host.
+type layer map[string]string
 
 // An unsupportedError means that the program needs something that WASI lacks.
 type unsupportedError struct{ error }
@@ -97,7 +101,18 @@ func (r request) build() (result, error) {
 	if !module.has(serveFunction) && !p.hasHandler() {
 		return r.command(p)
 	}
-	return result{Component: path, Warnings: append(p.warnings(module), r.databaseWarnings(p)...)}, nil
+	layers, err := r.dotenvLayers(p)
+	return result{Component: path, Layers: layers, Warnings: append(p.warnings(module), r.databaseWarnings(p)...)}, err
+}
+
+// dotenvLayers adds an empty .env, because many apps exit if godotenv.Load fails. The project's file has secrets, so it
+// stays out of the image.
+func (r request) dotenvLayers(p *program) ([]layer, error) {
+	if p.find(dotenvModule) == nil {
+		return nil, nil
+	}
+	path := filepath.Join(r.Output, "empty.env")
+	return []layer{{"app/.env": path}}, os.WriteFile(path, nil, 0o666)
 }
 
 func (r request) checkTriggers(p *program) error {

@@ -25,8 +25,7 @@ type sources struct {
 	startsServer      *location
 	// startupWrite is an SQL statement that seems to run at startup, and is not idempotent.
 	startupWrite *location
-	namesSQLite  bool
-	// The keys of uses are "operand.Name" and ".Name".
+	// The keys of uses are "operand.Name", ".Name", and literals with their quotes.
 	imports, uses map[string]*location
 }
 
@@ -37,6 +36,16 @@ type location struct {
 }
 
 func (l *location) String() string { return fmt.Sprintf("%s:%d", l.path, l.line) }
+
+// firstUse returns the first of the keys that the app uses, and its location, which is nil if there is none.
+func (s *sources) firstUse(keys ...string) (string, *location) {
+	for _, key := range keys {
+		if at := s.uses[key]; at != nil {
+			return key, at
+		}
+	}
+	return "", nil
+}
 
 // scan adds the findings of one file, which has the given name in messages.
 func (s *sources) scan(pkg *goPackage, path, name string) {
@@ -59,7 +68,7 @@ func (s *sources) scan(pkg *goPackage, path, name string) {
 			importPath, _ := strconv.Unquote(node.Path.Value)
 			record(s.imports, importPath, node)
 		case *ast.BasicLit:
-			s.namesSQLite = s.namesSQLite || node.Value == `"sqlite"` || node.Value == `"sqlite3"`
+			record(s.uses, node.Value, node)
 		case *ast.FuncDecl:
 			if isExport := node.Recv == nil && pkg.Name == "main"; isExport && node.Name.Name == "OnMessage" {
 				s.onMessage = at(node)

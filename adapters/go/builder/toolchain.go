@@ -37,7 +37,7 @@ func findToolchain(dir string) (*toolchain, error) {
 	t := &toolchain{dir: dir, command: "go", variables: variables}
 	output, err := t.run("env", "-json", "GOROOT", "GOVERSION", "GOMODCACHE", "GOWORK", "GOMOD")
 	if err != nil {
-		return nil, err
+		return nil, t.explainSwitch(err)
 	}
 	if err := json.Unmarshal(output, t); err != nil {
 		return nil, fmt.Errorf("failed to parse the output of go env: %w", err)
@@ -50,6 +50,17 @@ func findToolchain(dir string) (*toolchain, error) {
 		t.GOWORK = ""
 	}
 	return t, nil
+}
+
+// explainSwitch adds the remedy if go env fails only because it cannot switch to another toolchain.
+func (t toolchain) explainSwitch(err error) error {
+	t.variables = []string{"GOTOOLCHAIN=local"}
+	installed, localErr := t.run("env", "GOVERSION")
+	if localErr != nil {
+		return err
+	}
+	return fmt.Errorf("the project needs another Go than the installed %s; install it, or lower the go and toolchain "+
+		"lines of go.mod\n%w", bytes.TrimSpace(installed), err)
 }
 
 // release returns the toolchain's language version, such as "go1.24".
