@@ -32,6 +32,9 @@ def inputs(root: Path) -> list[str | bytes]:
     if (root / "requirements.txt").is_file():
         _read_list(root, root / "requirements.txt", listed, listed.lines, ())
     archives = [line for line in listed.lines if line.endswith((".whl", ".tar.gz", ".zip")) and "://" not in line]
+    for name in ("pyproject.toml", "Pipfile"):
+        if (root / name).is_file():
+            archives += re.findall(r"""\bpath\s*=\s*["'](.+?\.whl)["']""", read_text(root / name))
     files = [root / name for name in (*_MANIFESTS, *archives)]
     return [repr(listed), *(path.read_bytes() if path.is_file() else b"" for path in files)]
 
@@ -50,13 +53,18 @@ def read(root: Path, parse_toml: TomlParser) -> Requirements:
         if result.lines and not includes_project:
             return result
 
+    # The first manifest that declares any dependencies counts, whatever requirements.txt adds.
+    listed = result.lines
+    result.lines = []
     _read_pyproject(load("pyproject.toml"), load("uv.lock") or load("poetry.lock"), result)
     if not result.lines:
         packages = load("Pipfile.lock").get("default") or load("Pipfile").get("packages", {})
         for name, specification in packages.items():
             _add_table(name, specification, result)
+        _add_indexes(load("Pipfile").get("source", []), result)
     if not result.lines and (root / "setup.py").is_file():
         result.lines += _install_requires(read_text(root / "setup.py"))
+    result.lines = listed + result.lines
     return result
 
 
@@ -116,8 +124,7 @@ def _read_pyproject(pyproject: dict[str, Any], lock: dict[str, Any], result: Req
             if name != "python":
                 _add_table(name, value[-1] if isinstance(value, list) else value, result)
 
-    indexes = [*tool.get("poetry", {}).get("source", []), *tool.get("uv", {}).get("index", [])]
-    result.options += [f"--extra-index-url {index['url']}" for index in indexes if "url" in index]
+    _add_indexes([*tool.get("poetry", {}).get("source", []), *tool.get("uv", {}).get("index", [])], result)
 
     # Of several versions of a package, the last is for the newest Python.
     for name, package in {name_of(package["name"]): package for package in lock.get("package", [])}.items():
@@ -128,6 +135,12 @@ def _read_pyproject(pyproject: dict[str, Any], lock: dict[str, Any], result: Req
             result.lines = [f"{name} @ {pin}" if name_of(line) == name else line for line in result.lines]
         elif "version" in package:
             result.constraints.append(f"{name}=={package['version']}")
+
+
+def _add_indexes(indexes: list[dict[str, Any]], result: Requirements) -> None:
+    """Omits PyPI, which every Pipfile lists: it would take precedence over the mirror that pip is configured with."""
+    urls = [index["url"] for index in indexes if "url" in index and index.get("name", "").lower() != "pypi"]
+    result.options += [f"--extra-index-url {url}" for url in urls]
 
 
 def _add_table(name: str, value: str | dict[str, Any], result: Requirements) -> None:

@@ -68,6 +68,24 @@ class RequirementsTest(unittest.TestCase):
 
         self.assertEqual(result.lines, ["flask==2.0.1"])
 
+    def test_adds_setup_py_to_a_list_that_includes_the_project(self) -> None:
+        result = read({"requirements.txt": "-e .\ngunicorn", "setup.py": "setup(install_requires=['flask'])"})
+
+        self.assertEqual(result.lines, ["gunicorn", "flask"])
+
+    def test_uses_the_private_index_of_a_pipfile(self) -> None:
+        sources = '[[source]]\nname = "pypi"\nurl = "https://a.test"\n[[source]]\nname = "own"\nurl = "https://b.test"'
+
+        self.assertEqual(read({"Pipfile": sources}).options, ["--extra-index-url https://b.test"])
+
+    def test_local_wheel_of_a_manifest_is_an_input(self) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            root = Path(directory)
+            (root / "pyproject.toml").write_text('[tool.uv.sources]\nown = { path = "own-1-py3-none-any.whl" }')
+            (root / "own-1-py3-none-any.whl").write_bytes(b"content")
+
+            self.assertIn(b"content", requirements.inputs(root))
+
     def test_names_an_invalid_manifest(self) -> None:
         with self.assertRaisesRegex(BuildError, "pyproject.toml is invalid"):
             read({"pyproject.toml": "[project"})
