@@ -15,7 +15,8 @@ _SQLITE_MAGIC = b"SQLite format 3\0"
 
 
 def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
-    warnings = _check_drops(project, entry, modules)
+    startup = _startup_functions(entry, modules)
+    warnings = _check_drops(project, startup, modules) + _check_secrets(startup, modules)
     for module in modules:
         for call in module.summary.unsupported:
             message = f"{module.file}:{call.line}: {call.name} needs {call.feature}, which components do not have"
@@ -23,10 +24,10 @@ def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[
                 raise BuildError(message, is_unsupported=True)
             warnings.append(message)
 
-    if calls := project.summary(entry.file).main_calls:
+    if setup := project.summary(entry.file).main_setup:
         warnings.append(
-            f'{entry.file}:{min(calls.values())}: the block under `if __name__ == "__main__"` does not run; move '
-            f"{', '.join(f'{name}()' for name in calls)} out of it if the app needs that"
+            f'{entry.file}:{min(setup.values())}: the block under `if __name__ == "__main__"` does not run; move '
+            f"{', '.join(setup)} out of it if the app needs that"
         )
 
     imported = {statement.module for module in modules for statement in module.external}
@@ -55,15 +56,28 @@ def check_imports(modules: list[Module], installed: Installed, engine: Engine | 
     return warnings
 
 
-def _check_drops(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
-    """Finds start-up code that drops tables. It follows calls by their last name only."""
+def _startup_functions(entry: Entry, modules: list[Module]) -> set[str]:
+    """Returns the functions that run in every new instance. It follows calls by their last name only."""
     startup: set[str] = set()
     called = {"", (entry.expression or "").partition("(")[0], "lifespan"}
     while called:
         startup |= called
         called = {name for module in modules for caller in called for name in module.summary.calls.get(caller, ())}
         called -= startup
+    return startup
 
+
+def _check_secrets(startup: set[str], modules: list[Module]) -> list[str]:
+    return [
+        f"{module.file}:{line}: a random secret key differs in each instance, which ends users' sessions; run "
+        '`coracle secret set SECRET_KEY`, and use os.environ["SECRET_KEY"]'
+        for module in modules
+        for function, line in module.summary.random_secrets
+        if function in startup
+    ]
+
+
+def _check_drops(project: Project, startup: set[str], modules: list[Module]) -> list[str]:
     def drops_tables(text: str) -> bool:
         files = (file for file in project.files if f"/{file}".endswith("/" + text.removeprefix("./")))
         return not text.endswith(".sql") or any(DROP_TABLE.search(read_text(project.root / file)) for file in files)

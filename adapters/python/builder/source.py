@@ -22,6 +22,9 @@ _STARTUP_CALL = re.compile(
     r"|app_context|(create|make)_app|ArgumentParser|add_argument|parse_args"
 )
 _APP_CLASS = re.compile(r"(.*\.)?(Flask|APIFlask|Starlette|FastAPI|Quart|Bottle|Litestar)|falcon\.(asgi\.)?(App|API)")
+_STARTUP_HOOK = re.compile(r"\.(before_(app_)?first_request|before_serving|on_event\('startup'\))$")
+_SECRET_NAME = re.compile(r"secret(_?key)?\W*$", re.IGNORECASE)
+_RANDOM_CALL = re.compile(r"os\.urandom|(secrets|random)\.\w+|uuid\.uuid4|.*\.get_random_(secret_key|string)")
 _DOTTED_NAME = re.compile(r"[A-Za-z_]\w*(\.\w+)+")
 
 
@@ -62,12 +65,14 @@ class Summary:
     apps: list[str] = field(default_factory=list)
     # Those of functions that have required parameters.
     parameterized: set[str] = field(default_factory=set)
-    # The calls of a `__main__` block that do more than start a server, and their lines.
-    main_calls: dict[str, int] = field(default_factory=dict)
+    # The calls and settings of a `__main__` block that do more than start a server, and their lines.
+    main_setup: dict[str, int] = field(default_factory=dict)
     # The names that each function calls. Here and below, "" stands for the module's top level.
     calls: dict[str, set[str]] = field(default_factory=dict)
     # The function, line and text of each `drop_all`, DROP TABLE statement and name of an SQL file.
     drops: list[tuple[str, int, str]] = field(default_factory=list)
+    # The function and line of each secret key that gets a random value.
+    random_secrets: list[tuple[str, int]] = field(default_factory=list)
 
 
 def summarize(tree: ast.Module) -> Summary:
@@ -126,11 +131,24 @@ class _Visitor(ast.NodeVisitor):
     def visit_Assign(self, node: ast.Assign) -> None:
         if self._is_global and isinstance(node.value, ast.Call) and _APP_CLASS.fullmatch(self._name(node.value.func)):
             self.summary.apps += [target.id for target in node.targets if isinstance(target, ast.Name)]
+        self._check_secret(ast.unparse(node.targets[0]), node.value)
+        self.generic_visit(node)
+
+    def visit_keyword(self, node: ast.keyword) -> None:
+        self._check_secret(node.arg or "", node.value)
+        if node.arg in ("lifespan", "on_startup"):
+            self._record_calls(*(self._name(hook) for hook in getattr(node.value, "elts", [node.value])))
+        self.generic_visit(node)
+
+    def visit_Dict(self, node: ast.Dict) -> None:
+        for key, value in zip(node.keys, node.values, strict=True):
+            if isinstance(key, ast.Constant):
+                self._check_secret(str(key.value), value)
         self.generic_visit(node)
 
     def visit_Call(self, node: ast.Call) -> None:
         name = self._name(node.func)
-        self.summary.calls.setdefault(self._function, set()).add(name.rpartition(".")[2])
+        self._record_calls(name)
         texts = [arg.value for arg in node.args if isinstance(arg, ast.Constant) and isinstance(arg.value, str)]
         for text in (name, *texts):
             if DROP_TABLE.search(text) or text.endswith((".drop_all", ".sql")):
@@ -145,6 +163,8 @@ class _Visitor(ast.NodeVisitor):
         if self._is_global and len(node.args.args) > len(node.args.defaults):
             self.summary.parameterized.add(node.name)
         self._visit_block(node.decorator_list, Certainty.CERTAIN)
+        if any(_STARTUP_HOOK.search(ast.unparse(decorator)) for decorator in node.decorator_list):
+            self._record_calls(node.name)
 
         outer = self._function
         self._function = node.name
@@ -166,10 +186,8 @@ class _Visitor(ast.NodeVisitor):
     def visit_If(self, node: ast.If) -> None:
         test = ast.unparse(node.test)
         if test in ("__name__ == '__main__'", "'__main__' == __name__"):
-            calls = [call for child in node.body for call in ast.walk(child) if isinstance(call, ast.Call)]
-            for call in calls:
-                if not _STARTUP_CALL.fullmatch(ast.unparse(call.func).rpartition(".")[2]):
-                    self.summary.main_calls.setdefault(ast.unparse(call.func), call.lineno)
+            for child in ast.walk(ast.Module(node.body, [])):
+                self._record_main_setup(child)
         elif not test.endswith("TYPE_CHECKING"):
             self._visit_block([node.test], Certainty.CERTAIN)
             self._visit_block(node.body, Certainty.POSSIBLE)
@@ -189,6 +207,24 @@ class _Visitor(ast.NodeVisitor):
         for node in nodes:
             self.visit(node)
         self._certainty, self._is_global = outer
+
+    def _record_calls(self, *names: str) -> None:
+        self.summary.calls.setdefault(self._function, set()).update(name.rpartition(".")[2] for name in names)
+
+    def _record_main_setup(self, node: ast.AST) -> None:
+        if isinstance(node, ast.Call) and not _STARTUP_CALL.fullmatch(ast.unparse(node.func).rpartition(".")[2]):
+            self.summary.main_setup.setdefault(f"{ast.unparse(node.func)}()", node.lineno)
+        elif isinstance(node, ast.Attribute | ast.Subscript) and isinstance(node.ctx, ast.Store):
+            target = ast.unparse(node)
+            if "debug" not in target.lower():
+                self.summary.main_setup.setdefault(target, node.lineno)
+
+    def _check_secret(self, name: str, value: ast.expr) -> None:
+        nodes = list(ast.walk(value)) if _SECRET_NAME.search(name) else []
+        is_random = any(isinstance(node, ast.Call) and _RANDOM_CALL.fullmatch(self._name(node.func)) for node in nodes)
+        # A lambda is the default of a model's column.
+        if is_random and not any(isinstance(node, ast.Lambda) for node in nodes):
+            self.summary.random_secrets.append((self._function, value.lineno))
 
     def _define(self, name: str) -> None:
         if self._is_global:

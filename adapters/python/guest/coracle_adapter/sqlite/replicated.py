@@ -243,4 +243,9 @@ def _exception(message: str, kind: type[_sqlite3.Error], name: str) -> _sqlite3.
     error = kind(message)
     error.sqlite_errorname = name
     error.sqlite_errorcode = getattr(_sqlite3, name)
+    if message.startswith("no such table"):
+        error.add_note(
+            "Commands such as `flask db upgrade` and `manage.py migrate` change only your local file. To replace the "
+            "app's database with that file, run `coracle sql import APP FILE`."
+        )
     return error
