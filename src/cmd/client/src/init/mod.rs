@@ -84,9 +84,9 @@ impl Init {
 ///
 /// # Errors
 /// Fails if the project's own configuration is invalid, or builds a server that cannot run.
-pub fn defaults(dir: &Path, given: &Settings) -> Result<Option<Settings>, CliError> {
+pub fn defaults(dir: &Path, given: &Settings, has_assets: bool) -> Result<Option<Settings>, CliError> {
     let build = &given.build;
-    let has_site = given.assets.is_some();
+    let has_site = has_assets || given.assets.is_some();
     if given.image.is_some() || build.output.is_some() || build.entry.is_some() || (has_site && build.command.is_some())
     {
         return Ok(None);
@@ -368,6 +368,15 @@ mod tests {
 
         assert_eq!(env("env.B = 'file'"), ["wrangler", "file"]);
         assert_eq!(env("env.B = 'file'\nbuild.entry = 'a.js'"), ["file"]);
+    }
+
+    #[test]
+    fn wrangler_site_gets_no_settings_of_a_handler() {
+        let config = "pages_build_output_dir = '.'\nd1_databases = [{ binding = 'DB' }]\nsecrets.required = ['A']";
+        let settings = init(&[("wrangler.toml", config), ("index.html", ""), ("migrations/1_a.sql", "")]).unwrap();
+
+        assert_eq!(settings.assets.unwrap().directory.0, ".");
+        assert!(settings.migrations.is_none() && settings.secrets.is_none());
     }
 
     #[test]

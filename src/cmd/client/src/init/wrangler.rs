@@ -126,7 +126,8 @@ impl Wrangler {
 
     /// Returns the keys of the project file.
     pub fn describe(&self, dir: &Path) -> String {
-        let mut text = self.data(dir);
+        let has_worker = self.main.is_some();
+        let mut text = if has_worker { self.data(dir) } else { String::new() };
         let directory = self.assets.as_ref().map(|assets| assets.directory.as_deref().unwrap_or(VITE_OUTPUT));
         let directory = directory.or(self.pages_build_output_dir.as_deref());
 
@@ -146,8 +147,8 @@ impl Wrangler {
 
         let strings = self.vars.iter().filter(|(_, value)| value.is_string());
         text += &table("env", strings.map(|(name, value)| (name.as_str(), value.clone())));
-        text += &table("bindings", self.bindings().filter(|_| self.main.is_some()));
-        for cron in &self.triggers.crons {
+        text += &table("bindings", self.bindings().filter(|_| has_worker));
+        for cron in self.triggers.crons.iter().filter(|_| has_worker) {
             text += &format!("\n[[triggers]]\ntype = \"cron\"\ncron_expression = {}\n", json!(crontab(cron)));
         }
         text

@@ -86,11 +86,22 @@ pub fn reject_environment(environment: Option<&str>) -> Result<(), CliError> {
 }
 
 impl ProjectFile {
-    /// Reads the file at the absolute `path`, and applies `environment`.
+    /// Reads the file at the absolute `path`, and applies `environment` and the project's defaults.
     ///
     /// # Errors
     /// Fails if any part of the file is invalid, or if it lacks `environment`.
     pub fn read(path: &Path, environment: Option<&str>) -> Result<Self, CliError> {
+        let mut file = Self::read_without_defaults(path, environment)?;
+        // A project that cannot be built may still have a deployed app. Its next build reports the error.
+        let _ = file.add_defaults(false);
+        Ok(file)
+    }
+
+    /// Like [`Self::read`], without [`Self::add_defaults`].
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub fn read_without_defaults(path: &Path, environment: Option<&str>) -> Result<Self, CliError> {
         Self::parse(path, &fs_utils::text::read(path).map_err(CliError::file(path))?, environment)
     }
 
@@ -98,9 +109,21 @@ impl ProjectFile {
     ///
     /// # Errors
     /// Fails if that configuration is invalid.
-    pub fn implied(dir: &Path) -> Result<Option<Self>, CliError> {
-        let file = Self::parse(&dir.join(FILE_NAME), "", None)?;
+    pub fn implied(dir: &Path, has_assets: bool) -> Result<Option<Self>, CliError> {
+        let mut file = Self::parse(&dir.join(FILE_NAME), "", None)?;
+        file.add_defaults(has_assets)?;
         Ok((file.settings.build.is_set() || file.settings.assets.is_some()).then_some(file))
+    }
+
+    /// Completes the settings from the project's own configuration. `has_assets` is whether `--assets` is given.
+    ///
+    /// # Errors
+    /// Fails if that configuration is invalid, or builds a server that cannot run.
+    pub fn add_defaults(&mut self, has_assets: bool) -> Result<(), CliError> {
+        if let Some(defaults) = init::defaults(&self.dir, &self.settings, has_assets)? {
+            self.settings = defaults.with_overrides(mem::take(&mut self.settings));
+        }
+        Ok(())
     }
 
     fn parse(path: &Path, text: &str, environment: Option<&str>) -> Result<Self, CliError> {
@@ -112,10 +135,6 @@ impl ProjectFile {
             .map_err(|error| invalid(error.span().unwrap_or_default().start, &explain(error.message())))?;
 
         let dir = path.parent().unwrap_or(path).to_owned();
-        if let Some(defaults) = init::defaults(&dir, &settings)? {
-            settings = settings.with_defaults(defaults);
-        }
-
         let name = settings.name.clone().map(|name| name.0).or_else(|| derive_name(dir.file_name()?).ok());
         let environments = mem::take(&mut settings.environments);
         let top_level = Self { dir, name, settings };

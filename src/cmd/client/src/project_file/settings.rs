@@ -128,13 +128,6 @@ impl Build {
 }
 
 impl Settings {
-    /// Completes the top level from `defaults`.
-    pub(super) fn with_defaults(self, defaults: Self) -> Self {
-        let name = self.name.clone();
-        let environments = self.environments.clone();
-        Self { name, environments, ..defaults.with_overrides(self) }
-    }
-
     /// Applies an environment, except for its name.
     pub(super) fn with_overrides(self, new: Self) -> Self {
         let has_build = new.build.is_set();

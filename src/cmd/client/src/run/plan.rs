@@ -78,7 +78,12 @@ impl Origin {
                 },
             },
             Self::ProjectFile { file, entry } => {
-                Plan::from_file(run, &ProjectFile::read(file, run.environment.as_deref())?, entry)?
+                let mut file = ProjectFile::read_without_defaults(file, run.environment.as_deref())?;
+                // Any other file is a Spin manifest, which describes the whole app.
+                if entry.is_dir() || marker_files().iter().any(|marker| entry.ends_with(marker)) {
+                    file.add_defaults(run.workload.assets.is_some())?;
+                }
+                Plan::from_file(run, &file, entry)?
             }
         };
 
@@ -141,8 +146,9 @@ impl Plan {
 
 /// Returns the settings that a project's own configuration implies. `--assets` selects a site as it is, without a build.
 fn implied_file(project: &Project, run: &Run) -> Result<Option<ProjectFile>, CliError> {
-    let dir = project.dir().filter(|_| project.site().is_none() || run.workload.assets.is_none());
-    Ok(dir.map(ProjectFile::implied).transpose()?.flatten())
+    let has_assets = run.workload.assets.is_some();
+    let dir = project.dir().filter(|_| project.site().is_none() || !has_assets);
+    dir.map_or(Ok(None), |dir| ProjectFile::implied(dir, has_assets))
 }
 
 #[cfg(test)]

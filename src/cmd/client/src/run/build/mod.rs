@@ -100,6 +100,8 @@ pub async fn build(project: &Project, name: &str, options: &WorkloadOptions) -> 
             run_shell(dir, line).await?;
             return Box::pin(build(output, name, options)).await;
         }
+        // A Job is a command, even if it can also start a server.
+        Project::Adapted { dir, adapter: Adapter::Go, entry: None } if options.job => Ok(build_go_command(dir).await?),
         Project::Adapted { dir, adapter, entry } => {
             return match adapter::build(dir, *adapter, entry.as_deref(), name, options).await? {
                 Some(contents) => Ok(Built::Adapted(contents, *adapter)),

@@ -129,6 +129,23 @@ fn adapted_app_reuses_instances_and_has_a_probe_unless_its_file_differs() {
 }
 
 #[test]
+fn project_defaults_yield_to_flags_and_environments_and_fail_only_a_build() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(FILE_NAME);
+    fs::write(&path, "name = 'shop'\nenvironments.built.build.output = 'shop.wasm'").unwrap();
+    fs::write(dir.path().join("package.json"), r#"{"dependencies": {"next": "16"}}"#).unwrap();
+    let project = |flags: &[&str]| {
+        let run = parse(&[&[path.to_str().unwrap()], flags].concat());
+        Origin::locate(&run).unwrap().plan(&run).ok().map(|plan| plan.project)
+    };
+
+    assert_eq!(project(&[]), None);
+    assert!(matches!(project(&["--assets", "out"]), Some(Project::Site(_))));
+    assert!(matches!(project(&["--environment", "built"]), Some(Project::Binary(_))));
+    assert_eq!(ProjectFile::read(&path, None).unwrap().name.as_deref(), Some("shop"));
+}
+
+#[test]
 fn health_of_a_job_is_an_error_only_as_a_flag() {
     assert!(plan("health = '/'", "").unwrap().options.check_health(Kind::Job).is_ok());
     assert!(plan("", "--health /").unwrap().options.check_health(Kind::Job).is_err());

@@ -63,7 +63,8 @@ pub fn find_handler(dir: &Path, package: &Value, includes_listeners: bool) -> Op
     let named = named.map(|path| path.trim_start_matches("./")).filter(|path| !path.starts_with("dist/"));
     let conventional = CONVENTIONAL_ENTRIES.iter().flat_map(|stem| EXTENSIONS.map(|suffix| format!("{stem}.{suffix}")));
 
-    let mut patterns = vec![r"export default\s*\{(?s:.)*fetch"];
+    // `fetch` is a property or a method, since a script for browsers may call it.
+    let mut patterns = vec![r"export default\s*\{(?s:.)*fetch\s*([:,}]|\([^)]*\)\s*[:{])"];
     patterns.extend(has_fetch_framework(package).then_some(r"export default|as default|serve\(|\.fire\("));
     patterns.extend(includes_listeners.then_some(r"\.listen\(|\.serve\("));
     let handler = Regex::new(&patterns.join("|")).expect("a valid pattern");

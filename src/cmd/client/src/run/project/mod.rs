@@ -34,6 +34,10 @@ const MARKERS: [(&str, Marker); 9] = [
     (wrangler::FILE_NAMES[2], Marker::JavaScript),
 ];
 
+/// A manifest that names one of these packages belongs to a Python app, and not to the tools of a site.
+const PYTHON_SERVERS: &str = "bottle django falcon fastapi flask gunicorn litestar pyramid quart starlette uvicorn";
+const PYTHON_APP_FILES: [&str; 5] = ["requirements.txt", "app.py", "asgi.py", "manage.py", "wsgi.py"];
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Marker {
     Rust,
@@ -121,7 +125,7 @@ impl Project {
 
         match MARKERS.iter().find(|(marker, _)| path.join(marker).exists()) {
             Some((_, marker)) => Ok(Self::directory(path, *marker, has_assets)),
-            None if path.join("main.go").is_file() => Ok(Self::directory(path, Marker::Go, has_assets)),
+            None if !has_assets && path.join("main.go").is_file() => Ok(Self::directory(path, Marker::Go, has_assets)),
             None if has_assets || path.join(INDEX_PAGE).is_file() => Ok(Self::Site(path)),
             None => Err(RunError::UnknownProject(path).into()),
         }
@@ -193,6 +197,7 @@ impl Project {
             Marker::Rust => Self::Directory(dir, Language::Rust),
             Marker::Go => Self::Adapted { dir, adapter: Adapter::Go, entry: None },
             Marker::Python if has_coracle_table(&pyproject()) => Self::Directory(dir, Language::Python),
+            Marker::Python if has_assets && !has_python_app(&dir) => Self::Site(dir),
             Marker::Python => Self::Adapted { dir, adapter: Adapter::Python, entry: None },
             Marker::JavaScript => Self::package(dir, has_assets),
         }
@@ -209,9 +214,10 @@ impl Project {
         };
 
         let is_site = javascript::site_builder(&package).is_some();
+        let has_python = has("pyproject.toml") || has("Pipfile");
         if let Some(entry) = javascript::find_handler(&dir, &package, !has_assets).filter(|_| !is_site) {
             Self::Adapted { dir, adapter: Adapter::JavaScript, entry: Some(entry) }
-        } else if (has("pyproject.toml") || has("Pipfile")) && !(is_site && has(INDEX_PAGE)) {
+        } else if has_python && (!is_site || (!has(INDEX_PAGE) && has_python_app(&dir))) {
             // The packages build the style sheets or scripts of a Python app.
             Self::directory(dir, Marker::Python, has_assets)
         } else if has_assets || (package["scripts"]["build"].is_null() && !is_site && has(INDEX_PAGE)) {
@@ -366,6 +372,13 @@ fn has_coracle_table(pyproject: &str) -> bool {
     parsed.map_or_else(|_| pyproject.contains("[tool.coracle]"), |project| project["tool"]["coracle"].is_object())
 }
 
+fn has_python_app(dir: &Path) -> bool {
+    let read = |file: &str| fs_utils::text::read(&dir.join(file)).unwrap_or_default().to_ascii_lowercase();
+    let manifests = ["pyproject.toml", "Pipfile"].map(read).concat();
+    PYTHON_SERVERS.split(' ').any(|name| manifests.contains(name))
+        || PYTHON_APP_FILES.iter().any(|file| dir.join(file).exists())
+}
+
 fn spin_sources(app: &App, dir: &Path, is_built: bool) -> Vec<Source> {
     let mut sources = Vec::new();
     for component in &app.components {
@@ -450,6 +463,24 @@ mod tests {
         assert_eq!(detect(&[("package.json", "{}"), ("pyproject.toml", "")], false).unwrap(), "python ");
         assert_eq!(detect(&[("requirements.txt", ""), ("pyproject.toml", "[tool.coracle]")], false), None);
         assert_eq!(detect(&[("main.go", ""), ("index.html", "")], false).unwrap(), "go ");
+    }
+
+    #[test]
+    fn tools_and_scripts_beside_assets_are_no_handler() {
+        let is_site = |files: &[(&str, &str)]| {
+            let dir = tempfile::tempdir().unwrap();
+            files.iter().for_each(|(file, content)| fs::write(dir.path().join(file), content).unwrap());
+            Project::detect(dir.path(), true).unwrap().site().is_some()
+        };
+        let package = ("package.json", "{}");
+        let mkdocs = ("pyproject.toml", "project.dependencies = ['mkdocs']");
+
+        assert!(is_site(&[mkdocs]));
+        assert!(is_site(&[mkdocs, package]));
+        assert!(is_site(&[("main.go", "")]));
+        assert!(is_site(&[package, ("app.js", "export default { mounted() { fetch(url).then(show) } }")]));
+        assert!(!is_site(&[package, ("app.js", "export default { async fetch(request) { return page } }")]));
+        assert!(!is_site(&[("pyproject.toml", "project.dependencies = ['Flask']")]));
     }
 
     #[test]

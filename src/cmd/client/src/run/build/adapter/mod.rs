@@ -59,10 +59,13 @@ pub async fn build(
     let cache = Cache::open()?;
     let adapters = cache.adapters()?;
     let output = cache.project(dir, name)?;
+    let list = || project_files::list(dir, options.assets.as_deref(), &options.exclude);
     let files = match adapter {
         // The bundler finds the sources.
-        Adapter::JavaScript => packages::install_npm(dir).await.map(|()| Vec::new())?,
-        Adapter::Python | Adapter::Go => project_files::list(dir, options.assets.as_deref(), &options.exclude)?,
+        Adapter::JavaScript => Ok(packages::install_npm(dir).await.map(|()| Vec::new())?),
+        Adapter::Python => Ok(list()?),
+        // A command ships no files, so the error waits until the builder has classified the program.
+        Adapter::Go => list(),
     };
 
     let crons = options.triggers.iter().filter_map(|trigger| match trigger {
@@ -78,7 +81,7 @@ pub async fn build(
         "cache": cache.language(adapter.name())?.to_string_lossy(),
         "output": output.to_string_lossy(),
         "entry": entry,
-        "files": Vec::from_iter(files.iter().map(|file| &file.path)),
+        "files": Vec::from_iter(files.iter().flatten().map(|file| &file.path)),
         "has_assets": options.assets.is_some(),
         "assets_directory": assets_directory,
         "port": options.port.unwrap_or(DEFAULT_PORT),
@@ -103,7 +106,7 @@ pub async fn build(
     if adapter == Adapter::Go {
         component = embed_world(&component, &adapters.join("wit"), &output)?;
     }
-    let shipped = files.into_iter().filter(|file| adapter != Adapter::Go || !is_go_source(&file.path));
+    let shipped = files?.into_iter().filter(|file| adapter != Adapter::Go || !is_go_source(&file.path));
     layers.extend(project_files::layers(dir, shipped.collect()));
 
     let path = output.join(Contents::FILE_NAME);
