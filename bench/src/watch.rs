@@ -27,11 +27,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The first build also compiles the dependencies.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Edits the Rust template in each round so that it responds with another status code.
+/// Edits the `rust-wasi` template in each round so that it responds with another status code.
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
     let dir = tempfile::tempdir().map_err(BenchError::file("a temporary directory"))?;
     let project = dir.path().join("watched");
-    command::output(Command::new(&arguments.coracle).arg("new").arg(&project)).await?;
+    command::output(Command::new(&arguments.coracle).args(["new", "--template", "rust-wasi"]).arg(&project)).await?;
     let file = project.join("src/lib.rs");
     let source = fs::read_to_string(&file).map_err(BenchError::file(&file))?;
 

@@ -140,7 +140,7 @@ test_readme() {
     local home=$root/home/alice
     inside 'useradd --create-home --shell /bin/bash alice
         printf "Defaults !fqdn\nalice ALL=(ALL) NOPASSWD: ALL\n" >/etc/sudoers.d/alice'
-    cp -r wasm-examples/hello-http "$work/template"
+    cp -r wasm-examples/hello-axum "$work/template"
     mkdir "$home/.cargo"
     cargo vendor --quiet --manifest-path "$work/template/Cargo.toml" "$home/vendor"
     printf '[source.crates-io]\nreplace-with = "vendor"\n[source.vendor]\ndirectory = "vendor"\n' >"$home/.cargo/config.toml"

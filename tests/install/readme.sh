@@ -51,7 +51,7 @@ run_until_interrupted() {
     responds_with "$url" "$2" || fail "$url does not respond with \"$2\""
 
     if [[ $1 == *--watch* ]]; then
-        sed -i 's/Hello from/Edited in/' hello/src/lib.rs
+        sed -i 's/Hello from/Edited in/' src/lib.rs
         wait_until $pid responds_with "$url" 'Edited in'
     fi
 
@@ -66,12 +66,14 @@ for command in "${lines[@]}"; do
     echo "\$ $command"
     case $command in
         *"coracle kubeconfig"*) expect_errors_to_name "$command"; eval "$command" ;;
-        "coracle run"*) run_until_interrupted "$command" "a WebAssembly component" ;;
+        "coracle run"*) run_until_interrupted "$command" "Hello from" ;;
         "coracle dashboard"*) run_until_interrupted "$command" "<title>" ;;
         *) eval "$command" ;;
     esac
 done
 
+cd ~
+coracle deploy app.wasm >"$output" 2>&1 || fail "coracle deploy app.wasm failed"
 [ "$(sudo coracle list | grep -cE '^(hello|app) ')" -eq 2 ] || fail "the apps are not in the system's cluster"
 [ ! -e ~/.local/share/coracle ] || fail "coracle run started a second cluster"
 [ "$(stat -c '%U %a' ~/.kube/config)" = "$USER 600" ] || fail "the kubeconfig is not private to $USER"

@@ -195,7 +195,7 @@ async fn handed_off_connections_are_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_is_reused_up_to_limit_and_dropped_when_idle() {
+async fn instance_is_reused_up_to_limit_and_stays_warm() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
     let with = |name: &str, count: &str| {
@@ -214,8 +214,11 @@ async fn instance_is_reused_up_to_limit_and_dropped_when_idle() {
     }
 
     assert!(node.memory_of(&id).await > 0, "the last instance waits for another request");
-    until("the idle instance is dropped", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
-    assert_eq!(get(address, "/count").await, Some((200, "1\n".to_owned())));
+    for count in ["2\n", "3\n"] {
+        assert_eq!(get(address, "/count").await, Some((200, count.to_owned())));
+        until("the instance is idle", || async { (in_flight().await == 0).then_some(()) }).await;
+    }
+    until("the retired instance is dropped", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
     node.stop(&id, 5).await;
     let sandbox = node.run_sandbox(with("wrong", "many")).await.expect("a sandbox");
     let error = node.create(&sandbox, container("web", &image, &[])).await.expect_err("no number");
