@@ -12,6 +12,10 @@ const BUNDLE_POSITION = new RegExp(`${BUNDLE_NAME}:(\\d+):\\d+`);
 const PREAMBLE_LINES = 3;
 const SERVE_TIMEOUT_SECONDS = 10;
 const MAX_CAUSES = 5;
+const FRAME_PREFIX = "    at ";
+
+/** In StarlingMonkey, `stack` is an accessor of the prototype. */
+const ENGINE_STACK = Object.getOwnPropertyDescriptor(Error.prototype, "stack");
 
 let loaded: { readFile: ReadFile; manifest: Manifest; lineTables: Partial<Record<Layer, LineTable>> } | undefined;
 
@@ -59,6 +63,23 @@ export async function loadApp(readFile: ReadFile): Promise<Namespace> {
   return served ? { ...namespace, default: { ...(namespace.default as object), ...served } } : namespace;
 }
 
+/** Gives `stack` the format of V8, with the message and the user's files, because apps log it instead of the error. */
+export function installStackFormat(): void {
+  if (!ENGINE_STACK?.get) return;
+  Object.defineProperty(Error.prototype, "stack", {
+    ...ENGINE_STACK,
+    get() {
+      return describe(this);
+    },
+  });
+}
+
+/** Returns the stack as the engine has recorded it, or as the app has replaced it. */
+export function rawStack(error: Partial<Error>): string | undefined {
+  const isInherited = ENGINE_STACK?.get && error instanceof Error && !Object.hasOwn(error, "stack");
+  return isInherited || error === Error.prototype ? ENGINE_STACK?.get?.call(error) : error.stack;
+}
+
 /** Formats a thrown value with its causes. The stack has the app's frames, with their original files and lines. */
 export function formatError(error: unknown): string {
   const parts = [describe(error)];
@@ -73,7 +94,7 @@ export function formatError(error: unknown): string {
 
 /** Whether an error already has the message and the location of its cause, as D1's errors do. */
 function describesCause(error: Error, cause: Error): boolean {
-  const location = ({ stack }: Error) => BUNDLE_POSITION.exec(stack ?? "")?.[0];
+  const location = (thrown: Error) => BUNDLE_POSITION.exec(rawStack(thrown) ?? "")?.[0];
   return error.message.endsWith(cause.message) && location(error) === location(cause);
 }
 
@@ -96,7 +117,8 @@ function joinChunks(readFile: ReadFile, manifest: Manifest): string {
 function describe(value: unknown): string {
   if (typeof value !== "object" || value === null) return String(value);
 
-  const { name, message, stack } = value as Partial<Error>;
+  const { name, message } = value as Partial<Error>;
+  const stack = rawStack(value);
   if (typeof stack !== "string") {
     try {
       return JSON.stringify(value);
@@ -105,10 +127,11 @@ function describe(value: unknown): string {
     }
   }
 
-  const frames = stack.split("\n").filter((frame) => frame.includes("@") || BUNDLE_POSITION.test(frame));
+  const lines = stack.split("\n").filter((line) => line.includes("@") || line.startsWith(FRAME_PREFIX));
+  const frames = lines.map((line) => line.replace(FRAME_PREFIX, ""));
   const appFrames = frames.flatMap((frame) => mapFrame(frame) ?? []);
   const shown = appFrames.length > 0 ? appFrames : frames;
-  return [`${name}: ${message}`, ...shown.map((frame) => `    at ${frame}`)].join("\n");
+  return [`${name}: ${message}`, ...shown.map((frame) => FRAME_PREFIX + frame)].join("\n");
 }
 
 /** Maps a frame such as `async*outer/inner<@coracle-bundle:12:3`. Returns `undefined` for a frame of the adapter. */

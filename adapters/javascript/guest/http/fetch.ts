@@ -1,6 +1,7 @@
 // `fetch`: redirects and content codings, which the host leaves to the guest.
 
 import { awaitBeforeEnd } from "../context.ts";
+import { rawStack } from "../loader.ts";
 import { setContent, takeContent } from "../web/body.ts";
 import { type Content, isBuffered, toStream } from "../web/content.ts";
 import { Request, type RequestInit } from "../web/request.ts";
@@ -13,9 +14,9 @@ const CREDENTIAL_HEADERS = ["authorization", "cookie"];
 
 export function fetch(input: Request | URL | string, init?: RequestInit): Promise<Response> {
   // An async function's caller is not in its stack after the first `await`.
-  const { stack } = new Error();
+  const caller = new Error();
   const response = follow(input, init).catch((error) => {
-    if (error instanceof TypeError) error.stack = stack;
+    if (error instanceof TypeError) error.stack = rawStack(caller);
     throw error;
   });
   // A request that the app does not await is still sent.

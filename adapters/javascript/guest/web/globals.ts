@@ -6,6 +6,7 @@ import { waitUntil } from "../context.ts";
 import { installSubtleCrypto } from "../crypto/subtle.ts";
 import { clearTimeout, setInterval, setTimeout } from "../host/timers.ts";
 import { fetch } from "../http/fetch.ts";
+import { installStackFormat } from "../loader.ts";
 import { caches } from "./caches.ts";
 import { installConsole, reportError } from "./console.ts";
 import { toStream } from "./content.ts";
@@ -62,6 +63,7 @@ let timeOrigin: number | undefined;
 Object.defineProperty(performance, "timeOrigin", { get: () => (timeOrigin ??= Date.now() - performance.now()) });
 
 installConsole();
+installStackFormat();
 installLocale();
 installSubtleCrypto();
 
