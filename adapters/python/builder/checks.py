@@ -20,7 +20,9 @@ def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[
     for module in modules:
         for call in module.summary.unsupported:
             message = f"{module.file}:{call.line}: {call.name} needs {call.feature}, which components do not have"
-            if min(module.certainty, call.certainty) is Certainty.CERTAIN:
+            if call.name == "threading.Timer":
+                message = f"{module.file}:{call.line}: a Timer fires only if its instance gets a later request"
+            elif min(module.certainty, call.certainty) is Certainty.CERTAIN:
                 raise BuildError(message, is_unsupported=True)
             warnings.append(message)
 

@@ -30,6 +30,21 @@ _BINARY_SUFFIXES = (".so", ".pyd", ".dylib", ".dll")
 _UNUSED_NAMES = ("RECORD", "componentize-py.toml", "uv_cache.json")
 _UNUSED_SUFFIXES = (".c", ".cpp", ".exe", ".h", ".po", ".pxd", ".pyc", ".pyx")
 _BACKPORTED_IMPORT = re.compile(rf"^(?:import|from) ({'|'.join(catalog.BACKPORTS)})\b".encode(), re.MULTILINE)
+_PYTHON_2_ERROR = re.compile(r"SyntaxError: (Missing parentheses|multiple exception types|leading zeros)")
+
+
+def explain(stderr: str, summary: str) -> str:
+    """Returns a known cause of uv's failure in one line, and otherwise `summary` and all of `stderr`."""
+    if invalid := re.search(r"Couldn't parse requirement.*?^\s*([^\n]+)\n\s*\^+$", stderr, re.DOTALL | re.MULTILINE):
+        remedy = "replace git:// with git+https://" if "git://" in invalid[1] else "write it as NAME==VERSION"
+        return f"the requirement `{invalid[1]}` is invalid; {remedy}"
+
+    package = re.search(r"Failed to (?:download and )?build `(.+?)`", stderr)
+    if package and _PYTHON_2_ERROR.search(stderr):
+        return f"{package[1]} is written for Python 2, and apps run on Python {GUEST_PYTHON}; upgrade it"
+    if package and (exceptions := re.findall(r"^\s+([\w.]+Error: .+)", stderr, re.MULTILINE)):
+        return f"{package[1]} fails to build from source with {exceptions[-1]}; try a later version"
+    return f"{summary}:\n{stderr.strip()}"
 
 
 class Installer:
@@ -90,7 +105,7 @@ class Installer:
                 result = frozen
 
         if result.returncode != 0:
-            raise BuildError(f"the dependencies cannot be resolved for Python {GUEST_PYTHON}:\n{result.stderr.strip()}")
+            raise BuildError(explain(result.stderr, f"the dependencies cannot be resolved for Python {GUEST_PYTHON}"))
         return result.stdout.splitlines()
 
     def _compile(self, lines: list[str], constraints: list[str], *options: str) -> CompletedProcess[str]:
@@ -103,10 +118,10 @@ class Installer:
 
     def _succeeded(self, line: str, result: CompletedProcess[str]) -> bool:
         if result.returncode == _UNSATISFIABLE:
-            self._result.omitted[name_of(line)] = f"uv cannot install it:\n{result.stderr.strip()}"
+            self._result.omitted[name_of(line)] = explain(result.stderr, "uv cannot install it")
             progress(f"Skipping {line.partition(' --')[0]}, which cannot be installed")
         elif result.returncode != 0:
-            raise BuildError(f"{line} cannot be installed:\n{result.stderr.strip()}")
+            raise BuildError(explain(result.stderr, f"{line} cannot be installed"))
         return result.returncode == 0
 
     def _install_all(self, pins: list[str]) -> None:

@@ -114,6 +114,11 @@ class ChecksTest(ProjectTest):
         with self.assertRaisesRegex(BuildError, "app.py:4: threading.Thread needs threads"):
             self.check("from threading import Thread\nThread(target=print).start()")
 
+    def test_timer_is_a_warning(self) -> None:
+        [warning] = self.check("from threading import Timer\nTimer(1, print).start()")
+
+        self.assertIn("app.py:4: a Timer fires only", warning)
+
     def test_main_block_with_setup_is_a_warning(self) -> None:
         [warning] = self.check("if __name__ == '__main__':\n    db.create_all()\n    app.run(debug=True)")
 

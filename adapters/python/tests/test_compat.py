@@ -32,5 +32,10 @@ class CompatTest(unittest.TestCase):
 
         self.assertEqual(run(code), "True False a")
 
+    def test_asyncio_wait_accepts_coroutines(self) -> None:
+        wait = "asyncio.wait([asyncio.sleep(0, 1), asyncio.sleep(60)], return_when=asyncio.FIRST_COMPLETED)"
+
+        self.assertEqual(run(f"import asyncio; print(asyncio.run({wait})[0].pop().result())"), "1")
+
     def test_starting_a_server_returns(self) -> None:
         self.assertEqual(run("import uvicorn; print(uvicorn.run('main:app', port=80))"), "None")

@@ -1,13 +1,16 @@
 """The event loop, and the body streams that wait on it."""
 
 import asyncio
+import contextlib
 import gc
+import io
 import unittest
 from typing import Any
 
 import fake_host
 
 from coracle_adapter import loop, streams
+from coracle_adapter.stdlib.threads import Timer, fire_due_timers
 
 
 def body(*chunks: bytes | fake_host.Err) -> Any:
@@ -89,3 +92,56 @@ class LoopTest(unittest.TestCase):
             writer.write(b"0123456789")
             end(writer)
             self.assertEqual((outgoing.written, outgoing.is_finished), (b"0123456789", is_finished))
+
+
+class TimerTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.fired: list[float] = []
+
+    def start(self, interval: float) -> Timer:
+        timer = Timer(interval, self.fired.append, [interval])
+        self.addCleanup(timer.cancel)
+        timer.start()
+        return timer
+
+    def test_only_due_timers_fire_and_only_once(self) -> None:
+        timers = [self.start(0), self.start(60)]
+        self.assertEqual(self.fired, [])
+
+        fire_due_timers()
+        fire_due_timers()
+
+        self.assertEqual((self.fired, [timer.is_alive() for timer in timers]), ([0], [False, True]))
+
+    def test_cancelled_timer_does_not_fire(self) -> None:
+        timer = self.start(0)
+        timer.cancel()
+        timer.join()
+        fire_due_timers()
+
+        self.assertEqual((self.fired, timer.is_alive()), ([], False))
+
+    def test_join_fires_a_timer_that_is_due_within_the_timeout(self) -> None:
+        self.start(60).join(0.001)
+        self.start(0.001).join()
+
+        self.assertEqual(self.fired, [0.001])
+
+    def test_timer_that_a_timer_starts_waits_for_the_next_call(self) -> None:
+        Timer(0, self.start, [0]).start()
+
+        for expected in ([], [0]):
+            fire_due_timers()
+            self.assertEqual(self.fired, expected)
+
+    def test_exception_is_only_logged(self) -> None:
+        Timer(0, int, ["x"]).start()
+        with contextlib.redirect_stderr(io.StringIO()) as log:
+            fire_due_timers()
+
+        self.assertIn("ValueError", log.getvalue())
+
+    def test_subclass_with_its_own_run_is_rejected(self) -> None:
+        repeating = type("Repeating", (Timer,), {"run": print})
+
+        self.assertRaisesRegex(RuntimeError, "no threads", repeating(0, print).start)

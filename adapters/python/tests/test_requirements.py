@@ -8,6 +8,7 @@ from pathlib import Path
 from builder import requirements
 from builder.cache import Cache
 from builder.errors import BuildError
+from builder.installer import explain
 from builder.tools import Tools
 
 
@@ -89,3 +90,25 @@ class RequirementsTest(unittest.TestCase):
     def test_names_an_invalid_manifest(self) -> None:
         with self.assertRaisesRegex(BuildError, "pyproject.toml is invalid"):
             read({"pyproject.toml": "[project"})
+
+
+class ExplainTest(unittest.TestCase):
+    BUILD = "error: Failed to build `old==0.9`\n  [stderr]\n  Traceback (most recent call last):\n  {}\n\nhint: none"
+
+    def test_names_a_python_2_package(self) -> None:
+        message = explain(self.BUILD.format("SyntaxError: Missing parentheses in call to 'print'."), "")
+
+        self.assertEqual(message, "old==0.9 is written for Python 2, and apps run on Python 3.14; upgrade it")
+
+    def test_reduces_a_traceback_to_its_exception(self) -> None:
+        message = explain(self.BUILD.format("ImportError: Feature"), "")
+
+        self.assertEqual(message, "old==0.9 fails to build from source with ImportError: Feature; try a later version")
+
+    def test_names_an_invalid_requirement_without_the_temporary_file(self) -> None:
+        stderr = "error: Couldn't parse requirement in `a.txt`\n  cause: Expected path\n    git://a.test/b\n    ^^^\n"
+
+        self.assertRegex(explain(stderr, ""), r"^the requirement `git://a.test/b` is invalid; .* git\+https://$")
+
+    def test_keeps_other_output(self) -> None:
+        self.assertEqual(explain("error: no solution\n", "failed"), "failed:\nerror: no solution")

@@ -1,13 +1,14 @@
 """Accommodates apps that were written for an older Python, or that start a server of their own."""
 
 import ast
+import asyncio
 import collections
 import collections.abc
 import importlib.util
 import inspect
 import pkgutil
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import ModuleType
@@ -20,12 +21,13 @@ _SERVER_FUNCTIONS = {"uvicorn": "run", "waitress": "serve"}
 
 
 def install() -> None:
-    """Restores the removed names that Flask 1.0 to 2.2, Werkzeug, Jinja and their extensions use."""
+    """Restores the removed names that Flask 1.0 to 2.2, Werkzeug, Jinja, their extensions and Starlette use."""
     vars(ast).update(Str=_constant_class(str), Num=_constant_class(int, float, complex))
     for field in ("s", "n"):
         setattr(ast.Constant, field, property(lambda node: node.value))
     vars(pkgutil).update(get_loader=_get_loader, find_loader=_get_loader)
     vars(inspect).update(getargspec=_getargspec)
+    vars(asyncio).update(wait=_wait)
     for name in ("Callable", "Iterable", "Mapping", "MutableMapping", "MutableSet", "Sequence"):
         setattr(collections, name, getattr(collections.abc, name))
     sys.meta_path.append(_LegacyFinderUpgrade())
@@ -57,6 +59,11 @@ def _find_legacy_spec(finder: Any, name: str, path: object, target: object = Non
 
 def _do_not_serve(*_args: object, **_kwargs: object) -> None:
     """The runtime is the server."""
+
+
+async def _wait(fs: Iterable[Awaitable[object]], **options: Any) -> Any:
+    """Accepts coroutines, as before Python 3.11. Starlette 0.13 and 0.14 pass them for each streamed response."""
+    return await asyncio.tasks.wait([asyncio.ensure_future(awaitable) for awaitable in fs], **options)
 
 
 def _constant_class(*kinds: type) -> type:

@@ -13,6 +13,7 @@ from wit_world.imports.wasmcloud_messaging_types import BrokerMessage
 
 from . import loader, snapshot, sqlite, tasks
 from .exchange import Exchange
+from .stdlib import threads
 
 HEALTH_PATH = "/.well-known/coracle/health"
 
@@ -52,6 +53,10 @@ def _app() -> loader.App:
 
 def _serve(exchange: Exchange) -> None:
     app = _app()
+    threads.fire_due_timers()
+    # A timer's open transaction must not block the request.
+    sqlite.end_call()
+
     if exchange.raw_path == HEALTH_PATH and exchange.method in ("GET", "HEAD"):
         for name in app.required_handlers:
             app.handler(name)

@@ -1,10 +1,12 @@
-"""Runs the work of thread pools in the only thread."""
+"""Runs the work of thread pools and timers in the only thread."""
 
 import _thread
 import asyncio
 import contextlib
 import contextvars
 import threading
+import time
+import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from importlib import import_module
@@ -18,6 +20,7 @@ T = TypeVar("T")
 def install() -> None:
     for owner, name, replacement in (
         (threading.Thread, "start", _start),
+        (threading, "Timer", Timer),
         (threading.Condition, "wait", _wait),
         (ThreadPoolExecutor, "submit", _submit),
         (asyncio, "new_event_loop", loop.EventLoop),
@@ -26,6 +29,71 @@ def install() -> None:
         setattr(owner, name, replacement)
     hooks.after_import("anyio.to_thread", _patch_anyio)
     hooks.after_import("aiosqlite.core", _patch_aiosqlite)
+
+
+class Timer(threading.Timer):
+    """Fires in `fire_due_timers` or `join`, because no code runs between two calls."""
+
+    # The wall clock's time, because a dependency can start a timer at build time.
+    _deadline: float | None = None
+    _is_firing = False
+
+    def start(self) -> None:
+        # A subclass with its own `run` is an ordinary thread, and usually loops for ever.
+        if type(self).run is not Timer.run:
+            _start(self)
+        if self._deadline is not None:
+            raise RuntimeError("threads can only be started once")
+        self._deadline = time.time() + self.interval
+        _timers[self] = self._deadline
+
+    def cancel(self) -> None:
+        super().cancel()
+        _timers.pop(self, None)
+
+    def is_alive(self) -> bool:
+        return self in _timers or self._is_firing
+
+    def join(self, timeout: float | None = None) -> None:
+        if self._deadline is None:
+            raise RuntimeError("cannot join thread before it is started")
+        if self._is_firing:
+            raise RuntimeError("cannot join current thread")
+
+        remaining = max(self._deadline - time.time(), 0)
+        if timeout is not None and timeout < remaining:
+            self.finished.wait(timeout)
+        else:
+            self.finished.wait(remaining)
+            self._fire()
+
+    def _fire(self) -> None:
+        """As in a thread, the function has a context of its own, and its exception is only logged."""
+        if _timers.pop(self, None) is None or self.finished.is_set():
+            return
+
+        self._is_firing = True
+        try:
+            with loop.outside_loop():
+                contextvars.Context().run(self.function, *self.args, **self.kwargs)
+        except SystemExit:
+            pass
+        except Exception:
+            traceback.print_exc()
+        finally:
+            self._is_firing = False
+            self.finished.set()
+
+
+# The pending timers and their deadlines.
+_timers: dict[Timer, float] = {}
+
+
+def fire_due_timers() -> None:
+    """The timers that these start wait for the next call."""
+    for timer, deadline in sorted(_timers.items(), key=lambda item: item[1]):
+        if deadline <= time.time():
+            timer._fire()
 
 
 def _start(thread: threading.Thread) -> NoReturn:
