@@ -262,3 +262,15 @@ func TestOldToolchainExportsNoFunctions(t *testing.T) {
 		}
 	}
 }
+
+func TestCompileErrorNamesThePlatformOnlyIfItMatters(t *testing.T) {
+	p := mustLoad(t, project(t, files{"go.mod": goMod, "src/main.go": command, "db/db.go": "package db"}))
+	for output, want := range map[string]string{
+		"../db/db.go:3:1: undefined: User":         "./src does not compile\ndb/db.go:3:1: undefined: User",
+		"./main.go:3:1: undefined: syscall.Setsid": "./src does not compile for GOOS=wasip1\nsrc/main.go:3:1:",
+	} {
+		if got := p.explain(errors.New(output)).Error(); !strings.HasPrefix(got, want) {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}

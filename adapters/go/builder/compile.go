@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 )
@@ -19,6 +20,12 @@ const (
 
 // failedPackage matches the heading of a package's errors in the output of go build.
 var failedPackage = regexp.MustCompile(`(?m)^# (\S+)`)
+
+// sourcePath matches the file of a compile error, which is relative to the main package.
+var sourcePath = regexp.MustCompile(`(?m)^[^:\n]+\.go`)
+
+// platformName matches a use of the packages whose contents depend on GOOS.
+var platformName = regexp.MustCompile(`\b(syscall|unix|windows)\.`)
 
 // A module is a linked program. Even when stripped, it has the names of its functions, for stack traces.
 type module []byte
@@ -103,6 +110,13 @@ func (p *program) glue(port int, servesHTTP bool) []byte {
 
 // explain adds the cause to compile errors that are not mistakes in the app's code.
 func (p *program) explain(err error) error {
+	err = errors.New(sourcePath.ReplaceAllStringFunc(err.Error(), func(path string) string {
+		if file := filepath.Join(p.toolchain.dir, path); exists(file) {
+			return p.relative(file)
+		}
+		return path
+	}))
+
 	for _, heading := range failedPackage.FindAllStringSubmatch(err.Error(), -1) {
 		pkg := p.find(heading[1])
 		if pkg == nil || pkg.Standard || strings.HasPrefix(pkg.ImportPath, p.overlay.importPath()+"/") {
@@ -123,7 +137,12 @@ func (p *program) explain(err error) error {
 				p.describe(pkg.ImportPath), pkg.ImportPath, err)
 		}
 	}
-	return fmt.Errorf("%s does not compile for GOOS=wasip1\n%w", p.name, err)
+
+	hasIgnoredFiles := func(pkg *goPackage) bool { return p.owns(pkg) && len(pkg.IgnoredGoFiles) > 0 }
+	if platformName.MatchString(err.Error()) || slices.ContainsFunc(p.packages, hasIgnoredFiles) {
+		return fmt.Errorf("%s does not compile for GOOS=wasip1\n%w", p.name, err)
+	}
+	return fmt.Errorf("%s does not compile\n%w", p.name, err)
 }
 
 // showProgress reports a slow build until the returned function is called.
