@@ -114,5 +114,7 @@ class Project:
                 if not self._confirm_syntax_error(source):
                     return parse_leniently(source)
                 line = getattr(error, "lineno", None) or 1
-                raise BuildError(f"{file}:{line}: syntax error: {error.args[0]}") from None
+                is_python_2 = error.args[0].startswith("Missing parentheses in call to")
+                cause = "this is Python 2 code, and apps run on Python 3" if is_python_2 else "syntax error"
+                raise BuildError(f"{file}:{line}: {cause}: {error.args[0]}") from None
         return tree

@@ -164,3 +164,7 @@ class ChecksTest(ProjectTest):
     def test_syntax_error_names_its_line(self) -> None:
         with self.assertRaisesRegex(BuildError, "views.py:2: syntax error"):
             self.check("import views", views="\ndef broken(:")
+
+    def test_print_statement_is_reported_as_python_2(self) -> None:
+        with self.assertRaisesRegex(BuildError, "views.py:1: this is Python 2 code"):
+            self.check("import views", views="print 'a'")
