@@ -31,6 +31,7 @@ const BUILTINS = {
   url: "unenv/node/url",
   util: "coracle:util",
   "util/types": "util/support/types.js",
+  zlib: "coracle:zlib",
 };
 
 /** @type {Replacement} */
@@ -61,6 +62,8 @@ const PACKAGES = {
       RpcStub: "Workers RPC, which only Cloudflare has",
       RpcTarget: "Workers RPC, which only Cloudflare has",
       WorkflowEntrypoint: "Workflows, which only Cloudflare has",
+      exports: "Workers RPC, which only Cloudflare has",
+      tracing: "Workers tracing, which only Cloudflare has",
     },
   },
   dotenv: { module: "coracle:dotenv" },

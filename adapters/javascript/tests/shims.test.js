@@ -1,6 +1,8 @@
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { test } from "node:test";
+import { promisify } from "node:util";
+import zlib from "node:zlib";
 import { load } from "./support.js";
 
 test("serve() provides the handler, also when it is called after loading", async () => {
@@ -73,4 +75,30 @@ test("built-ins give the results of Node.js", async () => {
 
   const { app } = await load({ "index.ts": 'export { default } from "./script.cjs";', "script.cjs": script });
   assert.equal(await app.default, await module.exports);
+});
+
+test("zlib exchanges data with Node.js in every form", async () => {
+  const { app } = await load({ "index.ts": 'export * from "node:zlib"; export { Buffer } from "buffer";' });
+  const text = "é".repeat(100_000);
+
+  assert.equal(zlib.inflateSync(app.deflateSync(text, { level: 9, memLevel: undefined })).toString(), text);
+  assert.equal(zlib.inflateRawSync(app.deflateRawSync("")).toString(), "");
+  assert.equal(app.inflateRawSync(zlib.deflateRawSync(text)).toString(), text);
+  assert.equal(app.unzipSync(zlib.deflateSync(text)).toString(), text);
+  assert.equal(zlib.gunzipSync(await promisify(app.gzip)(text)).toString(), text);
+
+  const compressed = await app.createGzip().end(text).toArray();
+  const gunzip = app.createGunzip();
+  gunzip.write(app.Buffer.concat(compressed));
+  assert.equal(Buffer.concat(await gunzip.end(app.gzipSync("!")).toArray()).toString(), `${text}!`);
+});
+
+test("zlib rejects truncated, corrupt and oversized data", async () => {
+  const { app } = await load({ "index.ts": 'export * from "node:zlib"; export { Buffer } from "buffer";' });
+  const data = app.gzipSync("text");
+
+  assert.throws(() => app.gunzipSync(data.subarray(0, -1)), { code: "Z_BUF_ERROR" });
+  assert.throws(() => app.gunzipSync(data, { maxOutputLength: 3 }), { code: "ERR_BUFFER_TOO_LARGE" });
+  await assert.rejects(promisify(app.inflate)(data), { code: "Z_DATA_ERROR" });
+  await assert.rejects(app.createGunzip().end(data.subarray(0, -1)).toArray(), { code: "Z_BUF_ERROR" });
 });

@@ -122,6 +122,7 @@ pub const FILES: &[(&str, &[u8])] = files![
     "javascript/shims/serve.ts",
     "javascript/shims/timers-promises.ts",
     "javascript/shims/util.ts",
+    "javascript/shims/zlib.ts",
     "javascript/tsconfig.json",
     "python/builder/__init__.py",
     "python/builder/build.py",
