@@ -4,11 +4,17 @@ import { readFileSync } from "node:fs";
 import { posix } from "node:path";
 import querystring from "node:querystring";
 import { pathToFileURL } from "node:url";
+import { checkImports } from "./check-imports.js";
 import { BuildError, UnsupportedError } from "./errors.js";
 import { displayName, isSource, ROOT_MODULE } from "./project.js";
 import { substitutionsPlugin } from "./resolve.js";
 
 const IMPORTABLE_FILES = "a plain import gives a .css, .html, .sql or .txt file as a string, and a .bin file as bytes";
+const UNRESOLVED = /^Could not resolve "([^"*]+)"$/;
+const PRISMA_CLIENT = /^Could not resolve "(?:[.~#]|@\/|src\/).*(?:generated.*prisma|prisma.*(?:generated|client))/;
+const PRISMA_HINT =
+  '`build.command = "npx prisma generate"` creates the Prisma client, but its query engine is a native addon or a ' +
+  "WebAssembly module, which a component cannot load. Only a client for Prisma Accelerate needs neither";
 
 /**
  * @typedef {object} Line A line of the bundle.
@@ -26,9 +32,10 @@ const IMPORTABLE_FILES = "a plain import gives a .css, .html, .sql or .txt file 
 
 /**
  * @param {import("./project.js").Project} project
+ * @param {string[]} [external] Imports to leave unresolved.
  * @returns {Promise<Bundle>}
  */
-export async function bundle(project) {
+export async function bundle(project, external) {
   /** @type {typeof import("esbuild")} */
   const esbuild = project.require("esbuild");
   /** @type {import("./resolve.js").Gaps} */
@@ -44,6 +51,7 @@ export async function bundle(project) {
       outfile: "bundle.js",
       write: false,
       bundle: true,
+      external,
       format: "esm",
       conditions: ["workerd", "worker", "browser"],
       target: "firefox140",
@@ -60,8 +68,10 @@ export async function bundle(project) {
       logLevel: "silent",
       plugins: [substitutionsPlugin(project, gaps), loadersPlugin(project)],
     })
-    .catch((/** @type {import("esbuild").BuildFailure} */ failure) => {
-      throw failure.errors ? toBuildError(failure.errors) : failure;
+    .catch(async (/** @type {import("esbuild").BuildFailure} */ failure) => {
+      if (!failure.errors) throw failure;
+      const hidden = external ? undefined : await findHiddenCause(project, failure.errors);
+      throw hidden ?? toBuildError(failure.errors);
     });
 
   const output = (/** @type {string} */ name) => result.outputFiles.find(({ path }) => path.endsWith(name))?.text ?? "";
@@ -174,14 +184,44 @@ function isRelevant({ id, text, location }) {
   return location !== null && isSource(location.file) && !isReplaced;
 }
 
+/**
+ * Returns the error that would remain if every import were resolved. Adding packages cannot help such an app.
+ * @param {import("./project.js").Project} project
+ * @param {import("esbuild").Message[]} errors
+ */
+async function findHiddenCause(project, errors) {
+  const unresolved = errors.flatMap(({ text }) => UNRESOLVED.exec(text)?.[1] ?? []);
+  if (unresolved.length === 0) return undefined;
+
+  try {
+    checkImports(project, await bundle(project, unresolved));
+  } catch (error) {
+    if (error instanceof UnsupportedError)
+      return new UnsupportedError([error.message, ...prismaError(errors)].join("\n"));
+  }
+  return undefined;
+}
+
+/**
+ * Describes the first import of a Prisma client that has not been generated, if there is one.
+ * @param {import("esbuild").Message[]} errors
+ */
+function prismaError(errors) {
+  const error = errors.find(({ text }) => PRISMA_CLIENT.test(text));
+  return error ? [`${formatMessage(error)}: ${PRISMA_HINT}`] : [];
+}
+
 /** @param {import("esbuild").Message[]} errors */
 function toBuildError(errors) {
   for (const { text, location } of errors) {
     const [, specifier, name] = /^No matching export in "facade:(\S+) in .* for import "(.*)"$/.exec(text) ?? [];
     if (!name || !location) continue;
     const site = `${displayName(location.file)}:${location.line}`;
-    return new UnsupportedError(`${site} needs ${name} of ${specifier}, which is not available`);
+    return new UnsupportedError(`${site} needs { ${name} } from "${specifier}", which has no such export here`);
   }
+
+  const [prisma] = prismaError(errors);
+  if (prisma) return new UnsupportedError(prisma);
   return new BuildError(errors.slice(0, 5).map(formatMessage).join("\n"));
 }
 
@@ -189,7 +229,7 @@ function toBuildError(errors) {
 function formatMessage({ text, location }) {
   const cause = text.replace(/^[A-Z](?=[a-z])/, (letter) => letter.toLowerCase());
   let hint = "";
-  if (/^Could not resolve "[^./]/.test(text)) hint = ": add its package to package.json";
+  if (/^Could not resolve "@?\w/.test(text)) hint = ": add its package to package.json";
   if (text.startsWith("No loader is configured")) hint = `: wrangler's rules do not apply; ${IMPORTABLE_FILES}`;
   return location ? `${displayName(location.file)}:${location.line}: ${cause}${hint}` : cause;
 }

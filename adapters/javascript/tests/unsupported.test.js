@@ -63,7 +63,36 @@ const REJECTED = [
     { ...USES_LIBRARY, [LIBRARY]: 'import { createSign } from "crypto"; export default createSign;' },
     /^index.ts:2 imports library, which needs createSign of node:crypto/,
   ],
-  ["an API of Bun", { "index.ts": 'import { sql } from "bun"; sql();' }, /^index.ts:1 needs sql of bun/],
+  ["an API of Bun", { "index.ts": 'import { sql } from "bun"; sql();' }, /^index.ts:1 needs { sql } from "bun"/],
+  [
+    "a native addon whose tooling has unresolved imports",
+    {
+      ...USES_LIBRARY,
+      [LIBRARY]: 'require("fs"); exports.publish = () => require("aws-sdk"); require("./absent");',
+      "node_modules/library/binding.gyp": "{}",
+    },
+    /^index.ts:2 imports library, which is a native addon, and a component cannot load one$/,
+  ],
+  [
+    "a package for Durable Objects",
+    {
+      ...USES_LIBRARY,
+      [LIBRARY]:
+        'import { DurableObject, exports } from "cloudflare:workers"; export default [exports, DurableObject];',
+    },
+    /^index.ts:2 imports library, which needs Durable Objects/,
+  ],
+  [
+    "a Prisma client that is not generated",
+    { "index.ts": 'export * from "./generated/prisma"; export * from "@/generated/prisma/client";' },
+    /^index.ts:1: could not resolve "[^"]+": `build.command = "npx prisma generate"` .* cannot load[^\n]*$/,
+  ],
+  [
+    "a built-in beside a Prisma client",
+    { "index.ts": 'export * from "./generated/prisma"; export { connect } from "net";' },
+    /^index.ts:1 needs the Node.js built-in node:net.*\n.*npx prisma generate/,
+  ],
+  ["Brotli", { "index.ts": 'export { brotliCompress } from "zlib";' }, /needs brotliCompress of node:zlib/],
 ];
 
 for (const [name, files, message] of REJECTED) {
