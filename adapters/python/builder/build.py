@@ -39,9 +39,9 @@ def build(request: Request) -> dict[str, object]:
     # Building an engine is slow, so the checks that need none come first.
     warnings = checks.check_source(project, app, reachable)
     installed = packages.install(project.root, cache, tools)
-    checks.check_imports(reachable, installed, None)
+    checks.check_imports(project, reachable, installed, None)
     built = engine.build(installed, cache, tools)
-    warnings += checks.check_imports(reachable, installed, built)
+    warnings += checks.check_imports(project, reachable, installed, built)
 
     config = {
         "file": _in_guest(app.file),

@@ -43,12 +43,13 @@ def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[
     return warnings
 
 
-def check_imports(modules: list[Module], installed: Installed, engine: Engine | None) -> list[str]:
+def check_imports(project: Project, modules: list[Module], installed: Installed, engine: Engine | None) -> list[str]:
     """Without an engine, finds only some of the problems."""
     warnings = []
     for module in modules:
         for statement in module.external:
-            if statement.certainty is Certainty.OPTIONAL or not (problem := _diagnose(statement, installed, engine)):
+            problem = _diagnose(project, statement, installed, engine)
+            if statement.certainty is Certainty.OPTIONAL or not problem:
                 continue
 
             message = f"{module.file}:{statement.line}: {problem}"
@@ -93,7 +94,7 @@ def _check_drops(project: Project, startup: set[str], modules: list[Module]) -> 
     ]
 
 
-def _diagnose(statement: Import, installed: Installed, engine: Engine | None) -> BuildError | None:
+def _diagnose(project: Project, statement: Import, installed: Installed, engine: Engine | None) -> BuildError | None:
     top_level = statement.module.partition(".")[0]
     for name in (statement.module, *(f"{statement.module}.{name}" for name in statement.names)):
         if package := _native_package(name, installed):
@@ -104,6 +105,9 @@ def _diagnose(statement: Import, installed: Installed, engine: Engine | None) ->
     if engine is None:
         return None
     if top_level not in engine.available:
+        if top_level == project.root.name and "__init__.py" in project.files:
+            remedy = "deploy its parent directory, and move the list of dependencies there"
+            return BuildError(f"the package {top_level} is the project's directory itself; {remedy}")
         return BuildError(_not_installed(top_level, installed))
     if top_level in engine.failures:
         return _explain(top_level, engine.failures[top_level], installed)

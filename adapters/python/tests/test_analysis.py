@@ -86,7 +86,7 @@ class ChecksTest(ProjectTest):
         modules = project.reachable(app.file, app.search_path())
         installed = Installed(owners={"fastapi": "fastapi 0.1", "pydantic": "pydantic 2.0"})
         engine = Engine(Path(), frozenset({"flask", "fastapi", "threading"}), failures or {})
-        return checks.check_source(project, app, modules) + checks.check_imports(modules, installed, engine)
+        return checks.check_source(project, app, modules) + checks.check_imports(project, modules, installed, engine)
 
     def test_native_import_in_an_imported_module_is_unsupported(self) -> None:
         with self.assertRaisesRegex(BuildError, "images.py:1: pillow has native code") as caught:
@@ -168,3 +168,11 @@ class ChecksTest(ProjectTest):
     def test_print_statement_is_reported_as_python_2(self) -> None:
         with self.assertRaisesRegex(BuildError, "views.py:1: this is Python 2 code"):
             self.check("import views", views="print 'a'")
+
+    def test_import_of_the_projects_own_directory_names_the_parent(self) -> None:
+        project = self.project({"__init__.py": "", "app.py": ""})
+        (project.root / "app.py").write_text(f"import {project.root.name}.models")
+        engine = Engine(Path(), frozenset(), {})
+
+        with self.assertRaisesRegex(BuildError, "app.py:1: .* deploy its parent directory"):
+            checks.check_imports(project, project.reachable("app.py", [""]), Installed(), engine)

@@ -37,5 +37,14 @@ class CompatTest(unittest.TestCase):
 
         self.assertEqual(run(f"import asyncio; print(asyncio.run({wait})[0].pop().result())"), "1")
 
+    def test_preloading_does_not_touch_a_lazy_module(self) -> None:
+        code = (
+            "sys.path.append('../tests'); import fake_host, types; from coracle_adapter import preload\n"
+            "sys.modules['lazy'] = type('Lazy', (types.ModuleType,), {'__dict__': property(print)})('lazy')\n"
+            "print(preload._compile(types.SimpleNamespace(files={}), []))"
+        )
+
+        self.assertEqual(run(code), "None")
+
     def test_starting_a_server_returns(self) -> None:
         self.assertEqual(run("import uvicorn; print(uvicorn.run('main:app', port=80))"), "None")

@@ -2,6 +2,7 @@
 
 import importlib
 import importlib.util
+import inspect
 import json
 import marshal
 import mimetypes
@@ -113,7 +114,8 @@ def _missing_module(error: BaseException | None) -> str | None:
 
 def _compile(overlay: Overlay, packages: list[str]) -> None:
     """Compiles the modules that are not imported yet, shallow ones first."""
-    imported = {vars(module).get("__file__") for module in sys.modules.values() if hasattr(module, "__dict__")}
+    # Lazy modules run code on access to any attribute, even `__dict__`.
+    imported = {inspect.getattr_static(module, "__file__", None) for module in sys.modules.values()}
     prefixes = tuple(f"/site-packages/{name}/" for name in packages)
     paths = [path for path in overlay.files if path.endswith(".py") and path.startswith(prefixes)]
 
