@@ -93,7 +93,7 @@ pub fn defaults(dir: &Path, given: &Settings, has_assets: bool) -> Result<Option
     }
 
     let Ok(project) = Project::detect(dir, false) else { return Ok(None) };
-    let text = match wrangler_of(dir, &project)? {
+    let text = match wrangler_of(dir, &project, has_site)? {
         Some(wrangler) if wrangler.main.is_some() || !has_site => wrangler.describe(dir),
         None if !has_site && is_front_end(dir, &project)? => site::describe(dir, &read_package(dir)?)?,
         _ => return Ok(None),
@@ -121,7 +121,7 @@ pub fn warnings(project: &Project) -> Vec<String> {
 
 /// Returns all keys but `name`. Strings are quoted as JSON, whose escapes are valid in TOML.
 fn describe(dir: &Path, project: Project) -> Result<String, CliError> {
-    if let Some(wrangler) = wrangler_of(dir, &project)? {
+    if let Some(wrangler) = wrangler_of(dir, &project, false)? {
         for warning in wrangler.warnings(dir) {
             print_hint(&format!("warning: {warning}"));
         }
@@ -151,12 +151,20 @@ fn describe(dir: &Path, project: Project) -> Result<String, CliError> {
 }
 
 /// Returns the wrangler configuration, if it has a Worker or a site and the project builds no component of its own.
-fn wrangler_of(dir: &Path, project: &Project) -> Result<Option<Wrangler>, CliError> {
+fn wrangler_of(dir: &Path, project: &Project, has_site: bool) -> Result<Option<Wrangler>, CliError> {
     let is_candidate = matches!(project, Project::Site(_) | Project::Adapted { adapter: Adapter::JavaScript, .. });
     if !is_candidate && !is_front_end(dir, project)? {
         return Ok(None);
     }
-    Ok(Wrangler::read(dir)?.filter(Wrangler::has_app))
+
+    let mut wrangler = Wrangler::read(dir)?;
+    if let (Some(wrangler), Project::Adapted { entry: Some(entry), .. }) = (&mut wrangler, project)
+        && !wrangler.has_app()
+        && !has_site
+    {
+        wrangler.set_detected_main(entry);
+    }
+    Ok(wrangler.filter(Wrangler::has_app))
 }
 
 /// Whether the project is a package that has no handler and builds no component.
@@ -353,6 +361,16 @@ mod tests {
         assert_eq!(settings.migrations.unwrap().0, "sql");
         assert_eq!(settings.assets.unwrap().fallback.unwrap().0, "index.html");
         assert_eq!(json!(settings.triggers.unwrap()[0].0)["cron_expression"], "0 3 * * 1-5");
+    }
+
+    #[test]
+    fn configuration_of_wrangler_1_gets_the_detected_entry() {
+        let config = "type = 'webpack'\nbuild.command = 'webpack'\nkv_namespaces = [{ binding = 'LINKS' }]";
+        let settings = init(&[("wrangler.toml", config), ("index.js", "addEventListener('fetch', handle)")]).unwrap();
+
+        assert_eq!(settings.build.entry.unwrap().0, "index.js");
+        assert_eq!(settings.build.command, None);
+        assert!(settings.bindings.contains_key("LINKS"));
     }
 
     #[test]

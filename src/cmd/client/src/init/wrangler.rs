@@ -95,6 +95,12 @@ impl Wrangler {
             || self.assets.as_ref().is_some_and(|assets| assets.directory.is_some())
     }
 
+    /// Completes a configuration of wrangler 1, which has no `main`. Its build command only bundles that module.
+    pub fn set_detected_main(&mut self, entry: &str) {
+        self.main = Some(entry.to_owned());
+        self.build.command = None;
+    }
+
     /// Lists the settings that have no effect, or another one.
     pub fn warnings(&self, dir: &Path) -> Vec<String> {
         let is_set = |key: &&str| self.others.get(*key).is_some_and(has_content);

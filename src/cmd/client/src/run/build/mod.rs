@@ -199,7 +199,7 @@ async fn build_python(dir: &Path) -> Result<PathBuf, CliError> {
         })?;
     }
     let pip = Step::new(dir, VENV_PIP, &["install", "-r", "requirements.txt"], "delete .venv and try again");
-    packages::install_if_changed(dir, &["requirements.txt"], ".venv", pip.run()).await?;
+    packages::install_if_changed(&[dir.join("requirements.txt")], &venv, pip.run()).await?;
 
     let mut arguments = if dir.join("wit").is_dir() { vec!["-d", "wit"] } else { Vec::new() };
     arguments.extend(["-w", &settings.world, "componentize", &settings.module, "-o", OUTPUT]);

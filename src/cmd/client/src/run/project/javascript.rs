@@ -53,8 +53,8 @@ pub fn site_builder(package: &Value) -> Option<&'static SiteBuilder> {
     SITE_BUILDERS.iter().find(is_used).filter(|_| !is_server)
 }
 
-/// Returns the module that handles requests, relative to `dir`. With `includes_listeners`, that may be a server which
-/// opens its own socket.
+/// Returns the module that handles requests, relative to `dir`. With `includes_listeners`, that may be a service worker,
+/// or a server which opens its own socket.
 pub fn find_handler(dir: &Path, package: &Value, includes_listeners: bool) -> Option<String> {
     let scripts = ["dev", "start"].into_iter().filter_map(|script| package["scripts"][script].as_str());
     let declared = ["main", "module"].into_iter().filter_map(|key| package[key].as_str());
@@ -66,7 +66,7 @@ pub fn find_handler(dir: &Path, package: &Value, includes_listeners: bool) -> Op
     // `fetch` is a property or a method, since a script for browsers may call it.
     let mut patterns = vec![r"export default\s*\{(?s:.)*fetch\s*([:,}]|\([^)]*\)\s*[:{])"];
     patterns.extend(has_fetch_framework(package).then_some(r"export default|as default|serve\(|\.fire\("));
-    patterns.extend(includes_listeners.then_some(r"\.listen\(|\.serve\("));
+    patterns.extend(includes_listeners.then_some(r"\.listen\(|\.serve\(|addEventListener\(\s*.fetch"));
     let handler = Regex::new(&patterns.join("|")).expect("a valid pattern");
 
     let mut candidates = named.map(str::to_owned).chain(conventional);
