@@ -78,7 +78,7 @@ fn missing_toolchain_error_says_what_to_install() {
         let project = dir.path().join(template);
         create(&project, template);
 
-        let (_, stderr) = expect_exit(1, dry_run(&project).env("PATH", dir.path()));
+        let (_, stderr) = expect_exit(1, dry_run(&project).env("PATH", dir.path().join("empty")));
         assert!(stderr.contains("is missing; install") && stderr.contains(fix), "{stderr}");
     }
 }

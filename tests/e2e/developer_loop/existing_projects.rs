@@ -70,9 +70,9 @@ fn worker_gets_the_bindings_of_its_wrangler_configuration() {
 fn package_whose_main_is_a_wasm_file_runs_its_build_script() {
     let package = r#"{"main": "app.wasm", "scripts": {"build": "cp guest app.wasm"}}"#;
     let project = with_files(&[("package.json", package)]);
-    fs::copy(guest("probe-http.wasm"), project.path().join("guest")).expect("copy guest");
+    fs::copy(guest("hello-http.wasm"), project.path().join("guest")).expect("copy guest");
 
-    assert_eq!(greeting(&project), "probe\n");
+    assert!(greeting(&project).starts_with("Hello from a WebAssembly component"));
 }
 
 #[test]
