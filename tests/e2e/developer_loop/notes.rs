@@ -111,6 +111,8 @@ fn exercise(language: &'static Language, user: User) {
 
     let address = edit_keeps_the_rows_and_the_secret(&app, address);
     version_that_fails_to_load_replaces_nothing(&app, address);
+    // Without root, each command has a user namespace of its own.
+    app.output(&["down"]);
 }
 
 fn assets_and_outgoing_call_work(address: SocketAddr) {

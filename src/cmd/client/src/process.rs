@@ -57,14 +57,18 @@ impl LockHolder {
     }
 }
 
-/// The descriptors of a process that is not dumpable are hidden even from its own user. Those of a process that is
-/// exiting disappear before its locks are released.
+/// The descriptors of a process that is not dumpable are hidden even from its own user, and so are the targets of
+/// those in another user namespace. Those of a process that is exiting disappear before its locks are released.
 fn may_have_open(pid: Pid, file: &Path) -> bool {
-    let inode = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
-    let Some(wanted) = inode(file) else { return false };
+    let inode = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
+    let Ok(wanted) = inode(file) else { return false };
+    let may_match = |descriptor: fs::DirEntry| match inode(&descriptor.path()) {
+        Ok(target) => target == wanted,
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    };
     let descriptors = || fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero())).map(Iterator::flatten);
 
-    descriptors().is_ok_and(|mut all| all.any(|descriptor| inode(&descriptor.path()) == Some(wanted)))
+    descriptors().is_ok_and(|mut all| all.any(may_match))
         || match descriptors() {
             Ok(mut all) => all.next().is_none(),
             Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
