@@ -10,9 +10,8 @@ use sha2::{Digest, Sha256};
 use super::{BuildError, INSTALL_NODE, Step};
 use crate::{
     CliError,
-    output::print_hint,
     platform::{NPM, NPM_SUFFIX},
-    run::read_package,
+    run::project::{parent, read_package},
 };
 
 /// Lock files and their package managers, in order of precedence.
@@ -24,7 +23,8 @@ const LOCKS: [(&str, &str); 5] = [
     ("bun.lockb", "bun"),
 ];
 
-/// Installs `node_modules` with the package manager whose lock file the project has, or else with npm.
+/// Installs `node_modules` with the package manager whose lock file the project has, or else with npm. npm fetches a
+/// package manager that is not installed.
 pub async fn install_npm(dir: &Path) -> Result<(), CliError> {
     if !dir.join("package.json").exists() {
         return Ok(());
@@ -32,23 +32,21 @@ pub async fn install_npm(dir: &Path) -> Result<(), CliError> {
 
     let (lock, manager) = find_lock(dir).unwrap_or_else(|| (dir.join(LOCKS[0].0), NPM));
     let install = async {
-        let mut npm = Step::new(dir, NPM, &["install", "--no-audit", "--no-fund"], INSTALL_NODE);
-        if manager != NPM {
-            let program = format!("{manager}{}", if manager == "bun" { "" } else { NPM_SUFFIX });
-            let fix = "install it, because npm cannot install this workspace's packages";
-            match Step::new(dir, &program, &["install"], fix).run().await {
-                Err(BuildError::MissingTool { .. }) if !has_workspace_dependencies(dir) => {}
-                result => return result,
-            }
-            print_hint(&format!(
-                "warning: {manager} is missing, so npm may install other versions than the locked ones"
-            ));
-            // The other package managers accept conflicts between peer dependencies.
-            npm.command.args(["--no-package-lock", "--legacy-peer-deps"]);
+        if manager == NPM {
+            return Step::new(dir, NPM, &["install", "--no-audit", "--no-fund"], INSTALL_NODE).run().await;
         }
-        npm.run().await
+
+        let program = format!("{manager}{}", if manager == "bun" { "" } else { NPM_SUFFIX });
+        match Step::new(dir, &program, &["install"], INSTALL_NODE).run().await {
+            // npm itself would ignore the locked versions.
+            Err(BuildError::MissingTool { .. }) => {
+                let package = format!("--package={}", manager_package(&lock, manager));
+                Step::new(dir, NPM, &["exec", "--yes", &package, "--", manager, "install"], INSTALL_NODE).run().await
+            }
+            result => result,
+        }
     };
-    install_if_changed(&[dir.join("package.json"), lock], &dir.join("node_modules"), install).await
+    install_if_changed(&[dir.join("package.json"), lock.clone()], &dir.join("node_modules"), install).await
 }
 
 /// Returns the project's lock file and its package manager. That of a workspace's member is in a parent directory.
@@ -61,9 +59,22 @@ fn find_lock(dir: &Path) -> Option<(PathBuf, &'static str)> {
     locks.find(|(lock, _)| lock.exists())
 }
 
-fn has_workspace_dependencies(dir: &Path) -> bool {
-    let text = fs_utils::text::read(&dir.join("package.json")).unwrap_or_default();
-    ["\"workspace:", "\"catalog:"].iter().any(|protocol| text.contains(protocol))
+/// Returns the npm package with the release of `manager` that the project declares, or else one that reads `lock`.
+fn manager_package(lock: &Path, manager: &str) -> String {
+    let package = read_package(parent(lock)).unwrap_or_default();
+    let declared = package["packageManager"].as_str().and_then(|name| name.strip_prefix(manager)?.strip_prefix('@'));
+    let text = fs_utils::text::read(lock).unwrap_or_default();
+    let format = text.strip_prefix("lockfileVersion: ").map(|rest| rest.trim_start_matches(['\'', '"']));
+
+    let version = declared.and_then(|version| version.split('+').next()).unwrap_or(match (manager, format) {
+        ("pnpm", Some(format)) if format.starts_with("5.") => "7",
+        ("pnpm", Some(format)) if format.starts_with("6.") => "8",
+        ("pnpm", _) => "10",
+        ("yarn", _) if text.contains("\n__metadata:") => "4",
+        _ => "1",
+    });
+    let name = if manager == "yarn" && !version.starts_with('1') { "@yarnpkg/cli-dist" } else { manager };
+    format!("{name}@{version}")
 }
 
 /// Runs `install` unless it has succeeded for this content of `inputs`, whose checksum stays in `packages`.
@@ -89,6 +100,21 @@ pub async fn install_if_changed(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn package_manager_has_the_declared_release_or_one_that_reads_the_lock_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let package = |manager, text| {
+            fs::write(dir.path().join("lock"), text).unwrap();
+            manager_package(&dir.path().join("lock"), manager)
+        };
+        assert_eq!(package("pnpm", "lockfileVersion: '6.0'"), "pnpm@8");
+        assert_eq!(package("yarn", "# yarn lockfile v1"), "yarn@1");
+        assert_eq!(package("yarn", "# A comment.\n__metadata:"), "@yarnpkg/cli-dist@4");
+
+        fs::write(dir.path().join("package.json"), r#"{"packageManager": "pnpm@9.1.0+sha256.ab"}"#).unwrap();
+        assert_eq!(package("pnpm", "lockfileVersion: '6.0'"), "pnpm@9.1.0");
+    }
 
     #[test]
     fn lock_file_of_a_parent_counts_only_in_a_workspace() {
