@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::{address, expect_exit, persistent_dir, serve};
 use crate::cluster::{Cluster, coracle, root};
 
-/// What a build in the checkout leaves in a project.
+/// The outputs of a build in the checkout.
 const BUILD_OUTPUT: [&str; 4] = ["node_modules", "package-lock.json", "target", ".venv"];
 
 /// Returns a directory with these files.

@@ -13,6 +13,7 @@ use std::{
 };
 
 use images::package::Contents;
+use runtime_ipc::keyvalue::DEFAULT_STORE;
 use serde::Deserialize;
 use serde_json::json;
 use spin_app::EventSource;
@@ -25,6 +26,7 @@ use crate::{
     CliError,
     output::print_hint,
     platform::PYTHON,
+    project_file::settings::Binding,
     run::{
         manifests::{DEFAULT_PORT, WorkloadOptions},
         project::Adapter,
@@ -62,7 +64,10 @@ pub async fn build(
     let list = || project_files::list(dir, options.assets.as_deref(), &options.exclude);
     let files = match adapter {
         // The bundler finds the sources.
-        Adapter::JavaScript => Ok(packages::install_npm(dir).await.map(|()| Vec::new())?),
+        Adapter::JavaScript => {
+            packages::install_npm(dir).await?;
+            Ok(Vec::new())
+        }
         Adapter::Python => Ok(list()?),
         // A command ships no files, so the error waits until the builder has classified the program.
         Adapter::Go => list(),
@@ -139,11 +144,9 @@ fn builder(dir: &Path, adapter: Adapter, adapters: &Path) -> Step {
 
 /// Returns the entries of a JavaScript handler's `env`, apart from environment variables.
 fn bindings(options: &WorkloadOptions) -> serde_json::Value {
-    use crate::project_file::settings::Binding;
-
     let defaults = [
         Some(("DB", Binding::Sqlite("default".to_owned()))),
-        Some(("KV", Binding::KeyValue("default".to_owned()))),
+        Some(("KV", Binding::KeyValue(DEFAULT_STORE.to_owned()))),
         options.assets.is_some().then_some(("ASSETS", Binding::Assets(true))),
     ];
     let defaults = defaults.into_iter().flatten().filter(|_| options.bindings.is_empty());
