@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
 };
 
@@ -44,6 +45,11 @@ impl Plaintext {
             // The ballast is large and holds no data.
             return entries.filter(|path| !path.ends_with("ballast")).flat_map(|path| self.files(&path)).collect();
         }
+        // A socket, such as the placeholder of a container's device, has no content and cannot be opened.
+        if fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
+            return Vec::new();
+        }
+
         let bytes = fs::read(path).unwrap_or_else(|error| panic!("failed to read {}: {error}", path.display()));
         Vec::from_iter(self.is_in(&bytes).then(|| path.to_owned()))
     }
