@@ -55,7 +55,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Fsyncs the parent directory, which makes the directory entry of `path` durable.
-fn sync_parent(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
         Some(dir) if dir != Path::new("") => sync_dir(dir),
         Some(_) => sync_dir(Path::new(".")),
