@@ -1,5 +1,6 @@
 //! An injectable wall clock.
 
+pub mod correction;
 #[cfg(target_os = "linux")]
 mod timerfd;
 
@@ -17,7 +18,7 @@ pub trait Clock: Debug + Send + Sync + 'static {
     /// Returns the current time.
     fn now(&self) -> Timestamp;
 
-    /// Resolves at the first clock jump after this call: the clock was set, or the host resumed from suspend.
+    /// Resolves at the first clock jump after this call: the clock was set or corrected, or the host resumed.
     ///
     /// Code that sleeps until a wall-clock time must recompute its deadline then. For example, a host without an RTC
     /// boots in 1970 and gets the time from NTP later.
@@ -30,25 +31,29 @@ pub type Jump = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A [`Clock`] shared between components.
 pub type SharedClock = Arc<dyn Clock>;
 
-/// The operating system's wall clock. Only the roles (server, agent, runtime) construct it.
+/// The operating system's wall clock, plus the process's [`correction`]. Only the roles construct it.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    #[expect(clippy::disallowed_methods, reason = "this is the real clock")]
     fn now(&self) -> Timestamp {
-        Timestamp::now()
+        correction::now()
     }
 
-    #[cfg(target_os = "linux")]
     fn jump(&self) -> Jump {
-        timerfd::jump()
-    }
+        #[cfg(target_os = "linux")]
+        let set = timerfd::jump();
+        // Only the roles wait for jumps, and they run only on Linux.
+        #[cfg(not(target_os = "linux"))]
+        let set = std::future::pending::<()>();
 
-    /// Only the roles wait for jumps, and they run only on Linux.
-    #[cfg(not(target_os = "linux"))]
-    fn jump(&self) -> Jump {
-        Box::pin(std::future::pending())
+        let mut corrections = correction::subscribe();
+        Box::pin(async move {
+            tokio::select! {
+                _ = corrections.changed() => {}
+                () = set => {}
+            }
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 //! CA's hash, or skips verification.
 
 mod signature;
+mod time;
 mod trust;
 
 use std::{
@@ -25,8 +26,11 @@ use rustls::{
 };
 use sha2::{Digest, Sha256};
 
-use self::trust::PROVIDER;
-pub use self::trust::{TrustBundle, TrustError};
+use self::{time::ProcessTime, trust::PROVIDER};
+pub use self::{
+    time::ignoring_validity_period,
+    trust::{TrustBundle, TrustError},
+};
 
 /// The reason a TLS server configuration could not be built.
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +90,7 @@ pub fn server_config_with_resolver(
     client_auth: ClientAuth,
     protocols: &[&[u8]],
 ) -> ServerConfig {
-    let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
+    let mut config = ServerConfig::builder_with_details(PROVIDER.clone(), Arc::new(ProcessTime))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
         .with_client_cert_verifier(Arc::new(ClientVerifier { client_cas, client_auth }))
@@ -167,7 +171,7 @@ pub fn insecure_verifier() -> Arc<dyn ServerCertVerifier> {
 
 /// Starts a client configuration that verifies servers with `verifier`.
 pub fn client_config(verifier: Arc<dyn ServerCertVerifier>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    ClientConfig::builder_with_provider(PROVIDER.clone())
+    ClientConfig::builder_with_details(PROVIDER.clone(), Arc::new(ProcessTime))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
         .dangerous()

@@ -123,6 +123,7 @@ impl TrustBundle {
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?
             .verify_client_cert(end_entity, intermediates, now)
+            .inspect_err(super::time::report_skew)
     }
 }
 
@@ -142,6 +143,7 @@ impl ServerCertVerifier for TrustBundle {
         } else {
             let algorithms = PROVIDER.signature_verification_algorithms.all;
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots.anchors, intermediates, now, algorithms)
+                .inspect_err(super::time::report_skew)
                 .map_err(
                     // webpki reports `CA:TRUE` first, which hides that the certificate is missing from the bundle.
                     |error| if is_self_issued(end_entity) { CertificateError::UnknownIssuer.into() } else { error },
