@@ -9,7 +9,7 @@
 
 use std::{fs, path::PathBuf};
 
-use fs_utils::state_files;
+use fs_utils::{files, state_files};
 use parking_lot::Mutex;
 
 use super::client_id;
@@ -92,9 +92,11 @@ impl ClientIds {
         let path = dir.join(name);
         let write = move || {
             let _writing = WRITING.lock();
-            if fs::read_to_string(&path).ok().as_ref() != Some(&content) {
-                let created = state_files::create_private_dir(&dir);
-                state_files::warn_if_failed(created.and_then(|()| state_files::write(&path, content.as_bytes())));
+            if fs::read_to_string(&path).ok().as_ref() != Some(&content)
+                && let Err(error) =
+                    files::create_private_dir(&dir).and_then(|()| files::write_private(&path, content.as_bytes()))
+            {
+                tracing::warn!(%error, path = %path.display(), "failed to record an MQTT session");
             }
         };
         let _ = tokio::task::spawn_blocking(write).await;
