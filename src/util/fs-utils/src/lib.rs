@@ -10,6 +10,7 @@ pub mod disk_budget;
 mod disk_usage;
 pub mod files;
 pub mod filesystem;
+pub mod mirror;
 pub mod pid_file;
 pub mod repairs;
 pub mod state_files;

@@ -1,4 +1,4 @@
-//! The agent's state files, written atomically and readable only by their owner.
+//! The agent's state files, written atomically, readable only by their owner, and [mirrored](mirror).
 
 use std::{
     error::Error,
@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{files, ignore_not_found};
+use crate::{files, mirror};
 
 /// Errors from reading or writing a state file.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +22,7 @@ pub enum FileError {
         source: io::Error,
     },
     /// The content is invalid.
-    #[error("failed to parse {}: {source}; remove it and the agent creates a new one", path.display())]
+    #[error("failed to parse {}: {source}", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -55,20 +55,20 @@ pub fn read(path: &Path) -> Result<Option<String>, FileError> {
     }
 }
 
-/// Writes a file with mode 0600, atomically even across a power loss.
+/// Writes a file and its copy with mode 0600, atomically even across a power loss.
 ///
 /// # Errors
 /// If I/O fails.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
-    files::write_private(path, bytes).map_err(io_error(path))
+    mirror::write(path, bytes).map_err(io_error(path))
 }
 
-/// Removes a file if it exists.
+/// Removes a file and its copy, if they exist.
 ///
 /// # Errors
 /// If I/O fails.
 pub fn remove(path: &Path) -> Result<(), FileError> {
-    ignore_not_found(fs::remove_file(path)).map_err(io_error(path))
+    mirror::remove(path).map_err(io_error(path))
 }
 
 /// Reads a JSON file. Returns `None` if it does not exist.
