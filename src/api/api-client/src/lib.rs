@@ -14,6 +14,7 @@ mod decode;
 pub mod failure_detection;
 mod indexer;
 mod instances;
+pub mod metered;
 pub mod node_liveness;
 pub mod pool;
 mod raw_object;

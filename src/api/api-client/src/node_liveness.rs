@@ -12,12 +12,37 @@ pub const LEASE_NAMESPACE: &str = "kube-node-lease";
 pub const FAST_FAILOVER_ANNOTATION: &str = "coracle.dev/fast-failover";
 /// The message of the `Ready` condition of a Node that is stopping its Pods, as upstream.
 pub const SHUTDOWN_MESSAGE: &str = "node is shutting down";
-/// A kubelet renews its Lease every 10 s, and retries every second.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The key of the ConfigMap `kube-public/coracle-cluster` that is present while the leader honours [`LeaseTiming::METERED`]. A leader
+/// of an earlier release removes it, because all leaders apply the ConfigMap as the same field manager.
+pub const METERED_LEASES_KEY: &str = "meteredLeases";
+/// How late a renewal may be. A kubelet retries every second.
+const RENEWAL_SLACK: Duration = Duration::from_secs(5);
 /// A kubelet creates its Lease right after it has registered.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The Node authorizer does not allow watching a Lease.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a kubelet renews its Lease, and the duration that it states there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaseTiming {
+    /// The time between renewals.
+    pub interval: Duration,
+    /// The Lease's `leaseDurationSeconds`.
+    pub duration_seconds: u16,
+}
+
+impl LeaseTiming {
+    /// As upstream.
+    pub const DEFAULT: Self = Self { interval: Duration::from_secs(10), duration_seconds: 40 };
+    /// For a node on a metered link. The duration is also the least grace period of its Node.
+    pub const METERED: Self = Self { interval: Duration::from_secs(120), duration_seconds: 300 };
+
+    /// Returns the timing of the kubelet that last renewed `lease`.
+    pub fn of(lease: &Lease) -> Self {
+        let seconds = lease.spec.as_ref().and_then(|spec| spec.lease_duration_seconds);
+        if seconds == Some(i32::from(Self::METERED.duration_seconds)) { Self::METERED } else { Self::DEFAULT }
+    }
+}
 
 /// A Node whose name a second host wants.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +82,7 @@ pub fn is_down(node: &Node) -> bool {
 pub async fn wait_for_heartbeat(client: Client, name: &str) -> Result<bool, kube::Error> {
     let leases = Api::<Lease>::namespaced(client, LEASE_NAMESPACE);
     let first = leases.get_opt(name).await?;
-    let timeout = if first.is_some() { RENEWAL_TIMEOUT } else { CREATION_TIMEOUT };
+    let timeout = first.as_ref().map_or(CREATION_TIMEOUT, |lease| LeaseTiming::of(lease).interval + RENEWAL_SLACK);
     let renew_time = |lease: Option<Lease>| lease?.spec?.renew_time;
     let first = renew_time(first);
 

@@ -9,7 +9,7 @@ use kube::{
     runtime::watcher::{Config, Event, Result},
 };
 
-use crate::{Object, RawObject};
+use crate::{Object, RawObject, metered};
 
 /// Lists and watches like [`kube::runtime::watcher()`], but logs and skips objects that cannot be decoded.
 ///
@@ -61,7 +61,7 @@ fn raw_watcher(
         Some(namespace) => Api::namespaced_with(client, namespace, resource),
         None => Api::all_with(client, resource),
     };
-    kube::runtime::watcher(api, config).boxed()
+    kube::runtime::watcher(api, metered::watch_config(config)).boxed()
 }
 
 #[cfg(test)]

@@ -6,13 +6,13 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
 use component_base::{Backoff, SharedEntropy, tasks::supervised};
-use http::{Request, Response};
+use http::{Request, Response, header};
 use http_body::{Frame, SizeHint};
 use hyper::{body::Incoming, client::conn::http2};
 use kube::client::Body;
@@ -27,6 +27,7 @@ use super::{
     dial::{self, ServerConnection},
     health::{FailureDetector, Health},
 };
+use crate::metered::{self, Decoder};
 
 /// The maximum streams per connection. The server allows 1,000; the rest is headroom for streams that are closing.
 const STREAMS_MAX: usize = 900;
@@ -34,6 +35,7 @@ const STREAMS_MAX: usize = 900;
 const JITTER: Duration = Duration::from_millis(150);
 /// The backoff after every server has been tried.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const METERED_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(15));
 /// How long in-flight requests on a failed server may continue. A watch there would otherwise hang forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -88,7 +90,8 @@ impl Dialer {
     /// servers.
     async fn connect(&self, lost: Option<&Address>, state: &watch::Sender<State>) -> (ServerConnection, bool) {
         let mut list = self.servers.watch();
-        let mut backoff = BACKOFF;
+        let is_metered = metered::is_enabled();
+        let mut backoff = if is_metered { METERED_BACKOFF } else { BACKOFF };
         let mut was_unreachable = false;
         if lost.is_some() && list.borrow().len() > 1 {
             tokio::time::sleep(self.jitter(JITTER)).await;
@@ -100,7 +103,7 @@ impl Dialer {
             let mut reasons = Vec::new();
             let failed = |address: &Address| self.health.failed(address);
             for address in order(&all, preferred.as_ref(), lost, failed, || self.random()) {
-                match dial::dial(&address, &self.tls, all.len() > 1).await {
+                match dial::dial(&address, &self.tls, all.len() > 1 && !is_metered).await {
                     Ok(connected) => {
                         if was_unreachable {
                             tracing::warn!(%address, "reconnected to the cluster");
@@ -231,7 +234,9 @@ impl Connection {
                     } else if response.status().is_success() && self.dialer.health.end_outage() {
                         tracing::warn!(%address, "the cluster is serving requests again");
                     }
-                    return Ok(response.map(|body| ResponseBody { body, _guard: guard }));
+                    let coding = response.headers().get(header::CONTENT_ENCODING);
+                    let decoder = coding.is_some_and(|coding| coding == metered::CONTENT_CODING).then(Decoder::default);
+                    return Ok(response.map(|body| ResponseBody { body, decoder, _guard: guard }));
                 }
                 Err(mut failed) => match failed.take_message() {
                     Some(unsent) => {
@@ -345,6 +350,8 @@ impl Drop for InFlightGuard {
 /// A response body that keeps its connection open.
 pub struct ResponseBody {
     body: Incoming,
+    /// Set for a compressed watch.
+    decoder: Option<Decoder>,
     _guard: InFlightGuard,
 }
 
@@ -356,7 +363,18 @@ impl http_body::Body for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+        let Some((decoder, data)) = self.decoder.as_mut().zip(data) else { return Poll::Ready(frame) };
+
+        match decoder.decode(data) {
+            Ok(decoded) => Poll::Ready(Some(Ok(Frame::data(decoded)))),
+            Err(error) => {
+                // The client resumes the watch after its last complete event.
+                tracing::warn!(%error, "failed to decompress a watch");
+                Poll::Ready(None)
+            }
+        }
     }
 
     fn is_end_stream(&self) -> bool {

@@ -3,8 +3,8 @@
 //! [`Pool`] is a tower service for `kube::Client`. It keeps one HTTP/2 connection, and opens more only when that one
 //! reaches the stream limit. Servers are verified against the cluster CA under the name `kubernetes`, so any address
 //! works. The pool fails over when the connection breaks, when the server has lost its quorum (`health.rs`), or when
-//! keep-alives go unanswered for two seconds (30 with a single server). It tries all servers in turn, with jitter and
-//! bounded backoff, indefinitely.
+//! keep-alives go unanswered for two seconds (30 with a single server, or on a [metered](crate::metered) link). It tries
+//! all servers in turn, with jitter and bounded backoff, indefinitely.
 //!
 //! A request that had not been written is sent on the new connection. Any other fails, because its outcome is unknown
 //! and a write must not be repeated blindly. Like client-go, the pool retries responses with `Retry-After`.
@@ -162,6 +162,9 @@ impl Pool {
         headers.entry(header::USER_AGENT).or_insert(HeaderValue::from_static(self.0.user_agent));
         if let Some(bearer) = &self.0.bearer {
             headers.insert(header::AUTHORIZATION, bearer.clone());
+        }
+        if crate::metered::is_enabled() {
+            headers.entry(header::ACCEPT_ENCODING).or_insert(HeaderValue::from_static(crate::metered::CONTENT_CODING));
         }
 
         let mut retries = 0;
