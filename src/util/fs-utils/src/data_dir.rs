@@ -47,7 +47,7 @@ pub const CRI_SOCKET: &str = "runtime/cri.sock";
 
 /// Whether `data_dir` holds the state of a server that has bootstrapped or joined a cluster.
 pub fn has_server_state(data_dir: &Path) -> bool {
-    data_dir.join(SERVER).join(SERVER_IDENTITY).exists()
+    [SERVER_IDENTITY, "store/db"].iter().any(|name| data_dir.join(SERVER).join(name).exists())
 }
 
 /// Whether a server has locked the store in `data_dir`.
