@@ -102,7 +102,7 @@ fn only_stateless_pods_of_a_dead_node_are_replaced() {
         if events.contains("Starting a replacement, because node n2 is unreachable") { Ok(()) } else { Err(events) }
     });
 
-    // The replacement stays.
+    // A single replica does not move back.
     set_link(&lab, 1, true);
     wait_for_pods(&lab, 5, 5);
     assert_ne!(lab.get(&["pods", "-l", "app=web"])["items"][0]["spec"]["nodeName"], "n2");
@@ -190,6 +190,73 @@ fn flapping_link_replaces_a_pod_once() {
     wait_for_pods(&lab, 1, 1);
     let created = lab.get(&["events", "--field-selector=reason=SuccessfulCreate"]);
     assert_eq!(items(&created).len(), 2, "{created}");
+}
+
+#[test]
+fn spread_returns_with_the_node_and_flapping_then_moves_nothing() {
+    let Some(lab) = Lab::up(2, &[SLOW_MONITOR]) else { return };
+    deploy_spread(&lab);
+    let before = placement(&lab, &["n1", "n2"]);
+
+    // The hold-down times are 2 s, 8 s and 32 s.
+    for _ in 0..2 {
+        fail_node(&lab, 1);
+        wait_for_pods(&lab, 3, 2);
+        set_link(&lab, 1, true);
+        assert_eq!(placement(&lab, &["n1", "n2"]), before);
+    }
+    for _ in 0..2 {
+        fail_node(&lab, 1);
+        wait_for_pods(&lab, 3, 2);
+        set_link(&lab, 1, true);
+        wait_for_pods(&lab, 3, 3);
+    }
+
+    let created = lab.get(&["events", "--field-selector=reason=SuccessfulCreate"]);
+    assert_eq!(items(&created).len(), 5, "{created}");
+}
+
+#[test]
+fn spread_returns_after_a_rollout_during_the_outage() {
+    let Some(lab) = Lab::up(2, &[SLOW_MONITOR]) else { return };
+    deploy_spread(&lab);
+    placement(&lab, &["n1", "n2"]);
+
+    fail_node(&lab, 1);
+    lab.kubectl(&["rollout", "restart", "deployment/web"]);
+    lab.kubectl(&["rollout", "status", "deployment/web"]);
+    placement(&lab, &["n1", "n1"]);
+
+    set_link(&lab, 1, true);
+    placement(&lab, &["n1", "n2"]);
+}
+
+fn deploy_spread(lab: &Lab) {
+    deploy(lab, "Deployment", "web", |spec| spec["replicas"] = json!(2));
+    expose(lab, "web");
+}
+
+/// Cuts a node's link, and waits until the control plane has noticed.
+fn fail_node(lab: &Lab, node: usize) {
+    let name = format!("node/{}", lab.node(node).name);
+    let service = SocketAddr::new(lab.cluster_ip("web"), PORTS[0]);
+    set_link(lab, node, false);
+    lab.poll(|| {
+        // Only a node that has traffic for its peer probes it.
+        lab.node(0).probe(Protocol::Tcp, service, Duration::from_millis(300));
+        if has_condition(&lab.get(&[&name]), "Ready") { Err(format!("{name} is ready")) } else { Ok(()) }
+    });
+}
+
+/// Waits until the Pods that are not terminating are ready and run on `nodes`, and returns their names.
+fn placement(lab: &Lab, nodes: &[&str]) -> Vec<Value> {
+    lab.poll(|| {
+        let list = lab.get(&["pods", "--sort-by=.spec.nodeName"]);
+        let pods = items(&list).iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+        let is_settled = pods.clone().all(|pod| has_condition(pod, "Ready"))
+            && pods.clone().map(|pod| pod["spec"]["nodeName"].as_str().unwrap_or_default()).eq(nodes.iter().copied());
+        if is_settled { Ok(pods.map(|pod| pod["metadata"]["name"].clone()).collect()) } else { Err(list.to_string()) }
+    })
 }
 
 /// Cuts or restores a node's link at the switch.

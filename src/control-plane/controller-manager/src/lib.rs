@@ -101,7 +101,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
     let Config { network, pod_range, node_grace_periods, virtual_ip, .. } = config;
     let signer = config.signer.clone();
     let context = Context::new(config, tasks);
-    replicaset::start(&context);
+    let rebalancer = replicaset::start(&context);
     deployment::start(&context);
     statefulset::start(&context);
     daemonset::start(&context);
@@ -112,7 +112,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
     endpoints::start(&context);
     endpointslice::start(&context);
     endpointslicemirroring::start(&context);
-    nodelifecycle::start(&context, node_grace_periods);
+    nodelifecycle::start(&context, node_grace_periods, rebalancer);
     tainteviction::start(&context);
 
     let inventory = inventory::Inventory::start(&context);

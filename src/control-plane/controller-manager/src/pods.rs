@@ -51,6 +51,16 @@ pub fn is_replaced(pod: &Pod) -> bool {
     condition(pod, REPLACED).is_some_and(|condition| condition.status == "True")
 }
 
+/// Returns when the Pod was last replaced. The `lastProbeTime` of [`REPLACED`] keeps that after the node has returned.
+pub fn replaced_at(pod: &Pod) -> Option<Timestamp> {
+    condition(pod, REPLACED)?.last_probe_time.as_ref().map(|time| time.0)
+}
+
+/// Returns whether the Pod was created at or after `time`, which is in whole seconds.
+pub fn is_created_since(pod: &Pod, time: Timestamp) -> bool {
+    pod.metadata.creation_timestamp.as_ref().is_some_and(|created| created.0 >= time)
+}
+
 /// Returns the last transition time of the `Ready` condition, whatever its status.
 pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
     condition(pod, "Ready").and_then(|condition| condition.last_transition_time.as_ref()).map(|time| time.0)

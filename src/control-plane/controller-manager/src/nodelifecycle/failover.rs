@@ -60,14 +60,15 @@ impl Failover {
         suspects
     }
 
-    /// Returns `None` if fast failover does not apply to the node in its current state.
-    pub fn evaluate(&self, node: &Node, heartbeat: Timestamp, now: Timestamp) -> Option<Verdict> {
+    /// Returns `None` if fast failover does not apply to the node in its current state. `heartbeat` and `now` are
+    /// monotonic.
+    pub fn evaluate(&self, node: &Node, heartbeat: Timestamp, now: Timestamp, wall_time: Timestamp) -> Option<Verdict> {
         let name = node.name_any();
         if !self.applies_to(node) || plan::readiness(node) != "True" {
             self.suspicions.lock().dismiss(&name);
             return None;
         }
-        Some(self.suspicions.lock().evaluate(&name, heartbeat, self.grace, now, || self.peers_of(&name, now)))
+        Some(self.suspicions.lock().evaluate(&name, heartbeat, self.grace, now, || self.peers_of(&name, wall_time)))
     }
 
     /// Returns why the node's stateless Pods should be replaced now, if they should.
@@ -80,13 +81,17 @@ impl Failover {
         }
     }
 
+    pub fn replica_set(&self, pod: &Pod) -> Option<Arc<ReplicaSet>> {
+        owner(pod, |key| self.replica_sets.get(key))
+    }
+
     pub fn is_replaceable(&self, pod: &Pod) -> bool {
-        let Some(replica_set) = owner(pod, |key| self.replica_sets.get(key)) else { return false };
+        let Some(replica_set) = self.replica_set(pod) else { return false };
         owner(&*replica_set, |key| self.deployments.get(key))
             .is_some_and(|deployment| replacement::is_replaceable(pod, &replica_set, &deployment))
     }
 
-    fn applies_to(&self, node: &Node) -> bool {
+    pub fn applies_to(&self, node: &Node) -> bool {
         let namespace = self.namespaces.get(&Key::new("", LEASE_NAMESPACE));
         takes_part(node) && namespace.is_some_and(|namespace| is_true(&*namespace, FAST_FAILOVER_ANNOTATION))
     }
@@ -97,7 +102,7 @@ impl Failover {
         let peers = others.filter_map(|node| {
             let ready = plan::condition(node, "Ready")?;
             let is_ready = ready.status == "True";
-            if !is_ready && now.duration_since(ready.last_transition_time.as_ref()?.0) > MASS_FAILURE_WINDOW {
+            if !is_ready && now.duration_since(ready.last_transition_time.as_ref()?.0).abs() > MASS_FAILURE_WINDOW {
                 return None;
             }
 

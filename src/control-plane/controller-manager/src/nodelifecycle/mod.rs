@@ -2,7 +2,8 @@
 //! conditions.
 //!
 //! A heartbeat is a Lease renewal or a status update. The grace period starts when this process observes it, so a
-//! server that has just started or was disconnected does not mark healthy nodes as unreachable.
+//! server that has just started or was disconnected does not mark healthy nodes as unreachable. All deadlines are
+//! in monotonic time, and the wall clock only dates conditions and taints.
 //!
 //! With [fast failover](api_client::failure_detection), a node can be declared failed before that period ends. This starts
 //! replacements for its stateless Pods, but does not advance any eviction.
@@ -10,6 +11,7 @@
 mod failover;
 pub mod plan;
 mod pod_conditions;
+mod recovery;
 mod replacement;
 mod suspicion;
 
@@ -28,13 +30,15 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use parking_lot::Mutex;
 use serde_json::json;
+use tokio::time::Instant;
 
-use self::{failover::Failover, pod_conditions::REPLACED_BY_NODE, suspicion::Verdict};
+use self::{failover::Failover, pod_conditions::REPLACED_BY_NODE, recovery::Recovery, suspicion::Verdict};
 use crate::{
     framework::{
         CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, Severity, SyncError, is_not_found, spawn_workers,
     },
     pods::{is_replaced, node_name},
+    replicaset::Rebalancer,
 };
 
 const NAME: &str = "node-controller";
@@ -67,7 +71,7 @@ enum Work {
     NotReady,
 }
 
-/// A node's last heartbeat and the local time at which it was observed.
+/// A node's last heartbeat and the monotonic time at which it was observed.
 #[derive(Debug, Clone, PartialEq)]
 struct Heartbeat {
     renewed: Option<MicroTime>,
@@ -81,9 +85,13 @@ struct Controller {
     pods: CachedApi<Pod>,
     leases: Informer<Lease>,
     failover: Arc<Failover>,
+    recoveries: Mutex<HashMap<String, Recovery>>,
+    rebalancer: Rebalancer,
     monitor_grace: SignedDuration,
     recorder: Recorder,
     clock: SharedClock,
+    /// The start of the controller by both clocks.
+    started: (Timestamp, Instant),
     heartbeats: Mutex<HashMap<String, Heartbeat>>,
     /// The earliest time at which the next node may get a `NoExecute` taint, by zone.
     next_eviction: Mutex<HashMap<String, Timestamp>>,
@@ -95,7 +103,7 @@ pub(crate) fn index_by_node(pods: &Informer<Pod>) {
 }
 
 /// Starts the node lifecycle controller.
-pub fn start(context: &Context, grace_periods: NodeGracePeriods) {
+pub fn start(context: &Context, grace_periods: NodeGracePeriods, rebalancer: Rebalancer) {
     let (client, recorder) = context.client_and_recorder(NAME);
     let nodes = context.informers.of::<Node>();
     let pods = context.informers.of::<Pod>();
@@ -123,15 +131,25 @@ pub fn start(context: &Context, grace_periods: NodeGracePeriods) {
         }
     });
 
+    let pod_queue = queue.clone();
+    pods.on_change(move |change| {
+        if let Some(pod) = change.old.as_deref().filter(|pod| is_replaced(pod)) {
+            pod_queue.add(Work::Node(node_name(pod).to_owned()));
+        }
+    });
+
     let controller = Arc::new(Controller {
         queue: queue.clone(),
         nodes: CachedApi::new(client.clone(), nodes, context.clock.clone()),
         pods: CachedApi::new(client, pods, context.clock.clone()),
         leases,
         failover,
+        recoveries: Mutex::default(),
+        rebalancer,
         monitor_grace: grace_periods.monitor.try_into().unwrap_or(SignedDuration::MAX),
         recorder,
         clock: context.clock.clone(),
+        started: (context.clock.now(), Instant::now()),
         heartbeats: Mutex::default(),
         next_eviction: Mutex::default(),
     });
@@ -168,6 +186,7 @@ impl Controller {
         let key = Key::new("", name);
         let Some(node) = self.nodes.cache().get(&key) else {
             self.failover.suspicions.lock().remove(name);
+            self.recoveries.lock().remove(name);
             if self.heartbeats.lock().remove(name).is_some() {
                 self.record_event(
                     node_reference(name, None),
@@ -184,8 +203,15 @@ impl Controller {
         }
     }
 
+    /// Returns the monotonic time. It counts from a wall-clock time so that the IDs of challenges differ between leaders.
+    fn monotonic_now(&self) -> Timestamp {
+        let (time, instant) = self.started;
+        time.checked_add(instant.elapsed()).unwrap_or(Timestamp::MAX)
+    }
+
     async fn sync_existing(&self, name: &str, mut node: Arc<Node>) -> kube::Result<Outcome> {
-        let now = self.clock.now();
+        let now = self.monotonic_now();
+        let wall_time = self.clock.now();
         let heartbeat = self.observe_heartbeat(name, &node, now);
         let grace = match plan::condition(&node, "Ready") {
             Some(_) => self.monitor_grace,
@@ -193,11 +219,11 @@ impl Controller {
         };
         let grace_deadline = heartbeat.checked_add(grace).unwrap_or(Timestamp::MAX);
         let is_in_grace = now < grace_deadline;
-        if !is_in_grace && let Some(conditions) = plan::unknown_conditions(&node, now) {
+        if !is_in_grace && let Some(conditions) = plan::unknown_conditions(&node, wall_time) {
             node = self.mark_unknown(&node, conditions).await?;
         }
 
-        let (challenge, recheck_at) = match self.failover.evaluate(&node, heartbeat, now) {
+        let (challenge, recheck_at) = match self.failover.evaluate(&node, heartbeat, now, wall_time) {
             None => (None, None),
             Some(Verdict::Alive { challenge, recheck_at }) => (challenge, Some(recheck_at)),
             Some(Verdict::Failed(witnesses)) => {
@@ -207,7 +233,7 @@ impl Controller {
         };
 
         let may_evict = self.may_evict(&node, is_in_grace, now);
-        self.patch_node(&node, matches!(may_evict, Ok(true)), challenge, now).await?;
+        self.patch_node(&node, matches!(may_evict, Ok(true)), challenge, wall_time).await?;
 
         // Do this on every reconcile, because the attempt at the transition may have failed or been made by another
         // leader.
@@ -233,7 +259,7 @@ impl Controller {
     async fn mark_failed(&self, node: Arc<Node>, witnesses: &[String], now: Timestamp) -> kube::Result<Arc<Node>> {
         let name = node.name_any();
         let message = format!("Node {name} does not respond to the control plane or to {}", witnesses.join(", "));
-        let Some(conditions) = plan::unreachable_conditions(&node, &message, now) else { return Ok(node) };
+        let Some(conditions) = plan::unreachable_conditions(&node, &message, self.clock.now()) else { return Ok(node) };
         let patched = self.mark_unknown(&node, conditions).await?;
 
         self.failover.suspicions.lock().record_failure(&name, now);

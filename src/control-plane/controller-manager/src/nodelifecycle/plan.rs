@@ -17,7 +17,7 @@ pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// Condition type, condition status and the resulting taint key.
-const TAINTS: [(&str, &str, &str); 7] = [
+const TAINTS: [(&str, &str, &str); 8] = [
     ("Ready", "False", NOT_READY),
     ("Ready", "Unknown", UNREACHABLE),
     ("MemoryPressure", "True", "node.kubernetes.io/memory-pressure"),
@@ -25,6 +25,7 @@ const TAINTS: [(&str, &str, &str); 7] = [
     ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable"),
     ("PIDPressure", "True", "node.kubernetes.io/pid-pressure"),
     ("OutOfCapacity", "True", "coracle.dev/out-of-capacity"),
+    ("ReadonlyFilesystem", "True", "coracle.dev/readonly-filesystem"),
 ];
 /// The conditions that become `Unknown` when heartbeats stop.
 const HEARTBEAT_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];

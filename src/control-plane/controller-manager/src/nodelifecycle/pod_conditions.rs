@@ -39,14 +39,14 @@ impl Controller {
 
     fn pod_updates(&self, node: &Node) -> Vec<Update> {
         let name = node.name_any();
+        let recovered = self.recover(node);
         if plan::readiness(node) == "True" {
-            let replaced = self.pods.cache().by_index(REPLACED_BY_NODE, &name).into_iter();
             let restore = |pod| Update {
                 pod,
                 becomes_unready: false,
                 replaced: Some((false, format!("Node {name} is ready again"))),
             };
-            return replaced.map(restore).collect();
+            return recovered.into_iter().map(restore).collect();
         }
 
         let is_unreachable = plan::has_stopped_posting_status(node);
@@ -76,6 +76,7 @@ impl Controller {
                 type_: pods::REPLACED.to_owned(),
                 status: if *is_replaced { "True" } else { "False" }.to_owned(),
                 message: Some(message.clone()),
+                last_probe_time: if *is_replaced { now.clone() } else { pods::replaced_at(&pod).map(Time) },
                 last_transition_time: now,
                 ..PodCondition::default()
             });

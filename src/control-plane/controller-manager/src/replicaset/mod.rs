@@ -2,6 +2,7 @@
 
 mod owner;
 mod plan;
+mod rebalance;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -11,9 +12,10 @@ use k8s_openapi::api::{
     core::v1::{Pod, ReplicationController},
 };
 
+pub use self::rebalance::Rebalancer;
 use self::{
     owner::ReplicaOwner,
-    plan::{Scale, ScaleResult},
+    plan::{Order, Scale, ScaleResult},
 };
 use crate::{
     framework::{
@@ -31,9 +33,9 @@ const BURST_REPLICAS: usize = 500;
 const COOLDOWN_PER_POD: Duration = Duration::from_micros(150);
 
 /// Starts the ReplicaSet and ReplicationController controllers.
-pub fn start(context: &Context) {
-    Controller::<ReplicaSet>::start(context);
+pub fn start(context: &Context) -> Rebalancer {
     Controller::<ReplicationController>::start(context);
+    Controller::<ReplicaSet>::start(context)
 }
 
 struct Controller<O> {
@@ -41,11 +43,12 @@ struct Controller<O> {
     pods: CachedApi<Pod>,
     recorder: Recorder,
     queue: Queue<Key>,
+    rebalancer: Rebalancer,
     clock: SharedClock,
 }
 
 impl<O: ReplicaOwner> Controller<O> {
-    fn start(context: &Context) {
+    fn start(context: &Context) -> Rebalancer {
         let (client, recorder) = context.client_and_recorder(O::CONTROLLER);
         let owners = context.informers.of::<O>();
         let pods = context.informers.of::<Pod>();
@@ -56,21 +59,27 @@ impl<O: ReplicaOwner> Controller<O> {
         let owner_cache = owners.clone();
         pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owner_cache, change, O::selector));
 
+        let rebalancer = Rebalancer::new(queue.clone());
         let controller = Arc::new(Self {
             owners: CachedApi::new(client.clone(), owners, context.clock.clone()),
             pods: CachedApi::new(client, pods, context.clock.clone()),
             recorder,
             queue: queue.clone(),
+            rebalancer: rebalancer.clone(),
             clock: context.clock.clone(),
         });
         spawn_workers(context, O::CONTROLLER, WORKERS, &queue, move |key| {
             let controller = controller.clone();
             async move { controller.sync(key).await }
         });
+        rebalancer
     }
 
     async fn sync(&self, key: Key) -> Result<Outcome, SyncError> {
-        let Some(owner) = self.owners.cache().get(&key) else { return Ok(Outcome::Done) };
+        let Some(owner) = self.owners.cache().get(&key) else {
+            self.rebalancer.cancel(&key);
+            return Ok(Outcome::Done);
+        };
         let selector = owner.selector()?;
         let uid = owner.meta().uid.as_deref().unwrap_or_default();
         let candidates = self.pods.cache().claimable(&key.namespace, uid);
@@ -81,8 +90,14 @@ impl<O: ReplicaOwner> Controller<O> {
         // A replaced Pod stays until it is evicted or its node returns, unless no Pod should remain at all.
         active.retain(|pod| !pods::is_replaced(pod) || owner.replicas() == 0);
 
+        let step = self.rebalancer.step(&key, &*owner, &active, self.clock.now());
+        let desired = usize::try_from(owner.replicas()).unwrap_or_default() + step.surge;
+        let order = || match step.outage_start.or_else(|| plan::recovered_outage(&*owner, &active)) {
+            Some(since) => Order::Recovery(since),
+            None => Order::ScaleDown(self.related_pods(&owner, &active)),
+        };
         let scale = match owner.meta().deletion_timestamp {
-            None => plan::scale(owner.replicas(), &active, || self.related_pods(&owner, &active), self.clock.now()),
+            None => plan::scale(desired, &active, order, self.clock.now()),
             Some(_) => Scale::Nothing,
         };
         if matches!(scale, Scale::Nothing) {
@@ -90,6 +105,10 @@ impl<O: ReplicaOwner> Controller<O> {
         }
 
         let (active, terminating, failure) = self.apply_plan(&owner, scale, active, terminating).await;
+        if step.surge > 0 && failure.is_some() {
+            // A quota may leave no room for the surge.
+            self.rebalancer.cancel(&key);
+        }
         let result = ScaleResult {
             active: &active,
             terminating,

@@ -1,6 +1,10 @@
 //! Decides how many Pods a ReplicaSet creates and which it deletes, and computes its status.
 
-use std::{cmp::Ordering, collections::HashMap, sync::Arc};
+use std::{
+    cmp::{Ordering, Reverse},
+    collections::HashMap,
+    sync::Arc,
+};
 
 use apimachinery::selectors::matches_map;
 use jiff::Timestamp;
@@ -29,28 +33,71 @@ pub enum Scale {
     Delete(Vec<Arc<Pod>>),
 }
 
-/// Compares the active Pods with `replicas`. `related` returns the Pods of the same Deployment, so that a scale-down
-/// prefers nodes that run many of them.
-pub fn scale(replicas: i32, active: &[Arc<Pod>], related: impl FnOnce() -> Vec<Arc<Pod>>, now: Timestamp) -> Scale {
-    let desired = usize::try_from(replicas).unwrap_or_default();
+/// The cause of a surplus, which decides between equally healthy Pods.
+#[derive(Debug)]
+pub enum Order {
+    /// Prefers nodes that run many of these Pods, which are those of the same Deployment.
+    ScaleDown(Vec<Arc<Pod>>),
+    /// A node has recovered from an outage that began at this time. Prefers the Pods that were created since.
+    Recovery(Timestamp),
+}
+
+/// Compares the active Pods with the `desired` number.
+pub fn scale(desired: usize, active: &[Arc<Pod>], order: impl FnOnce() -> Order, now: Timestamp) -> Scale {
     match active.len().cmp(&desired) {
         Ordering::Equal => Scale::Nothing,
         Ordering::Less => Scale::Create(desired - active.len()),
         Ordering::Greater if desired == 0 => Scale::Delete(active.to_vec()),
-        Ordering::Greater => Scale::Delete(pods_to_delete(active, &related(), active.len() - desired, now)),
+        Ordering::Greater => {
+            let mut victims = match order() {
+                Order::ScaleDown(related) => scale_down_order(active, &related, desired, now),
+                Order::Recovery(outage_start) => recovery_order(active, outage_start, now),
+            };
+            victims.truncate(active.len() - desired);
+            Scale::Delete(victims)
+        }
     }
 }
 
-/// Returns the first `count` Pods in deletion order.
-fn pods_to_delete(active: &[Arc<Pod>], related: &[Arc<Pod>], count: usize, now: Timestamp) -> Vec<Arc<Pod>> {
+/// If a surplus is due to replaced Pods that count again, returns when the first of them was replaced.
+pub fn recovered_outage(owner: &impl ReplicaOwner, active: &[Arc<Pod>]) -> Option<Timestamp> {
+    let is_rescaled = owner.status().observed_generation != owner.meta().generation;
+    let replaced_at = active.iter().filter_map(|pod| pods::replaced_at(pod));
+    replaced_at.min().filter(|_| !is_rescaled && owner.replicas() > 1)
+}
+
+fn scale_down_order(active: &[Arc<Pod>], related: &[Arc<Pod>], desired: usize, now: Timestamp) -> Vec<Arc<Pod>> {
     let mut pods_on_node: HashMap<&str, usize> = HashMap::new();
     for pod in related {
         *pods_on_node.entry(pods::node_name(pod)).or_default() += 1;
     }
-    let rank = |pod: &Pod| pods_on_node.get(pods::node_name(pod)).copied().unwrap_or_default();
+
     let mut ranked: Vec<_> = active.iter().collect();
-    ranked.sort_by_cached_key(|&pod| deletion_rank(pod, rank(pod), now));
-    ranked.into_iter().take(count).cloned().collect()
+    ranked.sort_by_cached_key(|&pod| {
+        let related_on_node = pods_on_node.get(pods::node_name(pod)).copied().unwrap_or_default();
+        // A single replica does not move back to a node that has failed.
+        let is_preferred = desired == 1 && pods::condition(pod, pods::REPLACED).is_some();
+        deletion_rank(pod, is_preferred, related_on_node, now)
+    });
+    ranked.into_iter().cloned().collect()
+}
+
+/// Unlike a scale-down, this takes into account that each deletion leaves its node with one Pod less.
+fn recovery_order(active: &[Arc<Pod>], outage_start: Timestamp, now: Timestamp) -> Vec<Arc<Pod>> {
+    let mut oldest_first: Vec<_> = active.iter().collect();
+    oldest_first.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0));
+
+    let mut pods_on_node: HashMap<&str, usize> = HashMap::new();
+    let mut ranked = Vec::new();
+    for pod in oldest_first {
+        let count = pods_on_node.entry(pods::node_name(pod)).or_default();
+        *count += 1;
+        let rank = deletion_rank(pod, pods::is_created_since(pod, outage_start), *count, now);
+        // A Pod that has returned is the last to have become ready, which must not count against it.
+        ranked.push((DeletionRank { ready_age: None, restarts: Reverse(0), ..rank }, pod));
+    }
+    ranked.sort_by(|(left, _), (right, _)| left.cmp(right));
+    ranked.into_iter().map(|(_, pod)| pod.clone()).collect()
 }
 
 /// A Pod's sort key for scale-down. Fields are in order of precedence and the lowest key is deleted first.
@@ -62,11 +109,10 @@ struct DeletionRank<'a> {
     phase: u8,
     ready: bool,
     deletion_cost: i32,
-    /// Keeps Pods from moving back to a node whose link is flapping.
-    was_replaced: std::cmp::Reverse<bool>,
-    related_on_node: std::cmp::Reverse<usize>,
+    is_preferred: Reverse<bool>,
+    related_on_node: Reverse<usize>,
     ready_age: Option<Age>,
-    restarts: std::cmp::Reverse<i32>,
+    restarts: Reverse<i32>,
     age: Option<Age>,
     uid: &'a str,
 }
@@ -74,7 +120,7 @@ struct DeletionRank<'a> {
 /// An age in seconds on a base-2 logarithmic scale.
 type Age = u32;
 
-fn deletion_rank(pod: &Pod, pods_on_node: usize, now: Timestamp) -> DeletionRank<'_> {
+fn deletion_rank(pod: &Pod, is_preferred: bool, pods_on_node: usize, now: Timestamp) -> DeletionRank<'_> {
     let age = |since: Timestamp| {
         let seconds = now.duration_since(since).as_secs().max(0).unsigned_abs();
         seconds.checked_ilog2().map_or(0, |magnitude| magnitude + 1)
@@ -90,10 +136,10 @@ fn deletion_rank(pod: &Pod, pods_on_node: usize, now: Timestamp) -> DeletionRank
         },
         ready,
         deletion_cost: deletion_cost(pod),
-        was_replaced: std::cmp::Reverse(pods::condition(pod, pods::REPLACED).is_some()),
-        related_on_node: std::cmp::Reverse(pods_on_node),
+        is_preferred: Reverse(is_preferred),
+        related_on_node: Reverse(pods_on_node),
         ready_age: pods::ready_since(pod).filter(|_| ready).map(age),
-        restarts: std::cmp::Reverse(pods::restarts(pod)),
+        restarts: Reverse(pods::restarts(pod)),
         age: pod.metadata.creation_timestamp.as_ref().map(|time| age(time.0)),
         uid: pod.metadata.uid.as_deref().unwrap_or_default(),
     }

@@ -53,7 +53,7 @@ fn scale_down_deletes_pods_in_rank_order() {
     let neighbour = pod("beside", json!({"spec": {"nodeName": "busy"}}));
     let mut active = in_order.to_vec();
     active.reverse();
-    let related = || active.iter().cloned().chain([neighbour.clone()]).collect();
+    let related = || Order::ScaleDown(active.iter().cloned().chain([neighbour.clone()]).collect());
     let planned = scale(1, &active, related, now().0);
     let expected: Vec<_> = in_order[..9].iter().filter_map(|pod| pod.metadata.name.as_deref()).collect();
     assert_eq!(names(&planned), expected);
@@ -91,11 +91,21 @@ fn status_counts_pods_and_keeps_first_failure() {
     assert_eq!(recovered, json!({"replicas": 0, "terminatingReplicas": 0, "observedGeneration": 3}));
 }
 
+const OUTAGE: &str = "2024-01-01T11:00:00Z";
+
+fn recovery() -> Order {
+    Order::Recovery(OUTAGE.parse().expect("a time"))
+}
+
+fn placed(name: &str, node: u8, created: &str) -> Arc<Pod> {
+    pod(name, json!({"metadata": {"creationTimestamp": created}, "spec": {"nodeName": format!("n{node}")}}))
+}
+
 proptest! {
     #[test]
-    fn scaling_reaches_desired_count(desired in 0_i32..20, current in 0_usize..20) {
+    fn scaling_reaches_desired_count(desired in 0_usize..20, current in 0_usize..20) {
         let active: Vec<_> = (0..current).map(|n| pod(&n.to_string(), json!({}))).collect();
-        let after = match scale(desired, &active, || active.clone(), now().0) {
+        let after = match scale(desired, &active, || Order::ScaleDown(active.clone()), now().0) {
             Scale::Nothing => current,
             Scale::Create(count) => current + count,
             Scale::Delete(victims) => {
@@ -103,6 +113,33 @@ proptest! {
                 current - distinct.len()
             }
         };
-        prop_assert_eq!(i32::try_from(after).expect("small"), desired);
+        prop_assert_eq!(after, desired);
+    }
+
+    #[test]
+    fn recovery_restores_the_earlier_placement(
+        originals in prop::collection::vec(0_u8..4, 2..12),
+        replacements in prop::collection::vec(0_u8..4, 1..6),
+    ) {
+        let original = |(index, node)| placed(&format!("original-{index}"), node, "2024-01-01T00:00:00Z");
+        let replacement = |(index, node)| placed(&format!("replacement-{index}"), node, OUTAGE);
+        let mut active: Vec<_> = replacements.iter().copied().enumerate().map(replacement).collect();
+        active.extend(originals.iter().copied().enumerate().map(original));
+
+        let planned = scale(originals.len(), &active, recovery, now().0);
+        prop_assert_eq!(names(&planned).len(), replacements.len());
+        prop_assert!(names(&planned).iter().all(|name| name.starts_with("replacement")));
+    }
+
+    #[test]
+    fn recovery_deletes_from_the_fullest_nodes(nodes in prop::collection::vec(0_u8..4, 3..20), surplus in 0_usize..20) {
+        let desired = nodes.len() - 1 - surplus % (nodes.len() - 2);
+        let active: Vec<_> = nodes.iter().enumerate().map(|(index, node)| placed(&index.to_string(), *node, OUTAGE)).collect();
+
+        let planned = scale(desired, &active, recovery, now().0);
+        let victims: Vec<usize> = names(&planned).iter().map(|name| name.parse().expect("an index")).collect();
+        let left_on = |node| (0..nodes.len()).filter(|index| nodes[*index] == node && !victims.contains(index)).count();
+        let fullest = (0..4).map(left_on).max().expect("nodes");
+        prop_assert!(victims.iter().all(|victim| left_on(nodes[*victim]) + 1 >= fullest));
     }
 }
