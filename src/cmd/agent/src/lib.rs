@@ -9,6 +9,7 @@ mod ipc;
 mod local_server;
 mod network;
 mod registry_relay;
+mod repair_report;
 mod runtime_process;
 
 use std::{
@@ -41,6 +42,7 @@ pub use node_client::{
     DataDir, DataDirError,
     identity::{self, Credentials, Identity, JoinConfig, JoinError},
 };
+pub use repair_report::REPAIRS_ANNOTATION;
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
 /// How long [`check_copied_data_dir`] waits for a server. It is spent once per copy.
@@ -190,6 +192,7 @@ impl Agent {
                     .unwrap_or_else(|| config.data_dir.path().join(data_dir::CRI_SOCKET)),
                 data_dir: config.data_dir.clone(),
             };
+            let is_cold_start = network::host::lacks_kernel_datapath(config.network);
             let started = async {
                 tokio::select! {
                     claimed = agent.claim_node(claimant, config.lan_discovery) => claimed?,
@@ -201,6 +204,11 @@ impl Agent {
 
             match started.await {
                 Ok((kubelet, peers)) => Ok(Self { kubelet: Some(kubelet), peers, ..agent }),
+                // Peers would take a leftover Pod network for that of a stopped agent, and send traffic to it.
+                Err(error) if is_cold_start => {
+                    Self { ends_runtime: true, tears_down_network: true, ..agent }.stop().await;
+                    Err(error)
+                }
                 Err(error) => {
                     agent.stop().await;
                     Err(error)
@@ -280,6 +288,9 @@ impl Agent {
                 Some(handoff)
             }
         };
+
+        let runtime_dir = config.data_dir.path().join(data_dir::RUNTIME);
+        tasks.spawn("repair-report", repair_report::run(kube::Api::all(api.clone()), node_name.clone(), runtime_dir));
 
         let dns = network::cluster_dns::start(&network, &config, tasks)?;
 

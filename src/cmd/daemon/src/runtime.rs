@@ -232,6 +232,7 @@ impl Serve {
                 .map_err(|source| CliError::System { action: "take over from the running runtime", source })?;
         }
 
+        fs_utils::repairs::store_in(&self.root);
         let resume_key = std::env::var(runtime_ipc::RESUME_KEY_VARIABLE).unwrap_or_default();
         let runtime = ::runtime::Runtime::open(::runtime::Config {
             // Absolute, because it is passed to shims, which have a different working directory.

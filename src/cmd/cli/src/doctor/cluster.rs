@@ -22,7 +22,7 @@ use server::{Alarms, CertificateList, GuestStoreStatus, Member, Members};
 use super::{
     Doctor, backups,
     installation::Installation,
-    objects, offline,
+    objects, offline, repairs,
     report::{Report, Status},
 };
 
@@ -64,6 +64,7 @@ pub async fn check(doctor: &Doctor, installation: Option<&Installation>, now: Ti
     run("nodes", nodes, report, |nodes, report| {
         objects::check_nodes(&nodes, report);
         offline::check_nodes(&nodes, report);
+        repairs::check_nodes(&nodes, &installation.map(repairs::of_host).unwrap_or_default(), now, report);
         objects::check_versions(&version.git_version, &nodes, report);
     });
     run("pods", pods, report, |stuck, report| objects::report_stuck_pods(&stuck, report));

@@ -38,6 +38,8 @@ pub fn check(installation: &Installation, report: &mut Report) {
     check_modes(installation, &dir, report);
     report.otherwise_ok(CHECK, format!("{}{}", dir.display(), if existing == dir { "" } else { " will be created" }));
 
+    super::sync_latency::check(existing, report);
+
     let eviction = installation.node.as_ref().and_then(|node| node.eviction.read().ok()).map(|(eviction, _)| eviction);
     match FileSystem::of(existing) {
         Ok(file_system) => check_space(&file_system, eviction.as_ref(), report),

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use component_base::clock::EARLIEST_PLAUSIBLE_TIME;
+use component_base::clock::{EARLIEST_PLAUSIBLE_TIME, correction};
 use daemon::{AgentOptions, capacity};
 use images::MEMORY_RESERVATION_MAX;
 use jiff::Timestamp;
@@ -23,7 +23,7 @@ const OPEN_FILES_MIN: u64 = 8192;
 pub fn check(installation: &Installation, now: Timestamp, report: &mut Report) {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     check_kernel(release.trim(), report);
-    check_clock(now, is_clock_synchronized(), report);
+    check_clock(now, correction::is_synchronized(), report);
     check_open_files(report);
 
     let Some(node) = &installation.node else { return };
@@ -62,16 +62,6 @@ fn check_clock(now: Timestamp, is_synchronized: Option<bool>, report: &mut Repor
         report.add("clock", Status::Warn, format!("the clock is at {now:.0} and is not synchronized")).fix(FIX);
     }
     report.otherwise_ok("clock", format!("{now:.0}"));
-}
-
-/// Applies the criterion of `timedatectl`. Returns `None` if a seccomp filter denies the syscall.
-fn is_clock_synchronized() -> Option<bool> {
-    const MAX_ERROR_MICROSECONDS: nix::libc::c_long = 16_000_000;
-    // SAFETY: `timex` consists of integers, and the pointer is valid for the call. With `modes` of zero, it only reads.
-    unsafe {
-        let mut state: nix::libc::timex = std::mem::zeroed();
-        (nix::libc::adjtimex(&raw mut state) >= 0).then_some(state.maxerror < MAX_ERROR_MICROSECONDS)
-    }
 }
 
 fn check_open_files(report: &mut Report) {

@@ -1,4 +1,4 @@
-//! `coracle doctor`: checks this host and its cluster, and changes nothing, except that the kernel may load modules.
+//! `coracle doctor`: checks this host and its cluster, and leaves no change, except that the kernel may load modules.
 //!
 //! Where start-up has a check of its own, the doctor calls that one, so that the two cannot disagree.
 
@@ -11,7 +11,9 @@ mod kernel_network;
 mod network;
 mod objects;
 mod offline;
+mod repairs;
 mod report;
+mod sync_latency;
 
 use std::path::PathBuf;
 
@@ -79,6 +81,7 @@ impl Doctor {
             data_dir::check(&installation, &mut report);
             network::check(&installation, &mut report);
             offline::check_host(&installation, &mut report);
+            repairs::check_host(&repairs::of_host(&installation), now, &mut report);
             cluster::check(&self, Some(&installation), now, &mut report).await;
         }
 

@@ -17,9 +17,10 @@ const STUCK_AFTER: SignedDuration = SignedDuration::from_mins(5);
 /// The reasons of a waiting container that is not in trouble.
 const STARTING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 /// The conditions that report a problem when they are true, with their fixes.
-const PROBLEMS: [(&str, &str); 8] = [
+const PROBLEMS: [(&str, &str); 9] = [
     ("MemoryPressure", "remove Pods or add memory"),
     ("DiskPressure", "free space on the node's disk"),
+    ("ReadonlyFilesystem", "see `dmesg` on the node, and check or replace its disk"),
     ("PIDPressure", "set --pod-max-pids, or raise kernel.pid_max"),
     ("OutOfCapacity", "remove Pods, or raise that limit"),
     ("NetworkUnavailable", "run `coracle doctor` on the node"),

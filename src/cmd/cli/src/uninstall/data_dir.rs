@@ -8,7 +8,7 @@ use std::{
 
 use agent::HostNetwork;
 use client::process::LockHolder;
-use fs_utils::data_dir;
+use fs_utils::{data_dir, repairs};
 use rustix::process::Pid;
 
 use super::{
@@ -156,6 +156,8 @@ impl DataDir {
         let mut layout = Layout::default();
         let upgrades = upgrade::Slots::new(&self.path);
         layout.owned.extend(upgrades.has_state().then(|| upgrades.dir().to_owned()));
+        let repair_log = self.path.join(repairs::FILE);
+        layout.owned.extend(repair_log.exists().then_some(repair_log));
         if self.has_server {
             layout.dirs.extend(SERVER_DIRS.map(|name| self.path.join(name)));
             layout.owned.extend(SERVER_ENTRIES.map(|name| self.path.join(name)));

@@ -20,7 +20,8 @@
 //! keeps the PID, so it needs no service manager, and the next agent adopts the runtime, so Pods keep running.
 //!
 //! The next binary may be of another release, so these must not change: the environment variables in [`exec`],
-//! [`launcher`](crate::upgrade::launcher) and [`trial`], and the exit code [`trial::PASSED`].
+//! [`launcher`](crate::upgrade::launcher), [`fallback`](crate::upgrade::fallback) and [`trial`], and the exit code
+//! [`trial::PASSED`].
 
 pub mod exec;
 pub mod reload;
@@ -44,7 +45,7 @@ use crate::{
     DaemonError,
     executor::block_on,
     network::address_tracker::AddressTracker,
-    upgrade::{UpgradeOptions, Upgrades, trial},
+    upgrade::{UpgradeOptions, Upgrades, report_exit, trial},
 };
 
 /// Connections from an address that no longer exists never finish draining.
@@ -132,16 +133,18 @@ pub fn run(
 ) -> Result<u8, DaemonError> {
     let started = Instant::now();
     let is_trial = trial::is_running();
+    fs_utils::repairs::store_in(data_dir);
 
     block_on(systemd::with_watchdog(Box::pin(async {
-        let lifecycle = Lifecycle {
-            shutdown: shutdown::listen()?,
-            reloads: reload::Requests::listen(is_trial)?,
-            upgrades: upgrades.open(data_dir, is_trial)?,
-            addresses: AddressTracker::open(data_dir),
+        let shutdown = shutdown::listen()?;
+        let reloads = reload::Requests::listen(is_trial)?;
+        let exit = match upgrades.open(data_dir, is_trial) {
+            Ok(upgrades) => role(Lifecycle { shutdown, addresses: AddressTracker::open(data_dir), reloads, upgrades }).await,
+            Err(error) => Exit::Failed(error),
         };
+        report_exit(data_dir, &exit);
 
-        let handover = match role(lifecycle).await {
+        let handover = match exit {
             Exit::Shutdown => return Ok(0),
             Exit::TrialPassed => return Ok(trial::PASSED),
             Exit::Failed(error) => return Err(error),
@@ -182,7 +185,8 @@ impl Lifecycle {
         };
         self.addresses.save();
 
-        let upgrades = self.upgrades;
+        let mut upgrades = self.upgrades;
+        upgrades.report_start();
         let upgrade = async {
             let (identity, disk_budget) = role.announce().await;
             upgrades.run(identity, disk_budget).await
