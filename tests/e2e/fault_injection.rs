@@ -73,6 +73,15 @@ fn no_data_is_lost_when_each_server_is_killed_paused_isolated_and_wiped() {
 }
 
 #[test]
+fn no_data_is_lost_when_each_disk_is_slow_hung_and_damaged() {
+    let faults = vec![Fault::SlowDisk, Fault::HungDisk, Fault::DamagedDisk];
+    let test = "fault_injection::no_data_is_lost_when_each_disk_is_slow_hung_and_damaged";
+    if let Some(summary) = run_in_namespaces(test, &options(2, Plan::Each(faults, FAULT_DURATION))) {
+        assert_eq!(summary.faults, 9, "each fault on each server");
+    }
+}
+
+#[test]
 fn no_data_is_lost_under_random_faults() {
     let test = "fault_injection::no_data_is_lost_under_random_faults";
     // A restarted Pod can back off for minutes, which is too long for this run.

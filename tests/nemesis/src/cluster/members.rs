@@ -193,23 +193,36 @@ impl Cluster {
     }
 
     /// Waits until the promotion of a new server to voter is committed. Only then can another server safely lose its
-    /// disk.
+    /// disk. Returns its member ID.
     ///
     /// # Errors
     /// Fails after [`super::STEP_TIMEOUT`].
-    pub async fn wait_until_voter(&self, server: Server, through: &[Server]) -> Result<(), ClusterError> {
+    pub async fn wait_until_voter(&self, server: Server, through: &[Server]) -> Result<u64, ClusterError> {
+        self.wait_until_promoted(server, through, None).await
+    }
+
+    /// Like [`Self::wait_until_voter`], for a server that is to give up `former_id`.
+    ///
+    /// # Errors
+    /// Fails after [`super::STEP_TIMEOUT`].
+    pub async fn wait_until_promoted(
+        &self,
+        server: Server,
+        through: &[Server],
+        former_id: Option<u64>,
+    ) -> Result<u64, ClusterError> {
         let started = Instant::now();
         for other in through.iter().cycle() {
             let members = self.current_members(*other).await;
             let voter = members.iter().flatten().find(|member| member.server == server && member.voter);
-            let id = voter.map(|member| member.id.to_string());
+            let id = voter.map(|member| member.id).filter(|id| Some(*id) != former_id);
 
             // The member list shows a promotion as soon as it is proposed, but the previous voters are needed until it
             // commits. A repeated promotion succeeds only after the commit, in the guest store too.
             if let Some(id) = id
-                && self.try_subcommand(*other, &["member", "promote", &id]).await.is_ok()
+                && self.try_subcommand(*other, &["member", "promote", &id.to_string()]).await.is_ok()
             {
-                return Ok(());
+                return Ok(id);
             }
 
             if self.time_left(started).is_zero() {

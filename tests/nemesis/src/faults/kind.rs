@@ -23,8 +23,12 @@ pub enum Fault {
     Loss,
     /// Add 75 ms of latency, with 50 ms of jitter, to and from a server
     Delay,
-    /// Add latency to every fsync of a server
+    /// Add up to 1 s to every fsync of a server
     SlowDisk,
+    /// Block every fsync of a server
+    HungDisk,
+    /// Kill a server and damage a file of its store, then wait until it has rebuilt its replica by itself
+    DamagedDisk,
     /// Fill a server's disk
     FullDisk,
     /// Step a server's wall clock forward or back
@@ -61,7 +65,7 @@ impl fmt::Display for Fault {
 
 impl Fault {
     /// All faults, each repeated according to its weight.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 35] = [
         Self::Restart,
         Self::Kill,
         Self::Kill,
@@ -79,6 +83,8 @@ impl Fault {
         Self::Delay,
         Self::Delay,
         Self::SlowDisk,
+        Self::HungDisk,
+        Self::DamagedDisk,
         Self::FullDisk,
         Self::Clock,
         Self::Wipe,
@@ -104,12 +110,15 @@ impl Fault {
 
     /// Whether the fault changes membership or leadership. Only one such fault runs at a time.
     pub(super) fn changes_members(self) -> bool {
-        matches!(self, Self::Wipe | Self::Replace | Self::Grow | Self::Transfer)
+        matches!(self, Self::Wipe | Self::DamagedDisk | Self::Replace | Self::Grow | Self::Transfer)
     }
 
     /// Whether the fault stops or starts the host's process. Only one such fault runs per host at a time.
     pub(super) fn controls_process(self) -> bool {
-        matches!(self, Self::Kill | Self::Restart | Self::Wipe | Self::Replace | Self::Agent | Self::PowerCut)
+        matches!(
+            self,
+            Self::Kill | Self::Restart | Self::Wipe | Self::DamagedDisk | Self::Replace | Self::Agent | Self::PowerCut
+        )
     }
 }
 

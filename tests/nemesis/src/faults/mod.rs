@@ -1,5 +1,6 @@
 //! The nemesis: chooses faults, injects them and heals them.
 
+mod damage;
 mod kind;
 mod lag;
 
@@ -28,6 +29,9 @@ use crate::{
     },
     pods,
 };
+
+/// In seconds. The first predates the cluster's certificates.
+const CLOCK_STEPS: [i64; 9] = [-3 * 365 * 86_400, -86_400, -3600, -90, -2, 2, 90, 3600, 86_400];
 
 /// Injects faults into a cluster and keeps conflicting faults from overlapping.
 pub struct Nemesis {
@@ -198,11 +202,17 @@ impl Nemesis {
                 wait.await;
             }
             Fault::SlowDisk => {
-                let slow = Duration::from_millis(random.random_range(20..400));
+                let slow = Duration::from_millis(random.random_range(20..=1000));
                 machine.slow_disk(slow).map_err(context("failed to add fsync latency"))?;
                 wait.await;
                 machine.slow_disk(Duration::ZERO).map_err(context("failed to reset fsync latency"))?;
             }
+            Fault::HungDisk => {
+                machine.hang_disk(true).map_err(context("failed to block fsync"))?;
+                wait.await;
+                machine.hang_disk(false).map_err(context("failed to unblock fsync"))?;
+            }
+            Fault::DamagedDisk => self.damage_store(server, &mut random).await?,
             Fault::FullDisk => machine.with_full_disk(Filler::Once, wait).await?,
             Fault::HoardDisk => machine.with_full_disk(Filler::Hoarding, wait).await?,
             Fault::FullDisks => {
@@ -222,8 +232,7 @@ impl Nemesis {
             Fault::Runtime => machine.kill_runtime().await.map_err(context("failed to kill the runtime"))?,
             Fault::Writer => pods::with_writer(cluster, host, spec.seed, wait).await,
             Fault::Clock => {
-                let seconds =
-                    *[-86_400, -3600, -90, -2, 2, 90, 3600, 86_400].choose(&mut random).expect("the list is not empty");
+                let seconds = *CLOCK_STEPS.choose(&mut random).expect("the list is not empty");
                 machine.shift_clock(seconds).map_err(context("failed to shift the clock"))?;
                 wait.await;
                 machine.shift_clock(0).map_err(context("failed to reset the clock"))?;

@@ -109,7 +109,7 @@ impl Machine {
         nix::mount::mount(Some("none"), &disk, Some("tmpfs"), MsFlags::empty(), Some(size.as_str()))?;
         let control_path = dir.join(format!("control-{port}"));
         let control = File::options().read(true).write(true).create(true).truncate(true).open(&control_path)?;
-        control.write_all_at(&[0; 16], 0)?;
+        control.write_all_at(&[0; 24], 0)?;
         Ok(Self {
             port,
             network,
@@ -157,6 +157,14 @@ impl Machine {
     /// Fails if the control file cannot be written.
     pub fn slow_disk(&self, wait: Duration) -> io::Result<()> {
         self.control.write_all_at(&i64::try_from(wait.as_nanos()).unwrap_or(i64::MAX).to_ne_bytes(), 8)
+    }
+
+    /// Blocks every fsync, or lets the blocked ones continue.
+    ///
+    /// # Errors
+    /// Fails if the control file cannot be written.
+    pub fn hang_disk(&self, is_hung: bool) -> io::Result<()> {
+        self.control.write_all_at(&i64::from(is_hung).to_ne_bytes(), 16)
     }
 
     /// The states that faults have put the machine in.

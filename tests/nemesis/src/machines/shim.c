@@ -1,5 +1,5 @@
 /*
- * LD_PRELOAD library for the processes on a simulated machine. It shifts the wall clock and delays fsync according to the
+ * LD_PRELOAD library for the processes on a simulated machine. It shifts the wall clock and delays or blocks fsync according to the
  * machine's control file, which is memory-mapped and may change at any time. As with a real clock step, the monotonic
  * clocks are unaffected.
  */
@@ -17,6 +17,7 @@
 struct control {
     volatile int64_t clock_ns; /* added to the wall clock */
     volatile int64_t sync_ns;  /* latency added to each fsync */
+    volatile int64_t is_hung;  /* fsync blocks until this is zero */
 };
 
 static const struct control no_faults;
@@ -72,6 +73,10 @@ time_t time(time_t *at) {
 }
 
 static void delay_sync(void) {
+    const struct timespec recheck = {0, 10000000};
+    while (control->is_hung)
+        nanosleep(&recheck, NULL);
+
     int64_t ns = control->sync_ns;
     if (ns > 0) {
         struct timespec wait = {ns / 1000000000, ns % 1000000000};
