@@ -24,6 +24,8 @@ pub enum Benchmark {
     Size,
     /// Memory, CPU and disk writes of an idle cluster
     Idle,
+    /// Block writes of idle servers, and the traffic of an idle agent with and without --metered
+    IdleSite,
     /// Time from applying a Deployment and a Service to the first 200 through the Service
     FirstAnswer,
     /// Time from a Wasm guest's crash to its next 200
@@ -180,7 +182,7 @@ pub struct Arguments {
     /// Duration of each round of load in `api`, `requests`, `static-files`, `streams`, `languages` and `calls`
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=50), help_heading = "Sizes")]
     pub load_seconds: u64,
-    /// Period over which `idle` measures. `density` and `control-plane` use at most 20 s
+    /// Period over which `idle` and `idle-site` measure. `density` and `control-plane` use at most 20 s
     #[arg(long, default_value_t = 300, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Sizes")]
     pub idle_seconds: u64,
     /// Time between a cluster becoming idle and the reading of its memory
@@ -322,7 +324,12 @@ impl Arguments {
 
     /// The number of latency samples.
     pub fn rounds(&self) -> usize {
-        self.rounds.unwrap_or(20)
+        self.rounds_or(20)
+    }
+
+    /// Like [`Self::rounds`], with another default.
+    pub fn rounds_or(&self, default: usize) -> usize {
+        self.rounds.unwrap_or(default)
     }
 
     /// The number of samples for a latency whose p99 matters.

@@ -21,7 +21,7 @@ use crate::{
     error::BenchError,
 };
 
-const INGRESS_PORT: u16 = 80;
+pub const INGRESS_PORT: u16 = 80;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -202,15 +202,15 @@ async fn until_exited(runtime: u32) -> Result<(), BenchError> {
     poll("the old runtime to exit", async || Ok((!Path::new(&executable).exists()).then_some(()))).await
 }
 
-fn seconds(name: String, time: Duration) -> Figure {
+pub fn seconds(name: String, time: Duration) -> Figure {
     (name, "s", time.as_secs_f64())
 }
 
-fn fails_for(traffic: &Traffic, fault: Instant) -> Figure {
+pub fn fails_for(traffic: &Traffic, fault: Instant) -> Figure {
     seconds(format!("{} fails for", traffic.name), outage(&traffic.samples(fault), fault))
 }
 
-fn failed_requests(traffic: &Traffic, since: Instant) -> Figure {
+pub fn failed_requests(traffic: &Traffic, since: Instant) -> Figure {
     (format!("{}, failed requests", traffic.name), "", failures(&traffic.samples(since)) as f64)
 }
 

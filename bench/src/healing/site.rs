@@ -33,6 +33,8 @@ use crate::{
 pub const NODES: usize = 3;
 pub const NAMES: [&str; NODES] = ["n1", "n2", "n3"];
 pub const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
+/// A node that starts while this [file](Site::file) exists accepts the upgrades that it verifies.
+pub const UPGRADE_KEY: &str = "upgrade-key.pub";
 const PORTS: [Port; NODES] = [1, 2, 3];
 const API_PORT: u16 = 6443;
 const DISK_MB: u32 = 2048;
@@ -109,7 +111,8 @@ impl Site {
             }
 
             let (log, _) = Log::create(arguments, self.dir.path(), name)?;
-            let process = self.spawn(node, &log).await?;
+            let process = self.spawn(node, &log)?;
+            process.ready_within(DEADLINE).await?;
             self.nodes.push(Node { process, log, upgrades: 0 });
 
             let mut config = cluster::load_config(Some(&self.kubeconfig())).await?;
@@ -121,23 +124,30 @@ impl Site {
         poll("three voters", async || self.leader(0).await).await.map(drop)
     }
 
-    async fn spawn(&self, node: usize, log: &Log) -> Result<Process, BenchError> {
+    fn spawn(&self, node: usize, log: &Log) -> Result<Process, BenchError> {
         let mut command = self.coracle(node, &["up", "--datapath", "kernel", "--log", "info"]).into_std();
         command.args(["--node-name", NAMES[node], "--server-name", NAMES[node]]);
         command.args(["--listen", &node_address(node, API_PORT).to_string()]);
         command.args(["--virtual-ip", &VIRTUAL_IP.to_string()]).args(self.flags);
+        if self.file(UPGRADE_KEY).exists() {
+            command.arg("--upgrade-key-file").arg(self.file(UPGRADE_KEY));
+        }
         if node > 0 {
             command.args(["--join", &api_url(0), "--token-file"]).arg(self.file("token"));
         }
 
-        let process = Process::start(command, log.path(), "Coracle is up").map_err(BenchError::spawn("nsenter"))?;
-        process.ready_within(DEADLINE).await?;
-        Ok(process)
+        Process::start(command, log.path(), "Coracle is up").map_err(BenchError::spawn("nsenter"))
     }
 
     /// Starts a node that has stopped or lost power.
     pub async fn restart(&mut self, node: usize) -> Result<(), BenchError> {
-        self.nodes[node].process = self.spawn(node, &self.nodes[node].log).await?;
+        self.boot(node)?;
+        Ok(self.process(node).ready_within(DEADLINE).await?)
+    }
+
+    /// Like [`Self::restart`], but does not wait for the node's server.
+    pub fn boot(&mut self, node: usize) -> Result<(), BenchError> {
+        self.nodes[node].process = self.spawn(node, &self.nodes[node].log)?;
         Ok(())
     }
 
@@ -227,22 +237,22 @@ impl Site {
         self.dir.path().join(name)
     }
 
-    fn coracle(&self, node: usize, arguments: &[&str]) -> Command {
-        let mut command = Command::from(self.network(node).command(self.binary(node)));
+    pub fn coracle(&self, node: usize, arguments: &[&str]) -> Command {
+        let mut command = Command::from(self.machine(node).command(self.binary(node)));
         command.args(arguments).arg("--data-dir").arg(self.data_dir(node));
         command.env("CORACLE_POD_LOGS_DIR", "data-dir");
         command
     }
 
-    fn machine(&self, node: usize) -> &Machine {
+    pub fn machine(&self, node: usize) -> &Machine {
         self.machines.at(PORTS[node])
     }
 
-    fn data_dir(&self, node: usize) -> PathBuf {
+    pub fn data_dir(&self, node: usize) -> PathBuf {
         self.machine(node).disk().join("data")
     }
 
-    fn binary(&self, node: usize) -> PathBuf {
+    pub fn binary(&self, node: usize) -> PathBuf {
         self.file(&format!("coracle-{}", NAMES[node]))
     }
 

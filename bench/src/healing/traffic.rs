@@ -11,6 +11,7 @@ use std::{
 use futures::{StreamExt, stream};
 use http::Method;
 use nemesis::machines::namespaces::Network;
+use serde_json::json;
 use tokio::{sync::watch, time::MissedTickBehavior};
 
 use crate::{cluster, deadline::with_deadline, error::BenchError, load};
@@ -39,6 +40,8 @@ pub enum Target {
     /// An address and a Host header.
     Http(SocketAddr, &'static str),
     Api(Box<kube::Config>),
+    /// A write that reaches the disks.
+    Write(Box<kube::Config>),
 }
 
 impl Target {
@@ -51,6 +54,11 @@ impl Target {
             Self::Api(config) => {
                 let client = cluster::client(kube::Config::clone(config)).ok()?;
                 cluster::send(&client, Method::GET, "/api/v1/namespaces/default", None).await.ok()
+            }
+            Self::Write(config) => {
+                let client = cluster::client(kube::Config::clone(config)).ok()?;
+                let object = json!({"metadata": {"generateName": "write-"}});
+                cluster::send(&client, Method::POST, &cluster::core_path("configmaps"), Some(&object)).await.ok()
             }
         }
     }
