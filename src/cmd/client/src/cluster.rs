@@ -1,6 +1,7 @@
 //! Selecting the cluster that a subcommand acts on.
 
 mod client;
+mod keepalive;
 
 use std::{
     io,

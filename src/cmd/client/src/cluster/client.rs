@@ -12,7 +12,7 @@ use kube::{
 use net_utils::tls::{TrustBundle, TrustError};
 use yaml::Value;
 
-use super::{invalid, read_error};
+use super::{invalid, keepalive, read_error};
 use crate::{CliError, retry::with_retries};
 
 /// The `User-Agent` of admin subcommands.
@@ -63,10 +63,9 @@ impl KubeContext {
         let options = KubeConfigOptions { context: self.name.clone(), ..KubeConfigOptions::default() };
         // This does no network I/O, so blocking on it is fine.
         let config = futures::executor::block_on(Config::from_custom_kubeconfig(kubeconfig, &options));
-        let mut config = config.map_err(|error| invalid(&self.path, error))?;
-        config.default_retry = false;
+        let config = config.map_err(|error| invalid(&self.path, error))?;
 
-        let client = Client::try_from(config).map_err(|error| invalid(&self.path, error_chain(&error)))?;
+        let client = keepalive::client(config).map_err(|error| invalid(&self.path, error_chain(&error)))?;
         Ok(with_retries(client))
     }
 
