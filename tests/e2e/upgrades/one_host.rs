@@ -1,6 +1,6 @@
 //! Upgrades of a single `coracle up`, which has no other host and no service manager to help it.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use serde_json::{Value, json};
 
@@ -95,4 +95,23 @@ fn upgrade_can_be_cancelled_and_a_host_can_opt_out() {
     let output = upgrade(&lab, &package, &[]).expect_err("no host takes part");
     assert!(output.contains("no host has enabled remote upgrades"), "{output}");
     assert_eq!(running_release(&lab, 0), None);
+}
+
+#[test]
+fn snapshot_can_stay_on_the_server() {
+    let Some(lab) = start(1, 0) else { return };
+    let package = release(&lab, "90.0.0", "release", "");
+    lab.kubectl(&["label", "node/n1", "coracle.dev/hold-upgrade=true"]);
+    let snapshots_in = |dir: &Path| {
+        let paths = fs::read_dir(dir).expect("list directory").flatten().map(|entry| entry.path());
+        Vec::from_iter(paths.filter(|path| path.extension().is_some_and(|extension| extension == "snapshot")))
+    };
+
+    let outputs =
+        [(); 3].map(|()| upgrade(&lab, &package, &["--detach", "--snapshot-on-server"]).expect("request upgrade"));
+
+    let kept = snapshots_in(&lab.data(0).join("snapshots"));
+    let is_kept = |output: String| kept.iter().any(|path| output.contains(&format!("{} on a server", path.display())));
+    assert_eq!(outputs.map(is_kept), [false, true, true], "{kept:?}");
+    assert!(snapshots_in(lab.dir()).is_empty());
 }

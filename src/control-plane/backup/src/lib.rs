@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  format      the file: a readable header, encrypted chunks and a checksum
-//!  save        takes a snapshot of the running server; `api` streams one to a client
+//!  save        takes a snapshot of the running server; `api` streams one to a client, and `on_site` keeps one before an upgrade
 //!  schedule    saves snapshots into a directory at an interval, and deletes old ones; `default_schedule` does so unconfigured
 //!  uploader    copies scheduled snapshots to S3; `bucket` lists and downloads them
 //!  record      the ConfigMap that names the latest snapshot outside the cluster
@@ -28,6 +28,7 @@ mod default_schedule;
 mod directory;
 mod env_file;
 mod format;
+mod on_site;
 mod probe;
 mod record;
 mod restore;
@@ -57,6 +58,7 @@ pub use self::{
     default_schedule::{DEFAULT_INTERVAL, enable_default_schedule},
     directory::{DEFAULT_DIR, Entry, PartialFile, list, manual_name, verify, volume_warnings},
     format::Header,
+    on_site::{ON_SITE_PATH, on_site_routes},
     probe::find_reachable,
     record::BackupRecord,
     restore::{Restore, Restored},

@@ -104,7 +104,7 @@ impl Files {
             }
 
             match catch_panic(self.save(source, u64::MAX, &stopping)).await {
-                Ok(problems) => {
+                Ok((_, problems)) => {
                     problems.warnings.into_iter().for_each(|warning| warn(events, "VolumeBackupWarning", warning));
                     saved.notify_one();
                     backoff.reset();
@@ -142,13 +142,13 @@ impl Files {
         }
     }
 
-    /// Fails if the file would be larger than `bytes_max`.
+    /// Returns the file's path. Fails if it would be larger than `bytes_max`.
     pub async fn save(
         &self,
         source: &Source,
         bytes_max: u64,
         stopping: &CancellationToken,
-    ) -> Result<Problems, SnapshotError> {
+    ) -> Result<(PathBuf, Problems), SnapshotError> {
         let snapshot =
             stopping.run_until_cancelled(source.take(self.schedule.volumes)).await.ok_or_else(shutting_down)??;
         let files = self.clone();
@@ -162,7 +162,7 @@ impl Files {
         snapshot: &Snapshot,
         bytes_max: u64,
         stopping: CancellationToken,
-    ) -> Result<Problems, SnapshotError> {
+    ) -> Result<(PathBuf, Problems), SnapshotError> {
         let dir = &self.schedule.dir;
         let file = PartialFile::create(dir, &self.prefix, self.disk_budget)?;
         let mut out = CancellableFile { file, bytes: 0, bytes_max, stopping: stopping.clone() };
@@ -181,7 +181,7 @@ impl Files {
         tracing::info!(path = %path.display(), "saved a snapshot");
 
         self.delete_expired(name)?;
-        Ok(problems)
+        Ok((path, problems))
     }
 
     fn delete_expired(&self, newest: String) -> Result<(), SnapshotError> {

@@ -9,11 +9,13 @@ use clap::Args;
 use client::{
     CliError,
     cluster::ClusterOptions,
-    output::{print_hint, print_line},
+    output::{print_hint, print_line, printable},
     push,
 };
 use component_base::{Clock, Entropy, OsEntropy, SystemClock};
+use http::{Request, StatusCode};
 use images::package::Artifact;
+use server::snapshot::ON_SITE_PATH;
 use signature::PublicKeys;
 use upgrade::{Hold, Host, HostState, Release, ReleaseError, Rollout, Spec, Window, WindowError, host_state};
 
@@ -61,6 +63,9 @@ pub struct Upgrade {
     /// Directory on this host for the snapshot that is saved first
     #[arg(long, default_value = ".", value_name = "DIR")]
     snapshot_dir: PathBuf,
+    /// Leave that snapshot in a server's snapshot directory, instead of downloading it
+    #[arg(long, conflicts_with = "snapshot_dir")]
+    snapshot_on_server: bool,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
@@ -82,6 +87,8 @@ pub enum UpgradeError {
     NoPackage { name: String, architecture: String },
     #[error("{0} runs a newer version; pass --allow-downgrade to change it")]
     Downgrade(String),
+    #[error("failed to save a snapshot on the server: {0}")]
+    Snapshot(String),
     #[error("the upgrade has stopped: {0}")]
     Failed(String),
     #[error("the upgrade has been cancelled or replaced")]
@@ -108,10 +115,13 @@ impl Upgrade {
 
         // The snapshot comes first, because it would contain the packages.
         let client = self.cluster.client()?;
-        print_line(&format!(
-            "saved the snapshot {}",
-            snapshot::save_into(&client, &self.snapshot_dir).await?.display()
-        ));
+        let location = if self.snapshot_on_server {
+            format!("{} on a server", printable(&save_on_server(&client).await?))
+        } else {
+            snapshot::save_into(&client, &self.snapshot_dir).await?.display().to_string()
+        };
+        print_line(&format!("saved the snapshot {location}"));
+
         // The tag keeps the packages in the registry, and moving it lets the registry collect the previous release.
         let artifact = Artifact::from_files(ARTIFACT_TYPE, "application/gzip", packages);
         push::push(&client, &artifact, upgrade::REPOSITORY).await?;
@@ -147,6 +157,18 @@ impl Upgrade {
         };
         Ok((spec, packages))
     }
+}
+
+/// Returns the snapshot's path on the server.
+async fn save_on_server(client: &kube::Client) -> Result<String, HostError> {
+    let request = Request::post(ON_SITE_PATH).body(Vec::new()).map_err(CliError::from)?;
+    let saved = match client.request::<Result<String, String>>(request).await {
+        Err(kube::Error::Api(status)) if status.code == StatusCode::NOT_FOUND.as_u16() => {
+            Err("its release is too old; omit --snapshot-on-server".to_owned())
+        }
+        response => response?,
+    };
+    Ok(saved.map_err(|cause| UpgradeError::Snapshot(printable(&cause)))?)
 }
 
 /// Finds what would stop the rollout halfway, or leave agents newer than their servers.

@@ -12,7 +12,7 @@ pub use backup::{
     BackupRecord, Bucket, DEFAULT_DIR, Download, Entry, Header, PATH, PartialFile, Restored, S3Settings, Schedule,
     SnapshotError, list, manual_name, verify, volume_warnings, volumes,
 };
-pub use backup::{DEFAULT_INTERVAL, GuestData, Objects, SnapshotFile};
+pub use backup::{DEFAULT_INTERVAL, GuestData, ON_SITE_PATH, Objects, SnapshotFile};
 
 use crate::{Network, identity::Identity, network::record::Record};
 

@@ -89,7 +89,7 @@ impl Startup {
             extra_routes: cluster_api::routes(cluster)
                 .merge(alarms::routes(store.clone(), self.guest_store.clone()))
                 .merge(secret_encryption::routes(self.encryption.clone()))
-                .merge(backup::routes(snapshots))
+                .merge(self.snapshot_routes(snapshots))
                 .merge(certificates)
                 .merge(guests),
         };

@@ -94,12 +94,28 @@ impl Startup {
         })
     }
 
+    pub(super) fn snapshot_routes(&self, source: Arc<backup::Source>) -> axum::Router {
+        let dir = match &self.config.snapshots {
+            Scheduling::Off => self.config.data_dir.join(backup::DEFAULT_DIR),
+            Scheduling::Configured(schedule) | Scheduling::Default(schedule) => schedule.dir.clone(),
+        };
+        let server = self.snapshot_name();
+        let on_site =
+            backup::on_site_routes(source.clone(), dir, &server, self.config.disk_budget, self.tasks.stopping());
+        backup::routes(source).merge(on_site)
+    }
+
+    /// Identifies this server in the names of its snapshots.
+    fn snapshot_name(&self) -> String {
+        format!("{}-{}", self.identity.short_cluster_id(), self.identity.id)
+    }
+
     pub(super) fn schedule_snapshots(&self, api: &ApiServer, source: Arc<backup::Source>, is_new_cluster: bool) {
         if is_new_cluster {
             self.tasks.spawn("default-snapshots", backup::enable_default_schedule(loopback_client(api)));
         }
 
-        let server = format!("{}-{}", self.identity.short_cluster_id(), self.identity.id);
+        let server = self.snapshot_name();
         let budget = self.config.disk_budget;
         let events = || self.event_recorder(api, "snapshots");
         let stopping = self.tasks.stopping();
