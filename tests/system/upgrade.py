@@ -46,9 +46,11 @@ def run(cluster: Cluster, report: Report) -> None:
     cluster.start("coracle@up")
     machine.run(f"coracle run hello-http.wasm --detach --node-port {WASM_NODE_PORT}; sync")
 
+    installed: list[str] = []
     for step, has_begun in STEPS.items():
         (tarball,) = (cluster.work / "input" / step).glob("*.tar.gz")
         sha256 = hashlib.sha256(tarball.read_bytes()).hexdigest()
+        installed.append(sha256)
         cluster.kubectl("create", "configmap", step)
         # One command, because the download may end before a second one has started.
         request = f"coracle upgrade --detach --snapshot-dir /srv {step}/{tarball.name}"
@@ -58,6 +60,9 @@ def run(cluster: Cluster, report: Report) -> None:
         machine.boot()
         with report.check(f"the upgrade completes after a power cut during the {step}"):
             expect_upgrade(cluster, sha256)
+            # The previous binary stays, and nothing of the download does.
+            kept = [f"{slot}/{name}" for slot in installed[-2:] for name in ("coracle", "reports-starts")]
+            expect_equal(sorted(machine.run(f"cd {SLOTS}; ls */*").split()), sorted(kept))
             cluster.kubectl("get", "configmap", step)
             eventually(lambda: expect_in(WASM_GREETING, cluster.get_node_port(WASM_NODE_PORT)))
 
@@ -72,4 +77,3 @@ def expect_upgrade(cluster: Cluster, sha256: str) -> None:
     machine.run(f"sha256={sha256}; until {STEPS['switch']}; do sleep 2; done", timeout=UPGRADE_TIMEOUT)
     eventually(lambda: expect_in(": Complete", machine.run("coracle upgrade --status")))
     expect_equal(machine.run(f"readlink /proc/{main_pid('coracle@up')}/exe"), f"{SLOTS}/{sha256}/coracle")
-    expect_equal(machine.run(f"cd {SLOTS}; ls */*"), f"{sha256}/coracle")

@@ -12,12 +12,14 @@
 //!
 //! The controller only decides whose turn it is (`plan`). A host verifies the release with its own keys, and the packaged binary,
 //! which an upgrade never changes, supervises the new one until it is healthy (`src/cmd/daemon/src/upgrade/launcher.rs`).
+//! It also leaves a release that stops starting later (`fallback`).
 
 #![forbid(unsafe_code)]
 
 mod archive;
 pub mod controller;
 mod download;
+mod fallback;
 #[cfg(test)]
 mod fuzz;
 mod health;
@@ -34,6 +36,7 @@ pub use semver::Version;
 
 pub use self::{
     download::REPOSITORY,
+    fallback::{FAILED_STARTS_MAX, Fallback},
     health::wait_until_healthy,
     inventory::{Hold, Host, Inventory, InventoryWatch},
     plan::{HostState, host_state},

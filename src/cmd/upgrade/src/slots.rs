@@ -1,10 +1,13 @@
 //! The binaries that upgrades have installed on a host, and the choice between them.
 //!
 //! ```text
-//! DATA-DIR/upgrade/state.json        the choice; replaced atomically, so every step survives a power cut
-//! DATA-DIR/upgrade/SHA256/coracle    the binary from the package with this checksum
-//! DATA-DIR/upgrade/SHA256/package    that package, during its download
-//! DATA-DIR/upgrade/problem           why the running trial has not passed yet
+//! DATA-DIR/upgrade/state.json               the choice; replaced atomically, so every step survives a power cut
+//! DATA-DIR/upgrade/state-copy.json          read if that is damaged
+//! DATA-DIR/upgrade/SHA256/coracle           the binary from the package with this checksum
+//! DATA-DIR/upgrade/SHA256/package           that package, during its download
+//! DATA-DIR/upgrade/SHA256/reports-starts    exists if the launcher may count that binary's failed starts
+//! DATA-DIR/upgrade/starts                   that count
+//! DATA-DIR/upgrade/problem                  why the running trial has not passed yet
 //! ```
 //!
 //! The packaged binary reads the state that any later release has written. New fields must be optional, and it drops them.
@@ -16,13 +19,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::files;
+use fs_utils::{files, repairs};
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
-use crate::{Outcome, Progress, running_version};
+use crate::{Fallback, Outcome, Progress, running_version};
 
 const STATE_FILE: &str = "state.json";
+const COPY_FILE: &str = "state-copy.json";
 const PROBLEM_FILE: &str = "problem";
 /// A trial that a power cut or a stop has interrupted starts again, unless the new binary seems to be the cause.
 const TRIAL_STARTS_MAX: u32 = 3;
@@ -40,6 +44,8 @@ pub struct State {
     launcher: Option<FileVersion>,
     /// The binary that has passed its trial. `None` stands for the packaged one.
     pub current: Option<Installed>,
+    /// The binary that `current` has replaced, unless that is the packaged one.
+    pub previous: Option<Installed>,
     /// The binary that the next start tries.
     pub trial: Option<Trial>,
     /// The result of the latest rollout that has ended on this host.
@@ -73,6 +79,8 @@ pub struct Trial {
     pub starts: u32,
     /// The time in which it must pass.
     pub timeout_seconds: u64,
+    /// The time in which its role must start, because the host serves no Ingress or DNS until then.
+    pub start_timeout_seconds: Option<u64>,
     /// The time for which the host must stay healthy.
     pub min_ready_seconds: u64,
     /// The [`raft::LEVEL`] of the previous binary. A server advertises no more during the trial, so no new format is written.
@@ -97,7 +105,7 @@ impl Slots {
 
     /// Returns whether remote upgrades have ever been enabled.
     pub fn has_state(&self) -> bool {
-        self.dir.join(STATE_FILE).exists()
+        self.dir.is_dir()
     }
 
     /// Returns the path of a binary, whether or not it exists.
@@ -108,16 +116,64 @@ impl Slots {
     /// Returns the default state if there is no file.
     ///
     /// # Errors
-    /// Fails if the file is unreadable or malformed.
+    /// Fails if the file and its copy are unreadable or malformed.
     pub fn load(&self) -> io::Result<State> {
-        match fs::read(self.dir.join(STATE_FILE)) {
+        match self.read(STATE_FILE).or_else(|error| self.read(COPY_FILE).map_err(|_| error)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(State::default()),
-            read => Ok(serde_json::from_slice(&read?)?),
+            read => read,
+        }
+    }
+
+    fn read(&self, name: &str) -> io::Result<State> {
+        let json = fs::read(self.dir.join(name))?;
+        serde_json::from_slice(&json).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    }
+
+    /// Returns the state for a role that has started outside a trial, and repairs the files. If the role runs as a
+    /// `fallback`, that becomes permanent.
+    pub fn open(&self, fallback: Option<&Fallback>) -> State {
+        let recovered = || self.recover(&std::env::current_exe().unwrap_or_default());
+        let path = self.dir.join(STATE_FILE);
+        let mut state = match (self.read(STATE_FILE), self.read(COPY_FILE)) {
+            (Ok(state), _) => state,
+            (Err(error), Ok(copy)) => {
+                repairs::record(&path, error, "restored it from its copy");
+                copy
+            }
+            (Err(error), Err(_)) if error.kind() == io::ErrorKind::NotFound => State::default(),
+            (Err(error), Err(_)) if error.kind() == io::ErrorKind::InvalidData => {
+                repairs::record(&path, error, "kept the running binary");
+                recovered()
+            }
+            (Err(error), Err(_)) => {
+                // The file is left as it is until the next upgrade, because the error may be transient.
+                tracing::warn!(%error, "failed to read the state of upgrades");
+                return recovered();
+            }
+        };
+
+        // Otherwise the launcher would have ended the trial before it started this binary.
+        state.end_trial(Outcome::Failed("the trial could not be started or recorded; is the disk full?".to_owned()));
+        if let Some(fallback) = fallback
+            && state.go_back(fallback)
+        {
+            let action = format!("went back from version {}", fallback.failed.version);
+            repairs::record(&self.binary(&fallback.failed), &fallback.cause, &action);
+        }
+        self.settle(&state);
+        state
+    }
+
+    /// Records a state without a trial. The host's report does not depend on the disk, so that a full one is reported too.
+    pub(crate) fn settle(&self, state: &State) {
+        self.prune(&[state.current.as_ref(), state.previous.as_ref()]);
+        if let Err(error) = self.save(state) {
+            tracing::warn!(%error, "failed to save the state of upgrades");
         }
     }
 
     /// Returns the state that makes the running `executable` the current binary, for when the file is unreadable.
-    pub(crate) fn recover(&self, executable: &Path) -> State {
+    fn recover(&self, executable: &Path) -> State {
         let dir = fs::canonicalize(&self.dir).unwrap_or_else(|_| self.dir.clone());
         let sha256 = executable.parent().filter(|slot| slot.parent() == Some(&dir)).and_then(Path::file_name);
         let current = sha256
@@ -131,7 +187,15 @@ impl Slots {
     /// Fails on an I/O error, which leaves the previous state.
     pub fn save(&self, state: &State) -> io::Result<()> {
         files::create_private_dir(&self.dir)?;
-        files::write_private(&self.dir.join(STATE_FILE), &serde_json::to_vec(state)?)
+        let json = serde_json::to_vec(state)?;
+        files::write_private(&self.dir.join(STATE_FILE), &json)?;
+
+        let copy = self.dir.join(COPY_FILE);
+        if files::write_private(&copy, &json).is_err() {
+            // The next start writes it again. Until then no copy is better than a stale one.
+            let _ = fs::remove_file(copy);
+        }
+        Ok(())
     }
 
     /// Leaves a reason for the launcher to report if the trial times out.
@@ -149,7 +213,7 @@ impl Slots {
     pub(crate) fn prune(&self, keep: &[Option<&Installed>]) {
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if !keep.iter().flatten().any(|installed| entry.file_name() == *installed.sha256) {
-                // This fails for the two files.
+                // This fails for the files beside the slots.
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
@@ -164,6 +228,7 @@ impl State {
         let has_changed = self.launcher.replace(launcher).is_some_and(|previous| previous != launcher);
         if has_changed && self.current.as_ref().is_none_or(|current| current.version <= *version) {
             self.current = None;
+            self.previous = None;
             self.end_trial(Outcome::Failed("the host's package was replaced during the upgrade".to_owned()));
         }
     }
@@ -182,7 +247,7 @@ impl State {
     pub fn end_trial(&mut self, outcome: Outcome) {
         let Some(Trial { id, binary, .. }) = self.trial.take() else { return };
         if outcome == Outcome::Upgraded {
-            self.current = Some(binary);
+            self.previous = self.current.replace(binary);
         }
         self.last = Some(Progress { id, outcome });
     }
@@ -209,6 +274,31 @@ mod tests {
 
             assert_eq!(version(&state).as_deref(), Some(expected));
             assert_eq!((state.trial, state.last), (None, Some(Progress { id: "r2".to_owned(), outcome })));
+        }
+    }
+
+    #[test]
+    fn passed_trial_keeps_the_binary_that_it_replaces() {
+        let mut state = sample();
+        state.end_trial(Outcome::Upgraded);
+
+        assert_eq!(state.previous, sample().current);
+    }
+
+    #[test]
+    fn damaged_state_is_restored_from_its_copy() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let slots = Slots::new(dir.path());
+        let state = State { trial: None, ..sample() };
+        slots.save(&state).expect("save state");
+        let path = slots.dir().join(STATE_FILE);
+
+        for content in [Some(""), Some("{\"current\": {"), None] {
+            content.map_or_else(|| fs::remove_file(&path), |text| fs::write(&path, text)).expect("damage file");
+
+            assert_eq!(slots.load().expect("load state"), state);
+            assert_eq!(slots.open(None), state);
+            assert_eq!(slots.read(STATE_FILE).expect("read state"), state);
         }
     }
 

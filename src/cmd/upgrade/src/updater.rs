@@ -47,6 +47,8 @@ pub struct Updater {
     pub slots: Slots,
     /// The free space that a download must leave.
     pub disk_budget: DiskBudget,
+    /// The time that this process took to start its role.
+    pub start_time: Duration,
     /// Checks that a new binary runs and accepts this process's options, and that the current one still does.
     pub preflight: fn(PathBuf) -> BoxFuture<'static, Result<(), BoxError>>,
 }
@@ -69,12 +71,11 @@ enum UpdateError {
 
 impl Updater {
     /// Returns once a trial is recorded. The process must then reload, which lets the launcher run it.
-    pub async fn run(&self) {
-        let mut state = self.load_state();
+    pub async fn run(&self, mut state: State) {
         let mut view = View::new(&self.identity);
         loop {
             let spec = self.wait_for_turn(&mut view, &state).await;
-            let outcome = match self.upgrade(&mut view, &state, &spec).await {
+            let outcome = match self.upgrade(&mut view, &mut state, &spec).await {
                 Ok(Attempt::Staged) => return,
                 Ok(Attempt::TurnLost) => continue,
                 Ok(Attempt::Unchanged) => Outcome::Upgraded,
@@ -86,31 +87,7 @@ impl Updater {
             };
 
             state.last = Some(Progress { id: spec.id, outcome });
-            self.settle(&state);
-        }
-    }
-
-    fn load_state(&self) -> State {
-        let mut state = match self.slots.load() {
-            Ok(state) => state,
-            Err(error) => {
-                // The file is left as it is until the next upgrade, because the error may be transient.
-                tracing::warn!(%error, "failed to read the state of upgrades");
-                return self.slots.recover(&std::env::current_exe().unwrap_or_default());
-            }
-        };
-
-        // Otherwise the launcher would have ended the trial before it started this binary.
-        state.end_trial(Outcome::Failed("the trial could not be started or recorded; is the disk full?".to_owned()));
-        self.settle(&state);
-        state
-    }
-
-    /// Records a state without a trial. The report does not depend on the disk, so that a full one is reported too.
-    fn settle(&self, state: &State) {
-        self.slots.prune(&[state.current.as_ref()]);
-        if let Err(error) = self.slots.save(state) {
-            tracing::warn!(%error, "failed to save the state of upgrades");
+            self.slots.settle(&state);
         }
     }
 
@@ -129,7 +106,7 @@ impl Updater {
         }
     }
 
-    async fn upgrade(&self, view: &mut View, state: &State, spec: &Spec) -> Result<Attempt, UpdateError> {
+    async fn upgrade(&self, view: &mut View, state: &mut State, spec: &Spec) -> Result<Attempt, UpdateError> {
         let Identity { id, node, client, .. } = &self.identity;
         spec.release.verify(&self.keys)?;
         let package = spec.release.package_for(ARCHITECTURE).ok_or(UpdateError::NoPackage)?;
@@ -138,6 +115,8 @@ impl Updater {
             return Ok(Attempt::Unchanged);
         }
 
+        // The disk needs space for only two binaries.
+        state.previous = None;
         self.slots.prune(&[state.current.as_ref(), Some(&binary)]);
         let turn_lost = async {
             while view.turn_of(id) == Some(spec) {
@@ -168,6 +147,7 @@ impl Updater {
             binary,
             starts: 0,
             timeout_seconds: spec.timeout_seconds,
+            start_timeout_seconds: Some(start_timeout_seconds(self.start_time, spec.timeout_seconds)),
             min_ready_seconds: spec.min_ready_seconds,
             feature_level: raft::LEVEL,
             ready_pods,
@@ -192,6 +172,16 @@ impl Updater {
             progress,
         }
     }
+}
+
+/// Returns the time in which a new binary must start: several times that of the running one on this device, and at
+/// least a part of the trial's timeout, so that the administrator can raise it.
+fn start_timeout_seconds(start_time: Duration, timeout_seconds: u64) -> u64 {
+    const SECONDS_MIN: u64 = 30;
+    const SLOWDOWN_MAX: u32 = 4;
+    const TIMEOUT_DIVISOR: u64 = 10;
+
+    start_time.saturating_mul(SLOWDOWN_MAX).as_secs().max(timeout_seconds / TIMEOUT_DIVISOR).max(SECONDS_MIN)
 }
 
 enum Attempt {
@@ -255,5 +245,16 @@ impl View {
             HostId::Server(id) => self.rollout.single()?.servers.get(id),
             HostId::Agent(_) => self.report.as_ref()?.single(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_timeout_grows_with_a_slow_device_and_a_long_trial() {
+        let timeout = |start, trial| start_timeout_seconds(Duration::from_secs(start), trial);
+        assert_eq!([timeout(1, 60), timeout(1, 300), timeout(20, 300), timeout(1, 1200)], [30, 30, 80, 120]);
     }
 }

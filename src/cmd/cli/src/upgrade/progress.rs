@@ -7,7 +7,7 @@ use client::{
     table::print_table,
 };
 use server::Members;
-use upgrade::{HostState, Inventory, InventoryWatch, Phase, Spec, host_state};
+use upgrade::{HostState, Inventory, InventoryWatch, Outcome, Phase, Spec, host_state};
 
 use super::UpgradeError;
 
@@ -40,7 +40,10 @@ impl Progress {
                 host.report.as_ref().map_or_else(|| "<unknown>".to_owned(), |report| report.version.to_string());
             let state = match (&rollout.spec, &host.report) {
                 (Some(spec), _) => host_state(host, spec).to_string(),
-                (None, Some(_)) => "enabled".to_owned(),
+                (None, Some(report)) => match report.progress.as_ref().map(|progress| progress.outcome.clone()) {
+                    Some(failure @ Outcome::Failed(_)) => format!("enabled; {}", HostState::Started(failure)),
+                    _ => "enabled".to_owned(),
+                },
                 (None, None) => "no --upgrade-key-file".to_owned(),
             };
             [host.name.clone(), role.to_owned(), version, state]

@@ -15,7 +15,7 @@ use net_utils::inherited;
 use nix::sys::signal::{SigHandler, Signal, signal};
 use rustix::io::{FdFlags, fcntl_getfd, fcntl_setfd};
 
-use crate::upgrade::launcher;
+use crate::upgrade::{fallback, launcher};
 
 /// The environment variable with the inherited descriptors, as `FD=NAME FD=NAME`.
 const FDS_VARIABLE: &str = "CORACLE_INHERITED_FDS";
@@ -102,7 +102,7 @@ pub fn ignore_hangups() {
 pub fn successor() -> Result<Command, CliError> {
     if let Some(path) = launcher::path() {
         let mut command = Command::new(path);
-        command.env_remove(launcher::VARIABLE);
+        command.env_remove(launcher::VARIABLE).env_remove(fallback::VARIABLE);
         return Ok(command);
     }
 

@@ -139,7 +139,9 @@ pub fn run(
         let shutdown = shutdown::listen()?;
         let reloads = reload::Requests::listen(is_trial)?;
         let exit = match upgrades.open(data_dir, is_trial) {
-            Ok(upgrades) => role(Lifecycle { shutdown, addresses: AddressTracker::open(data_dir), reloads, upgrades }).await,
+            Ok(upgrades) => {
+                role(Lifecycle { shutdown, addresses: AddressTracker::open(data_dir), reloads, upgrades }).await
+            }
             Err(error) => Exit::Failed(error),
         };
         report_exit(data_dir, &exit);

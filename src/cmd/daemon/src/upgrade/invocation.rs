@@ -38,15 +38,11 @@ impl Invocation<'_> {
     /// Returns the data directory of a role. For another subcommand, returns those of all roles that have one
     /// configured.
     pub fn data_dirs(&self, environment: impl Fn(&str) -> Option<OsString>) -> Vec<PathBuf> {
-        let option =
-            |flag, variable| self.flag(flag).map(PathBuf::from).or_else(|| environment(variable).map(Into::into));
-        if let Some(dir) = option("--data-dir", "CORACLE_DATA_DIR") {
+        if let Some(dir) = self.path("--data-dir", environment("CORACLE_DATA_DIR")) {
             return vec![dir];
         }
 
-        let file = option("--config", "CORACLE_CONFIG").unwrap_or_else(|| DEFAULT_FILE.into());
-        let text = fs_utils::text::read(&file).unwrap_or_default();
-        let config: Value = yaml::from_str(&text).unwrap_or_default();
+        let config: Value = yaml::from_str(&self.config_text(environment)).unwrap_or_default();
         let configured = |role: Role| {
             config[role.name()]["data-dir"].as_str().or_else(|| config["data-dir"].as_str()).map(PathBuf::from)
         };
@@ -56,6 +52,16 @@ impl Invocation<'_> {
             Some(role) => vec![configured(role).unwrap_or_else(|| data_dir::SERVER_DEFAULT.into())],
             None => [Role::Up, Role::Server, Role::Agent].into_iter().filter_map(configured).collect(),
         }
+    }
+
+    /// Returns the content of the configuration file, or nothing if it is unreadable.
+    pub fn config_text(&self, environment: impl Fn(&str) -> Option<OsString>) -> String {
+        let file = self.path("--config", environment("CORACLE_CONFIG")).unwrap_or_else(|| DEFAULT_FILE.into());
+        fs_utils::text::read(&file).unwrap_or_default()
+    }
+
+    fn path(&self, flag: &str, variable: Option<OsString>) -> Option<PathBuf> {
+        self.flag(flag).map(PathBuf::from).or_else(|| variable.map(PathBuf::from))
     }
 
     fn flag(&self, name: &str) -> Option<&OsStr> {

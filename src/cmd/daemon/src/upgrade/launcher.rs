@@ -8,7 +8,7 @@ use std::{
     ffi::OsString,
     fs, io,
     ops::ControlFlow,
-    os::unix::{fs::MetadataExt, process::CommandExt},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -16,7 +16,7 @@ use std::{
 use client::{CliError, output::print_hint, process::current_executable};
 use upgrade::{Slots, State, running_version};
 
-use super::{invocation::Invocation, trial};
+use super::{fallback, invocation::Invocation, trial};
 
 /// The environment variable with the path of the packaged binary, in a process that it has launched.
 pub const VARIABLE: &str = "CORACLE_LAUNCHER";
@@ -52,11 +52,7 @@ pub fn launch(arguments: &[OsString]) -> Result<ControlFlow<()>, CliError> {
         }
     };
 
-    if let Some(current) = &state.current {
-        let binary = slots.binary(current);
-        let error = command(&binary, &launcher, arguments).exec();
-        print_hint(&format!("warning: failed to run {}: {error}; running the packaged binary", binary.display()));
-    }
+    fallback::execute(&slots, &state, &launcher, arguments);
     Ok(ControlFlow::Continue(()))
 }
 
@@ -103,7 +99,7 @@ fn private_slots(data_dir: &Path) -> Option<Slots> {
     Some(Slots::new(&fs::canonicalize(data_dir).ok()?)).filter(is_private)
 }
 
-fn command(binary: &Path, launcher: &Path, arguments: &[OsString]) -> Command {
+pub(super) fn command(binary: &Path, launcher: &Path, arguments: &[OsString]) -> Command {
     let mut command = Command::new(binary);
     command.args(arguments).env(VARIABLE, launcher);
     command

@@ -3,7 +3,7 @@
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use ::server::LocalApi;
@@ -14,12 +14,15 @@ use futures::{FutureExt, future::BoxFuture};
 use signature::PublicKeys;
 use upgrade::{BoxError, HostId, Identity, Slots, Updater};
 
+use super::{fallback, launcher};
 use crate::{
     DaemonError,
     lifecycle::{Exit, reload},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A role that dies sooner counts as a failed start.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
 /// Options of every role.
 #[derive(Debug, Args)]
@@ -35,34 +38,75 @@ pub struct Upgrades {
     keys: Option<PublicKeys>,
     slots: Slots,
     is_trial: bool,
+    opened_at: Instant,
+    start_time: Duration,
 }
 
 impl UpgradeOptions {
-    /// Reads the keys.
+    /// Cancels the launcher's timeout, and reads the keys.
     ///
     /// # Errors
     /// Fails if a file is unreadable or has no key.
     pub fn open(&self, data_dir: &Path, is_trial: bool) -> Result<Upgrades, DaemonError> {
+        fallback::cancel_timeout();
+
         let keys = (!self.upgrade_key_file.is_empty()).then(|| PublicKeys::read(&self.upgrade_key_file));
-        Ok(Upgrades { keys: keys.transpose().map_err(DaemonError::UpgradeKey)?, slots: Slots::new(data_dir), is_trial })
+        Ok(Upgrades {
+            keys: keys.transpose().map_err(DaemonError::UpgradeKey)?,
+            slots: Slots::new(data_dir),
+            is_trial,
+            opened_at: Instant::now(),
+            start_time: Duration::ZERO,
+        })
+    }
+}
+
+/// Keeps the launcher from counting this start as a failure, unless `exit` may be the fault of the release.
+pub fn report_exit(data_dir: &Path, exit: &Exit) {
+    let is_blameless = match exit {
+        Exit::Failed(error) => fallback::is_fault_of_host(error),
+        Exit::Panicked(_) => false,
+        Exit::Shutdown | Exit::TrialPassed | Exit::Reload | Exit::Restart => true,
+    };
+    if is_blameless && launcher::path().is_some() {
+        Slots::new(data_dir).reset_starts();
     }
 }
 
 impl Upgrades {
+    /// Reports to the launcher that the role has started. It may not reach the API yet.
+    pub fn report_start(&mut self) {
+        self.start_time = self.opened_at.elapsed();
+        if self.is_trial {
+            self.slots.set_problem("it does not reach the API");
+        } else if launcher::path().is_some() {
+            let slots = self.slots.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(CONFIRMATION_DELAY).await;
+                slots.reset_starts();
+            });
+        }
+    }
+
     /// Resolves when the process has to restart for an upgrade. Poll this only once the role has started.
     pub fn run(self, identity: Identity, disk_budget: DiskBudget) -> BoxFuture<'static, Exit> {
-        let Self { keys, slots, is_trial } = self;
+        let Self { keys, slots, is_trial, start_time, .. } = self;
         async move {
             if is_trial {
                 if let Some(trial) = slots.load().ok().and_then(|state| state.trial) {
+                    if let Err(error) = slots.set_reports_starts(&trial.binary) {
+                        tracing::warn!(%error, "failed to enable the count of failed starts");
+                    }
                     let on_problem = |problem: &str| slots.set_problem(problem);
                     upgrade::wait_until_healthy(&identity.client, identity.node.as_deref(), &trial, on_problem).await;
                     return Exit::TrialPassed;
                 }
             } else if let Some(keys) = keys {
-                Updater { identity, keys, slots, disk_budget, preflight }.run().await;
+                let state = slots.open(fallback::running().as_ref());
+                Updater { identity, keys, slots, disk_budget, start_time, preflight }.run(state).await;
                 return Exit::Reload;
             } else if slots.has_state() {
+                slots.open(fallback::running().as_ref());
                 upgrade::withdraw(&identity).await;
             }
             std::future::pending().await

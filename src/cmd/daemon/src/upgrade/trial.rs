@@ -20,6 +20,8 @@ use crate::{
 pub const PASSED: u8 = 115;
 /// The environment variable that marks the child. Its value is [`Trial::feature_level`].
 const VARIABLE: &str = "CORACLE_UPGRADE_TRIAL";
+/// The problem until the child reports one of its own.
+const STARTING: &str = "it has not finished starting";
 
 /// Returns whether this process is the child.
 pub fn is_running() -> bool {
@@ -52,7 +54,7 @@ pub(super) fn supervise(command: Command, trial: &Trial, slots: &Slots) -> Optio
 async fn run_child(mut command: Command, trial: &Trial, slots: &Slots) -> Result<Option<Outcome>, CliError> {
     let failed = |source| CliError::System { action: "run the new binary", source };
     let shutdown = shutdown::listen()?;
-    slots.set_problem("it has not finished starting");
+    slots.set_problem(STARTING);
 
     command.env(VARIABLE, trial.feature_level.to_string());
     // SAFETY: the closure makes one syscall. Without it, a child would keep the data directory locked after its
@@ -66,11 +68,10 @@ async fn run_child(mut command: Command, trial: &Trial, slots: &Slots) -> Result
             status if status.code() == Some(PASSED.into()) => Outcome::Upgraded,
             status => Outcome::Failed(format!("the new binary exited ({status}); see the host's log")),
         },
-        () = tokio::time::sleep(timeout) => {
+        reason = time_out(trial, slots) => {
             // SIGTERM would make `coracle up` stop its Pods.
             child.kill().await.map_err(failed)?;
-            let problem = slots.problem().unwrap_or_default();
-            Outcome::Failed(format!("the new binary was not healthy within {} s: {problem}", timeout.as_secs()))
+            Outcome::Failed(reason)
         }
         () = shutdown.clone() => {
             if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
@@ -83,4 +84,21 @@ async fn run_child(mut command: Command, trial: &Trial, slots: &Slots) -> Result
         }
     };
     Ok(shutdown.now_or_never().is_none().then_some(outcome))
+}
+
+/// Returns the reason once the child has run out of time.
+async fn time_out(trial: &Trial, slots: &Slots) -> String {
+    let limit = trial.timeout_seconds;
+    let timeout = tokio::time::sleep(Duration::from_secs(limit));
+
+    // A repeated trial follows a boot, and may have to wait for the network or for other servers.
+    if let Some(seconds) = trial.start_timeout_seconds.filter(|seconds| trial.starts == 1 && *seconds < limit) {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        if slots.problem().as_deref() == Some(STARTING) {
+            return format!("the new binary did not start within {seconds} s; if the host is slow, raise --timeout");
+        }
+    }
+
+    timeout.await;
+    format!("the new binary was not healthy within {limit} s: {}", slots.problem().unwrap_or_default())
 }
