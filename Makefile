@@ -99,10 +99,12 @@ test-windows: dev-toolchain guests windows-client
 	@scripts/setup.sh test
 	@$(DEV) scripts/test.sh full client_binary::windows_
 
+# The commit from which a test upgrades to this one.
+EARLIER_RELEASE ?= 764c8a91
 test-full: dev-toolchain guests windows-client check-macos
 	@scripts/setup.sh test-full
 	@scripts/test-adapters.sh
-	@$(DEV) scripts/test.sh full
+	@earlier=$$($(DEV) scripts/build-commit.sh $(EARLIER_RELEASE)) && $(DEV) CORACLE_EARLIER_BINARY=$$earlier scripts/test.sh full
 	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)
 
 test-system: guests

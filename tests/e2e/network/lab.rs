@@ -52,6 +52,8 @@ pub struct Lab {
     pub router: Host,
     /// A host outside the cluster, on the segment of `n1` and `n2`.
     pub client: Host,
+    /// The binary that the nodes run. Defaults to the one under test.
+    pub binary: PathBuf,
     /// Extra arguments for every node, whether it runs `coracle up` or `coracle agent`.
     pub node_flags: Vec<String>,
     /// Whether `n1` gets `--listen` with its IP.
@@ -113,6 +115,7 @@ impl Lab {
             client: router.attach("client", 10, 100),
             registry: router.enter(|| Registry::start_at(router.ipv4)),
             router,
+            binary: env!("CARGO_BIN_EXE_coracle").into(),
             node_flags: Vec::new(),
             sets_listen_address: true,
             sets_node_name: true,
@@ -240,13 +243,13 @@ impl Lab {
         }
     }
 
-    /// Returns a command for the binary under test on a node.
+    /// Returns a command for [`Self::binary`] on a node.
     pub fn coracle_command(&self, node: usize) -> Command {
-        let coracle = env!("CARGO_BIN_EXE_coracle");
+        let coracle = &self.binary;
         let Some(script) = &self.setup_script else { return isolate_from_host(self.node(node).command(coracle)) };
 
         let mut command = self.node(node).command("unshare");
-        command.args(["--mount", "--uts", "sh", "-ec", &format!("{script}; exec \"$0\" \"$@\""), coracle]);
+        command.args(["--mount", "--uts", "sh", "-ec", &format!("{script}; exec \"$0\" \"$@\"")]).arg(coracle);
         isolate_from_host(command)
     }
 

@@ -1,6 +1,8 @@
 //! `coracle upgrade`. A test's release is a script that runs a hook and then the binary under test, with another setting for the
 //! runtime, which is therefore replaced as in a real upgrade.
 
+mod earlier_release;
+mod failed_starts;
 mod one_host;
 mod several_hosts;
 
@@ -15,12 +17,20 @@ use std::{
     time::Duration,
 };
 
-use crate::{http, network::lab::Lab};
+use crate::{
+    http,
+    network::lab::{Lab, items},
+};
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
 
 /// Starts hosts that trust `release.key`, with a Pod on each behind an Ingress. `other.key` is a key that they do not trust.
 fn start(servers: usize, agents: usize) -> Option<Lab> {
+    start_with(servers, agents, |_| {})
+}
+
+/// Like [`start`], but calls `configure` before the hosts start.
+fn start_with(servers: usize, agents: usize, configure: impl FnOnce(&mut Lab)) -> Option<Lab> {
     let mut lab = Lab::on_segments(&vec![10; servers + agents])?;
     lab.client.sh(&format!(
         "cd {}; for key in release other; do openssl ecparam -genkey -name prime256v1 -noout -out $key.key; done
@@ -29,6 +39,7 @@ fn start(servers: usize, agents: usize) -> Option<Lab> {
     ));
     lab.servers = servers;
     lab.node_flags = vec![format!("--upgrade-key-file={}", lab.dir().join("release.pub").display())];
+    configure(&mut lab);
     lab.start(&[]);
 
     lab.import("probe-http.wasm", IMAGE);
@@ -79,9 +90,13 @@ fn release(lab: &Lab, version: &str, key: &str, hook: &str) -> PathBuf {
 
 /// Returns `coracle upgrade` as a workstation runs it.
 fn upgrade_command(lab: &Lab) -> Command {
+    upgrade_command_with(lab, &lab.data(0).join("admin.kubeconfig"))
+}
+
+fn upgrade_command_with(lab: &Lab, kubeconfig: &Path) -> Command {
     let mut command = lab.client.command("timeout");
     command.args(["400", env!("CARGO_BIN_EXE_coracle"), "upgrade", "--min-ready=1s", "--kubeconfig"]);
-    command.arg(lab.data(0).join("admin.kubeconfig")).current_dir(lab.dir());
+    command.arg(kubeconfig).current_dir(lab.dir());
     crate::cluster::isolate_from_host(command)
 }
 
@@ -131,4 +146,23 @@ fn under_traffic<T: Send>(lab: &Lab, nodes: usize, work: impl FnOnce() -> T + Se
         is_done.store(true, Ordering::Relaxed);
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
+}
+
+/// Runs `work`, while a client creates ConfigMaps. None may fail or be lost.
+fn under_writes<T: Send>(lab: &Lab, work: impl FnOnce() -> T + Send) -> T {
+    let mut written = Vec::new();
+    let result = thread::scope(|scope| {
+        let work = scope.spawn(work);
+        while !work.is_finished() {
+            let name = format!("write-{:05}", written.len());
+            lab.kubectl(&["create", "configmap", &name, "--namespace=kube-node-lease"]);
+            written.push(name);
+        }
+        work.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    });
+
+    let stored = lab.get(&["configmaps", "--namespace=kube-node-lease"]);
+    let stored = items(&stored).iter().filter_map(|map| map["metadata"]["name"].as_str());
+    assert_eq!(Vec::from_iter(stored.filter(|name| name.starts_with("write-"))), written);
+    result
 }

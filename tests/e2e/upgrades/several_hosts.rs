@@ -1,12 +1,18 @@
 //! Rollouts over servers and agents.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering},
-    thread,
-};
+use std::fs;
 
-use super::{release, running_release, start, under_traffic, upgrade, wait_for_status};
-use crate::network::lab::{Lab, has_condition, items};
+use serde_json::Value;
+use test_support::Process;
+
+use super::{
+    release, running_release, start, start_with, status, under_traffic, under_writes, upgrade, upgrade_command_with,
+    wait_for_status,
+};
+use crate::{
+    network::lab::{Lab, has_condition, items},
+    process::wait_for_exit,
+};
 
 #[test]
 fn three_servers_and_two_agents_upgrade_without_a_failed_request_or_a_lost_write() {
@@ -14,24 +20,8 @@ fn three_servers_and_two_agents_upgrade_without_a_failed_request_or_a_lost_write
     let crashing = release(&lab, "90.0.0", "release", "[ $step != trial ] || exit 3");
     let good = release(&lab, "91.0.0", "release", "");
 
-    let is_done = AtomicBool::new(false);
-    let write = || {
-        let names = (0..).map(|number| format!("write-{number:05}")).take_while(|_| !is_done.load(Ordering::Relaxed));
-        let create = |name: String| {
-            lab.kubectl(&["create", "configmap", &name, "--namespace=kube-node-lease"]);
-            name
-        };
-        Vec::from_iter(names.map(create))
-    };
-    let (stopped, completed, written) = under_traffic(&lab, 5, || {
-        thread::scope(|scope| {
-            let writer = scope.spawn(write);
-            let stopped = upgrade(&lab, &crashing, &[]);
-            let completed = upgrade(&lab, &good, &[]);
-            is_done.store(true, Ordering::Relaxed);
-            (stopped, completed, writer.join().expect("no write fails"))
-        })
-    });
+    let upgrade_twice = || (upgrade(&lab, &crashing, &[]), upgrade(&lab, &good, &[]));
+    let (stopped, completed) = under_traffic(&lab, 5, || under_writes(&lab, upgrade_twice));
 
     let stopped = stopped.expect_err("the release crashes");
     assert_eq!(stopped.matches(": failed: ").count(), 1, "{stopped}");
@@ -41,10 +31,33 @@ fn three_servers_and_two_agents_upgrade_without_a_failed_request_or_a_lost_write
             > ["n1", "n2", "n3"].map(|name| completed.find(&format!("{name}: upgraded"))).into_iter().max().flatten()
     );
     (0..5).for_each(|node| assert_eq!(running_release(&lab, node).as_deref(), Some("91.0.0")));
+}
 
-    let stored = lab.get(&["configmaps", "--namespace=kube-node-lease"]);
-    let stored = items(&stored).iter().filter_map(|map| map["metadata"]["name"].as_str());
-    assert_eq!(Vec::from_iter(stored.filter(|name| name.starts_with("write-"))), written);
+#[test]
+fn command_ends_when_it_runs_through_the_virtual_ip() {
+    let Some(lab) = start_with(3, 0, |lab| lab.node_flags.push("--virtual-ip=192.168.10.50".to_owned())) else {
+        return;
+    };
+    // Without the list of servers, the command has only the virtual IP.
+    let mut config: Value =
+        serde_json::from_str(&lab.kubectl(&["config", "view", "--raw", "--output=json"])).expect("JSON");
+    config["clusters"][0]["cluster"]
+        .as_object_mut()
+        .expect("a cluster")
+        .remove("extensions")
+        .expect("a list of servers");
+    let kubeconfig = lab.dir().join("workstation.kubeconfig");
+    fs::write(&kubeconfig, config.to_string()).expect("write kubeconfig");
+
+    let package = release(&lab, "90.0.0", "release", "");
+    let mut command = Process::spawn(upgrade_command_with(&lab, &kubeconfig).arg(package));
+
+    for count in 1..=3 {
+        lab.poll(|| {
+            Some(status(&lab)).filter(|status| status.matches(" upgraded").count() < count).map_or(Ok(()), Err)
+        });
+    }
+    assert!(wait_for_exit(&mut command).is_some_and(|status| status.success()), "{}", lab.last_logs());
 }
 
 #[test]
@@ -82,7 +95,7 @@ fn agent_goes_back_without_the_cluster_and_an_offline_one_upgrades_later() {
     upgrade(&lab, &release(&lab, "90.0.0", "release", hook), &["--detach", "--timeout=30s"]).expect("request upgrade");
     wait_for_status(&lab, "upgrading n2");
     lab.poll(|| {
-        let log = std::fs::read_to_string(lab.log_path(1)).expect("read log");
+        let log = fs::read_to_string(lab.log_path(1)).expect("read log");
         if log.contains("going back from version 90.0.0") { Ok(()) } else { Err("the trial continues".to_owned()) }
     });
     lab.node(1).sh("ip route delete blackhole 192.168.10.1");
