@@ -3,17 +3,16 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use component_base::SharedClock;
-use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Client, Resource, core::Request};
 use parking_lot::Mutex;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::framework::{SyncError, is_not_found};
 
 /// How long a node must be missing before it counts as deleted.
-const QUARANTINE: SignedDuration = SignedDuration::from_secs(40);
+const QUARANTINE: Duration = Duration::from_secs(40);
 
 /// The state of a node that is missing from the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,14 +28,13 @@ pub enum NodeState {
 /// Records when each missing node was first noticed.
 pub struct MissingNodes {
     client: Client,
-    clock: SharedClock,
-    since: Mutex<HashMap<String, Timestamp>>,
+    since: Mutex<HashMap<String, Instant>>,
 }
 
 impl MissingNodes {
     /// Creates an empty tracker. `client` needs permission to get Nodes.
-    pub fn new(client: Client, clock: SharedClock) -> Self {
-        Self { client, clock, since: Mutex::default() }
+    pub fn new(client: Client) -> Self {
+        Self { client, since: Mutex::default() }
     }
 
     /// Ends the quarantine of a node that is in the cache again.
@@ -49,11 +47,10 @@ impl MissingNodes {
     /// # Errors
     /// Fails if the Node cannot be read from the API server.
     pub async fn check(&self, node: &str) -> Result<NodeState, SyncError> {
-        let now = self.clock.now();
-        let since = *self.since.lock().entry(node.to_owned()).or_insert(now);
-        let until = since.checked_add(QUARANTINE).unwrap_or(now);
-        if until > now {
-            return Ok(NodeState::Quarantined(Duration::try_from(until.duration_since(now)).unwrap_or_default()));
+        let since = *self.since.lock().entry(node.to_owned()).or_insert_with(Instant::now);
+        let remaining = QUARANTINE.saturating_sub(since.elapsed());
+        if !remaining.is_zero() {
+            return Ok(NodeState::Quarantined(remaining));
         }
 
         // Confirm with the API server, because the cache may be stale.

@@ -117,7 +117,7 @@ pub fn start(context: &Context) {
         classes: CachedApi::new(client.clone(), classes, context.clock.clone()),
         claims: CachedApi::new(client.clone(), claims, context.clock.clone()),
         volumes: CachedApi::new(client.clone(), volumes, context.clock.clone()),
-        missing: MissingNodes::new(client.clone(), context.clock.clone()),
+        missing: MissingNodes::new(client.clone()),
         client,
         recorder,
         clock: context.clock.clone(),

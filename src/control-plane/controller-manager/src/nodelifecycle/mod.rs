@@ -17,7 +17,10 @@ mod suspicion;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use api_client::{failure_detection::Challenge, node_liveness::LEASE_NAMESPACE};
+use api_client::{
+    failure_detection::Challenge,
+    node_liveness::{LEASE_NAMESPACE, LeaseTiming},
+};
 use component_base::SharedClock;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
@@ -214,7 +217,7 @@ impl Controller {
         let wall_time = self.clock.now();
         let heartbeat = self.observe_heartbeat(name, &node, now);
         let grace = match plan::condition(&node, "Ready") {
-            Some(_) => self.monitor_grace,
+            Some(_) => self.grace_period(name),
             None => SignedDuration::from_secs(plan::STARTUP_GRACE_SECONDS),
         };
         let grace_deadline = heartbeat.checked_add(grace).unwrap_or(Timestamp::MAX);
@@ -242,6 +245,15 @@ impl Controller {
         let deadlines = [may_evict.err(), is_in_grace.then_some(grace_deadline), recheck_at].into_iter().flatten();
         let delays = deadlines.map(|deadline| Duration::try_from(deadline.duration_since(now)).unwrap_or_default());
         Ok(delays.chain(has_changed_pods.then_some(LATE_BINDING_DELAY)).min().into())
+    }
+
+    /// A node on a metered link states in its Lease that it stays silent for longer.
+    fn grace_period(&self, name: &str) -> SignedDuration {
+        let lease = self.leases.get(&Key::new(LEASE_NAMESPACE, name));
+        match lease.map(|lease| LeaseTiming::of(&lease)).filter(|timing| *timing == LeaseTiming::METERED) {
+            Some(timing) => self.monitor_grace.max(SignedDuration::from_secs(timing.duration_seconds.into())),
+            None => self.monitor_grace,
+        }
     }
 
     async fn mark_unknown(&self, node: &Node, conditions: Vec<NodeCondition>) -> kube::Result<Arc<Node>> {

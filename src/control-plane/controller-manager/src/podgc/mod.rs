@@ -73,7 +73,7 @@ pub fn start(context: &Context) {
 
     let collector = Arc::new(Collector {
         client: client.clone(),
-        missing: MissingNodes::new(client.clone(), context.clock.clone()),
+        missing: MissingNodes::new(client.clone()),
         nodes,
         pods: CachedApi::new(client, pods, context.clock.clone()),
         clock: context.clock.clone(),

@@ -6,7 +6,7 @@ pub mod plan;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use component_base::SharedClock;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{Node, Pod, PodCondition, Toleration},
     apimachinery::pkg::apis::meta::v1::Time,
@@ -14,6 +14,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use parking_lot::Mutex;
 use serde_json::json;
+use tokio::time::Instant;
 
 use self::plan::TolerationTime;
 use crate::{
@@ -26,6 +27,8 @@ use crate::{
 const NAME: &str = "taint-eviction-controller";
 /// This controller runs under the node controller's ServiceAccount.
 const SERVICE_ACCOUNT: &str = "node-controller";
+/// `tolerationSeconds` can be too large to add to an `Instant`.
+const REQUEUE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 struct Controller {
     nodes: Informer<Node>,
@@ -33,7 +36,7 @@ struct Controller {
     recorder: Recorder,
     clock: SharedClock,
     /// When each Pod's eviction timer started, by UID.
-    since: Mutex<HashMap<String, Timestamp>>,
+    since: Mutex<HashMap<String, Instant>>,
 }
 
 /// Starts the taint eviction controller.
@@ -90,7 +93,6 @@ impl Controller {
         let uid = pod.uid().unwrap_or_default();
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
         let Some(node) = self.nodes.get(&Key::new("", node)) else { return Ok(Outcome::Done) };
-        let now = self.clock.now();
 
         let TolerationTime::For(toleration_time) = plan::plan(&pod, &no_execute_taints(&node)) else {
             if self.since.lock().remove(&uid).is_some() {
@@ -99,17 +101,15 @@ impl Controller {
             return Ok(Outcome::Done);
         };
 
-        let since = *self.since.lock().entry(uid.clone()).or_insert(now);
-        let until = since
-            .checked_add(SignedDuration::try_from(toleration_time).unwrap_or(SignedDuration::MAX))
-            .unwrap_or(Timestamp::MAX);
-        if until > now {
-            return Ok(Outcome::RequeueAfter(Duration::try_from(until.duration_since(now)).unwrap_or_default()));
+        let since = *self.since.lock().entry(uid.clone()).or_insert_with(Instant::now);
+        let remaining = toleration_time.saturating_sub(since.elapsed());
+        if !remaining.is_zero() {
+            return Ok(Outcome::RequeueAfter(remaining.min(REQUEUE_MAX)));
         }
 
         self.recorder.normal(&*pod, "TaintManagerEviction", format!("Marking for deletion Pod {key}"));
         let message = "Taint manager: deleting due to NoExecute taint";
-        if !mark_disrupted(&self.pods, &pod, "DeletionByTaintManager", message, None, now).await? {
+        if !mark_disrupted(&self.pods, &pod, "DeletionByTaintManager", message, None, self.clock.now()).await? {
             self.since.lock().remove(&uid);
             return Ok(Outcome::Done);
         }
