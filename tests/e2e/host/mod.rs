@@ -1,8 +1,11 @@
 //! Hosts that are renamed, renumbered, cloned, hardened or powered off for a long time.
 
 mod addresses;
+mod clocks;
 mod clones;
+mod damaged_files;
 mod expiry;
+mod faults;
 mod hardening;
 mod names;
 mod power_cut;

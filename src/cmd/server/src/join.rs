@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use api_client::server_time;
 use auth::keyring::Keyring;
 use bootstrap_token::{JoinToken, ParseTokenError};
 use bytes::Bytes;
@@ -309,7 +310,7 @@ async fn send(
     token: &JoinToken,
     http_request: Request<Full<Bytes>>,
 ) -> io::Result<(StatusCode, Bytes)> {
-    let (mut config, _) = tls::pinned_client_config(token.ca_hash());
+    let (mut config, verifier) = tls::pinned_client_config(token.ca_hash());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
 
     let name = ServerName::try_from("kubernetes").map_err(io::Error::other)?;
@@ -317,11 +318,17 @@ async fn send(
         let stream = TcpStream::connect(authority).await?;
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
     };
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect)
-        .await
-        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let stream =
+        tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
 
-    let response = http1::fetch(stream, http_request, RESPONSE_BYTES_MAX).await.map_err(io::Error::other)?;
+    // The handshake may have failed because this host's clock is behind. The next attempt has the server's time.
+    if stream.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
+        && let Ok(address) = format!("https://{authority}").parse()
+    {
+        server_time::refresh(&[address], verifier).await;
+    }
+
+    let response = http1::fetch(stream?, http_request, RESPONSE_BYTES_MAX).await.map_err(io::Error::other)?;
     Ok((response.status(), response.into_body()))
 }
 

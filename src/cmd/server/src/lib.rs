@@ -16,6 +16,7 @@
 //!  node_service      routes that only nodes may use, such as the compile service
 //!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
 //!  peer_discovery    finds servers whose address has changed
+//!  stored_time       a lower bound of the time for the next boot
 //!  kubeconfig        keeps the admin credentials on disk current
 //!  etcd_endpoint     the optional etcd API
 //!  leader            controllers and scheduler, which run on the Raft leader
@@ -52,6 +53,7 @@ mod reset;
 mod single_use_token;
 pub mod snapshot;
 mod startup;
+mod stored_time;
 
 use std::{
     net::{IpAddr, SocketAddr},

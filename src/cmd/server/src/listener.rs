@@ -4,6 +4,7 @@
 
 use std::{io, net::SocketAddr, os::fd::AsFd, pin::pin, sync::Arc, time::Duration};
 
+use api_client::server_time;
 use apiserver::ApiServer;
 use cluster_pki::Rotation;
 use component_base::Tasks;
@@ -102,7 +103,14 @@ impl Dispatcher {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
             let is_peer_protocol = |offer: &[u8]| peers::PROTOCOLS.contains(&offer);
             let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(is_peer_protocol));
-            let config = if is_peer { self.peer_tls.clone() } else { self.wait_for_api_tls().await? };
+            let is_time =
+                hello.client_hello().alpn().is_some_and(|mut offers| offers.all(|it| it == server_time::ALPN));
+            let mut config = if is_peer { self.peer_tls.clone() } else { self.wait_for_api_tls().await? };
+            if is_time {
+                let config = Arc::make_mut(&mut config);
+                config.alpn_protocols = vec![server_time::ALPN.to_vec()];
+                config.send_tls13_tickets = 0;
+            }
             Ok::<_, io::Error>((is_peer, hello.into_stream(config).await?))
         };
         let (is_peer, mut stream) = tokio::select! {
@@ -110,6 +118,10 @@ impl Dispatcher {
             // A client that has connected may already have sent a request, and must learn that it was not processed.
             () = async { stopping.cancelled().await; tokio::time::sleep(SHUTDOWN_HANDSHAKE_TIMEOUT).await } => return Ok(()),
         };
+
+        if stream.get_ref().1.alpn_protocol() == Some(server_time::ALPN) {
+            return server_time::serve(stream).await;
+        }
 
         if !is_peer {
             let mut api = self.api.clone();

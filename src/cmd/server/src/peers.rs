@@ -4,8 +4,8 @@
 //! renewal. The certificate contains the member ID, so both ends know their peer once the handshake completes.
 //!
 //! Peer certificates expire on purpose. Otherwise a server whose clock is years off could take part, present clients
-//! with certificates that they reject and, as leader, issue such certificates to nodes. Instead it stays out, logs why,
-//! and rejoins as soon as its clock is corrected.
+//! with certificates that they reject and, as leader, issue such certificates to nodes. A server that is behind
+//! catches up through [`api_client::server_time`]. One that is far ahead stays out until its clock is corrected.
 
 use std::{
     collections::BTreeMap,

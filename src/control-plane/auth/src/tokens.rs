@@ -121,8 +121,8 @@ pub enum TokenError {
         /// The audiences that the verifier accepts.
         expected: Vec<String>,
     },
-    /// The token has expired or is not valid yet.
-    #[error("token has expired or is not yet valid")]
+    /// The token has expired.
+    #[error("token has expired")]
     Time,
 }
 
@@ -291,8 +291,8 @@ impl TokenSigner {
         let set = self.keys.read().clone();
         let claims = set.verified.get_or_verify(token.as_bytes(), || self.verify_signature(token, &set.keys))?;
 
-        let now = now.as_second();
-        if now >= claims.exp || now < claims.nbf {
+        // `nbf` is always the time of issue, so one in the future only means that two servers' clocks differ.
+        if now.as_second() >= claims.exp {
             return Err(TokenError::Time);
         }
         if !claims.aud.iter().any(|audience| audiences.contains(audience)) {
@@ -336,9 +336,10 @@ mod tests {
         let claims = open().verify(&token, &audiences, later(599)).expect("reloaded key verifies the token");
         assert_eq!(claims.sub, "system:serviceaccount:default:a");
 
+        signer.verify(&token, &audiences, later(-3600)).expect("a server whose clock is behind accepts the token");
+
         // These checks must also fail once the token is cached.
         signer.verify(&token, &audiences, now).expect("valid token");
-        assert!(matches!(signer.verify(&token, &audiences, later(-1)), Err(TokenError::Time)));
         assert!(matches!(signer.verify(&token, &audiences, later(600)), Err(TokenError::Time)));
         assert!(matches!(signer.verify(&token, &["other".into()], now), Err(TokenError::Audience { .. })));
         assert!(signer.verify(&format!("{token}x"), &audiences, now).is_err());

@@ -10,7 +10,7 @@ use std::{
 };
 
 use auth::{PkiError, pki::CertKeyPair};
-use component_base::SharedClock;
+use component_base::{SharedClock, clock::EARLIEST_PLAUSIBLE_TIME};
 use jiff::Timestamp;
 use rustls::{
     SignatureScheme,
@@ -120,7 +120,9 @@ impl RotatingCert {
         {
             // Nothing panics while the lock is held, and the value is only ever replaced whole.
             let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-            if current.period.contains(now) {
+            // A certificate that is dated by an unset clock would have expired for every client.
+            let is_clock_reset = now < current.period.not_before.min(EARLIEST_PLAUSIBLE_TIME);
+            if current.period.contains(now) || is_clock_reset {
                 return read(&current);
             }
         }
@@ -246,6 +248,9 @@ mod tests {
         let third = chain();
         assert_ne!(third, second);
         assert!(UsagePeriod::from_pem(&cert.certified().certificate).unwrap().contains(clock.now()));
+
+        manual.set(Timestamp::UNIX_EPOCH);
+        assert_eq!(chain(), third, "an unset clock issues no certificate");
 
         // The clock is set back.
         at(10);

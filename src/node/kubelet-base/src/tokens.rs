@@ -83,8 +83,9 @@ impl Tokens {
         let status = response.status.unwrap_or_default();
         let expires_at =
             status.expiration_timestamp.map_or(now + SignedDuration::from_secs(SECONDS_DEFAULT), |time| time.0);
-        // Refresh at 80 % of the lifetime.
-        let lifetime = expires_at.duration_since(now);
+        // Refresh at 80 % of the lifetime. The granted one is right even if the server's clock differs from the node's.
+        let granted = response.spec.and_then(|spec| spec.expiration_seconds).filter(|_| is_online);
+        let lifetime = granted.map_or_else(|| expires_at.duration_since(now), SignedDuration::from_secs);
         let renew_at = now + (lifetime * 4 / 5).min(AGE_MAX);
         let token = Token { token: status.token.unwrap_or_default(), expires_at, renew_at, is_provisional: !is_online };
 

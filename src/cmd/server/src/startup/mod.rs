@@ -11,10 +11,13 @@ use std::{
     time::Duration,
 };
 
+use api_client::server_time;
 use apiserver::{ApiServer, audit::Auditor};
+use auth::keyring::KeyName;
 use cluster_pki::{ISSUER, Pki, Rotation};
-use component_base::{Tasks, metrics::Metrics};
+use component_base::{Clock, SystemClock, Tasks, metrics::Metrics};
 use fs_utils::data_dir;
+use futures::FutureExt;
 use guest_store::GuestStore;
 use raft::RaftStore;
 use secret_encryption::Encryption;
@@ -32,10 +35,13 @@ use crate::{
     image_registry, kubeconfig,
     network::{cluster_info, migration, record::Record},
     peers::{ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, Peers},
+    stored_time::StoredTime,
 };
 
 /// Delay before the cluster info is read again from an unavailable store.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How often a server whose clock is not synchronized requests the time of the others.
+const TIME_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Everything that must be shut down if start-up fails or is cancelled.
 #[derive(Default)]
@@ -91,6 +97,8 @@ pub async fn run(
     if let Some(record) = &record {
         config.network.adopt(record.network.clone())?;
     }
+    let stored_time = StoredTime::read(&dirs.server);
+    server_time::start_server(identity.id, stored_time.lower_bound(SystemClock.now(), &dirs.store.database()));
     let pki = Pki::open(&dirs.pki, &config.clock, config.entropy.clone())?;
     let peers = Arc::new(Peers::new(&pki, identity.id)?);
 
@@ -140,6 +148,7 @@ pub async fn run(
         auditor,
         tasks: cleanup.tasks.clone(),
     };
+    startup.keep_time(stored_time);
     let (api_ready, pending_api) = watch::channel(None);
     let registry = startup.open_registry();
     let (api_tls, pending_api_tls) = watch::channel(None);
@@ -197,6 +206,21 @@ struct Startup {
 }
 
 impl Startup {
+    /// Follows the time of the other servers, and stores it for the next boot.
+    fn keep_time(&self, stored_time: StoredTime) {
+        let store = self.store.clone();
+        let peers = self.peers.clone();
+        let id = self.identity.id;
+        let others = move || {
+            let others = store.members().into_iter().filter(|member| member.id != id);
+            let urls = others.map(|member| format!("https://{}", peers.address(member.id, &member.server)));
+            urls.filter_map(|url| url.parse().ok()).collect()
+        };
+        let follow = server_time::follow(others, self.pki.trust(KeyName::Cluster), TIME_INTERVAL);
+        self.tasks.spawn("server-time", follow.map(drop));
+        self.tasks.spawn("stored-time", stored_time.keep_updated(self.store.clone()));
+    }
+
     /// Replaces a missing `network.json` with the configuration that the cluster has published.
     async fn recover_network(&self) -> Result<Record, ServerError> {
         self.wait_for_leader().await;

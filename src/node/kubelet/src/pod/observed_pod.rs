@@ -6,6 +6,7 @@
 
 use std::{fmt, path::PathBuf};
 
+use component_base::clock::correction::{self, Reading};
 use cri::{health::Health, labels, v1};
 
 /// The CRI state of a container, in lifecycle order.
@@ -156,8 +157,8 @@ impl ObservedContainer {
                 v1::ContainerState::ContainerUnknown => Phase::Unknown,
             },
             created_at: status.created_at,
-            started_at: status.started_at,
-            finished_at: status.finished_at,
+            started_at: corrected(status.started_at),
+            finished_at: corrected(status.finished_at),
             exit_code: status.exit_code,
             reason: status.reason.clone(),
             message: status.message.clone(),
@@ -181,6 +182,14 @@ impl ObservedContainer {
             health: Health::decode(&status.annotations).map(Box::new),
         })
     }
+}
+
+/// Converts Unix nanoseconds from the runtime's clock, which has no [`correction`], to the kubelet's. Zero means unset,
+/// and a time in the runtime's future is from before the boot.
+fn corrected(time: i64) -> i64 {
+    let offset = i64::try_from(correction::offset().as_nanos()).unwrap_or_default();
+    let applies = offset != 0 && time != 0 && i128::from(time) <= Reading::now().system.as_nanosecond();
+    if applies { time.saturating_add(offset) } else { time }
 }
 
 impl ObservedSandbox {

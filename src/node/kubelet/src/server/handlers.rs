@@ -300,6 +300,8 @@ fn options(query: &HashMap<String, String>, now: Timestamp) -> Result<(Options, 
         (None, Some(text)) => Some(text.parse().map_err(|_| invalid("sinceTime", text))?),
         (None, None) => None,
     };
+    // The runtime dates log lines by the uncorrected clock.
+    let since = since.and_then(|since| since.checked_sub(component_base::clock::correction::offset()).ok());
 
     let size = |value: Option<i64>| value.and_then(|value| usize::try_from(value).ok());
     let stream = match query.get("stream").map(String::as_str) {

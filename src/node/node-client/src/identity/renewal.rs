@@ -22,6 +22,8 @@ use super::{
 /// unreachable. The kubelet renews its Lease as often, so this adds no wake-ups.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RENEWAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+/// The delay before a serving certificate that was invalid on arrival is requested again.
+const SKEW_RETRY: Duration = Duration::from_secs(3600);
 /// First DNS labels of the API server's names. A CSR that contains such a name is not approved automatically.
 const API_SERVER_LABELS: [&str; 2] = ["kubernetes", "localhost"];
 
@@ -78,7 +80,9 @@ pub(super) async fn serving(identity: Arc<Identity>, client: kube::Client) {
     loop {
         let due = match &key_pair {
             Some(key_pair)
-                if *key_pair.hosts() == hosts && published.borrow_and_update().is_current_serving(key_pair) =>
+                if *key_pair.hosts() == hosts
+                    && key_pair.is_valid(identity.clock.now())
+                    && published.borrow_and_update().is_current_serving(key_pair) =>
             {
                 key_pair.renew_at(identity.jitter())
             }
@@ -96,9 +100,12 @@ pub(super) async fn serving(identity: Arc<Identity>, client: kube::Client) {
                         persist(&identity, &new, &path);
                         install_serving(&identity, &new);
                         tracing::info!(expiry = %new.expiry(), ?hosts, "received a kubelet serving certificate");
+                        // If the signer's clock differs from this one, another request would get the same dates.
+                        let now = identity.clock.now();
+                        not_before =
+                            if new.is_valid(now) { Timestamp::MIN } else { now.checked_add(SKEW_RETRY).unwrap_or(now) };
                         key_pair = Some(new);
                         backoff.reset();
-                        not_before = Timestamp::MIN;
                     }
                     Err(error) => {
                         tracing::warn!(%error, "failed to get a kubelet serving certificate; retrying");
