@@ -11,13 +11,15 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::Outage;
+use crate::{Outage, probe::Response};
 
 const INTERVAL: Duration = Duration::from_millis(70);
 /// The silence that starts each stage, in addition to two round trips. With 5 % packet loss, six probes in a row fail once in a
 /// million checks.
 const UNREACHABLE_AFTER: Duration = INTERVAL.saturating_mul(6);
 const LOST_AFTER: Duration = INTERVAL.saturating_mul(20);
+/// The time in which an agent must return after a reload, or after a crash and systemd's `RestartSec`.
+const RESTART_ALLOWANCE: Duration = Duration::from_secs(10);
 /// The probes of a lost peer are further apart by its silence divided by this, up to [`BACKOFF_MAX`].
 const BACKOFF_DIVISOR: u32 = 20;
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -27,8 +29,7 @@ pub struct Detector<P> {
     round_trip: Option<Duration>,
 }
 
-impl<P: FnMut() -> F, F: Future<Output = bool>> Detector<P> {
-    /// `probe` resolves to whether the peer responded.
+impl<P: FnMut() -> F, F: Future<Output = Response>> Detector<P> {
     pub fn new(probe: P) -> Self {
         Self { probe, round_trip: None }
     }
@@ -45,14 +46,14 @@ impl<P: FnMut() -> F, F: Future<Output = bool>> Detector<P> {
 
     /// Probes until the peer responds or `on_outage` breaks. `wake` cuts a backoff short.
     pub async fn check(&mut self, wake: &Notify, mut on_outage: impl FnMut(Outage) -> ControlFlow<()>) {
-        let allowance = 2 * self.round_trip.unwrap_or_default();
+        let mut allowance = 2 * self.round_trip.unwrap_or_default();
         let mut probes = FuturesUnordered::new();
         let mut silence = Duration::ZERO;
         let mut backoff = Duration::ZERO;
 
         loop {
             let sent = Instant::now();
-            probes.push((self.probe)().map(move |has_responded| has_responded.then(|| sent.elapsed())));
+            probes.push((self.probe)().map(move |response| (response, sent.elapsed())));
             let mut next_probe = pin!(async move {
                 sleep(INTERVAL).await;
                 if !backoff.is_zero() {
@@ -62,9 +63,14 @@ impl<P: FnMut() -> F, F: Future<Output = bool>> Detector<P> {
             loop {
                 tokio::select! {
                     biased;
-                    Some(round_trip) = probes.next() => if round_trip.is_some() {
-                        self.round_trip = round_trip;
-                        return;
+                    Some((response, round_trip)) = probes.next() => match response {
+                        Response::Alive => {
+                            self.round_trip = Some(round_trip);
+                            return;
+                        }
+                        // A peer that is already lost stays so until its agent is back.
+                        Response::AgentDown if backoff.is_zero() => allowance = RESTART_ALLOWANCE,
+                        Response::AgentDown | Response::Silent => {}
                     },
                     () = &mut next_probe => break,
                 }
@@ -94,13 +100,13 @@ mod tests {
 
     use super::*;
 
-    /// Checks a peer whose round trip is known and whose first `lost` probes get no response. Returns the stages of its outage.
-    fn stages(round_trip: Duration, lost: u32) -> Vec<Outage> {
+    /// Checks a peer whose round trip is known and whose first `lost` probes get `failure`. Returns the stages of its outage.
+    fn stages(round_trip: Duration, lost: u32, failure: Response) -> Vec<Outage> {
         let sent = Cell::new(0);
         let probe = || {
             sent.set(sent.get() + 1);
-            let responds = sent.get() > lost;
-            sleep(round_trip).map(move |()| responds)
+            let response = if sent.get() > lost { Response::Alive } else { failure };
+            sleep(round_trip).map(move |()| response)
         };
         let mut stages = Vec::new();
         let record = |outage| {
@@ -118,13 +124,20 @@ mod tests {
     proptest! {
         #[test]
         fn five_lost_probes_are_no_outage_at_any_latency(millis in 0..2000_u64, lost in 0..=5_u32) {
-            prop_assert_eq!(stages(Duration::from_millis(millis), lost), []);
+            prop_assert_eq!(stages(Duration::from_millis(millis), lost, Response::Silent), []);
         }
 
         #[test]
         fn silent_peer_is_unreachable_and_then_lost(millis in 0..2000_u64, lost in 80..200_u32) {
-            prop_assert_eq!(stages(Duration::from_millis(millis), lost), [Outage::Unreachable, Outage::Lost]);
+            let stages = stages(Duration::from_millis(millis), lost, Response::Silent);
+            prop_assert_eq!(stages, [Outage::Unreachable, Outage::Lost]);
         }
+    }
+
+    #[test]
+    fn agent_that_is_down_is_lost_only_after_the_time_for_a_restart() {
+        assert_eq!(stages(Duration::ZERO, 140, Response::AgentDown), []);
+        assert_eq!(stages(Duration::ZERO, 200, Response::AgentDown), [Outage::Unreachable, Outage::Lost]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -143,7 +156,7 @@ mod tests {
         let sent = Cell::new(0);
         let mut detector = Detector::new(|| {
             sent.set(sent.get() + 1);
-            std::future::ready(false)
+            std::future::ready(Response::Silent)
         });
 
         let hour = Duration::from_secs(3600);

@@ -52,6 +52,8 @@ pub struct Config {
     pub node_name: String,
     /// The cluster's CIDRs and backend.
     pub network: ClusterNetwork,
+    /// Whether CNI plugins or an external runtime connect the Pods.
+    pub has_external_cni: bool,
     /// Whether to probe peers. Otherwise all count as reachable.
     pub checks_health: bool,
     /// Receives set-up failures.
@@ -84,11 +86,11 @@ impl State {
 impl Peers {
     /// Watches the Nodes, and checks their health, until `tasks` stops.
     pub fn start(config: Config, tasks: &Tasks) -> Self {
-        let Config { client, node_name, network, checks_health, problems } = config;
+        let Config { client, node_name, network, has_external_cni, checks_health, problems } = config;
         let state = Arc::new(State::default());
         tasks.spawn("peer-nodes", node_watch::run(client, state.nodes.clone()));
 
-        let monitor = checks_health.then(|| Monitor::start(node_name, network, state.clone(), tasks));
+        let monitor = checks_health.then(|| Monitor::start(node_name, network, has_external_cni, state.clone(), tasks));
         let peers = Self { state, monitor };
         if checks_health && network.datapath() == Datapath::Kernel {
             let task = unanswered_packets::run(peers.clone(), network.pods, problems, tasks.stopping());

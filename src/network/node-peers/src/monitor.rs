@@ -14,7 +14,11 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use crate::{NodeInfo, NodeTable, Outage, RESPONSE_TIMEOUT, State, detector::Detector, probe};
+use crate::{
+    NodeInfo, NodeTable, Outage, RESPONSE_TIMEOUT, State,
+    detector::Detector,
+    probe::{self, PodPath, Response, Target},
+};
 
 /// The interval at which a witness checks a peer that keeps responding.
 const WITNESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,6 +32,8 @@ pub struct Monitor {
     node_name: String,
     /// Whether peers are reached through the TLS backend. They may then be behind NAT, and share their node IPs.
     is_tunnelled: bool,
+    /// Whether the kernel datapath routes to the peers' gateway IPs.
+    routes_to_gateways: bool,
     state: Arc<State>,
     peers: Mutex<BTreeMap<String, Peer>>,
     /// Suspicions also come from the ingress proxy's threads.
@@ -36,7 +42,7 @@ pub struct Monitor {
 }
 
 struct Peer {
-    address: SocketAddr,
+    target: Target,
     suspected: Arc<Notify>,
     finding: Option<Finding>,
     _task: AbortOnDropHandle<Option<()>>,
@@ -50,10 +56,17 @@ struct Finding {
 }
 
 impl Monitor {
-    pub fn start(node_name: String, network: ClusterNetwork, state: Arc<State>, tasks: &Tasks) -> Arc<Self> {
+    pub fn start(
+        node_name: String,
+        network: ClusterNetwork,
+        has_external_cni: bool,
+        state: Arc<State>,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
         let monitor = Arc::new(Self {
             node_name,
             is_tunnelled: network.datapath() == Datapath::Kernel && network.backend == Backend::Tls,
+            routes_to_gateways: network.datapath() == Datapath::Kernel && !has_external_cni,
             state,
             peers: Mutex::default(),
             runtime: Handle::current(),
@@ -69,24 +82,31 @@ impl Monitor {
             return peer.suspected.notify_one();
         }
 
-        let Some(address) = self.nodes().get(name).and_then(|node| self.probe_address(node)) else { return };
+        let Some(target) = self.nodes().get(name).and_then(|node| self.target(node)) else { return };
         let suspected = Arc::new(Notify::new());
-        let checks =
-            supervised("peer-probe", self.clone().check_on_demand(name.to_owned(), address, suspected.clone()));
+        let checks = supervised("peer-probe", self.clone().check_on_demand(name.to_owned(), target, suspected.clone()));
         let task = self.runtime.spawn(self.stopping.clone().run_until_cancelled_owned(checks));
-        peers.insert(name.to_owned(), Peer { address, suspected, finding: None, _task: AbortOnDropHandle::new(task) });
+        peers.insert(name.to_owned(), Peer { target, suspected, finding: None, _task: AbortOnDropHandle::new(task) });
     }
 
     fn nodes(&self) -> Arc<NodeTable> {
         self.state.nodes.borrow().clone()
     }
 
-    fn probe_address(&self, node: &NodeInfo) -> Option<SocketAddr> {
+    fn target(&self, node: &NodeInfo) -> Option<Target> {
         let kubelet = node.kubelet.filter(|_| node.name != self.node_name)?;
         if self.is_tunnelled {
-            return Some(SocketAddr::new(*node.gateway_ips.first()?, kubelet.port()));
+            // Even a reset has passed through the peer's agent.
+            let kubelet = SocketAddr::new(*node.gateway_ips.first()?, kubelet.port());
+            return Some(Target { kubelet, pods: PodPath::Other });
         }
-        (!node.is_on_this_host).then_some(kubelet)
+
+        let pods = match node.gateway_ips.first() {
+            Some(gateway) if self.routes_to_gateways => PodPath::Kernel(*gateway),
+            Some(gateway) if gateway.is_loopback() => PodPath::Agent,
+            _ => PodPath::Other,
+        };
+        (!node.is_on_this_host).then_some(Target { kubelet, pods })
     }
 
     fn is_witness_of(&self, name: &str) -> bool {
@@ -104,9 +124,7 @@ impl Monitor {
         while updates.changed().await.is_ok() {
             let nodes = updates.borrow_and_update().clone();
             self.update(|peers| {
-                peers.retain(|name, peer| {
-                    nodes.get(name).and_then(|node| self.probe_address(node)) == Some(peer.address)
-                });
+                peers.retain(|name, peer| nodes.get(name).and_then(|node| self.target(node)) == Some(peer.target));
             });
 
             // In the TLS backend a probe would open a tunnel connection.
@@ -124,30 +142,39 @@ impl Monitor {
         }
     }
 
-    async fn check_on_demand(self: Arc<Self>, name: String, address: SocketAddr, suspected: Arc<Notify>) {
-        let mut detector = Detector::new(move || probe::is_alive(address));
+    async fn check_on_demand(self: Arc<Self>, name: String, target: Target, suspected: Arc<Notify>) {
+        let current = Mutex::new(target);
+        let verify = async {
+            let verified = probe::verify(target).await;
+            *current.lock() = verified;
+        };
+        tokio::join!(verify, self.check_when_suspected(&name, &current, &suspected));
+    }
+
+    async fn check_when_suspected(&self, name: &str, target: &Mutex<Target>, suspected: &Notify) {
+        let mut detector = Detector::new(|| probe::send(*target.lock()));
         loop {
-            self.check(&name, &mut detector, &suspected).await;
+            self.check(name, &mut detector, suspected).await;
             if detector.was_slow() {
-                self.check(&name, &mut detector, &suspected).await;
+                self.check(name, &mut detector, suspected).await;
             }
 
             let checked_at = Instant::now();
             sleep(RESPONSE_TIMEOUT).await;
-            if self.is_witness_of(&name) {
+            if self.is_witness_of(name) {
                 let _ = timeout(WITNESS_INTERVAL, suspected.notified()).await;
                 continue;
             }
 
             suspected.notified().await;
             let due_at = checked_at + FIRST_RESPONSE_RETRY_DELAY;
-            while !detector.has_ever_responded() && Instant::now() < due_at && !self.is_witness_of(&name) {
+            while !detector.has_ever_responded() && Instant::now() < due_at && !self.is_witness_of(name) {
                 let _ = timeout_at(due_at, suspected.notified()).await;
             }
         }
     }
 
-    async fn check<F: Future<Output = bool>>(
+    async fn check<F: Future<Output = Response>>(
         &self,
         name: &str,
         detector: &mut Detector<impl FnMut() -> F>,

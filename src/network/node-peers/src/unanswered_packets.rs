@@ -61,7 +61,7 @@ async fn observe(
 }
 
 fn suspect(peers: &Peers, ip: IpAddr) {
-    // The TLS backend's probes go to the gateway IP, and must not cause further ones.
+    // Some probes go to the gateway IP, and must not cause further ones.
     let owner = peers.state.nodes.borrow().owner(ip).filter(|node| !node.gateway_ips.contains(&ip)).cloned();
     if let Some(owner) = owner {
         peers.suspect_node(&owner.name);

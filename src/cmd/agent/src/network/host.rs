@@ -1,10 +1,16 @@
 //! Prepares the host's network for the cluster's datapath.
 
-use cluster_network::Datapath;
+use cluster_network::{ClusterNetwork, Datapath, node::HOST_LINK};
 use component_base::Tasks;
+use nix::net::if_::if_nametoindex;
 use tokio::sync::watch;
 
 use super::{Context, service_cidrs};
+
+/// Whether the cluster uses the kernel datapath and this host has none, as after a boot. It then has no Pods either.
+pub fn lacks_kernel_datapath(network: ClusterNetwork) -> bool {
+    network.datapath() == Datapath::Kernel && if_nametoindex(HOST_LINK) == Err(nix::Error::ENODEV)
+}
 
 /// Once this returns, cluster DNS and the service proxy can bind their addresses.
 pub async fn start(context: &Context, tasks: &Tasks) -> Result<(), node_network::Error> {

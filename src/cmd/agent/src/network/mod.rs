@@ -68,10 +68,12 @@ impl Context {
         let serves_ingress = watch::Sender::new(true);
         let (traffic, demand_signals) = Registry::new();
         let problems = Problems::default();
+        let has_external_cni = config.runtime_endpoint.is_some() || config.runtime.network_plugins.is_some();
         let peers = node_peers::Config {
             client: client.clone(),
             node_name: config.identity.node_name().to_owned(),
             network: config.network,
+            has_external_cni,
             checks_health: config.peer_health,
             problems: problems.clone(),
         };
@@ -85,7 +87,7 @@ impl Context {
                 Vec::new()
             },
             network: config.network,
-            has_external_cni: config.runtime_endpoint.is_some() || config.runtime.network_plugins.is_some(),
+            has_external_cni,
             has_cloud_routes: config.kubelet.registration.has_cloud_routes(),
             exposed_ports: watch::Sender::default(),
             problems,
