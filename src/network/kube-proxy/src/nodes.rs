@@ -24,6 +24,8 @@ pub enum HostNode {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnNode {
     pub zone: Option<String>,
+    /// The first InternalIP.
+    pub ip: Option<IpAddr>,
     /// Empty unless the node serves LoadBalancer Services, because nodes behind one NAT share an ExternalIP.
     pub external_ips: Vec<IpAddr>,
 }
@@ -38,6 +40,7 @@ impl HostNode {
         let is_load_balancer = node.annotations().contains_key(OFFER) && !node.labels().contains_key(EXCLUDED_LABEL);
         Some(Self::Own(OwnNode {
             zone: node.labels().get(ZONE_LABEL).filter(|zone| !zone.is_empty()).cloned(),
+            ip: node_ips::internal(node).first().copied(),
             external_ips: if is_load_balancer { node_ips::external(node) } else { Vec::new() },
         }))
     }

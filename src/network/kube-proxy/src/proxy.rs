@@ -55,6 +55,7 @@ impl Proxy {
         let node = LocalNode {
             name: config.node_name.clone(),
             ip: config.node_ip,
+            reported_ip: None,
             external_ips: config.external_ips.clone(),
             zone: None,
             datapath,
@@ -113,6 +114,7 @@ impl Proxy {
                 self.nodes.apply(delta);
                 if let Some(own) = self.nodes.own() {
                     self.model.set_zone(own.zone.clone());
+                    self.model.set_reported_ip(own.ip);
                     self.model.set_external_ips(&own.external_ips);
                 }
             }

@@ -70,6 +70,8 @@ pub struct NodeLocalEndpoint {
 pub struct LocalNode {
     pub name: String,
     pub ip: IpAddr,
+    /// The Node's InternalIP, if it is not `ip`. An offline node cannot report a new IP.
+    pub reported_ip: Option<IpAddr>,
     /// The other IPs under which the built-in load balancer may list this node.
     pub external_ips: Vec<IpAddr>,
     pub zone: Option<String>,
@@ -153,6 +155,14 @@ impl Model {
     pub fn set_zone(&mut self, zone: Option<String>) {
         if self.node.zone != zone {
             self.node.zone = zone;
+            self.dirty.extend(self.services.index_keys().cloned());
+        }
+    }
+
+    pub fn set_reported_ip(&mut self, ip: Option<IpAddr>) {
+        let outdated = ip.filter(|ip| *ip != self.node.ip);
+        if self.node.reported_ip != outdated {
+            self.node.reported_ip = outdated;
             self.dirty.extend(self.services.index_keys().cloned());
         }
     }

@@ -90,7 +90,9 @@ impl ServiceFamily<'_> {
         }
 
         for ingress in self.load_balancer_ingress() {
-            let Some(ip) = ingress.ip.as_ref().and_then(|ip| ip.parse().ok()) else { continue };
+            let Some(ip) = ingress.ip.as_ref().and_then(|ip| ip.parse::<IpAddr>().ok()) else { continue };
+            // The built-in load balancer lists this node under the IP that it has last reported.
+            let ip = if self.is_built_in() && Some(ip) == self.node.reported_ip { self.node.ip } else { ip };
             let Some(kind) = self.load_balancer_kind(ingress, at(ip)).filter(|_| self.can_translate(ip)) else {
                 continue;
             };
@@ -121,11 +123,16 @@ impl ServiceFamily<'_> {
         status.flat_map(|status| &status.load_balancer).flat_map(|balancer| balancer.ingress.iter().flatten())
     }
 
+    /// Whether the built-in load balancer has written the Service's status.
+    fn is_built_in(&self) -> bool {
+        let mut conditions = self.service.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.type_ == load_balancer::CONDITION)
+    }
+
     /// `None` if this node must leave the traffic for `key` alone.
     fn load_balancer_kind(&self, ingress: &LoadBalancerIngress, key: FrontendKey) -> Option<FrontendKind> {
         let ip = key.address.ip();
-        let mut conditions = self.service.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        if conditions.any(|condition| condition.type_ == load_balancer::CONDITION) {
+        if self.is_built_in() {
             // A port that is only in the spec has not been assigned yet, and may belong to another Service.
             let is_assigned = ingress
                 .ports

@@ -17,6 +17,7 @@ fn node(datapath: Datapath) -> LocalNode {
     LocalNode {
         name: NODE.to_owned(),
         ip: NODE_IP.parse().expect("an IP"),
+        reported_ip: None,
         external_ips: vec![[203, 0, 113, 1].into()],
         zone: Some(ZONE.to_owned()),
         datapath,
@@ -164,6 +165,17 @@ fn built_in_load_balancer_needs_this_node_and_the_port_in_its_status() {
     assert_eq!(addresses(&service(NODE_IP, 80)), [NODE_PORT, CLUSTER_IP, "192.168.10.1:80"]);
     assert_eq!(addresses(&service("192.168.10.2", 80)), [NODE_PORT, CLUSTER_IP]);
     assert_eq!(addresses(&service(NODE_IP, 81)), [NODE_PORT, CLUSTER_IP]);
+}
+
+#[test]
+fn node_that_is_listed_by_its_previous_ip_serves_its_current_one() {
+    let mut model = synced_model(&[]);
+    model.apply_service(deltas::service_applied(with_built_in_ingress(web(json!({})), &["192.168.10.9"], 80)));
+    changed_frontends(&mut model);
+
+    model.set_reported_ip(Some([192, 168, 10, 9].into()));
+
+    assert_eq!(changed_frontends(&mut model).into_keys().collect::<Vec<_>>(), ["192.168.10.1:80"]);
 }
 
 #[test]
