@@ -63,6 +63,9 @@ pub struct Agent {
     /// Find servers whose addresses have changed by UDP broadcast on the local subnets, on the API's port number
     #[arg(long, env = "CORACLE_LAN_DISCOVERY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::MEMBERSHIP)]
     lan_discovery: bool,
+    /// Minimize the traffic to the servers. A failure of this node is then detected after up to five minutes
+    #[arg(long, env = "CORACLE_METERED", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
+    metered: bool,
     /// CIDR for this node's Pod IPs. Defaults to the one that the cluster allocates
     #[arg(long, env = "CORACLE_POD_CIDR", value_name = "CIDR", help_heading = heading::NETWORKING)]
     pod_cidr: Option<String>,
@@ -219,6 +222,9 @@ impl Agent {
     /// # Errors
     /// Fails if an option is invalid or the role fails.
     pub fn run(self) -> Result<u8, DaemonError> {
+        if self.metered {
+            api_client::metered::enable();
+        }
         lifecycle::run(&self.data_dir, &self.upgrades, async |lifecycle| {
             let start = self.start(lifecycle.addresses.clone(), lifecycle.shutdown.clone());
             lifecycle.supervise(start).await
@@ -265,6 +271,7 @@ impl Agent {
         let mut config = config(&self.options, &self.data_dir, join, None, addresses).await?;
         config.pod_cidr.clone_from(&self.pod_cidr);
         config.lan_discovery = self.lan_discovery;
+        config.kubelet.metered = self.metered;
         config.dns_address = self.cluster_dns.unwrap_or(config.dns_address);
         if let Some(domain) = &self.cluster_domain {
             config.cluster_domain.clone_from(domain);
@@ -402,8 +409,11 @@ async fn config(
     // The known servers of `coracle up` include its node IP of the previous run.
     let servers = issuers.map_or_else(|| identity.servers().clone(), |issuers| Arc::new(Servers::fixed(issuers)));
     let (node_ip, node_ipv6) = host::node_ips(&options.node_ip, servers, &network, addresses)?;
-    let kubelet_listen =
-        options.kubelet_listen.map(|address| addresses.configured_address("--kubelet-listen", address));
+    let mut kubelet_listen = SocketAddr::new(node_ip, kubelet::config::PORT);
+    match options.kubelet_listen {
+        Some(address) => kubelet_listen = addresses.configured_address("--kubelet-listen", address),
+        None => addresses.prepare_listener(kubelet_listen),
+    }
 
     let mut extended_resources = BTreeMap::new();
     if let Some(pool) = pool {
@@ -424,10 +434,11 @@ async fn config(
     }
 
     let kubelet = kubelet::Options {
-        listen: kubelet_listen.unwrap_or(SocketAddr::new(node_ip, kubelet::config::PORT)),
+        listen: kubelet_listen,
         listen_on_localhost: is_kernel_datapath && options.kubelet_listen.is_none() && !node_ip.is_loopback(),
         registration,
         autonomous: options.autonomous,
+        metered: false,
         max_pods: options.capacity.max_pods(&host_limits),
         extended_resources,
         pod_pids_max: options.pod_max_pids,
