@@ -18,7 +18,7 @@ use crate::{
     images::Images,
     logs::{PodLogs, rotation::Rotation},
     metrics::KubeletMetrics,
-    node::NodeLimits,
+    node::{DiskHealth, NodeLimits},
     pod::{admission::Admission, dns::DnsSettings},
     probes::Prober,
     services::Services,
@@ -62,6 +62,8 @@ pub struct Context {
     pub allocations: Allocations,
     /// The limits at which the node stops admitting Pods.
     pub limits: NodeLimits,
+    /// Whether the node's disk accepts writes.
+    pub disk_health: DiskHealth,
     /// The mirror Pods of static Pods.
     pub mirrors: Mirrors,
     /// The node's current pressure conditions.

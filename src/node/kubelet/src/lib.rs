@@ -85,7 +85,7 @@ use crate::{
     images::Images,
     logs::{PodLogs, rotation::Rotation},
     metrics::KubeletMetrics,
-    node::{Capacity, NodeLimits, NodeManager, RuntimeLink, node_labels},
+    node::{Capacity, DiskHealth, NodeLimits, NodeManager, RuntimeLink, node_labels},
     pod::{admission::Admission, dns::DnsSettings, predicates::NodeView},
     pods::Pods,
     probes::Prober,
@@ -204,6 +204,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     let image_gc = Arc::new(ImageGc::new(context.clone(), pods.clone(), observer.clone()));
     let eviction = eviction::Manager::new(context.clone(), pods.clone(), observer, image_gc.clone());
     tasks.spawn("image-gc", image_gc.run());
+    tasks.spawn("disk-health", DiskHealth::follow(context.clone(), pods.clone()));
     tasks.spawn("eviction", eviction.run());
     tasks.spawn("usage", async move { sampler.usage.count(&sampler.context).await });
     tasks.spawn("event-writer", writing);
@@ -298,6 +299,7 @@ fn build_context(
         throttles: Throttles::default(),
         allocations: Allocations::new(&capacity.allocatable(), as_registered),
         limits: NodeLimits::new(capacity),
+        disk_health: DiskHealth::default(),
         mirrors: Mirrors::default(),
         pressures: watch::Sender::default(),
         shutting_down: watch::Sender::default(),

@@ -27,26 +27,29 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     capacity::{self, Capacity},
-    images, lease, limits, registration, status,
+    disk_health, images, lease, limits, registration, status,
 };
 use crate::{Config, context::Context};
 
-/// The interval at which the status is reported even if it has not changed.
+/// The interval at which the images are listed and the status is compared. Only a change is reported, because each report is a
+/// synced write on the servers and an event for every node.
 const REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// How long the runtime may be unreachable before the node becomes NotReady.
 const RUNTIME_DOWN_GRACE: Duration = Duration::from_secs(10);
 
 /// For each node condition, the event reasons for becoming true and for becoming false.
-const CONDITION_EVENTS: [(&str, &str, &str); 5] = [
+const CONDITION_EVENTS: [(&str, &str, &str); 6] = [
     ("Ready", "NodeReady", "NodeNotReady"),
     ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
     ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
     ("PIDPressure", "NodeHasInsufficientPID", "NodeHasSufficientPID"),
     (limits::CONDITION, "NodeOutOfCapacity", "NodeHasCapacity"),
+    (disk_health::CONDITION, "NodeHasReadonlyFilesystem", "NodeHasWritableFilesystem"),
 ];
 
-/// The delay that batches the pulls of Pods started together into one status update.
-const IMAGES_DEBOUNCE: Duration = Duration::from_secs(10);
+/// The delay that batches the pulls of Pods started together into one status update. It is shorter than a server's delay of
+/// their Events, so that both reach the disk with one sync.
+const IMAGES_DEBOUNCE: Duration = Duration::from_secs(3);
 
 /// The state of the connection to the container runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -105,20 +108,12 @@ impl NodeManager {
         let by_name = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
         let mut reflector = Reflector::objects(api, by_name).with_backoff(WATCH_BACKOFF);
         self.register_with_retry(&mut reflector).await;
-        let config = &self.context.config;
-        tasks.spawn(
-            "node-lease",
-            lease::renew_forever(
-                config.client.clone(),
-                config.clock.clone(),
-                config.node_name.clone(),
-                config.peer_report.clone(),
-            ),
-        );
+        tasks.spawn("node-lease", lease::renew_forever(self.context.clone()));
 
         self.context.recorder.node(self.node.as_ref(), Severity::Normal, "Starting", "Starting kubelet.");
         let mut pressures = self.context.pressures.subscribe();
         let mut shortages = self.context.limits.subscribe();
+        let mut disk_fault = self.context.disk_health.subscribe();
         let mut shutting_down = self.context.shutting_down.subscribe();
         let mut volumes_in_use = self.context.volumes.mounts.subscribe_in_use();
         let mut devices = self.context.plugins.devices.subscribe();
@@ -127,16 +122,16 @@ impl NodeManager {
         let mut report_at = Instant::now() + REPORT_INTERVAL;
         let mut images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
         loop {
-            let heartbeat = report_at <= Instant::now();
-            if heartbeat || images_at.is_some_and(|deadline| deadline <= Instant::now()) {
+            let is_due = report_at <= Instant::now();
+            if is_due || images_at.is_some_and(|deadline| deadline <= Instant::now()) {
                 images_at = None;
                 self.list_images().await;
             }
 
             self.sync_runtime().await;
             let mut next_sync = report_at;
-            match self.sync_node(heartbeat).await {
-                Ok(()) if heartbeat => {
+            match self.sync_node().await {
+                Ok(()) if is_due => {
                     report_at = Instant::now() + REPORT_INTERVAL;
                     next_sync = report_at;
                 }
@@ -165,6 +160,7 @@ impl NodeManager {
                 Ok(()) = self.link.changed() => self.on_link_change(),
                 Ok(()) = pressures.changed() => {}
                 Ok(()) = shortages.changed() => {}
+                Ok(()) = disk_fault.changed() => {}
                 Ok(()) = shutting_down.changed() => {}
                 Ok(()) = volumes_in_use.changed() => {}
                 Ok(()) = devices.changed() => {}
@@ -225,6 +221,7 @@ impl NodeManager {
         self.context.allocations.update_node(&node);
         self.context.volumes.mounts.observe_node(&node);
         self.context.plugins.observe_node(&node);
+        self.context.disk_health.observe_node(&node);
         self.node = Some(node);
     }
 
@@ -253,6 +250,7 @@ impl NodeManager {
                 images: self.images.as_deref(),
                 pressures: self.context.pressures.borrow().clone(),
                 shortage: self.context.limits.shortage(),
+                disk_fault: self.context.disk_health.fault(),
                 runtime: &self.runtime,
                 volumes_in_use: self.context.volumes.mounts.volumes_in_use(),
                 not_ready,
@@ -262,7 +260,7 @@ impl NodeManager {
     }
 
     /// Reconciles the Node object, and re-registers it if it was deleted.
-    async fn sync_node(&mut self, heartbeat: bool) -> Result<(), kube::Error> {
+    async fn sync_node(&mut self) -> Result<(), kube::Error> {
         if self.node.is_none() {
             let node = register(self.context.clone(), self.current_status()).await?;
             self.set_node(node);
@@ -272,7 +270,7 @@ impl NodeManager {
         }
 
         let annotated = self.annotate().await;
-        self.report(heartbeat).await.and(annotated)
+        self.report().await.and(annotated)
     }
 
     /// Patches the kubelet's own annotations if they differ.
@@ -292,10 +290,10 @@ impl NodeManager {
         Ok(())
     }
 
-    async fn report(&mut self, heartbeat: bool) -> Result<(), kube::Error> {
+    async fn report(&mut self) -> Result<(), kube::Error> {
         let Some(node) = &self.node else { return Ok(()) };
         let desired = self.current_status();
-        let Some(patch) = status::patch(node, &desired, heartbeat) else { return Ok(()) };
+        let Some(patch) = status::patch(node, &desired) else { return Ok(()) };
         let before = node.status.clone();
         let api: Api<Node> = Api::all(self.context.config.client.clone());
         let name = &self.context.config.node_name;
@@ -464,7 +462,7 @@ fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>>
         (local_volumes::DIRECTORY, volumes),
         (taints::AUTONOMOUS, context.config.options.autonomous.then(|| "true".to_owned())),
         (KUBELET_IP_ANNOTATION, kubelet_ip),
-        (PARTICIPANT_ANNOTATION, context.config.peer_report.as_ref().map(|_| "true".to_owned())),
+        (PARTICIPANT_ANNOTATION, lease::peer_report(&context.config).map(|_| "true".to_owned())),
         (runtime_ipc::sqlite::NODE_ANNOTATION, Some("true".to_owned())),
         (runtime_ipc::sqlite::MIGRATIONS_NODE_ANNOTATION, Some("true".to_owned())),
         (runtime_ipc::keyvalue::NODE_ANNOTATION, Some("true".to_owned())),

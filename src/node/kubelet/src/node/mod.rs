@@ -1,6 +1,7 @@
 //! Node registration, status reporting and heartbeats.
 
 mod capacity;
+mod disk_health;
 mod fence;
 mod images;
 mod lease;
@@ -11,6 +12,7 @@ mod resources;
 mod status;
 
 pub use capacity::{Capacity, memory_capacity};
+pub use disk_health::DiskHealth;
 pub use fence::stop_all_pods;
 pub use limits::NodeLimits;
 pub use manager::{NodeManager, RuntimeLink, node_labels};

@@ -14,7 +14,7 @@ use k8s_openapi::{
 use kubelet_plugins::DeviceCount;
 use serde_json::{Map, Value, json};
 
-use super::{capacity::Capacity, limits, resources};
+use super::{capacity::Capacity, disk_health, limits, resources};
 use crate::{
     eviction::{Pressure, Pressures},
     pod::admission::AdmissionRejection,
@@ -43,6 +43,8 @@ pub(super) struct StatusInputs<'a> {
     pub pressures: Pressures,
     /// The reason that the node admits no Pods, if any.
     pub shortage: Option<AdmissionRejection>,
+    /// The error with which writes to the disk fail, if any.
+    pub disk_fault: Option<String>,
     /// The runtime's status, including its handlers and features.
     pub runtime: &'a StatusResponse,
     pub volumes_in_use: Vec<String>,
@@ -66,16 +68,24 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
         None => old_condition(limits::CONDITION)
             .map(|_| condition(limits::CONDITION, false, "KubeletHasCapacity", "kubelet is admitting Pods")),
     };
+    let readonly = match &inputs.disk_fault {
+        Some(fault) => Some(condition(disk_health::CONDITION, true, disk_health::REASON, fault)),
+        None => old_condition(disk_health::CONDITION)
+            .filter(|known| known.reason.as_deref() == Some(disk_health::REASON))
+            .map(|_| condition(disk_health::CONDITION, false, "KubeletCanWrite", "kubelet can write to its disk")),
+    };
     let pressures = [Pressure::Memory, Pressure::Disk, Pressure::Pids].map(|kind| pressure(kind, &inputs.pressures));
 
-    let timestamped = pressures.into_iter().chain(out_of_capacity).chain([ready]).map(|mut condition| {
-        let known = old_condition(&condition.type_);
-        let last_transition =
-            known.filter(|known| known.status == condition.status).and_then(|known| known.last_transition_time.clone());
-        condition.last_transition_time = last_transition.or(Some(Time(inputs.now)));
-        condition.last_heartbeat_time = Some(Time(inputs.now));
-        condition
-    });
+    let timestamped =
+        pressures.into_iter().chain(out_of_capacity).chain(readonly).chain([ready]).map(|mut condition| {
+            let known = old_condition(&condition.type_);
+            let last_transition = known
+                .filter(|known| known.status == condition.status)
+                .and_then(|known| known.last_transition_time.clone());
+            condition.last_transition_time = last_transition.or(Some(Time(inputs.now)));
+            condition.last_heartbeat_time = Some(Time(inputs.now));
+            condition
+        });
 
     let handlers = inputs.runtime.runtime_handlers.iter().map(|handler| NodeRuntimeHandler {
         name: Some(handler.name.clone()),
@@ -129,9 +139,8 @@ fn condition(name: &str, status: bool, reason: &str, message: &str) -> NodeCondi
     }
 }
 
-/// Returns the strategic merge patch from `old` to `desired`. Returns `None` if only heartbeat times differ, unless
-/// `heartbeat` is set.
-pub(super) fn patch(old: &Node, desired: &NodeStatus, heartbeat: bool) -> Option<Value> {
+/// Returns the strategic merge patch from `old` to `desired`. Returns `None` if only heartbeat times differ.
+pub(super) fn patch(old: &Node, desired: &NodeStatus) -> Option<Value> {
     let encode = |status: &NodeStatus| match serde_json::to_value(status) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
@@ -152,7 +161,7 @@ pub(super) fn patch(old: &Node, desired: &NodeStatus, heartbeat: bool) -> Option
                 known.and_then(Value::as_array).into_iter().flatten().map(without_heartbeat).collect();
             let all_known =
                 value.as_array().into_iter().flatten().all(|condition| known.contains(&without_heartbeat(condition)));
-            if heartbeat || !all_known {
+            if !all_known {
                 fields.insert(name, value);
             }
         } else if known != Some(&value) && name != "capacity" && name != "allocatable" {
@@ -180,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patch_contains_only_changes_unless_heartbeat_is_due() {
+    fn patch_contains_only_changes() {
         let capacity = Capacity {
             cpus: 2,
             memory: 1 << 30,
@@ -200,6 +209,7 @@ mod tests {
             images: None,
             pressures: Pressures::new(),
             shortage: None,
+            disk_fault: None,
             volumes_in_use: Vec::new(),
             runtime: &runtime,
             not_ready: not_ready.map(str::to_owned),
@@ -207,17 +217,16 @@ mod tests {
         };
         let node = Node { status: Some(generate(None, &at(1, None))), ..Default::default() };
         let later = generate(Some(&node), &at(60, None));
-        assert_eq!(patch(&node, &later, false), None);
-        assert!(patch(&node, &later, true).is_some());
+        assert_eq!(patch(&node, &later), None);
 
         let broken = generate(Some(&node), &at(60, Some("container runtime is down")));
-        let patched = patch(&node, &broken, false).expect("a patch");
+        let patched = patch(&node, &broken).expect("a patch");
         assert_eq!(patched["status"]["conditions"][3]["lastTransitionTime"], "1970-01-01T00:01:00Z");
         assert_eq!(patched["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:00:01Z");
         assert_eq!(patched["status"].as_object().map(Map::len), Some(1));
 
         let under = StatusInputs { pressures: [Pressure::Disk].into(), ..at(60, None) };
-        let patched = patch(&node, &generate(Some(&node), &under), false).expect("a patch");
+        let patched = patch(&node, &generate(Some(&node), &under)).expect("a patch");
         let condition = &patched["status"]["conditions"][1];
         assert_eq!((&condition["type"], &condition["status"]), (&json!("DiskPressure"), &json!("True")));
         assert_eq!(condition["reason"], "KubeletHasDiskPressure");
@@ -225,12 +234,12 @@ mod tests {
         let image = [ContainerImage { names: Some(vec!["app:1".to_owned()]), size_bytes: Some(1) }];
         let with = |images| StatusInputs { images: Some(images), ..at(60, None) };
         let with_images = generate(Some(&node), &with(&image));
-        let patched = patch(&node, &with_images, false).expect("a patch");
+        let patched = patch(&node, &with_images).expect("a patch");
         assert_eq!(patched["status"], json!({"images": [{"names": ["app:1"], "sizeBytes": 1}]}));
 
         let node = Node { status: Some(with_images), ..Default::default() };
-        assert_eq!(patch(&node, &generate(Some(&node), &at(60, None)), false), None, "unlisted images are kept");
-        let patched = patch(&node, &generate(Some(&node), &with(&[])), false).expect("a patch");
+        assert_eq!(patch(&node, &generate(Some(&node), &at(60, None))), None, "unlisted images are kept");
+        let patched = patch(&node, &generate(Some(&node), &with(&[]))).expect("a patch");
         assert_eq!(patched["status"], json!({"images": null}));
     }
 }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::{events::Severity, pod::PodExt};
 use tokio::time::Instant;
 
-use super::{Failure, LocalData, NextSync, Worker};
+use super::{Failure, LocalData, NextSync, Worker, disk_fault};
 use crate::{
     backoff::Retry,
     eviction::{EVICTED, Limits},
@@ -23,6 +24,16 @@ pub(super) struct Disk {
     pub local_data: LocalData,
     /// Whether to remove the Pod's local data once it has terminated, to relieve disk pressure.
     pub reclaim_requested: bool,
+    /// Whether the last attempt to start a container, or to prepare for that, has failed.
+    pub has_failed_to_start: bool,
+    /// The result of [`disk_fault::is_reschedulable`] when the Pod arrived.
+    pub is_reschedulable: bool,
+}
+
+impl Disk {
+    pub fn new(pod: &Pod) -> Self {
+        Self { is_reschedulable: disk_fault::is_reschedulable(pod), ..Self::default() }
+    }
 }
 
 impl Worker {

@@ -20,6 +20,7 @@ mod admission;
 mod containers;
 mod devices;
 mod disk;
+mod disk_fault;
 mod hooks;
 mod in_flight;
 mod mailbox;
@@ -157,6 +158,7 @@ impl Worker {
             containers.entry(&container.name).adopted.push(container.id.clone());
         }
 
+        let disk = Disk::new(&pod);
         let (resize, pod) = Resize::restore(&pod, &mut containers);
         if !observed.is_empty() && !pod.is_terminal() {
             context.allocations.allocate(&pod);
@@ -187,7 +189,7 @@ impl Worker {
             containers,
             probes,
             resize,
-            disk: Disk::default(),
+            disk,
             status: Status::new(stale_status),
         });
 
@@ -383,6 +385,7 @@ impl Worker {
     }
 
     fn handle_result(&mut self, result: OperationResult) {
+        self.track_start(&result);
         match result {
             OperationResult::Sandbox(outcome) => self.on_sandbox_created(outcome),
             OperationResult::NetworkPolicy(sandbox, outcome) => self.on_network_policy_enforced(&sandbox, outcome),

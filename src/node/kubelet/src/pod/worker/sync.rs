@@ -31,6 +31,7 @@ pub(super) struct Sandbox {
 impl Worker {
     pub(super) fn sync_running(&mut self, next_sync: &mut NextSync) {
         self.check_deadline(next_sync);
+        self.check_disk_fault();
         if self.deleted || self.pod.is_deleted() || self.pod.is_terminal() || self.failure.is_some() {
             // A Pod never runs again after any of these, even if an earlier kubelet reported the terminal phase.
             return self.begin_termination();
