@@ -127,6 +127,19 @@ impl Blobs {
         self.path(digest).is_file()
     }
 
+    /// Reads a whole blob, and returns whether it matches its digest.
+    pub(crate) fn is_intact(&self, digest: &Digest) -> io::Result<bool> {
+        let mut file = File::open(self.path(digest))?;
+        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
+        let mut buffer = vec![0; 128 * 1024];
+        loop {
+            match file.read(&mut buffer)? {
+                0 => return Ok(hex::encode(hash.finish()) == digest.hex()),
+                count => hash.update(&buffer[..count]),
+            }
+        }
+    }
+
     /// Reads a blob and verifies it against its digest.
     ///
     /// # Errors

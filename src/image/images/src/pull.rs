@@ -99,7 +99,7 @@ impl Pull<'_> {
         plan.layers.iter().for_each(|layer| lease.add(layer));
 
         let is_missing = |layer: &&Descriptor| {
-            plan.layers.iter().any(|needed| needed.as_str() == layer.digest && !self.store.blobs.has(needed))
+            plan.layers.iter().any(|needed| needed.as_str() == layer.digest && !self.store.has_blob(needed))
         };
         let missing: Vec<&Descriptor> = manifest.layers.iter().filter(is_missing).collect();
         missing.iter().for_each(|layer| self.progress.expect(layer.size));
@@ -165,7 +165,7 @@ impl Pull<'_> {
     ) -> Result<Digest, ImageError> {
         let digest = Digest::parse(&descriptor.digest)?;
         lease.add(&digest);
-        if self.store.blobs.has(&digest) {
+        if self.store.has_blob(&digest) {
             return Ok(digest);
         }
 

@@ -8,7 +8,7 @@
 //!   ROOT/layers/HEX/           unpacked layers of Linux images, by chain ID
 //!   ROOT/roots/                symlinks to the layer lists of containers
 //!   ROOT/empty/                the lower directory for images without layers
-//!   ROOT/images.json           the index of images and their names
+//!   ROOT/images.json           the index of images and their names, with a copy in `images.json.copy`
 //!   ROOT/tmp/                  incomplete files
 //! ```
 //!
@@ -16,13 +16,15 @@
 //! nothing behind, except that a pull that stalled or lost its connection keeps its content for a while for the retry.
 //! A crash leaves at most unreferenced content, which [`Store::open`] removes. A layer that a container uses is never
 //! removed. Machine code is loaded only from `compiled/`, which only the store's user can write, and only after its
-//! checksum has been verified.
+//! checksum has been verified. Other content is verified at its first use ([`Store::intact`]).
 
 mod code;
 mod extract;
 mod index;
+mod integrity;
 mod lease;
 mod linux;
+mod tree_checksum;
 mod wasm;
 
 use std::{
@@ -36,11 +38,11 @@ use std::{
 };
 
 use component_base::SharedClock;
-use fs_utils::{DiskUsage, disk_budget::DiskBudget};
+use fs_utils::{DiskUsage, disk_budget::DiskBudget, mirror, repairs};
 use parking_lot::Mutex;
 use signature::PublicKeys;
 
-use self::index::Index;
+use self::{index::Index, integrity::Checks};
 pub(crate) use self::{
     index::Names,
     lease::Lease,
@@ -48,7 +50,7 @@ pub(crate) use self::{
 };
 use crate::{
     Compiler, ImageError, ImageRecord, WasmImage,
-    blobs::{Blobs, Digest, sync_dir},
+    blobs::{Blobs, Digest},
     compile::CodeCache,
     keyed_locks::KeyedLocks,
     layers::Layers,
@@ -111,6 +113,7 @@ pub struct Store {
     pub(crate) roots: Roots,
     /// Lock order: `index` before `leased`.
     pub(crate) index: Mutex<Index>,
+    checks: Checks,
     /// The number of leases on each blob or layer.
     leased: Mutex<BTreeMap<Digest, usize>>,
     /// The content of interrupted pulls, by full image reference.
@@ -172,6 +175,7 @@ impl Store {
             layers: Layers::open(root.join("layers"))?,
             roots: Roots::open(root.join("roots"))?,
             index: Mutex::new(Index::read(&root.join("images.json"))?),
+            checks: Checks::default(),
             leased: Mutex::default(),
             partial_pulls: Mutex::default(),
             locks: KeyedLocks::default(),
@@ -198,9 +202,9 @@ impl Store {
     /// Looks up an image and prepares it for its runtime, compiling Wasm binaries that have no cached code.
     ///
     /// # Errors
-    /// Fails if the image is not stored, lacks a required signature or does not compile.
+    /// Fails if the image is not stored or is damaged, lacks a required signature or does not compile.
     pub async fn resolve(&self, reference: &str) -> Result<ResolvedImage, ImageError> {
-        let record = self.status(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
+        let record = self.intact(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
         self.verify(reference, &record)?;
         if let Some(image) = self.linux_image(&record) {
             return Ok(ResolvedImage::Linux(image));
@@ -276,6 +280,7 @@ impl Store {
         let mut index = self.index.lock();
         let mut next = index.clone();
         let outcome = change(&mut next);
+        next.prune_checksums();
         if next == *index {
             return Ok(outcome);
         }
@@ -316,11 +321,16 @@ impl Store {
         self.change(|index| {
             index.images.retain(|id, image| {
                 let mut layers = image.linux.iter().flat_map(|linux| &linux.layers);
-                let complete = self.blobs.has(id) && layers.all(|layer| self.layers.has(&layer.chain));
-                if !complete {
-                    tracing::warn!(image = %id, tags = ?image.tags, "dropping image with a missing layer");
-                }
-                complete
+                // No registry may have an imported image, and it runs without its manifest.
+                let is_runnable =
+                    || image.imported && image.blobs.iter().all(|blob| blob == id || self.blobs.has(blob));
+                let missing = match layers.find(|layer| !self.layers.has(&layer.chain)) {
+                    Some(layer) => self.layers.path(&layer.chain),
+                    None if self.blobs.has(id) || is_runnable() => return true,
+                    None => self.blobs.path(id),
+                };
+                repairs::record(&missing, "it is missing", "removed its image");
+                false
             });
         })
     }
@@ -341,15 +351,9 @@ impl Store {
     }
 
     fn write_index(&self, index: &Index) -> Result<(), ImageError> {
-        let scratch = self.blobs.scratch();
-        let destination = self.config.root.join("images.json");
-        let temporary = scratch.path();
+        let path = self.config.root.join("images.json");
         let text = serde_json::to_vec_pretty(index).expect("serialization is infallible");
-        fs::write(temporary, text)
-            .and_then(|()| fs::File::open(temporary)?.sync_all())
-            .map_err(ImageError::io("write", temporary))?;
-        fs::rename(temporary, &destination).map_err(ImageError::io("rename to", &destination))?;
-        sync_dir(&self.config.root)
+        mirror::write(&path, &text).map_err(ImageError::io("write", &path))
     }
 }
 

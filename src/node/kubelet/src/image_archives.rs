@@ -1,10 +1,10 @@
 //! Imports the image archives of a directory, at start-up and when one changes.
 //!
 //! The runtime pins imported images, so image garbage collection skips them. Imports are recorded on disk, and an
-//! archive is read again only if it has changed or one of its images is missing.
+//! archive is read again only if it has changed or one of its images is missing or damaged.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap},
     fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -107,13 +107,15 @@ impl Importer {
         };
         self.records.retain(|file, _| archives.contains_key(file));
         self.rejected.retain(|file, version| archives.get(file) == Some(version));
-        let Some(pinned) = self.pinned_names().await else { return false };
 
         let mut is_complete = true;
         for (file, version) in archives {
-            let is_imported = self.records.get(&file).is_some_and(|record| {
-                record.version == version && record.names.iter().all(|name| pinned.contains(name))
-            });
+            let record = self.records.get(&file).filter(|record| record.version == version);
+            let mut is_imported = record.is_some();
+            for name in record.map(|record| record.names.clone()).unwrap_or_default() {
+                let Some(is_pinned) = self.is_pinned(name).await else { return false };
+                is_imported &= is_pinned;
+            }
             if !is_imported && !self.rejected.contains_key(&file) {
                 is_complete &= self.import(file, version).await;
             }
@@ -161,11 +163,12 @@ impl Importer {
         }
     }
 
-    /// Returns the names of the imported images, or `None` if the runtime does not respond.
-    async fn pinned_names(&self) -> Option<HashSet<String>> {
-        let listed = self.context.cri.images.clone().list_images(v1::ListImagesRequest::default()).await.ok()?;
-        let pinned = listed.into_inner().images.into_iter().filter(|image| image.pinned);
-        Some(pinned.flat_map(|image| image.repo_tags.into_iter().chain(image.repo_digests)).collect())
+    /// Returns whether an imported image is present and intact, or `None` if the runtime does not respond.
+    async fn is_pinned(&self, name: String) -> Option<bool> {
+        let image = Some(v1::ImageSpec { image: name, ..Default::default() });
+        let request = v1::ImageStatusRequest { image, verbose: false };
+        let status = self.context.cri.images.clone().image_status(request).await.ok()?;
+        Some(status.into_inner().image.is_some_and(|image| image.pinned))
     }
 
     async fn save(&self) {

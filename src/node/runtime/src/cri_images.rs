@@ -42,7 +42,8 @@ impl ImageService for CriImages {
     async fn image_status(&self, request: Request<v1::ImageStatusRequest>) -> RpcResult<v1::ImageStatusResponse> {
         let v1::ImageStatusRequest { image: requested, verbose } = request.into_inner();
         let name = image_name(requested)?;
-        let record = self.pods.images.status(&name);
+        // The kubelet pulls a damaged image again, also with `IfNotPresent`, because it is reported as absent.
+        let record = self.pods.images.intact(&name);
         let mut info = HashMap::new();
         if let Some(record) = record.as_ref().filter(|_| verbose) {
             let text = serde_json::to_string(record).map_err(|error| Status::internal(error.to_string()))?;

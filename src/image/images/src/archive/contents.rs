@@ -217,7 +217,7 @@ impl Contents {
         }
 
         let digest = match expected {
-            Some(known) if blobs.has(&known) => known,
+            Some(known) if blobs.is_intact(&known).unwrap_or(false) => known,
             expected => blobs.put_from(content, expected.as_ref(), LAYER_BYTES_MAX).map_err(|error| match error {
                 ImageError::WrongDigest { expected, actual, .. } => {
                     ImageError::WrongDigest { subject: format!("a blob of {}", source.display()), expected, actual }

@@ -192,7 +192,7 @@ impl Store {
 
         match layout::plan(image, new_image.manifest, config)? {
             ImagePlan::Linux(plan) => {
-                for layer in plan.layers.iter().filter(|layer| !self.layers.has(&layer.chain)) {
+                for layer in plan.layers.iter().filter(|layer| !self.has_layer(&layer.chain)) {
                     if !self.blobs.has(&Digest::parse(&layer.packed.digest)?) {
                         return Err(missing(&layer.packed.digest));
                     }

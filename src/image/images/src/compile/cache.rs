@@ -14,6 +14,7 @@ use std::{
 };
 
 use component_base::blocking;
+use fs_utils::repairs;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -36,8 +37,8 @@ pub(crate) struct CodeCache {
 }
 
 /// Differs after any change to a file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct FileVersion {
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct FileVersion {
     path: PathBuf,
     inode: u64,
     length: u64,
@@ -45,13 +46,13 @@ struct FileVersion {
 }
 
 impl FileVersion {
-    fn of(path: &Path) -> Option<Self> {
+    pub fn of(path: &Path) -> Option<Self> {
         let data = fs::symlink_metadata(path).ok()?;
         let changed_at = (data.ctime(), data.ctime_nsec());
         Some(Self { path: path.to_owned(), inode: data.ino(), length: data.len(), changed_at })
     }
 
-    fn is_current(&self) -> bool {
+    pub fn is_current(&self) -> bool {
         Self::of(&self.path).as_ref() == Some(self)
     }
 }
@@ -111,13 +112,7 @@ impl CodeCache {
             return true;
         }
 
-        let path = self.path(binary);
-        let Some((_, files)) = self.verify(&path, binary) else {
-            if path.exists() {
-                tracing::warn!(%binary, "the machine code is corrupt, or belongs to another binary, engine or user");
-            }
-            return false;
-        };
+        let Some((_, files)) = self.verify(&self.path(binary), binary) else { return false };
         self.verified.lock().insert(binary.clone(), files);
         true
     }
@@ -155,6 +150,10 @@ impl CodeCache {
         let has_modules = files.len() > 1;
         let path = self.path(binary);
         let sync = |dir: &Path| File::open(dir).and_then(|dir| dir.sync_all()).map_err(CompileError::io("sync", dir));
+
+        if path.exists() && !self.contains(binary) {
+            repairs::record(&path, "it is corrupt, or belongs to another binary, engine or user", "compiled it again");
+        }
 
         let modules = modules_dir(&path);
         let _ = fs::remove_dir_all(&modules);

@@ -27,7 +27,7 @@ pub(super) const MODULES_EXTENSION: &str = "modules";
 const CHECKSUM_BYTES: u64 = size_of::<u32>() as u64;
 const FOOTER_BYTES: usize = 2 * size_of::<u32>();
 const METADATA_BYTES_MAX: u32 = 4096;
-const BUFFER_BYTES: usize = 256 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// The description of a file's code.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,7 +133,8 @@ fn read_trailer(file: &File) -> io::Result<(Metadata, u32)> {
     Ok((serde_json::from_slice(&json)?, fields.get_u32_le()))
 }
 
-fn checksum(mut content: impl Read) -> io::Result<u32> {
+/// Returns the CRC-32 of `content`.
+pub(crate) fn checksum(mut content: impl Read) -> io::Result<u32> {
     let mut hasher = crc32fast::Hasher::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {

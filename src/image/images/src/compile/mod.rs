@@ -29,8 +29,9 @@ use wasm_binary::backend::{Backend, Target};
 
 use self::job::Job;
 pub(crate) use self::{
-    cache::CodeCache,
+    cache::{CodeCache, FileVersion},
     child::{child_main, run_child},
+    code_file::checksum,
 };
 pub use self::{
     code_file::Split,

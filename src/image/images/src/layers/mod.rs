@@ -163,22 +163,26 @@ impl Layers {
         sync_dir(&self.dir)
     }
 
-    /// Moves the layers that `keep` rejects to temporary paths. They are deleted when the result is dropped.
+    /// Moves the unneeded and unmounted layers to temporary paths. They are deleted when the result is dropped. A layer
+    /// that was set aside as damaged stays only while `is_mounted`.
     ///
     /// # Errors
     /// Fails if the directory cannot be read or a layer cannot be moved.
     pub fn remove_unused(
         &self,
-        keep: impl Fn(&Digest) -> bool,
+        is_needed: impl Fn(&Digest) -> bool,
+        is_mounted: impl Fn(&Digest) -> bool,
         scratch: impl Fn() -> Scratch,
     ) -> io::Result<Vec<Scratch>> {
         let mut removed = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
-            let chain = entry.file_name().to_str().and_then(|hex| Digest::parse(&format!("sha256:{hex}")).ok());
-            if !chain.is_some_and(|chain| keep(&chain)) {
+            let path = entry.path();
+            let chain = path.file_stem().and_then(|hex| Digest::parse(&format!("sha256:{}", hex.display())).ok());
+            let is_damaged = path.extension().is_some();
+            if !chain.is_some_and(|chain| is_mounted(&chain) || (!is_damaged && is_needed(&chain))) {
                 let trash = scratch();
-                fs::rename(entry.path(), trash.path())?;
+                fs::rename(&path, trash.path())?;
                 removed.push(trash);
             }
         }

@@ -82,7 +82,7 @@ impl Store {
             let socket = registries.cluster_socket.clone();
             let socket = socket.ok_or_else(|| failed("this runtime was not started by an agent".to_owned()))?;
             // A node that starts without a quorum must run its Pods, also those that pull on every start.
-            if let Some(record) = self.status(&name)
+            if let Some(record) = self.intact(&name)
                 && let Err(error) = look_up(socket.clone(), image).await
             {
                 tracing::warn!(%image, %error, "the cluster registry is unavailable; using the image on this node");
@@ -102,7 +102,7 @@ impl Store {
                     let prefix = format!("{HOST}/{}@", Location::of_parsed(image).repository);
                     let was_mirrored =
                         |record: &ImageRecord| record.digests.iter().any(|name| name.starts_with(&prefix));
-                    if let Some(record) = self.status(&name).filter(was_mirrored) {
+                    if let Some(record) = self.intact(&name).filter(was_mirrored) {
                         return Ok(Source::Local(Box::new(record)));
                     }
                 }
@@ -111,7 +111,7 @@ impl Store {
 
         // For `latest`, the pull policy defaults to `Always`, but no registry may have an imported image.
         let is_imported = |record: &ImageRecord| name.ends_with(":latest") && record.imported_tags.contains(&name);
-        if let Some(record) = self.status(&name).filter(is_imported) {
+        if let Some(record) = self.intact(&name).filter(is_imported) {
             return Ok(Source::Local(Box::new(record)));
         }
 

@@ -6,15 +6,20 @@ use std::{
     path::Path,
 };
 
+use fs_utils::mirror;
 use image_reference::{Reference, normalize};
 use serde::{Deserialize, Serialize};
 
+use super::{integrity::trees, tree_checksum::TreeChecksum};
 use crate::{ImageError, ImageRecord, Signature, blobs::Digest};
 
 /// All images, by manifest digest.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub images: BTreeMap<Digest, ImageRecord>,
+    /// The checksums of the images' directories, by relative path. An earlier release drops them when it writes the index.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub checksums: BTreeMap<String, TreeChecksum>,
     #[serde(skip)]
     by_name: HashMap<String, Digest>,
 }
@@ -44,8 +49,9 @@ impl Names {
 }
 
 impl Index {
-    /// Reads the index at `path`. A missing file is an empty index.
+    /// Reads the index at `path`, after repairing it. A missing file is an empty index.
     pub fn read(path: &Path) -> Result<Self, ImageError> {
+        mirror::repair(path, |text| serde_json::from_str::<Self>(text).is_ok());
         let mut index: Self = match fs::read(path) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| ImageError::Layout {
                 image: path.display().to_string(),
@@ -77,6 +83,12 @@ impl Index {
             .rev()
             .flat_map(|image| image.tags.iter().chain(&image.digests).map(|name| (name.clone(), image.id.clone())));
         self.by_name = names.collect();
+    }
+
+    /// Drops the checksums of directories that no image has.
+    pub fn prune_checksums(&mut self) {
+        let used: BTreeSet<String> = self.images.values().flat_map(trees).collect();
+        self.checksums.retain(|tree, _| used.contains(tree));
     }
 
     /// Returns all content that images reference.

@@ -104,7 +104,7 @@ impl Store {
         }
 
         let trash = self.roots.layers().and_then(|mounted| {
-            self.layers.remove_unused(|layer| in_use(layer) || mounted.contains(layer.hex()), || self.blobs.scratch())
+            self.layers.remove_unused(in_use, |layer| mounted.contains(layer.hex()), || self.blobs.scratch())
         });
         trash.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to remove unused layers; retrying later");

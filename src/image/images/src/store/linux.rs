@@ -74,7 +74,7 @@ impl Store {
         // deadlock.
         let mut locks = HashMap::new();
         let mut missing = Vec::new();
-        for layer in plan.layers.iter().filter(|layer| !self.layers.has(&layer.chain)) {
+        for layer in plan.layers.iter().filter(|layer| !self.has_layer(&layer.chain)) {
             let lock = self.locks.get(layer.chain.as_str()).lock_owned().await;
             if !self.layers.has(&layer.chain) {
                 locks.insert(layer.chain.clone(), lock);
@@ -115,7 +115,7 @@ impl Store {
             imported_tags: Default::default(),
             signatures: Vec::new(),
         };
-        self.change(|index| index.insert(record, names))
+        self.insert(record, names)
     }
 
     /// Returns the disk usage of a layer that another pull unpacked.

@@ -183,14 +183,24 @@ async fn compat_image_provides_binary_and_files() {
 
     let files = files.expect("files");
     assert_eq!(fs::read_to_string(files.join("etc/motd")).expect("a file"), "hi");
+
+    // A damaged file makes the image absent, and the next import unpacks it again.
+    drop(store);
+    fs::write(files.join("etc/motd"), "ho").expect("write succeeds");
+    let store = open(dir.path());
+    assert_eq!(store.intact("files:v1"), None);
+    store.import(&path, "files:v1").await.expect("import succeeds");
+    assert!(store.intact("files:v1").is_some());
+    assert_eq!(fs::read_to_string(files.join("etc/motd")).expect("a file"), "hi");
 }
 
 #[tokio::test]
-async fn corrupt_index_is_reported() {
+async fn corrupt_index_is_restored_with_its_imported_images() {
     let dir = dir();
-    drop(open(dir.path()));
+    let record = open(dir.path()).import(&file(dir.path(), MODULE), "app:v1").await.expect("import succeeds");
     fs::write(dir.path().join("images/images.json"), "{\"images\":").expect("write succeeds");
-    assert!(Store::open(config(dir.path())).expect_err("must be rejected").to_string().contains("images.json"));
+
+    assert_eq!(open(dir.path()).intact("app:v1"), Some(record));
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use component_base::blocking;
 use image_reference::Reference;
 use spin_app::App;
 
-use super::{Lease, NewImage, Store, extract::Extractor};
+use super::{Lease, NewImage, Store, extract::Extractor, integrity::trees};
 use crate::{
     AssetsRecord, Entry, ImageError, ImageRecord, Interface, Modules, Program, SpinComponent, SpinImage, WasmImage,
     assets,
@@ -95,7 +95,7 @@ impl Store {
 
         let sizes = record.blobs.iter().filter_map(|blob| fs::metadata(self.blobs.path(blob)).ok());
         record.size = sizes.map(|data| data.len()).sum();
-        self.change(|index| index.insert(record, names))
+        self.insert(record, names)
     }
 
     fn check_assets(&self, image: &str, layer: &Digest) -> Result<(), ImageError> {
@@ -132,6 +132,10 @@ impl Store {
     pub fn interfaces(&self, record: &ImageRecord) -> Result<BTreeMap<String, Interface>, ImageError> {
         let image = record.id.as_str();
         let read = |(name, binary): (String, Digest)| {
+            if !self.has_blob(&binary) {
+                return Err(ImageError::NotFound { reference: image.to_owned() });
+            }
+
             let path = self.blobs.path(&binary);
             let content = fs::read(&path).map_err(ImageError::io("read", &path))?;
             match inspect(&content) {
@@ -143,7 +147,7 @@ impl Store {
     }
 
     /// Returns the binaries that [`Self::interfaces`] describes.
-    fn binaries(&self, image: &str, record: &ImageRecord) -> Result<BTreeMap<String, Digest>, ImageError> {
+    pub(super) fn binaries(&self, image: &str, record: &ImageRecord) -> Result<BTreeMap<String, Digest>, ImageError> {
         Ok(match (record.binary(), record.locked_app()) {
             (Some(program), _) => BTreeMap::from([(record.program_name.clone(), program.clone())]),
             (None, Some(locked)) => self.stored_app(image, locked)?.binaries,
@@ -206,10 +210,11 @@ impl Store {
     fn lease_complete_image(&self, id: &Digest, lease: &mut Lease<'_>) -> Option<ImageRecord> {
         let known = self.status(id.as_str())?;
         known.blobs.iter().for_each(|blob| lease.add(blob));
-        let complete = known.blobs.iter().all(|blob| self.blobs.has(blob))
-            && (!known.has_files || self.files_dir(id).is_dir())
-            && (known.locked_app().is_none() || self.components_dir(id).is_dir());
-        complete.then_some(known)
+
+        // Everything is checked, because the extraction replaces only what is missing.
+        let damaged_blobs = known.blobs.iter().filter(|blob| !self.has_blob(blob)).count();
+        let damaged_trees = trees(&known).iter().filter(|tree| !self.has_tree(tree)).count();
+        (damaged_blobs + damaged_trees == 0).then_some(known)
     }
 
     /// Records the binaries among the files of an image that an earlier release stored.

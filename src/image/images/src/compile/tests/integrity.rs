@@ -48,7 +48,7 @@ async fn code_that_others_can_write_is_compiled_again() {
 }
 
 #[tokio::test]
-async fn corrupt_binary_is_reported_instead_of_run() {
+async fn image_with_a_corrupt_binary_is_absent_until_it_is_fetched_again() {
     let node = Node::new();
     let binary = small_binary(1, 7);
     fs::remove_file(node.import("app", &binary).await).expect("removal succeeds");
@@ -56,6 +56,8 @@ async fn corrupt_binary_is_reported_instead_of_run() {
 
     let error = node.store.resolve("app").await.expect_err("the blob is corrupt");
 
-    assert!(error.to_string().contains("remove the image and pull it again"), "{error}");
+    assert!(matches!(error, crate::ImageError::NotFound { .. }), "{error}");
     assert_eq!(node.files(), [] as [PathBuf; 0]);
+    node.import("app", &binary).await;
+    assert_eq!(node.run("app").await, 1007);
 }

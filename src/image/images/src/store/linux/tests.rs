@@ -101,6 +101,25 @@ async fn image_with_missing_layer_is_dropped() {
     assert_eq!(stored_content(&store), Vec::<String>::new());
 }
 
+#[tokio::test]
+async fn damaged_layer_is_unpacked_again() {
+    test_support::require_root!();
+    let dir = dir();
+    let store = open(dir.path());
+    shop().write_to(&dir.path().join("shop"));
+    store.import(&dir.path().join("shop"), "a.b/shop:v1").await.expect("import succeeds");
+    let intact = stored_content(&store);
+    let stray = resolve(&store, "a.b/shop:v1").await.layers[0].join("stray");
+    fs::write(&stray, "").expect("write succeeds");
+
+    let store = open(dir.path());
+    assert!(store.intact("a.b/shop:v1").is_none());
+    store.import(&dir.path().join("shop"), "a.b/shop:v1").await.expect("import succeeds");
+
+    assert!(store.intact("a.b/shop:v1").is_some() && !stray.exists());
+    assert_eq!(stored_content(&store), intact);
+}
+
 /// Writes a gzipped tar archive, as `docker save | gzip` does.
 fn write_archive(path: &Path, files: &[(String, Vec<u8>)], links: &[(&str, &str)]) -> PathBuf {
     let mut builder = tar::Builder::new(GzEncoder::new(fs::File::create(path).expect("a file"), Compression::fast()));
