@@ -17,6 +17,7 @@ use std::{
 
 use fs_utils::{
     data_dir::RUNTIME_LOCK,
+    mirror,
     pid_file::{Holder, PidFile, PidFileError},
 };
 
@@ -92,6 +93,7 @@ pub fn lock_root(root: &Path) -> Result<PidFile, StateDirError> {
 
 fn check_format(root: &Path) -> Result<(), StateDirError> {
     let path = root.join("format");
+    mirror::repair(&path, |text| text.trim().parse::<u32>().is_ok());
     match fs::read_to_string(&path) {
         Ok(text) if text.trim().parse() == Ok(FORMAT) => Ok(()),
         // An empty file is left by a crash right after creating it, before any other state was written.
@@ -100,9 +102,7 @@ fn check_format(root: &Path) -> Result<(), StateDirError> {
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("read", &path)(error)),
         // The version changes before the migration, so that an older release never opens a journal.
-        _new_or_older => {
-            fs_utils::files::write_private(&path, format!("{FORMAT}\n").as_bytes()).map_err(io_error("write", &path))
-        }
+        _new_or_older => mirror::write(&path, format!("{FORMAT}\n").as_bytes()).map_err(io_error("write", &path)),
     }
 }
 
@@ -118,7 +118,16 @@ mod tests {
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
         drop(lock);
         drop(lock_root(dir.path()).expect("free again"));
-        fs::write(dir.path().join("format"), "3\n").expect("write succeeds");
+        mirror::write(&dir.path().join("format"), b"3\n").expect("write succeeds");
         assert!(matches!(lock_root(dir.path()), Err(StateDirError::Newer { found, .. }) if found == "3"));
+    }
+
+    #[test]
+    fn flipped_bit_is_not_a_newer_format() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        drop(lock_root(dir.path()).expect("a new directory"));
+        fs::write(dir.path().join("format"), "3\n").expect("write succeeds");
+
+        lock_root(dir.path()).expect("the format is restored");
     }
 }

@@ -92,6 +92,7 @@ impl CheckpointFile {
 
     /// An unreadable file is reported and counts as empty, because the Pods without devices must still run.
     pub fn load(&self) -> Checkpoint {
+        fs_utils::mirror::repair(&self.path, |text| serde_json::from_str::<Checkpoint>(text).is_ok());
         match fs::read(&self.path).and_then(|json| Ok(serde_json::from_slice(&json)?)) {
             Ok(checkpoint) => return checkpoint,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -111,7 +112,7 @@ impl CheckpointFile {
         let path = self.path.clone();
         let write = move || {
             let _guard = guard;
-            fs_utils::files::write_private(&path, &json)
+            fs_utils::mirror::write(&path, &json)
         };
         component_base::blocking::run(write).await
     }

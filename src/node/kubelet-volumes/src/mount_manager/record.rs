@@ -4,12 +4,12 @@
 //! no secrets.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
 };
 
-use fs_utils::{files, ignore_not_found};
+use fs_utils::{files, mirror};
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use serde::{Deserialize, Serialize};
 
@@ -45,10 +45,14 @@ impl Record {
     /// Reads all records. An unreadable one is reported, and its volume is left as it is.
     pub fn load_all(root: &Path) -> Vec<Self> {
         let read = |path: &Path| -> io::Result<Self> { Ok(serde_json::from_slice(&fs::read(path)?)?) };
-        let paths = fs::read_dir(root.join(RECORDS_DIR)).into_iter().flatten().flatten().map(|entry| entry.path());
+        let has_extension = |path: &Path, wanted: &str| path.extension().is_some_and(|extension| extension == wanted);
+        let entries = fs::read_dir(root.join(RECORDS_DIR)).into_iter().flatten().flatten().map(|entry| entry.path());
+        // A record whose file is missing is found by its copy.
+        let paths = entries.map(|path| if has_extension(&path, "copy") { path.with_extension("") } else { path });
 
         let mut records = Vec::new();
-        for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "json")) {
+        for path in BTreeSet::from_iter(paths.filter(|path| has_extension(path, "json"))) {
+            mirror::repair(&path, |text| serde_json::from_str::<Self>(text).is_ok());
             match read(&path) {
                 Ok(record) => records.push(record),
                 Err(error) => tracing::error!(%error, path = %path.display(), "failed to read a mount record"),
@@ -66,13 +70,13 @@ impl Record {
         let record = self.clone();
         host::blocking("write", &self.path(root), move |path| {
             files::create_private_dir(&dir)?;
-            files::write_private(path, &serde_json::to_vec(&record)?)
+            mirror::write(path, &serde_json::to_vec(&record)?)
         })
         .await
     }
 
     pub async fn delete(&self, root: &Path) -> Result<(), Error> {
-        host::blocking("delete", &self.path(root), |path| ignore_not_found(fs::remove_file(path))).await
+        host::blocking("delete", &self.path(root), mirror::remove).await
     }
 
     fn path(&self, root: &Path) -> PathBuf {

@@ -7,7 +7,7 @@
 use std::{fs, io, ops::Range, path::Path};
 
 use cri::{namespaces::user_namespace, v1};
-use fs_utils::files::write_private;
+use fs_utils::mirror;
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::{PodExt, pod_directory};
 use parking_lot::Mutex;
@@ -127,13 +127,17 @@ fn range(root: &Path, uid: &str) -> io::Result<Range<u32>> {
         .ok_or_else(|| io::Error::other("no free user ID range is left on the node"))?;
     let mapping = vec![Mapping { host_id: free.start, container_id: 0, length: IDS_PER_POD }];
     let mappings = Mappings { uid_mappings: mapping.clone(), gid_mappings: mapping };
-    write_private(&dir.join(FILE), &serde_json::to_vec(&mappings).expect("plain data always serializes"))?;
+    mirror::write(&dir.join(FILE), &serde_json::to_vec(&mappings).expect("plain data always serializes"))?;
     Ok(free)
 }
 
 /// Reads the ID range stored in a Pod directory.
 fn read(dir: &Path) -> io::Result<Option<Range<u32>>> {
     let path = dir.join(FILE);
+    if mirror::exists(&path) {
+        mirror::repair(&path, |text| serde_json::from_str::<Mappings>(text).is_ok());
+    }
+
     let text = match fs::read(&path) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             return Ok(None);
@@ -171,7 +175,6 @@ mod tests {
         assert_eq!([range("e"), range("d")], [Ok(327_680..393_216), Ok(262_144..327_680)]);
 
         fs::write(pod_directory(root.path(), "d").join(FILE), "{").expect("write succeeds");
-        assert!(range("d").expect_err("a corrupt file blocks allocation").contains("corrupt"));
-        assert!(range("f").is_err());
+        assert_eq!([range("f"), range("d")], [Ok(393_216..458_752), Ok(262_144..327_680)], "the file is restored");
     }
 }

@@ -17,6 +17,7 @@ use std::{
 };
 
 use cri::v1;
+use fs_utils::{mirror, repairs};
 use kubelet_base::rpc::RpcError;
 use parking_lot::Mutex;
 
@@ -47,9 +48,13 @@ impl PullRecords {
     /// Reads the records in the directory `root`. If they are unreadable, all pulled images are restricted.
     pub fn open(client: cri::Clients, root: &Path) -> Self {
         let path = root.join(FILE);
+        mirror::repair(&path, |text| State::decode(text.as_bytes()).is_ok());
         let (state, saved) = match std::fs::read(&path).and_then(|saved| Ok((State::decode(&saved)?, saved))) {
             Ok(opened) => opened,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (State::default(), State::default().encode()),
+            // Records that were set aside may have restricted any image.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !repairs::damaged_path(&path).exists() => {
+                (State::default(), State::default().encode())
+            }
             Err(error) => {
                 tracing::error!(%error, path = %path.display(), "failed to read the image pull records; images must be pulled again");
                 (State::all_restricted(), Vec::new())
@@ -131,7 +136,7 @@ impl PullRecords {
 
         if encoded != *saved {
             let path = self.path.clone();
-            let write = move || fs_utils::files::write_private(&path, &encoded).map(|()| encoded);
+            let write = move || mirror::write(&path, &encoded).map(|()| encoded);
             let written = component_base::blocking::run(write).await;
             *saved = written.map_err(|error| RecordsError::Write { path: self.path.clone(), source: error.into() })?;
         }

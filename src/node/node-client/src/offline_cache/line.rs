@@ -11,7 +11,8 @@ use std::{io, path::PathBuf};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use component_base::SharedEntropy;
-use encryption::{Key, Keyring};
+use encryption::{Key, KeyFileError, Keyring};
+use fs_utils::repairs;
 use sha2::{Digest, Sha256};
 
 use super::retention;
@@ -33,7 +34,12 @@ impl LineCodec {
     /// Reads the key file. If it is unusable, the encrypted lines are skipped until a server sends their objects again.
     pub fn open(key_file: PathBuf, entropy: SharedEntropy) -> Self {
         let keyring = Keyring::read(&key_file).unwrap_or_else(|error| {
-            tracing::error!(%error, "Secrets and tokens in the offline cache are unavailable");
+            match error {
+                KeyFileError::Corrupt { source, .. } => {
+                    repairs::record(&key_file, source, "dropped the Secrets and tokens of the offline cache");
+                }
+                error => tracing::error!(%error, "Secrets and tokens in the offline cache are unavailable"),
+            }
             Keyring::default()
         });
         Self { key_file, keyring, entropy }

@@ -104,8 +104,9 @@ impl OfflineCache {
             }
         }
         if unreadable > 0 {
-            let dir = dir.display();
-            tracing::warn!(unreadable, %dir, "skipped offline cache entries that are corrupt, from a newer version, or encrypted with a missing key");
+            let cause =
+                format!("{unreadable} entries are corrupt, of a newer version, or encrypted with a missing key");
+            fs_utils::repairs::record(&dir.join("answers"), cause, "skipped them until a server sends them again");
         }
 
         let (writer, responses) = mpsc::unbounded_channel();

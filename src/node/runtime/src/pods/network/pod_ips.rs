@@ -11,6 +11,7 @@ use std::{
 
 use cni::{Ipam, IpamError, PodIps, format_blocks, parse_blocks};
 use component_base::blocking;
+use fs_utils::mirror;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -74,7 +75,7 @@ impl Pods {
         let path = self.pod_cidr_path();
         let list = format_blocks(&blocks);
         ipam.set_blocks(blocks);
-        let persist = || match fs_utils::files::write_private(&path, list.as_bytes()) {
+        let persist = || match mirror::write(&path, list.as_bytes()) {
             // Pods must start on a full disk. The kubelet sends the blocks to the next runtime again.
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
                 tracing::warn!(%error, "failed to persist the Pod CIDR");
@@ -110,7 +111,7 @@ impl Pods {
         let _ = std::fs::remove_file(self.root.join("addresses"));
 
         if self.root.join(DISCARD_IPS_FILE).exists() {
-            let _ = std::fs::remove_file(self.pod_cidr_path());
+            let _ = mirror::remove(&self.pod_cidr_path());
             self.datapath.route(&self.ips.ipam.lock())?;
             let running = recovered.iter().filter(|recovered| !recovered.stopped);
             return Ok(running.map(|recovered| recovered.sandbox.id.clone()).collect());
@@ -226,6 +227,7 @@ impl Pods {
 
     fn read_pod_cidr(&self) -> Result<Option<String>, PodsError> {
         let path = self.pod_cidr_path();
+        mirror::repair(&path, |list| parse_blocks(list).is_ok());
         match std::fs::read_to_string(&path) {
             Ok(list) => Ok(Some(list)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
