@@ -46,7 +46,7 @@ impl CertifiedKeyPair {
         Self::parse(format!("{}\n{}", certificate.trim_end(), key.trim_start()))
     }
 
-    fn parse(pem: String) -> Result<Self, CertificateError> {
+    pub(super) fn parse(pem: String) -> Result<Self, CertificateError> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes())?;
         let (_, certificate) = X509Certificate::from_der(&der)?;
         let timestamp = |time: ASN1Time| Timestamp::from_second(time.timestamp());
@@ -90,6 +90,14 @@ impl CertifiedKeyPair {
     /// The recorded generation, or 0.
     pub fn generation(&self) -> u64 {
         self.pem.strip_prefix(GENERATION_PREFIX).and_then(|rest| rest.lines().next()?.parse().ok()).unwrap_or(0)
+    }
+
+    /// The node that the subject names, if any.
+    pub fn node_name(&self) -> Option<String> {
+        let der = CertificateDer::from_pem_slice(self.pem.as_bytes()).ok()?;
+        let (_, certificate) = X509Certificate::from_der(&der).ok()?;
+        let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+        name.strip_prefix("system:node:").map(str::to_owned)
     }
 
     /// The issuer's name, as DER.
