@@ -16,23 +16,30 @@ mod discovery;
 mod key_pair;
 mod object_watch;
 mod renewal;
+mod repair;
 mod request;
 mod rotation_status;
 mod trust;
 
 use std::{
+    convert::Infallible,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use api_client::pool::{self, Address, ClientCertificate, DialError, IdentityError, Pool, PoolConfig, Servers};
+use api_client::{
+    pool::{self, Address, ClientCertificate, DialError, IdentityError, Pool, PoolConfig, Servers},
+    server_time,
+};
 use bootstrap_token::JoinToken;
 use component_base::{Backoff, SharedClock, SharedEntropy, Tasks};
 use fs_utils::{
-    data_dir,
+    data_dir, mirror,
     state_files::{self, FileError},
 };
+use futures::FutureExt;
 use kubelet_base::tls::{ServingCertificate, TlsFiles};
 use net_utils::tls::{CaMismatch, TrustBundle, pinned_client_config};
 use rustls::pki_types::CertificateDer;
@@ -52,6 +59,8 @@ use trust::Trust;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after every server has been tried.
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+/// How often a node whose clock is not synchronized requests the time of the servers.
+const TIME_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 /// Errors from joining the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +69,11 @@ pub enum JoinError {
     #[error(transparent)]
     File(#[from] FileError),
     /// The node has never joined, and has no token.
-    #[error("this host has not joined a cluster ({} has no certificate): pass --join and --token-file", dir.display())]
+    #[error(
+        "this host has not joined a cluster ({} has no certificate): pass --join and --token-file, with a token from \
+         `coracle token create --role agent`",
+        dir.display()
+    )]
     NotJoined {
         /// The identity directory.
         dir: PathBuf,
@@ -226,7 +239,7 @@ impl IdentityFiles {
 impl Identity {
     /// Whether a data directory holds the identity of a node that has joined.
     pub fn exists(data_dir: &Path) -> bool {
-        IdentityFiles::of(data_dir).client().exists()
+        mirror::exists(&IdentityFiles::of(data_dir).client())
     }
 
     /// Reads the name of the node that has used a data directory.
@@ -274,6 +287,7 @@ impl Identity {
     pub async fn open(data_dir: &DataDir, config: JoinConfig) -> Result<Self, JoinError> {
         let files = IdentityFiles::of(data_dir.path());
         state_files::create_private_dir(&files.dir)?;
+        Self::repair(data_dir);
         let stored = match &config.credentials {
             Some(given) => Some(given.install(&files, &*config.clock)?),
             None => StoredIdentity::read(&files, &config, data_dir.path())?,
@@ -305,7 +319,13 @@ impl Identity {
         let client = pool.client();
         let cluster_info = match ClusterInfo::load(&files.cluster_info())? {
             Some(cluster_info) => cluster_info,
-            None => ClusterInfo::fetch(client.clone(), &files.cluster_info()).await,
+            None => {
+                let path = files.cluster_info();
+                tokio::select! {
+                    cluster_info = ClusterInfo::fetch(client.clone(), &path) => cluster_info,
+                    never = follow_time(servers.clone(), trust.cluster.clone()) => match never {},
+                }
+            }
         };
 
         let serving = Arc::new(ServingCertificate::default());
@@ -384,6 +404,7 @@ impl Identity {
     /// Rotates the certificates and tracks the server addresses until `tasks` stops. `node_client` sends the requests
     /// that depend on the Node.
     pub fn spawn_maintenance(self: Arc<Self>, node_client: kube::Client, tasks: &Tasks) {
+        tasks.spawn("server-time", follow_time(self.servers.clone(), self.trust.cluster.clone()).map(drop));
         tasks.spawn("servers", self.servers.clone().follow(self.client()));
         let cluster_info = self.cluster_info.clone();
         let client = self.client();
@@ -397,6 +418,10 @@ impl Identity {
         tasks.spawn("client-certificate", renewal::client(self.clone()));
         tasks.spawn("serving-certificate", renewal::serving(self, node_client));
     }
+}
+
+async fn follow_time(servers: Arc<Servers>, cas: Arc<TrustBundle>) -> Infallible {
+    server_time::follow(move || servers.all().to_vec(), cas, TIME_INTERVAL).await
 }
 
 /// The persisted identity of a node.
@@ -466,6 +491,10 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
                 Ok(Err(error)) => error,
                 Err(_) => DialError::Timeout { address: address.clone(), after: HANDSHAKE_TIMEOUT },
             };
+            // The handshake may have failed because this host's clock is behind. The next attempt has the servers' time.
+            if matches!(&error, DialError::Network { source, .. } if source.kind() == io::ErrorKind::InvalidData) {
+                server_time::refresh(&all, verifier).await;
+            }
             match ca_mismatch(&error) {
                 Some(source) => mismatch = Some(JoinError::OtherCluster { address: address.clone(), source }),
                 None => reasons.push(error.to_string()),
