@@ -3,6 +3,7 @@
 pub mod apply;
 pub mod body;
 mod create;
+mod deflate;
 mod delete;
 #[cfg(test)]
 mod fuzz;

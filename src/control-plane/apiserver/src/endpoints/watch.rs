@@ -10,7 +10,9 @@ use http::{HeaderValue, Request, Response, header};
 use serde_json::json;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::{Context, Failure, HandlerResult, Renderer, list, options::ListOptions, protobuf, selectors::Selection};
+use super::{
+    Context, Failure, HandlerResult, Renderer, deflate, list, options::ListOptions, protobuf, selectors::Selection,
+};
 use crate::{
     cacher::{Change, ChangeStream, Entry, ListQuery, RevisionExpired, Scope},
     core::Core,
@@ -48,7 +50,8 @@ pub async fn watch(
     };
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
-    Ok(response)
+    // The compressed size of a Secret would reveal how much it resembles another one, which an attacker may have chosen.
+    Ok(if context.info.resource == "secrets" { response } else { deflate::if_accepted(&context.headers, response) })
 }
 
 /// Starts the watch, and returns its events as lines of JSON.
