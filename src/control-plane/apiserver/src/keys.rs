@@ -9,11 +9,10 @@ use serde_json::Value;
 pub const ROOT: &str = "/registry/";
 
 /// The key prefixes that a single server may write to disk late, each with the maximum delay. Events are best-effort,
-/// and a kubelet renews its Node Lease every ten seconds. The Lease's delay ends before the kubelet's five-minute status
-/// report, because a sync that another write triggers costs twice the bytes.
+/// and a kubelet renews its Node Lease every ten seconds. An idle server therefore writes only once in the Lease's delay.
 pub const LAZY_PREFIXES: &[(&str, Duration)] = &[
     ("/registry/core/events/", Duration::from_secs(5)),
-    ("/registry/coordination.k8s.io/leases/kube-node-lease/", Duration::from_secs(280)),
+    ("/registry/coordination.k8s.io/leases/kube-node-lease/", Duration::from_secs(900)),
 ];
 
 /// The name of the core group in a key.
