@@ -1,4 +1,4 @@
-//! Saves traffic on a metered link to the servers.
+//! Saves traffic on a metered link.
 //!
 //! The link belongs to the host, so one switch covers every watch and every [`pool`](crate::pool) of the process. Watches are long,
 //! compressed and without bookmarks, and pools ping rarely. Older servers ignore the request for compression.
@@ -25,7 +25,8 @@ pub fn enable() {
     IS_ENABLED.store(true, Ordering::Relaxed);
 }
 
-pub(crate) fn is_enabled() -> bool {
+/// Whether [`enable`] has been called.
+pub fn is_enabled() -> bool {
     IS_ENABLED.load(Ordering::Relaxed)
 }
 

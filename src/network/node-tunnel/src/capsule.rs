@@ -11,6 +11,7 @@ const DATAGRAM: u64 = 0;
 const KEEPALIVE: u64 = 0x17;
 /// Private to Coracle.
 const CALLBACK: u64 = 0x2c0_0001;
+const SLOW_KEEPALIVE: u64 = 0x2c0_0002;
 /// The context ID that precedes a plain UDP payload (RFC 9298) or IP packet (RFC 9484).
 const PLAIN_CONTEXT: u64 = 0;
 
@@ -27,6 +28,8 @@ pub enum Capsule<'a> {
     Datagram(&'a [u8]),
     /// Shows that the sender is alive. Capsules of unknown types decode as this.
     Keepalive,
+    /// A keepalive that offers or accepts a longer interval, for a metered link.
+    SlowKeepalive,
     /// A relay's request for a new connection that presents this ID.
     Callback(u64),
 }
@@ -45,6 +48,7 @@ impl<'a> Capsule<'a> {
                 buffer.put_slice(payload);
             }
             Self::Keepalive => header(KEEPALIVE, 0),
+            Self::SlowKeepalive => header(SLOW_KEEPALIVE, 0),
             Self::Callback(id) => {
                 header(CALLBACK, size_of::<u64>());
                 buffer.put_u64(id);
@@ -70,6 +74,7 @@ impl<'a> Capsule<'a> {
                 _ => Self::Keepalive,
             },
             CALLBACK => Self::Callback(u64::from_be_bytes(value.try_into().map_err(|_| malformed)?)),
+            SLOW_KEEPALIVE => Self::SlowKeepalive,
             _ => Self::Keepalive,
         }))
     }
@@ -144,6 +149,7 @@ mod tests {
         assert_eq!(encoded(Capsule::Datagram(b"hi")), b"\x00\x03\x00hi"[..]);
         assert_eq!(encoded(Capsule::Datagram(&[7; 300]))[..5], *b"\x00\x41\x2d\x00\x07");
         assert_eq!(encoded(Capsule::Keepalive), b"\x17\x00"[..]);
+        assert_eq!(encoded(Capsule::SlowKeepalive), b"\x82\xc0\x00\x02\x00"[..]);
         assert_eq!(encoded(Capsule::Callback(5)), b"\x82\xc0\x00\x01\x08\0\0\0\0\0\0\0\x05"[..]);
     }
 
@@ -172,6 +178,7 @@ mod tests {
             (length, any::<u8>()).prop_map(|(length, byte)| encoded(Capsule::Datagram(&vec![byte; length]))),
             any::<u64>().prop_map(|id| encoded(Capsule::Callback(id))),
             Just(encoded(Capsule::Keepalive)),
+            Just(encoded(Capsule::SlowKeepalive)),
         ]
     }
 

@@ -22,6 +22,10 @@ use crate::{
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// A peer that sends nothing for this long is considered dead.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same once the peer has sent [`Capsule::SlowKeepalive`]. An end on a metered link offers that, and the other end accepts by
+/// sending it too. A peer of an earlier release never does.
+const SLOW_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(40);
+const SLOW_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(80);
 /// An on-demand connection is closed after this long without packets.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Certificates are checked only in the handshake, so connections are replaced at this age.
@@ -35,6 +39,7 @@ const QUEUE_BYTES: usize = 256 << 10;
 pub struct Connection {
     queue: SendQueue,
     has_traffic: AtomicBool,
+    is_metered: bool,
 }
 
 /// Whether this end closes the connection after [`IDLE_TIMEOUT`].
@@ -58,7 +63,11 @@ impl WhenIdle {
 
 impl Default for Connection {
     fn default() -> Self {
-        Self { queue: SendQueue::new(QUEUE_BYTES), has_traffic: AtomicBool::new(false) }
+        Self {
+            queue: SendQueue::new(QUEUE_BYTES),
+            has_traffic: AtomicBool::new(false),
+            is_metered: api_client::metered::is_enabled(),
+        }
     }
 }
 
@@ -92,10 +101,15 @@ impl Connection {
     ) -> io::Result<()> {
         let (reader, writer) = split(stream);
         let is_alive = AtomicBool::new(false);
+        let is_slow = AtomicBool::new(false);
         let read = async {
             let receive = |capsule: Capsule<'_>| {
                 is_alive.store(true, Ordering::Relaxed);
-                self.has_traffic.fetch_or(capsule != Capsule::Keepalive, Ordering::Relaxed);
+                match capsule {
+                    Capsule::Keepalive => {}
+                    Capsule::SlowKeepalive => is_slow.store(true, Ordering::Relaxed),
+                    Capsule::Datagram(_) | Capsule::Callback(_) => self.has_traffic.store(true, Ordering::Relaxed),
+                }
                 receive(capsule);
             };
             capsule::read_all(reader, receive).await?;
@@ -106,27 +120,32 @@ impl Connection {
 
         tokio::select! {
             result = &mut transfer => return result,
-            result = self.monitor(&is_alive, when_idle) => result?,
+            result = self.monitor(&is_alive, &is_slow, when_idle) => result?,
         }
         self.close();
         timeout(CLOSE_TIMEOUT, transfer).await?
     }
 
     /// Sends keepalives. Returns when the connection should be closed, and fails if the peer is dead.
-    async fn monitor(&self, is_alive: &AtomicBool, when_idle: WhenIdle) -> io::Result<()> {
-        let [mut age, mut idle, mut silence] = [Duration::ZERO; 3];
+    async fn monitor(&self, is_alive: &AtomicBool, is_slow: &AtomicBool, when_idle: WhenIdle) -> io::Result<()> {
+        let [mut age, mut idle, mut silence, mut keepalive_due] = [Duration::ZERO; 4];
         let advance = |elapsed: Duration, reset: &AtomicBool| {
             if reset.swap(false, Ordering::Relaxed) { Duration::ZERO } else { elapsed + KEEPALIVE_INTERVAL }
         };
 
         while age < AGE_MAX && !self.is_closed() && (idle < IDLE_TIMEOUT || !when_idle.closes()) {
-            self.queue.push(Capsule::Keepalive);
+            if age >= keepalive_due {
+                let is_slow = is_slow.load(Ordering::Relaxed);
+                self.queue.push(if is_slow || self.is_metered { Capsule::SlowKeepalive } else { Capsule::Keepalive });
+                keepalive_due = age + if is_slow { SLOW_KEEPALIVE_INTERVAL } else { KEEPALIVE_INTERVAL };
+            }
             sleep(KEEPALIVE_INTERVAL).await;
 
             age += KEEPALIVE_INTERVAL;
             idle = advance(idle, &self.has_traffic);
             silence = advance(silence, is_alive);
-            if silence >= DEAD_PEER_TIMEOUT {
+            let limit = if is_slow.load(Ordering::Relaxed) { SLOW_DEAD_PEER_TIMEOUT } else { DEAD_PEER_TIMEOUT };
+            if silence >= limit {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer stopped sending keepalives"));
             }
         }
@@ -183,6 +202,35 @@ mod tests {
         connection.close();
 
         assert_eq!(run_pair(&connection, WhenIdle::Close).await, (Duration::ZERO, 100));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn both_ends_send_fewer_keepalives_if_one_is_metered() {
+        let (near, far) = duplex(64);
+        let metered = Connection { is_metered: true, ..Connection::default() };
+        let other = Connection::default();
+        let [mut sent, mut received] = [0_u64; 2];
+
+        tokio::try_join!(
+            metered.run(near, WhenIdle::KeepOpen, |_| received += 1),
+            other.run(far, WhenIdle::KeepOpen, |_| sent += 1),
+        )
+        .expect("a graceful close");
+
+        let slow = AGE_MAX.as_secs() / SLOW_KEEPALIVE_INTERVAL.as_secs();
+        assert!([sent, received].iter().all(|count| (slow..slow + 4).contains(count)), "{sent} and {received}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn metered_end_keeps_the_usual_interval_until_the_peer_accepts() {
+        let (near, far) = duplex(64);
+        let metered = Connection { is_metered: true, ..Connection::default() };
+        let mut offers = 0;
+
+        let count = capsule::read_all(far, |capsule| offers += usize::from(capsule == Capsule::SlowKeepalive));
+        let (ran, _) = tokio::join!(metered.run(near, WhenIdle::KeepOpen, |_| ()), count);
+
+        assert_eq!((ran.expect_err("a dead peer").kind(), offers), (io::ErrorKind::TimedOut, 2));
     }
 
     #[tokio::test(start_paused = true)]

@@ -122,7 +122,7 @@ impl PacketTunnel {
                 }
             }
             Capsule::Callback(id) => self.call_back(peer, id),
-            Capsule::Keepalive => {}
+            Capsule::Keepalive | Capsule::SlowKeepalive => {}
         }
     }
 
