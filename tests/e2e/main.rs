@@ -52,6 +52,7 @@ mod load_balancer;
 mod logs;
 mod manifest;
 mod mesh;
+mod metered;
 mod network;
 mod node_join;
 mod node_limits;

@@ -152,6 +152,7 @@ async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network
     loop {
         let mut data = cluster_info::data(&network, &changes.borrow_and_update());
         data.insert("keyringVersion".to_owned(), pki.keyring().version().to_string());
+        data.insert(api_client::node_liveness::METERED_LEASES_KEY.to_owned(), "true".to_owned());
         let mut failed = false;
         if published.as_ref() != Some(&data) {
             match cluster_info::publish(&api, &data).await {

@@ -30,6 +30,8 @@ pub struct Options {
     pub registration: Registration,
     /// Whether the node's Pods are exempt from eviction while it is not ready.
     pub autonomous: bool,
+    /// Whether the node renews its Lease rarely, and stays out of fast failover.
+    pub metered: bool,
     /// Maximum number of Pods on the node.
     pub max_pods: u32,
     /// Extended resources that the node advertises, by name.

@@ -1,39 +1,53 @@
 //! The node's heartbeat Lease.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use api_client::{failure_detection::PeerReport, node_liveness::LEASE_NAMESPACE};
-use component_base::{Backoff, SharedClock};
+use api_client::{
+    Reflector,
+    failure_detection::PeerReport,
+    node_liveness::{LEASE_NAMESPACE, LeaseTiming, METERED_LEASES_KEY},
+};
+use component_base::Backoff;
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use k8s_openapi::{
     api::{
         coordination::v1::{Lease, LeaseSpec},
-        core::v1::Node,
+        core::v1::{ConfigMap, Node},
     },
     apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference},
 };
 use kube::{
-    Api, Client,
+    Api,
     api::{Patch, PatchParams, PostParams},
+    runtime::watcher,
 };
+use kubelet_base::{events::Severity, retry::WATCH_BACKOFF};
 use serde_json::json;
 use tokio::{sync::watch, time::sleep};
 
 use super::manager::changed;
+use crate::{Config, context::Context};
 
-const DURATION_SECONDS: i32 = 40;
-/// A quarter of the lease duration, as upstream. [`api_client::node_liveness`] relies on it.
-const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+const METERED_UNSUPPORTED: &str =
+    "the leader's release does not support --metered, so the Lease is renewed every 10 s; upgrade the servers";
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 
-/// Renews the node's Lease periodically and when `reports` is notified, until the task is cancelled.
-pub(super) async fn renew_forever(
-    client: Client,
-    clock: SharedClock,
-    node_name: String,
-    mut reports: Option<watch::Receiver<PeerReport>>,
-) {
+/// Returns the node's reports for fast failover, if it takes part. The silence of a metered node would count as a failure.
+pub(super) fn peer_report(config: &Config) -> Option<watch::Receiver<PeerReport>> {
+    config.peer_report.clone().filter(|_| !config.options.metered)
+}
+
+/// Renews the node's Lease periodically, and when its [`peer_report`] or its timing is updated, until the task is cancelled.
+pub(super) async fn renew_forever(context: Arc<Context>) {
+    let Config { client, clock, node_name, .. } = &context.config;
     let api = Api::<Lease>::namespaced(client.clone(), LEASE_NAMESPACE);
-    let nodes = Api::<Node>::all(client);
+    let nodes = Api::<Node>::all(client.clone());
+    let mut reports = peer_report(&context.config);
+    let mut timings = timing_updates(&context.config);
+    let mut timing = LeaseTiming::DEFAULT;
     let mut backoff = RETRY_BACKOFF;
     // The annotation in the Lease, once it is known.
     let mut published = None;
@@ -41,18 +55,18 @@ pub(super) async fn renew_forever(
     loop {
         let now = MicroTime(clock.now());
         let mut renewal = json!({"spec": {
-            "holderIdentity": node_name, "leaseDurationSeconds": DURATION_SECONDS, "renewTime": now}});
+            "holderIdentity": node_name, "leaseDurationSeconds": timing.duration_seconds, "renewTime": now}});
         let report = reports.as_mut().map(|reports| reports.borrow_and_update().to_string()).unwrap_or_default();
         if published.as_ref() != Some(&report) {
             let value = Some(report).filter(|report| !report.is_empty());
             renewal["metadata"] = json!({"annotations": {PeerReport::ANNOTATION: value}});
         }
 
-        let renewed = match api.patch(&node_name, &PatchParams::default(), &Patch::Merge(&renewal)).await {
+        let renewed = match api.patch(node_name, &PatchParams::default(), &Patch::Merge(&renewal)).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 // Fetch the Node for its current UID. It may have been deleted, along with its Lease, and
                 // re-registered.
-                let node = nodes.get(&node_name).await;
+                let node = nodes.get(node_name).await;
                 let lease = |node: Node| Lease {
                     metadata: ObjectMeta {
                         name: Some(node_name.clone()),
@@ -62,7 +76,7 @@ pub(super) async fn renew_forever(
                     },
                     spec: Some(LeaseSpec {
                         holder_identity: Some(node_name.clone()),
-                        lease_duration_seconds: Some(DURATION_SECONDS),
+                        lease_duration_seconds: Some(timing.duration_seconds.into()),
                         renew_time: Some(now),
                         ..Default::default()
                     }),
@@ -76,7 +90,7 @@ pub(super) async fn renew_forever(
         let delay = match renewed {
             Ok(_) => {
                 backoff.reset();
-                RENEW_INTERVAL
+                timing.interval
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to renew node lease");
@@ -86,8 +100,31 @@ pub(super) async fn renew_forever(
         tokio::select! {
             () = sleep(delay) => {}
             Some(()) = changed(reports.as_mut()) => {}
+            Some(allowed) = timings.next() => {
+                if allowed != LeaseTiming::METERED {
+                    tracing::warn!("{METERED_UNSUPPORTED}");
+                    context.recorder.node(None, Severity::Warning, "MeteredUnsupported", METERED_UNSUPPORTED);
+                }
+                timing = allowed;
+            }
         }
     }
+}
+
+/// Yields the timing that the leader honours, if the node is metered. It does so after every list too: a server that has crashed
+/// may have lost the renewal that stated the longer duration.
+fn timing_updates(config: &Config) -> BoxStream<'static, LeaseTiming> {
+    if !config.options.metered {
+        return stream::pending().boxed();
+    }
+
+    let api = Api::<ConfigMap>::namespaced(config.client.clone(), "kube-public");
+    let by_name = watcher::Config::default().fields("metadata.name=coracle-cluster");
+    let timing = |map: Arc<ConfigMap>| {
+        let is_honoured = map.data.as_ref().is_some_and(|data| data.contains_key(METERED_LEASES_KEY));
+        Some(if is_honoured { LeaseTiming::METERED } else { LeaseTiming::DEFAULT })
+    };
+    Reflector::new(api, by_name, timing).with_backoff(WATCH_BACKOFF).into_applied()
 }
 
 fn owner(node: &Node) -> Option<OwnerReference> {
