@@ -33,6 +33,7 @@ impl Agent {
         testbed: &Testbed<'_>,
         cluster: &Cluster,
         name: &str,
+        flags: &[&str],
     ) -> Result<Self, BenchError> {
         let installation = cluster.installation.as_ref().expect("the testbed has started the cluster");
         let dir = arguments.temp_dir()?;
@@ -44,7 +45,7 @@ impl Agent {
             None => Command::new(&arguments.coracle),
         };
         let server = cluster.config.cluster_url.to_string();
-        command.args(["agent", "--node-name", name, "--image-gc-high-threshold", "100"]);
+        command.args(["agent", "--node-name", name, "--image-gc-high-threshold", "100"]).args(flags);
         command.args(["--join", server.trim_end_matches('/'), "--token-file"]).arg(token);
         command.arg("--data-dir").arg(dir.path().join("data"));
         if testbed.outside.is_none() {

@@ -30,6 +30,7 @@ mod fairness;
 mod first_answer;
 mod healing;
 mod idle;
+mod idle_site;
 mod keyvalue;
 mod languages;
 mod load;
@@ -122,6 +123,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Api => with_any_cluster(arguments, async |c| api::measure(arguments, c, report).await),
         Benchmark::Keyvalue => with_any_cluster(arguments, async |c| keyvalue::measure(arguments, c, report).await),
         Benchmark::Idle => with_any_cluster(arguments, async |c| idle::measure(arguments, c, report).await),
+        Benchmark::IdleSite => idle_site::measure(arguments, report),
         Benchmark::Overload => with_new_cluster(arguments, async |c| overload::measure(arguments, c, report).await),
         Benchmark::Pods => pods::measure(arguments, report),
         Benchmark::Density => density::measure(arguments, report),

@@ -127,7 +127,7 @@ impl Setup<'_> {
     async fn measure_further_node(&self, report: &mut Report) -> Result<(), BenchError> {
         let language = self.project.language;
         progress(&format!("languages: moving {language} to a further node"));
-        let agent = Agent::join(self.arguments, self.testbed, self.cluster, FURTHER_NODE).await?;
+        let agent = Agent::join(self.arguments, self.testbed, self.cluster, FURTHER_NODE, &[]).await?;
         agent.processes.until_idle().await;
         self.cluster.processes.until_idle().await;
 

@@ -1,0 +1,127 @@
+//! `bench idle-site`: the block writes of idle servers, and the traffic of an idle agent with and without `--metered`.
+//!
+//! Four probed Pods run on the first server's node. The traffic is every frame on the agent's link, with its Ethernet header. The
+//! writes are those of the block device of `--work-dir` between two syncs, so that file system must have no other user. They include
+//! the agent's.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::MetadataExt,
+    path::Path,
+    time::Duration,
+};
+
+use k8s_openapi::api::apps::v1::Deployment;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::{
+    Arguments,
+    agent::Agent,
+    cluster::{Cluster, Workload},
+    deadline::poll,
+    error::BenchError,
+    report::Report,
+    testbed::with_testbed,
+};
+
+/// The name, the number of servers and the agent's flags of each cluster.
+const CASES: [(&str, u16, &[&str]); 3] =
+    [("one server", 1, &[]), ("one server, metered", 1, &["--metered"]), ("three servers", 3, &[])];
+const APP: &str = "probed";
+const REPLICAS: u8 = 4;
+const ROLLOUTS: u32 = 5;
+/// Covers the delayed Events, status reports and cache writes that follow a rollout.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
+const SECONDS_PER_DAY: f64 = 86_400.0;
+const SECTOR_BYTES: f64 = 512.0;
+
+pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
+    for (case, servers, flags) in CASES {
+        with_testbed(arguments, async |testbed| {
+            if testbed.outside.is_none() {
+                return Err(BenchError::Other("run `idle-site` as root, with the kernel datapath".to_owned()));
+            }
+
+            let work = async |cluster: &Cluster| {
+                let _agent = Agent::join(arguments, testbed, cluster, "remote", flags).await?;
+                measure_cluster(arguments, cluster, case, servers, report).await
+            };
+            testbed.run_with_servers(servers, work).await
+        })?;
+    }
+    Ok(())
+}
+
+async fn measure_cluster(
+    arguments: &Arguments,
+    cluster: &Cluster,
+    case: &str,
+    servers: u16,
+    report: &mut Report,
+) -> Result<(), BenchError> {
+    cluster.import(&arguments.guest, &arguments.image).await?;
+    let probe = json!({"httpGet": {"path": "/", "port": arguments.port}, "periodSeconds": 2});
+    let workload = Workload::new(APP, &arguments.image, arguments.port).replicas(REPLICAS.into()).grace_period(1);
+    cluster.deploy_with_cluster_ip(&workload.pod("nodeName", json!("node")).container("readinessProbe", probe)).await?;
+    wait_for_rollout(cluster).await?;
+    sleep(SETTLE_TIME).await;
+
+    let written_before = written_bytes(&arguments.work_dir)?;
+    let link_before = link_bytes()?;
+    sleep(Duration::from_secs(arguments.idle_seconds)).await;
+    let link_idle = link_bytes()?;
+    let written = (written_bytes(&arguments.work_dir)? - written_before) / f64::from(servers);
+
+    for round in 0..ROLLOUTS {
+        let patch = json!({"spec": {"template": {"metadata": {"annotations": {"round": round.to_string()}}}}});
+        cluster.api::<Deployment>().patch(APP, &PatchParams::default(), &Patch::Merge(&patch)).await?;
+        wait_for_rollout(cluster).await?;
+    }
+    sleep(SETTLE_TIME).await;
+    let per_rollout = (link_bytes()? - link_idle) / f64::from(ROLLOUTS);
+
+    let daily = |bytes: f64| bytes / 1e6 * SECONDS_PER_DAY / arguments.idle_seconds as f64;
+    report.record(format!("idle site, {case}: block writes per server"), "MB/day", daily(written));
+    report.record(format!("idle site, {case}: agent's traffic"), "MB/day", daily(link_idle - link_before));
+    report.record(format!("idle site, {case}: agent's traffic per rollout elsewhere"), "kB", per_rollout / 1e3);
+    Ok(())
+}
+
+async fn wait_for_rollout(cluster: &Cluster) -> Result<(), BenchError> {
+    poll("the rollout", async || {
+        let deployment = cluster.api::<Deployment>().get(APP).await?;
+        let status = deployment.status.unwrap_or_default();
+        let counts = [status.replicas, status.updated_replicas, status.ready_replicas];
+        let is_current = status.observed_generation == deployment.metadata.generation;
+        Ok((is_current && counts == [Some(i32::from(REPLICAS)); 3]).then_some(()))
+    })
+    .await
+}
+
+/// Returns the bytes received and sent on the testbed's link, which only the agent uses.
+fn link_bytes() -> Result<f64, BenchError> {
+    let path = "/proc/thread-self/net/dev";
+    let devices = fs::read_to_string(path).map_err(BenchError::file(path))?;
+    let counters = devices.lines().find_map(|line| line.trim_start().strip_prefix("eth0:")).unwrap_or_default();
+    Ok(column(path, counters, 0)? + column(path, counters, 8)?)
+}
+
+/// Syncs the file system of `dir`, and returns the bytes written to its block device.
+fn written_bytes(dir: &Path) -> Result<f64, BenchError> {
+    let device = File::open(dir).and_then(|file| {
+        rustix::fs::syncfs(&file)?;
+        Ok(file.metadata()?.dev())
+    });
+    let device = device.map_err(BenchError::file(dir))?;
+
+    let path = format!("/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device));
+    let counters = fs::read_to_string(&path).map_err(BenchError::file(&path))?;
+    Ok(column(&path, &counters, 6)? * SECTOR_BYTES)
+}
+
+fn column(path: &str, counters: &str, index: usize) -> Result<f64, BenchError> {
+    let value = counters.split_whitespace().nth(index).and_then(|value| value.parse().ok());
+    value.ok_or_else(|| BenchError::Other(format!("failed to parse the counters in {path}")))
+}
