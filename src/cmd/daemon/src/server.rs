@@ -10,6 +10,7 @@ use ::server::{Config, FailoverConfig, Join};
 use api_client::pool::{Address, DEFAULT_PORT, Servers};
 use clap::{ArgAction, Args};
 use client::{CliError, heading, output::print_line, shutdown::Shutdown, values};
+use cluster_network::node::FALLBACK_NODE_IP;
 use component_base::{OsEntropy, SystemClock};
 use fs_utils::{data_dir, disk_budget::DiskBudget};
 use futures::FutureExt;
@@ -19,7 +20,7 @@ use crate::{
     config::ConfigFile,
     lifecycle::{self, Exit, Role, systemd},
     network::{
-        address_tracker::AddressTracker,
+        address_tracker::{AddressTracker, listen_ahead},
         host::Host,
         ip_source::{IpSource, loopback_towards},
     },
@@ -186,7 +187,7 @@ impl ServerOptions {
         }
     }
 
-    /// Returns the local IP of the route to the servers of `--join`, or 127.0.0.1 if there is none.
+    /// Returns the local IP of the route to the servers of `--join`, or a placeholder if there is none.
     fn default_listen_ip(&self, addresses: &AddressTracker) -> IpAddr {
         let localhost = Ipv4Addr::LOCALHOST.into();
         if self.join.is_empty() {
@@ -197,7 +198,15 @@ impl ServerOptions {
         let any_ipv4 = data_dir::has_server_state(&self.data_dir);
         let source =
             IpSource::RouteTo { servers: Arc::new(Servers::fixed(self.join.clone())), ipv4_only: false, any_ipv4 };
-        loopback_towards(&self.join).or_else(|| addresses.select(source)).unwrap_or(localhost)
+        match loopback_towards(&self.join).or_else(|| addresses.select(source)) {
+            Some(ip) => ip,
+            // The host has no address yet, and a member with remote peers may not listen on loopback.
+            None if any_ipv4 => {
+                listen_ahead((FALLBACK_NODE_IP, DEFAULT_PORT).into());
+                FALLBACK_NODE_IP.into()
+            }
+            None => localhost,
+        }
     }
 
     /// Returns the cluster to join, if any.

@@ -118,11 +118,7 @@ impl AddressTracker {
         }
 
         tracing::warn!("{} is not an address of this host yet; starting without it", address.ip());
-        match listen_freely(address) {
-            Ok(listener) => inherited::receive(address.to_string(), listener),
-            // After a reload, the inherited listener has the port.
-            Err(error) => tracing::debug!(%error, %address, "failed to listen on a missing address"),
-        }
+        listen_ahead(address);
     }
 
     /// Records the interfaces of the configured IPs for later runs. The data directory must exist.
@@ -182,6 +178,15 @@ pub fn read_host() -> HostAddresses {
         tracing::warn!(%error, "failed to read this host's addresses");
         HostAddresses::default()
     })
+}
+
+/// Listens on an address that the host does not have, and leaves the socket for `net_utils::listen` to claim.
+pub fn listen_ahead(address: SocketAddr) {
+    match listen_freely(address) {
+        Ok(listener) => inherited::receive(address.to_string(), listener),
+        // After a reload, the inherited listener has the port.
+        Err(error) => tracing::debug!(%error, %address, "failed to listen on a missing address"),
+    }
 }
 
 fn listen_freely(address: SocketAddr) -> io::Result<OwnedFd> {
