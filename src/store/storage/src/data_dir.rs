@@ -17,7 +17,10 @@ use std::{
 use fs_utils::{
     files,
     pid_file::{Holder, PidFile, PidFileError},
+    repairs,
 };
+
+use crate::ballast;
 
 /// The format version of a directory without a guest store. Version 2 added keyspace generations, which older builds cannot open.
 /// Version 3 added encrypted Secrets, which older builds would skip as undecodable.
@@ -46,20 +49,6 @@ pub enum DataDirError {
         found: u32,
         /// The newest format version that this build reads.
         supported: u32,
-    },
-    /// The `FORMAT` file cannot be parsed.
-    #[error("{} is corrupt: {found:?} is not a format version", path.display())]
-    Format {
-        /// The `FORMAT` file.
-        path: PathBuf,
-        /// The start of the file's content.
-        found: String,
-    },
-    /// The directory contains a database but no `FORMAT` file.
-    #[error("{} is missing, but the directory contains a database", path.display())]
-    MissingFormat {
-        /// The missing file.
-        path: PathBuf,
     },
     /// A filesystem operation failed.
     #[error("failed to {action} {}", path.display())]
@@ -133,6 +122,26 @@ impl DataDir {
         Ok(())
     }
 
+    /// Renames both databases to `NAME.damaged`, which leaves the directory like that of a new server. They must be
+    /// closed. An interrupted call can be repeated.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_aside(&self, cause: &str, action: &str) -> Result<(), DataDirError> {
+        for path in [self.database(), self.guest_database()] {
+            // The next database needs the space. Without it, that one has a smaller ballast.
+            let _ = fs::remove_file(path.join(ballast::NAME));
+            // The cluster's database is reported even if it has vanished.
+            if path.exists() || path == self.database() {
+                repairs::set_aside(&path, cause, action).map_err(io_error("set aside", &path))?;
+            }
+        }
+
+        write_format(&self.path, FORMAT)?;
+        self.has_guest_store.store(false, Ordering::Release);
+        Ok(())
+    }
+
     /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path
@@ -151,23 +160,22 @@ fn lock(directory: &Path) -> Result<PidFile, DataDirError> {
     })
 }
 
-/// Upgrades an older format, and returns the current one.
+/// Upgrades an older format or replaces a damaged `FORMAT` file, and returns the current format.
 fn check_format(directory: &Path) -> Result<u32, DataDirError> {
     let path = directory.join("FORMAT");
-    let text = match fs::read(&path) {
-        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // `FORMAT` is written before the database, so this database was not created here.
-            if directory.join("db").join("CURRENT").exists() {
-                return Err(DataDirError::MissingFormat { path });
-            }
-            return write_format(directory, FORMAT).map(|()| FORMAT);
-        }
-        Err(source) => return Err(io_error("read", &path)(source)),
-    };
+    let bytes = files::ignore_not_found(fs::read(&path)).map_err(io_error("read", &path))?;
+    let text = String::from_utf8_lossy(&bytes);
     let found = text.trim().strip_prefix(FORMAT_NAME).and_then(|number| number.trim().parse::<u32>().ok());
     match found {
-        None => Err(DataDirError::Format { path, found: text.chars().take(64).collect() }),
+        None | Some(0) => {
+            let format = if directory.join("guest-db").exists() { GUEST_FORMAT } else { FORMAT };
+            write_format(directory, format)?;
+            // `FORMAT` is written before the database.
+            if directory.join("db").exists() {
+                repairs::record(&path, "it is missing or invalid", "wrote it again");
+            }
+            Ok(format)
+        }
         Some(found) if found > GUEST_FORMAT => {
             Err(DataDirError::UnsupportedFormat { path, found, supported: GUEST_FORMAT })
         }
@@ -232,16 +240,33 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_or_missing_format_file_is_reported() {
+    fn damaged_format_file_is_derived_from_the_databases() {
+        for content in [None, Some(""), Some("coracle-sto"), Some("coracle-store 0\n")] {
+            let directory = tempfile::tempdir().unwrap();
+            fs::create_dir(directory.path().join("guest-db")).unwrap();
+            if let Some(content) = content {
+                fs::write(directory.path().join("FORMAT"), content).unwrap();
+            }
+            assert!(DataDir::open(directory.path()).unwrap().has_guest_store(), "{content:?}");
+        }
+    }
+
+    #[test]
+    fn setting_aside_twice_keeps_the_databases_and_resets_the_format() {
         let directory = tempfile::tempdir().unwrap();
-        drop(DataDir::open(directory.path()).unwrap());
-        let file = directory.path().join("FORMAT");
-        fs::write(&file, b"coracle-sto").unwrap();
-        let error = DataDir::open(directory.path()).unwrap_err().to_string();
-        assert!(error.contains(&file.display().to_string()), "{error}");
-        fs::remove_file(&file).unwrap();
-        fs::create_dir(directory.path().join("db")).unwrap();
-        fs::write(directory.path().join("db/CURRENT"), "").unwrap();
-        assert!(matches!(DataDir::open(directory.path()), Err(DataDirError::MissingFormat { .. })));
+        let data_dir = DataDir::open(directory.path()).unwrap();
+        data_dir.mark_guest_store().unwrap();
+        for path in [data_dir.database(), data_dir.guest_database()] {
+            fs::create_dir(&path).unwrap();
+            fs::write(path.join("CURRENT"), "").unwrap();
+        }
+
+        for _ in 0..2 {
+            data_dir.set_aside("it is damaged", "rebuilt it").unwrap();
+        }
+        assert!(!data_dir.database().exists() && !data_dir.guest_database().exists());
+        assert!(["db.damaged/CURRENT", "guest-db.damaged/CURRENT"].iter().all(|it| directory.path().join(it).exists()));
+        drop(data_dir);
+        assert!(!DataDir::open(directory.path()).unwrap().has_guest_store());
     }
 }

@@ -3,7 +3,7 @@
 //! One database holds both the keyspace and the Raft log in column families, so a single write-ahead log (WAL) orders
 //! all writes: the state after a crash is always a prefix of what was written. `kill -9` or a power loss can leave a
 //! torn WAL tail, possibly with holes. That tail was never acknowledged and is dropped. Corruption anywhere else makes
-//! opening fail, even where RocksDB alone would mistake it for a torn tail; see [`wal`].
+//! opening fail, even where RocksDB alone would mistake it for a torn tail; see [`wal`] and [`crate::watermark`].
 
 use std::{
     fs,
@@ -24,7 +24,9 @@ use rocksdb::{
     ReadOptions, ReadTier, WaitForCompactOptions, WriteBatch,
 };
 
-use crate::{Ballast, DiskLevel, StoreError, ballast::Priority, error::is_out_of_space, sst_probe, wal};
+use crate::{
+    Ballast, DiskLevel, StoreError, ballast::Priority, error::is_out_of_space, sst_probe, wal, watermark::Watermark,
+};
 
 /// Block cache size, shared by all column families. Reads are rare because the API server has a watch cache.
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
@@ -58,6 +60,7 @@ pub struct Database {
     db: Arc<DB>,
     /// A lower bound of the durable sequence number. Every write records it in its sync marker.
     synced: Arc<AtomicU64>,
+    watermark: Arc<Mutex<Watermark>>,
     /// Held shared by writes, and exclusively by SST ingestion, which also consumes sequence numbers.
     sequence_lock: Arc<RwLock<()>>,
     /// The total size of all write batches.
@@ -114,6 +117,7 @@ pub fn open_database_with_ballast(
 ) -> Result<Database, StoreError> {
     // RocksDB would create the directory too, but would not make its entry durable.
     files::create_private_dir(path).map_err(|error| StoreError::from_io(path, &error))?;
+    let mut watermark = Watermark::check_manifest(path)?;
     wal::repair(path)?;
     let families = crate::keyspace::column_families().map(|name| name as &str).chain(extra_families.iter().copied());
     let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
@@ -143,10 +147,12 @@ pub fn open_database_with_ballast(
     drop(loan);
     let db = db.map_err(|error| map_open_error(path, &error))?;
     // Everything that exists is durable: `repair` synced the WAL, and RocksDB syncs SST files.
+    watermark.check_recovered(db.latest_sequence_number())?;
     let synced = Arc::new(AtomicU64::new(db.latest_sequence_number()));
     Ok(Database {
         db: Arc::new(db),
         synced,
+        watermark: Arc::new(Mutex::new(watermark)),
         sequence_lock: Arc::default(),
         written: Arc::default(),
         flushed: Arc::default(),
@@ -514,7 +520,10 @@ impl Database {
         let synced = self.db.latest_sequence_number();
         match &self.disk {
             Some(disk) => self.flush_wal(false).and_then(|()| disk.sync())?,
-            None => self.flush_wal(true)?,
+            None => {
+                self.flush_wal(true)?;
+                self.watermark.lock().advance(synced);
+            }
         }
         self.synced.fetch_max(synced, Ordering::Relaxed);
         Ok(())

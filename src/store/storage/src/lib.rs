@@ -33,6 +33,7 @@ mod store;
 mod types;
 mod wal;
 mod watch;
+mod watermark;
 
 pub use rocksdb;
 

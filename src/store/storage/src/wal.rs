@@ -8,7 +8,7 @@
 //!
 //! Synced data is never lost this way. To distinguish the two cases, every write ends with a marker that holds the last
 //! synced sequence number ([`with_sync_marker`]). If a later marker covers the gap, the disk has corrupted synced data,
-//! and nothing is truncated. Only the final writes, which no marker follows, cannot be checked.
+//! and nothing is truncated. The final writes, which no marker follows, are checked by [`crate::watermark`].
 //!
 //! A record whose *length* field is corrupt can appear to extend past the end of the file, like a torn record. But its
 //! payload is complete, so its checksum, which does not cover the length, matches for some shorter length.
