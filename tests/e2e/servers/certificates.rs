@@ -79,7 +79,9 @@ fn cluster_of_an_earlier_release_rotates_to_separate_cas_and_keeps_its_pod() {
     let mut cluster = Cluster::server();
     cluster.kill();
     let data = cluster.data().to_owned();
-    fs::remove_file(data.join("server/pki/keyring.json")).expect("remove keyring");
+    for file in ["keyring.json", "keys.spare"] {
+        fs::remove_file(data.join("server/pki").join(file)).expect("remove keyring");
+    }
     cluster.start();
     let mut credentials = coracle();
     credentials

@@ -54,6 +54,7 @@ pub fn read(pki_dir: &Path) -> Result<BTreeMap<String, String>, KeyFilesError> {
 /// Writes the output of [`read`] to a PKI directory.
 pub fn write(keys: &BTreeMap<String, String>, pki_dir: &Path) -> Result<(), KeyFilesError> {
     pki::create_private_dir(pki_dir)?;
+    crate::spare::delete(pki_dir)?;
     for ca_dir in [PEER_CA_DIR, ETCD_CA_DIR] {
         pki::create_private_dir(&pki_dir.join(ca_dir))?;
     }

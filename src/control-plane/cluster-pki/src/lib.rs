@@ -3,6 +3,7 @@
 //! ```text
 //!  certificates   leaf certificates that renew themselves; `tls` builds client configurations from them
 //!  key_files      the files that a join or a snapshot copies
+//!  spare          a second copy of those files, which repairs them
 //!  rotation       coordinates a change of the keys across all servers
 //!  exchange       carries a keyring over a peer connection
 //!  api            the routes behind `coracle certificate`, and the CA bundles for nodes
@@ -23,6 +24,7 @@ mod certificates;
 mod exchange;
 pub mod key_files;
 mod rotation;
+pub mod spare;
 pub mod tls;
 
 use std::{
@@ -69,6 +71,8 @@ pub(crate) enum InstallError {
     #[error("it already has version {0} of the keys, because another rotation is running")]
     Superseded(u64),
     #[error(transparent)]
+    Files(#[from] key_files::KeyFilesError),
+    #[error(transparent)]
     Pki(#[from] PkiError),
     #[error(transparent)]
     Trust(#[from] TrustError),
@@ -102,7 +106,7 @@ pub struct Pki {
 }
 
 impl Pki {
-    /// Loads the keyring from `dir`, or creates that of a new cluster.
+    /// Loads the keyring from `dir`, or creates that of a new cluster. Call [`spare::repair`] first.
     ///
     /// # Errors
     /// Fails if the keys cannot be read or created.
@@ -190,6 +194,7 @@ impl Pki {
             return Err(InstallError::Superseded(old.version()));
         }
 
+        spare::delete(&self.dir)?;
         keyring.save(&self.dir)?;
         export(&keyring, &self.dir);
         for (ca, trust) in &self.trust {
@@ -214,8 +219,8 @@ impl Pki {
 
 /// A failure is not fatal, because a server must start on a full disk. The next start repeats the export.
 fn export(keyring: &Keyring, dir: &Path) {
-    if let Err(error) = keyring.export(dir) {
-        tracing::warn!(%error, "failed to update the PEM copies of the cluster's keys");
+    if let Err(error) = keyring.export(dir).map_err(key_files::KeyFilesError::from).and_then(|()| spare::update(dir)) {
+        tracing::warn!(%error, "failed to update the copies of the cluster's keys");
     }
 }
 

@@ -28,6 +28,7 @@ use std::{path::Path, sync::Arc};
 
 use component_base::SharedEntropy;
 use encryption::{KEY_FILE, KeyFileError, KeyId, Keyring};
+use fs_utils::repairs;
 use raft::{Connect, RaftStore};
 use storage::{KeyRange, RangeRequest, SharedStore, Store, StoreError};
 
@@ -46,10 +47,7 @@ use self::{
 #[derive(Debug, thiserror::Error)]
 pub enum EncryptionError {
     /// The key file is unreadable or corrupt at start-up.
-    #[error(
-        "{0}. Restore the file from a backup. If the cluster has other servers, you can instead move it away, and it \
-        is copied from them"
-    )]
+    #[error("{0}. Copy the file back from a backup of the keys: `cp KEY-FILE DATA-DIR/server/encryption/keys`")]
     Open(#[source] KeyFileError),
     /// The key file could not be written.
     #[error(transparent)]
@@ -57,7 +55,7 @@ pub enum EncryptionError {
     /// Neither this server nor a reachable peer has a key that the store needs.
     #[error(
         "failed to find encryption key {id} in {path} or on another server. Secrets cannot be read without it: \
-        restore the file from a backup, or start a server that has the key"
+        start a server that has the key, or copy the file back from a backup of the keys: `cp KEY-FILE {path}`"
     )]
     MissingKey {
         /// The key's ID.
@@ -90,14 +88,25 @@ impl Encryption {
     /// Reads the key file under `server_dir`. `peers` must connect with the key transfer's ALPN.
     ///
     /// # Errors
-    /// Fails if the file exists but is unreadable or corrupt.
+    /// Fails if the file exists but is unreadable, or is corrupt and there is no other server to copy it from.
     pub fn open(
         server_dir: &Path,
         store: RaftStore,
         peers: Arc<dyn Connect>,
         entropy: SharedEntropy,
     ) -> Result<Arc<Self>, EncryptionError> {
-        let keys = Arc::new(KeyFile::open(server_dir.join(KEY_FILE)).map_err(EncryptionError::Open)?);
+        let path = server_dir.join(KEY_FILE);
+        let keys = match KeyFile::open(path.clone()) {
+            // A learner that has no log yet knows no members.
+            Err(KeyFileError::Corrupt { source, .. }) if store.members().len() != 1 => {
+                match repairs::set_aside(&path, source, "set it aside and requested the keys from the other servers") {
+                    Ok(()) => KeyFile::open(path),
+                    Err(source) => Err(KeyFileError::Io { path, source }),
+                }
+            }
+            opened => opened,
+        };
+        let keys = Arc::new(keys.map_err(EncryptionError::Open)?);
         Ok(Arc::new(Self { store, keys, peers, entropy }))
     }
 

@@ -8,6 +8,7 @@ use std::{
 
 use axum::body::Body;
 use bytes::Bytes;
+use fs_utils::repairs;
 use tokio::{
     fs::File,
     io::{AsyncReadExt, AsyncSeekExt},
@@ -63,8 +64,8 @@ impl Reader {
 
         let actual = self.hasher.take_if(|_| self.remaining == 0).map(Hasher::finish);
         if actual.is_some_and(|actual| actual != self.digest) {
-            tracing::error!(digest = %self.digest, "removing a blob that is corrupt on disk");
             self.store.remove(&mut self.store.state.lock(), self.digest);
+            repairs::record(&self.store.path(self.digest), "it does not match its digest", "deleted it");
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is corrupt on disk", self.digest)));
         }
         Ok(Some(chunk.into()))
