@@ -1,11 +1,17 @@
 //! Cluster members and their metadata.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use storage::{StoreError, open_database};
 
-use crate::types::StoredMembership;
+use crate::{
+    log::LOG,
+    network::Identity,
+    records::{self, IDENTITY, RAFT},
+    types::StoredMembership,
+};
 
 /// The feature level of this build. It increases with every command or peer request that older versions do not support.
 /// Versions may be mixed during an upgrade; a new feature is used once all members support it.
@@ -59,6 +65,15 @@ pub struct Member {
     /// Whether the member is unreachable. Only the leader tracks this.
     #[serde(default)]
     pub silent: bool,
+}
+
+/// Returns the cluster ID and member ID of the closed store in `path`, or `None` if it has never been started.
+///
+/// # Errors
+/// Fails if the store is corrupt, or on an I/O error.
+pub fn stored_identity(path: &Path) -> Result<Option<(String, u64)>, StoreError> {
+    let identity: Option<Identity> = records::read(&open_database(path, &[LOG, RAFT])?, IDENTITY)?;
+    Ok(identity.map(|identity| (identity.cluster, identity.id)))
 }
 
 /// Returns all members, ordered by ID.

@@ -61,6 +61,12 @@ impl RaftStore {
         self.local.removed.contains(id)
     }
 
+    /// Resolves once a leader has shown that this member lost entries that it had acknowledged. The leader rejects it
+    /// from then on, so it must be replaced by a member with a new ID.
+    pub async fn log_lost(&self) -> StoreError {
+        self.local.log_loss.wait().await
+    }
+
     /// Adds a server as a learner. It is promoted automatically once it has caught up, provided that the number of
     /// voters becomes odd.
     ///

@@ -35,7 +35,7 @@ impl Servers {
         serde_json::from_str::<Value>(&list).expect("valid JSON")["guestStore"].take()
     }
 
-    fn wait_for_guest_voters(&self, voters: &[u64]) {
+    pub(super) fn wait_for_guest_voters(&self, voters: &[u64]) {
         for server in self.running() {
             self.poll(|| {
                 let status = self.guest_store(server);
@@ -48,7 +48,7 @@ impl Servers {
         }
     }
 
-    fn with_guest_data(count: usize) -> Self {
+    pub(super) fn with_guest_data(count: usize) -> Self {
         let servers = Self::form(count);
         servers.create(0, &["namespace", "sample"]);
         servers.write_guest_data(count - 1, "first");

@@ -3,6 +3,7 @@
 mod agent;
 mod backup_docs;
 mod certificates;
+mod damaged_store;
 mod encryption;
 mod etcdctl;
 mod formats;
@@ -262,12 +263,12 @@ fn no_data_is_lost_when_one_of_three_servers_is_killed_paused_or_wiped() {
     servers.signal(leader, Signal::CONT);
     servers.retry_kubectl(leader, &["get", "configmap", "while-paused"]);
 
-    // A server that lost its disk cannot rejoin with its old member ID, but can join with a new one.
+    // A server that lost its disk joins with a new member ID.
     let wiped = (servers.leader() + 1) % 3;
     servers.kill(wiped);
-    fs::remove_dir_all(servers.data(wiped).join("server/store")).expect("remove directory");
+    fs::remove_dir_all(servers.data(wiped).join("server")).expect("remove directory");
     let stderr = startup_error(servers.command(wiped, None));
-    assert!(stderr.contains("lost"), "{stderr}");
+    assert!(stderr.contains("identity.json is missing") && stderr.contains("coracle member remove"), "{stderr}");
 
     fs::remove_dir_all(servers.data(wiped)).expect("remove directory");
     let member = servers.leader();

@@ -38,6 +38,7 @@ use crate::{
     Network, is_loopback,
     join::{self, JoinRequest, JoinResponse},
     peers::Peers,
+    rebuild::replace,
     single_use_token::{SingleUseToken, TokenError},
 };
 
@@ -250,7 +251,11 @@ async fn probe(peers: &Peers, member: &mut Member) {
 }
 
 async fn remove(State(cluster): State<Cluster>, Path(id): Path<u64>) -> Response<Body> {
-    status_response(cluster.guest_store.remove_member(id).await)
+    let removal = async {
+        replace::revoke(&cluster.store, &cluster.cluster, id).await?;
+        cluster.guest_store.remove_member(id).await
+    };
+    status_response(removal.await)
 }
 
 #[derive(Debug, Deserialize)]

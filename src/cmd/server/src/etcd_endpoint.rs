@@ -58,6 +58,7 @@ pub async fn serve(
             secret_encryption::PREFIX,
             secret_encryption::WRAPPED_KEYS,
             guest_store::PREFIX,
+            crate::rebuild::replace::PREFIX,
         ],
         tasks.clone(),
     );

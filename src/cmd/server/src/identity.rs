@@ -1,13 +1,13 @@
 //! The server's cluster ID and member ID, persisted in a file next to the store.
 
-use std::{fs, path::Path};
+use std::{fs, io, path::Path};
 
 use auth::pki;
 use component_base::Entropy;
-use fs_utils::data_dir;
+use fs_utils::{data_dir, repairs};
 use serde::{Deserialize, Serialize};
 
-use crate::ServerError;
+use crate::{ServerError, rebuild::roster::Roster};
 
 /// The member ID of the server that bootstraps a cluster.
 const FIRST_MEMBER_ID: u64 = 1;
@@ -47,13 +47,43 @@ impl Identity {
         let path = dir.join(data_dir::SERVER_IDENTITY);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(ServerError::File { path, source }),
         };
         match serde_json::from_str(&text) {
             Ok(identity) => Ok(Some(identity)),
             Err(error) => Err(ServerError::File { path, source: error.into() }),
         }
+    }
+
+    /// Like [`Self::read`], but replaces a missing or damaged file with the identity in the closed `database`.
+    ///
+    /// # Errors
+    /// Fails if the file is damaged and the database has no identity either.
+    pub fn read_or_recover(dir: &Path, database: &Path) -> Result<Option<Self>, ServerError> {
+        let read = Self::read(dir);
+        if !database.join("CURRENT").exists() {
+            return read;
+        }
+
+        let recorded = Roster::read(dir).map(|roster| (roster.cluster, roster.id));
+        let stored = match &read {
+            // A flipped bit can leave the file valid. The store alone proves nothing, since it may be another server's.
+            Ok(Some(own))
+                if recorded.as_ref().is_some_and(|(cluster, id)| *cluster != own.cluster || *id != own.id) =>
+            {
+                raft::stored_identity(database).ok().flatten().filter(|stored| Some(stored) == recorded.as_ref())
+            }
+            Ok(Some(_)) => None,
+            Err(ServerError::File { source, .. }) if !is_malformed(source) => None,
+            Ok(None) | Err(_) => raft::stored_identity(database)?,
+        };
+        let Some((cluster, id)) = stored else { return read };
+
+        let identity = Self { cluster, id, bootstrapped: false, store_opened: true };
+        identity.write(dir)?;
+        repairs::record(&dir.join(data_dir::SERVER_IDENTITY), "it is missing or invalid", "restored it from the store");
+        Ok(Some(identity))
     }
 
     /// Checks that a store that was once opened still exists. A member that has lost its votes and log could make the
@@ -90,6 +120,10 @@ impl Identity {
     }
 }
 
+fn is_malformed(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+}
+
 #[cfg(test)]
 mod tests {
     use component_base::OsEntropy;
@@ -112,6 +146,24 @@ mod tests {
         read.check_store(&store).unwrap();
         fs::remove_dir_all(&store).unwrap();
         let error = read.check_store(&store).unwrap_err().to_string();
-        assert!(error.contains("lost its store") && error.contains("coracle member remove 1"), "{error}");
+        assert!(error.contains("server 1 has lost its store"), "{error}");
+    }
+
+    #[test]
+    fn damaged_identity_is_recovered_from_the_store() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join("db");
+        raft::create(&database, "cluster".to_owned(), 3, Default::default()).unwrap();
+        fs::write(dir.path().join("members.json"), r#"{"cluster": "cluster", "id": 3, "members": []}"#).unwrap();
+        let expected = Identity { cluster: "cluster".to_owned(), id: 3, bootstrapped: false, store_opened: true };
+
+        let flipped = r#"{"cluster": "cluster", "id": 2, "began": false, "promised": true}"#;
+        for content in [None, Some(""), Some("{\"clu"), Some("[]"), Some(flipped)] {
+            if let Some(content) = content {
+                fs::write(dir.path().join(data_dir::SERVER_IDENTITY), content).unwrap();
+            }
+            assert_eq!(Identity::read_or_recover(dir.path(), &database).unwrap().as_ref(), Some(&expected));
+            assert_eq!(Identity::read(dir.path()).unwrap().as_ref(), Some(&expected), "{content:?}");
+        }
     }
 }

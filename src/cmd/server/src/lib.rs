@@ -20,8 +20,9 @@
 //!  kubeconfig        keeps the admin credentials on disk current
 //!  etcd_endpoint     the optional etcd API
 //!  leader            controllers and scheduler, which run on the Raft leader
-//!  failover          the virtual IP, which the Raft leader holds, and the fast failover setting
+//!  failover          this server's candidacy for the virtual IP, and the fast failover setting
 //!  local_node        the interface to the node of `coracle up`
+//!  rebuild           replaces a damaged server's replicas from its peers
 //!  reset             recovery from a permanent loss of quorum
 //!  snapshot          the server's part of a restore
 //! ```
@@ -49,6 +50,7 @@ mod node_service;
 mod peer_discovery;
 mod peers;
 mod reachability;
+mod rebuild;
 mod reset;
 mod single_use_token;
 pub mod snapshot;
@@ -69,7 +71,6 @@ use futures::{FutureExt, future::BoxFuture};
 use guest_store::GuestStore;
 use net_utils::ListenError;
 use raft::RaftStore;
-use storage::DataDir;
 
 pub use admission::DefaultTolerationSeconds;
 pub use alarms::Alarms;
@@ -91,9 +92,11 @@ pub use network::{
 pub use node_service::NodeService;
 pub use raft::Member;
 pub use reachability::is_loopback;
+pub use rebuild::RebuildError;
 pub use reset::{ResetError, reset_members};
 pub use secret_encryption::{EncryptionError, EncryptionStatus, Phase as RotationPhase};
 pub use sqlite_store::Limits as SqliteLimits;
+pub use storage::DataDirError;
 
 /// The configuration of a server.
 #[derive(Clone)]
@@ -238,18 +241,19 @@ pub enum ServerError {
         source: std::io::Error,
     },
     /// The server once had a store, and it is missing.
-    #[error(
-        "server {id} has lost its store: no database in {}. It must not rejoin under the same ID: run `coracle member \
-        remove {id}` on another server, then start this one with an empty data directory and --join. If it is the \
-        cluster's only server, restore its store",
-        path.display()
-    )]
+    #[error("server {id} has lost its store: no database in {}", path.display())]
     StoreLost {
         /// The missing database directory.
         path: PathBuf,
         /// The member ID.
         id: u64,
     },
+    /// The server has stopped in order to be rebuilt from its peers. The next start continues that.
+    #[error("restarting to rebuild the store from the other servers: {0}")]
+    Rebuilding(String),
+    /// The server is damaged, and its peers cannot rebuild it.
+    #[error(transparent)]
+    Rebuild(#[from] RebuildError),
     /// Joining the cluster failed.
     #[error("failed to join the cluster: {0}")]
     Join(#[from] JoinError),
@@ -305,6 +309,9 @@ impl From<KeyFilesError> for ServerError {
     }
 }
 
+/// See [`Server::start_with_node`].
+pub type OnWaiting = Box<dyn Fn(Option<NodeSetup>) + Send + Sync>;
+
 /// A running server.
 pub struct Server {
     tasks: Tasks,
@@ -318,8 +325,8 @@ pub struct Server {
     network: Network,
     /// Whether this start created the cluster.
     is_new_cluster: bool,
-    // Keeps the directory locked for as long as the store is open.
-    _data_dir: Arc<DataDir>,
+    /// Also keeps the directory locked for as long as the store is open.
+    rebuild: Arc<rebuild::Rebuild>,
 }
 
 impl Server {
@@ -331,30 +338,31 @@ impl Server {
     /// stopped.
     // Boxed because an `async fn` would be compiled again in every crate that awaits it.
     pub fn start(config: Config, cancel: BoxFuture<'static, ()>) -> BoxFuture<'static, Result<Self, ServerError>> {
-        Self::start_with_node(config, cancel, Box::new(drop))
+        Self::start_with_node(config, cancel, Box::new(|_| {}))
     }
 
     /// Like [`Self::start`]. A server that is one of several calls `on_waiting` before it waits for a quorum, so that
-    /// the node in its process can start without one.
+    /// the node in its process can start without one. It passes `None` while its own state is incomplete.
     ///
     /// # Errors
     /// See [`Self::start`].
     pub fn start_with_node(
         config: Config,
         cancel: BoxFuture<'static, ()>,
-        on_waiting: Box<dyn FnOnce(NodeSetup) + Send>,
+        on_waiting: OnWaiting,
     ) -> BoxFuture<'static, Result<Self, ServerError>> {
         async move {
             let cleanup = startup::Cleanup::default();
             let started = tokio::select! {
                 started = startup::run(config, &cleanup, on_waiting) => started,
                 panic = cleanup.tasks.role_failed() => Err(panic.into()),
+                error = cleanup.store_failed() => Err(error),
                 () = cancel => Err(ServerError::Cancelled),
             };
-            if started.is_err() {
-                cleanup.shut_down().await;
+            match started {
+                Ok(server) => Ok(server),
+                Err(error) => Err(cleanup.shut_down(error).await),
             }
-            started
         }
         .boxed()
     }
@@ -396,10 +404,11 @@ impl Server {
         &self.network
     }
 
-    /// Resolves with the error if the store fails permanently or a long-lived task panics.
+    /// Resolves with the error if the store fails permanently or must be rebuilt, or a long-lived task panics.
     pub async fn failed(&self) -> ServerError {
         tokio::select! {
-            error = self.store.failed() => error.into(),
+            error = self.store.failed() => self.rebuild.after_failure(error.into()),
+            error = self.rebuild.watch(&self.store, &self.guest_store) => error,
             panic = self.tasks.role_failed() => panic.into(),
         }
     }

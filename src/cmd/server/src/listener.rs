@@ -26,7 +26,8 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use crate::{
     peer_discovery::PeerDiscovery,
-    peers::{self, ADDRESSES_ALPN, ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, REGISTRY_ALPN},
+    peers::{self, ADDRESSES_ALPN, ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, REBUILD_ALPN, REGISTRY_ALPN},
+    rebuild::replace,
 };
 
 /// Time limit for a TLS handshake.
@@ -51,6 +52,8 @@ pub fn listen_freely(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Terminates TLS and hands each connection to the API server, a Raft store or the registry.
 pub struct Dispatcher {
+    /// The cluster ID.
+    pub cluster: String,
     pub store: RaftStore,
     pub guest_store: Arc<GuestStore>,
     pub registry: Arc<Registry>,
@@ -156,6 +159,11 @@ impl Dispatcher {
 
         if stream.get_ref().1.alpn_protocol() == Some(ADDRESSES_ALPN) {
             return self.discovery.serve_peer(stream, from).await;
+        }
+
+        if stream.get_ref().1.alpn_protocol() == Some(REBUILD_ALPN) {
+            let served = replace::serve_peer(&self.store, &self.guest_store, &self.cluster, stream, from);
+            return stopping.run_until_cancelled(served).await.unwrap_or(Ok(()));
         }
 
         move_to_runtime(stream.get_mut().0, &self.raft_runtime)?;

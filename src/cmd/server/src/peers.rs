@@ -45,9 +45,11 @@ pub const KEYRING_ALPN: &[u8] = b"coracle-keyring/1";
 pub const ADDRESSES_ALPN: &[u8] = b"coracle-addresses/1";
 /// The ALPN protocol of the guest store's Raft connections.
 pub const GUEST_STORE_ALPN: &[u8] = b"coracle-guest-store/1";
+/// The ALPN protocol with which a damaged server requests its replacement.
+pub const REBUILD_ALPN: &[u8] = b"coracle-rebuild/1";
 /// All ALPN protocols of peer connections.
-pub const PROTOCOLS: [&[u8]; 6] =
-    [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN, KEYRING_ALPN, ADDRESSES_ALPN, GUEST_STORE_ALPN];
+pub const PROTOCOLS: [&[u8]; 7] =
+    [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN, KEYRING_ALPN, ADDRESSES_ALPN, GUEST_STORE_ALPN, REBUILD_ALPN];
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer certificate's name is the member ID followed by this suffix.

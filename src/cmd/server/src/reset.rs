@@ -6,7 +6,11 @@ use fs_utils::data_dir;
 use raft::{Member, Survivor};
 use storage::{DataDir, DataDirError, StoreError};
 
-use crate::{ServerError, identity::Identity};
+use crate::{
+    ServerError,
+    identity::Identity,
+    rebuild::{self, roster::Roster},
+};
 
 /// The reason a membership reset was not performed. Nothing has been changed.
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +67,10 @@ pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, 
     if !force && let Some(reachable) = backup::find_reachable(&others).await {
         return Err(ResetError::PeerReachable(reachable));
     }
+
+    // The former members must never rebuild this server.
+    Roster::delete(&server_dir);
+    rebuild::cancel(&store_dir);
 
     guests.force_new_cluster(&store_dir, &identity.cluster, identity.id)?;
     if !is_alone {

@@ -105,6 +105,8 @@ enum State {
     Failed {
         cause: String,
         is_disk_full: bool,
+        /// Whether the replica has lost data, so that only a rebuild or a restore helps.
+        is_damaged: bool,
     },
 }
 
@@ -199,6 +201,18 @@ impl GuestStore {
     /// Returns this server's replica, if it is open.
     pub fn store(&self) -> Option<RaftStore> {
         self.state.borrow().store().cloned()
+    }
+
+    /// Resolves with the cause once this server's replica turns out to be missing or corrupt.
+    pub async fn damaged(&self) -> String {
+        let mut state = self.state.subscribe();
+        loop {
+            if let State::Failed { cause, is_damaged: true, .. } = &*state.borrow_and_update() {
+                return cause.clone();
+            }
+            // The sender lives as long as `self`.
+            let _ = state.changed().await;
+        }
     }
 
     /// Returns the reason that this server's replica is unusable, unless that is the lack of a leader.

@@ -36,14 +36,24 @@ const LIMITS: raft::Limits = raft::Limits {
 #[derive(Debug, thiserror::Error)]
 enum ReplicaError {
     #[error(
-        "its directory is missing. It must not rejoin under the same ID: run `coracle member remove {0}` on another server, \
-        then start this one with an empty data directory and --join. If it is the cluster's only server, restore a snapshot"
+        "{0}. A quorum of other servers rebuilds it. If there is none, stop this server and run `coracle snapshot restore \
+        FILE`, or `coracle member reset --force` to continue without the key-value and SQLite data"
     )]
-    Lost(u64),
+    Damaged(String),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+impl ReplicaError {
+    /// Converts an error of the replica itself, as opposed to one of the cluster's store.
+    fn of_replica(error: StoreError) -> Self {
+        match error {
+            StoreError::Corrupt { .. } => Self::Damaged(error.to_string()),
+            error => Self::Store(error),
+        }
+    }
 }
 
 /// Returns the ID by which the Raft handshake distinguishes the group from its cluster.
@@ -63,7 +73,8 @@ pub(crate) async fn run(this: Arc<GuestStore>) {
         }
 
         let is_disk_full = matches!(error, ReplicaError::Store(StoreError::DiskFull(_)));
-        this.state.send_replace(State::Failed { cause: failure.clone(), is_disk_full });
+        let is_damaged = matches!(error, ReplicaError::Damaged(_));
+        this.state.send_replace(State::Failed { cause: failure.clone(), is_disk_full, is_damaged });
         last_failure = failure;
         if stopping.run_until_cancelled(backoff.wait()).await.is_none() {
             return;
@@ -88,17 +99,18 @@ async fn open_and_serve(this: &GuestStore) -> Result<(), ReplicaError> {
     let result = tokio::select! {
         // The services process guests' input, so their panic reopens the replica instead of failing the server.
         result = panics::catch("guest-services", serve(this, &store)) => {
-            result.unwrap_or_else(|panic| Err(StoreError::Unavailable(panic.to_string())))
+            result.unwrap_or_else(|panic| Err(StoreError::Unavailable(panic.to_string()))).map_err(ReplicaError::Store)
         }
         () = while_leader(&store, |_| membership::follow(&config.cluster_store, &store)) => Ok(()),
         () = while_leader(&store, |_| resign_while_out_of_service(&config.cluster_store, &store)) => Ok(()),
-        error = store.failed() => Err(error),
+        error = store.failed() => Err(ReplicaError::of_replica(error)),
+        error = store.log_lost() => Err(ReplicaError::of_replica(error)),
         () = stopping.cancelled() => Ok(()),
     };
 
     store.close().await;
     this.state.send_replace(State::Closed);
-    Ok(result?)
+    result
 }
 
 /// Creates the replica's database. It takes no part in Raft before the data directory records that, so this can be
@@ -128,7 +140,7 @@ async fn open(config: &Config) -> Result<RaftStore, ReplicaError> {
     let id = config.cluster_store.id();
     let path = config.data_dir.guest_database();
     if !path.join("CURRENT").exists() {
-        return Err(ReplicaError::Lost(id));
+        return Err(ReplicaError::Damaged("its directory is missing or incomplete".to_owned()));
     }
 
     let options = raft::Options {
@@ -151,7 +163,8 @@ async fn open(config: &Config) -> Result<RaftStore, ReplicaError> {
             ..raft::GuardOptions::default()
         },
     };
-    Ok(TokioContext::new(RaftStore::open_with_limits(&path, options, LIMITS), config.runtime.clone()).await?)
+    let opening = TokioContext::new(RaftStore::open_with_limits(&path, options, LIMITS), config.runtime.clone());
+    opening.await.map_err(ReplicaError::of_replica)
 }
 
 async fn serve(this: &GuestStore, store: &RaftStore) -> Result<(), StoreError> {

@@ -68,7 +68,7 @@ pub enum Exit {
     TrialPassed,
     /// A SIGHUP, or the start of an upgrade.
     Reload,
-    /// The host's address has changed, or the store must be reopened after a full disk.
+    /// The host's address has changed, or the server must start again after a failure of its store.
     Restart,
     /// A long-lived task has panicked.
     Panicked(Panic),
@@ -83,6 +83,10 @@ impl<E: Into<DaemonError>> From<E> for Exit {
             }
             // The space may be back already, and otherwise the next start waits for it.
             DaemonError::Server(error) if error.is_disk_full() => Self::Restart,
+            DaemonError::Server(error @ ServerError::Rebuilding(_)) => {
+                tracing::warn!("{error}");
+                Self::Restart
+            }
             error => Self::Failed(error),
         }
     }

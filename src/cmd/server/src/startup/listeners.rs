@@ -70,6 +70,7 @@ impl Startup {
         self.tasks.spawn("peer-discovery", discovery.clone().run());
 
         let dispatcher = Arc::new(Dispatcher {
+            cluster: self.identity.cluster.clone(),
             store: self.store.clone(),
             guest_store: self.guest_store.clone(),
             registry,

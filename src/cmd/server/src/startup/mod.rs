@@ -21,20 +21,21 @@ use futures::FutureExt;
 use guest_store::GuestStore;
 use raft::RaftStore;
 use secret_encryption::Encryption;
-use storage::{DataDir, StoreError};
-use tokio::sync::watch;
+use storage::StoreError;
+use tokio::sync::{SetOnce, watch};
 
 use self::{
     listeners::{Addresses, bind},
-    store::{Directories, check_reachable, load_or_create_identity, open_store},
+    store::{Directories, check_reachable, load_or_create_identity, open_or_rebuild_store},
 };
 use crate::{
-    Config, Network, NodeSetup, Server, ServerError,
+    Config, Network, NodeSetup, OnWaiting, Server, ServerError,
     failover::holder::{self, Holder},
     identity::Identity,
     image_registry, kubeconfig,
     network::{cluster_info, migration, record::Record},
     peers::{ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, Peers},
+    rebuild::{Rebuild, roster},
     stored_time::StoredTime,
 };
 
@@ -48,29 +49,36 @@ const TIME_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Cleanup {
     pub tasks: Tasks,
     /// The store, once it is open, and the lock on its directory.
-    store: OnceLock<(RaftStore, Arc<DataDir>)>,
-    guest_store: OnceLock<Arc<GuestStore>>,
+    store: OnceLock<(RaftStore, Arc<Rebuild>)>,
+    guest_store: SetOnce<Arc<GuestStore>>,
 }
 
 impl Cleanup {
-    /// Stops the tasks, then closes the stores.
-    pub async fn shut_down(&self) {
+    /// Resolves if a store fails or must be rebuilt. Start-up would otherwise wait for it indefinitely.
+    pub async fn store_failed(&self) -> ServerError {
+        let guest_store = self.guest_store.wait().await;
+        let Some((store, rebuild)) = self.store.get() else { return std::future::pending().await };
+        tokio::select! {
+            error = store.failed() => error.into(),
+            error = rebuild.watch(store, guest_store) => error,
+        }
+    }
+
+    /// Stops the tasks, then closes the stores. Returns the error to report for the start-up that `error` has ended.
+    pub async fn shut_down(&self, error: ServerError) -> ServerError {
         self.tasks.drain().await;
         if let Some(guest_store) = self.guest_store.get() {
             guest_store.close().await;
         }
-        if let Some((store, _)) = self.store.get() {
-            store.close().await;
-        }
+
+        let Some((store, rebuild)) = self.store.get() else { return error };
+        store.close().await;
+        rebuild.after_failure(error)
     }
 }
 
 /// Starts a server, and registers what it starts with `cleanup`. See [`Server::start_with_node`] for `on_waiting`.
-pub async fn run(
-    config: Config,
-    cleanup: &Cleanup,
-    on_waiting: Box<dyn FnOnce(NodeSetup) + Send>,
-) -> Result<Server, ServerError> {
+pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Result<Server, ServerError> {
     let plugins = Arc::new(auth_plugins::Plugins::load(&config.auth, ISSUER)?);
 
     // Bind first, so that nothing on disk is touched if another process has the port.
@@ -91,8 +99,7 @@ pub async fn run(
         .transpose()?;
 
     let dirs = Directories::open(&config)?;
-    let mut identity = load_or_create_identity(&config, &dirs, &addresses, new_network).await?;
-    identity.check_store(&dirs.store.database())?;
+    let identity = load_or_create_identity(&config, &dirs, &addresses, new_network).await?;
     let record = Record::read(&dirs.server);
     if let Some(record) = &record {
         config.network.adopt(record.network.clone())?;
@@ -100,13 +107,15 @@ pub async fn run(
     let stored_time = StoredTime::read(&dirs.server);
     server_time::start_server(identity.id, stored_time.lower_bound(SystemClock.now(), &dirs.store.database()));
     let pki = Pki::open(&dirs.pki, &config.clock, config.entropy.clone())?;
-    let peers = Arc::new(Peers::new(&pki, identity.id)?);
 
-    let store = open_store(&config, &dirs, &addresses, &identity, &peers).await?;
-    cleanup.store.get_or_init(|| (store.clone(), dirs.store.clone()));
+    let (store, peers, rebuild) =
+        open_or_rebuild_store(&config, &dirs, &addresses, &pki, identity, &on_waiting).await?;
+    cleanup.store.get_or_init(|| (store.clone(), rebuild.clone()));
+    let mut identity = rebuild.identity.clone();
     check_reachable(&store, &addresses, &identity)?;
     peers.follow(store.membership());
     identity.mark_store_opened(&dirs.server)?;
+    cleanup.tasks.spawn("roster", roster::keep_updated(dirs.server.clone(), identity.clone(), store.membership()));
     let key_peers = peers.connector(ENCRYPTION_ALPN);
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
     let rotation = Rotation::new(pki.clone(), store.clone(), peers.connector(KEYRING_ALPN));
@@ -129,7 +138,8 @@ pub async fn run(
         entropy: config.entropy.clone(),
         metrics: metrics.clone(),
     });
-    cleanup.guest_store.get_or_init(|| guest_store.clone());
+    // This is the only call.
+    let _ = cleanup.guest_store.set(guest_store.clone());
 
     // Raft peers share the port with API clients, so it is served before the API server exists.
     let startup = Startup {
@@ -138,6 +148,7 @@ pub async fn run(
         addresses,
         dirs,
         identity,
+        rebuild,
         pki,
         peers,
         rotation,
@@ -153,6 +164,12 @@ pub async fn run(
     let registry = startup.open_registry();
     let (api_tls, pending_api_tls) = watch::channel(None);
     let dispatcher = startup.accept_connections(listener, pending_api.clone(), pending_api_tls, registry.clone());
+
+    // A learner that has no log yet knows no members.
+    let needs_peers = startup.store.members().len() != 1;
+    if needs_peers && record.is_none() {
+        on_waiting(None);
+    }
     let record = match record {
         Some(record) => record,
         None => startup.recover_network().await?,
@@ -165,8 +182,8 @@ pub async fn run(
     api_tls.send_replace(Some(startup.api_tls(network, node_address)?));
 
     // During a migration, the node must not see Services and Nodes before they are renumbered.
-    if startup.store.members().len() > 1 && record.migrating_from.is_none() {
-        on_waiting(startup.node_setup(network));
+    if needs_peers && record.migrating_from.is_none() {
+        on_waiting(Some(startup.node_setup(network)));
     }
 
     startup.wait_for_leader().await;
@@ -177,7 +194,7 @@ pub async fn run(
     migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
     api_ready.send_replace(Some(image_registry::mount(&api, &registry, startup.config.compile_service.clone())));
     startup.tasks.spawn("registry", registry.run_maintenance());
-    startup.start_failover(&api, holder, is_new_cluster);
+    startup.start_failover(&api, network, holder, is_new_cluster);
 
     startup.serve_etcd_api(network).await?;
     let kubeconfig = startup.write_admin_kubeconfig()?;
@@ -194,6 +211,7 @@ struct Startup {
     addresses: Addresses,
     dirs: Directories,
     identity: Identity,
+    rebuild: Arc<Rebuild>,
     pki: Arc<Pki>,
     peers: Arc<Peers>,
     rotation: Arc<Rotation>,
@@ -275,7 +293,7 @@ impl Startup {
             kubeconfig,
             network,
             is_new_cluster,
-            _data_dir: self.dirs.store,
+            rebuild: self.rebuild,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use cluster_pki::Pki;
 use fs_utils::{data_dir, files};
 use raft::RaftStore;
 use storage::{DataDir, StoreError};
@@ -9,18 +10,22 @@ use tokio_util::context::TokioContext;
 
 use super::listeners::Addresses;
 use crate::{
-    Config, Network, ServerError,
+    Config, Network, OnWaiting, RebuildError, ServerError,
     identity::Identity,
     join::{self, JoinNetworkOptions},
+    kubeconfig,
     network::record::Record,
-    peers::Peers,
+    peers::{Peers, REBUILD_ALPN},
     reachability,
+    rebuild::{self, Rebuild, replace::Response, roster::Roster},
 };
 
 /// Disk space reserved for when the disk fills up. A small disk gets a smaller reserve.
 const BALLAST_BYTES: u64 = 64 << 20;
 /// Delay before a store that found no space is opened again. There is no notification of free space.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Delay before a store that awaits its rebuild is opened. It may fail again at once, which restarts the process.
+const DAMAGED_OPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// The server's directories under `--data-dir`.
 pub(super) struct Directories {
@@ -39,7 +44,10 @@ impl Directories {
             .map_err(|source| ServerError::DataDirAccess { path: config.data_dir.clone(), source })?;
         let store = Arc::new(DataDir::open(server.join("store"))?);
         backup::remove_incomplete_restore(&server);
-        Ok(Self { pki: server.join("pki"), server, store })
+
+        let pki = server.join("pki");
+        cluster_pki::spare::repair(&pki)?;
+        Ok(Self { server, pki, store })
     }
 }
 
@@ -50,7 +58,14 @@ pub(super) async fn load_or_create_identity(
     addresses: &Addresses,
     new_network: Option<Network>,
 ) -> Result<Identity, ServerError> {
-    if let Some(identity) = Identity::read(&dirs.server)? {
+    if let Some(identity) = Identity::read_or_recover(&dirs.server, &dirs.store.database())? {
+        // New CAs would cut this server off from the others.
+        let has_peers =
+            |roster: Roster| roster.cluster == identity.cluster && roster.others(identity.id).next().is_some();
+        if !dirs.pki.exists() && Roster::read(&dirs.server).is_some_and(has_peers) {
+            return Err(RebuildError::Credentials(dirs.pki.clone()).into());
+        }
+
         // The operator wants to join one cluster, so do not start a member of another.
         if config.join.as_ref().is_some_and(|join| join.targets_other_cluster(&dirs.pki, &*config.clock)) {
             return Err(ServerError::ForeignDataDir { path: config.data_dir.clone() });
@@ -74,6 +89,12 @@ pub(super) async fn load_or_create_identity(
             join::join(join, &request, &dirs.server, &dirs.pki).await
         }
         None => {
+            // The first server of several has no --join, but must not become a second, empty cluster.
+            let servers = kubeconfig::servers_in_file(&config.data_dir.join(data_dir::ADMIN_KUBECONFIG));
+            if servers.is_ok_and(|servers| servers.len() > 1) {
+                return Err(RebuildError::Credentials(dirs.server.join(data_dir::SERVER_IDENTITY)).into());
+            }
+
             // Written first, because an identity without a record is taken for that of an earlier release.
             if let Some(network) = new_network {
                 Record::from(network).write(&dirs.server)?;
@@ -85,19 +106,60 @@ pub(super) async fn load_or_create_identity(
     }
 }
 
-pub(super) async fn open_store(
+/// Opens the cluster's store. If it is damaged, waits until the peers have replaced this member, and opens an empty one
+/// under the new ID.
+pub(super) async fn open_or_rebuild_store(
+    config: &Config,
+    dirs: &Directories,
+    addresses: &Addresses,
+    pki: &Pki,
+    mut identity: Identity,
+    on_waiting: &OnWaiting,
+) -> Result<(RaftStore, Arc<Peers>, Arc<Rebuild>), ServerError> {
+    loop {
+        let peers = Arc::new(Peers::new(pki, identity.id)?);
+        let rebuild = Rebuild {
+            dir: dirs.server.clone(),
+            store_dir: dirs.store.clone(),
+            identity: identity.clone(),
+            server: addresses.member(config),
+            connect: peers.connector(REBUILD_ALPN),
+        };
+
+        // If the peers are unavailable, a store that still opens runs while `Rebuild::watch` repeats the request.
+        if let Some(cause) = rebuild.pending() {
+            on_waiting(None);
+            if let Response::Replaced { id } = rebuild.request_replacement().await {
+                identity = rebuild.start_over(id, &cause)?;
+                continue;
+            }
+            tokio::time::sleep(DAMAGED_OPEN_DELAY).await;
+        }
+
+        let cause = match open_store(config, dirs, addresses, &identity, &peers).await {
+            Ok(store) => return Ok((store, peers, Arc::new(rebuild))),
+            Err(error) => rebuild::damage(&error).ok_or(error)?,
+        };
+        on_waiting(None);
+        let id = rebuild.wait_for_replacement(&cause).await?;
+        identity = rebuild.start_over(id, &cause)?;
+    }
+}
+
+async fn open_store(
     config: &Config,
     dirs: &Directories,
     addresses: &Addresses,
     identity: &Identity,
     peers: &Arc<Peers>,
 ) -> Result<RaftStore, ServerError> {
+    identity.check_store(&dirs.store.database())?;
     let options = raft::Options {
         id: identity.id,
         cluster: identity.cluster.clone(),
         server: addresses.member(config),
         connect: peers.clone(),
-        bootstrap: identity.bootstrapped,
+        bootstrap: identity.bootstrapped && !identity.store_opened,
         promotes_learners: true,
         guard: raft::GuardOptions {
             quota_bytes: config.store_quota,
@@ -117,6 +179,11 @@ pub(super) async fn open_store(
                     tracing::error!(%error, "waiting for free space");
                 }
                 tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
+            }
+            // The database has lost all its content, but not its files.
+            Ok(store) if identity.bootstrapped && identity.store_opened && store.members().is_empty() => {
+                store.close().await;
+                return Err(ServerError::StoreLost { path: dirs.store.database(), id: identity.id });
             }
             opened => return Ok(opened?),
         }
