@@ -28,6 +28,8 @@ use crate::{
 
 /// The start of the line on stdout with which `coracle up` reports a completed start-up.
 pub const READY_MESSAGE: &str = "Coracle is up";
+/// The start of the line that `coracle up` prints if it runs its node without its server. The cause follows.
+pub const SERVER_FAILED_MESSAGE: &str = "Coracle runs without its server: ";
 const NODE_READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason that the local cluster is unusable.
@@ -37,7 +39,7 @@ pub enum LocalClusterError {
     /// Neither `XDG_DATA_HOME` nor `HOME` is an absolute path.
     #[error("failed to locate the local cluster: set HOME")]
     NoHome,
-    /// `coracle up` exited during start-up. `cause` is the last line of its log.
+    /// `coracle up` or its server exited during start-up, with the error `cause`.
     #[error(
         "failed to start a local cluster: {cause}\n\
          Its log is {log}. It takes the options of `coracle up` from the environment, such as CORACLE_LISTEN. To use \
@@ -126,13 +128,16 @@ impl LocalCluster {
         let ready = async {
             while let Ok(Some(line)) = lines.next_line().await {
                 if line.starts_with(READY_MESSAGE) {
-                    return Some(());
+                    return Some(Ok(()));
+                }
+                if let Some(cause) = line.strip_prefix(SERVER_FAILED_MESSAGE) {
+                    return Some(Err(cause.to_owned()));
                 }
             }
             None
         };
         tokio::select! {
-            Some(()) = ready => {}
+            Some(started) = ready => started.map_err(|cause| LocalClusterError::Exited { cause, log: log.clone() })?,
             _ = child.wait() => return Err(start_failure(&log)),
         }
 

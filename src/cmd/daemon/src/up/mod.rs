@@ -1,7 +1,7 @@
 //! `coracle up`: a server and a node in one process.
 //!
-//! The two run side by side. The node normally starts once the API is ready, but it does not wait for a quorum or for a
-//! store on a full disk, and then runs its Pods from the offline cache.
+//! The two run side by side. The node normally starts once the API is ready, but it does not wait for a quorum, for free
+//! space or for a damaged server, and then runs its Pods from the offline cache.
 
 mod node;
 mod server;
@@ -111,6 +111,13 @@ impl Up {
         let external_ips = self.agent.registration()?.external_ips;
         let host = Host { addresses: addresses.clone(), ..self.agent.host()? };
         let agent_dir = self.agent_dir();
+        // The node's name and claim are read before the node starts. A directory that is in use is reported then.
+        if ::agent::Identity::exists(&agent_dir)
+            && let Ok(locked) = ::agent::DataDir::open(&agent_dir)
+        {
+            ::agent::Identity::repair(&locked);
+        }
+
         let disk_budget = eviction.disk_budget();
         let compile_service = Some(crate::compile_service::new(&self.server.data_dir, Some(&agent_dir), disk_budget));
         let mut config = ::server::Config { disk_budget, compile_service, ..self.server.config(host)? };

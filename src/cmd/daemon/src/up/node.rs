@@ -76,7 +76,7 @@ impl<'a> Node<'a> {
                     break (recovered.unwrap_or_else(node_name::host_name), Some(serving.setup));
                 }
                 (State::WaitingForQuorum(setup), Some(name)) if has_run => break (name, Some(setup)),
-                (State::DiskFull, Some(name)) if has_run => break (name, None),
+                (State::Down, Some(name)) if has_run => break (name, None),
                 _ => {}
             }
             if states.changed().await.is_err() {
@@ -87,6 +87,7 @@ impl<'a> Node<'a> {
         self.progress.step("Starting the node");
         let mut config = in_process_config(&self.up.agent, &agent_dir, &name, setup.as_ref(), &self.addresses).await?;
         config.end_runtime = true;
+        config.server_virtual_ip = self.up.server.failover.virtual_ip;
         config.local_server = Some(local_server(states, name));
         Ok(config)
     }
@@ -99,6 +100,7 @@ impl Role for RunningNode<'_> {
         };
         serving.api.set_local_node(&self.name);
         wait_for_pod_statuses(&self.agent).await;
+        self.agent.set_ready();
 
         self.node.progress.done();
         print_line(&summary(&serving.url, &serving.kubeconfig));
