@@ -26,3 +26,4 @@ mod tls_backend;
 mod uninstall;
 mod upgrade;
 mod virtual_ip;
+mod virtual_ip_without_quorum;

@@ -25,12 +25,16 @@ fn virtual_ip_leaves_a_partitioned_paused_or_killed_server() {
         if members.contains("learner") { Err(members) } else { Ok(()) }
     });
 
-    // The host keeps its carrier, so only the loss of quorum ends its renewals.
+    // The host keeps its carrier and the IP, until it reaches the new leader.
     let partitioned = wait_for_holder(&lab, IPV4, None);
     let port = &lab.node(partitioned).name;
     lab.router.sh(&format!("ip link set dev {port} nomaster"));
-    let paused = wait_for_holder(&lab, IPV4, Some(partitioned));
+    lab.poll(|| {
+        let has_moved = holders(&lab, IPV4).into_iter().any(|holder| holder != partitioned);
+        if has_moved { request_api(&lab) } else { Err("the IP has not moved".to_owned()) }
+    });
     lab.router.sh(&format!("ip link set dev {port} master segment10"));
+    let paused = wait_for_holder(&lab, IPV4, None);
 
     lab.signal_node(paused, Signal::STOP);
     let killed = wait_for_holder(&lab, IPV4, Some(paused));
@@ -67,6 +71,19 @@ fn virtual_ip_serves_load_balancers_and_ingresses() {
         let connected = lab.client.enter(|| TcpStream::connect_timeout(&address(80), Duration::from_secs(1)));
         connected.map(drop).map_err(|error| error.to_string())
     });
+}
+
+#[test]
+fn reload_does_not_release_the_virtual_ip() {
+    let Some(lab) = Lab::up(1, &["--virtual-ip", IPV4]) else { return };
+    wait_for_holder(&lab, IPV4, None);
+    let count = |message: &str| fs::read_to_string(lab.log_path(0)).expect("read log").matches(message).count();
+    let terms = count("became the leader");
+
+    lab.signal_node(0, Signal::HUP);
+    lab.poll(|| if count("became the leader") > terms { Ok(()) } else { Err("the reload has not ended".to_owned()) });
+    wait_for_holder(&lab, IPV4, None);
+    assert_eq!(count("released the virtual IP"), 0, "{}", lab.last_logs());
 }
 
 #[test]
@@ -107,10 +124,14 @@ fn wait_for_holder(lab: &Lab, ip: &str, failed: Option<usize>) -> usize {
             &[holder] if Some(holder) != failed => holder,
             holders => return Err(format!("{ip} is on the servers {holders:?}")),
         };
-
-        let mut kubectl = lab.client.command(kubectl_path());
-        kubectl.env("HOME", lab.dir()).env("KUBECONFIG", lab.data(0).join("admin.kubeconfig"));
-        kubectl.args(["get", "--raw", "/api/v1/namespaces/default", "--request-timeout=5s"]);
-        try_run(&mut kubectl).map(|_| holder)
+        request_api(lab).map(|()| holder)
     })
+}
+
+/// Uses the admin kubeconfig on the client.
+pub(super) fn request_api(lab: &Lab) -> Result<(), String> {
+    let mut kubectl = lab.client.command(kubectl_path());
+    kubectl.env("HOME", lab.dir()).env("KUBECONFIG", lab.data(0).join("admin.kubeconfig"));
+    kubectl.args(["get", "--raw", "/api/v1/namespaces/default", "--request-timeout=5s"]);
+    try_run(&mut kubectl).map(drop)
 }

@@ -86,6 +86,8 @@ pub struct Config {
     pub lan_discovery: bool,
     /// Whether the node serves Services of type LoadBalancer.
     pub load_balancer: bool,
+    /// The `--virtual-ip` of the server in the same process. Without it, the node uses that of the cluster info.
+    pub server_virtual_ip: Option<IpAddr>,
     /// The options of the ingress proxy, or `None` if it is disabled.
     pub ingress: Option<IngressConfig>,
     /// Whether the node probes silent peers and avoids their endpoints.
@@ -144,6 +146,7 @@ pub struct Agent {
     /// `None` until all components have started.
     kubelet: Option<kubelet::Kubelet>,
     peers: Peers,
+    node_state: watch::Sender<network::virtual_ip::NodeState>,
     shutdown_grace_period: Duration,
     ends_runtime: bool,
     /// Makes the supervisor terminate the runtime when it stops.
@@ -181,6 +184,7 @@ impl Agent {
                 identity: config.identity.clone(),
                 kubelet: None,
                 peers: Peers::default(),
+                node_state: watch::Sender::default(),
                 shutdown_grace_period: config.shutdown_grace_period,
                 ends_runtime: config.end_runtime,
                 terminate_runtime: CancellationToken::new(),
@@ -193,6 +197,7 @@ impl Agent {
                 data_dir: config.data_dir.clone(),
             };
             let is_cold_start = network::host::lacks_kernel_datapath(config.network);
+            network::virtual_ip::start(&config, agent.node_state.subscribe(), &agent.tasks);
             let started = async {
                 tokio::select! {
                     claimed = agent.claim_node(claimant, config.lan_discovery) => claimed?,
@@ -320,6 +325,7 @@ impl Agent {
         let has_listed_pods = Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods()));
         let network_policy = network::policy::start(&network, config.dns_address, has_listed_pods.clone(), tasks);
 
+        let serves_ingress = if ingress.is_some() { network.serves_ingress.clone() } else { watch::channel(false).1 };
         let image_archive_dir = image_archive_dir(&config);
         let kubelet = kubelet::Config {
             options: kubelet::Options { image_archive_dir, ..config.kubelet },
@@ -351,7 +357,14 @@ impl Agent {
             entropy: config.entropy,
             metrics,
         };
-        Ok((kubelet::start(kubelet, tasks).await?, network.peers))
+        let kubelet = kubelet::start(kubelet, tasks).await?;
+        self.node_state.send_modify(|node| node.serves_ingress = Some(serves_ingress));
+        Ok((kubelet, network.peers))
+    }
+
+    /// Lets this host take the virtual IP from another one, if its server is the leader.
+    pub fn set_ready(&self) {
+        self.node_state.send_modify(|node| node.is_ready = true);
     }
 
     /// Waits until the Pods that stopped with the node are no longer shown as ready. See
@@ -373,6 +386,7 @@ impl Agent {
 
     /// Takes the Pods out of their Services and stops them gracefully. They restart with the next agent.
     pub async fn shut_down_pods(&self) {
+        self.node_state.send_replace(network::virtual_ip::NodeState::draining());
         let has_peers = self.peers.nodes().borrow().iter().count() > 1;
         if let Some(kubelet) = &self.kubelet {
             kubelet.shut_down_pods(self.shutdown_grace_period, has_peers).await;

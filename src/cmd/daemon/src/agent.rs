@@ -480,6 +480,7 @@ async fn config(
         shutdown_grace_period: options.shutdown_grace_period,
         end_runtime: false,
         local_server: None,
+        server_virtual_ip: None,
         resolv_conf: options.resolv_conf.clone(),
         clock: Arc::new(SystemClock),
         entropy: Arc::new(OsEntropy),

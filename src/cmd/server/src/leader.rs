@@ -23,7 +23,9 @@ use scheduler::SchedulerMetrics;
 use tokio::{net::lookup_host, sync::watch};
 
 use crate::{
-    Config, Network, is_loopback, loopback_client,
+    Config, Network,
+    failover::workloads::{self, Role},
+    is_loopback, loopback_client,
     network::{cluster_info, dns_service},
 };
 
@@ -57,21 +59,29 @@ pub async fn run(
         let term_tasks = tasks.child();
         let rotated = wait_for_rotation(&pki);
         let fenced = fenced_api(term);
+        let role = Role::of(&config, &network);
+        let virtual_ip =
+            workloads::virtual_ip(role, config.failover.virtual_ip, &store, loopback_client(&fenced)).await;
+        let awaits_server_node = role == Role::NoNode && config.failover.virtual_ip.is_some() && virtual_ip.is_none();
         fenced.spawn_event_expiry(&term_tasks);
         term_tasks.spawn("advertise", advertise(fenced.clone(), store.clone(), node_address));
-        term_tasks
-            .spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), network.clone(), pki.clone()));
+        let cluster_info =
+            publish_cluster_info(fenced.clone(), store.clone(), network.clone(), virtual_ip, pki.clone());
+        term_tasks.spawn("cluster-info", cluster_info);
         term_tasks.spawn("dns-service", create_dns_service(fenced.clone(), network.dns_ip()));
         let upgrades = upgrade::controller::run(loopback_client(&fenced), store.membership(), config.clock.clone());
         term_tasks.spawn("upgrade", upgrades);
 
         let register = || (WorkqueueMetrics::new(fenced.metrics()), SchedulerMetrics::new(fenced.metrics()));
         let metrics = metrics.get_or_insert_with(register).clone();
-        start_controllers(&fenced, &config, &network, &pki, metrics, &term_tasks).await;
+        start_controllers(&fenced, &config, &network, virtual_ip, &pki, metrics, &term_tasks).await;
         tokio::select! {
             // An error means that the store is closed.
             _ = leadership.wait_for(|now| *now != Some(term)) => tracing::info!(term, "no longer the leader"),
             () = rotated => tracing::info!(term, "restarting the leader's tasks to publish rotated certificates"),
+            () = workloads::wait_for_server_node(loopback_client(&fenced)), if awaits_server_node => {
+                tracing::info!(term, "restarting the leader's tasks to publish the virtual IP");
+            }
             () = stopping.cancelled() => {}
         }
         term_tasks.drain().await;
@@ -146,13 +156,20 @@ async fn wait_for_change(changes: &mut watch::Receiver<Vec<Member>>, failed: boo
 }
 
 /// Publishes the network settings, server URLs and keyring version in a ConfigMap that joining hosts may read.
-async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network, pki: Arc<Pki>) {
+async fn publish_cluster_info(
+    api: ApiServer,
+    store: RaftStore,
+    network: Network,
+    virtual_ip: Option<IpAddr>,
+    pki: Arc<Pki>,
+) {
     let mut changes = store.membership();
     let mut published = None;
     loop {
         let mut data = cluster_info::data(&network, &changes.borrow_and_update());
         data.insert("keyringVersion".to_owned(), pki.keyring().version().to_string());
         data.insert(api_client::node_liveness::METERED_LEASES_KEY.to_owned(), "true".to_owned());
+        data.extend(virtual_ip.map(|ip| (cluster_info::VIRTUAL_IP_KEY.to_owned(), ip.to_string())));
         let mut failed = false;
         if published.as_ref() != Some(&data) {
             match cluster_info::publish(&api, &data).await {
@@ -182,14 +199,11 @@ async fn start_controllers(
     api: &ApiServer,
     config: &Config,
     network: &Network,
+    virtual_ip: Option<IpAddr>,
     pki: &Arc<Pki>,
     (workqueues, scheduling): (WorkqueueMetrics, SchedulerMetrics),
     tasks: &Tasks,
 ) {
-    // Workloads are served by the holder's node, which in the userspace datapath listens only on its own IP.
-    let serves_workloads = config.runs_node && network.cluster.datapath() == Datapath::Kernel;
-    let virtual_ip = config.failover.virtual_ip.filter(|_| serves_workloads);
-
     let server = api.clone();
     let as_user = move |name: String, groups: Vec<String>| {
         kube::Client::new(server.client_for(UserInfo { name, groups, ..UserInfo::default() }), "default")

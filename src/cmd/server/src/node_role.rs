@@ -16,7 +16,7 @@ use kube::{
 };
 use serde_json::json;
 
-const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 
 /// Adds the label whenever the Node `name` exists without it.

@@ -13,12 +13,12 @@ use netlink_packet_route::{
 use nix::{errno::Errno, net::if_::if_nametoindex};
 use node_network::HostAddresses;
 
-use crate::{Error, LIFETIME_SECONDS};
+use crate::{Error, LIFETIME_SECONDS, Mac};
 
 #[derive(Debug)]
 pub struct Link {
     pub index: u32,
-    name: String,
+    pub name: String,
     netlink: Connection,
 }
 
@@ -44,7 +44,7 @@ impl Link {
     }
 
     /// Returns the current MAC. Fails if the interface has no carrier.
-    pub fn mac_if_up(&mut self) -> Result<[u8; 6], Error> {
+    pub fn mac_if_up(&mut self) -> Result<Mac, Error> {
         let mut request = LinkMessage::default();
         request.header.index = self.index;
         let responses = self.netlink.request([(RouteNetlinkMessage::GetLink(request), 0)]).map_err(io::Error::from)?;
@@ -91,7 +91,7 @@ impl Link {
     }
 }
 
-fn mac_of(link: &LinkMessage) -> Option<[u8; 6]> {
+fn mac_of(link: &LinkMessage) -> Option<Mac> {
     link.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Address(mac) => mac.as_slice().try_into().ok(),
         _ => None,

@@ -1,6 +1,10 @@
 //! Tests against the kernel, each in a network namespace of its own.
 
-use std::{process::Command, thread};
+use std::{
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
 
 use nix::{
     sched::{CloneFlags, unshare},
@@ -8,8 +12,10 @@ use nix::{
 };
 use node_network::HostAddresses;
 use test_support::require_root;
+use tokio::runtime::{Builder, Runtime};
 
 use super::*;
+use crate::link::Link;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const IPS: [&str; 2] = ["192.0.2.9", "fd00::9"];
@@ -40,21 +46,26 @@ fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-fn open(ip: &str) -> Result<VirtualIp, Error> {
-    VirtualIp::open(ip.parse().expect("an IP"))
+fn parse(ip: &str) -> IpAddr {
+    ip.parse().expect("an IP")
+}
+
+/// Returns a runtime whose threads are in the calling thread's network namespace.
+fn runtime() -> Runtime {
+    Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("start a runtime")
 }
 
 fn is_assigned(ip: &str) -> bool {
     !sh(&format!("ip address show to {ip}")).is_empty()
 }
 
-fn hold(ip: &str) -> VirtualIp {
-    let mut address = open(ip).expect("a spare IP");
+fn hold(ip: &str) -> Link {
+    let mut link = Link::find(parse(ip)).expect("a spare IP");
     eventually("the IP is assigned", || {
-        address.renew().expect("renew the IP");
+        link.replace_address(parse(ip)).expect("renew the IP");
         is_assigned(ip)
     });
-    address
+    link
 }
 
 #[test]
@@ -67,16 +78,14 @@ fn address_expires_without_renewal() {
 }
 
 #[test]
-fn address_is_removed_on_release_and_on_open() {
+fn leftover_is_not_the_hosts_own_address() {
     require_root!();
     enter_new_host();
 
     for ip in IPS {
-        hold(ip).release().expect("release the IP");
-        assert!(!is_assigned(ip));
-
-        let _crashed = hold(ip);
-        open(ip).expect("a leftover is not the host's own address");
+        let mut link = hold(ip);
+        check(parse(ip)).expect("a spare IP");
+        link.delete_address(parse(ip)).expect("release the IP");
         assert!(!is_assigned(ip));
     }
 }
@@ -94,7 +103,7 @@ fn address_is_neither_a_source_nor_a_host_address() {
 }
 
 #[test]
-fn announcement_updates_a_neighbours_cache() {
+fn candidate_announces_a_free_ip_and_yields_to_a_host_that_has_it() {
     require_root!();
     unshare(CloneFlags::CLONE_NEWNET).expect("create a network namespace");
     let neighbour = gettid();
@@ -104,27 +113,38 @@ fn announcement_updates_a_neighbours_cache() {
         enter_new_host();
         sh(&format!("ip link set dev peer netns {neighbour}"));
         on_neighbour("ip link set dev peer up; ip address add 192.0.2.2/24 dev peer");
+        let runtime = runtime();
+        let _context = runtime.enter();
 
-        for ip in IPS {
-            let mut address = open(ip).expect("a spare IP");
+        for (ip, flags) in IPS.into_iter().zip(["", "nodad"]) {
+            let candidate = Candidate::join(parse(ip));
+            on_neighbour(&format!("ip neighbour replace {ip} dev peer lladdr 02:00:00:00:00:02 nud stale"));
+            candidate.set_node(Some(Rank::Agent), true);
             eventually("the neighbour has the new MAC", || {
-                on_neighbour(&format!("ip neighbour replace {ip} dev peer lladdr 02:00:00:00:00:02 nud stale"));
-                address.renew().expect("renew the IP");
                 on_neighbour(&format!("ip neighbour show {ip}")).contains(MAC)
             });
+
+            on_neighbour(&format!("ip address add {ip} dev peer {flags}"));
+            eventually("the candidate yields", || !is_assigned(ip));
+
+            on_neighbour(&format!("ip address flush dev peer to {ip}"));
+            eventually("the candidate holds the IP again", || is_assigned(ip));
+
+            runtime.block_on(candidate.leave());
+            assert!(!is_assigned(ip));
         }
     });
     holder.join().expect("the holder's thread succeeds");
 }
 
 #[test]
-fn renewal_fails_without_a_carrier() {
+fn link_without_a_carrier_is_down() {
     require_root!();
     enter_new_host();
-    let mut address = hold(IPS[0]);
+    let mut link = hold(IPS[0]);
 
     sh("ip link set dev peer down");
-    assert!(matches!(address.renew(), Err(Error::LinkDown(_))));
+    assert!(matches!(link.mac_if_up(), Err(Error::LinkDown(_))));
 }
 
 #[test]
@@ -133,13 +153,13 @@ fn unusable_ips_are_rejected() {
     enter_new_host();
 
     for ip in ["198.51.100.1", "127.0.0.2", "0.0.0.0", "224.0.0.1", "fe80::9", "::ffff:192.0.2.9"] {
-        assert!(matches!(open(ip), Err(Error::NoSubnet)), "{ip}");
+        assert!(matches!(check(parse(ip)), Err(Error::NoSubnet)), "{ip}");
     }
     for ip in ["192.0.2.0", "192.0.2.255", "fd00::"] {
-        assert!(matches!(open(ip), Err(Error::Reserved(_))), "{ip}");
+        assert!(matches!(check(parse(ip)), Err(Error::Reserved(_))), "{ip}");
     }
     for ip in ["192.0.2.1", "fd00::1"] {
-        assert!(matches!(open(ip), Err(Error::HostAddress(_))), "{ip}");
+        assert!(matches!(check(parse(ip)), Err(Error::HostAddress(_))), "{ip}");
         assert!(is_assigned(ip));
     }
 }

@@ -13,6 +13,7 @@ mod service_cidrs;
 pub mod services;
 pub mod teardown;
 pub mod tunnel;
+pub mod virtual_ip;
 
 use std::{net::IpAddr, sync::Arc};
 

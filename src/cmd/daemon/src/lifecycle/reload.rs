@@ -89,5 +89,6 @@ pub async fn stop_accepting() {
     tracing::warn!("reloading");
     systemd::reloading();
     inherited::hand_over();
+    virtual_ip::keep_until_exec();
     sleep(FIRST_REQUEST_DELAY).await;
 }

@@ -16,10 +16,10 @@ const GRACE_PERIOD_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 #[derive(Debug, Args, Clone)]
 #[command(next_help_heading = heading::FAILOVER)]
 pub struct FailoverOptions {
-    /// Unused IP in the servers' subnet, on which one healthy server serves the API, Ingresses and LoadBalancer
+    /// Unused IP in the servers' subnet, on which one healthy host serves the API, Ingresses and LoadBalancer
     /// Services. Use the same value on all servers
     #[arg(long, env = "CORACLE_VIRTUAL_IP", value_name = "IP")]
-    virtual_ip: Option<IpAddr>,
+    pub virtual_ip: Option<IpAddr>,
     /// Detect failed nodes within seconds and start replacements for their stateless Pods. The value is stored for the
     /// whole cluster. Defaults to the stored value, and to true in a new cluster
     #[arg(long, env = "CORACLE_FAST_FAILOVER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]

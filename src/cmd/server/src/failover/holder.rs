@@ -1,23 +1,22 @@
-//! Holds the virtual IP while this server is the Raft leader.
+//! Claims the virtual IP while this server is the Raft leader.
 //!
-//! Each renewal directly follows a quorum's acknowledgement of a heartbeat. Renewals therefore stop when a partition
-//! begins, and they need no messages or disk writes of their own.
+//! Each confirmation of the claim directly follows a quorum's acknowledgement of a heartbeat. Confirmations therefore
+//! stop when a partition begins, and they need no messages or disk writes of their own. Without them, the nodes of the
+//! segment elect the holder; see [`virtual_ip`].
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
-use component_base::{Backoff, Tasks, blocking};
-use parking_lot::Mutex;
+use component_base::{Backoff, Tasks};
+use kube::Client;
 use raft::RaftStore;
 use tokio::time::{Instant, sleep};
-use virtual_ip::{Error, RENEW_INTERVAL, VirtualIp};
+use virtual_ip::{Candidate, Error, OVERLAP, RENEW_INTERVAL, Rank};
 
+use super::workloads::{self, Role};
 use crate::{Config, Network, ServerError};
 
 /// Limits leadership transfers while no server can hold the IP.
 const RESIGN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
-/// How long a former leader keeps serving the IP, so that there is no gap before its successor announces it. This is
-/// within the lifetime of the last renewal, so it does not prolong a conflict.
-const OVERLAP: Duration = Duration::from_millis(500);
 
 /// Transfers the leadership if possible, and returns once the clients of the `virtual_ip` have moved too.
 pub async fn resign(store: &RaftStore, virtual_ip: Option<IpAddr>) {
@@ -38,7 +37,7 @@ pub fn check_cidrs(config: &Config, network: &Network) -> Result<(), ServerError
 
 pub struct Holder {
     ip: IpAddr,
-    address: Arc<Mutex<VirtualIp>>,
+    candidate: Candidate,
     resign_backoff: Backoff,
     next_resignation: Instant,
 }
@@ -47,73 +46,65 @@ impl Holder {
     /// A server that `has_state` also starts without the IP's subnet, because its node may have to run while the
     /// network is down.
     pub fn open(ip: IpAddr, has_state: bool) -> Result<Self, ServerError> {
-        let address = match VirtualIp::open(ip) {
+        match virtual_ip::check(ip) {
             Err(error @ Error::NoSubnet) if has_state => {
                 tracing::warn!(%ip, %error, "this server cannot hold the virtual IP yet");
-                VirtualIp::new(ip)
             }
-            opened => opened.map_err(|source| ServerError::VirtualIp { ip, source })?,
-        };
-
-        let address = Arc::new(Mutex::new(address));
-        Ok(Self { ip, address, resign_backoff: RESIGN_BACKOFF, next_resignation: Instant::now() })
-    }
-
-    /// Runs until `tasks` stop, and then releases the IP.
-    pub async fn run(mut self, store: RaftStore, tasks: Tasks) {
-        let stopping = tasks.stopping();
-        while stopping.run_until_cancelled(store.wait_for_quorum_ack()).await.is_some() {
-            let held = self.hold(&store, &tasks).await;
-            if let Err(error) = self.call(VirtualIp::release).await {
-                tracing::warn!(ip = %self.ip, %error, "failed to release the virtual IP");
-            }
-
-            match held {
-                Ok(()) => tracing::info!(ip = %self.ip, "released the virtual IP"),
-                Err(error) => self.hand_over(&store, error).await,
-            }
+            checked => checked.map_err(|source| ServerError::VirtualIp { ip, source })?,
         }
+
+        let candidate = Candidate::join(ip);
+        Ok(Self { ip, candidate, resign_backoff: RESIGN_BACKOFF, next_resignation: Instant::now() })
     }
 
-    /// Renews the IP until the leadership ends or `tasks` stop. A renewal is never cancelled, or it could follow the
-    /// release.
-    async fn hold(&mut self, store: &RaftStore, tasks: &Tasks) -> Result<(), Error> {
-        let stopping = tasks.stopping();
-        let mut leadership = store.leadership();
-        self.call(VirtualIp::renew).await?;
-        self.resign_backoff.reset();
-        tracing::info!(ip = %self.ip, "acquired the virtual IP");
-
-        loop {
-            let confirmed = async {
-                sleep(RENEW_INTERVAL).await;
-                store.wait_for_quorum_ack().await;
-            };
-            tokio::select! {
-                () = confirmed => {}
-                _ = leadership.changed() => {
-                    stopping.run_until_cancelled(sleep(OVERLAP)).await;
-                    return Ok(());
+    /// Runs until `tasks` stop.
+    pub async fn run(mut self, role: Role, store: RaftStore, client: Client, tasks: Tasks) {
+        let claim = async {
+            match role {
+                Role::Node => self.claim(&store, rank_with_node).await,
+                Role::UserspaceDatapath => self.claim(&store, |_| Rank::Leader).await,
+                Role::NoNode => {
+                    if !workloads::has_server_node(client.clone()).await.unwrap_or(false) {
+                        tokio::select! {
+                            () = self.claim(&store, |_| Rank::Leader) => {}
+                            () = workloads::wait_for_server_node(client) => {}
+                        }
+                    }
+                    self.claim(&store, |_| Rank::Witness).await;
                 }
-                () = stopping.cancelled() => return Ok(()),
             }
-            self.call(VirtualIp::renew).await?;
+        };
+        tasks.stopping().run_until_cancelled(claim).await;
+        self.candidate.leave().await;
+    }
+
+    /// Never returns.
+    async fn claim(&mut self, store: &RaftStore, rank: fn(&Candidate) -> Rank) {
+        loop {
+            store.wait_for_quorum_ack().await;
+            let rank = rank(&self.candidate);
+            self.candidate.confirm_leadership(rank);
+
+            match self.candidate.fault() {
+                Some(fault) if rank == Rank::Leader => self.hand_over(store, fault).await,
+                Some(_) => {}
+                None => self.resign_backoff.reset(),
+            }
+            sleep(RENEW_INTERVAL).await;
         }
     }
 
     /// Lets another server try. Raft may use a different interface than the IP, and then does not notice the fault.
-    async fn hand_over(&mut self, store: &RaftStore, error: Error) {
+    async fn hand_over(&mut self, store: &RaftStore, error: String) {
         if Instant::now() >= self.next_resignation {
             tracing::warn!(ip = %self.ip, %error, "failed to hold the virtual IP; transferring leadership if possible");
             self.next_resignation = Instant::now() + self.resign_backoff.next_delay();
             store.resign().await;
         }
-        sleep(RENEW_INTERVAL).await;
     }
+}
 
-    /// Netlink requests wait for the RTNL lock, so they run off the async threads.
-    async fn call(&self, method: fn(&mut VirtualIp) -> Result<(), Error>) -> Result<(), Error> {
-        let address = self.address.clone();
-        blocking::run(move || method(&mut address.lock())).await
-    }
+/// A leader whose node is starting or stopping leaves the IP with any host that serves.
+fn rank_with_node(candidate: &Candidate) -> Rank {
+    if candidate.is_node_ready() { Rank::Leader } else { Rank::Reserve }
 }

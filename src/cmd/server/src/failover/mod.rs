@@ -1,6 +1,7 @@
 //! The settings for the failure of a server or a node.
 
 pub mod holder;
+pub mod workloads;
 
 use std::{net::IpAddr, time::Duration};
 
@@ -20,7 +21,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 /// The failover settings, which should be the same on all servers.
 #[derive(Clone, Copy, Default)]
 pub struct FailoverConfig {
-    /// The IP that the Raft leader holds.
+    /// The IP that one host of the servers' segment holds, normally the Raft leader.
     pub virtual_ip: Option<IpAddr>,
     /// Overwrites the cluster-wide setting. `None` keeps it, or enables fast failover in a new cluster.
     pub fast_failover: Option<bool>,

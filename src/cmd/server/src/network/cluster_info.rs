@@ -21,6 +21,8 @@ use crate::loopback_client;
 
 const NAMESPACE: &str = "kube-public";
 const NAME: &str = "coracle-cluster";
+/// The key of the virtual IP, which is present only if nodes serve on it.
+pub const VIRTUAL_IP_KEY: &str = "virtualIP";
 
 /// The ConfigMap's data.
 pub type Data = BTreeMap<String, String>;

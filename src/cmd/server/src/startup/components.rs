@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::Startup;
 use crate::{
     Config, Network, ServerError,
-    failover::{self, holder::Holder},
+    failover::{self, holder::Holder, workloads::Role},
     image_registry, leader, loopback_client,
     peers::REGISTRY_ALPN,
     snapshot::Scheduling,
@@ -50,9 +50,17 @@ impl Startup {
         Ok(())
     }
 
-    pub(super) fn start_failover(&self, api: &ApiServer, holder: Option<Holder>, is_new_cluster: bool) {
+    pub(super) fn start_failover(
+        &self,
+        api: &ApiServer,
+        network: &Network,
+        holder: Option<Holder>,
+        is_new_cluster: bool,
+    ) {
         if let Some(holder) = holder {
-            self.tasks.spawn_graceful("virtual-ip", holder.run(self.store.clone(), self.tasks.clone()));
+            let role = Role::of(&self.config, network);
+            let task = holder.run(role, self.store.clone(), loopback_client(api), self.tasks.clone());
+            self.tasks.spawn_graceful("virtual-ip", task);
         }
         if let Some(is_enabled) = self.config.failover.fast_failover.or(is_new_cluster.then_some(true)) {
             self.tasks.spawn("fast-failover", failover::set_fast_failover(loopback_client(api), is_enabled));

@@ -99,18 +99,20 @@ impl ClusterInfo {
     }
 
     /// Persists later changes, which take effect at the next start. Changed server addresses take effect immediately,
-    /// and a new version of the cluster's keys is sent to `keyring_version`.
+    /// and a new version of the cluster's keys is sent to `keyring_version`. Every update is sent to `virtual_ip`.
     pub(super) async fn follow(
         self,
         client: Client,
         path: &Path,
         known_servers: &Servers,
         keyring_version: watch::Sender<u64>,
+        virtual_ip: watch::Sender<Option<IpAddr>>,
     ) {
         let mut known = self;
         let mut updates = Self::watch(client);
         while let Some((cluster_info, map)) = updates.next().await {
             known_servers.set_advertised(servers_in(&map));
+            virtual_ip.send_replace(map.data.as_ref().and_then(|data| data.get("virtualIP")?.parse().ok()));
             if let Some(version) = map.data.as_ref().and_then(|data| data.get("keyringVersion")?.parse().ok()) {
                 keyring_version.send_if_modified(|known| std::mem::replace(known, version) != version);
             }

@@ -24,6 +24,7 @@ mod trust;
 use std::{
     convert::Infallible,
     io,
+    net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -188,6 +189,7 @@ pub struct Identity {
     client_certificate: Arc<ClientCertificate>,
     serving: Arc<ServingCertificate>,
     cluster_info: ClusterInfo,
+    virtual_ip: watch::Sender<Option<IpAddr>>,
     token: Option<JoinToken>,
     files: IdentityFiles,
     clock: SharedClock,
@@ -340,6 +342,7 @@ impl Identity {
             client_certificate,
             serving,
             cluster_info,
+            virtual_ip: watch::Sender::default(),
             token,
             files,
             clock,
@@ -401,6 +404,11 @@ impl Identity {
         &self.cluster_info
     }
 
+    /// Subscribes to the virtual IP on which nodes serve. Only a changed value has come from a server.
+    pub fn virtual_ip(&self) -> watch::Receiver<Option<IpAddr>> {
+        self.virtual_ip.subscribe()
+    }
+
     /// Rotates the certificates and tracks the server addresses until `tasks` stops. `node_client` sends the requests
     /// that depend on the Node.
     pub fn spawn_maintenance(self: Arc<Self>, node_client: kube::Client, tasks: &Tasks) {
@@ -411,7 +419,10 @@ impl Identity {
         let path = self.files.cluster_info();
         let servers = self.servers.clone();
         let (announce, announced) = watch::channel(0);
-        tasks.spawn("cluster-info", async move { cluster_info.follow(client, &path, &servers, announce).await });
+        let virtual_ip = self.virtual_ip.clone();
+        tasks.spawn("cluster-info", async move {
+            cluster_info.follow(client, &path, &servers, announce, virtual_ip).await;
+        });
         let identity = self.clone();
         tasks.spawn("trust", async move { identity.trust.follow(identity.client(), &identity.files, announced).await });
         tasks.spawn("rotation-status", rotation_status::report(self.clone(), node_client.clone()));

@@ -347,6 +347,7 @@ mod tests {
                 service_cidr_v6: None,
                 backend: None,
             },
+            virtual_ip: tokio::sync::watch::Sender::default(),
             token: None,
             files,
             clock,
