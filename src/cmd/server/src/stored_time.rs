@@ -7,7 +7,7 @@ use std::{
 };
 
 use component_base::{Clock, SystemClock, blocking, clock::EARLIEST_PLAUSIBLE_TIME};
-use fs_utils::state_files;
+use fs_utils::{files, state_files};
 use jiff::{SignedDuration, Timestamp};
 use raft::RaftStore;
 use serde::{Deserialize, Serialize};
@@ -48,8 +48,8 @@ impl StoredTime {
     /// The modification times in `database` cover the time since the last write of the file.
     pub fn lower_bound(&self, now: Timestamp, database: &Path) -> Timestamp {
         let Some(Period { last, .. }) = self.period.filter(|period| now < period.first) else { return now };
-        let files = fs::read_dir(database).into_iter().flatten().flatten();
-        let modified = files.filter_map(|file| Timestamp::try_from(file.metadata().ok()?.modified().ok()?).ok());
+        let entries = fs::read_dir(database).into_iter().flatten().flatten();
+        let modified = entries.filter_map(|file| Timestamp::try_from(file.metadata().ok()?.modified().ok()?).ok());
         let interval = SignedDuration::try_from(WRITE_INTERVAL).unwrap_or_default();
         modified.filter(|time| time.duration_since(last) <= interval).fold(last.max(now), Ord::max)
     }
@@ -67,7 +67,8 @@ impl StoredTime {
             let jump = SystemClock.jump();
             let period = self.extend(SystemClock.now());
             let path = self.path.clone();
-            if let Err(error) = blocking::run(move || state_files::write_json(&path, &period)).await {
+            let write = move || files::write_private(&path, &serde_json::to_vec(&period)?);
+            if let Err(error) = blocking::run(write).await {
                 tracing::warn!(%error, "failed to store the time");
             }
 

@@ -2,12 +2,16 @@
 //!
 //! ```text
 //!   NAME         the content, in its owner's format
-//!   NAME.copy    its CRC-32 as eight hex digits, a newline, and the content
+//!   NAME.copy    a line with the CRC-32 of the rest, a line with the inode and birth time of NAME, and the content
 //! ```
 //!
-//! The owner calls [`repair`] before it first reads `NAME`. A file that differs from its copy is not always damaged: an
-//! earlier release or an administrator may have replaced it, and a power cut may separate the two writes. So it is
-//! restored only if it is missing or invalid, ends in the middle of a line, or differs in one short run of bytes.
+//! The owner calls [`repair`] before it first reads `NAME`, which is restored if it is missing or invalid. So a file
+//! whose absence has a meaning should not be mirrored: an earlier release removes it and leaves the copy.
+//!
+//! A valid file that differs from its copy need not be damaged: an earlier release or an administrator may have changed
+//! it, and a power cut may separate the two writes. Every release replaces a file with a new inode, whereas damage keeps
+//! the inode. So a valid file is restored only if it has the recorded inode, and ends in the middle of a line or differs
+//! in one short run of bytes.
 
 use std::{
     fs, io,
@@ -61,15 +65,16 @@ pub fn is_damage(error: &io::Error) -> bool {
 
 fn try_repair(path: &Path, is_valid: &dyn Fn(&str) -> bool) -> io::Result<()> {
     let stored_copy = read(&copy_path(path))?;
-    let copy = stored_copy.as_deref().and_then(decode);
+    let (mirrored_id, copy) = stored_copy.as_deref().and_then(decode).unzip();
+    let is_same_file = mirrored_id == Some(file_id(path).as_bytes());
     let content = read(path)?;
-    if content.as_deref() == copy {
+    if content.as_deref() == copy && (is_same_file || copy.is_none()) {
         return Ok(());
     }
 
     let is_intact = |content: &&[u8]| {
         let is_text = !content.contains(&0) && str::from_utf8(content).is_ok_and(is_valid);
-        is_text && !copy.is_some_and(|copy| is_damaged_version(content, copy))
+        is_text && !copy.is_some_and(|copy| is_same_file && is_damaged_version(content, copy))
     };
     match (content.as_deref().filter(is_intact), copy) {
         (Some(content), _) => {
@@ -79,7 +84,7 @@ fn try_repair(path: &Path, is_valid: &dyn Fn(&str) -> bool) -> io::Result<()> {
             write_copy(path, content);
         }
         (None, Some(copy)) => {
-            files::write_private(path, copy)?;
+            write(path, copy)?;
             let cause = if content.is_some() { "it is corrupt" } else { "it is missing" };
             repairs::record(path, cause, "restored it from its copy");
         }
@@ -110,16 +115,35 @@ fn is_damaged_version(content: &[u8], original: &[u8]) -> bool {
 
 fn write_copy(path: &Path, content: &[u8]) {
     let copy = copy_path(path);
-    if let Err(error) = files::write_private(&copy, &[header(content).as_bytes(), content].concat()) {
+    let body = [file_id(path).as_bytes(), b"\n", content].concat();
+    if let Err(error) = files::write_private(&copy, &[header(&body).as_bytes(), body.as_slice()].concat()) {
         tracing::warn!(%error, path = %copy.display(), "failed to write the copy of a file");
         // An outdated copy must not be restored.
         let _ = fs::remove_file(&copy);
     }
 }
 
-fn decode(copy: &[u8]) -> Option<&[u8]> {
-    let (found, content) = copy.split_at_checked(header(b"").len())?;
-    (found == header(content).as_bytes()).then_some(content)
+/// Returns the [`file_id`] and the content.
+fn decode(copy: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (found, body) = copy.split_at_checked(header(b"").len())?;
+    let newline = body.iter().position(|&byte| byte == b'\n')?;
+    (found == header(body).as_bytes()).then_some((&body[..newline], &body[newline + 1..]))
+}
+
+/// Changes when the file is replaced. The birth time is needed because ext4 reuses an inode number at once.
+#[cfg(target_os = "linux")]
+fn file_id(path: &Path) -> String {
+    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+    statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::BTIME)
+        .map(|data| format!("{} {}.{:09}", data.stx_ino, data.stx_btime.tv_sec, data.stx_btime.tv_nsec))
+        .unwrap_or_default()
+}
+
+/// Nodes run only on Linux.
+#[cfg(not(target_os = "linux"))]
+fn file_id(_path: &Path) -> String {
+    String::new()
 }
 
 fn header(content: &[u8]) -> String {
@@ -137,7 +161,17 @@ mod tests {
     use super::*;
 
     const CONTENT: &str = "123456789";
-    const COPY: &str = "cbf43926\n123456789";
+
+    #[test]
+    fn stored_copy_is_restored() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("name");
+        fs::write(copy_path(&path), "a89fbc84\n12 1767323045.000000006\n123456789").unwrap();
+
+        repair(&path, |_| true);
+
+        assert_eq!(fs::read_to_string(&path).unwrap(), CONTENT);
+    }
 
     #[test]
     fn any_damage_to_the_file_or_its_copy_is_repaired() {
@@ -147,17 +181,19 @@ mod tests {
         let assert_repaired = || {
             repair(&path, |_| true);
             assert_eq!(fs::read_to_string(&path).unwrap(), CONTENT);
-            assert_eq!(fs::read_to_string(copy_path(&path)).unwrap(), COPY);
+            let copy = fs::read(copy_path(&path)).unwrap();
+            assert_eq!(decode(&copy), Some((file_id(&path).as_bytes(), CONTENT.as_bytes())));
         };
 
-        for (file, intact) in [(path.clone(), CONTENT.as_bytes()), (copy_path(&path), COPY.as_bytes())] {
+        for file in [path.clone(), copy_path(&path)] {
+            let intact = fs::read(&file).unwrap();
             fs::remove_file(&file).unwrap();
             assert_repaired();
             for offset in 0..intact.len() {
                 fs::write(&file, &intact[..offset]).unwrap();
                 assert_repaired();
 
-                let mut flipped = intact.to_vec();
+                let mut flipped = intact.clone();
                 flipped[offset] ^= 1 << (offset % 8);
                 fs::write(&file, flipped).unwrap();
                 assert_repaired();
@@ -166,17 +202,21 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn file_that_an_earlier_release_replaced_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("name");
-        write(&path, b"first line\nsecond line\n").unwrap();
+        write(&path, b"10.42.1.0/24,fd00::/64").unwrap();
 
-        for replacement in ["first line\n", CONTENT] {
+        for replacement in ["10.42.3.0/24,fd00::/64", "10.42.3.0/24"] {
             files::write_private(&path, replacement.as_bytes()).unwrap();
             repair(&path, |_| true);
             assert_eq!(fs::read_to_string(&path).unwrap(), replacement);
         }
-        assert_eq!(fs::read_to_string(copy_path(&path)).unwrap(), COPY);
+
+        fs::write(&path, "10.42.2.0/24").unwrap();
+        repair(&path, |_| true);
+        assert_eq!(fs::read_to_string(&path).unwrap(), "10.42.3.0/24", "the copy is up to date");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! no secrets.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -45,13 +45,14 @@ impl Record {
     /// Reads all records. An unreadable one is reported, and its volume is left as it is.
     pub fn load_all(root: &Path) -> Vec<Self> {
         let read = |path: &Path| -> io::Result<Self> { Ok(serde_json::from_slice(&fs::read(path)?)?) };
-        let has_extension = |path: &Path, wanted: &str| path.extension().is_some_and(|extension| extension == wanted);
-        let entries = fs::read_dir(root.join(RECORDS_DIR)).into_iter().flatten().flatten().map(|entry| entry.path());
-        // A record whose file is missing is found by its copy.
-        let paths = entries.map(|path| if has_extension(&path, "copy") { path.with_extension("") } else { path });
+        let entries = fs::read_dir(root.join(RECORDS_DIR)).into_iter().flatten().flatten();
+        // Repairs change the directory, so it is listed first.
+        let mut paths = Vec::from_iter(entries.map(|entry| entry.path()));
+        // A copy without its record is ignored: an earlier release leaves one when it unmounts the volume.
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
 
         let mut records = Vec::new();
-        for path in BTreeSet::from_iter(paths.filter(|path| has_extension(path, "json"))) {
+        for path in paths {
             mirror::repair(&path, |text| serde_json::from_str::<Self>(text).is_ok());
             match read(&path) {
                 Ok(record) => records.push(record),
@@ -109,5 +110,16 @@ mod tests {
             assert_eq!(serde_json::json!(Record::load_all(root.path())), serde_json::json!([expected]));
             record.delete(root.path()).await.expect("delete succeeds");
         }
+    }
+
+    #[tokio::test]
+    async fn record_that_an_earlier_release_deleted_is_not_restored() {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let record: Record = serde_json::from_str(SAMPLES[0]).expect("a record");
+        record.save(root.path()).await.expect("save succeeds");
+
+        fs::remove_file(record.path(root.path())).expect("removal succeeds");
+
+        assert!(Record::load_all(root.path()).is_empty());
     }
 }

@@ -277,7 +277,10 @@ impl Identity {
         let path = IdentityFiles::of(data_dir).rejected_name();
         match name {
             Some(name) if Self::was_rejected(data_dir, name) => Ok(()),
-            Some(name) => state_files::write(&path, name.as_bytes()),
+            // It has no copy, which would outlive its removal by an earlier release.
+            Some(name) => {
+                fs_utils::files::write_private(&path, name.as_bytes()).map_err(|source| FileError::Io { path, source })
+            }
             None => state_files::remove(&path),
         }
     }

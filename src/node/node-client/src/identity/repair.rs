@@ -25,7 +25,6 @@ impl Identity {
 
         let subject = || CertifiedKeyPair::read(&files.client()).ok()??.node_name();
         repair(&files.name(), |text| subject().map_or(!text.trim().is_empty(), |name| name == text.trim()));
-        repair(&files.rejected_name(), |text| !text.is_empty());
         repair(&files.cluster_info(), is_json::<ClusterInfo>);
         repair(&files.former_cas(), |_| true);
     }
