@@ -55,22 +55,33 @@ impl Store {
     /// Whether one of an image's [`trees`] exists and is intact.
     pub(super) fn has_tree(&self, tree: &str) -> bool {
         let path = self.config.root.join(tree);
-        self.check(&path, || {
-            let expected = self.index.lock().checksums.get(tree).copied();
-            let actual = TreeChecksum::of(&path)?;
-            let is_intact = expected.is_none_or(|expected| expected.matches(actual));
-
-            // Earlier releases stored no checksums, and a damaged tree gets a new one when it is unpacked again.
-            let changed = match expected {
-                None => self.change(|index| index.checksums.insert(tree.to_owned(), actual)),
-                Some(_) if is_intact => return Ok(true),
-                Some(_) => self.change(|index| index.checksums.remove(tree)),
-            };
+        let expected = || self.index.lock().checksums.get(tree).copied();
+        let update = |checksum: Option<TreeChecksum>| {
+            let changed = self.change(|index| match checksum {
+                Some(checksum) => index.checksums.insert(tree.to_owned(), checksum),
+                None => index.checksums.remove(tree),
+            });
             if let Err(error) = changed {
                 tracing::warn!(%error, tree, "failed to update the checksum of unpacked files");
             }
-            Ok(is_intact)
-        })
+        };
+
+        let is_intact = self.check(&path, || {
+            let actual = TreeChecksum::of(&path)?;
+            let Some(expected) = expected() else {
+                // Earlier releases stored no checksums.
+                update(Some(actual));
+                return Ok(true);
+            };
+            Ok(expected.matches(actual))
+        });
+
+        // The tree gets a new checksum when it is unpacked again. The old one stays as long as the damaged tree does,
+        // which would otherwise pass the next check.
+        if !is_intact && !path.exists() && expected().is_some() {
+            update(None);
+        }
+        is_intact
     }
 
     /// Adds an image to the index, with the checksums of the trees that were unpacked for it.
