@@ -23,10 +23,12 @@ use crate::{
     poll::{TIMEOUT, poll},
 };
 
-const MANUAL: &str = include_str!("../../../docs/operate/damaged-files.md");
 /// The index of the host whose files are damaged.
 const HOST: usize = 1;
 const CONTENT: &str = "intact";
+/// The Pod of a sweep that has its key-value store in an SQLite file on a local volume.
+const STORE_POD: &str = "store";
+const VOLUMES: &str = "agent/volumes/";
 /// How often a host may exit and be started again, as its service manager would do.
 const RESTARTS_MAX: usize = 2;
 /// Damage to these files must appear in a repair log. Others are rewritten at every start, or read only when needed.
@@ -73,6 +75,8 @@ fn sweep_of_one_of_three_servers() {
 struct Site {
     lab: Lab,
     process: Option<Process>,
+    /// Nothing repairs a volume, so [`STORE_POD`] may fail from then on.
+    has_damaged_volume: bool,
 }
 
 impl Site {
@@ -95,7 +99,7 @@ impl Site {
             lab.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}));
         }
 
-        let mut site = Self { lab, process: None };
+        let mut site = Self { lab, process: None, has_damaged_volume: false };
         site.lab.poll(|| site.check_service(&[]));
         site.lab.power_off(HOST);
         if servers == 1 {
@@ -104,11 +108,32 @@ impl Site {
         Some(site)
     }
 
-    fn sweep(self) {
+    fn add_store_pod(&mut self) {
+        let wasm = guest("probe-keyvalue.wasm");
+        self.lab.coracle(0, &["image", "push", wasm.to_str().expect("valid path"), "probe-keyvalue:v1"]);
+        self.lab.apply(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}}}));
+        self.lab.apply(&json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": STORE_POD, "annotations": {"coracle.dev/key-value": "file:/data"}},
+            "spec": {
+                "nodeSelector": {"kubernetes.io/hostname": self.lab.node(HOST).name},
+                "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+                "containers": [{"name": "c", "image": "registry.coracle.internal/probe-keyvalue:v1",
+                    "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
+        }}));
+
+        self.boot().expect("the Pod starts");
+        assert!(self.files().keys().any(|pattern| pattern.starts_with(VOLUMES) && pattern.ends_with("key-value.db")));
+    }
+
+    fn sweep(mut self) {
+        self.add_store_pod();
+
         let wanted = env::var("CORACLE_SWEEP_PATHS").unwrap_or_default();
         let patterns = self.files().into_keys().filter(|pattern| wanted.split(',').any(|part| pattern.contains(part)));
         let damages = [Damage::FlipBit, Damage::Truncate, Damage::Empty, Damage::Delete];
-        let rounds = Vec::from_iter(patterns.flat_map(|pattern| damages.map(|damage| (pattern.clone(), damage))));
+        let mut rounds = Vec::from_iter(patterns.flat_map(|pattern| damages.map(|damage| (pattern.clone(), damage))));
+        rounds.sort_by_key(|(pattern, _)| pattern.starts_with(VOLUMES));
         self.run(&rounds);
     }
 
@@ -133,6 +158,7 @@ impl Site {
                 continue;
             }
 
+            self.has_damaged_volume |= pattern.starts_with(VOLUMES);
             let Err(error) = self.boot() else {
                 let must_record = RECORDED.iter().any(|part| pattern.contains(part)) && !pattern.ends_with(".copy");
                 if must_record && self.repair_logs() == repairs {
@@ -140,9 +166,7 @@ impl Site {
                 }
                 continue;
             };
-            if !recovery_command(pattern).is_some_and(|command| error.contains(command)) {
-                failures.push(format!("{pattern}, {damage:?}: {error}"));
-            }
+            failures.push(format!("{pattern}, {damage:?}: {error}"));
 
             // The directory is missing if the host has set it aside.
             let _ = fs::write(&path, original);
@@ -185,12 +209,18 @@ impl Site {
     fn check_service(&self, old_containers: &[Value]) -> Result<(), String> {
         let host = self.lab.node(HOST);
         for pod in items(&self.get(&["pods"])?) {
+            let is_store = pod["metadata"]["name"] == STORE_POD;
+            if is_store && self.has_damaged_volume {
+                continue;
+            }
+
             if !has_condition(pod, "Ready") || old_containers.contains(container_id(pod)) {
                 return Err(format!("a Pod has not started: {}", pod["status"]["containerStatuses"]));
             }
             let ip = pod["status"]["podIP"].as_str().and_then(|ip| ip.parse().ok()).ok_or("a Pod has no IP")?;
-            match host.enter(|| http::get(SocketAddr::new(ip, 8080), "/env/CONTENT")) {
-                Ok(response) if response.body == CONTENT => {}
+            let (path, expected) = if is_store { ("/keys", "") } else { ("/env/CONTENT", CONTENT) };
+            match host.enter(|| http::get(SocketAddr::new(ip, 8080), path)) {
+                Ok(response) if response.code == 200 && response.body == expected => {}
                 response => return Err(format!("Pod {} responds with {response:?}", pod["metadata"]["name"])),
             }
         }
@@ -295,16 +325,6 @@ fn pattern(path: &str) -> String {
         if word.bytes().any(|byte| byte.is_ascii_digit()) { part.replacen(word, "*", 1) } else { part.to_owned() }
     };
     path.split_inclusive(is_separator).map(mask).collect()
-}
-
-/// Returns the command that the manual names for a file whose damage stops any host.
-fn recovery_command(pattern: &str) -> Option<&'static str> {
-    MANUAL.lines().find_map(|line| {
-        let cells = Vec::from_iter(line.split('|').map(str::trim));
-        let ["", files, "Any", recovery, ""] = cells[..] else { return None };
-        let mut paths = files.split('`').skip(1).step_by(2);
-        paths.any(|path| pattern.contains(path)).then(|| recovery.split('`').nth(1))?
-    })
 }
 
 fn container_id(pod: &Value) -> &Value {
