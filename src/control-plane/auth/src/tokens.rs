@@ -121,8 +121,8 @@ pub enum TokenError {
         /// The audiences that the verifier accepts.
         expected: Vec<String>,
     },
-    /// The token has expired.
-    #[error("token has expired")]
+    /// The token has expired or is not valid yet.
+    #[error("token has expired or is not yet valid")]
     Time,
 }
 
@@ -291,8 +291,10 @@ impl TokenSigner {
         let set = self.keys.read().clone();
         let claims = set.verified.get_or_verify(token.as_bytes(), || self.verify_signature(token, &set.keys))?;
 
-        // `nbf` is always the time of issue, so one in the future only means that two servers' clocks differ.
-        if now.as_second() >= claims.exp {
+        // Servers whose clocks are a day apart still form a cluster, so they must accept each other's new tokens.
+        const NOT_BEFORE_LEEWAY_SECONDS: i64 = 24 * 3600;
+        let now = now.as_second();
+        if now >= claims.exp || now + NOT_BEFORE_LEEWAY_SECONDS < claims.nbf {
             return Err(TokenError::Time);
         }
         if !claims.aud.iter().any(|audience| audiences.contains(audience)) {
@@ -336,10 +338,11 @@ mod tests {
         let claims = open().verify(&token, &audiences, later(599)).expect("reloaded key verifies the token");
         assert_eq!(claims.sub, "system:serviceaccount:default:a");
 
-        signer.verify(&token, &audiences, later(-3600)).expect("a server whose clock is behind accepts the token");
+        signer.verify(&token, &audiences, later(-86_400)).expect("a server that is a day behind accepts the token");
 
         // These checks must also fail once the token is cached.
         signer.verify(&token, &audiences, now).expect("valid token");
+        assert!(matches!(signer.verify(&token, &audiences, later(-86_401)), Err(TokenError::Time)));
         assert!(matches!(signer.verify(&token, &audiences, later(600)), Err(TokenError::Time)));
         assert!(matches!(signer.verify(&token, &["other".into()], now), Err(TokenError::Audience { .. })));
         assert!(signer.verify(&format!("{token}x"), &audiences, now).is_err());
