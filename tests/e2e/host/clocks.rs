@@ -53,7 +53,8 @@ fn clock_steps_affect_neither_healthy_nodes_nor_the_detection_of_a_dead_one() {
     (0..2).for_each(|node| shift_clock(&lab, node, 0));
     lab.start(&["--node-monitor-grace-period=15s"]);
 
-    for (node, seconds) in [(1, HOUR), (1, -HOUR), (0, HOUR), (0, -3 * YEAR), (0, -HOUR)] {
+    let unset = DAY - SystemClock.now().as_second();
+    for (node, seconds) in [(1, HOUR), (1, -HOUR), (0, HOUR), (0, unset), (0, -HOUR)] {
         shift_clock(&lab, node, seconds);
         reconcile_nodes(&lab);
         assert_eq!(lab.kubectl(&["get", "nodes", "-o", READY]), "True True", "{seconds} s on node {node}");

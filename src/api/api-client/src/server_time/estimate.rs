@@ -5,12 +5,17 @@ use jiff::{SignedDuration, Timestamp};
 /// How far one unsynchronized server can move the others. Certificates are renewed with over 100 days left, so this
 /// expires none of them.
 const LEAD_MAX: SignedDuration = SignedDuration::from_hours(90 * 24);
+/// A server that has stepped less far ahead can still connect to the others. They do not follow it, because that would
+/// expire tokens everywhere, and the step may be undone.
+const STEP_LEAD_MIN: SignedDuration = SignedDuration::from_hours(12);
 
 /// A server's clock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Source {
     pub time: Timestamp,
     pub is_synchronized: bool,
+    /// Whether the clock has been set since the process started.
+    pub has_stepped: bool,
 }
 
 /// Returns the time for a host whose own clock, at `own`, is not synchronized. `servers` includes that host if it is one.
@@ -25,7 +30,11 @@ pub(super) fn estimate(own: Timestamp, servers: &[Source]) -> Timestamp {
     let base = times.get(times.len().saturating_sub(1) / 2).map_or(own, |median| own.max(*median));
 
     // After an outage, the only server with an RTC is ahead of all others, and it is right.
-    times.into_iter().filter(|time| time.duration_since(base) <= LEAD_MAX).fold(base, Ord::max)
+    let leading = servers.iter().filter(|server| {
+        let lead = server.time.duration_since(base);
+        lead <= LEAD_MAX && (!server.has_stepped || lead >= STEP_LEAD_MIN)
+    });
+    leading.map(|server| server.time).fold(base, Ord::max)
 }
 
 #[cfg(test)]
@@ -39,7 +48,7 @@ mod tests {
     }
 
     fn unsynchronized(days: &[i64]) -> Vec<Source> {
-        days.iter().map(|number| Source { time: day(*number), is_synchronized: false }).collect()
+        days.iter().map(|number| Source { time: day(*number), is_synchronized: false, has_stepped: false }).collect()
     }
 
     #[test]
@@ -58,9 +67,21 @@ mod tests {
     }
 
     #[test]
+    fn step_of_one_server_moves_the_others_only_if_it_would_disconnect_it() {
+        let in_an_hour = day(5000) + SignedDuration::from_hours(1);
+        for (time, has_stepped, expected) in
+            [(in_an_hour, false, in_an_hour), (in_an_hour, true, day(5000)), (day(5003), true, day(5003))]
+        {
+            let mut servers = unsynchronized(&[5000, 5000]);
+            servers.push(Source { time, is_synchronized: false, has_stepped });
+            assert_eq!(estimate(day(5000), &servers), expected);
+        }
+    }
+
+    #[test]
     fn synchronized_server_overrides_all_others() {
         let mut servers = unsynchronized(&[6000, 6000]);
-        servers.push(Source { time: day(5000), is_synchronized: true });
+        servers.push(Source { time: day(5000), is_synchronized: true, has_stepped: false });
         assert_eq!(estimate(day(0), &servers), day(5000));
         assert_eq!(estimate(day(6000), &servers), day(5000));
     }

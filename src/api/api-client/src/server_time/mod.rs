@@ -45,6 +45,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_BYTES_MAX: u64 = 1024;
 /// Limits the requests that invalid certificates cause.
 const SKEW_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
+/// The first delay after a jump. It grows, so a wrong time that is undone lasts about twice as long at most.
+const RECHECK_DELAY: Duration = Duration::from_secs(60);
 /// A smaller correction is ordinary drift, and is only logged.
 const REPAIR_MIN: SignedDuration = SignedDuration::from_hours(1);
 
@@ -57,6 +59,7 @@ struct Report {
     server: u64,
     time: Timestamp,
     synchronized: bool,
+    stepped: bool,
 }
 
 struct State {
@@ -71,7 +74,7 @@ struct State {
 
 impl State {
     fn new(reading: Reading) -> Self {
-        let own = Source { time: reading.system, is_synchronized: false };
+        let own = Source { time: reading.system, is_synchronized: false, has_stepped: false };
         Self { server: None, reading, own, reports: BTreeMap::new() }
     }
 
@@ -80,19 +83,21 @@ impl State {
         let advanced = |time: Timestamp, since| time.checked_add(reading.elapsed_since(since)).unwrap_or(time);
         let is_plausible = reading.system >= EARLIEST_PLAUSIBLE_TIME;
         let is_synchronized = is_synchronized && is_plausible;
-        let is_set = is_synchronized || is_plausible && reading.has_stepped_since(self.reading);
+        let has_stepped = is_plausible && reading.has_stepped_since(self.reading);
+        let is_set = is_synchronized || has_stepped;
         let was_ahead = self.own.time > self.reading.system;
 
         let continues = !is_set && (was_ahead || !is_plausible);
         let time = if continues { advanced(self.own.time, self.reading).max(reading.system) } else { reading.system };
-        self.own = Source { time, is_synchronized };
+        self.own = Source { time, is_synchronized, has_stepped: self.own.has_stepped || has_stepped };
         self.reading = reading;
         if is_synchronized {
             return time;
         }
 
         let reported = self.reports.values().map(|(report, received)| {
-            (report.server, Source { time: advanced(report.time, *received), is_synchronized: report.synchronized })
+            let time = advanced(report.time, *received);
+            (report.server, Source { time, is_synchronized: report.synchronized, has_stepped: report.stepped })
         });
         let servers: BTreeMap<_, _> = reported.chain(self.server.map(|id| (id, self.own))).collect();
         estimate(time, &servers.into_values().collect::<Vec<_>>())
@@ -117,8 +122,9 @@ pub fn start_server(id: u64, lower_bound: Timestamp) {
 pub async fn serve(mut stream: impl AsyncWrite + Unpin) -> io::Result<()> {
     let own = update();
     let server = STATE.lock().server.unwrap_or_default();
-    let report = serde_json::to_vec(&Report { server, time: own.time, synchronized: own.is_synchronized })?;
-    stream.write_all(&report).await?;
+    let report = Report { server, time: own.time, synchronized: own.is_synchronized, stepped: own.has_stepped };
+    let bytes = serde_json::to_vec(&report)?;
+    stream.write_all(&bytes).await?;
     stream.shutdown().await
 }
 
@@ -134,6 +140,7 @@ pub async fn follow(
 
     let mut retry_backoff = Backoff::new(Duration::from_secs(1), interval);
     let mut skew_backoff = SKEW_BACKOFF;
+    let mut recheck_backoff: Option<Backoff> = None;
     loop {
         let jump = SystemClock.jump();
         let addresses = servers();
@@ -145,10 +152,14 @@ pub async fn follow(
             retry_backoff.next_delay()
         };
 
+        let delay = recheck_backoff.as_mut().map_or(delay, |backoff| backoff.next_delay().min(delay));
         let pause = skew_backoff.next_delay();
         tokio::select! {
             () = sleep(delay) => skew_backoff.reset(),
-            () = jump => skew_backoff.reset(),
+            () = jump => {
+                skew_backoff.reset();
+                recheck_backoff = Some(Backoff::new(RECHECK_DELAY, interval));
+            }
             () = async { sleep(pause).await; correction::skew_suspected().await } => {}
         }
     }
@@ -234,6 +245,7 @@ mod tests {
         let mut state = booted_without_rtc(NOW);
         assert_eq!(state.advance(an_hour_later(&state, Timestamp::UNIX_EPOCH + HOUR), false), NOW + HOUR);
         assert_eq!(state.advance(an_hour_later(&state, NOW - HOUR * 9), false), NOW - HOUR * 9);
+        assert!(state.own.has_stepped);
     }
 
     #[test]
@@ -245,7 +257,7 @@ mod tests {
     #[test]
     fn time_of_a_peer_is_not_passed_on_and_does_not_move_a_synchronized_clock() {
         let mut state = booted_without_rtc(NOW);
-        let report = Report { server: 2, time: NOW + HOUR * 72, synchronized: false };
+        let report = Report { server: 2, time: NOW + HOUR * 72, synchronized: false, stepped: false };
         state.reports.insert("https://peer".parse().unwrap(), (report, state.reading));
 
         assert_eq!(state.advance(state.reading, false), NOW + HOUR * 72);

@@ -95,10 +95,14 @@ pub async fn skew_suspected() {
 pub fn is_synchronized() -> Option<bool> {
     const MAX_ERROR_MICROSECONDS: nix::libc::c_long = 16_000_000;
     // SAFETY: `timex` consists of integers, and the pointer is valid for the call. With `modes` of zero, it only reads.
-    unsafe {
+    let state = unsafe {
         let mut state: nix::libc::timex = std::mem::zeroed();
-        (nix::libc::adjtimex(&raw mut state) >= 0).then_some(state.maxerror < MAX_ERROR_MICROSECONDS)
-    }
+        (nix::libc::adjtimex(&raw mut state) >= 0).then_some(state)
+    }?;
+
+    // The status applies to the kernel's time, which is not the process's under a library such as libfaketime.
+    let difference = i128::from(state.time.tv_sec) - i128::from(system_time().as_second());
+    Some(state.maxerror < MAX_ERROR_MICROSECONDS && difference.abs() <= i128::from(TOLERANCE.as_secs()))
 }
 
 pub(super) fn now() -> Timestamp {
