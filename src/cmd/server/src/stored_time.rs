@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use component_base::{Clock, SystemClock, blocking, clock::EARLIEST_PLAUSIBLE_TIME};
+use component_base::{
+    Clock, SystemClock, blocking,
+    clock::{EARLIEST_PLAUSIBLE_TIME, correction},
+};
 use fs_utils::{files, state_files};
 use jiff::{SignedDuration, Timestamp};
 use raft::RaftStore;
@@ -15,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::network::cluster_info;
 
 const FILE: &str = "clock.json";
-const WRITE_INTERVAL: Duration = Duration::from_secs(600);
+/// How often a clock that is not synchronized is stored. Each write wears flash.
+const WRITE_INTERVAL: Duration = Duration::from_secs(4 * 3600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The period in which the server has been part of a quorum.
@@ -23,6 +27,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 struct Period {
     first: Timestamp,
     last: Timestamp,
+    /// Whether the clock was synchronized at `last`. The database's modification times are then right, and replace
+    /// further writes.
+    synchronized: bool,
 }
 
 /// A server's `clock.json`.
@@ -47,11 +54,13 @@ impl StoredTime {
     ///
     /// The modification times in `database` cover the time since the last write of the file.
     pub fn lower_bound(&self, now: Timestamp, database: &Path) -> Timestamp {
-        let Some(Period { last, .. }) = self.period.filter(|period| now < period.first) else { return now };
+        let Some(Period { last, synchronized, .. }) = self.period.filter(|period| now < period.first) else {
+            return now;
+        };
         let entries = fs::read_dir(database).into_iter().flatten().flatten();
         let modified = entries.filter_map(|file| Timestamp::try_from(file.metadata().ok()?.modified().ok()?).ok());
         let interval = SignedDuration::try_from(WRITE_INTERVAL).unwrap_or_default();
-        modified.filter(|time| time.duration_since(last) <= interval).fold(last.max(now), Ord::max)
+        modified.filter(|time| synchronized || time.duration_since(last) <= interval).fold(last.max(now), Ord::max)
     }
 
     /// Stores the time periodically, until the store closes. Each write follows a linearizable read, which a server
@@ -65,11 +74,13 @@ impl StoredTime {
             }
 
             let jump = SystemClock.jump();
-            let period = self.extend(SystemClock.now());
-            let path = self.path.clone();
-            let write = move || files::write_private(&path, &serde_json::to_vec(&period)?);
-            if let Err(error) = blocking::run(write).await {
-                tracing::warn!(%error, "failed to store the time");
+            if let Some(period) = self.extend(SystemClock.now(), correction::is_synchronized() == Some(true)) {
+                let path = self.path.clone();
+                let write = move || files::write_private(&path, &serde_json::to_vec(&period)?);
+                match blocking::run(write).await {
+                    Ok(()) => self.period = Some(period),
+                    Err(error) => tracing::warn!(%error, "failed to store the time"),
+                }
             }
 
             tokio::select! {
@@ -79,9 +90,14 @@ impl StoredTime {
         }
     }
 
-    fn extend(&mut self, now: Timestamp) -> Period {
+    /// Returns the period up to `now`, or `None` if the file needs no update.
+    fn extend(&self, now: Timestamp, synchronized: bool) -> Option<Period> {
+        if synchronized && self.period.is_some_and(|period| period.synchronized && period.last <= now) {
+            return None;
+        }
+
         let first = self.period.map_or(now, |period| period.first.min(now)).max(EARLIEST_PLAUSIBLE_TIME);
-        *self.period.insert(Period { first, last: now })
+        Some(Period { first, last: now, synchronized })
     }
 }
 
@@ -89,7 +105,7 @@ impl StoredTime {
 mod tests {
     use super::*;
 
-    const SAMPLE: &str = r#"{"first":"2026-03-01T00:00:00Z","last":"2026-06-01T00:00:00Z"}"#;
+    const SAMPLE: &str = r#"{"first":"2026-03-01T00:00:00Z","last":"2026-06-01T00:00:00Z","synchronized":false}"#;
 
     fn at(date: &str) -> Timestamp {
         format!("{date}T00:00:00Z").parse().unwrap()
@@ -109,8 +125,8 @@ mod tests {
         assert_eq!(stored.lower_bound(at("1970-01-01"), &database), at("2026-06-01"));
         assert_eq!(stored.lower_bound(at("2026-04-01"), &database), at("2026-04-01"));
 
-        stored.extend(at("2030-01-01"));
-        stored.extend(at("2026-07-01"));
+        stored.period = stored.extend(at("2030-01-01"), false);
+        stored.period = stored.extend(at("2026-07-01"), false);
         assert_eq!(stored.lower_bound(at("2026-02-01"), &database), at("2026-07-01"));
     }
 
@@ -122,6 +138,17 @@ mod tests {
             fs::File::create(dir.path().join(name)).unwrap().set_modified(time.into()).unwrap();
         }
         assert_eq!(stored.lower_bound(at("1970-01-01"), dir.path()), recent);
+    }
+
+    #[test]
+    fn synchronized_clock_is_stored_once_and_then_read_from_modification_times() {
+        let (dir, mut stored) = stored(SAMPLE);
+        stored.period = stored.extend(at("2026-07-01"), true);
+        assert!(stored.extend(at("2027-07-01"), true).is_none());
+        assert!(stored.extend(at("2027-07-01"), false).is_some());
+
+        fs::File::create(dir.path().join(FILE)).unwrap().set_modified(at("2027-07-01").into()).unwrap();
+        assert_eq!(stored.lower_bound(at("1970-01-01"), dir.path()), at("2027-07-01"));
     }
 
     #[test]
