@@ -95,7 +95,10 @@ impl Controller {
         }
 
         let requeue_after = |delay| self.queue.add_after(Work::Node(name.clone()), delay);
-        requeue_after(if is_held { released_at } else { given_up_at }.saturating_duration_since(now));
+        // Past the last deadline, a failed update of a Pod is retried with the queue's backoff.
+        if let Some(deadline) = [released_at, given_up_at].into_iter().find(|deadline| now < *deadline) {
+            requeue_after(deadline - now);
+        }
         replaced.retain(|pod| {
             let set = self.failover.replica_set(pod);
             let spec = set.as_ref().and_then(|set| set.spec.as_ref());
