@@ -19,8 +19,8 @@ pub const METERED_LEASES_KEY: &str = "meteredLeases";
 const RENEWAL_SLACK: Duration = Duration::from_secs(5);
 /// A kubelet creates its Lease right after it has registered.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The Node authorizer does not allow watching a Lease.
-const READ_INTERVAL: Duration = Duration::from_millis(250);
+/// The Node authorizer does not allow watching a Lease. A fixed number of reads bounds the traffic on a metered link.
+const READS_PER_RENEWAL: u32 = 40;
 
 /// How often a kubelet renews its Lease, and the duration that it states there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,7 +82,9 @@ pub fn is_down(node: &Node) -> bool {
 pub async fn wait_for_heartbeat(client: Client, name: &str) -> Result<bool, kube::Error> {
     let leases = Api::<Lease>::namespaced(client, LEASE_NAMESPACE);
     let first = leases.get_opt(name).await?;
-    let timeout = first.as_ref().map_or(CREATION_TIMEOUT, |lease| LeaseTiming::of(lease).interval + RENEWAL_SLACK);
+    let timing = first.as_ref().map_or(LeaseTiming::DEFAULT, LeaseTiming::of);
+    let timeout = if first.is_some() { timing.interval + RENEWAL_SLACK } else { CREATION_TIMEOUT };
+    let read_interval = timing.interval / READS_PER_RENEWAL;
     let renew_time = |lease: Option<Lease>| lease?.spec?.renew_time;
     let first = renew_time(first);
 
@@ -90,12 +92,48 @@ pub async fn wait_for_heartbeat(client: Client, name: &str) -> Result<bool, kube
     let mut observed = Duration::ZERO;
     while observed < timeout {
         let started = Instant::now();
-        sleep(READ_INTERVAL).await;
+        sleep(read_interval).await;
         let current = renew_time(leases.get_opt(name).await?);
         if current.is_some() && current != first {
             return Ok(true);
         }
-        observed += started.elapsed().min(READ_INTERVAL * 4);
+        observed += started.elapsed().min(read_interval * 4);
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        convert::Infallible,
+        future::ready,
+        sync::{
+            Arc,
+            atomic::{AtomicU32, Ordering},
+        },
+    };
+
+    use http::{Request, Response};
+    use kube::client::Body;
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn metered_lease_is_observed_for_a_whole_interval_with_few_reads() {
+        let reads = Arc::new(AtomicU32::new(0));
+        let counter = reads.clone();
+        let respond = move |_: Request<Body>| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            let lease = json!({"metadata": {}, "spec": {"leaseDurationSeconds": 300}});
+            ready(Ok::<_, Infallible>(Response::new(Body::from(lease.to_string().into_bytes()))))
+        };
+        let started = tokio::time::Instant::now();
+
+        let is_renewed = wait_for_heartbeat(Client::new(tower::service_fn(respond), "default"), "edge").await.unwrap();
+
+        assert!(!is_renewed);
+        assert!(started.elapsed() > LeaseTiming::METERED.interval);
+        assert!(reads.load(Ordering::Relaxed) < 50);
+    }
 }
