@@ -56,6 +56,21 @@ fn pods_start_without_an_address_and_are_served_on_the_one_that_arrives() {
 }
 
 #[test]
+fn node_leaves_the_address_of_a_bridge_when_its_uplink_gets_one() {
+    let Some(mut lab) = Lab::new(1) else { return };
+    lab.sets_listen_address = false;
+    lab.start(&[]);
+    lab.power_off(0);
+    lab.node(0).sh("ip -4 address flush dev eth0");
+    lab.node(0).sh("ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0");
+    lab.start_node(0);
+
+    lab.node(0).sh("ip address add 192.168.10.11/24 dev eth0; ip route replace default via 192.168.10.254");
+
+    wait_for_output(&lab, &["get", "node/n1", "-o", "jsonpath={.status.addresses[0].address}"], "192.168.10.11");
+}
+
+#[test]
 fn offline_node_serves_load_balancer_ports_on_its_new_address() {
     let Some(mut lab) = Lab::up(2, &[]) else { return };
     serve(&lab, 1);

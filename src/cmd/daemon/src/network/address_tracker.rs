@@ -66,7 +66,7 @@ impl AddressTracker {
     pub fn select(&self, source: IpSource) -> Option<IpAddr> {
         let host = read_host();
         let ip = source.candidates(&host).first().copied();
-        if matches!(source, IpSource::AnyIpv4)
+        if matches!(source, IpSource::AnyIpv4 | IpSource::RouteTo { any_ipv4: true, .. })
             && let Some(uplink) = uplink(ip, &host, &self.0.stored)
         {
             self.track(uplink);
@@ -199,8 +199,8 @@ fn listen_freely(address: SocketAddr) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Returns a selection for the interface of `ip`, which [`IpSource::AnyIpv4`] has yielded. While the interface of an
-/// earlier run has no address, it is for that one: `ip` may belong to a bridge or a modem that came up first.
+/// Returns a selection for the interface of `ip`, which [`IpSource::AnyIpv4`] may have yielded. While the interface of
+/// an earlier run has no address, it is for that one: `ip` may belong to a bridge or a modem that came up first.
 fn uplink(ip: Option<IpAddr>, host: &HostAddresses, stored: &Interfaces) -> Option<Selection> {
     let select = |interface: &String| {
         let source = IpSource::Configured { ip: ANY_IPV4, interface: interface.clone() };
@@ -276,10 +276,10 @@ mod tests {
     #[tokio::test]
     async fn missing_ip_can_be_bound_only_if_an_earlier_run_had_it() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(data_dir::INTERFACES), r#"{"192.0.2.1":"absent0"}"#).unwrap();
+        fs::write(dir.path().join(data_dir::INTERFACES), r#"{"203.0.113.201":"absent0"}"#).unwrap();
         let tracker = AddressTracker::open(dir.path());
 
-        for (address, is_bound) in [("192.0.2.1:0", true), ("192.0.2.2:0", false)] {
+        for (address, is_bound) in [("203.0.113.201:0", true), ("203.0.113.202:0", false)] {
             let address = tracker.configured_address("--listen", address.parse().unwrap());
             assert_eq!(net_utils::listen(address, "the API", "--listen").await.is_ok(), is_bound, "{address}");
         }
