@@ -33,6 +33,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 const OBSERVATION: Duration = Duration::from_secs(10);
 const NEW_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 150);
 const DAY_SECONDS: i64 = 86_400;
+/// A host's network namespace survives a power cut. A real host boots without Coracle's links and their addresses.
+const REMOVE_POD_NETWORK: &str = "echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding
+    for link in $(ip -brief link | grep -o '^coracle[^ @]*'); do ip link delete $link || ! ip link show $link; done";
 
 type Outcome = Result<Vec<Figure>, BenchError>;
 
@@ -125,7 +128,8 @@ impl Trial<'_> {
         self.in_data_dir("mount -o remount,abort ../ext4").await?;
         poll("a taint", async || {
             let node = self.get(&format!("/api/v1/nodes/{}", NAMES[self.follower])).await?;
-            Ok(node["spec"]["taints"][0].as_object().map(drop))
+            let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
+            Ok(taints.any(|taint| taint["key"] == "coracle.dev/readonly-filesystem").then_some(()))
         })
         .await?;
         Ok(vec![seconds("the node is tainted after".to_owned(), started.elapsed())])
@@ -138,6 +142,7 @@ impl Trial<'_> {
         let started = Instant::now();
         let isolation = self.site.isolate(self.follower);
         self.site.power_off(self.follower).await?;
+        self.in_data_dir(REMOVE_POD_NETWORK).await?;
         drop(isolation);
         let replaced = self.app.until_replaced(self.site, self.follower, started).await?;
         service.until_healthy(Instant::now(), 1).await?;
