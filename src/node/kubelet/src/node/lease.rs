@@ -48,6 +48,10 @@ pub(super) async fn renew_forever(context: Arc<Context>) {
     let mut reports = peer_report(&context.config);
     let mut timings = timing_updates(&context.config);
     let mut timing = LeaseTiming::DEFAULT;
+    if context.config.options.metered {
+        // A clone that stated the short duration would not wait for the original's next renewal.
+        timing.duration_seconds = LeaseTiming::METERED.duration_seconds;
+    }
     let mut backoff = RETRY_BACKOFF;
     // The annotation in the Lease, once it is known.
     let mut published = None;
