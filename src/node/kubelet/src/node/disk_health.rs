@@ -57,6 +57,18 @@ impl DiskHealth {
         self.fault.subscribe()
     }
 
+    /// Waits until writes fail, and returns the error.
+    pub async fn wait_for_fault(&self) -> String {
+        let mut changes = self.subscribe();
+        loop {
+            if let Some(fault) = self.fault() {
+                return fault;
+            }
+            // `self` holds the sender.
+            let _ = changes.changed().await;
+        }
+    }
+
     /// Requests a check that writes to the device.
     pub fn suspect(&self) {
         self.suspected.notify_one();

@@ -12,7 +12,7 @@ use kubelet_base::{
     pod::{PodExt, pod_directory},
 };
 use kubelet_plugins::{DeviceError, requests_devices};
-use kubelet_volumes::{MountError, PodVolumes, SubPathError, bind_subpaths, devices, mounts};
+use kubelet_volumes::{Deferral, MountError, PodVolumes, SubPathError, bind_subpaths, devices, mounts};
 use runtime_ipc::service_env::ServiceEnv;
 
 use super::{
@@ -223,13 +223,28 @@ async fn create(context: &Context, start: &StartRequest, container: &Container) 
             service_env::create_container(context, &start.sandbox.id, config, sandbox_config, &services).await;
         let needs_volumes = created.as_ref().is_err_and(|status| Reason::VolumesRequired.matches(status));
         match deferral.take().filter(|_| needs_volumes) {
-            Some(deferral) => Box::pin(deferral.write_with_retries(&context.volumes, pod)).await,
+            Some(deferral) => Box::pin(write_deferred_volumes(context, deferral, pod)).await?,
             None => break created,
         }
     };
     let id = created.map_err(|status| StartError::from_status(WaitingReason::CreateContainerError, &status))?;
     context.recorder.container(pod, &container.name, Severity::Normal, "Created", "Container created");
     Ok(ContainerId(id))
+}
+
+/// Retries until the volumes are written. A failed disk fails the start instead, so that the worker can evict the Pod.
+async fn write_deferred_volumes(context: &Context, deferral: &Deferral, pod: &Pod) -> Result<(), StartError> {
+    if context.volumes.write_deferred(pod).await.is_ok() {
+        return Ok(());
+    }
+
+    context.disk_health.suspect();
+    tokio::select! {
+        () = deferral.write_with_retries(&context.volumes, pod) => Ok(()),
+        fault = context.disk_health.wait_for_fault() => {
+            Err(StartError::new(WaitingReason::CreateContainerError, fault))
+        }
+    }
 }
 
 /// The state of a `StartContainer` call, which can outlive the Pod worker.
