@@ -60,8 +60,14 @@ impl Candidate {
         self.0.inputs.borrow().is_node_ready
     }
 
-    /// Gives the host `rank` for a second. Call this right after a quorum has acknowledged it as the leader.
-    pub fn confirm_leadership(&self, rank: Rank) {
+    /// Whether the node is ready and serves Ingresses.
+    pub fn is_node_serving(&self) -> bool {
+        let inputs = self.0.inputs.borrow();
+        inputs.is_node_ready && inputs.node > Some(Rank::Reserve)
+    }
+
+    /// Gives the host `rank` for a second. Call this only while its server is in contact with a quorum.
+    pub fn confirm(&self, rank: Rank) {
         self.0.inputs.send_modify(|inputs| inputs.confirmation = Some((rank, Instant::now())));
     }
 

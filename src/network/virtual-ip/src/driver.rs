@@ -30,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct Inputs {
     pub node: Option<Rank>,
     pub is_node_ready: bool,
-    /// The leader's rank, and the time of a quorum's latest acknowledgement.
+    /// The server's rank, and the time of its latest contact with a quorum.
     pub confirmation: Option<(Rank, Instant)>,
     pub is_reloading: bool,
 }

@@ -17,8 +17,14 @@ use crate::{
 };
 
 const NO_TAG: u8 = 0;
-const RANK_TAGS: [(Rank, u8); 5] =
-    [(Rank::Reserve, 0x10), (Rank::Agent, 0x20), (Rank::Witness, 0x30), (Rank::Server, 0x40), (Rank::Leader, 0x50)];
+const RANK_TAGS: [(Rank, u8); 6] = [
+    (Rank::Reserve, 0x10),
+    (Rank::Agent, 0x20),
+    (Rank::Witness, 0x30),
+    (Rank::Server, 0x40),
+    (Rank::Follower, 0x50),
+    (Rank::Leader, 0x60),
+];
 /// Distinguishes a heartbeat from a probe.
 const HOLDER_FLAG: u8 = 0x80;
 

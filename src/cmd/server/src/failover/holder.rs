@@ -1,4 +1,4 @@
-//! Claims the virtual IP while this server is the Raft leader.
+//! Claims the virtual IP while this server is the Raft leader, and offers to hold it while it is a follower.
 //!
 //! Each confirmation of the claim directly follows a quorum's acknowledgement of a heartbeat. Confirmations therefore
 //! stop when a partition begins, and they need no messages or disk writes of their own. Without them, the nodes of the
@@ -9,6 +9,7 @@ use std::{net::IpAddr, time::Duration};
 use component_base::{Backoff, Tasks};
 use kube::Client;
 use raft::RaftStore;
+use storage::Store;
 use tokio::time::{Instant, sleep};
 use virtual_ip::{Candidate, Error, OVERLAP, RENEW_INTERVAL, Rank};
 
@@ -81,9 +82,12 @@ impl Holder {
     /// Never returns.
     async fn claim(&mut self, store: &RaftStore, rank: fn(&Candidate) -> Rank) {
         loop {
-            store.wait_for_quorum_ack().await;
+            tokio::select! {
+                () = store.wait_for_quorum_ack() => {}
+                () = offer_follower(&self.candidate, store) => {}
+            }
             let rank = rank(&self.candidate);
-            self.candidate.confirm_leadership(rank);
+            self.candidate.confirm(rank);
 
             match self.candidate.fault() {
                 Some(fault) if rank == Rank::Leader => self.hand_over(store, fault).await,
@@ -101,6 +105,18 @@ impl Holder {
             self.next_resignation = Instant::now() + self.resign_backoff.next_delay();
             store.resign().await;
         }
+    }
+}
+
+/// Ranks a follower above the hosts without a working API, because the leader may be a witness or off the segment.
+/// Never returns.
+async fn offer_follower(candidate: &Candidate, store: &RaftStore) {
+    let leadership = store.leadership();
+    loop {
+        if leadership.borrow().is_none() && candidate.is_node_serving() && store.check_serving().is_ok() {
+            candidate.confirm(Rank::Follower);
+        }
+        sleep(RENEW_INTERVAL).await;
     }
 }
 

@@ -27,7 +27,7 @@ pub const RENEW_INTERVAL: Duration = Duration::from_millis(200);
 /// renewal.
 pub const OVERLAP: Duration = Duration::from_millis(500);
 
-/// How long a confirmation of the leadership counts.
+/// How long a confirmation of a server's rank counts.
 const LEASE_DURATION: Duration = Duration::from_secs(1);
 /// How long a holder keeps the IP for a process that reloads.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -61,15 +61,17 @@ pub enum Rank {
     Agent,
     /// A leader without a node, in a cluster whose other servers have one.
     Witness,
-    /// A node beside a server.
+    /// A node beside a server that cannot serve the API at present.
     Server,
+    /// A node beside a follower that serves the API.
+    Follower,
     /// The Raft leader.
     Leader,
 }
 
 impl Rank {
     /// Whether a host takes the IP from a working holder, which breaks its connections. A server's node leaves it with
-    /// an agent, because there is no API to gain until a leader claims the IP.
+    /// an agent, because there is no API to gain until that server has a leader.
     fn preempts(self, holder: Self) -> bool {
         self > holder && (self, holder) != (Self::Server, Self::Agent)
     }
@@ -101,7 +103,7 @@ pub struct Election {
     mac: Mac,
     state: State,
     node: Option<Rank>,
-    /// The leader's rank, and its expiry.
+    /// The server's rank, and its expiry.
     lease: Option<(Rank, Instant)>,
 }
 
@@ -145,9 +147,9 @@ impl Election {
         self.node = rank;
     }
 
-    /// Records that a quorum acknowledged this host as the leader at the time `at`.
+    /// Records that this host's server was in contact with a quorum at the time `at`.
     pub fn confirm_lease(&mut self, rank: Rank, at: Instant) {
-        // A new leader suggests that the holder has failed.
+        // A new leader or quorum suggests that the holder has failed.
         if let (None, State::Standby { probe_at }) = (self.lease, &mut self.state) {
             *probe_at = at;
         }
@@ -158,7 +160,7 @@ impl Election {
     pub fn receive(&mut self, message: Message, sender: Mac, now: Instant) -> Option<Action> {
         // One of two leaders is deposed. The other gets a confirmation within the overlap.
         if message == Message::Announcement(Rank::Leader) {
-            self.lease = None;
+            self.lease = self.lease.filter(|(rank, _)| *rank != Rank::Leader);
         }
 
         let rank = self.rank(now);
@@ -255,7 +257,7 @@ impl Election {
     fn rank(&self, now: Instant) -> Option<Rank> {
         let lease = self.lease.filter(|(_, expires_at)| now < *expires_at).map(|(rank, _)| rank);
         let has_grace = matches!(&self.state, State::Holding(tenure) if now < tenure.grace_ends_at);
-        self.node.max(lease).max(has_grace.then_some(Rank::Server))
+        self.node.max(lease).max(has_grace.then_some(Rank::Follower))
     }
 }
 

@@ -16,6 +16,8 @@ const CONFLICT_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 enum Kind {
     Up,
+    /// Its store is damaged, or its disk hangs.
+    UpWithoutServer,
     Agent,
     AgentWithoutIngress,
     Witness,
@@ -44,6 +46,7 @@ struct Segment {
     now: Instant,
     hosts: Vec<Host>,
     sides: u8,
+    /// A host without a server stands for a leader on another segment.
     leader: Option<usize>,
     elected_at: Instant,
     /// The sender, the receiver and the message.
@@ -60,7 +63,7 @@ fn mac(host: usize) -> Mac {
 fn start(kind: Kind, host: usize, now: Instant) -> Election {
     let mut election = Election::new(mac(host), now);
     election.set_node(match kind {
-        Kind::Up => Some(Rank::Server),
+        Kind::Up | Kind::UpWithoutServer => Some(Rank::Server),
         Kind::Agent => Some(Rank::Agent),
         Kind::AgentWithoutIngress => Some(Rank::Reserve),
         Kind::Witness | Kind::PreviousRelease => None,
@@ -146,7 +149,8 @@ impl Segment {
 
     fn poll(&mut self, index: usize) {
         let tenure = (self.now - self.elected_at).as_millis();
-        let is_confirmed = self.leader == Some(index) && tenure.is_multiple_of(200);
+        let has_contact = self.leader.is_some() && tenure.is_multiple_of(200);
+        let is_confirmed = has_contact && self.leader == Some(index);
         let host = &mut self.hosts[index];
 
         let actions = match host.kind {
@@ -159,6 +163,7 @@ impl Segment {
             kind => {
                 match kind {
                     Kind::Up if is_confirmed => host.election.confirm_lease(Rank::Leader, self.now),
+                    Kind::Up if has_contact => host.election.confirm_lease(Rank::Follower, self.now),
                     Kind::Witness if is_confirmed => host.election.confirm_lease(Rank::Witness, self.now),
                     _ => {}
                 }
@@ -198,7 +203,14 @@ impl Segment {
 }
 
 fn kind() -> impl Strategy<Value = Kind> {
-    select(vec![Kind::Up, Kind::Agent, Kind::AgentWithoutIngress, Kind::Witness, Kind::PreviousRelease])
+    select(vec![
+        Kind::Up,
+        Kind::UpWithoutServer,
+        Kind::Agent,
+        Kind::AgentWithoutIngress,
+        Kind::Witness,
+        Kind::PreviousRelease,
+    ])
 }
 
 fn fault() -> impl Strategy<Value = Fault> {
@@ -239,6 +251,9 @@ proptest! {
         let can_hold = |host: &Host| !host.is_paused && matches!(host.kind, Kind::Up | Kind::PreviousRelease);
         if let Some(leader) = segment.leader.filter(|leader| can_hold(&segment.hosts[*leader])) {
             prop_assert_eq!(holders[0], leader);
+        } else if segment.leader.is_some() {
+            let serves_api = |host: &Host| !host.is_paused && matches!(host.kind, Kind::Up);
+            prop_assert_eq!(serves_api(&segment.hosts[holders[0]]), segment.hosts.iter().any(serves_api));
         }
     }
 }
@@ -281,6 +296,22 @@ fn witness_leaves_the_ip_to_a_server_with_a_node() {
     segment.apply(Fault::Elect(Some(2)));
     assert!(segment.run(500).iter().all(|holders| !holders.contains(&2)));
     assert_eq!(segment.holders(), [0, 1]);
+}
+
+#[test]
+fn follower_takes_the_ip_from_a_host_without_the_api() {
+    for kind in [Kind::Agent, Kind::UpWithoutServer] {
+        let mut segment = Segment::new([Kind::Up, kind, Kind::Witness, Kind::AgentWithoutIngress]);
+        segment.apply(Fault::Pause(0));
+        segment.run(3000);
+        segment.apply(Fault::Continue(0));
+        segment.run(3000);
+        assert_eq!(segment.holders(), [1]);
+
+        segment.apply(Fault::Elect(Some(3)));
+        segment.run(1000);
+        assert_eq!(segment.holders(), [0]);
+    }
 }
 
 #[test]
