@@ -63,6 +63,11 @@ fn file_number(name: &str) -> Option<u64> {
     name.strip_suffix(".log")?.parse().ok()
 }
 
+/// Returns the length of a WAL or manifest file without an incomplete record at its end.
+pub(crate) fn complete_length(path: &Path) -> io::Result<u64> {
+    Ok(Contents::read(&mut File::open(path)?)?.end)
+}
+
 /// Checks the manifest and all WAL files of the database at `path`, and truncates the torn remains of unsynced writes.
 /// Everything that remains is durable.
 ///

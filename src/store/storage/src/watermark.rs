@@ -15,7 +15,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::StoreError;
+use fs_utils::files;
+
+use crate::{StoreError, wal};
 
 const FILE: &str = "SYNCED";
 
@@ -61,11 +63,24 @@ impl Watermark {
             return Err(StoreError::Corrupt { file: path.display().to_string(), message });
         }
 
-        // Recovery may now cut off a record that a full disk has left incomplete.
+        // Recovery cuts off a record that a full disk has left incomplete. That must not look like a loss afterwards.
+        let is_incomplete = wal::complete_length(&path).is_ok_and(|length| length < position.manifest_length);
         let position = Position { manifest_length: 0, ..position };
         let mut watermark = Self { dir: dir.to_owned(), position, file: None, manifest: None };
-        watermark.advance(0);
+        if is_incomplete {
+            watermark.lower_durably().map_err(|error| StoreError::from_io(&dir.join(FILE), &error))?;
+        }
         Ok(watermark)
+    }
+
+    /// Deletes the file if it cannot be overwritten, which needs free space on a copy-on-write file system.
+    fn lower_durably(&mut self) -> io::Result<()> {
+        if self.write().is_ok() && self.file.as_ref().is_some_and(|file| file.sync_data().is_ok()) {
+            return Ok(());
+        }
+        self.file = None;
+        fs::remove_file(self.dir.join(FILE))?;
+        files::sync_dir(&self.dir)
     }
 
     /// Checks the last sequence number that the database has recovered, and starts to follow its new manifest.
@@ -126,7 +141,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{open_database, wal};
+    use crate::open_database;
 
     /// Returns a closed database with one synced write in an SST file, and one in the WAL.
     fn populated() -> TempDir {
@@ -172,6 +187,22 @@ mod tests {
         shorten(&dir.path().join(fs::read_to_string(dir.path().join("CURRENT")).unwrap().trim()), 1);
         assert_corrupt_at_every_start(dir.path());
         assert_eq!(count_files(), before);
+    }
+
+    #[test]
+    fn incomplete_manifest_record_is_not_corruption_after_an_interrupted_recovery() {
+        let dir = populated();
+        let position = Position::decode(&fs::read(dir.path().join(FILE)).unwrap()).unwrap();
+        let manifest = manifest_path(dir.path(), position.manifest_number);
+        let content = [fs::read(&manifest).unwrap(), vec![1, 2, 3]].concat();
+        fs::write(&manifest, &content).unwrap();
+        fs::write(dir.path().join(FILE), Position { manifest_length: content.len() as u64, ..position }.encode())
+            .unwrap();
+
+        Watermark::check_manifest(dir.path()).unwrap();
+        wal::repair(dir.path()).unwrap();
+
+        open_database(dir.path(), &[]).unwrap();
     }
 
     #[test]
