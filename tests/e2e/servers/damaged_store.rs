@@ -1,6 +1,6 @@
 //! Servers whose store is damaged.
 
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, process::Command};
 
 use test_support::Process;
 
@@ -20,8 +20,14 @@ impl Servers {
         fs::write(logs.max().expect("a database has a WAL"), "").expect("empty file");
     }
 
-    /// Waits until these are the voters of both stores, and of every running server's `members.json`.
+    /// Waits until these are the voters of both stores.
     fn wait_for_voters(&self, ids: &[u64]) {
+        self.wait_for_roster(ids);
+        self.wait_for_guest_voters(ids);
+    }
+
+    /// Waits until these are the voters in every running server's `members.json`.
+    fn wait_for_roster(&self, ids: &[u64]) {
         for server in self.running() {
             self.poll(|| {
                 let text = fs::read_to_string(self.data(server).join("server/members.json")).unwrap_or_default();
@@ -32,7 +38,6 @@ impl Servers {
                 if voters.eq(ids.iter().copied()) { Ok(()) } else { Err(text) }
             });
         }
-        self.wait_for_guest_voters(ids);
     }
 
     fn wait_for_log(&self, server: usize, message: &str) {
@@ -70,6 +75,43 @@ fn damaged_server_is_rebuilt_once_the_others_have_a_quorum() {
 
     servers.assert_all_exist(&["kept".to_owned()]);
     servers.assert_guest_data("first");
+}
+
+#[test]
+fn follower_whose_store_was_rolled_back_is_rebuilt() {
+    let mut servers = Servers::form(3);
+    servers.wait_for_roster(&[1, 2, 3]);
+    let is_rebuilt_under_the_same_leader = |attempt: u32| {
+        let leader = servers.leader();
+        let follower = (leader + 1) % 3;
+        let store = servers.store(follower);
+        let copy = store.with_extension("copy");
+        servers.kill(follower);
+        assert!(Command::new("cp").arg("-a").arg(&store).arg(&copy).status().expect("run cp").success());
+
+        // The follower has to acknowledge this write, because the third server is down.
+        let third = (leader + 2) % 3;
+        servers.start(follower, None);
+        servers.kill(third);
+        servers.create(leader, &["configmap", &format!("kept-{attempt}")]);
+        servers.start(third, None);
+
+        servers.kill(follower);
+        fs::remove_dir_all(&store).expect("remove directory");
+        fs::rename(&copy, &store).expect("rename directory");
+        servers.processes[follower] = Some(Process::spawn(&mut servers.command(follower, None)));
+        servers.poll(|| {
+            let is_rebuilt = store.join("db.damaged").exists();
+            if is_rebuilt || servers.leader() != leader { Ok(is_rebuilt) } else { Err("no rebuild".to_owned()) }
+        })
+    };
+
+    // Only the leader that received the acknowledgement detects the loss, and a stalled host can cause an election.
+    assert!((0..3).any(is_rebuilt_under_the_same_leader));
+    servers.wait_for_members("the new member is a voter", |members| {
+        members.len() == 3 && members.iter().all(|member| member["voter"] == true)
+    });
+    servers.assert_all_exist(&["kept-0".to_owned()]);
 }
 
 #[test]

@@ -40,6 +40,10 @@ enum ReplicaError {
         FILE`, or `coracle member reset --force` to continue without the key-value and SQLite data"
     )]
     Damaged(String),
+    #[error(
+        "{0}. A quorum of other servers rebuilds it. If there is none, run `coracle member reset` on another server"
+    )]
+    LogLost(StoreError),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
@@ -73,9 +77,13 @@ pub(crate) async fn run(this: Arc<GuestStore>) {
         }
 
         let is_disk_full = matches!(error, ReplicaError::Store(StoreError::DiskFull(_)));
-        let is_damaged = matches!(error, ReplicaError::Damaged(_));
+        let is_damaged = matches!(error, ReplicaError::Damaged(_) | ReplicaError::LogLost(_));
         this.state.send_replace(State::Failed { cause: failure.clone(), is_disk_full, is_damaged });
         last_failure = failure;
+        // The replica's vote could elect a leader that lacks the lost entries.
+        if matches!(error, ReplicaError::LogLost(_)) {
+            return;
+        }
         if stopping.run_until_cancelled(backoff.wait()).await.is_none() {
             return;
         }
@@ -104,7 +112,7 @@ async fn open_and_serve(this: &GuestStore) -> Result<(), ReplicaError> {
         () = while_leader(&store, |_| membership::follow(&config.cluster_store, &store)) => Ok(()),
         () = while_leader(&store, |_| resign_while_out_of_service(&config.cluster_store, &store)) => Ok(()),
         error = store.failed() => Err(ReplicaError::of_replica(error)),
-        error = store.log_lost() => Err(ReplicaError::of_replica(error)),
+        error = store.log_lost() => Err(ReplicaError::LogLost(error)),
         () = stopping.cancelled() => Ok(()),
     };
 

@@ -82,6 +82,8 @@ pub enum RebuildError {
 struct Marker {
     id: u64,
     cause: String,
+    /// Whether the store opens, but has lost acknowledged entries. Its vote could elect a leader that lacks them.
+    log_lost: bool,
 }
 
 /// The damaged server's side of a rebuild.
@@ -99,8 +101,17 @@ pub struct Rebuild {
 impl Rebuild {
     /// Returns the cause of a rebuild that an earlier process has begun.
     pub fn pending(&self) -> Option<String> {
+        self.marker().map(|marker| marker.cause)
+    }
+
+    /// Whether the store must stay closed until this member is replaced.
+    pub fn is_log_lost(&self) -> bool {
+        self.marker().is_some_and(|marker| marker.log_lost)
+    }
+
+    fn marker(&self) -> Option<Marker> {
         let marker: Marker = serde_json::from_slice(&fs::read(self.store_dir.path().join(MARKER_FILE)).ok()?).ok()?;
-        (marker.id == self.identity.id).then_some(marker.cause)
+        (marker.id == self.identity.id).then_some(marker)
     }
 
     /// Waits until the peers have replaced this member, and returns the new ID.
@@ -170,15 +181,28 @@ impl Rebuild {
         Ok(identity)
     }
 
-    /// Resolves once the server must restart for its rebuild. Until the peers have replaced it, it keeps running, because
-    /// they may need its intact store for their quorum.
+    /// Resolves once the server must restart for its rebuild.
     pub async fn watch(&self, store: &RaftStore, guest_store: &GuestStore) -> ServerError {
+        tokio::select! {
+            error = self.stop_after_log_loss(store) => error,
+            error = self.replace_while_running(guest_store) => error,
+        }
+    }
+
+    async fn stop_after_log_loss(&self, store: &RaftStore) -> ServerError {
+        let cause = store.log_lost().await.to_string();
+        // With two voters, no leader is elected without the other one, which has the entries.
+        if self.check_replaceable(&cause).is_err() {
+            return std::future::pending().await;
+        }
+        self.write_marker(&cause, true).err().unwrap_or(ServerError::Rebuilding(cause))
+    }
+
+    /// The server keeps running until the peers have replaced it, because they may need its store for their quorum.
+    async fn replace_while_running(&self, guest_store: &GuestStore) -> ServerError {
         let cause = match self.pending() {
             Some(cause) => cause,
-            None => tokio::select! {
-                error = store.log_lost() => error.to_string(),
-                cause = guest_store.damaged() => cause,
-            },
+            None => guest_store.damaged().await,
         };
 
         // Both stores report their damage themselves, so there is nothing to add if a rebuild is impossible.
@@ -219,9 +243,12 @@ impl Rebuild {
         if self.pending().is_some() {
             return Ok(());
         }
+        self.write_marker(cause, false)
+    }
 
+    fn write_marker(&self, cause: &str, log_lost: bool) -> Result<(), ServerError> {
         let path = self.store_dir.path().join(MARKER_FILE);
-        let json = serde_json::to_vec(&Marker { id: self.identity.id, cause: cause.to_owned() });
+        let json = serde_json::to_vec(&Marker { id: self.identity.id, cause: cause.to_owned(), log_lost });
         let written = json.map_err(io::Error::from).and_then(|json| files::write_private(&path, &json));
         written.map_err(|source| ServerError::File { path, source })
     }
@@ -310,7 +337,10 @@ mod tests {
     fn marker_sample_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let rebuild = rebuild(dir.path(), &[1, 2, 3], &[]);
-        fs::write(dir.path().join("store/rebuild.json"), r#"{"id":1,"cause":"damage"}"#).unwrap();
+        fs::write(dir.path().join("store/rebuild.json"), r#"{"id":1,"cause":"damage","log_lost":true}"#).unwrap();
         assert_eq!(rebuild.pending().as_deref(), Some("damage"));
+
+        rebuild.mark("later damage").unwrap();
+        assert!(rebuild.is_log_lost());
     }
 }

@@ -126,9 +126,14 @@ pub(super) async fn open_or_rebuild_store(
             connect: peers.connector(REBUILD_ALPN),
         };
 
-        // If the peers are unavailable, a store that still opens runs while `Rebuild::watch` repeats the request.
+        // If the peers are unavailable, a store that has kept its log runs while `Rebuild::watch` repeats the request.
         if let Some(cause) = rebuild.pending() {
             on_waiting(None);
+            if rebuild.is_log_lost() {
+                let id = rebuild.wait_for_replacement(&cause).await?;
+                identity = rebuild.start_over(id, &cause)?;
+                continue;
+            }
             if let Response::Replaced { id } = rebuild.request_replacement().await {
                 identity = rebuild.start_over(id, &cause)?;
                 continue;
