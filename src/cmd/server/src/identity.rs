@@ -4,7 +4,7 @@ use std::{fs, io, path::Path};
 
 use auth::pki;
 use component_base::Entropy;
-use fs_utils::{data_dir, repairs};
+use fs_utils::{data_dir, mirror, repairs};
 use serde::{Deserialize, Serialize};
 
 use crate::{ServerError, rebuild::roster::Roster};
@@ -121,7 +121,7 @@ impl Identity {
 }
 
 fn is_malformed(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+    mirror::is_damage(error) || error.kind() == io::ErrorKind::UnexpectedEof
 }
 
 #[cfg(test)]

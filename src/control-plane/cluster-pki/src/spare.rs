@@ -14,7 +14,7 @@ use std::{
 };
 
 use auth::keyring::{KEYRING_FILE, Keyring};
-use fs_utils::{files, repairs};
+use fs_utils::{files, mirror, repairs};
 
 use crate::key_files::{self, KeyFilesError};
 
@@ -42,8 +42,10 @@ pub fn repair(dir: &Path) -> Result<(), KeyFilesError> {
 }
 
 fn replace_if_different(path: &Path, text: &str) -> io::Result<()> {
-    if files::ignore_not_found(fs::read(path))? == text.as_bytes() {
-        return Ok(());
+    match files::ignore_not_found(fs::read(path)) {
+        Ok(content) if content == text.as_bytes() => return Ok(()),
+        Err(error) if !mirror::is_damage(&error) => return Err(error),
+        _ => {}
     }
 
     path.parent().map_or(Ok(()), files::create_private_dir)?;

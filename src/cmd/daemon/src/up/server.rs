@@ -87,6 +87,8 @@ pub async fn run(config: Config, merge_kubeconfig: bool, state: watch::Sender<St
 
     let restart_due = async {
         match (recovery, available) {
+            // A read can fail because of bad RAM or a loose cable. The next start shows whether the store still opens.
+            (Recovery::Operator, _) if has_served => sleep(RESTART_DELAY_MAX).await,
             (Recovery::Operator, _) => std::future::pending().await,
             (Recovery::Restart, Some(available)) => wait_for_space(&data_dir, available).await,
             (Recovery::Restart, None) if has_served => sleep(RESTART_DELAY_MIN).await,
