@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Fallback, Outcome, Progress, running_version};
 
 const STATE_FILE: &str = "state.json";
+/// Not an `fs_utils::mirror`, which would take an earlier launcher's count of a trial's starts for a flipped bit.
 const COPY_FILE: &str = "state-copy.json";
 const PROBLEM_FILE: &str = "problem";
 /// A trial that a power cut or a stop has interrupted starts again, unless the new binary seems to be the cause.
