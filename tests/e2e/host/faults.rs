@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 
 use super::wait_for_output;
 use crate::{
+    cluster::Cluster,
+    http,
     network::lab::{Connection, Kind, Lab, PORTS, PodSpec, Protocol},
     process::try_run,
     small_disk::SmallDisk,
@@ -109,4 +111,24 @@ fn read_only_node_is_tainted_and_its_stuck_pod_is_replaced() {
 
     on_root(r#"umount --lazy "$0""#);
     wait_for_output(&lab, &taints, "");
+}
+
+#[test]
+fn wasm_pod_serves_its_first_request_on_a_read_only_disk() {
+    test_support::require_root!();
+    let scratch = tempfile::tempdir().expect("create directory");
+    let _mount_namespace = SmallDisk::mount(scratch.path(), "size=1m");
+    let cluster = Cluster::up();
+    cluster.import("probe-http.wasm", "example.test/web:1");
+    cluster.kubectl(&["run", "web", "--image=example.test/web:1", "--env=APP=web"]);
+    cluster.wait_for("condition=Ready", "pod/web");
+    let pod = SocketAddr::new(cluster.field("pod/web", ".status.podIP").parse().expect("valid IP"), 8080);
+    let sandboxes = cluster.data().join("agent/runtime/sandboxes");
+    let on_sandboxes =
+        |script: &str| try_run(Command::new("sh").args(["-ec", script]).arg(&sandboxes)).expect("change the mount");
+
+    on_sandboxes(r#"mkdir -p "$0"; mount --bind "$0" "$0"; mount -o remount,bind,ro "$0""#);
+
+    assert_eq!(http::get_until_ok(pod, "/env/APP").0.body, "web");
+    on_sandboxes(r#"umount --lazy "$0""#);
 }

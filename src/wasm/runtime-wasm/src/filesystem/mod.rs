@@ -220,8 +220,19 @@ impl Filesystem {
             return Ok(());
         }
 
-        self.prepare()?;
-        for Preopen { mount, .. } in &self.preopens {
+        // Most guests import a file API without using it, so they can go on serving on a disk that has turned read-only.
+        let empty_dir = match self.prepare() {
+            Err(MountError::Prepare { source, .. }) if source.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                Some(rootfs::empty_dir().context("the disk is read-only")?)
+            }
+            prepared => prepared.map(|()| None)?,
+        };
+
+        for Preopen { mount, private } in &self.preopens {
+            if let Some(dir) = empty_dir.as_ref().filter(|_| *private) {
+                builder.preopened_dir(proc_fd_path(dir), &mount.container, permissions(true))?;
+                continue;
+            }
             with_source(&mount.host, |host| {
                 builder.preopened_dir(host, &mount.container, permissions(mount.read_only)).map(drop)
             })

@@ -4,8 +4,12 @@
 
 use std::{
     fs, io,
-    os::unix::fs::{PermissionsExt, symlink},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{PermissionsExt, symlink},
+    },
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 use disk_quota::{DiskQuota, Position, Purpose};
@@ -35,6 +39,17 @@ pub(super) fn populate_once(filesystem: &Filesystem) -> Result<(), MountError> {
 
     populate(filesystem)?;
     fs::write(&marker, "").map_err(prepare_error("create", &marker))
+}
+
+/// Opens a directory that needs no disk. It is deleted, so it stays empty.
+pub(super) fn empty_dir() -> io::Result<OwnedFd> {
+    static COUNTER: AtomicU64 = AtomicU64::new(0);
+    let path = format!("/dev/shm/coracle-{}-{}", std::process::id(), COUNTER.fetch_add(1, Ordering::Relaxed));
+
+    fs::create_dir(&path)?;
+    let dir = fs::File::open(&path);
+    fs::remove_dir(&path)?;
+    Ok(dir?.into())
 }
 
 fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
