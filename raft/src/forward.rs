@@ -97,19 +97,25 @@ impl RaftStore {
         leader: Option<LeaderId>,
     ) -> Result<Outcome, ProposeError> {
         self.check_not_exhausted(&command).map_err(ProposeError::Failed)?;
+        if self.local.service.hung_disk().is_some() {
+            return Err(ProposeError::NotLeader(None));
+        }
+
         let (responder, done) = ProgressResponder::complete_only();
         let (_awaiting, awaited) = oneshot::channel();
         let proposed = self.proposals.send((Proposal { command, leader, responder }, awaited)).await;
         proposed.map_err(|_| ProposeError::Failed(self.failure.get().unwrap_or_else(shutting_down)))?;
 
-        let done = if self.is_sole_voter() {
-            done.await
-        } else {
-            let timed_out = |_| {
-                let message = format!("no quorum committed the proposal within {} s", PROPOSAL_TIMEOUT.as_secs());
-                ProposeError::Failed(StoreError::UnknownOutcome(message))
-            };
-            timeout(PROPOSAL_TIMEOUT, done).await.map_err(timed_out)?
+        let unknown = |message| Err(ProposeError::Failed(StoreError::UnknownOutcome(message)));
+        let done = tokio::select! {
+            biased;
+            done = done => done,
+            () = sleep(PROPOSAL_TIMEOUT), if !self.is_sole_voter() => {
+                return unknown(format!("no quorum committed the proposal within {} s", PROPOSAL_TIMEOUT.as_secs()));
+            }
+            () = self.local.service.wait_for_hung_disk() => {
+                return unknown("the leader's disk is not responding".to_owned());
+            }
         };
 
         match done {
@@ -117,8 +123,7 @@ impl RaftStore {
             Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader(to.leader_id)),
             Ok(Err(error @ ClientWriteError::LogEntryDiscarded(_))) => {
                 tracing::debug!(%error, "proposal was discarded by a new leader");
-                let message = "the leader changed before the proposal was committed".to_owned();
-                Err(ProposeError::Failed(StoreError::UnknownOutcome(message)))
+                unknown("the leader changed before the proposal was committed".to_owned())
             }
             Ok(Err(error)) => Err(ProposeError::Failed(StoreError::Unavailable(error.to_string()))),
             Err(_) => Err(ProposeError::Failed(self.failure.get().unwrap_or_else(|| {

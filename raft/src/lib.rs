@@ -8,6 +8,7 @@
 //!     ├─ proposals      group commit
 //!     ├─ membership     membership changes; rejects those that would lose the quorum
 //!     ├─ leader         publishes the leader and this member's leadership; `fence` ties writes to one term
+//!     ├─ election       adapts elections to slow disks
 //!     ├─ availability   rejects clients and ends their watches without a quorum or while out of service
 //!     ├─ outage_log     logs the loss and return of a member or the quorum, once each
 //!     │
@@ -16,7 +17,7 @@
 //!     ├─ StateMachine   applies commands to storage::Keyspace, atomically with the applied index
 //!     ├─ SnapshotData   a pinned keyspace: a snapshot is free until a peer reads it
 //!     └─ network        two persistent connections to each peer, over an injected transport
-//!  guard                detects and repairs diverged replicas, disk corruption and lack of space
+//!  guard                detects and repairs diverged replicas, disk corruption, a hung disk and lack of space
 //!  lazy                 lets a single member defer the sync of selected keys
 //!  retention            purges the log by size, and releases memory after a burst of writes
 //!  erase                removes every copy of compacted values from the disk
@@ -33,8 +34,8 @@
 //!
 //! Every member serves all requests. It serves watches from its own keyspace, serves reads after a read index check
 //! (never a leader lease), and forwards writes to the leader. A write whose response is lost is reported as having an
-//! unknown outcome and is never retried. A failed leader is replaced within a second. A partitioned or paused leader
-//! acknowledges no writes and serves no reads.
+//! unknown outcome and is never retried. A failed leader is replaced within a second plus five syncs. A partitioned or
+//! paused leader acknowledges no writes and serves no reads. Nothing depends on the wall clock.
 //!
 //! A single member runs no Raft timers: it becomes the leader immediately and sends no heartbeats. An idle store writes
 //! nothing.
@@ -42,6 +43,7 @@
 mod availability;
 mod coalesce;
 mod disk;
+mod election;
 mod entry;
 mod erase;
 mod error;
@@ -77,7 +79,7 @@ mod tests;
 pub use self::{
     guard::{DeletionFilter, GuardOptions},
     lazy::LazyPrefixes,
-    member::{LEVEL, Member, Server},
+    member::{LEVEL, Member, Server, stored_identity},
     network::{Connect, NoPeers, PeerError, PeerStream, RejectReason},
     progress::Progress,
     restore::{create, restore},

@@ -21,9 +21,10 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use crate::{
     SnapshotData, TypeConfig,
     disk::Disk,
+    election::Elections,
     entry,
     error::Failure,
-    guard::{Digests, ServiceState},
+    guard::{Digests, ServiceState, WriterActivity},
     lazy::LazyWrites,
     member::{self, RemovedIds},
     network::{LogEnd, SnapshotCache},
@@ -85,6 +86,8 @@ pub(crate) struct SharedState {
     pub(crate) digests: Digests,
     pub(crate) snapshot_cache: SnapshotCache,
     pub(crate) lazy: LazyWrites,
+    pub(crate) elections: Arc<Elections>,
+    pub(crate) writer: Arc<WriterActivity>,
 }
 
 impl SharedState {
@@ -289,7 +292,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
             self.bytes_since_snapshot += bytes as u64;
             // Such a batch only fills memtables, which takes less time than moving the thread's other tasks elsewhere.
+            // It can still block on a hung disk, and a member with peers needs its threads to hand over then.
             if bytes <= MAX_INLINE_BYTES
+                && self.applied.membership.nodes().count() == 1
                 && batch.iter().all(|(entry, _)| writes_single_keys(entry))
                 && !self.keyspace.database().is_congested()
             {

@@ -20,6 +20,7 @@ use crate::{
     Connect, GuardOptions, Member, PeerError, PeerStream, Server,
     availability::{self, Availability},
     disk::Disk,
+    election,
     error::Failure,
     fence::FencedStore,
     forward::ReadIndexQueues,
@@ -46,7 +47,8 @@ const PEER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The heartbeat interval in milliseconds.
 const HEARTBEAT_MS: u64 = 100;
 /// The election timeout range in milliseconds. After a heartbeat, no election can succeed for the maximum; each member
-/// then waits a random time in the range. A failed leader is thus replaced within 700 ms plus the time to vote.
+/// then waits a random time in the range. A failed leader is thus replaced within 700 ms plus the time to vote,
+/// for which [`crate::election`] extends these timeouts.
 const ELECTION_TIMEOUT_MS: (u64, u64) = (200, 350);
 
 /// Retention of the Raft log, which bounds the work at startup, of the MVCC history, and of unsynced writes.
@@ -211,7 +213,10 @@ impl RaftStore {
             runtime: tokio::runtime::Handle::current(),
             removed: published.removed,
             log_end: published.log_end,
+            log_loss: Failure::default(),
             service: published.service,
+            elections: published.elections,
+            writer: published.writer,
             ballast: keyspace.database().ballast().clone(),
             budget: options.guard.disk_budget.map(|disk| guard::Budget::new(disk, options.guard.ballast_bytes)),
             is_overdrawn: watch::Sender::new(false),
@@ -283,6 +288,7 @@ impl RaftStore {
 
         let duties = leader_tasks::run(store.clone(), lease_changes, lease_queue, limits, options.promotes_learners);
         store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposal_queue));
+        store.tasks.spawn("raft-votes", election::count_late_votes(store.clone()));
         store.tasks.spawn("raft-duties", duties);
         store.tasks.spawn("raft-reclaim", reclaim(store.clone()));
         store.tasks.spawn("raft-lazy", lazy::run(store.clone(), published.lazy));

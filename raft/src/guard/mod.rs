@@ -10,6 +10,7 @@
 //!  quota          raises and disarms the NOSPACE alarm for the quota
 //!  full_disk      takes a member with a full disk out of service, unless the quorum needs it
 //!  disk_alarms    restricts writes while the quorum needs such a member
+//!  hung_disk      takes a member out of service while its disk does not respond
 //!  budget         this member's share of the disk budget, in a store for Pods' data
 //!  admission      the leader of such a store checks that a quorum has space for a write
 //!  cleanup        frees space
@@ -33,6 +34,7 @@ mod compare;
 mod digests;
 mod disk_alarms;
 mod full_disk;
+mod hung_disk;
 mod metrics;
 mod quota;
 mod repair;
@@ -46,7 +48,8 @@ use std::time::Duration;
 use fs_utils::disk_budget::DiskBudget;
 
 pub(crate) use self::{
-    budget::Budget, digests::Digests, disk_alarms::DiskReports, metrics::GuardStats, service::ServiceState,
+    budget::Budget, digests::Digests, disk_alarms::DiskReports, hung_disk::WriterActivity, metrics::GuardStats,
+    service::ServiceState,
 };
 use crate::RaftStore;
 
@@ -100,6 +103,7 @@ pub(crate) fn spawn(store: &RaftStore, guard: GuardOptions) {
     tasks.spawn("raft-scrub", scrub::run(store.clone(), guard));
     tasks.spawn("raft-quota", quota::run(store.clone(), guard.quota_bytes));
     tasks.spawn("raft-full-disk", full_disk::run(store.clone()));
+    tasks.spawn("raft-hung-disk", hung_disk::run(store.clone()));
     tasks.spawn("raft-disk-alarms", disk_alarms::run(store.clone()));
     tasks.spawn("raft-cleanup", cleanup::run(store.clone(), guard));
     if guard.disk_budget.is_some() {

@@ -1,5 +1,6 @@
 //! The in-service state. A member with a corrupt replica stays out of service, across restarts, until it has installed
-//! a peer's snapshot. A member with a full disk stays out while the quorum does not need it.
+//! a peer's snapshot. A member with a full disk stays out while the quorum does not need it, and one with a hung
+//! disk until that responds.
 
 use std::sync::Arc;
 
@@ -14,6 +15,16 @@ use crate::{
 };
 
 const DISK_FULL: &str = "this server's disk is full, so it is out of service until space is freed";
+const DISK_HUNG: &str = "this server's disk is not responding, so it is out of service until it does";
+
+/// The part in Raft of a member whose disk is hung.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HungDisk {
+    /// It is the leader and has no successor, so it keeps sending heartbeats.
+    Leading,
+    /// It sends nothing.
+    Silent,
+}
 
 /// A shared handle to the in-service state.
 #[derive(Debug, Clone, Default)]
@@ -27,6 +38,7 @@ pub(crate) struct ServiceState {
 struct Faults {
     corruption: Option<Arc<str>>,
     is_disk_full: bool,
+    hung_disk: Option<HungDisk>,
 }
 
 impl ServiceState {
@@ -45,8 +57,35 @@ impl ServiceState {
         }
     }
 
+    /// Takes this member out of service because its disk is hung, or with `None` ends that. Returns the previous state.
+    pub(super) fn set_hung_disk(&self, state: Option<HungDisk>) -> Option<HungDisk> {
+        let mut faults = self.faults.lock();
+        let previous = std::mem::replace(&mut faults.hung_disk, state);
+        if previous != state {
+            self.publish(&faults);
+        }
+        previous
+    }
+
     fn publish(&self, faults: &Faults) {
-        self.reason.send_replace(faults.corruption.clone().or_else(|| faults.is_disk_full.then(|| DISK_FULL.into())));
+        let disk = faults.hung_disk.map(|_| DISK_HUNG).or(faults.is_disk_full.then_some(DISK_FULL));
+        self.reason.send_replace(faults.corruption.clone().or_else(|| disk.map(Arc::from)));
+    }
+
+    pub(crate) fn hung_disk(&self) -> Option<HungDisk> {
+        self.faults.lock().hung_disk
+    }
+
+    /// Waits until the disk is hung.
+    pub(crate) async fn wait_for_hung_disk(&self) {
+        let mut changes = self.changes();
+        while self.hung_disk().is_none() && changes.changed().await.is_ok() {}
+    }
+
+    /// Whether this member may send entries and heartbeats.
+    pub(crate) fn may_replicate(&self) -> bool {
+        let faults = self.faults.lock();
+        faults.corruption.is_none() && !faults.is_disk_full && faults.hung_disk != Some(HungDisk::Silent)
     }
 
     pub(crate) fn corruption(&self) -> Option<Arc<str>> {
@@ -113,7 +152,7 @@ impl RaftStore {
     }
 
     /// Subscribes to the reason why this member is out of service, or `None` while it is in service. It returns
-    /// automatically once its replica is repaired and its disk has space.
+    /// automatically once its replica is repaired and its disk responds and has space.
     pub fn out_of_service(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.local.service.changes()
     }

@@ -22,7 +22,7 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use storage::{Database, StoreError};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use self::{
@@ -36,8 +36,10 @@ pub(crate) use self::{
 use crate::{
     TypeConfig,
     disk::Disk,
+    election::Elections,
     entry,
     error::Failure,
+    guard::WriterActivity,
     lazy::LazyWrites,
     network::LogEnd,
     records::{self, PURGED, VOTE},
@@ -50,6 +52,7 @@ pub(crate) struct LogStore {
     writer: Writer,
     shared: Arc<LogInner>,
     lazy: LazyWrites,
+    elections: Arc<Elections>,
 }
 
 /// State shared by the log store, its readers and the writer.
@@ -61,6 +64,7 @@ struct LogInner {
     state: Mutex<State>,
     /// The sequence number of the last append that was deferred or written, though not necessarily synced.
     written: watch::Sender<u64>,
+    activity: Arc<WriterActivity>,
     // Must be dropped last: releasing it signals that the database handle is gone.
     _open: TaskTrackerToken,
 }
@@ -112,6 +116,9 @@ impl LogStore {
             log_end: published.log_end.clone(),
         };
         state.publish_end();
+        if let Some(vote) = state.vote {
+            published.elections.record_vote(vote);
+        }
 
         #[cfg(test)]
         crate::simulation::opened(
@@ -123,9 +130,10 @@ impl LogStore {
 
         let state = Mutex::new(state);
         let written = watch::Sender::new(0);
-        let shared = Arc::new(LogInner { database, disk, failure, state, written, _open: open });
+        let activity = published.writer.clone();
+        let shared = Arc::new(LogInner { database, disk, failure, state, written, activity, _open: open });
         let writer = Writer::start(shared.clone())?;
-        Ok(Self { writer, shared, lazy: published.lazy.clone() })
+        Ok(Self { writer, shared, lazy: published.lazy.clone(), elections: published.elections.clone() })
     }
 
     /// Returns the last entry, or the last purged one if the log is empty.
@@ -147,7 +155,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.elections.record_vote(*vote);
+        let _step = self.elections.begin_step();
+        let started = Instant::now();
         self.writer.vote(*vote).await?;
+        self.elections.record_sync(started.elapsed());
+
         #[cfg(test)]
         crate::simulation::voted(self.shared.database.path(), *vote);
         self.shared.state.lock().vote = Some(*vote);

@@ -126,6 +126,9 @@ async fn run_simulated(
         disk.wait().await;
         let written = group.write();
         disk.wait().await;
+        if group.needs_sync() {
+            disk.wait_for_sync().await;
+        }
         group.finish(written);
     }
     deferred.close(&shared);
@@ -182,6 +185,7 @@ struct WriteGroup<'a> {
 
 impl<'a> WriteGroup<'a> {
     fn new(shared: &'a LogInner, deferred: &'a mut Deferred) -> Self {
+        shared.activity.begin_batch();
         let batch = WriteBatch::default();
         Self { shared, deferred, batch, appended: None, batched: None, flushed: Vec::new(), saved: Vec::new() }
     }
@@ -243,14 +247,19 @@ impl<'a> WriteGroup<'a> {
         Ok(())
     }
 
+    fn needs_sync(&self) -> bool {
+        self.batched.is_some() || !self.saved.is_empty()
+    }
+
     /// Syncs if any caller is waiting for durability, then notifies the callers.
     fn finish(self, written: Result<(), StoreError>) {
         let shared = self.shared;
-        let awaited = self.batched.is_some() || !self.saved.is_empty();
         // The sync is separate from the write, because a synced write would also block the state machine's concurrent
         // writes.
-        let sync = || if awaited { unless_failed(shared, || shared.database.sync()) } else { Ok(()) };
+        let sync = || if self.needs_sync() { unless_failed(shared, || shared.database.sync()) } else { Ok(()) };
         let result = written.and_then(|()| sync());
+        shared.activity.end_batch();
+
         let io_result = || match &result {
             Ok(()) => Ok(()),
             Err(error) => Err(io::Error::other(error.clone())),

@@ -27,6 +27,8 @@ use crate::{
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new leader may take to become active.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a successor may take to be elected, which needs three syncs in sequence.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed update of this member's metadata is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum lag, in entries, at which a learner counts as caught up. It receives the rest while the change commits.
@@ -240,14 +242,14 @@ impl RaftStore {
         self.raft.trigger().transfer_leader(id).await.map_err(|error| failed(&error))?;
 
         let another = |leader: &u64| *leader != self.id();
-        let transferred = self.raft.wait(Some(TRANSFER_TIMEOUT));
+        let transferred = self.raft.wait(Some(TAKEOVER_TIMEOUT));
         let transferred =
             transferred.metrics(|now| now.current_leader.as_ref().is_some_and(another), "leadership transfer").await;
         match transferred.map(|now| now.current_leader) {
             Ok(Some(leader)) if leader == id => Ok(()),
             Ok(_) => Err(Response::Unavailable(format!("another server took over before server {id} did"))),
             Err(_) => {
-                Err(Response::Unavailable(format!("server {id} did not take over in {} s", TRANSFER_TIMEOUT.as_secs())))
+                Err(Response::Unavailable(format!("server {id} did not take over in {} s", TAKEOVER_TIMEOUT.as_secs())))
             }
         }
     }

@@ -1,6 +1,12 @@
 //! The client side of openraft's network traits.
 
-use std::{future::Future, io, pin::Pin, sync::Arc};
+use std::{
+    future::Future,
+    io,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
 use openraft::{
@@ -13,6 +19,10 @@ use openraft::{
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
 
 use super::{
     Channel, Peer, PeerError, Peers, Response,
@@ -25,6 +35,9 @@ use crate::{
     types::{Append, AppendResult, Snapshot, Vote},
 };
 
+/// How long a voter may take to sync its vote, after the batch that it is already syncing.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
+
 type Error = RPCError<TypeConfig>;
 type Replies<'s> = Pin<Box<dyn Stream<Item = Result<AppendResult, Error>> + Send + 's>>;
 
@@ -35,6 +48,7 @@ pub(crate) struct Network {
 }
 
 /// The RPC client for one peer.
+#[derive(Clone)]
 pub(crate) struct Client {
     peer: Arc<Peer>,
     /// The channel that carries this client's appends.
@@ -73,13 +87,46 @@ impl Client {
         }
     }
 
+    /// Requests a vote, and records a grant even if `caller` has stopped waiting; see [`crate::election`].
+    async fn request_vote(
+        self,
+        request: VoteRequest<TypeConfig>,
+        mut caller: oneshot::Sender<Result<VoteResponse<TypeConfig>, Error>>,
+    ) {
+        let elections = &self.peer.local.elections;
+        let mut step = None;
+        let response: Result<VoteResponse<TypeConfig>, Error> = {
+            let mut call = pin!(self.call_json(kind::VOTE, &request));
+            // A voter that responds to a ping is waiting for its disk. A failed one must not delay the next election.
+            let is_syncing = async {
+                caller.closed().await;
+                let connection = self.peer.connection(Channel::Control).await.ok()?;
+                connection.ping().await.ok()
+            };
+            tokio::select! {
+                response = &mut call => response,
+                Some(()) = is_syncing => {
+                    step = Some(elections.begin_step());
+                    call.await
+                }
+            }
+        };
+
+        let is_granted = response.as_ref().is_ok_and(|response| response.vote_granted && response.vote == request.vote);
+        let is_late = caller.send(response).is_err();
+        if is_granted {
+            elections.record_grant(request, self.peer.id, is_late);
+        }
+        drop(step);
+    }
+
     async fn append<S>(&self, input: S) -> Result<Replies<'static>, Error>
     where
         S: Stream<Item = Append> + Send + Unpin + 'static,
     {
         // A member that is out of service must not replicate, even before it has transferred leadership.
-        if let Some(reason) = self.peer.local.service.out_of_service() {
-            return Err(Unreachable::from_string(reason).into());
+        if !self.peer.local.service.may_replicate() {
+            return Err(Unreachable::from_string("this server is out of service").into());
         }
         let connection = self.peer.connection(self.channel).await.map_err(|error| unreachable(&error))?;
         Ok(pipeline::open(&connection, input).map_err(|error| network_error(&error))?.err_into().boxed())
@@ -121,7 +168,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
-        self.call_json(kind::VOTE, &request).await
+        let (caller, response) = oneshot::channel();
+        self.peer.local.runtime.spawn(timeout(VOTE_TIMEOUT, self.clone().request_vote(request, caller)));
+        response.await.map_err(NetworkError::from_string)?
     }
 
     async fn pre_vote(
@@ -129,7 +178,15 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
-        self.call_json(kind::PRE_VOTE, &request).await
+        let elections = &self.peer.local.elections;
+        if elections.is_in_progress() {
+            return Err(Unreachable::from_string("an election is in progress").into());
+        }
+
+        let started = Instant::now();
+        let response = self.call_json(kind::PRE_VOTE, &request).await?;
+        elections.record_round_trip(started.elapsed());
+        Ok(response)
     }
 
     async fn full_snapshot(
@@ -155,6 +212,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, Error> {
-        self.call_json(kind::TRANSFER, &request).await
+        let response: TransferLeaderResponse<TypeConfig> = self.call_json(kind::TRANSFER, &request).await?;
+        if response.is_ok() && *request.to_node_id() == self.peer.id {
+            self.peer.local.elections.record_transfer(request.from_leader().leader_id);
+        }
+        Ok(response)
     }
 }

@@ -22,7 +22,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    PeerError, PeerStream, Response,
+    Channel, PeerError, PeerStream, Response,
     frame::{self, Frame, MAX_FRAME_BYTES},
     handshake::LocalNode,
     message::kind,
@@ -171,11 +171,12 @@ impl Connection {
         local: &Arc<LocalNode>,
         id: u64,
         server: &Server,
+        channel: Channel,
         repair: bool,
     ) -> Result<Self, PeerError> {
         let connected = timeout(DIAL_TIMEOUT, async {
             let mut stream = local.connect.connect(id, server).await?;
-            local.client_handshake(id, repair, &mut stream).await?;
+            local.client_handshake(id, channel, repair, &mut stream).await?;
             Ok::<_, PeerError>(stream)
         });
         let stream = connected.await.map_err(|_| PeerError::Timeout(DIAL_TIMEOUT))??;

@@ -3,7 +3,8 @@
 //!
 //! A member whose disk was wiped has lost its acknowledged entries and its vote. Under its old ID, it could make a
 //! quorum lose them too. It is detected by a log that ends before the index that it is known to have had. Since all
-//! peers reject it, its log never grows and it stays detectable. It has to rejoin as a new member with a new ID.
+//! peers reject it, its log never grows and it stays detectable. It has to rejoin as a new member with a new ID, and
+//! learns that from the leader's handshake.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +18,7 @@ use std::{
 
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use storage::Ballast;
+use storage::{Ballast, StoreError};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     sync::{Notify, watch},
@@ -26,16 +27,18 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Connect,
+    Channel, Connect,
     frame::{self, Frame, FrameError, MAX_HANDSHAKE_BYTES},
     snapshot_cache::SnapshotCache,
     snapshot_receiver::SnapshotReceiver,
 };
 use crate::{
     disk::Disk,
-    guard::{Budget, DeletionFilter, Digests, DiskReports, GuardStats, ServiceState},
+    election::Elections,
+    error::Failure,
+    guard::{Budget, DeletionFilter, Digests, DiskReports, GuardStats, ServiceState, WriterActivity},
     member::RemovedIds,
-    types::{DataMetrics, ServerMetrics},
+    types::{DataMetrics, ServerMetrics, Vote},
 };
 
 /// The peer protocol version.
@@ -118,6 +121,12 @@ struct Hello {
     /// Whether this connection only carries a repair snapshot for a member that is out of service.
     #[serde(default)]
     repair: bool,
+    /// Whether this is the control connection, on which every append is a heartbeat.
+    #[serde(default)]
+    control: bool,
+    /// From a leader: its vote, and the last index that the receiver has acknowledged to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    acknowledged: Option<(Vote, u64)>,
 }
 
 /// The body of a frame that rejects the handshake.
@@ -163,6 +172,8 @@ pub(crate) struct LocalNode {
     pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) removed: RemovedIds,
     pub(crate) log_end: LogEnd,
+    /// Set once a leader has shown that the local log has lost entries.
+    pub(crate) log_loss: Failure,
     pub(crate) disk: Disk,
     pub(crate) closing: CancellationToken,
     /// Tracks all users of the database.
@@ -181,6 +192,8 @@ pub(crate) struct LocalNode {
     pub(crate) snapshot_cache: SnapshotCache,
     /// Whether this member is in service.
     pub(crate) service: ServiceState,
+    pub(crate) elections: Arc<Elections>,
+    pub(crate) writer: Arc<WriterActivity>,
     /// The database's ballast.
     pub(crate) ballast: Ballast,
     /// See [`crate::GuardOptions::disk_budget`].
@@ -219,7 +232,7 @@ impl LocalNode {
 
     fn hello(&self, to: u64, repair: bool) -> Hello {
         let Identity { cluster, id } = self.identity.clone();
-        Hello { cluster, from: id, to, last: self.log_end.last(), repair }
+        Hello { cluster, from: id, to, last: self.log_end.last(), repair, control: false, acknowledged: None }
     }
 
     /// Records that peer `id` is out of service.
@@ -255,10 +268,13 @@ impl LocalNode {
     pub(super) async fn client_handshake(
         &self,
         id: u64,
+        channel: Channel,
         repair: bool,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ) -> Result<(), PeerError> {
-        let (_, data) = self.metrics().await?;
+        let (server, data) = self.metrics().await?;
+        // Read first, so that the progress is never that of an earlier leadership.
+        let vote = server.borrow_watched().vote;
         // Read this before the peer reports its last index: everything that it has acknowledged so far must be in its
         // log.
         let acknowledged = {
@@ -266,7 +282,15 @@ impl LocalNode {
             data.replication.as_ref().and_then(|progress| progress.get(&id).copied().flatten()).map(|log| log.index)
         };
 
-        write_message(stream, HELLO, VERSION, &self.hello(id, repair)).await?;
+        let is_leader = vote.committed && vote.leader_id.node_id == self.identity.id;
+        let progress = acknowledged.filter(|_| is_leader).map(|index| (vote, index));
+        write_message(
+            stream,
+            HELLO,
+            VERSION,
+            &Hello { control: channel == Channel::Control, acknowledged: progress, ..self.hello(id, repair) },
+        )
+        .await?;
         let response = read_message(stream).await?;
         match response.kind {
             WELCOME if response.request_id == VERSION => {
@@ -279,12 +303,13 @@ impl LocalNode {
         }
     }
 
-    /// Performs the server side of the handshake with member `from`.
+    /// Performs the server side of the handshake with member `from`, and returns the connection's channel. Older
+    /// versions report every connection as bulk.
     pub(super) async fn server_handshake(
         &self,
         from: u64,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    ) -> Result<(), PeerError> {
+    ) -> Result<Channel, PeerError> {
         let first = read_message(stream).await?;
         if first.kind != HELLO {
             return Err(PeerError::Protocol(format!("unexpected handshake frame of kind {}", first.kind)));
@@ -297,15 +322,36 @@ impl LocalNode {
         } else {
             let hello: Hello = parse(&first)?;
             let checked = self.check(&hello, from, None).await;
-            checked.and_then(|()| if hello.repair { self.check_has_space() } else { self.check_in_service() })
+            if let (Ok(()), Some((leader, index))) = (&checked, hello.acknowledged) {
+                self.detect_log_loss(leader, index).await;
+            }
+            let channel = if hello.control { Channel::Control } else { Channel::Bulk };
+            checked
+                .and_then(|()| if hello.repair { self.check_has_space() } else { self.check_in_service() })
+                .map(|()| channel)
         };
 
         match checked {
-            Ok(()) => write_message(stream, WELCOME, VERSION, &self.hello(from, false)).await,
+            Ok(channel) => write_message(stream, WELCOME, VERSION, &self.hello(from, false)).await.map(|()| channel),
             Err(rejection) => {
                 write_message(stream, REJECTED, VERSION, &rejection).await?;
                 Err(rejection.into())
             }
+        }
+    }
+
+    /// Records it if the log ends before `index`, which this member has acknowledged to `leader`.
+    async fn detect_log_loss(&self, leader: Vote, index: u64) {
+        let Ok((server, _)) = self.metrics().await else { return };
+        if self.log_end.last() >= Some(index) || self.log_loss.get().is_some() {
+            return;
+        }
+
+        // A later leader may have replaced the entries.
+        let own = server.borrow_watched().vote;
+        if own.leader_id <= leader.leader_id {
+            let message = format!("it lacks entry {index}, which server {} has replicated", leader.leader_id.node_id);
+            drop(self.log_loss.record(StoreError::Corrupt { file: "the Raft log".to_owned(), message }));
         }
     }
 

@@ -12,18 +12,20 @@
 //!  peer                the two connections to a peer: control (votes, heartbeats, reads) and bulk
 //!  client              openraft's network traits; `pipeline` streams appends and matches their responses
 //!  server              serves an inbound connection
+//!  heartbeat           responds to heartbeats while the disk is busy
 //!  snapshot            sends a snapshot on a dedicated connection; `snapshot_cache` keeps it for retries
 //!  snapshot_receiver   receives and verifies a snapshot
 //! ```
 //!
-//! A heartbeat never waits behind an append batch or a snapshot. A connection is closed after two seconds of inactivity
-//! with a response pending, which detects a half-open connection long before TCP does.
+//! A heartbeat never waits behind an append batch, a snapshot or a sync. A connection is closed after two seconds of
+//! inactivity with a response pending, which detects a half-open connection long before TCP does.
 
 mod client;
 mod connect;
 mod connection;
 mod frame;
 mod handshake;
+mod heartbeat;
 mod message;
 mod peer;
 mod pipeline;

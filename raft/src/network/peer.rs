@@ -117,7 +117,7 @@ impl Peer {
     }
 
     async fn dial(self: Arc<Self>, channel: Channel) -> Result<Connection, Arc<PeerError>> {
-        let dialled = self.dial_dedicated(false).await.map_err(Arc::new);
+        let dialled = self.connect(channel, false).await.map_err(Arc::new);
         // Back off here, because callers retry immediately and would otherwise spin.
         match dialled.as_ref().err().map(|error| &**error) {
             None => {}
@@ -143,8 +143,12 @@ impl Peer {
     /// Opens a dedicated connection. With `repair`, it is for a snapshot, which the peer accepts even when it is out of
     /// service.
     pub(super) async fn dial_dedicated(&self, repair: bool) -> Result<Connection, PeerError> {
+        self.connect(Channel::Bulk, repair).await
+    }
+
+    async fn connect(&self, channel: Channel, repair: bool) -> Result<Connection, PeerError> {
         let dialled = tokio::select! {
-            dialled = Connection::dial(&self.local, self.id, &self.server, repair) => dialled,
+            dialled = Connection::dial(&self.local, self.id, &self.server, channel, repair) => dialled,
             () = self.local.closing.cancelled() => Err(PeerError::Closing),
         };
 

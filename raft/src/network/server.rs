@@ -15,8 +15,9 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    PeerError, PeerStream, Response,
+    Channel, PeerError, PeerStream, Response,
     frame::{self, Frame, MAX_FRAME_BYTES},
+    heartbeat,
     message::{self, kind},
     snapshot_receiver::Transfer,
 };
@@ -38,10 +39,10 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
     // Every request clones the store. One `Arc` is cheaper to clone than each of its fields.
     let store = Arc::new(store);
     let local = &store.local;
-    tokio::select! {
+    let channel = tokio::select! {
         handshake = local.server_handshake(from, &mut stream) => handshake?,
         () = local.closing.cancelled() => return Err(PeerError::Closing),
-    }
+    };
 
     let (reader, writer) = split(stream);
     let mut reader = BufReader::new(reader);
@@ -49,6 +50,7 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
     let mut inbound = InboundConnection {
         store: &store,
         from,
+        channel,
         responses,
         appends: HashMap::new(),
         append_tasks: JoinSet::new(),
@@ -103,6 +105,7 @@ async fn send(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver<Fra
 struct InboundConnection<'a> {
     store: &'a Arc<RaftStore>,
     from: u64,
+    channel: Channel,
     responses: mpsc::Sender<Frame>,
     /// The open append streams, by request ID.
     appends: HashMap<u64, mpsc::Sender<Append>>,
@@ -140,9 +143,18 @@ impl InboundConnection<'_> {
 
         match kind {
             kind::PING => self.send_frame(Frame::new(kind::PONG, request_id, Bytes::new())).await,
+            kind::APPEND if self.channel == Channel::Control => {
+                self.heartbeat(request_id, message::decode_append(&body)?)
+            }
             kind::APPEND => self.append(request_id, message::decode_append(&body)?).await,
             kind::APPEND_END => {
                 self.appends.remove(&request_id);
+            }
+            kind::VOTE | kind::PRE_VOTE | kind::TRANSFER if self.store.local.service.hung_disk().is_some() => {
+                self.reject(request_id, "the disk is not responding").await;
+            }
+            kind::PRE_VOTE if self.store.local.elections.is_in_progress() => {
+                self.reject(request_id, "an election is in progress").await;
             }
             kind::VOTE => {
                 let raft = self.store.raft.clone();
@@ -222,12 +234,20 @@ impl InboundConnection<'_> {
         let _ = self.responses.send(frame).await;
     }
 
-    /// Spawns a request that only the leader can handle. During shutdown it is rejected as not-leader instead, so the
-    /// caller knows that it had no effect and retries with the next leader.
+    async fn reject(&self, request_id: u64, reason: &str) {
+        let body = Response::Unavailable(reason.to_owned()).encode();
+        self.send_frame(Frame::new(kind::RESPONSE, request_id, body)).await;
+    }
+
+    /// Spawns a request that only the leader can handle. During shutdown or with a hung disk it is rejected as
+    /// not-leader instead, so the caller knows that it had no effect and retries with the next leader.
     async fn spawn_leader_request(&mut self, request_id: u64, work: impl Future<Output = Response> + Send + 'static) {
         let local = self.store.local.clone();
         // Check inside the tracked task: either it sees the shutdown, or the shutdown waits for it.
-        let work = async move { if local.peer_requests.is_closed() { Response::NotLeader(None) } else { work.await } };
+        let work = async move {
+            let is_leaving = local.peer_requests.is_closed() || local.service.hung_disk().is_some();
+            if is_leaving { Response::NotLeader(None) } else { work.await }
+        };
         self.spawn_request(request_id, work).await;
     }
 
@@ -251,6 +271,20 @@ impl InboundConnection<'_> {
 
         let local = &self.store.local;
         self.tasks.spawn(local.open.track_future(local.peer_requests.track_future(work)));
+    }
+
+    /// Spawns a task that responds to a heartbeat, which is an append stream of one empty batch.
+    fn heartbeat(&mut self, request_id: u64, append: Append) {
+        let store = self.store.clone();
+        let responses = self.responses.clone();
+        let work = async move {
+            if let Some(appended) = heartbeat::respond(&store, append).await {
+                let body = message::encode_appended(&appended);
+                let _ = responses.send(Frame::new(kind::APPENDED, request_id, body)).await;
+            }
+            let _ = responses.send(Frame::new(kind::APPEND_DONE, request_id, Bytes::new())).await;
+        };
+        self.append_tasks.spawn(self.store.open.track_future(work));
     }
 
     /// Passes a batch to its append stream. Waits while Raft is behind, which applies backpressure to the sender.

@@ -302,6 +302,11 @@ impl Watcher {
             use futures::StreamExt;
             let mut watch = match store.watch(request) {
                 Ok(watch) => watch,
+                // The watcher moves on to another server.
+                Err(StoreError::Unavailable(_)) if store.local.service.hung_disk().is_some() => {
+                    to.lock().ended = Some(Ok(()));
+                    return;
+                }
                 Err(error) => {
                     to.lock().ended = Some(Err(error));
                     return;

@@ -7,6 +7,7 @@ use std::{
     collections::BTreeMap,
     ffi::OsString,
     fs::{self, File},
+    ops::RangeInclusive,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -14,19 +15,22 @@ use std::{
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use storage::{SimulatedDisk, StoreError};
-use tokio::time::sleep;
+use tokio::{sync::watch, time::sleep};
 
 use super::flaw::{Flaw, flawed};
 
 pub(crate) struct SlowDisk {
     dir: PathBuf,
     state: Mutex<State>,
+    is_hung: watch::Sender<bool>,
 }
 
 struct State {
     random: StdRng,
     /// The maximum write latency in milliseconds.
     max_latency: u64,
+    /// The extra latency of every sync in milliseconds, if the disk is slow.
+    sync_latency: Option<RangeInclusive<u64>>,
     /// Extra latency for the next write.
     stall: Duration,
     fault: Option<DiskFault>,
@@ -47,13 +51,37 @@ pub(super) enum DiskFault {
 impl SlowDisk {
     pub(super) fn new(dir: &Path, seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        let state =
-            State { random, max_latency: 1, stall: Duration::ZERO, fault: None, synced: BTreeMap::new(), syncs: 0 };
-        Self { dir: dir.to_owned(), state: Mutex::new(state) }
+        let state = State {
+            random,
+            max_latency: 1,
+            sync_latency: None,
+            stall: Duration::ZERO,
+            fault: None,
+            synced: BTreeMap::new(),
+            syncs: 0,
+        };
+        Self { dir: dir.to_owned(), state: Mutex::new(state), is_hung: watch::Sender::new(false) }
     }
 
     pub(super) fn set_max_latency(&self, milliseconds: u64) {
         self.state.lock().max_latency = milliseconds;
+    }
+
+    pub(super) fn set_sync_latency(&self, milliseconds: Option<RangeInclusive<u64>>) {
+        self.state.lock().sync_latency = milliseconds;
+    }
+
+    /// Blocks or unblocks all writes and syncs of the log.
+    pub(super) fn set_hung(&self, is_hung: bool) {
+        self.is_hung.send_replace(is_hung);
+    }
+
+    /// Ends every fault and delay.
+    pub(super) fn repair(&self) {
+        self.set_fault(None);
+        self.set_sync_latency(None);
+        self.set_hung(false);
+        self.stall(Duration::ZERO);
     }
 
     /// Delays the next write.
@@ -75,6 +103,14 @@ impl SlowDisk {
         if !wait.is_zero() {
             sleep(wait).await;
         }
+        self.is_hung.subscribe().wait_for(|is_hung| !is_hung).await.expect("the disk owns the sender");
+    }
+
+    /// Sleeps for the extra latency of one sync.
+    pub(crate) async fn wait_for_sync(&self) {
+        let Some(latency) = self.state.lock().sync_latency.clone() else { return };
+        let milliseconds = self.state.lock().random.random_range(latency);
+        sleep(Duration::from_millis(milliseconds)).await;
     }
 
     /// Returns the number of syncs.

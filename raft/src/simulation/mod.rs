@@ -10,15 +10,18 @@
 //!  observer    records each server's storage events, which `invariants` check
 //!  history     checks the client history against the committed log, using a `model` of the keyspace
 //!  random      derives all randomness from the seed
+//!  wall_clock  steps the wall clock, which must have no effect
 //!  flaw        injected bugs that the simulation must detect
 //!  seeds       runs many seeds, each in its own process
 //!  scenarios   scripted interleavings that random seeds rarely hit
+//!  disk_faults scripted slow, hung and damaged disks, with deadlines for recovery
 //! ```
 //!
 //! A seed determines a run bit for bit. A failure prints the command that reproduces it.
 
 mod client;
 mod disk;
+mod disk_faults;
 mod durability;
 mod flaw;
 mod history;
@@ -31,6 +34,7 @@ mod plan;
 mod random;
 mod scenarios;
 mod seeds;
+mod wall_clock;
 mod world;
 
 use std::io::{self, Write};

@@ -62,6 +62,16 @@ pub(super) enum Fault {
     Resize,
     /// Leadership is transferred.
     Transfer,
+    /// Every sync of one host takes up to a second.
+    SlowDisk,
+    /// Every sync of all hosts takes up to a second.
+    SlowDisks,
+    /// A disk blocks, often for long enough to be detected.
+    HungDisk,
+    /// A server loses its state while it is a member, and its host rejoins with a new ID.
+    DamagedDisk,
+    /// The wall clock steps forwards or backwards.
+    ClockStep,
 }
 
 impl Fault {
@@ -83,6 +93,9 @@ impl Fault {
         Self::Resize,
         Self::Transfer,
     ];
+
+    /// The faults that every third seed adds. They outlast the others, and leave few requests to succeed.
+    const HARDWARE: [Self; 5] = [Self::SlowDisk, Self::SlowDisks, Self::HungDisk, Self::DamagedDisk, Self::ClockStep];
 }
 
 impl Plan {
@@ -99,7 +112,7 @@ impl Plan {
             ..Limits::DEFAULT
         };
 
-        Self {
+        let mut plan = Self {
             servers,
             hosts: servers + random.random_range(0..=2),
             clients: random.random_range(1..=8),
@@ -110,6 +123,11 @@ impl Plan {
             fault_duration: random.random_range(4_000..12_000),
             fault_interval: *[150, 400, 800, 2000].choose(&mut random).unwrap_or(&400),
             faults: Fault::ALL.choose_multiple(&mut random, kinds).copied().collect(),
+        };
+        if seed.is_multiple_of(3) {
+            plan.faults.extend(Fault::HARDWARE);
+            plan.fault_duration *= 2;
         }
+        plan
     }
 }

@@ -38,11 +38,15 @@ pub(super) struct Scenario {
 
 /// Runs a scenario on a fresh thread, which has not drawn any randomness yet.
 pub(super) fn run_scenario(host_count: usize, scenario: impl FnOnce(Scenario) + Send + 'static) {
+    run_seeded_scenario(1, host_count, scenario);
+}
+
+pub(super) fn run_seeded_scenario(seed: u64, host_count: usize, scenario: impl FnOnce(Scenario) + Send + 'static) {
     let thread = thread::spawn(move || {
-        random::seed(1);
+        random::seed(seed);
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-        let hosts = (0..host_count).map(|index| Host::new(index, dir.path(), index as u64)).collect();
-        scenario(Scenario { now: 0, net: Net::new(1, (1, 1)), hosts, _dir: dir });
+        let hosts = (0..host_count).map(|index| Host::new(index, dir.path(), (seed - 1) * 10 + index as u64)).collect();
+        scenario(Scenario { now: 0, net: Net::new(seed, (1, 1)), hosts, _dir: dir });
     });
     thread.join().expect("the scenario panicked");
 }

@@ -20,6 +20,7 @@ use super::{
     net::Net,
     observer,
     plan::{Fault, Plan},
+    wall_clock,
 };
 
 /// The timeout for forming and healing, in milliseconds.
@@ -38,6 +39,10 @@ pub(super) struct World {
     /// Scheduled actions and their due times.
     scheduled: Vec<(u64, Action)>,
     change: Option<PendingChange>,
+    /// The host and ID of a member that has lost its state.
+    damaged: Option<(usize, u64)>,
+    /// Whether a removal was ever requested.
+    has_removed: bool,
     next_id: u64,
     _dir: TempDir,
 }
@@ -138,6 +143,8 @@ impl World {
             watchers,
             scheduled: Vec::new(),
             change: None,
+            damaged: None,
+            has_removed: false,
             next_id: 1,
             plan,
             _dir: dir,
@@ -159,6 +166,7 @@ impl World {
             watcher.step(&self.hosts, &mut self.random, &self.known)?;
         }
         self.poll_change();
+        self.replace_damaged();
         for host in &mut self.hosts {
             host.step();
         }
@@ -211,7 +219,7 @@ impl World {
                 Action::Resume(host) => self.hosts[host].resume(),
                 Action::Unblock(routes) => routes.into_iter().for_each(|(from, to)| self.net.unblock(from, to)),
                 Action::SpeedUp(routes) => routes.into_iter().for_each(|(from, to)| self.net.speed_up(from, to)),
-                Action::RepairDisk(host) => self.hosts[host].disk.set_fault(None),
+                Action::RepairDisk(host) => self.hosts[host].disk.repair(),
                 Action::Closed(host, incarnation, done) => {
                     if self.hosts[host].incarnation != incarnation || !self.hosts[host].is_running() {
                         continue;
@@ -293,6 +301,7 @@ impl World {
             MemberOp::Join { host, id } => self.hosts[host].server(id),
             _ => host.server(0),
         };
+        self.has_removed |= matches!(member_op, MemberOp::Leave { .. });
         tracing::debug!(?member_op, host = host.index, "requested membership change");
 
         let sent = host.spawn(|store| async move {
@@ -338,7 +347,7 @@ impl World {
 
     /// Resolves a host whose server is not a member, by adding it again or wiping it.
     fn finish_changes(&mut self) {
-        if self.change.is_some() {
+        if self.change.is_some() || self.damaged.is_some() {
             return;
         }
 
@@ -410,8 +419,20 @@ impl World {
                 self.hosts[host].disk.set_fault(Some(disk_fault));
                 self.scheduled.push((end, Action::RepairDisk(host)));
             }
+            Fault::SlowDisk | Fault::SlowDisks => {
+                for host in if fault == Fault::SlowDisk { vec![host] } else { running } {
+                    self.hosts[host].disk.set_sync_latency(Some(0..=1000));
+                    self.scheduled.push((end + duration, Action::RepairDisk(host)));
+                }
+            }
+            Fault::HungDisk => {
+                self.hosts[host].disk.set_hung(true);
+                self.scheduled.push((end + 3 * duration, Action::RepairDisk(host)));
+            }
+            Fault::DamagedDisk => self.damage(host),
+            Fault::ClockStep => wall_clock::set_offset(self.random.random_range(-wall_clock::YEAR..wall_clock::YEAR)),
             Fault::Replace => {
-                if let (None, Some(id)) = (&self.change, self.hosts[host].id) {
+                if let (None, None, Some(id)) = (&self.change, self.damaged, self.hosts[host].id) {
                     self.request_change(MemberOp::Leave { host, id, rejoin: true });
                 }
             }
@@ -422,6 +443,31 @@ impl World {
                     self.request_change(MemberOp::Transfer { id });
                 }
             }
+        }
+    }
+
+    /// Erases a server's state. It is removed only afterwards, while other faults continue.
+    fn damage(&mut self, host: usize) {
+        // The other voters must keep a quorum, also under a change whose outcome is unknown.
+        let id = self.hosts[host].id;
+        if self.damaged.is_none() && !self.has_removed && self.voters().len() >= 3 {
+            self.hosts[host].wipe(&self.net);
+            self.damaged = id.map(|id| (host, id));
+        }
+    }
+
+    /// Replaces the damaged server: removes its ID, and then joins its host under a new one.
+    fn replace_damaged(&mut self) {
+        let Some((host, id)) = self.damaged.filter(|_| self.change.is_none() && self.now.is_multiple_of(100)) else {
+            return;
+        };
+        if self.hosts.iter().filter_map(Host::store).any(|store| store.is_removed(id)) {
+            self.damaged = None;
+            let id = self.new_server(host);
+            self.hosts[host].start(&self.net, false, self.plan.limits);
+            self.request_change(MemberOp::Join { host, id });
+        } else {
+            self.request_change(MemberOp::Leave { host, id, rejoin: false });
         }
     }
 
@@ -437,7 +483,7 @@ impl World {
     }
 
     fn resize(&mut self) {
-        if self.change.is_some() {
+        if self.change.is_some() || self.damaged.is_some() {
             return;
         }
 
@@ -466,8 +512,7 @@ impl World {
         self.net.heal();
         for host in &mut self.hosts {
             host.resume();
-            host.disk.set_fault(None);
-            host.disk.stall(std::time::Duration::ZERO);
+            host.disk.repair();
         }
 
         self.wait("every server serves", |world| {
@@ -479,7 +524,11 @@ impl World {
             let members: BTreeSet<u64> = world.members().iter().map(|member| member.id).collect();
             let ids: BTreeSet<u64> = world.hosts.iter().filter_map(|host| host.id).collect();
             let shutting_down = world.scheduled.iter().any(|(_, scheduled)| matches!(scheduled, Action::Closed(..)));
-            !shutting_down && world.change.is_none() && ids == members && world.clients.iter().all(Client::is_idle)
+            !shutting_down
+                && world.damaged.is_none()
+                && world.change.is_none()
+                && ids == members
+                && world.clients.iter().all(Client::is_idle)
         })?;
 
         for index in 0..self.hosts.len() {

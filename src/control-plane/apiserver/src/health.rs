@@ -30,7 +30,7 @@ fn store_serving(core: &Core) -> Result<(), &'static str> {
     store(core)?;
     core.store
         .check_serving()
-        .map_err(|_| "this server has lost quorum, its disk is full or its store replica is being replaced")
+        .map_err(|_| "this server has lost quorum, its disk is full or hung, or its store replica is being replaced")
 }
 
 fn cache(core: &Core) -> Result<(), &'static str> {
