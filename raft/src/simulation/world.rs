@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use storage::{KeyRange, RangeRequest, Store, StoreError, Txn};
@@ -448,9 +449,18 @@ impl World {
 
     /// Erases a server's state. It is removed only afterwards, while other faults continue.
     fn damage(&mut self, host: usize) {
-        // The other voters must keep a quorum, also under a change whose outcome is unknown.
+        // The other voters must keep a quorum, also in a joint configuration or under a change with an unknown outcome.
+        let is_redundant = |host: &Host| {
+            host.store().is_some_and(|store| {
+                let membership = store.raft.server_metrics().borrow_watched().membership_config.clone();
+                membership.membership().get_joint_config().iter().all(|voters| voters.len() >= 3)
+            })
+        };
         let id = self.hosts[host].id;
-        if self.damaged.is_none() && !self.has_removed && self.voters().len() >= 3 {
+        if self.damaged.is_none()
+            && !self.has_removed
+            && self.hosts.iter().filter(|host| host.id.is_some()).all(is_redundant)
+        {
             self.hosts[host].wipe(&self.net);
             self.damaged = id.map(|id| (host, id));
         }
