@@ -11,6 +11,7 @@
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
+#include <sys/timex.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -70,6 +71,13 @@ time_t time(time_t *at) {
     if (at)
         *at = now.tv_sec;
     return now.tv_sec;
+}
+
+/* A simulated machine has no NTP, whether or not the real one does. */
+int adjtimex(struct timex *state) {
+    state->maxerror = 16000000;
+    state->status = STA_UNSYNC;
+    return TIME_ERROR;
 }
 
 static void delay_sync(void) {
