@@ -3,9 +3,12 @@
 //! Unlike upstream, the Pods are not failed. They keep their sandboxes and restart with the node, which may then be
 //! offline.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
+use api_client::Reflector;
 use futures::future::join_all;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use kube::{Api, runtime::watcher};
 use kubelet_base::pod::PodExt;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -17,7 +20,11 @@ use crate::{
 
 /// The limit on reporting the Pods' readiness. The API may be unavailable.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time that the new statuses get to reach the proxies of other nodes, which do not acknowledge them.
+/// The limit on the update of the EndpointSlices. A leader that has just taken over must first start its controllers.
+const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Other EndpointSlices may not follow the Pods' readiness.
+const MANAGED_SLICES: &str = "endpointslice.kubernetes.io/managed-by=endpointslice-controller.k8s.io";
+/// The time that the new EndpointSlices get to reach the proxies of other nodes, which do not acknowledge them.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(500);
 /// The time beyond the grace period that the runtime gets to kill the containers.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,6 +35,9 @@ pub async fn stop_pods(context: &Context, pods: &Pods, grace: Duration, has_peer
     context.shutting_down.send_replace(true);
     pods.wake_all();
     if has_peers && was_serving && timeout(REPORT_TIMEOUT, reported_unready(pods)).await.is_ok() {
+        if timeout(ENDPOINTS_TIMEOUT, left_services(context)).await.is_err() {
+            tracing::warn!("stopping pods that may still be endpoints of services");
+        }
         sleep(PROPAGATION_DELAY).await;
     }
 
@@ -45,6 +55,28 @@ async fn reported_unready(pods: &Pods) {
     }
 }
 
+/// Waits until no EndpointSlice has a serving endpoint on this node.
+async fn left_services(context: &Context) {
+    let node = context.config.node_name.clone();
+    let config = watcher::Config::default().labels(MANAGED_SLICES);
+    let mut slices = Reflector::new(Api::<EndpointSlice>::all(context.config.client.clone()), config, move |slice| {
+        serves_on(&slice, &node).then_some(())
+    });
+
+    let mut remaining = BTreeMap::new();
+    while let Some(delta) = slices.next().await {
+        delta.apply_to(&mut remaining);
+        if remaining.is_empty() {
+            return;
+        }
+    }
+}
+
+fn serves_on(slice: &EndpointSlice, node: &str) -> bool {
+    let is_serving = |endpoint: &Endpoint| endpoint.conditions.as_ref().and_then(|it| it.serving) == Some(true);
+    slice.endpoints.iter().flatten().any(|endpoint| endpoint.node_name.as_deref() == Some(node) && is_serving(endpoint))
+}
+
 async fn stop_within(context: &Context, pods: &[Snapshot], limit: Duration) {
     let stops = pods.iter().map(|Snapshot { pod, observed, .. }| async move {
         let grace = pod.termination_grace_seconds().min(limit.as_secs().try_into().unwrap_or(i64::MAX));
@@ -57,5 +89,22 @@ async fn stop_within(context: &Context, pods: &[Snapshot], limit: Duration) {
 
     if timeout(limit.saturating_add(KILL_TIMEOUT), join_all(stops)).await.is_err() {
         tracing::warn!("the runtime did not stop all pods in time");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn endpoint_that_is_published_while_not_ready_does_not_delay_the_shutdown() {
+        let endpoint = |node, serving| json!({"addresses": ["10.32.0.2"], "nodeName": node, "conditions": {"ready": true, "serving": serving}});
+        let slice = json!({"addressType": "IPv4", "endpoints": [endpoint("n1", false), endpoint("n2", true)]});
+        let slice = serde_json::from_value(slice).expect("an EndpointSlice");
+
+        assert!(!serves_on(&slice, "n1"));
+        assert!(serves_on(&slice, "n2"));
     }
 }
