@@ -2,7 +2,12 @@
 
 use serde_json::json;
 
-use crate::{cluster::Cluster, manifest::Pod, process::StdoutLines};
+use crate::{
+    cluster::Cluster,
+    manifest::Pod,
+    network::lab::{Kind, Lab, PORTS, PodSpec, Protocol},
+    process::StdoutLines,
+};
 
 const IMAGE: &str = "coracle.local/probe-server:v1";
 
@@ -72,4 +77,33 @@ fn metered_node_renews_at_the_usual_rate_under_a_leader_without_support() {
 
     publish(Some("true"));
     wait_for_lease_duration(&cluster, 300);
+}
+
+#[test]
+fn watches_of_a_metered_node_are_compressed() {
+    const CHANGES: usize = 5;
+    const PADDING_BYTES: usize = 100_000;
+    let Some(mut lab) = Lab::up(2, &[]) else { return };
+    lab.stop_node(1);
+    lab.node_flags.push("--metered".to_owned());
+    lab.start_node(1);
+    lab.start_pods(&[PodSpec::new("web", Kind::Wasm, 1)]);
+    let received = || {
+        let link: serde_json::Value = serde_json::from_str(&lab.node(1).sh("ip -s -j link show eth0")).expect("JSON");
+        link[0]["stats64"]["rx"]["bytes"].as_u64().expect("a counter")
+    };
+    let before = received();
+
+    let ports = json!([{"port": PORTS[0]}]);
+    for change in 1..=CHANGES {
+        let annotations = json!({"padding": change.to_string().repeat(PADDING_BYTES)});
+        let selector = json!({"app": if change == CHANGES { "web" } else { "other" }});
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web", "annotations": annotations},
+            "spec": {"selector": selector, "ports": ports}});
+        lab.kubectl_with(&["apply", "--server-side", "--validate=false", "-f", "-"], &service.to_string());
+    }
+    lab.reach(lab.node(1), Protocol::Tcp, (lab.cluster_ip("web"), PORTS[0]).into());
+
+    let bytes = received() - before;
+    assert!(bytes < (CHANGES * PADDING_BYTES / 4) as u64, "the node has received {bytes} bytes");
 }

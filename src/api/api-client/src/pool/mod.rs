@@ -163,8 +163,11 @@ impl Pool {
         if let Some(bearer) = &self.0.bearer {
             headers.insert(header::AUTHORIZATION, bearer.clone());
         }
-        if crate::metered::is_enabled() {
-            headers.entry(header::ACCEPT_ENCODING).or_insert(HeaderValue::from_static(crate::metered::CONTENT_CODING));
+        // kube requests `identity` for watches. The connection decodes the body, so the caller still gets that.
+        if crate::metered::is_enabled()
+            && headers.get(header::ACCEPT_ENCODING).is_none_or(|coding| coding == "identity")
+        {
+            headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static(crate::metered::CONTENT_CODING));
         }
 
         let mut retries = 0;
