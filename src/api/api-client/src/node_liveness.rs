@@ -10,6 +10,8 @@ use tokio::time::{Instant, sleep};
 pub const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// The annotation of that Namespace that enables [fast failover](crate::failure_detection) if it is `true`.
 pub const FAST_FAILOVER_ANNOTATION: &str = "coracle.dev/fast-failover";
+/// The annotation of a Pod that is deleted only because a node has returned. Its kubelet waits for the proxies before it stops it.
+pub const MOVED_ANNOTATION: &str = "coracle.dev/moved";
 /// The message of the `Ready` condition of a Node that is stopping its Pods, as upstream.
 pub const SHUTDOWN_MESSAGE: &str = "node is shutting down";
 /// The key of the ConfigMap `kube-public/coracle-cluster` that is present while the leader honours [`LeaseTiming::METERED`]. A leader

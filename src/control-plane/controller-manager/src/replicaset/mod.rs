@@ -6,11 +6,13 @@ mod rebalance;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use api_client::node_liveness::MOVED_ANNOTATION;
 use component_base::SharedClock;
 use k8s_openapi::api::{
     apps::v1::ReplicaSet,
     core::v1::{Pod, ReplicationController},
 };
+use serde_json::json;
 
 pub use self::rebalance::Rebalancer;
 use self::{
@@ -92,7 +94,10 @@ impl<O: ReplicaOwner> Controller<O> {
 
         let step = self.rebalancer.step(&key, &*owner, &active, self.clock.now());
         let desired = usize::try_from(owner.replicas()).unwrap_or_default() + step.surge;
-        let order = || match step.outage_start.or_else(|| plan::recovered_outage(&*owner, &active)) {
+        let has_surplus = active.len() > desired;
+        let outage_start =
+            has_surplus.then(|| step.outage_start.or_else(|| plan::recovered_outage(&*owner, &active))).flatten();
+        let order = || match outage_start {
             Some(since) => Order::Recovery(since),
             None => Order::ScaleDown(self.related_pods(&owner, &active)),
         };
@@ -100,8 +105,10 @@ impl<O: ReplicaOwner> Controller<O> {
             None => plan::scale(desired, &active, order, self.clock.now()),
             Some(_) => Scale::Nothing,
         };
-        if matches!(scale, Scale::Nothing) {
-            self.queue.cool_down(&key, active.len() + terminating, COOLDOWN_PER_POD);
+        match &scale {
+            Scale::Nothing => self.queue.cool_down(&key, active.len() + terminating, COOLDOWN_PER_POD),
+            Scale::Delete(victims) if outage_start.is_some() => self.mark_moved(victims).await,
+            _ => {}
         }
 
         let (active, terminating, failure) = self.apply_plan(&owner, scale, active, terminating).await;
@@ -151,6 +158,16 @@ impl<O: ReplicaOwner> Controller<O> {
                 let still_terminating =
                     deleted.iter().filter(|pod| self.pods.cache().get(&Key::of(&***pod)).is_some()).count();
                 (active, terminating + still_terminating, failure.map(|error| ("FailedDelete", error)))
+            }
+        }
+    }
+
+    /// An app may have no preStop hook, and must not lose requests to a move that its owner has not requested.
+    async fn mark_moved(&self, victims: &[Arc<Pod>]) {
+        let patch = json!({"metadata": {"annotations": {MOVED_ANNOTATION: "true"}}});
+        for pod in victims.iter().take(BURST_REPLICAS) {
+            if let Err(error) = self.pods.patch(&Key::of(&**pod), &patch).await {
+                tracing::debug!(%error, "failed to mark a Pod as moved; deleting it without a delay");
             }
         }
     }

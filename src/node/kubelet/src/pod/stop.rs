@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api_client::node_liveness::MOVED_ANNOTATION;
 use cri::v1;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
@@ -22,6 +23,8 @@ use crate::{
 
 /// The minimum grace period after a preStop hook, and for a sidecar.
 const GRACE_SECONDS_MIN: i64 = 2;
+/// How long a moved Pod keeps serving, in addition to its grace period. Proxies do not acknowledge its deletion.
+const MOVE_DELAY: Duration = Duration::from_secs(2);
 
 /// A failed lifecycle hook. The message may contain the hook's output.
 #[derive(Debug, thiserror::Error)]
@@ -140,6 +143,11 @@ pub async fn kill_pod(
     grace_seconds: i64,
     already_stopping: &[ContainerId],
 ) -> Result<ObservedPod, tonic::Status> {
+    let is_moved =
+        pod.is_deleted() && pod.metadata.annotations.as_ref().is_some_and(|it| it.contains_key(MOVED_ANNOTATION));
+    if is_moved && grace_seconds > 0 && observed.alive().next().is_some() {
+        sleep(MOVE_DELAY).await;
+    }
     stop_containers(context, pod, observed, grace_seconds, already_stopping).await?;
 
     let uid = pod.uid();
