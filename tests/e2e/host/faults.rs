@@ -44,12 +44,17 @@ fn stopped_agent_stays_ready_until_its_host_loses_the_pod_network() {
 fn pods_start_without_an_address_and_are_served_on_the_one_that_arrives() {
     let Some(mut lab) = Lab::up(1, &["--node-ip=192.168.10.1"]) else { return };
     let service = serve(&lab, 0);
+    let pod_ip = lab.field("pod/web", ".status.podIP").parse().expect("valid IP");
     lab.power_off(0);
     lab.node(0).sh("ip -4 address flush dev eth0");
 
     lab.start_node(0);
     lab.reach(lab.node(0), Protocol::Tcp, service);
-    let mut established = lab.node(0).enter(|| Connection::open(service)).expect("connect");
+    // A connection to the Service may still go through the activator, which restarts with the new address.
+    let pod = SocketAddr::new(pod_ip, PORTS[0]);
+    lab.reach(lab.node(0), Protocol::Tcp, pod);
+    let mut established = lab.node(0).enter(|| Connection::open(pod)).expect("connect");
+    established.hello().expect("the Pod responds");
 
     lab.node(0).sh("ip address add 192.168.10.11/24 dev eth0");
     lab.reach(&lab.client, Protocol::Tcp, ([192, 168, 10, 11], PORTS[0]).into());
