@@ -77,13 +77,17 @@ fn virtual_ip_serves_load_balancers_and_ingresses() {
 fn reload_does_not_release_the_virtual_ip() {
     let Some(lab) = Lab::up(1, &["--virtual-ip", IPV4]) else { return };
     wait_for_holder(&lab, IPV4, None);
-    let count = |message: &str| fs::read_to_string(lab.log_path(0)).expect("read log").matches(message).count();
-    let terms = count("became the leader");
 
     lab.signal_node(0, Signal::HUP);
-    lab.poll(|| if count("became the leader") > terms { Ok(()) } else { Err("the reload has not ended".to_owned()) });
+
+    // The log from the signal until the next process leads. A process that stalls after that lets the IP lapse.
+    let reload = lab.poll(|| {
+        let log = fs::read_to_string(lab.log_path(0)).expect("read log");
+        let reload = log.split_once("reloading").and_then(|(_, rest)| rest.split_once("became the leader"));
+        reload.map(|(reload, _)| reload.to_owned()).ok_or("the reload has not ended".to_owned())
+    });
+    assert!(!reload.contains("released the virtual IP"), "{}", lab.last_logs());
     wait_for_holder(&lab, IPV4, None);
-    assert_eq!(count("released the virtual IP"), 0, "{}", lab.last_logs());
 }
 
 #[test]
