@@ -1,6 +1,6 @@
 //! Takes the time from the servers while the host's clock is not synchronized, as a [`correction`] within the process.
 //!
-//! A server sends one [`Report`] to each TLS client that offers [`ALPN`], and reads nothing. The client verifies the
+//! A server sends one report to each TLS client that offers [`ALPN`], and reads nothing. The client verifies the
 //! server's certificate except for its validity period, so this works between clocks that are years apart.
 //!
 //! A report has the server's own time, without what it has taken from others. A wrong time therefore does not circulate,
