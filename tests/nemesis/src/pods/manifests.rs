@@ -26,7 +26,6 @@ pub const REGISTRY: &str = "registry.coracle.internal";
 /// Returns the collection and the manifest of the DaemonSet or Deployment, which has as many Pods as there are `nodes`.
 pub fn controller(app: App, nodes: usize) -> (&'static str, Value) {
     let name = app.name();
-    let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
     let mut controller = json!({
         "metadata": {"name": name},
         "spec": {"selector": {"matchLabels": {"app": name}}, "template": {
@@ -39,11 +38,7 @@ pub fn controller(app: App, nodes: usize) -> (&'static str, Value) {
                     "image": format!("{REGISTRY}/{HELLO_IMAGE}"),
                     "ports": [{"containerPort": PORT}],
                     "readinessProbe": {"httpGet": {"path": "/healthz", "port": PORT}},
-                    "env": [
-                        field("POD_NAME", "metadata.name"),
-                        field("NODE_NAME", "spec.nodeName"),
-                        {"name": "GREETING", "value": format!("{name} on $(NODE_NAME)")},
-                    ],
+                    "env": greeting_env(name),
                 }],
             },
         }},
@@ -59,6 +54,16 @@ pub fn controller(app: App, nodes: usize) -> (&'static str, Value) {
             ("/apis/apps/v1/namespaces/default/deployments", controller)
         }
     }
+}
+
+/// Returns the environment in which [`HELLO_IMAGE`] responds with `NAME on NODE in pod POD`.
+pub fn greeting_env(name: &str) -> Value {
+    let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
+    json!([
+        field("POD_NAME", "metadata.name"),
+        field("NODE_NAME", "spec.nodeName"),
+        {"name": "GREETING", "value": format!("{name} on $(NODE_NAME)")},
+    ])
 }
 
 /// Returns the Service in front of `app`.

@@ -4,7 +4,7 @@
 use http::Method;
 use serde_json::{Value, json};
 
-use super::manifests::{HELLO_IMAGE, REGISTRY};
+use super::manifests::{HELLO_IMAGE, REGISTRY, greeting_env};
 use crate::cluster::Cluster;
 
 const LABEL: &str = "singleton";
@@ -60,7 +60,7 @@ fn workload(name: &str) -> Value {
         "metadata": {"name": name},
         "spec": {"selector": {"matchLabels": {LABEL: name}}, "template": {
             "metadata": {"labels": {LABEL: name}},
-            "spec": {"containers": [{"name": name, "image": format!("{REGISTRY}/{HELLO_IMAGE}")}]},
+            "spec": {"containers": [{"name": name, "image": format!("{REGISTRY}/{HELLO_IMAGE}"), "env": greeting_env(name)}]},
         }},
     })
 }
