@@ -70,6 +70,11 @@ impl StoredHead {
         self.record.receipts.iter().map(complete)
     }
 
+    /// Returns the transaction that created this version, unless the database has never been written.
+    pub fn transaction(&self) -> Option<TransactionId> {
+        self.record.receipts.last().map(|receipt| receipt.transaction)
+    }
+
     /// Returns the version that `transaction` created, if it is on record.
     pub fn version_of(&self, transaction: TransactionId) -> Option<u64> {
         self.receipts().find(|receipt| receipt.transaction == transaction).map(|receipt| receipt.version)

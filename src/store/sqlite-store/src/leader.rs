@@ -194,7 +194,7 @@ fn changes_since(
     cached_version: u64,
     head: &StoredHead,
 ) -> Result<Option<Changes>, StoreError> {
-    let Some(numbers) = database.changes.lock().between(cached_version, head.version) else { return Ok(None) };
+    let Some(numbers) = database.changes.lock().between(cached_version, head) else { return Ok(None) };
 
     let mut pages = Vec::new();
     if numbers.len() <= ATTACHED_PAGES_MAX {

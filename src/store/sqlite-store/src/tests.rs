@@ -215,6 +215,28 @@ async fn stale_transaction_conflicts_and_a_retry_is_recognized_until_its_receipt
 }
 
 #[tokio::test]
+async fn deposed_leader_does_not_report_its_failed_commit_as_the_changes_of_its_successor() {
+    let mut fixture = Fixture::start(Limits::default()).await;
+    fixture.replace("a", 1, 3, 1).await;
+    let cached_version = fixture.head("a").await.version;
+
+    fixture.new_term(fixture.store.fenced(u64::MAX)).await;
+    let deposed = fixture.service.leader.lock().clone().unwrap();
+    let failed = fixture.call_once("a", parts(2, cached_version, 1, 2).remove(0)).await;
+    assert!(matches!(failed, Reply::Unavailable(_)), "{failed:?}");
+
+    fixture.new_term(Arc::new(fixture.store.clone())).await;
+    let committed = fixture.replace("a", 3, 3, 3).await;
+
+    // This call has passed its read barrier before the election, and reads the head only now.
+    let keys = Keys { uid: "a".to_owned(), database: "app/default".to_owned() };
+    let late = deposed.sync(keys, Begin { cached_version, ..Begin::default() }).await;
+    let Ok(Reply::Head(head)) = late else { panic!("{late:?}") };
+    assert_eq!(Reply::Committed(head.version), committed);
+    assert_eq!(head.changes.map(|changes| changes.numbers), None);
+}
+
+#[tokio::test]
 async fn old_version_is_readable_until_compaction_and_the_latest_one_afterwards() {
     let fixture = Fixture::start(Limits::default()).await;
     fixture.replace("a", 1, 3, 1).await;

@@ -154,7 +154,7 @@ impl Writer {
         }
 
         let numbers = write.pages.iter().map(|page| page.number).collect();
-        self.database.changes.lock().push(self.state.head.version, numbers);
+        self.database.changes.lock().push(&self.state.head, write.transaction, numbers);
         let mut operations = self.put_pages(write.pages);
         operations.extend((!truncated.is_empty()).then(|| Op::DeleteRange { range: self.keys().pages(truncated) }));
         self.publish(operations, namespace, write.size, write.transaction).await?;
@@ -175,7 +175,6 @@ impl Writer {
     /// Deletes all keys of the database. It needs no puts, so it also works in a full store.
     pub async fn purge(&mut self) -> Result<(), StoreError> {
         self.load().await?;
-        self.database.changes.lock().clear();
         self.truncate(0).await?;
         self.discard_journal().await?;
 
@@ -314,7 +313,6 @@ impl Writer {
     }
 
     async fn roll_forward(&mut self, journal: Journal) -> Result<Progress, StoreError> {
-        self.database.changes.lock().clear();
         let disks = self.leader.parts.disks.clone();
         for part in 0..journal.parts {
             let replica = self.replica().clone();
