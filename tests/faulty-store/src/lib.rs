@@ -12,6 +12,10 @@ use storage::{
     Alarm, Lease, RangeRequest, RangeResponse, Store, StoreError, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 
+const DROPPED: i32 = 0;
+const COMMITTED: i32 = 1;
+const DELAYED: i32 = 2;
+
 /// Bootstraps a cluster of one member in `dir`. A quota of 0 is unlimited.
 pub async fn open_single_member(dir: &Path, quota_bytes: u64) -> RaftStore {
     let options = raft::Options {
@@ -32,12 +36,19 @@ pub struct FaultyStore {
     random: Mutex<StdRng>,
     /// A transaction that commits only just before the next one, like a proposal that has timed out.
     delayed: Mutex<Option<Txn>>,
+    next_fault: Mutex<Option<i32>>,
 }
 
 impl FaultyStore {
     /// Wraps `store`. `seed` selects the faults.
     pub fn new(store: RaftStore, seed: u64) -> Self {
-        Self { store, random: Mutex::new(StdRng::seed_from_u64(seed)), delayed: Mutex::default() }
+        let random = Mutex::new(StdRng::seed_from_u64(seed));
+        Self { store, random, delayed: Mutex::default(), next_fault: Mutex::default() }
+    }
+
+    /// Makes the next transaction fail, and commit only just before the one after it.
+    pub fn delay_next(&self) {
+        *self.next_fault.lock() = Some(DELAYED);
     }
 }
 
@@ -49,13 +60,13 @@ impl Store for FaultyStore {
             self.store.txn(delayed).await?;
         }
 
-        let fault = self.random.lock().random_range(0..12);
+        let fault = self.next_fault.lock().take().unwrap_or_else(|| self.random.lock().random_range(0..12));
         match fault {
-            0 => {}
-            1 => {
+            DROPPED => {}
+            COMMITTED => {
                 self.store.txn(txn).await?;
             }
-            2 => *self.delayed.lock() = Some(txn),
+            DELAYED => *self.delayed.lock() = Some(txn),
             _ => return self.store.txn(txn).await,
         }
         Err(StoreError::UnknownOutcome("injected".to_owned()))

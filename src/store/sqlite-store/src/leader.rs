@@ -1,4 +1,4 @@
-//! The calls that only the Raft leader serves. Its state lasts for one term, and none of it has to be durable.
+//! The calls that only the Raft leader serves. Its state lasts for one leadership, and none of it has to be durable.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -12,8 +12,9 @@ use tokio::{
 };
 
 use crate::{
-    Parts, Term,
+    Confirm, Parts,
     change_log::ChangeLog,
+    fence::FencedStore,
     layout::{HEADS, HeadRecord, Keys, StoredHead},
     lease::{self, Leases},
     lock::WriteLock,
@@ -33,7 +34,8 @@ const ATTACHED_PAGES_MAX: usize = 16;
 
 pub(crate) struct Leader {
     pub parts: Arc<Parts>,
-    pub term: Term,
+    pub store: FencedStore,
+    confirm: Confirm,
     /// The time by which the read leases of the previous leader have expired.
     pub first_commit_at: Instant,
     /// Notified when a journal is created.
@@ -62,10 +64,11 @@ impl Database {
 }
 
 impl Leader {
-    pub fn new(parts: Arc<Parts>, term: Term) -> Self {
+    pub fn new(parts: Arc<Parts>, store: FencedStore, confirm: Confirm) -> Self {
         Self {
             parts,
-            term,
+            store,
+            confirm,
             first_commit_at: Instant::now() + lease::HONOURED_FOR,
             journal_created: Notify::new(),
             databases: Mutex::default(),
@@ -106,7 +109,7 @@ impl Leader {
     }
 
     pub async fn list(&self, uid: String) -> Result<Reply, StoreError> {
-        (self.term.confirm)().await?;
+        (self.confirm)().await?;
         let parts = self.parts.clone();
         let heads = blocking(move || read::records::<HeadRecord>(&parts.replica, HEADS, &format!("{uid}/"))).await?;
 
@@ -177,7 +180,7 @@ impl Leader {
     }
 
     async fn read_head(&self, database: Arc<Database>, cached_version: u64) -> Result<Head, StoreError> {
-        (self.term.confirm)().await?;
+        (self.confirm)().await?;
         let parts = self.parts.clone();
         blocking(move || {
             let head = read::head(&parts.replica, &database.keys)?;

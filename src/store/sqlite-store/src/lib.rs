@@ -4,7 +4,8 @@
 //!  layout        the keys and records
 //!  read          heads and pages, from the local replica
 //!  backup        whole databases, from a snapshot
-//!  leader        the calls that only the Raft leader serves, with its state for one term:
+//!  leader        the calls that only the Raft leader serves, with its state for one leadership:
+//!    ├─ fence        keeps out the writes of this server's previous leadership
 //!    ├─ lock         the write lock of a database
 //!    ├─ lease        read leases
 //!    ├─ change_log   the pages that recent commits changed
@@ -23,6 +24,7 @@
 
 pub mod backup;
 mod change_log;
+mod fence;
 mod layout;
 mod leader;
 mod lease;
@@ -43,7 +45,7 @@ use parking_lot::Mutex;
 use sqlite_proto::{Call, Reply, Request};
 use storage::{SharedStore, StoreError};
 
-use self::{layout::Keys, leader::Leader};
+use self::{fence::Fence, layout::Keys, leader::Leader};
 pub use self::{
     layout::{JOURNALS, PREFIX},
     metrics::ServiceMetrics,
@@ -66,23 +68,26 @@ pub struct Parts {
 
 /// This server's authority as the leader in one Raft term.
 pub struct Term {
-    /// A store that accepts transactions only during the term, and commits them in the order of submission. The local replica
-    /// must already contain all earlier terms.
+    /// A store that accepts transactions only during the term, and commits them in the order of submission.
     pub store: SharedStore,
     /// A read barrier that fails unless a quorum still accepts the term.
-    pub confirm: Box<dyn Fn() -> BoxFuture<'static, Result<(), StoreError>> + Send + Sync>,
+    pub confirm: Confirm,
 }
+
+/// See [`Term::confirm`].
+pub type Confirm = Box<dyn Fn() -> BoxFuture<'static, Result<(), StoreError>> + Send + Sync>;
 
 /// One server's part of the page store.
 pub struct Service {
     parts: Arc<Parts>,
     leader: Mutex<Option<Arc<Leader>>>,
+    fence: Fence,
 }
 
 impl Service {
     /// Creates the service. Most calls succeed only while [`Service::lead`] runs.
     pub fn new(parts: Parts) -> Arc<Self> {
-        Arc::new(Self { parts: Arc::new(parts), leader: Mutex::default() })
+        Arc::new(Self { parts: Arc::new(parts), leader: Mutex::default(), fence: Fence::default() })
     }
 
     /// Whether this server can serve `request` without being the leader.
@@ -136,9 +141,10 @@ impl Service {
         }
     }
 
-    /// Serves the leader's calls and collects garbage, until the future is dropped.
+    /// Serves the leader's calls and collects garbage, until the future is dropped. It can be called again in the same term.
     pub async fn lead(&self, term: Term) {
-        let leader = Arc::new(Leader::new(self.parts.clone(), term));
+        let store = self.fence.admit(term.store).await;
+        let leader = Arc::new(Leader::new(self.parts.clone(), store, term.confirm));
         *self.leader.lock() = Some(leader.clone());
         let _resign = Resign(self);
         maintenance::run(&leader).await;

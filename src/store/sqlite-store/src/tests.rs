@@ -180,8 +180,7 @@ async fn transactions_of_any_size_are_atomic_and_apply_once_despite_unknown_outc
                 let seen = fixture.content(&fixture.head("a").await).await.unwrap();
                 assert!(seen == expected || seen == new, "seed {seed}: a reader saw a part of transaction {byte}");
 
-                // A new leader starts with the outcome of all earlier entries.
-                if random.random() && store.txn(Txn::default()).await.is_ok() {
+                if random.random() {
                     fixture.new_term(store.clone()).await;
                 }
             };
@@ -234,6 +233,42 @@ async fn deposed_leader_does_not_report_its_failed_commit_as_the_changes_of_its_
     let Ok(Reply::Head(head)) = late else { panic!("{late:?}") };
     assert_eq!(Reply::Committed(head.version), committed);
     assert_eq!(head.changes.map(|changes| changes.numbers), None);
+}
+
+#[tokio::test]
+async fn leader_that_resumes_its_term_does_not_overwrite_its_pending_commit() {
+    let mut fixture = Fixture::start(Limits::default()).await;
+    let store = Arc::new(FaultyStore::new(fixture.store.clone(), 0));
+    fixture.new_term(store.clone()).await;
+    fixture.replace("a", 1, 2, 1).await;
+    let base = fixture.head("a").await.version;
+
+    store.delay_next();
+    let pending = parts(2, base, 2, 2).remove(0);
+    assert!(matches!(fixture.call_once("a", pending.clone()).await, Reply::Unavailable(_)));
+    fixture.new_term(store).await;
+
+    assert_eq!(fixture.call("a", parts(3, base, 2, 3).remove(0)).await, Reply::Conflict(()));
+    let head = fixture.head("a").await;
+    assert_eq!(fixture.call("a", pending).await, Reply::Committed(head.version));
+    assert_eq!(fixture.content(&head).await, Some(vec![2; 2]));
+}
+
+#[tokio::test]
+async fn call_from_before_a_leader_resumed_its_term_cannot_commit() {
+    let mut fixture = Fixture::start(Limits::default()).await;
+    fixture.replace("a", 1, 1, 1).await;
+    let base = fixture.head("a").await.version;
+    let earlier = fixture.service.leader.lock().clone().unwrap();
+
+    fixture.new_term(Arc::new(fixture.store.clone())).await;
+    fixture.replace("a", 2, 1, 2).await;
+
+    let keys = Keys { uid: "a".to_owned(), database: "app/default".to_owned() };
+    let Call::Commit(write) = parts(3, base, 1, 3).remove(0) else { panic!("not a commit") };
+    let late = earlier.commit(keys, "a".to_owned(), write).await;
+    assert!(matches!(late, Err(StoreError::Unavailable(_))), "{late:?}");
+    assert_eq!(fixture.content(&fixture.head("a").await).await, Some(vec![2]));
 }
 
 #[tokio::test]

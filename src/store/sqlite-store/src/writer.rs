@@ -14,8 +14,8 @@
 //! Every part is admitted together with the space for step 3, so a transaction that does not fit is rejected before step 2. If
 //! something else takes that space, step 3 is suspended. The old version then stays readable, and the database can be deleted.
 //!
-//! The entries need no comparisons: the store is fenced by the term, and the writer continues after a failure only once the outcome
-//! is in the local replica.
+//! The entries need no comparisons: the store is [fenced](crate::fence), and the writer starts, or continues after a failure, only once the
+//! outcome of all earlier entries is in the local replica.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use bytes::Bytes;
 use guest_data::{AdmissionError, Purpose, Replica, Reservation, blocking, decode};
 use prost::Message;
 use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, Page, Pages, Reply, TransactionId, Write, page_count};
-use storage::{KeyRange, Op, StoreError, Txn};
+use storage::{KeyRange, Op, StoreError};
 use tokio::{
     sync::OwnedMutexGuard,
     time::{Instant, sleep_until},
@@ -266,12 +266,8 @@ impl Writer {
     async fn load(&mut self) -> Result<(), StoreError> {
         match self.state.freshness {
             Freshness::Current => return Ok(()),
-            Freshness::NotLoaded => {}
-            // Entries commit in order, so the failed one is settled once a later one has committed. This one deletes a key that
-            // never exists, which also works in a full store.
-            Freshness::InDoubt => {
-                self.leader.term.store.txn(transaction(vec![delete(self.keys().page(u32::MAX))])).await?;
-            }
+            Freshness::NotLoaded => self.leader.store.settle_predecessors().await?,
+            Freshness::InDoubt => self.leader.store.settle().await?,
         }
 
         let replica = self.replica().clone();
@@ -402,9 +398,9 @@ impl Writer {
     /// Commits one entry, and returns its revision.
     async fn apply(&mut self, operations: Vec<Op>) -> Result<u64, StoreError> {
         self.state.freshness = Freshness::InDoubt;
-        let response = self.leader.term.store.txn(transaction(operations)).await?;
+        let revision = self.leader.store.commit(operations).await?;
         self.state.freshness = Freshness::Current;
-        Ok(response.revision)
+        Ok(revision)
     }
 
     /// Updates the share of the quotas and of the disks that the database takes.
@@ -448,8 +444,4 @@ fn suspended(message: &str) -> Reply {
 
 fn delete(key: Bytes) -> Op {
     Op::DeleteRange { range: KeyRange::key(key) }
-}
-
-fn transaction(operations: Vec<Op>) -> Txn {
-    Txn { success: operations, ..Txn::default() }
 }
