@@ -82,8 +82,14 @@ impl Trial<'_> {
         let started = Instant::now();
         let _isolation = self.site.isolate(self.leader);
         self.site.power_off(self.leader).await?;
-        let has_successor = async || Ok(self.site.leader(self.follower).await?.filter(|leader| *leader != self.leader));
-        poll("a new leader", has_successor).await?;
+        // Only the winner responds in time, because a follower first probes the lost server.
+        let site = &*self.site;
+        let wins =
+            |node: usize| poll("a new leader", async move || Ok(site.leader(node).await?.filter(|it| *it == node)));
+        tokio::select! {
+            won = wins(self.follower) => won?,
+            won = wins((self.follower + 1) % NODES) => won?,
+        };
         Ok(vec![seconds("a leader is elected after".to_owned(), started.elapsed())])
     }
 
