@@ -22,7 +22,7 @@ use fs_utils::{disk_budget::DiskBudget, pid_file::PidFile};
 use futures::future::{BoxFuture, join_all};
 use images::{Compiler, ImageError, Registries, Store};
 use net_utils::unix::SocketError;
-use runtime_ipc::handoff::HandoffListener;
+use runtime_ipc::{handoff::HandoffListener, node_memory};
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::{PoolSize, WasmRuntime};
 use signature::PublicKeys;
@@ -107,6 +107,9 @@ pub enum Error {
     /// The streaming server cannot bind a port.
     #[error("failed to open a port for exec, attach and port-forward: {0}")]
     Streams(io::Error),
+    /// The node's memory cannot be measured.
+    #[error("failed to open /proc/meminfo: {0}")]
+    NodeMemory(io::Error),
     /// A long-lived task panicked.
     #[error(transparent)]
     Panic(#[from] component_base::Panic),
@@ -156,6 +159,7 @@ impl Runtime {
             pool: config.pool,
             socket_dir: config.root.clone(),
             disks: NodeDisks::new(config.disk_budget, data_dirs(&config.root)),
+            node_memory: Arc::new(node_memory::Source::open().map_err(Error::NodeMemory)?),
             new_linker: wasm_linker::new,
         });
 

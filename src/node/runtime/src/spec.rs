@@ -225,6 +225,7 @@ pub fn limits(resources: &v1::LinuxContainerResources) -> Limits {
     let cpu_shares = resources.cpu_shares.clamp(0, CPU_SHARES_MAX) as u32;
     Limits {
         memory_bytes: positive(resources.memory_limit_in_bytes),
+        oom_score_adj: resources.oom_score_adj,
         cpu: quota.map(|quota| (quota, period)),
         cpu_shares,
     }

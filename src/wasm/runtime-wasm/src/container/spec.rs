@@ -113,6 +113,8 @@ pub enum Entrypoint {
 pub struct Limits {
     /// Memory in bytes.
     pub memory_bytes: Option<u64>,
+    /// The kubelet's `oom_score_adj`, the only form in which CRI carries the memory request. Zero means no request.
+    pub oom_score_adj: i64,
     /// The CPU quota and its period, as in the cgroup's `cpu.max`.
     pub cpu: Option<(Duration, Duration)>,
     /// The container's part of its Pod's CPU weight: 1,024 per requested CPU.

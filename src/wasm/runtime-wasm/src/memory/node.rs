@@ -1,9 +1,12 @@
 //! Detects that the node is running out of RAM, which bounds the streams of containers without `limits.memory`.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
-use runtime_ipc::node_memory::{self, Memory};
+use runtime_ipc::node_memory::{Memory, Source};
 
 /// A query repeats a measurement that is older than this.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(50);
@@ -13,14 +16,20 @@ const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MIN: u64 = 128 << 20;
 
 /// The latest measurement of the node's memory.
-#[derive(Default)]
-pub(crate) struct NodeMemory(Mutex<Option<(Instant, bool)>>);
+pub(crate) struct NodeMemory {
+    source: Arc<Source>,
+    latest: Mutex<Option<(Instant, bool)>>,
+}
 
 impl NodeMemory {
+    pub fn new(source: Arc<Source>) -> Self {
+        Self { source, latest: Mutex::default() }
+    }
+
     pub fn is_low(&self) -> bool {
-        let mut latest = self.0.lock();
+        let mut latest = self.latest.lock();
         if latest.is_none_or(|(measured_at, _)| measured_at.elapsed() >= MEASUREMENT_TTL) {
-            *latest = Some((Instant::now(), node_memory::read().is_some_and(is_below_reserve)));
+            *latest = Some((Instant::now(), self.source.read().is_some_and(is_below_reserve)));
         }
         latest.is_some_and(|(_, is_low)| is_low)
     }

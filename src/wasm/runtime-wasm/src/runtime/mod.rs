@@ -15,6 +15,7 @@ use component_base::{SharedClock, SharedEntropy, tasks::supervised};
 use disk_quota::NodeDisks;
 use images::Program;
 use parking_lot::Mutex;
+use runtime_ipc::node_memory;
 use tokio::sync::Semaphore;
 use wasmtime::Engine;
 
@@ -44,6 +45,8 @@ pub struct Config {
     pub socket_dir: PathBuf,
     /// Limits the guests' writes.
     pub disks: Arc<NodeDisks>,
+    /// Measures the node's memory, which all guests of all processes share.
+    pub node_memory: Arc<node_memory::Source>,
     /// Called when the engine starts.
     pub new_linker: NewLinker,
 }
@@ -102,6 +105,7 @@ impl WasmRuntime {
         let state = Arc::new(RuntimeState {
             mesh_socket: config.socket_dir.join(runtime_ipc::mesh::SOCKET).into(),
             local_calls: LocalCalls::new(config.entropy.clone()),
+            node_memory: NodeMemory::new(config.node_memory.clone()),
             config,
             engine,
             loader,
@@ -109,7 +113,6 @@ impl WasmRuntime {
             pods: PodAccounts::default(),
             scheduler,
             descriptors: DescriptorPool::new(),
-            node_memory: NodeMemory::default(),
             slots: FairPool::new(Resource::Slots, pool.slots),
             command_slots: Arc::new(Semaphore::new(pool.command_slots() as usize)),
             pool,

@@ -6,6 +6,7 @@ use component_base::{OsEntropy, SystemClock};
 use disk_quota::NodeDisks;
 use images::Program;
 use parking_lot::Mutex;
+use runtime_ipc::node_memory;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 use wasmtime::{
@@ -146,6 +147,7 @@ impl Fixture {
             pool: POOL,
             socket_dir: dir.path().to_owned(),
             disks: NodeDisks::new(Default::default(), Vec::new()),
+            node_memory: Arc::new(node_memory::Source::open().expect("open /proc/meminfo")),
             new_linker: |_| Ok(Box::new(NoImports)),
         });
         let container = runtime.create(spec(&dir, handler_timeout)).expect("a container");
