@@ -16,6 +16,7 @@ pub mod capacity;
 pub mod client;
 pub mod extensions;
 pub mod health;
+pub mod isolation;
 pub mod labels;
 pub mod log;
 pub mod namespaces;
