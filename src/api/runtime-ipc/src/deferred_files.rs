@@ -10,6 +10,7 @@
 
 use std::{
     collections::HashMap,
+    fmt,
     fs::{self, Permissions},
     io,
     os::unix::fs::PermissionsExt,
@@ -63,15 +64,29 @@ pub struct DeferredFiles {
 }
 
 /// The deferred volumes of one container.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct DeferredVolumes {
     /// The mount points.
     pub mounts: Vec<PathBuf>,
     /// The `ca.crt` in [`SERVICE_ACCOUNT_DIR`], which the runtime trusts for a guest's outgoing TLS.
     pub cluster_ca: Option<Arc<str>>,
-    socket: PathBuf,
-    pod_uid: String,
+    source: Source,
     is_written: AtomicBool,
+}
+
+/// Makes the deferred volumes of one container available in a worker, which has no access to the agent's socket.
+pub trait VolumeWriter: fmt::Debug + Send + Sync {
+    /// Blocks until the runtime has called [`DeferredVolumes::request`] and has attached the volumes.
+    ///
+    /// # Errors
+    /// Returns the error of either step.
+    fn write(&self) -> io::Result<()>;
+}
+
+#[derive(Debug)]
+enum Source {
+    Agent { socket: PathBuf, pod_uid: String },
+    Runtime(Box<dyn VolumeWriter>),
 }
 
 impl DeferredFiles {
@@ -80,7 +95,7 @@ impl DeferredFiles {
         let key = |prefix, mount: PathBuf| format!("{prefix}{}", mount.display());
         annotations.extend(self.files.into_iter().map(|(mount, content)| (key(FILE_PREFIX, mount), content)));
 
-        if let Some(DeferredVolumes { mounts, cluster_ca, socket, .. }) = self.volumes {
+        if let Some(DeferredVolumes { mounts, cluster_ca, source: Source::Agent { socket, .. }, .. }) = self.volumes {
             annotations.extend(mounts.into_iter().map(|mount| (key(VOLUME_PREFIX, mount), String::new())));
             annotations.extend(cluster_ca.map(|pem| (CLUSTER_CA.to_owned(), pem.as_ref().to_owned())));
             annotations.insert(SOCKET.to_owned(), socket.to_string_lossy().into_owned());
@@ -98,9 +113,9 @@ impl DeferredFiles {
         let mounts = take_all(VOLUME_PREFIX).iter().map(|(mount, _)| mount.clone()).collect();
 
         let cluster_ca = annotations.remove(CLUSTER_CA).map(intern);
-        let volumes = annotations.remove(SOCKET).map(|socket| DeferredVolumes {
-            pod_uid: pod_uid.to_owned(),
-            ..DeferredVolumes::new(socket.into(), mounts, cluster_ca)
+        let volumes = annotations.remove(SOCKET).map(|socket| {
+            let source = Source::Agent { socket: socket.into(), pod_uid: pod_uid.to_owned() };
+            DeferredVolumes { mounts, cluster_ca, source, is_written: AtomicBool::new(false) }
         });
         Self { files, volumes }
     }
@@ -150,7 +165,14 @@ fn intern(pem: String) -> Arc<str> {
 impl DeferredVolumes {
     /// Describes volumes that the kubelet writes on a request to the agent's `socket`.
     pub fn new(socket: PathBuf, mounts: Vec<PathBuf>, cluster_ca: Option<Arc<str>>) -> Self {
-        Self { mounts, cluster_ca, socket, ..Self::default() }
+        let source = Source::Agent { socket, pod_uid: String::new() };
+        Self { mounts, cluster_ca, source, is_written: AtomicBool::new(false) }
+    }
+
+    /// Describes the volumes in a worker. All containers share one copy of `cluster_ca`.
+    pub fn with_writer(writer: Box<dyn VolumeWriter>, mounts: Vec<PathBuf>, cluster_ca: Option<String>) -> Self {
+        let cluster_ca = cluster_ca.map(intern);
+        Self { mounts, cluster_ca, source: Source::Runtime(writer), is_written: AtomicBool::new(false) }
     }
 
     /// Blocks until the kubelet has written the volumes.
@@ -158,23 +180,29 @@ impl DeferredVolumes {
     /// # Errors
     /// Fails if the kubelet is not running or cannot set up a volume.
     pub fn request(&self) -> io::Result<()> {
-        let request = WriteVolumes { pod_uid: self.pod_uid.clone() };
-        let cause = match rpc::call_blocking(Peer::Agent, &self.socket, &request, REQUEST_TIMEOUT) {
-            Ok(()) => {
-                self.is_written.store(true, Ordering::Release);
-                return Ok(());
-            }
-            Err(CallError::Connect(_, error) | CallError::Exchange(_, error)) => {
-                format!("the kubelet is unreachable: {error}")
-            }
-            // The agent opens its socket before it starts the kubelet.
-            Err(CallError::Fault(fault)) if fault.code() == FaultCode::Unimplemented => {
-                "the kubelet is unreachable: the agent is still starting".to_owned()
-            }
-            Err(error) => error.to_string(),
-        };
-        Err(io::Error::other(format!("failed to set up volumes: {cause}")))
+        match &self.source {
+            Source::Agent { socket, pod_uid } => request_from_agent(socket, pod_uid)?,
+            Source::Runtime(writer) => writer.write()?,
+        }
+        self.is_written.store(true, Ordering::Release);
+        Ok(())
     }
+}
+
+fn request_from_agent(socket: &Path, pod_uid: &str) -> io::Result<()> {
+    let request = WriteVolumes { pod_uid: pod_uid.to_owned() };
+    let cause = match rpc::call_blocking(Peer::Agent, socket, &request, REQUEST_TIMEOUT) {
+        Ok(()) => return Ok(()),
+        Err(CallError::Connect(_, error) | CallError::Exchange(_, error)) => {
+            format!("the kubelet is unreachable: {error}")
+        }
+        // The agent opens its socket before it starts the kubelet.
+        Err(CallError::Fault(fault)) if fault.code() == FaultCode::Unimplemented => {
+            "the kubelet is unreachable: the agent is still starting".to_owned()
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(io::Error::other(format!("failed to set up volumes: {cause}")))
 }
 
 /// Serves volume requests on the agent's socket, by calling `write` with the Pod's UID. The runtime reports an error to the exec client.

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //!   kubelet, CLI ── probe, import ───────────────────► cri.ipc ─────► runtime
-//!   agent ◄─────── agent.sock ◄── deferred_files, keyvalue, ───────── runtime
-//!                                  sqlite, mesh
+//!   agent ◄─────── agent.sock ◄── deferred_files, restricted ──────── runtime
+//!   agent ◄─────── a restricted connection ◄── keyvalue, sqlite, mesh ─ worker
 //!   kube-proxy ──── handoff ─────────────────────────► handoff.sock ► runtime
 //! ```
 //!
@@ -35,7 +35,11 @@ pub mod node_memory;
 #[cfg(target_os = "linux")]
 pub mod probe;
 pub mod protocol;
+#[cfg(target_os = "linux")]
+pub mod published;
 pub mod relay;
+#[cfg(target_os = "linux")]
+pub mod restricted;
 #[cfg(target_os = "linux")]
 pub mod rpc;
 #[cfg(target_os = "linux")]

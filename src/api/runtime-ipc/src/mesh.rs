@@ -1,7 +1,7 @@
 //! On-demand listeners through which Wasm guests reach Pods on other nodes.
 //!
 //! A rootless agent cannot redirect traffic into the tunnel between nodes. Before a guest connects or sends to a Pod
-//! IP, the runtime therefore calls [`prepare`] or [`UdpRoutes::prepare`], and the agent ([`serve`]) starts listening on
+//! IP, the worker therefore calls [`Client::prepare`] or [`UdpRoutes::prepare`], and the agent ([`serve`]) starts listening on
 //! that address.
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
     fs,
     net::{IpAddr, SocketAddr},
     os::unix::fs::symlink,
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -21,26 +21,60 @@ use tokio::time::{Instant, timeout};
 pub use crate::protocol::MeshProtocol as Protocol;
 use crate::{
     protocol::{Fault, FaultCode, OpenMeshListener},
+    published,
+    restricted::{self, SharedConnector},
     rpc::{self, CallError, Peer, Server},
 };
 
-/// The name of a symlink to the agent's socket, in the same directory.
+/// The name of an empty file in the [`published`] directory.
 ///
 /// It does not exist while all Pods are on this host or the kernel redirects their traffic. A guest's connection then
 /// costs one failed syscall, and never waits for the agent.
+const MARKER: &str = "mesh";
+/// The name of a symlink to the agent's socket, which a runtime of an earlier release uses instead of [`MARKER`].
 pub const SOCKET: &str = "mesh.sock";
 /// The agent keeps a listener open for at least this long after a request.
 pub const LISTENER_LIFETIME: Duration = Duration::from_secs(10);
 
-/// How long the runtime relies on a UDP request. This is also how long datagrams can be lost after the agent restarts.
+/// How long a worker relies on a UDP request. This is also how long datagrams can be lost after the agent restarts.
 const UDP_CACHE_LIFETIME: Duration = Duration::from_secs(2);
 const UDP_CACHE_ENTRIES_MAX: usize = 256;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until the agent listens for connections to `pod`. Errors are ignored, because the connection attempt that
-/// follows then fails.
-pub async fn prepare(socket: &Path, pod: SocketAddr) {
-    send_request(socket, Protocol::Tcp, pod).await;
+/// A worker's client. All containers share one.
+#[derive(Debug)]
+pub struct Client {
+    agent: SharedConnector,
+    marker: PathBuf,
+}
+
+impl Client {
+    /// Creates a client for the agent in `runtime_dir`. It does not connect yet.
+    pub fn new(agent: SharedConnector, runtime_dir: &Path) -> Self {
+        Self { agent, marker: published::dir(runtime_dir).join(MARKER) }
+    }
+
+    /// Waits until the agent listens for connections to `pod`, on behalf of a guest in `namespace`. Errors are ignored, because the
+    /// connection attempt that follows then fails.
+    pub async fn prepare(&self, namespace: &str, pod: SocketAddr) {
+        self.send_request(namespace, Protocol::Tcp, pod).await;
+    }
+
+    async fn send_request(&self, namespace: &str, protocol: Protocol, pod: SocketAddr) {
+        if !self.marker.exists() {
+            return;
+        }
+
+        let call = async {
+            let mut stream = restricted::connect(&*self.agent, namespace).await?;
+            rpc::call_on(Peer::Agent, &mut stream, &encode(protocol, pod)).await
+        };
+        let result = timeout(REQUEST_TIMEOUT, call).await;
+        match result.unwrap_or_else(|elapsed| Err(CallError::Exchange(Peer::Agent, elapsed.into()))) {
+            Ok(()) | Err(CallError::Connect(..)) => {}
+            Err(error) => tracing::debug!(?protocol, %pod, %error, "failed to request a listener from the agent"),
+        }
+    }
 }
 
 /// The recent UDP destinations of a container, cached so that not every datagram needs a request.
@@ -48,13 +82,13 @@ pub async fn prepare(socket: &Path, pod: SocketAddr) {
 pub struct UdpRoutes(Mutex<Option<(Instant, HashSet<SocketAddr>)>>);
 
 impl UdpRoutes {
-    /// Waits until the agent listens for datagrams to `pod`. Must be called before each datagram. Errors are ignored.
-    pub async fn prepare(&self, socket: &Path, pod: SocketAddr) {
+    /// Like [`Client::prepare`], for datagrams. Must be called before each one.
+    pub async fn prepare(&self, client: &Client, namespace: &str, pod: SocketAddr) {
         if self.with_cache(|cache| cache.contains(&pod)) {
             return;
         }
 
-        send_request(socket, Protocol::Udp, pod).await;
+        client.send_request(namespace, Protocol::Udp, pod).await;
         self.with_cache(|cache| cache.insert(pod));
     }
 
@@ -65,18 +99,10 @@ impl UdpRoutes {
     }
 }
 
-async fn send_request(socket: &Path, protocol: Protocol, pod: SocketAddr) {
-    let result = timeout(REQUEST_TIMEOUT, rpc::call(Peer::Agent, socket, &encode(protocol, pod))).await;
-    match result.unwrap_or_else(|elapsed| Err(CallError::Exchange(Peer::Agent, elapsed.into()))) {
-        Ok(()) | Err(CallError::Connect(..)) => {}
-        Err(error) => tracing::debug!(?protocol, %pod, %error, "failed to request a listener from the agent"),
-    }
-}
-
-/// Serves requests on the agent's socket, and creates [`SOCKET`]. The listener must be open when `open` returns.
+/// Serves requests on the agent's socket, and makes workers send them. The listener must be open when `open` returns.
 ///
 /// # Errors
-/// Fails if the symlink cannot be created.
+/// Fails if the marker or the symlink cannot be created.
 pub fn serve(server: &Server, open: impl Fn(Protocol, SocketAddr) + Send + Sync + 'static) -> Result<(), SocketError> {
     server.handle(move |request: OpenMeshListener| {
         let opened = decode(&request).map(|(protocol, pod)| open(protocol, pod));
@@ -84,18 +110,28 @@ pub fn serve(server: &Server, open: impl Fn(Protocol, SocketAddr) + Send + Sync 
     });
 
     reset(server)?;
-    let path = server.path().with_file_name(SOCKET);
+    let runtime_dir = runtime_dir(server);
+    let marked = published::create(runtime_dir).and_then(|dir| fs::write(dir.join(MARKER), []));
+    marked.map_err(|source| SocketError::Io { action: "write to", path: published::dir(runtime_dir), source })?;
+
+    let path = runtime_dir.join(SOCKET);
     let target = server.path().file_name().unwrap_or_default();
     symlink(target, &path).map_err(|source| SocketError::Io { action: "link", path, source })
 }
 
-/// Removes the [`SOCKET`] of an earlier agent, so that the runtime sends no requests until [`serve`] is called.
+/// Removes the marker of an earlier agent, so that workers send no requests until [`serve`] is called.
 ///
 /// # Errors
-/// Fails if the file exists and cannot be removed.
+/// Fails if a file exists and cannot be removed.
 pub fn reset(server: &Server) -> Result<(), SocketError> {
-    let path = server.path().with_file_name(SOCKET);
-    ignore_not_found(fs::remove_file(&path)).map_err(|source| SocketError::Io { action: "remove", path, source })
+    let runtime_dir = runtime_dir(server);
+    [published::dir(runtime_dir).join(MARKER), runtime_dir.join(SOCKET)].into_iter().try_for_each(|path| {
+        ignore_not_found(fs::remove_file(&path)).map_err(|source| SocketError::Io { action: "remove", path, source })
+    })
+}
+
+fn runtime_dir(server: &Server) -> &Path {
+    server.path().parent().unwrap_or(Path::new(""))
 }
 
 fn encode(protocol: Protocol, pod: SocketAddr) -> OpenMeshListener {
@@ -122,9 +158,13 @@ mod tests {
     };
 
     use super::*;
-    use crate::rpc::AGENT_SOCKET;
+    use crate::{restricted::DirectConnector, rpc::AGENT_SOCKET};
 
     const POD: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 64, 64, 9)), 8080);
+
+    fn client(runtime_dir: &Path) -> Client {
+        Client::new(DirectConnector::shared(runtime_dir), runtime_dir)
+    }
 
     /// Runs `client` against a server, and returns the listeners that were opened by the time it finished.
     async fn opened_by(client: impl AsyncFnOnce(&Path)) -> Vec<(Protocol, SocketAddr)> {
@@ -139,7 +179,7 @@ mod tests {
         serve(&server, move |protocol, pod| log.lock().push((protocol, pod))).expect("a symlink");
         tokio::spawn(serving);
 
-        client(&path).await;
+        client(dir.path()).await;
         opened.lock().clone()
     }
 
@@ -147,7 +187,7 @@ mod tests {
     async fn prepare_returns_at_once_without_agent() {
         let dir = tempfile::tempdir().expect("create temp dir");
 
-        timeout(REQUEST_TIMEOUT / 2, prepare(&dir.path().join(SOCKET), POD)).await.expect("no waiting");
+        timeout(REQUEST_TIMEOUT / 2, client(dir.path()).prepare("team", POD)).await.expect("no waiting");
     }
 
     #[tokio::test(start_paused = true)]
@@ -158,15 +198,15 @@ mod tests {
 
         reset(&server).expect("the symlink is removed");
 
-        timeout(REQUEST_TIMEOUT / 2, prepare(&dir.path().join(SOCKET), POD)).await.expect("no waiting");
+        timeout(REQUEST_TIMEOUT / 2, client(dir.path()).prepare("team", POD)).await.expect("no waiting");
     }
 
     #[tokio::test]
     async fn prepare_opens_a_tcp_listener_in_either_family() {
         let ipv6 = SocketAddr::from((Ipv6Addr::LOCALHOST, 80));
         let opened = opened_by(async |path| {
-            prepare(path, POD).await;
-            prepare(path, ipv6).await;
+            client(path).prepare("team", POD).await;
+            client(path).prepare("team", ipv6).await;
         });
 
         assert_eq!(opened.await, [(Protocol::Tcp, POD), (Protocol::Tcp, ipv6)]);
@@ -181,7 +221,7 @@ mod tests {
                 OpenMeshListener { ip: Vec::new(), ..valid.clone() },
                 OpenMeshListener { port: 1 << 16, ..valid.clone() },
             ] {
-                assert!(matches!(rpc::call(Peer::Agent, path, &request).await, Err(CallError::Fault(_))));
+                assert!(matches!(rpc::call(Peer::Agent, &path.join(SOCKET), &request).await, Err(CallError::Fault(_))));
             }
         });
 
@@ -192,13 +232,13 @@ mod tests {
     async fn udp_requests_are_repeated_only_after_the_cache_expires() {
         let opened = opened_by(async |path| {
             let routes = UdpRoutes::default();
-            routes.prepare(path, POD).await;
-            routes.prepare(path, POD).await;
+            routes.prepare(&client(path), "team", POD).await;
+            routes.prepare(&client(path), "team", POD).await;
 
             tokio::time::pause();
             tokio::time::advance(UDP_CACHE_LIFETIME).await;
             tokio::time::resume();
-            routes.prepare(path, POD).await;
+            routes.prepare(&client(path), "team", POD).await;
         });
 
         assert_eq!(opened.await, [(Protocol::Udp, POD); 2]);

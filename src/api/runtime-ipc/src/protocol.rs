@@ -21,6 +21,11 @@ pub trait Call: Message + Default + 'static {
     const BYTES_MAX: usize;
     /// The result of a successful call.
     type Response: Message + Default + 'static;
+
+    /// Returns whether a connection that is restricted to a namespace may make this call.
+    fn is_allowed_in(&self, _namespace: &str) -> bool {
+        false
+    }
 }
 
 /// The ID of a [`Call`]. Never reuse a number.
@@ -43,6 +48,10 @@ pub enum Method {
     Ping = 6,
     /// [`RelaySqlite`].
     RelaySqlite = 7,
+    /// [`Restrict`].
+    Restrict = 8,
+    /// [`Revoke`].
+    Revoke = 9,
 }
 
 /// The error that a server returns instead of a response.
@@ -76,6 +85,8 @@ pub enum FaultCode {
     Unimplemented = 2,
     /// See [`crate::relay::CutOff`]. A runtime of an older release takes it for [`Self::Failed`], and retries.
     CutOff = 3,
+    /// The call is outside the [`Scope`] of its connection.
+    Forbidden = 4,
 }
 
 /// To the runtime: responds once its container table and its guests' threads have proven to be available.
@@ -201,6 +212,45 @@ pub struct ImportedImage {
     pub id: String,
 }
 
+/// The holder and the extent of a restricted connection. See [`crate::restricted`].
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+pub struct Scope {
+    /// Any name that is unique among the node's workers. The agent limits the memory that each one uses.
+    #[prost(string, tag = "1")]
+    pub worker: String,
+    /// The namespace whose data the connection may access.
+    #[prost(string, tag = "2")]
+    pub namespace: String,
+}
+
+/// To the agent: restricts the connection for the rest of its life. It must be alone in the connection's first frame.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Restrict {
+    /// The scope of all later calls.
+    #[prost(message, required, tag = "1")]
+    pub scope: Scope,
+}
+
+impl Call for Restrict {
+    const METHOD: Method = Method::Restrict;
+    const BYTES_MAX: usize = 4096;
+    type Response = ();
+}
+
+/// To the agent: closes restricted connections.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Revoke {
+    /// The scope of the connections.
+    #[prost(message, required, tag = "1")]
+    pub scope: Scope,
+}
+
+impl Call for Revoke {
+    const METHOD: Method = Method::Revoke;
+    const BYTES_MAX: usize = 4096;
+    type Response = ();
+}
+
 /// To the agent: writes a Pod's deferred volumes. See [`crate::deferred_files`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct WriteVolumes {
@@ -233,6 +283,11 @@ impl Call for OpenMeshListener {
     const METHOD: Method = Method::OpenMeshListener;
     const BYTES_MAX: usize = 64;
     type Response = ();
+
+    /// A guest may connect to Pods of any namespace.
+    fn is_allowed_in(&self, _namespace: &str) -> bool {
+        true
+    }
 }
 
 /// The transport protocol of a mesh listener.
@@ -248,7 +303,7 @@ pub enum MeshProtocol {
 /// To the agent: relays a batch of key-value operations to a server. See [`crate::keyvalue`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RelayKeyValue {
-    /// An encoded [`keyvalue_proto::Request`], which the agent does not decode.
+    /// An encoded [`keyvalue_proto::Request`], of which the agent decodes only the namespace.
     #[prost(bytes = "bytes", tag = "1")]
     pub request: Bytes,
 }
@@ -258,12 +313,16 @@ impl Call for RelayKeyValue {
     /// The field's tag and length take up to five bytes.
     const BYTES_MAX: usize = keyvalue_proto::MESSAGE_BYTES_MAX + 5;
     type Response = Relayed;
+
+    fn is_allowed_in(&self, namespace: &str) -> bool {
+        RelayedRequest::is_for(&self.request, namespace)
+    }
 }
 
 /// To the agent: relays a call on a replicated database to a server. See [`crate::sqlite`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RelaySqlite {
-    /// An encoded [`sqlite_proto::Request`], which the agent does not decode.
+    /// An encoded [`sqlite_proto::Request`], of which the agent decodes only the namespace.
     #[prost(bytes = "bytes", tag = "1")]
     pub request: Bytes,
 }
@@ -272,6 +331,24 @@ impl Call for RelaySqlite {
     const METHOD: Method = Method::RelaySqlite;
     const BYTES_MAX: usize = sqlite_proto::MESSAGE_BYTES_MAX + 5;
     type Response = Relayed;
+
+    fn is_allowed_in(&self, namespace: &str) -> bool {
+        RelayedRequest::is_for(&self.request, namespace)
+    }
+}
+
+/// The field that the requests of both relays share. Decoding skips the others without copying them. If the field is repeated, the last
+/// value counts, as it does on the server.
+#[derive(Clone, PartialEq, Eq, Message)]
+struct RelayedRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    namespace: Bytes,
+}
+
+impl RelayedRequest {
+    fn is_for(request: &Bytes, namespace: &str) -> bool {
+        Self::decode(request.clone()).is_ok_and(|request| request.namespace == namespace.as_bytes())
+    }
 }
 
 /// The result of [`RelayKeyValue`] and [`RelaySqlite`].

@@ -18,9 +18,18 @@ use crate::protocol::Call;
 /// Sends `request` to the `peer` at `socket`. Dropping the future cancels the call.
 pub async fn call<C: Call>(peer: Peer, socket: &Path, request: &C) -> Result<C::Response, CallError> {
     let mut stream = UnixStream::connect(socket).await.map_err(|error| CallError::Connect(peer, error))?;
+    call_on(peer, &mut stream, request).await
+}
+
+/// Sends `request` on a connection that has no other pending call.
+pub(crate) async fn call_on<C: Call>(
+    peer: Peer,
+    stream: &mut UnixStream,
+    request: &C,
+) -> Result<C::Response, CallError> {
     let exchange = async {
         stream.write_all(&encode(request)).await?;
-        Frame::read(&mut stream, peer).await
+        Frame::read(stream, peer).await
     };
     decode::<C>(peer, exchange.await)
 }

@@ -20,6 +20,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+pub(crate) use self::client::call_on;
 pub use self::{
     batch_client::BatchClient,
     client::{call, call_blocking},
