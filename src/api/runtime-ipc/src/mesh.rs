@@ -31,7 +31,7 @@ use crate::{
 /// It does not exist while all Pods are on this host or the kernel redirects their traffic. A guest's connection then
 /// costs one failed syscall, and never waits for the agent.
 const MARKER: &str = "mesh";
-/// The name of a symlink to the agent's socket, which a runtime of an earlier release uses instead of [`MARKER`].
+/// The name of a symlink to the agent's socket, which a runtime of an earlier release uses instead of the marker.
 pub const SOCKET: &str = "mesh.sock";
 /// The agent keeps a listener open for at least this long after a request.
 pub const LISTENER_LIFETIME: Duration = Duration::from_secs(10);

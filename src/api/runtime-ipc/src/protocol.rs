@@ -6,6 +6,8 @@
 use bytes::Bytes;
 use prost::{Enumeration, Message};
 
+use crate::relay::outline;
+
 /// The version of these messages, and of the extensions that travel in CRI's annotations and metadata.
 ///
 /// Increment it for a change that the previous release would misinterpret. A new call or an optional field is no such change. Versions
@@ -303,7 +305,7 @@ pub enum MeshProtocol {
 /// To the agent: relays a batch of key-value operations to a server. See [`crate::keyvalue`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RelayKeyValue {
-    /// An encoded [`keyvalue_proto::Request`], of which the agent decodes only the namespace.
+    /// An encoded [`keyvalue_proto::Request`], which the agent passes on unchanged.
     #[prost(bytes = "bytes", tag = "1")]
     pub request: Bytes,
 }
@@ -315,14 +317,14 @@ impl Call for RelayKeyValue {
     type Response = Relayed;
 
     fn is_allowed_in(&self, namespace: &str) -> bool {
-        RelayedRequest::is_for(&self.request, namespace)
+        outline::allows_key_value(self.request.clone(), namespace)
     }
 }
 
 /// To the agent: relays a call on a replicated database to a server. See [`crate::sqlite`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RelaySqlite {
-    /// An encoded [`sqlite_proto::Request`], of which the agent decodes only the namespace.
+    /// An encoded [`sqlite_proto::Request`], which the agent passes on unchanged.
     #[prost(bytes = "bytes", tag = "1")]
     pub request: Bytes,
 }
@@ -333,21 +335,7 @@ impl Call for RelaySqlite {
     type Response = Relayed;
 
     fn is_allowed_in(&self, namespace: &str) -> bool {
-        RelayedRequest::is_for(&self.request, namespace)
-    }
-}
-
-/// The field that the requests of both relays share. Decoding skips the others without copying them. If the field is repeated, the last
-/// value counts, as it does on the server.
-#[derive(Clone, PartialEq, Eq, Message)]
-struct RelayedRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    namespace: Bytes,
-}
-
-impl RelayedRequest {
-    fn is_for(request: &Bytes, namespace: &str) -> bool {
-        Self::decode(request.clone()).is_ok_and(|request| request.namespace == namespace.as_bytes())
+        outline::allows_sqlite(self.request.clone(), namespace)
     }
 }
 

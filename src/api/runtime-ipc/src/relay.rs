@@ -1,7 +1,8 @@
-//! The runtime's side of the agent's relays, which [`keyvalue`](crate::keyvalue) and [`sqlite`](crate::sqlite) share.
+//! A worker's side of the agent's relays, which [`keyvalue`](crate::keyvalue) and [`sqlite`](crate::sqlite) share.
 
 #[cfg(target_os = "linux")]
 mod client;
+pub(crate) mod outline;
 
 #[cfg(target_os = "linux")]
 use std::time::Duration;

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// A worker's source of connections to the agent. It is first used when a guest makes a call, and again when a connection has failed or
-/// all are busy.
+/// all are busy. The containers of a namespace share their connections, so it must not depend on any one container.
 pub trait Connector: fmt::Debug + Send + Sync {
     /// Returns the result of [`open`] for `namespace`. The future may run on any tokio runtime, and may be dropped.
     ///

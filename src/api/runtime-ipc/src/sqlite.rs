@@ -1,7 +1,7 @@
 //! Access to the page store of replicated SQLite databases for Wasm guests.
 //!
 //! ```text
-//!  runtime: call ──► agent.sock ──► agent: serve ──► POST /coracle/v1/sqlite ──► server
+//!  worker: call ──► restricted connection ──► agent: serve ──► POST /coracle/v1/sqlite ──► server
 //! ```
 //!
 //! The agent relays each request unchanged, with the node's credentials, and holds no state.

@@ -1,4 +1,4 @@
-//! Relays the runtime's key-value and SQLite requests to a server, with the node's identity.
+//! Relays the workers' key-value and SQLite requests to a server, with the node's identity.
 
 use std::sync::Arc;
 

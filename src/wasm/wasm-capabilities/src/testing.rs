@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use disk_quota::{DiskQuota, NodeDisks, SizeLimit};
 use parking_lot::Mutex;
+use runtime_ipc::restricted::{DirectConnector, SharedConnector};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
@@ -33,7 +34,7 @@ pub(crate) struct TestContainer {
     pub(crate) service_env: runtime_ipc::service_env::ServiceEnv,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) scratch_dir: PathBuf,
-    pub(crate) socket_dir: PathBuf,
+    agent: SharedConnector,
     pub(crate) spin: Option<SpinContext>,
 }
 
@@ -47,7 +48,7 @@ impl TestContainer {
             service_env: Default::default(),
             volumes: Vec::new(),
             scratch_dir: dir.path().join("scratch"),
-            socket_dir: dir.path().to_owned(),
+            agent: DirectConnector::shared(dir.path()),
             spin: None,
             host: Arc::new(TestHost {
                 dir,
@@ -109,7 +110,8 @@ impl TestContainer {
             service_env: &self.service_env,
             volumes: &self.volumes,
             scratch_dir: &self.scratch_dir,
-            socket_dir: &self.socket_dir,
+            agent: &self.agent,
+            runtime_dir: self.host.dir.path(),
             spin: self.spin.as_ref(),
         }
     }

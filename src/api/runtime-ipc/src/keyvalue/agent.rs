@@ -1,6 +1,6 @@
 //! Both ends of the relay on the agent's socket.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt};
@@ -10,6 +10,7 @@ use super::Client;
 use crate::{
     protocol::{Fault, RelayKeyValue, Relayed},
     relay::{CutOff, Dispatch, RelayClient},
+    restricted::SharedConnector,
     rpc::Server,
 };
 
@@ -25,9 +26,9 @@ where
 }
 
 impl Client {
-    /// Creates a client that uses the agent's socket at `socket`. It does not connect yet.
-    pub fn new(socket: &Path, namespace: &str) -> Self {
-        let agent = Arc::new(RelayClient::new(socket));
+    /// Creates a client that reaches the servers through the agent. It does not connect yet.
+    pub fn new(agent: SharedConnector, namespace: &str) -> Self {
+        let agent = Arc::new(RelayClient::new(agent, namespace));
         Self::with_transport(Arc::new(move |request| call_agent(agent.clone(), request).boxed()), namespace)
     }
 }

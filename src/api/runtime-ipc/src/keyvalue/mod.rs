@@ -1,7 +1,7 @@
 //! Access to the cluster's key-value service for Wasm guests.
 //!
 //! ```text
-//!  runtime: Client ──► agent.sock ──► agent: serve ──► POST /coracle/v1/keyvalue ──► server
+//!  worker: Client ──► restricted connection ──► agent: serve ──► POST /coracle/v1/keyvalue ──► server
 //! ```
 //!
 //! The [`Client`] sends batches of operations. The agent relays them unchanged, with the node's credentials. All protocol

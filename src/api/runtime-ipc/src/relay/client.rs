@@ -1,6 +1,4 @@
-//! Calls the agent's relays over its socket.
-
-use std::path::Path;
+//! Calls the agent's relays over restricted connections.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -9,7 +7,8 @@ use tokio::time::Instant;
 use super::{CUT_OFF_TTL, CutOff, Dispatch};
 use crate::{
     protocol::{Call, FaultCode, Relayed},
-    rpc::{CallError, Peer, PooledClient},
+    restricted::SharedConnector,
+    rpc::{CallError, PooledClient},
 };
 
 /// A client of the agent's relays.
@@ -21,9 +20,9 @@ pub struct RelayClient {
 }
 
 impl RelayClient {
-    /// Creates a client for the agent's socket at `socket`. It does not connect yet.
-    pub fn new(socket: &Path) -> Self {
-        Self { agent: PooledClient::new(Peer::Agent, socket), cut_off_at: Mutex::default() }
+    /// Creates a client for `namespace`. It does not connect yet.
+    pub fn new(agent: SharedConnector, namespace: &str) -> Self {
+        Self { agent: PooledClient::new(agent, namespace), cut_off_at: Mutex::default() }
     }
 
     /// Sends `request` once. Returns the server's encoded response, or the cause of the failure.

@@ -23,6 +23,13 @@ struct Batch {
     envelopes: Vec<Envelope>,
 }
 
+/// A [`Batch`] whose envelopes are merged into one, so that a flood of tiny ones allocates nothing.
+#[derive(Clone, PartialEq, Message)]
+struct Single {
+    #[prost(message, required, tag = "1")]
+    envelope: Envelope,
+}
+
 /// A request or a response.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Envelope {
@@ -72,6 +79,40 @@ pub(super) fn encode(envelopes: Vec<Envelope>) -> Vec<u8> {
     frame
 }
 
+/// The header of a received frame whose length is within the limit.
+pub(super) struct Header {
+    version: u16,
+    pub length: usize,
+}
+
+impl Header {
+    /// Reads a header on a connection to or from `server`'s socket. Not cancel-safe.
+    pub async fn read(stream: &mut (impl AsyncRead + Unpin), server: Peer) -> io::Result<Self> {
+        let mut header = [0; HEADER_BYTES];
+        stream.read_exact(&mut header).await?;
+        Self::parse(header, server)
+    }
+
+    pub async fn read_payload(self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
+        let mut frame = self.allocate();
+        stream.read_exact(&mut frame.payload).await?;
+        Ok(frame)
+    }
+
+    fn parse([high, low, length @ ..]: [u8; HEADER_BYTES], server: Peer) -> io::Result<Self> {
+        let length = u32::from_be_bytes(length) as usize;
+        let limit = server.frame_bytes_max();
+        if length > limit {
+            return Err(io::Error::other(format!("the message has {length} bytes, the limit is {limit}")));
+        }
+        Ok(Self { version: u16::from_be_bytes([high, low]), length })
+    }
+
+    fn allocate(self) -> Frame {
+        Frame { version: self.version, payload: vec![0; self.length] }
+    }
+}
+
 /// A received frame of any version.
 pub(super) struct Frame {
     pub version: u16,
@@ -81,30 +122,21 @@ pub(super) struct Frame {
 impl Frame {
     /// Reads a frame on a connection to or from `server`'s socket. Not cancel-safe.
     pub async fn read(stream: &mut (impl AsyncRead + Unpin), server: Peer) -> io::Result<Self> {
-        let mut header = [0; HEADER_BYTES];
-        stream.read_exact(&mut header).await?;
-
-        let mut frame = Self::allocate(header, server)?;
-        stream.read_exact(&mut frame.payload).await?;
-        Ok(frame)
+        Header::read(stream, server).await?.read_payload(stream).await
     }
 
     pub fn read_blocking(stream: &mut impl Read, server: Peer) -> io::Result<Self> {
         let mut header = [0; HEADER_BYTES];
         stream.read_exact(&mut header)?;
 
-        let mut frame = Self::allocate(header, server)?;
+        let mut frame = Header::parse(header, server)?.allocate();
         stream.read_exact(&mut frame.payload)?;
         Ok(frame)
     }
 
-    fn allocate([high, low, length @ ..]: [u8; HEADER_BYTES], server: Peer) -> io::Result<Self> {
-        let length = u32::from_be_bytes(length) as usize;
-        let limit = server.frame_bytes_max();
-        if length > limit {
-            return Err(io::Error::other(format!("the message has {length} bytes, the limit is {limit}")));
-        }
-        Ok(Self { version: u16::from_be_bytes([high, low]), payload: vec![0; length] })
+    /// Decodes the frame of a client that is not trusted. Such a client has the version of the runtime that connected for it.
+    pub fn into_single_request(self) -> io::Result<Envelope> {
+        Ok(Single::decode(Bytes::from(self.payload))?.envelope)
     }
 
     /// Decodes a frame whose version has been checked.

@@ -4,13 +4,16 @@
 //! therefore share their syscalls and wake-ups. A response has its request's ID and can arrive out of order, so a slow call delays no
 //! other. Closing a connection cancels its calls.
 //!
-//! [`call`] and [`call_blocking`] use one connection per call, which needs no state and no reconnection logic. [`PooledClient`] saves
-//! the latency of connecting. [`BatchClient`] sends many concurrent calls on one connection.
+//! [`call`] and [`call_blocking`] use one connection per call, which needs no state and no reconnection logic. [`PooledClient`] reuses
+//! a worker's restricted connections. [`BatchClient`] sends many concurrent calls on one connection.
 
 mod batch_client;
 mod client;
 mod frame;
 mod pooled_client;
+mod restricted_server;
+#[cfg(test)]
+mod restricted_tests;
 mod server;
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,8 @@
-//! Calls that reuse idle connections.
+//! A worker's calls to the agent, which reuse idle connections.
 
 use std::{
     io::{self, Write},
     os::unix::net::UnixStream as StdStream,
-    path::{Path, PathBuf},
 };
 
 use parking_lot::Mutex;
@@ -14,24 +13,27 @@ use super::{
     client::{decode, encode},
     frame::Frame,
 };
-use crate::protocol::Call;
+use crate::{
+    protocol::Call,
+    restricted::{self, SharedConnector},
+};
 
-/// Maximum idle connections. Further concurrent calls close theirs.
-const IDLE_MAX: usize = 4;
+/// Maximum idle connections. Further concurrent calls close theirs. The agent relays no more calls of one kind at a time.
+const IDLE_MAX: usize = 32;
 
-/// Like [`call`](super::call), but keeps connections open for later calls. A connection carries one call at a time.
+/// Keeps the restricted connections of one namespace open for later calls. A connection carries one call at a time.
 #[derive(Debug)]
 pub struct PooledClient {
-    peer: Peer,
-    socket: PathBuf,
+    agent: SharedConnector,
+    namespace: String,
     /// Not registered with an executor, because the next caller may run on another one.
     idle: Mutex<Vec<StdStream>>,
 }
 
 impl PooledClient {
-    /// Creates a client for the `peer` at `socket`. It does not connect yet.
-    pub fn new(peer: Peer, socket: &Path) -> Self {
-        Self { peer, socket: socket.to_owned(), idle: Mutex::default() }
+    /// Creates a client for `namespace`. It does not connect yet.
+    pub fn new(agent: SharedConnector, namespace: &str) -> Self {
+        Self { agent, namespace: namespace.to_owned(), idle: Mutex::default() }
     }
 
     /// Sends `request` once. Dropping the future cancels the call.
@@ -39,20 +41,17 @@ impl PooledClient {
         let request = encode(request);
         let (stream, written) = match self.write_to_idle(&request) {
             Some((stream, written)) => (UnixStream::from_std(stream), written),
-            None => {
-                let connected = UnixStream::connect(&self.socket).await;
-                (Ok(connected.map_err(|error| CallError::Connect(self.peer, error))?), 0)
-            }
+            None => (Ok(restricted::connect(&*self.agent, &self.namespace).await?), 0),
         };
 
         let exchange = async {
             let mut stream = stream?;
             stream.write_all(&request[written..]).await?;
-            let response = Frame::read(&mut stream, self.peer).await?;
+            let response = Frame::read(&mut stream, Peer::Agent).await?;
             self.release(stream)?;
             Ok(response)
         };
-        decode::<C>(self.peer, exchange.await)
+        decode::<C>(Peer::Agent, exchange.await)
     }
 
     /// Starts sending `request` on an idle connection, and returns that with the number of bytes written.

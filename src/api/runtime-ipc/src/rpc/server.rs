@@ -30,8 +30,9 @@ use tokio::{
 use super::{
     Peer,
     frame::{self, Envelope, Frame},
+    restricted_server::{self, Grants},
 };
-use crate::protocol::{Call, Fault, FaultCode, Method, VERSION};
+use crate::protocol::{Call, Fault, FaultCode, Method, Revoke, VERSION};
 
 /// Maximum connections that have not sent a request yet. Further clients wait in the listen backlog.
 ///
@@ -45,9 +46,9 @@ const LINGER: Duration = Duration::from_millis(2);
 /// The delay after a failed `accept`, which usually means too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Maps an encoded request to an encoded response.
-type Handler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Fault>> + Send + Sync>;
-type Handlers = RwLock<HashMap<Method, Handler>>;
+/// Maps an encoded request, and the namespace of a restricted connection, to an encoded response.
+type Handler = Box<dyn Fn(Bytes, Option<&str>) -> BoxFuture<'static, Result<Bytes, Fault>> + Send + Sync>;
+pub(super) type Handlers = RwLock<HashMap<Method, Handler>>;
 
 /// A handle with which components add their calls to a socket, also while it is being served.
 #[derive(Debug, Clone)]
@@ -68,7 +69,14 @@ impl Server {
 
         let handlers = Arc::default();
         let server = Self { path: path.into(), handlers: Arc::downgrade(&handlers) };
-        Ok((server, accept(listener, role, handlers).boxed()))
+
+        let grants = Arc::new(Grants::default());
+        let revocable = grants.clone();
+        server.handle(move |request: Revoke| {
+            revocable.revoke(&request.scope);
+            future::ok(())
+        });
+        Ok((server, accept(listener, role, handlers, grants).boxed()))
     }
 
     /// The path of the socket.
@@ -76,13 +84,18 @@ impl Server {
         &self.path
     }
 
-    /// Sets the handler of the call `C`. Its future is dropped if the client disconnects.
+    /// Sets the handler of the call `C`. Its future is dropped if the client disconnects. A restricted connection reaches it only with
+    /// requests that pass [`Call::is_allowed_in`].
     pub fn handle<C, F>(&self, handler: impl Fn(C) -> F + Send + Sync + 'static)
     where
         C: Call,
         F: Future<Output = Result<C::Response, Fault>> + Send + 'static,
     {
-        let handler = move |body| match decode_request(body) {
+        let handler = move |body: Bytes, namespace: Option<&str>| match decode_request::<C>(body) {
+            Ok(request) if namespace.is_some_and(|namespace| !request.is_allowed_in(namespace)) => {
+                let message = format!("call {:?} is outside the scope of the connection", C::METHOD);
+                future::err(Fault::new(FaultCode::Forbidden, message)).boxed()
+            }
             Ok(request) => handler(request).map_ok(|response| Bytes::from(response.encode_to_vec())).boxed(),
             Err(fault) => future::err(fault).boxed(),
         };
@@ -92,7 +105,7 @@ impl Server {
     }
 }
 
-fn decode_request<C: Call>(body: Bytes) -> Result<C, Fault> {
+pub(super) fn decode_request<C: Call>(body: Bytes) -> Result<C, Fault> {
     if body.len() > C::BYTES_MAX {
         let message = format!("the request has {} bytes, the limit is {}", body.len(), C::BYTES_MAX);
         return Err(Fault::new(FaultCode::Invalid, message));
@@ -100,7 +113,7 @@ fn decode_request<C: Call>(body: Bytes) -> Result<C, Fault> {
     C::decode(body).map_err(|error| Fault::new(FaultCode::Invalid, error))
 }
 
-async fn accept(listener: UnixListener, role: Peer, handlers: Arc<Handlers>) {
+async fn accept(listener: UnixListener, role: Peer, handlers: Arc<Handlers>, grants: Arc<Grants>) {
     let new_connections = Arc::new(Semaphore::new(NEW_CONNECTIONS_MAX));
     let next_connection = || async {
         let permit = new_connections.clone().acquire_owned().await.expect("the semaphore is never closed");
@@ -113,7 +126,7 @@ async fn accept(listener: UnixListener, role: Peer, handlers: Arc<Handlers>) {
         tokio::select! {
             accepted = next_connection() => match accepted {
                 Ok((stream, permit)) => {
-                    connections.spawn(serve_connection(stream, role, handlers.clone(), permit));
+                    connections.spawn(serve_connection(stream, role, handlers.clone(), grants.clone(), permit));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection to the {role}");
@@ -135,30 +148,36 @@ async fn serve_connection(
     mut stream: UnixStream,
     role: Peer,
     handlers: Arc<Handlers>,
+    grants: Arc<Grants>,
     permit: OwnedSemaphorePermit,
 ) -> io::Result<()> {
-    let (mut reader, mut writer) = stream.split();
-    let first = timeout(FIRST_FRAME_TIMEOUT, Frame::read(&mut reader, role)).await??;
+    let first = timeout(FIRST_FRAME_TIMEOUT, Frame::read(&mut stream, role)).await??;
     drop(permit);
 
     if first.version != VERSION {
         // The header of an empty frame gives the client the version for its error message.
-        writer.write_all(&frame::encode(Vec::new())).await?;
+        stream.write_all(&frame::encode(Vec::new())).await?;
         return Err(io::Error::other(format!("the client has protocol version {}", first.version)));
     }
 
+    let first = first.into_envelopes()?;
+    if let [request] = first.as_slice()
+        && request.method() == Method::Restrict
+    {
+        return restricted_server::serve(stream, request.clone(), &handlers, &grants).await;
+    }
+
+    let (reader, mut writer) = stream.split();
     // A stream keeps a partly read frame when `select!` takes the other branch.
     let frames =
         stream::unfold(reader, |mut reader| async move { Some((Frame::read(&mut reader, role).await, reader)) });
     let mut frames = pin!(frames);
-    let start_calls = |frame: Frame| -> io::Result<_> {
-        Ok(frame.into_envelopes()?.into_iter().map(|request| dispatch(&handlers, request)))
-    };
-    let mut running: FuturesUnordered<_> = start_calls(first)?.collect();
+    let start_calls = |requests: Vec<Envelope>| requests.into_iter().map(|request| dispatch(&handlers, request, None));
+    let mut running: FuturesUnordered<_> = start_calls(first).collect();
 
     loop {
         tokio::select! {
-            Some(frame) = frames.next() => running.extend(start_calls(frame?)?),
+            Some(frame) = frames.next() => running.extend(start_calls(frame?.into_envelopes()?)),
             Some(response) = running.next() => {
                 let mut responses = vec![response];
                 responses.extend(iter::from_fn(|| running.next().now_or_never()?));
@@ -172,11 +191,16 @@ async fn serve_connection(
     }
 }
 
-fn dispatch(handlers: &Handlers, request: Envelope) -> impl Future<Output = Envelope> + use<> {
+/// `namespace` is the scope of a restricted connection.
+pub(super) fn dispatch(
+    handlers: &Handlers,
+    request: Envelope,
+    namespace: Option<&str>,
+) -> impl Future<Output = Envelope> + use<> {
     let id = request.id;
     let method = request.method();
     let result = match handlers.read().get(&method) {
-        Some(handler) => handler(request.body),
+        Some(handler) => handler(request.body, namespace),
         None => future::err(Fault::new(FaultCode::Unimplemented, format!("call {method:?} is not available"))).boxed(),
     };
     result.map(move |result| Envelope::response(id, result))

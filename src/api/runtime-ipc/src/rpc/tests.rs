@@ -14,7 +14,10 @@ use super::{
     frame::{Envelope, Frame},
     *,
 };
-use crate::protocol::{FaultCode, Probe, ProbeResponse, WriteVolumes};
+use crate::{
+    protocol::{FaultCode, OpenMeshListener, Probe, ProbeResponse, WriteVolumes},
+    restricted::DirectConnector,
+};
 
 fn socket() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
@@ -193,42 +196,55 @@ async fn concurrent_calls_share_a_batch_and_fail_when_the_server_exits() {
     assert_eq!(client.call(probe(7)).await.unwrap().status, 7);
 }
 
+/// Serves a call that a worker may make, with its port as the error message.
+fn start_port_echo(path: &Path) {
+    let (server, serving) = Server::bind(Peer::Agent, path).unwrap();
+    server.handle(async |request: OpenMeshListener| Err(Fault::new(FaultCode::Failed, request.port)));
+    tokio::spawn(serving);
+}
+
+async fn echo_port(client: &PooledClient, port: u32) -> String {
+    client.call(&OpenMeshListener { port, ..OpenMeshListener::default() }).await.unwrap_err().to_string()
+}
+
 #[tokio::test]
 async fn pooled_client_reuses_its_connection() {
-    let (_dir, path) = socket();
-    start_echo(&path);
-    let client = PooledClient::new(Peer::Agent, &path);
-    assert_eq!(client.call(&probe(1)).await.unwrap().status, 1);
+    let (dir, path) = socket();
+    start_port_echo(&path);
+    let client = PooledClient::new(DirectConnector::shared(dir.path()), "team");
+    assert_eq!(echo_port(&client, 1).await, "1");
 
     std::fs::remove_file(&path).unwrap();
-    assert_eq!(client.call(&probe(2)).await.unwrap().status, 2);
+    assert_eq!(echo_port(&client, 2).await, "2");
 }
 
 #[tokio::test]
 async fn pooled_client_does_not_send_on_a_connection_that_the_server_has_closed() {
-    let (_dir, path) = socket();
-    let client = PooledClient::new(Peer::Agent, &path);
+    let (dir, path) = socket();
+    let client = PooledClient::new(DirectConnector::shared(dir.path()), "team");
     let listener = UnixListener::bind(&path).unwrap();
     let respond_and_exit = async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        Frame::read(&mut stream, Peer::Agent).await.unwrap();
-        stream.write_all(&frame::encode(vec![Envelope::default()])).await.unwrap();
+        for _ in ["restriction", "call"] {
+            Frame::read(&mut stream, Peer::Agent).await.unwrap();
+            stream.write_all(&frame::encode(vec![Envelope::default()])).await.unwrap();
+        }
     };
-    let request = probe(1);
+    let request = OpenMeshListener::default();
     tokio::join!(client.call(&request), respond_and_exit).0.unwrap();
 
-    assert!(matches!(client.call(&probe(2)).await, Err(CallError::Connect(..))));
-    start_echo(&path);
-    assert_eq!(client.call(&probe(3)).await.unwrap().status, 3);
+    assert!(matches!(client.call(&request).await, Err(CallError::Connect(..))));
+    start_port_echo(&path);
+    assert_eq!(echo_port(&client, 3).await, "3");
 }
 
 #[tokio::test]
 async fn cancelled_pooled_call_does_not_leave_its_response_to_the_next() {
-    let (_dir, path) = socket();
-    start_echo(&path);
-    let client = PooledClient::new(Peer::Agent, &path);
-    client.call(&probe(1)).await.unwrap();
+    let (dir, path) = socket();
+    start_port_echo(&path);
+    let client = PooledClient::new(DirectConnector::shared(dir.path()), "team");
+    echo_port(&client, 1).await;
 
-    assert!(client.call(&probe(2)).now_or_never().is_none());
-    assert_eq!(client.call(&probe(3)).await.unwrap().status, 3);
+    assert!(echo_port(&client, 2).now_or_never().is_none());
+    assert_eq!(echo_port(&client, 3).await, "3");
 }

@@ -12,7 +12,7 @@ use crate::{
     rpc::Server,
 };
 
-/// Serves the runtime on the agent's socket. `relay` maps an encoded request to an encoded response, and is cancelled if the runtime
+/// Serves the workers on the agent's socket. `relay` maps an encoded request to an encoded response, and is cancelled if the worker
 /// disconnects.
 pub fn serve<F>(server: &Server, relay: impl Fn(Bytes) -> F + Send + Sync + 'static)
 where

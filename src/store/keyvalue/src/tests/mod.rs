@@ -16,6 +16,7 @@ use prost::Message;
 use raft::RaftStore;
 use runtime_ipc::{
     keyvalue::{Client, Error, serve},
+    restricted::DirectConnector,
     rpc::{AGENT_SOCKET, Peer, Server},
 };
 use storage::{KeyRange, KeyValue, Op, RangeRequest, Store, Txn, WatchRequest};
@@ -90,7 +91,7 @@ impl Fixture {
 
     /// Returns a client with a session of its own, like that of another node.
     fn guest(&self, namespace: &str) -> Guest {
-        Guest(Arc::new(Client::new(&self.socket(), namespace)))
+        Guest(Arc::new(Client::new(DirectConnector::shared(self.dir.path()), namespace)))
     }
 
     /// Sends a write batch to namespace `a`, bypassing the client.

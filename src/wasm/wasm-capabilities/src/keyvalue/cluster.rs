@@ -1,26 +1,18 @@
 //! The default backend: the key-value service in the cluster's store, reached through the node's agent.
 
-use std::{
-    collections::BTreeMap,
-    path::PathBuf,
-    sync::{Arc, Weak},
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, List, Operation, Output, Reason, Swap};
-use parking_lot::Mutex;
-use runtime_ipc::{
-    keyvalue::{Client, Error},
-    rpc::AGENT_SOCKET,
-};
+use runtime_ipc::keyvalue::{Client, Error};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage};
-use crate::ContainerContext;
+use crate::{ContainerContext, database::Registry};
 
-/// The clients by socket and namespace. Containers share them, so that their operations are batched together.
-static CLIENTS: Mutex<BTreeMap<(PathBuf, String), Weak<Client>>> = Mutex::new(BTreeMap::new());
+/// The clients by runtime directory and namespace. Containers share them, so that their operations are batched together.
+static CLIENTS: Registry<(PathBuf, String), Client> = Registry::new();
 
 /// The stores of one namespace.
 pub(crate) struct ClusterBackend {
@@ -30,15 +22,8 @@ pub(crate) struct ClusterBackend {
 impl ClusterBackend {
     /// Creates the backend for the Pod's namespace. No later call takes a namespace, so a guest cannot name another.
     pub(crate) fn new(context: &ContainerContext<'_>) -> Self {
-        let key = (context.socket_dir.join(AGENT_SOCKET), context.namespace.to_owned());
-        let mut clients = CLIENTS.lock();
-        let client = clients.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let client = Arc::new(Client::new(&key.0, &key.1));
-            clients.retain(|_, client| client.strong_count() > 0);
-            clients.insert(key, Arc::downgrade(&client));
-            client
-        });
-        Self { client }
+        let key = (context.runtime_dir.to_owned(), context.namespace.to_owned());
+        Self { client: CLIENTS.get_or_else(key, || Client::new(context.agent.clone(), context.namespace)) }
     }
 
     async fn execute(&self, store: &str, key: &str, action: Action) -> Result<Output, BackendError> {

@@ -10,19 +10,21 @@ use std::{
 use component_base::OsEntropy;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use runtime_ipc::{relay::RelayClient, rpc::AGENT_SOCKET};
+use runtime_ipc::{relay::RelayClient, restricted::SharedConnector};
 use sqlite_client::{Database, Transport};
 use tokio::time::sleep;
 
-use crate::ContainerContext;
+use crate::{ContainerContext, database::Registry};
 
 /// A database's page cache outlives its last connection by up to this long, so that the next request finds it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The length of a Kubernetes object's name.
 const APP_BYTES_MAX: usize = 253;
 
-/// The databases by socket, namespace and name. Containers share them, and with them the cache and the queue for the write lock.
+/// The databases by runtime directory, namespace and name. Containers share them, and with them the cache and the queue for the write lock.
 static DATABASES: Mutex<BTreeMap<Key, Entry>> = Mutex::new(BTreeMap::new());
+/// The clients by runtime directory and namespace. Databases share them, because the agent limits a namespace's connections.
+static CLIENTS: Registry<(Arc<Path>, String), RelayClient> = Registry::new();
 
 type Key = (Arc<Path>, String, String);
 
@@ -38,7 +40,8 @@ pub(super) struct InvalidApp;
 
 /// The databases of one app.
 pub(super) struct Cluster {
-    socket: Arc<Path>,
+    agent: SharedConnector,
+    runtime_dir: Arc<Path>,
     namespace: String,
     app: String,
 }
@@ -51,12 +54,16 @@ impl Cluster {
             return Err(InvalidApp);
         }
 
-        let socket = context.socket_dir.join(AGENT_SOCKET).into();
-        Ok(Self { socket, namespace: context.namespace.to_owned(), app: app.to_owned() })
+        Ok(Self {
+            agent: context.agent.clone(),
+            runtime_dir: context.runtime_dir.into(),
+            namespace: context.namespace.to_owned(),
+            app: app.to_owned(),
+        })
     }
 
     pub(super) fn database(&self, label: &str) -> Arc<Database> {
-        let key = (self.socket.clone(), self.namespace.clone(), format!("{}/{label}", self.app));
+        let key = (self.runtime_dir.clone(), self.namespace.clone(), format!("{}/{label}", self.app));
         let mut databases = DATABASES.lock();
         if let Some(entry) = databases.get_mut(&key)
             && let Some(database) = entry.database.upgrade()
@@ -79,7 +86,8 @@ impl Cluster {
     }
 
     fn transport(&self) -> Arc<Transport> {
-        let agent = Arc::new(RelayClient::new(&self.socket));
+        let key = (self.runtime_dir.clone(), self.namespace.clone());
+        let agent = CLIENTS.get_or_else(key, || RelayClient::new(self.agent.clone(), &self.namespace));
         Arc::new(move |request| runtime_ipc::sqlite::call(agent.clone(), request).boxed())
     }
 }

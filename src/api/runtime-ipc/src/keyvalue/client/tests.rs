@@ -8,6 +8,7 @@ use crate::{
     keyvalue::serve,
     protocol::RelayKeyValue,
     relay::{CUT_OFF_TTL, CutOff},
+    restricted::DirectConnector,
     rpc::{AGENT_SOCKET, Peer, PooledClient, Server},
 };
 
@@ -40,7 +41,7 @@ impl Fixture {
         let (server, serving) = Server::bind(Peer::Agent, &path).unwrap();
         serve(&server, relay);
         tokio::spawn(serving);
-        Self { client: Client::new(&path, "team"), requests, _dir: dir }
+        Self { client: Client::new(DirectConnector::shared(dir.path()), "team"), requests, _dir: dir }
     }
 
     async fn increment(&self) -> Result<Output, Error> {
@@ -94,8 +95,13 @@ async fn largest_message_fits_into_a_frame_in_both_directions() {
     serve(&server, |request| std::future::ready(Ok(request)));
     tokio::spawn(serving);
 
-    let call = RelayKeyValue { request: vec![7; keyvalue_proto::MESSAGE_BYTES_MAX].into() };
-    let client = PooledClient::new(Peer::Agent, server.path());
+    // The namespace takes 6 bytes, and the padding's tag and length take 5.
+    let namespace_uid = "u".repeat(keyvalue_proto::MESSAGE_BYTES_MAX - 11);
+    let request = Request { namespace: "team".to_owned(), namespace_uid, ..Request::default() };
+    let call = RelayKeyValue { request: request.encode_to_vec().into() };
+    assert_eq!(call.request.len(), keyvalue_proto::MESSAGE_BYTES_MAX);
+
+    let client = PooledClient::new(DirectConnector::shared(dir.path()), "team");
     for connection in ["new", "reused"] {
         assert!(client.call(&call).await.unwrap().response == call.request, "{connection}");
     }
@@ -130,7 +136,7 @@ async fn throttled_write_waits_for_the_timeout_and_then_fails() {
 #[tokio::test(start_paused = true)]
 async fn missing_agent_is_reported_as_unavailable() {
     let dir = tempfile::tempdir().unwrap();
-    let client = Client::new(&dir.path().join(AGENT_SOCKET), "team");
+    let client = Client::new(DirectConnector::shared(dir.path()), "team");
     let error = client.execute(Operation::new("default", "n", Action::Increment(1))).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable(cause) if cause.contains("connect to the agent")), "{error}");
 }

@@ -11,6 +11,7 @@ use std::{fs, path::PathBuf};
 
 use fs_utils::{files, state_files};
 use parking_lot::Mutex;
+use runtime_ipc::restricted::mqtt_dir;
 
 use super::client_id;
 use crate::{
@@ -35,7 +36,7 @@ pub(super) struct ClientIds {
 
 impl ClientIds {
     pub fn new(context: &ContainerContext<'_>, name: String, fixed: Option<&str>, provisional: String) -> Self {
-        let dir = context.socket_dir.join("mqtt").join(context.namespace);
+        let dir = mqtt_dir(context.runtime_dir, context.namespace);
         Self { fixed: fixed.map(str::to_owned), provisional, name, salt: Mutex::default(), dir }
     }
 
