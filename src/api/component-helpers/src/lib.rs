@@ -16,3 +16,4 @@ pub mod resource_fit;
 pub mod resources;
 pub mod storage;
 pub mod taints;
+pub mod wasm_isolation;

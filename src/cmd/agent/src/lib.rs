@@ -24,6 +24,7 @@ use api_client::node_liveness::NameInUse;
 use apimachinery::load_balancer::{Offer, port_name};
 use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
+use component_helpers::wasm_isolation;
 use fs_utils::{data_dir, state_files};
 use futures::{FutureExt, future::BoxFuture};
 use node_client::offline_cache::{self, LineCodec, OfflineCache, SERVER_WAIT};
@@ -327,8 +328,13 @@ impl Agent {
 
         let serves_ingress = if ingress.is_some() { network.serves_ingress.clone() } else { watch::channel(false).1 };
         let image_archive_dir = image_archive_dir(&config);
+        let mut options = kubelet::Options { image_archive_dir, ..config.kubelet };
+        if config.runtime_endpoint.is_none() {
+            options.registration.labels.insert(wasm_isolation::LABEL.to_owned(), wasm_isolation::VALUE.to_owned());
+        }
+
         let kubelet = kubelet::Config {
-            options: kubelet::Options { image_archive_dir, ..config.kubelet },
+            options,
             node_name,
             node_ip: config.node_ip,
             node_ipv6: config.node_ipv6,

@@ -28,6 +28,7 @@ mod service_account;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod wasm_isolation;
 
 use std::sync::Arc;
 
@@ -147,6 +148,7 @@ impl Chain {
         pod_topology_labels::admit(request, &*self.reader);
         storage::admit(request, &*self.reader);
         runtime_class::admit(request, &pods, &*self.reader)?;
+        wasm_isolation::admit(request, &*self.reader);
         ingress_class::admit(request, &*self.reader);
         Ok(())
     }
@@ -165,6 +167,7 @@ impl Chain {
         priority::validate(request, &*self.reader)?;
         storage::validate(request, &*self.reader)?;
         runtime_class::validate(request, &pods, &*self.reader)?;
+        wasm_isolation::validate(request, &*self.reader)?;
         certificates::validate(request, &*self.authorizer)?;
         pod_resize::validate(request, &*self.reader)
     }

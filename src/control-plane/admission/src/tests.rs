@@ -6,6 +6,7 @@ use apimachinery::{
     typed_view,
 };
 use component_base::entropy::SeededEntropy;
+use component_helpers::wasm_isolation::LABEL as ISOLATION;
 use k8s_openapi::api::{certificates, core, node, rbac, resource, scheduling};
 use serde_json::json;
 
@@ -38,6 +39,7 @@ fn chain() -> Chain {
         "scheduling": {"nodeSelector": {"a": "b"}, "tolerations": [{"key": "k"}]}});
     let cluster = Arc::new(FakeCluster(vec![
         ("namespaces", json!({"metadata": {"name": "ns", "labels": labels}})),
+        ("namespaces", json!({"metadata": {"name": "tenant", "labels": {ISOLATION: "yes"}}})),
         ("serviceaccounts", account),
         ("runtimeclasses", class),
     ]));
@@ -89,6 +91,36 @@ fn mutation_accepts_an_invalid_pod_and_changes_only_the_fields_that_it_sets() {
         "overhead": {"memory": "1Ki"}, "nodeSelector": {"a": "b"}, "imagePullSecrets": [{}],
         "serviceAccountName": "default", "serviceAccount": "default", "priority": 0, "preemptionPolicy": "PreemptLowerPriority"}});
     assert_eq!(pod, expected);
+}
+
+#[test]
+fn pod_in_an_isolated_namespace_gets_the_node_selector() {
+    let user = UserInfo::default();
+    for (own, expected) in [
+        (Value::Null, json!({ISOLATION: "true"})),
+        (json!({ISOLATION: "false", "a": "b"}), json!({ISOLATION: "true", "a": "b"})),
+    ] {
+        let mut pod = json!({"metadata": {}, "spec": {"containers": [{"name": "c"}], "nodeSelector": own}});
+        let mut request = Request { namespace: "tenant", ..pod_request(&user, &mut pod, None) };
+        chain().admit(&mut request).unwrap();
+        chain().validate(&request, no_warning).unwrap();
+
+        assert_eq!(pod["spec"]["nodeSelector"], expected);
+    }
+}
+
+#[test]
+fn only_a_new_pod_must_have_the_isolation_selector() {
+    let user = UserInfo::default();
+    let stored = json!({"metadata": {}, "spec": {"containers": [{"name": "c"}], "serviceAccountName": "default"}});
+    let validate = |old: Option<&Value>| {
+        let mut pod = stored.clone();
+        let request = Request { namespace: "tenant", ..pod_request(&user, &mut pod, old) };
+        chain().validate(&request, no_warning).map_err(|status| status.message)
+    };
+
+    assert!(validate(None).unwrap_err().contains("requires the node selector"));
+    assert_eq!(validate(Some(&stored)), Ok(()));
 }
 
 #[test]

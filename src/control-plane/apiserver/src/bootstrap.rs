@@ -164,14 +164,21 @@ fn namespaces() -> Vec<Value> {
 
 /// Returns the RuntimeClasses that manifests for SpinKube, runwasi and k3s name. A handler is immutable, so each is the
 /// one that those projects' own RuntimeClass manifests set, and applying them succeeds.
+///
+/// `wasm-isolated` is Coracle's own, and gives a Pod its own worker process. Its selector avoids nodes that would reject the handler.
 fn runtime_classes() -> Vec<Value> {
     let class = |name: &str| {
         let handler = if name.contains("spin") { "spin" } else { name };
         json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": name}, "handler": handler})
     };
+    let mut isolated = class("wasm-isolated");
+    isolated["scheduling"] = json!({"nodeSelector": {"coracle.dev/wasm-isolation": "true"}});
+
     ["crun", "spin", "wamr", "wasm", "wasmedge", "wasmer", "wasmtime", "wasmtime-spin", "wasmtime-spin-v2"]
+        .into_iter()
         .map(class)
-        .to_vec()
+        .chain([isolated])
+        .collect()
 }
 
 /// The `spec.cidrs` of the default ServiceCIDR.

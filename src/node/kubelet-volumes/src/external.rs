@@ -31,6 +31,8 @@ pub struct ExternalVolume {
     pub host: HostVolume,
     /// Whether the path is a block device.
     pub is_block: bool,
+    /// Whether it is a block device, or a `hostPath` or `local` PV that the built-in provisioner has not created.
+    pub is_host_access: bool,
     /// Set if the mount manager mounts it. Any access to such a volume may hang.
     pub mount: Option<Arc<Mount>>,
 }
@@ -59,6 +61,21 @@ impl PodVolumes {
     pub fn mount(&self, name: &str) -> Option<&Mount> {
         self.external.get(name)?.mount.as_deref()
     }
+}
+
+/// Returns whether any volume of the Pod is a directory or a device of the host, or `None` if that depends on PVs and `volumes` is
+/// `None`. An ephemeral container can use a volume later, so a PVC that was not resolved counts.
+pub fn has_host_volume(pod: &Pod, volumes: Option<&PodVolumes>) -> Option<bool> {
+    if specified(pod).iter().any(|volume| volume.host_path.is_some()) {
+        return Some(true);
+    }
+
+    for volume in specified(pod).iter().filter(|volume| volume_source::claim(pod, volume).is_some()) {
+        if volumes?.external.get(&volume.name).is_none_or(|resolved| resolved.is_host_access) {
+            return Some(true);
+        }
+    }
+    Some(false)
 }
 
 /// Adds the external volumes that a Pod uses to those already in `volumes`, and waits until all are mounted.
@@ -105,7 +122,8 @@ fn is_read_only_claim(volume: &Volume) -> bool {
 fn mount(manager: &Arc<VolumeManager>, spec: VolumeSpec) -> Result<ExternalVolume, SetupError> {
     let VolumeSpec { read_only, is_block, .. } = spec;
     let mount = manager.request_mount(spec)?;
-    Ok(ExternalVolume { host: HostVolume { path: mount.path().to_owned(), read_only }, is_block, mount: Some(mount) })
+    let host = HostVolume { path: mount.path().to_owned(), read_only };
+    Ok(ExternalVolume { host, is_block, is_host_access: false, mount: Some(mount) })
 }
 
 async fn resolve_claim(
@@ -126,7 +144,8 @@ async fn resolve_claim(
     let mut references =
         specified(pod).iter().filter(|other| volume_source::claim(pod, other).as_ref() == Some(&claim_name));
     let read_only = references.all(is_read_only_claim);
-    let on_host = |path| ExternalVolume { host: HostVolume { path, read_only }, is_block, mount: None };
+    let is_host_access = is_host_access(&pv, is_provisioned);
+    let on_host = |path| ExternalVolume { host: HostVolume { path, read_only }, is_block, is_host_access, mount: None };
     let report_lost = |error| {
         if let SetupError::Lost(_) = error {
             manager.node.recorder.claim(&claim, Severity::Warning, "VolumeDataMissing", error.to_string());
@@ -170,7 +189,12 @@ async fn resolve_claim(
     spec.read_only |= read_only;
     spec.access_modes = pv.access_modes.unwrap_or_default();
     spec.mount_options = pv.mount_options.unwrap_or_default();
-    mount(manager, spec)
+    Ok(ExternalVolume { is_host_access, ..mount(manager, spec)? })
+}
+
+/// The annotation of the provisioner confines only a `local` path to its directory.
+fn is_host_access(pv: &PersistentVolumeSpec, is_provisioned: bool) -> bool {
+    is_block(pv) || pv.host_path.is_some() || (pv.local.is_some() && !is_provisioned)
 }
 
 fn is_block(pv: &PersistentVolumeSpec) -> bool {
@@ -212,6 +236,34 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn only_provisioned_and_remote_persistent_volumes_are_no_host_access() {
+        for (spec, is_provisioned, expected) in [
+            (json!({"local": {"path": "/a"}}), true, false),
+            (json!({"csi": {"driver": "d", "volumeHandle": "h"}}), false, false),
+            (json!({"local": {"path": "/a"}}), false, true),
+            (json!({"hostPath": {"path": "/a"}}), true, true),
+            (json!({"local": {"path": "/dev/sda"}, "volumeMode": "Block"}), true, true),
+        ] {
+            let pv = serde_json::from_value(spec.clone()).expect("a volume");
+            assert_eq!(is_host_access(&pv, is_provisioned), expected, "{spec}");
+        }
+    }
+
+    #[test]
+    fn host_access_of_a_claim_is_known_only_after_it_is_resolved() {
+        let claim = json!({"name": "data", "persistentVolumeClaim": {"claimName": "c"}});
+        let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [], "volumes": [claim]}})).expect("a Pod");
+        let mut volumes = PodVolumes::default();
+        assert_eq!(has_host_volume(&pod, None), None);
+        assert_eq!(has_host_volume(&pod, Some(&volumes)), Some(true), "no container uses it yet");
+
+        let host = HostVolume { path: "/a".into(), read_only: false };
+        let resolved = ExternalVolume { host, is_block: false, is_host_access: false, mount: None };
+        volumes.add_external([("data".to_owned(), resolved)].into());
+        assert_eq!(has_host_volume(&pod, Some(&volumes)), Some(false));
+    }
 
     #[test]
     fn unsupported_persistent_volumes_are_rejected() {

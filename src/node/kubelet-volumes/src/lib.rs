@@ -57,7 +57,7 @@ use kubelet_base::{
 
 pub use deferred::{Deferral, RequestError, prepare};
 pub use error::VolumeError;
-pub use external::{ExternalVolumes, resolve};
+pub use external::{ExternalVolumes, has_host_volume, resolve};
 pub use local::{LocalVolume, LocalVolumes, MARKER_FILES, RemoveError};
 pub use manager::{SetupObserver, VolumeManager};
 pub use mount_manager::{MOUNTS_DIR, MountManager, Usage};

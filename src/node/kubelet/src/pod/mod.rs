@@ -9,6 +9,7 @@ pub mod environment;
 mod files;
 mod hosts;
 pub mod image_volumes;
+mod isolation;
 mod non_root;
 pub mod observed_pod;
 pub mod operations;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use component_base::failpoint;
-use cri::{labels, v1};
+use cri::{isolation::Isolation, labels, v1};
 use k8s_openapi::api::{
     core::v1::{Pod, ResourceRequirements},
     node::v1::RuntimeClass,
@@ -25,6 +25,7 @@ use serde_json::Value;
 
 use super::{
     config::sandbox_config,
+    isolation,
     observed_pod::{ContainerId, ObservedContainer, ObservedPod, ObservedSandbox},
     security_modules,
     start::StartError,
@@ -137,6 +138,7 @@ pub async fn create_sandbox(
     context: &Context,
     pod: &Pod,
     attempt: u32,
+    level: Isolation,
     observer: Observer,
 ) -> Result<ObservedSandbox, tonic::Status> {
     failpoint::check("pod-worker");
@@ -150,6 +152,9 @@ pub async fn create_sandbox(
             name.len()
         )));
     }
+
+    isolation::check_runtime(context, pod).await?;
+    level.annotate(&mut config);
 
     let is_builtin_runtime = **context.runtime_name.load() == cri::RUNTIME_NAME;
     for message in security_modules::ineffective_settings(pod, context.has_selinux, is_builtin_runtime) {

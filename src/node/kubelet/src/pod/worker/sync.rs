@@ -14,6 +14,7 @@ use crate::{
     backoff::Retry,
     pod::{
         actions::{ActionInputs, compute_pod_actions},
+        isolation,
         observed_pod::{ContainerId, ObservedContainer, ObservedSandbox, Phase},
         operations::{self, Operation, OperationResult},
         restart_rounds, stop,
@@ -126,6 +127,8 @@ impl Worker {
         if self.in_flight.contains(&Operation::CreateSandbox) || next_sync.waits_for(&self.sandbox.retry) {
             return;
         }
+        // The Pod is synced again when its volumes are ready.
+        let Some(isolation) = isolation::of(&self.pod, self.volumes.ready.as_deref()) else { return };
 
         self.count_sandbox_start();
         self.resize.pod_resources = PodResources::of(&self.pod);
@@ -149,7 +152,7 @@ impl Worker {
                 }
             }
             devices_prepared.await;
-            OperationResult::Sandbox(operations::create_sandbox(&context, &pod, attempt, observer).await)
+            OperationResult::Sandbox(operations::create_sandbox(&context, &pod, attempt, isolation, observer).await)
         });
     }
 
