@@ -11,8 +11,8 @@
 use std::{
     collections::HashMap,
     fmt,
-    fs::{self, Permissions},
-    io,
+    fs::{self, File, Permissions},
+    io::{self, Read, Write},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     sync::{
@@ -22,7 +22,9 @@ use std::{
     time::Duration,
 };
 
+use fs_utils::untrusted;
 use parking_lot::Mutex;
+use rustix::fs::OFlags;
 use tokio::{sync::Semaphore, time::timeout};
 
 use crate::{
@@ -140,18 +142,22 @@ impl DeferredFiles {
 /// Creates the host file of a mount. An empty file is a termination log, which any user may write and which is never replaced.
 ///
 /// # Errors
-/// Fails if the file or its directory cannot be created.
+/// Fails if the file or its directory cannot be created, or is a symlink.
 pub fn create_file(path: &Path, content: &str) -> io::Result<()> {
-    // Other containers may be reading the file.
-    let is_current =
-        if content.is_empty() { path.exists() } else { fs::read(path).is_ok_and(|old| old == content.as_bytes()) };
-    if is_current {
+    // Other containers may be reading the file. A worker may have replaced it, or made it huge.
+    let has_content = |file: File| {
+        let start = io::read_to_string(file.take(content.len() as u64 + 1));
+        content.is_empty() || start.is_ok_and(|start| start == content)
+    };
+    if untrusted::open_regular_file(path).is_ok_and(has_content) {
         return Ok(());
     }
 
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    fs::write(path, content)?;
-    fs::set_permissions(path, Permissions::from_mode(if content.is_empty() { 0o666 } else { 0o644 }))
+    let mode = if content.is_empty() { 0o666 } else { 0o644 };
+    let mut file = untrusted::open(path, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC, mode)?;
+    file.write_all(content.as_bytes())?;
+    file.set_permissions(Permissions::from_mode(mode))
 }
 
 /// Shares one copy of the CA between all containers.
@@ -270,6 +276,19 @@ mod tests {
         serve(&server, write);
         assert_eq!(request("known").await, Ok(()));
         assert_eq!(request("other").await, Err("failed to set up volumes: no other".to_owned()));
+    }
+
+    #[test]
+    fn planted_symlink_is_not_written_through() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join("file");
+        let target = dir.path().join("target");
+        std::os::unix::fs::symlink(&target, &path).expect("create symlink");
+
+        for content in ["", "hosts"] {
+            assert!(create_file(&path, content).is_err());
+        }
+        assert!(!target.exists());
     }
 
     #[test]

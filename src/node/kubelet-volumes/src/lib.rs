@@ -46,7 +46,7 @@ use std::{
 };
 
 use component_base::blocking;
-use fs_utils::ignore_not_found;
+use fs_utils::{ignore_not_found, untrusted::remove_tree};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::{
@@ -197,7 +197,8 @@ async fn unmount_and_remove(pod_dir: &Path, dir: &Path) {
     ownership::unmount_memory(&pod_dir.join("volumes/kubernetes.io~empty-dir"));
 
     // Symlinks are not followed, and `hostPath` volumes are never inside the directory.
-    if let Err(error) = ignore_not_found(tokio::fs::remove_dir_all(dir).await) {
+    let tree = dir.to_owned();
+    if let Err(error) = ignore_not_found(blocking::run(move || remove_tree(&tree)).await) {
         tracing::warn!(%error, dir = %dir.display(), "failed to remove pod directory");
     }
 }

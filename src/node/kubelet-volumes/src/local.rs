@@ -24,7 +24,7 @@ use std::{
 
 use component_base::{Entropy, blocking};
 use component_helpers::local_volumes::IMAGE_SUFFIX;
-use fs_utils::{files, ignore_not_found};
+use fs_utils::{files, ignore_not_found, untrusted::remove_tree};
 use mount_utils::mounts;
 
 use super::{SetupError, ownership};
@@ -210,7 +210,7 @@ impl LocalVolume {
 }
 
 pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
-    ignore_not_found(if path.is_file() { fs::remove_file(path) } else { fs::remove_dir_all(path) })
+    ignore_not_found(remove_tree(path))
 }
 
 /// There are none if provisioning was never enabled, and several after a restore.

@@ -16,6 +16,8 @@ pub mod repairs;
 pub mod state_files;
 pub mod text;
 #[cfg(target_os = "linux")]
+pub mod untrusted;
+#[cfg(target_os = "linux")]
 pub mod watch;
 
 pub use disk_usage::DiskUsage;

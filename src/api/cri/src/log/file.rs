@@ -1,9 +1,9 @@
 //! Stores log entries within the log's size limits and the node's disk budget.
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions},
+    fs::{self, DirBuilder, File},
     io::{self, ErrorKind, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -11,7 +11,9 @@ use component_base::SharedClock;
 use fs_utils::{
     disk_budget::{DiskBudget, Writer},
     filesystem::Space,
+    untrusted,
 };
+use rustix::fs::OFlags;
 
 use super::{
     Link,
@@ -21,6 +23,7 @@ use super::{
 /// As with containerd, other users cannot read a log even if its directory is public.
 const FILE_MODE: u32 = 0o640;
 const DIRECTORY_MODE: u32 = 0o755;
+const APPEND: OFlags = OFlags::WRONLY.union(OFlags::APPEND);
 /// The bytes that a log may write before it measures the free space again. Each log can take at most this much of the reserve.
 const ALLOWANCE_BYTES: u64 = 64 << 10;
 /// After a failure, entries are dropped for this long without a syscall.
@@ -157,7 +160,7 @@ impl LogFile {
 
 impl CurrentFile {
     fn open(path: &Path) -> io::Result<Self> {
-        let open = || OpenOptions::new().create(true).append(true).mode(FILE_MODE).open(path);
+        let open = || untrusted::open(path, APPEND | OFlags::CREATE, FILE_MODE);
         let file = match (open(), path.parent()) {
             (Err(error), Some(dir)) if error.kind() == ErrorKind::NotFound => {
                 DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(dir)?;
@@ -169,7 +172,7 @@ impl CurrentFile {
     }
 
     fn open_within_budget(path: &Path) -> io::Result<Self> {
-        match OpenOptions::new().append(true).open(path) {
+        match untrusted::open(path, APPEND, 0) {
             Err(error) if error.kind() == ErrorKind::NotFound => check_create(path).and_then(|()| Self::open(path)),
             opened => Self::new(opened?),
         }
@@ -208,7 +211,7 @@ impl CurrentFile {
 /// Creates an empty log and its directory, unless the log exists.
 ///
 /// # Errors
-/// Fails if the file or its directory cannot be created.
+/// Fails if the file or its directory cannot be created, or is a symlink.
 pub fn create(path: &Path) -> io::Result<()> {
     CurrentFile::open(path).map(drop)
 }

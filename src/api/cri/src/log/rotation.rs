@@ -12,6 +12,8 @@ use component_base::SharedClock;
 
 const TIME_FORMAT: &str = "%Y%m%d-%H%M%S";
 const TIME_LENGTH: usize = "20261124-023000".len();
+/// The entries of a log's directory that are read. Only a compromised writer creates more.
+pub const DIRECTORY_ENTRIES_MAX: usize = 10_000;
 
 /// The limits of one container's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +70,7 @@ pub fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
 
     let prefix = format!("{}.", name.to_string_lossy());
     let mut found = Vec::new();
-    for entry in entries {
+    for entry in entries.take(DIRECTORY_ENTRIES_MAX) {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(&prefix) {
             found.push(entry.path());

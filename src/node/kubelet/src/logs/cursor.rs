@@ -9,12 +9,15 @@ use std::{
 };
 
 use cri::log::rotation::rotated_files;
+use fs_utils::untrusted::open_regular_file;
 use tokio::{
     fs::File,
     io::{AsyncReadExt, AsyncSeekExt},
 };
 
 const CHUNK_BYTES: usize = 64 << 10;
+/// Limits the memory and the time that a file without newlines takes. Runtimes split lines at about 16 KiB by default.
+const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// Reads whole entries from the files of a log, in order.
 pub(super) struct Cursor {
@@ -98,7 +101,8 @@ impl Cursor {
         }
 
         let rotated = list_rotated(&self.path).await?;
-        let position = rotated.iter().position(|(_, inode)| *inode == self.reading.inode);
+        // Starting after the last name of the inode keeps hard links from forming a cycle.
+        let position = rotated.iter().rposition(|(_, inode)| *inode == self.reading.inode);
         for (path, _) in &rotated[position.map_or(0, |position| position + 1)..] {
             if let Some(next) = Segment::open(path).await? {
                 return Ok(Some(next));
@@ -111,9 +115,10 @@ impl Cursor {
 impl Segment {
     /// Returns `None` if the file does not exist.
     async fn open(path: &Path) -> io::Result<Option<Self>> {
-        let file = match File::open(path).await {
+        let path = path.to_owned();
+        let file = match component_base::blocking::run(move || open_regular_file(&path)).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened?,
+            opened => File::from_std(opened?),
         };
         let metadata = file.metadata().await?;
         Ok(Some(Self { file, inode: metadata.ino(), size: metadata.len(), offset: 0 }))
@@ -137,7 +142,10 @@ impl Segment {
             if entries.len() < length {
                 return Ok(None);
             }
-            // Other runtimes may write entries of any length.
+            if length >= ENTRY_BYTES_MAX {
+                return Err(entry_too_long());
+            }
+            // Other runtimes may write longer entries.
             length *= 2;
         }
     }
@@ -147,7 +155,7 @@ impl Segment {
 async fn list_rotated(path: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let path = path.to_owned();
     let list = move || {
-        let with_inode = |path: PathBuf| path.metadata().ok().map(|metadata| (path, metadata.ino()));
+        let with_inode = |path: PathBuf| path.symlink_metadata().ok().map(|metadata| (path, metadata.ino()));
         Ok(rotated_files(&path)?.into_iter().filter_map(with_inode).collect())
     };
     component_base::blocking::run(list).await
@@ -158,8 +166,13 @@ async fn list_rotated(path: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
 async fn tail_start(file: &mut File, length: u64, lines: usize) -> io::Result<(u64, usize)> {
     let mut block = vec![0; CHUNK_BYTES];
     let mut end = length;
+    let mut entry_end = length;
     let mut seen = 0;
     while end > 0 {
+        if entry_end - end > ENTRY_BYTES_MAX as u64 {
+            return Err(entry_too_long());
+        }
+
         let start = end.saturating_sub(CHUNK_BYTES as u64);
         // A block is at most CHUNK_BYTES long.
         let size = usize::try_from(end - start).unwrap_or(CHUNK_BYTES);
@@ -171,10 +184,15 @@ async fn tail_start(file: &mut File, length: u64, lines: usize) -> io::Result<(u
                 return Ok((start + offset as u64 + 1, lines));
             }
             seen += 1;
+            entry_end = start + offset as u64;
         }
 
         end = start;
     }
 
     Ok((0, seen))
+}
+
+fn entry_too_long() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("a log entry exceeds {} MiB", ENTRY_BYTES_MAX >> 20))
 }

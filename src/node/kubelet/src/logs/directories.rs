@@ -14,7 +14,7 @@ use std::{
 };
 
 use cri::log::Link;
-use fs_utils::{filesystem::Space, ignore_not_found};
+use fs_utils::{filesystem::Space, ignore_not_found, untrusted::remove_tree};
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::PodExt;
 use parking_lot::Mutex;
@@ -253,7 +253,7 @@ impl PodLogs {
         let mut result = if may_have_links && !dirs.is_empty() { self.remove_links(names) } else { Ok(()) };
         for dir in dirs {
             // This removes a symlink without following it.
-            result = result.and(ignore_not_found(fs::remove_dir_all(dir)));
+            result = result.and(ignore_not_found(remove_tree(&dir)));
         }
         result
     }

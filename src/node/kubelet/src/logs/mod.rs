@@ -4,6 +4,8 @@
 //!   /var/log/pods/<namespace>_<name>_<uid>/<container>/<restart count>.log
 //!   2026-11-24T02:30:00.123456789Z stdout F a line
 //! ```
+//!
+//! A worker of the runtime can write to a container's directory and to its termination log, so they are [`fs_utils::untrusted`].
 
 mod cursor;
 mod directories;
@@ -11,13 +13,17 @@ mod journal;
 mod line;
 mod reader;
 pub mod rotation;
+#[cfg(test)]
+mod untrusted_test;
 
 use std::{
     io::{Read, Seek, SeekFrom},
     path::Path,
 };
 
+use cri::log::rotation::DIRECTORY_ENTRIES_MAX;
 pub use directories::{PodLogs, PodLogsDir, directory_name, external_log_dirs, remove_external_logs};
+use fs_utils::untrusted::open_regular_file;
 use k8s_openapi::api::core::v1::{ContainerState, Pod};
 pub use reader::{Options, follow};
 
@@ -28,6 +34,8 @@ const MESSAGE_BYTES_MAX: u64 = 4_096;
 /// Maximum size of the log tail that replaces a missing termination message.
 const LOG_TAIL_BYTES_MAX: u64 = 2_048;
 const LOG_TAIL_LINES_MAX: usize = 80;
+/// A higher number in the name of a log is ignored, so that a planted file cannot overflow the restart count.
+const LOGGED_RESTARTS_MAX: u32 = 1 << 30;
 
 /// Returns an exited container's termination message, or its log tail under `FallbackToLogsOnError`. Returns `None` if
 /// the runtime's message should be kept.
@@ -62,8 +70,9 @@ pub fn termination_message(container: &ObservedContainer) -> Option<String> {
 /// of their logs or, if they logged nothing, in the Pod's status.
 pub fn next_restart_count(pod_logs: &PodLogs, pod: &Pod, container: &str) -> u32 {
     let dirs = pod_logs.existing(pod).into_iter().filter_map(|dir| std::fs::read_dir(dir.join(container)).ok());
-    let logs = dirs.flatten().flatten();
+    let logs = dirs.flatten().take(DIRECTORY_ENTRIES_MAX).flatten();
     let logged = logs.filter_map(|log| log.file_name().to_str()?.split('.').next()?.parse::<u32>().ok());
+    let logged = logged.filter(|count| *count <= LOGGED_RESTARTS_MAX);
 
     let statuses = pod.status.iter().flat_map(|status| [&status.container_statuses, &status.init_container_statuses]);
     let reported = statuses.flatten().flatten().filter(|status| status.name == container);
@@ -75,12 +84,12 @@ pub fn next_restart_count(pod_logs: &PodLogs, pod: &Pod, container: &str) -> u32
 
 fn head(path: &Path, bytes_max: u64) -> Option<String> {
     let mut text = Vec::new();
-    std::fs::File::open(path).ok()?.take(bytes_max).read_to_end(&mut text).ok()?;
+    open_regular_file(path).ok()?.take(bytes_max).read_to_end(&mut text).ok()?;
     Some(String::from_utf8_lossy(&text).into_owned()).filter(|text| !text.is_empty())
 }
 
 fn tail(path: &Path, bytes_max: u64) -> Option<Vec<u8>> {
-    let mut file = std::fs::File::open(path).ok()?;
+    let mut file = open_regular_file(path).ok()?;
     let length = file.metadata().ok()?.len();
     let start = length.saturating_sub(bytes_max);
     file.seek(SeekFrom::Start(start)).ok()?;

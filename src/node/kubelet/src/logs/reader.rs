@@ -35,7 +35,11 @@ pub async fn follow(
     ended: impl Future<Output = ()>,
     sink: mpsc::Sender<std::io::Result<Bytes>>,
 ) {
-    if let Err(error) = send(&path, &options, &files, ended, &sink).await {
+    let sent = tokio::select! {
+        sent = send(&path, &options, &files, ended, &sink) => sent,
+        () = sink.closed() => return,
+    };
+    if let Err(error) = sent {
         // The receiver may already be gone.
         let _ = sink.send(Err(error)).await;
     }
@@ -57,7 +61,7 @@ async fn send(
     loop {
         while let Some(entries) = cursor.read().await? {
             let (text, is_done) = output.render(&entries);
-            let is_closed = if text.is_empty() { sink.is_closed() } else { sink.send(Ok(text)).await.is_err() };
+            let is_closed = !text.is_empty() && sink.send(Ok(text)).await.is_err();
             if is_closed || is_done {
                 return Ok(());
             }
@@ -67,7 +71,6 @@ async fn send(
         let has_ended = tokio::select! {
             () = watch.changed() => false,
             () = &mut ended => true,
-            () = sink.closed() => return Ok(()),
         };
         if has_ended {
             // Read once more to drain the output written before the container exited.
