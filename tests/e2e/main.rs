@@ -98,3 +98,4 @@ mod volumes;
 mod wasm_exec;
 mod watch;
 mod watchdog;
+mod worker_selection;
