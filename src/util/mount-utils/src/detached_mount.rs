@@ -13,10 +13,9 @@ use std::{
 use nix::libc;
 use rustix::{
     fs::{CWD, FileType},
-    mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags},
+    mount::{MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags},
 };
 
-const MOUNT_ATTR_RDONLY: u64 = 1;
 const MOUNT_ATTR_IDMAP: u64 = 0x0010_0000;
 
 /// The kernel's `struct mount_attr`.
@@ -55,7 +54,15 @@ impl DetachedMount {
     /// # Errors
     /// Fails if `mount_setattr` fails.
     pub fn set_read_only(&self) -> io::Result<()> {
-        set_attr(self.as_fd(), &MountAttr { set: MOUNT_ATTR_RDONLY, ..MountAttr::default() }, libc::AT_RECURSIVE)
+        self.add_flags(MountAttrFlags::MOUNT_ATTR_RDONLY)
+    }
+
+    /// Sets `flags` on every mount of the tree, and keeps those that it has.
+    ///
+    /// # Errors
+    /// Fails if `mount_setattr` fails.
+    pub fn add_flags(&self, flags: MountAttrFlags) -> io::Result<()> {
+        set_attr(self.as_fd(), &MountAttr { set: flags.bits().into(), ..MountAttr::default() }, libc::AT_RECURSIVE)
     }
 
     /// Makes the whole tree a slave: it receives mounts and unmounts from the original, and propagates none back.
