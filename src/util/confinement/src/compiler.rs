@@ -1,11 +1,19 @@
 //! The profile of the compiler's child process.
 
-use crate::Error;
+use rustix::thread::CapabilitySet;
 
-/// Limits the calling process to its open descriptors, memory and threads. It can no longer open any path. This needs no privilege.
+use crate::{Error, capabilities, seccomp};
+
+/// Limits the calling process to memory, threads, and reading and writing its open descriptors. It can no longer use any path or create
+/// a socket. This needs no privilege.
 ///
 /// # Errors
 /// Fails if the kernel rejects the filter.
 pub fn confine_compiler() -> Result<(), Error> {
-    Err(Error::Syscall { action: "confine the compiler", source: std::io::ErrorKind::Unsupported.into() })
+    // rustix may read this from `/proc/self/auxv`, once.
+    let _ = rustix::param::page_size();
+
+    capabilities::limit_to(CapabilitySet::empty())?;
+    seccomp::for_compiler().install()?;
+    Ok(())
 }

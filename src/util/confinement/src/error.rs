@@ -1,6 +1,9 @@
 //! The crate's error type.
 
-use std::{io, path::PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 /// A failure to confine a process or to change its mounts.
 #[derive(Debug, thiserror::Error)]
@@ -23,4 +26,26 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
+    /// Capabilities and Landlock would apply to only one of the threads.
+    #[error("failed to confine the process: it has already started threads")]
+    Threads,
+    /// `..` would lead from the directory to the host's root.
+    #[error("failed to confine the process: its descriptor {0} is a directory")]
+    OpenDirectory(String),
+    /// The Landlock ruleset was rejected.
+    #[error("failed to apply the Landlock rules: {0}")]
+    Landlock(#[from] landlock::RulesetError),
+    /// The seccomp filter was rejected.
+    #[error("failed to install the seccomp filter: {0}")]
+    Seccomp(#[from] seccompiler::Error),
+}
+
+impl Error {
+    pub(crate) fn syscall<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> Self {
+        move |source| Self::Syscall { action, source: source.into() }
+    }
+
+    pub(crate) fn path(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Path { action, path: path.to_owned(), source }
+    }
 }

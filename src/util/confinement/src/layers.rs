@@ -1,6 +1,10 @@
 //! The layers of confinement that are active in a process.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
+
+use crate::{Error, capabilities, root, rootless, seccomp, spawn};
 
 /// The active layers of a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,4 +20,39 @@ pub struct Layers {
     pub landlock: bool,
     /// A seccomp allow-list is installed.
     pub seccomp: bool,
+}
+
+impl Layers {
+    /// Returns the layers that a worker of the calling process would have. This changes nothing, and takes a few milliseconds.
+    ///
+    /// # Errors
+    /// Fails if a worker could not start either.
+    pub fn probe() -> Result<Self, Error> {
+        let namespaces = spawn::on_new_thread(|| Ok((spawn::unshare_pids()?, root::Root::unshare()?.is_some())));
+        let (pid_namespace, mount_namespace) = namespaces.map_err(Error::syscall("create namespaces"))?;
+        let needs_user_namespace = !mount_namespace && capabilities::for_worker(true)?.is_empty();
+
+        Ok(Self {
+            mount_namespace,
+            pid_namespace,
+            user_namespace: needs_user_namespace && rootless::can_create_user_namespace(),
+            landlock: !mount_namespace && rootless::has_landlock(),
+            seccomp: seccomp::is_available(),
+        })
+    }
+}
+
+/// Lists the active layers, as in `seccomp, Landlock`.
+impl fmt::Display for Layers {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let layers = [
+            (self.seccomp, "seccomp"),
+            (self.landlock, "Landlock"),
+            (self.mount_namespace, "mount namespace"),
+            (self.pid_namespace, "PID namespace"),
+            (self.user_namespace, "user namespace"),
+        ];
+        let names = Vec::from_iter(layers.into_iter().filter_map(|(is_active, name)| is_active.then_some(name)));
+        if names.is_empty() { formatter.write_str("none") } else { formatter.write_str(&names.join(", ")) }
+    }
 }

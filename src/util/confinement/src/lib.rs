@@ -12,16 +12,24 @@
 //! A layer that the kernel lacks or denies is skipped, and [`Layers`] reports that. Any other failure is an error, after which the
 //! process must exit.
 
+mod bind;
+mod capabilities;
 mod compiler;
 mod error;
 mod layers;
 mod mount_view;
+mod root;
+mod rootless;
+mod seccomp;
 mod spawn;
+#[cfg(test)]
+mod tests;
 mod worker;
 
 pub use compiler::confine_compiler;
 pub use error::Error;
 pub use layers::Layers;
 pub use mount_view::{Access, Attachment, MountView};
+pub use rootless::PathRules;
 pub use spawn::spawn;
-pub use worker::{PathRules, Worker};
+pub use worker::Worker;

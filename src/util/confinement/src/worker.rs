@@ -1,10 +1,14 @@
 //! The profile of a Wasm worker.
 
-use std::{os::fd::OwnedFd, path::PathBuf};
+use std::{fs, io, os::fd::OwnedFd};
 
-use serde::{Deserialize, Serialize};
+use nix::sched::{CloneFlags, setns};
+use rustix::process::getpid;
 
-use crate::{Error, Layers};
+use crate::{Error, Layers, PathRules, capabilities, root::Root, rootless, seccomp};
+
+/// The index of `num_threads` among the fields of `/proc/PID/stat` that follow the command.
+const THREADS_FIELD: usize = 17;
 
 /// The confinement of a process that runs guests.
 ///
@@ -17,7 +21,7 @@ use crate::{Error, Layers};
 /// its own, so a hard link or a rename between two of them fails with `EXDEV`.
 ///
 /// It can reopen its descriptors through `/proc/self/fd`, with any access. So pass it sockets and pipes, also as its standard streams, and
-/// never a directory or a file that it must not change.
+/// never a directory or a file that it must not change. A standard stream may be `/dev/null`.
 #[derive(Debug, Default)]
 pub struct Worker {
     /// The network namespace to enter. `None` stays in the parent's.
@@ -28,22 +32,53 @@ pub struct Worker {
     pub rootless: PathRules,
 }
 
-/// Host paths that stay accessible under Landlock, with everything below them. Missing paths are skipped.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct PathRules {
-    /// Readable paths.
-    pub read_only: Vec<PathBuf>,
-    /// Readable and writable paths, including devices.
-    pub read_write: Vec<PathBuf>,
-}
-
 impl Worker {
     /// Confines the calling process irrevocably.
     ///
     /// # Errors
     /// Fails if the process has several threads or an open directory, or if a layer that the kernel offers cannot be set up.
     pub fn apply(self) -> Result<Layers, Error> {
-        Err(Error::Syscall { action: "confine the worker", source: std::io::ErrorKind::Unsupported.into() })
+        // `/proc/self/task` would also list the threads of an emulator.
+        if thread_count().map_err(Error::syscall("count the threads"))? > 1 {
+            return Err(Error::Threads);
+        }
+        if let Some(number) = open_directory().map_err(Error::syscall("list the descriptors"))? {
+            return Err(Error::OpenDirectory(number));
+        }
+        // rustix may read this from `/proc/self/auxv`, once.
+        let _ = rustix::param::page_size();
+
+        if let Some(network) = self.network {
+            setns(network, CloneFlags::CLONE_NEWNET).map_err(Error::syscall("enter the network namespace"))?;
+        }
+
+        let kept = capabilities::for_worker(self.may_bind_low_ports)?;
+        let mut layers = Layers { pid_namespace: getpid().is_init(), ..Layers::default() };
+        if let Some(root) = Root::unshare().map_err(Error::syscall("create the mount namespace"))? {
+            root.enter().map_err(Error::syscall("change the root directory"))?;
+            layers.mount_namespace = true;
+        } else {
+            // In a new user namespace, capabilities no longer apply to the host's files and ports.
+            layers.user_namespace = kept.is_empty() && rootless::enter_user_namespace();
+            layers.landlock = self.rootless.apply()?;
+        }
+
+        capabilities::limit_to(kept)?;
+        layers.seccomp = seccomp::for_worker().install()?;
+        Ok(layers)
     }
+}
+
+fn thread_count() -> io::Result<u32> {
+    let stat = fs::read_to_string("/proc/self/stat")?;
+    let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(THREADS_FIELD));
+    field.and_then(|count| count.parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// Returns the number of a descriptor that is a directory.
+fn open_directory() -> io::Result<Option<String>> {
+    // The listing's own descriptor is closed before the others are checked.
+    let links: Vec<_> = fs::read_dir("/proc/self/fd")?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+    let directory = links.iter().find(|link| link.is_dir());
+    Ok(directory.and_then(|link| link.file_name()).map(|number| number.to_string_lossy().into_owned()))
 }
