@@ -3,19 +3,20 @@
 use std::{
     fs::File,
     io::{self, Write},
-    os::{fd::OwnedFd, unix::fs::FileExt},
+    os::{
+        fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
+        unix::fs::FileExt,
+    },
     path::Path,
 };
 
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, fchmod, fcntl_add_seals, memfd_create};
 
 /// The limit, usage and statistics files of the root cgroup, for v2 and v1.
 const CGROUP_FILES: [[&str; 3]; 2] = [
     ["memory.max", "memory.current", "memory.stat"],
     ["memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "memory/memory.stat"],
 ];
-/// The keys of the inactive page cache in `memory.stat`. Version 1 has both, and only the first includes descendants.
-const INACTIVE_FILE_KEYS: [&str; 2] = ["total_inactive_file ", "inactive_file "];
 /// Holds any of the files.
 const FILE_BYTES_MAX: usize = 8192;
 
@@ -24,13 +25,21 @@ const FILE_BYTES_MAX: usize = 8192;
 pub struct Memory {
     /// The part that is free or reclaimable.
     pub available: u64,
+    /// The cgroup's active page cache, which `available` excludes. It is zero for a host, where the kernel's estimate covers it.
+    pub active_cache: u64,
     /// The RAM, or the limit of the enclosing cgroup if that is lower.
     pub capacity: u64,
 }
 
-/// The open files from which the node's memory is measured. They can be passed to a process that has no `/sys`.
+/// The descriptors that a process needs to take part in the node's memory budget. They can be passed to one that has no `/sys`.
 #[derive(Debug)]
 pub struct Source {
+    pipe: OwnedFd,
+    files: Files,
+}
+
+#[derive(Debug)]
+struct Files {
     meminfo: File,
     cgroup: Option<Cgroup>,
 }
@@ -43,11 +52,69 @@ struct Cgroup {
 }
 
 impl Source {
-    /// Opens `/proc/meminfo` and the files of the cgroup that is mounted at `/sys/fs/cgroup`, if it has a memory controller.
+    /// Starts a budget. It opens `/proc/meminfo`, and the files of the cgroup that is mounted at `/sys/fs/cgroup` if there are any.
     ///
     /// # Errors
-    /// Fails if `/proc/meminfo` cannot be opened.
+    /// Fails if `/proc` is missing or the process is out of descriptors.
     pub fn open() -> io::Result<Self> {
+        let (reader, _writer) = io::pipe()?;
+        Ok(Self { pipe: reopen(reader.as_fd())?, files: Files::open()? })
+    }
+
+    /// Returns two or five descriptors for [`Self::from_descriptors`] in one untrusted process.
+    ///
+    /// Close them once they are sent, because the process's locks on [`Self::pipe`] last until the last copy is closed. The cgroup's
+    /// limit is a sealed copy, because root could reopen the real file for writing through `/proc/self/fd`.
+    ///
+    /// # Errors
+    /// Fails if the limit cannot be read or the process is out of descriptors.
+    pub fn to_descriptors(&self) -> io::Result<Vec<OwnedFd>> {
+        let mut descriptors = vec![self.open_pipe()?, self.files.meminfo.try_clone()?.into()];
+        if let Some(Cgroup { limit, usage, statistics }) = &self.files.cgroup {
+            descriptors.extend([sealed_copy(limit)?, usage.try_clone()?, statistics.try_clone()?].map(OwnedFd::from));
+        }
+        Ok(descriptors)
+    }
+
+    /// Takes the result of [`Self::to_descriptors`], in the same order.
+    ///
+    /// # Errors
+    /// Fails if there are neither two nor five descriptors.
+    pub fn from_descriptors(descriptors: Vec<OwnedFd>) -> io::Result<Self> {
+        let mut files = descriptors.into_iter().map(File::from);
+        let (pipe, meminfo, cgroup) = match [(); 6].map(|()| files.next()) {
+            [Some(pipe), Some(meminfo), None, ..] => (pipe, meminfo, None),
+            [Some(pipe), Some(meminfo), Some(limit), Some(usage), Some(statistics), None] => {
+                (pipe, meminfo, Some(Cgroup { limit, usage, statistics }))
+            }
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "expected two or five descriptors")),
+        };
+        Ok(Self { pipe: pipe.into(), files: Files { meminfo, cgroup } })
+    }
+
+    /// Measures the host, or the enclosing cgroup if its limit is lower.
+    pub fn read(&self) -> Option<Memory> {
+        self.files.read()
+    }
+
+    /// Returns the non-blocking, readable and writable pipe through which the processes of a budget coordinate.
+    pub fn pipe(&self) -> BorrowedFd<'_> {
+        self.pipe.as_fd()
+    }
+
+    /// Opens [`Self::pipe`] again, with locks and flags of its own.
+    ///
+    /// # Errors
+    /// Fails if the process is out of descriptors.
+    pub fn open_pipe(&self) -> io::Result<OwnedFd> {
+        // Another process may have changed the mode, which would lock out a runtime that is not root.
+        fchmod(&self.pipe, Mode::RUSR | Mode::WUSR)?;
+        reopen(self.pipe())
+    }
+}
+
+impl Files {
+    fn open() -> io::Result<Self> {
         let cgroup = CGROUP_FILES.iter().find_map(|[limit, usage, statistics]| {
             let open = |name: &str| File::open(Path::new("/sys/fs/cgroup").join(name)).ok();
             Some(Cgroup { limit: open(limit)?, usage: open(usage)?, statistics: open(statistics)? })
@@ -55,39 +122,10 @@ impl Source {
         Ok(Self { meminfo: File::open("/proc/meminfo")?, cgroup })
     }
 
-    /// Returns one or four descriptors for [`Self::from_descriptors`] in an untrusted process.
-    ///
-    /// The cgroup's limit is a sealed copy, because root could reopen the real file for writing through `/proc/self/fd`.
-    ///
-    /// # Errors
-    /// Fails if the limit cannot be read or the process is out of descriptors.
-    pub fn to_descriptors(&self) -> io::Result<Vec<OwnedFd>> {
-        let mut files = vec![self.meminfo.try_clone()?];
-        if let Some(Cgroup { limit, usage, statistics }) = &self.cgroup {
-            files.extend([sealed_copy(limit)?, usage.try_clone()?, statistics.try_clone()?]);
-        }
-        Ok(files.into_iter().map(OwnedFd::from).collect())
-    }
-
-    /// Takes the result of [`Self::to_descriptors`], in the same order.
-    ///
-    /// # Errors
-    /// Fails if there are neither one nor four descriptors.
-    pub fn from_descriptors(descriptors: Vec<OwnedFd>) -> io::Result<Self> {
-        let mut files = descriptors.into_iter().map(File::from);
-        match [(); 5].map(|()| files.next()) {
-            [Some(meminfo), None, ..] => Ok(Self { meminfo, cgroup: None }),
-            [Some(meminfo), Some(limit), Some(usage), Some(statistics), None] => {
-                Ok(Self { meminfo, cgroup: Some(Cgroup { limit, usage, statistics }) })
-            }
-            _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "expected one or four descriptors")),
-        }
-    }
-
-    /// Measures the host, or the enclosing cgroup if its limit is lower.
-    pub fn read(&self) -> Option<Memory> {
+    fn read(&self) -> Option<Memory> {
         let text = read_file(&self.meminfo).ok()?;
-        let host = Memory { available: meminfo(&text, "MemAvailable")?, capacity: meminfo(&text, "MemTotal")? };
+        let available = meminfo(&text, "MemAvailable")?;
+        let host = Memory { available, active_cache: 0, capacity: meminfo(&text, "MemTotal")? };
         Some(self.cgroup.as_ref().and_then(|cgroup| cgroup.read(host)).unwrap_or(host))
     }
 }
@@ -101,16 +139,17 @@ impl Cgroup {
 
         let statistics = read_file(&self.statistics).ok()?;
         let field = |key: &str| statistics.lines().find_map(|line| line.strip_prefix(key)?.trim().parse::<u64>().ok());
-        let cached = INACTIVE_FILE_KEYS.into_iter().find_map(field).unwrap_or(0);
+        // In version 1, only the keys with the prefix include descendants.
+        let cache = |key: &str| field(&format!("total_{key} ")).or_else(|| field(&format!("{key} "))).unwrap_or(0);
 
-        let available = capacity.saturating_sub(used.saturating_sub(cached));
-        Some(Memory { available: available.min(host.available), capacity })
+        let available = capacity.saturating_sub(used.saturating_sub(cache("inactive_file"))).min(host.available);
+        Some(Memory { available, active_cache: cache("active_file").min(host.available - available), capacity })
     }
 }
 
 /// Measures the node once. See [`Source::read`].
 pub fn read() -> Option<Memory> {
-    Source::open().ok()?.read()
+    Files::open().ok()?.read()
 }
 
 /// Returns a field of `/proc/meminfo` in bytes.
@@ -127,6 +166,11 @@ fn read_file(file: &File) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
 }
 
+fn reopen(pipe: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(format!("/proc/self/fd/{}", pipe.as_raw_fd()), flags, Mode::empty())?)
+}
+
 fn sealed_copy(file: &File) -> io::Result<File> {
     let mut copy = File::from(memfd_create("memory-limit", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     copy.write_all(read_file(file)?.as_bytes())?;
@@ -139,7 +183,7 @@ mod tests {
     use super::*;
 
     const MEMINFO: &str = "MemTotal:  8 kB\nMemFree:  1 kB\nMemAvailable:  4 kB\n";
-    const HOST: Memory = Memory { available: 4096, capacity: 8192 };
+    const HOST: Memory = Memory { available: 4096, active_cache: 0, capacity: 8192 };
 
     fn source(contents: &[&str]) -> io::Result<Source> {
         let file = |content: &&str| {
@@ -147,7 +191,8 @@ mod tests {
             file.write_all(content.as_bytes()).expect("write the file");
             OwnedFd::from(file)
         };
-        Source::from_descriptors(contents.iter().map(file).collect())
+        let pipe = Source::open()?.open_pipe()?;
+        Source::from_descriptors([pipe].into_iter().chain(contents.iter().map(file)).collect())
     }
 
     fn measure(contents: &[&str]) -> Option<Memory> {
@@ -159,15 +204,16 @@ mod tests {
         assert_eq!(measure(&[MEMINFO]), Some(HOST));
         assert_eq!(measure(&[MEMINFO, "max\n", "700\n", ""]), Some(HOST));
         assert_eq!(measure(&[MEMINFO, "9000\n", "700\n", ""]), Some(HOST));
-        assert_eq!(measure(&[MEMINFO, "1000\n", "700\n", ""]), Some(Memory { available: 300, capacity: 1000 }));
+        assert_eq!(measure(&[MEMINFO, "1000\n", "700\n", ""]), Some(Memory { available: 300, capacity: 1000, ..HOST }));
     }
 
     #[test]
-    fn inactive_page_cache_is_available() {
-        let available = |statistics| measure(&[MEMINFO, "1000\n", "700\n", statistics]).map(|memory| memory.available);
+    fn inactive_page_cache_is_available_and_active_page_cache_is_not() {
+        let memory = |available, active_cache| Some(Memory { available, active_cache, capacity: 1000 });
+        let version_1 = "inactive_file 50\nactive_file 9\ntotal_inactive_file 200\ntotal_active_file 20\n";
 
-        assert_eq!(available("active_file 9\ninactive_file 50\n"), Some(350));
-        assert_eq!(available("inactive_file 50\ntotal_inactive_file 200\n"), Some(500));
+        assert_eq!(measure(&[MEMINFO, "1000\n", "700\n", "inactive_file 50\nactive_file 9\n"]), memory(350, 9));
+        assert_eq!(measure(&[MEMINFO, "1000\n", "700\n", version_1]), memory(500, 20));
     }
 
     #[test]
@@ -177,7 +223,7 @@ mod tests {
         let copy = Source::from_descriptors(original.to_descriptors().expect("duplicate")).expect("four files");
 
         assert_eq!(copy.read(), original.read());
-        assert!(copy.cgroup.expect("a cgroup").limit.write_at(b"9", 0).is_err());
+        assert!(copy.files.cgroup.expect("a cgroup").limit.write_at(b"9", 0).is_err());
     }
 
     #[test]

@@ -76,7 +76,7 @@ pub struct InstanceState {
     http: WasiHttpCtx,
     capabilities: CapabilitiesState,
     host_resources: HostResources,
-    limiter: Limiter,
+    pub(crate) limiter: Limiter,
 }
 
 impl InstanceState {

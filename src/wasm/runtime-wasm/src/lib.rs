@@ -14,7 +14,8 @@
 //!
 //! - **CPU.** A guest yields at every epoch tick, so it holds no thread, and is throttled to `limits.cpu` (`cpu`).
 //! - **Fairness.** CPU time, instance slots and file descriptors are divided by Pod (`fairness`).
-//! - **Memory.** All instances of a container, and the host resources that they hold, share `limits.memory` (`memory`).
+//! - **Memory.** All instances of a container, and the host resources that they hold, share `limits.memory`. All containers share
+//!   the node's available memory (`memory`).
 //! - **Disk.** Space is reserved from the container's quota before each write (`filesystem::shadows`).
 //! - **Devices.** A guest can open only the character devices that its container was given (`filesystem::devices`).
 //! - **Network.** A guest is confined to its Pod IP and uses the Pod's DNS configuration (`network`).

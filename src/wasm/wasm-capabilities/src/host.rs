@@ -145,14 +145,36 @@ pub type WarningRecorder = Box<dyn Fn(&str, String) + Send + Sync>;
 /// Host memory that counts against a container's limit until this is dropped.
 pub type Reservation = Box<dyn Send + Sync>;
 
-/// An allocation would exceed the container's memory limit.
+/// A container cannot have more memory. All sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("out of memory: {requested} bytes requested with {used} in use and a limit of {limit}")]
-pub struct OutOfMemory {
-    /// Bytes that the container was using.
-    pub used: u64,
-    /// Bytes of the allocation.
-    pub requested: u64,
-    /// The container's limit in bytes.
-    pub limit: u64,
+pub enum OutOfMemory {
+    /// An allocation would exceed the container's memory limit.
+    #[error("out of memory: {requested} bytes requested with {used} in use and a limit of {limit}")]
+    Limit {
+        /// The container's usage.
+        used: u64,
+        /// The size of the allocation.
+        requested: u64,
+        /// The container's limit.
+        limit: u64,
+    },
+    /// The node has too little memory.
+    #[error(
+        "out of memory: {}Mi needed, but the node has {}Mi available and keeps {}Mi of it free; raise requests.memory or add memory",
+        .needed.div_ceil(1 << 20), .available >> 20, .floor >> 20
+    )]
+    Node {
+        /// The memory that the guest could make resident.
+        needed: u64,
+        /// The node's available memory.
+        available: u64,
+        /// The part of `available` that is left to other containers.
+        floor: u64,
+    },
+    /// The instance was killed to free memory for other containers.
+    #[error("out of memory: the node reclaimed {}Mi that the container used beyond requests.memory", .excess >> 20)]
+    Reclaimed {
+        /// The instance's resident memory beyond the container's request.
+        excess: u64,
+    },
 }

@@ -76,7 +76,7 @@ impl ContainerResources {
             .map_err(|source| RuntimeError::Log { path: spec.log_path.clone().unwrap_or_default(), source })?;
         let log = Arc::new(log.with_link(spec.log_link.clone()));
 
-        let memory = MemoryBudget::new(spec.limits.memory_bytes);
+        let memory = MemoryBudget::new(runtime.node_memory.clone(), spec.limits);
         let pod = runtime.pods.get_or_create(&spec.pod.namespace, &spec.pod.name);
         let cpu = CpuMeter::new(runtime.scheduler.clone(), pod.clone());
         cpu.set_shares(spec.limits.cpu_shares);

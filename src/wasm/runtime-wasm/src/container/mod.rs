@@ -240,7 +240,7 @@ impl Container {
     pub fn update(&self, limits: Limits) {
         self.resources().cpu.set_quota(limits.cpu);
         self.resources().cpu.set_shares(limits.cpu_shares);
-        self.resources().memory.set_limit(limits.memory_bytes);
+        self.resources().memory.set_limits(limits);
     }
 
     /// Connects a client to the guest's stdio until the container exits.

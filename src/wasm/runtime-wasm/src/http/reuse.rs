@@ -148,6 +148,7 @@ impl ReusePool {
                 biased;
                 () = invoker.drain.cancelled() => Retention::Nothing,
                 () = container.memory.contended() => Retention::Nothing,
+                () = container.runtime.node_memory.contended() => Retention::Nothing,
                 () = container.runtime.slots.contended() => Retention::Nothing,
                 () = self.released.notified() => Retention::Warm,
                 () = tokio::time::sleep_until(expiry) => {

@@ -71,8 +71,9 @@ async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
     let leases = instance.leases.clone();
     let result = {
         let scope = spans::scope(&invoker.container, &job.request);
+        let footprint = instance.store.data().limiter.footprint();
         let serving = pin!(serve(&handler, &mut instance, job));
-        let serving = Scope::run(scope, serving);
+        let serving = Scope::run(scope, footprint.run(serving));
         tokio::select! {
             biased;
             result = invoker.container.cpu.run(serving) => result.map_err(|error| classify(&handler, &error)),

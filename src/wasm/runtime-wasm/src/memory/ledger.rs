@@ -94,6 +94,7 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     limit: u64,
+    request: u64,
     guest_bytes: u64,
     host_bytes: u64,
     peak_bytes: u64,
@@ -113,8 +114,17 @@ pub(super) struct Progress {
 }
 
 impl Ledger {
-    pub fn new(limit: Option<u64>) -> Self {
-        Self { limit: limit.unwrap_or(u64::MAX), ..Self::default() }
+    pub fn limit(&self) -> u64 {
+        self.limit
+    }
+
+    /// Returns the usage beyond the memory request after `growth`, which the limit bounds.
+    pub fn excess(&self, growth: u64) -> u64 {
+        self.used().saturating_add(growth).min(self.limit).saturating_sub(self.request)
+    }
+
+    pub fn host_bytes(&self) -> u64 {
+        self.host_bytes
     }
 
     pub fn used(&self) -> u64 {
@@ -146,7 +156,8 @@ impl Ledger {
         self.progress
     }
 
-    pub fn set_limit(&mut self, limit: Option<u64>) {
+    pub fn set_limits(&mut self, request: u64, limit: Option<u64>) {
+        self.request = request;
         self.limit = limit.unwrap_or(u64::MAX);
         self.settle();
     }
@@ -327,6 +338,6 @@ impl Ledger {
     }
 
     fn out_of_memory(&self, requested: u64) -> OutOfMemory {
-        OutOfMemory { used: self.used(), requested, limit: self.limit }
+        OutOfMemory::Limit { used: self.used(), requested, limit: self.limit }
     }
 }

@@ -1,17 +1,20 @@
-//! Charges the growth of an instance's linear memories and GC heap to its account.
+//! Charges the growth of an instance's linear memories and GC heap to its account and to the node.
 //!
 //! A denied growth traps. The guest would otherwise see a failed allocation and abort, which looks like any other trap.
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use wasm_capabilities::OutOfMemory;
 use wasmtime::ResourceLimiterAsync;
 
-use super::{Account, GrowError};
+use super::{Account, Footprint, GrowError};
 
 /// The resource limiter of one store.
 #[derive(Debug)]
 pub(crate) struct Limiter {
     account: Account,
+    footprint: Arc<Footprint>,
     /// Bytes that are charged but not allocated yet.
     prepaid: u64,
     limit: InstanceLimit,
@@ -30,7 +33,33 @@ impl Limiter {
     /// Charges `initial_bytes` up front, so that an instance waits for memory before it occupies a slot of the pool.
     pub async fn admit(account: Account, initial_bytes: u64, limit: InstanceLimit) -> Result<Self, GrowError> {
         account.grow(initial_bytes).await?;
-        Ok(Self { account, prepaid: initial_bytes, limit })
+        let footprint = Footprint::new(account.budget.clone(), initial_bytes);
+        Ok(Self { account, footprint, prepaid: initial_bytes, limit })
+    }
+
+    /// All of the instance's code must run in [`Footprint::run`].
+    pub fn footprint(&self) -> Arc<Footprint> {
+        self.footprint.clone()
+    }
+
+    async fn charge(&self, bytes: u64) -> Result<(), GrowError> {
+        // The ledger rejects this growth, so it must not wait for the node or cause reclaim.
+        if !self.footprint.fits_limit(bytes) {
+            return self.account.grow(bytes).await;
+        }
+
+        self.footprint.grow(bytes).await?;
+        let result = self.account.grow(bytes).await;
+        if result.is_err() {
+            self.footprint.shrink(bytes);
+        }
+        result
+    }
+}
+
+impl Drop for Limiter {
+    fn drop(&mut self) {
+        self.footprint.close();
     }
 }
 
@@ -50,12 +79,12 @@ impl ResourceLimiterAsync for Limiter {
         let bytes = desired.saturating_sub(current) as u64;
         let (InstanceLimit::Slot(limit) | InstanceLimit::Spin(limit)) = self.limit;
         if desired as u64 > limit {
-            let out_of_memory = OutOfMemory { used: current as u64, requested: bytes, limit };
+            let out_of_memory = OutOfMemory::Limit { used: current as u64, requested: bytes, limit };
             return Err(wasmtime::Error::new(self.limit).context(out_of_memory));
         }
 
         if bytes > self.prepaid {
-            self.account.grow(bytes - self.prepaid).await.map_err(GrowError::into_trap)?;
+            self.charge(bytes - self.prepaid).await.map_err(GrowError::into_trap)?;
         }
         self.prepaid = self.prepaid.saturating_sub(bytes);
         Ok(true)

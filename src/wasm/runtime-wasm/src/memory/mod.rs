@@ -1,12 +1,20 @@
-//! Enforces `limits.memory` across all instances of a container and the host resources that they hold.
+//! Enforces `limits.memory` across all instances of a container and the host resources that they hold, and the node's budget across
+//! all containers.
 //!
 //! Each instance has an [`Account`]. A command that exceeds the limit traps with [`OutOfMemory`] at once. The instances
 //! of HTTP requests wait for each other instead, by the rules in [`ledger`].
+//!
+//! Each instance also has a [`Footprint`], which gets grants from [`node`]. [`demand`] ranks the containers by their memory requests,
+//! and [`reclaim`] takes memory back from those that exceed theirs.
 
+mod demand;
+mod footprint;
 pub(crate) mod host_resources;
 mod ledger;
 mod limiter;
 mod node;
+mod peers;
+mod reclaim;
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,12 +22,18 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 use wasm_capabilities::OutOfMemory;
 
-use self::ledger::{AccountId, Ledger};
+use self::{
+    demand::Demand,
+    footprint::Footprint,
+    ledger::{AccountId, Ledger},
+    node::Grant,
+};
 pub(crate) use self::{
     ledger::{Evictable, GrowError, Policy},
     limiter::{InstanceLimit, Limiter},
     node::NodeMemory,
 };
+use crate::Limits;
 
 /// How long an instance waits for memory that others hold.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,18 +43,22 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The memory of one container.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
+    node: Arc<NodeMemory>,
     ledger: Mutex<Ledger>,
     has_waiters: watch::Sender<bool>,
 }
 
 impl MemoryBudget {
-    pub fn new(limit: Option<u64>) -> Arc<Self> {
-        Arc::new(Self { ledger: Mutex::new(Ledger::new(limit)), has_waiters: watch::Sender::new(false) })
+    pub fn new(node: Arc<NodeMemory>, limits: Limits) -> Arc<Self> {
+        let budget = Arc::new(Self { node, ledger: Mutex::default(), has_waiters: watch::Sender::new(false) });
+        budget.set_limits(limits);
+        budget
     }
 
-    /// Changes the limit. Memory that is in use stays in use.
-    pub fn set_limit(&self, limit: Option<u64>) {
-        self.update(|ledger| ledger.set_limit(limit));
+    /// Changes the request and the limit. Memory that is in use stays in use.
+    pub fn set_limits(&self, limits: Limits) {
+        let request = demand::request_bytes(limits.oom_score_adj, self.node.capacity());
+        self.update(|ledger| ledger.set_limits(request, limits.memory_bytes));
     }
 
     /// Returns the bytes in use.
@@ -65,7 +83,7 @@ impl MemoryBudget {
 
     /// Charges host memory until the reservation is dropped.
     pub fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, OutOfMemory> {
-        let mut reservation = Reservation { budget: self.clone(), bytes: 0 };
+        let mut reservation = Reservation { budget: self.clone(), bytes: 0, grant: Grant::default() };
         reservation.resize(bytes)?;
         Ok(reservation)
     }
@@ -96,22 +114,44 @@ impl MemoryBudget {
 pub(crate) struct Reservation {
     budget: Arc<MemoryBudget>,
     bytes: u64,
+    /// The host may fill a buffer at any time, so a claim lasts until the size changes.
+    grant: Grant,
 }
 
 impl Reservation {
     /// Changes the size. On failure the old size remains.
     pub fn resize(&mut self, bytes: usize) -> Result<(), OutOfMemory> {
         let bytes = bytes as u64;
-        if bytes != self.bytes {
-            self.budget.update(|ledger| ledger.resize_host(self.bytes, bytes))?;
-            self.bytes = bytes;
+        if bytes == self.bytes {
+            return Ok(());
         }
+
+        self.budget.node.end_claim(&mut self.grant);
+        if bytes > self.bytes {
+            self.acquire_grant(bytes - self.bytes)?;
+        }
+        self.budget.update(|ledger| ledger.resize_host(self.bytes, bytes))?;
+        self.bytes = bytes;
         Ok(())
+    }
+
+    fn acquire_grant(&mut self, growth: u64) -> Result<(), OutOfMemory> {
+        let demand = {
+            let ledger = self.budget.ledger.lock();
+            // The error for this names the limit, and it must not cause reclaim.
+            if growth > ledger.limit() {
+                return Ok(());
+            }
+            let size = ledger.host_bytes().saturating_add(growth);
+            Demand { growth, untouched: growth, size, excess: ledger.excess(growth), can_wait: false }
+        };
+        self.budget.node.acquire(&mut self.grant, demand, Instant::now()).map_err(|denial| denial.into_error(demand))
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
+        self.budget.node.end_claim(&mut self.grant);
         // Shrinking cannot fail.
         let _ = self.resize(0);
     }
@@ -155,5 +195,9 @@ impl Drop for Account {
     }
 }
 
+#[cfg(test)]
+mod node_tests;
+#[cfg(test)]
+mod testing;
 #[cfg(test)]
 mod tests;

@@ -4,9 +4,7 @@ use futures::{FutureExt, future::join_all};
 use proptest::prelude::*;
 use wasmtime::ResourceLimiterAsync;
 
-use super::*;
-
-const MIB: u64 = 1 << 20;
+use super::{testing::MIB, *};
 
 fn request(budget: &Arc<MemoryBudget>, is_evictable: bool) -> Account {
     let evictable = Evictable::default();
@@ -38,7 +36,7 @@ proptest! {
         requests in prop::collection::vec(prop::collection::vec(1..=100_u64, 1..=5), 1..60),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-        let budget = MemoryBudget::new(Some(1000));
+        let budget = MemoryBudget::with_limit(Some(1000));
 
         let results = runtime.block_on(join_all(requests.iter().map(|steps| serve(&budget, 1000, steps, false))));
 
@@ -49,7 +47,7 @@ proptest! {
 
 #[tokio::test(start_paused = true)]
 async fn burst_of_oversized_retriable_requests_runs_one_at_a_time() {
-    let budget = MemoryBudget::new(Some(32));
+    let budget = MemoryBudget::with_limit(Some(32));
 
     let results = join_all((0..50).map(|_| serve(&budget, 32, &[1, 24], true))).await;
 
@@ -58,7 +56,7 @@ async fn burst_of_oversized_retriable_requests_runs_one_at_a_time() {
 
 #[tokio::test(start_paused = true)]
 async fn runaway_request_fails_soon_although_another_hangs() {
-    let budget = MemoryBudget::new(Some(32));
+    let budget = MemoryBudget::with_limit(Some(32));
     let hanging = request(&budget, false);
     hanging.grow(2).await.expect("fits");
     let start = Instant::now();
@@ -77,7 +75,7 @@ async fn runaway_request_fails_soon_although_another_hangs() {
 
 #[tokio::test(start_paused = true)]
 async fn burst_succeeds_while_the_largest_instance_hangs() {
-    let budget = MemoryBudget::new(Some(32));
+    let budget = MemoryBudget::with_limit(Some(32));
     let hanging = request(&budget, false);
     hanging.grow(6).await.expect("fits");
 
@@ -88,7 +86,7 @@ async fn burst_succeeds_while_the_largest_instance_hangs() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_ends_after_the_timeout() {
-    let budget = MemoryBudget::new(Some(10));
+    let budget = MemoryBudget::with_limit(Some(10));
     let holder = request(&budget, false);
     holder.grow(8).await.expect("fits");
     let start = Instant::now();
@@ -99,19 +97,19 @@ async fn waiting_ends_after_the_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn raising_the_limit_wakes_waiters() {
-    let budget = MemoryBudget::new(Some(10));
+    let budget = MemoryBudget::with_limit(Some(10));
     let holder = request(&budget, false);
     let waiter = request(&budget, false);
     holder.grow(8).await.expect("fits");
 
-    let raise = budget.contended().map(|()| budget.set_limit(Some(20)));
+    let raise = budget.contended().map(|()| budget.set_limits(Limits { memory_bytes: Some(20), ..Limits::default() }));
 
     assert_eq!(tokio::join!(waiter.grow(4), raise).0, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn nested_request_runs_while_its_callers_fill_their_share() {
-    let budget = MemoryBudget::new(Some(10));
+    let budget = MemoryBudget::with_limit(Some(10));
     let callers: Vec<_> = (0..6).map(|_| request(&budget, false)).collect();
     for caller in &callers {
         caller.grow(1).await.expect("fits");
@@ -123,11 +121,11 @@ async fn nested_request_runs_while_its_callers_fill_their_share() {
 
 #[tokio::test]
 async fn host_memory_and_commands_share_the_limit() {
-    let budget = MemoryBudget::new(Some(16 * MIB));
+    let budget = MemoryBudget::with_limit(Some(16 * MIB));
     let command = budget.open_account(Policy::Command);
     let buffer = budget.reserve(10 << 20).expect("fits");
 
-    let expected = OutOfMemory { used: 10 * MIB, requested: 7 * MIB, limit: 16 * MIB };
+    let expected = OutOfMemory::Limit { used: 10 * MIB, requested: 7 * MIB, limit: 16 * MIB };
     assert_eq!(command.grow(7 * MIB).await, Err(expected.into()));
     assert!(budget.reserve(11 << 20).is_err());
 
@@ -137,7 +135,7 @@ async fn host_memory_and_commands_share_the_limit() {
 
 #[tokio::test]
 async fn limiter_charges_initial_memory_once_and_respects_the_modules_maximum() {
-    let budget = MemoryBudget::new(None);
+    let budget = MemoryBudget::with_limit(None);
     let mut limiter = Limiter::admit(budget.open_account(Policy::Command), 100, InstanceLimit::Slot(1 << 20))
         .await
         .expect("unlimited");
@@ -153,7 +151,7 @@ async fn limiter_charges_initial_memory_once_and_respects_the_modules_maximum() 
 
 #[tokio::test]
 async fn growth_beyond_the_slot_is_an_oom_kill_that_names_the_option() {
-    let budget = MemoryBudget::new(None);
+    let budget = MemoryBudget::with_limit(None);
     let mut limiter = Limiter::admit(budget.open_account(Policy::Command), 100, InstanceLimit::Slot(1 << 20))
         .await
         .expect("unlimited");

@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn sockets_count_against_the_descriptors_of_the_pod() {
-        let limit = SocketLimit::new(MemoryBudget::new(None), PodDescriptors::with_capacity(1));
+        let limit = SocketLimit::new(MemoryBudget::with_limit(None), PodDescriptors::with_capacity(1));
 
         let _permit = limit.acquire().expect("a permit");
 
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn sockets_are_bounded_without_a_memory_limit() {
-        let budget = MemoryBudget::new(None);
+        let budget = MemoryBudget::with_limit(None);
         let limit = SocketLimit::new(budget.clone(), PodDescriptors::with_capacity(u32::MAX));
         let mut permits: Vec<_> = (0..SOCKETS_MAX).map(|_| limit.acquire().expect("a permit")).collect();
 

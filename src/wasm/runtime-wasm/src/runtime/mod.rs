@@ -70,7 +70,7 @@ pub(crate) struct RuntimeState {
     /// Spans all executors.
     pub scheduler: Arc<Scheduler>,
     pub descriptors: Arc<DescriptorPool>,
-    pub node_memory: NodeMemory,
+    pub node_memory: Arc<NodeMemory>,
     pub local_calls: Arc<LocalCalls>,
     /// One permit per slot of the engine's pool.
     pub slots: Arc<FairPool>,
@@ -94,6 +94,8 @@ impl WasmRuntime {
         }
 
         let config = self.config.clone();
+        let node_memory =
+            NodeMemory::new(config.node_memory.clone()).map_err(|error| RuntimeError::Engine(error.into()))?;
         let (engine, pool) = engine::new(config.pool).map_err(RuntimeError::Engine)?;
         let loader = Loader::new(&engine, config.new_linker).map_err(RuntimeError::Engine)?;
         let executors = NodeExecutors::start().map_err(RuntimeError::Thread)?;
@@ -105,7 +107,6 @@ impl WasmRuntime {
         let state = Arc::new(RuntimeState {
             mesh_socket: config.socket_dir.join(runtime_ipc::mesh::SOCKET).into(),
             local_calls: LocalCalls::new(config.entropy.clone()),
-            node_memory: NodeMemory::new(config.node_memory.clone()),
             config,
             engine,
             loader,
@@ -113,6 +114,7 @@ impl WasmRuntime {
             pods: PodAccounts::default(),
             scheduler,
             descriptors: DescriptorPool::new(),
+            node_memory,
             slots: FairPool::new(Resource::Slots, pool.slots),
             command_slots: Arc::new(Semaphore::new(pool.command_slots() as usize)),
             pool,
@@ -121,6 +123,7 @@ impl WasmRuntime {
         let unloader = state.clone();
         let unloading = async move { unloader.loader.unload_idle().await };
         state.executors.shared.commands.spawn(supervised("wasm-unloader", unloading));
+        state.executors.shared.commands.spawn(supervised("wasm-reclaim", state.node_memory.clone().reclaim()));
 
         Ok(self.state.get_or_init(|| state).clone())
     }

@@ -1,6 +1,6 @@
 //! Runs a WASI command to completion: as a container's entrypoint, for exec and for Wagi.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use futures::FutureExt;
 use telemetry::{Scope, SpanKind};
@@ -113,7 +113,9 @@ pub(crate) async fn run(
     environment: &Environment,
     options: InstanceOptions,
 ) -> wasmtime::Result<i32> {
-    match environment.container.cpu.run(call(command, environment, options)).await {
+    let footprint = options.limiter.footprint();
+    let guest = pin!(call(command, environment, options));
+    match environment.container.cpu.run(footprint.run(guest)).await {
         Ok(Ok(())) => Ok(0),
         Ok(Err(())) => Ok(1),
         Err(error) => error.downcast().map(|I32Exit(code)| code),

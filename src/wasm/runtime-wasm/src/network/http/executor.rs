@@ -43,7 +43,7 @@ mod tests {
 
     #[tokio::test]
     async fn blocked_task_holds_the_permit_until_shutdown() {
-        let budget = MemoryBudget::new(None);
+        let budget = MemoryBudget::with_limit(None);
         let shutdown = CancellationToken::new();
         let permit = SocketLimit::new(budget.clone(), PodDescriptors::with_capacity(1)).acquire().expect("a permit");
         let task = ConnectionExecutor::new(permit, shutdown.clone()).spawn(std::future::pending::<()>());

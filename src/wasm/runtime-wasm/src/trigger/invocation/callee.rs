@@ -2,6 +2,7 @@
 
 use std::{
     fmt::Display,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -12,6 +13,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
 };
+use wasm_capabilities::OutOfMemory;
 use wasmtime::{Store, component::Instance};
 
 use super::{FailureReason, Invoker};
@@ -74,7 +76,8 @@ impl Callee {
 
         let serve = async {
             let (limiter, _permits) = self.admit(false).await?;
-            let guest = container.cpu.run(async {
+            let footprint = limiter.footprint();
+            let guest = pin!(async {
                 let options = InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) };
                 let mut store = InstanceState::new_store(&self.environment, options)?;
                 let pre = container.runtime.loader.handler_pre(code)?;
@@ -82,6 +85,7 @@ impl Callee {
                 self.mark_instantiated();
                 call(store, instance).await
             });
+            let guest = container.cpu.run(footprint.run(guest));
 
             let returned = invoker.wait_within(invoker.handler_timeout, guest).await?;
             let returned = returned.map_err(|error| self.record_error(&error))?;
@@ -133,7 +137,12 @@ impl Callee {
     /// cause is load.
     pub fn record_error(&self, error: &wasmtime::Error) -> FailureReason {
         let reason = self.invoker.failures.record_error(error);
-        if reason != FailureReason::Overloaded && !self.was_instantiated.load(Ordering::Relaxed) {
+        let is_load = reason == FailureReason::Overloaded
+            || matches!(
+                error.downcast_ref::<OutOfMemory>(),
+                Some(OutOfMemory::Node { .. } | OutOfMemory::Reclaimed { .. })
+            );
+        if !is_load && !self.was_instantiated.load(Ordering::Relaxed) {
             self.invoker.fail_container(ExitStatus::from_error(error));
         }
         reason

@@ -28,7 +28,7 @@ pub enum FailureReason {
     Trap,
     /// The guest called `exit`.
     Exit,
-    /// The guest exceeded the container's memory limit.
+    /// The guest exceeded the container's memory limit or the node's budget.
     OutOfMemory,
     /// The guest returned an error, or nothing, instead of a response.
     NoResponse,
