@@ -56,6 +56,7 @@ mod metered;
 mod network;
 mod node_join;
 mod node_limits;
+mod node_memory;
 mod node_roles;
 mod offline_cache;
 mod overload;
