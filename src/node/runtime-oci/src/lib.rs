@@ -48,7 +48,7 @@ mod terminal;
 mod tests;
 mod validation;
 
-pub use cgroup::{CgroupError, Counters, DiskIo, Usage, check_cgroups};
+pub use cgroup::{CgroupError, Counters, DiskIo, Usage, WorkerCgroup, check_cgroups};
 pub use connection::CallError;
 pub use container::{Container, Exit};
 pub use error::{HostError, InvalidRequest, LinuxError, StartError};

@@ -16,6 +16,7 @@ pub mod devices;
 mod limits;
 pub mod pod;
 mod usage;
+mod worker;
 
 use std::{
     collections::BTreeSet,
@@ -33,6 +34,7 @@ use crate::{mounts::mount_table, spec::resources::Swap};
 
 pub use counters::{Counters, DiskIo};
 pub use usage::Usage;
+pub use worker::WorkerCgroup;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// This file exists only in a v2 hierarchy.
