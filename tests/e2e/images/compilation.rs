@@ -1,6 +1,6 @@
 //! Nodes download the machine code of large binaries from the servers.
 
-use std::fs;
+use std::{fs, io::Write, process::Stdio};
 
 use super::create_pod;
 use crate::{
@@ -61,6 +61,23 @@ fn compiler_needs_only_an_input_and_an_output() {
     succeeded(compile(super::EMPTY_COMMAND));
     assert!(fs::read(dir.path().join("out")).expect("read code").starts_with(b"\x7fELF"));
     assert_eq!(compile(b"\0asm\x01\0\0\0\xff\xff").status.code(), Some(65));
+}
+
+#[test]
+fn compiler_is_confined_before_it_reads_its_input() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let mut command = coracle();
+    command.current_dir(&dir).args(["runtime", "compile", "/dev/stdin", "out"]).stdin(Stdio::piped());
+    let mut compiler = command.spawn().expect("run command");
+
+    // The binary exceeds the pipe's capacity, so the compiler has started to read when this returns.
+    compiler.stdin.as_mut().expect("a pipe").write_all(&large_command(1)).expect("write binary");
+    let status = fs::read_to_string(format!("/proc/{}/status", compiler.id())).expect("read status");
+
+    assert!(compiler.wait().expect("wait for the compiler").success());
+    for line in ["CapPrm:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"] {
+        assert!(status.contains(line), "no {line} in {status}");
+    }
 }
 
 #[test]

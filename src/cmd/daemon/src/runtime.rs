@@ -52,9 +52,9 @@ pub enum Runtime {
         /// Cranelift's flags for the features of the CPU, comma-separated. Defaults to those of this host
         #[arg(long, value_name = "FLAGS")]
         cpu_features: Option<String>,
-        /// Directory of native code whose shared modules may be reused
-        #[arg(long, value_name = "DIR", allow_hyphen_values = true)]
-        cache: Vec<PathBuf>,
+        /// Output to produce: split, whole, module, or the index of a module to extract
+        #[arg(long, default_value_t = images::compile::Step::Whole)]
+        step: images::compile::Step,
     },
     /// Compose a Spin component with its dependencies, from stdin to stdout
     #[command(hide = true)]
@@ -204,9 +204,9 @@ impl Runtime {
     pub fn run(self) -> Result<(), DaemonError> {
         match self {
             Self::Serve(command) => block_on(command.run()),
-            Self::Compile { input, output, memory_reservation, cpu_features, cache } => {
+            Self::Compile { input, output, memory_reservation, cpu_features, step } => {
                 let code =
-                    images::compile_main(&Cranelift, input, output, memory_reservation, cpu_features.as_deref(), cache);
+                    images::compile_main(&Cranelift, step, input, output, memory_reservation, cpu_features.as_deref());
                 // The exit code lets the caller distinguish an invalid module from a compiler failure.
                 std::process::exit(code)
             }

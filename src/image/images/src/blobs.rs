@@ -30,6 +30,19 @@ impl Digest {
         Self(format!("sha256:{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, content))))
     }
 
+    /// Computes the digest of a file, without holding it in memory.
+    pub(crate) fn of_file(path: &Path) -> io::Result<Self> {
+        let mut file = File::open(path)?;
+        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
+        let mut buffer = vec![0; 128 * 1024];
+        loop {
+            match file.read(&mut buffer)? {
+                0 => return Ok(Self(format!("sha256:{}", hex::encode(hash.finish())))),
+                count => hash.update(&buffer[..count]),
+            }
+        }
+    }
+
     /// Finalizes a running hash.
     pub(crate) fn from_hasher(hash: Sha256) -> Self {
         Self(format!("sha256:{}", hex::encode(hash.finalize())))
@@ -129,15 +142,7 @@ impl Blobs {
 
     /// Reads a whole blob, and returns whether it matches its digest.
     pub(crate) fn is_intact(&self, digest: &Digest) -> io::Result<bool> {
-        let mut file = File::open(self.path(digest))?;
-        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
-        let mut buffer = vec![0; 128 * 1024];
-        loop {
-            match file.read(&mut buffer)? {
-                0 => return Ok(hex::encode(hash.finish()) == digest.hex()),
-                count => hash.update(&buffer[..count]),
-            }
-        }
+        Ok(Digest::of_file(&self.path(digest))? == *digest)
     }
 
     /// Reads a blob and verifies it against its digest.

@@ -198,14 +198,17 @@ impl CodeCache {
         other: Option<&Self>,
     ) -> Result<(), CompileError> {
         let staging = Staging::new(blobs)?;
+        let input = blobs.path(binary);
         let job = Job {
-            input: blobs.path(binary),
-            output: staging.code.clone(),
-            target: self.target.clone(),
+            compiler,
+            input: &input,
+            output: &staging.code,
+            target: &self.target,
+            engine_key: &self.key,
             caches: [self].into_iter().chain(other).map(|cache| cache.dir.clone()).collect(),
         };
 
-        compiler.compile(job).await?;
+        job.run().await?;
         self.insert(binary, &staging)
     }
 }

@@ -84,8 +84,8 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// Writes a file and syncs it.
-pub(super) fn write(path: &Path, code: &[u8], metadata: &Metadata) -> io::Result<()> {
+/// Writes an empty file and syncs it.
+pub(super) fn write(mut file: File, code: &[u8], metadata: &Metadata) -> io::Result<()> {
     let mut trailer = serde_json::to_vec(metadata)?;
     trailer.extend((trailer.len() as u32).to_le_bytes());
     let mut checksum = crc32fast::Hasher::new();
@@ -93,7 +93,6 @@ pub(super) fn write(path: &Path, code: &[u8], metadata: &Metadata) -> io::Result
     checksum.update(&trailer);
     trailer.extend(checksum.finalize().to_le_bytes());
 
-    let mut file = create_private(path)?;
     file.write_all(code)?;
     file.write_all(&trailer)?;
     file.sync_all()

@@ -34,7 +34,10 @@ pub enum CompileError {
         /// The underlying error.
         source: io::Error,
     },
-    /// The child's exit status or stderr cannot be read.
+    /// The child cannot confine itself.
+    #[error(transparent)]
+    Confinement(#[from] confinement::Error),
+    /// The child's exit status or output cannot be read.
     #[error("failed to wait for the compiler: {0}")]
     Wait(#[source] io::Error),
     /// The child exceeded its `RLIMIT_CPU`.

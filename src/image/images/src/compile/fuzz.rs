@@ -29,7 +29,8 @@ fn code_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("code");
     let metadata = Metadata { engine_key: "key".to_owned(), binary: Digest::of(b""), split: None };
-    code_file::write(&path, b"code", &metadata).expect("write succeeds");
+    let file = code_file::create_private(&path).expect("a file");
+    code_file::write(file, b"code", &metadata).expect("write succeeds");
     let seed = fs::read(&path).expect("read succeeds");
 
     Fuzzer::new("code_file", [&seed]).run(|input| {

@@ -1,89 +1,73 @@
-//! The compilation of one binary, in the compiler child.
+//! The compilation of one binary and of the modules that are split off it.
+//!
+//! A binary can take over the compiler that parses it, and other images reuse the code of its modules. So each module has a compiler of its
+//! own, whose only input is the WebAssembly with the module's digest.
 
 use std::{
-    ffi::OsString,
     fs,
     path::{Path, PathBuf},
 };
 
-use wasm_binary::backend::Backend;
+use component_base::blocking;
 
 use super::{
-    CACHE_FORMAT, CompileError, Target,
-    code_file::{self, Metadata, Split},
-    split::{SplitComponent, split},
+    CompileError, Compiler, Target,
+    code_file::{self, Split},
+    split::SHARED_MODULES_MAX,
+    task::{Step, Task},
 };
-use crate::{
-    blobs::Digest,
-    layout::{Format, detect_format},
-};
+use crate::blobs::Digest;
 
 #[derive(Debug)]
-pub(super) struct Job {
-    pub input: PathBuf,
-    /// The code file to create.
-    pub output: PathBuf,
-    pub target: Target,
+pub(super) struct Job<'a> {
+    pub compiler: &'a Compiler,
+    pub input: &'a Path,
+    /// The code file to create, in a temporary directory. Its directory of modules exists.
+    pub output: &'a Path,
+    pub target: &'a Target,
+    pub engine_key: &'a str,
     /// The caches in which the code of shared modules may be.
     pub caches: Vec<PathBuf>,
 }
 
-impl Job {
-    /// Returns the arguments of `coracle runtime` that lead to [`super::compile_main`].
-    pub fn arguments(&self) -> Vec<OsString> {
-        let features = format!("--cpu-features={}", self.target.cpu_features.join(","));
-        let mut arguments = vec!["compile".into(), features.into()];
-        arguments.extend(self.caches.iter().flat_map(|cache| ["--cache".into(), cache.into()]));
-
-        let memory_reservation = self.target.memory_reservation.to_string();
-        arguments.extend(["--".into(), (&self.input).into(), (&self.output).into(), memory_reservation.into()]);
-        arguments
-    }
-
-    pub fn run(&self, backend: &dyn Backend) -> Result<(), CompileError> {
-        let binary = fs::read(&self.input).map_err(CompileError::io("read", &self.input))?;
-        let program = wasm_binary::upgrade(&binary).map_err(|error| CompileError::Invalid(error.to_string()))?;
-        let engine_key = backend.engine_key(&self.target, CACHE_FORMAT)?;
-
-        let (code, split) = match detect_format(&program) {
-            Some(Format::Module) => (backend.compile_module(&self.target, &program)?, None),
-            Some(Format::Component) => {
-                match split(&program).map(|parts| self.compile_parts(backend, &engine_key, parts)) {
-                    // The whole component may be valid, and otherwise its error has the right offsets.
-                    None | Some(Err(CompileError::Invalid(_))) => {
-                        (backend.compile_component(&self.target, &program)?, None)
-                    }
-                    Some(result) => result.map(|(code, split)| (code, Some(split)))?,
-                }
-            }
-            None => return Err(CompileError::Invalid("missing WebAssembly header".to_owned())),
-        };
-
-        // The digest is of what was really compiled, so the cache rejects the code of a corrupt binary.
-        let metadata = Metadata { engine_key, binary: Digest::of(&binary), split };
-        code_file::write(&self.output, &code, &metadata).map_err(CompileError::io("write", &self.output))
-    }
-
-    /// Provides the code of the modules, and returns that of the component.
-    fn compile_parts(
-        &self,
-        backend: &dyn Backend,
-        key: &str,
-        parts: SplitComponent,
-    ) -> Result<(Vec<u8>, Split), CompileError> {
-        let component = backend.compile_component(&self.target, &parts.component)?;
-
-        let dir = code_file::modules_dir(&self.output);
-        fs::create_dir_all(&dir).map_err(CompileError::io("create", &dir))?;
-        for (digest, module) in parts.split.modules.iter().zip(&parts.modules) {
-            if !link_module(&self.caches, key, digest, &self.output) {
-                let path = code_file::module_path(&self.output, digest);
-                let code = backend.compile_module(&self.target, module)?;
-                let metadata = Metadata { engine_key: key.to_owned(), binary: digest.clone(), split: None };
-                code_file::write(&path, &code, &metadata).map_err(CompileError::io("write", &path))?;
-            }
+impl Job<'_> {
+    pub async fn run(&self) -> Result<(), CompileError> {
+        self.run_step(Step::Split, self.input, self.output).await?;
+        match self.provide_modules().await {
+            // The whole component may be valid, and otherwise its error has the right offsets.
+            Err(CompileError::Invalid(_)) => self.run_step(Step::Whole, self.input, self.output).await,
+            result => result,
         }
-        Ok((component, parts.split))
+    }
+
+    async fn provide_modules(&self) -> Result<(), CompileError> {
+        let split = Split::read(self.output).map_err(CompileError::io("read", self.output))?;
+        let modules = split.map(|split| split.modules).unwrap_or_default();
+        if modules.len() > SHARED_MODULES_MAX {
+            return Err(CompileError::Mismatch);
+        }
+
+        let extracted = self.output.with_extension("wasm");
+        for (index, module) in modules.iter().enumerate() {
+            // A component may contain a module twice, and the file may be a link to code that is in use.
+            let code = code_file::module_path(self.output, module);
+            if code.exists() || blocking::in_place(|| link_module(&self.caches, self.engine_key, module, self.output)) {
+                continue;
+            }
+
+            self.run_step(Step::Extract(index), self.input, &extracted).await?;
+            let digest = blocking::in_place(|| Digest::of_file(&extracted));
+            if digest.map_err(CompileError::io("read", &extracted))? != *module {
+                return Err(CompileError::Mismatch);
+            }
+            self.run_step(Step::Module, &extracted, &code).await?;
+        }
+        Ok(())
+    }
+
+    async fn run_step(&self, step: Step, input: &Path, output: &Path) -> Result<(), CompileError> {
+        let task = Task { step, input: input.to_owned(), output: output.to_owned(), target: self.target.clone() };
+        self.compiler.run(task).await
     }
 }
 

@@ -1,7 +1,7 @@
 //! Ahead-of-time compilation of Wasm binaries to machine code.
 //!
 //! Compilation takes 0.1 to 30 s of CPU and a lot of memory, and it feeds untrusted input to an optimising compiler. It
-//! therefore runs in a child process (`coracle runtime compile`), whose files the cache then moves into place. The child
+//! therefore runs in confined child processes (`coracle runtime compile`), whose files the cache then moves into place. They
 //! and the runtime that loads the code share the engine settings of `wasm-compiler`, whose [`Backend`] the caller supplies.
 //!
 //! A node looks for the code of a binary in this order:
@@ -20,6 +20,7 @@ mod job;
 pub(crate) mod remote;
 mod service;
 mod split;
+mod task;
 #[cfg(test)]
 mod tests;
 
@@ -27,7 +28,7 @@ use std::path::PathBuf;
 
 use wasm_binary::backend::{Backend, Target};
 
-use self::job::Job;
+use self::task::Task;
 pub(crate) use self::{
     cache::{CodeCache, FileVersion},
     child::{child_main, run_child},
@@ -38,6 +39,7 @@ pub use self::{
     error::CompileError,
     remote::SERVICE_PATH,
     service::{CompileService, ServiceConfig},
+    task::Step,
 };
 
 /// The revision of the format of code files, and of how components are split. It is part of the engine key.
@@ -57,33 +59,33 @@ pub struct Compiler {
 }
 
 impl Compiler {
-    async fn compile(&self, job: Job) -> Result<(), CompileError> {
+    async fn run(&self, task: Task) -> Result<(), CompileError> {
         let backend = self.backend;
         match &self.child {
             Some(program) => {
-                let arguments = job.arguments();
+                let arguments = task.arguments();
                 run_child(program, &Vec::from_iter(arguments.iter().map(AsRef::as_ref)), &[]).await.map(drop)
             }
-            None => tokio::task::spawn_blocking(move || job.run(backend)).await?,
+            None => tokio::task::spawn_blocking(move || task.open()?.run(backend)).await?,
         }
     }
 }
 
-/// Entry point of the compiler child. Without `cpu_features`, it compiles for this host. `caches` are the directories in which the code of
-/// shared modules may be. Prints errors to stderr and returns the exit code.
+/// Entry point of the compiler child. Without `cpu_features`, it compiles for this host. Prints errors to stderr and returns the exit code.
 pub fn compile_main(
     backend: &dyn Backend,
+    step: Step,
     input: PathBuf,
     output: PathBuf,
     memory_reservation: u64,
     cpu_features: Option<&str>,
-    caches: Vec<PathBuf>,
 ) -> i32 {
-    child_main(|| {
+    let open = || {
         let target = match cpu_features {
             Some(list) => Target::with_features(memory_reservation, list),
             None => backend.host_target(memory_reservation)?,
         };
-        Job { input, output, target, caches }.run(backend)
-    })
+        Task { step, input, output, target }.open()
+    };
+    child_main(open, |task| task.run(backend))
 }

@@ -79,8 +79,8 @@ fn compose_in_child(
 
 /// Entry point of the composing child. Prints errors to stderr and returns the exit code.
 pub fn compose_main() -> i32 {
-    child_main(|| {
-        let (job, binaries) = read_job(io::stdin().lock()).map_err(CompileError::io("read", Path::new("stdin")))?;
+    let work = |stdin: io::Stdin| {
+        let (job, binaries) = read_job(stdin.lock()).map_err(CompileError::io("read", Path::new("stdin")))?;
         let read = |source: &Source| {
             let (_, range) = job.ranges.iter().find(|(known, _)| known == source)?;
             binaries.get(range.clone()).map(<[u8]>::to_vec)
@@ -94,7 +94,8 @@ pub fn compose_main() -> i32 {
             .write_all(&composed)
             .and_then(|()| stdout.flush())
             .map_err(CompileError::io("write", Path::new("stdout")))
-    })
+    };
+    child_main(|| Ok(io::stdin()), work)
 }
 
 fn read_job(mut input: impl BufRead) -> io::Result<(Job, Vec<u8>)> {

@@ -37,7 +37,7 @@ use crate::blobs::Digest;
 /// A smaller module compiles in less than 0.3 s.
 const SHARED_CODE_BYTES_MIN: usize = 128 << 10;
 /// Each costs a loaded component a descriptor.
-const SHARED_MODULES_MAX: usize = 8;
+pub(super) const SHARED_MODULES_MAX: usize = 8;
 
 /// A component and the modules that it imports.
 pub(super) struct SplitComponent {
