@@ -57,6 +57,7 @@ fn new_host_is_checked_without_changes() {
     let report = doctor(&format!("listen: 127.0.0.1:{}", free_port()));
     assert_ne!(report.0["status"], "fail", "{:#}", report.0);
     report.assert("configuration", "ok", "coracle up is not running");
+    report.assert("confinement", "ok", "seccomp");
     report.assert("datapath", "ok", "userspace");
     report.assert("ports", "ok", "free");
     report.assert("offline", "ok", "replicated key-value and SQLite calls fail");

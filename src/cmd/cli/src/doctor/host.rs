@@ -3,6 +3,7 @@
 use std::fs;
 
 use component_base::clock::{EARLIEST_PLAUSIBLE_TIME, correction};
+use confinement::Layers;
 use daemon::{AgentOptions, capacity};
 use images::MEMORY_RESERVATION_MAX;
 use jiff::Timestamp;
@@ -28,6 +29,12 @@ pub fn check(installation: &Installation, now: Timestamp, report: &mut Report) {
 
     let Some(node) = &installation.node else { return };
     check_capacity(node, report);
+    if node.container_runtime_endpoint.is_none() {
+        match Layers::probe() {
+            Ok(layers) => check_confinement(layers, report),
+            Err(error) => report.add_error("confinement", Status::Fail, &error),
+        }
+    }
     if installation.runs_linux_containers() {
         check_containers(report);
         check_cgroups(report);
@@ -105,6 +112,20 @@ fn check_capacity(node: &AgentOptions, report: &mut Report) {
     }
 }
 
+fn check_confinement(layers: Layers, report: &mut Report) {
+    report.ok("confinement", format!("the layers of Wasm workers: {layers}"));
+    if !layers.seccomp {
+        report
+            .add("confinement", Status::Warn, "Wasm workers and the compiler can make any syscall")
+            .fix("use a kernel with CONFIG_SECCOMP_FILTER");
+    }
+    if !layers.mount_namespace && !layers.landlock {
+        report
+            .add("confinement", Status::Warn, "Wasm workers can access all files of their user")
+            .fix("run as root with CAP_SYS_ADMIN, or use Linux 5.19 or later with landlock in the lsm= boot parameter");
+    }
+}
+
 fn check_containers(report: &mut Report) {
     if let Err(error) = runtime::check_syscalls() {
         report.add_error("containers", Status::Warn, &format_args!("only Wasm containers run, because {error}"));
@@ -166,6 +187,21 @@ mod tests {
             ("", "skip"),
         ] {
             assert_eq!(status(|report| check_kernel(release, report)), expected, "{release}");
+        }
+    }
+
+    #[test]
+    fn worker_without_seccomp_or_a_limit_on_files_warns() {
+        let seccomp = Layers { seccomp: true, ..Layers::default() };
+        for (layers, expected) in [
+            (Layers { mount_namespace: true, ..seccomp }, "ok"),
+            (Layers { landlock: true, ..seccomp }, "ok"),
+            (Layers { user_namespace: true, ..seccomp }, "warn"),
+            (Layers { mount_namespace: true, ..Layers::default() }, "warn"),
+        ] {
+            let mut report = Report::default();
+            check_confinement(layers, &mut report);
+            assert_eq!(report.to_json()["status"], expected, "{layers}");
         }
     }
 
