@@ -1,4 +1,4 @@
-//! What each profile denies, and what it leaves working.
+//! The denied and the allowed operations of each profile.
 
 use std::{fs::File, os::unix::net::UnixListener, process::Stdio};
 
