@@ -47,6 +47,8 @@ pub mod service_env;
 pub mod sqlite;
 #[cfg(target_os = "linux")]
 pub mod storage_limits;
+#[cfg(target_os = "linux")]
+pub mod watchdog;
 
 #[cfg(target_os = "linux")]
 pub use config::{NetworkPlugins, RuntimeConfig};

@@ -1,11 +1,10 @@
 //! Starts and supervises the runtime process.
 //!
-//! The runtime is a separate process so that a guest that crashes its host only restarts this node's Pods, and so that
-//! the agent can exit or be killed without affecting them. It runs in its own session, and a new agent adopts it unless
+//! The runtime is a separate process so that the agent can exit or be killed without affecting this node's Pods.
+//! It runs in its own session, and a new agent adopts it unless
 //! its binary or its settings differ. A pidfd reports its exit, a pipe its readiness and the [`watchdog`] a hang.
 
 mod fingerprint;
-mod watchdog;
 
 use std::{
     ffi::OsString,
@@ -21,7 +20,12 @@ use component_base::{Backoff, OsEntropy};
 use encryption::{Key, Keyring};
 use fs_utils::{data_dir, pid_file::PidFile};
 use nix::{fcntl::OFlag, unistd::pipe2};
-use runtime_ipc::{RESUME_KEY_VARIABLE, RuntimeConfig};
+use runtime_ipc::{
+    RESUME_KEY_VARIABLE, RuntimeConfig,
+    protocol::Ping,
+    rpc::{self, Peer},
+    watchdog,
+};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::{Interest, unix::AsyncFd};
 use tokio_util::sync::CancellationToken;
@@ -220,7 +224,7 @@ impl RuntimeProcess {
                 () = self.exited() => {
                     tracing::error!(pid = self.pid, "the runtime exited; restarting it");
                 }
-                () = watchdog::hung(self.pid, &self.command.socket) => {
+                () = self.hung() => {
                     tracing::error!(pid = self.pid, "the runtime does not respond; restarting it");
                     self.stop(Signal::KILL).await;
                 }
@@ -277,6 +281,12 @@ impl RuntimeProcess {
         if tokio::time::timeout(timeout, self.stop(Signal::TERM)).await.is_err() {
             self.stop(Signal::KILL).await;
         }
+    }
+
+    async fn hung(&self) {
+        let socket = rpc::runtime_socket(&self.command.socket);
+        let ping = Ping {};
+        watchdog::hung(|| rpc::call(Peer::Runtime, &socket, &ping), || watchdog::is_busy(self.pid)).await;
     }
 
     async fn exited(&self) {
