@@ -3,7 +3,7 @@
 use std::{
     fs, io,
     os::{fd::BorrowedFd, unix::fs::MetadataExt},
-    path::PathBuf,
+    path::Path,
 };
 
 use fs_utils::{
@@ -35,7 +35,8 @@ pub(crate) struct Shares {
 #[derive(Debug)]
 pub(crate) struct Filesystem {
     budget: DiskBudget,
-    dir: PathBuf,
+    device: u64,
+    capacity: u64,
     estimate: Mutex<Option<Estimate>>,
     in_flight: InFlight,
 }
@@ -50,18 +51,16 @@ struct Estimate {
 
 impl Filesystem {
     /// Describes the filesystem of `dir`.
-    pub fn new(budget: DiskBudget, dir: PathBuf) -> Self {
-        Self { budget, dir, estimate: Mutex::default(), in_flight: InFlight::default() }
+    pub fn of(budget: DiskBudget, dir: &Path) -> io::Result<Self> {
+        let device = fs::metadata(dir)?.dev();
+        let capacity = Space::of(dir)?.capacity;
+        Ok(Self { budget, device, capacity, estimate: Mutex::default(), in_flight: InFlight::default() })
     }
 
     /// Returns whether `file`, which is on `device`, uses this filesystem's space. Btrfs subvolumes and overlays have device
     /// numbers of their own, so an identical size counts too.
     pub fn holds(&self, file: BorrowedFd<'_>, device: u64) -> io::Result<bool> {
-        let metadata = match fs::metadata(&self.dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            metadata => metadata?,
-        };
-        Ok(metadata.dev() == device || Space::of(&self.dir)?.capacity == Space::of_file(file)?.capacity)
+        Ok(self.device == device || self.capacity == Space::of_file(file)?.capacity)
     }
 
     pub fn reserve(

@@ -24,14 +24,18 @@ use std::{
     fs, io,
     os::fd::{AsFd, AsRawFd, BorrowedFd},
     path::PathBuf,
-    sync::{Arc, Once, OnceLock, Weak},
+    sync::{Arc, Once, Weak},
 };
 
 use fs_utils::disk_budget::{DiskBudget, OverBudget};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-pub use self::{allocation::Position, reservation::Reservation, size_limit::SizeLimit};
+pub use self::{
+    allocation::Position,
+    reservation::Reservation,
+    size_limit::{Inspector, LocalInspector, SizeLimit},
+};
 use self::{
     allocation::{BLOCK_BYTES, FileInfo},
     filesystem::{Filesystem, Shares},
@@ -57,22 +61,28 @@ pub enum Purpose {
 /// The state that all containers of a node share.
 #[derive(Debug)]
 pub struct NodeDisks {
-    budget: DiskBudget,
-    data_dirs: Vec<PathBuf>,
-    filesystems: OnceLock<Vec<Arc<Filesystem>>>,
+    filesystems: Vec<Arc<Filesystem>>,
     limits: Mutex<Vec<Weak<LimitTracker>>>,
 }
 
 impl NodeDisks {
-    /// Applies `budget` to the filesystems of `data_dirs`. Guests may fill any other filesystem.
+    /// Applies `budget` to the filesystems of `data_dirs`. Guests may fill any other filesystem. The directories are not accessed
+    /// after this call, and missing ones are skipped.
     pub fn new(budget: DiskBudget, data_dirs: Vec<PathBuf>) -> Arc<Self> {
-        Arc::new(Self { budget, data_dirs, filesystems: OnceLock::new(), limits: Mutex::default() })
+        let filesystems = data_dirs.into_iter().filter_map(|dir| Filesystem::of(budget, &dir).ok()).map(Arc::new);
+        Arc::new(Self { filesystems: filesystems.collect(), limits: Mutex::default() })
     }
 
     /// Creates the quota of a container. Containers with an equal limit, such as that of a common volume, share it.
     pub fn quota(self: &Arc<Self>, limits: Vec<SizeLimit>) -> Arc<DiskQuota> {
+        self.quota_with(limits, Arc::new(LocalInspector))
+    }
+
+    /// Like [`Self::quota`], for a process that sees only a part of the limits' directories.
+    pub fn quota_with(self: &Arc<Self>, limits: Vec<SizeLimit>, inspector: Arc<dyn Inspector>) -> Arc<DiskQuota> {
         Arc::new(DiskQuota {
             node: self.clone(),
+            inspector,
             limits: limits.into_iter().map(|limit| self.tracker(limit)).collect(),
             devices: Mutex::default(),
             first_rejection: Once::new(),
@@ -93,10 +103,7 @@ impl NodeDisks {
 
     /// Returns the node's filesystem that holds `file`, if there is one.
     fn filesystem_of(&self, file: BorrowedFd<'_>, device: u64) -> io::Result<Option<Arc<Filesystem>>> {
-        let filesystems = self.filesystems.get_or_init(|| {
-            self.data_dirs.iter().map(|dir| Arc::new(Filesystem::new(self.budget, dir.clone()))).collect()
-        });
-        for filesystem in filesystems {
+        for filesystem in &self.filesystems {
             if filesystem.holds(file, device)? {
                 return Ok(Some(filesystem.clone()));
             }
@@ -109,6 +116,7 @@ impl NodeDisks {
 #[derive(Debug)]
 pub struct DiskQuota {
     node: Arc<NodeDisks>,
+    inspector: Arc<dyn Inspector>,
     limits: Box<[Arc<LimitTracker>]>,
     /// The devices that the container has written to.
     devices: Mutex<Vec<Device>>,
@@ -218,8 +226,12 @@ impl DiskQuota {
         }
 
         let path = path_of(request.file)?;
-        let mut covering = self.limits.iter().filter(|limit| limit.covers(&path, request.info.device));
-        covering.try_for_each(|limit| limit.reserve(request, reservation))
+        for limit in &self.limits {
+            if limit.covers(&path, request.info.device, &*self.inspector)? {
+                limit.reserve(request, reservation, &*self.inspector)?;
+            }
+        }
+        Ok(())
     }
 
     fn apply_budget(&self, request: Request<'_>, reservation: &mut Reservation) -> Result<(), Error> {

@@ -3,7 +3,7 @@
 //! Usage is measured as the kubelet measures it. The kubelet evicts a Pod that exceeds a limit, so writes stop a little below.
 
 use std::{
-    fs,
+    fmt, fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
@@ -35,6 +35,35 @@ pub struct SizeLimit {
     pub bytes: u64,
     /// The directories on the host. They need not exist yet. Filesystems that are mounted below them do not count.
     pub dirs: Vec<PathBuf>,
+}
+
+/// Inspects the directories of a container's [`SizeLimit`]s as the host sees them.
+pub trait Inspector: fmt::Debug + Send + Sync {
+    /// Returns the device number of `dir`.
+    ///
+    /// # Errors
+    /// Fails if the directory is inaccessible.
+    fn device(&self, dir: &Path) -> io::Result<u64>;
+
+    /// Returns the bytes in use below `dir`, which need not exist.
+    ///
+    /// # Errors
+    /// Fails if the host is unreachable.
+    fn usage(&self, dir: &Path) -> io::Result<u64>;
+}
+
+/// The [`Inspector`] of a process that sees the host's directories.
+#[derive(Debug)]
+pub struct LocalInspector;
+
+impl Inspector for LocalInspector {
+    fn device(&self, dir: &Path) -> io::Result<u64> {
+        Ok(fs::metadata(dir)?.dev())
+    }
+
+    fn usage(&self, dir: &Path) -> io::Result<u64> {
+        Ok(DiskUsage::measure(dir).bytes)
+    }
 }
 
 /// The usage under one [`SizeLimit`].
@@ -69,15 +98,27 @@ impl LimitTracker {
     }
 
     /// Returns whether the file at the canonical `path` counts against the limit.
-    pub fn covers(&self, path: &Path, device: u64) -> bool {
-        self.limit.dirs.iter().zip(&self.resolved).any(|(dir, resolved)| {
-            let resolve = || Some((fs::canonicalize(dir).ok()?, fs::metadata(dir).ok()?.dev()));
-            let resolved = resolved.get().or_else(|| resolve().map(|found| resolved.get_or_init(|| found)));
-            resolved.is_some_and(|(dir, dir_device)| *dir_device == device && path.starts_with(dir))
-        })
+    pub fn covers(&self, path: &Path, device: u64, inspector: &dyn Inspector) -> io::Result<bool> {
+        for (dir, resolved) in self.limit.dirs.iter().zip(&self.resolved) {
+            if resolved.get().is_none()
+                && let Ok(canonical) = fs::canonicalize(dir)
+            {
+                let dir_device = inspector.device(dir)?;
+                resolved.get_or_init(|| (canonical, dir_device));
+            }
+            if resolved.get().is_some_and(|(dir, dir_device)| *dir_device == device && path.starts_with(dir)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
-    pub fn reserve(&self, request: Request<'_>, reservation: &mut Reservation) -> Result<(), Error> {
+    pub fn reserve(
+        &self,
+        request: Request<'_>,
+        reservation: &mut Reservation,
+        inspector: &dyn Inspector,
+    ) -> Result<(), Error> {
         // A measurement does not find a file that is open but deleted, as temporary files are.
         let hidden = if request.info.is_deleted { request.info.allocated } else { 0 };
         let fits = |used: u64| used.saturating_add(hidden).saturating_add(request.bytes) <= self.max(request.purpose);
@@ -87,7 +128,7 @@ impl LimitTracker {
         let mut estimate = self.estimate.lock();
         let is_fresh = self.measurements_started.load(Ordering::Acquire) > measurements;
         let is_enough = |estimate: &Estimate| is_fresh || (request.bytes <= estimate.valid_for && fits(estimate.used));
-        let current = estimate.filter(is_enough).unwrap_or_else(|| self.measure());
+        let current = estimate.filter(is_enough).map_or_else(|| self.measure(inspector), Ok)?;
         let current = estimate.insert(current);
         if !fits(current.used) {
             return Err(Error::SizeLimit(self.limit.bytes));
@@ -104,10 +145,12 @@ impl LimitTracker {
         self.limit.bytes - if purpose == Purpose::Database { DATABASE_SLACK_FACTOR * slack } else { slack }
     }
 
-    fn measure(&self) -> Estimate {
+    fn measure(&self, inspector: &dyn Inspector) -> io::Result<Estimate> {
         self.measurements_started.fetch_add(1, Ordering::AcqRel);
-        let in_flight = self.in_flight.bytes();
-        let used = self.limit.dirs.iter().map(|dir| DiskUsage::measure(dir).bytes).fold(in_flight, u64::saturating_add);
-        Estimate { used, valid_for: self.limit.bytes / UNMEASURED_DIVISOR }
+        let mut used = self.in_flight.bytes();
+        for dir in &self.limit.dirs {
+            used = used.saturating_add(inspector.usage(dir)?);
+        }
+        Ok(Estimate { used, valid_for: self.limit.bytes / UNMEASURED_DIVISOR })
     }
 }

@@ -15,6 +15,7 @@
 mod file;
 mod link;
 pub mod rotation;
+mod storage;
 #[cfg(test)]
 mod tests;
 
@@ -29,9 +30,9 @@ use std::{
 
 use component_base::SharedClock;
 use file::LogFile;
-pub use file::create;
 pub use link::Link;
 use parking_lot::Mutex;
+pub use storage::{Create, LocalStorage, Storage, create};
 
 /// Longer lines are split into partial (`P`) entries, as in containerd.
 const LINE_BYTES_MAX: usize = 16 * 1024;
@@ -151,8 +152,10 @@ impl CriLog {
     /// # Errors
     /// Fails if the file or its directory cannot be created, unless there are `limits`: the first line then tries again.
     pub fn open(path: Option<&Path>, limits: Option<rotation::Limits>, clock: SharedClock) -> io::Result<Self> {
-        let mut file = path.map(|path| LogFile::new(path, limits));
-        if let Some(Err(error)) = file.as_mut().map(LogFile::open)
+        let mut file = path.map(|path| {
+            LogFile::new(Arc::new(LocalStorage { path: path.to_owned(), limits, clock: clock.clone() }), limits)
+        });
+        if let Some(Err(error)) = file.as_mut().map(|file| file.open(Create::Always))
             && limits.is_none()
         {
             return Err(error);
@@ -160,24 +163,11 @@ impl CriLog {
         Ok(Self::new(clock, Inner { file, holders: 1, ..Inner::default() }))
     }
 
-    /// Returns a log that has no descriptor between writes, except while it is [held](Self::hold). With `limits`, the first line
-    /// creates the file and the log rotates itself. Without them, the file is created now and the kubelet rotates it.
-    ///
-    /// # Errors
-    /// Fails if the file or its directory cannot be created.
-    pub fn on_demand(path: Option<&Path>, limits: Option<rotation::Limits>, clock: SharedClock) -> io::Result<Self> {
-        path.filter(|_| limits.is_none()).map_or(Ok(()), create)?;
-        let file = path.map(|path| LogFile::new(path, limits));
-        Ok(Self::new(clock, Inner { file, ..Inner::default() }))
-    }
-
-    /// Makes the first line create `link` along with the file.
-    #[must_use]
-    pub fn with_link(mut self, link: Option<Link>) -> Self {
-        if let Some(file) = &mut self.inner.get_mut().file {
-            file.pending_link = link.map(Box::new);
-        }
-        self
+    /// Returns a log that has no descriptor between writes, except while it is [held](Self::hold). The first line creates the file.
+    /// With `limits`, the log rotates itself.
+    pub fn on_demand(storage: Option<Arc<dyn Storage>>, limits: Option<rotation::Limits>, clock: SharedClock) -> Self {
+        let file = storage.map(|storage| LogFile::new(storage, limits));
+        Self::new(clock, Inner { file, ..Inner::default() })
     }
 
     fn new(clock: SharedClock, inner: Inner) -> Self {
@@ -196,7 +186,7 @@ impl CriLog {
     /// Fails if the new file cannot be created, in which case the old one stays in use.
     pub fn reopen(&self) -> io::Result<()> {
         let mut inner = self.inner.lock();
-        inner.file.as_mut().map_or(Ok(()), LogFile::open)?;
+        inner.file.as_mut().map_or(Ok(()), |file| file.open(Create::Always))?;
         inner.release();
         Ok(())
     }
@@ -261,14 +251,13 @@ impl CriLog {
     fn flush(&self, inner: &mut Inner, stream: Stream, prefix: &str) {
         let Some(file) = inner.file.as_mut().filter(|_| !inner.out.is_empty()) else { return };
 
-        // The kubelet may have removed the Pod's directory.
-        let is_removed = inner.is_finished && !file.is_open() && !file.path().exists();
+        let is_removed = inner.is_finished && !file.is_open() && file.open(Create::Never).is_err();
         let mut dropped = inner.out.as_slice();
         if !is_removed
             && let Err(error) = file.append(&mut dropped, &self.clock)
             && self.dropped_writes.fetch_add(1, Ordering::Relaxed) == 0
         {
-            tracing::warn!(path = %file.path().display(), %error, "failed to write container log; dropping lines");
+            tracing::warn!(log = ?file.storage, %error, "failed to write container log; dropping lines");
         }
         let stored = &inner.out[..inner.out.len() - dropped.len()];
         inner.lines[stream as usize].record(stored, dropped, prefix);

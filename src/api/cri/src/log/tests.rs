@@ -74,7 +74,8 @@ fn managed_log(dir: &Path, bytes_max: u64, files_max: usize) -> (Arc<CriLog>, Pa
     let path = dir.join("pod/container/0.log");
     let clock = Arc::new(ManualClock::new(TIMESTAMP.parse().expect("a timestamp")));
     let limits = Some(rotation::Limits { bytes_max, files_max });
-    (Arc::new(CriLog::on_demand(Some(&path), limits, clock.clone()).expect("a log")), path, clock)
+    let storage = LocalStorage { path: path.clone(), limits, clock: clock.clone() };
+    (Arc::new(CriLog::on_demand(Some(Arc::new(storage)), limits, clock.clone())), path, clock)
 }
 
 #[test]
