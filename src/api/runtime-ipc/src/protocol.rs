@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use prost::{Enumeration, Message};
+use serde::{Deserialize, Serialize};
 
 use crate::relay::outline;
 
@@ -102,7 +103,7 @@ impl Call for Ping {
 }
 
 /// To the runtime: probes a port on a Pod's IP. See [`crate::probe`].
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
 pub struct Probe {
     /// The CRI container ID.
     #[prost(string, tag = "1")]
@@ -129,7 +130,7 @@ impl Call for Probe {
 }
 
 /// An HTTP header.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
 pub struct Header {
     /// The field name.
     #[prost(string, tag = "1")]
@@ -140,7 +141,7 @@ pub struct Header {
 }
 
 /// The result of a [`Probe`].
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
 pub struct ProbeResponse {
     /// A [`ProbeOutcome`].
     #[prost(enumeration = "ProbeOutcome", tag = "1")]
@@ -348,7 +349,7 @@ pub struct Relayed {
 }
 
 /// An Event for the kubelet to record on a container's Pod. It travels with the response of CRI's `StartContainer`.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
 pub struct StartEvent {
     /// Whether the type is `Warning` rather than `Normal`.
     #[prost(bool, tag = "1")]

@@ -103,6 +103,18 @@ impl Versions {
         versions.insert(version, Arc::downgrade(&env.0));
         Ok(env)
     }
+
+    /// Returns the version under which `env` can be passed on. A set that [`Self::resolve`] has not returned gets `new_version`.
+    pub fn version_of(&self, env: &ServiceEnv, new_version: impl FnOnce() -> String) -> String {
+        let mut index = self.0.lock();
+        if let Some((version, _)) = index.versions.iter().find(|(_, known)| known.as_ptr() == Arc::as_ptr(&env.0)) {
+            return version.clone();
+        }
+
+        let version = new_version();
+        index.versions.insert(version.clone(), Arc::downgrade(&env.0));
+        version
+    }
 }
 
 #[cfg(test)]

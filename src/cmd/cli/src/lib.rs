@@ -105,8 +105,8 @@ enum Command {
 
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    // Checked before anything else is initialized: there is one shim per Pod, so it must stay small.
-    if let Some(code) = daemon::run_shim_if_requested(std::env::args_os()) {
+    // Checked before anything else is initialized: there may be a shim and a worker per Pod, so they must stay small.
+    if let Some(code) = daemon::run_child_if_requested(std::env::args_os()) {
         return code;
     }
     let result = match daemon::launch(&Vec::from_iter(std::env::args_os().skip(1))) {

@@ -7,8 +7,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Runs a subcommand's future on a new tokio runtime.
 pub fn block_on<T, E: From<CliError>>(future: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-    // rustls needs a default provider when more than one is compiled in.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_crypto_provider();
     let runtime = start_runtime(&mut Builder::new_multi_thread())?;
 
     // This thread is no worker, so it has no park hook. It purges instead, or the pages that it used at startup would
@@ -22,6 +21,12 @@ pub fn block_on<T, E: From<CliError>>(future: impl Future<Output = Result<T, E>>
     // Do not wait for blocking tasks, such as a pending read.
     runtime.shutdown_background();
     result
+}
+
+/// rustls needs a default provider when more than one is compiled in.
+pub fn install_crypto_provider() {
+    // This fails if it has been called before.
+    let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
 /// Returns the runtime that is reserved for Raft, which lasts as long as the process.

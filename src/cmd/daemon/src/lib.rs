@@ -27,7 +27,7 @@ pub use self::{
     executor::block_on,
     lifecycle::systemd::has_journal,
     options::{capacity, network::NetworkOptions},
-    runtime::{Runtime, run_shim_if_requested},
+    runtime::{Runtime, run_child_if_requested},
     server::{Server, ServerOptions},
     up::Up,
     upgrade::launcher::launch,

@@ -6,8 +6,8 @@ const PATH: &str = "/proc/self/oom_score_adj";
 
 /// The score of servers and agents, which is that of the upstream kubelet.
 pub const NODE: i32 = -999;
-/// The runtime holds the memory of all Wasm guests. It must lose to the agent and to Guaranteed containers (-997), and
-/// to other processes only once it uses half of the host's memory more than they do.
+/// The runtime's workers inherit this, and hold the memory of the Wasm guests. They must lose to the agent and to Guaranteed
+/// containers (-997), and to other processes only once they use half of the host's memory more than those do.
 pub const RUNTIME: i32 = -500;
 
 /// Sets this process's score, unless a service manager or container runtime has chosen one.

@@ -21,7 +21,7 @@ use wasm_compiler::Cranelift;
 
 use crate::{
     DaemonError,
-    executor::block_on,
+    executor::{block_on, install_crypto_provider},
     options::{
         capacity::{self, SlotSize},
         images::signature_keys,
@@ -33,6 +33,8 @@ use crate::{
 const SELF_EXE: &str = "/proc/self/exe";
 /// The arguments that make this executable run as the Pod shim.
 const SHIM_ARGUMENTS: [&str; 2] = ["runtime", "pods"];
+/// The arguments that make this executable run as a Wasm worker.
+const WORKER_ARGUMENTS: [&str; 2] = ["runtime", "worker"];
 
 /// Subcommands of `coracle runtime`.
 #[derive(Debug, Subcommand)]
@@ -183,18 +185,26 @@ pub fn compiler() -> Compiler {
     Compiler { backend: &Cranelift, child: Some(SELF_EXE.into()) }
 }
 
-/// Runs the Pod shim and returns its exit code if the command line asks for it.
-pub fn run_shim_if_requested(arguments: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
-    if !arguments.into_iter().skip(1).eq(SHIM_ARGUMENTS) {
-        return None;
+/// Runs the Pod shim or a Wasm worker and returns its exit code, if the command line asks for one.
+pub fn run_child_if_requested(arguments: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
+    let arguments = Vec::from_iter(arguments.into_iter().skip(1));
+    if arguments == SHIM_ARGUMENTS {
+        crate::allocator::enable_huge_pages();
+        Some(exit_code(::runtime::run_shim_zygote(Arc::new(SystemClock))))
+    } else if arguments == WORKER_ARGUMENTS {
+        install_crypto_provider();
+        Some(exit_code(::runtime::run_worker(crate::allocator::purge_periodically())))
+    } else {
+        None
     }
+}
 
-    crate::allocator::enable_huge_pages();
-    match ::runtime::run_shim_zygote(Arc::new(SystemClock)) {
-        Ok(()) => Some(ExitCode::SUCCESS),
+fn exit_code(result: Result<(), impl std::error::Error + 'static>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             print_error(&error);
-            Some(ExitCode::FAILURE)
+            ExitCode::FAILURE
         }
     }
 }
@@ -235,8 +245,8 @@ impl Serve {
         fs_utils::repairs::store_in(&self.root);
         let resume_key = std::env::var(runtime_ipc::RESUME_KEY_VARIABLE).unwrap_or_default();
         let runtime = ::runtime::Runtime::open(::runtime::Config {
-            // Absolute, because it is passed to shims, which have a different working directory.
-            root: std::path::absolute(&self.root).unwrap_or(self.root),
+            // It is passed to shims and workers, which have other working directories and mounts.
+            root: fs_utils::files::absolute_without_parents(&self.root).unwrap_or(self.root),
             socket: self.socket,
             handoff_socket: self.handoff_socket,
             pod_cidr: config.pod_cidr,
@@ -244,6 +254,7 @@ impl Serve {
             signature_keys,
             compiler: compiler(),
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
+            worker_command: (SELF_EXE.into(), WORKER_ARGUMENTS.map(OsString::from).to_vec()),
             cdi_dirs: ::runtime::CDI_SPEC_DIRS.map(PathBuf::from).to_vec(),
             network,
             end_containers: self.end_containers,

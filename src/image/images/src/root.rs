@@ -22,11 +22,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::ignore_not_found;
+use fs_utils::{
+    confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_file},
+    ignore_not_found,
+};
 use nix::{
     errno::Errno,
     mount::{MntFlags, umount2},
 };
+use rustix::fs::OFlags;
 
 use crate::{
     ImageError, LinuxImage, Store,
@@ -36,6 +40,8 @@ use crate::{
 
 /// The file in a container's directory that lists its layers.
 const LAYER_LIST: &str = "layers";
+/// `PATH_MAX`.
+const LINK_BYTES_MAX: u64 = 4096;
 
 /// The user namespace into which an image's files are ID-mapped.
 #[derive(Debug, Clone, Copy)]
@@ -169,8 +175,7 @@ impl Store {
             }
         }
 
-        let link = fs::read_to_string(dir.join(LAYER_LIST)).unwrap_or_default();
-        if let Some(link) = link.lines().next() {
+        if let Some(link) = registered_link(dir) {
             // Garbage collection removes a dangling link.
             let _ = fs::remove_file(link);
         }
@@ -195,6 +200,21 @@ impl Store {
         }
         self.roots.register(dir, &image.layers)
     }
+}
+
+/// Returns the symlink that points to the layer list in `dir`. The list is untrusted, because the worker of a Wasm container can write
+/// to its directory.
+fn registered_link(dir: &Path) -> Option<PathBuf> {
+    let list = ConfinedDir::open(dir, Symlinks::Reject).ok()?.open_at(Path::new(LAYER_LIST), OFlags::PATH).ok()?;
+    let list_path = proc_fd_path(&list);
+    if !fs::metadata(&list_path).ok()?.is_file() {
+        return None;
+    }
+
+    let start = read_regular_file(&list_path, LINK_BYTES_MAX).ok()?;
+    let link = PathBuf::from(String::from_utf8_lossy(&start).lines().next()?);
+    let target = std::path::absolute(dir.join(LAYER_LIST)).ok()?;
+    (fs::read_link(&link).ok()? == target).then_some(link)
 }
 
 /// Garbage collection roots: tracks which layers containers use.

@@ -1,15 +1,18 @@
 //! A Wasm image that is ready to run.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use crate::{ImageRecord, image_root};
+use serde::{Deserialize, Serialize};
+use spin_app::{App, AppError};
 
-/// A compiled Wasm image.
-#[derive(Debug, Clone)]
+use crate::{ImageRecord, compile::modules_dir, image_root};
+
+/// A compiled Wasm image. It is serialized only for the runtime's workers, and never stored.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WasmImage {
     /// The image's entry in the index.
     pub record: ImageRecord,
@@ -23,8 +26,31 @@ pub struct WasmImage {
     pub assets: Option<PathBuf>,
 }
 
+impl WasmImage {
+    /// Returns the files and directories in the store that a container of the image reads.
+    pub fn paths(&self) -> BTreeSet<PathBuf> {
+        let mut programs: Vec<&Program> = self.modules.0.iter().flat_map(|index| index.programs.values()).collect();
+        let mut paths: BTreeSet<PathBuf> = self.files.iter().chain(&self.assets).cloned().collect();
+        match &self.entry {
+            Entry::Program(program) => programs.push(program),
+            Entry::Spin(image) => {
+                programs.extend(image.components.values().map(|component| &component.program));
+                paths.extend(image.components.values().filter_map(|component| component.files.clone()));
+            }
+            Entry::Unspecified => {}
+        }
+
+        for program in programs {
+            let (Program::Module(code) | Program::Component(code)) = program;
+            paths.extend(Some(modules_dir(code)).filter(|dir| dir.exists()));
+            paths.insert(code.clone());
+        }
+        paths
+    }
+}
+
 /// The default code of a Wasm image.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Entry {
     /// One module or component.
     Program(Program),
@@ -35,7 +61,7 @@ pub enum Entry {
 }
 
 /// The path of precompiled machine code in the store.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Program {
     /// A compiled core module.
     Module(PathBuf),
@@ -44,16 +70,40 @@ pub enum Program {
 }
 
 /// A compiled Spin application.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(try_from = "LockedSpinImage", into = "LockedSpinImage")]
 pub struct SpinImage {
     /// The application's routes, variables and component settings.
-    pub app: Arc<spin_app::App>,
+    pub app: Arc<App>,
     /// One entry for each component of `app`, by ID.
     pub components: BTreeMap<String, SpinComponent>,
+    /// The JSON from which `app` was parsed. A deserialized image drops it to save memory, and cannot be serialized again.
+    pub(crate) locked: Vec<u8>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct LockedSpinImage {
+    locked: String,
+    components: BTreeMap<String, SpinComponent>,
+}
+
+impl From<SpinImage> for LockedSpinImage {
+    fn from(image: SpinImage) -> Self {
+        Self { locked: String::from_utf8_lossy(&image.locked).into_owned(), components: image.components }
+    }
+}
+
+impl TryFrom<LockedSpinImage> for SpinImage {
+    type Error = AppError;
+
+    fn try_from(image: LockedSpinImage) -> Result<Self, AppError> {
+        let app = Arc::new(App::from_locked(image.locked.as_bytes())?);
+        Ok(Self { app, components: image.components, locked: Vec::new() })
+    }
 }
 
 /// The code and files of one component of a Spin application.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SpinComponent {
     /// The compiled code.
     pub program: Program,
@@ -62,10 +112,10 @@ pub struct SpinComponent {
 }
 
 /// The compiled Wasm binaries among an image's files. Cloning is cheap.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Modules(Option<Arc<ModuleIndex>>);
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 struct ModuleIndex {
     root: PathBuf,
     /// By absolute path in the image, without symlinks.

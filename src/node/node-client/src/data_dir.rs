@@ -59,8 +59,8 @@ impl DataDir {
     pub fn open(dir: &Path) -> Result<Self, DataDirError> {
         let path = dir.join(AGENT_LOCK);
         let failed = |source| DataDirError::File { path: path.clone(), source };
-        // Paths are passed to the runtime and the Pod shims, which have other working directories.
-        let dir = std::path::absolute(dir).map_err(failed)?;
+        // Paths are passed to the runtime, its workers and the Pod shims, which have other working directories and mounts.
+        let dir = fs_utils::files::absolute_without_parents(dir).map_err(failed)?;
         Self::check_path(&dir)?;
 
         fs::create_dir_all(&dir).map_err(failed)?;

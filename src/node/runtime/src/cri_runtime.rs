@@ -189,7 +189,7 @@ impl RuntimeService for CriRuntime {
         if windows.is_some() {
             return Err(Status::invalid_argument("this is not a Windows node"));
         }
-        self.pods.update_resources(&container_id, linux.unwrap_or_default())?;
+        self.pods.update_resources(&container_id, linux.unwrap_or_default()).await?;
         respond(v1::UpdateContainerResourcesResponse {})
     }
 
@@ -231,7 +231,7 @@ impl RuntimeService for CriRuntime {
         request: Request<v1::ContainerStatsRequest>,
     ) -> RpcResult<v1::ContainerStatsResponse> {
         let id = request.into_inner().container_id;
-        let mut stats = self.pods.container_stats(&id)?;
+        let mut stats = self.pods.container_stats(&id).await?;
         stats.writable_layer = self.pods.clone().writable_layer_usage(&id).await?;
         respond(v1::ContainerStatsResponse { stats: Some(stats) })
     }
@@ -241,14 +241,14 @@ impl RuntimeService for CriRuntime {
         request: Request<v1::ListContainerStatsRequest>,
     ) -> RpcResult<v1::ListContainerStatsResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        respond(v1::ListContainerStatsResponse { stats: self.pods.list_container_stats(&filter) })
+        respond(v1::ListContainerStatsResponse { stats: self.pods.list_container_stats(&filter).await })
     }
 
     async fn pod_sandbox_stats(
         &self,
         request: Request<v1::PodSandboxStatsRequest>,
     ) -> RpcResult<v1::PodSandboxStatsResponse> {
-        let stats = self.pods.sandbox_stats(&request.into_inner().pod_sandbox_id)?;
+        let stats = self.pods.sandbox_stats(&request.into_inner().pod_sandbox_id).await?;
         respond(v1::PodSandboxStatsResponse { stats: Some(stats) })
     }
 
@@ -257,7 +257,7 @@ impl RuntimeService for CriRuntime {
         request: Request<v1::ListPodSandboxStatsRequest>,
     ) -> RpcResult<v1::ListPodSandboxStatsResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        respond(v1::ListPodSandboxStatsResponse { stats: self.pods.list_sandbox_stats(&filter) })
+        respond(v1::ListPodSandboxStatsResponse { stats: self.pods.list_sandbox_stats(&filter).await })
     }
 
     async fn update_runtime_config(
@@ -310,14 +310,10 @@ impl RuntimeService for CriRuntime {
         &self,
         request: Request<v1::ListPodSandboxMetricsRequest>,
     ) -> RpcResult<v1::ListPodSandboxMetricsResponse> {
-        let pods = self.pods.clone();
-        let list = move || {
-            let metadata = request.metadata();
-            let pod_uids = metadata.get(service_traffic::stats::CRI_PODS_KEY).and_then(|uids| uids.to_str().ok());
-            pods.list_metrics(pod_uids, metadata.contains_key(cri::extensions::ONLY_HTTP_METRICS))
-        };
-        let pod_metrics =
-            tokio::task::spawn_blocking(list).await.map_err(|error| Status::internal(error.to_string()))?;
+        let metadata = request.metadata();
+        let pod_uids = metadata.get(service_traffic::stats::CRI_PODS_KEY).and_then(|uids| uids.to_str().ok());
+        let only_http = metadata.contains_key(cri::extensions::ONLY_HTTP_METRICS);
+        let pod_metrics = self.pods.list_metrics(pod_uids, only_http).await;
         respond(v1::ListPodSandboxMetricsResponse { pod_metrics })
     }
 

@@ -24,11 +24,8 @@ pub fn bind(cri_socket: &Path, pods: &Arc<Pods>, imports: TaskTracker) -> Result
 
     let pinged = pods.clone();
     server.handle(move |_: Ping| {
-        let pods = pinged.clone();
-        async move {
-            pods.ping().await;
-            Ok(())
-        }
+        pinged.ping();
+        std::future::ready(Ok(()))
     });
 
     let probed = pods.clone();

@@ -1,7 +1,7 @@
 //! The container runtime: images, WebAssembly containers and Linux containers behind one CRI socket.
 //!
 //! ```text
-//!   kubelet ──── CRI ────► cri_runtime ─► pods ─┬─► runtime_wasm (instances)
+//!   kubelet ──── CRI ────► cri_runtime ─► pods ─┬─► supervisor ─► worker (a process with runtime_wasm)
 //!                                               ├─► runtime_oci  (processes)
 //!                          cri_images ──────────┼─► images      (store, compiler)
 //!   kubelet, CLI ────────► ipc ─────────────────┤
@@ -10,11 +10,11 @@
 //! ```
 //!
 //! As in CRI, a sandbox holds a Pod's IP and whatever its containers share. A container's image decides whether it runs
-//! as WebAssembly or as Linux processes (`workload`).
+//! as WebAssembly or as Linux processes (`workload`). This process has the node's privileges, and runs no guest code.
 //!
 //! **Guarantees.** A sandbox keeps its IP until it is stopped, even across a restart of the runtime. Linux containers
-//! survive a restart too. A Wasm container that was running is reported as exited by the next runtime, so that the
-//! kubelet restarts it. A container that was never started is discarded. No on-disk state outlives its sandbox.
+//! survive a restart too. Workers exit with their runtime. The next one resumes HTTP containers, and reports other Wasm containers as
+//! exited, so that the kubelet restarts them. A container that was never started is discarded. No on-disk state outlives its sandbox.
 //! Unsupported settings are rejected with the name of the Pod field (`validation`), never ignored.
 //!
 //! Restarts, probes and volumes are the kubelet's job. Services and DNS belong to `kube-proxy` and `dns`.
@@ -34,9 +34,11 @@ mod sealed_configs;
 mod service;
 mod spec;
 mod state_dir;
+mod supervisor;
 #[cfg(test)]
 mod tests;
 mod validation;
+mod worker;
 mod workload;
 
 pub use cni::plugins::Plugins;
@@ -52,3 +54,4 @@ pub use runtime_wasm::{
 pub use service::{Config, Error, Runtime};
 pub use state_dir::discard_pod_ips;
 pub use wasm_linker::check_types;
+pub use worker::{WorkerError, run_worker};

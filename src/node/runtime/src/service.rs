@@ -1,14 +1,7 @@
 //! Startup, serving and shutdown of the runtime.
 
 use std::{
-    ffi::OsString,
-    future::Future,
-    io,
-    net::SocketAddr,
-    os::fd::OwnedFd,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
+    ffi::OsString, future::Future, io, net::SocketAddr, os::fd::OwnedFd, path::PathBuf, sync::Arc, time::Duration,
 };
 
 use component_base::{
@@ -17,14 +10,13 @@ use component_base::{
 };
 use cri::server::ServeError;
 use cri_streaming::StreamingServer;
-use disk_quota::NodeDisks;
 use fs_utils::{disk_budget::DiskBudget, pid_file::PidFile};
 use futures::future::{BoxFuture, join_all};
 use images::{Compiler, ImageError, Registries, Store};
 use net_utils::unix::SocketError;
 use runtime_ipc::{handoff::HandoffListener, node_memory};
 use runtime_oci::LinuxRuntime;
-use runtime_wasm::{PoolSize, WasmRuntime};
+use runtime_wasm::PoolSize;
 use signature::PublicKeys;
 use tokio::{
     net::{TcpListener, UnixListener},
@@ -38,7 +30,8 @@ use crate::{
     handover::{self, Successor},
     ipc,
     pods::{NetworkConfig, Pods, PodsConfig, PodsError},
-    state_dir::{StateDirError, lock_root},
+    state_dir::{IMAGES_DIR, StateDirError, lock_root},
+    supervisor::{self, Workers},
     workload::HandoffRejection,
 };
 
@@ -50,7 +43,7 @@ const HANDOVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Configuration of a [`Runtime`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The root directory for all state.
+    /// The root directory for all state. It is absolute, and has no `..`.
     pub root: PathBuf,
     /// The path of the CRI socket.
     pub socket: PathBuf,
@@ -66,6 +59,8 @@ pub struct Config {
     pub compiler: Compiler,
     /// The binary and arguments that run [`crate::run_shim_zygote`].
     pub shim_command: (PathBuf, Vec<OsString>),
+    /// The binary and arguments that run [`crate::run_worker`].
+    pub worker_command: (PathBuf, Vec<OsString>),
     /// The directories of CDI specs, in ascending priority. Normally [`crate::CDI_SPEC_DIRS`].
     pub cdi_dirs: Vec<PathBuf>,
     /// How Pods are connected.
@@ -76,13 +71,13 @@ pub struct Config {
     pub resume_key: encryption::Keyring,
     /// A pull fails if the registry sends nothing for this long. `None` selects the default.
     pub registry_idle_timeout: Option<Duration>,
-    /// The pool of Wasm instances.
+    /// The pool of Wasm instances of the shared worker.
     pub pool: PoolSize,
     /// The free space that images and guests' files must leave.
     pub disk_budget: DiskBudget,
     /// The clock for timestamps.
     pub clock: SharedClock,
-    /// The source of IDs, tokens and guest randomness.
+    /// The source of IDs and tokens.
     pub entropy: SharedEntropy,
 }
 
@@ -139,8 +134,9 @@ impl Runtime {
     /// Fails if any of these steps fails.
     pub fn open(config: Config) -> Result<Self, Error> {
         let lock = lock_root(&config.root)?;
+        supervisor::kill_orphans(&config.root);
         let successors = handover::listen(&config.root);
-        let store = images::Config::new(config.root.join("images"), config.compiler, config.clock.clone());
+        let store = images::Config::new(config.root.join(IMAGES_DIR), config.compiler, config.clock.clone());
         let idle_timeout = config.registry_idle_timeout.unwrap_or(store.idle_timeout);
         let memory_reservation = config.pool.slot_bytes;
         let registries = config.registries.clone();
@@ -153,14 +149,13 @@ impl Runtime {
             ..store
         };
         let images = Arc::new(Store::open(store)?);
-        let wasm = WasmRuntime::new(runtime_wasm::Config {
-            clock: config.clock.clone(),
-            entropy: config.entropy.clone(),
+        let workers = Workers::new(supervisor::Config {
+            root: config.root.clone(),
+            command: config.worker_command,
             pool: config.pool,
-            socket_dir: config.root.clone(),
-            disks: NodeDisks::new(config.disk_budget, data_dirs(&config.root)),
-            node_memory: Arc::new(node_memory::Source::open().map_err(Error::NodeMemory)?),
-            new_linker: wasm_linker::new,
+            disk_budget: config.disk_budget,
+            node_memory: node_memory::Source::open().map_err(Error::NodeMemory)?,
+            clock: config.clock.clone(),
         });
 
         let (shim, arguments) = config.shim_command;
@@ -172,7 +167,7 @@ impl Runtime {
             root: config.root,
             pod_cidr: config.pod_cidr,
             images,
-            wasm,
+            workers,
             linux,
             cdi_dirs: config.cdi_dirs,
             network: config.network,
@@ -246,6 +241,7 @@ impl Runtime {
 
         let Ok(Some(successor)) = successor else {
             pods.stop_for_shutdown(DRAIN_TIMEOUT).await;
+            pods.workers.shut_down().await;
             pods.shut_down_network().await;
             return finish_calls(imports, cri).await.and(successor.map(drop));
         };
@@ -257,12 +253,14 @@ impl Runtime {
             task.abort();
             let _cancelled = task.await;
         }
+        pods.workers.hand_over().await;
         drop(lock);
         if let Err(error) = successor.hand_over().await {
             tracing::error!(%error, "failed to hand over the listeners");
         }
 
         join_all(servers.iter().map(|server| server.stop(HANDOVER_DRAIN_TIMEOUT))).await;
+        pods.workers.shut_down().await;
         served
     }
 }
@@ -289,13 +287,5 @@ async fn finish_calls(imports: TaskTracker, mut cri: JoinHandle<Result<(), Serve
 }
 
 async fn serve_handoff(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd) -> Result<(), HandoffRejection> {
-    pods.serve_connection(address, connection.into())
-}
-
-/// Returns the directories whose filesystems the disk budget protects. On a node, `root` is `DATA/agent/runtime`, the
-/// kubelet's files are in `DATA/agent/kubelet`, and the store is in `DATA`.
-fn data_dirs(root: &Path) -> Vec<PathBuf> {
-    let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
-    let kubelet = root.with_file_name("kubelet");
-    root.ancestors().take(3).map(Path::to_owned).chain([kubelet]).collect()
+    pods.serve_connection(address, connection.into()).await
 }

@@ -4,10 +4,11 @@ use std::{
     collections::HashMap,
     net::{IpAddr, Ipv6Addr},
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
-use cri::v1;
+use cri::{log::Storage, v1};
 use disk_quota::SizeLimit;
 use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage};
 use runtime_ipc::{
@@ -20,8 +21,9 @@ use runtime_wasm::{
 };
 
 use crate::{
-    deferred_files::{InvalidLogLimits, log_limits, log_link},
+    deferred_files::{InvalidLogLimits, log_limits},
     http_options::{HttpOptionsError, http_options},
+    worker::ContainerClient,
 };
 
 /// The kernel's maximum for `cpu.shares`.
@@ -69,6 +71,8 @@ pub struct SandboxContext<'a> {
     pub deferred: DeferredFiles,
     /// The Service variables, which override the image's variables but not the container's.
     pub service_env: ServiceEnv,
+    /// Performs the privileged operations.
+    pub supervisor: Arc<ContainerClient>,
 }
 
 /// Builds the Wasm runtime's spec for the container `id`.
@@ -86,7 +90,6 @@ pub fn wasm_spec(
     let is_spin = matches!(entry, Entry::Spin(_)) || context.runtime_handler.contains("spin");
     let http = http_options(&config, &context.sandbox.annotations, is_spin)?;
     let log_limits = log_limits(&config.annotations)?;
-    let log_link = log_link(&config.annotations, id);
     let storage = StorageLimits::parse(&config.annotations)?;
     let size_limits = size_limits(storage, &context.dir, context.log_path.as_deref());
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
@@ -144,10 +147,11 @@ pub fn wasm_spec(
         read_only_root: security.is_some_and(|security| security.readonly_rootfs),
         limits,
         size_limits,
+        disk_inspector: context.supervisor.clone(),
         http,
-        log_path: context.log_path,
+        log: context.log_path.is_some().then(|| context.supervisor.clone() as Arc<dyn Storage>),
         log_limits,
-        log_link,
+        supervisor: context.supervisor,
         deferred: context.deferred.into(),
         stdin: config.stdin,
         stdin_once: config.stdin_once,
@@ -156,7 +160,7 @@ pub fn wasm_spec(
 
 /// Lists the directories that the kubelet counts against each limit. The Pod's limit also covers the Pod's other containers, which
 /// have limits of their own.
-fn size_limits(limits: StorageLimits, dir: &Path, log_path: Option<&Path>) -> Vec<SizeLimit> {
+pub fn size_limits(limits: StorageLimits, dir: &Path, log_path: Option<&Path>) -> Vec<SizeLimit> {
     let own_dirs = || [dir].into_iter().chain(log_path.and_then(Path::parent)).map(Path::to_owned);
     let container = limits.container.map(|bytes| SizeLimit { bytes, dirs: own_dirs().collect() });
     let pod = limits.pod.map(|(volumes, bytes)| SizeLimit { bytes, dirs: own_dirs().chain([volumes]).collect() });

@@ -7,6 +7,7 @@
 //!   ROOT/discard-ips   exists from a network migration until the next start, which takes the IPs from all sandboxes
 //!   ROOT/sandboxes/    see `records`
 //!   ROOT/images/       see `images`
+//!   ROOT/workers/      a file for each worker process; see `supervisor::process`
 //! ```
 
 use std::{
@@ -23,6 +24,8 @@ use fs_utils::{
 
 /// The layout version that this code writes. `records` migrates version 1, which had no journal.
 const FORMAT: u32 = 2;
+/// The name of the image store's directory.
+pub(crate) const IMAGES_DIR: &str = "images";
 /// The name of the file with the node's blocks.
 pub(crate) const POD_CIDR_FILE: &str = "pod-cidr";
 /// The name of the file that [`discard_pod_ips`] creates.

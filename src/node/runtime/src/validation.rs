@@ -13,7 +13,7 @@ use crate::records::uses_host_network;
 
 /// The RuntimeClass handlers that select this runtime. Those of k3s, SpinKube and runwasi are aliases: the image decides
 /// how a container runs. Handlers that promise more, such as `kata`, `runsc` or `nvidia`, are rejected.
-pub const RUNTIME_HANDLERS: [&str; 13] = [
+pub const RUNTIME_HANDLERS: [&str; 14] = [
     "",
     "coracle",
     "crun",
@@ -22,6 +22,7 @@ pub const RUNTIME_HANDLERS: [&str; 13] = [
     "spin-v2",
     "wamr",
     "wasm",
+    cri::isolation::HANDLER,
     "wasmedge",
     "wasmer",
     "wasmtime",

@@ -1,6 +1,9 @@
 //! Logging to stderr as text, JSON or systemd journal lines, filtered with `RUST_LOG` syntax.
 
-use std::io::{self, IsTerminal, Write};
+use std::{
+    io::{self, IsTerminal, Write},
+    sync::OnceLock,
+};
 
 use tracing::{Level, Metadata};
 use tracing_subscriber::{
@@ -8,6 +11,8 @@ use tracing_subscriber::{
     fmt::{self, MakeWriter},
     prelude::*,
 };
+
+static SETTINGS: OnceLock<(Format, String)> = OnceLock::new();
 
 /// The log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -47,8 +52,14 @@ pub fn init(format: Format, filter: &str) -> Result<(), InvalidFilter> {
     };
     if installed.is_ok() {
         crate::panics::install_hook();
+        SETTINGS.get_or_init(|| (format, filter.to_owned()));
     }
     Ok(())
+}
+
+/// Returns the arguments with which [`init`] has installed the subscriber, for a child process to log alike.
+pub fn settings() -> Option<&'static (Format, String)> {
+    SETTINGS.get()
 }
 
 /// Parses `filter`, limiting openraft to errors unless the filter names it. openraft warns about every missed

@@ -17,6 +17,19 @@ pub fn ignore_not_found<T: Default>(result: io::Result<T>) -> io::Result<T> {
     }
 }
 
+/// Returns an absolute path without `..`, which a mount namespace with only some of the host's directories can resolve too.
+///
+/// # Errors
+/// Fails if the part up to the last `..` does not exist.
+pub fn absolute_without_parents(path: &Path) -> io::Result<std::path::PathBuf> {
+    let path = std::path::absolute(path)?;
+    let Some(prefix) = path.ancestors().find(|ancestor| ancestor.ends_with("..")) else { return Ok(path) };
+
+    let mut resolved = prefix.canonicalize()?;
+    resolved.extend(path.components().skip(prefix.components().count()));
+    Ok(resolved)
+}
+
 /// Creates a directory and its missing parents with mode 0700. Existing directories keep their mode.
 ///
 /// The directory entry is fsynced, so files written into the directory can survive a power loss.

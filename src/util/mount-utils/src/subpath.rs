@@ -38,6 +38,11 @@ pub fn is_subpath(host_path: &Path) -> bool {
     split(host_path).is_some()
 }
 
+/// Returns the volume that contains a subPath, or else `host_path` itself.
+pub fn volume_of(host_path: &Path) -> &Path {
+    split(host_path).map_or(host_path, |[volume, _]| volume)
+}
+
 /// Opens a subPath with `O_PATH`, for use with [`proc_fd_path`]. Returns `None` if `host_path` is not a subPath.
 ///
 /// # Errors

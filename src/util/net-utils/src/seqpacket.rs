@@ -19,20 +19,32 @@ use rustix::{
 /// Maximum message size, sized for an exec with its arguments. The default socket buffers are slightly larger.
 pub const PACKET_BYTES_MAX: usize = 128 * 1024;
 /// Maximum file descriptors per message.
-const DESCRIPTORS_MAX: usize = 3;
+const DESCRIPTORS_MAX: usize = 7;
 
 /// Sends a message with the descriptors `fds`.
 ///
 /// # Errors
 /// Fails with `WouldBlock` if the socket buffer is full, or with another error if the peer has closed.
 pub fn send(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    send_with(socket, packet, fds, SendFlags::empty())
+}
+
+/// Like [`send`], but never blocks, even if an untrusted process has cleared `O_NONBLOCK` on its copy of the socket.
+///
+/// # Errors
+/// As for [`send`].
+pub fn try_send(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    send_with(socket, packet, fds, SendFlags::DONTWAIT)
+}
+
+fn send_with(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>], flags: SendFlags) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
     }
     // Without NOSIGNAL, a closed peer would raise SIGPIPE.
-    retry_on_intr(|| sendmsg(socket, &[IoSlice::new(packet)], &mut control, SendFlags::NOSIGNAL))?;
+    retry_on_intr(|| sendmsg(socket, &[IoSlice::new(packet)], &mut control, flags | SendFlags::NOSIGNAL))?;
     Ok(())
 }
 

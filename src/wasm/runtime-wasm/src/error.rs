@@ -66,14 +66,6 @@ pub enum RuntimeError {
         spin_app::TRIGGERS_ANNOTATION
     )]
     NoTrigger,
-    /// The log file could not be opened.
-    #[error("failed to open log {path}: {source}")]
-    Log {
-        /// The log file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
     /// The image's layer of static assets is unreadable or corrupt.
     #[error("failed to load the static assets: {0}")]
     Assets(#[from] images::assets::IndexError),

@@ -21,7 +21,8 @@
 //! - **Network.** A guest is confined to its Pod IP and uses the Pod's DNS configuration (`network`).
 //!
 //! The `images` crate compiles programs, `wasm-linker` links them, `wasm-capabilities` implements the host interfaces
-//! beyond WASI, and the `runtime` crate keeps the state that survives a restart.
+//! beyond WASI, and the `runtime` crate keeps the state that survives a restart. It runs this crate in confined worker processes. A
+//! worker is in the network namespace of its Pods and sees only the paths in their specs. Anything else takes a [`Supervisor`].
 
 mod container;
 mod cpu;
@@ -36,12 +37,13 @@ mod memory;
 mod network;
 mod runtime;
 mod stdio;
+mod supervisor;
 mod trigger;
 
 pub use self::{
     container::{
         Container, Stats,
-        exec::{ExecError, ExecOutput},
+        exec::ExecError,
         exit::{Exit, ExitStatus},
         spec::{ContainerSpec, Entrypoint, HttpOptions, Limits, PodInfo},
     },
@@ -53,12 +55,13 @@ pub use self::{
     },
     http::listener::SharedNamespace,
     linking::interfaces::{check_exports, unsupported_imports},
-    network::{DnsConfig, NetworkNamespace},
+    network::{CA_BUNDLES, DnsConfig, NetworkNamespace},
     runtime::{
         Config, WasmRuntime,
         capacity::EngineUsage,
         pool_size::{HostLimits, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, max_map_count},
     },
     stdio::AttachError,
+    supervisor::{DeviceNode, Supervisor},
     trigger::invocation::{DeadLetterStats, FailureReason, HttpStats, LatencyBucket},
 };

@@ -58,6 +58,7 @@ impl DataDir {
     pub(crate) fn open(&self, host: &dyn Host) -> io::Result<OwnedFd> {
         match self {
             Self::Scratch(path) => {
+                host.create_container_dir()?;
                 std::fs::create_dir_all(path)?;
                 ConfinedDir::open(path, Symlinks::Beneath)?.create_dir_all(Path::new(""), 0o755)
             }

@@ -116,6 +116,9 @@ pub trait Host: Send + Sync + 'static {
     /// Opens the directory at `path` in the container, without following a symlink out of its volume.
     fn open_dir(&self, path: &Path) -> io::Result<OwnedFd>;
 
+    /// Makes the parent of [`ContainerContext::scratch_dir`] accessible. This blocks the first time.
+    fn create_container_dir(&self) -> io::Result<()>;
+
     /// Returns the quota that limits the container's writes.
     fn disk_quota(&self) -> &Arc<DiskQuota>;
 

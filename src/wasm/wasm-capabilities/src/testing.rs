@@ -219,6 +219,10 @@ impl Host for TestHost {
         Ok(fs::File::open(self.path(path))?.into())
     }
 
+    fn create_container_dir(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     fn disk_quota(&self) -> &Arc<DiskQuota> {
         &self.quota
     }

@@ -71,7 +71,7 @@ impl Split {
     }
 }
 
-pub(super) fn modules_dir(code: &Path) -> PathBuf {
+pub(crate) fn modules_dir(code: &Path) -> PathBuf {
     code.with_extension(MODULES_EXTENSION)
 }
 

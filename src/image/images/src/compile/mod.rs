@@ -32,7 +32,7 @@ use self::task::Task;
 pub(crate) use self::{
     cache::{CodeCache, FileVersion},
     child::{child_main, run_child},
-    code_file::checksum,
+    code_file::{checksum, modules_dir},
 };
 pub use self::{
     code_file::Split,

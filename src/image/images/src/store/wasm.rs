@@ -25,6 +25,7 @@ use crate::{
 /// A stored Spin application and the binary of each component, by ID.
 struct StoredApp {
     app: App,
+    locked: Vec<u8>,
     binaries: BTreeMap<String, Digest>,
 }
 
@@ -164,14 +165,14 @@ impl Store {
 
         let entry = match (record.binary(), spin) {
             (Some(program), _) => Entry::Program(required(&mut code, image, program)?),
-            (None, Some(StoredApp { app, binaries })) => {
+            (None, Some(StoredApp { app, locked, binaries })) => {
                 let mut components = BTreeMap::new();
                 for (id, binary) in binaries {
                     let program = required(&mut code, &format!("{image} (component {id:?})"), &binary)?;
                     let files = Some(self.components_dir(&record.id).join(&id)).filter(|root| root.is_dir());
                     components.insert(id, SpinComponent { program, files });
                 }
-                Entry::Spin(SpinImage { app: Arc::new(app), components })
+                Entry::Spin(SpinImage { app: Arc::new(app), components, locked })
             }
             (None, None) => Entry::Unspecified,
         };
@@ -197,13 +198,14 @@ impl Store {
     }
 
     fn stored_app(&self, image: &str, locked: &Digest) -> Result<StoredApp, ImageError> {
-        let app = App::from_locked(&self.blobs.read(locked)?)
+        let locked = self.blobs.read(locked)?;
+        let app = App::from_locked(&locked)
             .map_err(|error| ImageError::Spin { image: image.to_owned(), source: error.into() })?;
         let mut binaries = BTreeMap::new();
         for component in &app.components {
             binaries.insert(component.id.clone(), Digest::parse(component.source.location())?);
         }
-        Ok(StoredApp { app, binaries })
+        Ok(StoredApp { app, locked, binaries })
     }
 
     /// Returns the image `id` if it is stored with all its content, so that pulling it again extracts nothing.

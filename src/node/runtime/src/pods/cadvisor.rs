@@ -7,7 +7,7 @@ use std::{
 
 use cri::v1::{self, MetricType};
 
-use super::{Container, Sandbox, network::NetworkMode};
+use super::{Container, Sandbox, network::NetworkMode, stats::Measured};
 use crate::workload::Workload;
 
 /// A metric's name and help text. As in Prometheus, the names of counters end in `_total`.
@@ -103,7 +103,8 @@ fn spec_values(container: &Container) -> impl Iterator<Item = (Family, u64)> + u
     values.into_iter().chain(positive(resources.cpu_quota).map(|quota| (CPU_QUOTA, quota)))
 }
 
-pub(super) fn container_metrics(container: &Container, workload: &Workload, timestamp: i64) -> Vec<v1::Metric> {
+pub(super) fn container_metrics(measured: &Measured, timestamp: i64) -> Vec<v1::Metric> {
+    let Measured { container, workload, report } = measured;
     let pod = &container.sandbox.record.metadata;
     let image = container.record.status().image.unwrap_or_default();
     let image = if image.user_specified_image.is_empty() { image.image } else { image.user_specified_image };
@@ -117,9 +118,9 @@ pub(super) fn container_metrics(container: &Container, workload: &Workload, time
 
     let seconds = Duration::from_nanos(timestamp.unsigned_abs()).as_secs();
     let mut metrics: Vec<_> = spec_values(container).chain([(LAST_SEEN, seconds)]).map(plain).collect();
-    match workload {
-        Workload::Wasm(container) => {
-            let stats = container.stats();
+    match &**workload {
+        Workload::Wasm(_) => {
+            let stats = report.stats.unwrap_or_default();
             metrics.extend([(CACHE, stats.code_bytes), (PEAK, stats.peak_memory_bytes)].map(plain));
             if let Some(totals) = stats.throttling {
                 metrics.extend(throttling(totals.periods, totals.throttled_periods, totals.throttled_time));

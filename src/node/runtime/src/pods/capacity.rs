@@ -1,6 +1,7 @@
 //! Rejects new Pods before the node runs out of a resource that its running Pods need.
 //!
 //! A Pod is new until one of its containers has started, so restarts may use the headroom. Every check takes constant time.
+//! The shared worker reports its own limits with each start, exit and ping.
 //!
 //! A shortage is reported as a condition of CRI's `Status`, which the kubelet long-polls.
 
@@ -49,8 +50,12 @@ impl Shortage {
 impl Pods {
     /// Checks all limits, and wakes [`Self::wait_while_shortage`] if the result is new.
     pub fn check_capacity(&self) -> Option<Shortage> {
-        let shortage = open_files_shortage()
-            .or_else(|| engine_shortage(self.wasm.usage()?))
+        let load = self.workers.shared_load();
+        let shortage = load
+            .exhausted_open_files
+            .or_else(exhausted_open_files)
+            .map(Shortage::OpenFiles)
+            .or_else(|| engine_shortage(load.engine?))
             .or_else(|| self.exhausted_blocks().map(Shortage::PodIps));
 
         let reason = shortage.as_ref().map_or("", Shortage::reason);
@@ -84,12 +89,14 @@ impl Pods {
     }
 }
 
+/// Returns this process's `RLIMIT_NOFILE`, if only its headroom is left.
+///
 /// The kernel assigns the lowest free descriptor. If new Pods get only those below the headroom, they cannot use it up.
-fn open_files_shortage() -> Option<Shortage> {
+pub(crate) fn exhausted_open_files() -> Option<u64> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     let headroom = (limit / 5).clamp(64, 8192);
     let lowest_free = File::open("/dev/null").map_or(limit, |file| file.as_raw_fd().unsigned_abs().into());
-    (lowest_free + headroom >= limit).then_some(Shortage::OpenFiles(limit))
+    (lowest_free + headroom >= limit).then_some(limit)
 }
 
 fn engine_shortage(usage: EngineUsage) -> Option<Shortage> {

@@ -14,7 +14,7 @@ use prost::Message;
 use crate::records::{ContainerRecord, SandboxRecord, uses_host_network};
 
 /// A [`SandboxRecord`].
-pub(super) struct CompactSandbox {
+pub struct CompactSandbox {
     pub id: Arc<str>,
     pub metadata: v1::PodSandboxMetadata,
     pub runtime_handler: String,
@@ -63,7 +63,7 @@ impl CompactSandbox {
 }
 
 /// A [`ContainerRecord`] without its resources, which can change.
-pub(super) struct CompactContainer {
+pub struct CompactContainer {
     pub id: Arc<str>,
     pub metadata: v1::ContainerMetadata,
     /// The IDs of the container's image and of its image volumes.

@@ -1,7 +1,6 @@
 //! The container lifecycle: start, stop and remove.
 
 use std::{
-    net::SocketAddr,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -11,14 +10,12 @@ use cri::{
     start_events::StartEvent,
     v1::{self, ContainerEventType as Event},
 };
-use futures::FutureExt;
 use images::Store;
-use tokio::runtime::Handle;
 use tonic::Status;
 
-use super::{Container, EXIT_KILLED, Lifecycle, Pods, Sandbox};
+use super::{Container, Lifecycle, Pods, Sandbox};
 use crate::{
-    records::ExitRecord,
+    records::{EXIT_KILLED, ExitRecord},
     workload::{Workload, linux_status},
 };
 
@@ -87,39 +84,25 @@ impl Pods {
 
     /// Lets the service proxy pass connections to a running container.
     pub(super) fn accept_handoffs(&self, container: &Arc<Container>, workload: &Workload) {
-        for address in http_addresses(container, workload) {
+        for address in workload.http_addresses() {
             self.table.lock().serving.insert(address, container.clone());
         }
     }
 
-    /// Spawns the tasks that record the exit of a running container and publish changes of its health.
+    /// Arranges for the exit of a running container to be recorded.
     pub(super) fn watch_exit(self: &Arc<Self>, container: Arc<Container>, workload: &Workload) {
-        if let Workload::Wasm(wasm) = workload {
-            // The workload owns the closure, so strong references would form a cycle.
-            let pods = Arc::downgrade(self);
-            let container = Arc::downgrade(&container);
-            let executor = Handle::current();
-            wasm.on_health(move |mut health| {
-                let Some((pods, container)) = pods.upgrade().zip(container.upgrade()) else { return };
-                let tasks = pods.tasks.clone();
-                // It may have changed since the last event. The channel closes when the workload is dropped.
-                health.mark_changed();
-                let publish = supervised("container-health", async move {
-                    while let Some(Ok(())) = pods.shutdown.run_until_cancelled(health.changed()).await {
-                        pods.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
-                    }
-                });
-                tasks.spawn_on(publish, &executor);
-            });
-        }
+        let mut exited = match workload {
+            Workload::Linux(linux) => linux.exited(),
+            Workload::Wasm(wasm) => return self.catch_up_with_worker(wasm),
+        };
 
         // The task does not keep the workload alive. The container holds it until it exits.
+        let exit = async move { exited.wait_for(Option::is_some).await.ok()?.clone() };
         let pods = self.clone();
-        let exited = workload.wait_for_exit();
         self.tasks.spawn(supervised("container-exit", async move {
-            // Shutdown itself stops the Wasm containers, and Linux containers keep running.
-            if let Some(Some(exit)) = pods.shutdown.run_until_cancelled(exited).await {
-                pods.record_exit(&container, exit, |state| matches!(state, Lifecycle::Running { .. }));
+            // Linux containers keep running after a shutdown.
+            if let Some(Some(exit)) = pods.shutdown.run_until_cancelled(exit).await {
+                pods.record_exit(&container, exit.into(), |state| matches!(state, Lifecycle::Running { .. }));
             }
         }));
     }
@@ -188,8 +171,7 @@ impl Pods {
 
         drop(starting);
         let Ok(workload) = running(container) else { return };
-        workload.stop(grace).await;
-        let exit = workload.wait_for_exit().now_or_never().flatten();
+        let exit = workload.stop(grace).await;
         drop(workload);
         if let Some(exit) = exit {
             self.record_exit(container, exit, |state| matches!(state, Lifecycle::Running { .. }));
@@ -197,7 +179,12 @@ impl Pods {
     }
 
     /// Records a container's exit if its state matches `expected`. Only the first caller succeeds.
-    fn record_exit(&self, container: &Arc<Container>, exit: ExitRecord, expected: fn(&Lifecycle) -> bool) -> bool {
+    pub(super) fn record_exit(
+        &self,
+        container: &Arc<Container>,
+        exit: ExitRecord,
+        expected: fn(&Lifecycle) -> bool,
+    ) -> bool {
         let workload = {
             let mut state = container.state.lock();
             if !expected(&state) {
@@ -214,7 +201,7 @@ impl Pods {
             workload
         };
 
-        for address in http_addresses(container, &workload) {
+        for address in workload.http_addresses() {
             let mut table = self.table.lock();
             // Another container may already be serving this address.
             if table.serving.get(&address).is_some_and(|serving| serving.id() == container.id()) {
@@ -248,6 +235,11 @@ impl Pods {
 
     pub(super) async fn remove(&self, container: &Arc<Container>) -> Result<(), Status> {
         self.terminate(container, Duration::ZERO).await;
+        self.delete(container)
+    }
+
+    /// Removes a container that does not run.
+    pub(super) fn delete(&self, container: &Container) -> Result<(), Status> {
         self.records.remove_container(container.sandbox.id(), container.id()).map_err(failed)?;
         self.table.lock().remove_container(container);
         self.publish(container.id(), &container.sandbox, Event::ContainerDeletedEvent);
@@ -283,21 +275,22 @@ impl Pods {
     ///
     /// # Errors
     /// Fails if the container has exited or a limit is unsupported.
-    pub fn update_resources(&self, id: &str, changes: v1::LinuxContainerResources) -> Result<(), Status> {
+    pub async fn update_resources(&self, id: &str, changes: v1::LinuxContainerResources) -> Result<(), Status> {
         let container = match (self.container(id), self.sandbox(id)) {
             (Err(_), Ok(sandbox)) => return self.linux_pod(&sandbox).update(&changes).map_err(linux_status),
             (container, _) => container?,
         };
+        let _resizing = container.starting.lock().await;
         let workload = match &*container.state.lock() {
             Lifecycle::Created(workload) | Lifecycle::Running { workload, .. } => workload.clone(),
             Lifecycle::Exited { .. } => return Err(Status::failed_precondition(format!("container {id} has exited"))),
         };
 
-        let mut resources = container.resources.lock();
-        let merged = merge(resources.clone().unwrap_or_default(), changes.clone());
-        workload.update(&merged, &changes)?;
+        let current = container.resources.lock().clone();
+        let merged = merge(current.unwrap_or_default(), changes.clone());
+        workload.update(&merged, &changes).await?;
         self.records.mark_resized(container.id(), &merged);
-        *resources = Some(merged);
+        *container.resources.lock() = Some(merged);
         Ok(())
     }
 
@@ -329,10 +322,4 @@ fn merge(old: v1::LinuxContainerResources, new: v1::LinuxContainerResources) -> 
 /// Converts a system error to an `Internal` status.
 pub(super) fn failed(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
-}
-
-/// Returns the addresses at which a container serves HTTP.
-fn http_addresses(container: &Container, workload: &Workload) -> Vec<SocketAddr> {
-    let Some(address) = workload.http_address() else { return Vec::new() };
-    container.sandbox.record.ips().map(|ip| SocketAddr::new(ip, address.port())).collect()
 }

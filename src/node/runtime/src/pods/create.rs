@@ -2,17 +2,18 @@
 
 use std::{
     os::fd::{AsFd, OwnedFd},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
 };
 
 use cni::Namespace;
+use component_base::blocking;
 use cri::{
     namespaces::pid_target,
     reason::Reason,
     v1::{self, ContainerEventType as Event},
 };
-use images::{Entry, IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
+use images::{IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
 use runtime_ipc::{
     deferred_files::{DeferredFiles, MANAGED_LOG},
     image_signature::VALIDATION_FAILED,
@@ -22,19 +23,30 @@ use runtime_oci::{ContainerSpec, cdi::ContainerEdits};
 use tonic::Status;
 
 use super::{
-    Container, Lifecycle, Pods, Sandbox,
+    CompactContainer, Container, Lifecycle, Pods, Sandbox,
     containers::{failed, running},
     network::user_range,
     reserved,
 };
 use crate::{
     cdi, deferred_files,
-    opaque::Opaque,
     records::ContainerRecord,
-    spec::{SandboxContext, linux_image, wasm_spec, with_service_env},
+    spec::{linux_image, with_service_env},
+    supervisor::{ContainerParts, WasmContainer},
     validation::check_container,
-    workload::{Workload, linux_status, wasm_status},
+    workload::{Workload, linux_status},
 };
+
+/// The inputs of [`Pods::create_wasm`].
+pub(super) struct WasmInputs {
+    pub record: Arc<CompactContainer>,
+    pub config: v1::ContainerConfig,
+    pub image: WasmImage,
+    pub service_env: ServiceEnv,
+    pub deferred: DeferredFiles,
+    /// The result of [`Pods::network_for`].
+    pub network: Option<Arc<Namespace>>,
+}
 
 impl Pods {
     /// Creates a container: loads or mounts its image, prepares its files and records it. Returns its ID.
@@ -113,25 +125,29 @@ impl Pods {
         };
 
         let network = self.network_for(&sandbox, matches!(image, ResolvedImage::Linux(_))).await?;
-        let is_quick = self.is_quick_to_create(&image, &config, &deferred);
         let pods = self.clone();
-        let create = move || {
+        let create = async move {
             let _image_guard = image_guard;
-            let mut config = config;
-            let dir = pods.records.container_dir(sandbox.id(), &id);
-            let userns = open_user_namespace(&sandbox_config, network.as_deref());
-            let images = userns.and_then(|userns| {
-                pods.mount_images(&dir, &mut config, userns.as_ref().map(PodUserNamespace::id_mapping))
-            });
-            let workload = images.and_then(|()| match image {
+            let workload = match image {
                 ResolvedImage::Linux(image) => {
                     config.envs = with_service_env(std::mem::take(&mut config.envs), &service_env);
-                    pods.create_linux(&sandbox, &id, (&config, &edits), &image, network, log_path)
+                    let pods = pods.clone();
+                    let sandbox = sandbox.clone();
+                    let id = id.clone();
+                    blocking::run(move || {
+                        pods.mount_image_volumes(&sandbox, &id, &mut config, network.as_deref())?;
+                        pods.create_linux(&sandbox, &id, (&config, &edits), &image, network, log_path)
+                    })
+                    .await
                 }
                 ResolvedImage::Wasm(image) => {
-                    pods.create_wasm(&sandbox, &id, (config, service_env.clone(), deferred), image, network, log_path)
+                    let record = Arc::new(CompactContainer::new(record.clone()));
+                    let inputs =
+                        WasmInputs { record, config, image, service_env: service_env.clone(), deferred, network };
+                    pods.create_wasm_with_image_volumes(&sandbox, inputs).await.map(Workload::Wasm)
                 }
-            });
+            };
+
             let container_result = workload.and_then(|workload| {
                 if let Some(config) = resumable_config.filter(|_| workload.is_resumable()) {
                     let namespace = &sandbox.record.metadata.namespace;
@@ -145,64 +161,71 @@ impl Pods {
                 Ok(Container::new(record, sandbox.clone(), Lifecycle::Created(Arc::new(workload))))
             });
 
-            match container_result {
-                Ok(container) => pods.register(container),
-                Err(status) => {
-                    pods.discard(sandbox.id(), &id);
-                    Err(status)
-                }
+            let registered = container_result.and_then(|container| pods.register(container));
+            if registered.is_err() {
+                blocking::run(move || pods.discard(sandbox.id(), &id)).await;
             }
+            registered
         };
 
-        if is_quick {
-            return create();
-        }
-        let created = tokio::task::spawn_blocking(create).await;
-        created.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
+        // It completes even if the request is cancelled. Shutdown does not wait for it, since a file server may block it.
+        tokio::spawn(create).await.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
     }
 
-    /// Returns whether there is nothing to mount, copy or link. A blocking thread would then cost more than the work.
-    fn is_quick_to_create(
-        &self,
-        image: &ResolvedImage,
-        config: &v1::ContainerConfig,
-        deferred: &DeferredFiles,
-    ) -> bool {
-        let ResolvedImage::Wasm(WasmImage { entry: Entry::Program(program), files: None, assets: None, .. }) = image
-        else {
-            return false;
-        };
-        // Even inspecting any other mount can block, because it may be on a file server.
-        self.wasm.is_linked(program)
-            && config.devices.is_empty()
-            && config.mounts.iter().all(|mount| deferred.is_deferred(Path::new(&mount.container_path)))
-    }
-
-    pub(super) fn create_wasm(
+    fn mount_image_volumes(
         &self,
         sandbox: &Sandbox,
         id: &str,
-        (config, service_env, deferred): (v1::ContainerConfig, ServiceEnv, DeferredFiles),
-        image: WasmImage,
-        network: Option<Arc<Namespace>>,
-        log_path: Option<PathBuf>,
-    ) -> Result<Workload, Status> {
+        config: &mut v1::ContainerConfig,
+        network: Option<&Namespace>,
+    ) -> Result<(), Status> {
+        let user_namespace = open_user_namespace(&sandbox.record.config(), network)?;
+        let dir = self.records.container_dir(sandbox.id(), id);
+        self.mount_images(&dir, config, user_namespace.as_ref().map(PodUserNamespace::id_mapping))
+    }
+
+    async fn create_wasm_with_image_volumes(
+        self: &Arc<Self>,
+        sandbox: &Arc<Sandbox>,
+        mut inputs: WasmInputs,
+    ) -> Result<Arc<WasmContainer>, Status> {
+        if inputs.config.mounts.iter().any(|mount| mount.image.is_some()) {
+            let pods = self.clone();
+            let sandbox = sandbox.clone();
+            inputs = blocking::run(move || {
+                let WasmInputs { record, config, network, .. } = &mut inputs;
+                pods.mount_image_volumes(&sandbox, &record.id, config, network.as_deref()).map(|()| inputs)
+            })
+            .await?;
+        }
+        self.create_wasm(sandbox, inputs).await
+    }
+
+    pub(super) async fn create_wasm(
+        &self,
+        sandbox: &Sandbox,
+        inputs: WasmInputs,
+    ) -> Result<Arc<WasmContainer>, Status> {
+        let WasmInputs { record, config, image, service_env, deferred, network } = inputs;
         let sandbox_config = sandbox.record.config();
+        user_range(&sandbox_config)?;
         check_container(&config, &sandbox_config).map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let context = SandboxContext {
-            sandbox: &sandbox_config,
-            runtime_handler: &sandbox.record.runtime_handler,
-            pod_ip: sandbox.record.ip,
-            pod_ipv6: sandbox.record.ipv6,
-            network: self.guest_namespace(sandbox, network),
-            dir: self.records.container_dir(sandbox.id(), id),
-            log_path,
-            service_env,
+
+        let has_services = service_env.service_count() > 0;
+        let service_env_version =
+            has_services.then(|| self.service_envs.version_of(&service_env, || self.generate_id()));
+        let parts = ContainerParts {
+            sandbox: sandbox.record.clone(),
+            sandbox_config,
+            network: self.guest_network(sandbox, network),
+            record,
+            config,
+            image,
             deferred,
+            service_env,
+            service_env_version,
         };
-        let spec =
-            wasm_spec(id, config, image, context).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        self.wasm.create(spec).map(|container| Workload::Wasm(Opaque::new(container.into()))).map_err(wasm_status)
+        self.workers.create(parts).await
     }
 
     fn create_linux(
@@ -249,7 +272,7 @@ impl Pods {
     }
 
     /// Adds a created container to the table, unless its sandbox was stopped meanwhile.
-    fn register(&self, container: Arc<Container>) -> Result<String, Status> {
+    fn register(self: &Arc<Self>, container: Arc<Container>) -> Result<String, Status> {
         let id = container.id().to_owned();
         let registered = {
             let mut table = self.table.lock();
@@ -260,11 +283,15 @@ impl Pods {
             is_live
         };
         if !registered {
-            self.discard(container.sandbox.id(), &id);
             return Err(Status::failed_precondition(format!("sandbox {} was stopped", container.sandbox.id())));
         }
 
         self.publish(&id, &container.sandbox, Event::ContainerCreatedEvent);
+        // The recovery from a crash has not found it in the table.
+        let lost = container.state.lock().wasm().filter(|wasm| wasm.crash().is_some()).cloned();
+        if let Some(wasm) = lost {
+            self.catch_up_with_worker(&wasm);
+        }
         Ok(id)
     }
 

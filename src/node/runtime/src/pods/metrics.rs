@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use component_base::blocking;
 use cri::v1::{self, MetricType};
 
-use super::{Container, Pods, cadvisor, containers::running};
-use crate::workload::Workload;
+use super::{
+    Container, Pods, cadvisor,
+    stats::{Measured, measure},
+};
+use crate::worker::protocol::{Details, Query};
 
 const FAILURES: &str = "container_wasm_http_request_failures_total";
 const SERVER_ERRORS: &str = "container_wasm_http_server_errors_total";
@@ -17,6 +21,8 @@ const DEAD_LETTERS: &str = "container_wasm_dead_letters";
 const DEAD_LETTER_BYTES: &str = "container_wasm_dead_letter_bytes";
 const INSTANCES: &str = "container_wasm_instances";
 const IMPORTS: &str = "container_wasm_import_info";
+/// The limit on the series of one metric and container, which a worker chooses.
+const SERIES_MAX: usize = 1024;
 const LABELS: [&str; 3] = ["container", "namespace", "pod"];
 
 /// Describes the metrics of [`Pods::list_metrics`].
@@ -43,9 +49,8 @@ pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
 }
 
 impl Pods {
-    /// Returns the metrics of all running containers, grouped by sandbox. `pod_uids` is a comma-separated filter. Unless
-    /// `only_http` is set, this blocks on reading cgroups.
-    pub fn list_metrics(&self, pod_uids: Option<&str>, only_http: bool) -> Vec<v1::PodSandboxMetrics> {
+    /// Returns the metrics of all running containers, grouped by sandbox. `pod_uids` is a comma-separated filter.
+    pub async fn list_metrics(&self, pod_uids: Option<&str>, only_http: bool) -> Vec<v1::PodSandboxMetrics> {
         let containers: Vec<_> = {
             let table = self.table.lock();
             match pod_uids {
@@ -56,38 +61,42 @@ impl Pods {
             }
         };
 
-        let mut by_sandbox = BTreeMap::new();
+        let query = Query { stats: !only_http, http: true, details: !only_http && pod_uids.is_some() };
+        let measured = measure(containers, query).await;
         let now = self.now();
-        for container in &containers {
-            let Ok(workload) = running(container) else { continue };
-            let mut metrics =
-                workload.http_stats().map(|stats| http_metrics(container, stats, now)).unwrap_or_default();
-            if !only_http {
-                metrics.extend(cadvisor::container_metrics(container, &workload, now));
-                if let (Some(_), Workload::Wasm(wasm)) = (pod_uids, &*workload) {
-                    metrics.extend(detailed_metrics(container, wasm, now));
-                }
-            }
-            if metrics.is_empty() {
-                continue;
-            }
-
-            let sandbox = &container.sandbox;
-            let of_sandbox = by_sandbox.entry(sandbox.id()).or_insert_with(|| v1::PodSandboxMetrics {
-                pod_sandbox_id: sandbox.id().to_owned(),
-                metrics: if only_http {
-                    Vec::new()
-                } else {
-                    cadvisor::network_metrics(sandbox, &cadvisor::cgroup_path(container, &workload), now)
-                },
-                container_metrics: Vec::new(),
-            });
-            of_sandbox
-                .container_metrics
-                .push(v1::ContainerMetrics { container_id: container.id().to_owned(), metrics });
-        }
-        by_sandbox.into_values().collect()
+        blocking::run(move || group_by_sandbox(&measured, only_http, now)).await
     }
+}
+
+/// Unless `only_http` is set, this blocks on reading cgroups.
+fn group_by_sandbox(containers: &[Measured], only_http: bool, now: i64) -> Vec<v1::PodSandboxMetrics> {
+    let mut by_sandbox = BTreeMap::new();
+    for measured in containers {
+        let Measured { container, workload, report } = measured;
+        let mut metrics = report.http.map(|stats| http_metrics(container, stats, now)).unwrap_or_default();
+        if !only_http {
+            metrics.extend(cadvisor::container_metrics(measured, now));
+        }
+        if let Some(details) = &report.details {
+            metrics.extend(detailed_metrics(container, details, now));
+        }
+        if metrics.is_empty() {
+            continue;
+        }
+
+        let sandbox = &container.sandbox;
+        let of_sandbox = by_sandbox.entry(sandbox.id()).or_insert_with(|| v1::PodSandboxMetrics {
+            pod_sandbox_id: sandbox.id().to_owned(),
+            metrics: if only_http {
+                Vec::new()
+            } else {
+                cadvisor::network_metrics(sandbox, &cadvisor::cgroup_path(container, workload), now)
+            },
+            container_metrics: Vec::new(),
+        });
+        of_sandbox.container_metrics.push(v1::ContainerMetrics { container_id: container.id().to_owned(), metrics });
+    }
+    by_sandbox.into_values().collect()
 }
 
 /// Builds a series of `container`. As in Prometheus, the names of counters end in `_total` or `_bucket`.
@@ -119,14 +128,15 @@ fn http_metrics(container: &Container, stats: runtime_wasm::HttpStats, now: i64)
 }
 
 /// Returns about 50 series per container, which is too many for a scrape of the whole node.
-fn detailed_metrics(container: &Container, wasm: &runtime_wasm::Container, now: i64) -> Vec<v1::Metric> {
-    let latency = wasm.http_latency().into_iter().map(|bucket| {
+fn detailed_metrics(container: &Container, details: &Details, now: i64) -> Vec<v1::Metric> {
+    let latency = details.latency.iter().take(SERIES_MAX).map(|bucket| {
         let bound = bucket.bound.map_or_else(|| "+Inf".to_owned(), |bound| bound.as_secs_f64().to_string());
         metric(container, LATENCY, &[&bound], bucket.count, now)
     });
-    let imports = wasm.imports().into_iter();
-    let imports = imports.map(|(name, provided)| metric(container, IMPORTS, &[name, &provided.to_string()], 1, now));
+    let imports = details.imports.iter().take(SERIES_MAX);
+    let imports =
+        imports.map(|(name, provided)| metric(container, IMPORTS, &[name.as_str(), &provided.to_string()], 1, now));
 
-    let instances = metric(container, INSTANCES, &[], wasm.instances() as u64, now);
+    let instances = metric(container, INSTANCES, &[], details.instances, now);
     latency.chain(imports).chain([instances]).collect()
 }

@@ -22,7 +22,10 @@ mod streams;
 mod table;
 mod teardown;
 mod views;
+mod worker_events;
 
+pub(crate) use capacity::exhausted_open_files;
+pub(crate) use compact::{CompactContainer, CompactSandbox};
 pub(crate) use create::image_status_error;
 pub(crate) use metrics::metric_descriptors;
 pub use network::NetworkConfig;
@@ -38,15 +41,12 @@ use std::{
     },
 };
 
-use compact::{CompactContainer, CompactSandbox};
 use component_base::{SharedClock, SharedEntropy, rate::RateWindow};
 use cri::v1;
-use futures::FutureExt;
 use network::{Datapath, HostPortListeners, IpAllocator, NetworkMode};
 use parking_lot::Mutex;
 use runtime_ipc::service_env;
 use runtime_oci::LinuxRuntime;
-use runtime_wasm::WasmRuntime;
 use table::Table;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -54,18 +54,14 @@ use tonic::Status;
 
 use crate::{
     events::Events,
-    opaque::Opaque,
     records::{ContainerRecord, ExitRecord, Records, RecoveredContainer, SandboxRecord},
     sealed_configs::SealedConfigs,
     state_dir::StateDirError,
+    supervisor::{WasmContainer, Workers},
     workload::{HandoffRejection, Workload},
 };
 
-/// The exit code of a process killed by SIGKILL.
-const EXIT_KILLED: i32 = 137;
-
 /// The configuration and dependencies of [`Pods`].
-#[derive(Debug)]
 pub struct PodsConfig {
     /// The runtime's root directory.
     pub root: PathBuf,
@@ -73,8 +69,8 @@ pub struct PodsConfig {
     pub pod_cidr: Option<String>,
     /// The image store.
     pub images: Arc<images::Store>,
-    /// The WebAssembly runtime.
-    pub wasm: WasmRuntime,
+    /// The processes that run WebAssembly containers.
+    pub workers: Arc<Workers>,
     /// The Linux container runtime.
     pub linux: LinuxRuntime,
     /// See [`crate::Config::cdi_dirs`].
@@ -95,7 +91,7 @@ pub struct PodsConfig {
 pub struct Pods {
     root: PathBuf,
     pub(crate) images: Arc<images::Store>,
-    wasm: Opaque<WasmRuntime>,
+    pub(crate) workers: Arc<Workers>,
     linux: LinuxRuntime,
     cdi_dirs: Vec<PathBuf>,
     datapath: Datapath,
@@ -122,7 +118,7 @@ pub struct Pods {
 }
 
 struct Sandbox {
-    record: CompactSandbox,
+    record: Arc<CompactSandbox>,
     stopped: AtomicBool,
     /// Whether the Pod has yet to run a container, and is therefore subject to admission.
     is_new: AtomicBool,
@@ -134,10 +130,10 @@ struct Sandbox {
 }
 
 struct Container {
-    record: CompactContainer,
+    record: Arc<CompactContainer>,
     sandbox: Arc<Sandbox>,
     state: Mutex<Lifecycle>,
-    /// Held while the container is starting, which can be slow.
+    /// Held while the container is started, resumed or resized, which can be slow.
     starting: tokio::sync::Mutex<()>,
     resources: Mutex<Option<v1::LinuxContainerResources>>,
     /// CPU usage samples. For an adopted container, sampling starts at the first reading.
@@ -159,6 +155,14 @@ enum Lifecycle {
 }
 
 impl Lifecycle {
+    /// Returns the handle of a Wasm container that has not exited.
+    fn wasm(&self) -> Option<&Arc<WasmContainer>> {
+        match self {
+            Self::Created(workload) | Self::Running { workload, .. } => workload.wasm(),
+            Self::Exited { .. } => None,
+        }
+    }
+
     /// Returns containerd's message for a call that is invalid in this state.
     fn state_error(&self) -> String {
         let state = match self {
@@ -172,7 +176,7 @@ impl Lifecycle {
 
 impl Sandbox {
     fn new(record: &SandboxRecord, stopped: bool) -> Arc<Self> {
-        let record = CompactSandbox::new(record);
+        let record = Arc::new(CompactSandbox::new(record));
         Arc::new(Self {
             is_new: AtomicBool::new(record.metadata.attempt == 0),
             record,
@@ -199,19 +203,16 @@ impl Sandbox {
 impl Container {
     fn new(mut record: ContainerRecord, sandbox: Arc<Sandbox>, state: Lifecycle) -> Arc<Self> {
         let mut resources = record.resources.take();
-        if let (Some(resources), Lifecycle::Created(workload) | Lifecycle::Running { workload, .. }) =
-            (&mut resources, &state)
-            && matches!(**workload, Workload::Wasm(_))
-        {
+        if let (Some(resources), Some(_)) = (&mut resources, state.wasm()) {
             // A guest has no cgroup, and the map would cost every Pod memory.
             resources.unified = HashMap::new();
         }
 
         let resources = Mutex::new(resources);
         let cpu_samples = matches!(state, Lifecycle::Created(_)).then(|| RateWindow::new(record.created_at, 0));
-        let state = Mutex::new(state);
         let cpu_samples = Mutex::new(cpu_samples);
-        let record = CompactContainer::new(record);
+        let record = state.wasm().map_or_else(|| Arc::new(CompactContainer::new(record)), |wasm| wasm.record.clone());
+        let state = Mutex::new(state);
         Arc::new(Self { record, sandbox, state, starting: Default::default(), resources, cpu_samples })
     }
 
@@ -231,7 +232,7 @@ impl Pods {
             root,
             pod_cidr,
             images,
-            wasm,
+            workers,
             linux,
             cdi_dirs,
             network,
@@ -243,7 +244,7 @@ impl Pods {
         let (records, recovered) = Records::open(&root)?;
         let pods = Self {
             images,
-            wasm: Opaque::new(wasm),
+            workers,
             linux,
             cdi_dirs,
             datapath: Datapath::open(network, &root)?,
@@ -268,6 +269,7 @@ impl Pods {
 
         pods.linux.remove_orphans(recovered.iter().map(|recovered| recovered.sandbox.id.as_str()));
         let pods = Arc::new(pods);
+        pods.workers.set_observer(Arc::<Self>::downgrade(&pods));
         for recovered in recovered {
             let has_lost_ip = lost_ips.contains(&recovered.sandbox.id);
             pods.adopt(recovered, has_lost_ip);
@@ -287,23 +289,19 @@ impl Pods {
     ///
     /// # Errors
     /// Fails if no HTTP component is serving `address`.
-    pub fn serve_connection(
+    pub async fn serve_connection(
         &self,
         address: SocketAddr,
         connection: std::net::TcpStream,
     ) -> Result<(), HandoffRejection> {
         let container = self.table.lock().serving.get(&address).filter(|_| !self.shutdown.is_cancelled()).cloned();
-        let workload = container.and_then(|container| match &*container.state.lock() {
-            Lifecycle::Running { workload, .. } => Some(workload.clone()),
-            Lifecycle::Created(_) | Lifecycle::Exited { .. } => None,
-        });
-        workload.ok_or(HandoffRejection::NoComponent(address))?.serve_connection(connection)
+        let wasm = container.and_then(|container| container.state.lock().wasm().cloned());
+        Ok(wasm.ok_or(HandoffRejection::NoComponent(address))?.serve_connection(connection).await?)
     }
 
-    /// Resolves unless the container table or the guests' threads are stuck.
-    pub async fn ping(&self) {
+    /// Returns unless the container table is stuck. Each worker has a watchdog of its own.
+    pub fn ping(&self) {
         drop(self.table.lock());
-        self.wasm.ping().boxed().await;
     }
 
     pub(crate) fn now(&self) -> i64 {

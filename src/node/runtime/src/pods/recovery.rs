@@ -2,14 +2,11 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::{Container, EXIT_KILLED, Lifecycle, Pods, Sandbox};
+use super::{Container, Lifecycle, Pods, Sandbox};
 use crate::{
     records::{ContainerRecord, ExitRecord, RecoveredContainer, RecoveredSandbox},
     workload::Workload,
 };
-
-/// The Kubernetes reason for a container whose exit was not observed.
-const REASON_UNKNOWN: &str = "ContainerStatusUnknown";
 
 impl Pods {
     pub(super) fn adopt(self: &Arc<Self>, recovered: RecoveredSandbox, has_lost_ip: bool) {
@@ -63,7 +60,9 @@ impl Pods {
     }
 
     fn is_linux(&self, sandbox: &Sandbox, recovered: &RecoveredContainer) -> bool {
+        // A worker can create any file in the directory of a Wasm container.
         self.records.container_dir(sandbox.id(), &recovered.record.id).join("config.json").exists()
+            && self.images.status(&recovered.record.image_id).is_none_or(|image| image.linux.is_some())
     }
 
     fn adopt_container(self: &Arc<Self>, sandbox: &Arc<Sandbox>, recovered: RecoveredContainer) {
@@ -99,18 +98,10 @@ impl Pods {
 
     /// Records that a container exited while no runtime observed it.
     pub(super) fn mark_lost(&self, recovered: &RecoveredContainer, exit: Option<ExitRecord>) -> Lifecycle {
-        let exit = exit.unwrap_or_else(|| self.unknown_exit());
+        let message = "the container runtime exited while the container was running";
+        let exit = exit.unwrap_or_else(|| ExitRecord::unknown(message.to_owned(), self.now()));
         self.records.mark_exited(&recovered.record.id, &exit);
         Lifecycle::Exited { started_at: recovered.started_at, exit }
-    }
-
-    fn unknown_exit(&self) -> ExitRecord {
-        ExitRecord {
-            code: EXIT_KILLED,
-            reason: REASON_UNKNOWN.to_owned(),
-            message: "the container runtime exited while the container was running".to_owned(),
-            at: self.now(),
-        }
     }
 
     /// Returns the sandbox's Linux Pod handle, creating it on first use.

@@ -16,6 +16,7 @@ use super::network::{CniNetworkError, CniNetworks};
 use crate::{
     records::{Records, RecoveredSandbox},
     state_dir::{POD_CIDR_FILE, StateDirError, lock_root},
+    supervisor,
 };
 
 /// How long a container may take to exit after its stop signal.
@@ -58,6 +59,7 @@ pub fn stored_blocks(root: &Path) -> Vec<IpNet> {
 /// Fails if a runtime is running, or if a resource cannot be released. It can be repeated.
 pub async fn teardown(root: &Path, plugins: Plugins, clock: SharedClock) -> Result<(), TeardownError> {
     let _lock = lock_root(root)?;
+    supervisor::kill_orphans(root);
     // No shim is started.
     let config = runtime_oci::Config { root: root.to_owned(), shim: PathBuf::new(), arguments: Vec::new(), clock };
     let linux = LinuxRuntime::new(config);

@@ -75,13 +75,16 @@ impl Pods {
 
     /// Returns the verbose `info` of the CRI `Status` call.
     pub fn info(&self) -> Vec<(String, String)> {
+        let workers = self.workers.describe();
+        let guests_max = self.workers.shared_load().engine.map(|usage| usage.slots);
         let table = self.table.lock();
         let addresses = self.ips.in_use();
         let info = serde_json::json!({
             "sandboxes": table.pods.len(),
             "containers": table.containers.len(),
             "addressesInUse": addresses,
-            "guestsMax": self.wasm.usage().map(|usage| usage.slots),
+            "guestsMax": guests_max,
+            "workers": workers,
         });
         vec![("runtime".to_owned(), info.to_string())]
     }
@@ -170,7 +173,7 @@ fn phase(container: &Container) -> Phase {
     match &*container.state.lock() {
         Lifecycle::Created(_) => (ContainerState::ContainerCreated, 0, None, None),
         Lifecycle::Running { started_at, workload } => {
-            let health = workload.health().map(|health| Box::new(health.borrow().clone()));
+            let health = workload.wasm().and_then(|wasm| wasm.health());
             (ContainerState::ContainerRunning, *started_at, None, health)
         }
         Lifecycle::Exited { started_at, exit } => {

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, fs, path::Path};
 
-use fs_utils::ignore_not_found;
+use fs_utils::{ignore_not_found, untrusted::remove_tree};
 
 use super::{JOURNAL, RecoveredSandbox, format_1};
 use crate::state_dir::{StateDirError, io_error};
@@ -60,7 +60,7 @@ pub(super) fn remove(path: &Path) -> Result<(), StateDirError> {
     let removed = match fs::symlink_metadata(path) {
         Ok(data) if data.is_dir() => {
             mount_utils::mounts::unmount_under(path).map_err(io_error("unmount everything below", path))?;
-            fs::remove_dir_all(path)
+            remove_tree(path)
         }
         Ok(_) => fs::remove_file(path),
         Err(error) => Err(error),

@@ -18,6 +18,7 @@ mod tests;
 mod types;
 
 use std::{
+    collections::{HashMap, HashSet},
     fs,
     path::{Path, PathBuf},
 };
@@ -25,13 +26,15 @@ use std::{
 use parking_lot::Mutex;
 use prost::Message;
 
-pub use self::types::{ContainerRecord, ExitRecord, SandboxRecord, uses_host_network};
+pub use self::types::{ContainerRecord, EXIT_KILLED, ExitRecord, SandboxRecord, uses_host_network};
 use self::{
     entry::{Entry, Kind, LiveContainer, LiveSandbox},
     journal::Journal,
 };
 use crate::state_dir::{StateDirError, io_error};
 
+/// The directory of the records, in the runtime's root directory.
+pub const SANDBOXES_DIR: &str = "sandboxes";
 const JOURNAL: &str = "journal";
 
 /// A sandbox read back from disk.
@@ -72,7 +75,7 @@ impl Records {
     /// # Errors
     /// Fails if the directory cannot be read or cleaned up.
     pub fn open(root: &Path) -> Result<(Self, Vec<RecoveredSandbox>), StateDirError> {
-        let dir = root.join("sandboxes");
+        let dir = root.join(SANDBOXES_DIR);
         fs::create_dir_all(&dir).map_err(io_error("create", &dir))?;
 
         let path = dir.join(JOURNAL);
@@ -120,6 +123,17 @@ impl Records {
     /// Records a new container.
     pub fn create_container(&self, sandbox: &str, record: &ContainerRecord) -> RecordResult {
         self.append(Entry { kind: Kind::Container, id: &record.id, sandbox, body: &record.encode_to_vec() })
+    }
+
+    /// Reads the [`ContainerRecord::sealed_config`] of the containers `ids` back, by ID. This blocks.
+    pub fn sealed_configs(&self, ids: &HashSet<String>) -> Result<HashMap<String, Vec<u8>>, StateDirError> {
+        // Compaction replaces the file atomically, and readers skip a torn tail.
+        let path = self.dir.join(JOURNAL);
+        let bytes = fs::read(&path).map_err(io_error("read", &path))?;
+
+        let created = entry::entries(&bytes).filter(|entry| entry.kind == Kind::Container && ids.contains(entry.id));
+        let records = created.filter_map(|entry| ContainerRecord::decode(entry.body).ok());
+        Ok(records.map(|record| (record.id, record.sealed_config)).collect())
     }
 
     /// Records that a container is about to start.

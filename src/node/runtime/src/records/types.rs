@@ -13,6 +13,9 @@ use cri::v1;
 use prost::Message;
 use serde::Deserialize;
 
+/// The exit code of a process killed by SIGKILL.
+pub const EXIT_KILLED: i32 = 137;
+
 /// The immutable state of a sandbox.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct SandboxRecord {
@@ -113,6 +116,13 @@ pub struct ExitRecord {
     /// The exit time in Unix nanoseconds.
     #[prost(int64, tag = "4")]
     pub at: i64,
+}
+
+impl ExitRecord {
+    /// Returns the status of a container whose exit was not observed, with the Kubernetes reason for that.
+    pub fn unknown(message: String, at: i64) -> Self {
+        Self { code: EXIT_KILLED, reason: "ContainerStatusUnknown".to_owned(), message, at }
+    }
 }
 
 /// The protobuf form of a [`SandboxRecord`].

@@ -42,12 +42,8 @@ async fn idle_components_are_unloaded_until_their_next_request() {
     let node = Node::start().await;
     node.image("hello-http").await;
     let wasm = std::fs::read(guest_file("hello-http")).expect("the guest");
-    let mut engines = std::fs::read_dir(node.path("runtime/images/compiled")).expect("the code cache");
-    let compiled = engines.next().expect("a directory").expect("an entry").path();
-    let open_files = || {
-        let files = std::fs::read_dir("/proc/self/fd").expect("the open files").flatten();
-        files.filter(|file| file.path().read_link().is_ok_and(|target| target.starts_with(&compiled))).count()
-    };
+    let is_code = |file: &&PathBuf| file.to_string_lossy().contains("/runtime/images/compiled/");
+    let open_files = || node.open_files_of_workers().iter().filter(is_code).count();
 
     let mut ips = Vec::new();
     for number in 0..40 {

@@ -54,13 +54,10 @@ async fn output(node: &Node, id: &str, count: usize) -> Vec<String> {
     .await
 }
 
-/// Waits until the runtime, which is in this process, has the terminal open or has closed it.
-async fn wait_until_open(pty: &Pty, is_open: bool) {
+/// Waits until a worker has the terminal open, or all have closed it.
+async fn wait_until_open(node: &Node, pty: &Pty, is_open: bool) {
     until("the descriptors", || async {
-        let entries = fs::read_dir("/proc/self/fd").expect("procfs").flatten();
-        let count = entries.filter(|entry| fs::read_link(entry.path()).is_ok_and(|path| path == pty.path())).count();
-        // `pty` has one.
-        ((count > 1) == is_open).then_some(())
+        (node.open_files_of_workers().iter().any(|file| *file == pty.path()) == is_open).then_some(())
     })
     .await;
 }
@@ -132,11 +129,11 @@ async fn stopping_a_container_cancels_its_read_or_write() {
             // More than the terminal buffers, so the write has waited and continued.
             (0..20_000).for_each(|number| assert_eq!(pty.read_line(), number.to_string(), "{guest}"));
         }
-        wait_until_open(&pty, true).await;
+        wait_until_open(&node, &pty, true).await;
 
         tokio::time::timeout(DEADLINE, node.stop(&id, 600)).await.expect("the guest stops at once");
 
-        wait_until_open(&pty, false).await;
+        wait_until_open(&node, &pty, false).await;
     }
 }
 
@@ -151,7 +148,7 @@ async fn request_timeout_cancels_a_read() {
     let response = get(SocketAddr::new(ip.parse().expect("an IP"), 8080), "/line/dev/ttyUSB0").await;
 
     assert_eq!(response.map(|(status, _)| status), Some(504));
-    wait_until_open(&pty, false).await;
+    wait_until_open(&node, &pty, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -222,6 +222,22 @@ fn http_pods_share_a_listener_but_keep_their_own_ports() {
 }
 
 #[test]
+fn connections_queue_while_the_shared_worker_is_replaced() {
+    test_support::require_root!();
+    in_namespace(async || {
+        let network = kernel(BLOCKS);
+        let with_key = workers::with_resume_key();
+        let node = Node::start_with(move |config| with_key(network(config))).await;
+        let (sandbox, ip) = node.sandbox("web").await;
+        node.run(&sandbox, container("web", &node.image("probe-http").await, &[])).await;
+
+        node.replace_worker("shared", rustix::process::Signal::KILL).await;
+
+        assert_eq!(get(SocketAddr::new(ip, 8080), "/").await, probe_response());
+    });
+}
+
+#[test]
 fn wasm_and_linux_pods_reach_each_other_and_survive_a_restart() {
     test_support::require_root!();
     in_namespace(async || {

@@ -6,12 +6,13 @@ use super::{archives::import_root, *};
 
 const ZYGOTE_ARG: &str = "run-shim-zygote";
 
-/// The test binary doubles as the zygote. This runs before `main`, because the test harness is multi-threaded.
+/// The test binary doubles as the zygote and as a worker. This runs before `main`, because the test harness is multi-threaded.
 #[used]
 #[unsafe(link_section = ".init_array")]
 static MAYBE_RUN_ZYGOTE: extern "C" fn() = maybe_run_zygote;
 
 extern "C" fn maybe_run_zygote() {
+    workers::run_if_requested();
     if std::env::args_os().nth(1).is_some_and(|arg| arg == ZYGOTE_ARG) {
         let outcome = crate::run_shim_zygote(Arc::new(SystemClock));
         assert!(outcome.is_ok(), "{outcome:?}");

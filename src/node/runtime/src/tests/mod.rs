@@ -29,6 +29,7 @@ mod restart;
 mod spin;
 mod users;
 mod wasi_p3;
+mod workers;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -319,6 +320,7 @@ fn default_config(root: &Path, cidr: &str) -> Config {
         registries: Registries::default(),
         compiler: Compiler { backend: &wasm_compiler::Cranelift, child: None },
         shim_command: linux::shim_command(),
+        worker_command: workers::command(workers::WORKER_ARG),
         cdi_dirs: vec![root.with_file_name("cdi")],
         network: NetworkConfig::Userspace,
         end_containers: false,

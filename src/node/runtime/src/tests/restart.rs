@@ -100,25 +100,7 @@ async fn pod_cidr_from_kubelet_is_persisted() {
 async fn second_runtime_on_same_root_is_rejected() {
     let node = Node::start().await;
     let root = node.path("runtime");
-    let config = Config {
-        socket: node.path("other.sock"),
-        handoff_socket: None,
-        root,
-        pod_cidr: None,
-        network: NetworkConfig::Userspace,
-        registries: Registries::default(),
-        compiler: Compiler { backend: &wasm_compiler::Cranelift, child: None },
-        shim_command: linux::shim_command(),
-        end_containers: false,
-        resume_key: Default::default(),
-        cdi_dirs: Vec::new(),
-        registry_idle_timeout: None,
-        signature_keys: None,
-        pool: PoolSize::with_slots(10),
-        disk_budget: Default::default(),
-        clock: Arc::new(SystemClock),
-        entropy: Arc::new(OsEntropy),
-    };
+    let config = Config { socket: node.path("other.sock"), handoff_socket: None, ..default_config(&root, &node.cidr) };
     let error = Runtime::open(config).err().expect("it is in use").to_string();
     assert!(error.contains(&std::process::id().to_string()), "{error}");
 }

@@ -62,6 +62,10 @@ impl Host for CapabilityHost {
         self.filesystem.open_dir(path)
     }
 
+    fn create_container_dir(&self) -> io::Result<()> {
+        self.filesystem.supervisor().create_dir()
+    }
+
     fn disk_quota(&self) -> &Arc<DiskQuota> {
         self.filesystem.quota()
     }

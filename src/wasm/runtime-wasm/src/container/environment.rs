@@ -72,9 +72,7 @@ impl ContainerResources {
         spec: &ContainerSpec,
         filesystem: Arc<Filesystem>,
     ) -> Result<Self, RuntimeError> {
-        let log = CriLog::on_demand(spec.log_path.as_deref(), spec.log_limits, runtime.config.clock.clone())
-            .map_err(|source| RuntimeError::Log { path: spec.log_path.clone().unwrap_or_default(), source })?;
-        let log = Arc::new(log.with_link(spec.log_link.clone()));
+        let log = Arc::new(CriLog::on_demand(spec.log.clone(), spec.log_limits, runtime.config.clock.clone()));
 
         let memory = MemoryBudget::new(runtime.node_memory.clone(), spec.limits);
         let pod = runtime.pods.get_or_create(&spec.pod.namespace, &spec.pod.name);
@@ -91,7 +89,7 @@ impl ContainerResources {
             filesystem,
             budget: memory.clone(),
             descriptors: PodDescriptors::new(runtime.descriptors.clone(), pod.clone()),
-            mesh_socket: runtime.mesh_socket.clone(),
+            mesh: runtime.mesh.clone(),
             entropy: runtime.config.entropy.clone(),
             local_calls: spec.http.local_calls.then(|| runtime.local_calls.clone()),
         });
@@ -213,7 +211,8 @@ impl Environment {
         check_host_access(spec, program)?;
         let filesystem = Arc::new(Filesystem::new(FilesystemSpec {
             dir: &spec.dir,
-            quota: &runtime.config.disks.quota(spec.size_limits.clone()),
+            supervisor: &spec.supervisor,
+            quota: &runtime.config.disks.quota_with(spec.size_limits.clone(), spec.disk_inspector.clone()),
             image_files: spec.image_files.as_deref(),
             read_only_root: spec.read_only_root,
             mounts: &spec.mounts,
@@ -285,6 +284,7 @@ impl Environment {
             spec.mounts.iter().filter(|mount| mount.container != RUNTIME_CONFIG_PATH).cloned().collect();
         let filesystem = Arc::new(Filesystem::new(FilesystemSpec {
             dir,
+            supervisor: &spec.supervisor,
             quota: self.filesystem.quota(),
             image_files: files,
             read_only_root: true,
@@ -351,7 +351,8 @@ pub(crate) fn with_context<T>(
         service_env: &spec.service_env,
         volumes: &spec.mounts.iter().map(volume).collect::<Vec<_>>(),
         scratch_dir: &spec.dir.join("capabilities"),
-        socket_dir: &container.runtime.config.socket_dir,
+        agent: &container.runtime.config.agent,
+        runtime_dir: &container.runtime.config.runtime_dir,
         spin,
     })
 }

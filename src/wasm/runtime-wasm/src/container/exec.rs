@@ -1,13 +1,13 @@
 //! Exec in a Wasm container. `wasm_shell` runs the command, and this module is its view of the container.
 
-use std::{io, path::Path, rc::Rc, sync::Arc, time::Duration};
+use std::{io, path::Path, rc::Rc, sync::Arc};
 
 use cri_streaming::Streams;
 use disk_quota::DiskQuota;
 use futures::{FutureExt, future::LocalBoxFuture};
 use images::Program;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex},
+    io::AsyncWriteExt,
     sync::{Semaphore, oneshot},
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -29,9 +29,6 @@ use crate::{
 const SESSIONS_MAX: usize = 32;
 /// Enough for the shell's deepest nesting in an unoptimized build. Only the used part is resident.
 const STACK_BYTES: usize = 4 << 20;
-/// Maximum bytes that [`Container::exec_sync`] keeps of each stream.
-const CAPTURED_BYTES_MAX: u64 = 1 << 20;
-const CAPTURE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The reason why a command has no exit code.
 #[derive(Debug, thiserror::Error)]
@@ -45,20 +42,6 @@ pub enum ExecError {
     /// The host refused a new thread.
     #[error("failed to start a thread: {0}")]
     Thread(io::Error),
-    /// The command was killed at its timeout.
-    #[error("command timed out after {0:?}")]
-    Timeout(Duration),
-}
-
-/// The result of [`Container::exec_sync`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ExecOutput {
-    /// The beginning of standard output.
-    pub stdout: Vec<u8>,
-    /// The beginning of standard error.
-    pub stderr: Vec<u8>,
-    /// The exit code.
-    pub code: i32,
 }
 
 /// The part of a container that only exec uses.
@@ -118,36 +101,6 @@ impl Container {
 
         Ok(receiver.await.ok().flatten().unwrap_or(Ok(exit::KILLED))?)
     }
-
-    /// Runs a command without input and captures its output, for a probe or hook.
-    ///
-    /// # Errors
-    /// Fails if the command cannot be started or exceeds `timeout`.
-    pub async fn exec_sync(
-        self: &Arc<Self>,
-        args: Vec<String>,
-        timeout: Option<Duration>,
-    ) -> Result<ExecOutput, ExecError> {
-        let (stdout_reader, stdout) = duplex(CAPTURE_BUFFER_BYTES);
-        let (stderr_reader, stderr) = duplex(CAPTURE_BUFFER_BYTES);
-        let streams =
-            Streams { stdin: None, stdout: Some(Box::new(stdout)), stderr: Some(Box::new(stderr)), sizes: None };
-        let run =
-            async { tokio::join!(self.exec(args, false, streams), capture(stdout_reader), capture(stderr_reader)) };
-
-        let timeout = timeout.unwrap_or(Duration::MAX);
-        let (code, stdout, stderr) =
-            tokio::time::timeout(timeout, run).await.map_err(|_| ExecError::Timeout(timeout))?;
-        Ok(ExecOutput { stdout, stderr, code: code? })
-    }
-}
-
-async fn capture(mut stream: DuplexStream) -> Vec<u8> {
-    let mut captured = Vec::new();
-    // Reading an in-memory pipe cannot fail.
-    let _ = (&mut stream).take(CAPTURED_BYTES_MAX).read_to_end(&mut captured).await;
-    let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
-    captured
 }
 
 struct ExecHost(Arc<Container>);

@@ -22,6 +22,7 @@ use cri::{health::Health, start_events::StartEvent};
 use cri_streaming::Streams;
 use futures::FutureExt;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use wasm_capabilities::SchemaFiles;
@@ -45,7 +46,7 @@ use crate::{
 };
 
 /// The resource usage of a container.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stats {
     /// Cumulative CPU time in nanoseconds.
     pub cpu_ns: u64,
@@ -158,7 +159,9 @@ impl Container {
             if let Some(termination_log) = termination_log {
                 termination_log.publish(&environment.filesystem);
             }
-            exit.send_replace(Some(Exit { status, at: resources.runtime.config.clock.now() }));
+            let exited = Exit { status, at: resources.runtime.config.clock.now() };
+            environment.filesystem.supervisor().exited(&exited);
+            exit.send_replace(Some(exited));
         })
     }
 

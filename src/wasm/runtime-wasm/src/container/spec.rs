@@ -9,12 +9,13 @@ use std::{
     time::Duration,
 };
 
-use disk_quota::SizeLimit;
+use disk_quota::{Inspector, SizeLimit};
 use images::{Modules, Program, SpinImage};
 use runtime_ipc::deferred_files::DeferredFiles;
 use runtime_ipc::service_env::ServiceEnv;
 
 use crate::{
+    Supervisor,
     filesystem::{Mount, devices::Device},
     network::{DnsConfig, NetworkNamespace},
 };
@@ -36,7 +37,7 @@ pub struct ContainerSpec {
     pub image_files: Option<PathBuf>,
     /// The image's layer of static assets, if it has one.
     pub assets: Option<PathBuf>,
-    /// A directory that is private to the container. It is created on demand.
+    /// A directory that is private to the container. [`Supervisor::create_dir`] must precede any access.
     pub dir: PathBuf,
     /// The arguments, including `argv[0]`.
     pub args: Vec<String>,
@@ -58,14 +59,16 @@ pub struct ContainerSpec {
     pub limits: Limits,
     /// The limits on the container's directories and volumes.
     pub size_limits: Vec<SizeLimit>,
+    /// Measures the directories of `size_limits`.
+    pub disk_inspector: Arc<dyn Inspector>,
     /// The server's settings apply if the entrypoint handles HTTP.
     pub http: HttpOptions,
-    /// The CRI log file. Without one, output is discarded.
-    pub log_path: Option<PathBuf>,
-    /// Set if the log is created by its first line and rotated by the runtime.
+    /// The CRI log. Without one, output is discarded.
+    pub log: Option<Arc<dyn cri::log::Storage>>,
+    /// Set if the log is rotated as it is written.
     pub log_limits: Option<cri::log::rotation::Limits>,
-    /// The symlink that the log's first line creates.
-    pub log_link: Option<cri::log::Link>,
+    /// Performs the container's privileged operations.
+    pub supervisor: Arc<dyn Supervisor>,
     /// The mounts whose host paths do not exist yet.
     pub deferred: Arc<DeferredFiles>,
     /// Whether attached clients can write to the guest's stdin.

@@ -36,6 +36,7 @@ use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
 
 use self::devices::Device;
 pub(crate) use self::{deferred::check_host_access, file_permits::FilePermits, termination_log::TerminationLog};
+use crate::Supervisor;
 
 /// The kubelet mounts this file into every container.
 pub(crate) const HOSTS: &str = "/etc/hosts";
@@ -101,6 +102,7 @@ pub enum MountError {
 pub(crate) struct FilesystemSpec<'a> {
     /// The container's private directory, created on demand.
     pub dir: &'a Path,
+    pub supervisor: &'a Arc<dyn Supervisor>,
     pub quota: &'a Arc<DiskQuota>,
     pub image_files: Option<&'a Path>,
     pub read_only_root: bool,
@@ -116,6 +118,7 @@ pub(crate) struct FilesystemSpec<'a> {
 /// A container's file system. It holds paths only, and no file descriptor.
 #[derive(Debug)]
 pub(crate) struct Filesystem {
+    supervisor: Arc<dyn Supervisor>,
     quota: Arc<DiskQuota>,
     image_files: Option<PathBuf>,
     /// Sorted by name, so `/` is first and parents precede their children.
@@ -148,6 +151,7 @@ impl Filesystem {
             private: true,
         };
         let mut filesystem = Self {
+            supervisor: spec.supervisor.clone(),
             quota: spec.quota.clone(),
             image_files: spec.image_files.map(Path::to_owned),
             preopens: vec![private("root", "/", spec.read_only_root)],
@@ -197,6 +201,7 @@ impl Filesystem {
         }
 
         Ok(Self {
+            supervisor: self.supervisor.clone(),
             quota: self.quota.clone(),
             image_files: None,
             preopens: self.preopens.clone(),
@@ -313,6 +318,10 @@ impl Filesystem {
     /// The container's disk quota, which all of its programs and capabilities share.
     pub fn quota(&self) -> &Arc<DiskQuota> {
         &self.quota
+    }
+
+    pub fn supervisor(&self) -> &Arc<dyn Supervisor> {
+        &self.supervisor
     }
 
     /// The absolute working directory of the container.

@@ -30,6 +30,9 @@ const COPY_BYTES_MAX: u64 = 2 << 20;
 /// Leaves the files of a container that an earlier runtime has run.
 pub(super) fn populate_once(filesystem: &Filesystem) -> Result<(), MountError> {
     let private = filesystem.preopens.iter().find(|preopen| preopen.private);
+    if let Some(preopen) = private {
+        filesystem.supervisor.create_dir().map_err(prepare_error("create", &preopen.mount.host))?;
+    }
     let Some(marker) = private.map(|preopen| preopen.mount.host.with_file_name(POPULATED)) else {
         return populate(filesystem);
     };

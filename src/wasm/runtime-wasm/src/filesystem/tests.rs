@@ -5,6 +5,7 @@ use runtime_ipc::deferred_files::DeferredVolumes;
 use tempfile::TempDir;
 
 use super::*;
+use crate::supervisor::Unconfined;
 
 struct Host(TempDir);
 
@@ -41,6 +42,7 @@ impl Host {
         let working_dir = "/app";
         Filesystem::new(FilesystemSpec {
             dir: &dir,
+            supervisor: &Unconfined::shared(),
             quota: &unlimited(),
             image_files,
             read_only_root,
@@ -214,6 +216,7 @@ fn host_reads_of_deferred_files_create_nothing_and_need_no_kubelet() {
     let mounts = &mounts;
     let spec = FilesystemSpec {
         dir,
+        supervisor: &Unconfined::shared(),
         quota: &unlimited(),
         image_files: None,
         read_only_root: false,

@@ -101,7 +101,7 @@ impl Connection {
     async fn handle(self: Arc<Self>, request: http::Request<Incoming>) -> Result<Response, Infallible> {
         let runtime = &self.server.invoker.container.runtime;
         let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
-        if self.forwarded.is_https(request.headers(), &runtime.config.socket_dir) {
+        if self.forwarded.is_https(request.headers(), &runtime.config.runtime_dir) {
             request.extensions_mut().insert(Scheme::HTTPS);
         }
 

@@ -30,6 +30,12 @@ impl Container {
         self.http_server().map(|server| server.address)
     }
 
+    /// Returns the addresses that the HTTP server binds, one for each of the Pod's IP families.
+    pub fn listen_addresses(&self) -> Vec<SocketAddr> {
+        let network = &self.resources().network;
+        self.http_address().into_iter().flat_map(|address| network.listen_addresses(address.port())).collect()
+    }
+
     /// Serves a connection that the service proxy accepted.
     ///
     /// # Errors

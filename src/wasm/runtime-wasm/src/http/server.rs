@@ -101,8 +101,9 @@ impl Trigger for HttpServer {
         let resources = container.resources();
         let executor = &resources.runtime.executors.shared.http;
         let _executor = executor.enter();
-        let listeners =
-            Listeners::open(&resources.network, self.address.port(), &self).map_err(RuntimeError::Listen)?;
+        let supervisor = container.environment.filesystem.supervisor();
+        let listeners = Listeners::open(&resources.network, self.address.port(), &self, supervisor)
+            .map_err(RuntimeError::Listen)?;
 
         Ok(Task { executor: executor.clone(), run: self.serve(listeners).boxed() })
     }

@@ -8,23 +8,22 @@ use std::{
 use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
-use super::{AddressPolicy, NetworkNamespace};
+use super::AddressPolicy;
 
-/// Connects from a network namespace under an address policy.
+/// Connects under an address policy.
 #[derive(Debug, Clone)]
 pub(super) struct Dialer {
     pub policy: AddressPolicy,
-    pub namespace: NetworkNamespace,
 }
 
 impl Dialer {
-    /// Connects as a process on the node would.
-    pub const NODE: Self = Self { policy: AddressPolicy::Unconfined, namespace: NetworkNamespace::Node };
+    /// Connects as any process in the network namespace would.
+    pub const UNCONFINED: Self = Self { policy: AddressPolicy::Unconfined };
 
     pub async fn connect_tcp(&self, requested: SocketAddr) -> io::Result<TcpStream> {
         let destination = self.policy.destination(requested)?;
 
-        let socket = self.tcp_socket(destination.ip())?;
+        let socket = tcp_socket(destination.ip())?;
         if let Some(source) = self.policy.source_address(destination) {
             // Lets connections to different destinations share a source port.
             setsockopt(&socket, IpBindAddressNoPort, &true)?;
@@ -46,14 +45,14 @@ impl Dialer {
             if destination.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
         let source = self.policy.source_address(destination).unwrap_or(SocketAddr::new(wildcard, 0));
 
-        let socket = self.namespace.enter(|| std::net::UdpSocket::bind(source))??;
+        let socket = std::net::UdpSocket::bind(source)?;
         socket.set_nonblocking(true)?;
         socket.connect(destination)?;
         UdpSocket::from_std(socket)
     }
+}
 
-    /// Creates an unbound socket in the family of `ip`.
-    pub fn tcp_socket(&self, ip: IpAddr) -> io::Result<TcpSocket> {
-        self.namespace.enter(|| if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() })?
-    }
+/// Creates an unbound socket in the family of `ip`.
+pub(super) fn tcp_socket(ip: IpAddr) -> io::Result<TcpSocket> {
+    if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }

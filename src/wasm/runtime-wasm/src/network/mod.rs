@@ -19,14 +19,13 @@ mod wasi_tls;
 
 use std::{
     fmt, io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::Path,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
 use component_base::SharedEntropy;
-use runtime_ipc::mesh::UdpRoutes;
+use runtime_ipc::mesh::{self, UdpRoutes};
 use tokio::net::{TcpSocket, TcpStream};
 
 use self::{
@@ -38,7 +37,7 @@ use self::{
     socket_limit::SocketLimit,
     sockets::UdpPeers,
 };
-pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
+pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace, tls::CA_BUNDLES};
 pub(crate) use self::{
     sockets::NetworkState,
     tls::{ClientCertificate, TlsClient, tls_locations},
@@ -61,8 +60,7 @@ pub(crate) struct NetworkSpec<'a> {
     pub tls: TlsClient,
     pub budget: Arc<MemoryBudget>,
     pub descriptors: PodDescriptors,
-    /// The agent's socket for [`runtime_ipc::mesh`].
-    pub mesh_socket: Arc<Path>,
+    pub mesh: Arc<mesh::Client>,
     pub entropy: SharedEntropy,
     /// `None` keeps all outgoing requests on TCP.
     pub local_calls: Option<Arc<LocalCalls>>,
@@ -71,8 +69,11 @@ pub(crate) struct NetworkSpec<'a> {
 /// The network of one container.
 pub(crate) struct PodNetwork {
     dialer: Dialer,
+    namespace: NetworkNamespace,
     is_dual_stack: bool,
-    mesh_socket: Arc<Path>,
+    mesh: Arc<mesh::Client>,
+    /// The Pod's Kubernetes namespace, on whose behalf `mesh` is used.
+    pod_namespace: Box<str>,
     udp_routes: UdpRoutes,
     resolver: Resolver,
     socket_limit: SocketLimit,
@@ -96,20 +97,27 @@ impl PodNetwork {
         let policy = match network_namespace {
             NetworkNamespace::Node if !ip.is_unspecified() => AddressPolicy::NodeNamespace(*ip),
             NetworkNamespace::Shared(_) => AddressPolicy::SharedNamespace { ipv4: *ip, ipv6: *ipv6 },
-            NetworkNamespace::Node | NetworkNamespace::Pod(_) => AddressPolicy::Unconfined,
+            NetworkNamespace::Node | NetworkNamespace::Pod => AddressPolicy::Unconfined,
         };
-        let dialer = Dialer { policy, namespace: network_namespace.clone() };
+        let dialer = Dialer { policy };
 
         // In the userspace datapath, DNS servers may be on the node's loopback.
         let is_userspace = matches!(network_namespace, NetworkNamespace::Node) || ip.is_loopback();
-        let dns_dialer = if is_userspace { Dialer::NODE } else { dialer.clone() };
+        let dns_dialer = if is_userspace { Dialer::UNCONFINED } else { dialer.clone() };
+        // A Pod's own namespace cannot reach those, so the node resolves its names, as it does without any server.
+        let is_isolated = is_userspace && matches!(network_namespace, NetworkNamespace::Pod);
+        let is_reachable = |server: &IpAddr| !is_isolated || !server.is_loopback() || cni::is_cluster_address(*server);
+        let mut dns = dns.clone();
+        dns.servers.retain(is_reachable);
 
         Arc::new(Self {
             dialer,
+            namespace: network_namespace.clone(),
             is_dual_stack: ipv6.is_some(),
-            mesh_socket: spec.mesh_socket,
+            mesh: spec.mesh,
+            pod_namespace: spec.pod.namespace.as_str().into(),
             udp_routes: UdpRoutes::default(),
-            resolver: Resolver::new(dns.clone(), dns_dialer, spec.filesystem, spec.entropy),
+            resolver: Resolver::new(dns, dns_dialer, spec.filesystem, spec.entropy),
             socket_limit: SocketLimit::new(spec.budget.clone(), spec.descriptors),
             udp_peers: UdpPeers::default(),
             budget: spec.budget,
@@ -127,7 +135,7 @@ impl PodNetwork {
 
     /// Binds a socket to one of [`Self::listen_addresses`].
     pub fn bind(&self, address: SocketAddr) -> io::Result<TcpSocket> {
-        let socket = self.dialer.tcp_socket(address.ip())?;
+        let socket = dialer::tcp_socket(address.ip())?;
         if address.is_ipv6() {
             rustix::net::sockopt::set_ipv6_v6only(&socket, true)?;
         }
@@ -137,18 +145,8 @@ impl PodNetwork {
         Ok(socket)
     }
 
-    /// Identifies the network namespace, also to another process. The node's has 0.
-    pub fn namespace_inode(&self) -> io::Result<u64> {
-        let namespace = match &self.dialer.namespace {
-            NetworkNamespace::Node => return Ok(0),
-            NetworkNamespace::Shared(shared) => &shared.namespace,
-            NetworkNamespace::Pod(namespace) => namespace,
-        };
-        Ok(rustix::fs::fstat(namespace)?.st_ino)
-    }
-
     pub fn shared_namespace(&self) -> Option<&Arc<SharedNamespace>> {
-        if let NetworkNamespace::Shared(namespace) = &self.dialer.namespace { Some(namespace) } else { None }
+        if let NetworkNamespace::Shared(namespace) = &self.namespace { Some(namespace) } else { None }
     }
 
     /// Connects as the guest would. The caller sets the timeout and bounds the number of its connections.
@@ -184,7 +182,7 @@ impl PodNetwork {
     async fn prepare_route(&self, requested: SocketAddr) {
         let address = SocketAddr::new(requested.ip().to_canonical(), requested.port());
         if self.may_need_route(address) {
-            runtime_ipc::mesh::prepare(&self.mesh_socket, address).await;
+            self.mesh.prepare(&self.pod_namespace, address).await;
         }
     }
 
@@ -192,12 +190,12 @@ impl PodNetwork {
     async fn prepare_udp_route(&self, actual: SocketAddr) {
         let address = SocketAddr::new(actual.ip().to_canonical(), cni::unshifted_port(actual.port()));
         if self.may_need_route(address) {
-            self.udp_routes.prepare(&self.mesh_socket, address).await;
+            self.udp_routes.prepare(&self.mesh, &self.pod_namespace, address).await;
         }
     }
 
     fn may_need_route(&self, address: SocketAddr) -> bool {
-        matches!(self.dialer.namespace, NetworkNamespace::Node) && cni::is_cluster_address(address.ip())
+        matches!(self.namespace, NetworkNamespace::Node) && cni::is_cluster_address(address.ip())
     }
 }
 

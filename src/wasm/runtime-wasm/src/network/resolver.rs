@@ -71,9 +71,14 @@ impl Resolver {
             return Ok(vec![Ipv4Addr::LOCALHOST.into()]);
         }
         if self.config.servers.is_empty() {
-            return lookup_on_node(relative).await;
+            return self.lookup_on_node(relative).await;
         }
         self.search(&name).await
+    }
+
+    async fn lookup_on_node(&self, name: &str) -> Result<Vec<IpAddr>, LookupError> {
+        let ips = self.filesystem.supervisor().lookup_on_node(name).await.unwrap_or_default();
+        if ips.is_empty() { Err(LookupError::NotFound) } else { Ok(ips) }
     }
 
     fn hosts(&self) -> &Hosts {
@@ -180,13 +185,6 @@ fn addresses(response: &Message) -> Vec<IpAddr> {
         _ => None,
     };
     response.answers.iter().filter_map(|record| address(&record.data)).collect()
-}
-
-async fn lookup_on_node(name: &str) -> Result<Vec<IpAddr>, LookupError> {
-    let addresses = tokio::net::lookup_host((name, 0)).await.map_err(|_| LookupError::NotFound)?;
-    let mut ips: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
-    ips.dedup();
-    if ips.is_empty() { Err(LookupError::NotFound) } else { Ok(ips) }
 }
 
 /// Parses `hosts(5)`. IPv4 addresses are sorted first, because every Pod has one.

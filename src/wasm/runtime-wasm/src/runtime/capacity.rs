@@ -1,5 +1,7 @@
 //! The use of the instance pool and of memory maps, for Pod admission.
 
+use serde::{Deserialize, Serialize};
+
 use super::RuntimeState;
 
 /// Threads, the allocator and the binary itself.
@@ -10,7 +12,7 @@ const MAPS_PER_INSTANCE: u64 = 4;
 const MAPS_PER_PROGRAM: u64 = 3;
 
 /// A snapshot of the engine's resources.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineUsage {
     /// The size of the instance pool.
     pub slots: u32,

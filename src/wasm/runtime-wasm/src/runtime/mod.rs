@@ -1,4 +1,4 @@
-//! The state that all Wasm containers of a node share.
+//! The state that all Wasm containers of a process share.
 
 pub(crate) mod capacity;
 mod engine;
@@ -6,7 +6,8 @@ pub(crate) mod pool_size;
 
 use std::{
     fmt,
-    path::{Path, PathBuf},
+    net::TcpListener,
+    path::PathBuf,
     sync::{Arc, OnceLock},
     time::Instant,
 };
@@ -15,7 +16,7 @@ use component_base::{SharedClock, SharedEntropy, tasks::supervised};
 use disk_quota::NodeDisks;
 use images::Program;
 use parking_lot::Mutex;
-use runtime_ipc::node_memory;
+use runtime_ipc::{mesh, node_memory, restricted::SharedConnector};
 use tokio::sync::Semaphore;
 use wasmtime::Engine;
 
@@ -25,7 +26,7 @@ use crate::{
     cpu::executors::NodeExecutors,
     error::RuntimeError,
     fairness::{DescriptorPool, FairPool, PodAccounts, Resource, Scheduler},
-    http::SiteCache,
+    http::{SiteCache, listener::SharedNamespace},
     linking::NewLinker,
     loader::Loader,
     memory::NodeMemory,
@@ -41,8 +42,10 @@ pub struct Config {
     pub entropy: SharedEntropy,
     /// The instance pool. Programs must have been compiled for the size of its slots.
     pub pool: PoolSize,
-    /// The directory of the agent's Unix sockets.
-    pub socket_dir: PathBuf,
+    /// The runtime's directory, of which only [`runtime_ipc::published`] and the MQTT sessions are accessed.
+    pub runtime_dir: PathBuf,
+    /// The source of connections to the agent.
+    pub agent: SharedConnector,
     /// Limits the guests' writes.
     pub disks: Arc<NodeDisks>,
     /// Measures the node's memory, which all guests of all processes share.
@@ -62,7 +65,7 @@ pub struct WasmRuntime {
 /// The part of a [`WasmRuntime`] that its containers use.
 pub(crate) struct RuntimeState {
     pub config: Config,
-    pub mesh_socket: Arc<Path>,
+    pub mesh: Arc<mesh::Client>,
     pub engine: Engine,
     pub loader: Loader,
     pub sites: SiteCache,
@@ -105,7 +108,7 @@ impl WasmRuntime {
         scheduler.ticker.start(&engine, move || ticked.tick(Instant::now())).map_err(RuntimeError::Thread)?;
 
         let state = Arc::new(RuntimeState {
-            mesh_socket: config.socket_dir.join(runtime_ipc::mesh::SOCKET).into(),
+            mesh: Arc::new(mesh::Client::new(config.agent.clone(), &config.runtime_dir)),
             local_calls: LocalCalls::new(config.entropy.clone()),
             config,
             engine,
@@ -134,6 +137,17 @@ impl WasmRuntime {
     /// Fails if one of these steps fails, the engine does not start, or a capability's configuration is invalid.
     pub fn create(&self, spec: ContainerSpec) -> Result<Container, RuntimeError> {
         Container::new(self.started()?, spec)
+    }
+
+    /// Passes the connections of a non-blocking `listener` to the containers of `namespace` whose ports are
+    /// [redirected](crate::Supervisor::redirects_port) to it.
+    ///
+    /// # Errors
+    /// Fails if the engine does not start, or the listener cannot be polled.
+    pub fn accept(&self, namespace: &Arc<SharedNamespace>, listener: TcpListener) -> Result<(), RuntimeError> {
+        let state = self.started()?;
+        let _executor = state.executors.shared.http.enter();
+        namespace.accept(listener).map_err(RuntimeError::Listen)
     }
 
     /// Returns whether another container has `program` linked, so that creating one with it is quick.

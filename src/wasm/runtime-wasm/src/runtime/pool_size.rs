@@ -7,6 +7,7 @@ use std::fs;
 
 use images::MEMORY_RESERVATION_MAX;
 use rustix::process::{Resource, getrlimit};
+use serde::{Deserialize, Serialize};
 
 /// Mappings of one instance and its stack.
 const MAPS_PER_SLOT: u32 = 6;
@@ -22,6 +23,9 @@ const RAM_PER_SLOT: u64 = 512 << 10;
 /// and requests occupy one. A lone Pod's share of this many holds 5,000 streams.
 pub(crate) const SLOTS_DEFAULT_MAX: u32 = 6_600;
 const SLOTS_DEFAULT_MIN: u32 = 10;
+/// A tenant gets the node's slots divided by this, but no fewer than [`TENANT_SLOTS_MIN`] if the node has them.
+const TENANT_DIVISOR: u32 = 6;
+const TENANT_SLOTS_MIN: u32 = 1024;
 /// By default, slots shrink only until this many fit.
 const SLOTS_SUFFICIENT: u32 = 400;
 /// Slots never shrink below this by themselves. Python and JavaScript guests need tens of megabytes.
@@ -77,7 +81,7 @@ pub fn max_map_count() -> u32 {
 }
 
 /// The dimensions of the instance pool.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolSize {
     /// The maximum number of live instances.
     pub slots: u32,
@@ -128,6 +132,12 @@ impl PoolSize {
         let resident_bytes = (1 << share.ilog2()).clamp(RESIDENT_BYTES_MIN, RESIDENT_BYTES_MAX);
         let pool = Self { slots, slot_bytes, resident_bytes };
         if slots <= fitting { Ok(pool) } else { Err(PoolSizeError { pool, address_space: host.address_space }) }
+    }
+
+    /// Returns the pool of a process that runs only one namespace or Pod. Unused slots cost start-up time and kernel memory.
+    #[must_use]
+    pub fn for_tenant(self) -> Self {
+        Self { slots: (self.slots / TENANT_DIVISOR).max(TENANT_SLOTS_MIN).min(self.slots), ..self }
     }
 
     /// Returns the number of running commands from which new Pods are rejected. It leaves slots to restarts, exec and requests.

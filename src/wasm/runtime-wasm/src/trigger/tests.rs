@@ -3,10 +3,11 @@
 use std::{fs, net::Ipv4Addr, num::NonZeroU32};
 
 use component_base::{OsEntropy, SystemClock};
-use disk_quota::NodeDisks;
+use cri::log::LocalStorage;
+use disk_quota::{LocalInspector, NodeDisks};
 use images::Program;
 use parking_lot::Mutex;
-use runtime_ipc::node_memory;
+use runtime_ipc::{node_memory, restricted::DirectConnector};
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 use wasmtime::{
@@ -21,6 +22,7 @@ use crate::{
     container::exit,
     linking::{InstanceState, Link, ModuleState},
     loader::HandlerCode,
+    supervisor::Unconfined,
 };
 
 const HANDLER: &str = "test:queue/handler@0.1.0";
@@ -145,7 +147,8 @@ impl Fixture {
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),
             pool: POOL,
-            socket_dir: dir.path().to_owned(),
+            runtime_dir: dir.path().to_owned(),
+            agent: DirectConnector::shared(dir.path()),
             disks: NodeDisks::new(Default::default(), Vec::new()),
             node_memory: Arc::new(node_memory::Source::open().expect("open /proc/meminfo")),
             new_linker: |_| Ok(Box::new(NoImports)),
@@ -204,6 +207,7 @@ fn spec(dir: &TempDir, handler_timeout: Duration) -> ContainerSpec {
         read_only_root: false,
         limits: Limits { memory_bytes: Some(MEMORY_LIMIT), ..Limits::default() },
         size_limits: Vec::new(),
+        disk_inspector: Arc::new(LocalInspector),
         http: HttpOptions {
             port: 0,
             requests_per_instance: NonZeroU32::MIN,
@@ -213,9 +217,9 @@ fn spec(dir: &TempDir, handler_timeout: Duration) -> ContainerSpec {
             local_calls: false,
             trusts_forwarded_proto: None,
         },
-        log_path: Some(dir.path().join("log")),
+        log: Some(Arc::new(LocalStorage { path: dir.path().join("log"), limits: None, clock: Arc::new(SystemClock) })),
         log_limits: None,
-        log_link: None,
+        supervisor: Unconfined::shared(),
         deferred: Arc::default(),
         stdin: false,
         stdin_once: false,

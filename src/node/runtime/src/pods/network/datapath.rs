@@ -14,10 +14,9 @@ use fs_utils::{data_dir::RUNTIME_LOCK, pid_file::PidFile};
 use ipnet::{IpNet, Ipv4Net};
 use net_utils::inherited::{self, Inheritable};
 use parking_lot::Mutex;
-use runtime_wasm::SharedNamespace;
 
 use super::cni_networks::CniNetworks;
-use crate::{opaque::Opaque, pods::PodsError, state_dir::DISCARD_IPS_FILE};
+use crate::{pods::PodsError, state_dir::DISCARD_IPS_FILE, supervisor::SharedListeners};
 
 /// The name under which the namespace of Wasm-only Pods is [`inherited`].
 const WASM_NAMESPACE: &str = "wasm-namespace";
@@ -46,7 +45,7 @@ pub enum Datapath {
 pub struct KernelDatapath {
     mtu: u32,
     pub wasm: Mutex<WasmNamespace>,
-    pub shared_namespace: Opaque<Arc<SharedNamespace>>,
+    pub shared_listeners: Arc<SharedListeners>,
     pub host_ports: HostPortTable,
     _offer: Inheritable<Namespace>,
 }
@@ -73,12 +72,12 @@ impl Datapath {
             None => WasmNamespace::create(mtu, &root.to_string_lossy())?,
         };
 
-        let shared_namespace = Opaque::new(SharedNamespace::new(wasm.namespace().clone()));
+        let shared_listeners = SharedListeners::new(wasm.namespace().clone());
         Ok(Self::Kernel(KernelDatapath {
             mtu,
             _offer: Inheritable::new(WASM_NAMESPACE.to_owned(), wasm.namespace().clone()),
             wasm: Mutex::new(wasm),
-            shared_namespace,
+            shared_listeners,
             host_ports: HostPortTable::default(),
         }))
     }

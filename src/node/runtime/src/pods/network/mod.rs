@@ -18,7 +18,6 @@ use std::{
 
 use cni::{Namespace, NetworkError};
 use cri::{labels, v1};
-use runtime_wasm::NetworkNamespace;
 use tonic::Status;
 
 pub use self::datapath::NetworkConfig;
@@ -28,8 +27,8 @@ pub(super) use self::{
     host_ports::HostPortListeners,
     pod_ips::IpAllocator,
 };
-use super::{Lifecycle, Pods, Sandbox, containers::failed};
-use crate::{records::uses_host_network, workload::Workload};
+use super::{Pods, Sandbox, containers::failed};
+use crate::{records::uses_host_network, supervisor::Network};
 
 /// The network namespace of a sandbox.
 #[derive(Debug, Default)]
@@ -89,14 +88,14 @@ impl Pods {
         }
     }
 
-    /// Returns the namespace for the sockets of a sandbox's Wasm guests, given the result of [`Self::network_for`].
-    pub(super) fn guest_namespace(&self, sandbox: &Sandbox, own: Option<Arc<Namespace>>) -> NetworkNamespace {
+    /// Returns the namespace for the worker of a sandbox's Wasm guests, given the result of [`Self::network_for`].
+    pub(super) fn guest_network(&self, sandbox: &Sandbox, own: Option<Arc<Namespace>>) -> Network {
         match (own, self.datapath.kernel()) {
-            (Some(own), _) => NetworkNamespace::Pod(own),
+            (Some(own), _) => Network::Pod(own),
             (None, Some(kernel)) if !sandbox.record.uses_host_network() => {
-                NetworkNamespace::Shared(kernel.shared_namespace.clone())
+                Network::Shared(kernel.shared_listeners.clone())
             }
-            (None, _) => NetworkNamespace::Node,
+            (None, _) => Network::Node,
         }
     }
 
@@ -238,14 +237,7 @@ impl Pods {
 
     /// Fails if Wasm containers already use the sandbox's IP outside a namespace of its own.
     fn check_no_wasm_containers(&self, sandbox: &Sandbox) -> Result<(), Status> {
-        let is_wasm = |state: &Lifecycle| match state {
-            Lifecycle::Created(workload) | Lifecycle::Running { workload, .. } => {
-                matches!(**workload, Workload::Wasm(_))
-            }
-            Lifecycle::Exited { .. } => false,
-        };
-
-        match self.containers_in(sandbox).iter().find(|container| is_wasm(&container.state.lock())) {
+        match self.containers_in(sandbox).iter().find(|container| container.state.lock().wasm().is_some()) {
             Some(wasm_container) => Err(Status::failed_precondition(format!(
                 "cannot add a Linux container to the Pod: its container {} was started when all its images were \
                 WebAssembly; create a Pod that includes the Linux image from the start, for example with kubectl debug \

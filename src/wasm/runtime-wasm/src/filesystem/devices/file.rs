@@ -1,6 +1,6 @@
 //! An open device. A read or write that waits holds no thread, and dropping its future cancels it.
 
-use std::{fs::File, io, os::unix::fs::FileTypeExt, sync::Arc, time::Duration};
+use std::{fs::File, io, os::fd::OwnedFd, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use fs_utils::confined_dir::proc_fd_path;
@@ -21,7 +21,7 @@ use wasmtime_wasi::{
 };
 
 use super::{Device, serial};
-use crate::fairness::Permit;
+use crate::{Supervisor, fairness::Permit};
 
 /// The size limit of one read or write. It fits the record of any common device.
 pub(super) const TRANSFER_BYTES_MAX: usize = 64 << 10;
@@ -75,6 +75,7 @@ impl Device {
     /// Opens the device, and returns it with its stand-in for wasmtime's table. `permit` covers the former.
     pub(in crate::filesystem) async fn open(
         self,
+        supervisor: Arc<dyn Supervisor>,
         request: OpenRequest,
         permit: Permit,
     ) -> io::Result<(Descriptor, Arc<DeviceFile>)> {
@@ -91,27 +92,16 @@ impl Device {
 
         // A driver may wait for its hardware here.
         spawn_blocking(move || {
-            let (handle, file) = self.open_host(access)?;
-            let device = DeviceFile::new(file, permit)?;
+            let file = OwnedFd::from(supervisor.open_device(&self.host, access)?);
+            let handle =
+                File::from(rustix::fs::open(proc_fd_path(&file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
+            let device = DeviceFile::new(file.into(), permit)?;
             if device.is_terminal {
                 serial::configure(&device.file, self.line)?;
             }
             Ok((Descriptor::File(filesystem::File::new(handle, FsPerms::ReadOnly, mode, false)), Arc::new(device)))
         })
         .await
-    }
-
-    /// Returns an `O_PATH` handle and the open device. The path may lead to something else by now, which is not opened.
-    pub(super) fn open_host(&self, access: OFlags) -> io::Result<(File, File)> {
-        let handle = rustix::fs::open(&self.host, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        let path = proc_fd_path(&handle);
-        let handle = File::from(handle);
-        if !handle.metadata()?.file_type().is_char_device() {
-            return Err(Errno::NODEV.into());
-        }
-
-        let flags = access | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        Ok((handle, rustix::fs::open(path, flags, Mode::empty())?.into()))
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
     io,
     os::{
         fd::{AsFd, AsRawFd, OwnedFd},
-        unix::fs::{FileTypeExt, MetadataExt},
+        unix::fs::MetadataExt,
     },
     path::Path,
     sync::Arc,
@@ -23,7 +23,7 @@ use rustix::{
 use wasmtime_wasi::runtime::spawn_blocking;
 
 use super::{Device, standard};
-use crate::filesystem::Filesystem;
+use crate::{DeviceNode, filesystem::Filesystem};
 
 /// A path that a guest has passed to a WASI function.
 pub(crate) struct GuestPath<'a> {
@@ -71,7 +71,7 @@ impl Filesystem {
             }
             FileType::CharacterDevice => {
                 let number = makedev(node.stx_rdev_major, node.stx_rdev_minor);
-                fs::metadata(&device.host).is_ok_and(|host| host.file_type().is_char_device() && host.rdev() == number)
+                self.supervisor.inspect_device(&device.host).is_ok_and(|node| node == DeviceNode::Character(number))
             }
             _ => false,
         }

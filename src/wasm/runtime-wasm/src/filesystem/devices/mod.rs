@@ -29,7 +29,7 @@ pub(super) use self::file::OpenRequest;
 use self::serial::LineSettings;
 pub use self::serial::SerialError;
 use super::{Mount, MountError, mount_point};
-use crate::container::spec::ContainerSpec;
+use crate::{DeviceNode, Supervisor, container::spec::ContainerSpec};
 
 /// The file in a container's directory that lists the paths of its validated devices, separated by NUL.
 const VALIDATED: &str = "devices";
@@ -76,7 +76,7 @@ pub enum DeviceError {
 }
 
 impl Device {
-    /// Converts a device of CRI. `container` defaults to `host`, and `permissions` to all. A directory stands for the devices below it.
+    /// Converts a device of CRI. `container` defaults to `host`, and `permissions` to all.
     ///
     /// # Errors
     /// Fails if the permissions or the path in the container are invalid.
@@ -105,17 +105,13 @@ impl Device {
         })
     }
 
-    /// Adds this device to `devices`, or the devices below it. It replaces an earlier one at the same path.
-    fn add_to(self, devices: &mut Vec<Self>, validated: &Validated) -> Result<(), DeviceError> {
-        let source_error = |source| DeviceError::Source { host: self.host.clone(), source };
+    /// Adds this device to `devices`. It replaces an earlier one at the same path.
+    fn add_to(self, devices: &mut Vec<Self>, validated: &Validated<'_>) -> Result<(), DeviceError> {
         if !validated.contains(&self.container) {
-            let kind = fs::metadata(&self.host).map_err(source_error)?.file_type();
-            if kind.is_dir() {
-                let children = self.children().map_err(source_error)?;
-                return children.into_iter().try_for_each(|child| child.add_to(devices, validated));
-            }
-            if !kind.is_char_device() {
-                return Err(DeviceError::NotCharacterDevice(self.host));
+            match validated.supervisor.inspect_device(&self.host) {
+                Ok(DeviceNode::Character(_)) => {}
+                Ok(DeviceNode::Block | DeviceNode::Other) => return Err(DeviceError::NotCharacterDevice(self.host)),
+                Err(source) => return Err(DeviceError::Source { host: self.host, source }),
             }
         }
 
@@ -123,25 +119,11 @@ impl Device {
         devices.push(self);
         Ok(())
     }
-
-    /// Lists the devices and directories in this directory, without following symlinks.
-    fn children(&self) -> io::Result<Vec<Self>> {
-        let mut children = Vec::new();
-        for entry in fs::read_dir(&self.host)? {
-            let entry = entry?;
-            let kind = entry.file_type()?;
-            if kind.is_dir() || kind.is_char_device() || kind.is_block_device() {
-                let container = Path::new(&self.container).join(entry.file_name()).to_string_lossy().into_owned();
-                children.push(Self { host: entry.path(), container, ..self.clone() });
-            }
-        }
-        Ok(children)
-    }
 }
 
 /// Moves the mounts of devices to `spec.devices`, validates all devices, and gives them their line settings. This blocks.
 pub(crate) fn resolve(spec: &mut ContainerSpec) -> Result<(), DeviceError> {
-    let validated = Validated::new(&spec.dir);
+    let validated = Validated::new(&spec.dir, &*spec.supervisor);
     let is_device = |mount: &mut Mount| {
         // Another container of the Pod could have created any device node at a subPath.
         if is_subpath(&mount.host) || spec.deferred.is_deferred(Path::new(&mount.container)) {
@@ -149,7 +131,11 @@ pub(crate) fn resolve(spec: &mut ContainerSpec) -> Result<(), DeviceError> {
         }
         match fs::metadata(&mount.host).map(|metadata| metadata.file_type()) {
             Ok(kind) => kind.is_char_device() || kind.is_block_device(),
-            Err(_) => mount_point(&mount.container).is_ok_and(|path| validated.contains(&path)),
+            // This process does not see the host's devices.
+            Err(_) => match spec.supervisor.inspect_device(&mount.host) {
+                Ok(node) => node != DeviceNode::Other,
+                Err(_) => mount_point(&mount.container).is_ok_and(|path| validated.contains(&path)),
+            },
         }
     };
 
@@ -165,7 +151,7 @@ pub(crate) fn resolve(spec: &mut ContainerSpec) -> Result<(), DeviceError> {
         serial::assign(annotation, &spec.name, &mut devices)?;
     }
     if !devices.iter().all(|device| validated.contains(&device.container)) {
-        devices.iter().try_for_each(serial::check)?;
+        devices.iter().try_for_each(|device| serial::check(device, &*spec.supervisor))?;
         validated.save(&devices)?;
     }
 
@@ -174,26 +160,27 @@ pub(crate) fn resolve(spec: &mut ContainerSpec) -> Result<(), DeviceError> {
 }
 
 /// The devices with which an earlier runtime has created the container. It resumes with them even while they are unplugged.
-struct Validated {
+struct Validated<'a> {
+    supervisor: &'a dyn Supervisor,
     file: PathBuf,
     /// Read on demand.
     paths: OnceCell<String>,
 }
 
-impl Validated {
-    fn new(dir: &Path) -> Self {
-        Self { file: dir.join(VALIDATED), paths: OnceCell::new() }
+impl<'a> Validated<'a> {
+    fn new(dir: &Path, supervisor: &'a dyn Supervisor) -> Self {
+        Self { supervisor, file: dir.join(VALIDATED), paths: OnceCell::new() }
     }
 
     fn contains(&self, container: &str) -> bool {
-        let paths = self.paths.get_or_init(|| fs::read_to_string(&self.file).unwrap_or_default());
+        let read = || self.supervisor.create_dir().and_then(|()| fs::read_to_string(&self.file));
+        let paths = self.paths.get_or_init(|| read().unwrap_or_default());
         paths.split('\0').any(|path| path == container)
     }
 
     fn save(&self, devices: &[Device]) -> Result<(), MountError> {
         let paths: Vec<_> = devices.iter().map(|device| device.container.as_str()).collect();
-        let dir = self.file.parent().map_or(Ok(()), fs::create_dir_all);
-        let written = dir.and_then(|()| fs::write(&self.file, paths.join("\0")));
+        let written = self.supervisor.create_dir().and_then(|()| fs::write(&self.file, paths.join("\0")));
         written.map_err(|source| MountError::Prepare { action: "create", path: self.file.clone(), source })
     }
 }

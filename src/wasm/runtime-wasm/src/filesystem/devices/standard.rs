@@ -10,6 +10,7 @@ use std::{
     path::Path,
 };
 
+use rustix::fs::{Mode, OFlags};
 use wasmtime_wasi::{
     FsPerms, OpenMode,
     filesystem::{Descriptor, Dir},
@@ -28,7 +29,9 @@ pub(super) fn contains(major: u32, minor: u32) -> bool {
 
 /// Opens a directory of the host, in which wasmtime can open a standard device. The guest must never get it.
 pub(crate) fn host_dir(path: &str) -> io::Result<Descriptor> {
-    Ok(Descriptor::Dir(Dir::new(File::open(path)?, FsPerms::ReadWrite, OpenMode::all(), false)))
+    // Landlock may deny reading the directory.
+    let dir = rustix::fs::open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    Ok(Descriptor::Dir(Dir::new(File::from(dir), FsPerms::ReadWrite, OpenMode::all(), false)))
 }
 
 impl Filesystem {

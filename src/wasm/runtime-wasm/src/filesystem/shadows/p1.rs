@@ -480,7 +480,8 @@ impl<'a> Call<'a> {
         permit: Permit,
     ) -> Result<u32, Error> {
         let device_permit = self.permits.acquire().map_err(|_| Errno::Mfile)?;
-        let (descriptor, file) = device.open(request, device_permit).await.map_err(to_errno)?;
+        let supervisor = self.open.filesystem.supervisor().clone();
+        let (descriptor, file) = device.open(supervisor, request, device_permit).await.map_err(to_errno)?;
         let is_nonblocking = is_nonblocking(fdflags);
 
         let guest_dir = self.open.files.get(&dir).and_then(|open| open.file.upgrade()).ok_or(Errno::Badf)?;

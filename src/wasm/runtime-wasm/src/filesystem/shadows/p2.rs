@@ -171,7 +171,7 @@ pub(crate) async fn open_at(
             directory: open_flags.contains(OpenFlags::DIRECTORY),
             create_new: open_flags.contains(OpenFlags::CREATE | OpenFlags::EXCLUSIVE),
         };
-        let opened = device.open(request, state.file_permits.acquire()?).await?;
+        let opened = device.open(state.files.supervisor().clone(), request, state.file_permits.acquire()?).await?;
         return Ok(add_device(state, opened, permit)?);
     }
 

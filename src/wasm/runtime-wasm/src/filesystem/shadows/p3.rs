@@ -170,7 +170,7 @@ async fn open_at(
             directory: open_flags.contains(OpenFlags::DIRECTORY),
             create_new: open_flags.contains(OpenFlags::CREATE | OpenFlags::EXCLUSIVE),
         };
-        let opened = device.open(request, acquire()?).await?;
+        let opened = device.open(filesystem.supervisor().clone(), request, acquire()?).await?;
         return Ok(files.with(|mut access| add_device(access.data_mut(), opened, permit))?);
     }
 

@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 pub(super) use self::failure_log::LoggedStream;
+pub use self::trust::CA_BUNDLES;
 use self::{failure_log::FailureLog, profile::Profile, trust::PodCas};
 use crate::{container::spec::ContainerSpec, error::RuntimeError, filesystem::Filesystem};
 

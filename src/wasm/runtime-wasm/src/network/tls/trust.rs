@@ -22,8 +22,8 @@ use rustls::{
 
 use crate::{filesystem::Filesystem, network::env_var};
 
-/// The CA bundles of Debian, Fedora, openSUSE and Alpine.
-const BUNDLES: [&str; 4] = [
+/// The CA bundles of Debian, Fedora, openSUSE and Alpine. Guests trust the first one that the process can read.
+pub const CA_BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -40,7 +40,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 
 static NODE_BUNDLE: LazyLock<Option<Arc<TrustBundle>>> = LazyLock::new(|| {
-    let pem = BUNDLES.iter().find_map(|path| read_regular_file(Path::new(path), PEM_BYTES_MAX).ok())?;
+    let pem = CA_BUNDLES.iter().find_map(|path| read_regular_file(Path::new(path), PEM_BYTES_MAX).ok())?;
     parse_bundle(&[pem])
 });
 
@@ -81,7 +81,7 @@ impl PodCas {
     /// Hashes the metadata of the CA locations, without listing the directories. The kubelet updates a volume by
     /// replacing its `..data` symlink, which changes the directory's ctime and the files' inodes.
     fn fingerprint(&self, filesystem: &Filesystem) -> u64 {
-        let files = self.paths.file.as_deref().into_iter().chain(BUNDLES.map(Path::new));
+        let files = self.paths.file.as_deref().into_iter().chain(CA_BUNDLES.map(Path::new));
         let files = files.map(|path| filesystem.metadata(path));
         let directories = self.paths.directories.iter().map(PathBuf::as_path).chain(DIRECTORIES.map(Path::new));
         let directories = directories.map(|path| filesystem.open_dir(path).and_then(|fd| File::from(fd).metadata()));
@@ -191,7 +191,7 @@ impl CaPaths {
 /// Returns the guest paths in which a container with `env` may have CA certificates, except the cluster's CA.
 pub(super) fn ca_locations(env: &[(String, String)]) -> Vec<PathBuf> {
     let CaPaths { file, directories } = CaPaths::from_env(env);
-    file.into_iter().chain(directories).chain(BUNDLES.into_iter().chain(DIRECTORIES).map(PathBuf::from)).collect()
+    file.into_iter().chain(directories).chain(CA_BUNDLES.into_iter().chain(DIRECTORIES).map(PathBuf::from)).collect()
 }
 
 /// Skips duplicates and malformed PEM sections, so that one bad file does not disable the others.
@@ -216,7 +216,7 @@ fn container_files(filesystem: &Filesystem, paths: &CaPaths) -> Vec<PathBuf> {
     let mut files = vec![PathBuf::from(CLUSTER_CA)];
     files.extend(paths.file.clone());
     files.extend(paths.directories.iter().flat_map(|directory| list(directory)));
-    files.extend(BUNDLES.map(PathBuf::from));
+    files.extend(CA_BUNDLES.map(PathBuf::from));
     files.extend(DIRECTORIES.iter().flat_map(|directory| list(Path::new(directory))));
     files
 }
@@ -232,7 +232,10 @@ mod tests {
     use std::{fs, os::unix::fs::symlink};
 
     use super::*;
-    use crate::filesystem::{FilesystemSpec, Mount};
+    use crate::{
+        filesystem::{FilesystemSpec, Mount},
+        supervisor::Unconfined,
+    };
 
     #[test]
     fn files_are_read_again_only_after_a_volume_update() {
@@ -248,6 +251,7 @@ mod tests {
         symlink("..data/ca.crt", volume.join("ca.crt")).expect("create symlink");
         let filesystem = Filesystem::new(FilesystemSpec {
             dir: &dir.path().join("container"),
+            supervisor: &Unconfined::shared(),
             quota: &disk_quota::NodeDisks::new(Default::default(), Vec::new()).quota(Vec::new()),
             image_files: None,
             read_only_root: false,

@@ -7,6 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 use wasm_capabilities::OutOfMemory;
 use wasmtime::PoolConcurrencyLimitError;
@@ -22,7 +23,7 @@ const ERROR_CHARS_MAX: usize = 400;
 const REASONS: usize = FailureReason::ALL.len();
 
 /// Why a request failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureReason {
     /// The guest trapped, or the host failed to run it.
     Trap,

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::{
     sync::CancellationToken,
@@ -32,7 +33,7 @@ const IN_FLIGHT_MAX: usize = 8192;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Request statistics of a container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HttpStats {
     /// The number of requests received since the container started, without probes.
     pub requests: u64,
@@ -49,7 +50,7 @@ pub struct HttpStats {
 }
 
 /// The dead letters of a container's whole workload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterStats {
     /// The number of messages.
     pub count: u64,

@@ -8,6 +8,8 @@ use std::{
     time::Duration,
 };
 
+use serde::{Deserialize, Serialize};
+
 /// The inclusive upper bounds of the buckets in microseconds. One more bucket has no bound.
 const BOUNDS_US: [u64; 18] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
@@ -15,7 +17,7 @@ const BOUNDS_US: [u64; 18] = [
 ];
 
 /// A cumulative histogram bucket, as in Prometheus.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LatencyBucket {
     /// The inclusive upper bound, or `None` for the last bucket.
     pub bound: Option<Duration>,

@@ -15,6 +15,7 @@ use rustix::{
 };
 
 use super::Device;
+use crate::Supervisor;
 
 pub(super) const ANNOTATION: &str = "coracle.dev/serial";
 
@@ -114,14 +115,14 @@ pub(super) fn assign(annotation: &str, container: &str, devices: &mut [Device]) 
 }
 
 /// Applies the device's settings, if it has any, so that the Pod's status shows a failure. A guest would see only an errno.
-pub(super) fn check(device: &Device) -> Result<(), SerialError> {
+pub(super) fn check(device: &Device, supervisor: &dyn Supervisor) -> Result<(), SerialError> {
     if device.line.is_none() {
         return Ok(());
     }
 
     let apply_error = |source| SerialError::Apply { path: device.container.clone(), source };
     let access = if device.is_readable { OFlags::RDONLY } else { OFlags::WRONLY };
-    let (_, file) = device.open_host(access).map_err(apply_error)?;
+    let file = supervisor.open_device(&device.host, access).map_err(apply_error)?;
     if !isatty(&file) {
         return Err(SerialError::NotTerminal(device.container.clone()));
     }

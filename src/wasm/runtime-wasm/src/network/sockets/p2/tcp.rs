@@ -68,8 +68,7 @@ fn create(state: &mut InstanceState, requested: IpAddressFamily) -> SocketResult
 }
 
 fn create_host_socket(state: &mut InstanceState, is_ipv6: bool) -> SocketResult<Socket> {
-    let pod = state.network.pod.clone();
-    pod.dialer.namespace.enter(|| state.sockets().create_tcp_socket(family(is_ipv6)))?
+    state.sockets().create_tcp_socket(family(is_ipv6))
 }
 
 async fn start_bind(state: &mut InstanceState, (socket, network, requested): AddressParams) -> SocketResult<()> {

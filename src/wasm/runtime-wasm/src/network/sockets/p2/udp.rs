@@ -70,9 +70,8 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
 
 async fn create(state: &mut InstanceState, requested: IpAddressFamily) -> SocketResult<Socket> {
     let record = state.network.new_socket(Protocol::Udp, requested == IpAddressFamily::Ipv6)?;
-    let pod = state.network.pod.clone();
     let host_family = family(record.view.host_is_ipv6());
-    let socket = pod.dialer.namespace.enter_async(state.sockets().create_udp_socket(host_family)).await??;
+    let socket = state.sockets().create_udp_socket(host_family).await?;
 
     state.network.sockets.insert(socket.rep(), record);
     Ok(socket)

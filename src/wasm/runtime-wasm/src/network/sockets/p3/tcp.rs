@@ -124,7 +124,7 @@ fn create_host_socket(
     let mut wasi = builder.build();
 
     let mut sockets = WasiSocketsCtxView { ctx: wasi.sockets(), table: &mut state.table };
-    state.network.pod.dialer.namespace.enter(|| sockets.create(family(is_ipv6))).map_err(socket_error)?
+    sockets.create(family(is_ipv6))
 }
 
 fn bind(state: &mut InstanceState, socket: &Socket, requested: SocketAddr) -> SocketResult<()> {

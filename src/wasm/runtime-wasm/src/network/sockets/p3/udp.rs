@@ -58,10 +58,8 @@ pub(super) fn add_to_linker(types: &mut LinkerInstance<'_, InstanceState>) -> wa
 
 async fn create(state: &mut InstanceState, requested: IpAddressFamily) -> SocketResult<Socket> {
     let record = state.network.new_socket(Protocol::Udp, requested == IpAddressFamily::Ipv6).map_err(socket_error)?;
-    let pod = state.network.pod.clone();
     let host_family = family(record.view.host_is_ipv6());
-    let socket =
-        pod.dialer.namespace.enter_async(state.sockets().create(host_family)).await.map_err(socket_error)??;
+    let socket = state.sockets().create(host_family).await?;
 
     state.network.sockets.insert(socket.rep(), record);
     Ok(socket)
