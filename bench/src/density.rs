@@ -137,8 +137,13 @@ pub async fn measure_crashes(arguments: &Arguments, cluster: &Cluster, report: &
 fn kill_runtime(cluster: &Cluster) -> Result<Instant, BenchError> {
     let runtime =
         cluster.processes.runtime().ok_or_else(|| BenchError::Other("failed to find the runtime".to_owned()))?;
+    let workers = cluster.processes.workers();
     let killed = Instant::now();
     command::signal(runtime, Signal::KILL)?;
+    for worker in workers {
+        // It would otherwise respond for a moment longer. It may have exited already.
+        let _ = command::signal(worker, Signal::KILL);
+    }
     Ok(killed)
 }
 

@@ -31,11 +31,11 @@ pub struct Usage {
     pub memory: f64,
     /// The part of the PSS that is not backed by files, such as the binary.
     pub anonymous_memory: f64,
-    /// The PSS of the Coracle runtime alone.
+    /// The PSS of the Coracle runtime and its workers.
     pub runtime_memory: f64,
     /// Cumulative user and system time in seconds.
     pub cpu: f64,
-    /// The CPU time of the Coracle runtime alone.
+    /// The CPU time of the Coracle runtime and its workers.
     pub runtime_cpu: f64,
     /// Cumulative bytes written to disk.
     pub written: f64,
@@ -68,6 +68,11 @@ impl Processes {
         self.pids().into_iter().find(|&pid| is_runtime(pid))
     }
 
+    /// The PIDs of the Coracle runtime's Wasm workers.
+    pub fn workers(&self) -> Vec<u32> {
+        self.pids().into_iter().filter(|&pid| is_worker(pid)).collect()
+    }
+
     /// Cumulative CPU time in seconds. Much cheaper than [`Self::usage`], for which the kernel walks the page tables.
     pub fn cpu(&self) -> f64 {
         self.pids().into_iter().map(cpu).sum()
@@ -90,7 +95,7 @@ impl Processes {
             total.cpu += cpu;
             total.written += field(&read(pid, "io"), "write_bytes:");
             total.descriptors += fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count) as f64;
-            if is_runtime(pid) {
+            if is_runtime(pid) || is_worker(pid) {
                 total.runtime_memory += memory;
                 total.runtime_cpu += cpu;
             }
@@ -158,5 +163,13 @@ fn cpu(pid: u32) -> f64 {
 }
 
 fn is_runtime(pid: u32) -> bool {
-    read(pid, "cmdline").split('\0').skip(1).take(2).eq(["runtime", "serve"])
+    has_arguments(pid, ["runtime", "serve"])
+}
+
+fn is_worker(pid: u32) -> bool {
+    has_arguments(pid, ["runtime", "worker"])
+}
+
+fn has_arguments(pid: u32, first: [&str; 2]) -> bool {
+    read(pid, "cmdline").split('\0').skip(1).take(2).eq(first)
 }

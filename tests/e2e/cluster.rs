@@ -14,7 +14,7 @@ use test_support::{Process, SharedCode, Slot};
 
 use crate::{
     admin::Admin,
-    host_resources::{HostResources, kill_pods, runtime_pid},
+    host_resources::{HostResources, kill_pods, runtime_pid, workers},
     ports::free_port,
     process::{signal, start_and_wait, succeeded},
     small_disk::SmallDisk,
@@ -339,6 +339,11 @@ impl Cluster {
         runtime_pid(self.data()).expect("read runtime PID file")
     }
 
+    /// Returns the PID of the worker that Wasm Pods share by default.
+    pub fn worker_pid(&self) -> u32 {
+        workers(self.data()).into_iter().find(|(_, name)| name == "shared").expect("the shared worker runs").0
+    }
+
     /// Kills the runtime after deleting its copy of the Service variables, so that the kubelet has to restart the HTTP containers
     /// that have any.
     pub fn crash_runtime_without_resuming(&self) {
@@ -347,9 +352,17 @@ impl Cluster {
         self.kill_runtime();
     }
 
-    /// Sends SIGKILL to the runtime.
+    /// Sends SIGKILL to the runtime, and waits until its Wasm workers have followed it.
     pub fn kill_runtime(&self) {
+        let workers = workers(self.data());
         signal(self.runtime_pid(), Signal::KILL).expect("kill the runtime");
+
+        // A process that is exiting has no command line.
+        let is_running = |pid: u32| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
+        self.poll(|| match workers.iter().find(|(pid, _)| is_running(*pid)) {
+            Some((_, name)) => Err(format!("the worker {name} has outlived its runtime")),
+            None => Ok(()),
+        });
     }
 
     /// Returns the API server's base URL.

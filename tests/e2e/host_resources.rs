@@ -21,6 +21,15 @@ pub fn runtime_pid(data: &Path) -> Option<u32> {
     fs::read_to_string(data.join("agent/runtime/runtime.pid")).ok()?.trim().parse().ok()
 }
 
+/// Returns the PIDs of the Wasm workers of that node, with names such as `shared`.
+pub fn workers(data: &Path) -> Vec<(u32, String)> {
+    let worker = |file: fs::DirEntry| {
+        let pid: u32 = file.file_name().to_str()?.split('_').next()?.parse().ok()?;
+        Some((pid, fs::read_to_string(file.path()).ok()?))
+    };
+    fs::read_dir(data.join("agent/runtime/workers")).into_iter().flatten().flatten().filter_map(worker).collect()
+}
+
 /// Kills a node's runtime, which outlives its agent, and its Linux containers, which outlive both. The agent must have
 /// exited. The arguments are those of [`HostResources::new`].
 pub fn kill_pods(data: &Path, network: u8) {
@@ -80,6 +89,9 @@ impl HostResources {
         for path in ["memory/answers", "encryption", "encryption/keys"] {
             found.remove(&self.agent.join(path));
         }
+        // The first Wasm worker creates these, and the shared one outlasts its Pods for a while.
+        let of_workers = ["workers", "published"].map(|name| self.runtime.join(name));
+        found.retain(|path| *path != self.runtime.join("mqtt") && !of_workers.iter().any(|dir| path.starts_with(dir)));
         found
     }
 

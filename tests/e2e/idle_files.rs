@@ -38,10 +38,11 @@ fn proc_entries(pid: u32, dir: &str) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(format!("/proc/{pid}/{dir}")).expect("process exists").flatten().map(|entry| entry.path())
 }
 
-/// Waits until neither process has a Pod's file open.
+/// Waits until no process has a Pod's file open.
 fn wait_for_closed_files(cluster: &Cluster) {
+    let pids = [cluster.pid(), cluster.runtime_pid(), cluster.worker_pid()];
     cluster.poll(|| {
-        let descriptors = [cluster.pid(), cluster.runtime_pid()].into_iter().flat_map(|pid| proc_entries(pid, "fd"));
+        let descriptors = pids.into_iter().flat_map(|pid| proc_entries(pid, "fd"));
         let open = Vec::from_iter(descriptors.filter_map(|fd| fs::read_link(fd).ok()).filter(|path| is_pod_file(path)));
         if open.is_empty() { Ok(()) } else { Err(format!("open files: {open:?}")) }
     });
@@ -67,7 +68,8 @@ fn files_of_idle_pods_are_created_on_first_use() {
     cluster.kubectl(&["create", "configmap", "settings", "--from-literal=color=red"]);
     cluster.wait_for("condition=Ready", "pod/blocked");
 
-    let descriptors = || proc_entries(cluster.runtime_pid(), "fd").count();
+    let descriptors =
+        || proc_entries(cluster.runtime_pid(), "fd").chain(proc_entries(cluster.worker_pid(), "fd")).count();
     let watches = inotify_watches(&cluster);
     let descriptors_before = descriptors();
     cluster

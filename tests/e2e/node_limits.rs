@@ -23,7 +23,7 @@ fn bind_pod(cluster: &Cluster, name: &str) {
 
 fn set_soft_limit(cluster: &Cluster, resource: Resource, current: Option<u64>) {
     let limit = Rlimit { current, maximum: getrlimit(resource).maximum };
-    prlimit(Pid::from_raw(cluster.runtime_pid().cast_signed()), resource, limit).expect("the limit is set");
+    prlimit(Pid::from_raw(cluster.worker_pid().cast_signed()), resource, limit).expect("the limit is set");
 }
 
 /// Checks the node's behaviour from a shortage with `reason` until after `relieve`.
@@ -54,7 +54,7 @@ fn node_rejects_pods_at_its_limits_on_open_files_and_instances() {
     assert_eq!(cluster.field("node/node", WASM_COMMANDS), "8");
     start_web_pod(&cluster);
 
-    let open_files = fs::read_dir(format!("/proc/{}/fd", cluster.runtime_pid())).expect("the runtime's files").count();
+    let open_files = fs::read_dir(format!("/proc/{}/fd", cluster.worker_pid())).expect("the worker's files").count();
     set_soft_limit(&cluster, Resource::Nofile, Some(open_files as u64 + 64 + 3));
     cluster.kubectl(&["create", "deployment", "listeners", "--image", WEB, "--replicas", "12"]);
     check_shortage(&cluster, "OutOfFileDescriptors", "LimitNOFILE", || {

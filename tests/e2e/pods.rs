@@ -151,7 +151,7 @@ fn cpu_limits_throttle_busy_loops() {
         let metrics = kubelet_metrics::scrape(&cluster, "metrics/cadvisor");
         kubelet_metrics::sum(&metrics, r#"container_cpu_cfs_throttled_periods_total container="c""#).unwrap_or(0.0)
     };
-    let pid = cluster.runtime_pid();
+    let pid = cluster.worker_pid();
     let started = Instant::now();
     let before = cpu_ticks(pid);
     let cpu_seconds = || (cpu_ticks(pid) - before) as f64 / 100.0;

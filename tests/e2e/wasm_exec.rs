@@ -203,7 +203,7 @@ fn session_ends_with_its_client_or_container() {
         child
     };
     let session_threads = || {
-        let tasks = fs::read_dir(format!("/proc/{}/task", cluster.runtime_pid())).expect("list the threads");
+        let tasks = fs::read_dir(format!("/proc/{}/task", cluster.worker_pid())).expect("list the threads");
         tasks
             .flatten()
             .filter(|task| fs::read(task.path().join("comm")).is_ok_and(|name| name == b"wasm-exec\n"))

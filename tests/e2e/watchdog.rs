@@ -24,7 +24,10 @@ fn frozen_runtime_is_replaced_and_resumes_its_http_containers() {
     let pod = SocketAddr::new(cluster.field("pod/web", ".status.podIP").parse().expect("valid IP"), 8080);
 
     let frozen = cluster.runtime_pid();
-    signal(frozen, Signal::STOP).expect("stop the runtime");
+    // A worker that is frozen too does not notice the exit of its runtime, and keeps its port.
+    for pid in [frozen, cluster.worker_pid()] {
+        signal(pid, Signal::STOP).expect("stop the process");
+    }
 
     let body = |path| http::get_until_ok(pod, path).0.body;
     assert_eq!(body("/env/PASSWORD"), PASSWORD);

@@ -231,7 +231,7 @@ fn no_message_is_lost_across_a_broker_restart_a_runtime_kill_and_an_update() {
             _ => {}
         }
         site.wait_for_distinct_lines((batch + 1) * BATCH);
-        memory.push(anonymous_memory_mib(site.cluster.runtime_pid()));
+        memory.push(anonymous_memory_mib(site.cluster.worker_pid()));
     }
-    assert!(memory[1] <= memory[0] + 8 && memory[4] <= memory[2] + 8, "the runtime's memory grew: {memory:?} MiB");
+    assert!(memory[1] <= memory[0] + 8 && memory[4] <= memory[2] + 8, "the worker's memory grew: {memory:?} MiB");
 }

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use test_support::Process;
 
 use super::{Unmounter, mounts_under};
-use crate::{cluster::Cluster, http, manifest::Pod};
+use crate::{cluster::Cluster, host_resources::workers, http, manifest::Pod};
 
 /// The size of tokio's pool of blocking threads.
 const BLOCKING_THREADS: usize = 512;
@@ -47,9 +47,11 @@ fn hung_file_server_does_not_block_the_files_of_other_wasm_pods() {
     };
     let requests: Vec<_> = affected.iter().cycle().take(BLOCKING_THREADS + 50).map(send).collect();
     cluster.poll(|| {
-        match fs::read_dir(format!("/proc/{}/task", cluster.runtime_pid())).expect("list threads").count() {
+        let threads =
+            |(pid, _): (u32, String)| fs::read_dir(format!("/proc/{pid}/task")).expect("list threads").count();
+        match workers(cluster.data()).into_iter().map(threads).sum::<usize>() {
             threads if threads > BLOCKING_THREADS => Ok(()),
-            threads => Err(format!("the runtime has only {threads} threads")),
+            threads => Err(format!("the workers have only {threads} threads")),
         }
     });
     for _ in 0..10 {

@@ -26,12 +26,12 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns the anonymous resident memory of the container runtime, if there is one.
+    /// Returns the anonymous resident memory of the container runtime and its workers, if there is one.
     pub fn runtime_memory_kib(&self) -> Option<u64> {
-        let runtime = self.processes().ok()?.into_iter().find(|pid| is_runtime(*pid))?;
-        let status = fs::read_to_string(format!("/proc/{runtime}/status")).ok()?;
-        let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-        value.trim_end_matches("kB").trim().parse().ok()
+        let processes = self.processes().ok()?;
+        let runtime = processes.iter().find(|pid| is_runtime(**pid))?;
+        let workers = processes.iter().filter(|pid| is_worker(**pid)).filter_map(|pid| status_field(*pid, "RssAnon:"));
+        Some(status_field(*runtime, "RssAnon:")? + workers.sum::<u64>())
     }
 
     /// Kills every process on the machine, and removes their cgroups and the mounts that they have made on its disk.
@@ -60,6 +60,7 @@ impl Machine {
         let network = fs::metadata(self.network.path())?.ino();
         let cgroups = Cgroups::of_disk(&self.disk)?;
         let mut processes = Vec::new();
+        let mut workers = Vec::new();
         for entry in fs::read_dir("/proc")? {
             let entry = entry?;
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
@@ -67,15 +68,36 @@ impl Machine {
             let Ok(namespace) = fs::metadata(entry.path().join("ns/net")) else { continue };
             if namespace.ino() == network || cgroups.contains(pid) {
                 processes.push(Pid::from_raw(pid));
+            } else if is_worker(Pid::from_raw(pid)) {
+                workers.push(Pid::from_raw(pid));
             }
         }
+
+        // A Wasm worker is in the network namespace of its Pods.
+        let is_ours = |parent: u64| processes.iter().any(|pid| u64::try_from(pid.as_raw()) == Ok(parent));
+        workers.retain(|worker| status_field(*worker, "PPid:").is_some_and(is_ours));
+        processes.extend(workers);
         Ok(processes)
     }
 }
 
+/// Returns a number from `/proc/PID/status`.
+fn status_field(pid: Pid, name: &str) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+}
+
 fn is_runtime(pid: Pid) -> bool {
+    has_arguments(pid, ["runtime", "serve"])
+}
+
+fn is_worker(pid: Pid) -> bool {
+    has_arguments(pid, ["runtime", "worker"])
+}
+
+fn has_arguments(pid: Pid, first: [&str; 2]) -> bool {
     let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    command_line.split('\0').skip(1).take(2).eq(["runtime", "serve"])
+    command_line.split('\0').skip(1).take(2).eq(first)
 }
 
 async fn kill_and_wait(processes: &[Pid]) {
