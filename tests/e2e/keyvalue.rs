@@ -30,7 +30,7 @@ const IMAGE: &str = "coracle.local/probe-keyvalue:v1";
 const REPLICAS: [(&str, usize); 4] = [("a", 0), ("b", 0), ("c", 1), ("d", 1)];
 
 /// Sends a request to the guest, asserts that it succeeds and returns the body.
-fn call(pod: SocketAddr, path: &str) -> String {
+pub fn call(pod: SocketAddr, path: &str) -> String {
     let response = http::get(pod, path).unwrap_or_else(|error| panic!("{path}: {error}"));
     assert_eq!(response.code, 200, "{path}: {}", response.body);
     response.body
@@ -47,12 +47,16 @@ fn start_guest(cluster: &Cluster, namespace: &str) -> SocketAddr {
     format!("{ip}:8080").parse().expect("valid address")
 }
 
+/// Returns an encoded `get` of the key `secret` in the default store.
+pub fn get_secret_request(namespace: &str) -> String {
+    let length = char::from(u8::try_from(namespace.len()).expect("short name"));
+    format!("\x0a{length}{namespace}\x22\x13\x0a\x07default\x12\x06secret\x1a\x00")
+}
+
 /// Sends a `get` of the key `secret` to the servers' endpoint as another user, and returns the raw response or error.
 fn read_secret_as(cluster: &Cluster, user: &str, group: &str, namespace: &str) -> String {
-    let length = char::from(u8::try_from(namespace.len()).expect("short name"));
-    let request = format!("\x0a{length}{namespace}\x22\x13\x0a\x07default\x12\x06secret\x1a\x00");
     let arguments = ["--as", user, "--as-group", group, "create", "--raw", "/coracle/v1/keyvalue", "-f", "-"];
-    let output = cluster.try_kubectl_with(&arguments, &request);
+    let output = cluster.try_kubectl_with(&arguments, &get_secret_request(namespace));
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 

@@ -99,4 +99,5 @@ mod volumes;
 mod wasm_exec;
 mod watch;
 mod watchdog;
+mod worker_confinement;
 mod worker_selection;

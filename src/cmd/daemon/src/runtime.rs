@@ -13,7 +13,7 @@ use std::{
 use ::runtime::{NetworkConfig, Plugins, PoolSize};
 use clap::{Args, Subcommand, ValueEnum};
 use client::{CliError, heading, output::print_error, shutdown};
-use component_base::{OsEntropy, SystemClock};
+use component_base::{OsEntropy, SystemClock, failpoint};
 use fs_utils::disk_budget::DiskBudget;
 use images::{Compiler, Registries};
 use runtime_ipc::{NetworkPlugins, RuntimeConfig};
@@ -244,6 +244,7 @@ impl Serve {
 
         fs_utils::repairs::store_in(&self.root);
         let resume_key = std::env::var(runtime_ipc::RESUME_KEY_VARIABLE).unwrap_or_default();
+        let worker = failpoint::executable("worker").unwrap_or_else(|| SELF_EXE.into());
         let runtime = ::runtime::Runtime::open(::runtime::Config {
             // It is passed to shims and workers, which have other working directories and mounts.
             root: fs_utils::files::absolute_without_parents(&self.root).unwrap_or(self.root),
@@ -254,7 +255,7 @@ impl Serve {
             signature_keys,
             compiler: compiler(),
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
-            worker_command: (SELF_EXE.into(), WORKER_ARGUMENTS.map(OsString::from).to_vec()),
+            worker_command: (worker, WORKER_ARGUMENTS.map(OsString::from).to_vec()),
             cdi_dirs: ::runtime::CDI_SPEC_DIRS.map(PathBuf::from).to_vec(),
             network,
             end_containers: self.end_containers,

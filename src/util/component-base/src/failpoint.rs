@@ -1,4 +1,4 @@
-//! Panics that end-to-end tests inject into a debug build. Release builds contain none of this.
+//! Panics and substitute executables that end-to-end tests inject into a debug build. Release builds contain none of this.
 //!
 //! A test starts the process with [`DIRECTORY_VARIABLE`] set, and arms a failpoint by creating a file with its name in
 //! that directory. The failpoint deletes the file, so it fires once, even if the process restarts.
@@ -18,4 +18,9 @@ pub fn check(name: &str) {
     {
         panic!("failpoint {name}");
     }
+}
+
+/// Returns the executable that a test has substituted for the child process `name`. Its file is not deleted.
+pub fn executable(name: &str) -> Option<PathBuf> {
+    if cfg!(debug_assertions) { Some(DIRECTORY.as_ref()?.join(name)).filter(|path| path.exists()) } else { None }
 }
