@@ -1,4 +1,4 @@
-//! The child process that handles untrusted binaries, with limited CPU time and the highest OOM score.
+//! The child process that handles untrusted binaries, with limited CPU time and file size, and the highest OOM score.
 //!
 //! It confines itself to its open files before it reads them, and the parent does not trust its output.
 //!
@@ -26,6 +26,8 @@ use crate::files::PROGRAM_BYTES_MAX;
 
 /// For all threads together. The largest known guest (Python, 25 MB) takes 30 s, and the margin is for slow CPUs.
 pub(super) const CPU_SECONDS_MAX: u64 = 1200;
+/// Native code is a few times the size of its program.
+const FILE_BYTES_MAX: u64 = 4 * PROGRAM_BYTES_MAX;
 /// A child that uses no CPU time for this long hangs.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// As for the threads that serve guests' requests: a third of the weight of the control plane's threads.
@@ -118,7 +120,8 @@ pub(crate) fn child_main<T>(
     // Best effort: if either fails, other workloads merely run slower.
     let _ = rustix::process::nice(NICE);
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
-    // This fails only if the inherited limit is lower. The soft limit sends SIGXCPU, which would dump core.
+    // These fail only if the inherited limit is lower. SIGXFSZ and SIGXCPU would dump core.
+    let _ = setrlimit(Resource::Fsize, Rlimit { current: Some(FILE_BYTES_MAX), maximum: Some(FILE_BYTES_MAX) });
     let _ = setrlimit(Resource::Cpu, Rlimit { current: Some(CPU_SECONDS_MAX), maximum: Some(CPU_SECONDS_MAX + 10) });
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
 
