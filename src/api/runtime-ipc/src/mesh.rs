@@ -5,11 +5,12 @@
 //! that address.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fs,
     net::{IpAddr, SocketAddr},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,8 +23,8 @@ pub use crate::protocol::MeshProtocol as Protocol;
 use crate::{
     protocol::{Fault, FaultCode, OpenMeshListener},
     published,
-    restricted::{self, SharedConnector},
-    rpc::{self, CallError, Peer, Server},
+    restricted::SharedConnector,
+    rpc::{CallError, Peer, PooledClient, Server},
 };
 
 /// The name of an empty file in the [`published`] directory.
@@ -39,6 +40,8 @@ pub const LISTENER_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a worker relies on a UDP request. This is also how long datagrams can be lost after the agent restarts.
 const UDP_CACHE_LIFETIME: Duration = Duration::from_secs(2);
 const UDP_CACHE_ENTRIES_MAX: usize = 256;
+/// Bounds the idle connections, which outlive their namespace's containers.
+const POOLS_MAX: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A worker's client. All containers share one.
@@ -46,12 +49,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Client {
     agent: SharedConnector,
     marker: PathBuf,
+    /// By namespace.
+    pools: Mutex<HashMap<String, Arc<PooledClient>>>,
 }
 
 impl Client {
     /// Creates a client for the agent in `runtime_dir`. It does not connect yet.
     pub fn new(agent: SharedConnector, runtime_dir: &Path) -> Self {
-        Self { agent, marker: published::dir(runtime_dir).join(MARKER) }
+        Self { agent, marker: published::dir(runtime_dir).join(MARKER), pools: Mutex::default() }
     }
 
     /// Waits until the agent listens for connections to `pod`, on behalf of a guest in `namespace`. Errors are ignored, because the
@@ -65,15 +70,20 @@ impl Client {
             return;
         }
 
-        let call = async {
-            let mut stream = restricted::connect(&*self.agent, namespace).await?;
-            rpc::call_on(Peer::Agent, &mut stream, &encode(protocol, pod)).await
-        };
-        let result = timeout(REQUEST_TIMEOUT, call).await;
+        let result = timeout(REQUEST_TIMEOUT, self.pool(namespace).call(&encode(protocol, pod))).await;
         match result.unwrap_or_else(|elapsed| Err(CallError::Exchange(Peer::Agent, elapsed.into()))) {
             Ok(()) | Err(CallError::Connect(..)) => {}
             Err(error) => tracing::debug!(?protocol, %pod, %error, "failed to request a listener from the agent"),
         }
+    }
+
+    fn pool(&self, namespace: &str) -> Arc<PooledClient> {
+        let mut pools = self.pools.lock();
+        if pools.len() >= POOLS_MAX && !pools.contains_key(namespace) {
+            pools.clear();
+        }
+        let new = || Arc::new(PooledClient::new(self.agent.clone(), namespace));
+        pools.entry(namespace.to_owned()).or_insert_with(new).clone()
     }
 }
 
@@ -152,13 +162,13 @@ fn decode(request: &OpenMeshListener) -> Option<(Protocol, SocketAddr)> {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        net::{Ipv4Addr, Ipv6Addr},
-        sync::Arc,
-    };
+    use std::net::{Ipv4Addr, Ipv6Addr};
 
     use super::*;
-    use crate::{restricted::DirectConnector, rpc::AGENT_SOCKET};
+    use crate::{
+        restricted::DirectConnector,
+        rpc::{self, AGENT_SOCKET},
+    };
 
     const POD: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 64, 64, 9)), 8080);
 

@@ -18,8 +18,8 @@ use crate::{
     restricted::{self, SharedConnector},
 };
 
-/// Maximum idle connections. Further concurrent calls close theirs. The agent relays no more calls of one kind at a time.
-const IDLE_MAX: usize = 32;
+/// Maximum idle connections. Further concurrent calls close theirs.
+const IDLE_MAX: usize = 8;
 
 /// Keeps the restricted connections of one namespace open for later calls. A connection carries one call at a time.
 #[derive(Debug)]
