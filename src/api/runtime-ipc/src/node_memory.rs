@@ -7,10 +7,13 @@ use std::{
         fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
         unix::fs::FileExt,
     },
-    path::Path,
+    path::{Path, PathBuf},
 };
 
-use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, fchmod, fcntl_add_seals, memfd_create};
+use mount_utils::detached_mount::DetachedMount;
+use rustix::fs::{
+    MemfdFlags, Mode, OFlags, SealFlags, StatVfsMountFlags, fchmod, fcntl_add_seals, fstatvfs, memfd_create,
+};
 
 /// The limit, usage and statistics files of the root cgroup, for v2 and v1.
 const CGROUP_FILES: [[&str; 3]; 2] = [
@@ -64,14 +67,16 @@ impl Source {
     /// Returns two or five descriptors for [`Self::from_descriptors`] in one untrusted process.
     ///
     /// Close them once they are sent, because the process's locks on [`Self::pipe`] last until the last copy is closed. The cgroup's
-    /// limit is a sealed copy, because root could reopen the real file for writing through `/proc/self/fd`.
+    /// limit is on a read-only mount, because root could otherwise reopen it for writing through `/proc/self/fd`. If this process
+    /// cannot create one, the limit is a sealed copy, which misses later changes.
     ///
     /// # Errors
     /// Fails if the limit cannot be read or the process is out of descriptors.
     pub fn to_descriptors(&self) -> io::Result<Vec<OwnedFd>> {
         let mut descriptors = vec![self.open_pipe()?, self.files.meminfo.try_clone()?.into()];
         if let Some(Cgroup { limit, usage, statistics }) = &self.files.cgroup {
-            descriptors.extend([sealed_copy(limit)?, usage.try_clone()?, statistics.try_clone()?].map(OwnedFd::from));
+            let limit = on_read_only_mount(limit).or_else(|_| sealed_copy(limit))?;
+            descriptors.extend([limit, usage.try_clone()?, statistics.try_clone()?].map(OwnedFd::from));
         }
         Ok(descriptors)
     }
@@ -168,7 +173,21 @@ fn read_file(file: &File) -> io::Result<String> {
 
 fn reopen(pipe: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(format!("/proc/self/fd/{}", pipe.as_raw_fd()), flags, Mode::empty())?)
+    Ok(rustix::fs::open(magic_link(pipe), flags, Mode::empty())?)
+}
+
+fn magic_link(fd: BorrowedFd<'_>) -> PathBuf {
+    format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
+}
+
+fn on_read_only_mount(file: &File) -> io::Result<File> {
+    if fstatvfs(file)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        return file.try_clone();
+    }
+
+    let mount = DetachedMount::open(&magic_link(file.as_fd()))?;
+    mount.set_read_only()?;
+    File::open(magic_link(mount.as_fd()))
 }
 
 fn sealed_copy(file: &File) -> io::Result<File> {
