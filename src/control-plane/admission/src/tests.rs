@@ -110,6 +110,17 @@ fn pod_in_an_isolated_namespace_gets_the_node_selector() {
 }
 
 #[test]
+fn mirror_pod_gets_no_isolation_selector() {
+    let user = UserInfo::default();
+    let metadata = json!({"annotations": {"kubernetes.io/config.mirror": "hash"}});
+    let mut pod = json!({"metadata": metadata, "spec": {"containers": [{"name": "c"}], "nodeName": "node"}});
+
+    chain().admit(&mut Request { namespace: "tenant", ..pod_request(&user, &mut pod, None) }).unwrap();
+
+    assert_eq!(pod["spec"]["nodeSelector"], Value::Null);
+}
+
+#[test]
 fn only_a_new_pod_must_have_the_isolation_selector() {
     let user = UserInfo::default();
     let stored = json!({"metadata": {}, "spec": {"containers": [{"name": "c"}], "serviceAccountName": "default"}});

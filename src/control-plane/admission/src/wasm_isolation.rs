@@ -6,14 +6,16 @@ use auth::ObjectReader;
 use component_helpers::wasm_isolation::{LABEL, VALUE};
 use serde_json::{Value, json};
 
-use crate::Request;
+use crate::{Request, pod_cache::MIRROR_ANNOTATION};
 
 fn applies(request: &Request<'_>, reader: &dyn ObjectReader) -> bool {
     let has_label = || {
         let namespace = reader.get("", "namespaces", "", request.namespace);
         namespace.is_some_and(|namespace| namespace["metadata"]["labels"].get(LABEL).is_some())
     };
-    request.creates("pods") && has_label()
+    // The kubelet runs the manifest instead of the mirror Pod, so the selector would claim an isolation that does not exist.
+    let is_mirror = |pod: &Value| pod["metadata"]["annotations"][MIRROR_ANNOTATION].is_string();
+    request.creates("pods") && has_label() && !request.object.as_deref().is_some_and(is_mirror)
 }
 
 /// Adds the selector, or overwrites the Pod's own value.

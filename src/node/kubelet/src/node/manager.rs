@@ -6,7 +6,7 @@ use api_client::{Delta, Reflector, failure_detection::PARTICIPANT_ANNOTATION, no
 use apimachinery::load_balancer;
 use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
 use component_base::Tasks;
-use component_helpers::{local_volumes, taints};
+use component_helpers::{local_volumes, taints, wasm_isolation};
 use cri::v1;
 use ingress_config::ProxyStatus;
 use k8s_openapi::{
@@ -411,7 +411,9 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
             Ok(node)
         }
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
+            let mut patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
+            // An earlier start may have used a runtime that isolates Pods.
+            patch["metadata"]["labels"][wasm_isolation::LABEL] = json!(labels.get(wasm_isolation::LABEL));
             let node = api.patch(&config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
             reconcile_spec(&api, config, node).await
         }
