@@ -174,10 +174,4 @@ pub enum OutOfMemory {
         /// The part of `available` that is left to other containers.
         floor: u64,
     },
-    /// The instance was killed to free memory for other containers.
-    #[error("out of memory: the node reclaimed {}Mi that the container used beyond requests.memory", .excess >> 20)]
-    Reclaimed {
-        /// The instance's resident memory beyond the container's request.
-        excess: u64,
-    },
 }

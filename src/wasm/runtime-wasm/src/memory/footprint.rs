@@ -1,12 +1,13 @@
 //! Tracks how much of an instance's memory is untouched, and runs the instance only while the node has memory for that.
 //!
 //! wasmtime does not reveal where a component's memories are mapped, so the touched part is estimated from the page faults in the
-//! instance's time slices. Reads and host calls inflate that count. [`NodeMemory`] checks the sum against the process's RSS.
+//! instance's time slices. Reads and host calls inflate that count. [`NodeMemory`] caps the sum at the process's RSS.
+//! A huge page would be a single fault, so this relies on the allocator's `no_thp` feature, which disables them for the process.
 
 use std::{
     future::poll_fn,
     pin::Pin,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -18,24 +19,28 @@ use wasm_capabilities::OutOfMemory;
 
 use super::{
     MemoryBudget, NodeMemory,
-    demand::{Demand, SMALL_BYTES_MAX},
+    demand::Demand,
     node::{CONTENTION_RETRY_INTERVAL, Grant},
 };
 
+/// Counting page faults takes syscalls, so all memory of an instance up to this size counts as untouched.
+const SMALL_BYTES_MAX: u64 = 4 << 20;
 /// An instance pauses each time that it has held claims for this long. A CPU-bound one would otherwise starve those that wait for it.
-const TURN: Duration = Duration::from_millis(50);
+const TURN: Duration = Duration::from_millis(200);
 const TURN_PAUSE: Duration = CONTENTION_RETRY_INTERVAL.saturating_mul(2);
 
 /// One instance's part of the node's memory.
 #[derive(Debug)]
 pub(crate) struct Footprint {
     budget: Arc<MemoryBudget>,
+    is_command: bool,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     size: u64,
+    has_started: bool,
     /// An estimate of the resident bytes, up to `size`. It stays zero while the instance is small.
     touched: u64,
     /// The thread's page faults when `touched` was last updated. It is set only during a time slice of a large instance.
@@ -60,8 +65,8 @@ impl Wait {
 
 impl Footprint {
     /// The first time slice acquires the grant for `initial_bytes`.
-    pub(super) fn new(budget: Arc<MemoryBudget>, initial_bytes: u64) -> Arc<Self> {
-        Arc::new(Self { budget, state: Mutex::new(State { size: initial_bytes, ..State::default() }) })
+    pub(super) fn new(budget: Arc<MemoryBudget>, initial_bytes: u64, is_command: bool) -> Arc<Self> {
+        Arc::new(Self { budget, is_command, state: Mutex::new(State { size: initial_bytes, ..State::default() }) })
     }
 
     /// Drives `guest`, which must include all of the instance's code. Fails with [`OutOfMemory`] if the node has no memory for it.
@@ -72,22 +77,12 @@ impl Footprint {
         F: Future<Output = wasmtime::Result<T>>,
     {
         let mut wait = None;
-        let mut registration = None;
 
         poll_fn(|context| -> Poll<wasmtime::Result<T>> {
-            if self.poll_grant(0, &mut wait, context)?.is_ready() {
-                let poll = guest.as_mut().poll(context);
-                wait = self.end_slice();
-                if poll.is_ready() {
-                    return poll;
-                }
-            }
-
-            if self.state.lock().size <= SMALL_BYTES_MAX {
-                return Poll::Pending;
-            }
-            let registration = registration.get_or_insert_with(|| self.node().candidates.register(&self));
-            registration.poll_killed(context).map(|error| Err(error.into()))
+            ready!(self.poll_grant(0, &mut wait, context))?;
+            let poll = guest.as_mut().poll(context);
+            wait = self.end_slice();
+            poll
         })
         .await
     }
@@ -110,18 +105,12 @@ impl Footprint {
         size.saturating_add(bytes) <= self.budget.ledger.lock().limit()
     }
 
-    /// Returns the resident bytes that are beyond the container's request.
-    pub(super) fn reclaimable_bytes(&self) -> u64 {
-        let touched = self.state.lock().touched;
-        touched.min(self.budget.ledger.lock().excess(0))
-    }
-
     /// Releases everything, because the instance is being dropped.
     pub(super) fn close(&self) {
         let mut state = std::mem::take(&mut *self.state.lock());
         self.node().refund(&mut state.grant);
         if state.touched > 0 {
-            self.node().touched.fetch_sub(state.touched, Ordering::Relaxed);
+            self.node().remove_touched(state.touched);
         }
     }
 
@@ -141,8 +130,10 @@ impl Footprint {
             let mut state = self.state.lock();
             self.count_faults(&mut state);
             let size = state.size + growth;
-            let untouched = size - state.touched.saturating_sub(self.node().overestimate());
+            let untouched = size - state.touched;
             let excess = self.budget.ledger.lock().excess(growth);
+            // The ledger already has the initial memory, but for the node it is growth.
+            let growth = if state.has_started { growth } else { size };
             let demand = Demand { growth, untouched, size, excess, can_wait: true };
 
             let Err(denial) = self.node().acquire(&mut state.grant, demand, now) else {
@@ -152,7 +143,7 @@ impl Footprint {
             };
 
             let since = wait.as_ref().map_or(now, |wait| wait.since);
-            let interval = self.node().retry_interval(demand, denial, now.duration_since(since));
+            let interval = self.node().retry_interval(demand, denial, now.duration_since(since), self.is_command);
             *wait = Some(Wait::new(since, interval.ok_or_else(|| denial.into_error(demand))?));
         }
     }
@@ -179,8 +170,7 @@ impl Footprint {
 
         let pages = state.faults.map_or(0, |faults| faults.saturating_sub(before));
         let bytes = pages.saturating_mul(rustix::param::page_size() as u64).min(state.size - state.touched);
-        state.touched += bytes;
-        self.node().touched.fetch_add(bytes, Ordering::Relaxed);
+        state.touched += self.node().add_touched(bytes);
     }
 
     fn node(&self) -> &NodeMemory {
@@ -192,6 +182,7 @@ impl State {
     /// Records that the instance runs with a grant, and now has `size`.
     fn begin(&mut self, size: u64, now: Instant) {
         self.size = size;
+        self.has_started = true;
         if self.faults.is_none() && size > SMALL_BYTES_MAX {
             self.faults = thread_faults();
         }

@@ -33,7 +33,7 @@ impl Limiter {
     /// Charges `initial_bytes` up front, so that an instance waits for memory before it occupies a slot of the pool.
     pub async fn admit(account: Account, initial_bytes: u64, limit: InstanceLimit) -> Result<Self, GrowError> {
         account.grow(initial_bytes).await?;
-        let footprint = Footprint::new(account.budget.clone(), initial_bytes);
+        let footprint = Footprint::new(account.budget.clone(), initial_bytes, account.is_command);
         Ok(Self { account, footprint, prepaid: initial_bytes, limit })
     }
 
@@ -43,7 +43,7 @@ impl Limiter {
     }
 
     async fn charge(&self, bytes: u64) -> Result<(), GrowError> {
-        // The ledger rejects this growth, so it must not wait for the node or cause reclaim.
+        // The ledger rejects this growth, so it must not wait for the node.
         if !self.footprint.fits_limit(bytes) {
             return self.account.grow(bytes).await;
         }

@@ -4,8 +4,8 @@
 //! Each instance has an [`Account`]. A command that exceeds the limit traps with [`OutOfMemory`] at once. The instances
 //! of HTTP requests wait for each other instead, by the rules in [`ledger`].
 //!
-//! Each instance also has a [`Footprint`], which gets grants from [`node`]. [`demand`] ranks the containers by their memory requests,
-//! and [`reclaim`] takes memory back from those that exceed theirs.
+//! Each instance also has a [`Footprint`], which gets grants from [`node`]. [`demand`] sets the memory that it must leave
+//! to others. Only the instance that needs memory waits or fails, and none is killed for another container.
 
 mod demand;
 mod footprint;
@@ -14,7 +14,6 @@ mod ledger;
 mod limiter;
 mod node;
 mod peers;
-mod reclaim;
 
 use std::{sync::Arc, time::Duration};
 
@@ -57,7 +56,7 @@ impl MemoryBudget {
 
     /// Changes the request and the limit. Memory that is in use stays in use.
     pub fn set_limits(&self, limits: Limits) {
-        let request = demand::request_bytes(limits.oom_score_adj, self.node.capacity());
+        let request = demand::request_bytes(&limits, self.node.capacity());
         self.update(|ledger| ledger.set_limits(request, limits.memory_bytes));
     }
 
@@ -83,14 +82,15 @@ impl MemoryBudget {
 
     /// Charges host memory until the reservation is dropped.
     pub fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, OutOfMemory> {
-        let mut reservation = Reservation { budget: self.clone(), bytes: 0, grant: Grant::default() };
+        let mut reservation = Reservation { budget: self.clone(), bytes: 0 };
         reservation.resize(bytes)?;
         Ok(reservation)
     }
 
     /// Opens an empty account for a new instance.
     pub fn open_account(self: &Arc<Self>, policy: Policy) -> Account {
-        Account { id: self.ledger.lock().open(policy), budget: self.clone() }
+        let is_command = matches!(policy, Policy::Command);
+        Account { id: self.ledger.lock().open(policy), budget: self.clone(), is_command }
     }
 
     /// Resolves while any instance is waiting for memory.
@@ -114,8 +114,6 @@ impl MemoryBudget {
 pub(crate) struct Reservation {
     budget: Arc<MemoryBudget>,
     bytes: u64,
-    /// The host may fill a buffer at any time, so a claim lasts until the size changes.
-    grant: Grant,
 }
 
 impl Reservation {
@@ -126,7 +124,6 @@ impl Reservation {
             return Ok(());
         }
 
-        self.budget.node.end_claim(&mut self.grant);
         if bytes > self.bytes {
             self.acquire_grant(bytes - self.bytes)?;
         }
@@ -135,23 +132,27 @@ impl Reservation {
         Ok(())
     }
 
-    fn acquire_grant(&mut self, growth: u64) -> Result<(), OutOfMemory> {
+    fn acquire_grant(&self, growth: u64) -> Result<(), OutOfMemory> {
         let demand = {
             let ledger = self.budget.ledger.lock();
-            // The error for this names the limit, and it must not cause reclaim.
+            // The error for this names the limit.
             if growth > ledger.limit() {
                 return Ok(());
             }
             let size = ledger.host_bytes().saturating_add(growth);
             Demand { growth, untouched: growth, size, excess: ledger.excess(growth), can_wait: false }
         };
-        self.budget.node.acquire(&mut self.grant, demand, Instant::now()).map_err(|denial| denial.into_error(demand))
+
+        let mut grant = Grant::default();
+        self.budget.node.acquire(&mut grant, demand, Instant::now()).map_err(|denial| denial.into_error(demand))?;
+        // The host fills a buffer soon, and may then hold it for long. A lasting claim would count it twice.
+        self.budget.node.end_claim(&mut grant);
+        Ok(())
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.budget.node.end_claim(&mut self.grant);
         // Shrinking cannot fail.
         let _ = self.resize(0);
     }
@@ -162,6 +163,7 @@ impl Drop for Reservation {
 pub(crate) struct Account {
     budget: Arc<MemoryBudget>,
     id: AccountId,
+    is_command: bool,
 }
 
 impl Account {

@@ -10,7 +10,7 @@
 //!   concurrent claims, at least one therefore accounts for the other.
 //!
 //! A peer's claims can only lower what a process grants. False ones delay containers within their request by [`CLAIMS_TIMEOUT`], and
-//! do not affect demands up to [`ALLOWANCE_BYTES_MIN`].
+//! do not affect demands up to [`ALLOWANCE_BYTES_MIN`]. A peer's shortage signal only discards idle instances.
 
 use std::{
     fs::File,
@@ -28,7 +28,7 @@ use runtime_ipc::node_memory::{Memory, Source};
 use tokio::{sync::Notify, time::Instant};
 use wasm_capabilities::OutOfMemory;
 
-use super::{demand::Demand, peers::Peers, reclaim::Candidates};
+use super::{demand::Demand, peers::Peers};
 
 /// The allowance is the unclaimed memory above the floor, divided by this.
 const ALLOWANCE_DIVISOR: u64 = 16;
@@ -42,11 +42,11 @@ const MEASUREMENT_TTL_MAX: Duration = Duration::from_secs(1);
 const DENIAL_TTL: Duration = Duration::from_millis(1);
 
 /// The kernel has no event for freed memory, so a denied instance retries.
-pub(super) const SHORTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const SHORTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) const CONTENTION_RETRY_INTERVAL: Duration = Duration::from_millis(2);
-/// How long an instance of a container beyond its request waits for other requests to finish.
+/// How long growth beyond the request waits for other requests to finish.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long any other wait lasts. It includes one period of the kubelet's eviction.
+/// How long any other wait lasts, unless a command resumes. It includes one period of the kubelet's eviction.
 const LONG_TIMEOUT: Duration = Duration::from_secs(15);
 /// If claims block a container within its request for this long, all such containers ignore claims for [`DISTRUST_PERIOD`].
 const CLAIMS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,10 +66,7 @@ pub(crate) struct NodeMemory {
     statm: Option<File>,
     state: Mutex<State>,
     /// The sum of the instances' estimates of their resident memory.
-    pub(super) touched: AtomicU64,
-    /// How far `touched` exceeded the process's anonymous memory at the last measurement.
-    overestimate: AtomicU64,
-    pub(super) candidates: Candidates,
+    touched: AtomicU64,
     shortage: Notify,
 }
 
@@ -147,8 +144,6 @@ impl NodeMemory {
             statm: File::open("/proc/self/statm").ok(),
             state: Mutex::new(state),
             touched: AtomicU64::new(0),
-            overestimate: AtomicU64::new(0),
-            candidates: Candidates::default(),
             shortage: Notify::new(),
         }))
     }
@@ -163,28 +158,37 @@ impl NodeMemory {
         state.memory.available < (state.memory.capacity / LOW_DIVISOR).max(LOW_BYTES_MIN)
     }
 
-    /// Resolves when a demand in any process next needs memory to be reclaimed.
+    /// Resolves when a demand in any process is next denied for lack of memory.
     pub async fn contended(&self) {
         self.shortage.notified().await;
     }
 
-    /// Receives the peers' signals, and kills instances during a shortage. It never returns, and has a timer only during one.
-    pub async fn reclaim(self: Arc<Self>) {
-        let listen = async {
-            if let Err(error) = self.peers.listen(|| self.shortage.notify_waiters()).await {
-                tracing::error!(%error, "failed to listen for memory shortages in other processes");
-            }
-        };
-        tokio::join!(listen, self.candidates.kill_during_shortages(&self));
+    /// Passes the peers' signals on to [`Self::contended`].
+    pub async fn listen(self: Arc<Self>) {
+        if let Err(error) = self.peers.listen(|| self.shortage.notify_waiters()).await {
+            tracing::error!(%error, "failed to listen for memory shortages in other processes");
+        }
     }
 
     pub(super) fn capacity(&self) -> u64 {
         self.state.lock().memory.capacity
     }
 
-    /// Returns the bytes by which an instance's estimate of its resident memory may be too high.
-    pub(super) fn overestimate(&self) -> u64 {
-        self.overestimate.load(Ordering::Relaxed)
+    /// Counts up to `bytes` more as resident, and returns how many. The sum cannot rise above the process's anonymous memory.
+    pub(super) fn add_touched(&self, bytes: u64) -> u64 {
+        if bytes == 0 {
+            return 0;
+        }
+
+        let anonymous = self.statm.as_ref().and_then(anonymous_bytes).unwrap_or(u64::MAX);
+        let bytes = bytes.min(anonymous.saturating_sub(self.touched.load(Ordering::Relaxed)));
+        self.touched.fetch_add(bytes, Ordering::Relaxed);
+        bytes
+    }
+
+    /// Reverts [`Self::add_touched`].
+    pub(super) fn remove_touched(&self, bytes: u64) {
+        self.touched.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Extends or replaces `grant`, so that it covers `demand`. After a denial it holds no claim.
@@ -202,7 +206,7 @@ impl NodeMemory {
         self.publish(&mut state, 0);
         drop(state);
 
-        if result.as_ref().is_err_and(|denial| demand.needs_reclaim(denial.available, denial.capacity)) {
+        if result.as_ref().is_err_and(|denial| !denial.is_contended && !demand.exceeds(denial.capacity)) {
             self.shortage.notify_waiters();
             self.peers.signal();
         }
@@ -230,16 +234,33 @@ impl NodeMemory {
     }
 
     /// Returns when to retry a demand that has been denied for `waited`, or `None` if it has failed.
-    pub(super) fn retry_interval(&self, demand: Demand, denial: Denial, waited: Duration) -> Option<Duration> {
-        if denial.is_contended {
-            if demand.is_within_request() && waited >= CLAIMS_TIMEOUT {
-                self.state.lock().distrusted_until = Instant::now() + DISTRUST_PERIOD;
-            }
-            return (waited < LONG_TIMEOUT).then_some(CONTENTION_RETRY_INTERVAL);
+    pub(super) fn retry_interval(
+        &self,
+        demand: Demand,
+        denial: Denial,
+        waited: Duration,
+        is_command: bool,
+    ) -> Option<Duration> {
+        let is_resuming = demand.growth == 0;
+        if denial.is_contended && demand.is_within_request() && waited >= CLAIMS_TIMEOUT {
+            self.state.lock().distrusted_until = Instant::now() + DISTRUST_PERIOD;
         }
 
-        let timeout = if demand.is_within_request() { LONG_TIMEOUT } else { SHORT_TIMEOUT };
-        (waited < timeout && !demand.exceeds(denial.capacity)).then_some(SHORTAGE_RETRY_INTERVAL)
+        // A paused command takes no more memory, and would lose its work.
+        let timeout = if is_resuming && is_command {
+            Duration::MAX
+        } else if demand.exceeds(denial.capacity) {
+            Duration::ZERO
+        } else if is_resuming || denial.is_contended || demand.is_within_request() {
+            LONG_TIMEOUT
+        } else {
+            SHORT_TIMEOUT
+        };
+        (waited < timeout).then_some(if denial.is_contended {
+            CONTENTION_RETRY_INTERVAL
+        } else {
+            SHORTAGE_RETRY_INTERVAL
+        })
     }
 
     fn new_grant(&self, state: &mut State, demand: Demand, now: Instant) -> Result<Grant, Denial> {
@@ -280,10 +301,6 @@ impl NodeMemory {
         let ttl = Duration::from_millis(state.memory.available / ALLOCATED_BYTES_PER_MILLISECOND);
         state.measured_at = now;
         state.expires_at = now + ttl.clamp(MEASUREMENT_TTL_MIN, MEASUREMENT_TTL_MAX);
-
-        let touched = self.touched.load(Ordering::Relaxed);
-        let anonymous = self.statm.as_ref().filter(|_| touched > 0).and_then(anonymous_bytes);
-        self.overestimate.store(anonymous.map_or(0, |bytes| touched.saturating_sub(bytes)), Ordering::Relaxed);
     }
 }
 

@@ -1,10 +1,10 @@
 //! Tests of the node's budget. Each simulated process has its own [`NodeMemory`], and they share only a real pipe.
 
-use std::{future::pending, hint::black_box, ops::RangeInclusive, pin::pin};
+use std::{hint::black_box, ops::RangeInclusive, pin::pin};
 
 use futures::future::join_all;
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use wasmtime::ResourceLimiterAsync;
 
 use super::{
@@ -137,7 +137,10 @@ fn guaranteed(process: &Arc<NodeMemory>, limit: u64) -> Arc<MemoryBudget> {
 
 /// Runs a command that grows to `bytes` and then runs `rest`.
 async fn run(budget: &Arc<MemoryBudget>, bytes: u64, rest: impl Future<Output = ()>) -> Result<(), OutOfMemory> {
-    let account = budget.open_account(Policy::Command);
+    run_in(budget.open_account(Policy::Command), bytes, rest).await
+}
+
+async fn run_in(account: Account, bytes: u64, rest: impl Future<Output = ()>) -> Result<(), OutOfMemory> {
     let mut limiter = Limiter::admit(account, 0, InstanceLimit::Slot(4 << 30)).await.expect("nothing is allocated");
     let footprint = limiter.footprint();
     let guest = pin!(async {
@@ -194,13 +197,11 @@ async fn host_buffers_count_against_the_node() {
     node.set_available(300 * MIB);
     let [first, second] = [(); 2].map(|()| best_effort(&node.process()));
 
-    let buffer = first.reserve(100 << 20).expect("fits");
-    assert!(matches!(second.reserve(100 << 20), Err(OutOfMemory::Node { .. })));
-    assert!(second.reserve(16 << 10).is_ok());
+    let _buffer = first.reserve(100 << 20).expect("fits");
+    node.set_available(200 * MIB);
 
-    drop(buffer);
-    sleep(Duration::from_secs(1)).await;
-    assert!(second.reserve(100 << 20).is_ok());
+    assert!(matches!(second.reserve(100 << 20), Err(OutOfMemory::Node { .. })));
+    assert!(second.reserve(60 << 20).is_ok(), "the first buffer counts once");
 }
 
 #[tokio::test(start_paused = true)]
@@ -214,69 +215,81 @@ async fn guests_reserve_more_than_the_node_has_while_they_touch_little() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guest_does_not_resume_once_its_untouched_memory_no_longer_fits() {
+async fn request_fails_once_its_untouched_memory_no_longer_fits() {
     let node = TestNode::new(CAPACITY);
+    let account = best_effort(&node.process()).open_account(Policy::Request(Evictable::default()));
     let others_allocate = async {
         node.set_available(150 * MIB);
         sleep(Duration::from_secs(1)).await;
     };
 
-    let result = run(&best_effort(&node.process()), 200 * MIB, others_allocate).await;
+    let result = run_in(account, 200 * MIB, others_allocate).await;
 
     assert!(matches!(result, Err(OutOfMemory::Node { .. })), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn guest_resumes_on_a_full_node_if_its_memory_is_resident() {
+async fn command_pauses_until_its_untouched_memory_fits_again() {
     let node = TestNode::new(CAPACITY);
-    let fill = async {
-        let _memory = touch(64 * MIB);
-        node.set_available(80 * MIB);
+    let budget = best_effort(&node.process());
+    let others_allocate = async {
+        node.set_available(150 * MIB);
         sleep(Duration::from_secs(1)).await;
     };
+    let mut command = pin!(run(&budget, 200 * MIB, others_allocate));
 
-    assert_eq!(run(&best_effort(&node.process()), 64 * MIB, fill).await, Ok(()));
+    assert!(timeout(Duration::from_secs(60), &mut command).await.is_err());
+    node.set_available(CAPACITY);
+    assert_eq!(command.await, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn page_faults_that_leave_nothing_resident_do_not_count() {
-    let node = TestNode::new(4096 * MIB);
-    let fault = async {
-        for _ in 0..10 {
-            touch(64 * MIB);
-        }
-        node.set_available(100 * MIB);
-        // The first wake-up measures, and the second applies the result.
-        sleep(Duration::from_secs(1)).await;
-        sleep(Duration::from_secs(1)).await;
-    };
+async fn guest_resumes_on_a_full_node_if_it_is_small_or_resident() {
+    for bytes in [MIB, 64 * MIB] {
+        let node = TestNode::new(CAPACITY);
+        let budget = best_effort(&node.process());
+        let fill = async {
+            let _memory = touch(64 * MIB);
+            node.set_available(10 * MIB);
+            sleep(Duration::from_secs(1)).await;
+        };
 
-    let result = run(&best_effort(&node.process()), 640 * MIB, fault).await;
-
-    assert!(matches!(result, Err(OutOfMemory::Node { .. })), "{result:?}");
+        assert_eq!(timeout(Duration::from_secs(2), run(&budget, bytes, fill)).await, Ok(Ok(())));
+    }
 }
 
-#[tokio::test]
-async fn container_within_its_request_reclaims_memory_from_another_process() {
+#[test]
+fn page_faults_count_only_up_to_the_resident_memory() {
+    let process = TestNode::new(CAPACITY).process();
+
+    assert_eq!(process.add_touched(4096), 4096);
+    assert!(process.add_touched(1 << 40) < 1 << 39);
+}
+
+#[tokio::test(start_paused = true)]
+async fn containers_beyond_their_request_leave_a_reserve() {
     let node = TestNode::new(CAPACITY);
-    let [hog_process, other_process] = [(); 2].map(|()| node.process());
-    tokio::spawn(hog_process.clone().reclaim());
-    let hold = async {
-        let _memory = touch(64 * MIB);
-        node.set_available(90 * MIB);
-        pending::<()>().await;
-    };
-    let hog = async {
-        let result = run(&best_effort(&hog_process), 64 * MIB, hold).await;
-        node.set_available(154 * MIB);
-        result
-    };
-    let budget = guaranteed(&other_process, 100 * MIB);
+    node.set_available(64 * MIB);
+    let process = node.process();
 
-    let (hog, other) = tokio::join!(biased; hog, run(&budget, 100 * MIB, async {}));
+    assert!(matches!(run(&best_effort(&process), MIB, async {}).await, Err(OutOfMemory::Node { .. })));
+    assert_eq!(run(&guaranteed(&process, 48 * MIB), 48 * MIB, async {}).await, Ok(()));
+}
 
-    assert!(matches!(hog, Err(OutOfMemory::Reclaimed { .. })), "{hog:?}");
-    assert_eq!(other, Ok(()));
+#[tokio::test(start_paused = true)]
+async fn growth_succeeds_once_idle_instances_are_discarded() {
+    let node = TestNode::new(CAPACITY);
+    node.set_available(180 * MIB);
+    let process = node.process();
+    let budget = best_effort(&process);
+    let discard = async {
+        process.contended().await;
+        node.set_available(330 * MIB);
+    };
+
+    let ((), result) = tokio::join!(biased; discard, run(&budget, 70 * MIB, async {}));
+
+    assert_eq!(result, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -94,7 +94,8 @@ impl Peers {
     /// Calls `on_signal` after signals, until an error occurs.
     pub async fn listen(&self, on_signal: impl Fn()) -> io::Result<()> {
         // tokio's readiness is edge-triggered, so each write wakes every process once.
-        let pipe = AsyncFd::with_interest(self.pipe.as_fd(), Interest::READABLE)?;
+        // SAFETY: the borrow keeps the descriptor open and unchanged until the registration is dropped.
+        let pipe = unsafe { AsyncFd::register_with_interest(self.pipe.as_fd(), Interest::READABLE) }?;
         loop {
             pipe.readable().await?.clear_ready();
             on_signal();

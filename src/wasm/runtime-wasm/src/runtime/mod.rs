@@ -126,7 +126,7 @@ impl WasmRuntime {
         let unloader = state.clone();
         let unloading = async move { unloader.loader.unload_idle().await };
         state.executors.shared.commands.spawn(supervised("wasm-unloader", unloading));
-        state.executors.shared.commands.spawn(supervised("wasm-reclaim", state.node_memory.clone().reclaim()));
+        state.executors.shared.commands.spawn(supervised("wasm-shortages", state.node_memory.clone().listen()));
 
         Ok(self.state.get_or_init(|| state).clone())
     }

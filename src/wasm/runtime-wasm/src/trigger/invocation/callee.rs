@@ -138,10 +138,7 @@ impl Callee {
     pub fn record_error(&self, error: &wasmtime::Error) -> FailureReason {
         let reason = self.invoker.failures.record_error(error);
         let is_load = reason == FailureReason::Overloaded
-            || matches!(
-                error.downcast_ref::<OutOfMemory>(),
-                Some(OutOfMemory::Node { .. } | OutOfMemory::Reclaimed { .. })
-            );
+            || matches!(error.downcast_ref::<OutOfMemory>(), Some(OutOfMemory::Node { .. }));
         if !is_load && !self.was_instantiated.load(Ordering::Relaxed) {
             self.invoker.fail_container(ExitStatus::from_error(error));
         }
