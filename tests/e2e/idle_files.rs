@@ -26,7 +26,9 @@ fn address(cluster: &Cluster, pod: &str) -> SocketAddr {
 
 fn is_pod_file(path: &std::path::Path) -> bool {
     let path = path.to_string_lossy();
-    path.contains("/kubelet/pods/") || path.contains("/runtime/sandboxes/") && !path.ends_with("/journal")
+    path.contains("/kubelet/pods/")
+        || path.contains("/runtime/guests/")
+        || path.contains("/runtime/sandboxes/") && !path.ends_with("/journal")
 }
 
 fn pod_files(cluster: &Cluster) -> Vec<PathBuf> {

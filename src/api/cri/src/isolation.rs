@@ -9,9 +9,10 @@ use crate::v1;
 
 /// The RuntimeClass handler that gives a Pod its own worker. A runtime lists it in its status only if it also honours [`ANNOTATION`].
 pub const HANDLER: &str = "wasm-isolated";
-/// The sandbox annotation with the [`Isolation`]. It is absent for the shared worker.
+/// The sandbox annotation with the [`Isolation`]. Other kubelets and earlier releases do not set it.
 pub const ANNOTATION: &str = "coracle.dev/wasm-worker";
 
+const SHARED: &str = "shared";
 const NAMESPACE: &str = "namespace";
 const POD: &str = "pod";
 
@@ -27,14 +28,14 @@ pub enum Isolation {
 }
 
 impl Isolation {
-    /// Sets or removes [`ANNOTATION`].
+    /// Sets [`ANNOTATION`].
     pub fn annotate(self, config: &mut v1::PodSandboxConfig) {
-        let annotations = &mut config.annotations;
-        match self {
-            Self::Shared => annotations.remove(ANNOTATION),
-            Self::Namespace => annotations.insert(ANNOTATION.to_owned(), NAMESPACE.to_owned()),
-            Self::Pod => annotations.insert(ANNOTATION.to_owned(), POD.to_owned()),
+        let level = match self {
+            Self::Shared => SHARED,
+            Self::Namespace => NAMESPACE,
+            Self::Pod => POD,
         };
+        config.annotations.insert(ANNOTATION.to_owned(), level.to_owned());
     }
 }
 
@@ -64,7 +65,7 @@ impl WorkerKey {
 
         let v1::PodSandboxMetadata { namespace, uid, .. } = config.metadata.clone().unwrap_or_default();
         match config.annotations.get(ANNOTATION).map(String::as_str) {
-            None if may_share => Self::Shared,
+            None | Some(SHARED) if may_share => Self::Shared,
             Some(NAMESPACE) if may_share => Self::Namespace(namespace),
             // A level of a later release gets the strictest one.
             _ => Self::Pod { namespace, uid },
@@ -111,7 +112,7 @@ mod tests {
 
     #[test]
     fn handler_gives_a_pod_its_own_worker() {
-        for annotation in [None, Some(NAMESPACE)] {
+        for annotation in [None, Some(SHARED), Some(NAMESPACE)] {
             assert_eq!(WorkerKey::requested(&config(annotation), HANDLER), own_worker());
         }
     }

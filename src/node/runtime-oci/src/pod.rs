@@ -1,7 +1,8 @@
 //! The runtime's handle to a Pod with Linux containers: its directory, its cgroup and the connection to its shim.
 
 use std::{
-    fs, io,
+    fs,
+    io::{self, Read},
     net::IpAddr,
     os::{
         fd::{AsFd, OwnedFd},
@@ -21,6 +22,7 @@ use cri::{
     namespaces::pid_target,
     v1::{self, NamespaceMode},
 };
+use fs_utils::untrusted;
 use net_utils::seqpacket;
 use parking_lot::Mutex;
 
@@ -409,7 +411,11 @@ impl Pod {
 }
 
 fn exit_status(dir: &Path) -> Option<ExitStatus> {
-    serde_json::from_slice(&fs::read(dir.join(ExitStatus::FILE)).ok()?).ok()
+    const BYTES_MAX: u64 = 64 << 10;
+
+    // A Wasm worker can make its container's directory look like that of a Linux container.
+    let file = untrusted::open_regular_file(&dir.join(ExitStatus::FILE)).ok()?;
+    serde_json::from_str(&io::read_to_string(file.take(BYTES_MAX)).ok()?).ok()
 }
 
 /// Waits for the shim's `Hello`, and returns it with the socket.

@@ -6,6 +6,7 @@
 //!   ROOT/pod-cidr      the node's blocks as last received from the kubelet, comma-separated
 //!   ROOT/discard-ips   exists from a network migration until the next start, which takes the IPs from all sandboxes
 //!   ROOT/sandboxes/    see `records`
+//!   ROOT/guests/       see `records`
 //!   ROOT/images/       see `images`
 //!   ROOT/workers/      a file for each worker process; see `supervisor::process`
 //! ```

@@ -30,6 +30,6 @@ pub use compiler::confine_compiler;
 pub use error::Error;
 pub use layers::Layers;
 pub use mount_view::{Access, Attachment, MountView};
-pub use rootless::PathRules;
+pub use rootless::{PathRules, has_landlock};
 pub use spawn::spawn;
 pub use worker::Worker;

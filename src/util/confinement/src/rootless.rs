@@ -63,7 +63,8 @@ impl PathRules {
     }
 }
 
-pub(crate) fn has_landlock() -> bool {
+/// Returns whether the kernel can enforce [`PathRules`].
+pub fn has_landlock() -> bool {
     // SAFETY: with this flag the kernel reads no attributes and creates no descriptor.
     let version = unsafe {
         libc::syscall(libc::SYS_landlock_create_ruleset, ptr::null::<u8>(), 0_usize, LANDLOCK_CREATE_RULESET_VERSION)

@@ -32,6 +32,8 @@ use crate::{
 
 /// The limit on compiling images for a new engine, during which CRI is not served. The kubelet restarts the remaining containers.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The limit on creating and starting one container, so that a worker cannot keep the runtime from serving CRI.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(15);
 /// Keeps the runtime and the workers busy at the same time.
 const CONCURRENT_RESUMES: usize = 16;
 
@@ -185,9 +187,12 @@ impl Pods {
             let deferred = deferred_files::take(&mut config, sandbox.uid(), false)?;
             let network = self.network_for(sandbox, false).await?;
             let inputs = WasmInputs { record: compact, config, image, service_env, deferred, network };
-            let wasm = self.create_wasm(sandbox, inputs).await?;
-            wasm.start(true).await?;
-            Ok::<_, Status>(wasm)
+            let start = async {
+                let wasm = self.create_wasm(sandbox, inputs).await?;
+                wasm.start(true).await?;
+                Ok::<_, Status>(wasm)
+            };
+            timeout(RESUME_TIMEOUT, start).await.map_err(|_| Status::deadline_exceeded("it did not start in time"))?
         };
 
         let resumed = resume.await;

@@ -109,7 +109,11 @@ impl Pods {
     pub async fn writable_layer_usage(self: Arc<Self>, id: &str) -> Result<Option<v1::FilesystemUsage>, Status> {
         let container = self.container(id)?;
         let dir = self.records.container_dir(container.sandbox.id(), container.id());
-        let walk = move || filesystem(self.dir(), DiskUsage::measure(&dir), self.now());
+        let guest_dir = self.records.guest_dir(container.id());
+        let walk = move || {
+            let dir = if guest_dir.exists() { guest_dir } else { dir };
+            filesystem(self.dir(), DiskUsage::measure(&dir), self.now())
+        };
         let measured = tokio::task::spawn_blocking(walk).await;
         measured.map(Some).map_err(|error| Status::internal(error.to_string()))
     }

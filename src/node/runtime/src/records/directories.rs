@@ -1,6 +1,10 @@
 //! Cleanup of the directories of sandboxes and containers, which exist only once something is stored in them.
 
-use std::{collections::HashMap, fs, path::Path};
+use std::{
+    collections::{HashMap, HashSet},
+    fs,
+    path::Path,
+};
 
 use fs_utils::{ignore_not_found, untrusted::remove_tree};
 
@@ -23,7 +27,7 @@ pub(super) fn remove_orphans(dir: &Path, sandboxes: &[RecoveredSandbox]) -> Resu
             let is_used = name == runtime_oci::SHARED_DIR || sandbox.containers.iter().any(|it| it.record.id == name);
             if format_1::is_record_file(&name) {
                 remove(&path)?;
-            } else if !is_used && fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
+            } else if !is_used && fs::symlink_metadata(&path).is_ok_and(|it| it.is_dir() || it.is_symlink()) {
                 remove_container(&path)?;
             }
         }
@@ -32,6 +36,16 @@ pub(super) fn remove_orphans(dir: &Path, sandboxes: &[RecoveredSandbox]) -> Resu
         let _ = fs::remove_dir(&dir);
     }
     Ok(())
+}
+
+/// Removes everything under `dir` that belongs to no container of `sandboxes`. Workers write there, so a failure is not fatal.
+pub(super) fn remove_orphaned_guests(dir: &Path, sandboxes: &[RecoveredSandbox]) {
+    let used: HashSet<_> = sandboxes.iter().flat_map(|it| &it.containers).map(|it| it.record.id.as_str()).collect();
+    for name in list(dir).unwrap_or_default().iter().filter(|name| !used.contains(name.as_str())) {
+        if let Err(error) = remove(&dir.join(name)) {
+            tracing::warn!(%error, "failed to remove files of a container without a record");
+        }
+    }
 }
 
 /// Returns the names in `dir`, except those that are not UTF-8.
@@ -44,11 +58,10 @@ pub(super) fn list(dir: &Path) -> Result<Vec<String>, StateDirError> {
 
 /// Removes a container's directory, if it exists, and releases its image layers.
 pub(super) fn remove_container(dir: &Path) -> Result<(), StateDirError> {
-    if matches!(dir.try_exists(), Ok(false)) {
-        return Ok(());
-    }
-
-    if let Err(error) = images::Store::unmount_root(dir) {
+    // A symlink leads to a path that a worker controls.
+    if dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())
+        && let Err(error) = images::Store::unmount_root(dir)
+    {
         tracing::debug!(%error, "failed to unmount container root; detaching all mounts in its directory");
     }
     remove(dir)

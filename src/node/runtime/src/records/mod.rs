@@ -4,6 +4,7 @@
 //!   ROOT/sandboxes/journal               the records of all sandboxes and containers
 //!                 /SANDBOX/CONTAINER/    a container's root file system and bundle, if it has any
 //!                         /pod/          files that Linux containers share; see `runtime_oci`
+//!   ROOT/guests/CONTAINER/               the files of a Wasm container under Landlock, linked from its directory above
 //! ```
 //!
 //! A change is appended to the journal before its call returns, so a crash can tear only the entry of a call that got no
@@ -35,6 +36,8 @@ use crate::state_dir::{StateDirError, io_error};
 
 /// The directory of the records, in the runtime's root directory.
 pub const SANDBOXES_DIR: &str = "sandboxes";
+/// The directory that workers under Landlock can write to, in the runtime's root directory.
+pub const GUESTS_DIR: &str = "guests";
 const JOURNAL: &str = "journal";
 
 /// A sandbox read back from disk.
@@ -90,12 +93,18 @@ impl Records {
 
         let recovered: Vec<_> = live.iter().filter_map(|sandbox| recover_sandbox(sandbox, &mut journal)).collect();
         directories::remove_orphans(&dir, &recovered)?;
+        directories::remove_orphaned_guests(&root.join(GUESTS_DIR), &recovered);
         Ok((Self { dir, journal: Mutex::new(journal) }, recovered))
     }
 
     /// Returns the path of a container's directory, which may not exist.
     pub fn container_dir(&self, sandbox: &str, container: &str) -> PathBuf {
         self.dir.join(sandbox).join(container)
+    }
+
+    /// Returns the directory that has a Wasm container's files instead, if its worker is under Landlock.
+    pub fn guest_dir(&self, container: &str) -> PathBuf {
+        self.dir.with_file_name(GUESTS_DIR).join(container)
     }
 
     /// Returns the directory of all sandboxes.
@@ -115,7 +124,11 @@ impl Records {
 
     /// Removes a sandbox with all its containers and files.
     pub fn remove_sandbox(&self, sandbox: &str) -> RecordResult {
-        directories::remove(&self.dir.join(sandbox))?;
+        let dir = self.dir.join(sandbox);
+        for container in directories::list(&dir).unwrap_or_default() {
+            directories::remove(&self.guest_dir(&container))?;
+        }
+        directories::remove(&dir)?;
         self.journal.lock().append_eventually(Entry::new(Kind::Removed, sandbox, &[]));
         Ok(())
     }
@@ -170,6 +183,7 @@ impl Records {
 
     /// Removes the files of a container whose creation failed. Recovery drops its record, if there is one.
     pub fn remove_container_files(&self, sandbox: &str, container: &str) -> RecordResult {
+        directories::remove(&self.guest_dir(container))?;
         directories::remove_container(&self.container_dir(sandbox, container))
     }
 

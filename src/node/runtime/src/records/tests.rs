@@ -81,6 +81,31 @@ fn started_containers_are_recovered_and_unstarted_removed() {
 }
 
 #[test]
+fn guest_directory_is_removed_with_its_container_or_sandbox() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let (records, _) = open(&root);
+    records.create_sandbox(&sandbox("s")).expect("recording succeeds");
+    fs::create_dir(records.dir().join("s")).expect("a directory");
+    for id in ["first", "second", "unstarted"] {
+        records.create_container("s", &container(id)).expect("recording succeeds");
+        fs::create_dir_all(records.guest_dir(id).join("root")).expect("a directory");
+        std::os::unix::fs::symlink(records.guest_dir(id), records.container_dir("s", id)).expect("a symlink");
+    }
+    for id in ["first", "second"] {
+        records.mark_started(id, 5).expect("recording succeeds");
+    }
+    let names = |dir: &str| directories::list(&root.path().join(dir)).expect("a directory");
+
+    let (records, _) = open(&root);
+    records.remove_container("s", "first").expect("removal succeeds");
+    assert_eq!(names(GUESTS_DIR), ["second"]);
+    assert_eq!(names("sandboxes/s"), ["second"]);
+
+    records.remove_sandbox("s").expect("removal succeeds");
+    assert!(names(GUESTS_DIR).is_empty());
+}
+
+#[test]
 fn damage_at_any_offset_loses_only_the_damaged_entry() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let (records, _) = open(&root);

@@ -28,7 +28,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::{Context, Crash, Key, Network, SharedListeners, WasmContainer, files, process::Process, requests::Limits};
+use super::{
+    Context, Crash, Key, Network, SharedListeners, WasmContainer, files, image_mounts::ImageMounts, process::Process,
+    requests::Limits,
+};
 use crate::worker::{
     channel::{Outbox, Receiver, Sender},
     protocol::{Call, Command, Event, Failure, Load, Ready, Reply, Token},
@@ -50,6 +53,7 @@ pub(super) struct Worker {
     pub key: Key,
     pub network: Network,
     pub limits: Limits,
+    pub image_mounts: ImageMounts,
     commands: Sender,
     next_call: AtomicU64,
     /// `None` once the worker has exited.
@@ -112,6 +116,7 @@ impl Worker {
             key,
             network,
             limits: Limits::new(),
+            image_mounts: ImageMounts::default(),
             commands,
             next_call: AtomicU64::new(0),
             pending_calls: Mutex::new(Some(BTreeMap::new())),
@@ -231,6 +236,11 @@ impl Worker {
     /// Sends a call whose result is of no interest.
     pub fn notify(&self, call: Call, fds: Vec<OwnedFd>) -> io::Result<()> {
         self.commands.send(&Command::Call { id: None, call }, fds)
+    }
+
+    /// Returns the number of descriptors that wait for capacity in the worker's socket.
+    pub fn queued_descriptors(&self) -> usize {
+        self.commands.queued_descriptors()
     }
 
     fn take_pending(&self, id: u64) -> Option<oneshot::Sender<Outcome>> {

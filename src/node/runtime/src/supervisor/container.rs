@@ -24,7 +24,7 @@ use tonic::Status;
 use super::{
     ContainerParts, Crash, Network,
     connection::{Worker, status_of, truncated, unexpected_reply},
-    files::{self, Files},
+    files::Files,
 };
 use crate::{
     pods::{CompactContainer, CompactSandbox},
@@ -42,6 +42,10 @@ const PROBE_BYTES_MAX: usize = 16 << 10;
 const REPORTS_PER_CALL: usize = 256;
 /// A worker that hangs must not delay the statistics of the others for long.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a worker may take to report an exit after the grace period.
+const STOP_MARGIN: Duration = Duration::from_secs(5);
+/// Limits the runtime's descriptors that a stalled worker holds up. This is the kernel's default limit on a listen backlog.
+const QUEUED_CONNECTIONS_MAX: usize = 4096;
 
 /// A Wasm container. Dropping it kills it.
 pub struct WasmContainer {
@@ -85,7 +89,7 @@ impl WasmContainer {
     }
 
     pub(super) async fn create(self: &Arc<Self>, parts: ContainerParts) -> Result<(), Status> {
-        let new = Arc::new(if files::may_block(&parts) {
+        let new = Arc::new(if self.may_block(&parts) {
             let container = self.clone();
             blocking::run(move || container.provide_files(parts)).await?
         } else {
@@ -151,7 +155,8 @@ impl WasmContainer {
     /// Stops the container, killing it after `grace`, and [releases](Self::finish) it. Returns its exit.
     pub async fn stop(self: &Arc<Self>, grace: Duration) -> ExitRecord {
         self.state.lock().is_stopping = true;
-        if let Ok(Reply::Stopped(Some(exit))) = self.operate(Operation::Stop(grace)).await {
+        let stopped = timeout(grace.saturating_add(STOP_MARGIN), self.operate(Operation::Stop(grace))).await;
+        if let Ok(Ok(Reply::Stopped(Some(exit)))) = stopped {
             self.set_exit(exit);
         }
         self.finish().await
@@ -266,8 +271,12 @@ impl WasmContainer {
     /// Serves a connection that was accepted elsewhere.
     ///
     /// # Errors
-    /// Fails if the container no longer accepts connections.
+    /// Fails if the container no longer accepts connections, or its worker has stalled.
     pub async fn serve_connection(&self, connection: TcpStream) -> io::Result<()> {
+        if self.worker.queued_descriptors() >= QUEUED_CONNECTIONS_MAX {
+            return Err(io::Error::other("too many connections are waiting for the container's worker"));
+        }
+
         let serve = Call::Container(self.token, Operation::Serve);
         // Only a container that is stopping rejects one, so no other connection needs the round trip.
         if !self.is_stopping() {

@@ -9,20 +9,23 @@
 //! | A device, the log | A descriptor for each `open`: see [`super::requests`] |
 //!
 //! A host path that a container could have changed is resolved only before the container is created. A worker without a mount namespace
-//! gets no mounts, but fixed Landlock rules.
+//! gets no mounts, but fixed Landlock rules. Those cannot exclude the journal, so its containers' directories are in `ROOT/guests`.
 
 use std::{
     collections::HashMap,
     fs::{self, File},
     io::{self, Read},
-    os::unix::fs::{DirBuilderExt, FileTypeExt},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, symlink},
+    },
     path::{Component, Path, PathBuf},
     sync::Arc,
 };
 
 use confinement::{Access, Attachment, MountView, PathRules};
 use cri::v1;
-use fs_utils::{confined_dir::proc_fd_path, untrusted};
+use fs_utils::{confined_dir::proc_fd_path, ignore_not_found, untrusted};
 use images::Entry;
 use mount_utils::subpath::{is_subpath, open_subpath, volume_of};
 use runtime_ipc::{
@@ -37,13 +40,17 @@ use rustix::{
 };
 use tonic::Status;
 
-use super::{ContainerParts, WasmContainer};
-use crate::{records::SANDBOXES_DIR, state_dir::IMAGES_DIR, worker::protocol::NewContainer};
+use super::{ContainerParts, WasmContainer, image_mounts::Lease};
+use crate::{
+    records::{GUESTS_DIR, SANDBOXES_DIR},
+    state_dir::IMAGES_DIR,
+    worker::protocol::NewContainer,
+};
 
 /// The subdirectory that the worker gets if the container's directory also has the mounts of image volumes.
 const GUEST_DIR: &str = "guest";
-/// More than the hosts file and the termination message can hold.
-const DEFERRED_BYTES_MAX: u64 = 1 << 20;
+/// More than the hosts file, the termination message or a CA bundle holds.
+const COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// A path in a worker's Landlock rules.
 pub(super) type Grant = (PathBuf, Access);
@@ -51,6 +58,7 @@ pub(super) type Grant = (PathBuf, Access);
 /// The files of one container.
 #[derive(Default)]
 pub(super) struct Files {
+    image: Lease,
     attachments: Vec<Attachment>,
     /// Indexes into the container's mounts.
     deferred_files: Vec<usize>,
@@ -63,14 +71,17 @@ pub(super) struct Files {
 }
 
 impl WasmContainer {
-    /// Provides all files that are not deferred, and describes the container to the worker. This blocks if [`may_block`] says so.
+    /// Provides all files that are not deferred, and describes the container to the worker. This blocks if [`Self::may_block`] says so.
     pub(super) fn provide_files(&self, parts: ContainerParts) -> Result<NewContainer, Status> {
         let ContainerParts { mut config, image, deferred, sandbox_config, service_env_version, .. } = parts;
         let mut files = self.files.lock();
         let files = files.as_mut().ok_or_else(|| Status::aborted("the container was removed"))?;
 
-        for path in image.paths() {
-            self.attach_path(files, &path, Access::ReadOnly).map_err(|error| Status::internal(error.to_string()))?;
+        if let Some(view) = self.view() {
+            for path in image.paths() {
+                let attached = self.worker.image_mounts.attach(view, &path, &mut files.image);
+                attached.map_err(|error| Status::internal(format!("{}: {error}", path.display())))?;
+            }
         }
         self.provide_mounts(files, &mut config.mounts, &deferred)?;
         for device in std::mem::take(&mut config.devices) {
@@ -109,6 +120,15 @@ impl WasmContainer {
         })
     }
 
+    /// Returns whether a container needs a new mount, or has files outside the image store, which may be on a file server.
+    pub(super) fn may_block(&self, parts: &ContainerParts) -> bool {
+        let is_deferred = |mount: &v1::Mount| parts.deferred.is_deferred(Path::new(&mount.container_path));
+        let has_image = || parts.image.paths().iter().all(|path| self.worker.image_mounts.contains(path));
+        !parts.config.devices.is_empty()
+            || !parts.config.mounts.iter().all(is_deferred)
+            || (self.view().is_some() && !has_image())
+    }
+
     /// Changes the host paths of `mounts` to those that the worker must use.
     fn provide_mounts(
         &self,
@@ -137,6 +157,12 @@ impl WasmContainer {
     }
 
     fn provide_mount(&self, files: &mut Files, index: usize, host: &Path, access: Access) -> io::Result<PathBuf> {
+        // A worker without mounts can open such a path itself, and can have replaced it with a symlink to any file.
+        let is_node_path = node_grants(self.worker.context.root()).iter().any(|(dir, _)| host.starts_with(dir));
+        if is_node_path && self.view().is_none() {
+            return Ok(host.to_owned());
+        }
+
         let open = || -> io::Result<_> { Ok(rustix::fs::open(host, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?) };
         let source = match open_subpath(host).unwrap_or_else(open) {
             Ok(source) => source,
@@ -148,7 +174,9 @@ impl WasmContainer {
             Err(error) => return Err(error),
         };
 
-        match FileType::from_raw_mode(fstat(&source)?.st_mode) {
+        let stat = fstat(&source)?;
+        let is_small = stat.st_size.unsigned_abs() <= COPY_BYTES_MAX;
+        match FileType::from_raw_mode(stat.st_mode) {
             // Another container of the Pod could have created any device node at a subPath.
             FileType::CharacterDevice | FileType::BlockDevice if !is_subpath(host) => {
                 files.devices.push(host.to_owned());
@@ -156,16 +184,42 @@ impl WasmContainer {
             }
             // If the file is on another filesystem, the worker copies it.
             FileType::RegularFile if access == Access::ReadWrite => {
-                let link = self.link_path(index);
-                if self.create_dir(files).and_then(|()| hard_link(&proc_fd_path(&source), &link)).is_ok() {
-                    return Ok(link);
+                if self.add_to_dir(files, index, |link| hard_link(&proc_fd_path(&source), link)).is_ok() {
+                    return Ok(self.link_path(index));
+                }
+            }
+            // A Landlock rule belongs to an inode, so it would not cover the file once the host has replaced it.
+            FileType::RegularFile if self.has_landlock() && is_small && !is_subpath(host) => {
+                let replace = |target: &Path| {
+                    ignore_not_found(fs::remove_file(target))?;
+                    copy(&File::open(proc_fd_path(&source))?, target)
+                };
+                if self.add_to_dir(files, index, replace).is_ok() {
+                    return Ok(self.link_path(index));
                 }
             }
             _ => {}
         }
+        if self.view().is_none() {
+            return Ok(host.to_owned());
+        }
 
-        self.attach_path(files, host, access)?;
-        Ok(if self.view().is_some() { MountView::path_of(host) } else { host.to_owned() })
+        // Another attachment may show the host's symlink at this path. Size limits name the node's paths, so those stay.
+        let host = if is_node_path || is_subpath(host) { host.to_owned() } else { fs::canonicalize(host)? };
+        self.attach_path(files, &host, access)?;
+        Ok(MountView::path_of(&host))
+    }
+
+    /// Calls `create` with a path for [`Self::link_path`] that the worker cannot redirect.
+    fn add_to_dir(
+        &self,
+        files: &mut Files,
+        index: usize,
+        create: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.create_dir(files)?;
+        let dir = open_dir(&self.dir())?;
+        create(&proc_fd_path(&dir).join(link_name(index)))
     }
 
     fn provide_mqtt_dir(&self, files: &mut Files) -> io::Result<()> {
@@ -187,19 +241,40 @@ impl WasmContainer {
         }
 
         let dir = self.dir();
+        if self.has_landlock() {
+            self.link_sandbox_dir()?;
+        }
         fs::create_dir_all(&dir)?;
+
+        let handle = open_dir(&dir)?;
         for (index, mount) in self.record.status().mounts.iter().enumerate() {
             if files.deferred_files.contains(&index) {
-                let host = Path::new(&mount.host_path);
-                let link = self.link_path(index);
-                create_file(host, "")?;
-                hard_link(host, &link).or_else(|_| copy(host, &link))?;
+                let link = proc_fd_path(&handle).join(link_name(index));
+                match link_deferred_file(Path::new(&mount.host_path), &link) {
+                    // The guest keeps a root that an earlier release has populated.
+                    Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {}
+                    linked => linked?,
+                }
             }
         }
 
         self.attach_path(files, &dir, Access::ReadWrite)?;
         files.has_dir = true;
         Ok(())
+    }
+
+    /// Makes [`Self::sandbox_dir`] a symlink to [`Self::dir`], so that the files survive an upgrade from an earlier release and a rollback.
+    fn link_sandbox_dir(&self) -> io::Result<()> {
+        let link = self.sandbox_dir();
+        match link.symlink_metadata() {
+            Ok(metadata) if metadata.is_symlink() => return Ok(()),
+            Ok(_) => fs::rename(&link, self.dir())?,
+            Err(_) => link.parent().map_or(Ok(()), fs::create_dir_all)?,
+        }
+
+        // The data directory can be moved.
+        let root = Path::new(if link.ends_with(GUEST_DIR) { "../../.." } else { "../.." });
+        symlink(root.join(GUESTS_DIR).join(&*self.record.id), link)
     }
 
     /// Makes the kubelet write the deferred volumes, and attaches them.
@@ -243,12 +318,20 @@ impl WasmContainer {
 
     /// Returns the directory that the worker can write to.
     pub(super) fn dir(&self) -> PathBuf {
+        if self.has_landlock() {
+            self.worker.context.root().join(GUESTS_DIR).join(&*self.record.id)
+        } else {
+            self.sandbox_dir()
+        }
+    }
+
+    fn sandbox_dir(&self) -> PathBuf {
         let dir = self.worker.context.root().join(SANDBOXES_DIR).join(&*self.sandbox.id).join(&*self.record.id);
         if self.record.images.len() > 1 { dir.join(GUEST_DIR) } else { dir }
     }
 
     fn link_path(&self, index: usize) -> PathBuf {
-        self.dir().join(format!("mount-{index}"))
+        self.dir().join(link_name(index))
     }
 
     fn attach_path(&self, files: &mut Files, path: &Path, access: Access) -> io::Result<()> {
@@ -258,15 +341,26 @@ impl WasmContainer {
         Ok(())
     }
 
+    fn has_landlock(&self) -> bool {
+        self.worker.started().is_some_and(|started| started.layers.landlock)
+    }
+
     fn view(&self) -> Option<&MountView> {
         self.worker.started()?.view.as_ref()
     }
 }
 
-/// Returns whether a container has files outside the image store, which may be on a file server.
-pub(super) fn may_block(parts: &ContainerParts) -> bool {
-    let is_deferred = |mount: &v1::Mount| parts.deferred.is_deferred(Path::new(&mount.container_path));
-    !parts.config.devices.is_empty() || !parts.config.mounts.iter().all(is_deferred)
+/// Returns whether `mount` is neither an image, nor in the kubelet's directory of the Pod `uid`, nor a provisioned volume.
+pub(super) fn is_host_access(root: &Path, uid: &str, mount: &v1::Mount) -> bool {
+    let volume = volume_of(Path::new(&mount.host_path));
+    let pod_dir = volume.ancestors().find(|dir| dir.ends_with(Path::new("pods").join(uid)));
+    // Other kubelets bind the subPaths of all volumes there, including those of a hostPath.
+    let is_in_pod_dir = pod_dir.is_some_and(|dir| !volume.starts_with(dir.join("volume-subpaths")));
+    // The provisioner's paths are `volumes/ID/PVC`.
+    let is_provisioned =
+        volume.strip_prefix(root.with_file_name("volumes")).is_ok_and(|it| it.components().count() == 2);
+    let is_image = mount.image.as_ref().is_some_and(|image| !image.image.is_empty());
+    !(is_in_pod_dir || is_provisioned || is_image)
 }
 
 pub(super) fn log_path(status: &v1::ContainerStatus) -> Option<PathBuf> {
@@ -284,9 +378,11 @@ pub(super) fn attach_common(view: &MountView, root: &Path) -> Vec<Attachment> {
 
 fn common_paths(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let ca_bundle = CA_BUNDLES.into_iter().map(PathBuf::from).find(|path| path.is_file());
+    // A hostPath volume can cover the bundle with the host's symlink to it.
+    let ca_target = ca_bundle.as_ref().and_then(|path| fs::canonicalize(path).ok().filter(|target| target != path));
     // Creating the directory syncs it.
     let published = Some(published::dir(root)).filter(|dir| dir.is_dir()).or_else(|| published::create(root).ok());
-    published.into_iter().chain(ca_bundle)
+    published.into_iter().chain(ca_bundle).chain(ca_target)
 }
 
 /// The sessions are replaceable, so this does not sync.
@@ -298,7 +394,7 @@ fn create_mqtt_dir(dir: &Path) -> io::Result<()> {
 fn node_grants(root: &Path) -> [Grant; 4] {
     [
         (root.join(IMAGES_DIR), Access::ReadOnly),
-        (root.join(SANDBOXES_DIR), Access::ReadWrite),
+        (root.join(GUESTS_DIR), Access::ReadWrite),
         (mqtt_dir(root, ""), Access::ReadWrite),
         (root.with_file_name("kubelet").join("pods"), Access::ReadWrite),
     ]
@@ -315,10 +411,16 @@ pub(super) fn grants(root: &Path, parts: &ContainerParts) -> Vec<Grant> {
     grants
 }
 
+/// Returns the device and inode number of each path that exists. This blocks.
+pub(super) fn inodes(grants: &[Grant]) -> Vec<(u64, u64)> {
+    grants.iter().filter_map(|(path, _)| path.metadata().ok()).map(|file| (file.dev(), file.ino())).collect()
+}
+
 /// Returns the Landlock rules of a new worker.
 pub(super) fn path_rules(root: &Path, grants: &[Grant]) -> PathRules {
     // A rule needs its directory to exist. A container reports it if that has failed.
     let _ = create_mqtt_dir(&mqtt_dir(root, ""));
+    let _ = fs::create_dir(root.join(GUESTS_DIR));
 
     let mut rules = PathRules { read_only: common_paths(root).collect(), read_write: Vec::new() };
     for (path, access) in node_grants(root).iter().chain(grants).cloned() {
@@ -334,6 +436,22 @@ fn access_of(mount: &v1::Mount) -> Access {
     if mount.readonly { Access::ReadOnly } else { Access::ReadWrite }
 }
 
+fn link_name(index: usize) -> String {
+    format!("mount-{index}")
+}
+
+/// Fails if a worker has replaced the directory with a symlink.
+fn open_dir(dir: &Path) -> io::Result<OwnedFd> {
+    untrusted::open(dir, OFlags::PATH | OFlags::DIRECTORY, 0).map(OwnedFd::from)
+}
+
+/// Links the opened file, because a worker can replace `host` at any time.
+fn link_deferred_file(host: &Path, link: &Path) -> io::Result<()> {
+    create_file(host, "")?;
+    let file = OwnedFd::from(untrusted::open_regular_file(host)?);
+    hard_link(&proc_fd_path(&file), link).or_else(|_| copy(&File::from(file), link))
+}
+
 /// Keeps an existing `link`, which an earlier runtime has created. Its name is not followed.
 fn hard_link(source: &Path, link: &Path) -> io::Result<()> {
     match linkat(CWD, source, CWD, link, AtFlags::SYMLINK_FOLLOW) {
@@ -342,9 +460,8 @@ fn hard_link(source: &Path, link: &Path) -> io::Result<()> {
     }
 }
 
-fn copy(source: &Path, target: &Path) -> io::Result<()> {
-    let mut content = untrusted::open_regular_file(source)?.take(DEFERRED_BYTES_MAX);
-    io::copy(&mut content, &mut File::create_new(target)?).map(drop)
+fn copy(source: &File, target: &Path) -> io::Result<()> {
+    io::copy(&mut source.take(COPY_BYTES_MAX), &mut File::create_new(target)?).map(drop)
 }
 
 /// Adds `device` to `devices`, or if it is a directory the devices below it, without following symlinks.
@@ -370,4 +487,37 @@ fn expand_device(device: v1::Device, devices: &mut Vec<v1::Device>) -> Result<()
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_volumes_of_the_kubelet_and_the_provisioner_are_no_host_access() {
+        for (host_path, expected) in [
+            ("/data/agent/kubelet/pods/uid/etc-hosts", false),
+            ("/var/lib/kubelet/pods/uid/volumes/kubernetes.io~empty-dir/cache", false),
+            ("/data/agent/volumes/id/pvc-1/./sub", false),
+            ("/", true),
+            ("/data/agent/volumes", true),
+            ("/data/agent/kubelet/pods/other", true),
+            ("/srv/./pods/uid", true),
+            ("/var/lib/kubelet/pods/uid/volume-subpaths/host/web/0", true),
+        ] {
+            let mount = v1::Mount { host_path: host_path.to_owned(), ..Default::default() };
+            assert_eq!(is_host_access(Path::new("/data/agent/runtime"), "uid", &mount), expected, "{host_path}");
+        }
+    }
+
+    #[test]
+    fn landlock_rules_exclude_the_journal() {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let journal = root.path().join(SANDBOXES_DIR).join("journal");
+
+        let rules = path_rules(root.path(), &[]);
+
+        assert!(!rules.read_write.iter().chain(&rules.read_only).any(|path| journal.starts_with(path)));
+        assert!(root.path().join(GUESTS_DIR).is_dir());
+    }
 }

@@ -7,6 +7,7 @@
 mod connection;
 mod container;
 mod files;
+mod image_mounts;
 mod listeners;
 mod process;
 mod requests;
@@ -25,8 +26,11 @@ use std::{
 };
 
 use cni::Namespace;
-use component_base::{Backoff, SharedClock, tasks::supervised};
-use cri::{isolation::WorkerKey, v1};
+use component_base::{Backoff, SharedClock, blocking, tasks::supervised};
+use cri::{
+    isolation::{self, WorkerKey},
+    v1,
+};
 use fs_utils::disk_budget::DiskBudget;
 use futures::future::join_all;
 use images::WasmImage;
@@ -151,6 +155,8 @@ struct Key {
     scope: WorkerKey,
     /// The paths that only this worker's Landlock rules have, since those cannot change.
     grants: Vec<Grant>,
+    /// A rule belongs to an inode, so a path that the host has replaced needs a new worker.
+    granted_inodes: Vec<(u64, u64)>,
     /// A worker cannot leave its network namespace.
     network_inode: u64,
 }
@@ -206,7 +212,7 @@ impl Workers {
             context: Arc::new(Context { config, observer: OnceLock::new() }),
             running: Mutex::default(),
             crash_loops: Mutex::default(),
-            has_fixed_paths: AtomicBool::new(!rustix::process::geteuid().is_root()),
+            has_fixed_paths: AtomicBool::new(!rustix::process::geteuid().is_root() && confinement::has_landlock()),
             next_token: AtomicU64::new(0),
             shutdown: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -225,7 +231,7 @@ impl Workers {
     pub async fn create(self: &Arc<Self>, parts: ContainerParts) -> Result<Arc<WasmContainer>, Status> {
         loop {
             let has_fixed_paths = self.has_fixed_paths.load(Ordering::Relaxed);
-            let container = self.place(&parts, has_fixed_paths)?;
+            let container = self.place(self.key(&parts, has_fixed_paths).await?, &parts);
 
             // Root of a user namespace learns only from its first worker that it may not mount.
             if container.worker.wait_until_started().await?.layers.landlock && !has_fixed_paths {
@@ -237,9 +243,15 @@ impl Workers {
         }
     }
 
-    fn place(self: &Arc<Self>, parts: &ContainerParts, has_fixed_paths: bool) -> Result<Arc<WasmContainer>, Status> {
-        // Other kubelets do not request a worker for a Pod with devices.
-        let scope = if matches!(parts.network, Network::Pod(_)) || !parts.config.devices.is_empty() {
+    async fn key(&self, parts: &ContainerParts, has_fixed_paths: bool) -> Result<Key, Status> {
+        // Other kubelets and earlier releases do not request a worker for a Pod with devices or host paths.
+        let has_host_path = !parts.sandbox_config.annotations.contains_key(isolation::ANNOTATION)
+            && parts
+                .config
+                .mounts
+                .iter()
+                .any(|it| files::is_host_access(self.context.root(), &parts.sandbox.metadata.uid, it));
+        let scope = if matches!(parts.network, Network::Pod(_)) || !parts.config.devices.is_empty() || has_host_path {
             let pod = &parts.sandbox.metadata;
             WorkerKey::Pod { namespace: pod.namespace.clone(), uid: pod.uid.clone() }
         } else {
@@ -248,15 +260,25 @@ impl Workers {
         let grants = if has_fixed_paths { files::grants(self.context.root(), parts) } else { Vec::new() };
         let network_inode = parts.network.inode().map_err(|error| Status::internal(error.to_string()))?;
 
+        let granted_inodes = if grants.is_empty() {
+            Vec::new()
+        } else {
+            let grants = grants.clone();
+            blocking::run(move || files::inodes(&grants)).await
+        };
+        Ok(Key { scope, grants, granted_inodes, network_inode })
+    }
+
+    fn place(self: &Arc<Self>, key: Key, parts: &ContainerParts) -> Arc<WasmContainer> {
         // The lock keeps an idle worker from exiting before it has the container.
         let mut running = self.running.lock();
-        let worker = running.entry(Key { scope, grants, network_inode }).or_insert_with_key(|key| {
+        let worker = running.entry(key).or_insert_with_key(|key| {
             let (commands, outbox) = channel::queue();
             let worker = Arc::new(Worker::new(self.context.clone(), key.clone(), parts.network.clone(), commands));
             self.tasks.spawn(supervised("wasm-worker", self.clone().supervise(worker.clone(), outbox)));
             worker
         });
-        Ok(WasmContainer::new(worker.clone(), self.next_token.fetch_add(1, Ordering::Relaxed), parts))
+        WasmContainer::new(worker.clone(), self.next_token.fetch_add(1, Ordering::Relaxed), parts)
     }
 
     /// Runs the whole life of a worker.

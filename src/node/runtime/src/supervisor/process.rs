@@ -22,11 +22,11 @@ use rustix::{
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader},
     net::UnixStream,
-    process::{Child, ChildStderr, Command},
+    process::{Child, Command},
     task::JoinHandle,
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 use super::{connection::Worker, files};
@@ -40,6 +40,9 @@ const DIR: &str = "workers";
 const EXIT_TIMEOUT_SECONDS: u8 = 5;
 /// Longer lines of a worker's log are split.
 const LINE_BYTES_MAX: u64 = 16 << 10;
+/// A worker's log is dropped for the rest of each period in which it exceeds this size.
+const LOG_BYTES_MAX: usize = 4 << 20;
+const LOG_PERIOD: Duration = Duration::from_secs(60);
 /// The prefixes of the environment variables that a worker gets. Others may be secret.
 const PASSED_VARIABLES: [&str; 4] = ["RUST_BACKTRACE", "MIMALLOC_", "LD_LIBRARY_PATH", "TOKIO_"];
 /// The index of `starttime` among the fields of `/proc/PID/stat` that follow the command.
@@ -80,7 +83,7 @@ impl Process {
         let pid = child.id().ok_or_else(|| io::Error::other("the process has no ID"))?;
 
         if let Some(stderr) = child.stderr.take() {
-            tokio::spawn(forward_log(stderr));
+            tokio::spawn(forward_log(stderr, io::stderr()));
         }
         let enter_cgroup = move || {
             WorkerCgroup::enter(pid).inspect_err(|error| tracing::debug!(%error, "a Wasm worker has no cgroup")).ok()
@@ -129,12 +132,24 @@ fn send_settings(worker: &Worker, control: &OwnedFd, requests: &OwnedFd) -> io::
 }
 
 /// A worker could reopen the runtime's log to read or truncate it, so it gets a pipe.
-async fn forward_log(stderr: ChildStderr) {
+async fn forward_log(stderr: impl AsyncRead + Unpin, mut log: impl Write) {
     let mut reader = BufReader::new(stderr);
     let mut line = Vec::new();
+    let mut period_start = Instant::now();
+    let mut bytes = 0;
     while (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await.is_ok_and(|length| length > 0) {
-        // There is nowhere to report a failure of stderr.
-        let _ = io::stderr().write_all(&line);
+        if period_start.elapsed() >= LOG_PERIOD {
+            period_start = Instant::now();
+            bytes = 0;
+        }
+        if bytes < LOG_BYTES_MAX {
+            // There is nowhere to report a failure of stderr.
+            let _ = log.write_all(&line);
+            bytes += line.len();
+            if bytes >= LOG_BYTES_MAX {
+                tracing::warn!("a Wasm worker logs too much; dropping its messages for up to a minute");
+            }
+        }
         line.clear();
     }
 }
@@ -188,6 +203,15 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
 
     use super::*;
+
+    #[tokio::test]
+    async fn log_beyond_the_rate_limit_is_dropped() {
+        let mut log = Vec::new();
+
+        forward_log(vec![b'x'; 2 * LOG_BYTES_MAX].as_slice(), &mut log).await;
+
+        assert_eq!(log.len(), LOG_BYTES_MAX);
+    }
 
     #[test]
     fn orphan_is_killed_but_a_process_that_reuses_a_pid_is_not() {

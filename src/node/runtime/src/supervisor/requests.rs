@@ -6,6 +6,7 @@
 use std::{
     fs::File,
     io,
+    net::IpAddr,
     os::{
         fd::{AsFd, OwnedFd},
         unix::fs::{FileTypeExt, MetadataExt},
@@ -22,6 +23,7 @@ use net_utils::seqpacket;
 use runtime_ipc::storage_limits::StorageLimits;
 use runtime_wasm::DeviceNode;
 use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
     fs::{Mode, OFlags},
     io::Errno,
 };
@@ -41,7 +43,9 @@ use crate::{
 };
 
 /// Further requests of a worker wait in its socket.
-const REQUESTS_MAX: usize = 256;
+const REQUESTS_MAX: usize = 512;
+/// The part of those that may wait for anything but the node's disk. Further ones fail with `EAGAIN`.
+const SLOW_REQUESTS_MAX: usize = 256;
 /// The threads that one worker's requests of each kind may occupy.
 const THREADS_MAX: usize = 16;
 /// Keeps a response within one packet.
@@ -52,6 +56,7 @@ type Outcome = io::Result<(Response, Option<OwnedFd>)>;
 /// Bounds the resources that a worker's requests take in the runtime.
 pub(super) struct Limits {
     requests: Arc<Semaphore>,
+    slow_requests: Semaphore,
     /// For the requests that wait only for the node's disk, so that they never wait behind the others.
     disk_threads: Semaphore,
     other_threads: Semaphore,
@@ -61,6 +66,7 @@ impl Limits {
     pub fn new() -> Self {
         Self {
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            slow_requests: Semaphore::new(SLOW_REQUESTS_MAX),
             disk_threads: Semaphore::new(THREADS_MAX),
             other_threads: Semaphore::new(THREADS_MAX),
         }
@@ -86,6 +92,17 @@ impl Worker {
     }
 
     async fn respond(self: Arc<Self>, request: Request, socket: OwnedFd, _permit: OwnedSemaphorePermit) {
+        let is_slow = !matches!(
+            request,
+            Request::Container(
+                _,
+                Service::CreateDir | Service::OpenLog(_) | Service::RotateLog | Service::RemoveOldestLog
+            )
+        );
+        let Ok(_slow_permit) = is_slow.then(|| self.limits.slow_requests.try_acquire()).transpose() else {
+            return send(&socket, Err(Errno::AGAIN.into()));
+        };
+
         match request {
             Request::ConnectAgent(namespace) => {
                 let connection = self.connect_agent(namespace).await;
@@ -93,19 +110,22 @@ impl Worker {
             }
             Request::Container(token, service) => {
                 let Some(container) = self.container(token) else { return send(&socket, Err(Errno::NOENT.into())) };
-                let threads = match service {
-                    Service::CreateDir | Service::OpenLog(_) | Service::RotateLog | Service::RemoveOldestLog => {
-                        &self.limits.disk_threads
-                    }
-                    _ => &self.limits.other_threads,
-                };
+                let threads = if is_slow { &self.limits.other_threads } else { &self.limits.disk_threads };
 
                 let _thread = threads.acquire().await;
+                if is_slow && is_cancelled(&socket) {
+                    return;
+                }
                 // Closing a terminal can block too.
                 blocking::run(move || send(&socket, container.perform(service))).await;
             }
         }
     }
+}
+
+/// Returns whether the worker has closed its end of the response socket.
+fn is_cancelled(socket: &OwnedFd) -> bool {
+    poll(&mut [PollFd::new(socket, PollFlags::empty())], Some(&Timespec { tv_sec: 0, tv_nsec: 0 })) == Ok(1)
 }
 
 fn send(socket: &OwnedFd, outcome: Outcome) {
@@ -130,6 +150,8 @@ impl WasmContainer {
             Service::OpenDevice { path, read, write } => {
                 Ok((Response::Done, Some(self.open_device(&path, read, write)?)))
             }
+            // The node's queries bypass the Pod's NetworkPolicies.
+            Service::Lookup(_) if self.has_dns_servers() => Err(Errno::PERM.into()),
             Service::Lookup(name) => {
                 let addresses = std::net::ToSocketAddrs::to_socket_addrs(&(name.as_str(), 0))?;
                 let mut ips = Vec::from_iter(addresses.map(|address| address.ip()).take(IPS_MAX));
@@ -137,6 +159,11 @@ impl WasmContainer {
                 Ok((Response::Ips(ips), None))
             }
         }
+    }
+
+    fn has_dns_servers(&self) -> bool {
+        let dns = self.sandbox.config().dns_config;
+        dns.is_some_and(|dns| dns.servers.iter().any(|server| server.parse::<IpAddr>().is_ok()))
     }
 
     fn log_storage(&self) -> io::Result<LocalStorage> {

@@ -184,7 +184,10 @@ impl Node {
             log_directory: self.path("logs").join(name).to_string_lossy().into_owned(),
             labels: HashMap::from([(labels::POD_UID.to_owned(), format!("uid-{name}"))]),
             // Declare that the Pod has no Linux images.
-            annotations: HashMap::from([(labels::POD_IMAGES.to_owned(), "[]".to_owned())]),
+            annotations: HashMap::from([
+                (labels::POD_IMAGES.to_owned(), "[]".to_owned()),
+                (cri::isolation::ANNOTATION.to_owned(), "shared".to_owned()),
+            ]),
             ..Default::default()
         }
     }

@@ -97,6 +97,21 @@ async fn worker_starts_with_its_first_pod_and_exits_after_its_last() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn host_path_of_a_sandbox_without_the_annotation_selects_its_own_worker() {
+    let node = Node::start().await;
+    let mut config = node.sandbox_config("old");
+    config.annotations.remove(cri::isolation::ANNOTATION);
+    let sandbox = node.run_sandbox(config).await.expect("a sandbox");
+    fs::create_dir(node.path("host")).expect("a directory");
+    let host_path = node.path("host").to_string_lossy().into_owned();
+    let mounts = vec![v1::Mount { host_path, container_path: "/host".to_owned(), ..Default::default() }];
+
+    node.run(&sandbox, v1::ContainerConfig { mounts, ..container("web", &node.image("hello-http").await, &[]) }).await;
+
+    assert_eq!(Vec::from_iter(node.workers().keys()), ["pod/default/uid-old"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn crash_resumes_http_containers_ends_commands_and_spares_other_workers() {
     let node = Node::start_with(with_resume_key()).await;
     let probe = node.image("probe").await;
@@ -171,6 +186,7 @@ fn run_mock() {
             Request::Container(token, open("/dev/null")),
             Request::Container(token + 1, open("/dev/zero")),
             Request::Container(token, Service::UsageOf(settings.runtime_dir.clone())),
+            Request::Container(token, Service::Lookup("localhost".to_owned())),
             Request::ConnectAgent("other".to_owned()),
         ];
         let failure = Failure::from(Status::aborted(requests.map(&ask).join("\n")));
@@ -181,13 +197,15 @@ fn run_mock() {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_limited_to_what_the_workers_containers_have() {
     let node = Node::start_with(|config| Config { worker_command: command(MOCK_ARG), ..config }).await;
-    let (sandbox, _) = node.sandbox("pod").await;
+    let dns_config = Some(v1::DnsConfig { servers: vec!["127.0.0.1".to_owned()], ..Default::default() });
+    let sandbox =
+        node.run_sandbox(v1::PodSandboxConfig { dns_config, ..node.sandbox_config("pod") }).await.expect("a sandbox");
     let devices = vec![v1::Device { host_path: "/dev/zero".to_owned(), ..Default::default() }];
     let config = v1::ContainerConfig { devices, ..container("web", &node.image("hello-http").await, &[]) };
 
     let error = node.create(&sandbox, config).await.expect_err("the mock rejects it");
 
     let no_pod = r#"the worker runs no Pod of namespace "other""#;
-    let expected = ["1 descriptors", "PermissionDenied", "NotFound", "PermissionDenied", no_pod];
+    let expected = ["1 descriptors", "PermissionDenied", "NotFound", "PermissionDenied", "PermissionDenied", no_pod];
     assert_eq!(Vec::from_iter(error.message().lines()), expected);
 }

@@ -5,6 +5,10 @@
 use std::{
     io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use net_utils::seqpacket;
@@ -47,12 +51,16 @@ pub fn receive_packet<T: DeserializeOwned>(socket: BorrowedFd<'_>) -> io::Result
 /// Creates a queue of messages.
 pub fn queue() -> (Sender, Outbox) {
     let (sender, receiver) = mpsc::unbounded_channel();
-    (Sender(sender), Outbox(receiver))
+    let descriptors = Arc::new(AtomicUsize::new(0));
+    (Sender { queue: sender, descriptors: descriptors.clone() }, Outbox { queue: receiver, descriptors })
 }
 
 /// Queues messages from any thread.
 #[derive(Debug)]
-pub struct Sender(mpsc::UnboundedSender<Queued>);
+pub struct Sender {
+    queue: mpsc::UnboundedSender<Queued>,
+    descriptors: Arc<AtomicUsize>,
+}
 
 impl Sender {
     /// Fails once the [`Outbox`] has been dropped.
@@ -61,20 +69,30 @@ impl Sender {
         if bytes.len().is_multiple_of(PACKET_BYTES) {
             bytes.push(b' ');
         }
-        self.0.send((bytes, fds)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.descriptors.fetch_add(fds.len(), Ordering::Relaxed);
+        self.queue.send((bytes, fds)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    /// Returns the number of descriptors that have not been written to the socket.
+    pub fn queued_descriptors(&self) -> usize {
+        self.descriptors.load(Ordering::Relaxed)
     }
 }
 
 /// The queued messages.
-pub struct Outbox(mpsc::UnboundedReceiver<Queued>);
+pub struct Outbox {
+    queue: mpsc::UnboundedReceiver<Queued>,
+    descriptors: Arc<AtomicUsize>,
+}
 
 impl Outbox {
     /// Writes messages until the [`Sender`] is dropped.
     pub async fn write_to(mut self, socket: &UnixStream) -> io::Result<()> {
-        while let Some((bytes, mut fds)) = self.0.recv().await {
+        while let Some((bytes, mut fds)) = self.queue.recv().await {
             for packet in bytes.chunks(PACKET_BYTES) {
                 let send = || seqpacket::send(socket.as_fd(), packet, &Vec::from_iter(fds.iter().map(AsFd::as_fd)));
                 socket.async_io(Interest::WRITABLE, send).await?;
+                self.descriptors.fetch_sub(fds.len(), Ordering::Relaxed);
                 fds.clear();
             }
         }
@@ -157,6 +175,24 @@ mod tests {
         let received = transfer(&lengths, usize::MAX).await.expect("all messages");
 
         assert_eq!(received, lengths.map(|length| (length, 1)));
+    }
+
+    #[tokio::test]
+    async fn descriptors_are_counted_until_they_are_written() {
+        let (ours, theirs) = pair().expect("a socket pair");
+        let ours = register(ours).expect("an executor");
+        let theirs = register(theirs).expect("an executor");
+        let (sender, outbox) = queue();
+        sender.send(&"message", vec![pair().expect("a socket pair").0]).expect("an open queue");
+        assert_eq!(sender.queued_descriptors(), 1);
+
+        let mut receiver = Receiver::new(&theirs, PACKET_BYTES);
+        tokio::select! {
+            result = outbox.write_to(&ours) => panic!("the writer has stopped: {result:?}"),
+            received = receiver.receive::<String>() => assert_eq!(received.expect("a message").1.len(), 1),
+        }
+
+        assert_eq!(sender.queued_descriptors(), 0);
     }
 
     #[tokio::test]

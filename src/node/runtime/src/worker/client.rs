@@ -23,7 +23,11 @@ use net_utils::seqpacket;
 use parking_lot::Mutex;
 use runtime_ipc::{deferred_files::VolumeWriter, restricted::Connector};
 use runtime_wasm::{DeviceNode, Supervisor};
-use rustix::{fs::OFlags, io::Errno};
+use rustix::{
+    fs::OFlags,
+    io::Errno,
+    process::{Resource, getrlimit},
+};
 use tokio::sync::Notify;
 
 use super::{
@@ -33,7 +37,9 @@ use super::{
 
 /// A log stays open for up to this long after it was opened, so that a guest that logs in every request rarely needs the runtime.
 const LOG_LINGER: Duration = Duration::from_secs(1);
-const OPEN_LOGS_MAX: usize = 256;
+/// Open logs take at most half of the descriptors that [`runtime_wasm`] withholds from guests.
+const OPEN_LOGS_MAX: u64 = 2048;
+const DESCRIPTORS_PER_LOG: u64 = 20;
 
 type Received = (Response, Vec<OwnedFd>);
 
@@ -43,13 +49,16 @@ pub struct Client {
     requests: OwnedFd,
     events: Sender,
     open_logs: Mutex<HashMap<Token, Arc<File>>>,
+    open_logs_max: u64,
     has_open_logs: Notify,
 }
 
 impl Client {
     /// `requests` is a blocking socket.
     pub fn new(requests: OwnedFd, events: Sender) -> Self {
-        Self { requests, events, open_logs: Mutex::default(), has_open_logs: Notify::new() }
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let open_logs_max = (descriptors / DESCRIPTORS_PER_LOG).min(OPEN_LOGS_MAX);
+        Self { requests, events, open_logs: Mutex::default(), open_logs_max, has_open_logs: Notify::new() }
     }
 
     pub fn send(&self, event: &Event) {
@@ -194,7 +203,7 @@ impl Storage for ContainerClient {
         let file = Arc::new(File::from(descriptor(self.call(Service::OpenLog(create))?)?));
         let mut open_logs = self.client.open_logs.lock();
         open_logs.remove(&self.token);
-        if open_logs.len() < OPEN_LOGS_MAX {
+        if (open_logs.len() as u64) < self.client.open_logs_max {
             open_logs.insert(self.token, file.clone());
             self.client.has_open_logs.notify_one();
         }
