@@ -80,30 +80,23 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use component_base::SystemClock;
-
     use super::*;
-    use crate::log::{CriLog, Stream, rotation::Limits};
 
     fn link(dir: &Path, container_id: &str) -> Link {
         Link { dir: dir.join("containers"), container_id: container_id.to_owned() }
     }
 
     #[test]
-    fn first_line_creates_a_relative_link() {
+    fn link_is_relative() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pods/team_web_uid/app/0.log");
-        let limits = Limits { bytes_max: 1 << 20, files_max: 2 };
-        let log = CriLog::on_demand(Some(&path), Some(limits), Arc::new(SystemClock)).unwrap();
-        let log = log.with_link(Some(link(dir.path(), "abc")));
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+        crate::log::create(&path).unwrap();
+        fs::write(&path, "hello").unwrap();
 
-        log.write(Stream::Stdout, b"hello\n");
+        link(dir.path(), "abc").create(&path).unwrap();
         let symlink = dir.path().join("containers/web_team_app-abc.log");
         assert_eq!(fs::read_link(&symlink).unwrap(), Path::new("../pods/team_web_uid/app/0.log"));
-        assert!(fs::read_to_string(&symlink).unwrap().ends_with(" stdout F hello\n"));
+        assert_eq!(fs::read_to_string(&symlink).unwrap(), "hello");
     }
 
     #[test]

@@ -184,7 +184,8 @@ impl WasmContainer {
             }
             // If the file is on another filesystem, the worker copies it.
             FileType::RegularFile if access == Access::ReadWrite => {
-                if self.add_to_dir(files, index, |link| hard_link(&proc_fd_path(&source), link)).is_ok() {
+                let linked = self.add_to_dir(files, index, |link| hard_link(&proc_fd_path(&source), link));
+                if linked.is_ok() {
                     return Ok(self.link_path(index));
                 }
             }

@@ -98,12 +98,12 @@ impl NetworkState {
             };
 
             let pod = pod.clone();
-            Box::pin(async move {
+            Box::pin(sync_wrapper::SyncFuture::new(async move {
                 if is_allowed && matches!(usage, SocketAddrUse::UdpSend) {
                     pod.prepare_udp_route(address).await;
                 }
                 is_allowed
-            })
+            }))
         });
     }
 
