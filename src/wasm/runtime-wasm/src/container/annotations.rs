@@ -39,6 +39,7 @@ const INTERNAL: &[&str] = &[
     "runtime-config-version",
     "source",
     "sqlite-app",
+    "wasm-worker",
     "workload",
 ];
 
