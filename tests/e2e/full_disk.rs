@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use sha2::{Digest, Sha256};
 use test_support::Process;
 
@@ -16,7 +17,7 @@ use crate::{
     cluster::{Cluster, coracle},
     poll::{TIMEOUT, poll},
     ports::free_port,
-    process::{StdoutLines, start_and_wait, try_run},
+    process::{StdoutLines, signal, start_and_wait, try_run},
     small_disk,
 };
 
@@ -185,6 +186,23 @@ fn fill(disk: &Disk) {
     small_disk::fill(&disk.path().join("filler"));
 }
 
+/// Like [`fill`], but only while both of the server's ballasts are whole. Otherwise the filler could take the part that
+/// a cleanup has released, and with it the reserve for deletes.
+fn fill_beside_ballasts(disk: &Disk, server: &Process) {
+    let stat = rustix::fs::statvfs(disk.path()).expect("measure disk");
+    let is_whole = |store: &str| {
+        let ballast = std::fs::metadata(disk.path().join("server/store").join(store).join("ballast"));
+        ballast.expect("measure ballast").len() == stat.f_blocks * stat.f_frsize / 8
+    };
+
+    signal(server.id(), Signal::STOP).expect("pause server");
+    waitpid(Pid::from_raw(server.id().cast_signed()), WaitOptions::UNTRACED).expect("wait until the server is paused");
+    if is_whole("db") && is_whole("guest-db") {
+        fill(disk);
+    }
+    signal(server.id(), Signal::CONT).expect("resume server");
+}
+
 /// Creates a ConfigMap with 192 KiB that do not compress.
 fn create_large(disk: &Disk, name: &str) -> Result<String, String> {
     let blocks = (0..6 << 10).map(|block| Sha256::digest(format!("{name}/{block}")));
@@ -345,7 +363,7 @@ fn full_server_leaves_service_unless_the_quorum_needs_it() {
 #[test]
 fn guest_data_stays_readable_and_deletable_as_the_disk_fills() {
     let disk = Disk::new("64m");
-    let _server = disk.server();
+    let server = disk.server();
     disk.guest_data(&["kv", "set", "key", "value"]).expect("set key");
     disk.guest_data(&["kv", "set", "doomed", "value"]).expect("set key");
 
@@ -377,7 +395,7 @@ fn guest_data_stays_readable_and_deletable_as_the_disk_fills() {
 
     // A cleanup may free more after another process has taken the rest.
     let rejected = poll(TIMEOUT, || {
-        fill(&disk);
+        fill_beside_ballasts(&disk, &server);
         let alarms = disk.coracle(&["alarm", "list"])?;
         let error = disk.guest_data(&["kv", "set", "other", "value"]).err();
         error.filter(|_| alarms.contains("guest store")).ok_or(alarms)
@@ -393,7 +411,7 @@ fn guest_data_stays_readable_and_deletable_as_the_disk_fills() {
         disk.guest_data(&["sql", "delete", name, "--yes"]).expect("delete database");
     }
 
-    // The free space would not show this: it first replaces any ballast that the filler took during a cleanup.
+    // The free space would not show this: it first replaces the ballast that the deletes have spent.
     let has_shrunk = || {
         let files = std::fs::read_dir(disk.path().join("server/store/guest-db")).expect("list directory").flatten();
         let data = files.filter(|file| file.file_name() != "ballast").filter_map(|file| file.metadata().ok());
