@@ -10,6 +10,7 @@ use super::{deployment, roll_out};
 use crate::{
     cluster::{Cluster, anonymous_memory_mib},
     developer_loop::expect_exit,
+    host_resources::workers,
 };
 
 /// The number of messages that restarts a timeout.
@@ -231,7 +232,10 @@ fn no_message_is_lost_across_a_broker_restart_a_runtime_kill_and_an_update() {
             _ => {}
         }
         site.wait_for_distinct_lines((batch + 1) * BATCH);
-        memory.push(anonymous_memory_mib(site.cluster.worker_pid()));
+        // Each replica has its own worker because of its `hostPath`.
+        let workers = workers(site.cluster.data());
+        assert!(workers.len() >= 3, "{workers:?}");
+        memory.push(workers.iter().map(|(pid, _)| anonymous_memory_mib(*pid)).sum::<u64>());
     }
-    assert!(memory[1] <= memory[0] + 8 && memory[4] <= memory[2] + 8, "the worker's memory grew: {memory:?} MiB");
+    assert!(memory[1] <= memory[0] + 8 && memory[4] <= memory[2] + 8, "the workers' memory grew: {memory:?} MiB");
 }
