@@ -85,8 +85,8 @@ impl HostResources {
             found.extend(fs::read_dir(&dir).into_iter().flatten().flatten().map(|entry| entry.path()));
             open.extend(subdirs(&dir));
         }
-        // The offline cache is written a few seconds after the first Pod starts and is never removed, nor is its key.
-        for path in ["memory/answers", "encryption", "encryption/keys"] {
+        // The offline cache, its key and the disk check's file appear a few seconds after the start, and are never removed.
+        for path in ["memory/answers", "encryption", "encryption/keys", "kubelet/write-probe"] {
             found.remove(&self.agent.join(path));
         }
         // The first Wasm worker creates these, and the shared one outlasts its Pods for a while.
