@@ -35,7 +35,7 @@ export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
 DATA ?= $(CURDIR)/data
 DIST ?= $(CURDIR)/dist
 ARCHS ?= amd64 arm64
-BENCHMARKS ?= size idle first-answer crash pods density components requests static-files streams languages plot calls triggers state scale-from-zero api scheduling control-plane
+BENCHMARKS ?= size idle first-answer crash pods density components workers requests static-files streams languages plot calls triggers state scale-from-zero api scheduling control-plane
 # The dev profile links a prebuilt RocksDB if one can be installed, unless this is empty. Release builds always compile it.
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib
 DEV = $(if $(shell test -e "$(PREBUILT_ROCKSDB)/librocksdb.so" && echo found),ROCKSDB_LIB_DIR="$(PREBUILT_ROCKSDB)")

@@ -36,6 +36,8 @@ pub enum Benchmark {
     Density,
     /// Memory and first-request latency of many different components on one node
     Components,
+    /// Start time and memory of a further Wasm worker
+    Workers,
     /// Requests per second to one Pod, compared with `wasmtime serve`
     Requests,
     /// Requests per second for a static site's files, compared with nginx

@@ -53,6 +53,7 @@ mod streams;
 mod testbed;
 mod triggers;
 mod watch;
+mod workers;
 mod wrk;
 
 use std::{process::ExitCode, time::Instant};
@@ -117,6 +118,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Streams => with_new_cluster(arguments, async |c| streams::measure(arguments, c, report).await),
         Benchmark::Calls => with_any_cluster(arguments, async |c| calls::measure(arguments, c, report).await),
         Benchmark::Triggers => with_new_cluster(arguments, async |c| triggers::measure(arguments, c, report).await),
+        Benchmark::Workers => with_new_cluster(arguments, async |c| workers::measure(arguments, c, report).await),
         Benchmark::ScaleFromZero => {
             with_any_cluster(arguments, async |c| scale_from_zero::measure(arguments, c, report).await)
         }
