@@ -39,8 +39,10 @@ def run(cluster: Cluster, report: Report) -> None:
     with report.check("doctor finds every kernel feature"):
         checks = json.loads(machine.run("coracle doctor --output json"))["checks"]
         statuses = {check["check"]: check["status"] for check in checks}
-        expect_equal([statuses.get(name) for name in ["cgroups", "kernel-network", "containers"]], ["ok"] * 3)
+        names = ["cgroups", "kernel-network", "containers", "confinement"]
+        expect_equal([statuses.get(name) for name in names], ["ok"] * len(names))
 
+    check_worker(cluster, report)
     check_limits(cluster, report)
     check_oom(cluster, report)
     check_resize(cluster, report)
@@ -83,6 +85,16 @@ def deploy(cluster: Cluster, import_flags: str = "") -> None:
     cluster.apply("system/workloads.yaml")
     cluster.apply("install/pre-stop.yaml")
     cluster.wait_until_ready(*PODS)
+
+
+def check_worker(cluster: Cluster, report: Report) -> None:
+    with report.check("the Wasm worker has a seccomp filter, its own root and its own cgroup"):
+        pid = cluster.machine.run("pgrep -of 'runtime [w]orker'")
+        status = cluster.machine.run(f"cat /proc/{pid}/status")
+        expect_in("Seccomp:\t2", status)
+        expect_in("NoNewPrivs:\t1", status)
+        cluster.machine.run(f"test -e /proc/{pid}/root/dev/null; test ! -e /proc/{pid}/root{SERVER_DIR}")
+        expect_in(f"/coracle-worker-{pid}", cluster.machine.run(f"cat /proc/{pid}/cgroup"))
 
 
 def read_cgroup(cluster: Cluster, pod: str, *files: str) -> list[str]:
