@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{cluster::Cluster, linux};
+use crate::{cluster::Cluster, linux, process::try_run};
 
 const WASM_IMAGE: &str = "coracle.local/probe:v1";
 
@@ -86,4 +86,27 @@ fn nested_volumes_survive_updates_and_env_files_are_read() {
         assert!(variables.contains("BOTH=two words!\n") && !variables.contains("ABSENT"), "{variables}");
     }
     cluster.wait_for_events(&["missing Failed: Error: environment variable key \"ABSENT\" not found in file"]);
+}
+
+#[test]
+fn wasm_subpath_directory_of_a_config_map_follows_updates() {
+    let cluster = Cluster::up();
+    cluster.import("probe.wasm", WASM_IMAGE);
+    cluster.kubectl(&["create", "configmap", "words", "--from-literal=word=one"]);
+    let mount = json!({"name": "words", "mountPath": "/part", "subPath": "conf"});
+    let items = json!([{"key": "word", "path": "conf/word"}]);
+    let spec = json!({
+        "containers": [{"name": "c", "image": WASM_IMAGE, "args": ["sleep", "1000000"], "volumeMounts": [mount]}],
+        "volumes": [{"name": "words", "configMap": {"name": "words", "items": items}}],
+    });
+    apply(&cluster, "p", spec);
+    cluster.wait_for("condition=Ready", "pod/p");
+
+    for word in ["one", "two", "three"] {
+        cluster.kubectl(&["patch", "configmap", "words", "-p", &json!({"data": {"word": word}}).to_string()]);
+        cluster.poll(|| {
+            let read = try_run(&mut cluster.kubectl_command(&["exec", "p", "--", "cat", "/part/word"]))?;
+            if read == word { Ok(()) } else { Err(read) }
+        });
+    }
 }

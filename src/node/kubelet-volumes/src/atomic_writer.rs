@@ -131,6 +131,12 @@ fn validate_path(path: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// If the relative `path` is in the current version of `dir`, returns a path to it that also leads to later versions.
+pub fn through_current(dir: &Path, path: &Path) -> Option<PathBuf> {
+    let version = std::fs::read_link(dir.join(DATA)).ok()?;
+    Some(Path::new(DATA).join(path.strip_prefix(version).ok()?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::{super::payload::File, *};

@@ -14,7 +14,7 @@ use kubelet_base::expansion::expand;
 use mount_utils::subpath::{escape_error, subpath_host_path, volume_host_path};
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{PodVolumes, nested};
+use super::{PodVolumes, atomic_writer, nested};
 
 /// An invalid or unusable volume mount.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -169,7 +169,12 @@ fn resolve_sub_path(volume: &Path, sub_path: &str) -> Result<std::io::Result<Pat
         let volume = volume.canonicalize()?;
         let part = match volume.join(sub_path).canonicalize() {
             // An absolute symlink is allowed if it resolves to a path inside the volume.
-            Ok(found) => found.strip_prefix(&volume).map_err(|_| escape_error())?.to_owned(),
+            Ok(found) => {
+                let part = found.strip_prefix(&volume).map_err(|_| escape_error())?;
+                // An update deletes the previous version, so a Wasm container would lose a directory in it.
+                let current = found.is_dir().then(|| atomic_writer::through_current(&volume, part)).flatten();
+                current.unwrap_or_else(|| part.to_owned())
+            }
             Err(_missing) => PathBuf::from(sub_path),
         };
 

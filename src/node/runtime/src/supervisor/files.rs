@@ -3,7 +3,7 @@
 //! | File | The worker gets |
 //! |---|---|
 //! | Compiled code, image files and assets | A read-only mount |
-//! | A volume | A mount, of only the subPath if there is one. A deferred volume follows on request |
+//! | A volume | A mount, of only the subPath unless updates replace that. A deferred volume follows on request |
 //! | The container's directory | A mount, on request. The runtime treats its content as untrusted |
 //! | A writable file | A hard link in that directory, since the worker cannot link across mounts. A deferred file follows with the directory |
 //! | A device, the log | A descriptor for each `open`: see [`super::requests`] |
@@ -180,6 +180,11 @@ impl WasmContainer {
             // Another container of the Pod could have created any device node at a subPath.
             FileType::CharacterDevice | FileType::BlockDevice if !is_subpath(host) => {
                 files.devices.push(host.to_owned());
+                return Ok(host.to_owned());
+            }
+            // Each update deletes the directory that the subPath resolves to, so the worker has to resolve it again.
+            FileType::Directory if is_subpath(host) && is_node_path && is_replaced_on_update(volume_of(host)) => {
+                self.attach_path(files, volume_of(host), Access::ReadOnly)?;
                 return Ok(host.to_owned());
             }
             // If the file is on another filesystem, the worker copies it.
@@ -362,6 +367,13 @@ pub(super) fn is_host_access(root: &Path, uid: &str, mount: &v1::Mount) -> bool 
         volume.strip_prefix(root.with_file_name("volumes")).is_ok_and(|it| it.components().count() == 2);
     let is_image = mount.image.as_ref().is_some_and(|image| !image.image.is_empty());
     !(is_in_pod_dir || is_provisioned || is_image)
+}
+
+/// Returns whether the kubelet updates `volume` by swapping a symlink to its content.
+fn is_replaced_on_update(volume: &Path) -> bool {
+    let plugin =
+        volume.parent().and_then(Path::file_name).and_then(|name| name.to_str()?.strip_prefix("kubernetes.io~"));
+    matches!(plugin, Some("configmap" | "secret" | "projected" | "downward-api"))
 }
 
 pub(super) fn log_path(status: &v1::ContainerStatus) -> Option<PathBuf> {
