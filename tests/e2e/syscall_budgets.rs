@@ -16,8 +16,8 @@ use crate::{cluster::Cluster, http, manifest::Pod, process::try_run};
 const REQUESTS: usize = 200;
 
 /// Their number depends on how often a request is preempted, and so on the host's load. tokio wakes a thread with `write`, and a
-/// preempted response is sent in parts. The number of `madvise` calls depends on whether the kernel has `PAGEMAP_SCAN`.
-const UNCOUNTED: &str = "futex,?epoll_wait,epoll_pwait,sched_yield,clock_gettime,clock_nanosleep,write,writev,madvise";
+/// preempted response is sent in parts.
+const UNCOUNTED: &str = "futex,?epoll_wait,epoll_pwait,sched_yield,clock_gettime,clock_nanosleep,write,writev";
 
 /// Counts the syscalls of all threads of `pid` by name, while `work` runs.
 fn count_syscalls(pid: u32, work: impl FnOnce()) -> BTreeMap<String, usize> {
@@ -72,7 +72,7 @@ fn reused_instance_only_reads_its_request() {
 }
 
 #[test]
-fn new_instance_adds_only_a_scan_for_dirty_pages() {
+fn new_instance_adds_only_the_release_of_its_memory() {
     require_root!();
 
     assert_within_budget(1, 2);

@@ -173,8 +173,6 @@ const NEW_NAMESPACES: i32 = libc::CLONE_NEWCGROUP
     | libc::CLONE_NEWUTS;
 /// The bits of a socket's type without its flags.
 const SOCKET_TYPE: i32 = 0xf;
-/// `_IOWR('f', 16, struct pm_scan_arg)`, with which wasmtime finds the dirty pages of a linear memory.
-const PAGEMAP_SCAN: i32 = 0xc060_6610_u32.cast_signed();
 /// The pidfd with which wasmtime passes its own process to `process_madvise`.
 const PIDFD_SELF: i32 = -10000;
 
@@ -258,5 +256,4 @@ fn allow_descriptor_commands(list: &mut AllowList) {
     let generic = [libc::FIOCLEX, libc::FIONBIO, libc::FIONREAD];
     list.allow_values(libc::SYS_ioctl, 1, &terminal.map(|request| request as i32));
     list.allow_values(libc::SYS_ioctl, 1, &generic.map(|request| request as i32));
-    list.allow_values(libc::SYS_ioctl, 1, &[PAGEMAP_SCAN]);
 }

@@ -31,7 +31,7 @@ const NEW_INSTANCE_BUDGET: usize = 165;
 /// The guest's memory grows for the variables. Copying them on the host would take two allocations each.
 const SERVICES_BUDGET: usize = 5;
 
-const POOL: PoolSize = PoolSize { slots: 4, slot_bytes: 16 << 20, resident_bytes: 128 << 10 };
+const POOL: PoolSize = PoolSize { slots: 4, slot_bytes: 16 << 20 };
 const REQUESTS: u32 = 20;
 
 /// Links components to WASI 0.2.

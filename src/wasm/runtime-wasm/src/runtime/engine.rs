@@ -5,7 +5,6 @@
 
 use wasmtime::{Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
 
-use super::pool_size::RESIDENT_BYTES_MIN;
 use crate::PoolSize;
 
 /// Spin's limit. wasmtime's default of 20,000 rejects real programs.
@@ -24,11 +23,7 @@ pub(crate) fn new(mut size: PoolSize) -> wasmtime::Result<(Engine, PoolSize)> {
     }
 }
 
-fn with_pool(PoolSize { slots, slot_bytes, resident_bytes }: PoolSize) -> wasmtime::Result<Engine> {
-    // Before Linux 6.7 the dirty pages are unknown, and each reset overwrites this much at the start of the memory.
-    let resident_bytes =
-        if PoolingAllocationConfig::is_pagemap_scan_available() { resident_bytes } else { RESIDENT_BYTES_MIN };
-
+fn with_pool(PoolSize { slots, slot_bytes }: PoolSize) -> wasmtime::Result<Engine> {
     let mut pool = PoolingAllocationConfig::new();
     pool.total_memories(slots)
         .max_memory_size(usize::try_from(slot_bytes)?)
@@ -45,10 +40,11 @@ fn with_pool(PoolSize { slots, slot_bytes, resident_bytes }: PoolSize) -> wasmti
         .table_elements(TABLE_ELEMENTS_MAX)
         .max_core_instance_size(4 << 20)
         .max_component_instance_size(4 << 20)
-        .linear_memory_keep_resident(usize::try_from(resident_bytes)?)
         .table_keep_resident(64 << 10)
         .max_unused_warm_slots(32)
-        .pagemap_scan(Enabled::Auto);
+        // The scan for dirty pages misses those that are swapped out or being migrated, so the next instance would see them:
+        // https://github.com/bytecodealliance/wasmtime/pull/14357. Without it, keeping linear memory resident saves no CPU.
+        .pagemap_scan(Enabled::No);
 
     let mut config = wasm_compiler::engine_config(slot_bytes);
     config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
@@ -63,6 +59,7 @@ mod tests {
         prelude::*,
         test_runner::{Config, RngAlgorithm, TestRng, TestRunner},
     };
+    use rustix::mm::{Advice, madvise};
     use wasmtime::{Instance, Module, Store};
 
     use super::*;
@@ -116,19 +113,23 @@ mod tests {
         Module::new(engine, wat::parse_str(text).expect("valid module")).expect("compile")
     }
 
+    /// Has an effect only on a host with swap.
+    fn swap_out(memory: &mut [u8]) {
+        // SAFETY: the range is mapped, and this advice does not change its contents.
+        unsafe { madvise(memory.as_mut_ptr().cast(), memory.len(), Advice::LinuxPageOut) }.expect("page out");
+    }
+
     #[test]
     fn no_byte_of_an_instance_is_visible_to_the_next() {
         const GROWN_BYTES: usize = 32 << 16;
-        let engine =
-            with_pool(PoolSize { resident_bytes: 512 << 10, ..PoolSize::with_slots(1) }).expect("create engine");
+        let engine = with_pool(PoolSize::with_slots(1)).expect("create engine");
         let modules = ['a', 'b'].map(|fill| (module_with_data(&engine, fill), fill as u8));
 
-        // One slot serves all cases, so each instance follows one of the same or the other module. The writes range from a few pages,
-        // which are reset in place, to more ranges and bytes than that covers.
+        // One slot serves all cases, so each instance follows one of the same or the other module.
         let writes = prop::collection::vec((0..GROWN_BYTES, 1..20_000_usize), 0..120);
         let mut runner =
             TestRunner::new_with_rng(Config::with_cases(200), TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-        let result = runner.run(&(0..modules.len(), writes), |(number, writes)| {
+        let result = runner.run(&(0..modules.len(), writes, any::<bool>()), |(number, writes, is_swapped_out)| {
             let (module, fill) = &modules[number];
             let mut store = Store::new(&engine, ());
             let instance = Instance::new(&mut store, module, &[]).expect("instantiate");
@@ -149,6 +150,10 @@ mod tests {
             let function = instance.get_func(&mut store, "f").expect("exported function");
             table.set(&mut store, 1, function.into()).expect("set element");
             global.set(&mut store, 1.into()).expect("set global");
+
+            if is_swapped_out {
+                swap_out(memory.data_mut(&mut store));
+            }
             Ok(())
         });
         result.expect("every instance starts pristine");
@@ -169,6 +174,6 @@ mod tests {
 
         drop(store);
 
-        assert!(resident_bytes(start, length) <= 128 << 10);
+        assert_eq!(resident_bytes(start, length), 0);
     }
 }

@@ -30,12 +30,6 @@ const TENANT_SLOTS_MIN: u32 = 1024;
 const SLOTS_SUFFICIENT: u32 = 400;
 /// Slots never shrink below this by themselves. Python and JavaScript guests need tens of megabytes.
 const SLOT_BYTES_DEFAULT_MIN: u64 = 128 << 20;
-/// Covers the pages that a request to a small Rust component writes.
-pub(crate) const RESIDENT_BYTES_MIN: u64 = 128 << 10;
-/// Covers a JavaScript request. More gains nothing, because wasmtime resets at most 32 ranges of pages in place.
-const RESIDENT_BYTES_MAX: u64 = 512 << 10;
-/// Beyond the minimum, all slots together keep at most the RAM divided by this resident.
-const RESIDENT_DIVISOR: u64 = 8;
 
 /// The properties of a host that limit the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,8 +81,6 @@ pub struct PoolSize {
     pub slots: u32,
     /// The maximum size of a linear memory. Machine code is valid for one value only.
     pub slot_bytes: u64,
-    /// The most dirty memory that a freed slot resets in place, which saves the next instance its page faults. It stays resident.
-    pub resident_bytes: u64,
 }
 
 /// The address space is too small for the pool.
@@ -109,7 +101,7 @@ impl PoolSize {
 
     /// Returns a pool whose code needs no bounds checks.
     pub fn with_slots(slots: u32) -> Self {
-        Self { slots, slot_bytes: MEMORY_RESERVATION_MAX, resident_bytes: RESIDENT_BYTES_MIN }
+        Self { slots, slot_bytes: MEMORY_RESERVATION_MAX }
     }
 
     /// Chooses the dimensions that the operator has not given.
@@ -128,9 +120,7 @@ impl PoolSize {
 
         let fitting = host.slots_of(slot_bytes);
         let slots = slots.unwrap_or_else(|| host.instances().min(fitting).max(Self::SLOTS_MIN));
-        let share = (host.memory / RESIDENT_DIVISOR / u64::from(slots.max(1))).max(1);
-        let resident_bytes = (1 << share.ilog2()).clamp(RESIDENT_BYTES_MIN, RESIDENT_BYTES_MAX);
-        let pool = Self { slots, slot_bytes, resident_bytes };
+        let pool = Self { slots, slot_bytes };
         if slots <= fitting { Ok(pool) } else { Err(PoolSizeError { pool, address_space: host.address_space }) }
     }
 
@@ -181,15 +171,6 @@ mod tests {
         assert_eq!(choose(HostLimits { max_map_count: 14_000, ..host(large, GIB) }, None, None), Some((1000, 4096)));
         assert_eq!(choose(host(340 * GIB, 430 << 20), None, None), Some((474, 512)));
         assert_eq!(choose(host(8 * GIB, GIB), None, None), Some((37, 128)));
-    }
-
-    #[test]
-    fn resident_memory_per_slot_follows_the_ram() {
-        let resident_kib = |memory, slots| {
-            PoolSize::choose(&host(87_000 * GIB, memory), slots, None).expect("the pool fits").resident_bytes >> 10
-        };
-        assert_eq!([GIB, 8 * GIB, 16 * GIB, 64 * GIB].map(|memory| resident_kib(memory, None)), [128, 128, 256, 512]);
-        assert_eq!(resident_kib(GIB, Some(200)), 512);
     }
 
     #[test]

@@ -29,7 +29,7 @@ const TRAP: u32 = 2;
 const SPIN: u32 = 3;
 const GROW: u32 = 4;
 
-const POOL: PoolSize = PoolSize { slots: 4, slot_bytes: 16 << 20, resident_bytes: 128 << 10 };
+const POOL: PoolSize = PoolSize { slots: 4, slot_bytes: 16 << 20 };
 const MEMORY_LIMIT: u64 = 1 << 20;
 /// The timeout for every wait. Nothing takes this long on a healthy host.
 const DEADLINE: Duration = Duration::from_secs(30);
