@@ -3,15 +3,35 @@
 //! mimalloc also replaces `malloc`, so it serves RocksDB and SQLite. It purges freed pages only while it is being
 //! called, so a process that becomes idle after a burst would keep its peak.
 
-use std::{cell::Cell, convert::Infallible, time::Duration};
+use std::{cell::Cell, convert::Infallible, ffi::c_long, time::Duration};
 
+use mimalloc::sys;
 use tokio::time::Instant;
 
 /// The time after which freed memory is returned at the latest.
 const PURGE_INTERVAL: Duration = Duration::from_secs(5);
+/// The size from which a freed range is purged at once. mimalloc's pages for medium objects have this size.
+const IMMEDIATE_PURGE_KIB: c_long = 512;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Keeps the heap of a long-running process from growing with each burst. `MIMALLOC_*` variables take precedence.
+///
+/// Call this before starting threads, which read the options once. Workers and the compiler do not call it, since they
+/// would fault in each large buffer again.
+pub fn limit_fragmentation() {
+    let options = [
+        // A range that is reused before its purge stays resident as a whole, even for a single object.
+        (sys::mi_option_arena_purge_immediate_size, IMMEDIATE_PURGE_KIB),
+        // Tasks move between threads. Any thread can reuse or release a full page that its owner has not retained.
+        (sys::mi_option_page_full_retain, 0),
+    ];
+    for (option, value) in options {
+        // SAFETY: The options exist, and mimalloc stores them atomically.
+        unsafe { sys::mi_option_set_default(option, value) };
+    }
+}
 
 /// Periodically releases the calling thread's empty pages, and returns all free pages to the kernel.
 pub async fn purge_periodically() -> Infallible {
@@ -37,4 +57,30 @@ pub fn collect_thread() {
 pub fn enable_huge_pages() {
     // A kernel that rejects this has not disabled them either.
     let _ = rustix::thread::disable_transparent_huge_pages(false);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hint::black_box;
+
+    use client::CliError;
+
+    use crate::{executor::block_on, resident_code::tests::is_mapped};
+
+    #[test]
+    fn freed_memtable_block_is_returned_to_the_kernel_at_once() {
+        const BLOCK_BYTES: usize = 512 << 10;
+
+        let test = async {
+            let block = black_box(vec![1u8; BLOCK_BYTES]);
+            let last = &raw const block[BLOCK_BYTES - 1];
+            assert!(is_mapped(last));
+
+            drop(block);
+
+            assert!(!is_mapped(last));
+            Ok::<_, CliError>(())
+        };
+        block_on(test).unwrap();
+    }
 }

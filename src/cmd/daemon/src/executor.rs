@@ -10,6 +10,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Runs a subcommand's future on a new tokio runtime.
 pub fn block_on<T, E: From<CliError>>(future: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    crate::allocator::limit_fragmentation();
     install_crypto_provider();
     let runtime = start_runtime(&mut Builder::new_multi_thread()).map_err(start_error)?;
 

@@ -86,7 +86,7 @@ impl<'a> Mapping<'a> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::{hint::black_box, os::unix::fs::FileExt};
 
     use super::*;
@@ -97,8 +97,8 @@ mod tests {
         format!("{header}\nRss:      64 kB\nAnonymous:    {anonymous} kB\nSwap:    {swap} kB\nVmFlags: rd mr\n")
     }
 
-    fn is_mapped(byte: &u8) -> bool {
-        let page = ptr::from_ref(byte).addr() / rustix::param::page_size();
+    pub(crate) fn is_mapped(byte: *const u8) -> bool {
+        let page = byte.addr() / rustix::param::page_size();
         let mut entry = [0; 8];
         fs::File::open("/proc/self/pagemap").unwrap().read_exact_at(&mut entry, page as u64 * 8).unwrap();
         u64::from_ne_bytes(entry) >> 63 == 1
