@@ -196,8 +196,8 @@ pub struct Arguments {
     /// Period over which `idle` and `idle-site` measure. `density` and `control-plane` use at most 20 s
     #[arg(long, default_value_t = 300, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Sizes")]
     pub idle_seconds: u64,
-    /// Time between a cluster becoming idle and the reading of its memory
-    #[arg(long, default_value_t = 5, value_name = "SECONDS", help_heading = "Sizes")]
+    /// Time between a cluster becoming idle and the reading of its memory. A server needs up to 11 s to release the memory of a burst
+    #[arg(long, default_value_t = 12, value_name = "SECONDS", help_heading = "Sizes")]
     pub settle_seconds: u64,
     /// Manifest that `crds` applies. Defaults to 408 generated CRDs
     #[arg(long, value_name = "FILE", help_heading = "Sizes")]

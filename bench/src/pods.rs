@@ -11,7 +11,7 @@
 //! Store writes are the increase of the resource version, and transactions that of `etcd_request_duration_seconds_count`.
 //! Both include the Deployment's and the ReplicaSet's status updates. Raft commits concurrent transactions with one sync.
 //!
-//! After the largest count, the namespace is deleted, and the memory is read 25 s later.
+//! After the largest count, the namespace is deleted, and the cluster gets 20 s more than usual to settle.
 
 use std::time::Instant;
 
