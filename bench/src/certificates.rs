@@ -56,7 +56,8 @@ pub fn client(ca: &str, certificate: &str, key: &str) -> Result<ClientConfig, Be
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).map_err(tls_error)?).map_err(tls_error)?;
     let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(tls_error)?];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(tls_error)?;
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(net_utils::tls::crypto_provider().into());
+    let builder = builder.with_safe_default_protocol_versions().map_err(tls_error)?.with_root_certificates(roots);
     let mut config = builder.with_client_auth_cert(chain, key).map_err(tls_error)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)

@@ -88,7 +88,7 @@ fn run_all(arguments: &Arguments) -> Result<(), BenchError> {
     }
 
     // Fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = net_utils::tls::crypto_provider().install_default();
 
     let earlier_runs = stored_runs(&arguments.results);
     let mut report = match &arguments.append_to {

@@ -20,7 +20,7 @@ pub async fn connect(kubeconfig: &Path) -> Option<Client> {
 
 /// Returns the client configuration for a kubeconfig.
 pub async fn config(kubeconfig: &Path) -> Option<Config> {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = net_utils::tls::crypto_provider().install_default();
     let kubeconfig = Kubeconfig::read_from(kubeconfig).ok()?;
     Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.ok()
 }

@@ -12,7 +12,6 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use rustls::{
     RootCertStore, ServerConfig, ServerConnection, StreamOwned,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::{Acceptor, WebPkiClientVerifier},
 };
@@ -79,7 +78,7 @@ fn spin_app(site: &Site, manifest: &str) -> Value {
 fn start_https_server(dir: &Path) -> SocketAddr {
     let certificate = |name: &str| CertificateDer::from_pem_file(dir.join(name)).expect("read certificate");
     let key = PrivateKeyDer::from_pem_file(dir.join("ca.key")).expect("read key");
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(net_utils::tls::crypto_provider());
     let mut roots = RootCertStore::empty();
     roots.add(certificate("tls.crt")).expect("a valid certificate");
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());

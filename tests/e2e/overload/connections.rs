@@ -5,7 +5,7 @@ use std::{net::TcpStream, process::Command, sync::Arc};
 use net_utils::tls::{insecure_client_config, insecure_verifier};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use rustls::{ClientConfig, crypto::ring, pki_types::PrivatePkcs8KeyDer};
+use rustls::{ClientConfig, pki_types::PrivatePkcs8KeyDer};
 use serde_json::json;
 
 use super::{
@@ -68,7 +68,7 @@ fn self_signed_node_config() -> ClientConfig {
     params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
     let chain = vec![params.self_signed(&key).expect("sign certificate").der().clone()];
 
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(net_utils::tls::crypto_provider()));
     let builder = builder.with_safe_default_protocol_versions().expect("default versions").dangerous();
     let builder = builder.with_custom_certificate_verifier(insecure_verifier());
     builder.with_client_auth_cert(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into()).expect("matching key")

@@ -71,7 +71,7 @@ extern "C" fn run_if_requested() {
 }
 
 fn run_worker(address: &str) -> io::Result<()> {
-    rustls::crypto::ring::default_provider().install_default().expect("the first provider");
+    net_utils::tls::crypto_provider().install_default().expect("the first provider");
 
     let address = address.to_owned();
     // This is first polled after the worker has confined itself, and before it has performed a call.

@@ -57,7 +57,8 @@ pub fn etcd_client(dir: &Path) -> Result<Arc<ClientConfig>, CertificateError> {
     let mut roots = RootCertStore::empty();
     roots.add(certificate("ca.crt")?)?;
 
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(net_utils::tls::crypto_provider().into());
+    let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
     let mut config = builder.with_client_auth_cert(vec![certificate("client.crt")?], key)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))

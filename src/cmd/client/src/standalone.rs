@@ -83,7 +83,7 @@ fn run() -> Result<(), CliError> {
     logging.init(logs::Format::Text, false).map_err(|error| CliError::Usage(error.to_string()))?;
 
     // rustls needs a default provider when more than one is compiled in.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = net_utils::tls::crypto_provider().install_default();
     let runtime = tokio::runtime::Runtime::new();
     let runtime = runtime.map_err(|source| CliError::System { action: "start the async runtime", source })?;
     let result = runtime.block_on(command.run());

@@ -30,7 +30,7 @@ pub fn block_on<T, E: From<CliError>>(future: impl Future<Output = Result<T, E>>
 /// rustls needs a default provider when more than one is compiled in.
 pub fn install_crypto_provider() {
     // This fails if it has been called before.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = net_utils::tls::crypto_provider().install_default();
 }
 
 /// Returns the runtime that is reserved for the Raft group of the cluster's store.

@@ -7,7 +7,6 @@ use http::{Method, Request};
 use jiff::SignedDuration;
 use rustls::{
     ClientConfig, RootCertStore,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use storage::{Alarm, Store};
@@ -87,7 +86,7 @@ async fn connect_as(
     let mut roots = RootCertStore::empty();
     let ca_pem = std::fs::read(dir.path().join("server/pki/ca.crt")).unwrap();
     roots.add(CertificateDer::from_pem_slice(&ca_pem).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(net_utils::tls::crypto_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);

@@ -15,7 +15,6 @@ use jiff::Timestamp;
 use rustls::{
     SignatureScheme,
     client::ResolvesClientCert,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
@@ -170,7 +169,7 @@ fn issue_current(issue: &Issue, now: Timestamp) -> Result<Current, RenewalError>
         .collect::<Result<Vec<_>, _>>()
         .map_err(TlsError::from)?;
     let key = PrivateKeyDer::from_pem_slice(certified.key.as_bytes()).map_err(TlsError::from)?;
-    let key = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(TlsError::from)?;
+    let key = CertifiedKey::from_der(chain, key, &net_utils::tls::crypto_provider()).map_err(TlsError::from)?;
     Ok(Current { period: UsagePeriod::from_pem(&certified.certificate)?, certified, key: Arc::new(key) })
 }
 

@@ -103,7 +103,7 @@ impl Zone {
         match labels.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] => Some(vec![self.soa_data()]),
             ["svc" | "pod"] => Some(Vec::new()),
-            ["dns-version"] => Some(vec![RData::TXT(TXT::new(vec![SCHEMA_VERSION.to_owned()]))]),
+            ["dns-version"] => Some(vec![RData::TXT(TXT::try_new([SCHEMA_VERSION.as_bytes()].into_iter()).ok()?)]),
             [namespace, "svc" | "pod"] => index.has_services_in(namespace).then(Vec::new),
             [ip, _, "pod"] => {
                 let ip: IpAddr = ip.replace('-', ".").parse().or_else(|_| ip.replace('-', ":").parse()).ok()?;

@@ -149,9 +149,10 @@ impl ClientValidation {
             return Err(InvalidCertificate::Crl);
         }
 
-        let mut builder = WebPkiClientVerifier::builder_with_provider(roots.into(), ring::default_provider().into())
-            .with_crls(crls)
-            .enforce_revocation_expiration();
+        let mut builder =
+            WebPkiClientVerifier::builder_with_provider(roots.into(), net_utils::tls::crypto_provider().into())
+                .with_crls(crls)
+                .enforce_revocation_expiration();
         if self.mode != ClientValidationMode::Required {
             builder = builder.allow_unauthenticated();
         }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use rustls::{
-    crypto::ring,
     pki_types::{
         CertificateDer, PrivateKeyDer,
         pem::{self, PemObject},
@@ -56,8 +55,11 @@ impl ServingCertificate {
             pem::Error::NoItemsFound => TlsError::NoKey,
             source => TlsError::Pem { what: "private key", source },
         })?;
-        let certified =
-            CertifiedKey::from_der(certificates("serving certificate", certificate)?, key, &ring::default_provider())?;
+        let certified = CertifiedKey::from_der(
+            certificates("serving certificate", certificate)?,
+            key,
+            &net_utils::tls::crypto_provider(),
+        )?;
         self.0.store(Some(Arc::new(certified)));
         Ok(())
     }

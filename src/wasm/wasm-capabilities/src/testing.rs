@@ -206,14 +206,14 @@ impl Host for TestHost {
     }
 
     fn tls_config(&self, _host: &str) -> io::Result<rustls::ClientConfig> {
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(net_utils::tls::crypto_provider()));
         let builder = builder.with_safe_default_protocol_versions().expect("ring supports the default versions");
         Ok(builder.with_root_certificates(self.roots.lock().clone()).with_no_client_auth())
     }
 
     fn tls_verifier(&self, _host: &str) -> io::Result<Arc<dyn rustls::client::danger::ServerCertVerifier>> {
         let roots = Arc::new(self.roots.lock().clone());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(net_utils::tls::crypto_provider());
         let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(roots, provider).build();
         Ok(verifier.map_err(io::Error::other)?)
     }

@@ -10,7 +10,6 @@ use net_utils::tls::TrustBundle;
 use rustls::{
     ClientConfig, SignatureScheme,
     client::ResolvesClientCert,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     sign::CertifiedKey,
 };
@@ -94,7 +93,7 @@ impl ClientCertificate {
     pub fn set(&self, certificate: &str, key: &str) -> Result<(), IdentityError> {
         let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
-        let certified = CertifiedKey::from_der(chain, key, &ring::default_provider())?;
+        let certified = CertifiedKey::from_der(chain, key, &net_utils::tls::crypto_provider())?;
         self.0.store(Some(Arc::new(certified)));
         Ok(())
     }

@@ -67,7 +67,7 @@ impl Cluster {
         let params = CertificateParams::new(vec!["kubernetes".to_owned()]).expect("a name");
         let certificate = params.signed_by(&key, &self.issuer).expect("signing succeeds").der().clone();
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-        let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let mut config = ServerConfig::builder_with_provider(Arc::new(net_utils::tls::crypto_provider()))
             .with_safe_default_protocol_versions()
             .expect("versions")
             .with_no_client_auth()

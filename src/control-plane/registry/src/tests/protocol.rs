@@ -12,7 +12,7 @@ use crate::{blobs::BLOB_BYTES_MAX, digest::Algorithm, manifest::MANIFEST_BYTES_M
 
 #[tokio::test]
 async fn oci_client_pushes_mounts_lists_and_pulls() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = net_utils::tls::crypto_provider().install_default();
     let cluster = Cluster::new(1).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let host = listener.local_addr().unwrap().to_string();

@@ -4,7 +4,6 @@ use k8s_openapi::ByteString;
 use rustls::{
     RootCertStore,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},
-    crypto::ring,
     pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
 };
 
@@ -27,7 +26,7 @@ fn issue(ca: &Ca, name: &str, now: Timestamp) -> Result<Leaf, CaError> {
 fn is_accepted(ca_pem: &str, certificate: &Certificate, name: &str) -> bool {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes()).unwrap()).unwrap();
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), ring::default_provider().into());
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), net_utils::tls::crypto_provider().into());
 
     let name = ServerName::try_from(name).unwrap();
     let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(now().as_second().unsigned_abs()));

@@ -9,7 +9,7 @@ use ingress_config::{ClientValidation, InvalidCertificate};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerifier},
-    crypto::{WebPkiSupportedAlgorithms, ring},
+    crypto::WebPkiSupportedAlgorithms,
     pki_types::{CertificateDer, UnixTime, pem::PemObject},
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
@@ -56,7 +56,7 @@ impl ClientVerifier {
         Ok(Self {
             webpki: config.verifier()?,
             handshake: net_utils::tls::insecure_verifier(),
-            algorithms: ring::default_provider().signature_verification_algorithms,
+            algorithms: net_utils::tls::crypto_provider().signature_verification_algorithms,
             cas: cas.filter_map(|der| TrustedCa::parse(&der.ok()?)).collect(),
             has_crls: !config.crls.is_empty(),
             max_depth: config.max_depth,

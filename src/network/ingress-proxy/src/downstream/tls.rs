@@ -5,7 +5,6 @@ use std::{fmt, io, sync::Arc};
 use ingress_config::Protocol;
 use rustls::{
     ServerConfig,
-    crypto::ring,
     server::{
         Accepted, Acceptor, ClientHello, NoClientAuth, NoServerSessionStorage, ResolvesServerCert,
         danger::ClientCertVerifier,
@@ -84,7 +83,7 @@ fn validating_config(base: &ServerConfig, validator: &ClientValidator) -> Arc<Se
 }
 
 fn server_config(verifier: Arc<dyn ClientCertVerifier>, resolver: Arc<dyn ResolvesServerCert>) -> ServerConfig {
-    ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ServerConfig::builder_with_provider(Arc::new(net_utils::tls::crypto_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
         .with_client_cert_verifier(verifier)

@@ -7,7 +7,6 @@ use net_utils::tls::ClientAuth;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
 use rustls::{
     ServerConfig, SupportedProtocolVersion,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
@@ -66,7 +65,7 @@ async fn tls_backend(config: Arc<ServerConfig>) -> Backend {
 }
 
 async fn backend_with(key: CertifiedKey, version: &'static SupportedProtocolVersion) -> Backend {
-    let config = ServerConfig::builder_with_provider(ring::default_provider().into())
+    let config = ServerConfig::builder_with_provider(net_utils::tls::crypto_provider().into())
         .with_protocol_versions(&[version])
         .expect("supported")
         .with_no_client_auth()
@@ -180,7 +179,7 @@ async fn version_1_certificate_is_accepted_from_the_holder_of_its_key() {
 
     for ((certificate, key), is_accepted) in [(rsa_pair, true), (ecdsa_pair, true), (mismatched, false)] {
         for version in [&TLS12, &TLS13] {
-            let key = ring::sign::any_supported_type(&key).expect("a supported key");
+            let key = rustls::crypto::ring::sign::any_supported_type(&key).expect("a supported key");
             let proxy = proxy_to(&backend_with(CertifiedKey::new(vec![certificate.clone()], key), version).await).await;
 
             assert_eq!(get(&proxy, "https", &Value::Null).await.is_ok(), is_accepted, "{version:?}");

@@ -30,7 +30,7 @@ pub fn tls_host(protocol: &str, host: Value, certificates: &[&Certificate]) -> V
 
 pub fn acceptor(certificate: &Certificate) -> TlsAcceptor {
     let key = PrivateKeyDer::Pkcs8(certificate.signing_key.serialize_der().into());
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(net_utils::tls::crypto_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(vec![certificate.cert.der().clone()], key));
     TlsAcceptor::from(Arc::new(config.expect("valid")))

@@ -61,7 +61,7 @@ impl Server {
 
 fn tls_acceptor(identity: &rcgen::CertifiedKey<rcgen::KeyPair>, protocols: &[&str]) -> TlsAcceptor {
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-    let mut config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut config = rustls::ServerConfig::builder_with_provider(Arc::new(net_utils::tls::crypto_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(vec![identity.cert.der().clone()], key))
         .expect("a TLS configuration");

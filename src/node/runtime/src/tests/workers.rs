@@ -27,7 +27,7 @@ pub fn command(argument: &str) -> (PathBuf, Vec<OsString>) {
 pub fn run_if_requested() {
     match std::env::args().nth(1).as_deref() {
         Some(WORKER_ARG) => {
-            tokio_rustls::rustls::crypto::ring::default_provider().install_default().expect("the first provider");
+            net_utils::tls::crypto_provider().install_default().expect("the first provider");
             crate::run_worker(std::future::pending(), || {}).expect("the worker runs");
         }
         Some(MOCK_ARG) => run_mock(),

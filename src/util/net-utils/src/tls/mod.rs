@@ -18,6 +18,7 @@ use rustls::{
         WantsClientCert, WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::{
         NoServerSessionStorage, ResolvesServerCert,
@@ -32,6 +33,13 @@ pub use self::{
     time::ignoring_validity_period,
     trust::{TrustBundle, TrustError},
 };
+
+/// Returns the cryptography for all TLS. rustls prefers aws-lc for its post-quantum key exchange, but that would be a second library
+/// beside ring, which the other dependencies need.
+#[expect(deprecated, reason = "only for its lack of post-quantum algorithms")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
 
 /// The reason a TLS server configuration could not be built.
 #[derive(Debug, thiserror::Error)]

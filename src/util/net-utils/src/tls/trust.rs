@@ -9,14 +9,14 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
     },
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
     server::{ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerified},
 };
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    let mut provider = ring::default_provider();
+    let mut provider = super::crypto_provider();
     provider.signature_verification_algorithms = super::ecdsa::extend(provider.signature_verification_algorithms);
     Arc::new(provider)
 });

@@ -6,7 +6,6 @@ use component_base::errors::error_chain;
 use net_utils::tls::TrustBundle;
 use rustls::{
     ClientConfig, RootCertStore,
-    crypto::ring,
     pki_types::{CertificateDer, pem::PemObject},
 };
 use tokio_postgres::{
@@ -88,7 +87,7 @@ impl Target {
     pub(super) fn tls_config(&self, host: &dyn Host, server: &Server) -> io::Result<ClientConfig> {
         // The library needs a configuration even without TLS. An invalid client certificate must not fail that.
         if self.config.get_ssl_mode() == SslMode::Disable {
-            let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+            let builder = ClientConfig::builder_with_provider(Arc::new(net_utils::tls::crypto_provider()));
             let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
             return Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth());
         }

@@ -34,7 +34,7 @@ impl Proxies {
 
         let [http, https, all] =
             urls.map(|url| url.map_or("", |url| if is_valid(url) { url } else { UNSUPPORTED_PROXY }));
-        Self(Some(Box::new(Matcher::builder().http(http).https(https).all(all).no(no_proxy).build())))
+        Self(Some(Box::new(Matcher::builder().http(http).https(https).all(all).no(no_proxy).build_lossy())))
     }
 
     /// Returns the proxy for `origin`. As in Go, requests to `localhost` are never proxied.
@@ -54,7 +54,7 @@ impl Proxies {
 }
 
 fn is_valid(url: &str) -> bool {
-    Matcher::builder().all(url).build().intercept(&Uri::from_static("http://example/")).is_some()
+    Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("http://example/")).is_some()
 }
 
 /// Turns a connection to `proxy` into a CONNECT tunnel to `target`.

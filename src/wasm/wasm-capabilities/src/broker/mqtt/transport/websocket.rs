@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use rustls::crypto::{SecureRandom, ring};
+use rustls::crypto::SecureRandom;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio_tungstenite::{
     client_async,
@@ -70,7 +70,7 @@ impl WebSocket {
     fn new(stream: Box<dyn Stream>) -> Self {
         Self {
             socket: BufReader::new(stream),
-            random: ring::default_provider().secure_random,
+            random: net_utils::tls::crypto_provider().secure_random,
             head: Vec::new(),
             remaining_bytes: 0,
             output: Vec::new(),
