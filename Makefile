@@ -17,7 +17,7 @@
 # make test-system  boots Debian under QEMU for ARCHS, and tests the packages in DIST across reboots and a power cut
 # make lint     runs the quick checks: formatting, licences, duplicate dependencies, the docs' links and the linters of other languages
 # make verify   also runs clippy and rustdoc
-# make advisories  checks the dependencies against the RustSec database, which it downloads
+# make advisories  checks that wasmtime has no newer patch release, and the dependencies against the RustSec database, which it downloads
 # make fix      applies rustfmt and clippy's fixes
 # make bench    runs the benchmarks in BENCHMARKS on the release build, or on BINARY, with the flags in BENCH_FLAGS
 # make profile  serves one component on loopback, from an optimised build that rebuilds quickly, with the flags in SERVE_FLAGS
@@ -158,6 +158,7 @@ verify: lint dev-toolchain
 	@$(DEV) scripts/check-docs.sh "$(CARGO_TARGET_DIR)"
 
 advisories:
+	@scripts/check-wasmtime.sh
 	@scripts/setup.sh advisories
 	@PATH="$(CARGO_TARGET_DIR)/cargo-deny/bin:$$PATH" cargo deny --locked check advisories
 

@@ -26,6 +26,7 @@ jobs:
       - run: packaging/version.sh "$GITHUB_REF_NAME"
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
+      - run: make advisories
       - run: make dist
         env:
           ARCHS: ${{ matrix.arch }}
