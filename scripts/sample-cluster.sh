@@ -20,6 +20,6 @@ kubectl rollout status deployment/hello-http --timeout=60s
 kubectl get pods,services -o jsonpath='{range .items[*]}{.metadata.name} {.status.podIP}{.spec.clusterIP}{"\n"}{end}' >"$data/addresses"
 stop_cluster
 
-# Leave out the private keys, which the server generates again, and the compiled code, which depends on the CPU.
+# Leave out the private keys, which the test generates, and the compiled code, which depends on the CPU.
 tar -czf "$sample" -C "$data" --owner 0 --group 0 --exclude 'LOG*' --exclude 'agent/*.log' --exclude 'ballast*' --exclude '*.sock' \
     --exclude pki --exclude '*.pem' --exclude compiled --exclude '*.lock' --exclude '*.pid' --exclude 'kube-api-access-*' addresses server agent

@@ -53,8 +53,7 @@ if [[ ${2:-} == snapshot-* ]]; then
 fi
 stop_with -KILL
 
-# Leave out the private keys: a server that bootstrapped its cluster generates new ones. Only the key of the sample's
-# Secrets is included.
+# Leave out the private keys, which the tests generate. Only the key of the sample's Secrets is included.
 mapfile -t keys < <(cd "$data" && find server -path server/encryption/keys)
 read -r _ format <"$data/server/store/FORMAT"
 sample=tests/e2e/servers/formats/${2:-$format}.tar.gz

@@ -12,7 +12,7 @@ use flate2::read::GzDecoder;
 use serde_json::json;
 
 use super::lab::{Kind, Lab, PORTS, PodSpec, Protocol};
-use crate::cluster::root;
+use crate::{cluster::root, servers::formats::replace_cas};
 
 fn wait_for_response(lab: &Lab, address: &str, expected: &str) {
     lab.poll(|| {
@@ -27,6 +27,7 @@ fn earlier_cluster_keeps_its_addresses_when_started_as_root_without_flags() {
     lab.sets_listen_address = false;
     let sample = File::open(root().join("tests/e2e/network/samples/loopback-cluster.tar.gz")).expect("open sample");
     tar::Archive::new(GzDecoder::new(sample)).unpack(lab.data(0)).expect("unpack sample");
+    replace_cas(&lab.data(0));
     let addresses = fs::read_to_string(lab.data(0).join("addresses")).expect("read addresses");
     let addresses: Vec<_> = addresses.lines().filter_map(|line| line.split_once(' ')).collect();
     let record_path = lab.data(0).join("server/network.json");

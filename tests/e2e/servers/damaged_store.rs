@@ -147,3 +147,25 @@ fn single_server_neither_rolls_back_nor_replaces_its_store() {
     assert_names_recovery();
     assert!(!servers.store(0).join("db").exists());
 }
+
+#[test]
+fn single_server_without_its_cas_stops_until_they_are_back() {
+    let mut servers = Servers::form(1);
+    servers.create(0, &["configmap", "kept"]);
+    servers.kill(0);
+    let pki = servers.data(0).join("server/pki");
+    let backup = servers.data(0).join("backup");
+    let assert_names_recovery = || {
+        let stderr = startup_error(servers.command(0, None));
+        assert!(stderr.contains("the cluster's CAs") && stderr.contains("coracle snapshot restore"), "{stderr}");
+    };
+
+    fs::rename(&pki, &backup).expect("move directory");
+    assert_names_recovery();
+    fs::create_dir(&pki).expect("the server has created nothing");
+    assert_names_recovery();
+
+    fs::rename(&backup, &pki).expect("the directory is still empty");
+    servers.start(0, None);
+    servers.retry_kubectl(0, &["get", "configmap", "kept"]);
+}

@@ -1,8 +1,13 @@
 //! Compatibility with older store formats. Each sample in `formats/` was written by the version that used that format,
 //! with `scripts/sample-store.sh`, and must never be regenerated.
 
-use std::fs::File;
+use std::{
+    fs::{self, File},
+    path::Path,
+};
 
+use ::auth::keyring::Keyring;
+use component_base::SystemClock;
 use flate2::read::GzDecoder;
 use storage::DataDir;
 
@@ -15,7 +20,17 @@ pub(super) fn unpack(name: &str) -> Servers {
     let sample = File::open(root().join(format!("tests/e2e/servers/formats/{name}.tar.gz")));
     let sample = sample.expect("each format has a sample: scripts/sample-store.sh writes it");
     tar::Archive::new(GzDecoder::new(sample)).unpack(servers.data(0)).expect("unpack sample");
+    replace_cas(&servers.data(0));
     servers
+}
+
+/// Gives a stopped server new CAs. Those of a sample would expire.
+pub fn replace_cas(data: &Path) {
+    let pki = data.join("server/pki");
+    if pki.exists() {
+        fs::remove_dir_all(&pki).expect("remove directory");
+    }
+    Keyring::open_or_create(&pki, &SystemClock).expect("create keys");
 }
 
 #[test]

@@ -4,7 +4,10 @@ use std::{fs, path::Path};
 
 use serde_json::Value;
 
-use super::{Servers, formats::unpack};
+use super::{
+    Servers,
+    formats::{replace_cas, unpack},
+};
 use crate::{
     cluster::root,
     process::{assert_fails, succeeded},
@@ -176,8 +179,7 @@ fn snapshot_of_format_3_is_restored() {
     let sample = root().join("tests/e2e/servers/formats/snapshot-3.snapshot");
     servers.restore_with_key(&sample, &sample.with_extension("keys"));
 
-    // The sample's CAs expire. Without them, the server generates new ones.
-    fs::remove_dir_all(servers.data(0).join("server/pki")).expect("remove directory");
+    replace_cas(&servers.data(0));
     servers.add(None);
     servers.assert_guest_data("second");
 }

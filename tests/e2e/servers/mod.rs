@@ -6,7 +6,7 @@ mod certificates;
 mod damaged_store;
 mod encryption;
 mod etcdctl;
-mod formats;
+pub mod formats;
 mod guest_store;
 mod manifests;
 mod membership;

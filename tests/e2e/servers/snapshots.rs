@@ -372,10 +372,8 @@ fn snapshot_of_format_1_is_restored() {
     servers.restore_with_key(&sample, &sample.with_extension("keys"));
     assert_eq!(fs::read_dir(servers.data(0).join("server/registry/blobs/sha256")).expect("list blobs").count(), 3);
 
-    // The sample's CAs expire. Without them, the server generates new ones.
-    let pki = servers.data(0).join("server/pki");
-    assert!(pki.join("keyring.json").exists());
-    fs::remove_dir_all(pki).expect("remove directory");
+    assert!(servers.data(0).join("server/pki/keyring.json").exists());
+    super::formats::replace_cas(&servers.data(0));
     servers.add(None);
     servers.assert_sample_secrets();
 }

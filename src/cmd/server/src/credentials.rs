@@ -90,6 +90,6 @@ pub(crate) fn issue(
 /// Fails if the directory holds no cluster, or signing fails.
 pub fn issue_node_credentials(data_dir: &Path, name: &str, clock: &dyn Clock) -> Result<NodeCredentials, ServerError> {
     let servers = kubeconfig::servers_in_file(&data_dir.join(data_dir::ADMIN_KUBECONFIG))?;
-    let keyring = Keyring::open_or_create(&data_dir.join("server/pki"), clock)?;
+    let keyring = Keyring::open(&data_dir.join("server/pki"), clock)?;
     issue(&keyring, &servers, name, clock.now())
 }

@@ -63,7 +63,7 @@ impl Join {
     /// Whether the token file is still readable and pins a CA that the cluster in `pki_dir` has never had.
     pub fn targets_other_cluster(&self, pki_dir: &Path, clock: &dyn Clock) -> bool {
         let Some(token) = self.token().ok().filter(|_| key_files::exist(pki_dir)) else { return false };
-        Keyring::open_or_create(pki_dir, clock).is_ok_and(|keyring| {
+        Keyring::open(pki_dir, clock).is_ok_and(|keyring| {
             let cas = keyring.all_cluster_cas();
             !CertificateDer::pem_slice_iter(cas.as_bytes()).flatten().any(|ca| token.matches_ca(&ca))
         })

@@ -75,6 +75,13 @@ pub enum RebuildError {
         .0.display()
     )]
     Credentials(PathBuf),
+    /// The only server has lost its PKI directory.
+    #[error(
+        "failed to load the cluster's CAs: they are missing from {}, and new ones would lock out all nodes and users. Copy that \
+        directory back from a backup, or stop this server and run `coracle snapshot restore FILE`",
+        .0.display()
+    )]
+    OnlyKeys(PathBuf),
 }
 
 /// The persisted intent to replace member `id`.

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use auth::keyring::Keyring;
 use cluster_pki::Pki;
 use fs_utils::{data_dir, files};
 use raft::RaftStore;
@@ -59,12 +60,7 @@ pub(super) async fn load_or_create_identity(
     new_network: Option<Network>,
 ) -> Result<Identity, ServerError> {
     if let Some(identity) = Identity::read_or_recover(&dirs.server, &dirs.store.database())? {
-        // New CAs would cut this server off from the others.
-        let has_peers =
-            |roster: Roster| roster.cluster == identity.cluster && roster.others(identity.id).next().is_some();
-        if !dirs.pki.exists() && Roster::read(&dirs.server).is_some_and(has_peers) {
-            return Err(RebuildError::Credentials(dirs.pki.clone()).into());
-        }
+        check_keys(dirs, &identity)?;
 
         // The operator wants to join one cluster, so do not start a member of another.
         if config.join.as_ref().is_some_and(|join| join.targets_other_cluster(&dirs.pki, &*config.clock)) {
@@ -103,6 +99,21 @@ pub(super) async fn load_or_create_identity(
             identity.write(&dirs.server)?;
             Ok(identity)
         }
+    }
+}
+
+/// Fails if the keys are missing, unless this is an interrupted first start. New CAs would lock out all servers, nodes and users.
+fn check_keys(dirs: &Directories, identity: &Identity) -> Result<(), RebuildError> {
+    let is_first_start = identity.bootstrapped && !identity.store_opened && !dirs.store.database().exists();
+    if is_first_start || Keyring::exists(&dirs.pki) {
+        return Ok(());
+    }
+
+    let has_peers = |roster: Roster| roster.cluster == identity.cluster && roster.others(identity.id).next().is_some();
+    if Roster::read(&dirs.server).is_some_and(has_peers) {
+        Err(RebuildError::Credentials(dirs.pki.clone()))
+    } else {
+        Err(RebuildError::OnlyKeys(dirs.pki.clone()))
     }
 }
 

@@ -17,23 +17,43 @@ const SERVICE_ACCOUNT_FILE: &str = "service-account.key";
 const CA_DIRS: [(KeyName, &str); 3] = [(KeyName::Peer, "peers"), (KeyName::Etcd, "etcd"), (KeyName::Cluster, "")];
 
 impl Keyring {
-    /// Loads the keyring from the PKI directory, or creates the keys of a new cluster.
+    /// Returns whether the PKI directory has a keyring, or all PEM files of an earlier release.
+    pub fn exists(dir: &Path) -> bool {
+        let has_ca = |(_, ca_dir): &(KeyName, &str)| {
+            ["ca.crt", "ca.key"].iter().all(|name| dir.join(ca_dir).join(name).exists())
+        };
+        dir.join(KEYRING_FILE).exists() || (CA_DIRS.iter().all(has_ca) && dir.join(SERVICE_ACCOUNT_FILE).exists())
+    }
+
+    /// Loads the keyring from the PKI directory. This never creates a key.
     ///
     /// # Errors
-    /// Fails if a file is inaccessible or corrupt.
-    pub fn open_or_create(dir: &Path, clock: &dyn Clock) -> Result<Self, PkiError> {
+    /// Fails if a file is missing, inaccessible or corrupt.
+    pub fn open(dir: &Path, clock: &dyn Clock) -> Result<Self, PkiError> {
         let path = dir.join(KEYRING_FILE);
         match fs::read(&path) {
             Ok(json) => {
                 serde_json::from_slice(&json).map_err(|error| PkiError::Corrupt { path, reason: error.to_string() })
             }
-            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(PkiError::File { path, source }),
-            Err(_) if dir.join("ca.crt").exists() => Self::import(dir, clock),
-            Err(_) => {
+            Err(source) if source.kind() == io::ErrorKind::NotFound && Self::exists(dir) => Self::import(dir, clock),
+            Err(source) => Err(PkiError::File { path, source }),
+        }
+    }
+
+    /// Like [`Self::open`], but creates the keys of a new cluster if the directory has no cluster CA.
+    ///
+    /// # Errors
+    /// Fails like [`Self::open`].
+    pub fn open_or_create(dir: &Path, clock: &dyn Clock) -> Result<Self, PkiError> {
+        match Self::open(dir, clock) {
+            Err(PkiError::File { source, .. })
+                if source.kind() == io::ErrorKind::NotFound && !dir.join("ca.crt").exists() =>
+            {
                 let keyring = Self::generate(clock.now())?;
                 keyring.save(dir)?;
                 Ok(keyring)
             }
+            opened => opened,
         }
     }
 
@@ -44,9 +64,6 @@ impl Keyring {
         }
 
         let path = dir.join(SERVICE_ACCOUNT_FILE);
-        if !path.exists() {
-            pki::write_private(&path, tokens::generate_key()?.as_bytes())?;
-        }
         let private_key = pki::read(&path)?;
         tokens::key_id(&private_key).map_err(|error| PkiError::Corrupt { path, reason: error.to_string() })?;
         keys.insert(KeyName::ServiceAccount, Slot::new(Key { private_key, ..Key::default() }));
@@ -109,6 +126,19 @@ mod tests {
         }
         for name in [KeyName::KubeletServing, KeyName::FrontProxy] {
             assert_eq!(imported.bundle(name), created.bundle(KeyName::Cluster));
+        }
+    }
+
+    #[test]
+    fn missing_pem_file_is_not_replaced_by_a_new_key() {
+        for name in ["ca.key", "peers/ca.crt", "etcd/ca.key", SERVICE_ACCOUNT_FILE] {
+            let dir = tempfile::tempdir().unwrap();
+            Keyring::open_or_create(dir.path(), &SystemClock).unwrap().export(dir.path()).unwrap();
+            fs::remove_file(dir.path().join(KEYRING_FILE)).unwrap();
+            fs::remove_file(dir.path().join(name)).unwrap();
+
+            assert!(Keyring::open_or_create(dir.path(), &SystemClock).is_err(), "{name}");
+            assert!(!dir.path().join(name).exists(), "{name}");
         }
     }
 
