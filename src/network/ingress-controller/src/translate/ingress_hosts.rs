@@ -164,12 +164,9 @@ impl<'a> Port<'a> {
             return None;
         };
 
-        let is_listed = mains.iter().any(|ingress| lists(&ingress.tls_hosts, host));
         let scope = match provider {
-            // Browsers may not trust the local CA, so it causes no redirect that the default certificate would not cause.
-            Provider::LocalCa if references.settings().default_certificate.is_none() => AppliesTo::AllHosts,
-            _ if is_listed => AppliesTo::TlsHosts,
-            Provider::Own => AppliesTo::CertifiedHosts,
+            _ if is_listed(&mains, host) => AppliesTo::TlsHosts,
+            Provider::Own | Provider::LocalCa => AppliesTo::CertifiedHosts,
             // It takes the place of an automatic certificate.
             Provider::CoveringDefault if acme::is_enabled(references) => AppliesTo::CertifiedHosts,
             _ => AppliesTo::AllHosts,
@@ -184,16 +181,25 @@ impl<'a> Port<'a> {
             entry.set_client_validation(validation.clone());
         }
         self.add_routes(host, scope, validation, entry);
-        Some((scope, scope != AppliesTo::AllHosts || provider == Provider::CoveringDefault))
+
+        let is_trusted = match provider {
+            Provider::Own | Provider::CoveringDefault => true,
+            Provider::LocalCa => scope == AppliesTo::TlsHosts && references.settings().default_certificate.is_some(),
+            Provider::Default => scope == AppliesTo::TlsHosts,
+        };
+        Some((scope, is_trusted))
     }
 
     /// `https_scope` is from [`Self::add_https_host`].
     fn add_http_host(&self, host: &Host, https_scope: Option<AppliesTo>, table: &mut Table, output: &mut Translation) {
+        // A TLS host redirects even without a certificate, or port 80 would take its passwords until it has one.
+        let mains = self.mains(host);
+        let unserved_scope = if is_listed(&mains, host) { AppliesTo::TlsHosts } else { AppliesTo::AllHosts };
         let entry = table.entry(self.number, self.protocol, host);
-        self.add_routes(host, https_scope.unwrap_or(AppliesTo::AllHosts), None, entry);
+        self.add_routes(host, https_scope.unwrap_or(unserved_scope), None, entry);
 
         // Port 80 would bypass the validation. Where it is optional, a client could forge the headers with its result.
-        if let Some((ingress, _)) = client_validation(host, &self.mains(host), output) {
+        if let Some((ingress, _)) = client_validation(host, &mains, output) {
             let scheme = Some("https".to_owned());
             let redirect = Redirect { status_code: 308, scheme, hostname: None, port: None, path: None };
             let route = match https_scope {
@@ -389,6 +395,11 @@ impl<'a> Port<'a> {
         }
         selected
     }
+}
+
+/// Whether one of the Ingresses has the host in `spec.tls`.
+fn is_listed(mains: &[&Ingress<'_>], host: &Host) -> bool {
+    mains.iter().any(|ingress| lists(&ingress.tls_hosts, host))
 }
 
 fn lists(patterns: &BTreeSet<Host>, host: &Host) -> bool {

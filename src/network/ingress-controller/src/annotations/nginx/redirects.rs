@@ -17,9 +17,9 @@ const SERVICE_VARIABLE: &str = "$service_name";
 pub enum AppliesTo {
     #[default]
     NoHost,
-    /// Those that are served over HTTPS and listed in `spec.tls`.
+    /// Those that are listed in `spec.tls`.
     TlsHosts,
-    /// Also those that get an automatic or a wildcard certificate without being listed.
+    /// Also those that get an automatic, local or wildcard certificate without being listed.
     CertifiedHosts,
     AllHosts,
 }

@@ -81,13 +81,13 @@ fn default_host_is_certified_for_the_addresses() {
 }
 
 #[test]
-fn secret_replaces_the_local_certificate_and_only_then_redirects() {
+fn tls_host_redirects_before_and_after_a_secret_replaces_the_local_certificate() {
     let mut cluster = Cluster::new();
     cluster.annotated("a/web", ("x.test", "/", "one"), "ssl-redirect: true")["spec"]["tls"] =
         yaml("[{secretName: tls}]");
 
     let output = cluster.reconcile_with_local_ca();
-    assert!(leaf(&output, "x.test").is_some() && !output.route_of(80, "x.test", "/").requires_https);
+    assert!(leaf(&output, "x.test").is_some() && output.route_of(80, "x.test", "/").requires_https);
     assert!(!cluster.objects.contains_key(&("Secret".to_owned(), key("a/tls"))));
 
     cluster.secret("a/tls", 0);
