@@ -94,6 +94,7 @@ mod sql;
 mod static_pods;
 mod streams;
 mod syscall_budgets;
+mod syscall_filter;
 mod tolerant_decoding;
 mod up_summary;
 mod upgrades;

@@ -1,21 +1,20 @@
 //! Hosts whose kernel lacks features. A seccomp filter or a hidden device stands in for the missing code.
 
-use std::{fs, mem::offset_of, panic::resume_unwind, thread};
+use std::{fs, mem::offset_of};
 
-use nix::libc::{self, BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, seccomp_data, sock_filter};
+use nix::libc::{self, seccomp_data};
 
 use super::lab::{Kind, Lab, PodSpec};
-use crate::doctor::Report;
+use crate::{
+    doctor::Report,
+    syscall_filter::{self, fail, load, skip_unless},
+};
 
 /// From now on, this thread and its children get the errors of Linux 5.11 without nfnetlink.
 fn emulate_old_kernel() {
-    let instruction = |code: u32, k: u32, jf: u8| sock_filter { code: code as u16, jt: 0, jf, k };
-    let load = |offset: usize| instruction(BPF_LD | BPF_W | BPF_ABS, offset as u32, 0);
-    let skip_unless = |value: u32, count: u8| instruction(BPF_JMP | BPF_JEQ | BPF_K, value, count);
-    let fail = |errno: i32| instruction(BPF_RET | BPF_K, libc::SECCOMP_RET_ERRNO | errno as u32, 0);
     let argument = |index: usize| offset_of!(seccomp_data, args) + index * size_of::<u64>();
 
-    let mut filter = [
+    syscall_filter::install(vec![
         load(offset_of!(seccomp_data, nr)),
         skip_unless(libc::SYS_mount_setattr as u32, 1),
         fail(libc::ENOSYS),
@@ -25,12 +24,7 @@ fn emulate_old_kernel() {
         load(argument(2)),
         skip_unless(libc::NETLINK_NETFILTER as u32, 1),
         fail(libc::EPROTONOSUPPORT),
-        instruction(BPF_RET | BPF_K, libc::SECCOMP_RET_ALLOW, 0),
-    ];
-    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-    let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
-    // SAFETY: the kernel copies the program, which is valid during the call.
-    assert_eq!(unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) }, 0);
+    ]);
 }
 
 fn error_of(lab: &Lab, arguments: &[&str]) -> String {
@@ -51,8 +45,7 @@ fn wait_for_event(lab: &Lab, object: &str, text: &str) {
 #[test]
 fn old_kernel_without_nftables_runs_wasm_pods_and_names_what_it_lacks() {
     test_support::require_root!();
-    // The filter must not remain on a thread of the test harness.
-    let test = thread::spawn(|| {
+    syscall_filter::on_own_thread(|| {
         let mut lab = Lab::new(1).expect("the test runs as root");
         emulate_old_kernel();
         let lacks_nftables = "the kernel lacks nftables (CONFIG_NF_TABLES, CONFIG_NF_TABLES_INET)";
@@ -83,7 +76,6 @@ fn old_kernel_without_nftables_runs_wasm_pods_and_names_what_it_lacks() {
         let error = error_of(&lab, &["network", "migrate"]);
         assert!(error.contains(lacks_nftables), "{error}");
     });
-    test.join().unwrap_or_else(|panic| resume_unwind(panic));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Native code in a Wasm worker, as after an escape from wasmtime. This requires root.
 
+mod in_container;
 mod probe;
 
 use std::{

@@ -28,8 +28,17 @@ impl Layers {
     /// # Errors
     /// Fails if a worker could not start either.
     pub fn probe() -> Result<Self, Error> {
-        let namespaces = spawn::on_new_thread(|| Ok((spawn::unshare_pids()?, root::Root::unshare()?.is_some())));
-        let (pid_namespace, mount_namespace) = namespaces.map_err(Error::syscall("create namespaces"))?;
+        // These steps of a worker affect only the calling thread.
+        let steps = || {
+            let pid_namespace = spawn::unshare_pids().map_err(Error::syscall("create the PID namespace"))?;
+            let root = root::Root::unshare().map_err(Error::syscall("create the mount namespace"))?;
+            let entered =
+                root.map(root::Root::enter).transpose().map_err(Error::syscall("change the root directory"))?;
+            capabilities::limit_to(capabilities::for_worker(true)?)?;
+            Ok::<_, Error>((pid_namespace, entered.is_some()))
+        };
+        let (pid_namespace, mount_namespace) =
+            spawn::on_new_thread(|| Ok(steps())).map_err(Error::syscall("start a thread"))??;
         let needs_user_namespace = !mount_namespace && capabilities::for_worker(true)?.is_empty();
 
         Ok(Self {

@@ -97,7 +97,7 @@ impl Root {
         Ok(Self { tmpfs, binds })
     }
 
-    /// Makes this the root of the process, and releases the host's mounts.
+    /// Makes this the root of the calling thread, and releases the host's mounts.
     pub fn enter(self) -> io::Result<()> {
         move_mount(&self.tmpfs, "", CWD, "/", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
         fchdir(&self.tmpfs)?;
@@ -116,8 +116,7 @@ impl Root {
         }
 
         chroot(VIEW)?;
-        chdir("/")?;
-        reopen_null_streams()
+        Ok(chdir("/")?)
     }
 }
 
@@ -135,8 +134,9 @@ pub fn in_view(path: &Path) -> PathBuf {
 fn release_host_mounts() -> io::Result<()> {
     match pivot_root(".", ".") {
         Ok(()) => unmount(".", UnmountFlags::DETACH)?,
-        // The host runs from its initramfs, which cannot be unmounted.
-        Err(rustix::io::Errno::INVAL) => {
+        // The host runs from its initramfs, which cannot be unmounted. Or the node is in a container: Docker's seccomp profile
+        // denies this call even with `CAP_SYS_ADMIN`.
+        Err(rustix::io::Errno::INVAL | rustix::io::Errno::PERM | rustix::io::Errno::NOSYS) => {
             for mount in mount_table()?.iter().filter(|mount| mount.mount_point != Path::new("/")) {
                 // It may have been unmounted with its parent.
                 let _ = unmount(&mount.mount_point, UnmountFlags::DETACH);
@@ -148,7 +148,7 @@ fn release_host_mounts() -> io::Result<()> {
 }
 
 /// Replaces the standard streams that are the host's `/dev/null`, whose mode and owner the worker could change through them.
-fn reopen_null_streams() -> io::Result<()> {
+pub fn reopen_null_streams() -> io::Result<()> {
     for stream in [libc::STDIN_FILENO, libc::STDOUT_FILENO, libc::STDERR_FILENO] {
         let is_null = |file: fs::Metadata| file.file_type().is_char_device() && file.rdev() == libc::makedev(1, 3);
         if fs::metadata(format!("/proc/self/fd/{stream}")).is_ok_and(is_null) {

@@ -5,7 +5,11 @@ use std::{fs, io, os::fd::OwnedFd};
 use nix::sched::{CloneFlags, setns};
 use rustix::process::getpid;
 
-use crate::{Error, Layers, PathRules, capabilities, root::Root, rootless, seccomp};
+use crate::{
+    Error, Layers, PathRules, capabilities,
+    root::{Root, reopen_null_streams},
+    rootless, seccomp,
+};
 
 /// The index of `num_threads` among the fields of `/proc/PID/stat` that follow the command.
 const THREADS_FIELD: usize = 17;
@@ -55,7 +59,7 @@ impl Worker {
         let kept = capabilities::for_worker(self.may_bind_low_ports)?;
         let mut layers = Layers { pid_namespace: getpid().is_init(), ..Layers::default() };
         if let Some(root) = Root::unshare().map_err(Error::syscall("create the mount namespace"))? {
-            root.enter().map_err(Error::syscall("change the root directory"))?;
+            root.enter().and_then(|()| reopen_null_streams()).map_err(Error::syscall("change the root directory"))?;
             layers.mount_namespace = true;
         } else {
             // In a new user namespace, capabilities no longer apply to the host's files and ports.

@@ -32,7 +32,9 @@ pub fn check(installation: &Installation, now: Timestamp, report: &mut Report) {
     if node.container_runtime_endpoint.is_none() {
         match Layers::probe() {
             Ok(layers) => check_confinement(layers, report),
-            Err(error) => report.add_error("confinement", Status::Fail, &error),
+            Err(error) => report
+                .add("confinement", Status::Fail, format!("Wasm workers cannot start: {error}"))
+                .fix("allow that operation in the seccomp or AppArmor profile of the node's container"),
         }
     }
     if installation.runs_linux_containers() {

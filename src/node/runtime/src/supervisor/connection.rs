@@ -265,8 +265,14 @@ impl Worker {
         self.crash.get()
     }
 
+    /// A kubelet retries `Unavailable` without a report, so a persistent failure has another code.
     fn exit_status(&self) -> Status {
-        Status::unavailable(format!("the Wasm worker {}", self.crash().map_or("exited", |crash| &crash.cause)))
+        let message = format!("the Wasm worker {}", self.crash().map_or("exited", |crash| &crash.cause));
+        if self.crash().is_some_and(|crash| crash.is_persistent) {
+            Status::internal(format!("{message}; see the runtime's log, and run `coracle doctor` on the node"))
+        } else {
+            Status::unavailable(message)
+        }
     }
 
     pub fn started(&self) -> Option<&Started> {

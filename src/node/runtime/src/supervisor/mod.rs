@@ -101,6 +101,8 @@ pub struct Crash {
     pub cause: String,
     /// The backoff before its containers are resumed, or `None` if they must not be.
     pub resume_after: Option<Duration>,
+    /// Whether the next worker will probably fail too, because this one did not start or is in a crash loop.
+    pub is_persistent: bool,
 }
 
 /// The network namespace of a Pod's guests.
@@ -314,8 +316,10 @@ impl Workers {
         if outcome.is_err() {
             tracing::error!(worker = %worker.key.scope, "a Wasm worker {cause}");
         }
-        let resume_after = outcome.err().and_then(|_| self.count_crash(&worker.key));
-        let containers = worker.close(Crash { cause, resume_after });
+        let has_failed = outcome.is_err();
+        let resume_after = has_failed.then(|| self.count_crash(&worker.key)).flatten();
+        let is_persistent = has_failed && (worker.started().is_none() || resume_after != Some(Duration::ZERO));
+        let containers = worker.close(Crash { cause, resume_after, is_persistent });
 
         if let Some(observer) = self.context.observer() {
             observer.load_changed();

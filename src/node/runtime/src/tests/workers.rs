@@ -154,7 +154,7 @@ async fn worker_that_does_not_start_fails_the_container() {
 
     let error = node.create(&sandbox, container("web", &node.image("hello-http").await, &[])).await.expect_err("none");
 
-    assert_eq!(error.code(), Code::Unavailable);
+    assert_eq!(error.code(), Code::Internal);
     assert!(error.message().starts_with("the Wasm worker exited"), "{error}");
 }
 
