@@ -3,7 +3,7 @@
 //! | On | [`LABEL`] means |
 //! |---|---|
 //! | A Namespace | Admission adds it to the `nodeSelector` of each new Pod |
-//! | A Node | The node has separate workers |
+//! | A Node | The node has separate workers, each with a mount namespace |
 //! | A Pod's `nodeSelector` | The kubelet requests at least the worker of the Pod's namespace |
 //!
 //! A Pod cannot lose a selector, so its author cannot undo the choice, and a kubelet needs no Namespace, even when it starts offline.

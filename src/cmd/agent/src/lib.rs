@@ -329,7 +329,7 @@ impl Agent {
         let serves_ingress = if ingress.is_some() { network.serves_ingress.clone() } else { watch::channel(false).1 };
         let image_archive_dir = image_archive_dir(&config);
         let mut options = kubelet::Options { image_archive_dir, ..config.kubelet };
-        if config.runtime_endpoint.is_none() {
+        if config.runtime_endpoint.is_none() && confinement::has_mount_namespaces() {
             options.registration.labels.insert(wasm_isolation::LABEL.to_owned(), wasm_isolation::VALUE.to_owned());
         }
 

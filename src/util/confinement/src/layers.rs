@@ -51,6 +51,12 @@ impl Layers {
     }
 }
 
+/// Returns whether workers get a mount namespace, which alone keeps them from each other's files. This is the quick part of
+/// [`Layers::probe`].
+pub fn has_mount_namespaces() -> bool {
+    spawn::on_new_thread(|| Ok(root::Root::unshare()?.is_some())).unwrap_or(false)
+}
+
 /// Lists the active layers, as in `seccomp, Landlock`.
 impl fmt::Display for Layers {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -28,7 +28,7 @@ mod worker;
 
 pub use compiler::confine_compiler;
 pub use error::Error;
-pub use layers::Layers;
+pub use layers::{Layers, has_mount_namespaces};
 pub use mount_view::{Access, Attachment, MountView};
 pub use rootless::{PathRules, has_landlock};
 pub use spawn::spawn;
