@@ -66,17 +66,18 @@ impl Source {
 
     /// Returns two or five descriptors for [`Self::from_descriptors`] in one untrusted process.
     ///
-    /// Close them once they are sent, because the process's locks on [`Self::pipe`] last until the last copy is closed. The cgroup's
-    /// limit is on a read-only mount, because root could otherwise reopen it for writing through `/proc/self/fd`. If this process
-    /// cannot create one, the limit is a sealed copy, which misses later changes.
+    /// Close them once they are sent, because the process's locks on [`Self::pipe`] last until the last copy is closed. The files
+    /// are on read-only mounts, because root could otherwise change their modes, or reopen the cgroup's limit for writing through
+    /// `/proc/self/fd`. If this process cannot create such mounts, the limit is a sealed copy, which misses later changes.
     ///
     /// # Errors
     /// Fails if the limit cannot be read or the process is out of descriptors.
     pub fn to_descriptors(&self) -> io::Result<Vec<OwnedFd>> {
-        let mut descriptors = vec![self.open_pipe()?, self.files.meminfo.try_clone()?.into()];
+        let gauge = |file: &File| on_read_only_mount(file).or_else(|_| file.try_clone());
+        let mut descriptors = vec![self.open_pipe()?, gauge(&self.files.meminfo)?.into()];
         if let Some(Cgroup { limit, usage, statistics }) = &self.files.cgroup {
             let limit = on_read_only_mount(limit).or_else(|_| sealed_copy(limit))?;
-            descriptors.extend([limit, usage.try_clone()?, statistics.try_clone()?].map(OwnedFd::from));
+            descriptors.extend([limit, gauge(usage)?, gauge(statistics)?].map(OwnedFd::from));
         }
         Ok(descriptors)
     }
@@ -243,6 +244,20 @@ mod tests {
 
         assert_eq!(copy.read(), original.read());
         assert!(copy.files.cgroup.expect("a cgroup").limit.write_at(b"9", 0).is_err());
+    }
+
+    #[test]
+    fn descriptors_of_root_are_on_read_only_mounts() {
+        let source = Source::open().expect("open the files");
+        if on_read_only_mount(&source.files.meminfo).is_err() {
+            // This user cannot mount, and does not own the files either.
+            return;
+        }
+
+        for descriptor in &source.to_descriptors().expect("duplicate")[1..] {
+            let flags = rustix::fs::fstatvfs(descriptor).expect("statvfs").f_flag;
+            assert!(flags.contains(rustix::fs::StatVfsMountFlags::RDONLY));
+        }
     }
 
     #[test]
