@@ -78,6 +78,7 @@ mod process;
 mod pull_credentials;
 mod random_kills;
 mod read;
+mod reboots;
 mod reconfiguration;
 mod registry;
 mod request_isolation;

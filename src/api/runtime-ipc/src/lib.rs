@@ -54,5 +54,6 @@ pub mod watchdog;
 pub use config::{NetworkPlugins, RuntimeConfig};
 
 /// The runtime's environment variable with the keyring for the configs of its HTTP containers. A runtime that gets the same keyring as
-/// its predecessor resumes them. It is never stored, so Secrets in environment variables are not readable from the disk.
+/// its predecessor resumes them. It is never stored, so Secrets in environment variables are not readable from the disk. A new
+/// keyring also tells the runtime that the node has restarted.
 pub const RESUME_KEY_VARIABLE: &str = "CORACLE_RUNTIME_RESUME_KEY";

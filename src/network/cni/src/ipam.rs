@@ -149,6 +149,12 @@ impl Ipam {
         is_free
     }
 
+    /// Whether `ips` are in the blocks, and cover their IP families.
+    pub fn could_allocate(&self, ips: PodIps) -> bool {
+        let is_dual_stack = !self.ipv6.ranges.is_empty();
+        ips.ipv6.is_some() == is_dual_stack && ips.iter().all(|ip| self.blocks.iter().any(|block| block.contains(&ip)))
+    }
+
     /// The IPs of `owner`, if it has any.
     pub fn get(&self, owner: &str) -> Option<PodIps> {
         self.owners.get(owner).copied()
@@ -273,6 +279,13 @@ mod tests {
 
     fn ipv4(text: &str) -> PodIps {
         text.parse::<Ipv4Addr>().expect("an IPv4 address").into()
+    }
+
+    #[test]
+    fn ips_fit_only_blocks_that_contain_them_and_have_their_families() {
+        assert!(ipam("10.32.4.0/24").could_allocate(ipv4("10.32.4.7")));
+        assert!(!ipam("10.32.5.0/24").could_allocate(ipv4("10.32.4.7")));
+        assert!(!ipam("10.32.4.0/24,fd00::/64").could_allocate(ipv4("10.32.4.7")));
     }
 
     #[test]

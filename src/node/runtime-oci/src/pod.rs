@@ -257,6 +257,11 @@ impl Pod {
         if self.host_network() { None } else { Namespace::of_process(hello.pid).ok() }
     }
 
+    /// Returns whether [`Pod::reconnect`] has found a shim. The Pod's namespaces and `/dev/shm` do not outlive it.
+    pub fn has_shim(&self) -> bool {
+        self.shim.try_lock().is_ok_and(|shim| shim.is_some())
+    }
+
     /// Adopts a container that an earlier runtime started, if it is still running.
     ///
     /// # Errors

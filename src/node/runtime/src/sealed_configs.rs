@@ -89,6 +89,11 @@ impl SealedConfigs {
         Some((config, services.clone()?))
     }
 
+    /// Returns the ID of the key that encrypts.
+    pub fn key_id(&self) -> Option<String> {
+        self.keyring.keys().last().map(|key| key.id().to_string())
+    }
+
     /// Whether [`Self::open`] has the key for `record`.
     pub fn has_key_of(&self, record: &ContainerRecord) -> bool {
         encryption::KeyId::of(&record.sealed_config).is_some_and(|id| self.keyring.get(id).is_ok())

@@ -43,8 +43,6 @@ pub struct StartRequest {
     pub round: u32,
     /// The sandbox to create the container in.
     pub sandbox: ObservedSandbox,
-    /// The limits of the Pod's cgroup, if they may differ from those that the sandbox was created with.
-    pub pod_limits: Option<Box<v1::LinuxContainerResources>>,
     /// The Pod's prepared volumes.
     pub volumes: Arc<PodVolumes>,
     /// The Pod's ConfigMaps and Secrets.
@@ -174,37 +172,12 @@ pub async fn start(
     })
 }
 
-/// Repeats the last resize of a sandbox. The sandbox outlives a reboot, but its cgroup does not, and the runtime would
-/// re-create that with the original limits.
-async fn restore_pod_limits(
-    context: &Context,
-    sandbox: &str,
-    limits: &v1::LinuxContainerResources,
-) -> Result<(), StartError> {
-    // Other runtimes have no such call, and replace their sandboxes after a reboot.
-    if **context.runtime_name.load() != cri::RUNTIME_NAME {
-        return Ok(());
-    }
-
-    let request = v1::UpdateContainerResourcesRequest {
-        container_id: sandbox.to_owned(),
-        linux: Some(limits.clone()),
-        ..Default::default()
-    };
-    let response = context.cri.runtime.clone().update_container_resources(request).await;
-    response.map(drop).map_err(|status| StartError::from_status(WaitingReason::CreateContainerError, &status))
-}
-
 /// Creates the container and returns its ID.
 async fn create(context: &Context, start: &StartRequest, container: &Container) -> Result<ContainerId, StartError> {
     let pod = &start.pod;
     let root = &context.config.root_dir;
     let config_error =
         |error: ContainerConfigError| StartError::new(WaitingReason::CreateContainerConfigError, error.to_string());
-
-    if let Some(limits) = &start.pod_limits {
-        Box::pin(restore_pod_limits(context, &start.sandbox.id, limits)).await?;
-    }
 
     // A static Pod must start without an API server.
     if !pod.is_static() {

@@ -222,7 +222,7 @@ impl Container {
 }
 
 impl Pods {
-    /// Recovers the state that an earlier runtime left. Sandboxes keep their IPs, Linux containers keep running, and
+    /// Recovers the state that an earlier runtime left. Pods keep their IPs, Linux containers keep running, and
     /// Wasm containers that were running are marked as exited unless they can be [resumed](Self::resume_containers).
     ///
     /// # Errors

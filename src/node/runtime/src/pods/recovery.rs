@@ -1,8 +1,11 @@
 //! Recovers sandboxes and containers after a restart of the runtime.
+//!
+//! A sandbox that has lost state which its init containers may have set up is closed. The kubelet then creates a new one, and runs
+//! them again.
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::{Container, Lifecycle, Pods, Sandbox};
+use super::{Container, Lifecycle, Pods, Sandbox, network::pod_images};
 use crate::{
     records::{ContainerRecord, ExitRecord, RecoveredContainer, RecoveredSandbox},
     workload::Workload,
@@ -10,6 +13,7 @@ use crate::{
 
 impl Pods {
     pub(super) fn adopt(self: &Arc<Self>, recovered: RecoveredSandbox, has_lost_ip: bool) {
+        let has_survived = self.has_survived_without_shim(&recovered);
         let RecoveredSandbox { sandbox, stopped, containers } = recovered;
         if has_lost_ip {
             // The kubelet will create a new sandbox.
@@ -39,6 +43,11 @@ impl Pods {
             if let Some(network) = pod.reconnect() {
                 self.adopt_network(&sandbox, network);
             }
+            if !pod.has_shim() {
+                self.close(&sandbox);
+            }
+        } else if !has_survived {
+            self.close(&sandbox);
         }
 
         if sandbox.is_ready()
@@ -52,11 +61,22 @@ impl Pods {
         }
 
         if !sandbox.is_ready() && has_linux {
-            // Finish the interrupted stop.
+            // Release what is left of it.
             let pods = self.clone();
             let sandbox = sandbox.clone();
             self.tasks.spawn(async move { pods.stop(&sandbox).await });
         }
+    }
+
+    /// Returns whether a sandbox of Wasm containers can be used further. A restart of the node loses in-memory volumes, but that
+    /// matters only if one container can have prepared them for another.
+    fn has_survived_without_shim(&self, recovered: &RecoveredSandbox) -> bool {
+        let RecoveredSandbox { sandbox, containers, .. } = recovered;
+        let has_same_key = match &sandbox.resume_key_id {
+            Some(id) => self.sealed_configs.key_id().as_ref() == Some(id),
+            None => containers.iter().any(|container| self.sealed_configs.has_key_of(&container.record)),
+        };
+        has_same_key || pod_images(&sandbox.config).is_some_and(|images| images.len() <= 1)
     }
 
     fn is_linux(&self, sandbox: &Sandbox, recovered: &RecoveredContainer) -> bool {

@@ -52,13 +52,21 @@ impl Pods {
             self.admit_new_pod()?;
         }
 
+        // A kubelet does not stop a sandbox that is already reported as not ready.
+        let predecessor = self.latest_sandbox(&metadata.uid).filter(|sandbox| !sandbox.is_ready());
+        if let Some(predecessor) = &predecessor {
+            self.stop(predecessor).await?;
+        }
+
         let id = self.generate_id();
-        let created = self.create_network(&id, &config).await;
+        let created = self.create_network(&id, &config, predecessor.as_deref()).await;
         if self.exhausted_blocks().is_some() {
             self.check_capacity();
         }
         let (ip, ipv6, network) = created?;
-        let record = SandboxRecord { id: id.clone(), config, runtime_handler, created_at: self.now(), ip, ipv6 };
+        let resume_key_id = self.sealed_configs.key_id();
+        let record =
+            SandboxRecord { id: id.clone(), config, runtime_handler, created_at: self.now(), ip, ipv6, resume_key_id };
         let sandbox = Sandbox::new(&record, false);
         *sandbox.network.lock().await = network;
 
@@ -130,6 +138,11 @@ impl Pods {
             pod.shut_down().await.map_err(linux_status)?;
         }
         self.remove_network_namespace(sandbox).await
+    }
+
+    fn latest_sandbox(&self, pod_uid: &str) -> Option<Arc<Sandbox>> {
+        let table = self.table.lock();
+        table.with_uid(pod_uid).map(|pod| &pod.sandbox).max_by_key(|sandbox| sandbox.record.metadata.attempt).cloned()
     }
 
     fn find_sandbox(&self, metadata: &v1::PodSandboxMetadata) -> Option<Arc<Sandbox>> {

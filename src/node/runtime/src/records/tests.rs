@@ -15,6 +15,7 @@ fn sandbox(id: &str) -> SandboxRecord {
         created_at: 1,
         ip: "127.64.0.2".parse().expect("an address"),
         ipv6: "fd00::2".parse().ok(),
+        resume_key_id: Some("0123abcd".to_owned()),
     }
 }
 
@@ -191,8 +192,15 @@ fn format_2_sample_is_recovered() {
         started_at: 5,
         exit,
     });
-    let expected = RecoveredSandbox { sandbox: sandbox("s"), stopped: true, containers: containers.into() };
+    let sandbox = SandboxRecord { resume_key_id: None, ..sandbox("s") };
+    let expected = RecoveredSandbox { sandbox, stopped: true, containers: containers.into() };
     assert_eq!(open(&from_sample("format-2")).1, [expected]);
+}
+
+#[test]
+fn sample_of_a_sandbox_with_a_resume_key_is_decoded() {
+    let sample = b"\x0a\x05\x12\x03pod\x12\x04spin\x18\x01\x22\x0a127.64.0.2\x2a\x07fd00::2\x32\x080123abcd";
+    assert_eq!(SandboxRecord::decode("s", sample), Some(sandbox("s")));
 }
 
 #[test]

@@ -31,6 +31,10 @@ pub struct SandboxRecord {
     pub ip: IpAddr,
     /// The additional IP of a dual-stack Pod.
     pub ipv6: Option<Ipv6Addr>,
+    /// The ID of the resume key at the time of creation. The key changes when the node restarts. `None` without a key, and
+    /// in the records of release 0.1.0.
+    #[serde(skip)]
+    pub resume_key_id: Option<String>,
 }
 
 impl SandboxRecord {
@@ -138,6 +142,8 @@ struct SandboxMessage {
     ip: String,
     #[prost(string, optional, tag = "5")]
     ipv6: Option<String>,
+    #[prost(string, optional, tag = "6")]
+    resume_key_id: Option<String>,
 }
 
 impl SandboxRecord {
@@ -148,14 +154,16 @@ impl SandboxRecord {
             created_at: self.created_at,
             ip: self.ip.to_string(),
             ipv6: self.ipv6.map(|ip| ip.to_string()),
+            resume_key_id: self.resume_key_id.clone(),
         };
         message.encode_to_vec()
     }
 
     pub(super) fn decode(id: &str, bytes: &[u8]) -> Option<Self> {
-        let SandboxMessage { config, runtime_handler, created_at, ip, ipv6 } = Message::decode(bytes).ok()?;
+        let SandboxMessage { config, runtime_handler, created_at, ip, ipv6, resume_key_id } =
+            Message::decode(bytes).ok()?;
         let ip = ip.parse().ok()?;
         let ipv6 = ipv6.map(|ip| ip.parse()).transpose().ok()?;
-        Some(Self { id: id.to_owned(), config, runtime_handler, created_at, ip, ipv6 })
+        Some(Self { id: id.to_owned(), config, runtime_handler, created_at, ip, ipv6, resume_key_id })
     }
 }

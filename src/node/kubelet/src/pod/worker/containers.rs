@@ -137,8 +137,6 @@ impl Worker {
             found.ok_or(TargetNotFound(target))
         });
 
-        // Every resize increments the generation.
-        let may_be_resized = self.pod.metadata.generation.is_some_and(|generation| generation > 1);
         let start = StartRequest {
             pod: self.pod.clone(),
             container: name.clone(),
@@ -147,7 +145,6 @@ impl Worker {
             restart_count,
             round: self.round(),
             sandbox,
-            pod_limits: may_be_resized.then(|| Box::new(self.resize.pod_resources.limits.clone())),
             volumes,
             objects: self.volumes.objects.clone(),
         };

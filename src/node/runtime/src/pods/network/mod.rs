@@ -100,7 +100,7 @@ impl Pods {
     }
 
     /// Returns the primary IP of a new sandbox, and its IPv6 address if it is dual-stack. With CNI plugins, this also creates its
-    /// network namespace.
+    /// network namespace. Otherwise the IPs are those of the Pod's stopped `predecessor`, if it has one and they are free.
     ///
     /// # Errors
     /// Fails if no IP is available or a plugin fails.
@@ -108,11 +108,15 @@ impl Pods {
         &self,
         id: &str,
         config: &v1::PodSandboxConfig,
+        predecessor: Option<&Sandbox>,
     ) -> Result<(IpAddr, Option<Ipv6Addr>, NetworkMode), Status> {
         if uses_host_network(config) {
             return Ok((Ipv4Addr::UNSPECIFIED.into(), None, NetworkMode::Shared));
         }
         let Some(cni_networks) = self.datapath.plugins() else {
+            if let Some(predecessor) = predecessor {
+                self.inherit_ips(id, predecessor);
+            }
             let ips = self.allocate_ips(id).await?;
             return Ok((ips.ipv4.into(), ips.ipv6, NetworkMode::Undecided));
         };
@@ -229,10 +233,7 @@ impl Pods {
     /// Returns whether the Pod has an image that is not known to be Wasm.
     fn may_have_linux_containers(&self, sandbox: &Sandbox) -> bool {
         let is_wasm = |name: &String| self.images.status(name).is_some_and(|image| image.linux.is_none());
-        let annotation = sandbox.record.config().annotations.remove(labels::POD_IMAGES);
-        let images = annotation.and_then(|text| serde_json::from_str::<Vec<String>>(&text).ok());
-        // Other kubelets do not set the annotation.
-        images.is_none_or(|images| !images.iter().all(is_wasm))
+        pod_images(&sandbox.record.config()).is_none_or(|images| !images.iter().all(is_wasm))
     }
 
     /// Fails if Wasm containers already use the sandbox's IP outside a namespace of its own.
@@ -247,6 +248,11 @@ impl Pods {
             None => Ok(()),
         }
     }
+}
+
+/// Returns the image of each of the Pod's containers, including init containers. Other kubelets do not list them.
+pub(super) fn pod_images(config: &v1::PodSandboxConfig) -> Option<Vec<String>> {
+    serde_json::from_str(config.annotations.get(labels::POD_IMAGES)?).ok()
 }
 
 /// Returns the host ID range of the Pod's user namespace, if it has one.

@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::datapath::Datapath;
 use crate::{
-    pods::{Pods, PodsError},
+    pods::{Pods, PodsError, Sandbox},
     records::RecoveredSandbox,
     state_dir::{DISCARD_IPS_FILE, POD_CIDR_FILE, io_error},
 };
@@ -143,7 +143,17 @@ impl Pods {
         Ok(lost)
     }
 
-    /// Allocates the IPs of a new sandbox.
+    /// Gives a new sandbox the IPs of its Pod's previous one, unless they are taken or no longer fit the node's blocks. Without a
+    /// server, no EndpointSlice or NetworkPolicy could follow a change.
+    pub(super) fn inherit_ips(&self, id: &str, predecessor: &Sandbox) {
+        let mut ipam = self.ips.ipam.lock();
+        if let Some(ips) = predecessor.record.pod_ips().filter(|ips| ipam.could_allocate(*ips)) {
+            ipam.release(predecessor.id());
+            ipam.claim(id, ips);
+        }
+    }
+
+    /// Returns the IPs of a new sandbox, and allocates them unless it has inherited some.
     pub(super) async fn allocate_ips(&self, id: &str) -> Result<PodIps, Status> {
         // Only nodes in the kernel datapath receive more blocks.
         let timeout = if self.datapath.kernel().is_some() { EXHAUSTION_TIMEOUT } else { Duration::ZERO };
@@ -185,15 +195,17 @@ impl Pods {
         loop {
             self.ips.has_lingering.notified().await;
             let ids = std::mem::take(&mut *self.ips.lingering.lock());
-            let ips: Vec<IpAddr> = {
+            let lingering_ips = || -> Vec<IpAddr> {
                 let ipam = self.ips.ipam.lock();
                 ids.iter().filter_map(|id| ipam.get(id)).flat_map(PodIps::iter).collect()
             };
-            if ips.is_empty() {
+            if lingering_ips().is_empty() {
                 continue;
             }
 
+            // An IP that is inherited meanwhile has live connections.
             tokio::time::sleep(CONNTRACK_LINGER).await;
+            let ips = lingering_ips();
             if let Err(error) = blocking::run(move || cni::kernel::delete_flows(&ips)).await {
                 tracing::warn!(%error, "releasing Pod IPs that may still have conntrack entries");
             }
