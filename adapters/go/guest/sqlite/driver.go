@@ -22,8 +22,12 @@ type hostConnection interface {
 // openHost connects to the database with the given name.
 var openHost func(name string) (hostConnection, error)
 
-// The drivers that are registered as "sqlite" and "sqlite3".
-var SQLite, SQLite3 Driver
+// The drivers that are registered as "sqlite" and "sqlite3". The replacement of a package gives its driver that package's
+// defaults.
+var (
+	SQLite  = Driver{ForeignKeys: true}
+	SQLite3 = Driver{ForeignKeys: true}
+)
 
 // instance is the state that all connections share. Its mutex also guards their fields, and is not held while waiting.
 var instance = struct {
@@ -46,6 +50,9 @@ type database struct {
 type Driver struct {
 	// ConvertError, if set, returns the error type of the package that this driver replaces.
 	ConvertError func(*Error) error
+	// ForeignKeys is the default of new connections. Code that expects SQLite's own, which is off, rebuilds a table by
+	// dropping it, and would lose the rows that refer to it.
+	ForeignKeys bool
 }
 
 // Open connects lazily. Any one file name selects the default database, and the parameter "database" another one.
@@ -56,6 +63,10 @@ func (d *Driver) Open(source string) (driver.Conn, error) {
 	name, settings, err := parseSource(source)
 	if err != nil {
 		return nil, fmt.Errorf("failed to open the database %q: %w", source, err)
+	}
+	// The host turns them on. A setting of the data source comes later, and so wins.
+	if !d.ForeignKeys {
+		settings = append(split("PRAGMA foreign_keys = off"), settings...)
 	}
 	if instance.databases[name] == nil {
 		instance.databases[name] = &database{name: name, writeLock: make(chan struct{}, 1)}

@@ -24,7 +24,20 @@ func (h fakeHost) Execute(statement string, _ []any) ([]string, [][]any, error) 
 
 func (h fakeHost) Close() { *h.log = append(*h.log, "close") }
 
-func init() { sql.Register("sqlite", &SQLite) }
+// This is a copy, because the replacements that the external tests import change the original.
+func init() {
+	builtIn := SQLite
+	sql.Register("sqlite", &builtIn)
+}
+
+// InitialSettings returns the statements with which a new connection starts.
+func InitialSettings(d driver.Driver, source string) (texts []string) {
+	opened, _ := d.Open(source)
+	for _, setting := range opened.(*connection).settings {
+		texts = append(texts, setting.text)
+	}
+	return texts
+}
 
 func open(t *testing.T, source string) (*sql.DB, *[]string) {
 	log := new([]string)

@@ -51,6 +51,7 @@ func (e ErrNo) Error() string { return ErrNoExtended(e).Error() }
 func (e ErrNoExtended) Error() string { return fmt.Sprintf("SQLite result code %d", int(e)) }
 
 func init() {
+	sqlite.SQLite3.ForeignKeys = false
 	sqlite.SQLite3.ConvertError = func(err *sqlite.Error) error {
 		return Error{Code: ErrNo(err.Code() & 0xff), ExtendedCode: ErrNoExtended(err.Code()), message: err.Error()}
 	}

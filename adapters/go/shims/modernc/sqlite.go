@@ -9,3 +9,5 @@ type Driver = sqlite.Driver
 
 // Error is an error of SQLite.
 type Error = sqlite.Error
+
+func init() { sqlite.SQLite.ForeignKeys = false }
