@@ -170,6 +170,7 @@ impl<'a> Connection<'a> {
         // The session may still hold the ID of an interrupted publication, which would make the broker discard this one.
         let id = uuid::Uuid::new_v4().as_u128() as u16 | PUBLISH_ID_BIT;
         let packet = self.version.publish(id, message, qos);
+        self.accepted.check_publication(&packet, qos)?;
         self.is_publishing.send_replace(true);
         let code = match qos {
             0 => {

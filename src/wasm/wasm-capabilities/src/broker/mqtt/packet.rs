@@ -36,7 +36,9 @@ const SUBSCRIPTION_IDENTIFIER: u8 = 0x0b;
 const SESSION_EXPIRY: u8 = 0x11;
 const SERVER_KEEP_ALIVE: u8 = 0x13;
 const RECEIVE_MAXIMUM: u8 = 0x21;
+const MAXIMUM_QOS: u8 = 0x24;
 const USER_PROPERTY: u8 = 0x26;
+const MAXIMUM_PACKET_SIZE: u8 = 0x27;
 const SUBSCRIPTION_IDENTIFIERS_AVAILABLE: u8 = 0x29;
 
 /// The lowest reason code that is a failure, apart from those in a 3.1.1 `CONNACK`.
@@ -79,13 +81,27 @@ pub enum Packet {
 }
 
 /// The terms of a `CONNACK`. `None` means that the broker has accepted the client's value.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct Accepted {
     /// Whether the broker had a session for the client ID.
     pub is_resumed: bool,
     pub keep_alive_seconds: Option<u16>,
     pub session_seconds: Option<u32>,
     pub has_subscription_identifiers: bool,
+    pub qos_max: Option<u8>,
+    pub packet_bytes_max: Option<u32>,
+}
+
+impl Accepted {
+    /// Fails if the broker would close the connection because of this `PUBLISH` (MQTT-3.2.2-11 and -15).
+    pub fn check_publication(&self, packet: &[u8], qos: u8) -> Result<(), BrokerError> {
+        let reason = match (self.qos_max, self.packet_bytes_max) {
+            (Some(max), _) if qos > max => format!("it supports at most QoS {max}"),
+            (_, Some(max)) if packet.len() > max as usize => format!("its packets are limited to {max} bytes"),
+            _ => return Ok(()),
+        };
+        Err(BrokerError::Rejected { operation: "the message", reason })
+    }
 }
 
 /// The parts of a `PUBLISH` that concern its delivery.
@@ -102,6 +118,8 @@ struct Properties {
     keep_alive: Option<u16>,
     session_seconds: Option<u32>,
     lacks_identifiers: bool,
+    qos_max: Option<u8>,
+    packet_bytes_max: Option<u32>,
     identifiers: Vec<usize>,
     parent: Option<SpanContext>,
 }
@@ -218,6 +236,8 @@ impl Version {
                     keep_alive_seconds: properties.keep_alive,
                     session_seconds: properties.session_seconds,
                     has_subscription_identifiers: self == Self::V5 && !properties.lacks_identifiers,
+                    qos_max: properties.qos_max,
+                    packet_bytes_max: properties.packet_bytes_max,
                 };
                 Ok(Packet::ConnAck { code, accepted })
             }
@@ -261,6 +281,14 @@ impl Properties {
                 self.lacks_identifiers = rest.try_get_u8().ok()? == 0;
                 0
             }
+            MAXIMUM_QOS => {
+                self.qos_max = Some(rest.try_get_u8().ok()?);
+                0
+            }
+            MAXIMUM_PACKET_SIZE => {
+                self.packet_bytes_max = Some(rest.try_get_u32().ok()?);
+                0
+            }
             SUBSCRIPTION_IDENTIFIER => {
                 self.identifiers.push(read_varint(rest).now_or_never()?.ok()?);
                 0
@@ -273,9 +301,9 @@ impl Properties {
                 }
                 0
             }
-            0x01 | 0x24 | 0x25 | 0x28 | 0x2a => 1,
+            0x01 | 0x25 | 0x28 | 0x2a => 1,
             0x21..=0x23 => 2,
-            0x02 | 0x27 => 4,
+            0x02 => 4,
             0x03 | 0x08 | 0x09 | 0x12 | 0x15 | 0x16 | 0x1a | 0x1c | 0x1f => rest.try_get_u16().ok()?.into(),
             _ => return None,
         };

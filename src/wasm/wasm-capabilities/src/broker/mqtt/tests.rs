@@ -55,12 +55,7 @@ async fn subscribe_to_silent_broker(responds_to_pings: bool) -> BrokerError {
         }
     });
 
-    let accepted = Accepted {
-        is_resumed: false,
-        keep_alive_seconds: None,
-        session_seconds: None,
-        has_subscription_identifiers: false,
-    };
+    let accepted = Accepted::default();
     let client =
         Client { socket: BufReader::new(Box::new(socket)), version: Version::V5, accepted, keep_alive_seconds: 30 };
     let filters = [Filter::new("in", "2").unwrap()];
