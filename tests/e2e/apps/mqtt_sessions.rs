@@ -1,15 +1,65 @@
 //! MQTT sessions belong to the workload: they outlast its Pods, and follow changes of its triggers.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, thread, time::Duration};
 
 use serde_json::{Value, json};
-use test_support::{MqttBroker, NatsServer};
+use test_support::{MqttBroker, NatsServer, publish_mqtt};
 
 use super::{
     roll_out,
     triggers::{Site, mqtt, numbers},
 };
 use crate::cluster::Cluster;
+
+/// Brokers differ in what MQTT leaves open. NATS has only version 3.1.1, and no shared subscriptions.
+enum Broker {
+    Mosquitto(MqttBroker),
+    Nats(NatsServer),
+}
+
+impl Broker {
+    fn url(&self) -> String {
+        match self {
+            Self::Mosquitto(broker) => broker.url(),
+            Self::Nats(server) => server.mqtt_url(),
+        }
+    }
+
+    fn publish(&self, topic: &str, lines: &str) {
+        publish_mqtt(&self.url(), topic, lines);
+    }
+}
+
+/// Declares a test for each function and broker.
+macro_rules! with_each_broker {
+    ($($test:ident,)*) => {$(
+        mod $test {
+            use super::*;
+
+            #[test]
+            fn mosquitto() {
+                $test(&Broker::Mosquitto(MqttBroker::start()));
+            }
+
+            #[test]
+            fn nats() {
+                $test(&Broker::Nats(NatsServer::start()));
+            }
+        }
+    )*};
+}
+
+with_each_broker! {
+    messages_wait_in_order_while_the_workload_has_no_pod,
+    every_replica_receives_a_plain_topic_and_only_one_session_remains,
+    two_revisions_do_not_both_receive_a_plain_topic,
+    revision_with_a_wrong_password_leaves_the_session_to_the_old_one,
+    changed_topic_gets_the_backlog_of_the_old_one,
+    changed_topic_of_a_fixed_client_id_gets_the_backlog_of_the_old_one,
+    triggers_and_replicas_with_one_client_id_share_one_connection,
+    messages_that_exceed_the_quota_stay_with_the_broker,
+    node_without_a_server_resumes_its_session_and_loses_no_failing_message,
+}
 
 fn lines(topic: &str, payloads: &str) -> Vec<String> {
     payloads.lines().map(|payload| format!("{topic} {payload}")).collect()
@@ -32,13 +82,12 @@ fn change_revision(handler: &mut Value) {
     handler["spec"]["template"]["metadata"]["labels"]["version"] = "2".into();
 }
 
-#[test]
-fn messages_wait_in_order_while_the_workload_has_no_pod() {
+fn messages_wait_in_order_while_the_workload_has_no_pod(broker: &Broker) {
     let site = Site::start();
-    let broker = MqttBroker::start();
     let mut expected = Vec::new();
 
-    for (filter, topic) in [("plain", "plain"), ("$share/app/shared", "shared")] {
+    let shared = matches!(broker, Broker::Mosquitto(_)).then_some(("$share/app/shared", "shared"));
+    for (filter, topic) in [("plain", "plain")].into_iter().chain(shared) {
         roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&broker.url(), filter)));
         // The second round resumes a session that another Pod has resumed before.
         for round in [0..20, 20..40] {
@@ -52,10 +101,8 @@ fn messages_wait_in_order_while_the_workload_has_no_pod() {
     }
 }
 
-#[test]
-fn every_replica_receives_a_plain_topic_and_only_one_session_remains() {
+fn every_replica_receives_a_plain_topic_and_only_one_session_remains(broker: &Broker) {
     let site = Site::start();
-    let broker = MqttBroker::start();
     roll_out(&site.cluster, &site.handler("app", 3, &mqtt(&broker.url(), "in")));
     broker.publish("in", "all\n");
     site.wait_for_lines(3);
@@ -70,10 +117,8 @@ fn every_replica_receives_a_plain_topic_and_only_one_session_remains() {
     assert_eq!(received, lines("in", "all\nall\nall\nlast\nlast\nlast\nqueued"));
 }
 
-#[test]
-fn two_revisions_do_not_both_receive_a_plain_topic() {
+fn two_revisions_do_not_both_receive_a_plain_topic(broker: &Broker) {
     let site = Site::start();
-    let broker = MqttBroker::start();
     let mut handler = site.handler("app", 1, &mqtt(&broker.url(), "in"));
     roll_out(&site.cluster, &handler);
 
@@ -93,10 +138,8 @@ fn two_revisions_do_not_both_receive_a_plain_topic() {
     assert_eq!(site.wait_for_lines(40), lines("in", &numbers(0..40)));
 }
 
-#[test]
-fn revision_with_a_wrong_password_leaves_the_session_to_the_old_one() {
+fn revision_with_a_wrong_password_leaves_the_session_to_the_old_one(broker: &Broker) {
     let site = Site::start();
-    let broker = MqttBroker::start();
     roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&broker.url(), "in")));
 
     let wrong = site.handler("app", 1, &mqtt(&broker.url().replace("secret", "wrong"), "in"));
@@ -108,22 +151,37 @@ fn revision_with_a_wrong_password_leaves_the_session_to_the_old_one() {
     wait_for_pods(&site.cluster, 2, 1);
 }
 
-#[test]
-fn changed_topic_gets_the_backlog_of_the_old_one_and_nothing_later() {
-    for parameters in ["", "?client_id=app"] {
-        let site = Site::start();
-        let broker = MqttBroker::start();
-        let address = format!("{}{parameters}", broker.url());
-        roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&address, "old")));
-        scale(&site.cluster, 0);
-        broker.publish("old", "queued\n");
+fn changed_topic_gets_the_backlog_of_the_old_one(broker: &Broker) {
+    change_topic(broker, &broker.url());
+}
 
-        roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&address, "new")));
-        site.wait_for_lines(1);
-        broker.publish("old", "late\n");
-        broker.publish("new", "last\n");
-        assert_eq!(site.wait_for_lines(2), ["old queued", "new last"], "{parameters}");
-    }
+fn changed_topic_of_a_fixed_client_id_gets_the_backlog_of_the_old_one(broker: &Broker) {
+    change_topic(broker, &format!("{}?client_id=app", broker.url()));
+}
+
+/// Checks that the whole backlog is handled, and that the old subscription then ends.
+fn change_topic(broker: &Broker, address: &str) {
+    // This is more than either broker sends without an acknowledgement.
+    const BACKLOG: usize = 1500;
+    let site = Site::start();
+    roll_out(&site.cluster, &site.handler("app", 1, &mqtt(address, "old")));
+    scale(&site.cluster, 0);
+    broker.publish("old", &numbers(0..BACKLOG));
+
+    roll_out(&site.cluster, &site.handler("app", 1, &mqtt(address, "new")));
+    site.wait_for_distinct_lines(BACKLOG);
+
+    let has_line = |line: String| if site.lines().contains(&line) { Ok(()) } else { Err(line) };
+    let mut round = 0;
+    site.cluster.poll(|| {
+        round += 1;
+        broker.publish("old", &format!("late {round}\n"));
+        // Faster messages would count as a backlog.
+        thread::sleep(Duration::from_secs(1));
+        broker.publish("new", &format!("{round}\n"));
+        site.cluster.poll(|| has_line(format!("new {round}")));
+        has_line(format!("old late {round}")).err().map(drop).ok_or("the old topic is still received".to_owned())
+    });
 }
 
 #[test]
@@ -171,29 +229,29 @@ fn shared_subscription_has_no_gap_when_a_replica_changes_its_session_after_a_bro
     site.wait_for_distinct_lines(end - start);
 }
 
-#[test]
-fn triggers_and_replicas_with_one_client_id_share_one_connection() {
+fn triggers_and_replicas_with_one_client_id_share_one_connection(broker: &Broker) {
     let site = Site::start();
-    let broker = MqttBroker::start();
     let address = format!("{}?client_id=app", broker.url());
     let triggers = json!(["in/a", "in/+"].map(|topic| json!({"type": "mqtt", "address": address, "topic": topic})));
     roll_out(&site.cluster, &site.handler("app", 3, &triggers));
 
+    // In MQTT 3.1.1, a broker may send a copy for each filter, and nothing says which copy is for which.
+    let copies = if matches!(broker, Broker::Nats(_)) { 2 } else { 1 };
+    let mut expected = vec!["in/a both"; 2 * copies];
     broker.publish("in/a", "both\n");
-    site.wait_for_lines(2);
+    site.wait_for_lines(expected.len());
     broker.publish("in/b", "one\n");
-    assert_eq!(site.wait_for_lines(3), ["in/a both", "in/a both", "in/b one"]);
+    expected.push("in/b one");
+    assert_eq!(site.wait_for_lines(expected.len()), expected);
     assert!(!site.cluster.kubectl(&["get", "events"]).contains("BrokerUnavailable"));
 
     site.cluster.kubectl(&["delete", "pods", "--all"]);
     broker.publish("in/b", "two\n");
-    assert_eq!(site.wait_for_lines(4)[3..], ["in/b two"]);
+    assert_eq!(site.wait_for_lines(expected.len() + 1)[expected.len()..], ["in/b two"]);
 }
 
-#[test]
-fn messages_that_exceed_the_quota_stay_with_the_broker() {
+fn messages_that_exceed_the_quota_stay_with_the_broker(broker: &Broker) {
     let site = Site::start();
-    let broker = MqttBroker::start();
     let mut handler = site.handler("app", 1, &mqtt(&broker.url(), "in"));
     let pod = &mut handler["spec"]["template"];
     pod["metadata"]["annotations"]["coracle.dev/dead-letter-quota"] = "2Ki".into();
@@ -208,10 +266,8 @@ fn messages_that_exceed_the_quota_stay_with_the_broker() {
     site.wait_for_distinct_lines(300);
 }
 
-#[test]
-fn node_without_a_server_resumes_its_session_and_loses_no_failing_message() {
+fn node_without_a_server_resumes_its_session_and_loses_no_failing_message(broker: &Broker) {
     let mut site = Site::with(Cluster::split());
-    let broker = MqttBroker::start();
     let mut handler = site.handler("app", 1, &mqtt(&broker.url(), "in"));
     handler["spec"]["template"]["metadata"]["annotations"]["coracle.dev/message-attempts"] = "1".into();
     roll_out(&site.cluster, &handler);

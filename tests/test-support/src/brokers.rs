@@ -89,11 +89,7 @@ impl MqttBroker {
     /// # Panics
     /// Panics if the client fails.
     pub fn publish(&self, topic: &str, lines: &str) {
-        let mut command = Command::new(tool("mosquitto_pub"));
-        command.args(["-L", &format!("{}/{topic}", self.url()), "-q", "1", "--stdin-line"]);
-        let mut client = command.stdin(Stdio::piped()).spawn().expect("run mosquitto_pub");
-        client.stdin.take().expect("stdin is piped").write_all(lines.as_bytes()).expect("write messages");
-        assert!(client.wait().expect("wait for mosquitto_pub").success());
+        publish_mqtt(&self.url(), topic, lines);
     }
 }
 
@@ -101,6 +97,18 @@ impl Drop for MqttBroker {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Like [`MqttBroker::publish`], for the broker at `url`.
+///
+/// # Panics
+/// Panics if the client fails.
+pub fn publish_mqtt(url: &str, topic: &str, lines: &str) {
+    let mut command = Command::new(tool("mosquitto_pub"));
+    command.args(["-L", &format!("{url}/{topic}"), "-q", "1", "--stdin-line"]);
+    let mut client = command.stdin(Stdio::piped()).spawn().expect("run mosquitto_pub");
+    client.stdin.take().expect("stdin is piped").write_all(lines.as_bytes()).expect("write messages");
+    assert!(client.wait().expect("wait for mosquitto_pub").success());
 }
 
 fn mosquitto(dir: &Path, listener: &str, [port, tls_port]: [u16; 2]) -> Command {
@@ -153,5 +161,10 @@ impl NatsServer {
     /// Returns the `nats://` URL, with the credentials.
     pub fn url(&self) -> String {
         format!("nats://app:secret@127.0.0.1:{}", self.port)
+    }
+
+    /// Returns the `mqtt://` URL, with the credentials.
+    pub fn mqtt_url(&self) -> String {
+        format!("mqtt://app:secret@127.0.0.1:{}", self.mqtt_port)
     }
 }

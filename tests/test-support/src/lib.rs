@@ -29,7 +29,7 @@ mod slot;
 mod tools;
 mod vault;
 
-pub use brokers::{MqttBroker, NatsServer};
+pub use brokers::{MqttBroker, NatsServer, publish_mqtt};
 pub use databases::{MariaDbServer, PostgresServer, RedisServer};
 pub use mount_namespace::enter_shared_mount_namespace;
 pub use process::Process;

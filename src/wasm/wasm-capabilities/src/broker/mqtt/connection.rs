@@ -27,14 +27,14 @@ const SUBSCRIBE_ID: u16 = 1;
 /// The IDs of unsubscriptions start here, and those of publications in the upper half.
 const FIRST_UNSUBSCRIBE_ID: u16 = 2;
 const PUBLISH_ID_BIT: u16 = 1 << 15;
-/// A session that expires sooner does not outlast an ordinary outage.
-const SESSION_SECONDS_EXPECTED: u32 = 3600;
+/// A session that expires sooner does not outlast an outage that starts in the evening.
+const SESSION_SECONDS_EXPECTED: u32 = 24 * 3600;
 
 pub(super) struct Connection<'a> {
     /// One for each of `inboxes`.
     filters: &'a [Filter],
-    inboxes: &'a [Inbox],
-    ledger: &'a Arc<Ledger>,
+    pub inboxes: &'a [Inbox],
+    pub ledger: &'a Arc<Ledger>,
     outbox: Outbox,
     version: Version,
     accepted: Accepted,
@@ -195,19 +195,14 @@ impl<'a> Connection<'a> {
         Ending::Kept
     }
 
-    /// Unsubscribes from `filters`, and handles what remains in the session.
-    pub async fn empty(&self, filters: &[String]) -> Ending {
-        self.unsubscribe(filters).await;
+    /// Returns the number of messages so far.
+    pub fn received(&self) -> u64 {
+        self.progress.borrow().messages
+    }
 
-        // The session is empty if nothing arrives between the last acknowledgement and the response to a later ping.
-        loop {
-            let before = self.progress.borrow().messages;
-            self.ledger.settled().await;
-            self.round_trip().await;
-            if self.progress.borrow().messages == before && self.ledger.is_settled() {
-                return if self.ledger.has_leftovers() { Ending::Kept } else { Ending::Emptied };
-            }
-        }
+    /// Waits until more than `count` messages have arrived.
+    pub async fn receives_more_than(&self, count: u64) {
+        let _ = self.progress.subscribe().wait_for(|progress| progress.messages > count).await.is_ok();
     }
 
     async fn receive(&self, mut reader: impl AsyncRead + Unpin) -> Result<Infallible, BrokerError> {
@@ -298,8 +293,8 @@ impl<'a> Connection<'a> {
         progress.ok().and_then(|progress| code(&progress)).unwrap_or(FAILURE)
     }
 
-    /// Waits until the broker has read everything that was sent.
-    async fn round_trip(&self) {
+    /// Waits until the broker has read everything that was sent. It may still send queued messages afterwards.
+    pub async fn round_trip(&self) {
         let ping = self.ping();
         let _ = self.progress.subscribe().wait_for(|progress| progress.pongs >= ping).await.is_ok();
     }

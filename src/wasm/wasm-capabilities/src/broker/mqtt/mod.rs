@@ -2,6 +2,7 @@
 
 mod client_ids;
 mod connection;
+mod drain;
 mod filter;
 mod ledger;
 pub(super) mod packet;
@@ -135,7 +136,9 @@ impl Client {
 
     /// Returns once the broker has acknowledged the message or, with QoS 0, once it is written.
     async fn publish(&mut self, message: &Message, qos: u8) -> Result<(), BrokerError> {
-        wire::write(&mut self.socket, &self.version.publish(PUBLISH_ID, message, qos)).await?;
+        let packet = self.version.publish(PUBLISH_ID, message, qos);
+        self.accepted.check_publication(&packet, qos)?;
+        wire::write(&mut self.socket, &packet).await?;
         if qos == 1 {
             self.read_ack(PUBACK).await?;
         } else if qos == 2 {

@@ -5,11 +5,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    future::pending,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
+use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -39,8 +41,13 @@ pub(super) struct Recovery<'a> {
     inboxes: &'a [Inbox],
     /// `None` for a subscription without sessions.
     own: Option<&'a Assignment>,
-    /// By client ID.
-    postponed: BTreeMap<String, Instant>,
+    /// The sessions that the search skips, by client ID.
+    skipped: Mutex<BTreeMap<String, Skip>>,
+}
+
+enum Skip {
+    WhileDraining,
+    Until(Instant),
 }
 
 enum Search {
@@ -69,37 +76,61 @@ impl<'a> Recovery<'a> {
         inboxes: &'a [Inbox],
         own: Option<&'a Assignment>,
     ) -> Self {
-        Self { sessions, options, filters, inboxes, own, postponed: BTreeMap::new() }
+        Self { sessions, options, filters, inboxes, own, skipped: Mutex::default() }
     }
 
     /// Returns once the replica is to continue in session 0.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        // Sessions drain concurrently, because one on a busy topic takes minutes. Each is boxed, so that a subscription without any
+        // holds no memory for them.
+        let mut drains = FuturesUnordered::<BoxFuture<'_, ()>>::new();
         let ids = &self.sessions.ids;
         let mut has_provisional = ids.fixed.is_none() && self.own.is_some_and(|own| own.client_id != ids.provisional);
         loop {
-            let mut delay = RENEW_INTERVAL;
-            match self.search().await {
+            let delay = match alongside(&mut drains, self.search()).await {
                 Ok(Search::Reassigned) => return,
-                Ok(Search::Abandoned(lease)) => match self.empty(&lease).await {
-                    Ok(()) => continue,
-                    Err(error) => {
-                        let message = format!("failed to drain an abandoned session on {}: {error}", self.options.url);
-                        self.inboxes[0].observer.warn("SessionRecoveryFailed", message);
-                    }
-                },
-                Ok(Search::Empty { is_expected: true }) => delay = HANDOVER_INTERVAL,
-                Ok(Search::Empty { .. }) | Err(_) => {}
-            }
-
-            // It rarely exists, and a broker may reject its ID, so a failure is retried only on the next connection.
-            if std::mem::take(&mut has_provisional) {
-                let session = Session { slot: u16::MAX, ..self.sessions.template.clone() };
-                if let Err(error) = self.empty(&Lease::absent(&self.sessions.store, &ids.provisional, session)).await {
-                    tracing::debug!(%error, "failed to drain a provisional MQTT session");
+                Ok(Search::Abandoned(lease)) => {
+                    self.skipped.lock().insert(lease.key.clone(), Skip::WhileDraining);
+                    drains.push(self.empty_abandoned(lease).boxed());
+                    continue;
                 }
+                Ok(Search::Empty { is_expected: true }) => HANDOVER_INTERVAL,
+                Ok(Search::Empty { .. }) | Err(_) => RENEW_INTERVAL,
+            };
+
+            if std::mem::take(&mut has_provisional) {
+                drains.push(self.empty_provisional().boxed());
             }
-            sleep(delay).await;
+            alongside(&mut drains, sleep(delay)).await;
         }
+    }
+
+    async fn empty_abandoned(&self, lease: Box<Lease<Session>>) {
+        let delay = self.empty(&lease).await.unwrap_or_else(|error| {
+            // A new Pod may take any session of its subscription.
+            if !error.is_takeover() {
+                let message = format!("failed to drain an abandoned session on {}: {error}", self.options.url);
+                self.inboxes[0].observer.warn("SessionRecoveryFailed", message);
+            }
+            RENEW_INTERVAL
+        });
+        self.skipped.lock().insert(lease.key, Skip::Until(Instant::now() + delay));
+    }
+
+    /// This session rarely exists, and a broker may reject its ID, so a failure is retried only on the next connection.
+    async fn empty_provisional(&self) {
+        let Sessions { ids, store, template, .. } = self.sessions;
+        // A replica that was interrupted has left a lease, by which the search has found the session.
+        if self.skipped.lock().insert(ids.provisional.clone(), Skip::WhileDraining).is_some() {
+            return;
+        }
+
+        let lease = Lease::absent(store, &ids.provisional, Session { slot: u16::MAX, ..template.clone() });
+        let delay = self.empty(&lease).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "failed to drain a provisional MQTT session");
+            RENEW_INTERVAL
+        });
+        self.skipped.lock().insert(lease.key, Skip::Until(Instant::now() + delay));
     }
 
     /// Looks for a session without a holder, and acquires it.
@@ -142,8 +173,12 @@ impl<'a> Recovery<'a> {
     fn may_empty(&self, lease: &Lease<Session>, inherited: &BTreeSet<String>) -> bool {
         let Sessions { template, siblings, workload_store, ids, .. } = self.sessions;
         let session = &lease.data;
-        let is_postponed = self.postponed.get(&lease.key).is_some_and(|until| Instant::now() < *until);
-        if is_postponed || self.own.is_some_and(|own| own.client_id == lease.key) {
+        let is_skipped = match self.skipped.lock().get(&lease.key) {
+            Some(Skip::WhileDraining) => true,
+            Some(Skip::Until(time)) => Instant::now() < *time,
+            None => false,
+        };
+        if is_skipped || self.own.is_some_and(|own| own.client_id == lease.key) {
             return false;
         }
 
@@ -161,8 +196,8 @@ impl<'a> Recovery<'a> {
             && (has_same_filters || session.broker == template.broker && session.component == template.component)
     }
 
-    /// Handles the messages in a session, and deletes it.
-    async fn empty(&mut self, lease: &Lease<Session>) -> Result<(), BrokerError> {
+    /// Handles the messages in a session, and deletes it. Returns the delay before its client ID is to be tried again.
+    async fn empty(&self, lease: &Lease<Session>) -> Result<Duration, BrokerError> {
         let inbox = &self.inboxes[0];
         let options =
             Options { client_id: lease.key.clone(), session_seconds: SESSION_SECONDS, ..self.options.clone() };
@@ -173,27 +208,26 @@ impl<'a> Recovery<'a> {
         let ledger = Revoking(Ledger::new());
         let connection = Connection::new(&client, self.filters, self.inboxes, &ledger.0);
         let work = async {
-            let hold = async { if is_resumed { self.hold(lease).await } else { pending().await } };
+            if !is_resumed {
+                return Ok(Ending::Emptied);
+            }
             tokio::select! {
-                never = hold => match never {},
-                ending = connection.empty(&lease.data.filters) => Ok(ending),
+                never = self.hold(lease) => match never {},
+                ending = connection.drain(&lease.data.filters) => Ok(ending),
             }
         };
-        // Boxed, because it is rare and every subscription would hold its memory.
-        if Box::pin(connection.run(client.socket, work)).await? == Ending::Kept {
-            self.postponed.insert(lease.key.clone(), Instant::now() + STUCK_DELAY);
-            return Ok(());
+        if connection.run(client.socket, work).await? == Ending::Kept {
+            return Ok(STUCK_DELAY);
         }
         end_session(inbox, &options, version).await?;
 
         // The Pods of a DaemonSet can each have their own broker at one address, which then has the session.
         if !is_resumed && lease.store != self.sessions.workload_store {
-            self.postponed.insert(lease.key.clone(), Instant::now() + ABSENT_DELAY);
             self.sessions.release(&lease.store).await;
-        } else {
-            self.sessions.delete(&lease.store, &lease.key).await;
+            return Ok(ABSENT_DELAY);
         }
-        Ok(())
+        self.sessions.delete(&lease.store, &lease.key).await;
+        Ok(RENEW_INTERVAL)
     }
 
     /// Renews the lease on a session that this replica empties. A provisional session gets one, so that another replica can finish.
@@ -206,6 +240,17 @@ impl<'a> Recovery<'a> {
                 let _ = leases.claim(&lease).await;
             }
             sleep(RENEW_INTERVAL).await;
+        }
+    }
+}
+
+/// Awaits `future`, and runs `tasks` meanwhile.
+async fn alongside<T>(tasks: &mut FuturesUnordered<BoxFuture<'_, ()>>, future: impl Future<Output = T>) -> T {
+    let mut future = pin!(future);
+    loop {
+        tokio::select! {
+            output = &mut future => return output,
+            Some(()) = tasks.next() => {}
         }
     }
 }

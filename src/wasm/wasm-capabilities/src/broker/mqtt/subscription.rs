@@ -255,12 +255,6 @@ impl Subscription {
     ) -> Result<Ending, BrokerError> {
         let Inbox { stop, observer, .. } = &inboxes[0];
         let receive = async {
-            // The new filters come first, in case they overlap the stale ones.
-            let subscribe = async {
-                let limits = connection.subscribe().await?;
-                connection.unsubscribe(&own.stale_filters).await;
-                Ok::<_, BrokerError>(limits)
-            };
             // The SUBACK follows a resumed session's backlog, which can take minutes. Those messages prove the
             // subscription, unless they may be those of another filter.
             let report_backlog = async {
@@ -272,7 +266,7 @@ impl Subscription {
             let limits = tokio::select! {
                 never = self.sessions.hold(own, false, RENEW_INTERVAL), if self.is_leased => match never {},
                 never = report_backlog, if self.filters.len() == 1 && own.stale_filters.is_empty() => match never {},
-                limits = subscribe => limits?,
+                limits = connection.subscribe() => limits?,
             };
             self.sessions.has_subscribed.store(true, Ordering::Relaxed);
             observer.subscribed_with(limits);
@@ -280,7 +274,7 @@ impl Subscription {
             let leased = self.is_leased.then_some(own);
             let recovery = Recovery::new(&self.sessions, &self.options, &self.filters, inboxes, leased);
             tokio::select! {
-                never = self.sessions.hold(own, true, Duration::ZERO), if self.is_leased => match never {},
+                never = self.hold_subscribed(connection, own), if self.is_leased => match never {},
                 () = recovery.run() => Ok::<_, BrokerError>(()),
             }
         };
@@ -292,13 +286,28 @@ impl Subscription {
         let is_copy = is_last && own.slot > 0 && self.sessions.group_store.is_none();
         if self.options.session_seconds == 0 || is_copy && !self.sessions.is_taken(own).await {
             let filters: Vec<_> = self.filters.iter().map(|filter| filter.text.clone()).collect();
-            return Ok(connection.empty(&filters).await);
+            return Ok(connection.discard(&filters).await);
         }
 
         ledger.set_ownership(Ownership::Revoked);
         // The release comes first, so that a replacement which starts now finds the session free.
         let (ending, ()) = tokio::join!(connection.leave(), self.release(!is_last));
         Ok(ending)
+    }
+
+    /// Renews the lease, and ends the subscriptions of an earlier revision once their queue has been handled.
+    async fn hold_subscribed(&self, connection: &Connection<'_>, own: &Assignment) -> Infallible {
+        if !own.stale_filters.is_empty() {
+            // The lease keeps those filters meanwhile, so that the session's next holder can finish.
+            let keeping_filters = Assignment { stale_filters: Vec::new(), ..own.clone() };
+            let unsubscribe = async { while !connection.drain_and_unsubscribe(&own.stale_filters).await {} };
+            tokio::select! {
+                never = self.sessions.hold(&keeping_filters, true, Duration::ZERO) => match never {},
+                // Boxed, because it is rare and every subscription would hold its memory.
+                () = Box::pin(unsubscribe) => {}
+            }
+        }
+        self.sessions.hold(own, true, Duration::ZERO).await
     }
 }
 

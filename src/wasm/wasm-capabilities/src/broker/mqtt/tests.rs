@@ -1,6 +1,9 @@
 //! Connections to Mosquitto, and to scripted brokers that run in memory with a paused clock.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use futures::future::try_join_all;
 use spin_app::MqttSource;
@@ -8,7 +11,7 @@ use test_support::{MqttBroker, require_tool};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, BufReader, duplex},
     sync::Notify,
-    time::timeout,
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +20,7 @@ use super::{
     connection::{Connection, Ending},
     filter::Filter,
     ledger::Ledger,
-    packet::{Accepted, PINGREQ, Version},
+    packet::{Accepted, PINGREQ, PUBACK, Version},
     subscription::Subscription,
 };
 use crate::{
@@ -167,4 +170,110 @@ async fn backlog_ahead_of_the_suback_does_not_delay_readiness() {
     }
 
     subscribe_without_handling().await;
+}
+
+#[tokio::test]
+async fn publication_beyond_the_brokers_limits_fails_without_a_disconnect() {
+    require_tool!("mosquitto");
+    let broker = MqttBroker::start_with_listener("max_qos 1\nmax_packet_size 1000");
+    let container = TestContainer::new();
+    let address = format!("mqtt://app:secret@127.0.0.1:{}?client_id=app", broker.tls_port);
+    let subscription = subscription(&container, &address);
+    let subscribed = Arc::new(Subscribed::default());
+    let (inbox, mut deliveries) = Inbox::new(container.dyn_host(), subscribed.clone(), CancellationToken::new());
+    let inboxes = [inbox];
+
+    let publish = async {
+        subscribed.0.notified().await;
+        let publishers = Publishers::new(&container.context(), container.dyn_host());
+        let publisher = publishers.open(Options::new(&address, "", "").unwrap()).await.unwrap();
+        let message = |bytes| Message { topic: "in".into(), payload: vec![0; bytes], ..Message::default() };
+
+        for (bytes, qos, reason) in [(1000, 1, "limited to 1000 bytes"), (1, 2, "at most QoS 1")] {
+            let error = publisher.publish(&message(bytes), qos).await.expect_err("beyond a limit");
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+        publisher.publish(&message(900), 1).await.unwrap();
+        assert_eq!(deliveries.recv().await.expect("a message").message.payload.len(), 900);
+    };
+    tokio::select! {
+        result = subscription.run(&inboxes) => panic!("the trigger's connection has ended: {result:?}"),
+        () = publish => {}
+    }
+}
+
+/// Drains a session whose broker sends `count` messages at `interval`, answers pings at once, and drops the rest on `UNSUBSCRIBE`.
+/// Returns the number of handled messages, and the time of the unsubscription.
+async fn drain_paced_broker(count: u16, interval: Duration, handling: Duration) -> (u16, Duration) {
+    let (socket, broker) = duplex(1 << 16);
+    let (mut reader, writer) = tokio::io::split(broker);
+    let writer = tokio::sync::Mutex::new(writer);
+    let started_at = Instant::now();
+    let unsubscribed_at = OnceLock::new();
+    let acknowledged = Notify::new();
+
+    let respond = async {
+        let mut header = [0; 2];
+        while reader.read_exact(&mut header).await.is_ok() {
+            reader.read_exact(&mut vec![0; header[1].into()]).await.expect("read");
+            match header {
+                PINGREQ => writer.lock().await.write_all(&[0xd0, 0]).await.expect("write"),
+                [PUBACK, _] => acknowledged.notify_one(),
+                _ => _ = unsubscribed_at.set(started_at.elapsed()),
+            }
+        }
+    };
+    // One message is in flight at a time.
+    let send = async {
+        for id in 1..=count {
+            sleep(interval).await;
+            if unsubscribed_at.get().is_some() {
+                break;
+            }
+            let packet = Version::V311.publish(id, &Message { topic: "old".into(), ..Message::default() }, 1);
+            writer.lock().await.write_all(&packet).await.expect("write");
+            acknowledged.notified().await;
+        }
+    };
+
+    let accepted = Accepted { is_resumed: true, ..Accepted::default() };
+    let client =
+        Client { socket: BufReader::new(Box::new(socket)), version: Version::V311, accepted, keep_alive_seconds: 30 };
+    let filters = [Filter::new("new", "1").unwrap()];
+    let (inbox, mut deliveries) =
+        Inbox::new(TestContainer::new().dyn_host(), Arc::new(Subscribed::default()), CancellationToken::new());
+    let inboxes = [inbox];
+    let ledger = Ledger::new();
+    let connection = Connection::new(&client, &filters, &inboxes, &ledger);
+
+    let mut handled = 0;
+    let handle = async {
+        while let Some(delivery) = deliveries.recv().await {
+            sleep(handling).await;
+            delivery.acknowledge();
+            handled += 1;
+        }
+    };
+    let drain = async { Ok(connection.drain(&["old".to_owned()]).await) };
+    tokio::select! {
+        _ = async { tokio::join!(respond, send, handle) } => panic!("the connection has ended"),
+        ending = connection.run(client.socket, drain) => assert!(ending.expect("no error") == Ending::Emptied),
+    }
+    (handled, *unsubscribed_at.get().expect("an UNSUBSCRIBE"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn paced_backlog_is_handled_before_the_unsubscription() {
+    let interval = Duration::from_millis(100);
+    assert_eq!(drain_paced_broker(1000, interval, Duration::ZERO).await.0, 1000);
+    // This takes longer than the limit on waits.
+    assert_eq!(drain_paced_broker(300, interval, Duration::from_secs(10)).await.0, 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn live_traffic_does_not_keep_a_drained_session_subscribed() {
+    for (interval, seconds_max) in [(Duration::from_secs(1), 10), (Duration::from_millis(100), 601)] {
+        let (_, unsubscribed_at) = drain_paced_broker(u16::MAX, interval, Duration::ZERO).await;
+        assert!(unsubscribed_at < Duration::from_secs(seconds_max), "{interval:?}: {unsubscribed_at:?}");
+    }
 }
