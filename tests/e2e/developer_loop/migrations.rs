@@ -113,6 +113,24 @@ fn migrations_run_once_and_a_failed_or_edited_one_changes_nothing() {
 }
 
 #[test]
+fn app_of_other_tools_runs_only_the_up_sections_of_its_new_migrations() {
+    let app = App::new();
+    app.cluster.wait_for("create", "namespace/default");
+    let record = "CREATE TABLE applied (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE,
+        applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL);
+        INSERT INTO applied (name) VALUES ('0001_tables.sql')";
+    app.coracle(0, &["sql", "app", &format!("{TABLES}{record}")]);
+
+    app.write("0001_tables.sql", TABLES);
+    app.write("0002_dbmate.sql", format!("-- migrate:up\n{SECOND}-- migrate:down\nDELETE FROM runs;"));
+    app.write("0002_goose.sql", format!("-- +goose Up\n{SECOND}-- +goose Down\nDROP TABLE runs;"));
+    app.deploy();
+
+    assert_eq!(app.count("default", "runs"), 3);
+    assert_eq!(app.statuses(), json!(["applied", "applied", "applied"]));
+}
+
+#[test]
 fn restore_rolls_back_the_app_and_keeps_the_discarded_writes() {
     let app = App::new();
     app.write("1_tables.sql", TABLES);
@@ -142,6 +160,21 @@ fn restore_rolls_back_the_app_and_keeps_the_discarded_writes() {
 
     app.deploy();
     assert_eq!(app.statuses(), json!(["applied", "applied"]));
+}
+
+#[test]
+fn restore_of_a_shared_database_names_a_command_that_deletes_the_discarded_writes() {
+    let app = App::new();
+    let shared = ["--annotation", "coracle.dev/sqlite=cluster:orders"];
+    app.write("1_tables.sql", TABLES);
+    app.try_deploy_with(0, &shared);
+    app.write("2_second.sql", SECOND);
+    app.try_deploy_with(0, &shared);
+
+    let (_, stderr) = app.coracle(0, &["migrations", "restore", "--yes"]);
+    let command = stderr.split('`').find_map(|part| part.strip_prefix("coracle sql delete ")).expect("a hint");
+    assert!(command.starts_with("cluster:orders "), "{stderr}");
+    app.coracle(0, &[&["sql", "delete", "--yes"], &Vec::from_iter(command.split(' '))[..]].concat());
 }
 
 #[test]

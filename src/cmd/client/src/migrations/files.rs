@@ -27,10 +27,10 @@ pub struct Migrations {
 }
 
 impl Migrations {
-    /// Reads a directory in the layout of wrangler, Drizzle, Prisma or sqlx.
+    /// Reads a directory in the layout of wrangler, Drizzle, Prisma, sqlx, dbmate or goose.
     ///
     /// # Errors
-    /// Fails if a SQL file would not run, the order is ambiguous, or the files do not fit into a ConfigMap.
+    /// Fails if a SQL file would not run, two contradict each other, or the files do not fit into a ConfigMap.
     pub fn read(dir: &Path) -> Result<Self, CliError> {
         let mut files = Vec::new();
         let mut bytes = 0;
@@ -224,7 +224,8 @@ mod tests {
         for (path, content, message) in [
             ("seed.sql", "", "seed.sql would never run"),
             ("old/3_c.sql", "", "old/3_c.sql would never run"),
-            ("01_c.sql", "", "01_c.sql and 1_a.sql have the same number"),
+            ("1_a.up.sql", "", "1_a.sql and 1_a.up.sql are two files of one migration"),
+            ("1_a_down.sql", "", "1_a_down.sql seems to undo 1_a.sql"),
             ("3_a b.sql", "", "rename 3_a b.sql"),
             ("3_c.up/migration.sql", "", "rename 3_c.up/migration.sql"),
             ("3_c.sql", large.as_str(), "exceed the 1 MiB"),

@@ -54,9 +54,9 @@ pub(super) fn carry_over(replaced: &Snapshot, path: &Path) -> Result<(), SqlErro
 
 fn query(connection: &Connection) -> rusqlite::Result<Vec<Record>> {
     let mut records = Vec::new();
-    for table in rows(connection, migrations::TABLES)?.concat() {
-        let Some(source) = Source::of(&table) else { continue };
-        records.extend(rows(connection, source.query())?.into_iter().map(|row| Record::new(source, row)));
+    for table in rows(connection, migrations::TABLES)? {
+        let Some((source, sql)) = Source::of(&table) else { continue };
+        records.extend(rows(connection, &sql)?.into_iter().map(|row| Record::new(source, row)));
     }
     Ok(records)
 }

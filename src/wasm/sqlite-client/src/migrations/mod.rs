@@ -3,6 +3,7 @@
 //! The runtime applies migrations, and the CLI validates and lists them. Both use this module, so that they agree.
 
 mod record;
+mod sections;
 #[cfg(test)]
 mod tests;
 
@@ -17,7 +18,10 @@ pub const DATABASE: &str = "default";
 /// The file in a migration's own directory, as Prisma and Drizzle name it.
 pub const NESTED_FILE: &str = "migration.sql";
 
+/// Other tools mark the file of a down migration with one of these words.
+const REVERTING_WORDS: [&str; 4] = ["down", "revert", "rollback", "undo"];
 const COPY_INFIX: &str = ".before-migration-";
+const SECOND_COPY_SUFFIX: &str = "b";
 const SHA256_HEX_LENGTH: usize = 64;
 const SHA384_HEX_LENGTH: usize = 96;
 
@@ -40,8 +44,10 @@ pub struct Migration {
 pub enum MigrationError {
     #[error("{0} would never run; name it NUMBER_NAME.sql or NUMBER_NAME/{NESTED_FILE}, or move it elsewhere")]
     Layout(String),
-    #[error("{0} and {1} have the same number, so their order is ambiguous")]
-    SameNumber(String, String),
+    #[error("{0} and {1} are two files of one migration")]
+    SameName(String, String),
+    #[error("{path} seems to undo {other}, but would run too; name it NUMBER_NAME.down.sql, or give it its own number")]
+    Reverts { path: String, other: String },
     #[error("{0} was edited after it ran; undo the edit, and put the change in a new migration")]
     Edited(String),
     #[error(
@@ -72,6 +78,16 @@ impl Migration {
         Ok(Some(Self { path: path.to_owned(), name: name.to_owned(), number, sql }))
     }
 
+    /// Returns the SQL to run: [`Self::sql`], with empty lines in place of a down section.
+    pub fn up(&self) -> String {
+        sections::up(&self.sql)
+    }
+
+    fn is_named_like_a_down_migration(&self) -> bool {
+        let mut words = self.name.split(|character: char| !character.is_ascii_alphabetic());
+        words.any(|word| REVERTING_WORDS.iter().any(|known| known.eq_ignore_ascii_case(word)))
+    }
+
     /// Returns the SHA-256 of [`Self::sql`], in hex.
     pub fn checksum(&self) -> String {
         hex::encode(Sha256::digest(&self.sql))
@@ -92,16 +108,23 @@ impl Migration {
     }
 }
 
-/// Sorts migrations by number.
+/// Sorts migrations by number, and then by name. Merged branches can each have added a file with the same number.
 ///
 /// # Errors
-/// Fails if two have the same number.
+/// Fails if two have the same name, or if one may be the down migration of another.
 pub fn sort(files: &mut [Migration]) -> Result<(), MigrationError> {
-    files.sort_by(|left, right| (left.number, &left.path).cmp(&(right.number, &right.path)));
-    match files.windows(2).find(|pair| pair[0].number == pair[1].number) {
-        Some(pair) => Err(MigrationError::SameNumber(pair[0].path.clone(), pair[1].path.clone())),
-        None => Ok(()),
+    files.sort_by(|left, right| (left.number, &left.name).cmp(&(right.number, &right.name)));
+    for [left, right] in files.array_windows().filter(|[left, right]| left.number == right.number) {
+        if left.name == right.name {
+            return Err(MigrationError::SameName(left.path.clone(), right.path.clone()));
+        }
+        if let Some((file, other)) =
+            [(left, right), (right, left)].into_iter().find(|(file, _)| file.is_named_like_a_down_migration())
+        {
+            return Err(MigrationError::Reverts { path: file.path.clone(), other: other.path.clone() });
+        }
     }
+    Ok(())
 }
 
 /// Whether a file name has the extension `.sql`, in any case.
@@ -109,15 +132,18 @@ pub fn is_sql(name: &str) -> bool {
     strip_suffix(name, ".sql").is_some()
 }
 
-/// Returns the label of the copy of `database` from before the migration `number`.
-pub fn copy_label(database: &str, number: u64) -> String {
-    format!("{database}{COPY_INFIX}{number}")
+/// Returns the label of the copy of `database` from before the migration `number`. It differs from the label `in_use`, which an
+/// earlier migration with the same number may have.
+pub fn copy_label(database: &str, number: u64, in_use: Option<&str>) -> String {
+    let label = format!("{database}{COPY_INFIX}{number}");
+    if in_use == Some(&label) { label + SECOND_COPY_SUFFIX } else { label }
 }
 
 /// Whether [`copy_label`] returns `label` for some migration of `database`.
 pub fn is_copy_label(database: &str, label: &str) -> bool {
+    let label = label.strip_suffix(SECOND_COPY_SUFFIX).unwrap_or(label);
     let number = label.rsplit_once(COPY_INFIX).and_then(|(_, number)| number.parse().ok());
-    number.is_some_and(|number| copy_label(database, number) == label)
+    number.is_some_and(|number| copy_label(database, number, None) == label)
 }
 
 fn name_of(path: &str) -> Option<&str> {

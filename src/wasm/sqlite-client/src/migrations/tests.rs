@@ -34,7 +34,73 @@ fn files_are_sorted_by_number_whatever_their_padding() {
         sort(&mut files).unwrap();
         assert!(files.iter().map(|file| file.number).eq(0..120), "seed {seed}");
     }
-    assert!(matches!(sort(&mut [file("1_a.sql", ""), file("01_b.sql", "")]), Err(MigrationError::SameNumber(..))));
+}
+
+#[test]
+fn files_with_one_number_are_sorted_by_name() {
+    let mut files = [file("2_phone.sql", ""), file("2_mail.sql", ""), file("1_users.sql", "")];
+    sort(&mut files).unwrap();
+    assert_eq!(files.map(|file| file.name), ["1_users", "2_mail", "2_phone"]);
+
+    assert!(matches!(sort(&mut [file("1_a.sql", ""), file("1_a.up.sql", "")]), Err(MigrationError::SameName(..))));
+}
+
+#[test]
+fn down_migration_under_another_tools_name_is_rejected() {
+    for [up, down] in [["1_a_up.sql", "1_a_down.sql"], ["1.do.a.sql", "1.undo.a.sql"], ["1_a.sql", "1_a.rollback.sql"]]
+    {
+        let result = sort(&mut [file(up, ""), file(down, "")]);
+        assert_eq!(result, Err(MigrationError::Reverts { path: down.to_owned(), other: up.to_owned() }));
+    }
+}
+
+/// Each records the migrations 1 and 2.
+const RECORD_TABLES: [&str; 5] = [
+    "CREATE TABLE \"applied \"\"steps\"(\n\t\tid         INTEGER PRIMARY KEY AUTOINCREMENT,\n\t\tname       TEXT UNIQUE,
+        applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL\n);
+    INSERT INTO \"applied \"\"steps\" (name) VALUES ('01_a.sql'), ('02_b.sql')",
+    "CREATE TABLE \"schema_migrations\" (version varchar(128) primary key); INSERT INTO schema_migrations VALUES ('01'), ('02')",
+    "CREATE TABLE schema_migrations (version uint64,dirty bool); INSERT INTO schema_migrations VALUES (2, false)",
+    "CREATE TABLE goose_db_version (id INTEGER PRIMARY KEY, version_id, is_applied);
+    INSERT INTO goose_db_version (version_id, is_applied) VALUES (0, 1), (1, 1), (2, 1), (3, 1), (3, 0)",
+    "CREATE TABLE gorp_migrations (id, applied_at); INSERT INTO gorp_migrations (id) VALUES ('01_a.sql'), ('02_b.sql')",
+];
+
+#[test]
+fn tables_of_other_tools_are_adopted() {
+    crate::initialize();
+    for schema in RECORD_TABLES {
+        let database = rusqlite::Connection::open_in_memory().unwrap();
+        database.execute_batch(schema).unwrap();
+        database
+            .execute_batch("CREATE TABLE jobs (id, name, applied_at); INSERT INTO jobs (name) VALUES ('03_c.sql')")
+            .unwrap();
+        let query = |sql: &str| -> Vec<Vec<String>> {
+            let mut statement = database.prepare(sql).unwrap();
+            let columns = 0..statement.column_count();
+            let rows =
+                statement.query_map([], |row| Ok(columns.clone().map(|at| row.get(at).unwrap_or_default()).collect()));
+            rows.unwrap().map(Result::unwrap).collect()
+        };
+
+        let mut records = Vec::new();
+        for (source, sql) in query(TABLES).iter().filter_map(|table| Source::of(table)) {
+            records.extend(query(&sql).into_iter().map(|row| Record::new(source, row)));
+        }
+        let files = ["01_a.sql", "02_b.sql", "03_c.sql"].map(|path| file(path, ""));
+        assert_eq!(
+            states(&files, &records),
+            [Ok(State::Adoptable), Ok(State::Adoptable), Ok(State::Pending)],
+            "{schema}"
+        );
+    }
+}
+
+#[test]
+fn new_file_with_the_number_of_an_adopted_one_is_pending() {
+    let files = [file("1_a.sql", "A"), file("1_b.sql", "B")];
+    let records = [record(Source::Dbmate, &["1"]), record(Source::Coracle, &["1_a", &files[0].checksum()])];
+    assert_eq!(states(&files, &records), [Ok(State::Applied), Ok(State::Pending)]);
 }
 
 #[test]
@@ -68,7 +134,9 @@ fn checksums_of_other_tools_match_in_any_line_ending() {
 
 #[test]
 fn only_generated_labels_are_copies() {
-    assert!(is_copy_label("default", &copy_label("default", 3)));
+    let first = copy_label("default", 3, None);
+    let second = copy_label("default", 3, Some(&first));
+    assert!(first != second && is_copy_label("default", &first) && is_copy_label("default", &second));
     for label in ["default", "default.before-migration-03", "default.before-migration-x", "a.before-migration-3"] {
         assert!(!is_copy_label("default", label), "{label}");
     }

@@ -56,8 +56,8 @@ impl<'a> Copies<'a> {
         }
     }
 
-    pub(super) fn label(&self, number: u64) -> String {
-        copy_label(self.database(), number)
+    pub(super) fn label(&self, number: u64, in_use: Option<&str>) -> String {
+        copy_label(self.database(), number, in_use)
     }
 
     /// Excludes the other replicas from copying, migrating and deleting copies. It does not block the guests' writes.

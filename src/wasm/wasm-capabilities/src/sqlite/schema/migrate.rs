@@ -106,7 +106,7 @@ impl Migrations {
             if let Some(copies) = copies.filter(|_| history.has_other_tables)
                 && let Some((first, _)) = plan.pending.first()
             {
-                copy = copies.label(first.number);
+                copy = copies.label(first.number, migrations::current_copy(&history.records));
                 if !copies.create(&copy, &connection, &history).await.map_err(|error| Error::Copy(Box::new(error)))? {
                     continue;
                 }
@@ -193,12 +193,12 @@ impl Migrations {
 impl History {
     async fn read(connection: &Connection) -> Result<Self, Error> {
         let mut history = Self { records: Vec::new(), has_other_tables: false };
-        for table in query(connection, migrations::TABLES).await?.concat() {
-            let Some(source) = Source::of(&table) else {
+        for table in query(connection, migrations::TABLES).await? {
+            let Some((source, sql)) = Source::of(&table) else {
                 history.has_other_tables = true;
                 continue;
             };
-            for row in query(connection, source.query()).await? {
+            for row in query(connection, &sql).await? {
                 history.records.push(Record::new(source, row));
             }
         }
@@ -219,7 +219,8 @@ impl Plan {
                 State::Applied => {}
                 State::Adoptable => plan.adopted.push(file.clone()),
                 State::Pending => {
-                    let script = Script::parse_migration(&file.sql).map_err(Error::from).map_err(in_file(dir, file))?;
+                    let script =
+                        Script::parse_migration(&file.up()).map_err(Error::from).map_err(in_file(dir, file))?;
                     plan.pending.push((file.clone(), script));
                 }
             }
