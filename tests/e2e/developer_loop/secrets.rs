@@ -70,6 +70,20 @@ fn secret_survives_deployments_and_rollbacks() {
 }
 
 #[test]
+fn empty_value_in_an_env_file_leaves_the_secret() {
+    let cluster = Cluster::up();
+    let address = deploy_app(&cluster, &[]);
+    set(&cluster, "TOKEN", "hunter2");
+
+    fs::write(cluster.data().join(".env"), "TOKEN=\nOTHER=1\n").expect("write file");
+    let (_, stderr) = expect_exit(0, &mut secret(&cluster, "set --env-file .env", ""));
+
+    assert!(stderr.contains("skipping TOKEN"), "{stderr}");
+    wait_for_env(address, "OTHER", "1");
+    wait_for_env(address, "TOKEN", "hunter2");
+}
+
+#[test]
 fn only_a_change_or_an_unfinished_one_rolls_the_app() {
     let cluster = Cluster::up();
     fs::write(cluster.data().join(".env"), "\u{feff}A=1\r\nexport B='2\r\n3'\r\n").expect("write file");

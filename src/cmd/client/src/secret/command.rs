@@ -44,7 +44,7 @@ pub struct Set {
     /// Takes a misplaced value, which clap's own error would print.
     #[arg(hide = true, allow_hyphen_values = true)]
     unexpected: Vec<String>,
-    /// Set all variables of a .env file
+    /// Set the variables of a .env file, except for empty ones
     #[arg(long, value_name = "FILE", conflicts_with = "name")]
     env_file: Option<PathBuf>,
     /// How long to wait for the app to become ready

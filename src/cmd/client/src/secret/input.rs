@@ -9,7 +9,7 @@ use std::{
 use console::Term;
 
 use super::{SecretError, store::Changes};
-use crate::{CliError, env_file, prompt, values};
+use crate::{CliError, env_file, output::print_hint, prompt, values};
 
 /// Linux limits an environment variable, including its name, to 128 KiB.
 pub(super) const VALUE_BYTES_MAX: usize = 127 << 10;
@@ -41,10 +41,16 @@ pub(super) fn from_stdin(name: &str) -> Result<Changes, CliError> {
     Ok(Changes::from([change(name.to_owned(), value)?]))
 }
 
-/// Reads the secrets of a `.env` file. The last value of a repeated name wins.
+/// Reads the secrets of a `.env` file. The last value of a repeated name wins. A name without a value is skipped, because the
+/// placeholder of an example file must not erase a secret.
 pub(super) fn from_file(path: &Path) -> Result<Changes, CliError> {
     let variables = env_file::read(path)?.into_iter();
-    let changes = variables.map(|(name, value)| change(name, value)).collect::<Result<Changes, _>>()?;
+    let mut changes = variables.map(|(name, value)| change(name, value)).collect::<Result<Changes, _>>()?;
+    for (name, _) in changes.extract_if(.., |_, value| value.as_ref().is_some_and(Vec::is_empty)) {
+        print_hint(&format!(
+            "warning: skipping {name}, which has no value; to remove a secret, use `coracle secret delete`"
+        ));
+    }
     if changes.is_empty() { Err(SecretError::EmptyFile(path.to_owned()).into()) } else { Ok(changes) }
 }
 

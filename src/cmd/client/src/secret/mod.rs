@@ -42,8 +42,8 @@ pub enum SecretError {
     /// The prompt or standard input gave no value.
     #[error("the value is empty; to remove a secret, use `coracle secret delete`")]
     Empty,
-    /// The `.env` file has no entry.
-    #[error("{0} has no variables")]
+    /// The `.env` file has no entry with a value.
+    #[error("{0} has no variables with a value")]
     EmptyFile(PathBuf),
     /// The value cannot be an environment variable.
     #[error("the value of {0} exceeds {limit} KiB", limit = VALUE_BYTES_MAX >> 10)]
