@@ -11,7 +11,7 @@ use sqlite_client::migrations::{DATABASE, is_copy_label};
 
 use crate::sql;
 
-const BLOBSTORE_ANNOTATION: &str = "coracle.dev/blobstore";
+pub const BLOBSTORE_ANNOTATION: &str = "coracle.dev/blobstore";
 
 /// The persistent data of an app.
 pub struct Data {

@@ -7,9 +7,8 @@ use sqlite_client::migrations::{DATABASE, Migration, MigrationError, Record, Sou
 use super::{Migrations, deployed::Deployed};
 use crate::{
     CliError,
-    apps::has_project_file,
     output::{Format, print_hint, print_json, print_line, printable},
-    project_file::{self, ProjectFile},
+    project_file::ProjectFile,
     table::print_table,
 };
 
@@ -50,12 +49,8 @@ pub async fn run(app: &Deployed, environment: Option<&str>, format: Format) -> R
 
 /// Returns the migrations of the current project, if it is that of `app` and has any.
 fn project_files(app: &str, environment: Option<&str>) -> Result<Option<Vec<Migration>>, CliError> {
-    if !has_project_file() {
-        return Ok(None);
-    }
-
-    let file = ProjectFile::read(&project_file::current_project()?.join(project_file::FILE_NAME), environment)?;
-    let dir = file.settings.migrations.as_ref().filter(|_| file.name.as_deref() == Some(app));
+    let Some(file) = ProjectFile::of_app(app, environment)? else { return Ok(None) };
+    let dir = file.settings.migrations.as_ref();
     dir.map(|dir| Migrations::read(&file.resolve(dir)).map(|migrations| migrations.files)).transpose()
 }
 

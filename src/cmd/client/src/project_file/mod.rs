@@ -1,5 +1,6 @@
 //! Reads `coracle.toml`, the shorthand for an app's objects. The cluster never sees the file.
 
+mod inherited_data;
 pub mod settings;
 #[cfg(test)]
 mod tests;
@@ -10,7 +11,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use self::settings::{FilePath, Settings};
+pub use self::inherited_data::RUNTIME_CONFIG;
+use self::{
+    inherited_data::Environment,
+    settings::{FilePath, Settings},
+};
 use crate::{
     CliError, init,
     output::printable,
@@ -28,6 +33,8 @@ pub struct ProjectFile {
     /// The app's name. It is `None` if neither the file nor its directory gives a valid one.
     pub name: Option<String>,
     pub settings: Settings,
+    /// `None` for the top level.
+    environment: Option<Environment>,
 }
 
 /// The app of the current directory.
@@ -97,6 +104,16 @@ impl ProjectFile {
         Ok(file)
     }
 
+    /// Returns the file of the current project, if it has one that describes `app`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub fn of_app(app: &str, environment: Option<&str>) -> Result<Option<Self>, CliError> {
+        let path = current_project().ok().map(|dir| dir.join(FILE_NAME)).filter(|path| path.exists());
+        let file = path.map(|path| Self::read(&path, environment)).transpose()?;
+        Ok(file.filter(|file| file.name.as_deref() == Some(app)))
+    }
+
     /// Like [`Self::read`], without [`Self::add_defaults`].
     ///
     /// # Errors
@@ -137,14 +154,14 @@ impl ProjectFile {
         let dir = path.parent().unwrap_or(path).to_owned();
         let name = settings.name.clone().map(|name| name.0).or_else(|| derive_name(dir.file_name()?).ok());
         let environments = mem::take(&mut settings.environments);
-        let top_level = Self { dir, name, settings };
+        let top_level = Self { dir, name, settings, environment: None };
 
         let mut owners = BTreeMap::from([(top_level.identity(), "the top level".to_owned())]);
         let mut files = BTreeMap::new();
         for (key, overrides) in environments {
             let offset = key.span().start;
             let key = key.into_inner();
-            let file = top_level.environment(&key, overrides).map_err(|reason| invalid(offset, &reason))?;
+            let file = top_level.with_environment(&key, overrides).map_err(|reason| invalid(offset, &reason))?;
             if let Some(owner) = owners.insert(file.identity(), format!("environment {key}")) {
                 let reason = format!("environment {key} is the same app as {owner}; give it another name or namespace");
                 return Err(invalid(offset, &reason));
@@ -153,11 +170,17 @@ impl ProjectFile {
         }
 
         let Some(environment) = environment else { return Ok(top_level) };
-        files.remove(environment).ok_or_else(|| {
+        let mut file = files.remove(environment).ok_or_else(|| {
             let known = Vec::from_iter(files.into_keys()).join(", ");
             let known = if known.is_empty() { "none" } else { &known };
             CliError::Usage(format!("{} has no environment {environment:?}; it defines {known}", path.display()))
-        })
+        })?;
+
+        let (namespace, _) = file.identity();
+        if let Some(environment) = &mut file.environment {
+            environment.shares_namespace = owners.keys().filter(|(other, _)| *other == namespace).count() > 1;
+        }
+        Ok(file)
     }
 
     /// Returns the app's name.
@@ -179,7 +202,7 @@ impl ProjectFile {
         self.dir.join(&path.0)
     }
 
-    fn environment(&self, key: &str, overrides: Settings) -> Result<Self, String> {
+    fn with_environment(&self, key: &str, overrides: Settings) -> Result<Self, String> {
         values::namespace(key).map_err(|reason| format!("invalid environment name {key:?}: {reason}"))?;
         if !overrides.environments.is_empty() {
             return Err("environments cannot be nested".to_owned());
@@ -194,7 +217,9 @@ impl ProjectFile {
             (None, Some(name)) => Some(name.clone()),
             (None, None) => return Err("an environment needs a `name`, here or at the top level".to_owned()),
         };
-        Ok(Self { dir: self.dir.clone(), name, settings: self.settings.clone().with_overrides(overrides) })
+        let settings = self.settings.clone().with_overrides(overrides.clone());
+        let environment = Environment { name: key.to_owned(), own: overrides, shares_namespace: false };
+        Ok(Self { dir: self.dir.clone(), name, settings, environment: Some(environment) })
     }
 
     /// The namespace and name. Most contexts select the namespace `default`.

@@ -128,6 +128,11 @@ impl Build {
 }
 
 impl Settings {
+    /// Returns the value of an entry of `annotations`.
+    pub fn annotation(&self, name: &str) -> Option<&str> {
+        self.annotations.iter().find(|(key, _)| key.0 == name).map(|(_, value)| value.0.as_str())
+    }
+
     /// Applies an environment, except for its name.
     pub(super) fn with_overrides(self, new: Self) -> Self {
         let has_build = new.build.is_set();

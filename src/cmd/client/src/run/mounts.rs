@@ -95,6 +95,11 @@ impl MountOptions {
         self.runtime_config_path.iter().chain(&self.sqlite_schema_path)
     }
 
+    /// Whether `--runtime-config` is given.
+    pub fn has_runtime_config_flag(&self) -> bool {
+        self.runtime_config.is_some()
+    }
+
     /// Whether a schema file is given.
     pub fn has_schema(&self) -> bool {
         self.sqlite_schema.is_some() || self.sqlite_schema_path.is_some()

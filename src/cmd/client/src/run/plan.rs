@@ -121,6 +121,11 @@ impl Origin {
 impl Plan {
     fn from_file(run: &Run, file: &ProjectFile, entry: &Path) -> Result<Self, CliError> {
         let name = run.name.clone().map_or_else(|| file.app_name(), Ok)?;
+        file.check_inherited_data(|key| match key {
+            project_file::RUNTIME_CONFIG => !run.workload.mounts.has_runtime_config_flag(),
+            annotation => run.workload.annotation(annotation).is_none(),
+        })?;
+
         let mut options = run.workload.with_project_file(file, &name)?;
         if run.environment.is_some() && options.annotation(keyvalue::ANNOTATION).is_none() {
             // A component would otherwise share the namespace's store with the other environments.

@@ -18,7 +18,7 @@ use crate::{
     apps::update,
     local_cluster,
     output::{Format, print_hint, print_line, printable},
-    project_file::{self, ProjectFile},
+    project_file::ProjectFile,
     run::{APP_LABEL, RunError},
     table::print_table,
     values,
@@ -195,9 +195,8 @@ impl Target {
 
     /// Returns the secrets that the current directory's project file requires, if it describes this app.
     fn required_by_project(&self, app: &str) -> Vec<String> {
-        let path = project_file::current_project().map(|dir| dir.join(project_file::FILE_NAME));
-        let file = path.and_then(|path| ProjectFile::read(&path, self.environment.as_deref())).ok();
-        let secrets = file.filter(|file| file.name.as_deref() == Some(app)).and_then(|file| file.settings.secrets);
+        let file = ProjectFile::of_app(app, self.environment.as_deref()).ok().flatten();
+        let secrets = file.and_then(|file| file.settings.secrets);
         secrets.into_iter().flatten().map(|name| name.0).collect()
     }
 }
