@@ -74,6 +74,45 @@ fn environment_is_deployed_beside_the_top_level() {
 }
 
 #[test]
+fn environment_does_not_inherit_a_data_location() {
+    for (annotation, value) in [("sqlite", "cluster:orders"), ("key-value", "redis://db.example:6379")] {
+        let setting = format!("annotations.'coracle.dev/{annotation}' = '{value}'");
+        let dry_run = |code, staging: &str| {
+            let dir = project(&format!("{setting}\n[environments.staging]\n{staging}"));
+            expect_exit(code, coracle().args(["deploy", "--dry-run", "--environment", "staging"]).current_dir(&dir))
+        };
+
+        let (_, stderr) = dry_run(1, "");
+        assert!(stderr.contains("environment staging would inherit") && stderr.contains(annotation), "{stderr}");
+        let (manifests, _) = dry_run(0, &setting);
+        assert!(manifests.contains(value), "{manifests}");
+    }
+}
+
+#[test]
+fn sql_commands_use_the_database_that_the_app_opens() {
+    let cluster = Cluster::up();
+    let dir = project("annotations.'coracle.dev/sqlite' = 'cluster:orders'");
+    let sql = |code, arguments: &[&str]| expect_exit(code, in_dir(&cluster, dir.path(), &["sql"]).args(arguments));
+    cluster.wait_for("create", "namespace/default");
+
+    // Before the first deployment, only the project file has the location.
+    sql(0, &["CREATE TABLE used (x)"]);
+    sql(0, &["cluster:shop", "CREATE TABLE unused (x)"]);
+    deploy(&cluster, dir.path(), &[]);
+    assert_eq!(expect_exit(0, &mut cli(&cluster, &["sql", "shop", ".tables"])).0.trim(), "used");
+
+    sql(0, &["export", "shop", "backup.db"]);
+    let backup = rusqlite::Connection::open(dir.path().join("backup.db")).expect("open the export");
+    assert_eq!(backup.query_row("SELECT name FROM sqlite_schema", [], |row| row.get(0)), Ok("used".to_owned()));
+    assert!(sql(1, &["delete", "shop", "--yes"]).1.contains("pass cluster:orders or cluster:shop"));
+
+    let on_volume = r#"{"spec": {"template": {"metadata": {"annotations": {"coracle.dev/sqlite": "/data"}}}}}"#;
+    cluster.kubectl(&["patch", "deployment/shop", "--patch", on_volume]);
+    assert!(sql(1, &["export", "shop", "other.db"]).1.contains("which this command cannot reach"));
+}
+
+#[test]
 fn manifests_of_a_dry_run_give_the_same_app() {
     let cluster = Cluster::up();
     let port = free_node_port();

@@ -1,8 +1,8 @@
-//! The locations of an app's data, according to its Pod template.
+//! The locations of an app's data, according to its Pod template. [`super::locate`] adds its runtime configuration.
 
 use std::{collections::BTreeMap, fmt, path::Path};
 
-use k8s_openapi::api::core::v1::PodTemplateSpec;
+use k8s_openapi::api::core::v1::{PodTemplateSpec, Volume, VolumeMount};
 use runtime_ipc::{
     keyvalue::{self, DEFAULT_STORE, Scope, app_store},
     sqlite,
@@ -21,8 +21,8 @@ pub struct Data {
     /// `None` if the blobs are deleted with their container.
     pub blobstore: Option<Location>,
     pub volumes: Vec<Mount>,
-    /// Whether a Spin runtime configuration is mounted, which can override the locations of stores and databases.
-    pub has_runtime_config: bool,
+    /// The mount of a Spin runtime configuration, which can override the locations of stores and databases.
+    pub runtime_config: Option<Box<(VolumeMount, Volume)>>,
 }
 
 /// A mounted PersistentVolumeClaim.
@@ -33,7 +33,7 @@ pub struct Mount {
 }
 
 /// The place of one kind of data. Equal locations have the same data.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
     /// The replicated databases of this app.
     Replicated(String),
@@ -47,6 +47,8 @@ pub enum Location {
     Claim { claim: String, dir: String },
     /// A directory of the container on any other volume.
     Directory(String),
+    /// A file of the container, which a runtime configuration names.
+    File(String),
     /// A kind of server. Its URL may contain a password.
     Server(&'static str),
 }
@@ -79,10 +81,9 @@ impl Data {
             }
         });
 
-        let containers = template.spec.iter().flat_map(|spec| &spec.containers);
-        let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
-        let has_runtime_config = mounts.any(|mount| mount.mount_path == spin_app::RUNTIME_CONFIG_PATH);
-        Self { sqlite, key_value, blobstore, volumes, has_runtime_config }
+        let runtime_config = mounted_at(template, spin_app::RUNTIME_CONFIG_PATH);
+        let runtime_config = runtime_config.map(|(mount, volume)| Box::new((mount.clone(), volume.clone())));
+        Self { sqlite, key_value, blobstore, volumes, runtime_config }
     }
 
     /// Returns each kind of data with its location, if it has one.
@@ -100,7 +101,7 @@ impl Data {
         let mut lines: Vec<_> =
             locations.filter_map(|(kind, location)| Some(format!("{} in {}", kind.name, location?))).collect();
         lines.extend(self.volumes.iter().map(|Mount { claim, path, .. }| format!("{path} in the volume {claim}")));
-        if self.has_runtime_config {
+        if self.runtime_config.is_some() {
             lines.push(format!("{} may select other stores and databases", spin_app::RUNTIME_CONFIG_PATH));
         }
         lines
@@ -168,6 +169,7 @@ impl fmt::Display for Location {
             Self::Claim { claim, dir } if dir.is_empty() => write!(formatter, "the volume {claim}"),
             Self::Claim { claim, dir } => write!(formatter, "the directory {dir} of the volume {claim}"),
             Self::Directory(dir) => write!(formatter, "the directory {dir}"),
+            Self::File(path) => write!(formatter, "the file {path}"),
             Self::Server(server) => formatter.write_str(server),
         }
     }
@@ -177,6 +179,14 @@ impl fmt::Display for Location {
 pub fn annotations(template: &PodTemplateSpec) -> &BTreeMap<String, String> {
     static NONE: BTreeMap<String, String> = BTreeMap::new();
     template.metadata.as_ref().and_then(|metadata| metadata.annotations.as_ref()).unwrap_or(&NONE)
+}
+
+/// Returns the mount at `path` of any container, and its volume.
+pub fn mounted_at<'a>(template: &'a PodTemplateSpec, path: &str) -> Option<(&'a VolumeMount, &'a Volume)> {
+    let spec = template.spec.as_ref()?;
+    let mut mounts = spec.containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
+    let mount = mounts.find(|mount| Path::new(&mount.mount_path) == Path::new(path))?;
+    Some((mount, spec.volumes.iter().flatten().find(|volume| volume.name == mount.name)?))
 }
 
 fn mounted_claims(template: &PodTemplateSpec) -> Vec<Mount> {

@@ -4,6 +4,7 @@ mod app;
 pub mod data;
 mod history;
 mod list;
+pub(crate) mod locate;
 mod logs;
 mod status;
 pub(crate) mod update;

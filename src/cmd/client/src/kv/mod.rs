@@ -15,7 +15,7 @@ use serde_json::json;
 pub use self::{file::write_batches, store::Store};
 use crate::{
     CliError, RestoreOptions,
-    apps::{App, AppError, Scope, data::Location, has_project_file},
+    apps::{App, AppError, Scope, data::Location, has_project_file, locate},
     output::{Format, print_bytes, print_hint, print_json, print_line, printable},
     prompt::confirm,
 };
@@ -176,7 +176,8 @@ impl Operation {
 
 /// Returns the store that `app` opens as `default`. It fails instead of selecting one that the app does not read.
 async fn default_store(client: &kube::Client, namespace: &str, app: &str) -> Result<String, CliError> {
-    let reason = match App::get(client, namespace, app).await.map(|app| app.data.key_value) {
+    let location = async { locate::default_store(client, &App::get(client, namespace, app).await?).await };
+    let reason = match location.await {
         Ok(Location::NamespaceStore) => return Ok(DEFAULT_STORE.to_owned()),
         Ok(Location::AppStore(owner)) => return Ok(app_store(&owner)),
         Ok(location) => format!("uses {location}"),

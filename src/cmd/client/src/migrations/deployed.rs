@@ -1,11 +1,9 @@
 //! A deployed app's replicated database, and the migrations of its Pod templates.
 
-use std::path::Path;
-
 use k8s_openapi::api::{
     apps::v1::Deployment,
     batch::v1::Job,
-    core::v1::{ConfigMap, PodTemplateSpec, Secret, Volume, VolumeMount},
+    core::v1::{ConfigMap, PodTemplateSpec},
 };
 use kube::{Api, Client, ResourceExt};
 use runtime_ipc::sqlite::MIGRATIONS_ANNOTATION;
@@ -16,9 +14,10 @@ use crate::{
     CliError,
     apps::{
         App,
-        data::{Location, annotations},
+        data::{Location, annotations, mounted_at},
+        locate,
     },
-    sql::{Catalog, SqlError, migration_record},
+    sql::{Catalog, SqlError, migration_record, owner},
 };
 
 /// An app whose database `default` is replicated.
@@ -35,6 +34,11 @@ pub struct Deployed {
 }
 
 impl Deployed {
+    /// Returns the argument of `coracle sql` for its databases, which also `delete` accepts.
+    pub fn sql_argument(&self) -> String {
+        if self.owner == self.name { self.name.clone() } else { format!("{}{}", owner::PREFIX, self.owner) }
+    }
+
     /// Fails with instructions if the database is not replicated.
     pub async fn get(client: &Client, namespace: &str, name: &str) -> Result<Self, CliError> {
         let deployment = Api::<Deployment>::namespaced(client.clone(), namespace).get_opt(name).await?;
@@ -48,17 +52,14 @@ impl Deployed {
         };
 
         let name = name.to_owned();
-        let configured = configured_database(client, namespace, &template).await?;
-        if configured.contains_key("url") {
-            return Err(MigrationsError::OnLibsql(name).into());
-        }
-        if let Some(path) = configured.get("path").and_then(toml::Value::as_str) {
-            let location = format!("the file {path} (use that name for `default` below)");
-            return Err(MigrationsError::OnVolume { app: name, location }.into());
-        }
-        let owner = match app.data.sqlite {
+        let on_volume = |location| MigrationsError::OnVolume { app: name.clone(), location };
+        let owner = match locate::database(client, &app, DATABASE).await? {
             Some(Location::Replicated(owner)) => owner,
-            Some(other) => return Err(MigrationsError::OnVolume { app: name, location: other.to_string() }.into()),
+            Some(Location::Server(_)) => return Err(MigrationsError::OnLibsql(name).into()),
+            Some(file @ Location::File(_)) => {
+                return Err(on_volume(format!("{file} (use that name for `default` below)")).into());
+            }
+            Some(other) => return Err(on_volume(other.to_string()).into()),
             None => return Err(MigrationsError::Ephemeral(name).into()),
         };
 
@@ -105,39 +106,4 @@ pub fn files_of(config_map: &ConfigMap) -> Result<Vec<Migration>, MigrationsErro
     }
     migrations::sort(&mut files).map_err(rejected)?;
     Ok(files)
-}
-
-/// Returns the table `sqlite_database.default` of the Spin runtime configuration, which overrides the annotation.
-async fn configured_database(
-    client: &Client,
-    namespace: &str,
-    template: &PodTemplateSpec,
-) -> Result<toml::Table, CliError> {
-    let Some((mount, volume)) = mounted_at(template, spin_app::RUNTIME_CONFIG_PATH) else {
-        return Ok(toml::Table::new());
-    };
-
-    let key = mount.sub_path.as_deref().unwrap_or_default();
-    let bytes = if let Some(name) = volume.secret.as_ref().and_then(|source| source.secret_name.as_deref()) {
-        let secret = Api::<Secret>::namespaced(client.clone(), namespace).get(name).await?;
-        secret.data.unwrap_or_default().remove(key).map(|value| value.0)
-    } else if let Some(source) = &volume.config_map {
-        let config_map = Api::<ConfigMap>::namespaced(client.clone(), namespace).get(&source.name).await?;
-        config_map.data.unwrap_or_default().remove(key).map(String::into_bytes)
-    } else {
-        None
-    };
-
-    // A Pod with an invalid file does not start, and so has not migrated a database that the file names.
-    let text = fs_utils::text::decode(&bytes.unwrap_or_default()).unwrap_or_default();
-    let config: toml::Table = toml::from_str(&text).unwrap_or_default();
-    let database = config.get("sqlite_database").and_then(|databases| databases.get(DATABASE)?.as_table());
-    Ok(database.cloned().unwrap_or_default())
-}
-
-fn mounted_at<'a>(template: &'a PodTemplateSpec, path: &str) -> Option<(&'a VolumeMount, &'a Volume)> {
-    let spec = template.spec.as_ref()?;
-    let mut mounts = spec.containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
-    let mount = mounts.find(|mount| Path::new(&mount.mount_path) == Path::new(path))?;
-    Some((mount, spec.volumes.iter().flatten().find(|volume| volume.name == mount.name)?))
 }

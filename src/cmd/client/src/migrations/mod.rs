@@ -137,7 +137,7 @@ pub(crate) async fn failure_hint(
     if current_copy(&records).is_some() {
         hint += &format!(". To undo them, run {stop}`coracle migrations restore {app} -n {namespace}`");
     } else if names.len() == records.len() {
-        let owner = &deployed.owner;
+        let owner = deployed.sql_argument();
         hint += &format!(". To discard all its data instead, run {stop}`coracle sql delete {owner} -n {namespace}`");
     }
     Some(printable(&hint))

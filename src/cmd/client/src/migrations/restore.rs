@@ -65,7 +65,7 @@ pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(),
     interruptible(replace(app, &records, copy, &replaced)).await?;
 
     print_line(&printable(&format!("restored database {database} to {time}")));
-    let arguments = format!("{} --database {replaced} -n {}", app.owner, app.namespace);
+    let arguments = format!("{} --database {replaced} -n {}", app.sql_argument(), app.namespace);
     print_hint(&format!(
         "The discarded writes are in `coracle sql {arguments}`, until `coracle sql delete {arguments}`"
     ));

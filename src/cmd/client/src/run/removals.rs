@@ -106,7 +106,7 @@ pub fn leaves_data(before: &Snapshot, after: &Snapshot, name: &str) -> bool {
 
     old.locations().into_iter().zip(new.locations()).any(|((_, from), (_, to))| from.is_some() && from != to)
         || old.volumes.iter().any(|mount| is_unmounted(&mount.claim))
-        || (old.has_runtime_config && !new.has_runtime_config)
+        || (old.runtime_config.is_some() && new.runtime_config.is_none())
 }
 
 impl Snapshot {
@@ -188,7 +188,7 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
         (limits.is_some_and(|limits| limits.contains_key("cpu")), "the CPU limit (--cpu)"),
         (labels.is_some_and(|labels| labels.contains_key(ASSETS_LABEL)), "the static files (--assets)"),
         (
-            data.has_runtime_config,
+            data.runtime_config.is_some(),
             "the runtime configuration, with the stores and databases that it selects (--runtime-config)",
         ),
         (spec.is_some_and(|spec| spec.host_network == Some(true)), "access to the node's network (--host-network)"),

@@ -10,6 +10,7 @@ mod export;
 mod import;
 pub(crate) mod migration_record;
 mod output;
+pub(crate) mod owner;
 mod schema_record;
 mod session;
 mod shell;
@@ -24,7 +25,7 @@ use self::{authorizer::Denial, session::Session, shell::Shell};
 pub use self::{catalog::Catalog, import::import_file};
 use crate::{
     CliError, RestoreOptions,
-    apps::Scope,
+    apps::{Scope, has_project_file},
     output::{Output, print_hint, printable},
     prompt::confirm,
     shutdown::{self, INTERRUPTED},
@@ -38,8 +39,8 @@ pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 #[command(override_usage = "coracle sql [OPTIONS] [APP] [SQL]\n       coracle sql [OPTIONS] <COMMAND>")]
 #[command(mut_args = |option: clap::Arg| if option.is_positional() { option } else { option.global(true) })]
 pub struct Sql {
-    /// Name of the app. Defaults to the app of the current directory. If a subcommand has the same name, put `--`
-    /// before it
+    /// Name of the app, or cluster:NAME for the databases under that name, whichever app uses them. Defaults to the app
+    /// of the current directory. If a subcommand has the same name, put `--` before it
     app: Option<String>,
     /// Statements to run. Defaults to those on standard input
     sql: Option<String>,
@@ -100,8 +101,8 @@ enum Operation {
 
 #[derive(Debug, Args)]
 struct App {
-    /// Name of the app. Defaults to the app of the current directory
-    #[arg(value_parser = name_part)]
+    /// Name of the app, or cluster:NAME for the databases under that name. Defaults to the app of the current directory
+    #[arg(value_parser = app_argument)]
     app: Option<String>,
 }
 
@@ -161,14 +162,16 @@ impl Sql {
             .into());
         }
 
-        let name = format!("{}/{}", self.select_app()?, self.database);
-        let catalog = Catalog::new(self.scope.cluster.client()?, self.scope.namespace());
+        let app = self.select_app()?;
+        let client = self.scope.cluster.client()?;
+        let name = format!("{}/{}", self.find_owner(&client, app).await?, self.database);
+        let catalog = Catalog::new(client, self.scope.namespace());
         let result = self.run_in(&catalog, name, restore).await;
         catalog.close().await;
         result
     }
 
-    /// Selects the app's namespace, and returns the app's name. `list` needs no app.
+    /// Selects the app's namespace, and returns the app's name, with [`owner::PREFIX`] if the argument has it. `list` needs no app.
     fn select_app(&mut self) -> Result<String, CliError> {
         // A single argument that cannot be a name is a statement, or a command such as `.tables`.
         if self.sql.is_none() {
@@ -185,11 +188,45 @@ impl Sql {
                 | Operation::Delete { app, .. },
             ) => app.app.clone(),
             None => {
-                let app = self.app.as_deref().map(name_part).transpose();
+                let app = self.app.as_deref().map(app_argument).transpose();
                 app.map_err(|reason| CliError::Usage(format!("invalid app name: {reason}")))?
             }
         };
-        self.scope.select(app.as_deref(), self.environment.as_deref())
+        let environment = self.environment.as_deref();
+        match app {
+            // A project still selects its namespace.
+            Some(owner) if owner.starts_with(owner::PREFIX) => {
+                if environment.is_some() || has_project_file() {
+                    self.scope.select(None, environment)?;
+                }
+                Ok(owner)
+            }
+            app => self.scope.select(app.as_deref(), environment),
+        }
+    }
+
+    /// Returns the `APP` of the database's name.
+    async fn find_owner(&self, client: &kube::Client, app: String) -> Result<String, CliError> {
+        if app.starts_with(owner::PREFIX) || matches!(self.operation, Some(Operation::List)) {
+            return Ok(app.trim_start_matches(owner::PREFIX).to_owned());
+        }
+
+        let namespace = &self.scope.namespace();
+        let environment = self.environment.as_deref();
+        let owner =
+            owner::find(client, &owner::Selection { namespace, app: &app, environment, label: &self.database }).await?;
+        if owner == app {
+            return Ok(owner);
+        }
+
+        // The user may mean the databases that the app has left behind.
+        let notice = printable(&format!("{app} uses the databases of {owner}"));
+        if matches!(self.operation, Some(Operation::Delete { .. })) {
+            let choice = printable(&format!("{0}{owner} or {0}{app}", owner::PREFIX));
+            return Err(CliError::Usage(format!("nothing was changed, because {notice}; pass {choice} as the app")));
+        }
+        print_hint(&notice);
+        Ok(owner)
     }
 
     async fn run_in<E: From<CliError>>(
@@ -259,6 +296,10 @@ pub(crate) async fn interruptible<T, E: From<CliError>>(transfer: impl Future<Ou
 fn progress_bar(bytes: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}").expect("the template is valid");
     ProgressBar::new(bytes).with_style(style).with_finish(ProgressFinish::AndClear)
+}
+
+fn app_argument(text: &str) -> Result<String, &'static str> {
+    name_part(text.strip_prefix(owner::PREFIX).unwrap_or(text)).map(|_| text.to_owned())
 }
 
 /// Validates an app or a label.

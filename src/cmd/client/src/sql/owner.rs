@@ -1,0 +1,64 @@
+//! Selects the `APP` in the name `APP/LABEL` of the database that a command works on.
+
+use kube::Client;
+use runtime_ipc::sqlite::{self, CLUSTER};
+
+use crate::{
+    CliError,
+    apps::{App, AppError, data::Location, locate},
+    output::{print_hint, printable},
+    project_file::ProjectFile,
+};
+
+/// The prefix of an argument that is the name of replicated databases, and not of an app. The annotation has the same form.
+pub const PREFIX: &str = "cluster:";
+
+/// The arguments that select a database.
+pub struct Selection<'a> {
+    pub namespace: &'a str,
+    pub app: &'a str,
+    pub environment: Option<&'a str>,
+    pub label: &'a str,
+}
+
+/// Returns the name under which the app has, or will have, its replicated database.
+///
+/// # Errors
+/// Fails if the app keeps that database elsewhere.
+pub async fn find(client: &Client, selection: &Selection<'_>) -> Result<String, CliError> {
+    let Selection { namespace, app, environment, label } = *selection;
+    let location = async { locate::database(client, &App::get(client, namespace, app).await?, label).await };
+    let caveat = match location.await {
+        Ok(Some(Location::Replicated(owner))) => return Ok(owner),
+        Ok(Some(location)) => return Err(unreachable(app, &location)),
+        Err(CliError::App(AppError::NotFound { .. })) => return planned(app, environment),
+        // Other workloads may have databases under its name.
+        Ok(None) => format!("has no replicated databases without the annotation {}", sqlite::ANNOTATION),
+        // Access to a namespace's data needs no access to its objects.
+        Err(CliError::Rejected(reason)) => format!("may use other databases, since it cannot be read ({reason})"),
+        Err(error) => return Err(error),
+    };
+    print_hint(&printable(&format!("warning: {app} {caveat}; using those under its name")));
+    Ok(app.to_owned())
+}
+
+/// Follows the project file of an app that is not deployed, as for an import before the first deployment.
+fn planned(app: &str, environment: Option<&str>) -> Result<String, CliError> {
+    let Some(file) = ProjectFile::of_app(app, environment)? else { return Ok(app.to_owned()) };
+    file.check_inherited_data(|key| key == sqlite::ANNOTATION)?;
+
+    match file.settings.annotation(sqlite::ANNOTATION).map(str::trim) {
+        None | Some(CLUSTER) => Ok(app.to_owned()),
+        Some(value) => match value.strip_prefix(PREFIX) {
+            Some(owner) => Ok(owner.to_owned()),
+            None => Err(unreachable(app, &Location::Directory(value.to_owned()))),
+        },
+    }
+}
+
+fn unreachable(app: &str, location: &Location) -> CliError {
+    CliError::Usage(printable(&format!(
+        "the database of {app} is in {location}, which this command cannot reach; for the replicated databases under that \
+         name, pass {PREFIX}{app} as the app"
+    )))
+}
