@@ -129,24 +129,44 @@ impl Session {
 }
 
 #[test]
-fn script_runs_statements_across_lines_and_stops_at_its_first_error() {
+fn script_runs_statements_across_lines_and_has_no_effect_if_one_fails() {
     let fixture = Fixture::new(Cluster::server());
-    let output = fixture.script(
-        "\u{feff}.tables\r\nCREATE TABLE t (x); CREATE TABLE log (x);\r\n-- a comment;\r\n\
+    let script = "\u{feff}.tables\r\nCREATE TABLE t (x); CREATE TABLE log (x);\r\n-- a comment;\r\n\
          CREATE TRIGGER copy AFTER INSERT ON t BEGIN\r\n  INSERT INTO log VALUES (new.x);\r\nEND;\r\n\
-         BEGIN; INSERT INTO t VALUES ('a;\r\n.quit'); COMMIT;\r\nBEGIN; DELETE FROM log;\r\n\
-         SELECT * FROM absent; COMMIT;\r\n",
-    );
+         BEGIN; INSERT INTO t VALUES ('a;\r\n.quit'); COMMIT;\r\n";
+    let output = fixture.script(&format!("{script}BEGIN; DELETE FROM log;\r\nSELECT * FROM absent; COMMIT;\r\n"));
     assert_fails(output, "ends on line 10: no such table: absent");
+    assert_eq!(succeeded(fixture.sql(".tables")).0, "");
+
+    succeeded(fixture.script(script));
     assert_eq!(fixture.rows("SELECT * FROM log"), json!([["a;\r\n.quit"]]));
     assert_eq!(succeeded(fixture.sql(".tables")).0, "log\nt");
     assert_eq!(succeeded(fixture.sql(".schema LOG")).0, "CREATE TABLE log (x);");
 
     assert_fails(fixture.script("BEGIN; DELETE FROM t;"), "rolled back, because the input ended without COMMIT");
     assert_fails(fixture.script("DELETE FROM t\0 WHERE false;"), "NUL character");
-    assert_fails(fixture.script(".import x.csv t\nDELETE FROM t;"), "unknown command");
-    succeeded(fixture.script("BEGIN; DELETE FROM t; ROLLBACK; VACUUM;\n.quit\nDELETE FROM t;"));
+    assert_fails(fixture.script("DELETE FROM t;\n.import x.csv t"), "line 2: unknown command");
+    let (_, stderr) = succeeded(fixture.script("BEGIN; DELETE FROM t; ROLLBACK; VACUUM;\n.quit\nDELETE FROM t;"));
+    assert!(stderr.contains("ROLLBACK has undone"), "{stderr}");
     assert_eq!(fixture.rows("SELECT count(*) FROM t"), json!([[1]]));
+}
+
+#[test]
+fn export_of_d1_loads_unless_a_parent_row_is_missing() {
+    let fixture = Fixture::new(Cluster::server());
+    let export = |user: u32| {
+        format!(
+            "PRAGMA defer_foreign_keys=TRUE;
+            CREATE TABLE orders (user REFERENCES users (id)); INSERT INTO orders VALUES (1);
+            CREATE TABLE users (id INTEGER PRIMARY KEY, boss REFERENCES users (id));
+            INSERT INTO users VALUES ({user}, 9); INSERT INTO users VALUES (9, NULL);"
+        )
+    };
+
+    assert_fails(fixture.script(&export(2)), "a row of table orders refers to a missing row of users");
+    assert_eq!(succeeded(fixture.sql(".tables")).0, "");
+    succeeded(fixture.script(&export(1)));
+    assert_eq!(fixture.rows("SELECT boss FROM orders JOIN users ON user = id"), json!([[9]]));
 }
 
 #[test]
@@ -187,7 +207,7 @@ fn scripts_written_for_sqlite3_have_the_same_effect() {
 }
 
 #[test]
-fn transaction_is_invisible_until_it_commits_and_excludes_other_writers() {
+fn script_is_invisible_until_it_ends_and_excludes_other_writers() {
     let fixture = Fixture::new(Cluster::server());
     succeeded(fixture.sql("CREATE TABLE t AS SELECT 1 AS x"));
     let mut first = fixture.session();
@@ -197,8 +217,9 @@ fn transaction_is_invisible_until_it_commits_and_excludes_other_writers() {
     assert_eq!(second.rows("SELECT x FROM t"), json!([[1]]));
     second.send("UPDATE t SET x = x * 10;\n");
     assert_eq!(first.rows("UPDATE t SET x = x + 1; COMMIT; SELECT true"), json!([[1]]));
-    assert_eq!(second.rows("SELECT x FROM t"), json!([[30]]));
+    assert_eq!(fixture.rows("SELECT x FROM t"), json!([[1]]));
     succeeded(first.finish());
+    assert_eq!(second.rows("SELECT x FROM t"), json!([[30]]));
     succeeded(second.finish());
 }
 
@@ -292,8 +313,9 @@ fn import_and_export_preserve_files_of_any_page_size_and_journal_mode() {
 #[test]
 fn open_connection_sees_the_schema_of_an_import() {
     let fixture = Fixture::new(Cluster::server());
+    succeeded(fixture.sql("CREATE TABLE t AS SELECT 'old' AS x"));
     let mut session = fixture.session();
-    assert_eq!(session.rows("CREATE TABLE t AS SELECT 'old' AS x; SELECT * FROM t"), json!([["old"]]));
+    assert_eq!(session.rows("SELECT * FROM t"), json!([["old"]]));
 
     // Both have the schema cookie 1.
     Connection::open(fixture.path("in.db")).unwrap().execute_batch("CREATE TABLE t AS SELECT 1 AS a, 2 AS b").unwrap();

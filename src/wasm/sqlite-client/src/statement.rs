@@ -31,6 +31,19 @@ impl Pragma {
         Some(Self { name: name.to_owned(), value: value.map(str::to_owned) })
     }
 
+    /// Whether it takes effect only before the first table is created, or at the next `VACUUM`.
+    pub fn sets_format(&self) -> bool {
+        matches!(self.name.as_str(), "auto_vacuum" | "encoding" | "page_size")
+    }
+
+    /// Whether it tunes a connection's I/O. Such a pragma cannot change the content, and a transaction would reject it.
+    pub fn tunes_io(&self) -> bool {
+        matches!(
+            self.name.as_str(),
+            "journal_mode" | "locking_mode" | "mmap_size" | "synchronous" | "temp_store" | "wal_checkpoint"
+        )
+    }
+
     /// Whether SQLite takes the value for true.
     pub fn is_on(&self) -> bool {
         let is_true = |value: &str| matches!(value, "on" | "yes" | "true") || value.parse().is_ok_and(|n: u8| n != 0);
@@ -52,6 +65,11 @@ pub fn is_commit(statement: &str) -> bool {
 /// Whether the statement rolls back a whole transaction, and not to a savepoint.
 pub fn is_rollback(statement: &str) -> bool {
     starts_with(statement, &["ROLLBACK"]) && !tokens(statement).any(|word| word.eq_ignore_ascii_case("TO"))
+}
+
+/// Whether the statement is a `VACUUM` that writes no other file.
+pub fn is_vacuum(statement: &str) -> bool {
+    starts_with(statement, &["VACUUM"]) && !tokens(statement).any(|word| word.eq_ignore_ascii_case("INTO"))
 }
 
 #[cfg(test)]

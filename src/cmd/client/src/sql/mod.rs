@@ -12,6 +12,7 @@ pub(crate) mod migration_record;
 mod output;
 pub(crate) mod owner;
 mod schema_record;
+mod script;
 mod session;
 mod shell;
 
@@ -42,7 +43,7 @@ pub struct Sql {
     /// Name of the app, or cluster:NAME for the databases under that name, whichever app uses them. Defaults to the app
     /// of the current directory. If a subcommand has the same name, put `--` before it
     app: Option<String>,
-    /// Statements to run. Defaults to those on standard input
+    /// Statements to run. Defaults to those on standard input, which run in one transaction unless that is a terminal
     sql: Option<String>,
     /// Label of the database, as guests open it
     #[arg(short, long, default_value = "default", value_name = "LABEL", value_parser = name_part)]
@@ -116,8 +117,14 @@ pub enum SqlError {
     Sqlite(rusqlite::Error),
     #[error(transparent)]
     Denied(#[from] Denial),
-    #[error("failed to run the statement that ends on line {line}: {source}")]
+    #[error("nothing was changed; failed to run the statement that ends on line {line}: {source}")]
     Script { line: usize, source: Box<SqlError> },
+    #[error("nothing was changed, because a row of table {table} refers to a missing row of {parent}")]
+    ForeignKey { table: String, parent: String },
+    #[error("failed to commit the script: {0}")]
+    Commit(Box<SqlError>),
+    #[error("COMMIT or ROLLBACK has no BEGIN")]
+    NoTransaction,
     #[error("the SQL contains a NUL character")]
     Nul,
     #[error("writable_schema can be turned on only inside a transaction, as in the output of `.dump`")]

@@ -41,34 +41,50 @@ impl Session {
         !self.connection.is_autocommit()
     }
 
+    /// Turns the enforcement of foreign keys on or off, also in a transaction. Returns whether it was on.
+    pub fn set_foreign_keys(&self, is_on: bool) -> Result<bool, SqlError> {
+        let was_on = self.connection.db_config(SQLITE_DBCONFIG_ENABLE_FKEY)?;
+        self.connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, is_on)?;
+        Ok(was_on)
+    }
+
     /// Runs one statement to completion. This needs the multi-threaded runtime.
     pub async fn execute(&mut self, sql: &str, parameters: &[&str]) -> Result<ResultSet, SqlError> {
-        // SQLite would run the part before it.
-        if sql.contains('\0') {
-            return Err(SqlError::Nul);
+        if let Some(result) = self.read(sql, parameters).await? {
+            return Ok(result);
         }
 
-        // Even a read in a transaction needs the lock: a later write could not wait for it.
         let is_in_transaction = self.is_in_transaction();
-        if !is_in_transaction {
-            self.connection.begin(Access::Read(self.database.snapshot().await?), Handle::current());
-        } else if !self.connection.is_locked() {
-            self.lock().await?;
-        }
-
         loop {
-            let is_locked = self.connection.is_locked();
+            if !is_in_transaction || !self.connection.is_locked() {
+                self.lock().await?;
+            }
             match block_in_place(|| self.attempt(sql, parameters)) {
-                // The statement writes.
-                Err(SqlError::Sqlite(error))
-                    if !is_locked && error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {}
-                // Under the lock, nothing overwrites the pages of a long read.
-                Err(SqlError::Cluster(Error::SnapshotTooOld)) if !is_locked => {}
                 // The lock was lost in a failover, and the statement has had no effect.
                 Err(SqlError::Cluster(Error::Conflict)) if !is_in_transaction => {}
                 result => return result,
             }
-            self.lock().await?;
+        }
+    }
+
+    /// Runs a statement on a snapshot. Returns `None`, with no effect, if it needs the write lock.
+    pub async fn read(&mut self, sql: &str, parameters: &[&str]) -> Result<Option<ResultSet>, SqlError> {
+        // SQLite would run the part before it.
+        if sql.contains('\0') {
+            return Err(SqlError::Nul);
+        }
+        // Even a read in a transaction needs the lock: a later write could not wait for it.
+        if self.is_in_transaction() {
+            return Ok(None);
+        }
+
+        self.connection.begin(Access::Read(self.database.snapshot().await?), Handle::current());
+        match block_in_place(|| self.attempt(sql, parameters)) {
+            // The statement writes.
+            Err(SqlError::Sqlite(error)) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => Ok(None),
+            // Under the lock, nothing overwrites the pages of a long read.
+            Err(SqlError::Cluster(Error::SnapshotTooOld)) => Ok(None),
+            result => result.map(Some),
         }
     }
 
@@ -91,18 +107,14 @@ impl Session {
 
         // Migrations rebuild a table by dropping it, and expect foreign keys to be off, as they are by default in
         // `sqlite3`.
-        let suspends_foreign_keys =
-            starts_with(sql, &["DROP", "TABLE"]) && self.connection.db_config(SQLITE_DBCONFIG_ENABLE_FKEY)?;
-        if suspends_foreign_keys {
-            self.connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
-        }
+        let suspends_foreign_keys = starts_with(sql, &["DROP", "TABLE"]) && self.set_foreign_keys(false)?;
 
         let result = Batch::new(&self.connection, sql).next().and_then(|statement| match statement {
             Some(statement) => read_rows(statement, parameters),
             None => Ok(ResultSet::default()),
         });
         if suspends_foreign_keys {
-            self.connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
+            self.set_foreign_keys(true)?;
         }
         Ok(result?)
     }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use sqlite_client::splitter::Splitter;
 
-use super::{SqlError, output, session::Session};
+use super::{SqlError, output, script::Script, session::Session};
 use crate::{
     CliError,
     output::{Output, print_hint},
@@ -27,13 +27,14 @@ pub struct Shell {
     name: String,
     format: Output,
     splitter: Splitter,
-    /// The number of the current line, if errors report it.
-    line_number: Option<usize>,
+    /// Set if standard input is not a terminal.
+    script: Option<Script>,
+    line_number: usize,
 }
 
 impl Shell {
     pub fn new(session: Session, name: String, format: Output) -> Self {
-        Self { session, name, format, splitter: Splitter::default(), line_number: None }
+        Self { session, name, format, splitter: Splitter::default(), script: None, line_number: 0 }
     }
 
     pub async fn run_text(mut self, text: &str) -> Result<(), SqlError> {
@@ -47,7 +48,7 @@ impl Shell {
 
     pub async fn run_stdin(mut self) -> Result<(), CliError> {
         let is_interactive = prompt::is_interactive();
-        self.line_number = (!is_interactive).then_some(0);
+        self.script = (!is_interactive).then(Script::default);
         prompt::run(&mut self).await?;
 
         // Ctrl-D must not run half of a DELETE.
@@ -62,15 +63,19 @@ impl Shell {
         if let Some(statement) = self.splitter.take_rest() {
             self.run_statement(&statement).await?;
         }
-        if self.session.is_in_transaction() { Err(SqlError::OpenTransaction) } else { Ok(()) }
+        match self.script {
+            Some(script) => script.finish(&mut self.session).await,
+            None if self.session.is_in_transaction() => Err(SqlError::OpenTransaction),
+            None => Ok(()),
+        }
     }
 
     async fn push_line(&mut self, mut line: &str) -> Result<ControlFlow<()>, SqlError> {
-        self.line_number = self.line_number.map(|number| number + 1);
+        self.line_number += 1;
         if self.splitter.is_idle() {
             line = line.trim_start_matches('\u{feff}');
             if line.trim_start().starts_with('.') {
-                return self.run_command(line.trim()).await;
+                return self.run_command(line.trim()).await.map_err(|error| self.in_script(error));
             }
         }
 
@@ -84,11 +89,16 @@ impl Shell {
         Ok(ControlFlow::Continue(()))
     }
 
+    fn in_script(&self, error: SqlError) -> SqlError {
+        if self.script.is_some() { SqlError::Script { line: self.line_number, source: error.into() } } else { error }
+    }
+
     async fn run_statement(&mut self, sql: &str) -> Result<(), SqlError> {
-        let result = self.session.execute(sql, &[]).await.map_err(|error| match self.line_number {
-            Some(line) => SqlError::Script { line, source: error.into() },
-            None => error,
-        })?;
+        let result = match &mut self.script {
+            Some(script) => script.execute(&mut self.session, sql).await,
+            None => self.session.execute(sql, &[]).await,
+        };
+        let result = result.map_err(|error| self.in_script(error))?;
         output::print_result(&result, self.format);
         Ok(())
     }

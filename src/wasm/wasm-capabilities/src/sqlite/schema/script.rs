@@ -5,14 +5,8 @@
 
 use sqlite_client::{
     splitter::{Splitter, tokens},
-    statement::{Pragma, is_commit, is_rollback, starts_with},
+    statement::{Pragma, is_commit, is_rollback, is_vacuum, starts_with},
 };
-
-/// These take effect only before the first table is created, or at the next `VACUUM`.
-const FORMAT_PRAGMAS: &[&str] = &["auto_vacuum", "encoding", "page_size"];
-/// These tune a connection's I/O. They cannot change the content, and a transaction or the authorizer would reject them.
-const SKIPPED_PRAGMAS: &[&str] =
-    &["journal_mode", "locking_mode", "mmap_size", "synchronous", "temp_store", "wal_checkpoint"];
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::sqlite) enum ScriptError {
@@ -109,11 +103,11 @@ impl Parser {
                     return Ok(());
                 }
                 "writable_schema" => return Err(ScriptError::WritableSchema(line)),
-                name if FORMAT_PRAGMAS.contains(&name) => {
+                _ if pragma.sets_format() => {
                     self.script.format_pragmas.push(sql);
                     return Ok(());
                 }
-                name if SKIPPED_PRAGMAS.contains(&name) => return Ok(()),
+                _ if pragma.tunes_io() => return Ok(()),
                 _ => {}
             }
         }
@@ -124,7 +118,7 @@ impl Parser {
             self.transaction = None;
         } else if is_rollback(&sql) {
             statements.truncate(self.transaction.take().ok_or(ScriptError::NoTransaction(line))?.first_statement);
-        } else if starts_with(&sql, &["VACUUM"]) && !has_keyword(&sql, "INTO") {
+        } else if is_vacuum(&sql) {
             self.script.has_vacuum = true;
         } else {
             // The end of a table rebuild. Drizzle turns foreign keys on again after the first rebuild of a file, so in `sqlite3`
