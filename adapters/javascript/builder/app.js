@@ -7,6 +7,7 @@ import { checkImports } from "./check-imports.js";
 import { checkSource } from "./check-source.js";
 import { cutBundle } from "./layers.js";
 import { Project } from "./project.js";
+import { listSources } from "./sources.js";
 import { unicodeTable } from "./unicode.js";
 
 /**
@@ -50,7 +51,9 @@ export async function buildApp(request, toolchain) {
       "source.lines.json": JSON.stringify(source.table),
     }),
   ];
-  return { layers, warnings: [...new Set(warnings)] };
+  // Only static files could expose them.
+  const sources = project.assetsDirectory === undefined ? [] : listSources(project, Object.keys(output.modules));
+  return { layers, sources, warnings: [...new Set(warnings)] };
 }
 
 /**

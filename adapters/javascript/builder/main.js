@@ -15,8 +15,8 @@ async function build(request) {
 
   const toolchain = await cachedToolchain(request.cache);
   // The app comes first, so that its errors do not wait for the engine.
-  const { layers, warnings } = await buildApp(request, toolchain);
-  return { component: await cachedEngine(request.cache, toolchain), layers, warnings };
+  const { layers, sources, warnings } = await buildApp(request, toolchain);
+  return { component: await cachedEngine(request.cache, toolchain), layers, sources, warnings };
 }
 
 try {

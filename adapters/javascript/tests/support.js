@@ -2,7 +2,7 @@
 
 import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { dirname, join } from "node:path";
+import { dirname, join, relative } from "node:path";
 import { fileURLToPath } from "node:url";
 import vm from "node:vm";
 import esbuild from "esbuild";
@@ -51,10 +51,10 @@ export async function build(files, options) {
 
   const defaults = { entry: "index.ts", has_messages: false, crons: [], bindings: {} };
   const request = { project, cache: "", output: temporaryDirectory(), ...defaults, ...options };
-  const { layers, warnings } = await buildApp(request, ADAPTER);
+  const { layers, sources, warnings } = await buildApp(request, ADAPTER);
   const read = (/** @type {Record<string, string>} */ layer) =>
     Object.fromEntries(Object.entries(layer).map(([path, file]) => [`/${path}`, readFileSync(file, "utf8")]));
-  return { layers: layers.map(read), warnings };
+  return { layers: layers.map(read), sources: sources.map((path) => relative(project, path)), warnings };
 }
 
 /** @type {string | undefined} */

@@ -9,7 +9,7 @@ use std::{
 use flate2::read::GzDecoder;
 use tempfile::TempDir;
 
-use super::{cli, deploy, expect_exit, get, run};
+use super::{address, cli, deploy, expect_exit, get, run, serve};
 use crate::{
     cluster::{Cluster, guest},
     http::get_until_ok,
@@ -150,6 +150,63 @@ fn handler_gets_every_request_that_is_not_for_a_file() {
 
     assert_eq!(send(address, "GET /", &[PROBE]).text(), (200, "probe\n"));
     assert_eq!(send(address, "GET /users/7", &[PROBE, NAVIGATION]).code, 404);
+}
+
+#[test]
+fn private_files_are_named_at_deployment_and_not_served() {
+    let cluster = Cluster::up();
+    let site = site();
+    let handler = site.path().join("server.wasm");
+    fs::copy(guest("probe-http.wasm"), &handler).expect("copy guest");
+    fs::write(site.path().join("_worker.js"), "const key = 1;").expect("write file");
+    fs::write(site.path().join(".assetsignore"), "docs/\n").expect("write file");
+
+    let (url, stderr) = expect_exit(0, serve(&cluster, &handler, &["--detach", "--assets"]).arg(site.path()));
+
+    for (path, name) in
+        [("/server.wasm", "/server.wasm"), ("/_worker.js", "/_worker.js"), ("/docs/index.html", "/docs")]
+    {
+        assert_eq!(send(address(&url), &format!("GET {path}"), &[]).code, 404, "{path}");
+        assert!(stderr.contains(&format!("publishing {name}: ")), "{stderr}");
+    }
+    assert_eq!(get(address(&url), "/about"), "about");
+}
+
+#[test]
+fn entry_modules_of_other_environments_are_not_published() {
+    let cluster = Cluster::up();
+    let project = tempfile::tempdir().expect("create directory");
+    let public = project.path().join("public");
+    fs::rename(site().keep(), &public).expect("move directory");
+    fs::write(public.join("worker.js"), "").expect("write file");
+    fs::write(project.path().join("coracle.toml"), "environments.staging.build.entry = 'public/app.js'")
+        .expect("write");
+    let wrangler = "assets.directory = 'public'\nenv.staging.main = 'public/worker.js'";
+    fs::write(project.path().join("wrangler.toml"), wrangler).expect("write file");
+
+    let (_, stderr) = expect_exit(0, cli(&cluster, &["image", "push"]).arg(&public).arg("default/site"));
+
+    assert!(stderr.contains("not publishing /app.js, /app.js.br, /worker.js: "), "{stderr}");
+}
+
+#[test]
+fn handler_guards_the_files_of_run_worker_first_under_each_of_their_paths() {
+    let cluster = Cluster::up();
+    let project = tempfile::tempdir().expect("create directory");
+    fs::rename(site().keep(), project.path().join("public")).expect("move directory");
+    fs::copy(guest("probe-http.wasm"), project.path().join("app.wasm")).expect("copy guest");
+    let settings = "name = 'site'\nbuild.output = 'app.wasm'\nassets.directory = 'public'";
+    fs::write(project.path().join("coracle.toml"), settings).expect("write file");
+    let wrangler = "[assets]\ndirectory = 'public'\nrun_worker_first = ['/docs/*', '/*.js', '!/app.js', '/about']";
+    fs::write(project.path().join("wrangler.toml"), wrangler).expect("write file");
+
+    let address = deploy(&cluster, project.path(), &[]);
+
+    for path in ["/docs/", "/docs/index.html", "/%64ocs/index.html", "/about", "/about.html"] {
+        assert_eq!(send(address, &format!("GET {path}"), &[]).text(), (404, "unknown path\n"), "{path}");
+    }
+    assert_eq!(get(address, "/app.js"), script());
+    assert_eq!(get(address, "/"), "home");
 }
 
 #[test]

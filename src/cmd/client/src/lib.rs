@@ -39,6 +39,7 @@ pub mod secret;
 pub mod shutdown;
 pub mod sql;
 pub mod standalone;
+mod static_files;
 pub mod table;
 pub mod token;
 pub mod values;

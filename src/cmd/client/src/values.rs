@@ -141,6 +141,12 @@ pub fn issuer(text: &str) -> Result<String, String> {
     Err("expected an https:// URL without a query or fragment".to_owned())
 }
 
+/// Validates a pattern of URL paths.
+pub fn route_pattern(text: &str) -> Result<String, String> {
+    let patterns = images::assets::RoutePatterns::try_from(vec![text.to_owned()]);
+    patterns.map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

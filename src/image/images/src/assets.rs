@@ -1,9 +1,10 @@
 //! The image layer that holds static assets: an [`Index`] as one line of JSON, followed by the content of the files.
 //!
-//! A node serves the layer in place and never unpacks it. `assets/sample-v1` is an example.
+//! A node serves the layer in place and never unpacks it. `assets/sample-v1` is an example, and `sample-v2` adds `handlerFirst`.
 
 #[cfg(test)]
 mod fuzz;
+mod route_patterns;
 
 use std::{
     collections::BTreeMap,
@@ -11,6 +12,8 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+
+pub use self::route_patterns::{PatternError, RoutePatterns};
 
 /// Maximum number of files.
 pub(crate) const FILES_MAX: usize = 20_000;
@@ -47,6 +50,9 @@ pub struct Index {
     /// The key in `files` of the single-page fallback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback: Option<String>,
+    /// The paths whose requests go to the handler, even if they have a file.
+    #[serde(default, skip_serializing_if = "RoutePatterns::is_empty")]
+    pub handler_first: RoutePatterns,
     /// By decoded URL path, such as `/docs/index.html`.
     pub files: BTreeMap<String, File>,
 }
@@ -134,7 +140,7 @@ pub(crate) fn is_valid_path(path: &str) -> bool {
 mod tests {
     use super::*;
 
-    pub(super) const SAMPLE: &str = include_str!("assets/sample-v1");
+    const SAMPLE: &str = include_str!("assets/sample-v1");
 
     fn read(layer: &str) -> Result<(Index, u64), IndexError> {
         Index::read(layer.as_bytes(), layer.len() as u64)
@@ -149,6 +155,16 @@ mod tests {
         assert_eq!(Vec::from_iter(index.files["/app.js"].representations().map(text)), ["script", "gzip"]);
         assert_eq!(text(&index.files["/index.html"].identity), "home\n");
         assert_eq!(serde_json::to_string(&index).expect("JSON"), line.trim_end());
+    }
+
+    #[test]
+    fn sample_of_version_2_is_read_and_written_unchanged() {
+        let sample = include_str!("assets/sample-v2");
+        let (index, index_bytes) = read(sample).expect("a valid layer");
+
+        assert!(index.handler_first.matches("/index.html") && !index.handler_first.matches("/app.js"));
+        assert_eq!(serde_json::to_string(&index).expect("JSON"), sample[..index_bytes as usize].trim_end());
+        assert!(read(&sample.replace("!/*.js", "*.js")).is_err());
     }
 
     #[test]

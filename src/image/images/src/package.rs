@@ -6,6 +6,9 @@
 mod asset_dir;
 mod assets;
 mod contents;
+mod private_files;
+#[cfg(all(test, unix))]
+mod source_properties;
 
 use std::{
     collections::BTreeMap,
@@ -20,6 +23,7 @@ use spin_app::{App, FileMount, Source};
 pub use self::{
     assets::{Assets, AssetsError},
     contents::Contents,
+    private_files::{IGNORE_FILE, Omission},
 };
 use crate::{
     ImageError, InspectError, Interface,
@@ -92,6 +96,10 @@ pub struct Artifact {
     pub interfaces: BTreeMap<String, Interface>,
     /// The Spin application, if the artifact is one.
     pub app: Option<App>,
+    /// The host files that its code was built from or into. They never become static files.
+    pub sources: Vec<PathBuf>,
+    /// The static files and directories that were left out and that a user may miss, by URL path.
+    pub omitted: BTreeMap<String, Omission>,
 }
 
 /// Content with its OCI descriptor fields.
@@ -119,6 +127,10 @@ impl Blob {
 }
 
 impl Artifact {
+    fn new(manifest: Blob, config: Blob, layers: Vec<Blob>, interfaces: BTreeMap<String, Interface>) -> Self {
+        Self { manifest, config, layers, interfaces, app: None, sources: Vec::new(), omitted: BTreeMap::new() }
+    }
+
     /// Packages a Wasm binary, a file of [`Contents`], a Spin manifest (`*.toml`), or a directory with a `spin.toml`.
     /// Nothing is built.
     ///
@@ -147,7 +159,7 @@ impl Artifact {
         let config = Blob::new(EMPTY_CONFIG, "{}");
         let layers = Vec::from_iter(files.into_iter().map(|file| Blob::new(media_type, file)));
         let manifest = manifest_blob(Some(artifact_type), &config, layers.iter().map(Blob::descriptor).collect());
-        Self { manifest, config, layers, interfaces: BTreeMap::new(), app: None }
+        Self::new(manifest, config, layers, BTreeMap::new())
     }
 
     /// Returns the blobs that a registry needs before it accepts the manifest.
@@ -171,18 +183,28 @@ impl Artifact {
         let (config, manifest) =
             wrap_binary(detect_format(&layer.content).unwrap_or(interface.format), layer.descriptor());
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Ok(Self { manifest, config, layers: vec![layer], interfaces: BTreeMap::from([(name, interface)]), app: None })
+        let artifact = Self::new(manifest, config, vec![layer], BTreeMap::from([(name, interface)]));
+        Ok(Self { sources: vec![path.to_owned()], ..artifact })
     }
 
     fn from_spin(manifest: &Path, remote: &RemoteSources) -> Result<Self, PackageError> {
         let parent = manifest.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let mut dir = AppDir::local(parent.unwrap_or(Path::new(".")));
+        let parent = parent.unwrap_or(Path::new("."));
+        let mut dir = AppDir::local(parent);
         let mut app = dir.load(Path::new(manifest.file_name().unwrap_or_default()))?;
 
         let mut layers = Vec::new();
         let mut interfaces = BTreeMap::new();
+        let mut sources = vec![manifest.to_owned()];
         for component in &mut app.components {
             let failed = |source| PackageError::Component { component: component.id.clone(), source: Box::new(source) };
+            let dependencies = component.dependencies.values().map(|dependency| &dependency.source);
+            for source in dependencies.chain([&component.source]) {
+                if let Source::Path(path) = source {
+                    sources.push(parent.join(path));
+                }
+            }
+
             let composed = spin::compose(component, |source| dir.binary(source, remote))?;
             let (binary, interface) = binary_layer(composed, WASM_CONTENT).map_err(failed)?;
             let (files, bundle) = bundle(dir.files(component)?).map_err(failed)?;
@@ -209,7 +231,7 @@ impl Artifact {
         let config = Blob::new(OCI_CONFIG, config.to_string());
         layers.push(locked);
         let manifest = manifest_blob(None, &config, layers.iter().map(Blob::descriptor).collect());
-        Ok(Self { manifest, config, layers, interfaces, app: Some(app) })
+        Ok(Self { app: Some(app), sources, ..Self::new(manifest, config, layers, interfaces) })
     }
 }
 

@@ -250,7 +250,8 @@ fn only_binary(dir: &Path) -> Option<Project> {
     }
 }
 
-fn files(dir: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> + use<> {
+/// Returns the paths below `dir` that match a glob.
+pub fn files(dir: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> + use<> {
     let pattern = format!("{}/{pattern}", glob::Pattern::escape(&dir.to_string_lossy()));
     glob::glob(&pattern).into_iter().flatten().flatten()
 }

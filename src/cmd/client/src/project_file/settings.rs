@@ -105,6 +105,8 @@ pub struct Assets {
     pub directory: FilePath,
     /// Relative to `directory`.
     pub fallback: Option<FilePath>,
+    /// Patterns of the URL paths whose requests go to the handler, even if there is a file.
+    pub handler_first: Option<Vec<RoutePattern>>,
 }
 
 /// A PersistentVolumeClaim and its mount.
@@ -139,6 +141,10 @@ impl Settings {
         let build = if new.image.is_some() { Build::default() } else { self.build };
         // An inherited claim would share the files of another environment.
         let volumes = self.volumes.into_iter().map(|(name, volume)| (name, Volume { claim: None, ..volume }));
+        // Another directory must not make files public that the handler guards.
+        let handler_first = self.assets.as_ref().and_then(|assets| assets.handler_first.clone());
+        let keep_restriction =
+            |assets: Assets| Assets { handler_first: assets.handler_first.or(handler_first), ..assets };
         Self {
             name: self.name,
             namespace: new.namespace.or(self.namespace),
@@ -173,7 +179,7 @@ impl Settings {
             runtime_config: new.runtime_config.or(self.runtime_config),
             migrations: new.migrations.or(self.migrations),
             sqlite_schema: new.sqlite_schema.or(self.sqlite_schema),
-            assets: new.assets.or(self.assets),
+            assets: new.assets.map(keep_restriction).or(self.assets),
             volumes: volumes.chain(new.volumes).collect(),
             triggers: new.triggers.or(self.triggers),
             bindings: self.bindings.into_iter().chain(new.bindings).collect(),
@@ -247,6 +253,7 @@ validated_strings! {
     Namespace: "namespace", String::deserialize, values::namespace;
     Host: "host", String::deserialize, values::ingress_host;
     HealthPath: "health path", String::deserialize, values::url_path;
+    RoutePattern: "route pattern", String::deserialize, values::route_pattern;
     Memory: "size", quantity, values::size;
     Cpu: "CPU limit", quantity, values::cpu;
     VolumeName: "volume name", String::deserialize, values::app_name;

@@ -21,6 +21,7 @@ use crate::{
     CliError,
     cluster::ClusterOptions,
     output::{print_hint, print_line},
+    static_files, values,
 };
 
 /// Arguments of `coracle image push`.
@@ -36,6 +37,10 @@ pub struct Push {
     /// Page of a single-page app, relative to the static files, for paths that have no file
     #[arg(long, value_name = "PAGE")]
     fallback: Option<String>,
+    /// Pattern of paths, such as /admin/* or !/admin/*.css, whose requests go to the handler even if there is a file. May
+    /// be repeated
+    #[arg(long, value_name = "PATTERN", value_parser = values::route_pattern)]
+    handler_first: Option<Vec<String>>,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
@@ -55,16 +60,20 @@ impl Push {
     }
 
     fn open(&self) -> Result<ImageFile, CliError> {
-        let assets = |directory: &Path| Assets { directory: directory.to_owned(), fallback: self.fallback.clone() };
+        let assets = |directory| static_files::select(directory, self.fallback.clone(), self.handler_first.clone());
         let artifact = match &self.assets {
-            Some(directory) if *directory == self.file => Artifact::from_assets(&assets(directory))?,
-            Some(directory) => Artifact::from_path(&self.file)?.with_assets(&assets(directory))?,
-            None if is_site(&self.file) => Artifact::from_assets(&assets(&self.file))?,
+            Some(directory) if *directory == self.file => Artifact::from_assets(&assets(directory)?)?,
+            Some(directory) => Artifact::from_path(&self.file)?.with_assets(&assets(directory)?)?,
+            None if is_site(&self.file) => Artifact::from_assets(&assets(&self.file)?)?,
             None if self.fallback.is_some() => {
                 return Err(CliError::Usage("--fallback needs --assets, or a static site's directory".to_owned()));
             }
+            None if self.handler_first.is_some() => {
+                return Err(CliError::Usage("--handler-first needs --assets".to_owned()));
+            }
             None => return ImageFile::open(&self.file),
         };
+        static_files::print_omissions(&artifact);
         Ok(ImageFile::Artifact(Box::new(artifact)))
     }
 }
@@ -103,6 +112,9 @@ pub(crate) fn command(file: &Path, assets: Option<&Assets>, name: &str) -> Strin
     }
     if let Some(fallback) = assets.and_then(|assets| assets.fallback.as_deref()) {
         command += &format!(" --fallback {}", quote(fallback));
+    }
+    for pattern in assets.iter().flat_map(|assets| assets.handler_first.as_slice()) {
+        command += &format!(" --handler-first {}", quote(pattern));
     }
     command
 }

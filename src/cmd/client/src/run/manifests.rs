@@ -74,6 +74,10 @@ pub struct WorkloadOptions {
     /// File among the static files that a single-page app serves for unknown paths
     #[arg(long, value_name = "FILE", help_heading = heading::WORKLOAD)]
     pub(super) fallback: Option<String>,
+    /// Pattern of paths, such as /admin/* or !/admin/*.css, whose requests go to the handler even if there is a file. May
+    /// be repeated
+    #[arg(long, value_name = "PATTERN", value_parser = values::route_pattern, help_heading = heading::WORKLOAD)]
+    pub(super) handler_first: Option<Vec<String>>,
     /// Run an image reference to completion, instead of as an HTTP server
     #[arg(long, conflicts_with_all = ["port", "replicas", "node_port", "port_forward", "hosts"], help_heading = heading::WORKLOAD)]
     pub(super) job: bool,

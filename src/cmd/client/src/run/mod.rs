@@ -68,7 +68,7 @@ use crate::{
     cluster::ClusterOptions,
     heading, init, local_cluster,
     output::{print_error, print_hint, print_line},
-    push, secret, shutdown, values,
+    push, secret, shutdown, static_files, values,
 };
 
 /// Arguments of `coracle run`.
@@ -334,28 +334,30 @@ impl Run {
 
         if let Image::Built { output, .. } = &build.image {
             print_hint("Unless this version has run before, push its image first:");
-            let assets = static_files(&build.options);
+            let assets = assets_of(&build.options)?;
             print_hint(&format!("  {}", push::command(output, assets.as_ref(), &target.repository())));
         }
         Ok(())
     }
 }
 
-fn static_files(options: &WorkloadOptions) -> Option<Assets> {
-    Some(Assets { directory: options.assets.clone()?, fallback: options.fallback.clone() })
+fn assets_of(options: &WorkloadOptions) -> Result<Option<Assets>, CliError> {
+    let select = |directory| static_files::select(directory, options.fallback.clone(), options.handler_first.clone());
+    options.assets.as_deref().map(select).transpose()
 }
 
 /// Packages the output of a build, and checks that the options apply to it.
 fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError> {
     let finished = Instant::now();
     let unusable = |reason: &str| Err(CliError::Usage(reason.to_owned()));
-    let assets = static_files(&options);
+    let assets = assets_of(&options)?;
     if let Built::Adapted(_, adapter) = built {
         options.add_adapter_defaults(adapter);
     }
 
     let (image, exports) = match (built, assets) {
         (_, None) if options.fallback.is_some() => return unusable("--fallback needs --assets"),
+        (_, None) if options.handler_first.is_some() => return unusable("--handler-first needs --assets"),
         (Built::Reference(_), Some(_)) => return unusable("assets (--assets) cannot be added to an image reference"),
         (Built::Reference(reference), None) => (Image::Reference(reference), None),
         (Built::Site, _) if options.has_migrations() || options.mounts.has_schema() || !options.triggers.is_empty() => {
@@ -378,6 +380,10 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
             (Image::Built { output, artifact: Box::new(artifact) }, Some(exports))
         }
     };
+
+    if let Image::Built { artifact, .. } = &image {
+        static_files::print_omissions(artifact);
+    }
 
     let kind = options.kind(exports)?;
     options.check_health(kind)?;

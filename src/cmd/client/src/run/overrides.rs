@@ -57,6 +57,8 @@ impl WorkloadOptions {
         if let Some(assets) = &settings.assets {
             options.assets.get_or_insert_with(|| file.resolve(&assets.directory));
             options.fallback = self.fallback.clone().or_else(|| Some(assets.fallback.clone()?.0));
+            let patterns = assets.handler_first.clone().map(|patterns| patterns.into_iter().map(|it| it.0).collect());
+            options.handler_first = self.handler_first.clone().or(patterns);
         }
 
         // The last entry of a name wins.

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use images::package::IGNORE_FILE;
 use runtime_ipc::keyvalue;
 
 use super::{
@@ -12,6 +13,7 @@ use super::{
 };
 use crate::{
     CliError,
+    init::wrangler::Wrangler,
     project_file::{self, FILE_NAME, ProjectFile},
 };
 
@@ -93,6 +95,7 @@ impl Origin {
         if let Some(dir) = plan.project.site() {
             plan.options.assets.get_or_insert_with(|| dir.to_owned());
         }
+        plan.keep_files_private()?;
         Ok(plan)
     }
 
@@ -146,6 +149,31 @@ impl Plan {
 
         let namespace = run.namespace.clone().or_else(|| Some(file.settings.namespace.clone()?.0));
         Ok(Self { project, name, namespace, options })
+    }
+
+    /// Applies the parts of a wrangler configuration that restrict access to the static files. They also hold if the project file
+    /// replaces the others, or if the path names only the directory of those files.
+    fn keep_files_private(&mut self) -> Result<(), CliError> {
+        let options = &mut self.options;
+        let Some(assets) = &options.assets else { return Ok(()) };
+        if let Some((dir, wrangler)) = Wrangler::of_assets(assets, self.project.dir())?
+            && options.handler_first.is_none()
+        {
+            options.handler_first = Some(wrangler.handler_first(&dir)?);
+        }
+
+        // The bundler reports its own inputs, but those of a command are unknown.
+        if let Project::Command { dir, .. } = &self.project
+            && self.project.site().is_none()
+            && dunce::canonicalize(assets)
+                .is_ok_and(|assets| dir.starts_with(&assets) && !assets.join(IGNORE_FILE).exists())
+        {
+            return Err(CliError::Usage(format!(
+                "the static files include the sources of `build.command`; put them in a directory of their own, or list the \
+                 sources in {IGNORE_FILE}"
+            )));
+        }
+        Ok(())
     }
 }
 

@@ -6,26 +6,36 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::assets::{AssetsError, BYTES_MAX};
+use super::{
+    assets::{AssetsError, BYTES_MAX},
+    private_files::{IGNORE_FILE, Omission, PROJECT_FILE, PrivateFiles},
+};
 use crate::assets::{FILES_MAX, is_valid_path};
 
-const PROJECT_FILE: &str = "coracle.toml";
 /// A directory with one of these holds a program's source code.
 const SOURCE_MANIFESTS: [&str; 5] = ["Cargo.toml", "go.mod", "pyproject.toml", "requirements.txt", "spin.toml"];
-/// These are skipped in a directory with a `coracle.toml`, `package.json` or `wrangler.*`.
-const PROJECT_ENTRIES: &str = "bun.lock bun.lockb coracle.toml dockerfile makefile migrations node_modules \
-    package-lock.json package.json pnpm-lock.yaml target tsconfig.json wrangler.json wrangler.jsonc wrangler.toml yarn.lock";
-const PROJECT_MARKERS: [&str; 5] = [PROJECT_FILE, "package.json", "wrangler.json", "wrangler.jsonc", "wrangler.toml"];
 
-/// Returns the host paths of the published files, by URL path. It checks the limits, and reads no file.
-pub(super) fn list(directory: &Path, has_handler: bool) -> Result<BTreeMap<String, PathBuf>, AssetsError> {
+/// The content of a directory, by URL path.
+#[derive(Default)]
+pub(super) struct Listing {
+    /// The host paths of the published files.
+    pub files: BTreeMap<String, PathBuf>,
+    /// Without [`Omission::Tooling`].
+    pub omitted: BTreeMap<String, Omission>,
+}
+
+/// Lists a directory without `sources` and other private files. It checks the limits, and reads no published file.
+pub(super) fn list(directory: &Path, has_handler: bool, sources: &[PathBuf]) -> Result<Listing, AssetsError> {
     let root = directory.canonicalize().map_err(AssetsError::read(directory))?;
-    let mut manifests = SOURCE_MANIFESTS.into_iter().chain(has_handler.then_some(PROJECT_FILE));
+    // An ignore file shows that the user has chosen what to publish of a project.
+    let may_expose_project = has_handler && !root.join(IGNORE_FILE).exists();
+    let mut manifests = SOURCE_MANIFESTS.into_iter().chain(may_expose_project.then_some(PROJECT_FILE));
     if let Some(manifest) = manifests.find(|name| root.join(name).exists()) {
         return Err(AssetsError::SourceDirectory(manifest));
     }
 
-    let mut files = BTreeMap::new();
+    let private = PrivateFiles::read(&root, sources)?;
+    let Listing { mut files, mut omitted } = Listing::default();
     let mut bytes = 0_u64;
     // Symlinks can multiply directories, so these are limited too.
     let mut dir_count = 0;
@@ -33,15 +43,18 @@ pub(super) fn list(directory: &Path, has_handler: bool) -> Result<BTreeMap<Strin
     while let Some((prefix, dir)) = pending.pop() {
         for entry in fs::read_dir(&dir).map_err(AssetsError::read(&dir))? {
             let mut host = entry.map_err(AssetsError::read(&dir))?.path();
-            if is_skipped(&root, &host) {
+            let path = format!("{prefix}/{}", host.file_name().unwrap_or_default().to_string_lossy());
+            let is_ignored = || private.ignores_url(&path, host.is_dir()).then_some(Omission::Ignored);
+            if let Some(omission) = private.check(&host).or_else(is_ignored) {
+                omitted.extend((omission != Omission::Tooling).then_some((path, omission)));
                 continue;
             }
 
-            let name = host.file_name().and_then(|name| name.to_str());
-            let path = name.map(|name| format!("{prefix}/{name}")).filter(|path| is_valid_path(path));
-            let path = path.ok_or_else(|| AssetsError::Name(host.clone()))?;
+            if host.file_name().is_none_or(|name| name.to_str().is_none()) || !is_valid_path(&path) {
+                return Err(AssetsError::Name(host));
+            }
             if host.is_symlink() {
-                host = follow(&root, &host)?;
+                host = follow(&root, &private, &host)?;
             }
 
             let metadata = fs::metadata(&host).map_err(AssetsError::read(&host))?;
@@ -64,37 +77,21 @@ pub(super) fn list(directory: &Path, has_handler: bool) -> Result<BTreeMap<Strin
         }
     }
 
-    if files.is_empty() { Err(AssetsError::Empty) } else { Ok(files) }
+    if files.is_empty() { Err(AssetsError::Empty) } else { Ok(Listing { files, omitted }) }
 }
 
 /// Returns the target of a symlink, which must be published under its own name too.
-fn follow(root: &Path, link: &Path) -> Result<PathBuf, AssetsError> {
+fn follow(root: &Path, private: &PrivateFiles<'_>, link: &Path) -> Result<PathBuf, AssetsError> {
     let target = link.canonicalize().map_err(AssetsError::read(link))?;
     let mut below_root = target.ancestors().take_while(|path| *path != root);
     let problem = if !target.starts_with(root) {
         "leaves the directory"
     } else if link.starts_with(&target) {
         "points to a directory that contains it"
-    } else if below_root.any(|path| is_skipped(root, path)) {
+    } else if below_root.any(|path| private.check(path).is_some()) {
         "points to a file that is not published"
     } else {
         return Ok(target);
     };
     Err(AssetsError::Symlink { link: link.to_owned(), problem })
-}
-
-/// Returns whether the last component of `path` excludes it.
-fn is_skipped(root: &Path, path: &Path) -> bool {
-    let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return true };
-    let name = name.to_string_lossy().to_ascii_lowercase();
-    if name.starts_with('.') {
-        return name != ".well-known";
-    }
-
-    // Some bundlers write a `node_modules` further down, which the site needs.
-    if name == "node_modules" && dir == root {
-        return true;
-    }
-    let is_project_entry = name.ends_with(".env") || PROJECT_ENTRIES.split(' ').any(|entry| entry == name);
-    is_project_entry && PROJECT_MARKERS.iter().any(|marker| dir.join(marker).exists())
 }

@@ -9,10 +9,14 @@ use std::{
 
 use flate2::{Compression, bufread::GzEncoder};
 
-use super::{Artifact, Blob, PackageError, asset_dir, binary_layer, manifest_blob, wrap_binary};
+use super::{
+    Artifact, Blob, IGNORE_FILE, Omission, PackageError,
+    asset_dir::{self, Listing},
+    binary_layer, manifest_blob, wrap_binary,
+};
 use crate::{
     ImageError, Kind,
-    assets::{self, Content, FILES_MAX, Index, IndexError, PATH_BYTES_MAX},
+    assets::{self, Content, FILES_MAX, Index, IndexError, PATH_BYTES_MAX, RoutePatterns},
     blobs::Digest,
     layout::{ASSETS_CONFIG, ASSETS_LAYER, ASSETS_SPIN_APPLICATION, Format, SPIN_APPLICATION, WASM_LAYER},
 };
@@ -34,12 +38,16 @@ const HASH_DIGITS: usize = 32;
 const PLACEHOLDER: &[u8] = b"\0asm\x0d\0\x01\0\x05\x03\x01\x01\0\x0b\x1f\x01\0\x19fermyon:spin/inbound-http\x05\0\0";
 
 /// A directory of static files.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Assets {
     /// The directory that is served as `/`.
     pub directory: PathBuf,
     /// The page of a single-page app, relative to `directory`.
     pub fallback: Option<String>,
+    /// The paths whose requests go to the handler, even if they have a file.
+    pub handler_first: RoutePatterns,
+    /// Server code that is not published, although the artifact was not built from it.
+    pub private: Vec<PathBuf>,
 }
 
 /// The reason that a directory of static files cannot be packaged.
@@ -56,6 +64,14 @@ pub enum AssetsError {
     /// The directory has this manifest, so it would publish source code.
     #[error("the directory has a {0}, so it holds source code; put the static files in a directory of their own")]
     SourceDirectory(&'static str),
+    /// A line of the ignore file does not parse.
+    #[error("invalid {IGNORE_FILE}: {0}")]
+    IgnoreFile(#[from] ignore::Error),
+    /// The files that a handler should guard would be public.
+    #[error(
+        "some requests must go to a handler first, and this app is a static site; deploy the project with its handler"
+    )]
+    NoHandler,
     /// A symlink must not be followed.
     #[error("symlink {link} {problem}; remove it, or replace it with a copy")]
     Symlink {
@@ -106,7 +122,7 @@ impl Artifact {
         let (layer, interface) = binary_layer(PLACEHOLDER.to_vec(), WASM_LAYER).expect("the placeholder is valid");
         let (config, manifest) = wrap_binary(Format::Component, layer.descriptor());
         let interfaces = BTreeMap::from([("site".to_owned(), interface)]);
-        Self { manifest, config, layers: vec![layer], interfaces, app: None }.add_assets(assets, false)
+        Self::new(manifest, config, vec![layer], interfaces).add_assets(assets, false)
     }
 
     /// Adds static files to an HTTP component or Spin application.
@@ -122,10 +138,12 @@ impl Artifact {
             Some(app) => app.serves_http(),
             None => self.interfaces.values().any(|interface| interface.kind() == Some(Kind::Http)),
         };
-        let layer = if serves_http { pack(assets, has_handler) } else { Err(AssetsError::NotHttp) };
+        let packed = if serves_http { pack(assets, has_handler, &self.sources) } else { Err(AssetsError::NotHttp) };
         let failed =
             |source| ImageError::Package { file: assets.directory.clone(), source: PackageError::Assets(source) };
-        self.layers.push(Blob::new(ASSETS_LAYER, layer.map_err(failed)?));
+        let (layer, omitted) = packed.map_err(failed)?;
+        self.layers.push(Blob::new(ASSETS_LAYER, layer));
+        self.omitted = omitted;
 
         // A runtime that knows the original media types would run the app and ignore the files.
         self.config.media_type = ASSETS_CONFIG;
@@ -156,8 +174,19 @@ impl ContentWriter {
     }
 }
 
-fn pack(assets: &Assets, has_handler: bool) -> Result<Vec<u8>, AssetsError> {
-    let sources = asset_dir::list(&assets.directory, has_handler)?;
+/// Returns the layer, and the files that it lacks. `code` has the host files of the handler.
+fn pack(
+    assets: &Assets,
+    has_handler: bool,
+    code: &[PathBuf],
+) -> Result<(Vec<u8>, BTreeMap<String, Omission>), AssetsError> {
+    let handler_first = assets.handler_first.clone();
+    if !has_handler && !handler_first.is_empty() {
+        return Err(AssetsError::NoHandler);
+    }
+
+    let Listing { files: sources, omitted } =
+        asset_dir::list(&assets.directory, has_handler, &[code, &assets.private].concat())?;
     let find_fallback = |name: &String| {
         let path = format!("/{}", name.replace('\\', "/").trim_start_matches("./").trim_start_matches('/'));
         if sources.contains_key(&path) { Ok(path) } else { Err(AssetsError::Fallback(name.clone())) }
@@ -177,11 +206,12 @@ fn pack(assets: &Assets, has_handler: bool) -> Result<Vec<u8>, AssetsError> {
         files.insert(path.clone(), assets::File { content_type, identity, gzip });
     }
 
-    let mut layer = serde_json::to_vec(&Index { has_handler, fallback, files }).expect("serialization is infallible");
+    let mut layer = serde_json::to_vec(&Index { has_handler, fallback, handler_first, files })
+        .expect("serialization is infallible");
     layer.push(b'\n');
     layer.append(&mut writer.bytes);
     Index::read(layer.as_slice(), layer.len() as u64)?;
-    Ok(layer)
+    Ok((layer, omitted))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, AssetsError> {

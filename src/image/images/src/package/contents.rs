@@ -20,6 +20,9 @@ pub struct Contents {
     pub component: PathBuf,
     /// The host paths of each layer's files, by their paths relative to the guest's root directory.
     pub layers: Vec<BTreeMap<String, PathBuf>>,
+    /// The host files from which those were built.
+    #[serde(default)]
+    pub sources: Vec<PathBuf>,
 }
 
 impl Contents {
@@ -38,6 +41,8 @@ impl Artifact {
         let contents: Contents = serde_json::from_slice(&text).map_err(PackageError::Contents)?;
 
         let mut artifact = Self::from_binary(&contents.component)?;
+        artifact.sources.extend(contents.sources);
+        artifact.sources.extend(contents.layers.iter().flat_map(BTreeMap::values).cloned());
         for files in contents.layers.into_iter().filter(|files| !files.is_empty()) {
             artifact.layers.push(Blob::new(FILES_LAYER, archive(files, |_, _| {})?));
         }

@@ -18,11 +18,11 @@ fn site(names: &[&str]) -> TempDir {
 }
 
 fn assets(dir: &TempDir, fallback: Option<&str>) -> Assets {
-    Assets { directory: dir.path().to_owned(), fallback: fallback.map(str::to_owned) }
+    Assets { directory: dir.path().to_owned(), fallback: fallback.map(str::to_owned), ..Assets::default() }
 }
 
 fn index(assets: &Assets) -> Result<Index, AssetsError> {
-    let layer = pack(assets, false)?;
+    let (layer, _) = pack(assets, false, &[])?;
     Ok(Index::read(layer.as_slice(), layer.len() as u64)?.0)
 }
 
@@ -59,9 +59,52 @@ fn project_files_are_skipped_only_in_a_project() {
 }
 
 #[test]
+fn ignore_file_has_the_syntax_of_git_in_any_encoding() {
+    let dir = site(&["a.txt", "KEEP.txt", "B.TXT", "drafts/a", "docs/drafts", "docs/top", "top", "x/y/z.map"]);
+    let rules = "\u{feff}# A comment\r\n*.txt\r\n!keep.txt\r\ndrafts/ \r\n/top\r\nx/**/*.map";
+    for bytes in [rules.into(), Vec::from_iter(rules.encode_utf16().flat_map(u16::to_le_bytes))] {
+        fs::write(dir.path().join(IGNORE_FILE), bytes).expect("a file");
+        assert_eq!(published(&dir), ["/KEEP.txt", "/docs/drafts", "/docs/top"]);
+    }
+
+    fs::write(dir.path().join(IGNORE_FILE), "[a-").expect("a file");
+    assert!(matches!(index(&assets(&dir, None)), Err(AssetsError::IgnoreFile(_))));
+}
+
+#[test]
+fn server_code_and_hosting_configuration_are_reported_whatever_the_ignore_file_says() {
+    let dir = site(&["a", "_headers", "docs/_headers", "_worker.js/index.js", "old/_worker.js.map", "notes", ".env"]);
+    fs::write(dir.path().join(IGNORE_FILE), "!_worker.js\n_headers\n!docs/_headers\nnotes").expect("a file");
+
+    let expected = [
+        ("/_headers", Omission::Configuration),
+        ("/_worker.js", Omission::Worker),
+        ("/notes", Omission::Ignored),
+        ("/old/_worker.js.map", Omission::Worker),
+    ];
+    let artifact = Artifact::from_assets(&assets(&dir, None)).expect("a valid site");
+    assert_eq!(artifact.omitted, expected.map(|(path, omission)| (path.to_owned(), omission)).into());
+    assert_eq!(published(&dir), ["/a", "/docs/_headers"]);
+}
+
+#[test]
+fn files_that_need_a_handler_are_not_published_without_one() {
+    let handler_first = vec!["/*".to_owned()].try_into().expect("a valid pattern");
+    let dir = site(&["a"]);
+    assert!(matches!(index(&Assets { handler_first, ..assets(&dir, None) }), Err(AssetsError::NoHandler)));
+}
+
+#[test]
+fn project_with_a_handler_and_an_ignore_file_publishes_the_rest() {
+    let dir = site(&["coracle.toml", ".assetsignore", "app.js", "app.js~", "app.js.gz", "app.json"]);
+    let listing = asset_dir::list(dir.path(), true, &[dir.path().join("app.js")]).expect("a valid site");
+    assert_eq!(Vec::from_iter(listing.files.into_keys()), ["/app.json"]);
+}
+
+#[test]
 fn source_directory_is_rejected() {
     for (manifest, has_handler) in [("Cargo.toml", false), ("coracle.toml", true)] {
-        let packed = pack(&assets(&site(&["index.html", manifest]), None), has_handler);
+        let packed = pack(&assets(&site(&["index.html", manifest]), None), has_handler, &[]);
         assert!(matches!(packed, Err(AssetsError::SourceDirectory(name)) if name == manifest));
     }
 }
@@ -88,7 +131,7 @@ fn symlink_is_followed_only_to_a_published_file() {
 fn oversized_site_is_rejected_before_it_is_read() {
     let dir = site(&["a"]);
     File::create(dir.path().join("b")).and_then(|file| file.set_len(BYTES_MAX)).expect("a sparse file");
-    assert!(matches!(asset_dir::list(dir.path(), false), Err(AssetsError::TooLarge)));
+    assert!(matches!(asset_dir::list(dir.path(), false, &[]), Err(AssetsError::TooLarge)));
 }
 
 #[test]

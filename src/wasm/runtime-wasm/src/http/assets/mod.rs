@@ -84,6 +84,11 @@ impl Site {
             };
         }
 
+        // The handler's response is final, even a 404, because it may be hiding the file.
+        if has_handler && routing::is_handler_first(&self.index, request.uri().path()) {
+            return Action::CallGuest { not_found: None };
+        }
+
         let is_probe = is_probe(request);
         let route = routing::route(&self.index, request.uri().path());
         // A probe of `/` must detect a broken handler even though there is an `index.html`.

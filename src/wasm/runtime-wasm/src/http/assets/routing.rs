@@ -66,6 +66,27 @@ pub(super) fn route<'a>(index: &'a Index, encoded: &str) -> Route<'a> {
     }
 }
 
+/// Whether a request for a percent-encoded path must go to the handler. That also holds for the other paths of a page, or
+/// `/admin.html` would bypass a pattern for `/admin`.
+pub(super) fn is_handler_first(index: &Index, encoded: &str) -> bool {
+    let patterns = &index.handler_first;
+    if patterns.is_empty() {
+        return false;
+    }
+
+    let path = percent_decode_str(encoded).decode_utf8_lossy();
+    let file = match route(index, encoded) {
+        Route::File(_) => path.into_owned(),
+        Route::Page(_) if path.ends_with('/') => format!("{path}index.html"),
+        Route::Page(_) => format!("{path}.html"),
+        Route::Directory => format!("{path}/index.html"),
+        Route::Missing(_) => return patterns.matches(&path),
+    };
+    let aliases = ["", ".html", "/index.html"].into_iter().filter_map(|suffix| file.strip_suffix(suffix));
+    let directory = file.strip_suffix("index.html").filter(|directory| directory.ends_with('/'));
+    aliases.chain(directory).any(|path| patterns.matches(path))
+}
+
 #[cfg(test)]
 mod tests {
     use images::assets::Content;
@@ -79,7 +100,8 @@ mod tests {
             (path.to_owned(), File { content_type: path.to_owned(), identity, gzip: None })
         };
         let paths = ["/index.html", "/about.html", "/about/index.html", "/docs/index.html", "/docs/a é.txt"];
-        Index { has_handler: false, fallback: None, files: paths.into_iter().map(file).collect() }
+        let files = paths.into_iter().map(file).collect();
+        Index { has_handler: false, fallback: None, handler_first: Default::default(), files }
     }
 
     #[test]
@@ -101,6 +123,24 @@ mod tests {
             ("/%ff", Route::Missing(PathKind::File)),
         ] {
             assert_eq!(route(&index, path), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn handler_comes_first_on_every_path_of_a_matching_file() {
+        let paths =
+            ["/about", "/about.html", "/%61bout", "/docs", "/docs/", "/docs/index", "/docs/index.html", "/api/a", "/"];
+        for (patterns, expected) in [
+            (&["/about"][..], &paths[..3]),
+            (&["/*t.html"], &paths[..3]),
+            (&["/docs/"], &paths[3..7]),
+            (&["/docs"], &paths[3..7]),
+            (&["/*", "!/about*", "!/docs*"], &paths[7..]),
+        ] {
+            let handler_first = Vec::from_iter(patterns.iter().map(|it| (*it).to_owned())).try_into().unwrap();
+            let index = Index { handler_first, ..index() };
+            let guarded = Vec::from_iter(paths.into_iter().filter(|path| is_handler_first(&index, path)));
+            assert_eq!(guarded, expected, "{patterns:?}");
         }
     }
 

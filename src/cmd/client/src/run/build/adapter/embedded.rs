@@ -56,6 +56,7 @@ pub const FILES: &[(&str, &[u8])] = files![
     "javascript/builder/optional-require.js",
     "javascript/builder/project.js",
     "javascript/builder/resolve.js",
+    "javascript/builder/sources.js",
     "javascript/builder/substitutions.js",
     "javascript/builder/toolchain.js",
     "javascript/builder/unicode.js",

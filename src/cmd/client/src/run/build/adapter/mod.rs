@@ -23,7 +23,7 @@ use wit_parser::Resolve;
 use self::cache::Cache;
 use super::{BuildError, INSTALL_GO, INSTALL_NODE, INSTALL_PYTHON, Step, packages};
 use crate::{
-    CliError,
+    CliError, init,
     output::print_hint,
     platform::PYTHON,
     project_file::settings::Binding,
@@ -40,6 +40,8 @@ struct Response {
     component: Option<PathBuf>,
     #[serde(default)]
     layers: Vec<BTreeMap<String, PathBuf>>,
+    #[serde(default)]
+    sources: Vec<PathBuf>,
     #[serde(default)]
     warnings: Vec<String>,
     error: Option<String>,
@@ -95,8 +97,8 @@ pub async fn build(
         "bindings": bindings(options),
     });
     let stdout = builder(dir, adapter, &adapters).exchange(request.to_string().as_bytes()).await?;
-    let Response { component, mut layers, warnings, error, unsupported } =
-        serde_json::from_slice(&stdout).map_err(|error| {
+    let Response { component, mut layers, mut sources, warnings, error, unsupported } = serde_json::from_slice(&stdout)
+        .map_err(|error| {
             BuildError::Settings(format!("the {} builder's output is invalid: {error}", adapter.name()))
         })?;
 
@@ -110,12 +112,14 @@ pub async fn build(
 
     if adapter == Adapter::Go {
         component = embed_world(&component, &adapters.join("wit"), &output)?;
+        // The compiler also finds packages in the directory of the static files, which `files` lacks.
+        sources.extend(options.assets.iter().flat_map(|assets| init::files(assets, "**/*.go")));
     }
     let shipped = files?.into_iter().filter(|file| adapter != Adapter::Go || !is_go_source(&file.path));
     layers.extend(project_files::layers(dir, shipped.collect()));
 
     let path = output.join(Contents::FILE_NAME);
-    let text = serde_json::to_vec(&Contents { component, layers }).map_err(std::io::Error::from);
+    let text = serde_json::to_vec(&Contents { component, layers, sources }).map_err(std::io::Error::from);
     text.and_then(|text| fs::write(&path, text)).map_err(CliError::file(&path))?;
     Ok(Some(path))
 }

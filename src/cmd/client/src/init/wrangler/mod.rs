@@ -1,5 +1,8 @@
 //! Translates the configuration of a Cloudflare Worker into the keys of a project file.
 
+mod restrictions;
+mod warnings;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
@@ -13,10 +16,6 @@ use crate::{CliError, env_file, output::printable, run::read_package};
 
 /// In wrangler's order of precedence.
 pub const FILE_NAMES: [&str; 3] = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
-/// The keys of bindings and triggers that have no counterpart.
-const UNSUPPORTED_KEYS: &str = "ai analytics_engine_datasets browser containers dispatch_namespaces durable_objects \
-    hyperdrive images mtls_certificates queues r2_buckets ratelimits secrets_store_secrets send_email services site \
-    unsafe vectorize version_metadata workflows";
 /// Where Cloudflare's Vite plugin writes the static files.
 const VITE_OUTPUT: &str = "dist/client";
 
@@ -34,12 +33,17 @@ pub struct Wrangler {
     pages_build_output_dir: Option<String>,
     triggers: Triggers,
     #[serde(flatten)]
-    others: BTreeMap<String, Value>,
+    others: Unread,
 }
+
+/// The keys of a table that have no field.
+type Unread = BTreeMap<String, Value>;
 
 #[derive(Default, Deserialize)]
 struct Build {
     command: Option<String>,
+    #[serde(flatten)]
+    others: Unread,
 }
 
 #[derive(Default, Deserialize)]
@@ -52,6 +56,11 @@ struct Secrets {
 struct Binding {
     binding: String,
     migrations_dir: Option<String>,
+    /// The database or namespace at Cloudflare.
+    #[serde(alias = "database_id")]
+    id: Option<String>,
+    #[serde(flatten)]
+    others: Unread,
 }
 
 #[derive(Default, Deserialize)]
@@ -60,13 +69,27 @@ struct Assets {
     directory: Option<String>,
     binding: Option<String>,
     not_found_handling: String,
-    run_worker_first: Value,
+    run_worker_first: Option<WorkerFirst>,
+    /// The opposite of `run_worker_first`, in wrangler 3.
+    #[serde(alias = "experimental_serve_directly")]
+    serve_directly: Option<bool>,
+    #[serde(flatten)]
+    others: Unread,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "`run_worker_first` must be true, false or a list of patterns")]
+enum WorkerFirst {
+    Always(bool),
+    Paths(Vec<String>),
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Triggers {
     crons: Vec<String>,
+    #[serde(flatten)]
+    others: Unread,
 }
 
 impl Wrangler {
@@ -101,41 +124,11 @@ impl Wrangler {
         self.build.command = None;
     }
 
-    /// Lists the settings that have no effect, or another one.
-    pub fn warnings(&self, dir: &Path) -> Vec<String> {
-        let is_set = |key: &&str| self.others.get(*key).is_some_and(has_content);
-        let unsupported = UNSUPPORTED_KEYS.split_whitespace().filter(is_set);
-        let mut warnings = Vec::from_iter(
-            unsupported.map(|key| format!("wrangler's `{key}` is not supported, so code that uses it will fail")),
-        );
-
-        if is_set(&"env") {
-            warnings
-                .push("wrangler's `env` sections do not apply; `[environments]` in coracle.toml replaces them".into());
-        }
-        if self
-            .assets
-            .as_ref()
-            .is_some_and(|assets| assets.run_worker_first == true || assets.run_worker_first.is_array())
-        {
-            warnings.push("wrangler's `run_worker_first` is not supported: every static file is public".into());
-        }
-        if self.pages_build_output_dir.is_some() && dir.join("functions").is_dir() {
-            warnings.push("the Pages Functions in `functions` do not run".into());
-        }
-        for cron in self.triggers.crons.iter().filter(|cron| crontab(cron) != **cron) {
-            warnings
-                .push(format!("Sunday is 0 in a crontab, so `controller.cron` for {cron:?} is {:?}", crontab(cron)));
-        }
-        warnings
-    }
-
     /// Returns the keys of the project file.
     pub fn describe(&self, dir: &Path) -> String {
         let has_worker = self.main.is_some();
         let mut text = if has_worker { self.data(dir) } else { String::new() };
-        let directory = self.assets.as_ref().map(|assets| assets.directory.as_deref().unwrap_or(VITE_OUTPUT));
-        let directory = directory.or(self.pages_build_output_dir.as_deref());
+        let directory = self.assets_directory();
 
         // wrangler leaves the static files to the package's own build.
         let has_script = read_package(dir).is_ok_and(|package| {
@@ -149,7 +142,9 @@ impl Wrangler {
         let is_single_page =
             self.assets.as_ref().is_some_and(|assets| assets.not_found_handling == "single-page-application");
         let assets = [("directory", directory), ("fallback", is_single_page.then_some("index.html"))];
-        text += &table("assets", assets.into_iter().filter_map(|(key, value)| Some((key, json!(value?)))));
+        let assets = assets.into_iter().filter_map(|(key, value)| Some((key, json!(value?))));
+        let patterns = self.assets.as_ref().map(Assets::worker_first).filter(|patterns| !patterns.is_empty());
+        text += &table("assets", assets.chain(patterns.map(|patterns| ("handler_first", json!(patterns)))));
 
         let strings = self.vars.iter().filter(|(_, value)| value.is_string());
         text += &table("env", strings.map(|(name, value)| (name.as_str(), value.clone())));
@@ -158,6 +153,11 @@ impl Wrangler {
             text += &format!("\n[[triggers]]\ntype = \"cron\"\ncron_expression = {}\n", json!(crontab(cron)));
         }
         text
+    }
+
+    fn assets_directory(&self) -> Option<&str> {
+        let directory = self.assets.as_ref().map(|assets| assets.directory.as_deref().unwrap_or(VITE_OUTPUT));
+        directory.or(self.pages_build_output_dir.as_deref())
     }
 
     /// Returns the keys for migrations and secrets. Migrations apply to the first database.
@@ -198,15 +198,6 @@ impl Wrangler {
             self.assets.iter().filter_map(|assets| Some((assets.binding.as_deref()?, json!({"assets": true}))));
         let values = self.vars.iter().filter(|(_, value)| !value.is_string() && !value.is_null());
         stores.chain(assets).chain(values.map(|(name, value)| (name.as_str(), json!({"json": value}))))
-    }
-}
-
-/// Whether a section declares anything, unlike `[]` or `{"bindings": []}`.
-fn has_content(value: &Value) -> bool {
-    match value {
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(entries) => entries.values().any(has_content),
-        other => !other.is_null(),
     }
 }
 
@@ -255,12 +246,5 @@ mod tests {
         assert_eq!(crontab("*/5 * * * 2-6/2"), "*/5 * * * 1-5/2");
         assert_eq!(crontab("0 0 * * 6#3"), "0 0 * * 5#3");
         assert_eq!(crontab("0 0 1 * MON"), "0 0 1 * MON");
-    }
-
-    #[test]
-    fn bindings_without_a_counterpart_are_reported() {
-        let text = "r2_buckets = [{ binding = 'A' }]\nqueues.producers = []\nobservability.enabled = true";
-        let warnings = toml::from_str::<Wrangler>(text).unwrap().warnings(Path::new("/"));
-        assert_eq!(warnings, ["wrangler's `r2_buckets` is not supported, so code that uses it will fail"]);
     }
 }
