@@ -32,6 +32,10 @@ endif
 export GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
 # Fails the build if the dashboard's page cannot be bundled; see src/cmd/dashboard/build.rs.
 export REQUIRE_DASHBOARD := 1
+# `coracle version` prints it. Set it yourself for a build from an archive of the sources.
+ifndef CORACLE_BUILD_COMMIT
+export CORACLE_BUILD_COMMIT := $(shell test -e .git && git describe --always --abbrev=12 --dirty --exclude='*')
+endif
 export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
 DATA ?= $(CURDIR)/data
 DIST ?= $(CURDIR)/dist

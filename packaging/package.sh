@@ -122,7 +122,7 @@ build_rpm() {
         --define "changelog_date $(date -u -d "@$SOURCE_DATE_EPOCH" '+%a %b %d %Y')" packaging/rpm/coracle.spec >/dev/null
 }
 
-version=$(coracle version) || fail "failed to run $binary as an $arch binary"
+version=$(coracle --version) || fail "failed to run $binary as an $arch binary"
 version=${version#coracle v}
 cargo_version=$(packaging/version.sh)
 [[ $version == *+coracle.1."$cargo_version" ]] || fail "$binary has version $version, but this checkout has $cargo_version"

@@ -3,5 +3,5 @@
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {
-    cli::main()
+    cli::main(option_env!("CORACLE_BUILD_COMMIT"))
 }

@@ -107,12 +107,14 @@ enum Command {
     },
 }
 
-/// Parses the command line and runs the subcommand.
-pub fn main() -> ExitCode {
+/// Parses the command line and runs the subcommand. `commit` is the one from which the binary was built.
+pub fn main(commit: Option<&'static str>) -> ExitCode {
     // Checked before anything else is initialized: there may be a shim and a worker per Pod, so they must stay small.
     if let Some(code) = daemon::run_child_if_requested(std::env::args_os()) {
         return code;
     }
+
+    client::About::set_commit(commit);
     let result = match daemon::launch(&Vec::from_iter(std::env::args_os().skip(1))) {
         Ok(ControlFlow::Continue(())) => run(std::env::args_os()),
         Ok(ControlFlow::Break(())) => Ok(0),

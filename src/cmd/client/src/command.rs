@@ -1,5 +1,7 @@
 //! The subcommands that the full binary and the client binary share.
 
+use std::sync::OnceLock;
+
 use clap::Subcommand;
 
 use crate::{
@@ -87,7 +89,7 @@ impl Command {
 /// The subcommands that describe the binary.
 #[derive(Debug, Subcommand)]
 pub enum About {
-    /// Print the version
+    /// Print the version, and the commit from which the binary was built
     Version {
         /// Output format. Defaults to plain text
         #[arg(short, long, value_parser = ["json"])]
@@ -101,14 +103,29 @@ pub enum About {
     },
 }
 
+/// The binary sets this, so that a new commit recompiles no library.
+static COMMIT: OnceLock<&str> = OnceLock::new();
+
 impl About {
+    /// Sets the commit that `coracle version` prints, if the build has recorded one.
+    pub fn set_commit(commit: Option<&'static str>) {
+        if let Some(commit) = commit.filter(|commit| !commit.is_empty()) {
+            COMMIT.get_or_init(|| commit);
+        }
+    }
+
     /// Runs the subcommand. `root` builds the binary's command line.
     pub fn run(self, root: fn() -> clap::Command) {
         use apimachinery::VERSION;
 
+        let commit = COMMIT.get().copied();
         match self {
-            Self::Version { output: Some(_) } => print_line(&serde_json::json!({ "version": VERSION }).to_string()),
-            Self::Version { output: None } => print_line(&format!("coracle {VERSION}")),
+            Self::Version { output: Some(_) } => {
+                print_line(&serde_json::json!({"version": VERSION, "commit": commit}).to_string());
+            }
+            Self::Version { output: None } => {
+                print_line(&format!("coracle {VERSION} (commit {})", commit.unwrap_or("unknown")));
+            }
             Self::Completion { shell } => {
                 clap_complete::generate(shell, &mut root(), "coracle", &mut std::io::stdout())
             }

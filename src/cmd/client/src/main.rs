@@ -3,5 +3,6 @@
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {
+    client::About::set_commit(option_env!("CORACLE_BUILD_COMMIT"));
     client::standalone::main()
 }

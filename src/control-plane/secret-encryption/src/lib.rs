@@ -55,7 +55,7 @@ pub enum EncryptionError {
     /// Neither this server nor a reachable peer has a key that the store needs.
     #[error(
         "failed to find encryption key {id} in {path} or on another server. Secrets cannot be read without it: \
-        start a server that has the key, or copy the file back from a backup of the keys: `cp KEY-FILE {path}`"
+        start a server that has the key, or copy the file back from a backup of the keys: `install -D -m 600 KEY-FILE {path}`"
     )]
     MissingKey {
         /// The key's ID.
