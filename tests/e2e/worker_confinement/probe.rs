@@ -28,17 +28,14 @@ use std::{
 };
 
 use futures::{FutureExt, future::BoxFuture};
-use net_utils::seqpacket;
 use nix::{errno::Errno, libc, unistd::execv};
 use runtime_ipc::{
     protocol::RelayKeyValue,
     restricted::{Connector, SharedConnector},
     rpc::PooledClient,
+    transport::{self, Frame, frame},
 };
-use rustix::{
-    net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt::socket_type},
-    process::Signal,
-};
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{keyvalue::get_secret_request, process::signal};
@@ -183,17 +180,16 @@ impl Connector for Agent {
 }
 
 fn request_connection(requests: &OwnedFd, namespace: &str) -> io::Result<OwnedFd> {
-    let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-    let request = json!({"ConnectAgent": namespace}).to_string();
-    seqpacket::send(requests.as_fd(), request.as_bytes(), &[theirs.as_fd()])?;
+    let (ours, theirs) = transport::pair()?;
+    let request = frame::encode_json(&json!({"ConnectAgent": namespace}))?;
+    transport::send_blocking(requests.as_fd(), &request, &[theirs.as_fd()])?;
     drop(theirs);
 
-    let mut response = [0; 1024];
-    let (length, mut fds) = seqpacket::receive(ours.as_fd(), &mut response)?;
-    fds.pop().ok_or_else(|| io::Error::other(String::from_utf8_lossy(&response[..length]).into_owned()))
+    let mut response = Frame::read_blocking(ours.as_fd())?;
+    response.fds.pop().ok_or_else(|| io::Error::other(String::from_utf8_lossy(&response.payload).into_owned()))
 }
 
-/// Duplicates a new worker's socket for requests. Its only other `SOCK_SEQPACKET` socket is its standard input.
+/// Duplicates a new worker's socket for requests. Only its standard input is an older socket.
 fn request_socket() -> OwnedFd {
     let control = fs::metadata("/proc/self/fd/0").expect("inspect stdin").ino();
     let is_other_socket = |file: fs::Metadata| file.file_type().is_socket() && file.ino() != control;
@@ -205,6 +201,5 @@ fn request_socket() -> OwnedFd {
 
     let mut links = descriptors().expect("list descriptors");
     links.retain(|link| fs::metadata(link).is_ok_and(is_other_socket));
-    let mut sockets = links.into_iter().filter_map(duplicate);
-    sockets.find(|socket| socket_type(socket) == Ok(SocketType::SEQPACKET)).expect("a socket for requests")
+    links.into_iter().find_map(duplicate).expect("a socket for requests")
 }

@@ -4,13 +4,12 @@
 //! socket, using [`rpc`]:
 //!
 //! ```text
-//!   kubelet, CLI ── probe, import ───────────────────► cri.ipc ─────► runtime
+//!   agent, CLI ── probe, import, handoff ────────────► cri.ipc ─────► runtime
 //!   agent ◄─────── agent.sock ◄── deferred_files, restricted ──────── runtime
 //!   agent ◄─────── a restricted connection ◄── keyvalue, sqlite, mesh ─ worker
-//!   kube-proxy ──── handoff ─────────────────────────► handoff.sock ► runtime
 //! ```
 //!
-//! [`handoff`] has a socket of its own, because it passes file descriptors. [`service_env`] and [`storage_limits`] need no call, and
+//! The runtime reaches its workers over the same [`transport`]. [`service_env`] and [`storage_limits`] need no call, and
 //! are annotations of CRI's `CreateContainer`.
 //!
 //! The CLI also uses [`keyvalue`] and [`sqlite`], without the agent. Only those parts build for other systems than Linux.
@@ -47,6 +46,8 @@ pub mod service_env;
 pub mod sqlite;
 #[cfg(target_os = "linux")]
 pub mod storage_limits;
+#[cfg(target_os = "linux")]
+pub mod transport;
 #[cfg(target_os = "linux")]
 pub mod watchdog;
 

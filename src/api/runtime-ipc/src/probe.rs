@@ -1,6 +1,6 @@
 //! HTTP and TCP probes of Wasm containers, without a TCP connection per probe.
 //!
-//! The kubelet sends each [`Probe`] through a [`BatchClient`](crate::rpc::BatchClient), so probes that are due together share their
+//! The kubelet sends each [`Probe`] through a [`SharedClient`](crate::rpc::SharedClient), so probes that are due together share their
 //! syscalls and wake-ups.
 
 use std::time::Duration;
@@ -26,12 +26,10 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures::future::join_all;
 
     use super::*;
-    use crate::rpc::{BatchClient, Peer};
+    use crate::rpc::{Peer, SharedClient};
 
     fn request(port: u32) -> Probe {
         Probe { port, timeout_ms: 600_000, ..Probe::default() }
@@ -53,18 +51,16 @@ mod tests {
         serve(&server, echo);
         tokio::spawn(serving);
 
-        let client = Arc::new(BatchClient::new(Peer::Runtime, path));
-        let driver = client.clone();
-        tokio::spawn(async move { driver.run().await });
+        let client = SharedClient::new(Peer::Runtime, path);
 
-        let others = join_all((1..=300).map(|port| client.call(request(port))));
+        let others = join_all((1..=300).map(|port| client.call(request(port), Vec::new())));
         tokio::select! {
             biased;
-            response = client.call(request(0)) => panic!("unexpected response: {response:?}"),
+            response = client.call(request(0), Vec::new()) => panic!("unexpected response: {response:?}"),
             responses = others => assert!(responses.into_iter().map(|it| it.unwrap().status).eq(1..=300)),
         }
 
-        let response = client.call(Probe { timeout_ms: 1, ..request(0) }).await;
+        let response = client.call(Probe { timeout_ms: 1, ..request(0) }, Vec::new()).await;
         assert_eq!(response.unwrap(), ProbeOutcome::TimedOut.into());
     }
 }

@@ -55,6 +55,8 @@ pub enum Method {
     Restrict = 8,
     /// [`Revoke`].
     Revoke = 9,
+    /// [`Handoff`].
+    Handoff = 10,
 }
 
 /// The error that a server returns instead of a response.
@@ -177,6 +179,20 @@ impl From<ProbeOutcome> for ProbeResponse {
     fn from(outcome: ProbeOutcome) -> Self {
         Self { outcome: outcome.into(), ..Self::default() }
     }
+}
+
+/// To the runtime: serves the attached connection. See [`crate::handoff`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Handoff {
+    /// The Pod's IP and the container port.
+    #[prost(string, tag = "1")]
+    pub address: String,
+}
+
+impl Call for Handoff {
+    const METHOD: Method = Method::Handoff;
+    const BYTES_MAX: usize = 128;
+    type Response = ();
 }
 
 /// To the runtime: imports a file on the node into the image store. See [`crate::import`].

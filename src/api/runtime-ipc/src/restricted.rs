@@ -28,12 +28,12 @@ use std::{
 };
 
 use futures::{FutureExt, future::BoxFuture};
-use tokio::net::UnixStream;
 
 pub use crate::protocol::Scope;
 use crate::{
     protocol::{Restrict, Revoke},
     rpc::{self, AGENT_SOCKET, CallError, Peer},
+    transport::Socket,
 };
 
 /// A worker's source of connections to the agent. It is first used when a guest makes a call, and again when a connection has failed or
@@ -57,11 +57,11 @@ pub type SharedConnector = Arc<dyn Connector>;
 /// # Errors
 /// Fails unless the agent has confirmed the restriction. The agent limits the connections of a scope.
 pub async fn open(runtime_dir: &Path, scope: Scope) -> Result<OwnedFd, CallError> {
-    let connected = UnixStream::connect(runtime_dir.join(AGENT_SOCKET)).await;
-    let mut stream = connected.map_err(|error| CallError::Connect(Peer::Agent, error))?;
+    let socket = Socket::connect(&runtime_dir.join(AGENT_SOCKET));
+    let socket = socket.map_err(|error| CallError::Connect(Peer::Agent, error))?;
 
-    rpc::call_on(Peer::Agent, &mut stream, &Restrict { scope }).await?;
-    stream.into_std().map(OwnedFd::from).map_err(|error| CallError::Exchange(Peer::Agent, error))
+    rpc::call_on(Peer::Agent, &socket, &Restrict { scope }).await?;
+    Ok(socket.into_fd())
 }
 
 /// Makes the agent in `runtime_dir` close all connections of `scope`. Call it when a worker that was given one loses its last Pod of the

@@ -29,7 +29,7 @@ use fs_utils::{data_dir, state_files};
 use futures::{FutureExt, future::BoxFuture};
 use node_client::offline_cache::{self, LineCodec, OfflineCache, SERVER_WAIT};
 use node_peers::Peers;
-use runtime_ipc::RuntimeConfig;
+use runtime_ipc::{RuntimeConfig, rpc};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -264,7 +264,7 @@ impl Agent {
         let agent_socket = ipc::start(&runtime_root, uncached, connectivity, tasks);
         let tunnel = network::tunnel::start(&network, &config, agent_socket.clone(), tasks);
 
-        let handoff_socket = match config.runtime_endpoint {
+        let runtime_socket = match config.runtime_endpoint {
             Some(_) => None,
             None => {
                 let registry_socket = runtime_root.join(registry_relay::SOCKET);
@@ -275,7 +275,6 @@ impl Agent {
                 let command = RuntimeCommand {
                     executable: config.executable.clone(),
                     socket: self.cri_socket.clone(),
-                    handoff_socket: runtime_root.join("handoff.sock"),
                     registry_socket,
                     root: runtime_root,
                     end_containers: config.end_runtime,
@@ -285,13 +284,12 @@ impl Agent {
                         ..config.runtime.clone()
                     },
                 };
-                let handoff = command.handoff_socket.clone();
                 let process = RuntimeProcess::ensure(command).await?;
                 tasks.spawn_graceful(
                     "runtime-process",
                     process.supervise(tasks.stopping(), self.terminate_runtime.clone()),
                 );
-                Some(handoff)
+                Some(rpc::runtime_socket(&self.cri_socket))
             }
         };
 
@@ -309,7 +307,7 @@ impl Agent {
             &network,
             dns,
             offer,
-            handoff_socket,
+            runtime_socket,
             network::tunnel::proxy_mesh(&tunnel),
             &metrics,
             tasks,

@@ -72,9 +72,9 @@ pub struct Serve {
     /// Path of the CRI socket
     #[arg(long, value_name = "SOCKET")]
     socket: PathBuf,
-    /// Path of the socket on which kube-proxy hands off accepted connections
-    #[arg(long, value_name = "SOCKET")]
-    handoff_socket: Option<PathBuf>,
+    /// Has no effect. The agent of an earlier release passes it, and proxies connections when it finds no socket there
+    #[arg(long = "handoff-socket", hide = true, value_name = "SOCKET")]
+    _handoff_socket: Option<PathBuf>,
     /// Path of the socket on which the agent relays pulls to the cluster registry
     #[arg(long, value_name = "SOCKET")]
     registry_socket: Option<PathBuf>,
@@ -255,7 +255,6 @@ impl Serve {
             // It is passed to shims and workers, which have other working directories and mounts.
             root: fs_utils::files::absolute_without_parents(&self.root).unwrap_or(self.root),
             socket: self.socket,
-            handoff_socket: self.handoff_socket,
             pod_cidr: config.pod_cidr,
             registries,
             signature_keys,

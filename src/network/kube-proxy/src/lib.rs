@@ -69,8 +69,8 @@ pub struct Config {
     pub problems: Problems,
     /// Whether the cluster has any NetworkPolicy. The activator would bypass it, and is disabled then.
     pub has_policies: watch::Receiver<bool>,
-    /// The userspace datapath's socket for handing connections to the runtime. Without it, every connection is copied.
-    pub handoff_socket: Option<PathBuf>,
+    /// The runtime's socket, to which the userspace datapath hands off connections. Without it, every connection is copied.
+    pub runtime_socket: Option<PathBuf>,
     /// The userspace datapath's transport to Pods on other hosts.
     pub mesh: Option<Arc<dyn Mesh>>,
     /// The IPs behind unreachable nodes.

@@ -216,8 +216,6 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     tasks.spawn("log-rotation", context.rotation.clone().run());
     let shared = context.clone();
     tasks.spawn("services", async move { shared.services.follow(shared.config.client.clone()).await });
-    let shared = context.clone();
-    tasks.spawn("probe-client", async move { shared.prober.run().await });
     pod_adapters::serve_deferred_volumes(&context, &pods);
     tasks.spawn("plugin-sockets", serve_sockets(context.plugins.clone(), pods.clone()));
     tasks.spawn("device-health", pod_adapters::wake_on_device_change(context.clone(), pods.clone()));

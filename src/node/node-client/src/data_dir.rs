@@ -41,7 +41,7 @@ pub enum DataDirError {
 
 /// The maximum length of a Unix socket path on Linux, in bytes.
 const SOCKET_PATH_MAX: usize = 107;
-/// The longest socket path that the agent or its runtime creates in the directory.
+/// The longest socket path that any release creates in the directory. A rollback must find space for it.
 const LONGEST_SOCKET: &str = "runtime/handoff.sock";
 
 /// A locked data directory. The lock is released on drop or when the process exits.

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use images::{ImageError, Store};
 use net_utils::unix::SocketError;
 use runtime_ipc::{
-    probe,
+    handoff, probe,
     protocol::{Fault, FaultCode, ImportImages, ImportedImage, ImportedImages, Ping},
     rpc::{self, Peer, Server},
 };
@@ -34,6 +34,15 @@ pub fn bind(cri_socket: &Path, pods: &Arc<Pods>, imports: TaskTracker) -> Result
         async move {
             pods.resumed.cancelled().await;
             pods.probe(request).await
+        }
+    });
+
+    let receiving = pods.clone();
+    handoff::serve(&server, move |address, connection| {
+        let pods = receiving.clone();
+        async move {
+            pods.resumed.cancelled().await;
+            pods.serve_connection(address, connection.into()).await
         }
     });
     Ok(serving)

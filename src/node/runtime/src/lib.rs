@@ -4,8 +4,7 @@
 //!   kubelet ──── CRI ────► cri_runtime ─► pods ─┬─► supervisor ─► worker (a process with runtime_wasm)
 //!                                               ├─► runtime_oci  (processes)
 //!                          cri_images ──────────┼─► images      (store, compiler)
-//!   kubelet, CLI ────────► ipc ─────────────────┤
-//!   kube-proxy ─ fd ─────► handoff ─────────────┤   cni         (Pod IPs, links)
+//!   agent, CLI ──────────► ipc ─────────────────┼─► cni         (Pod IPs, links)
 //!                                               └─► records     (on-disk state)
 //! ```
 //!

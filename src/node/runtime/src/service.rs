@@ -1,8 +1,6 @@
 //! Startup, serving and shutdown of the runtime.
 
-use std::{
-    ffi::OsString, future::Future, io, net::SocketAddr, os::fd::OwnedFd, path::PathBuf, sync::Arc, time::Duration,
-};
+use std::{ffi::OsString, future::Future, io, path::PathBuf, sync::Arc, time::Duration};
 
 use component_base::{
     SharedClock, SharedEntropy,
@@ -14,7 +12,7 @@ use fs_utils::{disk_budget::DiskBudget, pid_file::PidFile};
 use futures::future::{BoxFuture, join_all};
 use images::{Compiler, ImageError, Registries, Store};
 use net_utils::unix::SocketError;
-use runtime_ipc::{handoff::HandoffListener, node_memory};
+use runtime_ipc::node_memory;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::PoolSize;
 use signature::PublicKeys;
@@ -32,7 +30,6 @@ use crate::{
     pods::{NetworkConfig, Pods, PodsConfig, PodsError},
     state_dir::{IMAGES_DIR, StateDirError, lock_root},
     supervisor::{self, Workers},
-    workload::HandoffRejection,
 };
 
 /// How long in-flight requests may take to finish at shutdown.
@@ -47,8 +44,6 @@ pub struct Config {
     pub root: PathBuf,
     /// The path of the CRI socket.
     pub socket: PathBuf,
-    /// The socket on which the service proxy hands off accepted connections. `None` disables it.
-    pub handoff_socket: Option<PathBuf>,
     /// The Pod CIDR (such as `127.64.0.0/18`) to use until the kubelet sends one.
     pub pod_cidr: Option<String>,
     /// Registry settings for pulls.
@@ -110,9 +105,6 @@ pub enum Error {
     /// A long-lived task panicked.
     #[error(transparent)]
     Panic(#[from] component_base::Panic),
-    /// The handoff socket failed.
-    #[error("failed to receive handed-off connections: {0}")]
-    Handoff(io::Error),
 }
 
 /// A runtime whose sockets are bound. Connections queue until [`Runtime::serve`] is called.
@@ -120,8 +112,7 @@ pub struct Runtime {
     pods: Arc<Pods>,
     registries: Arc<Registries>,
     listener: UnixListener,
-    handoff: Option<HandoffListener>,
-    /// Serves probes and imports. `None` if their socket could not be opened.
+    /// Serves probes, handoffs and imports. `None` if their socket could not be opened.
     ipc: Option<BoxFuture<'static, ()>>,
     imports: TaskTracker,
     streams: (Arc<StreamingServer>, TcpListener),
@@ -185,27 +176,16 @@ impl Runtime {
             entropy: config.entropy,
         })?;
 
-        let handoff = config.handoff_socket.as_deref().map(HandoffListener::bind).transpose()?;
         let imports = TaskTracker::new();
         let ipc = match ipc::bind(&config.socket, &pods, imports.clone()) {
             Ok(serving) => Some(serving),
             Err(error) => {
-                tracing::warn!(%error, "failed to serve probes and imports; probes will use TCP");
+                tracing::warn!(%error, "failed to serve probes, handoffs and imports; probes and Services will use TCP");
                 None
             }
         };
         let listener = cri::server::bind(&config.socket)?;
-        Ok(Self {
-            pods,
-            registries: Arc::new(config.registries),
-            listener,
-            handoff,
-            ipc,
-            imports,
-            streams,
-            successors,
-            lock,
-        })
+        Ok(Self { pods, registries: Arc::new(config.registries), listener, ipc, imports, streams, successors, lock })
     }
 
     /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers. If another
@@ -214,8 +194,7 @@ impl Runtime {
     /// # Errors
     /// Fails if a socket fails or a long-lived task panics.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { pods, registries, listener, handoff, ipc, imports, streams: (streams, streaming), successors, lock } =
-            self;
+        let Self { pods, registries, listener, ipc, imports, streams: (streams, streaming), successors, lock } = self;
         let ipc = ipc.map(|serving| AbortOnDropHandle::new(tokio::spawn(supervised("runtime-ipc", serving))));
         let network = AbortOnDropHandle::new(tokio::spawn(supervised("pod-network", pods.clone().maintain_network())));
         pods.resume_containers().await;
@@ -227,20 +206,9 @@ impl Runtime {
         let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
         let cri = tokio::spawn(supervised("cri", cri));
 
-        let handoff_server = {
-            let pods = pods.clone();
-            async move {
-                match handoff {
-                    Some(listener) => listener.serve(move |address, fd| serve_handoff(pods.clone(), address, fd)).await,
-                    None => std::future::pending().await,
-                }
-            }
-        };
-
         let successor = tokio::select! {
             () = stop => Ok(None),
             successor = Successor::accept(successors) => Ok(Some(successor)),
-            failed = handoff_server => failed.map(|()| None).map_err(Error::Handoff),
             () = streams.serve(streaming, pods.clone()) => Ok(None),
             panic = tasks::process().failed() => Err(panic.into()),
             never = pods.sample_cpu_usage() => match never {},
@@ -292,8 +260,4 @@ async fn finish_calls(imports: TaskTracker, mut cri: JoinHandle<Result<(), Serve
         }
     }
     Ok(())
-}
-
-async fn serve_handoff(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd) -> Result<(), HandoffRejection> {
-    pods.serve_connection(address, connection.into()).await
 }

@@ -6,6 +6,8 @@ mod accept;
 mod coalesce;
 #[cfg(target_os = "linux")]
 pub mod connections;
+#[cfg(target_os = "linux")]
+pub mod descriptors;
 pub mod http1;
 #[cfg(target_os = "linux")]
 pub mod inherited;

@@ -3,49 +3,23 @@
 //! The sockets are non-blocking, and the functions need no executor.
 
 use std::{
-    io::{self, IoSlice, IoSliceMut},
-    mem::MaybeUninit,
+    io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
-use rustix::{
-    io::retry_on_intr,
-    net::{
-        RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-        recvmsg, sendmsg,
-    },
-};
+use rustix::net::{RecvFlags, SendFlags, SocketType};
+
+use crate::{descriptors, unix};
 
 /// Maximum message size, sized for an exec with its arguments. The default socket buffers are slightly larger.
 pub const PACKET_BYTES_MAX: usize = 128 * 1024;
-/// Maximum file descriptors per message.
-const DESCRIPTORS_MAX: usize = 7;
 
 /// Sends a message with the descriptors `fds`.
 ///
 /// # Errors
 /// Fails with `WouldBlock` if the socket buffer is full, or with another error if the peer has closed.
 pub fn send(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-    send_with(socket, packet, fds, SendFlags::empty())
-}
-
-/// Like [`send`], but never blocks, even if an untrusted process has cleared `O_NONBLOCK` on its copy of the socket.
-///
-/// # Errors
-/// As for [`send`].
-pub fn try_send(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-    send_with(socket, packet, fds, SendFlags::DONTWAIT)
-}
-
-fn send_with(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>], flags: SendFlags) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
-        return Err(io::Error::from(io::ErrorKind::InvalidInput));
-    }
-    // Without NOSIGNAL, a closed peer would raise SIGPIPE.
-    retry_on_intr(|| sendmsg(socket, &[IoSlice::new(packet)], &mut control, flags | SendFlags::NOSIGNAL))?;
-    Ok(())
+    descriptors::send(socket, packet, fds, SendFlags::empty()).map(drop)
 }
 
 /// Receives a message into `buffer`. A length of 0 means EOF.
@@ -53,18 +27,8 @@ fn send_with(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>], flag
 /// # Errors
 /// Fails with `WouldBlock` if no message is queued, or with another error if the connection broke.
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
-    // Leave space for more descriptors than are ever sent, so that every received one gets closed.
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(8))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received =
-        retry_on_intr(|| recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC))?;
-    let mut fds = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-            fds.extend(descriptors);
-        }
-    }
-    Ok((received.bytes, fds))
+    let received = descriptors::receive(socket, buffer, RecvFlags::empty())?;
+    Ok((received.length, received.fds))
 }
 
 /// Connects to the socket `name` in `dir`.
@@ -73,7 +37,7 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, 
 /// Fails if nothing is listening.
 pub fn connect(dir: &std::path::Path, name: &str) -> io::Result<OwnedFd> {
     let (_dir_fd, address) = address(dir, name)?;
-    let socket = open()?;
+    let socket = unix::open(SocketType::SEQPACKET)?;
     rustix::net::connect(&socket, &address)?;
     Ok(socket)
 }
@@ -88,17 +52,11 @@ pub fn listen(dir: &std::path::Path, name: &str) -> io::Result<OwnedFd> {
         _closed => {}
     }
     let (_dir_fd, address) = address(dir, name)?;
-    let socket = open()?;
+    let socket = unix::open(SocketType::SEQPACKET)?;
     // Only the owner can access the directory, which protects the socket.
     rustix::net::bind(&socket, &address)?;
     rustix::net::listen(&socket, 8)?;
     Ok(socket)
-}
-
-fn open() -> io::Result<OwnedFd> {
-    use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    Ok(socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?)
 }
 
 /// Builds a socket address through `/proc/self/fd`, because sandbox paths exceed the 108 bytes of `sun_path`. The

@@ -61,7 +61,7 @@ pub fn connect(path: &Path, kind: SocketType) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn open(kind: SocketType) -> io::Result<OwnedFd> {
+pub(crate) fn open(kind: SocketType) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     Ok(rustix::net::socket_with(AddressFamily::UNIX, kind, flags, None)?)
 }

@@ -1,21 +1,20 @@
 //! Carries the calls of [`protocol`](crate::protocol) over an owner-only Unix socket.
 //!
-//! Both sides write frames, each with the sender's protocol version and a batch of requests or responses. Calls that are due together
-//! therefore share their syscalls and wake-ups. A response has its request's ID and can arrive out of order, so a slow call delays no
+//! Both sides write the frames of the [`transport`](crate::transport), each with a batch of requests or responses. Calls that are due
+//! together share their syscalls and wake-ups. A response has its request's ID and can arrive out of order, so a slow call delays no
 //! other. Closing a connection cancels its calls.
 //!
 //! [`call`] and [`call_blocking`] use one connection per call, which needs no state and no reconnection logic. [`PooledClient`] reuses
-//! a worker's restricted connections. [`BatchClient`] sends many concurrent calls on one connection.
+//! a worker's restricted connections. [`SharedClient`] sends many concurrent calls on one connection.
 
-mod batch_client;
 mod client;
-mod frame;
+mod envelope;
 mod pooled_client;
 mod restricted_server;
 #[cfg(test)]
 mod restricted_tests;
 mod server;
-mod socket;
+mod shared_client;
 #[cfg(test)]
 mod tests;
 
@@ -26,12 +25,15 @@ use std::{
 
 pub(crate) use self::client::call_on;
 pub use self::{
-    batch_client::BatchClient,
     client::{call, call_blocking},
     pooled_client::PooledClient,
     server::Server,
+    shared_client::SharedClient,
 };
-use crate::protocol::{Call, Fault, RelayKeyValue, VERSION};
+use crate::{
+    protocol::{Call, Fault, RelayKeyValue, VERSION},
+    transport::Limits,
+};
 
 /// The name of the agent's socket in the runtime's directory.
 pub const AGENT_SOCKET: &str = "agent.sock";
@@ -51,13 +53,13 @@ pub enum Peer {
 }
 
 impl Peer {
-    /// The limit for the frames of both directions.
-    fn frame_bytes_max(self) -> usize {
+    /// The limits for the frames of both directions.
+    fn limits(self) -> Limits {
         match self {
             // The largest call with its envelope.
-            Self::Agent => RelayKeyValue::BYTES_MAX + 64,
-            // The probes of all Pods.
-            Self::Runtime => 16 << 20,
+            Self::Agent => Limits { bytes: RelayKeyValue::BYTES_MAX + 64, descriptors: 0 },
+            // The probes of all Pods, or a handoff.
+            Self::Runtime => Limits { bytes: 16 << 20, descriptors: 1 },
         }
     }
 }

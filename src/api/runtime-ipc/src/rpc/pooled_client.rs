@@ -1,16 +1,14 @@
 //! A worker's calls to the agent, which reuse idle connections.
 
-use std::{io, os::unix::net::UnixStream};
+use std::io;
 
 use parking_lot::Mutex;
 
 use super::{
     CallError, Peer,
-    client::{decode, encode},
-    frame::Frame,
-    socket::Socket,
+    client::{decode, encode, exchange},
 };
-use crate::{protocol::Call, restricted::SharedConnector};
+use crate::{protocol::Call, restricted::SharedConnector, transport::Socket};
 
 /// Maximum idle connections. Further concurrent calls close theirs.
 const IDLE_MAX: usize = 8;
@@ -33,24 +31,20 @@ impl PooledClient {
     /// Sends `request` once. Dropping the future cancels the call.
     pub async fn call<C: Call>(&self, request: &C) -> Result<C::Response, CallError> {
         let request = encode(request);
-        let (mut socket, written) = match self.write_to_idle(&request) {
+        let (socket, written) = match self.write_to_idle(&request) {
             Some(started) => started,
             None => (self.connect().await.map_err(|error| CallError::Connect(Peer::Agent, error))?, 0),
         };
 
-        let exchange = async {
-            socket.write_all(&request[written..]).await?;
-            let response = Frame::read(&mut socket.reader, Peer::Agent).await?;
+        let response = exchange(Peer::Agent, &socket, &request[written..]).await;
+        if response.is_ok() {
             self.release(socket);
-            Ok(response)
-        };
-        decode::<C>(Peer::Agent, exchange.await)
+        }
+        decode::<C>(Peer::Agent, response)
     }
 
     async fn connect(&self) -> io::Result<Socket> {
-        let stream = UnixStream::from(self.agent.connect(&self.namespace).await?);
-        stream.set_nonblocking(true)?;
-        Socket::register(stream)
+        Socket::register(self.agent.connect(&self.namespace).await?)
     }
 
     /// Starts sending `request` on an idle connection, and returns that with the number of bytes written.
@@ -61,7 +55,7 @@ impl PooledClient {
         loop {
             let socket = self.idle.lock().pop()?;
             if let Ok(socket) = socket.move_to_current_runtime()
-                && let Ok(written) = socket.try_write(request)
+                && let Ok(written) = socket.try_send(request, &[])
             {
                 return Some((socket, written));
             }

@@ -12,19 +12,16 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::UnixStream,
-    sync::{Semaphore, watch},
-};
+use tokio::sync::{Semaphore, watch};
 
 use super::{
-    Peer,
-    frame::{self, Envelope, Header},
+    envelope::{self, Envelope},
     server::{Handlers, decode_request, dispatch},
-    socket::Socket,
 };
-use crate::protocol::{Fault, FaultCode, Restrict, Scope};
+use crate::{
+    protocol::{Fault, FaultCode, Restrict, Scope},
+    transport::{FrameReader, Socket},
+};
 
 /// Maximum connections of a scope, idle ones included.
 pub(super) const CONNECTIONS_MAX: usize = 256;
@@ -86,7 +83,8 @@ impl Grants {
 
 /// Responds to the [`Restrict`] in `request`, and then serves the connection within its scope.
 pub(super) async fn serve(
-    mut stream: UnixStream,
+    socket: &Socket,
+    reader: FrameReader<'_>,
     request: Envelope,
     handlers: &Handlers,
     grants: &Grants,
@@ -94,45 +92,49 @@ pub(super) async fn serve(
     let granted =
         decode_request::<Restrict>(request.body).and_then(|Restrict { scope }| Ok((grants.acquire(&scope)?, scope)));
     let result = granted.as_ref().map(|_| Bytes::new()).map_err(Fault::clone);
-    stream.write_all(&frame::encode(vec![Envelope::response(request.id, result)])).await?;
+    socket.send(&envelope::encode(vec![Envelope::response(request.id, result)]), &[]).await?;
     let Ok((grant, scope)) = granted else { return Ok(()) };
 
-    let mut socket = Socket::register(stream.into_std()?)?;
     let mut is_revoked = grant.is_revoked.subscribe();
     tokio::select! {
         biased;
         _ = is_revoked.wait_for(|is_revoked| *is_revoked) => Ok(()),
-        failed = serve_calls(&mut socket, &scope.namespace, &grant.budget, handlers) => failed.map(drop),
+        failed = serve_calls(socket, reader, &scope.namespace, &grant.budget, handlers) => failed.map(drop),
     }
 }
 
 async fn serve_calls(
-    socket: &mut Socket,
+    socket: &Socket,
+    mut reader: FrameReader<'_>,
     namespace: &str,
     budget: &Budget,
     handlers: &Handlers,
 ) -> io::Result<Infallible> {
     loop {
-        let response = frame::encode(vec![run_call(socket, namespace, budget, handlers).await?]);
+        let response = envelope::encode(vec![run_call(&mut reader, namespace, budget, handlers).await?]);
 
         let reserved = budget.responses.try_acquire_many(cost(response.len()));
         let _permit = reserved.map_err(|_| io::Error::other("the worker does not read its responses"))?;
-        socket.write_all(&response).await?;
+        socket.send(&response, &[]).await?;
     }
 }
 
-async fn run_call(socket: &mut Socket, namespace: &str, budget: &Budget, handlers: &Handlers) -> io::Result<Envelope> {
-    let stream = &mut socket.reader;
-    let header = Header::read(stream, Peer::Agent).await?;
+async fn run_call(
+    reader: &mut FrameReader<'_>,
+    namespace: &str,
+    budget: &Budget,
+    handlers: &Handlers,
+) -> io::Result<Envelope> {
+    let header = reader.read_header().await?;
     let _permit = budget.requests.acquire_many(cost(header.length)).await.map_err(io::Error::other)?;
-    let request = header.read_payload(stream).await?.into_single_request()?;
+    let request = envelope::decode_single(reader.read_payload(header).await?.payload)?;
 
-    let call = dispatch(handlers, request, Some(namespace));
+    let call = dispatch(handlers, request, Vec::new(), Some(namespace));
     tokio::select! {
         biased;
         response = call => Ok(response),
         // Closing the connection cancels the call.
-        read = stream.read_u8() => Err(read.err().unwrap_or_else(|| io::Error::other("a call is already running"))),
+        read = reader.fill_buffer() => Err(read.err().unwrap_or_else(|| io::Error::other("a call is already running"))),
     }
 }
 

@@ -13,8 +13,9 @@ use tokio::{
 };
 
 use super::{
-    frame::{Envelope, Frame},
+    envelope::Envelope,
     restricted_server::{CONNECTIONS_MAX, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX},
+    tests::read_frame,
     *,
 };
 use crate::{
@@ -75,8 +76,13 @@ fn sqlite_call(namespace: &str, padding: usize) -> RelaySqlite {
     RelaySqlite { request: request.encode_to_vec().into() }
 }
 
+async fn call_on<C: Call>(stream: &mut UnixStream, request: &C) -> Result<C::Response, CallError> {
+    stream.write_all(&client::encode(request)).await.unwrap();
+    client::decode::<C>(Peer::Agent, Ok(read_frame(stream).await))
+}
+
 async fn is_allowed(stream: &mut UnixStream, request: &impl Call) -> bool {
-    match call_on(Peer::Agent, stream, request).await {
+    match call_on(stream, request).await {
         Ok(_) => true,
         Err(CallError::Fault(fault)) if fault.code() == FaultCode::Forbidden => false,
         Err(error) => panic!("unexpected error: {error}"),
@@ -118,7 +124,7 @@ async fn restriction_cannot_be_changed() {
     let agent = Agent::start();
     let mut stream = agent.connect("shared", "team").await;
 
-    assert!(call_on(Peer::Agent, &mut stream, &Restrict { scope: scope("shared", "other") }).await.is_err());
+    assert!(call_on(&mut stream, &Restrict { scope: scope("shared", "other") }).await.is_err());
 
     assert!(!is_allowed(&mut stream, &key_value("other")).await);
 }
@@ -129,9 +135,9 @@ async fn agent_of_an_earlier_release_yields_no_connection() {
     let listener = UnixListener::bind(dir.path().join(AGENT_SOCKET)).unwrap();
     let old_agent = async {
         let (mut stream, _) = listener.accept().await.unwrap();
-        Frame::read(&mut stream, Peer::Agent).await.unwrap();
+        read_frame(&mut stream).await;
         let fault = Fault::new(FaultCode::Unimplemented, "call Unknown is not available");
-        stream.write_all(&frame::encode(vec![Envelope::response(0, Err(fault))])).await.unwrap();
+        stream.write_all(&envelope::encode(vec![Envelope::response(0, Err(fault))])).await.unwrap();
         stream
     };
 
@@ -172,9 +178,9 @@ async fn batch_runs_as_one_call() {
     let mut stream = agent.connect("shared", "team").await;
 
     let batch = (0..100).map(|id| Envelope::request(id, &key_value("team"))).collect();
-    stream.write_all(&frame::encode(batch)).await.unwrap();
+    stream.write_all(&envelope::encode(batch)).await.unwrap();
 
-    assert_eq!(Frame::read(&mut stream, Peer::Agent).await.unwrap().into_envelopes().unwrap().len(), 1);
+    assert_eq!(envelope::decode(read_frame(&mut stream).await.payload).unwrap().len(), 1);
 }
 
 #[tokio::test]

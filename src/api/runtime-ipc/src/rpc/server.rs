@@ -2,7 +2,8 @@
 
 use std::{
     collections::HashMap,
-    io, iter,
+    io, iter, mem,
+    os::fd::OwnedFd,
     path::Path,
     pin::pin,
     sync::{Arc, Weak},
@@ -20,7 +21,6 @@ use parking_lot::RwLock;
 use prost::Message;
 use rustix::net::SocketType;
 use tokio::{
-    io::AsyncWriteExt,
     net::{UnixListener, UnixStream},
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
@@ -29,10 +29,13 @@ use tokio::{
 
 use super::{
     Peer,
-    frame::{self, Envelope, Frame},
+    envelope::{self, Envelope},
     restricted_server::{self, Grants},
 };
-use crate::protocol::{Call, Fault, FaultCode, Method, Revoke, VERSION};
+use crate::{
+    protocol::{Call, Fault, FaultCode, Method, Revoke, VERSION},
+    transport::{FrameReader, Socket},
+};
 
 /// Maximum connections that have not sent a request yet. Further clients wait in the listen backlog.
 ///
@@ -46,8 +49,8 @@ const LINGER: Duration = Duration::from_millis(2);
 /// The delay after a failed `accept`, which usually means too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Maps an encoded request, and the namespace of a restricted connection, to an encoded response.
-type Handler = Box<dyn Fn(Bytes, Option<&str>) -> BoxFuture<'static, Result<Bytes, Fault>> + Send + Sync>;
+/// Maps an encoded request, its descriptors and the namespace of a restricted connection to an encoded response.
+type Handler = Box<dyn Fn(Bytes, Vec<OwnedFd>, Option<&str>) -> BoxFuture<'static, Result<Bytes, Fault>> + Send + Sync>;
 pub(super) type Handlers = RwLock<HashMap<Method, Handler>>;
 
 /// A handle with which components add their calls to a socket, also while it is being served.
@@ -91,12 +94,21 @@ impl Server {
         C: Call,
         F: Future<Output = Result<C::Response, Fault>> + Send + 'static,
     {
-        let handler = move |body: Bytes, namespace: Option<&str>| match decode_request::<C>(body) {
+        self.handle_with_descriptors(move |request, _| handler(request));
+    }
+
+    /// Like [`Self::handle`], for a call that comes with descriptors.
+    pub(crate) fn handle_with_descriptors<C, F>(&self, handler: impl Fn(C, Vec<OwnedFd>) -> F + Send + Sync + 'static)
+    where
+        C: Call,
+        F: Future<Output = Result<C::Response, Fault>> + Send + 'static,
+    {
+        let handler = move |body: Bytes, fds: Vec<OwnedFd>, namespace: Option<&str>| match decode_request::<C>(body) {
             Ok(request) if namespace.is_some_and(|namespace| !request.is_allowed_in(namespace)) => {
                 let message = format!("call {:?} is outside the scope of the connection", C::METHOD);
                 future::err(Fault::new(FaultCode::Forbidden, message)).boxed()
             }
-            Ok(request) => handler(request).map_ok(|response| Bytes::from(response.encode_to_vec())).boxed(),
+            Ok(request) => handler(request, fds).map_ok(|response| Bytes::from(response.encode_to_vec())).boxed(),
             Err(fault) => future::err(fault).boxed(),
         };
         if let Some(handlers) = self.handlers.upgrade() {
@@ -145,39 +157,44 @@ async fn accept(listener: UnixListener, role: Peer, handlers: Arc<Handlers>, gra
 }
 
 async fn serve_connection(
-    mut stream: UnixStream,
+    stream: UnixStream,
     role: Peer,
     handlers: Arc<Handlers>,
     grants: Arc<Grants>,
     permit: OwnedSemaphorePermit,
 ) -> io::Result<()> {
-    let first = timeout(FIRST_FRAME_TIMEOUT, Frame::read(&mut stream, role)).await??;
+    let socket = Socket::register(stream.into_std()?.into())?;
+    let mut reader = FrameReader::new(&socket, role.limits());
+    let first = timeout(FIRST_FRAME_TIMEOUT, reader.read()).await??;
     drop(permit);
 
     if first.version != VERSION {
         // The header of an empty frame gives the client the version for its error message.
-        stream.write_all(&frame::encode(Vec::new())).await?;
+        socket.send(&envelope::encode(Vec::new()), &[]).await?;
         return Err(io::Error::other(format!("the client has protocol version {}", first.version)));
     }
 
-    let first = first.into_envelopes()?;
-    if let [request] = first.as_slice()
+    let requests = envelope::decode(first.payload)?;
+    if let [request] = requests.as_slice()
         && request.method() == Method::Restrict
     {
-        return restricted_server::serve(stream, request.clone(), &handlers, &grants).await;
+        return restricted_server::serve(&socket, reader, request.clone(), &handlers, &grants).await;
     }
 
-    let (reader, mut writer) = stream.split();
     // A stream keeps a partly read frame when `select!` takes the other branch.
-    let frames =
-        stream::unfold(reader, |mut reader| async move { Some((Frame::read(&mut reader, role).await, reader)) });
-    let mut frames = pin!(frames);
-    let start_calls = |requests: Vec<Envelope>| requests.into_iter().map(|request| dispatch(&handlers, request, None));
-    let mut running: FuturesUnordered<_> = start_calls(first).collect();
+    let mut frames = pin!(stream::unfold(reader, |mut reader| async move { Some((reader.read().await, reader)) }));
+    let handlers = &*handlers;
+    let start_calls = |requests: Vec<Envelope>, mut fds: Vec<OwnedFd>| {
+        requests.into_iter().map(move |request| dispatch(handlers, request, mem::take(&mut fds), None))
+    };
+    let mut running: FuturesUnordered<_> = start_calls(requests, first.fds).collect();
 
     loop {
         tokio::select! {
-            Some(frame) = frames.next() => running.extend(start_calls(frame?.into_envelopes()?)),
+            Some(frame) = frames.next() => {
+                let frame = frame?;
+                running.extend(start_calls(envelope::decode(frame.payload)?, frame.fds));
+            }
             Some(response) = running.next() => {
                 let mut responses = vec![response];
                 responses.extend(iter::from_fn(|| running.next().now_or_never()?));
@@ -185,7 +202,7 @@ async fn serve_connection(
                     sleep(LINGER).await;
                     responses.extend(iter::from_fn(|| running.next().now_or_never()?));
                 }
-                writer.write_all(&frame::encode(responses)).await?;
+                socket.send(&envelope::encode(responses), &[]).await?;
             }
         }
     }
@@ -195,12 +212,13 @@ async fn serve_connection(
 pub(super) fn dispatch(
     handlers: &Handlers,
     request: Envelope,
+    fds: Vec<OwnedFd>,
     namespace: Option<&str>,
 ) -> impl Future<Output = Envelope> + use<> {
     let id = request.id;
     let method = request.method();
     let result = match handlers.read().get(&method) {
-        Some(handler) => handler(request.body, namespace),
+        Some(handler) => handler(request.body, fds, namespace),
         None => future::err(Fault::new(FaultCode::Unimplemented, format!("call {method:?} is not available"))).boxed(),
     };
     result.map(move |result| Envelope::response(id, result))

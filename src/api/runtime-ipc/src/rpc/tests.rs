@@ -10,13 +10,11 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{
-    frame::{Envelope, Frame},
-    *,
-};
+use super::{envelope::Envelope, *};
 use crate::{
     protocol::{FaultCode, OpenMeshListener, Probe, ProbeResponse, WriteVolumes},
     restricted::DirectConnector,
+    transport::{Frame, FrameReader, Socket},
 };
 
 fn socket() -> (TempDir, PathBuf) {
@@ -31,6 +29,14 @@ fn start_echo(path: &Path) -> Server {
     server.handle(async |probe: Probe| Ok(ProbeResponse { status: probe.port, ..ProbeResponse::default() }));
     tokio::spawn(serving);
     server
+}
+
+/// Reads a frame as a peer that does not use the transport.
+pub(super) async fn read_frame(stream: &mut UnixStream) -> Frame {
+    let version = stream.read_u16().await.unwrap();
+    let mut payload = vec![0; stream.read_u32().await.unwrap() as usize];
+    stream.read_exact(&mut payload).await.unwrap();
+    Frame { version, payload, fds: Vec::new() }
 }
 
 fn probe(port: u32) -> Probe {
@@ -135,10 +141,10 @@ async fn server_rejects_another_version_without_running_the_call() {
     start_echo(&path);
 
     let mut client = UnixStream::connect(&path).await.unwrap();
-    client.write_all(&with_next_version(frame::encode(vec![Envelope::request(0, &probe(7))]))).await.unwrap();
+    client.write_all(&with_next_version(envelope::encode(vec![Envelope::request(0, &probe(7))]))).await.unwrap();
 
-    let response = Frame::read(&mut client, Peer::Agent).await.unwrap();
-    assert_eq!(response.into_responses(Peer::Agent).unwrap(), []);
+    let response = read_frame(&mut client).await;
+    assert_eq!(envelope::decode_responses(Ok(response), Peer::Agent).unwrap(), []);
     assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
 }
 
@@ -148,8 +154,8 @@ async fn client_reports_both_versions() {
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        Frame::read(&mut stream, Peer::Runtime).await.unwrap();
-        stream.write_all(&with_next_version(frame::encode(Vec::new()))).await.unwrap();
+        read_frame(&mut stream).await;
+        stream.write_all(&with_next_version(envelope::encode(Vec::new()))).await.unwrap();
     });
 
     let blocking = move || call_blocking(Peer::Runtime, &path, &probe(7), Duration::from_secs(60));
@@ -176,24 +182,39 @@ async fn handlers_are_dropped_with_the_serving_future() {
 }
 
 #[tokio::test]
-async fn concurrent_calls_share_a_batch_and_fail_when_the_server_exits() {
+async fn concurrent_calls_share_a_write_and_fail_when_the_server_exits() {
     let (_dir, path) = socket();
-    let client = Arc::new(BatchClient::new(Peer::Agent, path.clone()));
-    let driver = client.clone();
-    tokio::spawn(async move { driver.run().await });
-    assert!(client.call(probe(1)).await.is_err(), "nothing listens yet");
+    let client = SharedClient::new(Peer::Agent, path.clone());
+    let call = |port| client.call(probe(port), Vec::new());
+    assert!(call(1).await.is_err(), "nothing listens yet");
 
     let listener = UnixListener::bind(&path).unwrap();
     let server = async move {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        Frame::read(&mut stream, Peer::Agent).await.unwrap().into_envelopes().unwrap()
+        let (stream, _) = listener.accept().await.unwrap();
+        let socket = Socket::register(stream.into_std().unwrap().into()).unwrap();
+        let mut frames = FrameReader::new(&socket, Peer::Agent.limits());
+        frames.read().await.unwrap();
+        1 + std::iter::from_fn(|| frames.read().now_or_never()).count()
     };
-    let (batch, responses) = tokio::join!(server, join_all((1..=20).map(|port| client.call(probe(port)))));
-    assert_eq!(batch.len(), 20);
+    let (received_at_once, responses) = tokio::join!(server, join_all((1..=20).map(call)));
+    assert_eq!(received_at_once, 20);
     assert!(responses.iter().all(Result::is_err));
 
     start_echo(&path);
-    assert_eq!(client.call(probe(7)).await.unwrap().status, 7);
+    assert_eq!(call(7).await.unwrap().status, 7);
+}
+
+#[tokio::test]
+async fn batch_of_an_earlier_release_is_served() {
+    let (_dir, path) = socket();
+    start_echo(&path);
+    let mut client = UnixStream::connect(&path).await.unwrap();
+
+    let batch = (1..=3).map(|id| Envelope::request(id, &probe(7))).collect();
+    client.write_all(&envelope::encode(batch)).await.unwrap();
+
+    let responses = envelope::decode(read_frame(&mut client).await.payload).unwrap();
+    assert_eq!(Vec::from_iter(responses.iter().map(|response| response.id)), [1, 2, 3]);
 }
 
 /// Serves a call that a worker may make, with its port as the error message.
@@ -226,8 +247,8 @@ async fn pooled_client_does_not_send_on_a_connection_that_the_server_has_closed(
     let respond_and_exit = async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         for _ in ["restriction", "call"] {
-            Frame::read(&mut stream, Peer::Agent).await.unwrap();
-            stream.write_all(&frame::encode(vec![Envelope::default()])).await.unwrap();
+            read_frame(&mut stream).await;
+            stream.write_all(&envelope::encode(vec![Envelope::default()])).await.unwrap();
         }
     };
     let request = OpenMeshListener::default();

@@ -125,7 +125,6 @@ mod tests {
             executable: "coracle".into(),
             root: "runtime".into(),
             socket: "runtime/cri.sock".into(),
-            handoff_socket: "runtime/handoff.sock".into(),
             registry_socket: "runtime/images.sock".into(),
             end_containers: false,
             config: config.clone(),

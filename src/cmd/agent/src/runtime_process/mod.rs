@@ -59,8 +59,6 @@ pub struct RuntimeCommand {
     pub root: PathBuf,
     /// The CRI socket.
     pub socket: PathBuf,
-    /// The socket on which the proxy hands off connections.
-    pub handoff_socket: PathBuf,
     /// The socket on which the agent relays requests to the cluster registry.
     pub registry_socket: PathBuf,
     /// Whether the runtime stops Linux containers when it is terminated.
@@ -72,12 +70,7 @@ pub struct RuntimeCommand {
 impl RuntimeCommand {
     /// Returns the arguments, except for the readiness pipe. Fails if a path in the config is not UTF-8.
     fn command_line(&self) -> io::Result<Vec<OsString>> {
-        let paths = [
-            ("--root", &self.root),
-            ("--socket", &self.socket),
-            ("--handoff-socket", &self.handoff_socket),
-            ("--registry-socket", &self.registry_socket),
-        ];
+        let paths = [("--root", &self.root), ("--socket", &self.socket), ("--registry-socket", &self.registry_socket)];
 
         let mut words: Vec<OsString> = vec!["runtime".into(), "serve".into()];
         words.extend(paths.into_iter().flat_map(|(flag, path)| [flag.into(), path.into()]));

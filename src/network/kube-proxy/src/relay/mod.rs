@@ -12,7 +12,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use cluster_network::{Datapath, DualStack};
 use node_peers::Outages;
-use runtime_ipc::handoff::HandoffClient;
+use runtime_ipc::rpc::{Peer, SharedClient};
 use service_traffic::Registry;
 use tokio::sync::{Semaphore, watch};
 
@@ -29,7 +29,7 @@ const HELD_CONNECTIONS_MAX: usize = 4096;
 pub struct Relay {
     node_ip: IpAddr,
     pod_cidrs: DualStack,
-    handoff: Option<HandoffClient>,
+    runtime: Option<SharedClient>,
     mesh: Option<Arc<dyn Mesh>>,
     outages: watch::Receiver<Outages>,
     hold_timeout: Duration,
@@ -41,10 +41,11 @@ impl Relay {
     pub fn new(config: &Config) -> Arc<Self> {
         // In the kernel datapath, a handed-off connection would show the guest a loopback client.
         let is_userspace = config.network.datapath() == Datapath::Userspace;
+        let runtime_socket = config.runtime_socket.clone().filter(|_| is_userspace);
         Arc::new(Self {
             node_ip: config.node_ip,
             pod_cidrs: config.network.pods,
-            handoff: config.handoff_socket.as_ref().filter(|_| is_userspace).map(HandoffClient::new),
+            runtime: runtime_socket.map(|socket| SharedClient::new(Peer::Runtime, socket)),
             mesh: config.mesh.clone().filter(|_| is_userspace),
             outages: config.outages.clone(),
             hold_timeout: config.hold_timeout,

@@ -11,6 +11,7 @@ use std::{
 
 use component_base::Backoff;
 use node_peers::Outage;
+use runtime_ipc::handoff::hand_off;
 use service_traffic::Activation;
 use tokio::{
     io::copy_bidirectional,
@@ -165,8 +166,8 @@ impl Relay {
     }
 
     async fn forward_to(&self, mut client: TcpStream, endpoint: &Endpoint) -> Forwarded {
-        if let Some(handoff) = self.handoff.as_ref().filter(|_| endpoint.locality == Locality::ThisNode) {
-            match handoff.hand_over(endpoint.address, client.as_fd()).await {
+        if let Some(runtime) = self.runtime.as_ref().filter(|_| endpoint.locality == Locality::ThisNode) {
+            match hand_off(runtime, endpoint.address, client.as_fd()).await {
                 Ok(()) => return Ok(()),
                 Err(error) => tracing::debug!(endpoint = %endpoint.address, %error, "handoff declined; relaying"),
             }

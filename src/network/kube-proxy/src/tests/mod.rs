@@ -39,7 +39,7 @@ fn config(node_ip: &str, pods: DualStack, services: DualStack) -> Config {
         offer: watch::Sender::new(Offer { first_port: 1, refused: BTreeMap::new() }),
         problems: Problems::default(),
         has_policies: watch::channel(false).1,
-        handoff_socket: None,
+        runtime_socket: None,
         mesh: None,
         outages: node_peers::Peers::default().outages(),
         hold_timeout: TIMEOUT,

@@ -10,7 +10,7 @@ use k8s_openapi::{
 use kubelet_base::rpc::RpcError;
 use runtime_ipc::{
     protocol::{self, ProbeOutcome, ProbeResponse},
-    rpc::{self, BatchClient, Peer},
+    rpc::{self, Peer, SharedClient},
 };
 use tokio::{
     net::TcpStream,
@@ -52,14 +52,14 @@ pub(super) type ProbeResult = Result<Result<Option<ProbeWarning>, ProbeFailure>,
 pub struct Prober {
     client: cri::Clients,
     http: http::Client,
-    socket: BatchClient,
+    socket: SharedClient,
     listen_port: fn(u16) -> u16,
     first_tick: Instant,
 }
 
 /// The runtime's socket, for one probe of one container.
 pub(super) struct InRuntime<'a> {
-    socket: &'a BatchClient,
+    socket: &'a SharedClient,
     target: &'a mut Target,
     limit: Duration,
 }
@@ -79,7 +79,7 @@ impl InRuntime<'_> {
             path: get.map(http::Get::target),
             headers: headers.map(|(name, value)| protocol::Header { name: name.to_owned(), value }).collect(),
         };
-        let response = self.socket.call(request).await.ok()?;
+        let response = self.socket.call(request, Vec::new()).await.ok()?;
 
         match response.outcome() {
             ProbeOutcome::Completed => Some(Ok(response)),
@@ -98,13 +98,8 @@ impl InRuntime<'_> {
 impl Prober {
     /// Creates a prober for the runtime at `cri_socket`. `listen_port` maps a container port to the bound port.
     pub fn new(client: cri::Clients, cri_socket: &Path, listen_port: fn(u16) -> u16) -> Self {
-        let socket = BatchClient::new(Peer::Runtime, rpc::runtime_socket(cri_socket));
+        let socket = SharedClient::new(Peer::Runtime, rpc::runtime_socket(cri_socket));
         Self { client, http: http::Client::new(), socket, listen_port, first_tick: Instant::now() }
-    }
-
-    /// Drives the connection to the runtime's socket until the future is dropped.
-    pub async fn run(&self) {
-        self.socket.run().await;
     }
 
     /// Returns the first tick at or after `earliest`.
@@ -266,9 +261,7 @@ mod tests {
             respond(request)
         });
         tokio::spawn(serving);
-        let prober = Arc::new(Prober::new(cri::connect(&cri_socket), &cri_socket, |port| port));
-        let driver = prober.clone();
-        tokio::spawn(async move { driver.run().await });
+        let prober = Prober::new(cri::connect(&cri_socket), &cri_socket, |port| port);
 
         let mut target = Target { container_id: "id".to_owned(), ip: "127.0.0.1".to_owned(), in_runtime: true };
         let mut check = async |mut probe: Value| {

@@ -8,7 +8,7 @@ use std::{
     os::fd::OwnedFd,
     sync::{
         Arc, OnceLock, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -19,10 +19,11 @@ use net_utils::inherited;
 use parking_lot::Mutex;
 use runtime_ipc::{
     restricted::{self, Scope},
+    transport::{FrameReader, Outbox, PendingCalls, Sender, frame},
     watchdog,
 };
 use tokio::{
-    sync::{Notify, oneshot},
+    sync::Notify,
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -32,13 +33,8 @@ use super::{
     Context, Crash, Key, Network, SharedListeners, WasmContainer, files, image_mounts::ImageMounts, process::Process,
     requests::Limits,
 };
-use crate::worker::{
-    channel::{Outbox, Receiver, Sender},
-    protocol::{Call, Command, Event, Failure, Load, Ready, Reply, Token},
-};
+use crate::worker::protocol::{Call, Command, EVENT_LIMITS, Event, Failure, Load, Ready, Reply, Token};
 
-/// Holds the detailed reports of a batch of containers.
-const EVENT_BYTES_MAX: usize = 4 << 20;
 /// The message of an error travels in an HTTP/2 header.
 const ERROR_BYTES_MAX: usize = 8 << 10;
 /// A namespace stays accessible for this long after its last container, which may still be releasing its locks, or be restarted.
@@ -55,9 +51,8 @@ pub(super) struct Worker {
     pub limits: Limits,
     pub image_mounts: ImageMounts,
     commands: Sender,
-    next_call: AtomicU64,
-    /// `None` once the worker has exited.
-    pending_calls: Mutex<Option<BTreeMap<u64, oneshot::Sender<Outcome>>>>,
+    /// Closed once the worker has exited.
+    calls: PendingCalls<Outcome>,
     members: Mutex<Members>,
     lost_last_container: Notify,
     lost_namespace: Notify,
@@ -94,21 +89,6 @@ pub(super) struct Started {
     _common_files: Vec<Attachment>,
 }
 
-/// Cancels a call unless it has been completed.
-struct PendingCall<'a> {
-    worker: &'a Worker,
-    id: u64,
-}
-
-impl Drop for PendingCall<'_> {
-    fn drop(&mut self) {
-        if self.worker.take_pending(self.id).is_some() {
-            // This fails if the worker has exited.
-            let _ = self.worker.commands.send(&Command::Cancel(self.id), Vec::new());
-        }
-    }
-}
-
 impl Worker {
     pub fn new(context: Arc<Context>, key: Key, network: Network, commands: Sender) -> Self {
         Self {
@@ -118,8 +98,7 @@ impl Worker {
             limits: Limits::new(),
             image_mounts: ImageMounts::default(),
             commands,
-            next_call: AtomicU64::new(0),
-            pending_calls: Mutex::new(Some(BTreeMap::new())),
+            calls: PendingCalls::default(),
             members: Mutex::default(),
             lost_last_container: Notify::new(),
             lost_namespace: Notify::new(),
@@ -145,8 +124,8 @@ impl Worker {
     }
 
     async fn receive_events(&self, process: &Process) -> io::Result<()> {
-        let mut events = Receiver::new(&process.control, EVENT_BYTES_MAX);
-        let layers = events.receive::<Ready>().await?.0.map_err(io::Error::other)?;
+        let mut events = FrameReader::new(&process.control, EVENT_LIMITS);
+        let layers = events.read().await?.into_json::<Ready>()?.0.map_err(io::Error::other)?;
         let view =
             layers.mount_namespace.then(|| MountView::open(process.pid)).transpose().map_err(io::Error::other)?;
         let common_files =
@@ -157,7 +136,7 @@ impl Worker {
         self.has_outcome.cancel();
 
         loop {
-            let (event, fds) = events.receive().await?;
+            let (event, fds) = events.read().await?.into_json()?;
             self.handle(event, fds);
         }
     }
@@ -165,12 +144,7 @@ impl Worker {
     /// Events about other containers are ignored, because a removal and an event can cross.
     fn handle(&self, event: Event, mut fds: Vec<OwnedFd>) {
         match event {
-            Event::Reply(id, outcome) => {
-                if let Some(caller) = self.take_pending(id) {
-                    // The caller may have been cancelled just now.
-                    let _ = caller.send(outcome);
-                }
-            }
+            Event::Reply(id, outcome) => self.calls.complete(id, outcome),
             Event::Exited(token, exit) => {
                 if let Some(container) = self.container(token).filter(|container| container.set_exit(exit)) {
                     self.report_change(&container);
@@ -217,34 +191,32 @@ impl Worker {
 
     /// Like [`Self::call`], but fails only if the worker does.
     pub async fn try_call(&self, call: Call, fds: Vec<OwnedFd>) -> Result<Outcome, Status> {
-        let id = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let (caller, outcome) = oneshot::channel();
-        if let Some(pending_calls) = self.pending_calls.lock().as_mut() {
-            pending_calls.insert(id, caller);
-        } else {
-            return Err(self.exit_status());
-        }
-
-        let _pending = PendingCall { worker: self, id };
-        match self.commands.send(&Command::Call { id: Some(id), call }, fds) {
+        let send = |id| match self.send(&Command::Call { id: Some(id), call }, fds) {
             // The call fails once the process has exited.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Status::internal(error.to_string())),
-            _ => outcome.await.map_err(|_| self.exit_status()),
-        }
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            sent => sent,
+        };
+        let cancel = |id| {
+            // This fails if the worker has exited.
+            let _ = self.send(&Command::Cancel(id), Vec::new());
+        };
+
+        let outcome = self.calls.call(send, cancel).await.map_err(|error| Status::internal(error.to_string()))?;
+        outcome.ok_or_else(|| self.exit_status())
     }
 
     /// Sends a call whose result is of no interest.
     pub fn notify(&self, call: Call, fds: Vec<OwnedFd>) -> io::Result<()> {
-        self.commands.send(&Command::Call { id: None, call }, fds)
+        self.send(&Command::Call { id: None, call }, fds)
     }
 
-    /// Returns the number of descriptors that wait for capacity in the worker's socket.
-    pub fn queued_descriptors(&self) -> usize {
-        self.commands.queued_descriptors()
+    fn send(&self, command: &Command, fds: Vec<OwnedFd>) -> io::Result<()> {
+        self.commands.send(frame::encode_json(command)?, fds)
     }
 
-    fn take_pending(&self, id: u64) -> Option<oneshot::Sender<Outcome>> {
-        self.pending_calls.lock().as_mut()?.remove(&id)
+    /// Returns the number of commands that wait for capacity in the worker's socket.
+    pub fn queued_commands(&self) -> usize {
+        self.commands.queued()
     }
 
     /// Resolves if the worker hangs. One that waits for the runtime's disk is only slow.
@@ -257,7 +229,7 @@ impl Worker {
     pub fn close(&self, crash: Crash) -> Vec<Arc<WasmContainer>> {
         self.crash.get_or_init(|| crash);
         self.has_outcome.cancel();
-        *self.pending_calls.lock() = None;
+        self.calls.close();
         self.containers()
     }
 

@@ -273,7 +273,7 @@ impl WasmContainer {
     /// # Errors
     /// Fails if the container no longer accepts connections, or its worker has stalled.
     pub async fn serve_connection(&self, connection: TcpStream) -> io::Result<()> {
-        if self.worker.queued_descriptors() >= QUEUED_CONNECTIONS_MAX {
+        if self.worker.queued_commands() >= QUEUED_CONNECTIONS_MAX {
             return Err(io::Error::other("too many connections are waiting for the container's worker"));
         }
 

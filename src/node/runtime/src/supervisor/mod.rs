@@ -35,7 +35,12 @@ use fs_utils::disk_budget::DiskBudget;
 use futures::future::join_all;
 use images::WasmImage;
 use parking_lot::Mutex;
-use runtime_ipc::{deferred_files::DeferredFiles, node_memory, service_env::ServiceEnv};
+use runtime_ipc::{
+    deferred_files::DeferredFiles,
+    node_memory,
+    service_env::ServiceEnv,
+    transport::{self, Outbox},
+};
 use runtime_wasm::PoolSize;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -50,7 +55,6 @@ pub use self::{
 use crate::{
     pods::{CompactContainer, CompactSandbox},
     worker::{
-        channel::{self, Outbox},
         is_disconnect,
         protocol::{Load, NetworkKind},
     },
@@ -275,7 +279,7 @@ impl Workers {
         // The lock keeps an idle worker from exiting before it has the container.
         let mut running = self.running.lock();
         let worker = running.entry(key).or_insert_with_key(|key| {
-            let (commands, outbox) = channel::queue();
+            let (commands, outbox) = transport::queue();
             let worker = Arc::new(Worker::new(self.context.clone(), key.clone(), parts.network.clone(), commands));
             self.tasks.spawn(supervised("wasm-worker", self.clone().supervise(worker.clone(), outbox)));
             worker

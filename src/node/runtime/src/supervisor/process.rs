@@ -14,7 +14,7 @@ use std::{
 };
 
 use component_base::logs;
-use net_utils::seqpacket;
+use runtime_ipc::transport::{self, Socket, frame};
 use runtime_oci::WorkerCgroup;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
@@ -23,17 +23,13 @@ use rustix::{
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader},
-    net::UnixStream,
     process::{Child, Command},
     task::JoinHandle,
     time::{Instant, timeout},
 };
 
 use super::{connection::Worker, files};
-use crate::worker::{
-    channel,
-    protocol::{LogSettings, Settings},
-};
+use crate::worker::protocol::{LogSettings, Settings};
 
 const DIR: &str = "workers";
 /// A killed process exits later only if a filesystem does not respond.
@@ -51,8 +47,8 @@ const START_TIME_FIELD: usize = 19;
 /// A running worker. Dropping it kills it.
 pub(super) struct Process {
     pub pid: u32,
-    pub control: UnixStream,
-    pub requests: UnixStream,
+    pub control: Socket,
+    pub requests: Socket,
     child: Child,
     file: Option<PathBuf>,
     cgroup: JoinHandle<Option<WorkerCgroup>>,
@@ -61,8 +57,8 @@ pub(super) struct Process {
 impl Process {
     pub fn spawn(worker: &Worker) -> io::Result<Self> {
         let config = &worker.context.config;
-        let (control, their_control) = channel::pair()?;
-        let (requests, their_requests) = channel::pair()?;
+        let (control, their_control) = transport::pair()?;
+        let (requests, their_requests) = transport::pair()?;
         send_settings(worker, &control, &their_requests)?;
 
         let is_passed = |name: &str| PASSED_VARIABLES.iter().any(|prefix| name.starts_with(prefix));
@@ -90,8 +86,8 @@ impl Process {
         };
         Ok(Self {
             pid,
-            control: channel::register(control)?,
-            requests: channel::register(requests)?,
+            control: Socket::register_duplex(control)?,
+            requests: Socket::register(requests)?,
             child,
             file: create_file(&config.root, pid, &worker.key.scope.to_string()),
             cgroup: tokio::task::spawn_blocking(enter_cgroup),
@@ -128,7 +124,7 @@ fn send_settings(worker: &Worker, control: &OwnedFd, requests: &OwnedFd) -> io::
     let mut fds = vec![requests.as_fd()];
     fds.extend(memory.iter().map(AsFd::as_fd));
     fds.extend(worker.network.namespace().map(AsFd::as_fd));
-    seqpacket::send(control.as_fd(), &channel::packet(&settings)?, &fds)
+    transport::send_now(control.as_fd(), &frame::encode_json(&settings)?, &fds)
 }
 
 /// A worker could reopen the runtime's log to read or truncate it, so it gets a pipe.

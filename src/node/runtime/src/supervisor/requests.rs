@@ -19,27 +19,23 @@ use component_base::blocking;
 use cri::log::{Create, LocalStorage, Storage};
 use disk_quota::{Inspector, LocalInspector};
 use fs_utils::confined_dir::proc_fd_path;
-use net_utils::seqpacket;
-use runtime_ipc::storage_limits::StorageLimits;
+use runtime_ipc::{
+    storage_limits::StorageLimits,
+    transport::{self, FrameReader, Socket, frame},
+};
 use runtime_wasm::DeviceNode;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     fs::{Mode, OFlags},
     io::Errno,
 };
-use tokio::{
-    net::UnixStream,
-    sync::{OwnedSemaphorePermit, Semaphore},
-};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{WasmContainer, connection::Worker, files::log_path};
 use crate::{
     deferred_files::{log_limits, log_link},
     spec::size_limits,
-    worker::{
-        channel::{self, PACKET_BYTES, Receiver},
-        protocol::{Request, Response, Service},
-    },
+    worker::protocol::{REQUEST_LIMITS, Request, Response, Service},
 };
 
 /// Further requests of a worker wait in its socket.
@@ -48,7 +44,7 @@ const REQUESTS_MAX: usize = 512;
 const SLOW_REQUESTS_MAX: usize = 256;
 /// The threads that one worker's requests of each kind may occupy.
 const THREADS_MAX: usize = 16;
-/// Keeps a response within one packet.
+/// Keeps a response within its socket's buffer.
 const IPS_MAX: usize = 256;
 
 type Outcome = io::Result<(Response, Option<OwnedFd>)>;
@@ -79,11 +75,11 @@ impl Limits {
 
 impl Worker {
     /// Runs until the socket fails or a request is malformed.
-    pub async fn serve_requests(self: &Arc<Self>, socket: &UnixStream) -> io::Result<()> {
-        let mut requests = Receiver::new(socket, PACKET_BYTES);
+    pub async fn serve_requests(self: &Arc<Self>, socket: &Socket) -> io::Result<()> {
+        let mut requests = FrameReader::new(socket, REQUEST_LIMITS);
         loop {
             let permit = self.limits.requests.clone().acquire_owned().await.map_err(io::Error::other)?;
-            let (request, mut fds) = requests.receive::<Request>().await?;
+            let (request, mut fds) = requests.read().await?.into_json()?;
             // The descriptor is missing if this process is at its limit. The worker then reads EOF.
             if let Some(response_socket) = fds.pop() {
                 tokio::spawn(self.clone().respond(request, response_socket, permit));
@@ -132,7 +128,7 @@ fn send(socket: &OwnedFd, outcome: Outcome) {
     let (response, fd) = outcome.unwrap_or_else(|error| (error.into(), None));
     let fd = fd.as_ref().map(AsFd::as_fd);
     // The worker may have cancelled the request.
-    let _ = channel::packet(&response).and_then(|packet| seqpacket::try_send(socket.as_fd(), &packet, fd.as_slice()));
+    let _ = frame::encode_json(&response).and_then(|frame| transport::send_now(socket.as_fd(), &frame, fd.as_slice()));
 }
 
 impl WasmContainer {

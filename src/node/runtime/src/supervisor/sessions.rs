@@ -3,6 +3,7 @@
 use std::{convert::Infallible, future::pending, io, os::fd::OwnedFd, time::Duration};
 
 use cri_streaming::{Input, Output, Streams};
+use runtime_ipc::transport;
 use tokio::{
     io::{AsyncReadExt, DuplexStream, copy, duplex, sink},
     net::UnixStream,
@@ -12,8 +13,8 @@ use tonic::Status;
 
 use super::{WasmContainer, connection::unexpected_reply};
 use crate::worker::{
-    channel,
     protocol::{Call, Operation, Reply, Stdio},
+    session_stream,
 };
 
 /// Maximum bytes that [`WasmContainer::exec_sync`] keeps of each stream.
@@ -84,9 +85,9 @@ fn stdio(streams: &Streams) -> Stdio {
 /// Adds the worker's end of a new socket pair to `fds`, if there is a `stream`.
 fn with_socket<T>(stream: Option<T>, fds: &mut Vec<OwnedFd>) -> Result<Option<(T, UnixStream)>, Status> {
     let connect = |stream: T| -> io::Result<(T, UnixStream)> {
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        fds.push(theirs.into());
-        Ok((stream, channel::register(ours.into())?))
+        let (ours, theirs) = transport::pair()?;
+        fds.push(theirs);
+        Ok((stream, session_stream(ours)?))
     };
     stream.map(connect).transpose().map_err(|error| Status::internal(format!("failed to create a socket: {error}")))
 }

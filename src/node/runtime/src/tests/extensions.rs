@@ -6,7 +6,7 @@ use cri::{
 };
 use runtime_ipc::{
     protocol::{Probe, ProbeOutcome},
-    rpc::{self, BatchClient, Peer},
+    rpc::{self, Peer, SharedClient},
     service_env::{DATA, UnknownVersion, VERSION},
 };
 
@@ -42,16 +42,14 @@ async fn probe_runs_the_guest_and_declines_other_ports() {
     let node = Node::start().await;
     let (sandbox, _) = node.sandbox("web").await;
     let id = node.run(&sandbox, container("web", &node.image("probe-http").await, &[])).await;
-    let client = Arc::new(BatchClient::new(Peer::Runtime, rpc::runtime_socket(&node.path("runtime/cri.sock"))));
-    let driver = client.clone();
-    tokio::spawn(async move { driver.run().await });
+    let client = SharedClient::new(Peer::Runtime, rpc::runtime_socket(&node.path("runtime/cri.sock")));
 
     let check = async |port, path: Option<&str>, timeout: Duration| {
         let container_id = id.clone();
         let path = path.map(str::to_owned);
         let timeout_ms = timeout.as_millis() as u64;
         let request = Probe { container_id, port, timeout_ms, path, headers: Vec::new() };
-        let response = client.call(request).await.expect("the socket is open");
+        let response = client.call(request, Vec::new()).await.expect("the socket is open");
         (response.outcome(), response.status)
     };
     assert_eq!(check(8080, Some("/status/418"), DEADLINE).await, (ProbeOutcome::Completed, 418));

@@ -186,7 +186,7 @@ async fn handed_off_connections_are_served() {
     config.annotations.insert(labels::CONTAINER_PORTS.to_owned(), ports.to_owned());
 
     let id = node.run(&sandbox, config).await;
-    let client = runtime_ipc::handoff::HandoffClient::new(node.path("runtime/handoff.sock"));
+    let client = Arc::new(SharedClient::new(Peer::Runtime, node.path("runtime/cri.ipc")));
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").expect("a listener");
     let connect = || {
         let ours = TcpStream::connect(proxy.local_addr().expect("an address")).expect("connect succeeds");
@@ -199,7 +199,7 @@ async fn handed_off_connections_are_served() {
         let client = client.clone();
         async move {
             use std::os::fd::AsFd;
-            client.hand_over(SocketAddr::new(ip, port), connection.as_fd()).await
+            hand_off(&client, SocketAddr::new(ip, port), connection.as_fd()).await
         }
     };
     hand(80, &theirs).await.expect("taken over");

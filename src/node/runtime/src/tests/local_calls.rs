@@ -2,7 +2,6 @@
 
 use std::os::fd::AsFd;
 
-use runtime_ipc::handoff::HandoffClient;
 use tokio::net::TcpListener;
 
 use super::*;
@@ -90,12 +89,12 @@ async fn handed_off_connection_moves_to_memory_and_relayed_one_does_not() {
     let image = node.image("probe-http").await;
     let client = Pod::start(&node, "client", &image, &[]).await;
     let server = Pod::start(&node, "server", &image, &[]).await;
-    let handoff = HandoffClient::new(node.path("runtime/handoff.sock"));
+    let runtime = Arc::new(SharedClient::new(Peer::Runtime, node.path("runtime/cri.ipc")));
     let endpoint = server.address;
 
     let service = proxy(&node, move |stream| {
-        let handoff = handoff.clone();
-        async move { handoff.hand_over(endpoint, stream.as_fd()).await.expect("a handoff") }
+        let runtime = runtime.clone();
+        async move { hand_off(&runtime, endpoint, stream.as_fd()).await.expect("a handoff") }
     });
     let relay = proxy(&node, move |mut stream| async move {
         let mut upstream = tokio::net::TcpStream::connect(endpoint).await.expect("a connection");

@@ -50,7 +50,11 @@ use cri::{
     v1::{self, ContainerEventType, ContainerState},
 };
 use images::{Compiler, Registries, Registry};
-use runtime_ipc::{import::import_images, rpc::CallError};
+use runtime_ipc::{
+    handoff::hand_off,
+    import::import_images,
+    rpc::{CallError, Peer, SharedClient},
+};
 use runtime_wasm::PoolSize;
 use test_support::{SharedCode, Slot, guest_file};
 use tokio_util::sync::CancellationToken;
@@ -143,7 +147,7 @@ impl Node {
 
         // A child forked by another test may briefly hold copies of the sockets, which a real exit would not leave
         // behind.
-        for socket in ["runtime/cri.sock", "runtime/cri.ipc", "runtime/handoff.sock"].map(|name| self.path(name)) {
+        for socket in ["runtime/cri.sock", "runtime/cri.ipc"].map(|name| self.path(name)) {
             until("the socket is closed", || async {
                 let error = tokio::net::UnixStream::connect(&socket).await.err()?;
                 matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound).then_some(())
@@ -318,7 +322,6 @@ fn default_config(root: &Path, cidr: &str) -> Config {
     Config {
         root: root.to_owned(),
         socket: root.join("cri.sock"),
-        handoff_socket: Some(root.join("handoff.sock")),
         pod_cidr: Some(cidr.to_owned()),
         registries: Registries::default(),
         compiler: Compiler { backend: &wasm_compiler::Cranelift, child: None },

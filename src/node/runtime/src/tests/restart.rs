@@ -100,7 +100,7 @@ async fn pod_cidr_from_kubelet_is_persisted() {
 async fn second_runtime_on_same_root_is_rejected() {
     let node = Node::start().await;
     let root = node.path("runtime");
-    let config = Config { socket: node.path("other.sock"), handoff_socket: None, ..default_config(&root, &node.cidr) };
+    let config = Config { socket: node.path("other.sock"), ..default_config(&root, &node.cidr) };
     let error = Runtime::open(config).err().expect("it is in use").to_string();
     assert!(error.contains(&std::process::id().to_string()), "{error}");
 }

@@ -7,14 +7,11 @@ use std::{
 };
 
 use cri::isolation::Isolation;
-use net_utils::seqpacket;
+use runtime_ipc::transport::{self, Frame, frame};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::*;
-use crate::worker::{
-    channel,
-    protocol::{Call, Command, Event, Failure, Ready, Request, Response, Service, Settings},
-};
+use crate::worker::protocol::{Call, Command, Event, Failure, Ready, Request, Response, Service, Settings};
 
 pub const WORKER_ARG: &str = "run-worker";
 const MOCK_ARG: &str = "run-mock-worker";
@@ -161,23 +158,25 @@ async fn worker_that_does_not_start_fails_the_container() {
 /// Sends requests for each new container, and rejects it with the responses as the message.
 fn run_mock() {
     fn send(socket: BorrowedFd<'_>, message: &impl serde::Serialize, fds: &[BorrowedFd<'_>]) {
-        seqpacket::send(socket, &channel::packet(message).expect("a packet"), fds).expect("the runtime runs");
+        transport::send_blocking(socket, &frame::encode_json(message).expect("a frame"), fds)
+            .expect("the runtime runs");
     }
 
     let control = std::io::stdin();
-    let (settings, fds) = channel::receive_packet::<Settings>(control.as_fd()).expect("the settings");
+    let (settings, fds) =
+        Frame::read_blocking(control.as_fd()).and_then(Frame::into_json::<Settings>).expect("the settings");
     send(control.as_fd(), &Ready::Ok(Default::default()), &[]);
     let ask = |request: Request| {
-        let (ours, theirs) = channel::pair().expect("a socket pair");
+        let (ours, theirs) = transport::pair().expect("a socket pair");
         send(fds[0].as_fd(), &request, &[theirs.as_fd()]);
-        match channel::receive_packet::<Response>(ours.as_fd()).expect("a response") {
+        match Frame::read_blocking(ours.as_fd()).and_then(Frame::into_json::<Response>).expect("a response") {
             (Response::Errno(errno), _) => format!("{:?}", std::io::Error::from_raw_os_error(errno).kind()),
             (Response::Error(message), _) => message,
             (_, fds) => format!("{} descriptors", fds.len()),
         }
     };
 
-    while let Ok((command, _)) = channel::receive_packet::<Command>(control.as_fd()) {
+    while let Ok((command, _)) = Frame::read_blocking(control.as_fd()).and_then(Frame::into_json::<Command>) {
         let Command::Call { id: Some(id), call: Call::Create { container, .. } } = command else { continue };
         let token = container.token;
         let open = |path: &str| Service::OpenDevice { path: path.into(), read: true, write: false };

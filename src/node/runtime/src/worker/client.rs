@@ -19,9 +19,12 @@ use std::{
 use cri::log::{Create, Storage};
 use disk_quota::Inspector;
 use futures::{FutureExt, future::BoxFuture};
-use net_utils::seqpacket;
 use parking_lot::Mutex;
-use runtime_ipc::{deferred_files::VolumeWriter, restricted::Connector};
+use runtime_ipc::{
+    deferred_files::VolumeWriter,
+    restricted::Connector,
+    transport::{self, Frame, FrameReader, Limits, Sender, Socket, frame},
+};
 use runtime_wasm::{DeviceNode, Supervisor};
 use rustix::{
     fs::OFlags,
@@ -30,10 +33,7 @@ use rustix::{
 };
 use tokio::sync::Notify;
 
-use super::{
-    channel::{self, PACKET_BYTES, Receiver, Sender},
-    protocol::{Event, Request, Response, Service, Token},
-};
+use super::protocol::{Event, REQUEST_LIMITS, Request, Response, Service, Token};
 
 /// A log stays open for up to this long after it was opened, so that a guest that logs in every request rarely needs the runtime.
 const LOG_LINGER: Duration = Duration::from_secs(1);
@@ -46,7 +46,8 @@ type Received = (Response, Vec<OwnedFd>);
 /// The connection to the runtime.
 #[derive(Debug)]
 pub struct Client {
-    requests: OwnedFd,
+    /// The lock keeps the frames of different threads apart.
+    requests: Mutex<OwnedFd>,
     events: Sender,
     open_logs: Mutex<HashMap<Token, Arc<File>>>,
     open_logs_max: u64,
@@ -58,7 +59,13 @@ impl Client {
     pub fn new(requests: OwnedFd, events: Sender) -> Self {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let open_logs_max = (descriptors / DESCRIPTORS_PER_LOG).min(OPEN_LOGS_MAX);
-        Self { requests, events, open_logs: Mutex::default(), open_logs_max, has_open_logs: Notify::new() }
+        Self {
+            requests: Mutex::new(requests),
+            events,
+            open_logs: Mutex::default(),
+            open_logs_max,
+            has_open_logs: Notify::new(),
+        }
     }
 
     pub fn send(&self, event: &Event) {
@@ -67,7 +74,7 @@ impl Client {
 
     pub fn send_with(&self, event: &Event, fds: Vec<OwnedFd>) {
         // This fails only while the process exits.
-        let _ = self.events.send(event, fds);
+        let _ = frame::encode_json(event).and_then(|frame| self.events.send(frame, fds));
     }
 
     /// Has a timer only while a log is open.
@@ -81,24 +88,30 @@ impl Client {
 
     /// Returns the socket on which the response arrives.
     fn submit(&self, request: &Request) -> io::Result<OwnedFd> {
-        let (ours, theirs) = channel::pair()?;
-        seqpacket::send(self.requests.as_fd(), &channel::packet(request)?, &[theirs.as_fd()])?;
+        // A guest chooses the length of some names, and the runtime kills a worker that exceeds the limit.
+        let frame = frame::encode_json(request)?;
+        if frame.len() > REQUEST_LIMITS.bytes {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the message is too long"));
+        }
+
+        let (ours, theirs) = transport::pair()?;
+        transport::send_blocking(self.requests.lock().as_fd(), &frame, &[theirs.as_fd()])?;
         Ok(ours)
     }
 
     fn request_blocking(&self, request: &Request) -> io::Result<Received> {
-        channel::receive_packet(self.submit(request)?.as_fd()).and_then(check)
+        check(Frame::read_blocking(self.submit(request)?.as_fd())?)
     }
 
     async fn request(&self, request: Request) -> io::Result<Received> {
-        let socket = channel::register(self.submit(&request)?)?;
-        let received = Receiver::new(&socket, PACKET_BYTES).receive().await?;
-        check(received)
+        let socket = Socket::register(self.submit(&request)?)?;
+        let response = FrameReader::new(&socket, Limits::NONE).read().await?;
+        check(response)
     }
 }
 
-fn check(received: Received) -> io::Result<Received> {
-    match received {
+fn check(response: Frame) -> io::Result<Received> {
+    match response.into_json()? {
         (Response::Errno(errno), _) => Err(io::Error::from_raw_os_error(errno)),
         (Response::Error(message), _) => Err(io::Error::other(message)),
         received => Ok(received),

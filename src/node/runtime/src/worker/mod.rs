@@ -3,7 +3,6 @@
 //! Its standard input is the control socket, and it exits when that closes. The main thread only handles the runtime's calls. Guests run
 //! on the threads of [`runtime_wasm`]. [`crate::supervisor`] is the other side.
 
-pub(crate) mod channel;
 mod client;
 pub(crate) mod protocol;
 mod server;
@@ -19,17 +18,19 @@ use std::{
 use component_base::{OsEntropy, SystemClock, logs, tasks};
 use confinement::Layers;
 use disk_quota::NodeDisks;
-use net_utils::seqpacket;
 use nix::sys::signal::{SigSet, Signal};
-use runtime_ipc::node_memory;
+use runtime_ipc::{
+    node_memory,
+    transport::{self, Frame, Socket, frame},
+};
 use runtime_wasm::{NetworkNamespace, WasmRuntime};
 
-pub(crate) use self::client::ContainerClient;
 use self::{
     client::Client,
     protocol::{LogSettings, NetworkKind, Ready, Settings},
     server::Server,
 };
+pub(crate) use self::{client::ContainerClient, server::session_stream};
 
 /// A fatal error of a worker.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +59,7 @@ pub fn run_worker(background: impl Future<Output = Infallible>, on_thread_park: 
     rustix::thread::set_name(c"coracle-worker").map_err(io::Error::from)?;
 
     let control = io::stdin().as_fd().try_clone_to_owned()?;
-    let (settings, mut fds) = channel::receive_packet::<Settings>(control.as_fd())?;
+    let (settings, mut fds) = Frame::read_blocking(control.as_fd())?.into_json()?;
     let Settings { runtime_dir, pool, disk_budget, network, rootless, log } = settings;
     if let Some(LogSettings { format, filter }) = log {
         logs::init(format, &filter).map_err(io::Error::other)?;
@@ -75,7 +76,7 @@ pub fn run_worker(background: impl Future<Output = Infallible>, on_thread_park: 
     report(&control, &confined)?;
     confined?;
 
-    let (events, outbox) = channel::queue();
+    let (events, outbox) = transport::queue();
     let client = Arc::new(Client::new(requests, events));
     let wasm = WasmRuntime::new(runtime_wasm::Config {
         clock: Arc::new(SystemClock),
@@ -97,7 +98,7 @@ pub fn run_worker(background: impl Future<Output = Infallible>, on_thread_park: 
 
     let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result: Result<(), WorkerError> = executor.block_on(async {
-        let control = channel::register(control)?;
+        let control = Socket::register_duplex(control)?;
         let closed = tokio::select! {
             result = server.serve(&control) => result,
             result = outbox.write_to(&control) => result,
@@ -118,7 +119,7 @@ pub fn run_worker(background: impl Future<Output = Infallible>, on_thread_park: 
 
 fn report(control: &OwnedFd, confined: &Result<Layers, confinement::Error>) -> io::Result<()> {
     let ready: Ready = confined.as_ref().copied().map_err(ToString::to_string);
-    seqpacket::send(control.as_fd(), &channel::packet(&ready)?, &[])
+    transport::send_now(control.as_fd(), &frame::encode_json(&ready)?, &[])
 }
 
 /// Returns whether `error` means that the other process has closed its socket.

@@ -17,11 +17,19 @@ use confinement::{Layers, PathRules};
 use cri::{log::Create, start_events::StartEvent, v1};
 use fs_utils::disk_budget::DiskBudget;
 use images::WasmImage;
-use runtime_ipc::protocol::{Probe, ProbeResponse};
+use runtime_ipc::{
+    protocol::{Probe, ProbeResponse},
+    transport::Limits,
+};
 use runtime_wasm::{DeviceNode, EngineUsage, ExitStatus, HttpStats, LatencyBucket, PoolSize, Stats};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
+
+/// An [`Event`] can have the detailed reports of a batch of containers, or a listener.
+pub const EVENT_LIMITS: Limits = Limits { bytes: 4 << 20, descriptors: 1 };
+/// A [`Request`] has the socket for its response.
+pub const REQUEST_LIMITS: Limits = Limits { bytes: 32 << 10, descriptors: 1 };
 
 /// The number of a container. The runtime never reuses one.
 pub type Token = u64;

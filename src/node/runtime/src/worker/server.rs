@@ -19,13 +19,13 @@ use runtime_ipc::{
     deferred_files::{DeferredFiles, DeferredVolumes},
     protocol::{Probe, ProbeOutcome, ProbeResponse},
     service_env,
+    transport::{FrameReader, Limits, Socket},
 };
 use runtime_wasm::{Container, ExecError, NetworkNamespace, RuntimeError, WasmRuntime};
 use tokio::{net::UnixStream, runtime::Handle, task::AbortHandle};
 use tonic::Status;
 
 use super::{
-    channel::{self, Receiver},
     client::{Client, ContainerClient, Volumes},
     protocol::{
         Call, Command, Details, Event, Failure, Load, NewContainer, Operation, Query, Reply, Report, Stdio, Token,
@@ -67,10 +67,10 @@ impl Server {
     }
 
     /// Runs each call in a task until the socket fails. The executor has one thread, so calls start in order.
-    pub async fn serve(self: &Arc<Self>, control: &UnixStream) -> io::Result<()> {
-        let mut commands = Receiver::new(control, usize::MAX);
+    pub async fn serve(self: &Arc<Self>, control: &Socket) -> io::Result<()> {
+        let mut commands = FrameReader::new(control, Limits::NONE);
         loop {
-            match commands.receive::<Command>().await? {
+            match commands.read().await?.into_json()? {
                 (Command::Call { id, call }, fds) => {
                     let task = tokio::spawn(self.clone().respond(id, call, fds));
                     self.running_calls.lock().extend(id.map(|id| (id, task.abort_handle())));
@@ -325,7 +325,7 @@ async fn probe(container: &Opaque<Arc<Container>>, request: Probe) -> ProbeRespo
 
 fn streams(stdio: Stdio, fds: Vec<OwnedFd>) -> Result<Streams, Status> {
     let mut fds = fds.into_iter();
-    let mut next = || channel::register(fds.next().ok_or_else(out_of_descriptors)?).map_err(internal);
+    let mut next = || session_stream(fds.next().ok_or_else(out_of_descriptors)?).map_err(internal);
 
     Ok(Streams {
         stdin: if stdio.stdin { Some(Box::new(next()?)) } else { None },
@@ -333,6 +333,13 @@ fn streams(stdio: Stdio, fds: Vec<OwnedFd>) -> Result<Streams, Status> {
         stderr: if stdio.stderr { Some(Box::new(next()?)) } else { None },
         sizes: None,
     })
+}
+
+/// Registers one end of the socket pair that carries a stream of an exec or attach session.
+pub fn session_stream(socket: OwnedFd) -> io::Result<UnixStream> {
+    let socket = std::os::unix::net::UnixStream::from(socket);
+    socket.set_nonblocking(true)?;
+    UnixStream::from_std(socket)
 }
 
 fn out_of_descriptors() -> Status {
