@@ -6,6 +6,8 @@
 
 use std::collections::HashMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::start_events::{MESSAGE_BYTES_MAX, StartEvent};
 
 const REVISION: &str = "coracle.dev/health-revision";
@@ -18,9 +20,10 @@ const EVENT: &str = "coracle.dev/health-event";
 const EARLIER_EVENT_PREFIX: &str = "coracle.dev/health-event-";
 
 const EVENTS_MAX: usize = 16;
+const REASON_BYTES_MAX: usize = 128;
 
 /// The latest state.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     /// Increases with each change, because statuses can arrive out of order. A new runtime starts again at 0.
     pub revision: u64,
@@ -33,7 +36,7 @@ pub struct Health {
 }
 
 /// The state of a connection to a broker, ordered from best to worst.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum BrokerState {
     /// The subscription is active.
     Connected,
@@ -45,11 +48,12 @@ pub enum BrokerState {
     Unavailable(String),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RecentEvent {
     revision: u64,
     event: StartEvent,
     /// Only the kubelet sets this.
+    #[serde(skip)]
     is_recorded: bool,
 }
 
@@ -102,6 +106,19 @@ impl Health {
         // A container that a new runtime has resumed stays in its Services while it reconnects.
         if self.brokers == Some(BrokerState::Connecting) {
             self.is_ready |= previous.is_ready;
+        }
+    }
+
+    /// Truncates the state from a worker, which is not trusted, to the size that a status carries.
+    pub fn truncate(&mut self) {
+        self.events.truncate(EVENTS_MAX);
+        self.events.shrink_to_fit();
+        for RecentEvent { event, .. } in &mut self.events {
+            event.reason = event.reason[..event.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned();
+            event.message = truncate(&event.message).to_owned();
+        }
+        if let Some(BrokerState::Limited(message) | BrokerState::Unavailable(message)) = &mut self.brokers {
+            *message = truncate(message).to_owned();
         }
     }
 
@@ -199,6 +216,18 @@ mod tests {
             let health = Health { brokers, ..with_events(&["A", "B", "C"]) };
             assert_eq!(Health::decode(&annotations(&health)), Some(health));
         }
+    }
+
+    #[test]
+    fn state_from_a_worker_is_bounded() {
+        let long = || "€".repeat(10_000);
+        let event = StartEvent { is_warning: true, reason: long(), message: long() };
+        let events = vec![RecentEvent { revision: 1, event, is_recorded: false }; 100];
+        let mut health = Health { brokers: Some(BrokerState::Unavailable(long())), events, ..Health::ready() };
+
+        health.truncate();
+
+        assert!(format!("{health:?}").len() < 32 << 10);
     }
 
     #[test]

@@ -132,9 +132,16 @@ impl Versions {
     ///
     /// # Errors
     /// Fails if the version is unknown and the data is absent.
-    pub fn resolve(&self, annotations: &mut HashMap<String, String>) -> Result<ServiceEnv, UnknownVersion> {
-        let data = annotations.remove(DATA);
-        let Some(version) = annotations.remove(VERSION) else { return Ok(ServiceEnv::default()) };
+    pub fn take(&self, annotations: &mut HashMap<String, String>) -> Result<ServiceEnv, UnknownVersion> {
+        self.resolve(annotations.remove(VERSION), annotations.remove(DATA))
+    }
+
+    /// Returns the variables of `version`. `data` is their [encoded](ServiceEnv::encode) form.
+    ///
+    /// # Errors
+    /// As for [`Self::take`].
+    pub fn resolve(&self, version: Option<String>, data: Option<String>) -> Result<ServiceEnv, UnknownVersion> {
+        let Some(version) = version else { return Ok(ServiceEnv::default()) };
         let Index { versions, lines } = &mut *self.0.lock();
         if let Some(known) = versions.get(&version).and_then(Weak::upgrade) {
             return Ok(ServiceEnv(known));
@@ -173,7 +180,7 @@ mod tests {
     fn resolve(versions: &Versions, version: &str, data: Option<&str>) -> Result<ServiceEnv, UnknownVersion> {
         let data = data.map(|data| (DATA.to_owned(), data.to_owned()));
         let mut annotations = data.into_iter().chain([(VERSION.to_owned(), version.to_owned())]).collect();
-        let env = versions.resolve(&mut annotations);
+        let env = versions.take(&mut annotations);
         assert_eq!(annotations, HashMap::new());
         env
     }

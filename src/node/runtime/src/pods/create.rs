@@ -89,7 +89,7 @@ impl Pods {
         let edits = cdi::inject(&self.cdi_dirs, &mut config).await?;
         // The mounts of image volumes cannot be set up a second time.
         let mut resumable_config = config.mounts.iter().all(|mount| mount.image.is_none()).then(|| config.clone());
-        let service_env = self.service_envs.resolve(&mut config.annotations);
+        let service_env = self.service_envs.take(&mut config.annotations);
         let service_env = service_env
             .map_err(|error| Reason::UnknownServiceEnv.attach(Status::failed_precondition(error.to_string())))?;
 

@@ -150,10 +150,8 @@ impl Worker {
                     self.report_change(&container);
                 }
             }
-            Event::Health { container, annotations, is_resumable } => {
-                if let Some(container) =
-                    self.container(container).filter(|it| it.set_health(&annotations, is_resumable))
-                {
+            Event::Health { container, health, is_resumable } => {
+                if let Some(container) = self.container(container).filter(|it| it.set_health(health, is_resumable)) {
                     self.report_change(&container);
                 }
             }

@@ -36,7 +36,6 @@ use crate::{
 const MESSAGE_BYTES_MAX: usize = 1024;
 const REASON_BYTES_MAX: usize = 128;
 const START_EVENTS_MAX: usize = 16;
-const HEALTH_BYTES_MAX: usize = 32 << 10;
 const PROBE_BYTES_MAX: usize = 16 << 10;
 
 const REPORTS_PER_CALL: usize = 256;
@@ -203,9 +202,8 @@ impl WasmContainer {
     }
 
     /// Returns whether the health has changed.
-    pub(super) fn set_health(&self, annotations: &HashMap<String, String>, is_resumable: bool) -> bool {
-        let bytes: usize = annotations.iter().map(|(key, value)| key.len() + value.len()).sum();
-        let Some(health) = Health::decode(annotations).filter(|_| bytes <= HEALTH_BYTES_MAX) else { return false };
+    pub(super) fn set_health(&self, mut health: Health, is_resumable: bool) -> bool {
+        health.truncate();
 
         let mut state = self.state.lock();
         let is_changed = state.health.as_deref() != Some(&health);

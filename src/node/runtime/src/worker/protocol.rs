@@ -4,7 +4,6 @@
 //! [`Request`] at any time, so those have a socket of their own, and each comes with a further socket for its [`Response`].
 
 use std::{
-    collections::HashMap,
     io,
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
@@ -14,7 +13,7 @@ use std::{
 
 use component_base::logs::Format;
 use confinement::{Layers, PathRules};
-use cri::{log::Create, start_events::StartEvent, v1};
+use cri::{health::Health, log::Create, start_events::StartEvent, v1};
 use fs_utils::disk_budget::DiskBudget;
 use images::WasmImage;
 use runtime_ipc::{
@@ -181,10 +180,9 @@ pub struct Details {
 pub enum Event {
     Reply(u64, Result<Reply, Failure>),
     Exited(Token, Exit),
-    /// The output of [`cri::health::Health::encode`].
     Health {
         container: Token,
-        annotations: HashMap<String, String>,
+        health: Health,
         is_resumable: bool,
     },
     PortClosed(Token),

@@ -1,7 +1,7 @@
 //! Performs the runtime's calls in a worker.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     io,
     os::fd::{AsFd, OwnedFd},
     panic::AssertUnwindSafe,
@@ -156,9 +156,7 @@ impl Server {
         service_env: Option<String>,
         client: Arc<ContainerClient>,
     ) -> Result<Hosted, Failure> {
-        let annotations = [(service_env::VERSION, new.service_env_version), (service_env::DATA, service_env)];
-        let annotations = annotations.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
-        let service_env = self.service_envs.resolve(&mut annotations.collect());
+        let service_env = self.service_envs.resolve(new.service_env_version, service_env);
         let service_env = service_env.map_err(|_| Failure::UnknownServiceEnv)?;
 
         let writer = Box::new(Volumes(client.clone()));
@@ -281,9 +279,7 @@ impl Server {
 }
 
 fn health_event(token: Token, hosted: &Hosted, health: &Health) -> Event {
-    let mut annotations = HashMap::new();
-    health.encode(&mut annotations);
-    Event::Health { container: token, annotations, is_resumable: hosted.container.is_resumable() }
+    Event::Health { container: token, health: health.clone(), is_resumable: hosted.container.is_resumable() }
 }
 
 fn report(container: &Container, query: Query) -> Report {
