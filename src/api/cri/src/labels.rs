@@ -45,10 +45,3 @@ pub const PULL_PROGRESS: &str = "coracle.dev/pull-progress";
 pub const IMAGE_INTERFACES: &str = "coracle.dev/interfaces";
 /// Image volume annotation: the `subPath` to mount. CRI has no field for it before Kubernetes 1.33. Coracle extension.
 pub const IMAGE_SUB_PATH: &str = "coracle.dev/image-part";
-/// Pod annotation: how many requests one instance of an HTTP component may serve in sequence. By default each request
-/// gets a fresh instance. Coracle extension.
-pub const REQUESTS_PER_INSTANCE: &str = "coracle.dev/requests-per-instance";
-/// Pod annotation: how many of those requests one instance of a WASI 0.3 component may serve at once. Coracle extension.
-pub const CONCURRENT_REQUESTS_PER_INSTANCE: &str = "coracle.dev/concurrent-requests-per-instance";
-/// Pod annotation: how long an HTTP component may take to start a response. Coracle extension.
-pub const REQUEST_TIMEOUT_SECONDS: &str = "coracle.dev/request-timeout-seconds";

@@ -5,8 +5,6 @@ use serde_json::{Map, Value};
 
 use crate::{AppError, CronSchedule, DayMatch};
 
-/// The Pod annotation with a YAML list of [`EventSource`]s, for a component that is not part of a Spin application.
-pub const TRIGGERS_ANNOTATION: &str = "coracle.dev/triggers";
 /// Each holds a connection or a timer.
 pub(crate) const TRIGGERS_MAX: usize = 64;
 
@@ -88,12 +86,12 @@ fn string_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String
 }
 
 impl EventSource {
-    /// Parses the value of [`TRIGGERS_ANNOTATION`].
+    /// Parses the value of the Pod annotation `key`.
     ///
     /// # Errors
     /// Fails if it is not a list of valid triggers.
-    pub fn parse_list(yaml: &str) -> Result<Vec<Self>, AppError> {
-        let invalid = |problem: &dyn std::fmt::Display| AppError::invalid("annotation", TRIGGERS_ANNOTATION, problem);
+    pub fn parse_list(key: &str, yaml: &str) -> Result<Vec<Self>, AppError> {
+        let invalid = |problem: &dyn std::fmt::Display| AppError::invalid("annotation", key, problem);
         let sources: Vec<Self> = yaml::from_str(yaml).map_err(|error| invalid(&error))?;
         if sources.len() > TRIGGERS_MAX {
             return Err(invalid(&AppError::TooManyTriggers));

@@ -32,7 +32,7 @@ pub use app::{App, Build, Component, Executor, FileMount, Source, Variable};
 pub use cron::{CronError, CronSchedule, DayMatch};
 pub use dependency::{Dependency, Permission, denied_import};
 pub use error::AppError;
-pub use event_trigger::{EventSource, EventTrigger, MqttSource, TRIGGERS_ANNOTATION};
+pub use event_trigger::{EventSource, EventTrigger, MqttSource};
 pub use retain::COMPONENTS_TO_RETAIN;
 pub use route_match::RouteMatch;
 pub use router::{RouteTarget, Router};

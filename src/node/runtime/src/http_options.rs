@@ -1,15 +1,14 @@
 //! Reads the settings of a Wasm container's HTTP server and client from its ports and its Pod's annotations.
 
-use std::{collections::HashMap, net::SocketAddr, num::NonZeroU32, str::FromStr, time::Duration};
+use std::{collections::HashMap, net::SocketAddr, num::NonZeroU32, time::Duration};
 
 use cri::{labels, v1};
+use pod_annotations::{
+    CONCURRENT_REQUESTS_PER_INSTANCE, InvalidValue, LOCAL_CALLS, REQUEST_TIMEOUT_SECONDS, REQUESTS_PER_INSTANCE,
+    TRUST_FORWARDED_PROTO,
+};
 use runtime_wasm::HttpOptions;
 use serde::Deserialize;
-
-/// The Pod annotation that keeps a Pod's outgoing requests on TCP if it is `false`.
-pub const LOCAL_CALLS: &str = "coracle.dev/local-calls";
-/// The Pod annotation that trusts the `X-Forwarded-Proto` of all clients, or of none.
-const TRUST_FORWARDED_PROTO: &str = "coracle.dev/trust-forwarded-proto";
 
 /// The variable that sets the port in SpinKube's shim.
 const SPIN_LISTEN_ADDRESS: &str = "SPIN_HTTP_LISTEN_ADDR";
@@ -27,8 +26,8 @@ const HANDLER_TIMEOUT_SECONDS_DEFAULT: u32 = 900;
 #[derive(Debug, thiserror::Error)]
 pub enum HttpOptionsError {
     /// A Pod annotation has a value of the wrong type.
-    #[error("annotation {key}: {value:?} is not {expected}")]
-    Value { key: &'static str, value: String, expected: &'static str },
+    #[error(transparent)]
+    Value(#[from] InvalidValue),
     /// A Spin application is to listen on one IP only, or the address is malformed.
     #[error("{SPIN_LISTEN_ADDRESS}: {0:?} is not 0.0.0.0:PORT or [::]:PORT")]
     ListenAddress(String),
@@ -56,32 +55,22 @@ pub fn http_options(
     annotations: &HashMap<String, String>,
     is_spin: bool,
 ) -> Result<HttpOptions, HttpOptionsError> {
-    let count = |key| parse::<NonZeroU32>(annotations, key, "a positive integer");
-    let seconds = parse(annotations, labels::REQUEST_TIMEOUT_SECONDS, "a number of seconds")?;
+    let seconds = REQUEST_TIMEOUT_SECONDS.get(annotations)?;
     let timeout =
         |default: u32| Some(Duration::from_secs(seconds.unwrap_or(default).into())).filter(|it| !it.is_zero());
     let spin_port = if is_spin { spin_port(config)? } else { None };
 
     Ok(HttpOptions {
         port: spin_port.or(declared_port(config)?).unwrap_or(if is_spin { SPIN_PORT_DEFAULT } else { PORT_DEFAULT }),
-        requests_per_instance: count(labels::REQUESTS_PER_INSTANCE)?.unwrap_or(NonZeroU32::MIN),
-        concurrent_requests_per_instance: count(labels::CONCURRENT_REQUESTS_PER_INSTANCE)?
+        requests_per_instance: REQUESTS_PER_INSTANCE.get(annotations)?.unwrap_or(NonZeroU32::MIN),
+        concurrent_requests_per_instance: CONCURRENT_REQUESTS_PER_INSTANCE
+            .get(annotations)?
             .unwrap_or(CONCURRENT_REQUESTS_DEFAULT),
         request_timeout: timeout(REQUEST_TIMEOUT_SECONDS_DEFAULT),
         handler_timeout: timeout(HANDLER_TIMEOUT_SECONDS_DEFAULT),
-        local_calls: parse(annotations, LOCAL_CALLS, "true or false")?.unwrap_or(true),
-        trusts_forwarded_proto: parse(annotations, TRUST_FORWARDED_PROTO, "true or false")?,
+        local_calls: LOCAL_CALLS.get(annotations)?.unwrap_or(true),
+        trusts_forwarded_proto: TRUST_FORWARDED_PROTO.get(annotations)?,
     })
-}
-
-fn parse<T: FromStr>(
-    annotations: &HashMap<String, String>,
-    key: &'static str,
-    expected: &'static str,
-) -> Result<Option<T>, HttpOptionsError> {
-    let parse =
-        |value: &String| value.parse().map_err(|_| HttpOptionsError::Value { key, value: value.clone(), expected });
-    annotations.get(key).map(parse).transpose()
 }
 
 fn spin_port(config: &v1::ContainerConfig) -> Result<Option<u16>, HttpOptionsError> {
@@ -109,7 +98,7 @@ mod tests {
     #[test]
     fn handlers_have_a_longer_timeout_than_requests_unless_the_pod_sets_one() {
         let timeouts = |seconds: Option<&str>| {
-            let annotation = seconds.map(|seconds| (labels::REQUEST_TIMEOUT_SECONDS.to_owned(), seconds.to_owned()));
+            let annotation = seconds.map(|seconds| (REQUEST_TIMEOUT_SECONDS.to_string(), seconds.to_owned()));
             let options = http_options(&Default::default(), &annotation.into_iter().collect(), false).expect("valid");
             [options.request_timeout, options.handler_timeout].map(|timeout| timeout.map(|it| it.as_secs()))
         };

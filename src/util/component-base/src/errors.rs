@@ -16,6 +16,13 @@ pub fn error_chain(error: &(dyn Error + 'static)) -> String {
     causes(error).map(ToString::to_string).reduce(join).unwrap_or_default()
 }
 
+/// Returns the valid name that is most similar to a misspelt one, for an error message.
+pub fn nearest<'a>(name: &str, valid: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let name = name.to_ascii_lowercase();
+    let similarity = |valid: &str| strsim::jaro_winkler(&name, valid);
+    valid.max_by(|left, right| similarity(left).total_cmp(&similarity(right)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -39,6 +39,9 @@ pub enum RuntimeError {
     /// A Spin application's runtime configuration is unreadable or invalid.
     #[error("invalid {path}: {0}", path = spin_app::RUNTIME_CONFIG_PATH)]
     SpinRuntimeConfig(Box<dyn std::error::Error + Send + Sync>),
+    /// An annotation has a value of the wrong type.
+    #[error(transparent)]
+    Annotation(#[from] pod_annotations::InvalidValue),
     /// An annotation or environment variable has an invalid value.
     #[error("{name}: {value:?} is not {expected}")]
     Setting {
@@ -63,7 +66,7 @@ pub enum RuntimeError {
     /// Nothing would ever call the guest.
     #[error(
         "the component has no trigger; add one for its handler to the Pod annotation {}",
-        spin_app::TRIGGERS_ANNOTATION
+        pod_annotations::TRIGGERS
     )]
     NoTrigger,
     /// The image's layer of static assets is unreadable or corrupt.

@@ -8,6 +8,9 @@ type Cause = Box<dyn std::error::Error + Send + Sync>;
 /// An invalid capability configuration. The message names the annotation or variable to fix.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
+    /// An annotation of the Pod has a value of the wrong type.
+    #[error(transparent)]
+    Value(#[from] pod_annotations::InvalidValue),
     /// An annotation of the Pod has an invalid value.
     #[error("invalid annotation {name}: {source}")]
     Annotation {

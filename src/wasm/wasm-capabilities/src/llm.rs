@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
 
 use http::{Request, StatusCode, header};
+use pod_annotations::{LLM, LLM_MODELS};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use url::Url;
@@ -20,10 +21,6 @@ mod bindings {
     wasmtime::component::bindgen!({ path: "wit/llm", world: "imports", imports: { default: async | trappable } });
 }
 
-/// The base URL of the API, such as `http://ollama:11434/v1`.
-const URL_ANNOTATION: &str = "coracle.dev/llm";
-/// Maps the guest's model names to the server's, as `NAME=NAME,…`.
-const MODELS_ANNOTATION: &str = "coracle.dev/llm-models";
 const TOKEN_VARIABLE: &str = "OPENAI_API_KEY";
 
 const CHAT: &str = "chat/completions";
@@ -125,17 +122,16 @@ impl Capability for Llm {
                 (Some(url), server.auth_token.as_str())
             }
             None => {
-                let url = context.annotations.get(URL_ANNOTATION).map(|url| parse(url)).transpose();
-                let url = url.map_err(|error| ConfigError::annotation(URL_ANNOTATION, error))?;
+                let url = context.annotations.get(LLM.key).map(|url| parse(url)).transpose();
+                let url = url.map_err(|error| ConfigError::annotation(LLM.key, error))?;
                 (url, context.env_var(TOKEN_VARIABLE).unwrap_or_default())
             }
         };
 
         let mut aliases = BTreeMap::new();
-        for pair in context.annotations.get(MODELS_ANNOTATION).into_iter().flat_map(|list| list.split(',')) {
-            let (name, model) = pair
-                .split_once('=')
-                .ok_or_else(|| ConfigError::annotation(MODELS_ANNOTATION, InvalidSetting::Aliases))?;
+        for pair in context.annotations.get(LLM_MODELS.key).into_iter().flat_map(|list| list.split(',')) {
+            let (name, model) =
+                pair.split_once('=').ok_or_else(|| ConfigError::annotation(LLM_MODELS.key, InvalidSetting::Aliases))?;
             aliases.insert(name.trim().to_owned(), model.trim().to_owned());
         }
 
@@ -211,7 +207,7 @@ impl Llm {
             return Err(Error::InvalidInput("the model is not in the component's ai_models".to_owned()));
         }
         let Some(base_url) = &self.base_url else {
-            return Err(failure(format_args!("none is configured; set the Pod annotation {URL_ANNOTATION}")));
+            return Err(failure(format_args!("none is configured; set the Pod annotation {LLM}")));
         };
 
         let model = self.aliases.get(model).map_or(model, String::as_str);
@@ -239,7 +235,7 @@ impl Llm {
         Err(match response.status() {
             StatusCode::NOT_FOUND => {
                 // This error has no message for the guest.
-                self.host.log(&format!("llm: {message}; the Pod annotation {MODELS_ANNOTATION} renames models"));
+                self.host.log(&format!("llm: {message}; the Pod annotation {LLM_MODELS} renames models"));
                 Error::ModelNotSupported
             }
             StatusCode::BAD_REQUEST => Error::InvalidInput(message),
@@ -276,7 +272,7 @@ mod tests {
 
     /// Returns the text, the requests and the log of an inference whose first request gets `error`.
     async fn infer(error: &'static str, params: InferencingParams) -> (Option<String>, Vec<Value>, Vec<String>) {
-        let container = TestContainer::new().annotation(URL_ANNOTATION, "http://models/v1");
+        let container = TestContainer::new().annotation(LLM.key, "http://models/v1");
         container.host.responses.lock().extend([(400, error), (200, COMPLETION)]);
         let llm = Llm::configure(&container.context(), &container.dyn_host()).expect("valid settings");
         let text = llm.infer("m", "hello".to_owned(), params).await.ok().map(|result| result.text);

@@ -11,11 +11,7 @@
 mod agent;
 mod client;
 pub mod dead_letters;
-mod scope;
 
 #[cfg(target_os = "linux")]
 pub use self::agent::serve;
-pub use self::{
-    client::{Client, Error, Transport},
-    scope::{ANNOTATION, DEFAULT_STORE, NODE_ANNOTATION, Scope, app_store},
-};
+pub use self::client::{Client, Error, Transport};

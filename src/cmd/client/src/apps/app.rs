@@ -8,7 +8,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta},
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::Selector};
-use runtime_ipc::sqlite;
+use pod_annotations::sqlite;
 use serde::de::DeserializeOwned;
 
 use super::{AppError, data::Data};

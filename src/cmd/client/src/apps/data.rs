@@ -3,15 +3,14 @@
 use std::{collections::BTreeMap, fmt, path::Path};
 
 use k8s_openapi::api::core::v1::{PodTemplateSpec, Volume, VolumeMount};
-use runtime_ipc::{
-    keyvalue::{self, DEFAULT_STORE, Scope, app_store},
+use pod_annotations::{
+    BLOBSTORE, KEY_VALUE, SQLITE,
+    key_value::{DEFAULT_STORE, Scope, app_store},
     sqlite,
 };
 use sqlite_client::migrations::{DATABASE, is_copy_label};
 
 use crate::sql;
-
-pub const BLOBSTORE_ANNOTATION: &str = "coracle.dev/blobstore";
 
 /// The persistent data of an app.
 pub struct Data {
@@ -59,12 +58,12 @@ impl Data {
         let annotation = |name| annotations(template).get(name).map(|value: &String| value.trim());
         let volumes = mounted_claims(template);
 
-        let sqlite = annotation(sqlite::ANNOTATION).map(|value| match value.split_once(':') {
+        let sqlite = annotation(SQLITE.key).map(|value| match value.split_once(':') {
             _ if !sqlite::is_replicated(value) => Location::directory(value, &volumes),
             Some((_, app)) => Location::Replicated(app.to_owned()),
             None => Location::Replicated(workload.to_owned()),
         });
-        let key_value = annotation(keyvalue::ANNOTATION).map_or(Location::NamespaceStore, |value| {
+        let key_value = annotation(KEY_VALUE.key).map_or(Location::NamespaceStore, |value| {
             match (Scope::parse(value), value.strip_prefix("file:")) {
                 (Some(Scope::Namespace), _) => Location::NamespaceStore,
                 (Some(Scope::App(app)), _) => Location::AppStore(app.to_owned()),
@@ -73,7 +72,7 @@ impl Data {
                 (None, None) => Location::Server("a Redis server"),
             }
         });
-        let blobstore = annotation(BLOBSTORE_ANNOTATION).map(|value| {
+        let blobstore = annotation(BLOBSTORE.key).map(|value| {
             if value.starts_with("s3://") {
                 Location::Server("an S3 bucket")
             } else {
@@ -89,9 +88,9 @@ impl Data {
     /// Returns each kind of data with its location, if it has one.
     pub fn locations(&self) -> [(Kind, Option<&Location>); 3] {
         [
-            (Kind { name: "SQLite", annotation: sqlite::ANNOTATION }, self.sqlite.as_ref()),
-            (Kind { name: "key-value", annotation: keyvalue::ANNOTATION }, Some(&self.key_value)),
-            (Kind { name: "blobstore", annotation: BLOBSTORE_ANNOTATION }, self.blobstore.as_ref()),
+            (Kind { name: "SQLite", annotation: SQLITE.key }, self.sqlite.as_ref()),
+            (Kind { name: "key-value", annotation: KEY_VALUE.key }, Some(&self.key_value)),
+            (Kind { name: "blobstore", annotation: BLOBSTORE.key }, self.blobstore.as_ref()),
         ]
     }
 

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
-use runtime_ipc::keyvalue::DEFAULT_STORE;
+use pod_annotations::key_value::DEFAULT_STORE;
 
 use super::{App, data::Location};
 use crate::CliError;

@@ -14,7 +14,7 @@ mod warnings;
 use clap::{Args, Subcommand};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::Client;
-use runtime_ipc::keyvalue;
+use pod_annotations::{KEY_VALUE, key_value};
 use serde::Deserialize;
 
 pub use self::app::App;
@@ -256,7 +256,7 @@ fn print_remaining_data(data: &Data, databases: &[String], dead_letters: Option<
 
     print_list("Any data of the app stays:", locations);
     if data.key_value == Location::NamespaceStore {
-        let option = format!("--annotation {}={}", keyvalue::ANNOTATION, keyvalue::Scope::Namespace);
+        let option = format!("--annotation {KEY_VALUE}={}", key_value::Scope::Namespace);
         print_hint(&format!("A new Spin application uses the shared store only with {option}"));
     }
     print_list("To delete the app's own data:", commands);

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, ffi::OsString, path::PathBuf, pin::pin};
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use futures::TryStreamExt;
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX};
-use runtime_ipc::keyvalue::{DEFAULT_STORE, app_store};
+use pod_annotations::key_value::{DEFAULT_STORE, app_store};
 use serde_json::json;
 
 pub use self::{file::write_batches, store::Store};

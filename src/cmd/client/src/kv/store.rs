@@ -5,7 +5,8 @@ use std::future::ready;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use keyvalue_proto::{Action, List, Operation, Output};
-use runtime_ipc::keyvalue::{Client, DEFAULT_STORE};
+use pod_annotations::key_value::DEFAULT_STORE;
+use runtime_ipc::keyvalue::Client;
 
 use super::KvError;
 use crate::guest_api::key_value_client;

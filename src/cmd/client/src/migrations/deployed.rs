@@ -6,7 +6,7 @@ use k8s_openapi::api::{
     core::v1::{ConfigMap, PodTemplateSpec},
 };
 use kube::{Api, Client, ResourceExt};
-use runtime_ipc::sqlite::MIGRATIONS_ANNOTATION;
+use pod_annotations::SQLITE_MIGRATIONS;
 use sqlite_client::migrations::{self, DATABASE, Migration, MigrationError, Record};
 
 use super::MigrationsError;
@@ -87,7 +87,7 @@ impl Deployed {
 
 /// Returns the name of the ConfigMap that holds a template's migrations.
 pub fn config_map_name(template: &PodTemplateSpec) -> Option<&str> {
-    let (_, volume) = mounted_at(template, annotations(template).get(MIGRATIONS_ANNOTATION)?)?;
+    let (_, volume) = mounted_at(template, annotations(template).get(SQLITE_MIGRATIONS.key)?)?;
     volume.config_map.as_ref().map(|source| source.name.as_str())
 }
 

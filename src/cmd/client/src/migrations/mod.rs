@@ -8,7 +8,7 @@ mod restore;
 use clap::{Args, Subcommand};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::Client;
-use runtime_ipc::sqlite::{MIGRATIONS_ANNOTATION, MIGRATIONS_COPY_ANNOTATION};
+use pod_annotations::{SQLITE_MIGRATIONS, SQLITE_MIGRATIONS_COPY};
 use serde::Deserialize;
 use serde_json::Value;
 use sqlite_client::migrations::{DATABASE, current_copy, last_batch};
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The key and value of the Pod annotation for the volume of [`Migrations::attach`].
-pub(crate) const ANNOTATION: (&str, &str) = (MIGRATIONS_ANNOTATION, "/etc/sqlite-migrations");
+pub(crate) const ANNOTATION: (&str, &str) = (SQLITE_MIGRATIONS.key, "/etc/sqlite-migrations");
 
 /// Subcommands of `coracle migrations`.
 #[derive(Debug, Subcommand)]
@@ -87,7 +87,7 @@ pub enum MigrationsError {
     Ephemeral(String),
     #[error(
         "{0} has no copy from before a migration: the database was empty or has been replaced since, or \
-         {MIGRATIONS_COPY_ANNOTATION} was false; `coracle sql restore` restores a snapshot"
+         {SQLITE_MIGRATIONS_COPY} was false; `coracle sql restore` restores a snapshot"
     )]
     NoCopy(String),
     #[error("nothing was changed; pass --yes to restore database {0} without a prompt")]

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec};
 use kube::{Api, ResourceExt, api::ListParams};
-use runtime_ipc::sqlite::MIGRATIONS_ANNOTATION;
+use pod_annotations::SQLITE_MIGRATIONS;
 use sqlite_client::migrations::{DATABASE, Migration, Record, State, current_copy, is_copy_label, last_batch, states};
 
 use super::{
@@ -100,7 +100,7 @@ async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(
         config_maps.iter().filter(|it| files_of(it).is_ok_and(have_run)).map(ResourceExt::name_any).collect();
     let accept = |template: &PodTemplateSpec| {
         Data::of(template, &app.name).sqlite == Some(Location::Replicated(app.owner.clone()))
-            && (!annotations(template).contains_key(MIGRATIONS_ANNOTATION)
+            && (!annotations(template).contains_key(SQLITE_MIGRATIONS.key)
                 || config_map_name(template).is_some_and(|name| earlier.contains(name)))
     };
 

@@ -1,9 +1,9 @@
 //! Finds the data locations that an environment would share with another app by inheriting them.
 
-use runtime_ipc::{keyvalue, sqlite};
+use pod_annotations::{BLOBSTORE, KEY_VALUE, SQLITE, key_value, sqlite};
 
 use super::{FILE_NAME, ProjectFile, settings::Settings};
-use crate::{CliError, apps::data::BLOBSTORE_ANNOTATION, env_file};
+use crate::{CliError, env_file};
 
 /// The name by which [`ProjectFile::check_inherited_data`] refers to that key.
 pub const RUNTIME_CONFIG: &str = "runtime_config";
@@ -25,7 +25,7 @@ impl ProjectFile {
     /// environment keeps its locations.
     pub fn check_inherited_data(&self, is_used: impl Fn(&str) -> bool) -> Result<(), CliError> {
         let Some(environment) = &self.environment else { return Ok(()) };
-        let annotations = [sqlite::ANNOTATION, keyvalue::ANNOTATION, BLOBSTORE_ANNOTATION].into_iter();
+        let annotations = [SQLITE.key, KEY_VALUE.key, BLOBSTORE.key].into_iter();
         let shared = annotations.filter(|name| self.inherits_shared_location(environment, name));
         let config = (environment.own.runtime_config.is_none() && self.names_server()).then_some(RUNTIME_CONFIG);
         let Some(key) = shared.chain(config).find(|key| is_used(key)) else { return Ok(()) };
@@ -47,8 +47,8 @@ impl ProjectFile {
         }
 
         // A directory is on the environment's own volume, and `cluster` selects its own databases.
-        let is_in_namespace = if annotation == keyvalue::ANNOTATION {
-            keyvalue::Scope::parse(value).is_some()
+        let is_in_namespace = if annotation == KEY_VALUE.key {
+            key_value::Scope::parse(value).is_some()
         } else {
             value != sqlite::CLUSTER && sqlite::is_replicated(value)
         };

@@ -233,8 +233,7 @@ impl ProjectFile {
 fn explain(message: &str) -> String {
     let unknown = message.strip_prefix("unknown field `").and_then(|rest| rest.rsplit_once("`, expected "));
     let suggestion = unknown.and_then(|(key, expected)| {
-        let similarity = |valid: &str| strsim::jaro_winkler(&key.to_ascii_lowercase(), valid);
-        let nearest = expected.split('`').skip(1).step_by(2).max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
+        let nearest = component_base::errors::nearest(key, expected.split('`').skip(1).step_by(2))?;
         Some(format!("unknown key `{key}`; the nearest valid key is `{nearest}`"))
     });
     match suggestion {

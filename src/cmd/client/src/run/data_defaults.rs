@@ -6,8 +6,9 @@ use std::ops::ControlFlow;
 
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt, api::ListParams};
-use runtime_ipc::{
-    keyvalue::{self, DEFAULT_STORE, Scope, app_store},
+use pod_annotations::{
+    KEY_VALUE, SQLITE,
+    key_value::{self, DEFAULT_STORE, Scope, app_store},
     sqlite::{self, CLUSTER, is_replicated},
 };
 use serde_json::Value;
@@ -34,9 +35,9 @@ pub fn new_scope<'a>(image: &Image, name: &'a str) -> Option<Scope<'a>> {
 }
 
 impl DataDefaults<'_> {
-    /// Returns the value of [`sqlite::ANNOTATION`]. A new app gets replicated databases.
+    /// Returns the value of [`SQLITE`]. A new app gets replicated databases.
     pub async fn sqlite(&self) -> Result<Option<String>, kube::Error> {
-        let annotation = sqlite::ANNOTATION;
+        let annotation = SQLITE.key;
         if let ControlFlow::Break(previous) = self.previous(annotation, is_replicated) {
             return Ok(previous);
         }
@@ -51,15 +52,15 @@ impl DataDefaults<'_> {
         Ok(Some(CLUSTER.to_owned()))
     }
 
-    /// Returns the value of [`keyvalue::ANNOTATION`]. A new app gets [`new_scope`].
+    /// Returns the value of [`KEY_VALUE`]. A new app gets [`new_scope`].
     pub async fn key_value(&self, image: &Image, name: &str) -> Result<Option<String>, kube::Error> {
-        let annotation = keyvalue::ANNOTATION;
+        let annotation = KEY_VALUE.key;
         if let ControlFlow::Break(previous) = self.previous(annotation, |value| Scope::parse(value).is_some()) {
             return Ok(previous);
         }
 
         let Some(scope) = new_scope(image, name) else { return Ok(None) };
-        if let Some(node) = self.outdated_node(keyvalue::NODE_ANNOTATION).await? {
+        if let Some(node) = self.outdated_node(key_value::NODE_ANNOTATION).await? {
             print_hint(&format!(
                 "warning: node {node} does not support a key-value store for each app, so the app shares the namespace's store \
                  default; after the upgrade, add --annotation {annotation}={scope}"

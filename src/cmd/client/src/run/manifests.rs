@@ -509,7 +509,7 @@ mod tests {
     fn sqlite_annotation_overrides_the_first_volume() {
         let sqlite = |arguments: &[&str]| {
             let options = parse_workload(arguments);
-            options.annotation(runtime_ipc::sqlite::ANNOTATION).map(str::to_owned)
+            options.annotation(pod_annotations::SQLITE.key).map(str::to_owned)
         };
 
         assert_eq!(sqlite(&[]), None);

@@ -39,7 +39,7 @@ use clap::{Arg, Args};
 use futures::{Stream, StreamExt, stream};
 use images::package::{Artifact, Assets};
 use kube::Client;
-use runtime_ipc::keyvalue;
+use pod_annotations::{KEY_VALUE, SQLITE, sqlite::CLUSTER};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -320,8 +320,8 @@ impl Run {
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), CliError> {
         let image = build.image.reference(target)?;
         let scope = data_defaults::new_scope(&build.image, &target.name).map(|scope| scope.to_string());
-        let mut defaults = vec![(runtime_ipc::sqlite::ANNOTATION, runtime_ipc::sqlite::CLUSTER)];
-        defaults.extend(scope.as_deref().map(|scope| (keyvalue::ANNOTATION, scope)));
+        let mut defaults = vec![(SQLITE.key, CLUSTER)];
+        defaults.extend(scope.as_deref().map(|scope| (KEY_VALUE.key, scope)));
 
         let existing = Existing::default();
         let objects = build.options.workload(build.kind, target, &image, &target.name, &defaults, &existing).objects;

@@ -7,7 +7,7 @@ use std::{
 
 use clap::Args;
 use k8s_openapi::ByteString;
-use runtime_ipc::sqlite::SCHEMA_ANNOTATION;
+use pod_annotations::{SQLITE, SQLITE_SCHEMA};
 use serde_json::{Value, json};
 
 use crate::{CliError, heading, project_file::ProjectFile, secret, values};
@@ -137,8 +137,8 @@ impl MountOptions {
 
     /// Returns the Pod annotations that refer to the mounts.
     pub fn annotations(&self) -> BTreeMap<&str, &str> {
-        let databases = self.volume.first().map(|(_, dir)| (runtime_ipc::sqlite::ANNOTATION, dir.as_str()));
-        let schema = self.sqlite_schema.as_ref().map(|_| (SCHEMA_ANNOTATION, SCHEMA_DIR));
+        let databases = self.volume.first().map(|(_, dir)| (SQLITE.key, dir.as_str()));
+        let schema = self.sqlite_schema.as_ref().map(|_| (SQLITE_SCHEMA.key, SCHEMA_DIR));
         databases.into_iter().chain(schema).collect()
     }
 

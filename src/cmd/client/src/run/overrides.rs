@@ -2,6 +2,7 @@
 
 use std::{num::NonZeroU16, path::PathBuf, sync::Arc};
 
+use pod_annotations::{REQUESTS_PER_INSTANCE, TRIGGERS};
 use serde_json::json;
 
 use super::{
@@ -14,7 +15,6 @@ use crate::{
     project_file::{FILE_NAME, ProjectFile, settings::FilePath},
 };
 
-const REQUESTS_PER_INSTANCE: &str = "coracle.dev/requests-per-instance";
 /// An adapter loads the app in each new instance, which is too slow for each request.
 const ADAPTER_REQUESTS_PER_INSTANCE: &str = "10000";
 /// An adapter answers this path with 200 once the app has loaded.
@@ -65,8 +65,9 @@ impl WorkloadOptions {
         let annotations = settings.annotations.iter().map(|(name, value)| (name.0.clone(), value.0.clone()));
         options.triggers = settings.triggers.iter().flatten().map(|trigger| trigger.0.clone()).collect();
         let triggers = Some(&options.triggers).filter(|triggers| !triggers.is_empty());
-        let triggers = triggers.map(|triggers| (spin_app::TRIGGERS_ANNOTATION.to_owned(), json!(triggers).to_string()));
-        let reuse = settings.requests_per_instance.map(|count| (REQUESTS_PER_INSTANCE.to_owned(), count.to_string()));
+        let triggers = triggers.map(|triggers| (TRIGGERS.key.to_owned(), json!(triggers).to_string()));
+        let reuse =
+            settings.requests_per_instance.map(|count| (REQUESTS_PER_INSTANCE.key.to_owned(), count.to_string()));
         options.annotation =
             reuse.into_iter().chain(annotations).chain(triggers).chain(self.annotation.clone()).collect();
 
@@ -99,7 +100,7 @@ impl WorkloadOptions {
         self.adapter = Some(adapter);
         self.health.get_or_insert_with(|| ADAPTER_HEALTH_PATH.to_owned());
         self.service_links.get_or_insert(false);
-        self.annotation.insert(0, (REQUESTS_PER_INSTANCE.to_owned(), ADAPTER_REQUESTS_PER_INSTANCE.to_owned()));
+        self.annotation.insert(0, (REQUESTS_PER_INSTANCE.key.to_owned(), ADAPTER_REQUESTS_PER_INSTANCE.to_owned()));
     }
 
     /// Repeats the `conflicts_with` rules of the flags, which clap cannot apply to the project file.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use images::package::IGNORE_FILE;
-use runtime_ipc::keyvalue;
+use pod_annotations::{KEY_VALUE, key_value};
 
 use super::{
     Run,
@@ -130,9 +130,9 @@ impl Plan {
         })?;
 
         let mut options = run.workload.with_project_file(file, &name)?;
-        if run.environment.is_some() && options.annotation(keyvalue::ANNOTATION).is_none() {
+        if run.environment.is_some() && options.annotation(KEY_VALUE.key).is_none() {
             // A component would otherwise share the namespace's store with the other environments.
-            options.annotation.push((keyvalue::ANNOTATION.to_owned(), keyvalue::Scope::App(&name).to_string()));
+            options.annotation.push((KEY_VALUE.key.to_owned(), key_value::Scope::App(&name).to_string()));
         }
 
         let project = Project::configured(file, entry, options.assets.is_some())?;

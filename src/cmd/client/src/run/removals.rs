@@ -9,7 +9,7 @@ use k8s_openapi::api::{
     networking::v1::Ingress,
 };
 use kube::ResourceExt;
-use runtime_ipc::sqlite::SCHEMA_ANNOTATION;
+use pod_annotations::{SQLITE_SCHEMA, TRIGGERS};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -171,8 +171,8 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
     let names = annotations(template).keys().filter(|name| !is_location(name) && *name != RESTARTED_AT);
     settings.extend(names.map(|name| match name.as_str() {
         key if key == migrations::ANNOTATION.0 => "the migrations (--migrations)".to_owned(),
-        spin_app::TRIGGERS_ANNOTATION => format!("the annotation {name} (--annotation, or `triggers` in coracle.toml)"),
-        SCHEMA_ANNOTATION => "the schema file (--sqlite-schema)".to_owned(),
+        key if key == TRIGGERS.key => format!("the annotation {name} (--annotation, or `triggers` in coracle.toml)"),
+        key if key == SQLITE_SCHEMA.key => "the schema file (--sqlite-schema)".to_owned(),
         _ => format!("the annotation {name} (--annotation)"),
     }));
     settings.extend(data.volumes.iter().map(|mount| format!("the mount {}:{} (--volume)", mount.claim, mount.path)));
@@ -222,7 +222,7 @@ fn port(template: &PodTemplateSpec) -> Option<i32> {
 
 #[cfg(test)]
 mod tests {
-    use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
+    use pod_annotations::{SQLITE, sqlite::CLUSTER};
 
     use super::*;
     use crate::run::{Existing, Target, parse_workload};
@@ -233,7 +233,7 @@ mod tests {
         let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
         let kind = options.kind(None).unwrap();
         let objects =
-            options.workload(kind, &target, "image", "secret", &[(ANNOTATION, CLUSTER)], &Existing::default()).objects;
+            options.workload(kind, &target, "image", "secret", &[(SQLITE.key, CLUSTER)], &Existing::default()).objects;
         (options, Snapshot(objects))
     }
 

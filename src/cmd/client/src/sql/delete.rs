@@ -3,7 +3,7 @@
 use indicatif::HumanBytes;
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{Api, ResourceExt, api::ListParams};
-use runtime_ipc::sqlite::MIGRATIONS_ANNOTATION;
+use pod_annotations::SQLITE_MIGRATIONS;
 use sqlite_client::migrations::{DATABASE, is_copy_label};
 
 use super::{Catalog, LOCK_TIMEOUT, SqlError, schema_record};
@@ -69,7 +69,7 @@ async fn warn_of_migrations(scope: &Scope, app: &str) -> Result<(), CliError> {
         let name = deployment.name_any();
         let template = deployment.spec.unwrap_or_default().template;
         if deployment.metadata.deletion_timestamp.is_none()
-            && annotations(&template).contains_key(MIGRATIONS_ANNOTATION)
+            && annotations(&template).contains_key(SQLITE_MIGRATIONS.key)
             && Data::of(&template, &name).sqlite == Some(Location::Replicated(app.to_owned()))
         {
             print_hint(&format!(

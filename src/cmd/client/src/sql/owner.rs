@@ -1,7 +1,7 @@
 //! Selects the `APP` in the name `APP/LABEL` of the database that a command works on.
 
 use kube::Client;
-use runtime_ipc::sqlite::{self, CLUSTER};
+use pod_annotations::{SQLITE, sqlite::CLUSTER};
 
 use crate::{
     CliError,
@@ -33,7 +33,7 @@ pub async fn find(client: &Client, selection: &Selection<'_>) -> Result<String, 
         Ok(Some(location)) => return Err(unreachable(app, &location)),
         Err(CliError::App(AppError::NotFound { .. })) => return planned(app, environment),
         // Other workloads may have databases under its name.
-        Ok(None) => format!("has no replicated databases without the annotation {}", sqlite::ANNOTATION),
+        Ok(None) => format!("has no replicated databases without the annotation {}", SQLITE.key),
         // Access to a namespace's data needs no access to its objects.
         Err(CliError::Rejected(reason)) => format!("may use other databases, since it cannot be read ({reason})"),
         Err(error) => return Err(error),
@@ -45,9 +45,9 @@ pub async fn find(client: &Client, selection: &Selection<'_>) -> Result<String, 
 /// Follows the project file of an app that is not deployed, as for an import before the first deployment.
 fn planned(app: &str, environment: Option<&str>) -> Result<String, CliError> {
     let Some(file) = ProjectFile::of_app(app, environment)? else { return Ok(app.to_owned()) };
-    file.check_inherited_data(|key| key == sqlite::ANNOTATION)?;
+    file.check_inherited_data(|key| key == SQLITE.key)?;
 
-    match file.settings.annotation(sqlite::ANNOTATION).map(str::trim) {
+    match file.settings.annotation(SQLITE.key).map(str::trim) {
         None | Some(CLUSTER) => Ok(app.to_owned()),
         Some(value) => match value.strip_prefix(PREFIX) {
             Some(owner) => Ok(owner.to_owned()),

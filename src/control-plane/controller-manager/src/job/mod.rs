@@ -18,7 +18,7 @@ use k8s_openapi::api::{
     core::v1::Pod,
 };
 use parking_lot::Mutex;
-use runtime_ipc::sqlite;
+use pod_annotations::sqlite;
 use serde_json::json;
 
 use self::{

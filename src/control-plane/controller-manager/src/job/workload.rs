@@ -9,14 +9,17 @@ use k8s_openapi::api::{
     core::v1::Pod,
 };
 use kube::ResourceExt;
-use runtime_ipc::sqlite::{ANNOTATION, CLUSTER, JOB_ANNOTATION};
+use pod_annotations::{
+    SQLITE,
+    sqlite::{CLUSTER, JOB_ANNOTATION},
+};
 
 /// Returns the value to set as [`JOB_ANNOTATION`], if the Job is about to start without it. A different value was copied from another
 /// Job's manifest.
 pub fn name_to_record(job: &Job, has_pods: bool) -> Option<&str> {
     let annotations = job.spec.as_ref()?.template.metadata.as_ref()?.annotations.as_ref()?;
     let has_started = has_pods || job.status.as_ref().is_some_and(|status| *status != JobStatus::default());
-    if annotations.get(ANNOTATION)? != CLUSTER || has_started {
+    if annotations.get(SQLITE.key)? != CLUSTER || has_started {
         return None;
     }
 
@@ -30,7 +33,7 @@ pub fn name_to_record(job: &Job, has_pods: bool) -> Option<&str> {
 /// Replaces the value `cluster` in a new Pod with `cluster:NAME`, if the Job has a recorded name.
 pub fn name_databases(job: &Job, pod: &mut Pod) {
     if let Some(name) = job.annotations().get(JOB_ANNOTATION)
-        && let Some(location) = pod.metadata.annotations.as_mut().and_then(|all| all.get_mut(ANNOTATION))
+        && let Some(location) = pod.metadata.annotations.as_mut().and_then(|all| all.get_mut(SQLITE.key))
         && location == CLUSTER
     {
         *location = format!("{CLUSTER}:{name}");
@@ -45,7 +48,7 @@ mod tests {
     use crate::job::pod;
 
     fn job(location: &str, overrides: Value) -> Job {
-        let template = json!({"metadata": {"annotations": {ANNOTATION: location}}});
+        let template = json!({"metadata": {"annotations": {SQLITE.key: location}}});
         let mut job = json!({"metadata": {"name": "report-29000000"}, "spec": {"template": template}, "status": {}});
         json_patch::merge(&mut job, &overrides);
         from_value(job).expect("a Job")
@@ -60,7 +63,7 @@ mod tests {
     }
 
     fn pod_location(job: &Job) -> String {
-        pod::build(job, None, None).annotations()[ANNOTATION].clone()
+        pod::build(job, None, None).annotations()[SQLITE.key].clone()
     }
 
     #[test]

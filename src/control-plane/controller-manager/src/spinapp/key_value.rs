@@ -1,15 +1,15 @@
 //! Selects a SpinApp's key-value store `default`. A new app gets its own, and an existing one keeps what it has.
 
-use runtime_ipc::keyvalue::{ANNOTATION, Scope};
+use pod_annotations::{KEY_VALUE, key_value::Scope};
 use serde_json::Value;
 
-/// The SpinApp annotation that holds the app's last value of [`ANNOTATION`] for the cluster backend. It outlasts a deleted Deployment, a
+/// The SpinApp annotation that holds the app's last value of [`KEY_VALUE`] for the cluster backend. It outlasts a deleted Deployment, a
 /// period on another backend, and the controller of an older release, which removes the value from the Deployment.
 pub const RECORD_ANNOTATION: &str = "coracle.dev/key-value-default";
 
-/// Returns the value of [`ANNOTATION`] that an existing app keeps if its spec has none.
+/// Returns the value of [`KEY_VALUE`] that an existing app keeps if its spec has none.
 pub fn retained<'a>(deployment: Option<&'a Value>, recorded: Option<&'a str>) -> Option<&'a str> {
-    let deployed = deployment.and_then(|it| it["spec"]["template"]["metadata"]["annotations"][ANNOTATION].as_str());
+    let deployed = deployment.and_then(|it| it["spec"]["template"]["metadata"]["annotations"][KEY_VALUE.key].as_str());
     deployed.filter(|value| Scope::parse(value).is_some()).or(recorded)
 }
 
@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     fn deployed(value: Option<&str>) -> Value {
-        json!({"spec": {"template": {"metadata": {"annotations": {ANNOTATION: value}}}}})
+        json!({"spec": {"template": {"metadata": {"annotations": {KEY_VALUE.key: value}}}}})
     }
 
     #[test]

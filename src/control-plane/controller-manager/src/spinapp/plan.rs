@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use apimachinery::quantity::Quantity;
-use runtime_ipc::sqlite;
+use pod_annotations::{SQLITE, sqlite};
 use serde_json::{Value, json};
 
 use super::types::{AppSpec, DeploymentConfig, RuntimeConfig};
@@ -73,7 +73,7 @@ pub fn deployment(
 /// Returns the location of the SQLite databases for an app that does not name one. `deployment` is the existing one, whose Pods must
 /// neither roll out nor change their databases. A directory is not kept, because its volume may have been removed with it.
 pub fn default_sqlite(deployment: Option<&Value>, is_replication_supported: impl FnOnce() -> bool) -> Option<&str> {
-    match deployment.map(|it| it["spec"]["template"]["metadata"]["annotations"][sqlite::ANNOTATION].as_str()) {
+    match deployment.map(|it| it["spec"]["template"]["metadata"]["annotations"][SQLITE.key].as_str()) {
         Some(None) => None,
         Some(Some(location)) if sqlite::is_replicated(location) => Some(location),
         Some(Some(_)) | None => is_replication_supported().then_some(sqlite::CLUSTER),
@@ -220,16 +220,13 @@ mod tests {
     fn existing_app_keeps_its_databases() {
         assert_eq!(default_sqlite(Some(&deployed(Value::Null)), || true), None);
         for location in ["cluster", "cluster:shared"] {
-            assert_eq!(
-                default_sqlite(Some(&deployed(json!({sqlite::ANNOTATION: location}))), || false),
-                Some(location)
-            );
+            assert_eq!(default_sqlite(Some(&deployed(json!({SQLITE.key: location}))), || false), Some(location));
         }
     }
 
     #[test]
     fn removed_directory_is_replaced_by_replicated_databases() {
-        assert_eq!(default_sqlite(Some(&deployed(json!({sqlite::ANNOTATION: "/data"}))), || true), Some("cluster"));
+        assert_eq!(default_sqlite(Some(&deployed(json!({SQLITE.key: "/data"}))), || true), Some("cluster"));
     }
 
     #[test]

@@ -11,8 +11,9 @@ use kube::{
     Api, Resource, ResourceExt,
     api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams},
 };
-use runtime_ipc::{
-    keyvalue::{self, Scope},
+use pod_annotations::{
+    KEY_VALUE, SQLITE,
+    key_value::{Scope, app_store},
     sqlite,
 };
 use serde::Deserialize;
@@ -97,10 +98,10 @@ impl Reconciler<'_> {
         // Spin's CLI in a Linux container has its own databases and stores.
         if executor.deployment_config.spin_image.is_none() {
             let existing = self.get(&deployments, name).await?.map(|deployment| deployment.data);
-            if !spec.pod_annotations.contains_key(sqlite::ANNOTATION)
+            if !spec.pod_annotations.contains_key(SQLITE.key)
                 && let Some(location) = plan::default_sqlite(existing.as_ref(), || self.check_sqlite_support())
             {
-                spec.pod_annotations.insert(sqlite::ANNOTATION.to_owned(), location.to_owned());
+                spec.pod_annotations.insert(SQLITE.key.to_owned(), location.to_owned());
             }
             self.select_key_value(&mut spec, existing.as_ref()).await?;
         }
@@ -125,7 +126,7 @@ impl Reconciler<'_> {
         let message = format!(
             "Node {node} does not support replicated SQLite, so the app's databases are deleted with its Pods. After the upgrade, \
              add {}: {} to podAnnotations",
-            sqlite::ANNOTATION,
+            SQLITE.key,
             sqlite::CLUSTER,
         );
         self.record_event(Severity::Warning, "EphemeralDatabase", message);
@@ -134,7 +135,7 @@ impl Reconciler<'_> {
 
     /// Adds the key-value annotation to a spec that has none, and records the selected store on the SpinApp before any Pod uses it.
     async fn select_key_value(&self, spec: &mut AppSpec, deployment: Option<&Value>) -> Result<(), Error> {
-        let given = spec.pod_annotations.get(keyvalue::ANNOTATION);
+        let given = spec.pod_annotations.get(KEY_VALUE.key);
         let recorded = self.app.annotations().get(RECORD_ANNOTATION).map(String::as_str);
         // The status outlasts a deleted Deployment. A record without either may have been copied from another app's manifest.
         let is_new = deployment.is_none() && self.app.data["status"]["deploymentName"].is_null();
@@ -153,7 +154,7 @@ impl Reconciler<'_> {
                 .await?;
         }
         if let Some(selected) = selected {
-            spec.pod_annotations.entry(keyvalue::ANNOTATION.to_owned()).or_insert(selected);
+            spec.pod_annotations.entry(KEY_VALUE.key.to_owned()).or_insert(selected);
         }
         Ok(())
     }
@@ -161,9 +162,9 @@ impl Reconciler<'_> {
     /// Returns the annotation for a new app's own store, if all nodes support it. An Event reports the result if the app will use it,
     /// because an app that was deleted and created again may have its keys in the namespace's store.
     fn new_key_value(&self, is_used: bool) -> Option<String> {
-        let annotation = keyvalue::ANNOTATION;
+        let annotation = KEY_VALUE.key;
         let own = Scope::App(&self.key.name);
-        let outdated = self.outdated_node(keyvalue::NODE_ANNOTATION);
+        let outdated = self.outdated_node(pod_annotations::key_value::NODE_ANNOTATION);
         match &outdated {
             _ if !is_used => {}
             Some(node) => {
@@ -177,7 +178,7 @@ impl Reconciler<'_> {
                 let message = format!(
                     "The app has its own key-value store, {}. For the namespace's store default, add {annotation}: {} to \
                      podAnnotations",
-                    keyvalue::app_store(&self.key.name),
+                    app_store(&self.key.name),
                     Scope::Namespace,
                 );
                 self.record_event(Severity::Normal, "OwnKeyValueStore", message);

@@ -465,9 +465,9 @@ fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>>
         (taints::AUTONOMOUS, context.config.options.autonomous.then(|| "true".to_owned())),
         (KUBELET_IP_ANNOTATION, kubelet_ip),
         (PARTICIPANT_ANNOTATION, lease::peer_report(&context.config).map(|_| "true".to_owned())),
-        (runtime_ipc::sqlite::NODE_ANNOTATION, Some("true".to_owned())),
-        (runtime_ipc::sqlite::MIGRATIONS_NODE_ANNOTATION, Some("true".to_owned())),
-        (runtime_ipc::keyvalue::NODE_ANNOTATION, Some("true".to_owned())),
+        (pod_annotations::sqlite::NODE_ANNOTATION, Some("true".to_owned())),
+        (pod_annotations::sqlite::MIGRATIONS_NODE_ANNOTATION, Some("true".to_owned())),
+        (pod_annotations::key_value::NODE_ANNOTATION, Some("true".to_owned())),
     ]
     .into_iter()
     .chain(context.config.options.registration.annotations(&context.config.node_ips()))

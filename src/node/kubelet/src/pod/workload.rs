@@ -10,7 +10,7 @@
 use cri::labels::{POD_DAEMON_NODE, POD_WORKLOAD};
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::PodExt;
-use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
+use pod_annotations::{SQLITE, sqlite::CLUSTER};
 
 const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 /// 2020-01-01, in minutes since the epoch. A date such as `20261229` is a smaller number.
@@ -28,8 +28,8 @@ pub(super) fn annotations(pod: &Pod) -> impl Iterator<Item = (String, String)> {
 
 /// Returns the annotation that replaces `coracle.dev/sqlite: cluster`.
 fn sqlite_annotation(pod: &Pod) -> Option<(String, String)> {
-    let value = pod.metadata.annotations.as_ref()?.get(ANNOTATION)?;
-    (value == CLUSTER).then(|| (ANNOTATION.to_owned(), format!("{CLUSTER}:{}", name(pod))))
+    let value = pod.metadata.annotations.as_ref()?.get(SQLITE.key)?;
+    (value == CLUSTER).then(|| (SQLITE.key.to_owned(), format!("{CLUSTER}:{}", name(pod))))
 }
 
 fn name(pod: &Pod) -> &str {
@@ -69,7 +69,7 @@ mod tests {
             "name": "pod",
             "creationTimestamp": "2026-01-01T00:00:00Z",
             "labels": {TEMPLATE_HASH_LABEL: "5d8f"},
-            "annotations": {ANNOTATION: annotation},
+            "annotations": {SQLITE.key: annotation},
             "ownerReferences": owners,
         });
         serde_json::from_value(json!({"metadata": metadata})).expect("a Pod")

@@ -90,7 +90,7 @@ impl WasmContainer {
         files.devices.extend(config.devices.iter().map(|device| PathBuf::from(&device.host_path)));
 
         let has_spin_triggers = matches!(&image.entry, Entry::Spin(spin) if !spin.app.event_triggers.is_empty());
-        if (has_spin_triggers || sandbox_config.annotations.contains_key(spin_app::TRIGGERS_ANNOTATION))
+        if (has_spin_triggers || sandbox_config.annotations.contains_key(pod_annotations::TRIGGERS.key))
             && let Err(error) = self.provide_mqtt_dir(files)
         {
             tracing::warn!(%error, "a container cannot record its MQTT sessions");

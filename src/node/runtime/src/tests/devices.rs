@@ -141,7 +141,7 @@ async fn stopping_a_container_cancels_its_read_or_write() {
 async fn request_timeout_cancels_a_read() {
     let node = Node::start().await;
     let pty = Pty::open();
-    let sandbox = annotated_sandbox(&node, "web", labels::REQUEST_TIMEOUT_SECONDS, "1").await;
+    let sandbox = annotated_sandbox(&node, "web", pod_annotations::REQUEST_TIMEOUT_SECONDS.key, "1").await;
     let ip = node.sandbox_status(&sandbox).await.expect("a status").network.expect("a network").ip;
     node.run(&sandbox, with_port(&node, "probe-http", &[], pty.path()).await).await;
 

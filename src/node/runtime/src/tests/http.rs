@@ -218,7 +218,7 @@ async fn instance_is_reused_up_to_limit_and_stays_warm() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
     let with = |name: &str, count: &str| {
-        let annotations = HashMap::from([(labels::REQUESTS_PER_INSTANCE.to_owned(), count.to_owned())]);
+        let annotations = HashMap::from([(pod_annotations::REQUESTS_PER_INSTANCE.key.to_owned(), count.to_owned())]);
         v1::PodSandboxConfig { annotations, ..node.sandbox_config(name) }
     };
     let sandbox = node.run_sandbox(with("web", "3")).await.expect("a sandbox");

@@ -5,7 +5,6 @@ use std::os::fd::AsFd;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::http_options::LOCAL_CALLS;
 
 /// A Pod with one HTTP component.
 pub(super) struct Pod<'a> {
@@ -68,9 +67,9 @@ async fn proxy<F: Future<Output = ()> + Send + 'static>(
 async fn local_calls_behave_like_calls_over_tcp() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
-    let server = Pod::start(&node, "server", &image, &[(labels::REQUEST_TIMEOUT_SECONDS, "2")]).await;
+    let server = Pod::start(&node, "server", &image, &[(pod_annotations::REQUEST_TIMEOUT_SECONDS.key, "2")]).await;
     let local = Pod::start(&node, "local", &image, &[]).await;
-    let remote = Pod::start(&node, "remote", &image, &[(LOCAL_CALLS, "false")]).await;
+    let remote = Pod::start(&node, "remote", &image, &[(pod_annotations::LOCAL_CALLS.key, "false")]).await;
     assert!(!remote.calls_in_memory(&server).await);
 
     for path in ["/headers", "/count", "/bytes/3000000", "/status/404", "/trap", "/sleep/60000"] {
@@ -109,7 +108,7 @@ async fn handed_off_connection_moves_to_memory_and_relayed_one_does_not() {
 async fn recursion_works_and_times_out_when_it_exhausts_the_slots() {
     let node = Node::start_with(|config| Config { pool: PoolSize::with_slots(4), ..config }).await;
     let image = node.image("probe-http").await;
-    let pod = Pod::start(&node, "web", &image, &[(labels::REQUEST_TIMEOUT_SECONDS, "2")]).await;
+    let pod = Pod::start(&node, "web", &image, &[(pod_annotations::REQUEST_TIMEOUT_SECONDS.key, "2")]).await;
     let recurse = async |depth| pod.fetch(pod.address, &format!("/fetch/http/{}", pod.address).repeat(depth)).await;
 
     for _ in 0..3 {

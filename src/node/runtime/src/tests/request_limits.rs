@@ -84,7 +84,7 @@ async fn burst_queues_within_the_memory_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn probe_is_not_counted_and_gets_an_instance_of_its_own() {
-    let web = Web::start("probe-http", 0, &[(labels::REQUESTS_PER_INSTANCE, "100")]).await;
+    let web = Web::start("probe-http", 0, &[(pod_annotations::REQUESTS_PER_INSTANCE.key, "100")]).await;
     let probe = "GET /count HTTP/1.0\r\nuser-agent: kube-probe/1.36\r\n\r\n";
 
     for _ in 0..2 {
@@ -112,7 +112,7 @@ async fn server_errors_are_those_that_the_guest_returns_to_clients() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timeout_fails_only_its_own_request() {
-    let web = Web::start("probe-http", 0, &[(labels::REQUEST_TIMEOUT_SECONDS, "1")]).await;
+    let web = Web::start("probe-http", 0, &[(pod_annotations::REQUEST_TIMEOUT_SECONDS.key, "1")]).await;
 
     let statuses = join_all(["/sleep/60000", "/spin/60000", "/spin-after"].map(|path| web.status_of(path))).await;
 
@@ -125,7 +125,7 @@ async fn timeout_fails_only_its_own_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnect_cancels_a_computing_guest() {
-    let web = Web::start("probe-http", 0, &[(labels::REQUEST_TIMEOUT_SECONDS, "0")]).await;
+    let web = Web::start("probe-http", 0, &[(pod_annotations::REQUEST_TIMEOUT_SECONDS.key, "0")]).await;
     let client = web.send("GET /spin/600000 HTTP/1.1\r\nhost: pod\r\n\r\n");
     web.wait_for_in_flight(1).await;
 
@@ -187,7 +187,7 @@ async fn leaked_host_resources_fail_their_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_reuse_falls_back_to_new_instances() {
-    let web = Web::start("probe-http", 0, &[(labels::REQUESTS_PER_INSTANCE, "100")]).await;
+    let web = Web::start("probe-http", 0, &[(pod_annotations::REQUESTS_PER_INSTANCE.key, "100")]).await;
 
     for body in ["one", "two", "three", "four"] {
         let response = web.post("/once", body).await;
@@ -203,7 +203,7 @@ async fn failed_reuse_falls_back_to_new_instances() {
 async fn faulty_requests_under_load_affect_no_others() {
     let check = async |guest| {
         // `/leak` must reach the memory limit before the timeout, also on a host that starves the guests' threads.
-        let web = &Web::start(guest, 64, &[(labels::REQUEST_TIMEOUT_SECONDS, "20")]).await;
+        let web = &Web::start(guest, 64, &[(pod_annotations::REQUEST_TIMEOUT_SECONDS.key, "20")]).await;
         let request = |index: usize| async move {
             match (index % 100, index / 100 % 4) {
                 (50, 0) => assert_eq!(web.status_of("/trap").await, Some(500)),
@@ -229,7 +229,7 @@ async fn faulty_requests_under_load_affect_no_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_instance_keeps_its_state_and_does_not_delay_a_stop() {
-    let web = Web::start("probe-http", 0, &[(labels::REQUESTS_PER_INSTANCE, "100")]).await;
+    let web = Web::start("probe-http", 0, &[(pod_annotations::REQUESTS_PER_INSTANCE.key, "100")]).await;
     assert_eq!(get(web.address, "/count").await, Some((200, "1\n".to_owned())));
     web.wait_for_in_flight(0).await;
 

@@ -29,7 +29,7 @@ async fn handler_streams_bodies_and_gets_a_new_instance_by_default() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failures_of_a_handler_fail_only_their_request() {
-    let web = Web::start("probe-http-p3", 16, &[(labels::REQUEST_TIMEOUT_SECONDS, "2")]).await;
+    let web = Web::start("probe-http-p3", 16, &[(pod_annotations::REQUEST_TIMEOUT_SECONDS.key, "2")]).await;
 
     for (path, status, reason) in [
         ("/trap", 500, "trap"),
@@ -47,7 +47,7 @@ async fn failures_of_a_handler_fail_only_their_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_instance_serves_requests_concurrently() {
-    let web = Web::start("probe-http-p3", 0, &[(labels::REQUESTS_PER_INSTANCE, "100")]).await;
+    let web = Web::start("probe-http-p3", 0, &[(pod_annotations::REQUESTS_PER_INSTANCE.key, "100")]).await;
 
     // Each response needs all three requests in the same instance.
     let mut responses = Vec::new();
@@ -66,7 +66,7 @@ async fn reused_instance_serves_requests_concurrently() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_in_a_shared_instance_retries_the_other_requests() {
-    let web = Web::start("probe-http-p3", 0, &[(labels::REQUESTS_PER_INSTANCE, "100")]).await;
+    let web = Web::start("probe-http-p3", 0, &[(pod_annotations::REQUESTS_PER_INSTANCE.key, "100")]).await;
     let bystander = tokio::spawn(get(web.address, "/sleep/1000"));
     until("the request is running", || async { (web.node.memory_of(&web.id).await > 0).then_some(()) }).await;
 

@@ -366,6 +366,7 @@ fn runtime_failure(error: RuntimeError) -> Failure {
         | RuntimeError::Capability(_)
         | RuntimeError::SpinComponent { .. }
         | RuntimeError::SpinRuntimeConfig(_)
+        | RuntimeError::Annotation(_)
         | RuntimeError::Setting { .. }
         | RuntimeError::TriggerList(_)
         | RuntimeError::Trigger { .. }

@@ -1,6 +1,5 @@
 //! The life cycle of a container, from creation to exit.
 
-mod annotations;
 pub(crate) mod capability_host;
 pub(crate) mod environment;
 pub(crate) mod exec;
@@ -84,7 +83,7 @@ impl Container {
         let kill = CancellationToken::new();
         let guests = Guests::load(runtime, &spec)?;
         let triggers = Triggers::configure(&spec, &guests, &kill)?;
-        if let Some(message) = annotations::unknown_keys(&spec.pod.annotations) {
+        if let Some(message) = pod_annotations::unknown_keys(&spec.pod.annotations) {
             guests.environment().container.warn_at_start("UnknownAnnotation", message);
         }
 

@@ -7,7 +7,7 @@ use std::{mem, sync::atomic::Ordering, time::Duration};
 
 use component_base::Backoff;
 use futures::FutureExt;
-use runtime_ipc::sqlite::{MIGRATIONS_ANNOTATION, SCHEMA_ANNOTATION};
+use pod_annotations::{SQLITE_MIGRATIONS, SQLITE_SCHEMA};
 use wasm_capabilities::{SchemaError, SchemaFiles};
 
 use super::{Container, environment::ContainerResources, exit::ExitStatus, guest::Guests, spec::ContainerSpec};
@@ -20,7 +20,7 @@ pub(super) fn files(spec: &ContainerSpec, guests: &Guests) -> Box<[SchemaFiles]>
     let files: Box<[SchemaFiles]> =
         guests.all().iter().filter_map(|guest| guest.environment.capabilities.schema_files()).collect();
     if files.is_empty() {
-        for dir in [SCHEMA_ANNOTATION, MIGRATIONS_ANNOTATION].iter().filter_map(|key| spec.pod.annotations.get(*key)) {
+        for dir in [SQLITE_SCHEMA.key, SQLITE_MIGRATIONS.key].iter().filter_map(|key| spec.pod.annotations.get(*key)) {
             let message = format!("The SQL files in {dir} do not run, because the guest does not import SQLite");
             guests.environment().container.warn_at_start("SchemaIgnored", message);
         }

@@ -14,6 +14,7 @@ mod wasmcloud;
 
 use std::{io, sync::Arc};
 
+use pod_annotations::BLOBSTORE;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::component::Linker;
 
@@ -46,9 +47,6 @@ mod bindings {
         },
     });
 }
-
-/// A directory on a volume, or an `s3://` URL.
-const ANNOTATION: &str = "coracle.dev/blobstore";
 
 /// The unit in which streams read and write.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -133,10 +131,10 @@ impl Capability for Blobstore {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        let annotation = context.annotations.get(ANNOTATION);
+        let annotation = context.annotations.get(BLOBSTORE.key);
         let location = annotation.and_then(|value| s3::Location::parse_if_url(value.trim()));
         let dir = match annotation.filter(|_| location.is_none()) {
-            Some(path) => DataDir::on_volume(context, ANNOTATION, path)?,
+            Some(path) => DataDir::on_volume(context, BLOBSTORE.key, path)?,
             None => DataDir::scratch(context, "blobstore"),
         };
         let files = Arc::new(Files::new(dir, host.clone()));
@@ -145,7 +143,7 @@ impl Capability for Blobstore {
             Some(location) => {
                 let config = location
                     .and_then(|location| s3::Config::new(location, |name| context.env_var(name).map(str::to_owned)))
-                    .map_err(|error| ConfigError::annotation(ANNOTATION, error))?;
+                    .map_err(|error| ConfigError::annotation(BLOBSTORE.key, error))?;
                 Arc::new(BucketBackend {
                     client: s3::Client::new(config, PodTransport(host.clone())),
                     host: host.clone(),

@@ -27,7 +27,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let container = TestContainer::new().volume("/data", false).annotation(ANNOTATION, "/data");
+        let container = TestContainer::new().volume("/data", false).annotation(BLOBSTORE.key, "/data");
         let blobstore = Self::replica(&container);
         blobstore.files.create_container(&name("c")).expect("create container");
         Self { container, blobstore }
@@ -248,7 +248,7 @@ async fn s3_objects_of_another_client_are_listed_across_pages() {
 
 #[test]
 fn s3_without_credentials_fails_the_configuration() {
-    let container = TestContainer::new().annotation(ANNOTATION, "s3://bucket");
+    let container = TestContainer::new().annotation(BLOBSTORE.key, "s3://bucket");
     let error = Blobstore::configure(&container.context(), &container.dyn_host()).err().expect("an error");
     assert_eq!(error.to_string(), "invalid annotation coracle.dev/blobstore: AWS_ACCESS_KEY_ID is not set");
 }

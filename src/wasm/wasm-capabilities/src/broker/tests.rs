@@ -5,7 +5,7 @@ use spin_app::EventSource;
 use super::*;
 
 fn error(yaml: &str) -> String {
-    let source = EventSource::parse_list(&format!("[{{{yaml}}}]")).expect("valid keys").remove(0);
+    let source = EventSource::parse_list("triggers", &format!("[{{{yaml}}}]")).expect("valid keys").remove(0);
     Subscriptions::default().add(&source, "").expect_err("an invalid value").to_string()
 }
 

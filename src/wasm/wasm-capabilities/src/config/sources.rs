@@ -9,6 +9,7 @@ use std::{
 };
 
 use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
+use pod_annotations::CONFIG_DIRS;
 use runtime_ipc::service_env::ServiceEnv;
 use rustix::{fs::OFlags, io::Errno};
 
@@ -17,8 +18,6 @@ use crate::{ConfigError, ContainerContext, Host, charge::Charge, error::PathErro
 
 /// Volumes that are mounted at or below this path hold configuration.
 const DEFAULT_DIR: &str = "/etc/config";
-/// Replaces the default with a comma-separated list of directories.
-const ANNOTATION: &str = "coracle.dev/config-dirs";
 /// Maximum length of a key in a ConfigMap or Secret.
 const KEY_BYTES_MAX: usize = 253;
 
@@ -36,7 +35,7 @@ pub(super) struct Sources {
 
 impl Sources {
     pub(super) fn new(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result<Self, ConfigError> {
-        let mut dirs: Vec<PathBuf> = match context.annotations.get(ANNOTATION) {
+        let mut dirs: Vec<PathBuf> = match context.annotations.get(CONFIG_DIRS.key) {
             Some(list) => list.split(',').map(str::trim).filter(|dir| !dir.is_empty()).map(PathBuf::from).collect(),
             None => {
                 let mounts = context.volumes.iter().map(|volume| volume.path.clone());
@@ -46,7 +45,7 @@ impl Sources {
             }
         };
         if let Some(dir) = dirs.iter().find(|dir| context.volume_of(dir).is_none()) {
-            return Err(ConfigError::annotation(ANNOTATION, PathError::NotOnVolume(dir.clone())));
+            return Err(ConfigError::annotation(CONFIG_DIRS.key, PathError::NotOnVolume(dir.clone())));
         }
 
         dirs.reverse();

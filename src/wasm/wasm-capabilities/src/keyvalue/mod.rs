@@ -16,7 +16,10 @@ mod wasi;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use runtime_ipc::keyvalue::{ANNOTATION, DEFAULT_STORE, Scope, app_store};
+use pod_annotations::{
+    KEY_VALUE,
+    key_value::{DEFAULT_STORE, Scope, app_store},
+};
 use spin_app::KeyValueStore;
 use wasmtime::component::Linker;
 
@@ -123,7 +126,7 @@ impl CapabilitiesCtxView<'_> {
     }
 }
 
-/// An invalid value of [`ANNOTATION`].
+/// An invalid value of [`KEY_VALUE`].
 #[derive(Debug, thiserror::Error)]
 enum AnnotationError {
     #[error("the environment variable {0} is not set")]
@@ -140,24 +143,24 @@ fn is_valid_name(name: &str, bytes_max: usize) -> bool {
 }
 
 fn default_store(context: &ContainerContext<'_>) -> Result<String, ConfigError> {
-    let scope = context.annotations.get(ANNOTATION).and_then(|value| Scope::parse(value));
+    let scope = context.annotations.get(KEY_VALUE.key).and_then(|value| Scope::parse(value));
     match scope.and_then(|scope| scope.owner(context.spin.is_some())) {
         Some(app) if is_valid_name(app, APP_BYTES_MAX) => Ok(app_store(app)),
-        Some(_) => Err(ConfigError::annotation(ANNOTATION, AnnotationError::InvalidApp)),
+        Some(_) => Err(ConfigError::annotation(KEY_VALUE.key, AnnotationError::InvalidApp)),
         None => Ok(DEFAULT_STORE.to_owned()),
     }
 }
 
 fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result<Arc<dyn Backend>, ConfigError> {
-    let invalid = |error: AnnotationError| ConfigError::annotation(ANNOTATION, error);
-    let value = context.annotations.get(ANNOTATION).map_or("cluster", |value| value.trim());
+    let invalid = |error: AnnotationError| ConfigError::annotation(KEY_VALUE.key, error);
+    let value = context.annotations.get(KEY_VALUE.key).map_or("cluster", |value| value.trim());
 
     let url = match value.split_once(':') {
         _ if Scope::parse(value).is_some() => {
             return Ok(Arc::new(ClusterBackend::new(context)));
         }
         Some(("file", path)) => {
-            let dir = DataDir::on_volume(context, ANNOTATION, path)?;
+            let dir = DataDir::on_volume(context, KEY_VALUE.key, path)?;
             return Ok(Arc::new(FileBackend::new(dir, file::FILE_NAME.to_owned(), host)));
         }
         Some(("env", name)) => {
@@ -166,7 +169,7 @@ fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result
         Some((_, rest)) if rest.starts_with("//") => value,
         _ => return Err(invalid(AnnotationError::UnknownBackend)),
     };
-    let address = RedisAddress::parse(url).map_err(|error| ConfigError::annotation(ANNOTATION, error))?;
+    let address = RedisAddress::parse(url).map_err(|error| ConfigError::annotation(KEY_VALUE.key, error))?;
     Ok(Arc::new(RedisBackend::new(address, host)))
 }
 

@@ -4,7 +4,8 @@ pub(crate) mod adapters;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use spin_app::{EventSource, TRIGGERS_ANNOTATION};
+use pod_annotations::{MESSAGING, TRIGGERS};
+use spin_app::EventSource;
 use wasmtime::component::Linker;
 
 use crate::{
@@ -21,8 +22,6 @@ pub(crate) mod bindings {
     wasmtime::component::bindgen!({ path: "wit/messaging", world: "imports", imports: { default: async | trappable } });
 }
 
-/// The servers' URLs, as a template. It defaults to the address of the first NATS trigger in the Pod's annotation.
-const ANNOTATION: &str = "coracle.dev/messaging";
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// The containers' pools, by [`ContainerContext::pool_key`].
@@ -36,7 +35,7 @@ pub(crate) struct Messaging {
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("no NATS server is configured; set the Pod annotation {ANNOTATION}")]
+    #[error("no NATS server is configured; set the Pod annotation {MESSAGING}")]
     NoServer,
     #[error(transparent)]
     Broker(#[from] BrokerError),
@@ -59,9 +58,10 @@ impl Capability for Messaging {
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
         // The triggers report an invalid annotation.
         let of_trigger = || {
-            let mut sources = EventSource::parse_list(context.annotations.get(TRIGGERS_ANNOTATION)?).ok()?.into_iter();
+            let list = context.annotations.get(TRIGGERS.key)?;
+            let mut sources = EventSource::parse_list(TRIGGERS.key, list).ok()?.into_iter();
             sources.find_map(|source| match source {
-                EventSource::Nats { address, .. } => Some((TRIGGERS_ANNOTATION, address)),
+                EventSource::Nats { address, .. } => Some((TRIGGERS.key, address)),
                 _ => None,
             })
         };
@@ -71,7 +71,7 @@ impl Capability for Messaging {
         };
 
         let address =
-            context.annotations.get(ANNOTATION).map(|address| (ANNOTATION, address.clone())).or_else(of_trigger);
+            context.annotations.get(MESSAGING.key).map(|address| (MESSAGING.key, address.clone())).or_else(of_trigger);
         Ok(Self { host: host.clone(), servers: address.map(parse).transpose()?, pool: POOLS.get(context.pool_key()) })
     }
 }

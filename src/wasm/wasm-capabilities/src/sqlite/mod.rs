@@ -35,7 +35,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use runtime_ipc::sqlite::{ANNOTATION, CLUSTER, MIGRATIONS_COPY_ANNOTATION, SCHEMA_ANNOTATION};
+use pod_annotations::{SQLITE, SQLITE_MIGRATIONS_COPY, SQLITE_SCHEMA, sqlite::CLUSTER};
 use rusqlite::ErrorCode;
 use spin_app::SqliteDatabase;
 use sqlite_client::migrations::MigrationError;
@@ -138,7 +138,7 @@ enum Error {
     Migration(#[from] MigrationError),
     #[error(
         "failed to copy the database first: {0}; to migrate without a copy, set the Pod annotation \
-         {MIGRATIONS_COPY_ANNOTATION} to false"
+         {SQLITE_MIGRATIONS_COPY} to false"
     )]
     Copy(Box<Error>),
     #[error("libSQL cannot cascade a DELETE in the transaction of a table rebuild; deploy them one after the other")]
@@ -217,12 +217,12 @@ impl Capability for Sqlite {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        let location = match context.annotations.get(ANNOTATION) {
+        let location = match context.annotations.get(SQLITE.key) {
             Some(value) => match value.split_once(':').unwrap_or((value, "")) {
                 (CLUSTER, app) => Location::Cluster(
-                    Cluster::new(context, app).map_err(|error| ConfigError::annotation(ANNOTATION, error))?,
+                    Cluster::new(context, app).map_err(|error| ConfigError::annotation(SQLITE.key, error))?,
                 ),
-                _ => Location::Dir(DataDir::on_volume(context, ANNOTATION, value)?),
+                _ => Location::Dir(DataDir::on_volume(context, SQLITE.key, value)?),
             },
             None => Location::Scratch(DataDir::scratch(context, "sqlite"), host.warning_recorder()),
         };
@@ -251,7 +251,7 @@ impl Capability for Sqlite {
             location,
             files,
             servers,
-            schema_dir: schema::mounted_dir(context, SCHEMA_ANNOTATION)?,
+            schema_dir: schema::mounted_dir(context, SQLITE_SCHEMA.key)?,
             migrations: Migrations::configure(context)?,
             allowed: context.spin.map(|spin| spin.sqlite_databases.clone()),
             shared: CONTAINERS.get(context.scratch_dir.to_owned()),
@@ -281,7 +281,7 @@ impl Sqlite {
         {
             let message = format!(
                 "The SQLite database {name:?} is deleted when this container restarts or is removed. To persist databases, set \
-                 the Pod annotation {ANNOTATION} to {CLUSTER:?} or to a directory on a volume"
+                 the Pod annotation {SQLITE} to {CLUSTER:?} or to a directory on a volume"
             );
             warn("EphemeralDatabase", message);
         }

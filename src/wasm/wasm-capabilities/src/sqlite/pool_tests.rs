@@ -13,8 +13,9 @@ use bytes::Bytes;
 use component_base::OsEntropy;
 use futures::FutureExt;
 use parking_lot::Mutex;
+use pod_annotations::SQLITE;
 use prost::Message;
-use runtime_ipc::{relay::Dispatch, sqlite::ANNOTATION};
+use runtime_ipc::relay::Dispatch;
 use sqlite_client::Database;
 use sqlite_proto::{Call, Head, PAGE_BYTES, Page, Pages, Reply, Request};
 use tokio::{
@@ -102,7 +103,7 @@ impl App {
         };
         let database = Database::new(Arc::new(transport), "default", "app/default", &OsEntropy);
 
-        let container = TestContainer::new().annotation(ANNOTATION, "cluster:app");
+        let container = TestContainer::new().annotation(SQLITE.key, "cluster:app");
         let sqlite = configure(&container);
         let Location::Cluster(cluster) = &sqlite.location else { panic!("the database is not replicated") };
         cluster.set_database("default", &database);

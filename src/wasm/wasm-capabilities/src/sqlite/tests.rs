@@ -12,7 +12,7 @@ const MOMENT: Duration = Duration::from_millis(100);
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
 pub(super) fn on_volume() -> TestContainer {
-    TestContainer::new().volume("/data", false).annotation(ANNOTATION, "/data")
+    TestContainer::new().volume("/data", false).annotation(SQLITE.key, "/data")
 }
 
 pub(super) fn configure(container: &TestContainer) -> Arc<Sqlite> {
@@ -110,7 +110,7 @@ async fn invalid_names_are_rejected() {
 
 #[test]
 fn directories_must_be_on_volumes() {
-    for annotation in [ANNOTATION, SCHEMA_ANNOTATION] {
+    for annotation in [SQLITE.key, SQLITE_SCHEMA.key] {
         let error =
             TestContainer::new().annotation(annotation, "/none").configure(Sqlite::INTERFACES).err().expect(annotation);
         assert!(error.to_string().contains(&format!("{annotation}: \"/none\" is not on a volume")), "{error}");

@@ -85,20 +85,20 @@ fn volume_belongs_to_one_environment_and_does_not_hold_sqlite() {
     let claim = object(file, "--environment staging", "PersistentVolumeClaim", &Existing::default());
 
     assert_eq!(claim["metadata"]["name"], "shop-staging-data");
-    assert_eq!(plan(file, "").unwrap().options.annotation(runtime_ipc::sqlite::ANNOTATION), None);
+    assert_eq!(plan(file, "").unwrap().options.annotation(pod_annotations::SQLITE.key), None);
 }
 
 #[test]
 fn environment_has_its_own_key_value_store() {
     let template = template("environments.staging = {}", "--environment staging");
-    assert_eq!(template["metadata"]["annotations"][keyvalue::ANNOTATION], "cluster:shop-staging");
+    assert_eq!(template["metadata"]["annotations"][KEY_VALUE.key], "cluster:shop-staging");
 }
 
 #[test]
 fn triggers_become_the_annotation() {
     let template = template("triggers = [{ type = 'mqtt', address = 'mqtt://broker', topic = 'a/#', qos = 1 }]", "");
-    let annotation = template["metadata"]["annotations"][spin_app::TRIGGERS_ANNOTATION].as_str().unwrap();
-    assert_eq!(spin_app::EventSource::parse_list(annotation).unwrap()[0].type_name(), "mqtt");
+    let annotation = template["metadata"]["annotations"][pod_annotations::TRIGGERS.key].as_str().unwrap();
+    assert_eq!(spin_app::EventSource::parse_list("triggers", annotation).unwrap()[0].type_name(), "mqtt");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::{
 
 use k8s_openapi::api::{apps::v1::DeploymentSpec, core::v1::Pod};
 use kube::{Api, ResourceExt, api::DeleteParams};
+use pod_annotations::{KEY_VALUE, SQLITE};
 use tokio::{task::spawn_blocking, time::Instant};
 
 use super::{Flow, Progress, Pulls, Session};
@@ -108,8 +109,6 @@ impl Session<'_> {
         deployed: &Deployed,
         has_secrets: bool,
     ) -> Result<Workload, CliError> {
-        use runtime_ipc::{keyvalue::ANNOTATION as KEY_VALUE, sqlite::ANNOTATION as SQLITE};
-
         let options = &build.options;
         let secret = self.objects().volume_sources.secret_name(&options.mounts.secret_data()).await?;
         let data =
@@ -119,11 +118,11 @@ impl Session<'_> {
         }
 
         let mut defaults = Vec::new();
-        if options.annotation(SQLITE).is_none() {
-            defaults.push((SQLITE, data.sqlite().await?));
+        if options.annotation(SQLITE.key).is_none() {
+            defaults.push((SQLITE.key, data.sqlite().await?));
         }
-        if options.annotation(KEY_VALUE).is_none() {
-            defaults.push((KEY_VALUE, data.key_value(&build.image, &self.target.name).await?));
+        if options.annotation(KEY_VALUE.key).is_none() {
+            defaults.push((KEY_VALUE.key, data.key_value(&build.image, &self.target.name).await?));
         }
 
         let defaults: Vec<_> = defaults.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();

@@ -23,6 +23,7 @@ use std::{
 };
 
 use mount_utils::subpath::is_subpath;
+use pod_annotations::SERIAL;
 
 pub(crate) use self::file::DeviceFile;
 pub(super) use self::file::OpenRequest;
@@ -71,7 +72,7 @@ pub enum DeviceError {
     #[error(transparent)]
     Mount(#[from] MountError),
     /// The line settings are invalid or cannot be applied.
-    #[error("invalid annotation {name}: {0}", name = serial::ANNOTATION)]
+    #[error("invalid annotation {SERIAL}: {0}")]
     Serial(#[from] SerialError),
 }
 
@@ -147,7 +148,7 @@ pub(crate) fn resolve(spec: &mut ContainerSpec) -> Result<(), DeviceError> {
         device.add_to(&mut devices, &validated)?;
     }
 
-    if let Some(annotation) = spec.pod.annotations.get(serial::ANNOTATION) {
+    if let Some(annotation) = spec.pod.annotations.get(SERIAL.key) {
         serial::assign(annotation, &spec.name, &mut devices)?;
     }
     if !devices.iter().all(|device| validated.contains(&device.container)) {

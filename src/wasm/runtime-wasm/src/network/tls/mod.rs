@@ -1,7 +1,7 @@
 //! The TLS client of one container.
 //!
 //! A connection uses the first [`Profile`] that matches its Spin component and its host: a `[[client_tls]]` table, an
-//! entry of [`ANNOTATION`], or the default, which has no client certificate.
+//! entry of [`CLIENT_CERTIFICATES`], or the default, which has no client certificate.
 
 mod failure_log;
 mod profile;
@@ -15,6 +15,7 @@ use std::{
 };
 
 use cri::log::CriLog;
+use pod_annotations::CLIENT_CERTIFICATES;
 use rustls::{ClientConfig, client::danger::ServerCertVerifier, pki_types::ServerName};
 use spin_app::ClientTls;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -25,9 +26,7 @@ pub use self::trust::CA_BUNDLES;
 use self::{failure_log::FailureLog, profile::Profile, trust::PodCas};
 use crate::{container::spec::ContainerSpec, error::RuntimeError, filesystem::Filesystem};
 
-const ANNOTATION: &str = "coracle.dev/client-certificates";
-
-/// An entry of [`ANNOTATION`].
+/// An entry of [`CLIENT_CERTIFICATES`].
 pub(crate) struct ClientCertificate {
     /// `None` matches every host.
     host: Option<String>,
@@ -38,7 +37,7 @@ pub(crate) struct ClientCertificate {
 impl ClientCertificate {
     /// Parses the Pod's list of `[HOST=]DIRECTORY`.
     pub fn parse_list(annotations: &HashMap<String, String>) -> Result<Vec<Self>, RuntimeError> {
-        let Some(list) = annotations.get(ANNOTATION) else { return Ok(Vec::new()) };
+        let Some(list) = annotations.get(CLIENT_CERTIFICATES.key) else { return Ok(Vec::new()) };
         let parse = |entry: &str| {
             let (host, directory) = match entry.split_once('=') {
                 Some((host, directory)) => (Some(url::Host::parse(host.trim()).ok()?.to_string()), directory.trim()),
@@ -49,7 +48,7 @@ impl ClientCertificate {
 
         let entries = list.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         entries.map(parse).collect::<Option<_>>().ok_or_else(|| RuntimeError::Setting {
-            name: ANNOTATION,
+            name: CLIENT_CERTIFICATES.key,
             value: list.clone(),
             expected: "a comma-separated list of /DIRECTORY or HOST=/DIRECTORY, without ports",
         })
@@ -166,7 +165,7 @@ mod tests {
     use super::*;
 
     fn parse(list: &str) -> Result<Vec<ClientCertificate>, RuntimeError> {
-        ClientCertificate::parse_list(&HashMap::from([(ANNOTATION.to_owned(), list.to_owned())]))
+        ClientCertificate::parse_list(&HashMap::from([(CLIENT_CERTIFICATES.key.to_owned(), list.to_owned())]))
     }
 
     #[test]

@@ -5,13 +5,13 @@ use std::{error::Error, sync::Arc, time::Duration};
 use apimachinery::cron::time_zone;
 use futures::{StreamExt, stream};
 use jiff::tz::TimeZone;
+use pod_annotations::CRON_ON_EVERY_REPLICA;
 use spin_app::{CronSchedule, DayMatch};
 use wasm_capabilities::{ContainerContext, TickClaims, handlers::Event};
 
-use super::{Declared, annotation, status::Status, target::Target};
+use super::{Declared, status::Status, target::Target};
 use crate::container::spec::ContainerSpec;
 
-const EVERY_REPLICA_ANNOTATION: &str = "coracle.dev/cron-on-every-replica";
 /// Timers are monotonic, so this bounds the delay after a step of the wall clock.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 /// A tick that the clock has passed by more is skipped, as when a host without an RTC first synchronizes.
@@ -56,7 +56,7 @@ impl Cron {
         }
 
         let identity = format!("{}/{}/{}/{expression}", spec.pod.workload, spec.name, declared.component);
-        let is_shared = annotation(spec, EVERY_REPLICA_ANNOTATION, "true or false")? != Some(true);
+        let is_shared = CRON_ON_EVERY_REPLICA.get(&spec.pod.annotations)? != Some(true);
         let claims = is_shared.then(|| TickClaims::new(settings, &identity));
         Ok(Self { schedule, zone, target, claims, status })
     }

@@ -14,13 +14,13 @@ mod status;
 mod subscriber;
 mod target;
 
-use std::{error::Error, num::NonZeroU16, str::FromStr, sync::Arc};
+use std::{error::Error, sync::Arc};
 
-use apimachinery::quantity::Quantity;
 use async_trait::async_trait;
 use cri::labels::{POD_DAEMON_NODE, POD_WORKLOAD};
 use futures::FutureExt;
-use spin_app::{EventSource, TRIGGERS_ANNOTATION};
+use pod_annotations::{DEAD_LETTER_QUOTA, MESSAGE_ATTEMPTS, MESSAGE_CONCURRENCY, Size, TRIGGERS};
+use spin_app::EventSource;
 use tokio::task::JoinSet;
 use wasm_capabilities::{
     ContainerContext, Host,
@@ -42,9 +42,6 @@ use crate::{
     error::RuntimeError,
 };
 
-const CONCURRENCY_ANNOTATION: &str = "coracle.dev/message-concurrency";
-const ATTEMPTS_ANNOTATION: &str = "coracle.dev/message-attempts";
-const QUOTA_ANNOTATION: &str = "coracle.dev/dead-letter-quota";
 const QUOTA_BYTES_DEFAULT: u64 = 16 << 20;
 
 /// All message and cron triggers of a container.
@@ -196,25 +193,12 @@ impl Handlers for EventTriggers {
 }
 
 fn retry_policy(spec: &ContainerSpec) -> Result<RetryPolicy, RuntimeError> {
-    let count = |name| annotation::<NonZeroU16>(spec, name, "a number from 1 to 65535");
-    let quota = annotation::<Size>(spec, QUOTA_ANNOTATION, "a size such as 16Mi")?;
+    let annotations = &spec.pod.annotations;
     Ok(RetryPolicy {
-        attempts: count(ATTEMPTS_ANNOTATION)?.map(|attempts| attempts.get().into()),
-        concurrency: count(CONCURRENCY_ANNOTATION)?.map_or(1, |concurrency| concurrency.get().into()),
-        quota_bytes: quota.map_or(QUOTA_BYTES_DEFAULT, |Size(bytes)| bytes),
+        quota_bytes: DEAD_LETTER_QUOTA.get(annotations)?.map_or(QUOTA_BYTES_DEFAULT, |Size(bytes)| bytes),
+        attempts: MESSAGE_ATTEMPTS.get(annotations)?.map(|attempts| attempts.get().into()),
+        concurrency: MESSAGE_CONCURRENCY.get(annotations)?.map_or(1, |concurrency| concurrency.get().into()),
     })
-}
-
-/// A quantity of bytes that is not negative.
-struct Size(u64);
-
-impl FromStr for Size {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let quantity: Quantity = text.parse().map_err(drop)?;
-        quantity.value().try_into().map(Self).map_err(drop)
-    }
 }
 
 fn declared<'a>(context: &TriggerContext<'a>) -> Result<Vec<Declared<'a>>, RuntimeError> {
@@ -232,9 +216,9 @@ fn declared<'a>(context: &TriggerContext<'a>) -> Result<Vec<Declared<'a>>, Runti
             Ok(declared.collect())
         }
         Guests::Program(guest) => {
-            let Some(list) = context.spec.pod.annotations.get(TRIGGERS_ANNOTATION) else { return Ok(Vec::new()) };
+            let Some(list) = context.spec.pod.annotations.get(TRIGGERS.key) else { return Ok(Vec::new()) };
             let mut declared = Vec::new();
-            for source in EventSource::parse_list(list).map_err(RuntimeError::TriggerList)? {
+            for source in EventSource::parse_list(TRIGGERS.key, list).map_err(RuntimeError::TriggerList)? {
                 // The annotation may be meant for another container of the Pod.
                 match target::select_handler(guest, &source) {
                     Ok(_) => declared.push(Declared { source, guest, component: "" }),
@@ -247,14 +231,4 @@ fn declared<'a>(context: &TriggerContext<'a>) -> Result<Vec<Declared<'a>>, Runti
             Ok(declared)
         }
     }
-}
-
-fn annotation<T: FromStr>(
-    spec: &ContainerSpec,
-    name: &'static str,
-    expected: &'static str,
-) -> Result<Option<T>, RuntimeError> {
-    let parse =
-        |value: &String| value.parse().map_err(|_| RuntimeError::Setting { name, value: value.clone(), expected });
-    spec.pod.annotations.get(name).map(parse).transpose()
 }

@@ -17,7 +17,7 @@ use super::{
 use crate::{SpinContext, testing::TestContainer};
 
 fn with_backend(annotation: &str) -> TestContainer {
-    TestContainer::new().volume("/data", false).annotation(ANNOTATION, annotation)
+    TestContainer::new().volume("/data", false).annotation(KEY_VALUE.key, annotation)
 }
 
 fn configure(container: &TestContainer) -> Result<KeyValue, ConfigError> {
@@ -108,7 +108,7 @@ fn invalid_annotation_is_rejected() {
         ("nats://server", "the scheme must be redis"),
     ] {
         let error = configure(&with_backend(annotation)).err().expect(annotation).to_string();
-        assert!(error.contains(ANNOTATION) && error.contains(reason), "{error}");
+        assert!(error.contains(KEY_VALUE.key) && error.contains(reason), "{error}");
     }
 }
 
@@ -133,7 +133,7 @@ async fn runtime_config_file_keeps_its_keys_when_the_app_has_its_own_store() {
     let container = with_backend("cluster").spin(spin);
     open(&container, DEFAULT_STORE).set("cart", b"milk".to_vec()).await.expect("set key");
 
-    let container = container.annotation(ANNOTATION, "cluster:shop");
+    let container = container.annotation(KEY_VALUE.key, "cluster:shop");
     assert_eq!(keys(&open(&container, DEFAULT_STORE)).await, ["cart"]);
 }
 

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Capability, SpinContext,
     sqlite::{
-        Error, SCHEMA_ANNOTATION, Sqlite,
+        Error, SQLITE_SCHEMA, Sqlite,
         bindings::Value,
         schema::migrate_tests::{REBUILD, TABLES, deploy, query, with_migrations},
         tests::{configure, error, open, open_error, run, try_run},
@@ -37,7 +37,7 @@ fn client_of(server: &Arc<TestServer>, token: &str) -> TestContainer {
 }
 
 fn with_schema(container: TestContainer, sql: &str) -> TestContainer {
-    let container = container.volume("/schema", true).annotation(SCHEMA_ANNOTATION, "/schema");
+    let container = container.volume("/schema", true).annotation(SQLITE_SCHEMA.key, "/schema");
     fs::write(container.host.path("/schema/default.sql"), sql).expect("write the schema");
     container
 }

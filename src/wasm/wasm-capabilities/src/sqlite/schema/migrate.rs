@@ -9,7 +9,7 @@ use std::{
 };
 
 use fs_utils::confined_dir::proc_fd_path;
-use runtime_ipc::sqlite::{MIGRATIONS_ANNOTATION, MIGRATIONS_COPY_ANNOTATION};
+use pod_annotations::{SQLITE_MIGRATIONS, SQLITE_MIGRATIONS_COPY};
 use sqlite_client::{
     migrations::{self, DATABASE, Migration, NESTED_FILE, Record, Source, State},
     statement::starts_with,
@@ -49,9 +49,8 @@ struct Plan {
 impl Migrations {
     /// Returns `None` unless the Pod has migrations.
     pub(in crate::sqlite) fn configure(context: &ContainerContext<'_>) -> Result<Option<Self>, ConfigError> {
-        let Some(dir) = mounted_dir(context, MIGRATIONS_ANNOTATION)? else { return Ok(None) };
-        let keeps_copy = context.annotations.get(MIGRATIONS_COPY_ANNOTATION).map_or(Ok(true), |value| value.parse());
-        let keeps_copy = keeps_copy.map_err(|error| ConfigError::annotation(MIGRATIONS_COPY_ANNOTATION, error))?;
+        let Some(dir) = mounted_dir(context, SQLITE_MIGRATIONS.key)? else { return Ok(None) };
+        let keeps_copy = SQLITE_MIGRATIONS_COPY.get(context.annotations)?.unwrap_or(true);
         Ok(Some(Self { dir, keeps_copy }))
     }
 

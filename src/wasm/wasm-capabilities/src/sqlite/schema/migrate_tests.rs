@@ -1,13 +1,13 @@
 use std::fs;
 
 use futures::future::join_all;
-use runtime_ipc::sqlite::{MIGRATIONS_ANNOTATION, MIGRATIONS_COPY_ANNOTATION};
+use pod_annotations::{SQLITE_MIGRATIONS, SQLITE_MIGRATIONS_COPY};
 use sha2::{Digest, Sha256, Sha384};
 
 use super::{SchemaFiles, copies::Copies};
 use crate::{
     sqlite::{
-        SCHEMA_ANNOTATION,
+        SQLITE_SCHEMA,
         connection::Connection,
         tests::{configure, on_volume, run},
     },
@@ -29,7 +29,7 @@ const ORDER: (&str, &str) = ("2_order.sql", "INSERT INTO orders (user_id) VALUES
 const COUNT: &str = "SELECT count(*) FROM orders";
 
 pub(in crate::sqlite) fn with_migrations(container: TestContainer) -> TestContainer {
-    container.volume("/migrations", true).annotation(MIGRATIONS_ANNOTATION, "/migrations")
+    container.volume("/migrations", true).annotation(SQLITE_MIGRATIONS.key, "/migrations")
 }
 
 /// Replaces the files, and starts three new replicas at once. Returns the error of the first.
@@ -127,11 +127,11 @@ async fn copy_that_does_not_fit_fails_before_any_change() {
 
     let files = [TABLES, large, ("3_clear.sql", "DELETE FROM orders")];
     let error = deploy(&mut container, &files).await.unwrap_err();
-    assert!(error.contains("disk is full") && error.contains(MIGRATIONS_COPY_ANNOTATION), "{error}");
+    assert!(error.contains("disk is full") && error.contains(SQLITE_MIGRATIONS_COPY.key), "{error}");
     assert_eq!(query(&container, "default", COUNT).await, "Integer(3)");
     assert_eq!(databases(&container), ["default"]);
 
-    let mut container = container.annotation(MIGRATIONS_COPY_ANNOTATION, "false");
+    let mut container = container.annotation(SQLITE_MIGRATIONS_COPY.key, "false");
     deploy(&mut container, &files).await.unwrap();
     assert_eq!(query(&container, "default", COUNT).await, "Integer(0)");
 }
@@ -189,7 +189,7 @@ async fn records_of_other_tools_are_adopted() {
 
 #[tokio::test]
 async fn schema_file_can_become_the_first_migration() {
-    let mut container = with_migrations(on_volume()).volume("/schema", true).annotation(SCHEMA_ANNOTATION, "/schema");
+    let mut container = with_migrations(on_volume()).volume("/schema", true).annotation(SQLITE_SCHEMA.key, "/schema");
     fs::write(container.host.path("/schema/default.sql"), TABLES.1).unwrap();
 
     deploy(&mut container, &[TABLES, ORDER]).await.unwrap();

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::symlink};
 
 use crate::{
     sqlite::{
-        SCHEMA_ANNOTATION,
+        SQLITE_SCHEMA,
         tests::{configure, on_volume, open, open_error, run},
     },
     testing::TestContainer,
@@ -16,7 +16,7 @@ const ROWS: &str = "INSERT INTO users VALUES (1, 'a'), (2, 'b'); INSERT INTO ord
 
 /// Mounts `sql` as `default.sql`, with the symlinks of a ConfigMap.
 pub(in crate::sqlite) fn with_schema(sql: impl AsRef<[u8]>) -> TestContainer {
-    let container = on_volume().volume("/schema", true).annotation(SCHEMA_ANNOTATION, "/schema");
+    let container = on_volume().volume("/schema", true).annotation(SQLITE_SCHEMA.key, "/schema");
     fs::create_dir(container.host.path("/schema/..data")).expect("create dir");
     symlink("..data/default.sql", container.host.path("/schema/default.sql")).expect("create symlink");
     write_schema(&container, sql);

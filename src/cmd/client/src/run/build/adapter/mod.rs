@@ -13,7 +13,7 @@ use std::{
 };
 
 use images::package::Contents;
-use runtime_ipc::keyvalue::DEFAULT_STORE;
+use pod_annotations::key_value::DEFAULT_STORE;
 use serde::Deserialize;
 use serde_json::json;
 use spin_app::EventSource;

@@ -17,8 +17,6 @@ use rustix::{
 use super::Device;
 use crate::Supervisor;
 
-pub(super) const ANNOTATION: &str = "coracle.dev/serial";
-
 /// The control modes that [`LineSettings`] determine.
 const LINE_MODES: ControlModes = ControlModes::CSIZE
     .union(ControlModes::PARENB)

@@ -1,15 +1,13 @@
-//! The Pod annotation that selects a key-value backend, and the names of apps' own stores.
+//! The values of [`KEY_VALUE`](crate::KEY_VALUE) for the cluster backend, and the names of apps' own stores.
 
 use std::fmt;
 
-/// The Pod annotation that selects a guest's backend.
-pub const ANNOTATION: &str = "coracle.dev/key-value";
 /// Marks a Node that accepts every [`Scope`]. One of an older release accepts only [`Scope::Namespace`].
 pub const NODE_ANNOTATION: &str = "coracle.dev/app-key-value";
 /// The store that the empty name refers to. wasmCloud's guests open `""`, and Spin's open `"default"`.
 pub const DEFAULT_STORE: &str = "default";
 
-/// A value of [`ANNOTATION`] for the cluster backend. It selects the owner of the store `default`; other stores always belong to the
+/// A value for the cluster backend. It selects the owner of the store `default`; other stores always belong to the
 /// namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope<'a> {

@@ -1,0 +1,89 @@
+//! The annotations. Each entry has its effect, type, key and values, which `docs/reference/annotations.md` shows in this order.
+
+use std::num::{NonZeroU16, NonZeroU32};
+
+use crate::{Annotation, Seconds, Size, Text};
+
+macro_rules! annotations {
+    ($($(#[doc = $effect:literal])+ $name:ident: $type:ty = $key:literal, $values:literal;)+) => {
+        $($(#[doc = $effect])+ pub const $name: Annotation<$type> = Annotation::new($key);)+
+
+        pub(crate) const KEYS: &[&str] = &[$($key),+];
+        #[cfg(test)]
+        const REFERENCE: &str = concat!($("| `", $key, "` | Pod | ", $values, " |", $($effect,)+ " |\n"),+);
+    };
+}
+
+annotations! {
+    /// Limits the time until an [HTTP component](../apps/wasm.md#http-components) starts its response, or a
+    /// [trigger](../apps/triggers.md)'s handler returns
+    REQUEST_TIMEOUT_SECONDS: Seconds = "coracle.dev/request-timeout-seconds",
+        "Seconds, or `0` for no limit. Default `60` for HTTP and `900` for other triggers";
+    /// Sets how many requests [one instance serves](../apps/wasm.md#instance-reuse)
+    REQUESTS_PER_INSTANCE: NonZeroU32 = "coracle.dev/requests-per-instance", "Positive integer; default `1`";
+    /// Sets how many of those a [WASI 0.3 instance](../apps/wasm.md#http-components) serves at once
+    CONCURRENT_REQUESTS_PER_INSTANCE: NonZeroU32 = "coracle.dev/concurrent-requests-per-instance",
+        "Positive integer; default `16`";
+    /// Takes the [guest's scheme](../apps/wasm.md#https) from the `X-Forwarded-Proto` of every client, or of none. By default only the
+    /// built-in ingress is trusted
+    TRUST_FORWARDED_PROTO: bool = "coracle.dev/trust-forwarded-proto", "`true` or `false`";
+    /// With `false`, [calls to components on the same node](../apps/outgoing-http.md#local-calls) stay on TCP
+    LOCAL_CALLS: bool = "coracle.dev/local-calls", "`true` (default) or `false`";
+    /// Makes their files [config keys](../apps/config.md)
+    CONFIG_DIRS: Text = "coracle.dev/config-dirs", "Comma-separated directories on volumes; default `/etc/config`";
+    /// Selects the [key-value backend](../apps/key-value.md), and the [owner of the store
+    /// `default`](../apps/key-value.md#an-apps-own-store)
+    KEY_VALUE: Text = "coracle.dev/key-value",
+        "`cluster` (default), `cluster:APP`, `spin:APP`, `file:/DIRECTORY`, a `redis://` or `rediss://` URL, or `env:VARIABLE`";
+    /// Persists the [blobstore](../apps/blobstore.md) there
+    BLOBSTORE: Text = "coracle.dev/blobstore", "Directory on a writable volume, or `s3://BUCKET/PREFIX`";
+    /// Replicates the [SQLite databases](../apps/databases.md#sqlite), or stores them in the directory
+    SQLITE: Text = "coracle.dev/sqlite", "`cluster`, `cluster:APP`, or a directory on a writable volume";
+    /// Applies its [migrations](../apps/databases.md#migrations) before the container is ready
+    SQLITE_MIGRATIONS: Text = "coracle.dev/sqlite-migrations", "Directory on a volume";
+    /// With `false`, migrations run without a copy of the database, and cannot be undone
+    SQLITE_MIGRATIONS_COPY: bool = "coracle.dev/sqlite-migrations-copy", "`true` (default) or `false`";
+    /// Runs its [`NAME.sql` files](../apps/databases.md#schema-files) before the container is ready
+    SQLITE_SCHEMA: Text = "coracle.dev/sqlite-schema", "Directory on a volume";
+    /// Presents the [client certificates](../apps/outgoing-http.md#client-certificates) of mounted TLS Secrets
+    CLIENT_CERTIFICATES: Text = "coracle.dev/client-certificates", "Comma-separated `[HOST=]/DIRECTORY`";
+    /// Declares [triggers](../apps/triggers.md) for a component outside a Spin application
+    TRIGGERS: Text = "coracle.dev/triggers", "YAML list";
+    /// Messages of one subscription that a replica [handles at once](../apps/triggers.md#delivery)
+    MESSAGE_CONCURRENCY: NonZeroU16 = "coracle.dev/message-concurrency", "1 (default) to 65535";
+    /// Failed calls after which a [dead letter](../apps/triggers.md#dead-letters) is no longer retried
+    MESSAGE_ATTEMPTS: NonZeroU16 = "coracle.dev/message-attempts", "1 to 65535; no limit by default";
+    /// The size of the workload's dead letters
+    DEAD_LETTER_QUOTA: Size = "coracle.dev/dead-letter-quota", "A quantity; default `16Mi`";
+    /// Runs each [cron tick](../apps/triggers.md#cron) on all replicas
+    CRON_ON_EVERY_REPLICA: bool = "coracle.dev/cron-on-every-replica", "`true`";
+    /// The servers for [publishing](../apps/triggers.md#publishing)
+    MESSAGING: Text = "coracle.dev/messaging", "NATS URLs, separated by commas";
+    /// The server for [language models](../apps/host-interfaces.md#language-models)
+    LLM: Text = "coracle.dev/llm", "URL";
+    /// Renames the models that a guest requests
+    LLM_MODELS: Text = "coracle.dev/llm-models", "`NAME=NAME,…`";
+    /// Sets the line settings of [serial ports](../apps/devices.md#serial-ports)
+    SERIAL: Text = "coracle.dev/serial", "`PATH=BAUD,FRAMING,FLOW; …`";
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{env, fs};
+
+    use super::REFERENCE;
+
+    /// With `CORACLE_WRITE_DOCS=1`, this updates the page.
+    #[test]
+    fn documentation_lists_the_annotations() {
+        let path = "../../../docs/reference/annotations.md";
+        let page = fs::read_to_string(path).unwrap();
+        let rows: String = page.split_inclusive('\n').filter(|line| line.contains("` | Pod |")).collect();
+
+        if env::var_os("CORACLE_WRITE_DOCS").is_some() {
+            fs::write(path, page.replacen(&rows, REFERENCE, 1)).unwrap();
+        } else {
+            assert_eq!(rows, REFERENCE, "run this test with CORACLE_WRITE_DOCS=1");
+        }
+    }
+}
