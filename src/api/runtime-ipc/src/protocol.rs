@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::{Enumeration, Message};
 use serde::{Deserialize, Serialize};
 
-use crate::relay::outline;
+use crate::outline;
 
 /// The version of these messages, and of the extensions that travel in CRI's annotations and metadata.
 ///
@@ -88,7 +88,7 @@ pub enum FaultCode {
     Invalid = 1,
     /// The server has no handler for the call, or none yet.
     Unimplemented = 2,
-    /// See [`crate::relay::CutOff`]. A runtime of an older release takes it for [`Self::Failed`], and retries.
+    /// The node cannot reach a server. A runtime of an older release takes it for [`Self::Failed`], and retries.
     CutOff = 3,
     /// The call is outside the [`Scope`] of its connection.
     Forbidden = 4,
@@ -319,7 +319,7 @@ pub enum MeshProtocol {
     Udp = 1,
 }
 
-/// To the agent: relays a batch of key-value operations to a server. See [`crate::keyvalue`].
+/// To the agent: relays a batch of key-value operations to a server.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RelayKeyValue {
     /// An encoded [`keyvalue_proto::Request`], which the agent passes on unchanged.
@@ -338,7 +338,7 @@ impl Call for RelayKeyValue {
     }
 }
 
-/// To the agent: relays a call on a replicated database to a server. See [`crate::sqlite`].
+/// To the agent: relays a call on a replicated database to a server.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RelaySqlite {
     /// An encoded [`sqlite_proto::Request`], which the agent passes on unchanged.

@@ -6,9 +6,9 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use guest_data_relay::CutOff;
 use http::{Request, Response};
 use kube::{Client, client::Body};
-use runtime_ipc::relay::CutOff;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout},

@@ -4,9 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
+use guest_data_relay::CutOff;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
-use runtime_ipc::{keyvalue, relay::CutOff, rpc::Server, sqlite};
+use runtime_ipc::{
+    protocol::{RelayKeyValue, RelaySqlite},
+    rpc::Server,
+};
 use tokio::sync::Semaphore;
 use tower::BoxError;
 
@@ -51,8 +55,11 @@ const SQLITE: Endpoint = Endpoint {
 
 /// Adds the relays to the agent's socket.
 pub fn serve(server: &Server, clients: ClientSelector, connectivity: Arc<Connectivity>) {
-    keyvalue::serve(server, relay(clients.clone(), connectivity.clone(), KEY_VALUE));
-    sqlite::serve(server, relay(clients, connectivity, SQLITE));
+    let key_value = relay(clients.clone(), connectivity.clone(), KEY_VALUE);
+    guest_data_relay::serve(server, move |call: RelayKeyValue| key_value(call.request));
+
+    let sqlite = relay(clients, connectivity, SQLITE);
+    guest_data_relay::serve(server, move |call: RelaySqlite| sqlite(call.request));
 }
 
 fn relay(

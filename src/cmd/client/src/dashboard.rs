@@ -9,9 +9,9 @@ use std::{
 use clap::Args;
 use component_base::OsEntropy;
 use futures::FutureExt;
+use guest_data_client::keyvalue;
 use http::StatusCode;
 use pod_annotations::key_value::{DEFAULT_STORE, app_store};
-use runtime_ipc::keyvalue;
 use serde_json::json;
 use tempfile::TempPath;
 use tokio::process::Command;

@@ -5,9 +5,9 @@ use std::{pin::pin, sync::Arc};
 use bytes::Bytes;
 use component_base::errors::error_chain;
 use futures::{AsyncReadExt, FutureExt};
+use guest_data_client::{Dispatch, keyvalue};
 use http::Request;
 use keyvalue_proto::{MESSAGE_BYTES_MAX, PATH, Reply};
-use runtime_ipc::{keyvalue, relay::Dispatch};
 
 use crate::CliError;
 
@@ -38,7 +38,7 @@ pub fn key_value_client(api: kube::Client, namespace: &str) -> keyvalue::Client 
         });
         reply.map(|reply| (reply, Dispatch::Sent)).boxed()
     };
-    keyvalue::Client::with_transport(Arc::new(transport), namespace)
+    keyvalue::Client::new(Arc::new(transport), namespace)
 }
 
 /// Sends an encoded request once, and returns up to `limit` bytes of the response.

@@ -19,10 +19,8 @@ use super::{
     *,
 };
 use crate::{
-    keyvalue,
-    protocol::{FaultCode, RelaySqlite, Restrict, Revoke, Scope, WriteVolumes},
+    protocol::{FaultCode, RelaySqlite, Relayed, Restrict, Revoke, Scope, WriteVolumes},
     restricted::{open, revoke},
-    sqlite,
 };
 
 struct Agent {
@@ -35,8 +33,8 @@ impl Agent {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (server, serving) = Server::bind(Peer::Agent, &dir.path().join(AGENT_SOCKET)).unwrap();
-        keyvalue::serve(&server, |_| future::ready(Ok(Bytes::new())));
-        sqlite::serve(&server, |_| future::ready(Ok(Bytes::new())));
+        server.handle(async |_: RelayKeyValue| Ok(Relayed::default()));
+        server.handle(async |_: RelaySqlite| Ok(Relayed::default()));
         server.handle(async |_: WriteVolumes| Ok(()));
         tokio::spawn(serving);
         Self { server, dir }
@@ -49,7 +47,7 @@ impl Agent {
     /// Makes key-value calls run forever. Each yields a receiver that fails when the call is cancelled.
     fn stall_key_value(&self) -> mpsc::UnboundedReceiver<oneshot::Receiver<()>> {
         let (started, running) = mpsc::unbounded_channel();
-        keyvalue::serve(&self.server, move |_| {
+        self.server.handle(move |_: RelayKeyValue| {
             let (alive, cancelled) = oneshot::channel();
             started.send(cancelled).unwrap();
             async move {
@@ -231,7 +229,7 @@ async fn large_requests_wait_for_the_budget_of_their_own_worker() {
 async fn unread_responses_are_limited() {
     let agent = Agent::start();
     let response = Bytes::from(vec![0; MESSAGE_BYTES_MAX]);
-    keyvalue::serve(&agent.server, move |_| future::ready(Ok(response.clone())));
+    agent.server.handle(move |_: RelayKeyValue| future::ready(Ok(Relayed { response: response.clone() })));
     let start_reading = async || {
         let mut stream = agent.connect("shared", "team").await;
         stream.write_all(&client::encode(&key_value("team"))).await.unwrap();

@@ -10,11 +10,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use clap::{Args, Subcommand};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use keyvalue_proto::BATCH_OPERATIONS_MAX;
-use runtime_ipc::keyvalue::{
-    self,
+use guest_data_client::{
     dead_letters::{DeadLetters, LetterKey},
+    keyvalue,
 };
+use keyvalue_proto::BATCH_OPERATIONS_MAX;
 use tokio::time::timeout;
 
 use crate::{

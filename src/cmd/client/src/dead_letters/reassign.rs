@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use futures::TryStreamExt;
+use guest_data_client::dead_letters::{DeadLetters, Letter, LetterKey};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use runtime_ipc::keyvalue::dead_letters::{DeadLetters, Letter, LetterKey};
 
 use super::{DeadLetterError, Selected, concurrently, retry::replicas};
 use crate::CliError;

@@ -3,8 +3,8 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use component_base::{Clock, SystemClock};
 use futures::TryStreamExt;
+use guest_data_client::dead_letters::{DeadLetters, Letter, LetterKey};
 use jiff::Timestamp;
-use runtime_ipc::keyvalue::dead_letters::{DeadLetters, Letter, LetterKey};
 use serde_json::{Value, json};
 
 use super::{DeadLetterError, concurrently};

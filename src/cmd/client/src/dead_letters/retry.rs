@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use component_base::Backoff;
 use futures::{TryStreamExt, future::ready};
+use guest_data_client::dead_letters::{DeadLetters, LetterKey};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt, api::ListParams};
-use runtime_ipc::keyvalue::dead_letters::{DeadLetters, LetterKey};
 use tokio::time::{Instant, sleep};
 
 use super::{DeadLetterError, Selected, concurrently, describe_count, report::abbreviate};

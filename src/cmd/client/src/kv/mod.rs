@@ -91,7 +91,7 @@ struct Key {
 #[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum KvError {
     #[error(transparent)]
-    Store(#[from] runtime_ipc::keyvalue::Error),
+    Store(#[from] guest_data_client::keyvalue::Error),
     #[error(transparent)]
     Snapshot(tower::BoxError),
     #[error("the server returned a result of the wrong type")]

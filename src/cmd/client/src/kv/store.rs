@@ -4,9 +4,9 @@ use std::future::ready;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use guest_data_client::keyvalue::Client;
 use keyvalue_proto::{Action, List, Operation, Output};
 use pod_annotations::key_value::DEFAULT_STORE;
-use runtime_ipc::keyvalue::Client;
 
 use super::KvError;
 use crate::guest_api::key_value_client;

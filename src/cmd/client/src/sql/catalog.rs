@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
 use component_base::OsEntropy;
 use futures::FutureExt;
-use runtime_ipc::relay::Dispatch;
+use guest_data_client::Dispatch;
 use sqlite_client::{Database, Transport};
 use sqlite_proto::{DatabaseInfo, LOCK_TTL, MESSAGE_BYTES_MAX, PATH, Reply};
 use tokio::{sync::oneshot, time::timeout};

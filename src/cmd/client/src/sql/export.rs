@@ -53,8 +53,8 @@ mod tests {
     use bytes::Bytes;
     use component_base::entropy::SeededEntropy;
     use futures::{FutureExt, future::ready};
+    use guest_data_client::Dispatch;
     use prost::Message;
-    use runtime_ipc::relay::Dispatch;
     use sqlite_proto::{Call, Head, Page, Pages, Read, Reply, Request};
 
     use super::*;

@@ -12,11 +12,13 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use component_base::{OsEntropy, metrics::Metrics};
 use futures::{FutureExt, StreamExt};
+use guest_data_client::keyvalue::{Client, Error};
+use guest_data_relay::{key_value_client, serve};
 use keyvalue_proto::{Action, Operation, Reason, Session};
 use prost::Message;
 use raft::RaftStore;
 use runtime_ipc::{
-    keyvalue::{Client, Error, serve},
+    protocol::RelayKeyValue,
     restricted::DirectConnector,
     rpc::{AGENT_SOCKET, Peer, Server},
 };
@@ -78,7 +80,7 @@ impl Fixture {
     async fn restart_with_store(&mut self, store: SharedStore) {
         self.stop().await;
         let service = self.service.clone();
-        let relay = move |request| authorize_and_execute(service.clone(), request).map(Ok);
+        let relay = move |RelayKeyValue { request }| authorize_and_execute(service.clone(), request).map(Ok);
         self.tasks.push(tokio::spawn(self.service.clone().run_writer(store)));
         let (server, serving) = Server::bind(Peer::Agent, &self.socket()).unwrap();
         serve(&server, relay);
@@ -92,7 +94,7 @@ impl Fixture {
 
     /// Returns a client with a session of its own, like that of another node.
     fn guest(&self, namespace: &str) -> Guest {
-        Guest(Arc::new(Client::new(DirectConnector::shared(self.dir.path()), namespace)))
+        Guest(Arc::new(key_value_client(DirectConnector::shared(self.dir.path()), namespace)))
     }
 
     /// Sends a write batch to namespace `a`, bypassing the client.

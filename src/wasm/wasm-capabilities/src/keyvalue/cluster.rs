@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use guest_data_client::keyvalue::{Client, Error};
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, List, Operation, Output, Reason, Swap};
-use runtime_ipc::keyvalue::{Client, Error};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage};
 use crate::{ContainerContext, database::Registry};
@@ -23,7 +23,8 @@ impl ClusterBackend {
     /// Creates the backend for the Pod's namespace. No later call takes a namespace, so a guest cannot name another.
     pub(crate) fn new(context: &ContainerContext<'_>) -> Self {
         let key = (context.runtime_dir.to_owned(), context.namespace.to_owned());
-        let client = CLIENTS.get_or_else(key, || Client::new(context.agent.clone(), context.namespace));
+        let client =
+            CLIENTS.get_or_else(key, || guest_data_relay::key_value_client(context.agent.clone(), context.namespace));
         // The namespace may have been re-created since a lease was granted.
         client.release_leases();
         Self { client }

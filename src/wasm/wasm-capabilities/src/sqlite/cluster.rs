@@ -9,8 +9,9 @@ use std::{
 
 use component_base::OsEntropy;
 use futures::FutureExt;
+use guest_data_relay::RelayClient;
 use parking_lot::Mutex;
-use runtime_ipc::{relay::RelayClient, restricted::SharedConnector};
+use runtime_ipc::restricted::SharedConnector;
 use sqlite_client::{Database, Transport};
 use tokio::time::sleep;
 
@@ -107,7 +108,7 @@ impl Cluster {
     fn transport(&self) -> Arc<Transport> {
         let key = (self.runtime_dir.clone(), self.namespace.clone());
         let agent = CLIENTS.get_or_else(key, || RelayClient::new(self.agent.clone(), &self.namespace));
-        Arc::new(move |request| runtime_ipc::sqlite::call(agent.clone(), request).boxed())
+        Arc::new(move |request| agent.clone().sqlite(request).boxed())
     }
 }
 

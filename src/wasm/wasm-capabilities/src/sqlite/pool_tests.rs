@@ -12,10 +12,10 @@ use std::{
 use bytes::Bytes;
 use component_base::OsEntropy;
 use futures::FutureExt;
+use guest_data_client::Dispatch;
 use parking_lot::Mutex;
 use pod_annotations::SQLITE;
 use prost::Message;
-use runtime_ipc::relay::Dispatch;
 use sqlite_client::Database;
 use sqlite_proto::{Call, Head, PAGE_BYTES, Page, Pages, Reply, Request};
 use tokio::{

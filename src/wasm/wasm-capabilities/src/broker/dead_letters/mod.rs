@@ -2,7 +2,7 @@
 //!
 //! Every replica parks messages and keeps an index of the letters. The one that holds a lease retries them (`retry`). Delays are kept
 //! in its memory, so a letter that keeps failing causes no write, and a new Pod retries everything at once.
-//! [`runtime_ipc::keyvalue::dead_letters`] has the stored form.
+//! [`guest_data_client::dead_letters`] has the stored form.
 
 mod retry;
 
@@ -10,12 +10,12 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration}
 
 use async_trait::async_trait;
 use component_base::SharedClock;
+use guest_data_client::{
+    dead_letters::{DeadLetters, Letter, LetterKey, Versions},
+    keyvalue::Error,
+};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use runtime_ipc::keyvalue::{
-    Error,
-    dead_letters::{DeadLetters, Letter, LetterKey, Versions},
-};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout},

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use component_base::Backoff;
 use futures::{StreamExt, stream};
-use runtime_ipc::keyvalue::{
-    Error,
+use guest_data_client::{
     dead_letters::{Letter, LetterKey},
+    keyvalue::Error,
 };
 use telemetry::SpanContext;
 use tokio::{

@@ -1,16 +1,14 @@
-//! The client against a scripted agent. The `keyvalue` crate tests it against the real service.
+//! The key-value client against a scripted agent. The `keyvalue` crate tests it against the real service.
 
-use bytes::Bytes;
-use keyvalue_proto::{Action, Results, VALUE_BYTES_MAX};
+use guest_data_client::keyvalue::{Client, Error};
+use keyvalue_proto::{Action, Operation, Output, Reply, Request, Results, Session, VALUE_BYTES_MAX};
+use prost::Message;
+use runtime_ipc::{
+    restricted::DirectConnector,
+    rpc::{AGENT_SOCKET, Peer},
+};
 
 use super::*;
-use crate::{
-    keyvalue::serve,
-    protocol::RelayKeyValue,
-    relay::{CUT_OFF_TTL, CutOff},
-    restricted::DirectConnector,
-    rpc::{AGENT_SOCKET, Peer, PooledClient, Server},
-};
 
 const SESSION: Session = Session { id: 7, sequence: 1, since: 3 };
 
@@ -31,7 +29,7 @@ impl Fixture {
         let path = dir.path().join(AGENT_SOCKET);
         let requests = Arc::new(Mutex::new(Vec::new()));
         let log = requests.clone();
-        let relay = move |request: Bytes| {
+        let relay = move |RelayKeyValue { request }| {
             let mut log = log.lock();
             let reply = replies[log.len().min(replies.len() - 1)].clone();
             log.push(Request::decode(request).unwrap());
@@ -41,7 +39,7 @@ impl Fixture {
         let (server, serving) = Server::bind(Peer::Agent, &path).unwrap();
         serve(&server, relay);
         tokio::spawn(serving);
-        Self { client: Client::new(DirectConnector::shared(dir.path()), "team"), requests, _dir: dir }
+        Self { client: key_value_client(DirectConnector::shared(dir.path()), "team"), requests, _dir: dir }
     }
 
     async fn increment(&self) -> Result<Output, Error> {
@@ -109,7 +107,7 @@ async fn write_in_doubt_is_not_repeated_in_a_new_session() {
 async fn largest_message_fits_into_a_frame_in_both_directions() {
     let dir = tempfile::tempdir().unwrap();
     let (server, serving) = Server::bind(Peer::Agent, &dir.path().join(AGENT_SOCKET)).unwrap();
-    serve(&server, |request| std::future::ready(Ok(request)));
+    serve(&server, |RelayKeyValue { request }| std::future::ready(Ok(request)));
     tokio::spawn(serving);
 
     // The namespace takes 6 bytes, and the padding's tag and length take 5.
@@ -133,27 +131,10 @@ async fn oversized_value_is_rejected_without_a_request() {
     assert!(fixture.requests.lock().is_empty());
 }
 
-#[tokio::test]
-async fn throttled_write_waits_for_the_timeout_and_then_fails() {
-    let fixture = Fixture::new(&[Reply::Throttled(60_000)]);
-    let started = Instant::now();
-    // A paused clock jumps to the next timer while I/O is pending, so pause it only after the reply.
-    let pause = async {
-        while fixture.requests.lock().is_empty() || fixture.client.writes.state.lock().outage.is_some() {
-            tokio::task::yield_now().await;
-        }
-        tokio::time::pause();
-    };
-    fixture.client.writes.state.lock().outage = Some("cleared by the reply".to_owned());
-
-    assert_eq!(tokio::join!(fixture.increment(), pause).0, Err(Error::RateLimited));
-    assert!(started.elapsed() >= TIMEOUT);
-}
-
 #[tokio::test(start_paused = true)]
 async fn missing_agent_is_reported_as_unavailable() {
     let dir = tempfile::tempdir().unwrap();
-    let client = Client::new(DirectConnector::shared(dir.path()), "team");
+    let client = key_value_client(DirectConnector::shared(dir.path()), "team");
     let error = client.execute(Operation::new("default", "n", Action::Increment(1))).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable(cause) if cause.contains("connect to the agent")), "{error}");
 }

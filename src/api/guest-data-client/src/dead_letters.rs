@@ -19,7 +19,7 @@ use futures::{FutureExt, future::try_join_all, try_join};
 use keyvalue_proto::{Action, List, Operation, Output, Swap};
 use prost::Message;
 
-use super::{Client, Error};
+use crate::keyvalue::{Client, Error};
 
 const MESSAGES: &str = "dead-letters/messages";
 const PAYLOADS: &str = "dead-letters/payloads";

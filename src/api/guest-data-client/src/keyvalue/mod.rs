@@ -23,7 +23,7 @@ use tokio::{
 use tracing::Instrument;
 
 use self::cache::Cache;
-use crate::relay::Dispatch;
+use crate::Dispatch;
 
 /// Time limit for an operation to be sent, and again for its batch to succeed. It covers a leader election and an
 /// agent restart.
@@ -72,7 +72,7 @@ pub struct Client {
 
 impl Client {
     /// Creates a client that reaches the servers through `transport`.
-    pub fn with_transport(transport: Arc<Transport>, namespace: &str) -> Self {
+    pub fn new(transport: Arc<Transport>, namespace: &str) -> Self {
         let queue = || {
             Arc::new(Queue {
                 transport: transport.clone(),
@@ -327,4 +327,21 @@ impl Queue {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use futures::{FutureExt, future::ready};
+    use keyvalue_proto::Action;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn throttled_write_waits_for_the_timeout_and_then_fails() {
+        let client = Client::new(Arc::new(|_| ready((Reply::Throttled(60_000), Dispatch::Sent)).boxed()), "team");
+        client.writes.state.lock().outage = Some("cleared by the reply".to_owned());
+        let started = Instant::now();
+
+        let result = client.execute(Operation::new("default", "n", Action::Increment(1))).await;
+
+        assert_eq!(result, Err(Error::RateLimited));
+        assert!(started.elapsed() >= TIMEOUT);
+    }
+}
