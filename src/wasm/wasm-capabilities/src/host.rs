@@ -11,7 +11,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use disk_quota::DiskQuota;
-use runtime_ipc::{restricted::SharedConnector, service_env::ServiceEnv};
+use runtime_ipc::service_env::ServiceEnv;
 use spin_app::RuntimeConfig;
 use tokio::net::TcpStream;
 
@@ -32,8 +32,8 @@ pub struct ContainerContext<'a> {
     pub volumes: &'a [Volume],
     /// A directory that is private to the container and deleted with it. It may not exist yet.
     pub scratch_dir: &'a Path,
-    /// The source of connections to the agent.
-    pub agent: &'a SharedConnector,
+    /// The worker's clients for the cluster's data.
+    pub guest_data: &'a Arc<crate::GuestData>,
     /// The runtime's directory, of which only [`runtime_ipc::restricted::mqtt_dir`] is accessed.
     pub runtime_dir: &'a Path,
     /// Set if the component belongs to a Spin application.

@@ -21,6 +21,7 @@ mod config;
 mod data_dir;
 mod database;
 mod error;
+mod guest_data;
 pub mod handlers;
 mod host;
 mod keyvalue;
@@ -48,6 +49,7 @@ pub use self::{
     data_dir::is_remote_filesystem,
     database::explain_tls_error,
     error::ConfigError,
+    guest_data::GuestData,
     host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume, WarningRecorder},
     keyvalue::TickClaims,
     sqlite::{SchemaError, SchemaFiles, blocks_other_instances},

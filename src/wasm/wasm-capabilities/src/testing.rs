@@ -15,14 +15,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use disk_quota::{DiskQuota, NodeDisks, SizeLimit};
 use parking_lot::Mutex;
-use runtime_ipc::restricted::{DirectConnector, SharedConnector};
+use runtime_ipc::restricted::DirectConnector;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use crate::{
-    Capabilities, ConfigError, ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume,
-    WarningRecorder,
+    Capabilities, ConfigError, ContainerContext, GuestData, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter,
+    Volume, WarningRecorder,
 };
 
 /// Builds a [`ContainerContext`] and its [`TestHost`].
@@ -34,7 +34,7 @@ pub(crate) struct TestContainer {
     pub(crate) service_env: runtime_ipc::service_env::ServiceEnv,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) scratch_dir: PathBuf,
-    agent: SharedConnector,
+    guest_data: Arc<GuestData>,
     pub(crate) spin: Option<SpinContext>,
 }
 
@@ -48,7 +48,7 @@ impl TestContainer {
             service_env: Default::default(),
             volumes: Vec::new(),
             scratch_dir: dir.path().join("scratch"),
-            agent: DirectConnector::shared(dir.path()),
+            guest_data: Arc::new(GuestData::new(DirectConnector::shared(dir.path()))),
             spin: None,
             host: Arc::new(TestHost {
                 dir,
@@ -111,7 +111,7 @@ impl TestContainer {
             service_env: &self.service_env,
             volumes: &self.volumes,
             scratch_dir: &self.scratch_dir,
-            agent: &self.agent,
+            guest_data: &self.guest_data,
             runtime_dir: self.host.dir.path(),
             spin: self.spin.as_ref(),
         }

@@ -351,7 +351,7 @@ pub(crate) fn with_context<T>(
         service_env: &spec.service_env,
         volumes: &spec.mounts.iter().map(volume).collect::<Vec<_>>(),
         scratch_dir: &spec.dir.join("capabilities"),
-        agent: &container.runtime.config.agent,
+        guest_data: &container.runtime.guest_data,
         runtime_dir: &container.runtime.config.runtime_dir,
         spin,
     })

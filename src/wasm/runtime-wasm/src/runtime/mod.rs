@@ -18,6 +18,7 @@ use images::Program;
 use parking_lot::Mutex;
 use runtime_ipc::{mesh, node_memory, restricted::SharedConnector};
 use tokio::sync::Semaphore;
+use wasm_capabilities::GuestData;
 use wasmtime::Engine;
 
 use self::{capacity::EngineUsage, pool_size::PoolSize};
@@ -68,6 +69,7 @@ pub struct WasmRuntime {
 pub(crate) struct RuntimeState {
     pub config: Config,
     pub mesh: Arc<mesh::Client>,
+    pub guest_data: Arc<GuestData>,
     pub engine: Engine,
     pub loader: Loader,
     pub sites: SiteCache,
@@ -111,6 +113,7 @@ impl WasmRuntime {
 
         let state = Arc::new(RuntimeState {
             mesh: Arc::new(mesh::Client::new(config.agent.clone(), &config.runtime_dir)),
+            guest_data: Arc::new(GuestData::new(config.agent.clone())),
             local_calls: LocalCalls::new(config.entropy.clone()),
             config,
             engine,

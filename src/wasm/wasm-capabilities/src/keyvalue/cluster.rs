@@ -1,6 +1,6 @@
 //! The default backend: the key-value service in the cluster's store, reached through the node's agent.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -9,10 +9,7 @@ use guest_data_client::keyvalue::{Client, Error};
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, List, Operation, Output, Reason, Swap};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage};
-use crate::{ContainerContext, database::Registry};
-
-/// The clients by runtime directory and namespace. Containers share them, so that their operations are batched together.
-static CLIENTS: Registry<(PathBuf, String), Client> = Registry::new();
+use crate::{ContainerContext, GuestData};
 
 /// The stores of one namespace.
 pub(crate) struct ClusterBackend {
@@ -22,9 +19,9 @@ pub(crate) struct ClusterBackend {
 impl ClusterBackend {
     /// Creates the backend for the Pod's namespace. No later call takes a namespace, so a guest cannot name another.
     pub(crate) fn new(context: &ContainerContext<'_>) -> Self {
-        let key = (context.runtime_dir.to_owned(), context.namespace.to_owned());
-        let client =
-            CLIENTS.get_or_else(key, || guest_data_relay::key_value_client(context.agent.clone(), context.namespace));
+        let GuestData { agent, key_value_clients, .. } = &**context.guest_data;
+        let create = || guest_data_relay::key_value_client(agent.clone(), context.namespace);
+        let client = key_value_clients.get_or_else(context.namespace.to_owned(), create);
         // The namespace may have been re-created since a lease was granted.
         client.release_leases();
         Self { client }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    path::Path,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -11,25 +10,22 @@ use component_base::OsEntropy;
 use futures::FutureExt;
 use guest_data_relay::RelayClient;
 use parking_lot::Mutex;
-use runtime_ipc::restricted::SharedConnector;
 use sqlite_client::{Database, Transport};
 use tokio::time::sleep;
 
-use crate::{ContainerContext, database::Registry};
+use crate::{ContainerContext, GuestData};
 
 /// A database's page cache outlives its last connection by up to this long, so that the next request finds it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The length of a Kubernetes object's name.
 const APP_BYTES_MAX: usize = 253;
 
-/// The databases by runtime directory, namespace and name. Containers share them, and with them the cache and the queue for the write lock.
-static DATABASES: Mutex<BTreeMap<Key, Entry>> = Mutex::new(BTreeMap::new());
-/// The clients by runtime directory and namespace. Databases share them, because the agent limits a namespace's connections.
-static CLIENTS: Registry<(Arc<Path>, String), RelayClient> = Registry::new();
+/// The databases by namespace and name. Containers share them, and with them the cache and the queue for the write lock.
+pub(crate) type OpenDatabases = Mutex<BTreeMap<Key, Entry>>;
 
-type Key = (Arc<Path>, String, String);
+type Key = (String, String);
 
-struct Entry {
+pub(crate) struct Entry {
     database: Weak<Database>,
     /// Whether it was opened since the last check for idleness.
     was_opened: bool,
@@ -41,8 +37,7 @@ pub(super) struct InvalidApp;
 
 /// The databases of one app.
 pub(super) struct Cluster {
-    agent: SharedConnector,
-    runtime_dir: Arc<Path>,
+    shared: Arc<GuestData>,
     namespace: String,
     app: String,
 }
@@ -56,7 +51,7 @@ impl Cluster {
         }
 
         // The namespace may have been re-created since a lease was granted.
-        for ((_, namespace, _), entry) in DATABASES.lock().iter() {
+        for ((namespace, _), entry) in context.guest_data.databases.lock().iter() {
             if namespace == context.namespace
                 && let Some(database) = entry.database.upgrade()
             {
@@ -64,17 +59,12 @@ impl Cluster {
             }
         }
 
-        Ok(Self {
-            agent: context.agent.clone(),
-            runtime_dir: context.runtime_dir.into(),
-            namespace: context.namespace.to_owned(),
-            app: app.to_owned(),
-        })
+        Ok(Self { shared: context.guest_data.clone(), namespace: context.namespace.to_owned(), app: app.to_owned() })
     }
 
     pub(super) fn database(&self, label: &str) -> Arc<Database> {
         let key = self.key(label);
-        let mut databases = DATABASES.lock();
+        let mut databases = self.shared.databases.lock();
         if let Some(entry) = databases.get_mut(&key)
             && let Some(database) = entry.database.upgrade()
         {
@@ -82,16 +72,19 @@ impl Cluster {
             return database;
         }
 
-        let database = Database::leased(self.transport(), &key.1, &key.2, &OsEntropy);
+        let database = Database::leased(self.transport(), &key.0, &key.1, &OsEntropy);
         databases.insert(key.clone(), Entry { database: Arc::downgrade(&database), was_opened: false });
-        tokio::spawn(retain_until_idle(key, database.clone()));
+        tokio::spawn(retain_until_idle(self.shared.clone(), key, database.clone()));
         database
     }
 
     /// Makes `database` the app's database `label`, while the caller holds it.
     #[cfg(test)]
     pub(super) fn set_database(&self, label: &str, database: &Arc<Database>) {
-        DATABASES.lock().insert(self.key(label), Entry { database: Arc::downgrade(database), was_opened: false });
+        self.shared
+            .databases
+            .lock()
+            .insert(self.key(label), Entry { database: Arc::downgrade(database), was_opened: false });
     }
 
     /// Returns the labels of the app's databases that are not empty.
@@ -102,20 +95,20 @@ impl Cluster {
     }
 
     fn key(&self, label: &str) -> Key {
-        (self.runtime_dir.clone(), self.namespace.clone(), format!("{}/{label}", self.app))
+        (self.namespace.clone(), format!("{}/{label}", self.app))
     }
 
     fn transport(&self) -> Arc<Transport> {
-        let key = (self.runtime_dir.clone(), self.namespace.clone());
-        let agent = CLIENTS.get_or_else(key, || RelayClient::new(self.agent.clone(), &self.namespace));
+        let create = || RelayClient::new(self.shared.agent.clone(), &self.namespace);
+        let agent = self.shared.sqlite_clients.get_or_else(self.namespace.clone(), create);
         Arc::new(move |request| agent.clone().sqlite(request).boxed())
     }
 }
 
-async fn retain_until_idle(key: Key, database: Arc<Database>) {
+async fn retain_until_idle(shared: Arc<GuestData>, key: Key, database: Arc<Database>) {
     loop {
         sleep(IDLE_TIMEOUT).await;
-        let mut databases = DATABASES.lock();
+        let mut databases = shared.databases.lock();
         let was_opened = databases.get_mut(&key).is_some_and(|entry| std::mem::take(&mut entry.was_opened));
         if !was_opened && Arc::strong_count(&database) == 1 {
             databases.remove(&key);

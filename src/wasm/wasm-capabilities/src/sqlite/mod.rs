@@ -42,6 +42,7 @@ use sqlite_client::migrations::MigrationError;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 use wasmtime::component::Linker;
 
+pub(crate) use self::cluster::OpenDatabases;
 pub use self::{
     bindings::blocks_other_instances,
     schema::{SchemaError, SchemaFiles},
