@@ -19,8 +19,6 @@ pub mod node_liveness;
 pub mod pool;
 mod raw_object;
 mod reflector;
-#[cfg(target_os = "linux")]
-pub mod server_time;
 mod shared;
 mod watcher;
 

@@ -14,7 +14,6 @@ use std::{
     time::Duration,
 };
 
-use api_client::server_time;
 use auth::keyring::Keyring;
 use bootstrap_token::{JoinToken, ParseTokenError};
 use bytes::Bytes;

@@ -4,7 +4,6 @@
 
 use std::{io, net::SocketAddr, os::fd::AsFd, pin::pin, sync::Arc, time::Duration};
 
-use api_client::server_time;
 use apiserver::ApiServer;
 use cluster_pki::Rotation;
 use component_base::Tasks;

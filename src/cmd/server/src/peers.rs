@@ -5,7 +5,7 @@
 //!
 //! Peer certificates expire on purpose. Otherwise a server whose clock is years off could take part, present clients
 //! with certificates that they reject and, as leader, issue such certificates to nodes. A server that is behind
-//! catches up through [`api_client::server_time`]. One that is far ahead stays out until its clock is corrected.
+//! catches up through [`server_time`]. One that is far ahead stays out until its clock is corrected.
 
 use std::{
     collections::BTreeMap,

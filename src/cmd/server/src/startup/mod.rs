@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use api_client::server_time;
 use apiserver::{ApiServer, audit::Auditor};
 use auth::keyring::KeyName;
 use cluster_pki::{Pki, Rotation};

@@ -30,10 +30,7 @@ use std::{
     time::Duration,
 };
 
-use api_client::{
-    pool::{self, Address, ClientCertificate, DialError, IdentityError, Pool, PoolConfig, Servers},
-    server_time,
-};
+use api_client::pool::{self, Address, ClientCertificate, DialError, IdentityError, Pool, PoolConfig, Servers};
 use bootstrap_token::JoinToken;
 use component_base::{Backoff, SharedClock, SharedEntropy, Tasks};
 use fs_utils::{

@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use api_client::pool::{Address, connect_tls};
 use component_base::{
     Backoff, Clock, SystemClock,
     clock::{
@@ -36,7 +37,6 @@ use tokio::{
 };
 
 use self::estimate::{Source, estimate};
-use crate::pool::{Address, connect_tls};
 
 /// The ALPN protocol of a request for the time, on the API port.
 pub const ALPN: &[u8] = b"coracle-time/1";
