@@ -61,11 +61,18 @@ pub fn enable_huge_pages() {
 
 #[cfg(test)]
 mod tests {
-    use std::hint::black_box;
+    use std::{fs, hint::black_box, os::unix::fs::FileExt};
 
     use client::CliError;
 
-    use crate::{executor::block_on, resident_code::tests::is_mapped};
+    use crate::executor::block_on;
+
+    fn is_mapped(byte: *const u8) -> bool {
+        let page = byte.addr() / rustix::param::page_size();
+        let mut entry = [0; 8];
+        fs::File::open("/proc/self/pagemap").unwrap().read_exact_at(&mut entry, page as u64 * 8).unwrap();
+        u64::from_ne_bytes(entry) >> 63 == 1
+    }
 
     #[test]
     fn freed_memtable_block_is_returned_to_the_kernel_at_once() {

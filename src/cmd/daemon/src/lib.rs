@@ -15,7 +15,6 @@ pub mod node_name;
 pub mod oom_score;
 pub mod open_files;
 mod options;
-mod resident_code;
 mod runtime;
 mod server;
 mod up;

@@ -194,11 +194,7 @@ pub fn run_child_if_requested(arguments: impl IntoIterator<Item = OsString>) -> 
         Some(exit_code(::runtime::run_shim_zygote(Arc::new(SystemClock))))
     } else if arguments == WORKER_ARGUMENTS {
         install_crypto_provider();
-        let unmap = crate::resident_code::unmap_when_settled();
-        let background = async {
-            tokio::spawn(unmap);
-            crate::allocator::purge_periodically().await
-        };
+        let background = crate::allocator::purge_periodically();
         Some(exit_code(::runtime::run_worker(background, crate::allocator::collect_thread)))
     } else {
         None
@@ -278,7 +274,6 @@ impl Serve {
             notify_ready(fd)?;
         }
 
-        tokio::spawn(crate::resident_code::unmap_when_settled());
         Ok(runtime.serve(shutdown).await?)
     }
 }

@@ -45,7 +45,6 @@ use crate::{
     DaemonError,
     executor::block_on,
     network::address_tracker::AddressTracker,
-    resident_code,
     upgrade::{UpgradeOptions, Upgrades, report_exit, trial},
 };
 
@@ -196,7 +195,6 @@ impl Lifecycle {
         upgrades.report_start();
         let upgrade = async {
             let (identity, disk_budget) = role.announce().await;
-            tokio::spawn(resident_code::unmap_when_settled());
             upgrades.run(identity, disk_budget).await
         };
         let exit = tokio::select! {
