@@ -1,8 +1,9 @@
 # make run      builds Coracle, starts a cluster and deploys the demo
 # make test     runs the tests that every change must pass
+# make test-only  runs the end-to-end tests, or the unit tests of CRATE, whose names contain NAME, and builds no others
 # make test-unit  runs only the unit tests, and fetches no servers
 # make test-windows  runs the Windows client under Wine against a cluster
-# make test-full  also runs the long fault, browser, toolchain and Windows tests, and unless ARCHS is empty, `make dist test-system`
+# make test-full  also runs rustdoc, the long fault, browser, toolchain and Windows tests, and unless ARCHS is empty, `make dist test-system`
 # make build    builds every binary of the workspace
 # make guests   builds the Wasm guests of wasm-examples
 # make release  builds the optimised binary for deployment
@@ -16,7 +17,8 @@
 # make test-cargo-install  installs the last commit with `cargo install --git` and runs an app with it
 # make test-system  boots Debian under QEMU for ARCHS, and tests the packages in DIST across reboots and a power cut
 # make lint     runs the quick checks: formatting, licences, duplicate dependencies, the docs' links and the linters of other languages
-# make verify   also runs clippy and rustdoc
+# make verify   also builds all code and tests, and fails if clippy has a warning
+# make check-docs  runs rustdoc
 # make advisories  checks that wasmtime has no newer patch release, and the dependencies against the RustSec database, which it downloads
 # make fix      applies rustfmt and clippy's fixes
 # make bench    runs the benchmarks in BENCHMARKS on the release build, or on BINARY, with the flags in BENCH_FLAGS
@@ -45,12 +47,13 @@ BENCHMARKS ?= size idle requests state pods density api network soak first-answe
 # The dev profile links a prebuilt RocksDB if one can be installed, unless this is empty. Release builds always compile it.
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib
 DEV = $(if $(shell test -e "$(PREBUILT_ROCKSDB)/librocksdb.so" && echo found),ROCKSDB_LIB_DIR="$(PREBUILT_ROCKSDB)")
+LINTED = --config .cargo/dev.toml
 
-.PHONY: run build release client windows-client check-macos dist guests test test-unit test-windows test-full test-install test-setup test-packages test-cargo-install test-system fuzz lint verify advisories fix bench profile clean toolchain dev-toolchain
+.PHONY: run build release client windows-client check-macos dist guests test test-only test-unit test-windows test-full test-install test-setup test-packages test-cargo-install test-system fuzz lint verify check-docs advisories fix bench profile clean toolchain dev-toolchain
 
 run: dev-toolchain
 	@scripts/guests.sh demo
-	@$(DEV) cargo build --locked -p coracle
+	@$(DEV) cargo build $(LINTED) --locked -p coracle
 	@scripts/run.sh "$(CARGO_TARGET_DIR)/debug/coracle" "$(DATA)"
 
 toolchain:
@@ -61,7 +64,7 @@ dev-toolchain: toolchain
 	@$(if $(PREBUILT_ROCKSDB),scripts/setup.sh rocksdb)
 
 build: dev-toolchain
-	@$(DEV) cargo build --locked --workspace
+	@$(DEV) cargo build $(LINTED) --locked --workspace
 
 release: toolchain
 	@cargo build --locked --release -p coracle
@@ -97,9 +100,13 @@ test: dev-toolchain guests
 	@scripts/test-adapters.sh
 	@$(DEV) scripts/test.sh default
 
+test-only: dev-toolchain guests
+	@scripts/setup.sh test
+	@$(DEV) TEST_TARGETS="$(if $(CRATE),-p $(CRATE) --tests,-p coracle --test e2e)" scripts/test.sh full $(NAME)
+
 test-unit: dev-toolchain guests
 	@scripts/setup.sh test-unit
-	@$(DEV) PATH="$$PATH:/usr/sbin" cargo test --locked --workspace --lib
+	@$(DEV) PATH="$$PATH:/usr/sbin" cargo test $(LINTED) --locked --workspace --lib
 
 test-windows: dev-toolchain guests windows-client
 	@scripts/setup.sh test
@@ -107,7 +114,7 @@ test-windows: dev-toolchain guests windows-client
 
 # The commit from which a test upgrades to this one.
 EARLIER_RELEASE ?= 764c8a91
-test-full: dev-toolchain guests windows-client check-macos
+test-full: dev-toolchain guests check-docs windows-client check-macos
 	@scripts/setup.sh test-full
 	@scripts/test-adapters.sh
 	@earlier=$$($(DEV) scripts/build-commit.sh $(EARLIER_RELEASE)) && $(DEV) CORACLE_EARLIER_BINARY=$$earlier scripts/test.sh full
@@ -157,9 +164,11 @@ lint:
 	@cd src/cmd/dashboard/web && export PATH="$(CURDIR)/.tools/node/node_modules/.bin:$$PATH" && biome ci --error-on-warnings && tsc
 
 verify: lint dev-toolchain
-	@$(DEV) cargo clippy --locked --workspace --all-targets -- -D warnings
+	@$(DEV) scripts/check-warnings.sh
 	@cd wasm-examples && CARGO_TARGET_DIR="$(GUEST_TARGET_DIR)" cargo clippy --locked --release --target wasm32-wasip2 -- -D warnings
-	@$(DEV) scripts/check-docs.sh "$(CARGO_TARGET_DIR)"
+
+check-docs: dev-toolchain
+	@$(DEV) RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --keep-going
 
 advisories:
 	@scripts/check-wasmtime.sh

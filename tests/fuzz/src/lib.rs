@@ -15,8 +15,7 @@
 
 mod allocator;
 mod corpus;
-// Clippy does not link, so it can check this module without building libFuzzer.
-#[cfg(any(feature = "libfuzzer", clippy))]
+#[cfg_attr(not(feature = "libfuzzer"), expect(dead_code, reason = "clippy checks it without building libFuzzer"))]
 mod libfuzzer;
 mod mutate;
 pub mod tar;
@@ -80,7 +79,7 @@ impl Fuzzer {
             return report(&format!("{}: {:?}", self.name, outcome.unwrap_or_else(|failure| panic!("{failure}"))));
         }
 
-        #[cfg(any(feature = "libfuzzer", clippy))]
+        #[cfg(feature = "libfuzzer")]
         if let Some(dir) = env::var_os("FUZZ_DIR") {
             libfuzzer::run(dir.as_ref(), &self.seeds, &mut |input| {
                 if let Err(failure) = self.check(&mut target, input) {
