@@ -19,18 +19,21 @@ jobs:
   make:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    # The nightly run also builds an earlier release.
+    timeout-minutes: ${{ github.event_name == 'schedule' && 240 || 90 }}
     strategy:
       fail-fast: false
       matrix:
         target:
-          - verify
           - advisories
-          - ${{ github.event_name == 'schedule' && 'test-full' || 'test' }}
+          # `verify` builds what the tests run.
+          - verify ${{ github.event_name == 'schedule' && 'test-full' || 'test' }}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # `make test-full` upgrades from an earlier commit.
+          fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
       # Caches the dependencies, and none of the workspace's own crates.
@@ -42,9 +45,8 @@ jobs:
             . -> target
             wasm-examples -> target
       # The tests create namespaces, mounts and cgroups, and with CI=true a skipped test fails.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make "$TARGET"
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make ${{ matrix.target }}
         env:
-          TARGET: ${{ matrix.target }}
           GUEST_TARGET_DIR: ${{ github.workspace }}/wasm-examples/target
           # The full-system tests need a Debian host and two release builds.
           ARCHS: ""
