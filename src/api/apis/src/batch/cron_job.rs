@@ -14,7 +14,6 @@ use crate::{
     golang::LABEL_SELECTOR,
     json::{default, default_string, field, flag, has, non_null, text, with_field},
     kind::Kind,
-    metadata,
 };
 
 /// Maximum name length, which leaves 11 characters for the timestamp suffix of its Jobs' names.
@@ -67,10 +66,6 @@ impl Kind for CronJob {
             let path = Path::new("metadata").child("name");
             errors.push(FieldError::invalid(&path, apimachinery::meta::name(object), detail));
         }
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

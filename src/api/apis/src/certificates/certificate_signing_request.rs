@@ -14,7 +14,6 @@ use crate::{
     conditions::STATES,
     json::{copy_field, field, has, int, list, remove_field, set, text, with_field},
     kind::Kind,
-    metadata,
 };
 
 const EXPIRATION_SECONDS_MIN: i64 = 600;
@@ -86,10 +85,6 @@ impl Kind for CertificateSigningRequest {
             let detail = format!("may not specify a duration less than {EXPIRATION_SECONDS_MIN} seconds (10 minutes)");
             errors.push(FieldError::invalid(&path.child("expirationSeconds"), seconds, detail));
         }
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

@@ -33,10 +33,6 @@ impl Kind for PodTemplate {
         check(errors, &Path::new("template"), field(object, "template"));
     }
 
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
-    }
-
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
         check(errors, &Path::new("template"), field(new, "template"));
     }

@@ -11,7 +11,6 @@ use crate::{
     golang::{Shape, Struct},
     json::{copy_field, entries, field, has, list, text},
     kind::Kind,
-    metadata,
 };
 
 const SCOPES: &[&str] = &[
@@ -72,10 +71,6 @@ impl Kind for ResourceQuota {
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate_spec(field(object, "spec"), errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

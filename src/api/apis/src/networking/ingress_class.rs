@@ -11,7 +11,6 @@ use crate::{
     checks,
     json::{default, field, has, text, with_field},
     kind::Kind,
-    metadata,
 };
 
 const CONTROLLER_MAX: usize = 250;
@@ -31,10 +30,6 @@ impl Kind for IngressClass {
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(field(object, "spec"), errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

@@ -11,7 +11,6 @@ use crate::{
     json::{default, field, for_each_item, has, int, list, text, with_field},
     kind::Kind,
     labels::{self, Values},
-    metadata,
 };
 
 pub(crate) struct NetworkPolicy;
@@ -36,10 +35,6 @@ impl Kind for NetworkPolicy {
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(field(object, "spec"), &Value::Null, errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

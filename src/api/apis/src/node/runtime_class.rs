@@ -11,7 +11,7 @@ use crate::{
     golang::{Shape, Struct},
     json::{field, has, list, non_null, text},
     kind::Kind,
-    labels, metadata,
+    labels,
 };
 
 static TOLERATION: Struct = Struct(&[
@@ -27,10 +27,6 @@ pub(crate) struct RuntimeClass;
 impl Kind for RuntimeClass {
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(object, errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

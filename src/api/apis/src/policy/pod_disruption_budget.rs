@@ -12,7 +12,6 @@ use crate::{
     json::{default, field, has, int, list, text},
     kind::Kind,
     labels::{self, Values},
-    metadata,
 };
 
 static SPEC: Struct = Struct(&[
@@ -47,10 +46,6 @@ impl Kind for PodDisruptionBudget {
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(field(object, "spec"), &Value::Null, errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

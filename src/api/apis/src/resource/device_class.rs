@@ -9,7 +9,6 @@ use crate::{
     core::pod::resources::is_extended,
     json::{field, has, list, text},
     kind::Kind,
-    metadata,
 };
 
 const CONFIGS_MAX: usize = 32;
@@ -23,10 +22,6 @@ impl Kind for DeviceClass {
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(object, errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {

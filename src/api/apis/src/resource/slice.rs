@@ -14,7 +14,6 @@ use crate::{
     core::{persistent_volume::NODE_SELECTOR, pod::affinity::check_node_selector},
     json::{entries, field, flag, for_each_item, has, int, list, remove_field, text, with_field},
     kind::Kind,
-    metadata,
 };
 
 const DEVICES_MAX: usize = 128;
@@ -40,10 +39,6 @@ impl Kind for ResourceSlice {
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(field(object, "spec"), None, &Path::new("spec"), errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

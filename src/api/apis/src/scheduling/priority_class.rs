@@ -10,7 +10,6 @@ use crate::{
     checks,
     json::{default, flag, int, text},
     kind::Kind,
-    metadata,
 };
 
 /// The highest priority of a user-defined class.
@@ -52,10 +51,6 @@ impl Kind for PriorityClass {
         }
 
         checks::required_one_of(errors, &Path::new("preemptionPolicy"), text(object, "preemptionPolicy"), POLICIES);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

@@ -13,7 +13,6 @@ use crate::{
     checks,
     json::{default, field, has, int, list, remove_field, text, with_field},
     kind::Kind,
-    metadata,
 };
 
 const TOKEN_SECONDS_MIN: i64 = 600;
@@ -61,10 +60,6 @@ impl Kind for CsiDriver {
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         check_driver_name(errors, &Path::new("name"), meta::name(object));
         validate(object, errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {

@@ -13,7 +13,6 @@ use crate::{
     checks,
     json::{default, field, has, int, list, text, with_field},
     kind::Kind,
-    metadata,
 };
 
 const WINDOW_SECONDS_MAX: i64 = 3600;
@@ -46,10 +45,6 @@ impl Kind for HorizontalPodAutoscaler {
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(field(object, "spec"), errors);
-    }
-
-    fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_change(new, old, errors);
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
