@@ -51,6 +51,25 @@ pub(crate) fn required(errors: &mut ErrorList, path: &Path, value: &str) -> bool
     !value.is_empty()
 }
 
+/// Validates the field `name` of `rule`: a non-empty list in which `*` must be the only entry if present.
+pub(crate) fn wildcard_list(
+    errors: &mut ErrorList,
+    path: &Path,
+    rule: &Value,
+    name: &str,
+    empty_detail: &str,
+    plural: &str,
+) {
+    let values = json::list(rule, name);
+    let path = path.child(name);
+    if values.is_empty() {
+        errors.push(FieldError::required(&path, empty_detail));
+    } else if values.len() > 1 && values.iter().any(|value| value == "*") {
+        let detail = format!("if '*' is present, must not specify other {plural}");
+        errors.push(FieldError::invalid(&path, values.to_vec(), detail));
+    }
+}
+
 /// Rejects a change to the field `name`. A missing field equals `null`.
 pub(crate) fn immutable(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value, name: &str) {
     let new = json::field(new, name);
@@ -76,7 +95,8 @@ pub(crate) fn immutable_struct(errors: &mut ErrorList, path: &Path, new: &Value,
     }
 }
 
-/// Returns an error that includes an already rendered value verbatim.
+/// Returns an error that includes an already rendered value verbatim, because a [`Value`] would sort the fields of a Go
+/// struct by name.
 pub(crate) fn rendered_error(kind: ErrorKind, path: &Path, value: &str, detail: &str) -> FieldError {
     let message = if detail.is_empty() { value.to_owned() } else { format!("{value}: {detail}") };
     FieldError::new(kind, path, None, message)

@@ -3,10 +3,7 @@
 //! Readers treat a field that is missing, `null` or of the wrong type as absent. Writers do nothing if the target is
 //! not an object.
 
-use apimachinery::{
-    field::{ErrorKind, FieldError, Path},
-    gotext,
-};
+use apimachinery::gotext;
 use serde_json::{Map, Value, json};
 
 static NULL: Value = Value::Null;
@@ -152,10 +149,4 @@ pub(crate) fn render_ordered(object: &Value, names: &[&str]) -> String {
     let present = names.iter().filter_map(|name| Some((name, non_null(object, name)?)));
     let fields: Vec<_> = present.map(|(name, value)| format!("\"{name}\":{}", gotext::json(value))).collect();
     format!("{{{}}}", fields.join(","))
-}
-
-/// Returns an `Invalid` error with an already rendered value, because a [`Value`] would sort the fields of a Go struct
-/// by name.
-pub(crate) fn invalid_rendered(path: &Path, rendered: &str, detail: impl AsRef<str>) -> FieldError {
-    FieldError::new(ErrorKind::Invalid, path, None, format!("{rendered}: {}", detail.as_ref()))
 }

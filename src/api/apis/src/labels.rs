@@ -39,10 +39,10 @@ pub(crate) fn check_selector_with(errors: &mut ErrorList, path: &Path, selector:
     }
 }
 
-fn check_expression(errors: &mut ErrorList, path: &Path, expression: &Value, strict: Values) {
-    let operator = json::text(expression, "operator");
+/// Validates one entry of `matchExpressions`.
+pub(crate) fn check_expression(errors: &mut ErrorList, path: &Path, expression: &Value, strict: Values) {
     let values = json::list(expression, "values");
-    match operator {
+    match json::text(expression, "operator") {
         "In" | "NotIn" if values.is_empty() => {
             let detail = "must be specified when `operator` is 'In' or 'NotIn'";
             errors.push(FieldError::required(&path.child("values"), detail));
@@ -55,9 +55,14 @@ fn check_expression(errors: &mut ErrorList, path: &Path, expression: &Value, str
         other => errors.push(FieldError::invalid(&path.child("operator"), other, "not a valid selector operator")),
     }
 
+    check_operands(errors, path, expression, strict);
+}
+
+/// Validates the key and the values of an entry of `matchExpressions`, whatever its operator.
+pub(crate) fn check_operands(errors: &mut ErrorList, path: &Path, expression: &Value, strict: Values) {
     checks::label_name(errors, &path.child("key"), json::text(expression, "key"));
     if strict == Values::Checked {
-        for (index, value) in values.iter().enumerate() {
+        for (index, value) in json::list(expression, "values").iter().enumerate() {
             let value = value.as_str().unwrap_or_default();
             checks::invalid(errors, &path.child("values").index(index), value, names::is_label_value(value));
         }

@@ -11,12 +11,11 @@ use serde_json::Value;
 use serde_json::json;
 
 use crate::{
-    json::{copy_field, field, flag, has, int, invalid_rendered, list, render_ordered, set, text},
+    checks,
+    json::{copy_field, field, flag, has, int, list, render_ordered, set, text},
     kind::Kind,
 };
 
-/// Error detail for a change to an immutable field.
-pub(crate) const IMMUTABLE: &str = "field is immutable";
 /// Maximum total size of an object's annotations.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 
@@ -210,7 +209,7 @@ fn check_owner_references(metadata: &Value, path: &Path, errors: &mut ErrorList)
 
         if (text(owner, "apiVersion"), text(owner, "kind")) == ("v1", "Event") {
             let detail = "/v1, Kind=Event is disallowed from being an owner";
-            errors.push(invalid_rendered(path, &render_owner(owner), detail));
+            errors.push(checks::rendered_error(ErrorKind::Invalid, path, &render_owner(owner), detail));
         }
 
         if flag(owner, "controller") {
@@ -220,7 +219,7 @@ fn check_owner_references(metadata: &Value, path: &Path, errors: &mut ErrorList)
                 let detail = format!(
                     "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {owner_name}"
                 );
-                errors.push(invalid_rendered(path, &format!("[{all}]"), detail));
+                errors.push(checks::rendered_error(ErrorKind::Invalid, path, &format!("[{all}]"), &detail));
             } else {
                 controller = Some(owner_name);
             }
@@ -281,7 +280,7 @@ fn check_change(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
 /// Rejects a change to a value.
 pub(crate) fn immutable(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
     if new != old {
-        errors.push(FieldError::invalid(path, new.clone(), IMMUTABLE));
+        errors.push(FieldError::invalid(path, new.clone(), checks::IMMUTABLE));
     }
 }
 

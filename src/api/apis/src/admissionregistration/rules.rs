@@ -81,13 +81,13 @@ fn check_names(rule: &Value, path: &Path, errors: &mut ErrorList) {
 /// Validates a `RuleWithOperations`.
 pub(super) fn check(rule: &Value, path: &Path, errors: &mut ErrorList) {
     let field_path = path.child("operations");
-    check_list(rule, "operations", "operations", path, errors);
+    checks::wildcard_list(errors, path, rule, "operations", "", "operations");
     for (index, operation) in list(rule, "operations").iter().enumerate() {
         checks::one_of(errors, &field_path.index(index), operation.as_str().unwrap_or_default(), OPERATIONS);
     }
 
-    check_list(rule, "apiGroups", "API groups", path, errors);
-    check_list(rule, "apiVersions", "API versions", path, errors);
+    checks::wildcard_list(errors, path, rule, "apiGroups", "", "API groups");
+    checks::wildcard_list(errors, path, rule, "apiVersions", "", "API versions");
     for (index, version) in list(rule, "apiVersions").iter().enumerate() {
         checks::required(errors, &path.child("apiVersions").index(index), version.as_str().unwrap_or_default());
     }
@@ -95,19 +95,6 @@ pub(super) fn check(rule: &Value, path: &Path, errors: &mut ErrorList) {
     check_resources(list(rule, "resources"), &path.child("resources"), errors);
     if has(rule, "scope") {
         checks::one_of(errors, &path.child("scope"), text(rule, "scope"), &["*", "Cluster", "Namespaced"]);
-    }
-}
-
-/// Validates a non-empty list in which `*` must be the only entry if present.
-fn check_list(rule: &Value, name: &str, plural: &str, path: &Path, errors: &mut ErrorList) {
-    let path = path.child(name);
-    let values = list(rule, name);
-    if values.is_empty() {
-        errors.push(FieldError::required(&path, ""));
-    }
-    if values.len() > 1 && values.iter().any(|value| value == "*") {
-        let detail = format!("if '*' is present, must not specify other {plural}");
-        errors.push(FieldError::invalid(&path, values.to_vec(), detail));
     }
 }
 

@@ -166,20 +166,8 @@ fn check_subject(subject: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// Validates a non-empty list in which `*` must be the only entry if present.
-fn check_list(rule: &Value, name: &str, empty_detail: &str, plural: &str, path: &Path, errors: &mut ErrorList) {
-    let values = list(rule, name);
-    let path = path.child(name);
-    if values.is_empty() {
-        errors.push(FieldError::required(&path, empty_detail));
-    } else if values.len() > 1 && values.iter().any(|value| value == "*") {
-        let detail = format!("if '*' is present, must not specify other {plural}");
-        errors.push(FieldError::invalid(&path, values.to_vec(), detail));
-    }
-}
-
 fn check_verbs(rule: &Value, supported: &[&str], path: &Path, errors: &mut ErrorList) {
-    check_list(rule, "verbs", "verbs must contain at least one value", "verbs", path, errors);
+    checks::wildcard_list(errors, path, rule, "verbs", "verbs must contain at least one value", "verbs");
     let verbs = list(rule, "verbs");
     let is_supported = |verb: &Value| verb == "*" || supported.contains(&verb.as_str().unwrap_or_default());
     if !verbs.iter().all(is_supported) {
@@ -190,16 +178,16 @@ fn check_verbs(rule: &Value, supported: &[&str], path: &Path, errors: &mut Error
 fn check_resources(rule: &Value, path: &Path, errors: &mut ErrorList) {
     check_verbs(rule, VERBS, path, errors);
     let empty_detail = "resource rules must supply at least one api group";
-    check_list(rule, "apiGroups", empty_detail, "api groups", path, errors);
+    checks::wildcard_list(errors, path, rule, "apiGroups", empty_detail, "api groups");
     let empty_detail = "resource rules must supply at least one resource";
-    check_list(rule, "resources", empty_detail, "resources", path, errors);
+    checks::wildcard_list(errors, path, rule, "resources", empty_detail, "resources");
     let namespaces = list(rule, "namespaces");
     if namespaces.is_empty() && flag(rule, "clusterScope") {
         return;
     }
 
     let empty_detail = "resource rules that are not cluster scoped must supply at least one namespace";
-    check_list(rule, "namespaces", empty_detail, "namespaces", path, errors);
+    checks::wildcard_list(errors, path, rule, "namespaces", empty_detail, "namespaces");
     let path = path.child("namespaces");
     let named = namespaces.iter().enumerate().filter(|(_, namespace)| *namespace != "*");
     for (index, namespace) in named {
@@ -211,7 +199,7 @@ fn check_urls(rule: &Value, path: &Path, errors: &mut ErrorList) {
     let supported = ["delete", "get", "head", "options", "patch", "post", "put"];
     check_verbs(rule, &supported, path, errors);
     let empty_detail = "nonResourceURLs must contain at least one value";
-    check_list(rule, "nonResourceURLs", empty_detail, "non-resource URLs", path, errors);
+    checks::wildcard_list(errors, path, rule, "nonResourceURLs", empty_detail, "non-resource URLs");
     let path = path.child("nonResourceURLs");
     let urls = list(rule, "nonResourceURLs");
     if matches!(urls, [only] if only == "*") {

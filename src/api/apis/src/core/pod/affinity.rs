@@ -1,9 +1,6 @@
 //! Validation of node affinity and inter-Pod affinity.
 
-use apimachinery::{
-    field::{ErrorList, FieldError, Path},
-    names,
-};
+use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
 use crate::{
@@ -74,32 +71,17 @@ fn check_node_term(errors: &mut ErrorList, path: &Path, term: &Value, validate_v
     }
 }
 
+/// A node selector has the operators of a label selector, and `Gt` and `Lt`.
 fn check_node_expression(errors: &mut ErrorList, path: &Path, expression: &Value, validate_values: bool) {
-    let values = list(expression, "values");
-    let values_path = path.child("values");
-    match text(expression, "operator") {
-        "In" | "NotIn" if values.is_empty() => {
-            let detail = "must be specified when `operator` is 'In' or 'NotIn'";
-            errors.push(FieldError::required(&values_path, detail));
-        }
-        "Exists" | "DoesNotExist" if !values.is_empty() => {
-            let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-            errors.push(FieldError::forbidden(&values_path, detail));
-        }
-        "Gt" | "Lt" if values.len() != 1 => {
+    let strict = if validate_values { labels::Values::Checked } else { labels::Values::Any };
+    if matches!(text(expression, "operator"), "Gt" | "Lt") {
+        if list(expression, "values").len() != 1 {
             let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-            errors.push(FieldError::required(&values_path, detail));
+            errors.push(FieldError::required(&path.child("values"), detail));
         }
-        "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
-        other => errors.push(FieldError::invalid(&path.child("operator"), other, "not a valid selector operator")),
-    }
-
-    checks::label_name(errors, &path.child("key"), text(expression, "key"));
-    if validate_values {
-        for (index, value) in values.iter().enumerate() {
-            let value = value.as_str().unwrap_or_default();
-            checks::invalid(errors, &values_path.index(index), value, names::is_label_value(value));
-        }
+        labels::check_operands(errors, path, expression, strict);
+    } else {
+        labels::check_expression(errors, path, expression, strict);
     }
 }
 
