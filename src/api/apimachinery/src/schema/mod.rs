@@ -21,6 +21,7 @@ pub use self::{
     canonical::try_canonicalize,
     tree::{Tree, parse_unique},
 };
+use crate::field::Path;
 
 /// A value does not match its Go type. The message is Go's, because the API returns it to clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,6 +60,33 @@ impl Schema {
     /// Returns the schema of a list's items, or `None` if this is not a list.
     pub fn items(&self) -> Option<&Schema> {
         if let Kind::List(items) = &self.kind { Some(items) } else { None }
+    }
+
+    /// Calls `visit` on a value of a custom resource and then on its descendants. Skips the subtrees whose schema has
+    /// no `rules`.
+    pub fn walk(&self, value: &Value, path: &Path, visit: &mut impl FnMut(&Schema, &Value, &Path)) {
+        if self.rules.is_none() {
+            return;
+        }
+
+        visit(self, value, path);
+        match value {
+            Value::Object(fields) => {
+                for (name, value) in fields {
+                    let Some(child) = self.field(name) else { continue };
+                    let is_declared = matches!(&self.kind, Kind::Struct(structure) if structure.field(name).is_some());
+                    child.walk(value, &if is_declared { path.child(name) } else { path.key(name) }, visit);
+                }
+            }
+            Value::Array(items) => {
+                if let Some(child) = self.items() {
+                    for (index, item) in items.iter().enumerate() {
+                        child.walk(item, &path.index(index), visit);
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
     names,
-    schema::{Kind, Schema},
+    schema::Schema,
 };
 use serde_json::Value;
 
@@ -11,27 +11,11 @@ use crate::metadata;
 
 /// Validates the `apiVersion`, `kind` and `metadata` of every embedded resource in `value`.
 pub fn validate(schema: &Schema, value: &Value, path: &Path, errors: &mut ErrorList) {
-    let Some(rules) = &schema.rules else { return };
-    match value {
-        Value::Object(fields) => {
-            if rules.is_embedded {
-                check(value, path, errors);
-            }
-            for (name, value) in fields {
-                let Some(child_schema) = schema.field(name) else { continue };
-                let is_declared = matches!(&schema.kind, Kind::Struct(structure) if structure.field(name).is_some());
-                validate(child_schema, value, &if is_declared { path.child(name) } else { path.key(name) }, errors);
-            }
+    schema.walk(value, path, &mut |schema, value, path| {
+        if value.is_object() && schema.rules.as_ref().is_some_and(|rules| rules.is_embedded) {
+            check(value, path, errors);
         }
-        Value::Array(items) => {
-            if let Some(child_schema) = schema.items() {
-                for (index, item) in items.iter().enumerate() {
-                    validate(child_schema, item, &path.index(index), errors);
-                }
-            }
-        }
-        _ => {}
-    }
+    });
 }
 
 fn check(object: &Value, path: &Path, errors: &mut ErrorList) {

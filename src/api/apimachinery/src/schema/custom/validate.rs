@@ -35,7 +35,11 @@ pub fn validate_subschema(schema: &Schema, value: &Value, path: &Path) -> ErrorL
 /// Reports duplicate items in lists whose `x-kubernetes-list-type` is `set` or `map`.
 pub fn validate_lists(schema: &Schema, object: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
-    check_lists(schema, object, &Path::root(), &mut errors);
+    schema.walk(object, &Path::root(), &mut |schema, value, path| {
+        if let Value::Array(items) = value {
+            check_duplicates(&schema.merge, items, path, &mut errors);
+        }
+    });
     errors
 }
 
@@ -370,31 +374,6 @@ fn pick_alternative(alternatives: impl Iterator<Item = Outcome>, first_is_enough
 fn old_item<'o>(schema: &Schema, new: &Value, old: Option<&'o Value>) -> Option<&'o Value> {
     let Merge::Keyed(keys) = &schema.merge else { return None };
     old?.as_array()?.iter().find(|item| keys.iter().all(|key| item.get(&**key) == new.get(&**key)))
-}
-
-fn check_lists(schema: &Schema, value: &Value, path: &Path, errors: &mut ErrorList) {
-    if schema.rules.is_none() {
-        return;
-    }
-
-    match value {
-        Value::Object(fields) => {
-            for (name, value) in fields {
-                let Some(child) = schema.field(name) else { continue };
-                let declared = matches!(&schema.kind, Kind::Struct(structure) if structure.field(name).is_some());
-                check_lists(child, value, &if declared { path.child(name) } else { path.key(name) }, errors);
-            }
-        }
-        Value::Array(items) => {
-            check_duplicates(&schema.merge, items, path, errors);
-            if let Some(child) = schema.items() {
-                for (index, item) in items.iter().enumerate() {
-                    check_lists(child, item, &path.index(index), errors);
-                }
-            }
-        }
-        _ => {}
-    }
 }
 
 /// Reports each duplicated value or key once, at its second occurrence.
