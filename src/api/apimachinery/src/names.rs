@@ -32,8 +32,6 @@ const PERCENT: &str = "[0-9]+%";
 const PERCENT_MESSAGE: &str = "a valid percent string must be a numeric string followed by an ending '%'";
 const HEADER: &str = "[-A-Za-z0-9]+";
 const HEADER_MESSAGE: &str = "a valid HTTP header must consist of alphanumeric characters or '-'";
-const ENV: &str = "[-._a-zA-Z][-._a-zA-Z0-9]*";
-const ENV_MESSAGE: &str = "a valid environment variable name must consist of alphabetic characters, digits, '_', '-', or '.', and must not start with a digit";
 const RELAXED_ENV_MESSAGE: &str =
     "a valid environment variable name must consist only of printable ASCII characters other than '='";
 const CONFIG_KEY: &str = "[-._a-zA-Z0-9]+";
@@ -61,7 +59,6 @@ pattern!(VALUE_RE, VALUE);
 pattern!(C_IDENTIFIER_RE, C_IDENTIFIER);
 pattern!(PERCENT_RE, PERCENT);
 pattern!(HEADER_RE, HEADER);
-pattern!(ENV_RE, ENV);
 pattern!(CONFIG_KEY_RE, CONFIG_KEY);
 pattern!(HTTP_PATH_RE, HTTP_PATH);
 
@@ -239,14 +236,6 @@ pub fn is_http_header_name(value: &str) -> Vec<String> {
     check(value, usize::MAX, &HEADER_RE, (HEADER_MESSAGE, HEADER, &["X-Header-Name"]))
 }
 
-/// Validates an environment variable name under the strict, legacy rules.
-pub fn is_env_var_name(value: &str) -> Vec<String> {
-    let regex_error = (ENV_MESSAGE, ENV, &["my.env-name", "MY_ENV.NAME", "MyEnvName1"] as &[_]);
-    let mut errors = check(value, usize::MAX, &ENV_RE, regex_error);
-    errors.extend(has_change_dir_prefix(value));
-    errors
-}
-
 /// Validates an environment variable name under the relaxed rules: any printable ASCII except `=`.
 pub fn is_relaxed_env_var_name(value: &str) -> Vec<String> {
     let mut errors = Vec::new();
@@ -325,7 +314,7 @@ mod tests {
         assert!(is_label_value("").is_empty());
         assert!(is_config_map_key("b.txt").is_empty());
         assert!(is_valid_port_name("http-1").is_empty());
-        assert!(is_env_var_name("A_B").is_empty());
+        assert!(is_relaxed_env_var_name("A_B").is_empty());
     }
 
     #[test]
@@ -341,7 +330,7 @@ mod tests {
         assert_eq!(is_qualified_name("/x"), ["prefix part must be non-empty"]);
         assert_eq!(is_qualified_name("a/b/c").len(), 1);
         assert_eq!(is_label_value(&"a".repeat(64)), ["must be no more than 63 bytes"]);
-        assert_eq!(is_env_var_name("..").len(), 1);
+        assert_eq!(is_config_map_key("..").len(), 1);
         assert_eq!(is_path_segment_name("a/b"), ["may not contain '/'"]);
         assert_eq!(is_valid_port_number(0), ["must be between 1 and 65535, inclusive"]);
     }
