@@ -6,10 +6,10 @@ use apimachinery::{
     gotext, kinds, names,
     schema::custom as schema,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{CompiledSchema, CrdVersion, JsonPath, LazySchema};
-use crate::registry::meta;
+use crate::{registry::meta, subresources::build_scale};
 
 impl CrdVersion {
     /// Returns whether an object stored at `revision` can be served without pruning or defaulting.
@@ -236,27 +236,8 @@ impl CrdVersion {
     /// Returns the object's `Scale`, or `None` if the subresource is disabled.
     pub fn scale_of(&self, object: &Value) -> Option<Value> {
         let scale = self.scale.as_ref()?;
-        let mut metadata = json!({});
-        for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
-            if let Some(value) = object.pointer(&format!("/metadata/{field}")) {
-                metadata[field] = value.clone();
-            }
-        }
-
-        let mut spec = json!({});
-        if let Some(replicas) = scale.spec.first(object).filter(|replicas| replicas.as_i64() != Some(0)) {
-            spec["replicas"] = replicas.clone();
-        }
-
-        let mut status = json!({"replicas": scale.status.first(object).cloned().unwrap_or_else(|| json!(0))});
         let selector = scale.selector.as_ref().and_then(|path| path.first(object)).and_then(Value::as_str);
-        if let Some(selector) = selector.filter(|selector| !selector.is_empty()) {
-            status["selector"] = selector.into();
-        }
-
-        Some(json!({
-            "kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status,
-        }))
+        Some(build_scale(object, scale.spec.first(object), scale.status.first(object), selector.unwrap_or_default()))
     }
 }
 
@@ -268,6 +249,8 @@ fn wrong_type(path: &JsonPath, value: &Value, expected: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn custom(schema: &Value) -> std::sync::Arc<CrdVersion> {

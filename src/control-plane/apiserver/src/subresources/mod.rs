@@ -21,6 +21,7 @@ pub use self::{
     binding::bind_named,
     kubelet::{Backend, DialError, KubeletClient, dial, locate, request},
     proxy::{backend, forward, send},
+    scale::build_scale,
 };
 use crate::{
     core::Core,

@@ -153,6 +153,12 @@ fn to_scale(resource: &Resource, object: &Value) -> Value {
         return scale;
     }
 
+    let selector = selector_text(object.pointer("/spec/selector").unwrap_or(&Value::Null));
+    build_scale(object, object.pointer("/spec/replicas"), object.pointer("/status/replicas"), &selector)
+}
+
+/// Builds a `Scale` with the identity of `object`. Zero desired replicas and an empty selector are omitted, as in Go.
+pub fn build_scale(object: &Value, desired: Option<&Value>, actual: Option<&Value>, selector: &str) -> Value {
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         if let Some(value) = object.pointer(&format!("/metadata/{field}")) {
@@ -161,13 +167,12 @@ fn to_scale(resource: &Resource, object: &Value) -> Value {
     }
 
     let mut spec = json!({});
-    if let Some(replicas) = object.pointer("/spec/replicas").filter(|replicas| replicas.as_i64() != Some(0)) {
+    if let Some(replicas) = desired.filter(|replicas| replicas.as_i64() != Some(0)) {
         spec["replicas"] = replicas.clone();
     }
 
-    let replicas = object.pointer("/status/replicas").cloned().unwrap_or_else(|| json!(0));
+    let replicas = actual.cloned().unwrap_or_else(|| json!(0));
     let mut status = json!({"replicas": replicas});
-    let selector = selector_text(object.pointer("/spec/selector").unwrap_or(&Value::Null));
     if !selector.is_empty() {
         status["selector"] = selector.into();
     }
