@@ -25,7 +25,7 @@ use cluster_pki::key_files;
 use component_base::SharedClock;
 use futures::future::join_all;
 use guest_store::GuestStore;
-use http::{Response, StatusCode};
+use http::Response;
 use k8s_openapi::api::{coordination::v1::Lease, core::v1::Node};
 use kube::{Api, Client, api::DeleteParams};
 use raft::{Connect, Member, RaftStore, Server};
@@ -94,7 +94,7 @@ async fn handle_join(
     Extension(user): Extension<UserInfo>,
     request: Result<Json<JoinRequest>, JsonRejection>,
 ) -> Response<Body> {
-    into_response(join_member(&cluster, &user, request).await)
+    respond::result(join_member(&cluster, &user, request).await)
 }
 
 async fn join_member(
@@ -242,7 +242,7 @@ async fn list(State(cluster): State<Cluster>) -> Response<Body> {
     let peers_to_probe = members.iter_mut().filter(|member| !is_leader && member.id != store.id());
     let probes: Vec<_> = peers_to_probe.map(|member| probe(peers, member)).collect();
     join_all(probes).await;
-    into_response(Ok(json!(Members { members, outdated, guest_store: cluster.guest_store.status() })))
+    respond::result(Ok(json!(Members { members, outdated, guest_store: cluster.guest_store.status() })))
 }
 
 /// Records whether `member` accepts a peer connection.
@@ -278,14 +278,7 @@ async fn transfer_leader(State(cluster): State<Cluster>, Path(id): Path<u64>) ->
 
 fn status_response(result: Result<(), StoreError>) -> Response<Body> {
     let success = json!({"kind": "Status", "apiVersion": "v1", "status": "Success"});
-    into_response(result.map(|()| success).map_err(|error| store_error(&error)))
-}
-
-fn into_response(result: ApiResult) -> Response<Body> {
-    match result {
-        Ok(body) => respond::json(StatusCode::OK, &body),
-        Err(status) => respond::status(&status),
-    }
+    respond::result(result.map(|()| success).map_err(|error| store_error(&error)))
 }
 
 fn store_error(error: &StoreError) -> Failure {

@@ -34,6 +34,14 @@ pub fn json(code: StatusCode, value: &Value) -> Response<Body> {
     json_bytes(code, json)
 }
 
+/// Builds a 200 response with a JSON body, or else the error response.
+pub fn result(result: Result<Value, Box<Status>>) -> Response<Body> {
+    match result {
+        Ok(body) => json(StatusCode::OK, &body),
+        Err(failure) => status(&failure),
+    }
+}
+
 /// Builds an error response from a `Status`, with `Retry-After` if it has `retryAfterSeconds`.
 pub fn status(status: &Status) -> Response<Body> {
     let value = serde_json::to_value(status).unwrap_or_default();

@@ -20,7 +20,7 @@ use axum::{
     extract::{State, rejection::JsonRejection},
     routing::{get, post},
 };
-use http::{Response, StatusCode};
+use http::Response;
 use jiff::Timestamp;
 use kube::Client;
 use serde::{Deserialize, Serialize};
@@ -75,14 +75,17 @@ impl Context {
 pub fn routes(rotation: Arc<Rotation>, client: impl Fn() -> Option<Client> + Send + Sync + 'static) -> Router {
     Router::new()
         .route("/coracle/v1/trust", get(trust))
-        .route("/coracle/v1/certificates", get(|State(context): State<Context>| async { respond(list(context).await) }))
+        .route(
+            "/coracle/v1/certificates",
+            get(|State(context): State<Context>| async { respond::result(list(context).await) }),
+        )
         .route("/coracle/v1/certificates/rotate", post(handle_rotate))
         .with_state(Context { rotation, client: Arc::new(client) })
 }
 
 async fn trust(State(context): State<Context>) -> Response<Body> {
     let keyring = context.rotation.pki.keyring();
-    respond(Ok(json!({
+    respond::result(Ok(json!({
         "version": keyring.version(),
         "generation": keyring.generation(),
         "cluster": keyring.bundle(KeyName::Cluster),
@@ -148,7 +151,7 @@ async fn handle_rotate(
     State(context): State<Context>,
     request: Result<Json<RotateRequest>, JsonRejection>,
 ) -> Response<Body> {
-    respond(rotate(context, request).await)
+    respond::result(rotate(context, request).await)
 }
 
 async fn rotate(context: Context, request: Result<Json<RotateRequest>, JsonRejection>) -> Result<Value, Failure> {
@@ -161,11 +164,4 @@ async fn rotate(context: Context, request: Result<Json<RotateRequest>, JsonRejec
 
     tracing::warn!(?request, "rotated the cluster's keys or certificates");
     Ok(json!({"kind": "Status", "apiVersion": "v1", "status": "Success"}))
-}
-
-fn respond(result: Result<Value, Failure>) -> Response<Body> {
-    match result {
-        Ok(body) => respond::json(StatusCode::OK, &body),
-        Err(status) => respond::status(&status),
-    }
 }

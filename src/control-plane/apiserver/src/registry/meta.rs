@@ -1,9 +1,8 @@
 //! Accessors for `metadata`, and handling of its server-managed fields.
 
-use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-pub use apimachinery::meta::str_field;
+pub use apimachinery::meta::{str_field, time};
 
 /// `generateName` is truncated to this length, so that the name with its suffix fits in 63 bytes.
 const GENERATE_BASE_MAX: usize = 58;
@@ -46,11 +45,6 @@ pub fn remove(object: &mut Value, field: &str) {
 /// Sets the finalizers, removing the field if there are none.
 pub fn set_finalizers(object: &mut Value, finalizers: Vec<String>) {
     if finalizers.is_empty() { remove(object, "finalizers") } else { set(object, "finalizers", finalizers) }
-}
-
-/// Formats a timestamp like `metav1.Time`, in whole seconds.
-pub fn time(now: Timestamp) -> String {
-    now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 /// Builds a name from a `generateName` prefix and a suffix.
