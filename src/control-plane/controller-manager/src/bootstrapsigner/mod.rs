@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, api::PostParams, runtime::watcher};
 use parking_lot::Mutex;
 
-use crate::framework::{Context, Outcome, Queue, SyncError, is_not_found, spawn_workers};
+use crate::framework::{Context, Outcome, Queue, ignore_not_found, spawn_workers};
 
 const NAME: &str = "bootstrap-signer";
 const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
@@ -53,10 +53,8 @@ pub fn start(context: &Context) {
             };
             let Some(data) = data else { return Ok(Outcome::Done) };
             let updated = ConfigMap { data: Some(data), ..Arc::unwrap_or_clone(info) };
-            match config_maps.replace(CLUSTER_INFO.1, &PostParams::default(), &updated).await {
-                Err(error) if !is_not_found(&error) => Err(SyncError::from(error)),
-                _ => Ok(Outcome::Done),
-            }
+            ignore_not_found(config_maps.replace(CLUSTER_INFO.1, &PostParams::default(), &updated).await)?;
+            Ok(Outcome::Done)
         }
     });
 }

@@ -5,7 +5,7 @@ pub mod plan;
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use serde_json::json;
 
-use crate::framework::{CachedApi, Context, Key, Outcome, Queue, is_not_found, spawn_workers};
+use crate::framework::{CachedApi, Context, Key, Outcome, Queue, ignore_not_found, spawn_workers};
 
 const NAME: &str = "clusterrole-aggregation-controller";
 
@@ -35,10 +35,8 @@ pub fn start(context: &Context) {
             let Some(role) = roles.cache().get(&key) else { return Ok(Outcome::Done) };
             let Some(rules) = plan::plan(&role, &roles.cache().list())? else { return Ok(Outcome::Done) };
             let patch = json!({"metadata": {"resourceVersion": role.metadata.resource_version}, "rules": rules});
-            match roles.patch(&key, &patch).await {
-                Err(error) if !is_not_found(&error) => Err(error.into()),
-                _ => Ok(Outcome::Done),
-            }
+            ignore_not_found(roles.patch(&key, &patch).await)?;
+            Ok(Outcome::Done)
         }
     });
 }

@@ -28,7 +28,7 @@ use self::plan::ExpectedCount;
 use crate::{
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of, format_selector,
-        is_conflict, is_not_found, labels_of, parse_selector, spawn_workers,
+        ignore_not_found, is_conflict, is_not_found, labels_of, parse_selector, spawn_workers,
     },
     inventory::Inventory,
     pods,
@@ -309,10 +309,7 @@ impl Controller {
             return Ok(());
         }
         let updated = PodDisruptionBudget { status: Some(status), ..budget.clone() };
-        match self.budgets.replace_status(&updated).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(ignore_not_found(self.budgets.replace_status(&updated).await)?)
     }
 
     /// Resets a stale `DisruptionTarget` condition on a Pod that was never deleted.
@@ -332,9 +329,9 @@ impl Controller {
         }
 
         let meta = json!({"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version});
-        match self.pods.patch_status(key, &json!({"metadata": meta, "status": {"conditions": conditions}})).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(Outcome::Done),
-        }
+        ignore_not_found(
+            self.pods.patch_status(key, &json!({"metadata": meta, "status": {"conditions": conditions}})).await,
+        )?;
+        Ok(Outcome::Done)
     }
 }

@@ -26,7 +26,7 @@ mod store;
 mod workers;
 
 pub use batch::slow_start;
-pub use cached_api::{CachedApi, error_message, is_conflict, is_not_found, is_terminating_namespace};
+pub use cached_api::{CachedApi, error_message, ignore_not_found, is_conflict, is_not_found, is_terminating_namespace};
 pub use clients::{Clients, Identity};
 pub use context::{Context, now};
 pub use controller_ref::{Claim, adopt_patch, claim, controller_of, controller_ref, owner_ref, release_patch};

@@ -24,7 +24,8 @@ use self::{
 };
 use crate::{
     framework::{
-        Context, Outcome, Queue, Recorder, Severity, SyncError, escape, is_conflict, is_not_found, spawn_workers,
+        Context, Outcome, Queue, Recorder, Severity, SyncError, escape, ignore_not_found, is_conflict, is_not_found,
+        spawn_workers,
     },
     inventory::{Inventory, InventoryEvent, Meta, Owner, PartialObject, Resource},
 };
@@ -238,10 +239,9 @@ impl Collector {
     async fn patch(&self, node: &Node, patch: &Value) -> Result<(), SyncError> {
         let request = Request::new(node.resource.path(&node.namespace));
         let request = request.patch_metadata(&escape(&node.name), &PatchParams::default(), &Patch::Merge(patch));
-        match api_client::request::<PartialObject>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(ignore_not_found(
+            api_client::request::<PartialObject>(&self.client, request.map_err(kube::Error::BuildRequest)?).await,
+        )?)
     }
 
     /// Removes the given owner UIDs from an object's owner references.

@@ -30,8 +30,8 @@ use self::{
 };
 use crate::{
     framework::{
-        CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, error_message, is_conflict,
-        is_not_found, spawn_workers,
+        CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, error_message, ignore_not_found,
+        is_conflict, is_not_found, spawn_workers,
     },
     missing_nodes::{MissingNodes, NodeState},
     nodelifecycle::plan::readiness,
@@ -331,9 +331,6 @@ impl Provisioner {
         };
         let patch =
             json!({"metadata": {"resourceVersion": volume.metadata.resource_version, "finalizers": finalizers}});
-        match self.volumes.patch(&Key::of(volume), &patch).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(ignore_not_found(self.volumes.patch(&Key::of(volume), &patch).await)?)
     }
 }

@@ -11,7 +11,7 @@ use kube::{
 use serde::Deserialize;
 
 use crate::{
-    framework::{escape, is_not_found},
+    framework::{escape, ignore_not_found},
     inventory::PartialObject,
 };
 
@@ -52,10 +52,7 @@ pub async fn delete_all(client: &Client, collection: &Request) -> kube::Result<C
 
 async fn delete(client: &Client, collection: &Request, name: String) -> kube::Result<()> {
     let request = collection.delete(&escape(&name), &DeleteParams::background()).map_err(kube::Error::BuildRequest)?;
-    match client.request_text(request).await {
-        Err(error) if !is_not_found(&error) => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(client.request_text(request).await)
 }
 
 async fn list(client: &Client, collection: &Request) -> kube::Result<Content> {

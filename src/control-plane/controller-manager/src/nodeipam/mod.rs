@@ -21,7 +21,8 @@ use self::reservations::Reservations;
 use crate::{
     endpoints,
     framework::{
-        CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, Severity, SyncError, is_not_found, spawn_workers,
+        CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, Severity, SyncError, ignore_not_found,
+        spawn_workers,
     },
     nodelifecycle::{BY_NODE, index_by_node},
     pods,
@@ -127,10 +128,8 @@ impl Allocator {
             patch["metadata"]["annotations"] = json!({blocks::ANNOTATION: strings(&additional).join(",")});
         }
 
-        match self.nodes.patch(key, &patch).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(Outcome::Done),
-        }
+        ignore_not_found(self.nodes.patch(key, &patch).await)?;
+        Ok(Outcome::Done)
     }
 }
 

@@ -15,7 +15,7 @@ use service_traffic::{Activation, demand};
 use tokio::sync::Notify;
 
 use super::{Controller, NAME, WORKERS, target::Target, zero};
-use crate::framework::{Context, Key, Outcome, Queue, SyncError, is_not_found, now, spawn_workers};
+use crate::framework::{Context, Key, Outcome, Queue, SyncError, ignore_not_found, now, spawn_workers};
 
 /// Index of HPAs by the `namespace/name` of their [`zero::wake_services`].
 const BY_WAKE_SERVICE: &str = "wake-service";
@@ -183,10 +183,7 @@ impl Controller {
             "status": {"conditions": Some(conditions).filter(|conditions| !conditions.is_empty())},
         });
 
-        match self.services.patch_status(key, &patch).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(ignore_not_found(self.services.patch_status(key, &patch).await)?)
     }
 
     fn desired_activation(&self, key: &Key, service: &Service) -> Activation {

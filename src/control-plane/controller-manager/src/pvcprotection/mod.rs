@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 
 use crate::{
-    framework::{CachedApi, Change, Context, Informer, Key, Outcome, Queue, is_not_found, spawn_workers},
+    framework::{CachedApi, Change, Context, Informer, Key, Outcome, Queue, spawn_workers},
     pvprotection,
 };
 
@@ -50,16 +50,7 @@ pub fn start(context: &Context) {
         async move {
             let Some(claim) = claims.cache().get(&key) else { return Ok(Outcome::Done) };
             let in_use = pods.by_index(BY_CLAIM, &key.to_string()).iter().any(|pod| plan::uses(pod, &claim));
-            let deleting = claim.metadata.deletion_timestamp.is_some();
-            let Some(finalizers) = pvprotection::plan::plan(FINALIZER, claim.finalizers(), deleting, in_use) else {
-                return Ok(Outcome::Done);
-            };
-            let mut updated = PersistentVolumeClaim::clone(&claim);
-            updated.metadata.finalizers = Some(finalizers);
-            match claims.replace(&updated).await {
-                Err(error) if !is_not_found(&error) => Err(error.into()),
-                _ => Ok(Outcome::Done),
-            }
+            pvprotection::sync_finalizer(&claims, &claim, FINALIZER, in_use).await
         }
     });
 }

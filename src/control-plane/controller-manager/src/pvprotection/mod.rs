@@ -2,10 +2,13 @@
 
 pub mod plan;
 
-use k8s_openapi::api::core::v1::PersistentVolume;
-use kube::ResourceExt;
+use std::fmt::Debug;
 
-use crate::framework::{CachedApi, Context, Key, Outcome, Queue, is_not_found, spawn_workers};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::{Resource, ResourceExt};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::framework::{CachedApi, Context, Key, Outcome, Queue, SyncError, ignore_not_found, spawn_workers};
 
 const NAME: &str = "pv-protection-controller";
 const FINALIZER: &str = "kubernetes.io/pv-protection";
@@ -24,16 +27,26 @@ pub fn start(context: &Context) {
         async move {
             let Some(volume) = volumes.cache().get(&key) else { return Ok(Outcome::Done) };
             let bound = volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
-            let deleting = volume.metadata.deletion_timestamp.is_some();
-            let Some(finalizers) = plan::plan(FINALIZER, volume.finalizers(), deleting, bound) else {
-                return Ok(Outcome::Done);
-            };
-            let mut updated = PersistentVolume::clone(&volume);
-            updated.metadata.finalizers = Some(finalizers);
-            match volumes.replace(&updated).await {
-                Err(error) if !is_not_found(&error) => Err(error.into()),
-                _ => Ok(Outcome::Done),
-            }
+            sync_finalizer(&volumes, &volume, FINALIZER, bound).await
         }
     });
+}
+
+/// Adds `finalizer` to a live object, or removes it from a terminating one that is not in use.
+pub(crate) async fn sync_finalizer<K>(
+    api: &CachedApi<K>,
+    object: &K,
+    finalizer: &str,
+    in_use: bool,
+) -> Result<Outcome, SyncError>
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static,
+{
+    let deleting = object.meta().deletion_timestamp.is_some();
+    if let Some(finalizers) = plan::plan(finalizer, object.finalizers(), deleting, in_use) {
+        let mut updated = object.clone();
+        updated.meta_mut().finalizers = Some(finalizers);
+        ignore_not_found(api.replace(&updated).await)?;
+    }
+    Ok(Outcome::Done)
 }

@@ -16,7 +16,7 @@ use self::plan::{ResolvedClaim, Step};
 use crate::{
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of, error_message,
-        is_conflict, is_not_found, spawn_workers,
+        ignore_not_found, is_conflict, is_not_found, spawn_workers,
     },
     pods,
 };
@@ -224,10 +224,7 @@ impl Controller {
             Step::RemoveFinalizer => {
                 let remaining: Vec<_> = claim.finalizers().iter().filter(|entry| *entry != plan::FINALIZER).collect();
                 let meta = json!({"resourceVersion": claim.metadata.resource_version, "finalizers": remaining});
-                match self.claims.patch(key, &json!({"metadata": meta})).await {
-                    Err(error) if !is_not_found(&error) => return Err(error.into()),
-                    _ => {}
-                }
+                ignore_not_found(self.claims.patch(key, &json!({"metadata": meta})).await)?;
             }
             Step::Delete => self.claims.delete(&*claim).await?,
         }
@@ -257,9 +254,6 @@ impl Controller {
     }
 
     async fn write(&self, claim: &ResourceClaim) -> Result<(), SyncError> {
-        match self.claims.replace_status(claim).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(ignore_not_found(self.claims.replace_status(claim).await)?)
     }
 }

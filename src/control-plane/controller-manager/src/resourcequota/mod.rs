@@ -20,7 +20,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::{
-    framework::{Context, Key, Outcome, Queue, SyncError, is_not_found, spawn_workers},
+    framework::{Context, Key, Outcome, Queue, SyncError, ignore_not_found, spawn_workers},
     inventory::{Inventory, InventoryEvent},
     pods,
 };
@@ -168,10 +168,8 @@ impl Controller {
         quota["status"] = status;
         let body = serde_json::to_vec(&quota).map_err(kube::Error::SerdeError)?;
         let request = quotas.replace_subresource("status", &key.name, &Default::default(), body);
-        match self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(Outcome::RequeueAfter(if enforced { RESYNC_PERIOD } else { RECHECK_DELAY })),
-        }
+        ignore_not_found(self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await)?;
+        Ok(Outcome::RequeueAfter(if enforced { RESYNC_PERIOD } else { RECHECK_DELAY }))
     }
 
     /// Lists a resource in a namespace. Fetches full objects only if their usage depends on more than their count.

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use self::plan::Step;
 use crate::{
-    framework::{Context, Informer, Key, Outcome, Queue, SyncError, is_not_found, spawn_workers},
+    framework::{Context, Informer, Key, Outcome, Queue, SyncError, ignore_not_found, spawn_workers},
     preconditions::same_uid,
 };
 
@@ -109,10 +109,7 @@ impl Controller {
 
         match plan::plan(&secret, account.as_ref(), &self.root_ca) {
             Step::Keep => {}
-            Step::Delete => match secrets.delete(&key.name, &same_uid(&secret)).await {
-                Err(error) if !is_not_found(&error) => return Err(error.into()),
-                _ => {}
-            },
+            Step::Delete => ignore_not_found(secrets.delete(&key.name, &same_uid(&secret)).await)?,
             Step::Populate(populated, false) => self.replace(&secrets, &populated).await?,
             Step::Populate(populated, true) => {
                 let request = TokenRequest {
@@ -139,9 +136,6 @@ impl Controller {
     }
 
     async fn replace(&self, secrets: &Api<Secret>, secret: &Secret) -> Result<(), SyncError> {
-        match secrets.replace(&secret.name_any(), &PostParams::default(), secret).await {
-            Err(error) if !is_not_found(&error) => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(ignore_not_found(secrets.replace(&secret.name_any(), &PostParams::default(), secret).await)?)
     }
 }

@@ -12,7 +12,7 @@ use kube::ResourceExt;
 use serde_json::json;
 
 use self::plan::Step;
-use crate::framework::{CachedApi, Change, Context, Key, Outcome, Queue, SyncError, is_not_found, spawn_workers};
+use crate::framework::{CachedApi, Change, Context, Key, Outcome, Queue, SyncError, ignore_not_found, spawn_workers};
 
 const NAME: &str = "service-cidrs-controller";
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
@@ -87,7 +87,8 @@ pub fn start(context: &Context, network: ClusterNetwork) {
 
                     let meta =
                         json!({"resourceVersion": service_cidr.metadata.resource_version, "finalizers": remaining});
-                    ignore_not_found(service_cidrs.patch(&key, &json!({"metadata": meta})).await)
+                    ignore_not_found(service_cidrs.patch(&key, &json!({"metadata": meta})).await)?;
+                    Ok(Outcome::Done)
                 }
             }
         }
@@ -120,15 +121,9 @@ async fn set_ready_condition(
 ) -> Result<Outcome, SyncError> {
     match plan::conditions(service_cidr, status, reason, message, now) {
         Some(conditions) => {
-            ignore_not_found(service_cidrs.patch_status(key, &json!({"status": {"conditions": conditions}})).await)
+            ignore_not_found(service_cidrs.patch_status(key, &json!({"status": {"conditions": conditions}})).await)?;
+            Ok(Outcome::Done)
         }
         None => Ok(Outcome::Done),
-    }
-}
-
-fn ignore_not_found<T>(result: kube::Result<T>) -> Result<Outcome, SyncError> {
-    match result {
-        Err(error) if !is_not_found(&error) => Err(error.into()),
-        _ => Ok(Outcome::Done),
     }
 }

@@ -9,7 +9,7 @@ use kube::ResourceExt;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::framework::{CachedApi, Context, Key, Outcome, Queue, is_not_found, spawn_workers};
+use crate::framework::{CachedApi, Context, Key, Outcome, Queue, ignore_not_found, spawn_workers};
 
 const NAME: &str = "ttl-controller";
 const ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
@@ -42,10 +42,8 @@ pub fn start(context: &Context) {
             if node.annotations().get(ANNOTATION) == Some(&seconds) {
                 return Ok(Outcome::Done);
             }
-            match nodes.patch(&key, &json!({"metadata": {"annotations": {ANNOTATION: seconds}}})).await {
-                Err(error) if !is_not_found(&error) => Err(error.into()),
-                _ => Ok(Outcome::Done),
-            }
+            ignore_not_found(nodes.patch(&key, &json!({"metadata": {"annotations": {ANNOTATION: seconds}}})).await)?;
+            Ok(Outcome::Done)
         }
     });
 }

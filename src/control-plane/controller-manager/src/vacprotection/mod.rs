@@ -6,10 +6,9 @@ use k8s_openapi::api::{
     core::v1::{PersistentVolume, PersistentVolumeClaim},
     storage::v1::VolumeAttributesClass,
 };
-use kube::ResourceExt;
 
 use crate::{
-    framework::{CachedApi, Change, Context, Key, Outcome, Queue, is_not_found, spawn_workers},
+    framework::{CachedApi, Change, Context, Key, Outcome, Queue, spawn_workers},
     pvprotection,
 };
 
@@ -51,16 +50,7 @@ pub fn start(context: &Context) {
             let Some(class) = classes.cache().get(&key) else { return Ok(Outcome::Done) };
             let in_use =
                 !claims.by_index(BY_CLASS, &key.name).is_empty() || !volumes.by_index(BY_CLASS, &key.name).is_empty();
-            let deleting = class.metadata.deletion_timestamp.is_some();
-            let Some(finalizers) = pvprotection::plan::plan(FINALIZER, class.finalizers(), deleting, in_use) else {
-                return Ok(Outcome::Done);
-            };
-            let mut updated = VolumeAttributesClass::clone(&class);
-            updated.metadata.finalizers = Some(finalizers);
-            match classes.replace(&updated).await {
-                Err(error) if !is_not_found(&error) => Err(error.into()),
-                _ => Ok(Outcome::Done),
-            }
+            pvprotection::sync_finalizer(&classes, &class, FINALIZER, in_use).await
         }
     });
 }
