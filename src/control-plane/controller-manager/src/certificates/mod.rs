@@ -65,8 +65,7 @@ pub fn start(context: &Context, signer: Arc<dyn CertificateSigner>) {
     let (client, _) = context.client_and_recorder(NAME);
     let requests = context.informers.of::<CertificateSigningRequest>();
     let queue = Queue::new(context.clock.clone());
-    let csr_queue = queue.clone();
-    requests.on_change(move |change| csr_queue.add(Key::of(&**change.object())));
+    requests.enqueue_changes(&queue);
     let nodes = context.informers.of::<Node>();
 
     // A kubelet can submit its CSR before the cache has the Node addresses that the CSR names.

@@ -36,8 +36,7 @@ pub fn start(context: &Context) {
     let crons = context.informers.of::<CronJob>();
     let jobs = context.informers.of::<Job>();
     let queue = Queue::new(context.clock.clone());
-    let cron_queue = queue.clone();
-    crons.on_change(move |change| cron_queue.add(Key::of(&**change.object())));
+    crons.enqueue_changes(&queue);
     let job_queue = queue.clone();
     jobs.on_change(move |change| enqueue_controller::<CronJob, _>(&job_queue, change));
 

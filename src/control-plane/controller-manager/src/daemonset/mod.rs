@@ -59,8 +59,7 @@ pub fn start(context: &Context) {
     let revisions = context.informers.of::<ControllerRevision>();
     let nodes = context.informers.of::<Node>();
     let queue = Queue::new(context.clock.clone());
-    let set_queue = queue.clone();
-    sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
+    sets.enqueue_changes(&queue);
 
     let pod_queue = queue.clone();
     let owners = sets.clone();

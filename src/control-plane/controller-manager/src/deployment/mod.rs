@@ -56,8 +56,7 @@ pub fn start(context: &Context) {
     let sets = context.informers.of::<ReplicaSet>();
     let pods = context.informers.of::<Pod>();
     let queue = Queue::new(context.clock.clone());
-    let deployment_queue = queue.clone();
-    deployments.on_change(move |change| deployment_queue.add(Key::of(&**change.object())));
+    deployments.enqueue_changes(&queue);
     let set_queue = queue.clone();
     let owners = deployments.clone();
     sets.on_change(move |change| enqueue_controller_or_adopters(&set_queue, &owners, change, selector));

@@ -67,8 +67,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
     let pods = context.informers.of::<Pod>();
     let queue = Queue::new(context.clock.clone());
     let stale = Queue::new(context.clock.clone());
-    let budget_queue = queue.clone();
-    budgets.on_change(move |change| budget_queue.add(Key::of(&**change.object())));
+    budgets.enqueue_changes(&queue);
 
     let pod_queue = queue.clone();
     let budget_cache = budgets.clone();

@@ -33,7 +33,7 @@ pub fn start(context: &Context) {
     let pods = context.informers.of::<Pod>();
     let endpoints = context.informers.of::<Endpoints>();
     let queue = Queue::new(context.clock.clone());
-    enqueue_on_service_change(&services, &queue);
+    services.enqueue_changes(&queue);
     enqueue_on_pod_change(&pods, &services, &queue);
 
     let endpoints_queue = queue.clone();
@@ -63,12 +63,6 @@ pub fn start(context: &Context) {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
     });
-}
-
-/// Enqueues a Service whenever it changes.
-pub(crate) fn enqueue_on_service_change(services: &Informer<Service>, queue: &Queue<Key>) {
-    let queue = queue.clone();
-    services.on_change(move |change| queue.add(Key::of(&**change.object())));
 }
 
 /// Enqueues the Services that select a Pod, before or after a change that affects its endpoints.

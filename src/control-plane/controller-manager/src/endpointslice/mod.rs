@@ -44,7 +44,7 @@ pub fn start(context: &Context) {
     let slices = context.informers.of::<EndpointSlice>();
     index_by_service(&slices);
     let queue = Queue::new(context.clock.clone());
-    endpoints::enqueue_on_service_change(&services, &queue);
+    services.enqueue_changes(&queue);
     endpoints::enqueue_on_pod_change(&pods, &services, &queue);
     enqueue_on_slice_change(&slices, plan::CONTROLLER, &queue);
     enqueue_on_node_change(&nodes, &services, &queue);

@@ -12,7 +12,6 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 
 use crate::{
-    endpoints,
     endpointslice::{self, BY_SERVICE, plan::MANAGED_BY},
     framework::{CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, spawn_workers},
 };
@@ -34,10 +33,9 @@ pub fn start(context: &Context) {
     let slices = context.informers.of::<EndpointSlice>();
     endpointslice::index_by_service(&slices);
     let queue = Queue::new(context.clock.clone());
-    endpoints::enqueue_on_service_change(&services, &queue);
+    services.enqueue_changes(&queue);
 
-    let endpoints_queue = queue.clone();
-    endpoints.on_change(move |change| endpoints_queue.add(Key::of(&**change.object())));
+    endpoints.enqueue_changes(&queue);
     endpointslice::enqueue_on_slice_change(&slices, plan::CONTROLLER, &queue);
     let slices = CachedApi::new(client, slices, context.clock.clone());
     let controller = Arc::new(Controller { services, endpoints, slices, recorder });

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 pub use super::store::Change;
 use super::{
-    reflector,
+    Queue, reflector,
     store::{CONTROLLER, Key, NAMESPACE, ORPHAN, Store},
 };
 
@@ -122,6 +122,12 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
         for object in self.list() {
             handler(&Change { old: None, new: Some(object) });
         }
+    }
+
+    /// Registers a handler that enqueues the key of every changed object.
+    pub fn enqueue_changes(&self, queue: &Queue<Key>) {
+        let queue = queue.clone();
+        self.on_change(move |change| queue.add(Key::of(&**change.object())));
     }
 
     /// Indexes objects by the values that `by` returns. Does nothing if the index already exists.

@@ -80,8 +80,7 @@ pub(super) fn start(context: &Context, controller: &Arc<Controller>) {
             needs_watch.notify_one();
         }
     });
-    let queue = services.clone();
-    controller.services.cache().on_change(move |change| queue.add(Key::of(&**change.object())));
+    controller.services.cache().enqueue_changes(services);
 
     let watching = controller.clone();
     context.tasks.spawn(NAME, async move {

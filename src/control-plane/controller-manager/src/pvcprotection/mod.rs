@@ -30,8 +30,7 @@ pub fn start(context: &Context) {
     let pods = context.informers.of::<Pod>();
     index_by_claim(&pods);
     let queue = Queue::new(context.clock.clone());
-    let claim_queue = queue.clone();
-    claims.on_change(move |change| claim_queue.add(Key::of(&**change.object())));
+    claims.enqueue_changes(&queue);
 
     let pod_queue = queue.clone();
     pods.on_change(move |Change { old, new }| {

@@ -18,8 +18,7 @@ pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
     let volumes = context.informers.of::<PersistentVolume>();
     let queue = Queue::new(context.clock.clone());
-    let volume_queue = queue.clone();
-    volumes.on_change(move |change| volume_queue.add(Key::of(&**change.object())));
+    volumes.enqueue_changes(&queue);
 
     let volumes = CachedApi::new(client, volumes, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {

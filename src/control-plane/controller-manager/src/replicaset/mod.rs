@@ -55,8 +55,7 @@ impl<O: ReplicaOwner> Controller<O> {
         let owners = context.informers.of::<O>();
         let pods = context.informers.of::<Pod>();
         let queue = Queue::new(context.clock.clone());
-        let owner_queue = queue.clone();
-        owners.on_change(move |change| owner_queue.add(Key::of(&**change.object())));
+        owners.enqueue_changes(&queue);
         let pod_queue = queue.clone();
         let owner_cache = owners.clone();
         pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owner_cache, change, O::selector));

@@ -63,8 +63,7 @@ pub fn start(context: &Context) {
     claims.add_index(claims::BY_SCALED_SET, |claim| identity::marked_by(claim).map(String::from).into_iter().collect());
 
     let queue = Queue::new(context.clock.clone());
-    let set_queue = queue.clone();
-    sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
+    sets.enqueue_changes(&queue);
 
     let pod_queue = queue.clone();
     let owners = sets.clone();

@@ -26,8 +26,7 @@ pub fn start(context: &Context) {
     claims.add_index(BY_CLASS, |claim| plan::classes_of_claim(claim).map(str::to_owned).collect());
     volumes.add_index(BY_CLASS, |volume| plan::classes_of_volume(volume).map(str::to_owned).collect());
     let queue = Queue::new(context.clock.clone());
-    let class_queue = queue.clone();
-    classes.on_change(move |change| class_queue.add(Key::of(&**change.object())));
+    classes.enqueue_changes(&queue);
 
     // A deletion can only be unblocked by dropping a reference, so enqueue the classes of the old object.
     let release_queue = queue.clone();
