@@ -2,13 +2,16 @@
 
 use std::{fmt::Debug, sync::Arc};
 
-use k8s_openapi::api::{apps::v1::ControllerRevision, core::v1::PodTemplateSpec};
+use k8s_openapi::{
+    api::{apps::v1::ControllerRevision, core::v1::PodTemplateSpec},
+    apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
+};
 use kube::Resource;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use crate::{
-    framework::{CachedApi, Key, SyncError, claim, is_conflict, labels_of},
+    framework::{CachedApi, Key, SyncError, claim, controller_ref, is_conflict, labels_of},
     history,
 };
 use apimachinery::selectors::LabelSelector;
@@ -42,17 +45,37 @@ where
     Ok(owned)
 }
 
-/// Creates a revision, or returns the existing one if it stores the same template. Returns `None` on a hash collision.
+/// Creates a revision of `owner`, or returns the existing one if it stores the same template. Returns `None` on a hash
+/// collision. `hash` becomes the suffix of the name and the value of the label `hash_label`.
 ///
 /// # Errors
 /// Fails if an API request fails.
-pub async fn create(
+pub async fn create<O: Resource<DynamicType = ()>>(
     revisions: &CachedApi<ControllerRevision>,
-    revision: &ControllerRevision,
+    owner: &O,
     template: &PodTemplateSpec,
+    hash_label: &str,
+    hash: &str,
+    number: i64,
 ) -> Result<Option<ControllerRevision>, SyncError> {
-    let key = Key::of(revision);
-    match revisions.create(&key.namespace, revision).await {
+    let meta = owner.meta();
+    let mut labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
+    labels.insert(hash_label.to_owned(), hash.to_owned());
+    let revision = ControllerRevision {
+        metadata: ObjectMeta {
+            name: Some(format!("{}-{hash}", meta.name.as_deref().unwrap_or_default())),
+            namespace: meta.namespace.clone(),
+            labels: Some(labels),
+            annotations: meta.annotations.clone(),
+            owner_references: Some(vec![controller_ref(owner)]),
+            ..ObjectMeta::default()
+        },
+        data: Some(RawExtension(history::data_of(template))),
+        revision: number,
+    };
+
+    let key = Key::of(&revision);
+    match revisions.create(&key.namespace, &revision).await {
         Ok(created) => Ok(Some(Arc::unwrap_or_clone(created))),
         Err(error) if is_conflict(&error) => {
             let existing = revisions.get(&key).await?;

@@ -8,21 +8,18 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use apimachinery::selectors::LabelSelector;
 use component_base::{Backoff, SharedClock};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::{
-    api::{
-        apps::v1::{ControllerRevision, DaemonSet},
-        core::v1::{Node, Pod},
-    },
-    apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
+use k8s_openapi::api::{
+    apps::v1::{ControllerRevision, DaemonSet},
+    core::v1::{Node, Pod},
 };
 use parking_lot::Mutex;
 
 use self::plan::{ObservedState, Plan};
 use crate::{
     framework::{
-        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_ref,
-        enqueue_controller, enqueue_controller_or_adopters, error_message, is_terminating_namespace, labels_of, now,
-        parse_selector, slow_start, spawn_workers,
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, enqueue_controller,
+        enqueue_controller_or_adopters, error_message, is_terminating_namespace, labels_of, now, parse_selector,
+        slow_start, spawn_workers,
     },
     hash, history, pods, revisions,
 };
@@ -251,23 +248,9 @@ impl Controller {
         let mut collisions = set.status.as_ref().and_then(|status| status.collision_count);
         loop {
             let hash = hash::of(&spec.template, collisions);
-            let mut labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
-            labels.insert(template::REVISION.to_owned(), hash.clone());
-
-            let revision = ControllerRevision {
-                metadata: ObjectMeta {
-                    name: Some(format!("{}-{hash}", set.metadata.name.as_deref().unwrap_or_default())),
-                    namespace: set.metadata.namespace.clone(),
-                    labels: Some(labels),
-                    annotations: set.metadata.annotations.clone(),
-                    owner_references: Some(vec![controller_ref(set)]),
-                    ..ObjectMeta::default()
-                },
-                data: Some(RawExtension(history::data_of(&spec.template))),
-                revision: number,
-            };
-
-            if let Some(created) = revisions::create(&self.revisions, &revision, &spec.template).await? {
+            let created =
+                revisions::create(&self.revisions, set, &spec.template, template::REVISION, &hash, number).await?;
+            if let Some(created) = created {
                 if collisions != set.status.as_ref().and_then(|status| status.collision_count) {
                     let mut updated = set.clone();
                     updated.status.get_or_insert_default().collision_count = collisions;

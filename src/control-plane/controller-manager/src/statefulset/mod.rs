@@ -9,12 +9,9 @@ use std::sync::Arc;
 use apimachinery::selectors::LabelSelector;
 use component_base::SharedClock;
 use futures::future::try_join_all;
-use k8s_openapi::{
-    api::{
-        apps::v1::{ControllerRevision, StatefulSet},
-        core::v1::{PersistentVolumeClaim, Pod},
-    },
-    apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
+use k8s_openapi::api::{
+    apps::v1::{ControllerRevision, StatefulSet},
+    core::v1::{PersistentVolumeClaim, Pod},
 };
 use serde_json::json;
 
@@ -24,7 +21,7 @@ use self::{
 };
 use crate::{
     framework::{
-        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of, controller_ref,
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of,
         enqueue_controller, enqueue_controller_or_adopters, error_message, is_terminating_namespace, now,
         parse_selector, spawn_workers,
     },
@@ -178,22 +175,8 @@ impl Controller {
             UpdateRevision::New(number) => loop {
                 let data = history::data_of(&spec.template);
                 let hash = history::hash_of(&data, *collisions);
-                let mut labels =
-                    spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
-                labels.insert(HASH.to_owned(), hash.clone());
-                let revision = ControllerRevision {
-                    metadata: ObjectMeta {
-                        name: Some(format!("{}-{hash}", identity::name(set))),
-                        namespace: set.metadata.namespace.clone(),
-                        labels: Some(labels),
-                        annotations: set.metadata.annotations.clone(),
-                        owner_references: Some(vec![controller_ref(set)]),
-                        ..ObjectMeta::default()
-                    },
-                    data: Some(RawExtension(data)),
-                    revision: number,
-                };
-                if let Some(created) = revisions::create(&self.revisions, &revision, &spec.template).await? {
+                let created = revisions::create(&self.revisions, set, &spec.template, HASH, &hash, number).await?;
+                if let Some(created) = created {
                     return Ok(Arc::new(created));
                 }
                 *collisions += 1;
