@@ -13,14 +13,14 @@
 //! because they are committed. It also makes them redundant: when the delay is over, they are purged instead of being
 //! written, which halves the bytes.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use storage::{Command, Op, StoreError, Txn};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep},
 };
 
 use crate::{
@@ -156,15 +156,9 @@ pub(crate) async fn run(store: RaftStore, lazy: LazyWrites) {
     let mut deadlines = lazy.deadline.subscribe();
     loop {
         let deadline = *deadlines.borrow_and_update();
-        let due = async {
-            match deadline {
-                Some(deadline) => sleep_until(deadline).await,
-                None => pending().await,
-            }
-        };
         tokio::select! {
             _ = deadlines.changed() => continue,
-            () = due => {}
+            () = component_base::timer::sleep_until_some(deadline) => {}
         }
 
         store.purge_log(store.progress().applied).await;

@@ -21,7 +21,6 @@ mod sync;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    future::pending,
     io,
     path::PathBuf,
     time::Duration,
@@ -41,7 +40,7 @@ use kube::{Api, Client, ResourceExt, runtime::watcher};
 use raft::RaftStore;
 use tokio::{
     task::spawn_blocking,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep},
 };
 
 pub use self::parse::{Documents, read_documents};
@@ -150,7 +149,7 @@ impl Controller {
             trigger = tokio::select! {
                 _ = async { select_all(changes).await }, if !watches.is_empty() => Trigger::Files,
                 Some(()) = peers.next() => Trigger::Peers,
-                () = sleep_until_some(timer) => Trigger::Timer,
+                () = component_base::timer::sleep_until_some(timer) => Trigger::Timer,
             };
             if trigger != Trigger::Timer {
                 sleep(SETTLE_DELAY).await;
@@ -216,12 +215,5 @@ impl Controller {
             self.events.record(self.inventories.reference(), Severity::Warning, *reason, message.clone());
         }
         self.reported = problems.into_iter().collect();
-    }
-}
-
-async fn sleep_until_some(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => sleep_until(deadline).await,
-        None => pending().await,
     }
 }

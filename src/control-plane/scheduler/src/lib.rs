@@ -170,7 +170,7 @@ impl Scheduler {
             tokio::select! {
                 Some(event) = events.next() => self.handle_event(event),
                 Some(failure) = self.failures.recv() => self.handle_failure(&failure),
-                () = sleep_until(wake) => {}
+                () = component_base::timer::sleep_until_some(wake.map(Into::into)) => {}
             }
         }
     }
@@ -470,12 +470,4 @@ fn should_schedule(pod: &PodInfo) -> bool {
     let Some(spec) = &pod.pod.spec else { return false };
     spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME) == SCHEDULER_NAME
         && spec.scheduling_gates.as_ref().is_none_or(Vec::is_empty)
-}
-
-/// Sleeps until `time`, or forever if it is `None`.
-async fn sleep_until(time: Option<Instant>) {
-    match time {
-        Some(time) => tokio::time::sleep_until(time.into()).await,
-        None => std::future::pending().await,
-    }
 }

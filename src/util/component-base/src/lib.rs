@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod panics;
 pub mod rate;
 pub mod tasks;
+pub mod timer;
 
 pub use backoff::Backoff;
 pub use clock::{Clock, SharedClock, SystemClock};

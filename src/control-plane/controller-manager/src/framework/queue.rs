@@ -128,7 +128,7 @@ impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
 
             tokio::select! {
                 () = changed => {}
-                () = sleep_until_deadline(deadline) => {}
+                () = component_base::timer::sleep_until_some(deadline) => {}
             }
         }
     }
@@ -149,13 +149,6 @@ impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
     /// Returns whether no key is ready for processing.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
-    }
-}
-
-async fn sleep_until_deadline(time: Option<Instant>) {
-    match time {
-        Some(time) => tokio::time::sleep_until(time).await,
-        None => std::future::pending().await,
     }
 }
 
