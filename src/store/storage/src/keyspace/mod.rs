@@ -254,7 +254,10 @@ impl Keyspace {
             }
             let reader = ReadTxn { view, revision, compacted: self.compacted_revision() };
             let mut branches = Branches::default();
-            reader.evaluate(txn, &mut branches)?;
+            branches.evaluate(txn, &mut |compare| match compare.range() {
+                None => Ok(compare.holds(reader.view.get(compare.key(), revision)?.as_ref())),
+                Some(range) => Ok(compare.holds_for_all(&reader.view.range(&RangeRequest::new(range), revision)?.kvs)),
+            })?;
             return reader.run(txn, &mut branches.walk());
         }
     }
@@ -365,24 +368,6 @@ struct ReadTxn<'a> {
 }
 
 impl ReadTxn<'_> {
-    fn evaluate(&self, txn: &Txn, branches: &mut Branches) -> Result<(), StoreError> {
-        let mut succeeded = true;
-        for compare in &txn.compare {
-            succeeded &= match compare.range() {
-                None => compare.holds(self.view.get(compare.key(), self.revision)?.as_ref()),
-                Some(range) => compare.holds_for_all(&self.view.range(&RangeRequest::new(range), self.revision)?.kvs),
-            };
-        }
-
-        branches.0.push(succeeded);
-        for op in txn.branch(succeeded) {
-            if let Op::Txn(inner) = op {
-                self.evaluate(inner, branches)?;
-            }
-        }
-        Ok(())
-    }
-
     fn run(&self, txn: &Txn, branches: &mut BranchCursor<'_>) -> Result<TxnResponse, StoreError> {
         let succeeded = branches.next();
         let mut responses = Vec::new();

@@ -18,8 +18,8 @@ use super::{
     view::View,
 };
 use crate::{
-    Alarm, Alarms, Command, Event, EventKind, KeyRange, KeyValue, Lease, Op, OpResponse, Outcome, RangeRequest,
-    RangeResponse, Rejection, StoreError, Txn, TxnResponse, WatchBatch,
+    Alarm, Alarms, Command, Compare, Event, EventKind, KeyRange, KeyValue, Lease, Op, OpResponse, Outcome,
+    RangeRequest, RangeResponse, Rejection, StoreError, Txn, TxnResponse, WatchBatch,
 };
 
 /// An exclusive write session. Dropping it discards its changes.
@@ -41,9 +41,29 @@ pub struct Session<'a> {
 
 /// The branch taken by a transaction and each nested transaction, in depth-first order.
 #[derive(Default)]
-pub(super) struct Branches(pub(super) Vec<bool>);
+pub(super) struct Branches(Vec<bool>);
 
 impl Branches {
+    /// Evaluates all comparisons against the state before the transaction, and records the branches taken.
+    pub(super) fn evaluate(
+        &mut self,
+        txn: &Txn,
+        holds: &mut impl FnMut(&Compare) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
+        let mut succeeded = true;
+        for compare in &txn.compare {
+            succeeded &= holds(compare)?;
+        }
+
+        self.0.push(succeeded);
+        for op in txn.branch(succeeded) {
+            if let Op::Txn(inner) = op {
+                self.evaluate(inner, holds)?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn walk(&self) -> BranchCursor<'_> {
         BranchCursor(self.0.iter())
     }
@@ -247,7 +267,10 @@ impl<'a> Session<'a> {
 
     fn txn(&mut self, txn: &Txn) -> Result<Result<TxnResponse, Rejection>, StoreError> {
         let mut branches = Branches::default();
-        self.evaluate(txn, &mut branches)?;
+        branches.evaluate(txn, &mut |compare| match compare.range() {
+            None => Ok(compare.holds(self.get(compare.key())?.as_ref())),
+            Some(range) => Ok(compare.holds_for_all(&self.get_range(&range)?)),
+        })?;
 
         // Run all checks before the first change, so that a rejected transaction has no effect. As in etcd, writes are
         // checked before reads.
@@ -262,25 +285,6 @@ impl<'a> Session<'a> {
         self.end(changes);
         response.set_revision(self.revision);
         Ok(Ok(response))
-    }
-
-    /// Evaluates all comparisons against the state before the transaction, and records the branches taken.
-    fn evaluate(&mut self, txn: &Txn, branches: &mut Branches) -> Result<(), StoreError> {
-        let mut succeeded = true;
-        for compare in &txn.compare {
-            succeeded &= match compare.range() {
-                None => compare.holds(self.get(compare.key())?.as_ref()),
-                Some(range) => compare.holds_for_all(&self.get_range(&range)?),
-            };
-        }
-
-        branches.0.push(succeeded);
-        for op in txn.branch(succeeded) {
-            if let Op::Txn(inner) = op {
-                self.evaluate(inner, branches)?;
-            }
-        }
-        Ok(())
     }
 
     /// Runs `check` on each operation of the branches taken, and returns the first rejection.
