@@ -197,11 +197,6 @@ impl Registry {
         &self.resources
     }
 
-    /// Iterates over the resources of one group version.
-    pub fn resources_in<'a>(&'a self, group: &'a str, version: &'a str) -> impl Iterator<Item = &'a ResourceInfo> {
-        self.resources.iter().filter(move |info| info.group == group && info.version == version)
-    }
-
     /// Looks up a resource by its plural name.
     pub fn resource(&self, group: &str, version: &str, resource: &str) -> Option<&ResourceInfo> {
         let index = self.by_resource.get(&(group.to_owned(), version.to_owned(), resource.to_owned()))?;

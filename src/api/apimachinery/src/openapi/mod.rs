@@ -148,7 +148,8 @@ mod tests {
     }
 
     fn builtin_resources(group: &str, version: &str) -> Vec<ResourceSpec> {
-        let infos = Registry::builtin().resources_in(group, version);
+        let infos =
+            Registry::builtin().resources().iter().filter(|info| info.group == group && info.version == version);
         infos
             .map(|info| ResourceSpec { info: info.clone(), list_kind: format!("{}List", info.kind), custom: None })
             .collect()
