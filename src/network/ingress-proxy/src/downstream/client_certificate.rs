@@ -7,10 +7,9 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use ingress_config::{ClientValidation, ClientValidationMode, InvalidCertificate};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerifier},
+    CertificateError, Error,
     pki_types::{CertificateDer, UnixTime},
-    server::danger::{ClientCertVerified, ClientCertVerifier},
+    server::danger::ClientCertVerifier,
 };
 use sha2::{Digest, Sha256};
 
@@ -68,7 +67,7 @@ impl ClientValidator {
     pub(super) fn handshake_verifier(&self) -> Arc<dyn ClientCertVerifier> {
         match self.mode {
             ClientValidationMode::Required | ClientValidationMode::Optional => self.verifier.clone(),
-            ClientValidationMode::InsecureFallback => Arc::new(AnyCertificate(net_utils::tls::insecure_verifier())),
+            ClientValidationMode::InsecureFallback => net_utils::tls::insecure_client_verifier(),
         }
     }
 
@@ -139,50 +138,4 @@ fn escaped_pem(der: &[u8]) -> String {
     let lines: Vec<_> = der.chunks(PEM_LINE_BYTES).map(|line| BASE64_STANDARD.encode(line)).collect();
     let pem = format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"));
     percent_encode(pem.as_bytes(), ESCAPED).to_string()
-}
-
-/// Accepts any certificate whose key the client has. The field checks handshake signatures, which is the same for both peers.
-#[derive(Debug)]
-struct AnyCertificate(Arc<dyn ServerCertVerifier>);
-
-impl ClientCertVerifier for AnyCertificate {
-    fn client_auth_mandatory(&self) -> bool {
-        false
-    }
-
-    /// Clients would withhold a certificate from a CA that is not listed.
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        Ok(ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
-    }
 }

@@ -99,10 +99,15 @@ pub fn server_config_with_resolver(
     client_auth: ClientAuth,
     protocols: &[&[u8]],
 ) -> ServerConfig {
+    let verifier: Arc<dyn ClientCertVerifier> = match client_auth {
+        ClientAuth::Optional => insecure_client_verifier(),
+        ClientAuth::VerifyIfGiven => Arc::new(ClientVerifier { client_cas: Some(client_cas), is_mandatory: false }),
+        ClientAuth::Required => Arc::new(ClientVerifier { client_cas: Some(client_cas), is_mandatory: true }),
+    };
     let mut config = ServerConfig::builder_with_details(PROVIDER.clone(), Arc::new(ProcessTime))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
-        .with_client_cert_verifier(Arc::new(ClientVerifier { client_cas, client_auth }))
+        .with_client_cert_verifier(verifier)
         .with_cert_resolver(resolver);
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
 
@@ -114,15 +119,21 @@ pub fn server_config_with_resolver(
     config
 }
 
+/// Returns the verifier of [`ClientAuth::Optional`], which accepts any certificate whose key the client has, or none.
+pub fn insecure_client_verifier() -> Arc<dyn ClientCertVerifier> {
+    Arc::new(ClientVerifier { client_cas: None, is_mandatory: false })
+}
+
 #[derive(Debug)]
 struct ClientVerifier {
-    client_cas: Arc<TrustBundle>,
-    client_auth: ClientAuth,
+    /// `None` accepts any certificate.
+    client_cas: Option<Arc<TrustBundle>>,
+    is_mandatory: bool,
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.client_auth == ClientAuth::Required
+        self.is_mandatory
     }
 
     /// The CAs can change, so none is named. Clients then send whichever certificate they have.
@@ -136,11 +147,9 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        match self.client_auth {
-            ClientAuth::Optional => Ok(ClientCertVerified::assertion()),
-            ClientAuth::VerifyIfGiven | ClientAuth::Required => {
-                self.client_cas.verify_client(end_entity, intermediates, now)
-            }
+        match &self.client_cas {
+            Some(client_cas) => client_cas.verify_client(end_entity, intermediates, now),
+            None => Ok(ClientCertVerified::assertion()),
         }
     }
 
