@@ -18,6 +18,7 @@ pub mod lan_discovery;
 #[cfg(target_os = "linux")]
 mod listen;
 mod relay;
+pub mod retry_after;
 #[cfg(target_os = "linux")]
 pub mod seqpacket;
 pub mod tls;

@@ -252,7 +252,7 @@ impl Tracer {
             }
         };
 
-        let retry_after = header("retry-after").and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
+        let retry_after = net_utils::retry_after::seconds(response.headers());
         Err(if is_transient { ExportError::Transient { status, retry_after } } else { ExportError::Permanent(status) })
     }
 }

@@ -196,8 +196,7 @@ fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     if status != StatusCode::TOO_MANY_REQUESTS && !status.is_server_error() {
         return None;
     }
-    let seconds = response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
-    Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
+    Some(net_utils::retry_after::seconds(response.headers())?.min(RETRY_AFTER_MAX))
 }
 
 /// Clones a request whose body is buffered.

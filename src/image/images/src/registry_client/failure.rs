@@ -3,8 +3,8 @@
 use std::{error::Error, fmt, time::Duration};
 
 use component_base::errors::{causes, error_chain};
-use http::{HeaderMap, StatusCode, header};
-use jiff::fmt::rfc2822::DateTimeParser;
+use http::{HeaderMap, StatusCode};
+use net_utils::retry_after;
 use serde_json::Value;
 
 /// Maximum length of a registry's message in an error, in characters.
@@ -80,7 +80,7 @@ impl From<reqwest::Error> for RequestError {
 
 impl ErrorResponse {
     pub fn new(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
-        Self { status, retry_after: retry_after(headers), message: message(body) }
+        Self { status, retry_after: retry_after::delay(headers), message: message(body) }
     }
 }
 
@@ -92,17 +92,6 @@ impl fmt::Display for ErrorResponse {
         }
         self.retry_after.iter().try_for_each(|delay| write!(formatter, " (retry after {} s)", delay.as_secs()))
     }
-}
-
-/// Parses `Retry-After`. A date counts from the response's `Date`, because this host's clock may be wrong.
-fn retry_after(headers: &HeaderMap) -> Option<Duration> {
-    let text = |name| headers.get(name)?.to_str().ok();
-    if let Ok(seconds) = text(header::RETRY_AFTER)?.parse() {
-        return Some(Duration::from_secs(seconds));
-    }
-
-    let date = |name| DateTimeParser::new().parse_timestamp(text(name)?).ok();
-    date(header::RETRY_AFTER)?.duration_since(date(header::DATE)?).try_into().ok()
 }
 
 /// Extracts the message from an error body of the distribution API, of a token service, or in plain text.
@@ -158,17 +147,6 @@ mod tests {
     use std::io;
 
     use super::*;
-
-    #[test]
-    fn retry_after_is_seconds_or_a_date_on_the_servers_clock() {
-        let parse = |value: &str| {
-            let date = "Wed, 21 Oct 2015 07:28:00 GMT".parse().unwrap();
-            let headers = HeaderMap::from_iter([(header::RETRY_AFTER, value.parse().unwrap()), (header::DATE, date)]);
-            retry_after(&headers).map(|delay| delay.as_secs())
-        };
-        assert_eq!(["7", "Wed, 21 Oct 2015 07:28:30 GMT"].map(parse), [Some(7), Some(30)]);
-        assert_eq!(["-1", "soon", "Wed, 21 Oct 2015 07:00:00 GMT"].map(parse), [None; 3]);
-    }
 
     #[test]
     fn message_is_extracted_from_known_bodies() {

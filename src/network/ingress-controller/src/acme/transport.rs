@@ -5,10 +5,10 @@ use std::{io, path::PathBuf, time::Duration};
 use bytes::Bytes;
 use component_base::{SharedClock, errors::error_chain};
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderName, Request, Response, StatusCode, Uri, header};
+use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, HttpClient, Problem};
-use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
+use jiff::Timestamp;
 use net_utils::tls::{TrustBundle, TrustError};
 use reqwest::redirect::Policy;
 use url::{Host, Url};
@@ -101,19 +101,12 @@ impl HttpClient for Transport {
     }
 }
 
-/// Returns the delay that a busy CA requests. A date counts from the response's `Date`, because the local clock may be wrong.
+/// Returns the delay that a busy CA requests.
 pub fn retry_after(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     if status != StatusCode::TOO_MANY_REQUESTS && status != StatusCode::SERVICE_UNAVAILABLE {
         return None;
     }
-
-    let value = |name: HeaderName| headers.get(name)?.to_str().ok();
-    if let Ok(seconds) = value(header::RETRY_AFTER)?.parse() {
-        return Some(Duration::from_secs(seconds));
-    }
-    let date = |name: HeaderName| DateTimeParser::new().parse_timestamp(value(name)?).ok();
-    let delay = date(header::RETRY_AFTER)?.duration_since(date(header::DATE).unwrap_or(now));
-    Some(delay.try_into().unwrap_or_default())
+    net_utils::retry_after::delay_at(headers, now)
 }
 
 /// reqwest's own message does not say whether DNS, TCP or TLS failed.
