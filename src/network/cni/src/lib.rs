@@ -23,7 +23,6 @@ pub mod kernel;
 mod namespace;
 pub mod plugins;
 pub mod ports;
-mod rtnetlink;
 #[cfg(test)]
 mod testing;
 pub mod userspace;

@@ -14,6 +14,7 @@ use std::{
 };
 
 use fs_utils::ignore_not_found;
+use netlink::rtnetlink::{self, LOOPBACK_INDEX};
 use nix::{
     libc,
     mount::{MntFlags, MsFlags, mount, umount2},
@@ -25,8 +26,6 @@ use nix::{
     },
     unistd::Pid,
 };
-
-use crate::rtnetlink::{self, LOOPBACK_INDEX};
 
 const NSFS_MAGIC: FsType = FsType(0x6e73_6673);
 

@@ -13,6 +13,7 @@ use std::{
 
 use cluster_network::node::{LINK_LOCAL_IPV4, LINK_LOCAL_IPV6};
 use ipnet::IpNet;
+use netlink::rtnetlink::{self, Route};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::{
     RouteNetlinkMessage,
@@ -20,11 +21,7 @@ use netlink_packet_route::{
 };
 use nftables::Family;
 
-use crate::{
-    Namespace, NetworkError,
-    error::failed,
-    rtnetlink::{self, Route},
-};
+use crate::{Namespace, NetworkError, error::failed};
 
 pub const POD_END_NAME: &str = "eth0";
 pub const POD_END_INDEX: u32 = 2;

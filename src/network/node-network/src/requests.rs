@@ -2,7 +2,10 @@
 
 use std::net::IpAddr;
 
-use netlink::Connection;
+use netlink::{
+    Connection,
+    rtnetlink::{self, address_family},
+};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
@@ -53,15 +56,10 @@ fn request(change: &Change) -> (RouteNetlinkMessage, u16) {
 }
 
 fn address_message(address: &Address) -> AddressMessage {
-    let ip = address.cidr.addr();
-    let mut message = AddressMessage::default();
-    message.header.family = family(ip);
-    message.header.index = address.link;
-    message.header.prefix_len = address.cidr.prefix_len();
+    let mut message = rtnetlink::address_message(address.link, address.cidr);
     message.header.scope = address.scope;
-    message.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
 
-    if ip.is_ipv6() {
+    if address.cidr.addr().is_ipv6() {
         message.header.flags = AddressHeaderFlags::Nodad;
     }
     if !address.stable {
@@ -74,7 +72,7 @@ fn address_message(address: &Address) -> AddressMessage {
 
 fn neighbour_message(neighbour: &Neighbour) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = family(neighbour.ip);
+    message.header.family = address_family(neighbour.ip);
     message.header.ifindex = neighbour.link;
     message.header.state = NeighbourState::Permanent;
     if neighbour.is_fdb {
@@ -93,7 +91,7 @@ fn neighbour_message(neighbour: &Neighbour) -> NeighbourMessage {
 
 fn route_message(route: &Route, scope: RouteScope) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = family(route.destination.addr());
+    message.header.address_family = address_family(route.destination.addr());
     message.header.destination_prefix_length = route.destination.prefix_len();
     message.header.table = route.table;
     message.header.protocol = route.protocol;
@@ -103,18 +101,10 @@ fn route_message(route: &Route, scope: RouteScope) -> RouteMessage {
         message.header.flags = RouteFlags::Onlink;
     }
 
-    let address = |ip| match ip {
-        IpAddr::V4(ip) => RouteAddress::Inet(ip),
-        IpAddr::V6(ip) => RouteAddress::Inet6(ip),
-    };
     message.attributes =
-        vec![RouteAttribute::Destination(address(route.destination.addr())), RouteAttribute::Priority(route.metric)];
+        vec![RouteAttribute::Destination(route.destination.addr().into()), RouteAttribute::Priority(route.metric)];
     message.attributes.extend(route.link.map(RouteAttribute::Oif));
-    message.attributes.extend(route.gateway.map(address).map(RouteAttribute::Gateway));
-    message.attributes.extend(route.source.map(address).map(RouteAttribute::PrefSource));
+    message.attributes.extend(route.gateway.map(RouteAddress::from).map(RouteAttribute::Gateway));
+    message.attributes.extend(route.source.map(RouteAddress::from).map(RouteAttribute::PrefSource));
     message
-}
-
-fn family(ip: IpAddr) -> AddressFamily {
-    if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }

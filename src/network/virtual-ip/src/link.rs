@@ -2,12 +2,11 @@
 
 use std::{io, net::IpAddr};
 
-use ipnet::IpNet;
-use netlink::{Connection, NETLINK_ROUTE};
+use netlink::{Connection, NETLINK_ROUTE, rtnetlink};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage,
-    address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo},
+    RouteNetlinkMessage,
+    address::{AddressAttribute, AddressFlags, CacheInfo},
     link::{LinkAttribute, LinkFlags, LinkMessage},
 };
 use nix::{errno::Errno, net::if_::if_nametoindex};
@@ -62,7 +61,7 @@ impl Link {
         let mut lifetimes = CacheInfo::default();
         lifetimes.ifa_valid = LIFETIME_SECONDS;
 
-        let mut message = self.address_message(ip);
+        let mut message = rtnetlink::address_message(self.index, ip.into());
         message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
         if ip.is_ipv6() {
             // Duplicate address detection would outlast the lifetime, and fail while the previous holder's lease runs out.
@@ -74,20 +73,10 @@ impl Link {
 
     /// Also succeeds if the address or the interface no longer exists.
     pub fn delete_address(&mut self, ip: IpAddr) -> io::Result<()> {
-        let message = self.address_message(ip);
-        match self.netlink.request([(RouteNetlinkMessage::DelAddress(message), 0)]) {
+        match self.netlink.request([rtnetlink::delete_address(self.index, ip)]) {
             Err(error) if !error.is(Errno::EADDRNOTAVAIL) && !error.is(Errno::ENODEV) => Err(error.into()),
             _ => Ok(()),
         }
-    }
-
-    fn address_message(&self, ip: IpAddr) -> AddressMessage {
-        let mut message = AddressMessage::default();
-        message.header.family = if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-        message.header.index = self.index;
-        message.header.prefix_len = IpNet::from(ip).prefix_len();
-        message.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
-        message
     }
 }
 

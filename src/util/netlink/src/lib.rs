@@ -5,6 +5,7 @@
 mod connection;
 mod monitor;
 mod packet;
+pub mod rtnetlink;
 
 pub use connection::{Connection, RequestError};
 pub use monitor::{Monitor, Notification};

@@ -26,6 +26,7 @@ use std::{
 
 use cluster_network::{blocks::gateway_ip, node::POD_LINK_PREFIX};
 use ipnet::IpNet;
+use netlink::rtnetlink::{self, Route};
 use netlink_packet_route::link::LinkAttribute;
 use nftables::{Family, Protocol, conntrack};
 
@@ -33,7 +34,6 @@ pub use self::{tcp_redirect::TcpRedirect, wasm_namespace::WasmNamespace};
 use crate::{
     Namespace, NetworkError, PodIps,
     error::failed,
-    rtnetlink::{self, Route},
     userspace,
     veth::{self, POD_END_INDEX, POD_END_NAME},
 };

@@ -14,14 +14,14 @@ use std::{
 
 use cluster_network::node::WASM_LINK;
 use ipnet::IpNet;
-use netlink_packet_route::link::LinkAttribute;
+use netlink::rtnetlink::{self, Route};
+use netlink_packet_route::{AddressFamily, link::LinkAttribute};
 use nftables::Family;
 
 use super::{gateway, set_host_end_sysctls};
 use crate::{
     Namespace, NetworkError,
     error::failed,
-    rtnetlink::{self, Route},
     veth::{self, POD_END_NAME},
 };
 
@@ -173,6 +173,8 @@ impl WasmNamespace {
 fn route_through_node(family: Family) -> Result<(), NetworkError> {
     rtnetlink::execute([veth::default_route(family).replace()])
         .map_err(failed("add the default route of Wasm Pods"))?;
+
+    let family = if family == Family::Ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 };
     rtnetlink::execute(rtnetlink::restrict_local_table(family, POD_END_NAME))
         .map_err(failed("add the routing rule of Wasm Pods (CONFIG_IP_MULTIPLE_TABLES, CONFIG_IPV6_MULTIPLE_TABLES)"))
 }

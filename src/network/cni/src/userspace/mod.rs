@@ -28,13 +28,13 @@ use std::{fs, net::Ipv4Addr, ops::Range};
 
 use cluster_network::{blocks::gateway_ip, node::LINK_PREFIX};
 use ipnet::Ipv4Net;
+use netlink::rtnetlink::{self, LOOPBACK_INDEX, Route};
 use nftables::Family;
 
 pub use self::rules::{maintain_rules, sync_rules};
 use crate::{
     Namespace, NetworkError,
     error::failed,
-    rtnetlink::{self, LOOPBACK_INDEX, Route},
     veth::{self, POD_END_INDEX, POD_END_NAME},
 };
 

@@ -17,13 +17,15 @@ use cluster_network::{
     node::{TUNNEL_LINK, TUNNEL_MTU},
 };
 use ipnet::IpNet;
-use netlink::{Connection, Monitor, NETLINK_ROUTE, Notification, RequestError};
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink::{
+    Connection, Monitor, NETLINK_ROUTE, Notification, RequestError,
+    rtnetlink::{self, Route},
+};
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage as Message,
-    address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope},
+    RouteNetlinkMessage as Message,
+    address::{AddressAttribute, AddressMessage, AddressScope},
     link::{LinkAttribute, LinkFlags, LinkMessage},
-    route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType},
+    route::RouteAttribute,
 };
 use nix::{errno::Errno, libc, net::if_::if_nametoindex};
 use tokio::io::{Interest, unix::AsyncFd};
@@ -127,8 +129,10 @@ impl Device {
             }
         }
 
-        let additions = routes.iter().flat_map(|(cidr, ip)| [self.new_address(*ip), self.new_route(*cidr, *ip)]);
-        requests.extend(additions.map(|message| (message, NLM_F_CREATE | NLM_F_REPLACE)));
+        for &(cidr, ip) in routes {
+            requests.push(rtnetlink::add_address(self.index, ip));
+            requests.push(Route::new(cidr, self.index).source(ip).metric(ROUTE_METRIC).replace());
+        }
         netlink.request(requests)?;
         Ok(())
     }
@@ -140,36 +144,6 @@ impl Device {
         link.header.change_mask = LinkFlags::Up;
         link.attributes.push(LinkAttribute::Mtu(TUNNEL_MTU));
         Message::SetLink(link)
-    }
-
-    fn new_address(&self, ip: IpAddr) -> Message {
-        let mut address = AddressMessage::default();
-        address.header.family = family(ip);
-        address.header.index = self.index;
-        address.header.prefix_len = IpNet::from(ip).prefix_len();
-        address.header.flags = AddressHeaderFlags::Nodad;
-        address.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
-        Message::NewAddress(address)
-    }
-
-    fn new_route(&self, cidr: IpNet, source: IpAddr) -> Message {
-        let mut route = RouteMessage::default();
-        route.header = RouteHeader {
-            address_family: family(source),
-            destination_prefix_length: cidr.prefix_len(),
-            table: RouteHeader::RT_TABLE_MAIN,
-            protocol: RouteProtocol::Static,
-            scope: RouteScope::Link,
-            kind: RouteType::Unicast,
-            ..RouteHeader::default()
-        };
-        route.attributes = vec![
-            RouteAttribute::Destination(cidr.network().into()),
-            RouteAttribute::Oif(self.index),
-            RouteAttribute::PrefSource(source.into()),
-            RouteAttribute::Priority(ROUTE_METRIC),
-        ];
-        Message::NewRoute(route)
     }
 
     /// Whether a notification reports that part of the configuration was removed.
@@ -186,18 +160,9 @@ impl Device {
 /// Deletes the device that an earlier agent left, after the cluster has changed to another backend.
 pub fn delete_unused_device() {
     let Ok(index) = if_nametoindex(TUNNEL_LINK) else { return };
-    let mut link = LinkMessage::default();
-    link.header.index = index;
-
-    let deleted = Connection::open(NETLINK_ROUTE)
-        .and_then(|mut netlink| netlink.request([(Message::DelLink(link), 0)]).map_err(|error| error.source));
-    if let Err(error) = deleted {
+    if let Err(error) = rtnetlink::execute([rtnetlink::delete_link(index)]) {
         tracing::warn!(%error, "failed to delete {TUNNEL_LINK}");
     }
-}
-
-fn family(ip: IpAddr) -> AddressFamily {
-    if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
 impl PacketTunnel {

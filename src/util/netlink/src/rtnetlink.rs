@@ -3,7 +3,6 @@
 use std::{io, net::IpAddr};
 
 use ipnet::IpNet;
-use netlink::{Connection, NETLINK_ROUTE};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
@@ -12,8 +11,9 @@ use netlink_packet_route::{
     route::{RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
-use nftables::Family;
 use nix::errno::Errno;
+
+use crate::{Connection, NETLINK_ROUTE};
 
 /// The index of `lo` in every namespace.
 pub const LOOPBACK_INDEX: u32 = 1;
@@ -23,13 +23,19 @@ const TABLE_LOCAL: u8 = 255;
 /// A message and its flags.
 pub type Request = (RouteNetlinkMessage, u16);
 
-/// Executes all `requests` and returns the first error.
+/// Executes all `requests` on a new socket.
+///
+/// # Errors
+/// Returns the first error.
 pub fn execute(requests: impl IntoIterator<Item = Request>) -> io::Result<()> {
     Connection::open(NETLINK_ROUTE)?.request(requests)?;
     Ok(())
 }
 
 /// Executes a request to delete something, which need not exist.
+///
+/// # Errors
+/// Fails if the kernel rejects the request for another reason.
 pub fn delete(request: Request) -> io::Result<()> {
     match execute([request]) {
         Err(error) if is_not_found(&error) => Ok(()),
@@ -38,6 +44,9 @@ pub fn delete(request: Request) -> io::Result<()> {
 }
 
 /// Returns the link called `name`, if there is one.
+///
+/// # Errors
+/// Fails if the socket cannot be opened, or the kernel rejects the request.
 pub fn get_link(name: &str) -> io::Result<Option<LinkMessage>> {
     let mut link = LinkMessage::default();
     link.attributes.push(LinkAttribute::IfName(name.to_owned()));
@@ -58,6 +67,7 @@ fn is_not_found(error: &io::Error) -> bool {
     matches!(errno, Some(Errno::ENODEV | Errno::ESRCH | Errno::EADDRNOTAVAIL))
 }
 
+/// `ip link set LINK up`.
 pub fn set_up(link: u32) -> Request {
     set_up_flag(link, LinkFlags::Up)
 }
@@ -74,6 +84,7 @@ fn set_up_flag(link: u32, flags: LinkFlags) -> Request {
     (RouteNetlinkMessage::SetLink(message), 0)
 }
 
+/// `ip link set LINK ATTRIBUTE`.
 pub fn set_link(link: u32, attribute: LinkAttribute) -> Request {
     let mut message = link_message(link);
     message.attributes.push(attribute);
@@ -99,13 +110,15 @@ pub fn add_address(link: u32, address: impl Into<IpNet>) -> Request {
     (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
+/// `ip address del ADDRESS dev LINK`.
 pub fn delete_address(link: u32, address: impl Into<IpNet>) -> Request {
     (RouteNetlinkMessage::DelAddress(address_message(link, address.into())), 0)
 }
 
-fn address_message(link: u32, address: IpNet) -> AddressMessage {
+/// The fields that identify an address, for a request with other flags or attributes than [`add_address`] sets.
+pub fn address_message(link: u32, address: IpNet) -> AddressMessage {
     let mut message = AddressMessage::default();
-    message.header.family = address_family(Family::of(address.addr()));
+    message.header.family = address_family(address.addr());
     message.header.index = link;
     message.header.prefix_len = address.prefix_len();
     message.attributes = vec![AddressAttribute::Local(address.addr()), AddressAttribute::Address(address.addr())];
@@ -123,7 +136,7 @@ impl Route {
         let destination = destination.into();
         let mut message = RouteMessage::default();
         message.header = RouteHeader {
-            address_family: address_family(Family::of(destination.addr())),
+            address_family: address_family(destination.addr()),
             destination_prefix_length: destination.prefix_len(),
             table: RouteHeader::RT_TABLE_MAIN,
             protocol: RouteProtocol::Static,
@@ -166,10 +179,12 @@ impl Route {
         self
     }
 
+    /// `ip route replace`.
     pub fn replace(self) -> Request {
         (RouteNetlinkMessage::NewRoute(self.0), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
+    /// `ip route del`.
     pub fn delete(self) -> Request {
         (RouteNetlinkMessage::DelRoute(self.0), 0)
     }
@@ -181,10 +196,10 @@ impl Route {
 }
 
 /// `ip rule add pref 10 iif LINK lookup local; ip rule del pref 0`: only packets from `link` are delivered locally.
-pub fn restrict_local_table(family: Family, link: &str) -> [Request; 2] {
+pub fn restrict_local_table(family: AddressFamily, link: &str) -> [Request; 2] {
     let rule = |attributes| {
         let mut message = RuleMessage::default();
-        message.header.family = address_family(family);
+        message.header.family = family;
         message.header.table = TABLE_LOCAL;
         message.header.action = RuleAction::ToTable;
         message.attributes = attributes;
@@ -198,9 +213,7 @@ pub fn restrict_local_table(family: Family, link: &str) -> [Request; 2] {
     ]
 }
 
-fn address_family(family: Family) -> AddressFamily {
-    match family {
-        Family::Ipv4 => AddressFamily::Inet,
-        Family::Ipv6 => AddressFamily::Inet6,
-    }
+/// The family of `ip`.
+pub fn address_family(ip: IpAddr) -> AddressFamily {
+    if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
