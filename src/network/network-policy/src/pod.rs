@@ -17,16 +17,6 @@ pub(crate) const DNS_PORT: u16 = 53;
 pub(crate) const PROXY_NAMESPACE: &str = "coracle-system";
 pub(crate) const PROXY_LABEL: (&str, &str) = ("app.kubernetes.io/name", "coracle-ingress");
 
-/// Parses the `protocol` field of a port, which defaults to TCP.
-pub(crate) fn parse_protocol(name: Option<&str>) -> Option<Protocol> {
-    match name {
-        None | Some("TCP") => Some(Protocol::Tcp),
-        Some("UDP") => Some(Protocol::Udp),
-        Some("SCTP") => Some(Protocol::Sctp),
-        Some(_) => None,
-    }
-}
-
 /// A container port that has a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NamedPort {
@@ -151,7 +141,7 @@ fn named_ports(pod: &Pod) -> Vec<NamedPort> {
         .filter_map(|port| {
             Some(NamedPort {
                 name: port.name.clone()?,
-                protocol: parse_protocol(port.protocol.as_deref())?,
+                protocol: Protocol::parse(port.protocol.as_deref())?,
                 number: port.container_port.try_into().ok()?,
             })
         })

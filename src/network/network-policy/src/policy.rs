@@ -14,7 +14,7 @@ use k8s_openapi::{
 };
 use nftables::Protocol;
 
-use crate::pod::{Labels, PodInfo, parse_protocol};
+use crate::pod::{Labels, PodInfo};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Direction {
@@ -169,7 +169,7 @@ impl PodSelector {
 
 impl Port {
     fn new(port: &NetworkPolicyPort) -> Option<Self> {
-        let protocol = parse_protocol(port.protocol.as_deref())?;
+        let protocol = Protocol::parse(port.protocol.as_deref())?;
         Some(match &port.port {
             None => Self::Range(protocol, 0..=u16::MAX),
             Some(IntOrString::String(name)) => Self::Named(protocol, name.clone()),

@@ -10,10 +10,17 @@ use runtime_ipc::{
     protocol::{Fault, FaultCode, ImportImages, ImportedImage, ImportedImages, Ping},
     rpc::{self, Peer, Server},
 };
+use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 use tonic::Code;
 
-use crate::pods::{Pods, image_status_error};
+use crate::{
+    pods::{Pods, image_status_error},
+    workload::HandoffRejection,
+};
+
+/// Limits the descriptors that connections hold while the containers are resumed. The proxy copies further ones.
+const WAITING_HANDOFFS_MAX: usize = 256;
 
 /// Binds the socket that belongs to `cri_socket`, and returns the future that serves it. `imports` tracks the imports in flight.
 pub fn bind(cri_socket: &Path, pods: &Arc<Pods>, imports: TaskTracker) -> Result<BoxFuture<'static, ()>, SocketError> {
@@ -38,10 +45,15 @@ pub fn bind(cri_socket: &Path, pods: &Arc<Pods>, imports: TaskTracker) -> Result
     });
 
     let receiving = pods.clone();
+    let waiting = Arc::new(Semaphore::new(WAITING_HANDOFFS_MAX));
     handoff::serve(&server, move |address, connection| {
         let pods = receiving.clone();
+        let waiting = waiting.clone();
         async move {
-            pods.resumed.cancelled().await;
+            if !pods.resumed.is_cancelled() {
+                let _permit = waiting.try_acquire().map_err(|_| HandoffRejection::NoComponent(address))?;
+                pods.resumed.cancelled().await;
+            }
             pods.serve_connection(address, connection.into()).await
         }
     });

@@ -16,6 +16,22 @@ pub enum Protocol {
     Sctp = 132,
 }
 
+impl Protocol {
+    /// Parses the `protocol` field of a port in the Kubernetes API, which defaults to TCP.
+    pub fn parse(name: Option<&str>) -> Option<Self> {
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| protocol.as_str() == name.unwrap_or("TCP"))
+    }
+
+    /// The spelling in the Kubernetes API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Tcp => "TCP",
+            Self::Udp => "UDP",
+            Self::Sctp => "SCTP",
+        }
+    }
+}
+
 /// The value of one [`Field`](crate::Field), in the kernel's representation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value(pub(crate) Vec<u8>);

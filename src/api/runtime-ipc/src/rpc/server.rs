@@ -44,7 +44,7 @@ use crate::{
 const NEW_CONNECTIONS_MAX: usize = 256;
 /// A connection is closed unless its first frame arrives within this time.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a response waits for other running calls of its connection, so that they share a write.
+/// How long the response to a probe waits for the other probes of its connection, so that they share a write.
 const LINGER: Duration = Duration::from_millis(2);
 /// The delay after a failed `accept`, which usually means too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -163,7 +163,9 @@ async fn serve_connection(
     grants: Arc<Grants>,
     permit: OwnedSemaphorePermit,
 ) -> io::Result<()> {
-    let socket = Socket::register(stream.into_std()?.into())?;
+    // Workers wait for each response of the agent. The runtime must respond to a handoff even without a free descriptor.
+    let register = if role == Peer::Agent { Socket::register } else { Socket::register_duplex };
+    let socket = register(stream.into_std()?.into())?;
     let mut reader = FrameReader::new(&socket, role.limits());
     let first = timeout(FIRST_FRAME_TIMEOUT, reader.read()).await??;
     drop(permit);
@@ -187,18 +189,22 @@ async fn serve_connection(
     let start_calls = |requests: Vec<Envelope>, mut fds: Vec<OwnedFd>| {
         requests.into_iter().map(move |request| dispatch(handlers, request, mem::take(&mut fds), None))
     };
+    let lingers = requests.first().is_some_and(|request| request.method() == Method::Probe);
     let mut running: FuturesUnordered<_> = start_calls(requests, first.fds).collect();
 
     loop {
         tokio::select! {
             Some(frame) = frames.next() => {
-                let frame = frame?;
-                running.extend(start_calls(envelope::decode(frame.payload)?, frame.fds));
+                // Calls that were sent together start together.
+                for frame in iter::once(frame).chain(iter::from_fn(|| frames.next().now_or_never()?)) {
+                    let frame = frame?;
+                    running.extend(start_calls(envelope::decode(frame.payload)?, frame.fds));
+                }
             }
             Some(response) = running.next() => {
                 let mut responses = vec![response];
                 responses.extend(iter::from_fn(|| running.next().now_or_never()?));
-                if !running.is_empty() {
+                if lingers && !running.is_empty() {
                     sleep(LINGER).await;
                     responses.extend(iter::from_fn(|| running.next().now_or_never()?));
                 }

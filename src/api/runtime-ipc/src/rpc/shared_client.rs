@@ -2,7 +2,9 @@
 
 use std::{convert::Infallible, io, os::fd::OwnedFd, path::PathBuf, sync::Arc};
 
+use net_utils::unix;
 use parking_lot::Mutex;
+use rustix::net::SocketType;
 
 use super::{
     CallError, Peer,
@@ -59,7 +61,7 @@ impl SharedClient {
             return Ok(open.clone());
         }
 
-        let socket = Socket::connect(&self.socket)?;
+        let socket = Socket::register_duplex(unix::connect(&self.socket, SocketType::STREAM)?)?;
         let (requests, outbox) = transport::queue();
         let calls = Arc::<PendingCalls<_>>::default();
         tokio::spawn(drive(self.peer, socket, outbox, calls.clone()));

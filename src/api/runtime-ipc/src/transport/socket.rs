@@ -3,6 +3,7 @@
 //! Nothing here relies on `O_NONBLOCK`, which an untrusted process can clear on its copy of a socket.
 
 use std::{
+    future::poll_fn,
     io,
     os::{
         fd::{AsFd, BorrowedFd, OwnedFd},
@@ -126,7 +127,8 @@ impl Socket {
     /// Receives at least one byte, and up to `fds_max` descriptors. This is cancel-safe.
     pub(super) async fn receive(&self, buffer: &mut [u8], fds_max: usize) -> io::Result<(usize, Vec<OwnedFd>)> {
         loop {
-            let mut ready = self.fd.readable().await?;
+            // Unlike `readable`, this uses the task's budget, so a peer that floods the socket cannot occupy the thread.
+            let mut ready = poll_fn(|context| self.fd.poll_read_ready(context)).await?;
             let Ok(received) = ready.try_io(|fd| descriptors::receive(fd.as_fd(), buffer, RecvFlags::DONTWAIT)) else {
                 continue;
             };

@@ -85,6 +85,21 @@ async fn descriptors_beyond_the_limit_are_closed_even_if_each_byte_has_one() {
     assert_eq!(frame.fds.len(), 1);
 }
 
+#[tokio::test]
+async fn flood_of_frames_does_not_starve_the_rest_of_the_task() {
+    const FRAMES: usize = 1000;
+    let (sender, receiver) = sockets();
+    sender.send(&frame::encode(&[0; 100]).repeat(FRAMES), &[]).await.unwrap();
+    let mut reader = FrameReader::new(&receiver, Limits::NONE);
+    reader.read().await.unwrap();
+
+    // With the task's budget spent, a read must yield although the socket has data.
+    while tokio::task::coop::consume_budget().now_or_never().is_some() {}
+    let read_without_yielding = std::iter::from_fn(|| reader.read().now_or_never()).take(FRAMES).count();
+
+    assert!(read_without_yielding < 100, "{read_without_yielding}");
+}
+
 #[test]
 fn blocking_reader_leaves_the_next_frame_and_its_descriptors() {
     let (sender, receiver) = pair().unwrap();

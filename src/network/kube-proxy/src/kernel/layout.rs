@@ -122,7 +122,7 @@ pub fn clients_name(clients: ClientKind) -> &'static str {
 
 /// Starts a rule that translates to a fixed port. The kernel does not need the match, but `nft` cannot load a listing without it.
 pub fn protocol_rule(protocol: Protocol) -> Rule {
-    Rule::new().equal(Field::Protocol, protocol_value(protocol))
+    Rule::new().equal(Field::Protocol, Value::from(protocol))
 }
 
 /// The Pod CIDR and the Service CIDR of each IP family of the cluster.
@@ -209,13 +209,5 @@ fn per_family(name: &str, family: Family) -> String {
 }
 
 fn values(key: FrontendKey) -> [Value; 3] {
-    [key.address.ip().into(), protocol_value(key.protocol), Value::port(key.address.port())]
-}
-
-fn protocol_value(protocol: Protocol) -> Value {
-    Value::from(match protocol {
-        Protocol::Tcp => nftables::Protocol::Tcp,
-        Protocol::Udp => nftables::Protocol::Udp,
-        Protocol::Sctp => nftables::Protocol::Sctp,
-    })
+    [key.address.ip().into(), key.protocol.into(), Value::port(key.address.port())]
 }

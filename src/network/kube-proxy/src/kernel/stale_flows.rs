@@ -96,10 +96,10 @@ fn delete_stale_flows(frontends: &ServingEndpoints, outages: &Outages) -> io::Re
 
     let mut deleted = 0;
     if !outages.is_empty() {
-        deleted += conntrack::delete_flows(nftables::Protocol::Tcp, is_cut_off).map_err(io::Error::other)?;
+        deleted += conntrack::delete_flows(Protocol::Tcp, is_cut_off).map_err(io::Error::other)?;
     }
-    deleted += conntrack::delete_flows(nftables::Protocol::Udp, |flow| is_stale(Protocol::Udp, flow))
-        .map_err(io::Error::other)?;
+    deleted +=
+        conntrack::delete_flows(Protocol::Udp, |flow| is_stale(Protocol::Udp, flow)).map_err(io::Error::other)?;
     tracing::debug!(deleted, "deleted stale flows");
     Ok(())
 }

@@ -8,35 +8,10 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::ObjectReference;
+use nftables::Protocol;
 use service_traffic::ServiceName;
 
 use super::SourceRanges;
-
-/// The transport protocol of a Service port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Protocol {
-    /// TCP.
-    Tcp,
-    /// UDP.
-    Udp,
-    /// SCTP, which only the kernel datapath proxies.
-    Sctp,
-}
-
-impl Protocol {
-    /// Parses the API's spelling. An absent protocol is TCP.
-    pub(crate) fn parse(name: Option<&str>) -> Option<Self> {
-        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| protocol.as_str() == name.unwrap_or("TCP"))
-    }
-
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Tcp => "TCP",
-            Self::Udp => "UDP",
-            Self::Sctp => "SCTP",
-        }
-    }
-}
 
 /// The destination that clients connect to. The unspecified IP stands for every address of the node in that IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

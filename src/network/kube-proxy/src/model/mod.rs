@@ -29,7 +29,8 @@ use node_peers::Outages;
 use service_traffic::Activation;
 pub use service_traffic::ServiceName;
 
-pub use frontend::{Action, ClientKind, Endpoint, Frontend, FrontendKey, FrontendKind, Locality, Protocol};
+pub use frontend::{Action, ClientKind, Endpoint, Frontend, FrontendKey, FrontendKind, Locality};
+pub use nftables::Protocol;
 use slice::Slice;
 pub use source_ranges::SourceRanges;
 

@@ -43,8 +43,9 @@ const REPORTS_PER_CALL: usize = 256;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a worker may take to report an exit after the grace period.
 const STOP_MARGIN: Duration = Duration::from_secs(5);
-/// Limits the runtime's descriptors that a stalled worker holds up. This is the kernel's default limit on a listen backlog.
-const QUEUED_CONNECTIONS_MAX: usize = 4096;
+/// A worker with this many queued commands gets no connections, which limits the descriptors that it holds up if it stalls. This is
+/// the kernel's default limit on a listen backlog.
+const QUEUED_COMMANDS_MAX: usize = 4096;
 
 /// A Wasm container. Dropping it kills it.
 pub struct WasmContainer {
@@ -271,8 +272,8 @@ impl WasmContainer {
     /// # Errors
     /// Fails if the container no longer accepts connections, or its worker has stalled.
     pub async fn serve_connection(&self, connection: TcpStream) -> io::Result<()> {
-        if self.worker.queued_commands() >= QUEUED_CONNECTIONS_MAX {
-            return Err(io::Error::other("too many connections are waiting for the container's worker"));
+        if self.worker.queued_commands() >= QUEUED_COMMANDS_MAX {
+            return Err(io::Error::other("too many commands are waiting for the container's worker"));
         }
 
         let serve = Call::Container(self.token, Operation::Serve);

@@ -226,9 +226,7 @@ fn allow_new_sockets(list: &mut AllowList) {
     }
 
     // One of a pair of datagram sockets could send to any address.
-    for kind in [libc::SOCK_STREAM, libc::SOCK_SEQPACKET] {
-        list.allow_if(libc::SYS_socketpair, &[Condition::equals(0, libc::AF_UNIX), of_type(kind)]);
-    }
+    list.allow_if(libc::SYS_socketpair, &[Condition::equals(0, libc::AF_UNIX), of_type(libc::SOCK_STREAM)]);
 }
 
 fn allow_descriptor_commands(list: &mut AllowList) {
