@@ -98,7 +98,7 @@ impl Scan {
         if datapath == Datapath::Kernel {
             let mut flows = conntrack::open_tcp_flows().map_err(io::Error::other)?;
             flows.sort_unstable_by_key(|flow| flow.original.destination.port());
-            return Ok(Self::Flows(flows, kernel::node_port_ips()?));
+            return Ok(Self::Flows(flows, cni::host_ports::node_ips()?));
         }
 
         let mut addresses = Vec::new();

@@ -4,7 +4,8 @@
 //! `route_localnet`. The table exists only while there is a hostPort.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
+    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
@@ -201,7 +202,7 @@ async fn delete_stale_udp_flows(old: &BTreeSet<PortMapping>, new: &BTreeSet<Port
     }
 
     let delete = move || -> Result<usize, NetworkError> {
-        let node_ips = node_ips()?;
+        let node_ips = node_ips().map_err(failed("list the node's addresses"))?;
         let is_stale = |flow: &Flow| {
             let destination = flow.original.destination;
             let server = flow.reply.source;
@@ -216,9 +217,12 @@ async fn delete_stale_udp_flows(old: &BTreeSet<PortMapping>, new: &BTreeSet<Port
     }
 }
 
-/// The node's IPs, except loopback ones.
-fn node_ips() -> Result<BTreeSet<IpAddr>, NetworkError> {
-    let addresses = getifaddrs().map_err(failed("list the node's addresses"))?.filter_map(|link| link.address);
+/// The node's IPs on which DNAT serves hostPorts and node ports: all except loopback ones.
+///
+/// # Errors
+/// Fails if the addresses cannot be listed.
+pub fn node_ips() -> io::Result<HashSet<IpAddr>> {
+    let addresses = getifaddrs()?.filter_map(|link| link.address);
     let ips = addresses.filter_map(|address| {
         let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
         ipv4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))

@@ -24,7 +24,6 @@ use node_peers::Outages;
 use service_traffic::Registry;
 use tokio::sync::watch;
 
-pub use self::stale_flows::node_port_ips;
 use self::{
     activator::Activator,
     demand::DroppedSyns,

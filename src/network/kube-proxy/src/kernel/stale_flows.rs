@@ -6,17 +6,11 @@
 //!
 //! The scan runs in a task of its own, so that a large conntrack table does not delay commits.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
 
 use cluster_network::{Problem, ProblemKind, Problems};
 use component_base::tasks::supervised;
 use nftables::conntrack::{self, Flow};
-use nix::ifaddrs::getifaddrs;
 use node_peers::{Outage, Outages};
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -82,7 +76,7 @@ async fn run(mut requests: mpsc::UnboundedReceiver<(ServingEndpoints, Outages)>,
 }
 
 fn delete_stale_flows(frontends: &ServingEndpoints, outages: &Outages) -> io::Result<()> {
-    let node_ips = node_port_ips()?;
+    let node_ips = cni::host_ports::node_ips()?;
     let is_stale = |protocol, flow: &Flow| {
         let key = FrontendKey { protocol, address: flow.original.destination };
         let node_port = || frontends.get(&key.to_wildcard()).filter(|_| node_ips.contains(&key.address.ip()));
@@ -102,14 +96,4 @@ fn delete_stale_flows(frontends: &ServingEndpoints, outages: &Outages) -> io::Re
         conntrack::delete_flows(Protocol::Udp, |flow| is_stale(Protocol::Udp, flow)).map_err(io::Error::other)?;
     tracing::debug!(deleted, "deleted stale flows");
     Ok(())
-}
-
-/// The node's addresses on which DNAT serves node ports.
-pub fn node_port_ips() -> io::Result<HashSet<IpAddr>> {
-    let ips = getifaddrs()?.filter_map(|interface| {
-        let address = interface.address?;
-        let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
-        ipv4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
-    });
-    Ok(ips.filter(|ip| !ip.is_loopback()).collect())
 }
