@@ -16,7 +16,7 @@ impl Wrangler {
     /// else one nearby that names them.
     ///
     /// # Errors
-    /// Fails if the one in `project` is invalid.
+    /// Fails if the one in `project` is unreadable or invalid. The same holds for one nearby, which may restrict the files.
     pub fn of_assets(assets: &Path, project: Option<&Path>) -> Result<Option<(PathBuf, Self)>, CliError> {
         if let Some(dir) = project
             && let Some(wrangler) = Self::read(dir)?
@@ -25,11 +25,16 @@ impl Wrangler {
         }
 
         let Ok(assets) = dunce::canonicalize(assets) else { return Ok(None) };
-        Ok(assets.ancestors().take(DEPTH_MAX + 1).find_map(|dir| {
-            let wrangler = Self::read(dir).ok()??;
-            let named = dunce::canonicalize(dir.join(wrangler.assets_directory()?)).ok()?;
-            (named == assets).then(|| (dir.to_owned(), wrangler))
-        }))
+        let unchecked =
+            |error: CliError| CliError::Usage(format!("failed to check which static files must stay private: {error}"));
+        for dir in assets.ancestors().take(DEPTH_MAX + 1) {
+            let Some(wrangler) = Self::read(dir).map_err(unchecked)? else { continue };
+            let named = wrangler.assets_directory().and_then(|named| dunce::canonicalize(dir.join(named)).ok());
+            if named.as_ref() == Some(&assets) {
+                return Ok(Some((dir.to_owned(), wrangler)));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns `main`, and that of each `env` section.
@@ -75,6 +80,29 @@ impl Assets {
             (Some(WorkerFirst::Paths(patterns)), _) => patterns.clone(),
             (Some(WorkerFirst::Always(true)), _) | (None, Some(false)) => vec!["/*".to_owned()],
             _ => Vec::new(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn invalid_configuration_above_the_assets_is_an_error() {
+        for (name, text) in [
+            ("wrangler.toml", "[assets\ndirectory = 'public'"),
+            ("wrangler.jsonc", r#"{"assets": {"directory": "public", "run_worker_first": "/admin/*"}}"#),
+        ] {
+            let project = tempfile::tempdir().unwrap();
+            let assets = project.path().join("public");
+            fs::create_dir(&assets).unwrap();
+            fs::write(project.path().join(name), text).unwrap();
+
+            let Err(error) = Wrangler::of_assets(&assets, None) else { panic!("{name} was skipped") };
+            assert!(error.to_string().contains(name), "{error}");
         }
     }
 }
