@@ -47,7 +47,7 @@ use self::capability::{Capability, capabilities, configured};
 pub use self::{
     config::resolve_template,
     data_dir::is_remote_filesystem,
-    database::explain_tls_error,
+    database::{ExplainedStream, explain_tls_error},
     error::ConfigError,
     guest_data::GuestData,
     host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume, WarningRecorder},

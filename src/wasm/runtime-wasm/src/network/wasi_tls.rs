@@ -10,9 +10,10 @@ use std::{
 use futures::future::BoxFuture;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use wasm_capabilities::ExplainedStream;
 use wasmtime_wasi_tls::{Error, TlsProvider, TlsStream, TlsTransport, WasiTlsCtxBuilder, WasiTlsCtxView, WasiTlsView};
 
-use super::{PodNetwork, tls::LoggedStream};
+use super::PodNetwork;
 use crate::{instance::InstanceState, memory::Reservation};
 
 /// The interfaces that this module provides.
@@ -56,7 +57,7 @@ impl TlsProvider for Provider {
 }
 
 struct Session {
-    stream: LoggedStream<Box<dyn TlsTransport>>,
+    stream: ExplainedStream<Box<dyn TlsTransport>>,
     _memory: Reservation,
 }
 

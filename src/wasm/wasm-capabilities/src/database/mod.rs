@@ -10,7 +10,7 @@ mod tls;
 
 use wasmtime::component::{Accessor, Resource};
 
-pub use self::tls::explain_tls_error;
+pub use self::tls::{ExplainedStream, explain_tls_error};
 pub(crate) use self::{
     exclusive::{Client, Exclusive},
     pool::{ACQUIRE_TIMEOUT, IDLE_TIMEOUT, Lease, MAX_CONNECTIONS, Pool, Poolable, TooManyConnections},

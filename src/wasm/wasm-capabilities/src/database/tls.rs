@@ -2,7 +2,7 @@
 
 use std::{
     error::Error,
-    io,
+    io::{self, IoSlice},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -40,7 +40,7 @@ pub(crate) async fn start_tls_with_config(
 ) -> io::Result<Box<dyn Stream>> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(explained)?;
-    Ok(Box::new(ExplainedStream(stream)))
+    Ok(Box::new(ExplainedStream { stream, log: None }))
 }
 
 /// Describes the TLS failure among the causes of `error` and its fix, if there is one.
@@ -98,37 +98,75 @@ fn explained(error: io::Error) -> io::Error {
     }
 }
 
-/// In TLS 1.3, the server's rejection of a client certificate arrives after the handshake.
-struct ExplainedStream(TlsStream<Box<dyn Stream>>);
+type ErrorLog = Box<dyn Fn(&io::Error) + Send + Sync>;
 
-impl ExplainedStream {
+/// A TLS stream that explains its failures, in its errors or in a log. In TLS 1.3, the server's rejection of a client
+/// certificate arrives after the handshake.
+pub struct ExplainedStream<S> {
+    stream: TlsStream<S>,
+    /// Without a log, an explanation replaces the error.
+    log: Option<ErrorLog>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> ExplainedStream<S> {
+    /// Passes read errors to `log`, and returns all errors unchanged, so that callers can downcast them to
+    /// [`rustls::Error`]. The stream has to log them, because HTTP/2 reduces an I/O error to its text.
+    pub fn with_log(stream: TlsStream<S>, log: impl Fn(&io::Error) + Send + Sync + 'static) -> Self {
+        Self { stream, log: Some(Box::new(log)) }
+    }
+
+    /// The protocol that the server has selected.
+    pub fn alpn_protocol(&self) -> Option<&[u8]> {
+        self.stream.get_ref().1.alpn_protocol()
+    }
+
+    fn read_error(&self, error: io::Error) -> io::Error {
+        let Some(log) = &self.log else { return explained(error) };
+        log(&error);
+        error
+    }
+
     /// A write can fail before the alert that preceded the server's close is read.
     fn write_error(&mut self, cx: &mut Context<'_>, error: io::Error) -> io::Error {
-        match Pin::new(&mut self.0).poll_read(cx, &mut ReadBuf::new(&mut [])) {
-            Poll::Ready(Err(alert)) if alert.kind() == io::ErrorKind::InvalidData => explained(alert),
+        match Pin::new(&mut *self).poll_read(cx, &mut ReadBuf::new(&mut [])) {
+            Poll::Ready(Err(alert)) if self.log.is_none() && alert.kind() == io::ErrorKind::InvalidData => alert,
             _ => error,
         }
     }
 }
 
-impl AsyncRead for ExplainedStream {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ExplainedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buf).map_err(explained)
+        let poll = Pin::new(&mut self.stream).poll_read(cx, buf);
+        poll.map_err(|error| self.read_error(error))
     }
 }
 
-impl AsyncWrite for ExplainedStream {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ExplainedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let poll = Pin::new(&mut self.0).poll_write(cx, buf);
+        let poll = Pin::new(&mut self.stream).poll_write(cx, buf);
         poll.map_err(|error| self.write_error(cx, error))
     }
 
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        poll.map_err(|error| self.write_error(cx, error))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let poll = Pin::new(&mut self.0).poll_flush(cx);
+        let poll = Pin::new(&mut self.stream).poll_flush(cx);
         poll.map_err(|error| self.write_error(cx, error))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -14,13 +14,14 @@ use hyper_util::{client::proxy::matcher::Intercept, rt::TokioIo};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
+use wasm_capabilities::ExplainedStream;
 use wasmtime_wasi_http::{Error, WasiBody};
 
 use super::{error, executor::ConnectionExecutor, proxy};
 use crate::network::{
     PodNetwork,
     local_calls::{self, Caller, Socket, SocketIo},
-    tls::{LoggedStream, ProfileId},
+    tls::ProfileId,
 };
 
 /// Flow-control windows, which bound the response data that is buffered for a guest that does not read.
@@ -237,7 +238,7 @@ async fn connect_tls(
     stream: Stream,
     origin: &Origin,
     alpn: &[&str],
-) -> Result<LoggedStream<Stream>, Error> {
+) -> Result<ExplainedStream<Stream>, Error> {
     let host = origin.host.trim_matches(['[', ']']).to_owned();
     let name = ServerName::try_from(host).map_err(|_| Error::HttpRequestUriInvalid)?;
     network.tls.connect(origin.tls_profile, name, alpn, stream).await.map_err(|error| error::from_io(&error))

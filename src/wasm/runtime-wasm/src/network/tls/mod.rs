@@ -20,8 +20,8 @@ use rustls::{ClientConfig, client::danger::ServerCertVerifier, pki_types::Server
 use spin_app::ClientTls;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
+use wasm_capabilities::ExplainedStream;
 
-pub(super) use self::failure_log::LoggedStream;
 pub use self::trust::CA_BUNDLES;
 use self::{failure_log::FailureLog, profile::Profile, trust::PodCas};
 use crate::{container::spec::ContainerSpec, error::RuntimeError, filesystem::Filesystem};
@@ -130,7 +130,7 @@ impl TlsClient {
         name: ServerName<'static>,
         alpn: &[&str],
         stream: S,
-    ) -> io::Result<LoggedStream<S>> {
+    ) -> io::Result<ExplainedStream<S>> {
         let mut config = match self.config_of(profile) {
             Ok(config) => config,
             Err(error) => {
@@ -142,7 +142,10 @@ impl TlsClient {
 
         let host = name.to_str().into_owned();
         match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
-            Ok(stream) => Ok(LoggedStream { stream, host, failures: self.failures.clone() }),
+            Ok(stream) => {
+                let failures = self.failures.clone();
+                Ok(ExplainedStream::with_log(stream, move |error| failures.explain(&host, error)))
+            }
             Err(error) => {
                 self.failures.explain(&host, &error);
                 Err(error)
