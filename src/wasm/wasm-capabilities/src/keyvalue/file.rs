@@ -4,16 +4,15 @@
 //! locks make it safe to share the database with other processes.
 
 use std::{
-    collections::BTreeMap,
     io,
     os::fd::OwnedFd,
-    sync::{Arc, Weak},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use async_trait::async_trait;
 use disk_quota::DiskQuota;
-use parking_lot::{FairMutex, Mutex};
+use parking_lot::FairMutex;
 use rusqlite::{
     OptionalExtension, Transaction,
     TransactionBehavior::{self, Deferred, Immediate},
@@ -23,7 +22,7 @@ use rusqlite::{
 use sqlite_client::{SqliteFile, with_quota};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage, VALUE_BYTES_MAX};
-use crate::{Host, data_dir::DataDir};
+use crate::{Host, data_dir::DataDir, database::Registry};
 
 /// The name of the database in the directory that the Pod's annotation selects.
 pub(super) const FILE_NAME: &str = "key-value.db";
@@ -35,6 +34,10 @@ const SCHEMA: &str = "
 const PAGE_KEYS: u16 = 1000;
 /// Bounds each of the waits for a lock, and the transaction.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The locks on which this process's containers queue for the databases in a directory, by its device and inode. SQLite's
+/// own locks are polled, so a busy replica would starve the others.
+static DIRECTORY_LOCKS: Registry<(u64, u64), FairMutex<()>> = Registry::new();
 
 pub(super) struct FileBackend {
     /// Locked during an operation, so a container occupies at most one blocking thread.
@@ -192,7 +195,8 @@ impl Database {
         operation: impl FnOnce(&Entries<'_>) -> Result<R, Error>,
     ) -> Result<R, Error> {
         let dir = self.dir.open(&*self.host)?;
-        let lock = directory_lock(&dir)?;
+        let stat = rustix::fs::fstat(&dir).map_err(io::Error::from)?;
+        let lock = DIRECTORY_LOCKS.get((stat.st_dev, stat.st_ino));
         let _guard = lock.try_lock_for(TIMEOUT).ok_or(Error::Busy)?;
 
         let quota = self.host.disk_quota();
@@ -204,21 +208,6 @@ impl Database {
             Ok(result)
         })
     }
-}
-
-/// Returns the lock on which this process's containers queue for the databases in `dir`. SQLite's own locks are polled,
-/// so a busy replica would starve the others.
-fn directory_lock(dir: &OwnedFd) -> io::Result<Arc<FairMutex<()>>> {
-    type ByInode = BTreeMap<(u64, u64), Weak<FairMutex<()>>>;
-    static LOCKS: Mutex<ByInode> = Mutex::new(BTreeMap::new());
-
-    let stat = rustix::fs::fstat(dir)?;
-    let mut locks = LOCKS.lock();
-    locks.retain(|_, lock| lock.strong_count() > 0);
-    let entry = locks.entry((stat.st_dev, stat.st_ino)).or_default();
-    let lock = entry.upgrade().unwrap_or_default();
-    *entry = Arc::downgrade(&lock);
-    Ok(lock)
 }
 
 fn open(dir: OwnedFd, name: &str, quota: &DiskQuota) -> Result<SqliteFile, Error> {

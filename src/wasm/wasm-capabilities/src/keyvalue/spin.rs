@@ -1,15 +1,9 @@
 //! Adapters for the three versions of Spin's key-value interface.
 
-use std::{
-    future,
-    pin::Pin,
-    task::{Context, Poll},
-};
+use std::future;
 
-use wasmtime::{
-    StoreContextMut,
-    component::{Accessor, Destination, FutureReader, Resource, StreamProducer, StreamReader, StreamResult, VecBuffer},
-};
+use futures::stream;
+use wasmtime::component::{Accessor, FutureReader, Resource, StreamReader};
 
 use super::{
     bindings::{
@@ -18,7 +12,10 @@ use super::{
     },
     store::{Error, Store},
 };
-use crate::{CapabilitiesCtxView, HasCapabilities, Outcome, charge::Charge};
+use crate::{
+    CapabilitiesCtxView, HasCapabilities, Outcome,
+    database::{Batch, cloned_resource, row_stream},
+};
 
 /// Maximum number of stores that an instance has open through the unversioned interface.
 const HANDLES_MAX: usize = 256;
@@ -169,7 +166,7 @@ impl<T: 'static> v3::HostStoreWithStore<T> for HasCapabilities {
         this: Resource<Store>,
         key: String,
     ) -> Outcome<Option<Vec<u8>>, v3::Error> {
-        Ok(store_of(accessor, &this)?.get(&key).await.map_err(Into::into))
+        Ok(cloned_resource(accessor, &this)?.get(&key).await.map_err(Into::into))
     }
 
     async fn set(
@@ -178,59 +175,28 @@ impl<T: 'static> v3::HostStoreWithStore<T> for HasCapabilities {
         key: String,
         value: Vec<u8>,
     ) -> Outcome<(), v3::Error> {
-        Ok(store_of(accessor, &this)?.set(&key, value).await.map_err(Into::into))
+        Ok(cloned_resource(accessor, &this)?.set(&key, value).await.map_err(Into::into))
     }
 
     async fn delete(accessor: &Accessor<T, Self>, this: Resource<Store>, key: String) -> Outcome<(), v3::Error> {
-        Ok(store_of(accessor, &this)?.delete(&key).await.map_err(Into::into))
+        Ok(cloned_resource(accessor, &this)?.delete(&key).await.map_err(Into::into))
     }
 
     async fn exists(accessor: &Accessor<T, Self>, this: Resource<Store>, key: String) -> Outcome<bool, v3::Error> {
-        Ok(store_of(accessor, &this)?.exists(&key).await.map_err(Into::into))
+        Ok(cloned_resource(accessor, &this)?.exists(&key).await.map_err(Into::into))
     }
 
     async fn get_keys(
         accessor: &Accessor<T, Self>,
         this: Resource<Store>,
     ) -> wasmtime::Result<(StreamReader<String>, FutureReader<Result<(), v3::Error>>)> {
-        let (keys, result) = match store_of(accessor, &this)?.all_keys().await {
-            Ok((keys, charge)) => (KeyProducer { keys, _charge: Some(charge) }, Ok(())),
-            Err(error) => (KeyProducer::default(), Err(v3::Error::from(error))),
+        let (batch, result) = match cloned_resource(accessor, &this)?.all_keys().await {
+            Ok((rows, charge)) => (Some(Batch { rows, charge }), Ok(())),
+            Err(error) => (None, Err(v3::Error::from(error))),
         };
         accessor.with(|mut access| {
-            let keys = StreamReader::new(&mut access, keys)?;
+            let keys = StreamReader::new(&mut access, row_stream(stream::iter(batch)))?;
             Ok((keys, FutureReader::new(&mut access, future::ready(wasmtime::Result::<_>::Ok(result)))?))
         })
-    }
-}
-
-fn store_of<T: 'static>(accessor: &Accessor<T, HasCapabilities>, this: &Resource<Store>) -> wasmtime::Result<Store> {
-    accessor.with(|mut access| Ok(access.get().table.get(this)?.clone()))
-}
-
-/// Streams keys, which stay charged until the guest has read them or dropped the stream.
-#[derive(Default)]
-struct KeyProducer {
-    keys: Vec<String>,
-    _charge: Option<Charge>,
-}
-
-impl<D> StreamProducer<D> for KeyProducer {
-    type Item = String;
-    type Buffer = VecBuffer<String>;
-
-    fn poll_produce<'a>(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        _: StoreContextMut<'a, D>,
-        mut destination: Destination<'a, String, Self::Buffer>,
-        _finish: bool,
-    ) -> Poll<wasmtime::Result<StreamResult>> {
-        if self.keys.is_empty() {
-            return Poll::Ready(Ok(StreamResult::Dropped));
-        }
-        // wasmtime polls again only after the guest has drained the buffer.
-        destination.set_buffer(std::mem::take(&mut self.keys).into());
-        Poll::Ready(Ok(StreamResult::Completed))
     }
 }
