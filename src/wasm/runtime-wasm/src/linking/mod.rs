@@ -13,7 +13,7 @@ use wasmtime::{
     Engine, Module,
     component::{self, Component},
 };
-use wasmtime_wasi::I32Exit;
+use wasmtime_wasi::{I32Exit, TrappableError};
 
 use self::interfaces::WASI_MODULES;
 pub use self::interfaces::is_provided;
@@ -74,4 +74,15 @@ fn add_request_bindings(linker: &mut component::Linker<InstanceState>) -> wasmti
     wasmtime_wasi_http::p3::add_to_linker(linker)?;
     http::add_to_linker(linker)?;
     service_env::add_to_linker(linker)
+}
+
+/// Converts the result of a shadow to WIT's `result<T, error-code>`, or to a trap.
+pub(crate) fn to_wit<T, E>(result: Result<T, TrappableError<E>>) -> wasmtime::Result<(Result<T, E>,)>
+where
+    E: std::error::Error + Send + Sync + 'static,
+{
+    match result {
+        Ok(value) => Ok((Ok(value),)),
+        Err(error) => Ok((Err(error.downcast()?),)),
+    }
 }

@@ -30,6 +30,7 @@ use crate::{
         p2::{DeviceInput, DeviceOutput},
     },
     instance::InstanceState,
+    linking::to_wit,
 };
 
 pub(super) const INTERFACE: &str = "wasi:filesystem/types@0.2.12";
@@ -211,14 +212,6 @@ where
 
 fn target(state: &InstanceState, fd: &Fd) -> FsResult<Option<Target>> {
     Ok(Target::new(state.files.quota(), state.table.get(fd)?))
-}
-
-/// Converts to WIT's `result<T, error-code>`, or to a trap.
-fn to_wit<T>(result: FsResult<T>) -> wasmtime::Result<(Result<T, ErrorCode>,)> {
-    match result {
-        Ok(value) => Ok((Ok(value),)),
-        Err(error) => Ok((Err(error.downcast()?),)),
-    }
 }
 
 fn read_stream(state: &mut InstanceState, fd: Fd, offset: u64) -> FsResult<Resource<DynInputStream>> {

@@ -34,6 +34,7 @@ use crate::{
         devices::{self, OpenRequest, lookup::GuestPath},
     },
     instance::InstanceState,
+    linking::to_wit,
 };
 
 pub(super) const INTERFACE: &str = "wasi:filesystem/types@0.3.0";
@@ -218,10 +219,7 @@ where
     types.func_wrap_concurrent(&format!("[method]descriptor.{name}"), move |accessor, params: P| {
         Box::pin(async move {
             let files = accessor.with_getter::<WasiFilesystem>(InstanceState::filesystem);
-            match method(&files, params).await {
-                Ok(value) => Ok((Ok(value),)),
-                Err(error) => Ok((Err(error.downcast()?),)),
-            }
+            to_wit(method(&files, params).await)
         })
     })
 }

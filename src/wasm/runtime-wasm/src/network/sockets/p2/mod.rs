@@ -5,10 +5,7 @@ mod tcp;
 mod udp;
 
 use wasmtime::{StoreContextMut, component::Linker};
-use wasmtime_wasi::p2::{
-    SocketResult,
-    bindings::sockets::network::{ErrorCode, IpAddressFamily},
-};
+use wasmtime_wasi::p2::bindings::sockets::network::IpAddressFamily;
 
 use crate::instance::InstanceState;
 
@@ -23,12 +20,4 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
 
 fn family(is_ipv6: bool) -> IpAddressFamily {
     if is_ipv6 { IpAddressFamily::Ipv6 } else { IpAddressFamily::Ipv4 }
-}
-
-/// Converts to WIT's `result<T, error-code>`, or to a trap.
-fn to_wit<T>(result: SocketResult<T>) -> wasmtime::Result<(Result<T, ErrorCode>,)> {
-    match result {
-        Ok(value) => Ok((Ok(value),)),
-        Err(error) => Ok((Err(error.downcast()?),)),
-    }
 }

@@ -15,9 +15,10 @@ use wasmtime_wasi::{
     sockets::WasiSocketsView,
 };
 
-use super::{Store, family, to_wit};
+use super::{Store, family};
 use crate::{
     instance::InstanceState,
+    linking::to_wit,
     network::sockets::{Protocol, borrow, drop_socket, replace},
 };
 

@@ -90,11 +90,3 @@ fn socket_error(error: io::Error) -> SocketError {
         code => code.into(),
     }
 }
-
-/// Converts to WIT's `result<T, error-code>`, or to a trap.
-fn to_wit<T>(result: SocketResult<T>) -> wasmtime::Result<(Result<T, ErrorCode>,)> {
-    match result {
-        Ok(value) => Ok((Ok(value),)),
-        Err(error) => Ok((Err(error.downcast()?),)),
-    }
-}

@@ -25,9 +25,10 @@ use wasmtime_wasi::{
     sockets::{TcpSocket, WasiSockets, WasiSocketsCtxView, WasiSocketsView},
 };
 
-use super::{Store, check_not_mapped, check_remote, check_unicast, complete, family, socket_error, to_wit};
+use super::{Store, check_not_mapped, check_remote, check_unicast, complete, family, socket_error};
 use crate::{
     instance::InstanceState,
+    linking::to_wit,
     network::{
         socket_limit::SocketPermit,
         sockets::{Protocol, borrow, drop_socket, replace, view::SocketView},

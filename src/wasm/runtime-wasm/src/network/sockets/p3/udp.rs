@@ -11,9 +11,10 @@ use wasmtime_wasi::{
     sockets::{UdpSocket, WasiSockets, WasiSocketsView},
 };
 
-use super::{Store, check_not_mapped, check_remote, complete, family, socket_error, to_wit};
+use super::{Store, check_not_mapped, check_remote, complete, family, socket_error};
 use crate::{
     instance::InstanceState,
+    linking::to_wit,
     network::sockets::{Protocol, borrow, drop_socket},
 };
 
