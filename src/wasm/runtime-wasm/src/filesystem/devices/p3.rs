@@ -45,10 +45,10 @@ pub(crate) fn write_stream(
 }
 
 /// Resolves a stream's future. Dropping it reports success.
-struct Completion(Option<oneshot::Sender<Outcome>>);
+pub(crate) struct Completion(pub Option<oneshot::Sender<Outcome>>);
 
 impl Completion {
-    fn finish(&mut self, outcome: Outcome) -> StreamResult {
+    pub fn finish(&mut self, outcome: Outcome) -> StreamResult {
         if let Some(sender) = self.0.take() {
             // The guest may have dropped the future.
             let _ = sender.send(outcome);

@@ -31,7 +31,7 @@ use super::{Intent, Operation, Target, add_device, admit, device, device_dir, dr
 use crate::{
     filesystem::{
         Filesystem,
-        devices::{self, OpenRequest, lookup::GuestPath},
+        devices::{self, OpenRequest, lookup::GuestPath, p3::Completion},
     },
     instance::InstanceState,
     linking::to_wit,
@@ -251,7 +251,7 @@ fn write_stream(
     };
 
     let (sender, receiver) = oneshot::channel();
-    data.pipe(&mut store, FileConsumer { target, position, write: None, result: Some(sender) })?;
+    data.pipe(&mut store, FileConsumer { target, position, write: None, result: Completion(Some(sender)) })?;
     FutureReader::new(&mut store, receiver)
 }
 
@@ -260,16 +260,7 @@ struct FileConsumer {
     position: Position,
     /// The write in flight, and its length.
     write: Option<(JoinHandle<io::Result<Position>>, usize)>,
-    result: Option<oneshot::Sender<Result<(), ErrorCode>>>,
-}
-
-impl FileConsumer {
-    fn close(&mut self, result: Result<(), ErrorCode>) {
-        if let Some(sender) = self.result.take() {
-            // The guest may have dropped the future.
-            let _ = sender.send(result);
-        }
-    }
+    result: Completion,
 }
 
 impl StreamConsumer<InstanceState> for FileConsumer {
@@ -307,16 +298,7 @@ impl StreamConsumer<InstanceState> for FileConsumer {
                 this.position = position;
                 StreamResult::Completed
             }
-            Err(error) => {
-                this.close(Err(error.into()));
-                StreamResult::Dropped
-            }
+            Err(error) => this.result.finish(Err(error.into())),
         }))
-    }
-}
-
-impl Drop for FileConsumer {
-    fn drop(&mut self) {
-        self.close(Ok(()));
     }
 }
