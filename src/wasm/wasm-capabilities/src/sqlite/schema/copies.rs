@@ -4,11 +4,7 @@
 //! is pending. It takes effect when the batch commits its label to the record. So no attempt, whether it fails or loses
 //! a race, touches the copy of the last successful batch, which is deleted only once the record names another.
 
-use std::{
-    fs::{self, File},
-    io,
-    os::fd::OwnedFd,
-};
+use std::{fs::File, io, os::fd::OwnedFd};
 
 use fs_utils::confined_dir::proc_fd_path;
 use rustix::{
@@ -18,7 +14,7 @@ use rustix::{
 use sqlite_client::migrations::{DATABASE, copy_label, is_copy_label};
 use tokio::{sync::Mutex, time::timeout};
 
-use super::{execute, migrate::History};
+use super::{execute, file_stems, migrate::History};
 use crate::{
     data_dir::DataDir,
     database::Registry,
@@ -78,7 +74,7 @@ impl<'a> Copies<'a> {
 
     pub(super) async fn list(&self) -> Result<Vec<String>, Error> {
         let mut labels = match self {
-            Self::Files { sqlite, dir, .. } => in_dir(sqlite, dir, list_files).await?,
+            Self::Files { sqlite, dir, .. } => in_dir(sqlite, dir, |dir| file_stems(&dir, EXTENSION)).await?,
             Self::Replicated(cluster) => cluster.labels().await?,
         };
         labels.retain(|label| is_copy_label(self.database(), label));
@@ -155,16 +151,6 @@ async fn in_dir<T: Send + 'static>(
 ) -> Result<T, Error> {
     let dir = dir.clone();
     sqlite.run_blocking(move |host| work(dir.open(host).map_err(Error::OpenDir)?).map_err(Error::Io)).await
-}
-
-/// Returns the stems of the database files.
-fn list_files(dir: OwnedFd) -> io::Result<Vec<String>> {
-    let mut stems = Vec::new();
-    for entry in fs::read_dir(proc_fd_path(&dir))? {
-        let name = entry?.file_name();
-        stems.extend(name.to_str().and_then(|name| name.strip_suffix(EXTENSION)).map(str::to_owned));
-    }
-    Ok(stems)
 }
 
 fn sync_file(dir: &OwnedFd, name: &str) -> io::Result<()> {

@@ -13,6 +13,7 @@ pub(super) mod tests;
 
 use std::{
     fs, io,
+    os::fd::OwnedFd,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
 };
@@ -67,8 +68,10 @@ impl SchemaFiles {
     /// Fails at the first file that cannot be read or applied.
     pub async fn apply_all(&self) -> Result<(), SchemaError> {
         if let Some(dir) = self.sqlite.schema_dir.clone() {
-            let list =
-                move |host: &dyn Host| list(host, &dir).map_err(|source| Error::ReadSchema { path: dir, source });
+            let list = move |host: &dyn Host| {
+                let names = host.open_dir(&dir).and_then(|opened| file_stems(&opened, ".sql"));
+                names.map_err(|source| Error::ReadSchema { path: dir, source })
+            };
             for name in self.sqlite.run_blocking(list).await.map_err(SchemaError)? {
                 if self.sqlite.check_name(&name).is_ok() {
                     self.apply_file(&name).await.map_err(SchemaError)?;
@@ -222,13 +225,12 @@ async fn execute(connection: &Connection, sql: &str) -> Result<Vec<RowResult>, E
     Ok(connection.execute(sql.to_owned(), Vec::new()).await?.batch.rows)
 }
 
-/// Returns the stems of the `.sql` files in `dir`, in order. This blocks.
-fn list(host: &dyn Host, dir: &Path) -> io::Result<Vec<String>> {
-    let dir = host.open_dir(dir)?;
+/// Returns the stems of the files in `dir` that end with `suffix`, in order. This blocks.
+fn file_stems(dir: &OwnedFd, suffix: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(proc_fd_path(&dir))? {
+    for entry in fs::read_dir(proc_fd_path(dir))? {
         let file_name = entry?.file_name();
-        names.extend(file_name.to_str().and_then(|name| name.strip_suffix(".sql")).map(str::to_owned));
+        names.extend(file_name.to_str().and_then(|name| name.strip_suffix(suffix)).map(str::to_owned));
     }
 
     names.sort();
