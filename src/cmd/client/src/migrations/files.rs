@@ -11,7 +11,10 @@ use sha2::{Digest, Sha256};
 use sqlite_client::migrations::{self, Migration};
 
 use super::{ANNOTATION, MigrationsError};
-use crate::{CliError, run::APP_LABEL};
+use crate::{
+    CliError,
+    run::{APP_LABEL, push_item},
+};
 
 /// The API server's limit on the keys and values of a ConfigMap.
 const BYTES_MAX: usize = 1 << 20;
@@ -63,8 +66,8 @@ impl Migrations {
 
     /// Mounts the ConfigMap in the only container of a Pod spec. The Pod also needs [`ANNOTATION`].
     pub fn attach(&self, pod_spec: &mut Value, app: &str) {
-        push(&mut pod_spec["volumes"], json!({"name": VOLUME, "configMap": {"name": self.name(app)}}));
-        push(&mut pod_spec["containers"][0]["volumeMounts"], json!({"name": VOLUME, "mountPath": ANNOTATION.1}));
+        push_item(&mut pod_spec["volumes"], json!({"name": VOLUME, "configMap": {"name": self.name(app)}}));
+        push_item(&mut pod_spec["containers"][0]["volumeMounts"], json!({"name": VOLUME, "mountPath": ANNOTATION.1}));
     }
 
     fn name(&self, app: &str) -> String {
@@ -87,13 +90,6 @@ fn is_valid_key(key: &str, name: &str) -> bool {
     key.len() <= KEY_BYTES_MAX
         && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         && matches!(Migration::new(key, ""), Ok(Some(file)) if file.name == name)
-}
-
-fn push(list: &mut Value, item: Value) {
-    match list.as_array_mut() {
-        Some(items) => items.push(item),
-        None => *list = Value::Array(vec![item]),
-    }
 }
 
 /// Returns the SQL files below `root` that are not hidden, by their relative path with `/` as the separator.

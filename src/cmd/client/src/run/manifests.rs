@@ -442,6 +442,14 @@ fn escape(text: &str) -> String {
     text.replace('$', "$$")
 }
 
+/// Appends to a list of a manifest, and creates the list if it is missing.
+pub fn push_item(list: &mut Value, item: Value) {
+    match list {
+        Value::Array(items) => items.push(item),
+        _ => *list = Value::Array(vec![item]),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

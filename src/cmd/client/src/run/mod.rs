@@ -55,7 +55,7 @@ use self::{
     sources::{Source, SourceWatcher},
 };
 pub(crate) use self::{
-    manifests::APP_LABEL,
+    manifests::{APP_LABEL, VARIABLE_PREFIX, push_item},
     objects::is_managed,
     overrides::variable_env,
     project::{

@@ -8,11 +8,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::object_name;
+use crate::run::{VARIABLE_PREFIX, push_item};
 
 /// The directory in which a container finds its secrets.
 pub const DIR: &str = "/etc/secrets";
 const VOLUME: &str = "secrets";
-const SPIN_VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
 
 /// Gives the first container of a Pod spec the app's secrets. Call it after adding the other variables and volumes. It
 /// is idempotent.
@@ -22,12 +22,12 @@ pub fn attach(pod_spec: &mut Value, app: &str, required: &[String]) {
     let Some(container) = pod_spec.pointer_mut("/containers/0") else { return };
 
     if !items(&container["envFrom"]).any(|source| source["secretRef"]["name"] == secret) {
-        push(&mut container["envFrom"], json!({"secretRef": reference}));
+        push_item(&mut container["envFrom"], json!({"secretRef": reference}));
     }
     for name in required {
         if !items(&container["env"]).any(|variable| variable["name"] == *name) {
             let source = json!({"secretKeyRef": {"name": secret, "key": name}});
-            push(&mut container["env"], json!({"name": name, "valueFrom": source}));
+            push_item(&mut container["env"], json!({"name": name, "valueFrom": source}));
         }
     }
 
@@ -48,8 +48,8 @@ pub fn attach(pod_spec: &mut Value, app: &str, required: &[String]) {
     sources.push(json!({"secret": reference}));
     // With the server's default, a template compares equal to a stored one.
     let projected = json!({"defaultMode": 0o644, "sources": sources});
-    push(&mut pod_spec["volumes"], json!({"name": VOLUME, "projected": projected}));
-    push(&mut pod_spec["containers"][0]["volumeMounts"], json!({"name": VOLUME, "mountPath": DIR}));
+    push_item(&mut pod_spec["volumes"], json!({"name": VOLUME, "projected": projected}));
+    push_item(&mut pod_spec["containers"][0]["volumeMounts"], json!({"name": VOLUME, "mountPath": DIR}));
 }
 
 /// Gives the template `to` the app's secrets if `from` has them, so that a rollback keeps them.
@@ -63,7 +63,7 @@ pub fn carry_over(from: &PodTemplateSpec, to: &mut PodTemplateSpec, app: &str) {
 pub fn overrides(template: &PodTemplateSpec, app: &str, names: &[String]) -> Vec<String> {
     let hides = |variable: &str, name: &str| {
         // A Spin variable reads both of these spellings before the one in lower case.
-        let unprefixed = variable.strip_prefix(SPIN_VARIABLE_PREFIX).unwrap_or(variable);
+        let unprefixed = variable.strip_prefix(VARIABLE_PREFIX).unwrap_or(variable);
         variable == name || unprefixed == name.to_ascii_uppercase()
     };
     let others = env(template).filter(|variable| !is_requirement(variable, app));
@@ -117,13 +117,6 @@ fn env(template: &PodTemplateSpec) -> impl Iterator<Item = &EnvVar> {
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
-}
-
-fn push(list: &mut Value, item: Value) {
-    match list {
-        Value::Array(items) => items.push(item),
-        _ => *list = Value::Array(vec![item]),
-    }
 }
 
 fn remove(list: &mut Value, matches: impl Fn(&Value) -> bool) -> Option<Value> {
