@@ -6,6 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use fs_utils::files::ignore_not_found;
+
 use super::{UninstallError, io_error};
 
 /// The reason why a path is kept.
@@ -87,10 +89,8 @@ impl Action {
         match self {
             Self::Delete(path) => {
                 let is_dir = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir());
-                match if is_dir { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("delete", path)(error)),
-                    _deleted => Ok(()),
-                }
+                let deleted = if is_dir { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+                ignore_not_found(deleted).map_err(io_error("delete", path))
             }
             Self::DeleteEmptyDir(path) => delete_if_empty(path),
             Self::Keep(..) => Ok(()),

@@ -2,7 +2,6 @@
 
 use std::{
     fs::{self, File},
-    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -10,6 +9,7 @@ use std::{
 use agent::HostNetwork;
 use client::{output::print_line, process::terminate};
 use component_base::SystemClock;
+use fs_utils::files::ignore_not_found;
 use mount_utils::mounts;
 use rustix::process::Pid;
 
@@ -150,8 +150,5 @@ fn unmount(mount_point: &Path) -> Result<(), UninstallError> {
 }
 
 fn delete_file(path: &Path) -> Result<(), UninstallError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("delete", path)(error)),
-        _deleted => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(path)).map_err(io_error("delete", path))
 }
