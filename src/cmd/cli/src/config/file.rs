@@ -16,6 +16,7 @@ use serde::{
     Deserialize, Deserializer,
     de::{Error, MapAccess, SeqAccess, Visitor},
 };
+use strsim::levenshtein;
 
 use super::{
     k3s,
@@ -260,23 +261,8 @@ fn nearest<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
     // Tolerate the case and underscores of environment variables and other tools.
     let normalized = key.to_ascii_lowercase().replace('_', "-");
     let allowed = (normalized.len() / 3).clamp(1, 3);
-    let ranked = known.iter().map(|other| (distance(&normalized, other), *other));
+    let ranked = known.iter().map(|other| (levenshtein(&normalized, other), *other));
     ranked.min().filter(|(distance, _)| *distance <= allowed).map(|(_, other)| other)
-}
-
-/// The Levenshtein distance.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (index, letter) in one.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], index + 1);
-        for (column, opposite) in other.iter().enumerate() {
-            let changed = diagonal + usize::from(letter != *opposite);
-            diagonal = row[column + 1];
-            row[column + 1] = changed.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[other.len()]
 }
 
 /// A YAML value that preserves duplicate keys and scalar types.
@@ -449,7 +435,7 @@ mod tests {
     #[test]
     fn distance_counts_single_character_edits() {
         for (one, other, edits) in [("", "abc", 3), ("abc", "abc", 0), ("abc", "ac", 1), ("kitten", "sitting", 3)] {
-            assert_eq!((distance(one, other), distance(other, one)), (edits, edits), "{one} {other}");
+            assert_eq!((levenshtein(one, other), levenshtein(other, one)), (edits, edits), "{one} {other}");
         }
     }
 }
