@@ -29,7 +29,7 @@ use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use net_utils::tls;
 use parking_lot::Mutex;
-use rustls::{ClientConfig, client::danger::ServerCertVerifier};
+use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -131,7 +131,7 @@ pub async fn serve(mut stream: impl AsyncWrite + Unpin) -> io::Result<()> {
 /// Calls [`refresh`] every `interval`, after a clock jump, and when a certificate suggests skew.
 pub async fn follow(
     servers: impl Fn() -> Vec<Address>,
-    verifier: Arc<dyn ServerCertVerifier>,
+    verifier: Arc<dyn tls::CertificateCheck>,
     interval: Duration,
 ) -> Infallible {
     // The node of `coracle up` leaves this to the server in its process.
@@ -166,7 +166,7 @@ pub async fn follow(
 }
 
 /// Requests the time from `servers` and corrects the clock, unless it is synchronized. Returns false if a request failed.
-pub async fn refresh(servers: &[Address], verifier: Arc<dyn ServerCertVerifier>) -> bool {
+pub async fn refresh(servers: &[Address], verifier: Arc<dyn tls::CertificateCheck>) -> bool {
     if update().is_synchronized {
         return true;
     }

@@ -3,15 +3,11 @@
 use std::{io, sync::Arc};
 
 use ingress_config::{BackendTls, BackendTrust, InvalidCertificate, ServiceBackend};
-use net_utils::tls::{TrustBundle, TrustError};
+use net_utils::tls::{CertificateCheck, ServerCertificate, TrustBundle, TrustError, server_verifier};
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme,
-    client::{
-        Resumption,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_name,
-    },
-    pki_types::{CertificateDer, ServerName, UnixTime},
+    AlertDescription, CertificateError, ClientConfig,
+    client::{Resumption, danger::ServerCertVerified, verify_server_name},
+    pki_types::{CertificateDer, ServerName},
     server::ParsedCertificate,
     sign::SingleCertAndKey,
 };
@@ -89,11 +85,11 @@ impl TlsClient {
             Some(BackendTrust::System) => Some(TrustBundle::from_pem_or_system(&[])?),
             Some(BackendTrust::Bundle(pem)) => Some(TrustBundle::from_pem(pem)?),
         };
-        let verifier: Arc<dyn ServerCertVerifier> = match (bundle, &settings.subject_alt_names[..]) {
+        let verifier = match (bundle, &settings.subject_alt_names[..]) {
             (None, []) => net_utils::tls::insecure_verifier(),
             (None, _) => return Err(InvalidTls::NamesWithoutCa),
-            (Some(bundle), []) => bundle,
-            (Some(bundle), names) => Arc::new(AltNameVerifier { bundle, names: names.to_vec() }),
+            (Some(bundle), []) => server_verifier(bundle),
+            (Some(bundle), names) => server_verifier(Arc::new(AltNameVerifier { bundle, names: names.to_vec() })),
         };
 
         let builder = net_utils::tls::client_config(verifier);
@@ -165,17 +161,10 @@ fn matches_uri_or_wildcard(required: &str, presented: &GeneralName<'_>) -> bool 
     }
 }
 
-impl ServerCertVerifier for AltNameVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+impl CertificateCheck for AltNameVerifier {
+    fn check(&self, server: ServerCertificate<'_>) -> Result<ServerCertVerified, rustls::Error> {
         // The bundle checks the name last, so a mismatch means that the chain is valid.
-        match self.bundle.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
+        match self.bundle.check(server) {
             Ok(_)
             | Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
@@ -183,33 +172,11 @@ impl ServerCertVerifier for AltNameVerifier {
             Err(error) => return Err(error),
         }
 
-        if self.has_name(end_entity) == Some(true) {
+        if self.has_name(server.end_entity) == Some(true) {
             Ok(ServerCertVerified::assertion())
         } else {
             Err(CertificateError::NotValidForName.into())
         }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.bundle.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.bundle.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.bundle.supported_verify_schemes()
     }
 }
 

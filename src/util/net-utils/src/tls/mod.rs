@@ -5,6 +5,7 @@ mod ecdsa;
 mod signature;
 mod time;
 mod trust;
+mod verifier;
 
 use std::{
     io,
@@ -19,7 +20,7 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
     server::{
         NoServerSessionStorage, ResolvesServerCert,
         danger::{ClientCertVerified, ClientCertVerifier},
@@ -32,6 +33,7 @@ use self::{time::ProcessTime, trust::PROVIDER};
 pub use self::{
     time::ignoring_validity_period,
     trust::{TrustBundle, TrustError},
+    verifier::{CertificateCheck, ServerCertificate, server_verifier},
 };
 
 /// Returns the cryptography for all TLS. rustls prefers aws-lc for its post-quantum key exchange, but that would be a second library
@@ -159,64 +161,6 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        InsecureVerifier.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        InsecureVerifier.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        InsecureVerifier.supported_verify_schemes()
-    }
-}
-
-/// Builds a client configuration that accepts any server certificate, as Kubernetes' probes and proxy do for Pods.
-/// Handshake signatures are still checked, so the peer must have the certificate's key.
-pub fn insecure_client_config() -> ClientConfig {
-    client_config(insecure_verifier()).with_no_client_auth()
-}
-
-/// Returns the verifier that [`insecure_client_config`] uses.
-pub fn insecure_verifier() -> Arc<dyn ServerCertVerifier> {
-    Arc::new(InsecureVerifier)
-}
-
-/// Starts a client configuration that verifies servers with `verifier`.
-pub fn client_config(verifier: Arc<dyn ServerCertVerifier>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    ClientConfig::builder_with_details(PROVIDER.clone(), Arc::new(ProcessTime))
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions")
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-}
-
-#[derive(Debug)]
-struct InsecureVerifier;
-
-impl ServerCertVerifier for InsecureVerifier {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
         signature::verify_tls12(message, certificate, signed)
     }
 
@@ -231,6 +175,35 @@ impl ServerCertVerifier for InsecureVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         PROVIDER.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Builds a client configuration that accepts any server certificate, as Kubernetes' probes and proxy do for Pods.
+/// Handshake signatures are still checked, so the peer must have the certificate's key.
+pub fn insecure_client_config() -> ClientConfig {
+    client_config(insecure_verifier()).with_no_client_auth()
+}
+
+/// Returns the verifier that [`insecure_client_config`] uses.
+pub fn insecure_verifier() -> Arc<dyn ServerCertVerifier> {
+    server_verifier(Arc::new(InsecureVerifier))
+}
+
+/// Starts a client configuration that verifies servers with `verifier`.
+pub fn client_config(verifier: Arc<dyn ServerCertVerifier>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    ClientConfig::builder_with_details(PROVIDER.clone(), Arc::new(ProcessTime))
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default versions")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+}
+
+#[derive(Debug)]
+struct InsecureVerifier;
+
+impl CertificateCheck for InsecureVerifier {
+    fn check(&self, _server: ServerCertificate<'_>) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
     }
 }
 
@@ -271,21 +244,14 @@ impl PinnedCaVerifier {
 /// validates against that CA. A server that does not send its root certificate is rejected.
 pub fn pinned_client_config(hash: [u8; 32]) -> (ClientConfig, Arc<PinnedCaVerifier>) {
     let verifier = Arc::new(PinnedCaVerifier { hash, matched: OnceLock::new() });
-    (client_config(verifier.clone()).with_no_client_auth(), verifier)
+    (client_config(server_verifier(verifier.clone())).with_no_client_auth(), verifier)
 }
 
-impl ServerCertVerifier for PinnedCaVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+impl CertificateCheck for PinnedCaVerifier {
+    fn check(&self, server: ServerCertificate<'_>) -> Result<ServerCertVerified, rustls::Error> {
         let hash = |certificate: &CertificateDer<'_>| <[u8; 32]>::from(Sha256::digest(certificate));
-        let Some(ca) = intermediates.iter().find(|certificate| hash(certificate) == self.hash) else {
-            let presented = hex::encode(hash(intermediates.last().unwrap_or(end_entity)));
+        let Some(ca) = server.intermediates.iter().find(|certificate| hash(certificate) == self.hash) else {
+            let presented = hex::encode(hash(server.intermediates.last().unwrap_or(server.end_entity)));
             let mismatch = CaMismatch { expected: hex::encode(self.hash), presented };
             return Err(CertificateError::Other(OtherError(Arc::new(mismatch))).into());
         };
@@ -295,30 +261,8 @@ impl ServerCertVerifier for PinnedCaVerifier {
         let chain_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), PROVIDER.clone())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?;
-        let verified = chain_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
+        let verified = server.verify_with(&*chain_verifier)?;
         self.matched.get_or_init(|| ca.clone().into_owned());
         Ok(verified)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        InsecureVerifier.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        InsecureVerifier.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        PROVIDER.signature_verification_algorithms.supported_schemes()
     }
 }

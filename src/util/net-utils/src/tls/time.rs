@@ -4,12 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use component_base::{Clock, SystemClock, clock::correction};
 use rustls::{
-    CertificateError, DigitallySignedStruct, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    pki_types::{CertificateDer, ServerName, UnixTime},
+    CertificateError,
+    client::danger::{ServerCertVerified, ServerCertVerifier},
+    pki_types::UnixTime,
     time_provider::TimeProvider,
 };
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::{CertificateCheck, ServerCertificate, server_verifier};
 
 /// [`SystemClock`] for rustls, whose own time lacks the process's correction.
 #[derive(Debug)]
@@ -29,49 +31,21 @@ pub(super) fn report_skew(error: &rustls::Error) {
     }
 }
 
-/// Wraps `verifier` so that it checks everything but the validity period, for a client that does not know the time yet.
-pub fn ignoring_validity_period(verifier: Arc<dyn ServerCertVerifier>) -> Arc<dyn ServerCertVerifier> {
-    Arc::new(AtNotBefore(verifier))
+/// Wraps `check` so that it checks everything but the validity period, for a client that does not know the time yet.
+pub fn ignoring_validity_period(check: Arc<dyn CertificateCheck>) -> Arc<dyn ServerCertVerifier> {
+    server_verifier(Arc::new(AtNotBefore(check)))
 }
 
 /// Verifies each certificate as of the start of its validity period.
 #[derive(Debug)]
-struct AtNotBefore(Arc<dyn ServerCertVerifier>);
+struct AtNotBefore(Arc<dyn CertificateCheck>);
 
-impl ServerCertVerifier for AtNotBefore {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let (_, certificate) = X509Certificate::from_der(end_entity).map_err(|_| CertificateError::BadEncoding)?;
+impl CertificateCheck for AtNotBefore {
+    fn check(&self, server: ServerCertificate<'_>) -> Result<ServerCertVerified, rustls::Error> {
+        let (_, certificate) =
+            X509Certificate::from_der(server.end_entity).map_err(|_| CertificateError::BadEncoding)?;
         let not_before = unix_time(certificate.validity().not_before.timestamp());
-        self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, not_before)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.0.check(ServerCertificate { now: not_before, ..server })
     }
 }
 

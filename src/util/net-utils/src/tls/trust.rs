@@ -3,17 +3,17 @@
 use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 
 use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, RootCertStore,
     client::{
-        WantsClientCert,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+        WantsClientCert, danger::ServerCertVerified, verify_server_cert_signed_by_trust_anchor, verify_server_name,
     },
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
+    pki_types::{CertificateDer, UnixTime, pem::PemObject},
     server::{ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerified},
 };
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::{CertificateCheck, ServerCertificate, server_verifier};
 
 pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = super::crypto_provider();
@@ -109,7 +109,7 @@ impl TrustBundle {
 
     /// Starts a client configuration that verifies servers against this bundle.
     pub fn client_config(self: Arc<Self>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-        super::client_config(self)
+        super::client_config(server_verifier(self))
     }
 
     fn roots(&self) -> Arc<Roots> {
@@ -131,15 +131,9 @@ impl TrustBundle {
     }
 }
 
-impl ServerCertVerifier for TrustBundle {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+impl CertificateCheck for TrustBundle {
+    fn check(&self, server: ServerCertificate<'_>) -> Result<ServerCertVerified, rustls::Error> {
+        let ServerCertificate { end_entity, intermediates, server_name, now, .. } = server;
         let roots = self.roots();
         let parsed = ParsedCertificate::try_from(end_entity)?;
         if roots.certificates.contains(end_entity) {
@@ -156,28 +150,6 @@ impl ServerCertVerifier for TrustBundle {
 
         verify_server_name(&parsed, server_name)?;
         Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        super::InsecureVerifier.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        super::InsecureVerifier.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        super::InsecureVerifier.supported_verify_schemes()
     }
 }
 
@@ -207,6 +179,7 @@ mod tests {
     use std::time::Duration;
 
     use rcgen::{BasicConstraints, Certificate, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair};
+    use rustls::pki_types::ServerName;
 
     use super::*;
 
@@ -223,7 +196,14 @@ mod tests {
         let now = u64::try_from(rcgen::date_time_ymd(year, 6, 1).unix_timestamp()).unwrap();
         let name = ServerName::try_from(name).unwrap();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
-        match bundle.verify_server_cert(certificate.der(), &[], &name, &[], now) {
+        let server = ServerCertificate {
+            end_entity: certificate.der(),
+            intermediates: &[],
+            server_name: &name,
+            ocsp_response: &[],
+            now,
+        };
+        match bundle.check(server) {
             Ok(_) => Ok(()),
             Err(rustls::Error::InvalidCertificate(error)) => Err(error),
             Err(error) => panic!("{error}"),

@@ -3,7 +3,7 @@
 use std::{fmt, io, sync::Arc, time::Duration};
 
 use component_base::errors::error_chain;
-use net_utils::tls::TrustBundle;
+use net_utils::tls::{TrustBundle, server_verifier};
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, pem::PemObject},
@@ -95,7 +95,7 @@ impl Target {
         let mut config = host.tls_config(&server.tls_name)?;
         if let Some(pem) = &self.ca_pem {
             let bundle = TrustBundle::from_pem(pem.as_bytes()).map_err(io::Error::other)?;
-            config.dangerous().set_certificate_verifier(bundle);
+            config.dangerous().set_certificate_verifier(server_verifier(bundle));
         }
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(config)

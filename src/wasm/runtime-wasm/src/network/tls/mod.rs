@@ -116,7 +116,7 @@ impl TlsClient {
     /// Returns a verifier with the CAs of [`Self::config`].
     pub fn verifier(&self, component: Option<&str>, host: &str) -> io::Result<Arc<dyn ServerCertVerifier>> {
         let profile = self.profiles().find(|profile| profile.matches(component, host)).unwrap_or(&self.default);
-        Ok(Arc::new(profile.verifier(&self.filesystem, &self.pod_cas)?))
+        Ok(net_utils::tls::server_verifier(Arc::new(profile.verifier(&self.filesystem, &self.pod_cas)?)))
     }
 
     pub(super) fn select(&self, component: Option<&str>, host: &str) -> ProfileId {

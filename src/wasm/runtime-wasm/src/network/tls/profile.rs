@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use net_utils::tls::{TrustBundle, client_config};
+use net_utils::tls::{TrustBundle, client_config, server_verifier};
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig,
@@ -106,7 +106,7 @@ impl Profile {
         if let Some(ca) = ca {
             bundles.insert(0, TrustBundle::from_pem(&ca.content).map_err(|error| ca.invalid(error))?);
         }
-        let builder = client_config(Arc::new(AnyBundle(bundles)));
+        let builder = client_config(server_verifier(Arc::new(AnyBundle(bundles))));
         let config = match certificate.zip(key) {
             Some((certificate, key)) => builder.with_client_cert_resolver(Arc::new(key_pair(&certificate, &key)?)),
             None => builder.with_no_client_auth(),

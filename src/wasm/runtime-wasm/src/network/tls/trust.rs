@@ -12,12 +12,12 @@ use std::{
 };
 
 use fs_utils::confined_dir::{proc_fd_path, read_regular_file};
-use net_utils::tls::{TrustBundle, insecure_verifier};
+use net_utils::tls::{CertificateCheck, ServerCertificate, TrustBundle};
 use parking_lot::Mutex;
 use rustls::{
-    CertificateError, DigitallySignedStruct, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
+    CertificateError,
+    client::danger::ServerCertVerified,
+    pki_types::{CertificateDer, pem::PemObject},
 };
 
 use crate::{filesystem::Filesystem, network::env_var};
@@ -127,18 +127,11 @@ impl PodCas {
 #[derive(Debug)]
 pub(super) struct AnyBundle(pub Vec<Arc<TrustBundle>>);
 
-impl ServerCertVerifier for AnyBundle {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+impl CertificateCheck for AnyBundle {
+    fn check(&self, server: ServerCertificate<'_>) -> Result<ServerCertVerified, rustls::Error> {
         let mut failure = rustls::Error::from(CertificateError::UnknownIssuer);
         for bundle in &self.0 {
-            match bundle.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
+            match bundle.check(server) {
                 Ok(verified) => return Ok(verified),
                 // The bundle that has the issuer reports the actual problem.
                 Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
@@ -146,29 +139,6 @@ impl ServerCertVerifier for AnyBundle {
             }
         }
         Err(failure)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        // That verifier skips only the certificate's chain and name.
-        insecure_verifier().verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        insecure_verifier().verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        insecure_verifier().supported_verify_schemes()
     }
 }
 
