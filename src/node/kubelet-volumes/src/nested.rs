@@ -18,10 +18,11 @@ use std::{
     collections::{BTreeMap, HashMap},
     fs, io,
     os::unix::ffi::OsStrExt,
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
 };
 
 use cri::v1;
+use fs_utils::path::normalize;
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
 use kubelet_base::pod::PodExt;
 
@@ -128,7 +129,7 @@ fn create_mount_point(path: &Path, file: Option<&Path>, is_copied: bool) -> io::
 }
 
 fn outer_mounts(mounts: &[VolumeMount]) -> impl Iterator<Item = OuterMount<'_>> {
-    let paths: Vec<PathBuf> = mounts.iter().map(|mount| normalize(&mount.mount_path)).collect();
+    let paths: Vec<PathBuf> = mounts.iter().map(|mount| normalize("/", &mount.mount_path)).collect();
     let indices: HashMap<&Path, usize> = paths.iter().map(PathBuf::as_path).zip(0..).collect();
 
     let mut found = BTreeMap::new();
@@ -143,19 +144,6 @@ fn outer_mounts(mounts: &[VolumeMount]) -> impl Iterator<Item = OuterMount<'_>> 
         }
     }
     found.into_values()
-}
-
-/// Makes a mount path absolute, and resolves `.` and `..` lexically.
-fn normalize(mount_path: &str) -> PathBuf {
-    let mut path = PathBuf::from("/");
-    for component in Path::new(mount_path).components() {
-        match component {
-            Component::Normal(name) => path.push(name),
-            Component::ParentDir => _ = path.pop(),
-            Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
-        }
-    }
-    path
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ mod disk_usage;
 pub mod files;
 pub mod filesystem;
 pub mod mirror;
+pub mod path;
 pub mod pid_file;
 pub mod repairs;
 pub mod state_files;

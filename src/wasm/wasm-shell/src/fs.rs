@@ -8,13 +8,13 @@ use std::{
     fs::{File, Metadata, OpenOptions, ReadDir},
     io::{self, Write},
     os::{fd::OwnedFd, unix::ffi::OsStringExt},
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
     rc::Rc,
     sync::Arc,
 };
 
 use disk_quota::{DiskQuota, Position, Purpose, Reservation};
-use fs_utils::confined_dir::proc_fd_path;
+use fs_utils::{confined_dir::proc_fd_path, path::normalize};
 use rustix::{
     fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps},
     io::Errno,
@@ -46,15 +46,7 @@ impl Fs {
 
     /// Returns the absolute form of `path`, with `.` and `..` removed lexically.
     pub fn absolute(&self, path: impl AsRef<Path>) -> PathBuf {
-        let mut absolute = self.working_dir.clone();
-        for component in path.as_ref().components() {
-            match component {
-                Component::ParentDir => _ = absolute.pop(),
-                Component::CurDir => {}
-                component => absolute.push(component),
-            }
-        }
-        absolute
+        normalize(&self.working_dir, path)
     }
 
     /// Returns the file system with `path` as its working directory.

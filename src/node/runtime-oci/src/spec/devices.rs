@@ -5,10 +5,11 @@ use std::{
     fs, io,
     ops::RangeInclusive,
     os::unix::fs::{FileTypeExt, MetadataExt},
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
 };
 
 use cri::v1;
+use fs_utils::path::normalize;
 use rustix::fs::{major, minor};
 use serde_json::{Value, json};
 
@@ -50,7 +51,7 @@ impl Device {
         };
         Some(Self {
             host: host.to_owned(),
-            destination: normalize(destination),
+            destination: normalize("/", destination),
             kind,
             major: major(data.rdev()),
             minor: minor(data.rdev()),
@@ -68,27 +69,11 @@ impl Device {
 
     /// Returns the host path that the container sees at the device's destination, if that is in one of `volumes`.
     fn path_in(&self, volumes: &[v1::Mount]) -> Option<PathBuf> {
-        let below =
-            |volume: &v1::Mount| self.destination.strip_prefix(normalize(Path::new(&volume.container_path))).ok();
+        let below = |volume: &v1::Mount| self.destination.strip_prefix(normalize("/", &volume.container_path)).ok();
         let enclosing = volumes.iter().filter_map(|volume| Some((volume, below(volume)?)));
         let (volume, rest) = enclosing.min_by_key(|(_, rest)| rest.as_os_str().len())?;
         Some(Path::new(&volume.host_path).iter().chain(rest).collect())
     }
-}
-
-/// Makes a container path absolute, and resolves its `.` and `..` components.
-fn normalize(path: &Path) -> PathBuf {
-    let mut normal = PathBuf::from("/");
-    for component in path.components() {
-        match component {
-            Component::Normal(name) => normal.push(name),
-            Component::ParentDir => {
-                normal.pop();
-            }
-            Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
-        }
-    }
-    normal
 }
 
 /// Resolves the requested devices. A directory stands for all devices in it.
@@ -127,7 +112,7 @@ pub fn from_cdi(node: &DeviceNode, user: &User) -> Result<Device, SpecError> {
     let mut device = match node.node_type {
         Some(kind) if node.major != 0 || kind == NodeType::Fifo => Device {
             host: host.to_owned(),
-            destination: normalize(destination),
+            destination: normalize("/", destination),
             kind,
             major: node.major,
             minor: node.minor,

@@ -2,10 +2,11 @@
 
 use std::{io, path::Path};
 
+use fs_utils::path::normalize;
 use spin_app::{App, KeyValueStore, RUNTIME_CONFIG_PATH, RuntimeConfig, SqliteDatabase};
 
 use super::{environment::Environment, spec::ContainerSpec};
-use crate::{error::RuntimeError, filesystem::normalize, memory::InstanceLimit};
+use crate::{error::RuntimeError, memory::InstanceLimit};
 
 const MAX_INSTANCE_MEMORY: &str = "SPIN_MAX_INSTANCE_MEMORY";
 /// The size limit of a Secret.
@@ -41,7 +42,7 @@ pub(crate) fn runtime_config(
     // Spin would lose a file outside the volumes with the container, so the Pod's own backend is no worse.
     let mut is_on_volume = |path: &mut String| {
         // A relative path starts at the file's directory.
-        let absolute = normalize(Path::new("/"), Path::new(path));
+        let absolute = normalize("/", path.as_str());
         let is_mounted = spec.mounts.iter().any(|mount| absolute.starts_with(&mount.container));
         if is_mounted {
             *path = absolute.to_string_lossy().into_owned();

@@ -25,7 +25,10 @@ use std::{
 };
 
 use disk_quota::DiskQuota;
-use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_file};
+use fs_utils::{
+    confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_file},
+    path::normalize,
+};
 use mount_utils::subpath::open_subpath;
 use parking_lot::Mutex;
 use runtime_ipc::deferred_files::{DeferredFiles, SERVICE_ACCOUNT_DIR, VolumesRequired};
@@ -158,7 +161,7 @@ impl Filesystem {
             file_mounts: Vec::with_capacity(spec.deferred.files.len()),
             devices: spec.devices.into(),
             deferred: spec.deferred.clone(),
-            working_dir: normalize(Path::new("/"), Path::new(spec.working_dir)),
+            working_dir: normalize("/", spec.working_dir),
             eager: spec.eager,
             prepared: Mutex::new(false),
         };
@@ -435,23 +438,10 @@ fn permissions(read_only: bool) -> FsPerms {
     if read_only { FsPerms::ReadOnly } else { FsPerms::ReadWrite }
 }
 
-/// Joins `path` to the absolute `base` and removes `.` and `..` lexically.
-pub(crate) fn normalize(base: &Path, path: &Path) -> PathBuf {
-    let mut normalized = base.to_owned();
-    for component in path.components() {
-        match component {
-            Component::ParentDir => _ = normalized.pop(),
-            Component::CurDir => {}
-            component => normalized.push(component),
-        }
-    }
-    normalized
-}
-
 fn mount_point(container: &str) -> Result<String, MountError> {
     let path = Path::new(container);
     if !path.is_absolute() || path.components().any(|component| component == Component::ParentDir) {
         return Err(MountError::Path { container: container.to_owned() });
     }
-    Ok(normalize(Path::new("/"), path).to_string_lossy().into_owned())
+    Ok(normalize("/", path).to_string_lossy().into_owned())
 }
