@@ -1,21 +1,17 @@
 //! Runs the election on the host's interface.
 
 use std::{
-    future::pending,
     io,
     net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use component_base::blocking;
+use component_base::{blocking, timer::sleep_until_some};
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use node_network::AddressEvents;
 use parking_lot::Mutex;
-use tokio::{
-    sync::watch,
-    time::{sleep, sleep_until},
-};
+use tokio::{sync::watch, time::sleep};
 
 use crate::{
     Error, Mac, RENEW_INTERVAL,
@@ -119,13 +115,7 @@ async fn elect(
         let is_held = interface.is_assigned;
         status.send_if_modified(|status| std::mem::replace(&mut status.is_held, is_held) != is_held);
 
-        let deadline = election.deadline();
-        let due = async move {
-            match deadline {
-                Some(deadline) => sleep_until(deadline.into()).await,
-                None => pending().await,
-            }
-        };
+        let due = sleep_until_some(election.deadline().map(Into::into));
         let packet = tokio::select! {
             biased;
             changed = inputs.changed() => if changed.is_err() { return Ok(()) } else { None },

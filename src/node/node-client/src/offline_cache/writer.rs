@@ -7,12 +7,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use component_base::blocking;
+use component_base::{blocking, timer::sleep_until_some};
 use serde_json::{Value, json, value::RawValue};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep_until},
-};
+use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -85,13 +82,6 @@ impl Writer {
     ) {
         let mut due: Option<Instant> = None;
         loop {
-            let timer = async {
-                match due {
-                    Some(deadline) => sleep_until(deadline).await,
-                    None => std::future::pending().await,
-                }
-            };
-
             tokio::select! {
                 Some((key, response)) = responses.recv() => {
                     self.observe(key, response);
@@ -104,7 +94,7 @@ impl Writer {
                         due.get_or_insert_with(|| Instant::now() + BATCH_DELAY);
                     }
                 }
-                () = timer => {
+                () = sleep_until_some(due) => {
                     self = self.run_blocking(Self::write).await;
                     due = self.should_write.then(|| Instant::now() + RETRY_INTERVAL);
                 }

@@ -6,13 +6,14 @@ mod pulls;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use component_base::timer::sleep_until_some;
 use component_helpers::messages::UNTOLERATED_TAINT;
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::{apps::v1::DeploymentSpec, core::v1::Pod};
 use kube::{Api, Client, ResourceExt};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, timeout},
 };
 
 use self::pulls::Pulls;
@@ -152,13 +153,13 @@ impl<'a> Session<'a> {
                         Ok(Flow::Continue)
                     }
                 },
-                () = async { sleep_until(reminder.expect("checked by the guard")).await }, if reminder.is_some() => {
+                () = sleep_until_some(reminder) => {
                     if let Some(line) = self.current.as_mut().and_then(|current| current.pulls.remind(Instant::now())) {
                         print_hint(&printable(&line));
                     }
                     Ok(Flow::Continue)
                 }
-                () = async { sleep_until(deadline.expect("checked by the guard")).await }, if deadline.is_some() => {
+                () = sleep_until_some(deadline) => {
                     let error = self.time_out();
                     Err(self.recover(error).await)
                 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, convert::Infallible, path::PathBuf, sync::Arc, time::Duration};
 
-use component_base::Backoff;
+use component_base::{Backoff, timer::sleep_until_some};
 use k8s_openapi::api::core::v1::ResourceHealth;
 use kubelet_base::rpc::RpcError;
 use plugin_api::{
@@ -12,7 +12,7 @@ use plugin_api::{
         NodeWatchResourcesRequest,
     },
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::devices::{Devices, State};
@@ -197,7 +197,7 @@ impl Registration<'_> {
                     let Some(report) = report? else { return Ok(()) };
                     deadlines.extend(report.devices.into_iter().filter_map(|device| self.record_health(device)));
                 }
-                () = sleep_until(next_deadline.unwrap_or_else(Instant::now)), if next_deadline.is_some() => {
+                () = sleep_until_some(next_deadline) => {
                     for (key, _) in deadlines.extract_if(.., |_, deadline| *deadline <= Instant::now()) {
                         self.update(|instance| instance.health.remove(&key).is_some());
                     }
