@@ -28,7 +28,7 @@ use self::{
 use crate::{
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of,
-        enqueue_controller_or_adopters, error_message, is_not_found, is_terminating_namespace, now, parse_selector,
+        enqueue_controller_or_adopters, error_message, ignore_not_found, is_terminating_namespace, now, parse_selector,
         slow_start, spawn_workers,
     },
     pods,
@@ -312,10 +312,7 @@ impl Controller {
     async fn remove_finalizer(&self, pod: &Pod) -> kube::Result<()> {
         let patch =
             json!({"metadata": {"uid": pod.metadata.uid, "$deleteFromPrimitiveList/finalizers": [pod::FINALIZER]}});
-        match self.pods.patch_strategic(&Key::of(pod), &patch).await {
-            Err(error) if !is_not_found(&error) => Err(error),
-            _ => Ok(()),
-        }
+        ignore_not_found(self.pods.patch_strategic(&Key::of(pod), &patch).await)
     }
 
     async fn release_orphan(&self, key: &Key) -> Result<Outcome, SyncError> {
