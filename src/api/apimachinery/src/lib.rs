@@ -46,3 +46,12 @@ pub const VERSION: &str = concat!("v1.36.0+coracle.1.", env!("CARGO_PKG_VERSION"
 
 const _: () =
     assert!(env!("CARGO_PKG_VERSION_PRE").is_empty(), "in build metadata, a pre-release orders after its release");
+
+/// Returns the CPU architecture as a `GOARCH` name.
+pub fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}

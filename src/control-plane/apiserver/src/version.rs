@@ -17,15 +17,6 @@ pub fn body() -> Value {
         "buildDate": "1970-01-01T00:00:00Z",
         "goVersion": "none",
         "compiler": "rustc",
-        "platform": format!("{}/{}", std::env::consts::OS, architecture()),
+        "platform": format!("{}/{}", std::env::consts::OS, apimachinery::architecture()),
     })
-}
-
-/// Returns the architecture as a `GOARCH` name.
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }

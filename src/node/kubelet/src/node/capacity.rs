@@ -118,7 +118,7 @@ pub(super) fn system_info(version: &str, runtime: &str) -> NodeSystemInfo {
         .map(|name| name.trim_matches('"').to_owned());
 
     NodeSystemInfo {
-        architecture: architecture().to_owned(),
+        architecture: apimachinery::architecture().to_owned(),
         boot_id: read("/proc/sys/kernel/random/boot_id"),
         container_runtime_version: runtime.to_owned(),
         kernel_version: read("/proc/sys/kernel/osrelease"),
@@ -129,15 +129,6 @@ pub(super) fn system_info(version: &str, runtime: &str) -> NodeSystemInfo {
         operating_system: "linux".to_owned(),
         os_image: os_image.unwrap_or_else(|| "Linux".to_owned()),
         swap: None,
-    }
-}
-
-/// Returns the CPU architecture as a `GOARCH` name.
-pub(super) fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
     }
 }
 

@@ -439,7 +439,7 @@ async fn reconcile_spec(api: &Api<Node>, config: &Config, node: Node) -> Result<
 
 /// Returns the well-known and configured labels that the kubelet sets on its Node.
 pub fn node_labels(config: &Config) -> BTreeMap<String, String> {
-    let arch = capacity::architecture();
+    let arch = apimachinery::architecture();
     let own = [
         ("beta.kubernetes.io/arch", arch),
         ("beta.kubernetes.io/os", "linux"),
