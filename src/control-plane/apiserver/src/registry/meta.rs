@@ -49,10 +49,7 @@ pub fn set_finalizers(object: &mut Value, finalizers: Vec<String>) {
 
 /// Builds a name from a `generateName` prefix and a suffix.
 pub fn generated(base: &str, suffix: &str) -> String {
-    let mut end = base.len().min(GENERATE_BASE_MAX);
-    while !base.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = base.floor_char_boundary(GENERATE_BASE_MAX);
     format!("{}{suffix}", &base[..end])
 }
 
