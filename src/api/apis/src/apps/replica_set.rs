@@ -47,11 +47,7 @@ impl Kind for ReplicaSet {
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         if workload::is_status(subresource) {
-            let status = field(new, "status");
-            let counts =
-                ["replicas", "fullyLabeledReplicas", "readyReplicas", "availableReplicas", "observedGeneration"];
-            workload::check_counts(errors, &Path::new("status"), status, &counts);
-            workload::check_replica_counts(errors, status, &counts[1..4], "readyReplicas");
+            workload::check_replica_set_status(errors, field(new, "status"));
             return;
         }
         check(errors, field(new, "spec"));

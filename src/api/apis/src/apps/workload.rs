@@ -133,6 +133,13 @@ pub(crate) fn check_replica_counts(errors: &mut ErrorList, status: &Value, parts
     }
 }
 
+/// Validates the status of a ReplicaSet or a ReplicationController, which have the same counts.
+pub(crate) fn check_replica_set_status(errors: &mut ErrorList, status: &Value) {
+    let counts = ["replicas", "fullyLabeledReplicas", "readyReplicas", "availableReplicas", "observedGeneration"];
+    check_counts(errors, &Path::new("status"), status, &counts);
+    check_replica_counts(errors, status, &counts[1..4], "readyReplicas");
+}
+
 /// Rejects a decrease of `status.collisionCount`.
 pub(crate) fn check_collision_count(errors: &mut ErrorList, new: &Value, old: &Value) {
     let (Some(before), after) = (int(old, "collisionCount"), int(new, "collisionCount")) else { return };
