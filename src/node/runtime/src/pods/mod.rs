@@ -312,7 +312,7 @@ impl Pods {
     fn generate_id(&self) -> String {
         let mut bytes = [0; 32];
         self.entropy.fill(&mut bytes);
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(bytes)
     }
 
     fn sandbox(&self, id: &str) -> Result<Arc<Sandbox>, Status> {
