@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::{
     expect_exit, get,
-    projects::{build_and_deploy, copy, dry_run, with_files},
+    projects::{build, build_and_deploy, copy, with_files},
 };
 use crate::{
     cluster::{Cluster, coracle, guest, root},
@@ -48,7 +48,7 @@ fn vite_site_is_built_and_served_without_a_project_file() {
 #[test]
 fn init_carries_a_wrangler_configuration_into_the_manifests() {
     let project = initialized_worker();
-    let (manifests, _) = expect_exit(0, &mut dry_run(project.path()));
+    let manifests = build(project.path());
 
     for part in ["kind: Deployment", "GREETING", "0 3 * * *", "CREATE TABLE visits"] {
         assert!(manifests.contains(part), "{part:?} is missing from:\n{manifests}");
@@ -95,6 +95,6 @@ fn go_project_without_a_server_is_a_command() {
     let project = fixture("go-wagi");
     fs::remove_file(project.path().join("spin.toml")).expect("remove manifest");
 
-    let (manifests, _) = expect_exit(0, &mut dry_run(project.path()));
+    let manifests = build(project.path());
     assert!(manifests.contains("kind: Job"), "{manifests}");
 }

@@ -86,6 +86,11 @@ impl<'a> Home<'a> {
         self.dir.path()
     }
 
+    /// Returns the data directory of the local cluster.
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.path().join(".local/share/coracle")
+    }
+
     /// Returns an IP in the cluster's CIDR that no Pod gets. Guests can connect to it, unlike to 127.0.0.1.
     pub fn spare_ip(&self) -> String {
         format!("127.{}.255.254", 64 + self.slot.number)
@@ -110,9 +115,7 @@ impl Drop for Home<'_> {
     fn drop(&mut self) {
         // The tutorials end with this too, unless a step failed.
         let _ = self.bash(&["-c", "coracle down; kill $(cat broker.pid)"]).output();
-        if let Some(resources) =
-            HostResources::new(&self.dir.path().join(".local/share/coracle"), 64 + self.slot.number)
-        {
+        if let Some(resources) = HostResources::new(&self.data_dir(), 64 + self.slot.number) {
             resources.clear();
         }
     }

@@ -2,6 +2,7 @@
 
 mod build_errors;
 mod client_binary;
+mod engines;
 mod examples;
 mod existing_projects;
 mod home;

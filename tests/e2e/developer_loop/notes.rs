@@ -12,9 +12,11 @@ use serde_json::{Value, json};
 use test_support::{MqttBroker, require_root};
 
 use super::{
-    Process, address, cache_dir, enter_own_lan, expect_exit, get,
+    Process, address, cache_dir,
+    engines::first_deployment,
+    enter_own_lan, expect_exit, get,
     home::{Home, without_root},
-    projects::{copy, dry_run},
+    projects::{build, copy},
 };
 use crate::{
     cluster::root,
@@ -100,7 +102,7 @@ fn exercise(language: &'static Language, user: User) {
     let (target_dir, _lock) = cache_dir(language.project);
     let app = App::new(language, user, target_dir);
     expect_exit(0, &mut app.home.bash(&["-c", &format!("echo {TOKEN} | coracle secret set TOKEN --app notes")]));
-    let address = app.deploy();
+    let address = first_deployment(&app.project, &app.home.data_dir(), || app.deploy());
 
     assets_and_outgoing_call_work(address);
     notes_are_authorized_validated_and_stored(address);
@@ -222,7 +224,7 @@ impl App {
         // Later builds have neither the real home directory's settings for registries nor, as root, a network.
         let project = home.path().join(language.project);
         if language.fetches_packages {
-            expect_exit(0, &mut dry_run(&project));
+            build(&project);
         }
 
         let broker_ip = if user == User::Root {

@@ -9,7 +9,11 @@ use std::{
 
 use tempfile::TempDir;
 
-use super::{address, expect_exit, persistent_dir, serve};
+use super::{
+    address,
+    engines::{first_build, first_deployment},
+    expect_exit, persistent_dir, serve,
+};
 use crate::cluster::{Cluster, coracle, root};
 
 /// The outputs of a build in the checkout.
@@ -62,8 +66,14 @@ pub fn dry_run(project: &Path) -> Command {
     command
 }
 
+/// Builds a project, and returns its manifests.
+pub fn build(project: &Path) -> String {
+    first_build(project, || expect_exit(0, &mut dry_run(project))).0
+}
+
 /// Deploys a project that needs a toolchain as `app`, and returns its address.
 pub fn build_and_deploy(cluster: &Cluster, project: &Path) -> SocketAddr {
     let mut command = serve(cluster, project, &["--name", "app", "--detach"]);
-    address(&expect_exit(0, command.env("PATH", path_with_go()).envs(build_caches())).0)
+    command.env("PATH", path_with_go()).envs(build_caches());
+    address(&first_deployment(project, cluster.data(), || expect_exit(0, &mut command)).0)
 }

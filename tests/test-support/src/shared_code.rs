@@ -2,7 +2,7 @@
 
 use std::{
     fs, io,
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
 };
 
@@ -29,16 +29,15 @@ impl SharedCode {
             (shared_dir.join(format!("{}-{digest}", engine.file_name().display())), engine.path().join(&digest))
         }));
         for (shared, stored) in &files {
-            let _ = copy_if_missing(shared, stored);
+            let _ = copy_with_modules(shared, stored);
         }
         Self { files }
     }
 
     /// Saves the store's code for other tests. Call this after importing the guest.
     pub fn save(self) {
-        // The code of a split component is incomplete without its modules.
-        for (shared, stored) in self.files.iter().filter(|(_, stored)| !stored.with_extension("modules").exists()) {
-            let _ = copy_if_missing(stored, shared);
+        for (shared, stored) in &self.files {
+            let _ = copy_with_modules(stored, shared);
         }
     }
 }
@@ -55,6 +54,19 @@ fn shared_dir(compiler: &Path) -> io::Result<PathBuf> {
         let _ = fs::remove_dir_all(build.path());
     }
     Ok(dir)
+}
+
+/// The code of a split component is incomplete without its modules, so it is copied last.
+fn copy_with_modules(from: &Path, to: &Path) -> io::Result<()> {
+    // Another test may be saving it.
+    fs::metadata(from)?;
+
+    let modules = to.with_added_extension("modules");
+    for module in fs::read_dir(from.with_added_extension("modules")).into_iter().flatten().flatten() {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&modules)?;
+        copy_if_missing(&module.path(), &modules.join(module.file_name()))?;
+    }
+    copy_if_missing(from, to)
 }
 
 /// Copies a file atomically.
