@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -20,7 +21,7 @@ const SHOWN_MAX: usize = 10;
 /// Describes the static files in `directory`. Without `handler_first`, the wrangler configuration of their project decides that.
 ///
 /// # Errors
-/// Fails if that configuration is invalid, or restricts the files in a way that cannot be enforced.
+/// Fails if that configuration or a project file above `directory` is invalid, or if it restricts the files in a way that cannot be enforced.
 pub fn select(
     directory: &Path,
     fallback: Option<String>,
@@ -35,7 +36,7 @@ pub fn select(
     let handler_first = handler_first.try_into().map_err(|error| CliError::Usage(format!("{error}")))?;
 
     // An entry module stays private even if only the static files, or another environment, are deployed.
-    let mut private = entry_modules(directory);
+    let mut private = entry_modules(directory)?;
     if let Some((dir, wrangler)) = &project {
         private.extend(wrangler.entry_modules().map(|path| dir.join(path)));
     }
@@ -43,16 +44,27 @@ pub fn select(
 }
 
 /// Returns the `build.entry` of each environment in the project files above `directory`.
-fn entry_modules(directory: &Path) -> Vec<PathBuf> {
+fn entry_modules(directory: &Path) -> Result<Vec<PathBuf>, CliError> {
     let mut entries = Vec::new();
     for dir in dunce::canonicalize(directory).unwrap_or_default().ancestors() {
-        let text = fs_utils::text::read(&dir.join(FILE_NAME)).unwrap_or_default();
-        let Ok(top_level) = toml::from_str::<Settings>(&text) else { continue };
+        let path = dir.join(FILE_NAME);
+        let unchecked = |cause: &str| {
+            CliError::Usage(format!(
+                "failed to check which static files must stay private: {}: {cause}",
+                path.display()
+            ))
+        };
+        let text = match fs_utils::text::read(&path) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => continue,
+            text => text.map_err(|error| unchecked(&error.to_string()))?,
+        };
+
+        let top_level: Settings = toml::from_str(&text).map_err(|error| unchecked(error.message()))?;
         for settings in top_level.environments.values().chain([&top_level]) {
             entries.extend(settings.build.entry.iter().map(|entry| dir.join(&entry.0)));
         }
     }
-    entries
+    Ok(entries)
 }
 
 /// Names the files that `artifact` lacks.
@@ -69,5 +81,22 @@ pub fn print_omissions(artifact: &Artifact) {
         }
         let prefix = if omission == Omission::Ignored { "Not" } else { "warning: not" };
         print_hint(&printable(&format!("{prefix} publishing {names}: {omission}")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_project_file_above_the_assets_is_an_error() {
+        let project = tempfile::tempdir().unwrap();
+        let assets = project.path().join("public");
+        std::fs::create_dir(&assets).unwrap();
+        std::fs::write(project.path().join(FILE_NAME), "typo = 1\n[build]\nentry = 'public/server.js'").unwrap();
+
+        let Err(error) = select(&assets, None, None) else { panic!("the entry module would be published") };
+
+        assert!(error.to_string().contains(FILE_NAME), "{error}");
     }
 }
