@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { importGuest } from "./support.js";
@@ -65,6 +66,20 @@ test("every statement of a script runs, and a trigger stays whole", async () => 
   assert.equal((await database.exec(`-- ;\nSELECT ';''', "a;";;\n${trigger}; /* ; */`)).count, 2);
   assert.deepEqual(calls, ["BEGIN IMMEDIATE", `SELECT ';''', "a;"`, trigger, "COMMIT"]);
   assert.equal((await database.exec("DROP TABLE a\nDROP TABLE b\n")).count, 2);
+});
+
+test("scripts are split as the host splits them", () => {
+  /** @type {typeof import("../guest/storage/sql-script.ts")} */
+  const { splitStatements } = importGuest("storage/sql-script.ts", {});
+  const file = new URL("../../../src/wasm/sqlite-client/testdata/statements.json", import.meta.url);
+  /** @type {string[][]} */
+  const scripts = JSON.parse(readFileSync(file, "utf8"));
+
+  for (const statements of scripts) {
+    const found = splitStatements(statements.join(";")).map(({ sql }) => sql);
+    const expected = statements.map((sql) => sql.trimStart());
+    assert.deepEqual(found, expected);
+  }
 });
 
 test("an explicit transaction is rejected", async () => {

@@ -4,7 +4,9 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"encoding/json"
 	"errors"
+	"os"
 	"reflect"
 	"strings"
 	"testing"
@@ -69,6 +71,20 @@ func TestSplitRespectsQuotesCommentsAndTriggers(t *testing.T) {
 		got = append(got, s.text)
 	}
 	expect(t, got, want)
+}
+
+func TestScriptsAreSplitAsTheHostSplitsThem(t *testing.T) {
+	var scripts [][]string
+	data, _ := os.ReadFile("../../../../src/wasm/sqlite-client/testdata/statements.json")
+	expect(t, json.Unmarshal(data, &scripts), nil)
+
+	for _, want := range scripts {
+		var got []string
+		for _, s := range split(strings.Join(want, ";")) {
+			got = append(got, strings.TrimSuffix(s.text, ";"))
+		}
+		expect(t, got, want)
+	}
 }
 
 func TestParametersAreBoundInSQLitesOrder(t *testing.T) {

@@ -124,9 +124,20 @@ func (s statement) hasKeyword(keywords ...string) bool {
 
 // isInTrigger reports whether a semicolon after these tokens belongs to the body of a trigger.
 func (s statement) isInTrigger() bool {
-	isTemporary := s.at(1) == "temp" || s.at(1) == "temporary"
-	isTrigger := s.at(0) == "create" && (s.at(1) == "trigger" || isTemporary && s.at(2) == "trigger")
-	return isTrigger && (s.last() != "end" || s.at(len(s.tokens)-2) != ";")
+	next := 0
+	accept := func(keyword string) bool {
+		isNext := s.at(next) == keyword
+		if isNext {
+			next++
+		}
+		return isNext
+	}
+	for _, keyword := range []string{"explain", "query", "plan"} {
+		accept(keyword)
+	}
+	isTrigger := accept("create") && (accept("trigger") || (accept("temp") || accept("temporary")) && accept("trigger"))
+
+	return isTrigger && !slices.Equal(s.tokens[len(s.tokens)-2:], []token{{other, ";"}, {word, "end"}})
 }
 
 func (s statement) changesRows() bool {

@@ -6,8 +6,8 @@ export interface Statement {
   keyword: string;
 }
 
-const TOKEN = /--[^\n]*|\/\*.*?(?:\*\/|$)|'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|[\w$\u0080-\uffff]+|\S/gs;
-const TRIGGER = /^CREATE (?:TEMP |TEMPORARY )?TRIGGER /;
+const TOKEN = /\ufeff|--[^\n]*|\/\*.*?(?:\*\/|$)|'[^']*'?|"[^"]*"?|`[^`]*`?|\[[^\]]*\]?|[\w$\u0080-\uffff]+|\S/gs;
+const TRIGGER = /^(?:EXPLAIN (?:QUERY PLAN )?)?CREATE (?:TEMP |TEMPORARY )?TRIGGER /;
 const MAIN_KEYWORDS = new Set(["SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"]);
 
 export function splitStatements(script: string): Statement[] {
@@ -21,7 +21,7 @@ export function splitStatements(script: string): Statement[] {
   }
 
   for (const { 0: token, index } of script.matchAll(TOKEN)) {
-    if (token.startsWith("--") || token.startsWith("/*")) continue;
+    if (token === "\ufeff" || token.startsWith("--") || token.startsWith("/*")) continue;
     if (token === ";" && !isInTriggerBody(tokens)) {
       finish(index);
       continue;
@@ -35,7 +35,7 @@ export function splitStatements(script: string): Statement[] {
 
 /** As in `sqlite3_complete`, only the semicolon after `; END` ends a trigger. */
 function isInTriggerBody(tokens: string[]): boolean {
-  return TRIGGER.test(tokens.slice(0, 4).join(" ")) && !(tokens.at(-2) === ";" && tokens.at(-1) === "END");
+  return TRIGGER.test(tokens.slice(0, 7).join(" ")) && !(tokens.at(-2) === ";" && tokens.at(-1) === "END");
 }
 
 function mainKeyword(tokens: string[]): string {

@@ -161,6 +161,20 @@ mod tests {
         assert_eq!(splitter.take_rest().as_deref(), Some("SELECT [;]"));
     }
 
+    /// The splitters of the language adapters are tested with the same scripts.
+    #[test]
+    fn shared_scripts_are_split_into_their_statements() {
+        let scripts: Vec<Vec<String>> = serde_json::from_str(include_str!("../testdata/statements.json")).unwrap();
+        for statements in scripts {
+            let mut splitter = Splitter::default();
+            let mut found = splitter.push(&statements.join(";"));
+            found.extend(splitter.take_rest());
+
+            let found = Vec::from_iter(found.iter().map(|sql| sql.trim_end_matches(';')));
+            assert_eq!(found, Vec::from_iter(statements.iter().map(|sql| sql.trim_start_matches(BYTE_ORDER_MARK))));
+        }
+    }
+
     #[test]
     fn random_input_is_split_where_sqlite_finds_it_complete() {
         #[rustfmt::skip]
