@@ -1,6 +1,11 @@
 //! Query string parsing with Kubernetes semantics.
 
 use http::Uri;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use url::form_urlencoded;
+
+/// All but the unreserved characters of RFC 3986.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Decoded query parameters, in request order.
 #[derive(Debug, Clone, Default)]
@@ -14,11 +19,7 @@ impl Query {
 
     /// Parses a query string. Invalid percent escapes are preserved.
     pub fn parse(query: &str) -> Self {
-        let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decode(name, true), decode(value, true))
-        });
-        Self(pairs.collect())
+        Self(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
 
     /// Returns the first value of `name`.
@@ -64,46 +65,12 @@ impl Query {
 
 /// Percent-decodes a path segment, in which `+` is literal.
 pub fn decode_path(text: &str) -> String {
-    decode(text, false)
-}
-
-fn decode(text: &str, plus_is_space: bool) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut offset = 0;
-    while offset < bytes.len() {
-        match bytes[offset] {
-            b'%' => {
-                let hex = bytes.get(offset + 1..offset + 3).and_then(|pair| std::str::from_utf8(pair).ok());
-                match hex.and_then(|pair| u8::from_str_radix(pair, 16).ok()) {
-                    Some(byte) => {
-                        out.push(byte);
-                        offset += 2;
-                    }
-                    None => out.push(b'%'),
-                }
-            }
-            b'+' if plus_is_space => out.push(b' '),
-            byte => out.push(byte),
-        }
-
-        offset += 1;
-    }
-
-    String::from_utf8_lossy(&out).into_owned()
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Percent-encodes a query value.
 pub fn encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~') {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 #[cfg(test)]
@@ -120,6 +87,12 @@ mod tests {
         assert_eq!(query.get("bad"), Some("%zz"));
         assert_eq!(decode_path("a+b%2Fc"), "a+b/c");
         assert_eq!(encode("a b/ü"), "a%20b%2F%C3%BC");
+    }
+
+    #[test]
+    fn escape_with_a_sign_is_not_decoded() {
+        assert_eq!(decode_path("%+5"), "%+5");
+        assert_eq!(Query::parse("a=%+5").get("a"), Some("% 5"));
     }
 
     #[test]
