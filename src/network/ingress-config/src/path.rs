@@ -2,6 +2,10 @@
 
 use std::{borrow::Cow, fmt::Write};
 
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+
+const INVISIBLE: &AsciiSet = &CONTROLS.add(b' ');
+
 /// Normalizes a request's path, or a path that a route matches.
 ///
 /// Escapes of unreserved characters are decoded, other escapes are upper-cased, non-ASCII bytes are escaped, repeated slashes are
@@ -40,22 +44,8 @@ pub fn normalize_path(path: &str) -> Option<Cow<'_, str>> {
 /// Decodes a path once. Escapes of visible ASCII characters are decoded, all other bytes are escaped in upper case, and a malformed
 /// escape is kept.
 pub fn decode_path(path: &str) -> String {
-    let mut decoded = String::with_capacity(path.len());
-    let mut rest = path.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let mut byte = [*first];
-        let is_escape =
-            *first == b'%' && tail.get(..2).is_some_and(|digits| hex::decode_to_slice(digits, &mut byte).is_ok());
-        rest = if is_escape { &tail[2..] } else { tail };
-
-        if byte[0].is_ascii_graphic() {
-            decoded.push(char::from(byte[0]));
-        } else {
-            // Writing to a String cannot fail.
-            let _ = write!(decoded, "%{:02X}", byte[0]);
-        }
-    }
-    decoded
+    let decoded: Vec<u8> = percent_decode_str(path).collect();
+    percent_encode(&decoded, INVISIBLE).to_string()
 }
 
 /// Converts a normalized path to nginx's `$uri`, in which `%2F` separates segments. It is decoded like [`decode_path`].
