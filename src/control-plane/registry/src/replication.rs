@@ -7,25 +7,23 @@
 //! | `POST /read` with a [`Blob`] | returns the file if this server has it, and 404 otherwise |
 //! | `POST /replicate` with a list of them | fetches the missing ones, and responds once all are durable |
 
-use std::{collections::HashMap, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use axum::{
     body::{Body, to_bytes},
     response::{IntoResponse, Response},
 };
-use component_base::Tasks;
+use component_base::{KeyedLocks, Tasks};
 use http::{Request, StatusCode, header};
 use hyper::{body::Incoming, server, service::service_fn};
 use hyper_util::rt::TokioIo;
 use net_utils::http1;
-use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::mpsc;
 
 use crate::{
     Member, PeerStream, Peers,
     blobs::{BlobStore, REPLICA_GRACE},
-    digest::Digest,
     error::Error,
     repository::Blob,
 };
@@ -46,12 +44,12 @@ pub struct Replicator {
     pub peers: Arc<dyn Peers>,
     tasks: Tasks,
     /// One lock per file that is being fetched, so that it is fetched once.
-    fetching: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
+    fetching: KeyedLocks,
 }
 
 impl Replicator {
     pub fn new(blobs: Arc<BlobStore>, id: u64, peers: Arc<dyn Peers>, tasks: Tasks) -> Self {
-        Self { blobs, id, peers, tasks, fetching: Mutex::default() }
+        Self { blobs, id, peers, tasks, fetching: KeyedLocks::default() }
     }
 
     /// Has all other servers copy local files, and returns once a majority of the voters have them.
@@ -102,8 +100,7 @@ impl Replicator {
         if self.blobs.contains(blob) {
             return Ok(());
         }
-        let lock = self.lock_for(blob.digest);
-        let _fetching = lock.lock().await;
+        let _fetching = self.fetching.lock(&blob.digest.to_string()).await;
         if self.blobs.contains(blob) {
             return Ok(());
         }
@@ -137,12 +134,6 @@ impl Replicator {
         let mut writer = self.blobs.writer().await?;
         writer.append(body, blob.size).await?;
         writer.commit(blob.digest).await.map(drop)
-    }
-
-    fn lock_for(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.fetching.lock();
-        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        locks.entry(digest).or_default().clone()
     }
 
     async fn send(

@@ -34,8 +34,6 @@ mod files;
 mod image_root;
 mod inspect;
 #[cfg(target_os = "linux")]
-mod keyed_locks;
-#[cfg(target_os = "linux")]
 mod layers;
 pub mod layout;
 pub mod linux;

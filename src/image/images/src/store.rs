@@ -37,7 +37,7 @@ use std::{
     time::Duration,
 };
 
-use component_base::SharedClock;
+use component_base::{KeyedLocks, SharedClock};
 use fs_utils::{DiskUsage, disk_budget::DiskBudget, mirror, repairs};
 use parking_lot::Mutex;
 use signature::PublicKeys;
@@ -52,7 +52,6 @@ use crate::{
     Compiler, ImageError, ImageRecord, WasmImage,
     blobs::{Blobs, Digest},
     compile::CodeCache,
-    keyed_locks::KeyedLocks,
     layers::Layers,
     linux::{LinuxConfig, LinuxImage},
     manifest::Manifest,

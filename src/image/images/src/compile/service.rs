@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use component_base::blocking;
+use component_base::{KeyedLocks, blocking};
 use fs_utils::{DiskUsage, disk_budget::DiskBudget, filesystem::Space};
 use futures::TryStreamExt;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -31,7 +31,6 @@ use super::{
 use crate::{
     ImageError,
     blobs::{Blobs, Digest},
-    keyed_locks::KeyedLocks,
 };
 
 /// Nodes compile larger binaries themselves.

@@ -8,22 +8,19 @@ mod checkpoint;
 mod container;
 pub mod dra;
 mod health;
-mod keyed_mutex;
 pub mod plugin;
 pub mod pod_resources;
 
 use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 
+use component_base::KeyedLocks;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use kubelet_base::{events::Severity, pod::PodExt, retry::OPERATION_BACKOFF};
 use tokio::sync::watch;
 
 pub use container::DeviceError;
 
-use self::{
-    checkpoint::{Checkpoint, CheckpointFile},
-    keyed_mutex::KeyedMutex,
-};
+use self::checkpoint::{Checkpoint, CheckpointFile};
 use crate::Plugins;
 
 /// The node's devices and the Pods that hold them.
@@ -31,7 +28,7 @@ pub struct Devices {
     state: watch::Sender<State>,
     file: CheckpointFile,
     /// Serializes the calls for one resource name or claim UID.
-    locks: KeyedMutex,
+    locks: KeyedLocks,
 }
 
 /// Only the checkpoint survives a restart. Plugins report the rest again.
@@ -51,7 +48,7 @@ impl Devices {
         let checkpoint = file.load();
         let resources = checkpoint.resources.iter().map(|name| (name.clone(), plugin::Resource::default())).collect();
         let state = State { checkpoint, resources, drivers: Vec::new() };
-        Self { state: watch::Sender::new(state), file, locks: KeyedMutex::default() }
+        Self { state: watch::Sender::new(state), file, locks: KeyedLocks::default() }
     }
 
     /// Returns a channel that changes with the plugins, their devices and the allocations.
