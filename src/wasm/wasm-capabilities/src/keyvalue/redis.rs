@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use redis::{Cmd, FromRedisValue, RedisError, RedisResult, aio::MultiplexedConnection, cmd};
 use tokio::{task::JoinHandle, time::Instant};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KeyPage};
 use crate::{Host, database::ReadMeter, redis_client::RedisAddress};
@@ -51,13 +52,7 @@ struct Session {
     meter: ReadMeter,
     last_used: Instant,
     /// Removes the session when it is idle or the server closes it.
-    watcher: JoinHandle<()>,
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        self.watcher.abort();
-    }
+    watcher: AbortOnDropHandle<()>,
 }
 
 impl RedisBackend {
@@ -117,7 +112,7 @@ impl RedisBackend {
         let meter = RedisAddress::reply_meter(&self.host);
         let (connection, closed) = self.address.connect(&*self.host, TIMEOUT, &meter).await?;
         let mut slot = self.session.lock();
-        let watcher = tokio::spawn(watch(Arc::downgrade(&self.session), closed));
+        let watcher = AbortOnDropHandle::new(tokio::spawn(watch(Arc::downgrade(&self.session), closed)));
         *slot =
             Some(Session { connection: connection.clone(), meter: meter.clone(), last_used: Instant::now(), watcher });
         Ok((connection, meter))
@@ -137,7 +132,7 @@ async fn watch(slot: Weak<Mutex<Option<Session>>>, closed: JoinHandle<()>) {
     }
 
     if let Some(slot) = slot.upgrade() {
-        slot.lock().take_if(|session| session.watcher.id() == tokio::task::id());
+        slot.lock().take_if(|session| session.watcher.abort_handle().id() == tokio::task::id());
     }
 }
 

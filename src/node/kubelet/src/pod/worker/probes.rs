@@ -7,6 +7,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::Container;
 use kubelet_base::pod::{PodExt, is_sidecar};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Worker, termination::Stage};
 use crate::{
@@ -32,13 +33,7 @@ pub(super) struct ProbeTask {
     kind: ProbeKind,
     /// Alive while a first attempt without delay has not finished.
     first_attempt: Weak<()>,
-    task: tokio::task::AbortHandle,
-}
-
-impl Drop for ProbeTask {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Worker {
@@ -170,7 +165,7 @@ impl Worker {
         });
 
         let first_attempt = worker.first_attempt.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let task = tokio::spawn(worker.run()).abort_handle();
-        Some(ProbeTask { container_id: current.id.clone(), kind, first_attempt, task })
+        let task = AbortOnDropHandle::new(tokio::spawn(worker.run()));
+        Some(ProbeTask { container_id: current.id.clone(), kind, first_attempt, _task: task })
     }
 }
