@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use crate::{duration, json};
+use crate::{duration, json, selectors::LabelSelector};
 
 /// The object of a table row. Accessors take JSON pointers.
 #[derive(Debug, Clone, Copy)]
@@ -75,32 +75,11 @@ impl<'a> RowSource<'a> {
 
     /// Formats a label selector in query syntax, or `<none>` if it is null or empty.
     pub(super) fn selector(&self, pointer: &str) -> Value {
-        let mut parts: Vec<(String, String)> = Vec::new();
-        for (key, value) in self.map(&format!("{pointer}/matchLabels")).into_iter().flatten() {
-            parts.push((key.clone(), format!("{key}={}", value.as_str().unwrap_or_default())));
+        match self.get(pointer).map(LabelSelector::from_value) {
+            Some(Ok(selector)) if !selector.requirements().is_empty() => selector.to_string().into(),
+            Some(Ok(_)) | None => "<none>".into(),
+            Some(Err(_)) => "<error>".into(),
         }
-
-        for requirement in self.items(&format!("{pointer}/matchExpressions")) {
-            let key = requirement["key"].as_str().unwrap_or_default();
-            let mut values: Vec<&str> =
-                requirement["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-            values.sort_unstable();
-
-            let text = match requirement["operator"].as_str() {
-                Some("In") => format!("{key} in ({})", values.join(",")),
-                Some("NotIn") => format!("{key} notin ({})", values.join(",")),
-                Some("Exists") => key.to_owned(),
-                Some("DoesNotExist") => format!("!{key}"),
-                _ => return "<error>".into(),
-            };
-            parts.push((key.to_owned(), text));
-        }
-
-        if parts.is_empty() {
-            return "<none>".into();
-        }
-        parts.sort_by(|left, right| left.0.cmp(&right.0));
-        parts.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(",").into()
     }
 
     /// Formats a label map as `a=1,b=2`, or `<none>` if it is empty.
