@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::status::Status;
+use apimachinery::{selectors::LabelSelector, status::Status};
 use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::{Value, json};
@@ -181,37 +181,15 @@ pub fn build_scale(object: &Value, desired: Option<&Value>, actual: Option<&Valu
 
 /// Serializes a label selector, sorted by key like upstream.
 fn selector_text(selector: &Value) -> String {
-    let labels = selector.get("matchLabels").and_then(Value::as_object);
-    let expressions = selector.get("matchExpressions").and_then(Value::as_array);
-    let mut parts: Vec<(String, String)> = Vec::new();
-    let plain = if labels.is_none() && expressions.is_none() { selector.as_object() } else { labels };
-    for (key, value) in plain.into_iter().flatten() {
-        if let Some(value) = value.as_str() {
-            parts.push((key.clone(), format!("{key}={value}")));
-        }
-    }
+    let parsed = if selector["matchLabels"].is_object() || selector["matchExpressions"].is_array() {
+        // Validation has rejected any selector that does not parse.
+        LabelSelector::from_value(selector).unwrap_or_default()
+    } else {
+        LabelSelector::from_map(selector)
+    };
 
-    for expression in expressions.into_iter().flatten() {
-        let key = expression.get("key").and_then(Value::as_str).unwrap_or_default();
-        let mut values: Vec<&str> = expression
-            .get("values")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-            .collect();
-        values.sort_unstable();
-
-        let values = values.join(",");
-        let text = match expression.get("operator").and_then(Value::as_str).unwrap_or_default() {
-            "In" => format!("{key} in ({values})"),
-            "NotIn" => format!("{key} notin ({values})"),
-            "Exists" => key.to_owned(),
-            _ => format!("!{key}"),
-        };
-        parts.push((key.to_owned(), text));
-    }
-
+    let requirements = parsed.requirements().iter();
+    let mut parts: Vec<_> = requirements.map(|requirement| (&requirement.key, requirement.to_string())).collect();
     parts.sort();
     parts.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(",")
 }
