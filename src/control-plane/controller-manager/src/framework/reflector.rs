@@ -13,10 +13,8 @@ use kube::{
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::value::RawValue;
 
-use super::{Informer, store};
+use super::{Informer, ListFormat, list_each, pager::ListMeta, store};
 
-/// Maximum number of objects per list request.
-const PAGE_SIZE: u32 = 500;
 /// The backoff after a failed list or watch.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
 /// Timeout of each watch request. It must stay below the limit of 295 s.
@@ -40,13 +38,6 @@ impl Source {
 // Objects stay raw JSON until `decode`. Deserializing them inside lists, watch events and responses would instantiate
 // each kind's deserializer once per wrapper.
 #[derive(Deserialize)]
-struct List {
-    metadata: ListMeta,
-    #[serde(default)]
-    items: Vec<RawObject>,
-}
-
-#[derive(Deserialize)]
 struct RawWatchEvent<'a> {
     r#type: &'a str,
     #[serde(borrow)]
@@ -56,15 +47,6 @@ struct RawWatchEvent<'a> {
 #[derive(Deserialize)]
 struct Bookmark {
     metadata: ListMeta,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ListMeta {
-    #[serde(default)]
-    resource_version: String,
-    #[serde(default)]
-    r#continue: String,
 }
 
 /// Keeps `informer` up to date. Never returns.
@@ -95,18 +77,11 @@ where
     K: api_client::Object,
 {
     let request = Request::new(&source.path);
-    let mut params =
-        ListParams { field_selector: source.field_selector.clone(), ..ListParams::default() }.limit(PAGE_SIZE);
-    let mut objects = Vec::new();
-    loop {
-        let request = request.list(&params).map_err(kube::Error::BuildRequest)?;
-        let page: List = api_client::request(client, request).await?;
-        objects.extend(page.items.iter().filter_map(RawObject::decode_shared));
-        if page.metadata.r#continue.is_empty() {
-            return Ok((objects, version_of(&page.metadata)));
-        }
-        params = params.continue_token(&page.metadata.r#continue);
-    }
+    let params = ListParams { field_selector: source.field_selector.clone(), ..ListParams::default() };
+    let mut objects: Vec<Arc<K>> = Vec::new();
+    let collect = |item: RawObject| objects.extend(item.decode_shared::<K>());
+    let version = list_each(client, &request, ListFormat::Full, params, collect).await?;
+    Ok((objects, version.parse().unwrap_or_default()))
 }
 
 /// Watches from `version`, reconnecting after each timeout. Returns `Ok` on 410 Gone, when the caller must relist.
@@ -144,7 +119,7 @@ where
                 }
                 "BOOKMARK" => {
                     let bookmark: Bookmark = decode(event.object)?;
-                    let bookmark_version = version_of(&bookmark.metadata);
+                    let bookmark_version = bookmark.metadata.resource_version.parse::<u64>().unwrap_or_default();
                     version = version.max(bookmark_version);
                     informer.bookmark(bookmark_version);
                 }
@@ -159,10 +134,6 @@ where
 
 fn decode<T: DeserializeOwned>(text: &RawValue) -> kube::Result<T> {
     serde_json::from_str(text.get()).map_err(kube::Error::SerdeError)
-}
-
-fn version_of(meta: &ListMeta) -> u64 {
-    meta.resource_version.parse().unwrap_or_default()
 }
 
 fn is_expired(error: &kube::Error) -> bool {

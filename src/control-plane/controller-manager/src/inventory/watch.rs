@@ -9,28 +9,12 @@ use kube::{
     api::{ListParams, WatchParams},
     core::{Request, WatchEvent},
 };
-use serde::Deserialize;
 
 use super::{InventoryEvent, PartialObject, Resource};
+use crate::framework::{ListFormat, list_each};
 
-const PAGE_SIZE: u32 = 500;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(30));
 const WATCH_TIMEOUT_SECONDS: u32 = 290;
-
-#[derive(Deserialize)]
-struct List {
-    metadata: ListMeta,
-    #[serde(default)]
-    items: Vec<PartialObject>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-#[derive(Default)]
-struct ListMeta {
-    resource_version: String,
-    r#continue: String,
-}
 
 /// Passes every object of `resource`, and every later change, to `emit`. Never returns.
 pub(super) async fn run(client: &Client, resource: &Arc<Resource>, mut emit: impl FnMut(InventoryEvent)) {
@@ -57,21 +41,15 @@ async fn list(
     emit: &mut impl FnMut(InventoryEvent),
 ) -> kube::Result<String> {
     let request = Request::new(resource.path(""));
-    let mut params = ListParams::default().limit(PAGE_SIZE);
     let mut uids = HashSet::new();
-    loop {
-        let page: List =
-            api_client::request(client, request.list_metadata(&params).map_err(kube::Error::BuildRequest)?).await?;
-        for object in page.items {
-            uids.insert(object.metadata.uid.clone());
-            emit(InventoryEvent::Applied(resource.clone(), object.metadata));
-        }
-        if page.metadata.r#continue.is_empty() {
-            emit(InventoryEvent::Listed(resource.clone(), uids));
-            return Ok(page.metadata.resource_version);
-        }
-        params = params.continue_token(&page.metadata.r#continue);
-    }
+    let apply = |object: PartialObject| {
+        uids.insert(object.metadata.uid.clone());
+        emit(InventoryEvent::Applied(resource.clone(), object.metadata));
+    };
+    let version = list_each(client, &request, ListFormat::Metadata, ListParams::default(), apply).await?;
+
+    emit(InventoryEvent::Listed(resource.clone(), uids));
+    Ok(version)
 }
 
 /// Watches from `version`. Returns `Ok` on 410 Gone, when the caller must relist.

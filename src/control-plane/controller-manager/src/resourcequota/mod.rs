@@ -16,17 +16,17 @@ use apimachinery::quota_devices::limits_extended_resource;
 use component_base::SharedClock;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
 use kube::{Client, Resource, ResourceExt, api::ListParams, core::Request};
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::{
-    framework::{Context, Key, Outcome, Queue, SyncError, ignore_not_found, spawn_workers},
+    framework::{
+        Context, Key, List, ListFormat, Outcome, Queue, SyncError, ignore_not_found, list_each, spawn_workers,
+    },
     inventory::{Inventory, InventoryEvent},
     pods,
 };
 
 const NAME: &str = "resourcequota-controller";
-const PAGE_SIZE: u32 = 500;
 /// Delay before recalculating after `status.hard` changes. Admission enforces the limits in the status, so objects
 /// created before it saw them were not charged.
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
@@ -129,25 +129,12 @@ fn is_claim_usage_changed(old: &PersistentVolumeClaim, new: &PersistentVolumeCla
     old != new
 }
 
-#[derive(Deserialize)]
-struct List {
-    metadata: ListMeta,
-    #[serde(default)]
-    items: Vec<Value>,
-}
-
-#[derive(Deserialize)]
-struct ListMeta {
-    #[serde(default)]
-    r#continue: String,
-}
-
 impl Controller {
     async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
         let quotas = Request::new(ResourceQuota::url_path(&(), Some(&key.namespace)));
         // The controller's RBAC role allows `list` but not `get`.
         let by_name = kube::api::ListParams::default().fields(&format!("metadata.name={}", key.name));
-        let listed: List =
+        let listed: List<Value> =
             api_client::request(&self.client, quotas.list(&by_name).map_err(kube::Error::BuildRequest)?).await?;
         let Some(mut quota) = listed.items.into_iter().next() else { return Ok(Outcome::Done) };
         let hard = quota.pointer("/spec/hard").and_then(Value::as_object);
@@ -178,18 +165,10 @@ impl Controller {
         let resource =
             discovery.resources.values().find(|resource| resource.group == group && resource.plural == plural);
         let Some(resource) = resource else { return Ok(Vec::new()) };
-        let full_objects = plan::needs_full_objects(group, plural);
+        let format = if plan::needs_full_objects(group, plural) { ListFormat::Full } else { ListFormat::Metadata };
         let request = Request::new(resource.path(namespace));
-        let mut params = ListParams::default().limit(PAGE_SIZE);
         let mut objects = Vec::new();
-        loop {
-            let page = if full_objects { request.list(&params) } else { request.list_metadata(&params) };
-            let page: List = api_client::request(&self.client, page.map_err(kube::Error::BuildRequest)?).await?;
-            objects.extend(page.items);
-            if page.metadata.r#continue.is_empty() {
-                return Ok(objects);
-            }
-            params = params.continue_token(&page.metadata.r#continue);
-        }
+        list_each(&self.client, &request, format, ListParams::default(), |object: Value| objects.push(object)).await?;
+        Ok(objects)
     }
 }
