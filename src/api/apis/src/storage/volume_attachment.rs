@@ -8,7 +8,10 @@ use serde_json::{Value, json};
 
 use crate::{
     checks,
-    core::persistent_volume::{self, check_spec, spec_defaults},
+    core::{
+        persistent_volume::{self, check_spec},
+        pod::defaults::plugin_defaults,
+    },
     golang::{Shape, Struct},
     json::{entries, field, has, int, text, with_field},
     kind::Kind,
@@ -41,7 +44,7 @@ impl Kind for VolumeAttachment {
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         with_field(object, "spec", |spec| {
-            with_field(spec, "source", |source| with_field(source, "inlineVolumeSpec", spec_defaults))
+            with_field(spec, "source", |source| with_field(source, "inlineVolumeSpec", plugin_defaults))
         });
     }
 

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     claim_spec::{self, ACCESS_MODES},
-    pod::affinity::check_node_selector,
+    pod::{affinity::check_node_selector, defaults::plugin_defaults},
 };
 use crate::{
     checks, diff,
@@ -50,7 +50,7 @@ impl Kind for PersistentVolume {
         with_field(object, "spec", |spec| {
             default_string(spec, "persistentVolumeReclaimPolicy", "Retain");
             default(spec, "volumeMode", "Filesystem");
-            spec_defaults(spec);
+            plugin_defaults(spec);
         });
         with_field(object, "status", |status| default_string(status, "phase", "Pending"));
     }
@@ -139,28 +139,6 @@ impl Kind for PersistentVolume {
             }
         }
     }
-}
-
-/// Defaults a PersistentVolume spec, including one inlined in a VolumeAttachment.
-pub(crate) fn spec_defaults(spec: &mut Value) {
-    with_field(spec, "hostPath", |source| default(source, "type", ""));
-    with_field(spec, "iscsi", |source| default_string(source, "iscsiInterface", "default"));
-    with_field(spec, "rbd", |source| {
-        for (name, value) in [("pool", "rbd"), ("user", "admin"), ("keyring", "/etc/ceph/keyring")] {
-            default_string(source, name, value);
-        }
-    });
-
-    with_field(spec, "azureDisk", |source| {
-        default(source, "cachingMode", "ReadWrite");
-        default(source, "kind", "Shared");
-        default(source, "fsType", "ext4");
-        default(source, "readOnly", false);
-    });
-    with_field(spec, "scaleIO", |source| {
-        default_string(source, "storageMode", "ThinProvisioned");
-        default_string(source, "fsType", "xfs");
-    });
 }
 
 /// Validates a PersistentVolume spec. `name` is `None` for an inline spec.

@@ -236,7 +236,8 @@ pub(crate) fn claim_defaults(spec: &mut Value) {
     with_field(spec, "resources", resources_defaults);
 }
 
-/// Defaults the in-tree volume plugin sources.
+/// Defaults the in-tree plugin sources of a volume or a PersistentVolume spec, including one inlined in a
+/// VolumeAttachment.
 pub(crate) fn plugin_defaults(volume: &mut Value) {
     with_field(volume, "hostPath", |path| default(path, "type", ""));
     with_field(volume, "iscsi", |iscsi| default_string(iscsi, "iscsiInterface", "default"));
