@@ -8,9 +8,9 @@ use apimachinery::{
 };
 use serde_json::{Value, json};
 
-use super::check_driver_name;
 use crate::{
     checks,
+    core::pod::volume_plugin::check_driver_name,
     json::{default, field, has, int, list, remove_field, text, with_field},
     kind::Kind,
 };

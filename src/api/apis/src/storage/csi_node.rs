@@ -8,9 +8,9 @@ use apimachinery::{
 };
 use serde_json::Value;
 
-use super::check_driver_name;
 use crate::{
     checks,
+    core::pod::volume_plugin::check_driver_name,
     golang::{Shape, Struct},
     json::{field, int, list, text},
     kind::Kind,

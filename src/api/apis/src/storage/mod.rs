@@ -7,15 +7,11 @@ mod storage_class;
 mod volume_attachment;
 mod volume_attributes_class;
 
-use apimachinery::{
-    field::{ErrorList, FieldError, Path},
-    names,
-};
+use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
-use crate::{checks, json::entries, kind::Kind};
+use crate::{json::entries, kind::Kind};
 
-const DRIVER_NAME_MAX: usize = 63;
 const PARAMETERS_MAX: usize = 512;
 const PARAMETERS_BYTES_MAX: usize = 256 * 1024;
 
@@ -30,17 +26,6 @@ pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
         "CSIStorageCapacity" => &csi_storage_capacity::CsiStorageCapacity,
         _ => return None,
     })
-}
-
-/// Validates a CSI driver name.
-fn check_driver_name(errors: &mut ErrorList, path: &Path, name: &str) {
-    checks::required(errors, path, name);
-    if name.len() > DRIVER_NAME_MAX {
-        errors.push(FieldError::too_long(path, DRIVER_NAME_MAX));
-    }
-    if !name.is_empty() {
-        checks::invalid(errors, path, name, names::is_dns1123_subdomain(&name.to_lowercase()));
-    }
 }
 
 /// Validates the driver `parameters` of a StorageClass or VolumeAttributesClass.
