@@ -37,6 +37,7 @@ mod nodeipam;
 mod nodelifecycle;
 mod nodes;
 mod persistentvolume;
+mod pod_control;
 mod podautoscaler;
 mod podgc;
 pub mod pods;

@@ -18,10 +18,9 @@ use self::plan::{ObservedState, Plan};
 use crate::{
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, enqueue_controller,
-        enqueue_controller_or_adopters, error_message, is_terminating_namespace, labels_of, now, parse_selector,
-        slow_start, spawn_workers,
+        enqueue_controller_or_adopters, labels_of, now, parse_selector, slow_start, spawn_workers,
     },
-    hash, history, pods, revisions,
+    hash, history, pod_control, pods, revisions,
 };
 
 /// The ServiceAccount name and the event source differ, as upstream.
@@ -158,40 +157,15 @@ impl Controller {
         create.truncate(BURST_REPLICAS);
         delete.truncate(BURST_REPLICAS);
         let pods: Vec<Pod> = create.iter().map(|node| template::pod_for(set, observed.template, node)).collect();
-        let (_, create_error) = slow_start(pods.len(), |index| self.create(set, &pods[index])).await;
-        let (_, delete_error) = slow_start(delete.len(), |index| self.delete(set, &delete[index])).await;
+        let (_, create_error) =
+            slow_start(pods.len(), |index| pod_control::create(&self.pods, &self.recorder, set, &pods[index])).await;
+        let (_, delete_error) =
+            slow_start(delete.len(), |index| pod_control::delete(&self.pods, &self.recorder, set, &delete[index]))
+                .await;
         match create_error.or(delete_error) {
             Some(error) => Err(error.into()),
             None => Ok(()),
         }
-    }
-
-    async fn create(&self, set: &DaemonSet, pod: &Pod) -> kube::Result<()> {
-        match self.pods.create(set.metadata.namespace.as_deref().unwrap_or_default(), pod).await {
-            Ok(pod) => {
-                let name = pod.metadata.name.as_deref().unwrap_or_default();
-                self.recorder.normal(set, "SuccessfulCreate", format!("Created pod: {name}"));
-                Ok(())
-            }
-            Err(error) => {
-                if !is_terminating_namespace(&error) {
-                    self.recorder.warning(set, "FailedCreate", format!("Error creating: {}", error_message(&error)));
-                }
-                Err(error)
-            }
-        }
-    }
-
-    async fn delete(&self, set: &DaemonSet, pod: &Pod) -> kube::Result<()> {
-        let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let deleted = self.pods.delete(pod).await;
-        match &deleted {
-            Ok(()) => self.recorder.normal(set, "SuccessfulDelete", format!("Deleted pod: {name}")),
-            Err(error) => {
-                self.recorder.warning(set, "FailedDelete", format!("Error deleting: {}", error_message(error)));
-            }
-        }
-        deleted
     }
 
     /// Returns whether to delete a finished Pod now. Failed Pods are subject to a per-node backoff.

@@ -28,10 +28,9 @@ use self::{
 use crate::{
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of,
-        enqueue_controller_or_adopters, error_message, ignore_not_found, is_terminating_namespace, now, parse_selector,
-        slow_start, spawn_workers,
+        enqueue_controller_or_adopters, ignore_not_found, now, parse_selector, slow_start, spawn_workers,
     },
-    pods,
+    pod_control, pods,
 };
 
 /// The controller's ServiceAccount name and event source.
@@ -256,27 +255,11 @@ impl Controller {
             }
         }
 
-        let namespace = job.metadata.namespace.as_deref().unwrap_or_default();
         let (created, create_error) =
-            slow_start(create.len(), |index| self.create(job, namespace, &create[index])).await;
+            slow_start(create.len(), |index| pod_control::create(&self.pods, &self.recorder, job, &create[index]))
+                .await;
         changes.created = plan::to_i32(created.len());
         (changes, failure.or(create_error))
-    }
-
-    async fn create(&self, job: &Job, namespace: &str, pod: &Pod) -> kube::Result<()> {
-        match self.pods.create(namespace, pod).await {
-            Ok(pod) => {
-                let name = pod.metadata.name.as_deref().unwrap_or_default();
-                self.recorder.normal(job, "SuccessfulCreate", format!("Created pod: {name}"));
-                Ok(())
-            }
-            Err(error) => {
-                if !is_terminating_namespace(&error) {
-                    self.recorder.warning(job, "FailedCreate", format!("Error creating: {}", error_message(&error)));
-                }
-                Err(error)
-            }
-        }
     }
 
     async fn delete(&self, job: &Job, pod: &Pod, uncounted: bool) -> kube::Result<()> {
@@ -284,15 +267,7 @@ impl Controller {
             self.remove_finalizer(pod).await?;
         }
 
-        let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let deleted = self.pods.delete(pod).await;
-        match &deleted {
-            Ok(()) => self.recorder.normal(job, "SuccessfulDelete", format!("Deleted pod: {name}")),
-            Err(error) => {
-                self.recorder.warning(job, "FailedDelete", format!("Error deleting: {}", error_message(error)));
-            }
-        }
-        deleted
+        pod_control::delete(&self.pods, &self.recorder, job, pod).await
     }
 
     /// Removes the tracking finalizer from `pods` and returns those for which it succeeded.

@@ -22,9 +22,9 @@ use self::{
 use crate::{
     framework::{
         CachedApi, Context, Key, Outcome, Queue, Recorder, SyncError, controller_of, controller_ref,
-        enqueue_controller_or_adopters, error_message, is_terminating_namespace, now, slow_start, spawn_workers,
+        enqueue_controller_or_adopters, error_message, now, slow_start, spawn_workers,
     },
-    pods,
+    pod_control, pods,
 };
 
 /// Number of objects of each kind reconciled concurrently.
@@ -175,45 +175,13 @@ impl<O: ReplicaOwner> Controller<O> {
         let Some(template) = owner.template() else { return (Vec::new(), None) };
         let key = Key::of(owner);
         let pod = pods::from_template(template, &key.name, controller_ref(owner));
-        let pod = &pod;
-        let namespace = &*key.namespace;
-        slow_start(count, |_| async move {
-            match self.pods.create(namespace, pod).await {
-                Ok(pod) => {
-                    let name = pod.metadata.name.as_deref().unwrap_or_default();
-                    self.recorder.normal(owner, "SuccessfulCreate", format!("Created pod: {name}"));
-                    Ok(pod)
-                }
-                Err(error) => {
-                    if !is_terminating_namespace(&error) {
-                        self.recorder.warning(
-                            owner,
-                            "FailedCreate",
-                            format!("Error creating: {}", error_message(&error)),
-                        );
-                    }
-                    Err(error)
-                }
-            }
-        })
-        .await
+        slow_start(count, |_| pod_control::create(&self.pods, &self.recorder, owner, &pod)).await
     }
 
     async fn delete(&self, owner: &O, victims: &[Arc<Pod>]) -> (Vec<Arc<Pod>>, Option<kube::Error>) {
         slow_start(victims.len(), |index| async move {
             let pod = &victims[index];
-            let name = victims[index].metadata.name.as_deref().unwrap_or_default();
-            match self.pods.delete(&**pod).await {
-                Ok(()) => {
-                    self.recorder.normal(owner, "SuccessfulDelete", format!("Deleted pod: {name}"));
-                    Ok(pod.clone())
-                }
-                Err(error) => {
-                    let message = format!("Error deleting: {}", error_message(&error));
-                    self.recorder.warning(owner, "FailedDelete", message);
-                    Err(error)
-                }
-            }
+            pod_control::delete(&self.pods, &self.recorder, owner, pod).await.map(|()| pod.clone())
         })
         .await
     }
