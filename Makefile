@@ -165,7 +165,7 @@ lint:
 
 verify: lint dev-toolchain
 	@$(DEV) scripts/check-warnings.sh
-	@cd wasm-examples && CARGO_TARGET_DIR="$(GUEST_TARGET_DIR)" cargo clippy --locked --release --target wasm32-wasip2 -- -D warnings
+	@scripts/guests.sh lint
 
 check-docs: dev-toolchain
 	@$(DEV) RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --keep-going
