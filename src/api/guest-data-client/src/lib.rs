@@ -3,6 +3,8 @@
 //! A [`keyvalue::Client`] sends batches of operations through any transport. All protocol state is in the client and in the store, so a
 //! batch can be retried through a restarted agent or another server. [`dead_letters`] are stored through it.
 
+#![forbid(unsafe_code)]
+
 pub mod dead_letters;
 pub mod keyvalue;
 

@@ -6,6 +6,8 @@
 //!
 //! The agent relays each request unchanged, with the node's credentials, and holds no state.
 
+#![forbid(unsafe_code)]
+
 #[cfg(test)]
 mod tests;
 

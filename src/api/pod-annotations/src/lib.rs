@@ -2,6 +2,8 @@
 //!
 //! One table declares them. It gives each its type, tells known keys from misspelt ones, and generates their reference.
 
+#![forbid(unsafe_code)]
+
 pub mod key_value;
 pub mod sqlite;
 mod table;

@@ -6,6 +6,8 @@
 //! A report has the server's own time, without what it has taken from others. A wrong time therefore does not circulate,
 //! and its effect ends with the next report after it is corrected.
 
+#![forbid(unsafe_code)]
+
 mod estimate;
 
 use std::{
