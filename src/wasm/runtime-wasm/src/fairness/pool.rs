@@ -115,7 +115,8 @@ impl FairPool {
     /// Resolves while work is queued for units, and when a withdrawal fails.
     pub async fn contended(&self) {
         let shortage = self.shortage.notified();
-        let has_waiters = !self.state.lock().queues.is_empty();
+        let has_waiters =
+            self.state.lock().queues.iter().flat_map(|queue| &queue.waiters).any(|waiter| !waiter.is_closed());
         if !has_waiters {
             shortage.await;
         }
