@@ -34,6 +34,17 @@ use crate::fairness::{Admission, PodAccount, Scheduler, Ticket};
 /// A guest that computes for this long without waiting is CPU-bound, and not a short request that happened to cross a tick.
 const CPU_BOUND_AFTER: Duration = Duration::from_micros(500);
 
+/// An event in the scheduling of a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Activity {
+    /// It is ready to run, but may have to wait for a core or for its quota.
+    Woken,
+    /// It has run for a time slice of this length.
+    Ran(Duration),
+    /// It waits for something else than the CPU.
+    Blocked,
+}
+
 /// The CPU usage, shares and quota of one container.
 #[derive(Debug)]
 pub(crate) struct CpuMeter {
@@ -83,8 +94,19 @@ impl CpuMeter {
         self.used_ns.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of cores that the container can keep busy.
+    pub fn cores(&self) -> usize {
+        let quota = self.quota.lock().as_ref().map_or(usize::MAX, |quota| quota.bucket.rate.ceil() as usize);
+        quota.clamp(1, self.scheduler.cpus)
+    }
+
     /// Drives `guest`, scheduling, charging and throttling it. All guest code must run in here, or it is never preempted.
-    pub async fn run<T>(&self, guest: impl Future<Output = T>) -> T {
+    pub fn run<T>(&self, guest: impl Future<Output = T>) -> impl Future<Output = T> {
+        self.run_observed(guest, |_| {})
+    }
+
+    /// Like [`Self::run`], and reports the guest's scheduling to `observe`.
+    pub async fn run_observed<T>(&self, guest: impl Future<Output = T>, mut observe: impl FnMut(Activity)) -> T {
         let mut guest = pin!(guest);
         let mut throttle: Option<Pin<Box<Sleep>>> = None;
         let mut ticket: Option<Ticket> = None;
@@ -96,6 +118,7 @@ impl CpuMeter {
                 return guest.as_mut().poll(context);
             }
 
+            observe(Activity::Woken);
             loop {
                 if let Some(sleep) = &mut throttle {
                     ready!(sleep.as_mut().poll(context));
@@ -127,6 +150,10 @@ impl CpuMeter {
             let slice = || self.scheduler.ticker.keep_ticking(|| guest.as_mut().poll(context));
             let ((poll, was_preempted), used) = slice_clock::measure(|| time_slice::run(protected_until, slice));
             self.charge(used);
+            observe(Activity::Ran(used));
+            if !was_preempted && poll.is_pending() {
+                observe(Activity::Blocked);
+            }
 
             if was_preempted && poll.is_pending() {
                 // The guest woke its own task when it yielded, so the new ticket will be polled.

@@ -34,7 +34,7 @@ const ACTIVITY_WINDOW: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) struct Scheduler {
     pub ticker: Arc<Ticker>,
-    cpus: usize,
+    pub cpus: usize,
     /// Whether all turns are taken.
     is_contended: AtomicBool,
     /// The Pod of the latest slice, and whether it has changed since the last tick.
