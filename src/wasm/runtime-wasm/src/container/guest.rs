@@ -1,6 +1,6 @@
 //! Loads a container's entrypoint as the guests that its triggers call.
 
-use std::{slice, sync::Arc};
+use std::{cell::OnceCell, slice, sync::Arc};
 
 use images::SpinImage;
 use spin_app::{App, COMPONENTS_TO_RETAIN};
@@ -15,12 +15,15 @@ use crate::{
     error::{RuntimeError, SpinComponentError},
     loader::LinkedProgram,
     runtime::RuntimeState,
+    trigger::invocation::SharedPool,
 };
 
 /// A linked program and the environment of its instances.
 pub(crate) struct Guest {
     pub program: Arc<LinkedProgram>,
     pub environment: Arc<Environment>,
+    /// Created by the first trigger that reuses instances.
+    pub pool: OnceCell<Arc<SharedPool>>,
 }
 
 /// The guests of one container.
@@ -44,7 +47,7 @@ impl Guests {
             Entrypoint::Program(program) => {
                 let program = runtime.loader.load(program)?;
                 let environment = Arc::new(Environment::new(runtime, spec, Some(&program))?);
-                Ok(Self::Program(Guest { program, environment }))
+                Ok(Self::Program(Guest { program, environment, pool: OnceCell::new() }))
             }
             Entrypoint::Spin(image) => Self::load_spin(runtime, spec, image),
         }
@@ -75,7 +78,7 @@ impl Guests {
                 if app.command() == Some(&manifest.id) {
                     environment.args.extend(spec.args.iter().skip(1).cloned());
                 }
-                Ok(Guest { program, environment: Arc::new(environment) })
+                Ok(Guest { program, environment: Arc::new(environment), pool: OnceCell::new() })
             };
             components.push(load().map_err(|source| RuntimeError::SpinComponent { id: manifest.id.clone(), source })?);
         }

@@ -1,7 +1,10 @@
 //! Calls the handler export of an instance, for each version of it.
 
 use futures::FutureExt;
-use wasmtime::component::Accessor;
+use wasmtime::{
+    Store,
+    component::{Accessor, Instance},
+};
 use wasmtime_wasi_http::{
     WasiHttpView,
     handler::Proxy,
@@ -14,12 +17,30 @@ use wasmtime_wasi_http::{
 };
 
 use super::{Request, Response, exchange::Responder, streams::Occupancy};
-use crate::{instance::InstanceState, trigger::invocation::InFlight};
+use crate::{
+    instance::InstanceState,
+    loader::{HandlerPre, HttpIndices},
+    trigger::invocation::InFlight,
+};
 
 /// The handler export of an instance.
-pub(super) enum Export {
+pub(crate) enum Export {
     Wasi(Proxy),
     Spin1(wasm_compat::InboundHttp),
+}
+
+impl Export {
+    pub(super) fn load(
+        pre: &HandlerPre,
+        store: &mut Store<InstanceState>,
+        instance: &Instance,
+    ) -> wasmtime::Result<Self> {
+        Ok(match &pre.http {
+            Some(HttpIndices::P2(indices)) => Self::Wasi(Proxy::P2(indices.load(store, instance)?)),
+            Some(HttpIndices::P3(indices)) => Self::Wasi(Proxy::P3(indices.load(store, instance)?)),
+            None => Self::Spin1(wasm_compat::InboundHttp::new(store, instance)?),
+        })
+    }
 }
 
 pub(super) type GuestResult = Result<Response, NoResponse>;

@@ -9,33 +9,33 @@ use super::{
     call::Job,
     exchange, failure_response,
     lease::{Lease, Leases, Outcome, Termination},
-    probe::is_probe,
+    offers::{Offer, Offers},
+    probe::request_class,
     replay::ReplayableRequest,
-    reuse::{Offer, Reusable, ReusePool},
     streams::{Occupancy, StartedRequest},
-    worker::{self, Instance},
+    worker,
 };
 use crate::{
     container::spec::HttpOptions,
-    instance::{InstanceOptions, InstanceState},
     loader::HandlerCode,
     memory::{Evictable, Policy},
-    trigger::invocation::{Callee, FailureReason, InFlight},
+    trigger::invocation::{Assignment, Callee, FailureReason, InFlight, RequestClass, Reuse},
 };
 
 /// The handler of one HTTP component.
 pub(super) struct Handler {
     pub callee: Callee,
     pub code: Arc<HandlerCode>,
-    pub reuse: Arc<ReusePool>,
-    requests_per_instance: NonZeroU32,
+    pub offers: Offers,
     pub concurrent_requests_per_instance: NonZeroU32,
 }
 
-/// A request that has left the queue.
+/// A request that has a concurrency permit.
 struct Admitted {
     request: ReplayableRequest,
+    class: RequestClass,
     chain: Option<Chain>,
+    is_nested: bool,
     in_flight: InFlight,
     occupancy: Occupancy,
 }
@@ -62,8 +62,7 @@ impl Handler {
         Arc::new(Self {
             callee,
             code,
-            reuse: Arc::default(),
-            requests_per_instance: options.requests_per_instance,
+            offers: Offers::default(),
             concurrent_requests_per_instance: options.concurrent_requests_per_instance,
         })
     }
@@ -80,27 +79,25 @@ impl Handler {
     ///                ▲     ├ instance retired or evicted ─────────────► retry ─┐
     ///                │     ├ shared instance failed ──────────► retry alone ───┤
     ///                │     └ any other failure ──► error                       │
-    ///                └──────────────────── new instance ◄──────────────────────┘
+    ///                └──────────────── another instance ◄──────────────────────┘
     /// ```
     async fn try_handle(self: &Arc<Self>, request: Request, chain: Option<Chain>) -> Result<Response, FailureReason> {
         let invoker = &self.callee.invoker;
         let is_nested = chain.as_ref().is_some_and(Chain::is_nested);
-        // An instance keeps the call depth and memory policy of its first request, so a nested call needs its own. A probe must
-        // not keep an instance alive in an idle Pod.
-        let may_share = self.requests_per_instance.get() > 1 && !is_nested && !is_probe(&request);
+        // An instance keeps the memory policy of its first request, so a nested call needs its own.
+        let reuse = self.callee.reuse().filter(|_| !is_nested);
+        let class = request_class(&request);
 
         // Queued. The request keeps its permit and its in-flight marker across all attempts, so a retry is not admitted twice.
         let in_flight = invoker.begin_request()?;
         let queued_at = Instant::now();
         let queue = pin!(self.callee.acquire_permit(is_nested));
         let occupancy = Occupancy::new(invoker.wait_in_queue(queued_at, queue).await?);
-        let admitted = Admitted { request: ReplayableRequest::new(request), chain, in_flight, occupancy };
+        let admitted =
+            Admitted { request: ReplayableRequest::new(request), class, chain, is_nested, in_flight, occupancy };
 
-        // Only the first attempt may reuse an instance. A new one first waits for memory and a slot, under the same queue timeout.
-        let mut attempt = match may_share.then(|| self.reuse_instance(&admitted)).flatten() {
-            Some(attempt) => attempt,
-            None => self.start_instance(&admitted, may_share, queued_at).await?,
-        };
+        // The wait for an instance has the same queue timeout.
+        let mut attempt = self.start(&admitted, reuse, queued_at).await?;
 
         let first_was_reuse = attempt.is_reuse;
         let mut shared_instance_failed = false;
@@ -109,12 +106,12 @@ impl Handler {
             let leases = attempt.lease.leases().clone();
             match self.finish(attempt).await {
                 Ok(response) => {
-                    if is_reuse {
+                    match reuse {
                         // The component supports reuse, so no later failure disables it.
-                        self.reuse.record_success();
-                    } else if first_was_reuse && shared_instance_failed {
+                        Some(reuse) if is_reuse => reuse.record_success(),
                         // The same request failed in a reused instance and succeeded in a new one, so reuse was the cause.
-                        self.reuse.record_failure(invoker);
+                        Some(reuse) if first_was_reuse && shared_instance_failed => reuse.record_failure(),
+                        _ => {}
                     }
                     let started = StartedRequest {
                         callee: &self.callee,
@@ -127,7 +124,8 @@ impl Handler {
                 }
                 Err(Termination::Failed(reason)) => {
                     // A request that had the instance to itself caused the failure, and would cause it again.
-                    if !leases.was_shared() || !self.may_retry_alone(reason, &admitted.request, is_reuse) {
+                    let was_shared = is_reuse || leases.was_shared();
+                    if !was_shared || !may_retry_alone(reason, &admitted.request, reuse.filter(|_| is_reuse)) {
                         return Err(reason);
                     }
                     // The retry gets an instance of its own, so a request that traps affects others only once, and its next failure
@@ -140,7 +138,7 @@ impl Handler {
             }
 
             // The queue timeout restarts, because the time since `queued_at` includes the previous attempt.
-            attempt = self.start_instance(&admitted, may_share && !shared_instance_failed, Instant::now()).await?;
+            attempt = self.start(&admitted, reuse.filter(|_| !shared_instance_failed), Instant::now()).await?;
         }
     }
 
@@ -167,65 +165,67 @@ impl Handler {
         }
     }
 
-    fn reuse_instance(self: &Arc<Self>, admitted: &Admitted) -> Option<Attempt> {
-        loop {
-            match self.reuse.take()? {
-                Reusable::Idle(instance) => {
-                    let (job, attempt) = admitted.attempt(&instance.leases, None, true);
-                    worker::start(self.clone(), instance, job, false);
-                    return Some(attempt);
-                }
-                Reusable::Busy(Offer { leases, jobs }) => {
-                    let (job, mut attempt) = admitted.attempt(&leases, None, true);
-                    if jobs.send(job).is_ok() {
-                        return Some(attempt);
-                    }
-                    // The offer was withdrawn, and the instance remains usable.
-                    attempt.lease.outcome = Outcome::Completed;
-                }
-            }
-        }
-    }
-
-    async fn start_instance(
+    /// Waits for an instance, and starts the request in it. Without `reuse`, the request has the instance to itself.
+    async fn start(
         self: &Arc<Self>,
         admitted: &Admitted,
-        may_share: bool,
+        reuse: Option<&Reuse>,
         queued_at: Instant,
     ) -> Result<Attempt, FailureReason> {
-        let is_nested = admitted.chain.as_ref().is_some_and(Chain::is_nested);
-        let is_reusable = may_share && self.reuse.is_enabled();
-        let evictable = Evictable::default();
-        evictable.set(!is_reusable && admitted.request.is_retriable());
+        let invoker = &self.callee.invoker;
+        let Some(reuse) = reuse else {
+            let evictable = Evictable::default();
+            evictable.set(admitted.request.is_retriable());
+            let policy = if admitted.is_nested { Policy::NestedRequest } else { Policy::Request(evictable.clone()) };
+            let queue = pin!(self.callee.single_use_instance(policy));
+            return Ok(self.start_in(invoker.wait_in_queue(queued_at, queue).await?, admitted, Some(evictable)));
+        };
 
-        let policy = if is_nested { Policy::NestedRequest } else { Policy::Request(evictable.clone()) };
-        let admission = pin!(self.callee.admit_instance(policy));
-        let (limiter, slot) = self.callee.invoker.wait_in_queue(queued_at, admission).await?;
-
-        let options = InstanceOptions { chain: admitted.chain.clone(), ..InstanceOptions::new(limiter) };
-        let store = InstanceState::new_store(&self.callee.environment, options);
-        let store = store.map_err(|error| self.callee.record_error(&error))?;
-        let instance = Instance::new(store, slot, if is_reusable { self.requests_per_instance.get() } else { 1 });
-
-        let (job, attempt) = admitted.attempt(&instance.leases, Some(evictable), false);
-        worker::start(self.clone(), instance, job, is_nested);
-        Ok(attempt)
+        let queue = pin!(self.callee.pooled_instance(reuse, admitted.class));
+        tokio::select! {
+            biased;
+            attempt = self.join_running_instance(admitted), if self.code.is_http_p3() => Ok(attempt),
+            assignment = invoker.wait_in_queue(queued_at, queue) => Ok(self.start_in(assignment?, admitted, None)),
+        }
     }
 
-    /// Decides whether to retry in a new instance after a shared one failed, which an earlier or concurrent request may
-    /// have caused.
-    fn may_retry_alone(&self, reason: FailureReason, request: &ReplayableRequest, is_reuse: bool) -> bool {
-        if matches!(reason, FailureReason::Timeout | FailureReason::Cancelled) {
-            return false;
-        }
-        if !is_reuse || self.reuse.has_worked() {
-            return request.is_retriable();
-        }
-
-        let is_intact = request.is_intact();
-        if !is_intact {
-            self.reuse.record_failure(&self.callee.invoker);
-        }
-        is_intact
+    fn start_in(
+        self: &Arc<Self>,
+        mut assignment: Assignment,
+        admitted: &Admitted,
+        evictable: Option<Evictable>,
+    ) -> Attempt {
+        assignment.state().http_hooks.set_chain(admitted.chain.clone());
+        let leases = Leases::new();
+        let (job, attempt) = admitted.attempt(&leases, evictable, assignment.is_reuse());
+        worker::start(self.clone(), assignment, leases, job, admitted.is_nested);
+        attempt
     }
+
+    async fn join_running_instance(&self, admitted: &Admitted) -> Attempt {
+        loop {
+            let Offer { leases, jobs } = self.offers.take().await;
+            let (job, mut attempt) = admitted.attempt(&leases, None, true);
+            if jobs.send(job).is_ok() {
+                return attempt;
+            }
+            // The offer was withdrawn, and the instance remains usable.
+            attempt.lease.outcome = Outcome::Completed;
+        }
+    }
+}
+
+/// Decides whether to retry in a new instance after a shared one failed, which an earlier or concurrent request may have caused.
+/// `reuse` is set unless the request was the instance's first.
+fn may_retry_alone(reason: FailureReason, request: &ReplayableRequest, reuse: Option<&Reuse>) -> bool {
+    if matches!(reason, FailureReason::Timeout | FailureReason::Cancelled) {
+        return false;
+    }
+    let Some(unproven) = reuse.filter(|reuse| !reuse.has_worked()) else { return request.is_retriable() };
+
+    let is_intact = request.is_intact();
+    if !is_intact {
+        unproven.record_failure();
+    }
+    is_intact
 }

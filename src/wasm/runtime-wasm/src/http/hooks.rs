@@ -43,7 +43,11 @@ impl HttpHooks {
         self.chain.is_some()
     }
 
-    pub(super) fn begin_request(&mut self) {
+    pub fn set_chain(&mut self, chain: Option<Chain>) {
+        self.chain = chain;
+    }
+
+    pub fn begin_request(&mut self) {
         self.bodies = 0;
     }
 

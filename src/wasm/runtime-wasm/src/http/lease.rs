@@ -36,7 +36,7 @@ pub(super) enum Outcome {
     Failed,
 }
 
-/// Why an instance was dropped.
+/// Why an instance stopped running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Termination {
     /// It finished all requests that it had started.
@@ -55,7 +55,7 @@ struct State {
     termination: Option<Termination>,
 }
 
-/// The leases on one instance.
+/// The leases on one instance, until it is next idle.
 #[derive(Debug, Clone)]
 pub(super) struct Leases(Arc<Shared>);
 
@@ -89,7 +89,7 @@ impl Leases {
         Lease { leases: self.clone(), outcome: Outcome::Abandoned, receiver, _in_flight: in_flight }
     }
 
-    /// Returns whether the instance has been given more than one request.
+    /// Returns whether the instance has been given a request while it was running.
     pub fn was_shared(&self) -> bool {
         self.state().total > 1
     }
@@ -153,7 +153,7 @@ impl Lease {
         &self.leases
     }
 
-    /// Waits until the instance has been dropped.
+    /// Waits until the instance has been dropped or has become idle.
     pub async fn termination(&self) -> Termination {
         loop {
             let changed = self.leases.0.changed.notified();

@@ -22,9 +22,9 @@ mod handler;
 mod hooks;
 mod lease;
 pub(crate) mod listener;
+mod offers;
 mod probe;
 mod replay;
-mod reuse;
 mod server;
 mod shims;
 mod spans;
@@ -43,6 +43,7 @@ use wasmtime_wasi_http::{
 
 pub(crate) use self::{
     assets::{SiteCache, binding::AssetsBinding},
+    call::Export,
     hooks::HttpHooks,
     server::HttpServer,
     shims::{add_to_linker, send_p2},

@@ -1,5 +1,5 @@
 //! Kubelet probes. A probe runs the guest's handler like any request, but is not traffic: it is not counted, does not delay a
-//! drain, and gets an instance of its own that is dropped with the response.
+//! drain, and keeps no instance alive.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -9,6 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 use wasmtime_wasi_http::WasiBody;
 
 use super::{HttpServer, Request, connection};
+use crate::trigger::invocation::RequestClass;
 
 /// The kubelet reads this much of a response's body.
 const BODY_BYTES_MAX: usize = 10 << 10;
@@ -21,6 +22,11 @@ struct Probe;
 pub(super) fn is_probe(request: &Request) -> bool {
     let has_user_agent = |prefix| request.headers().get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(prefix));
     request.extensions().get::<Probe>().is_some() || has_user_agent(b"kube-probe/")
+}
+
+/// A long queue must not fail a liveness probe. Any client can send the `User-Agent`, so that alone gives no priority.
+pub(super) fn request_class(request: &Request) -> RequestClass {
+    RequestClass { is_probe: is_probe(request), has_priority: request.extensions().get::<Probe>().is_some() }
 }
 
 impl HttpServer {
@@ -42,6 +48,11 @@ impl HttpServer {
                 if let Ok(data) = frame.map_err(|_| io::ErrorKind::UnexpectedEof)?.into_data() {
                     start.extend_from_slice(&data[..data.len().min(BODY_BYTES_MAX - start.len())]);
                 }
+            }
+
+            // Abandoning the rest would discard the instance.
+            if start.len() == BODY_BYTES_MAX {
+                connection::discard(body);
             }
             Ok(http::Response::from_parts(head, start))
         });

@@ -13,9 +13,7 @@ use std::{
 use futures::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
 use telemetry::Scope;
 use tokio::sync::oneshot;
-use wasm_capabilities::blocks_other_instances;
-use wasm_compat::InboundHttp;
-use wasmtime::{Store, component::Accessor};
+use wasmtime::component::Accessor;
 
 use super::{
     call::{Export, Job, abort_outgoing_bodies, call},
@@ -24,81 +22,54 @@ use super::{
     spans,
 };
 use crate::{
-    fairness::Permit,
     instance::InstanceState,
     memory::GrowError,
-    trigger::invocation::{FailureReason, InFlight},
+    trigger::invocation::{Assignment, FailureReason, InFlight, Instance},
 };
-
-/// An instance of an HTTP component. Between requests it has no task.
-pub(super) struct Instance {
-    store: Store<InstanceState>,
-    /// `None` until the component has been instantiated.
-    export: Option<Export>,
-    pub leases: Leases,
-    /// The number of requests that it may still take.
-    remaining: u32,
-    /// Released after `store` has been dropped.
-    _slot: Permit,
-}
-
-impl Instance {
-    pub fn new(store: Store<InstanceState>, slot: Permit, requests: u32) -> Self {
-        Self { store, export: None, leases: Leases::new(), remaining: requests, _slot: slot }
-    }
-}
 
 /// Serves `job`, starting in the current task.
 ///
 /// A guest's own task cannot do that, so `is_nested` spawns at once: wasmtime's event loops do not nest, and the caller would be
 /// charged for the CPU time too.
-pub(super) fn start(handler: Arc<Handler>, instance: Instance, job: Job, is_nested: bool) {
+pub(super) fn start(handler: Arc<Handler>, assignment: Assignment, leases: Leases, job: Job, is_nested: bool) {
     if is_nested {
         // The caller may have another executor.
         let executor = handler.callee.invoker.container.executors.http.clone();
-        executor.spawn(Box::pin(run(handler, instance, job)));
+        executor.spawn(Box::pin(run(handler, assignment, leases, job)));
         return;
     }
 
-    let mut work = Box::pin(run(handler, instance, job));
+    let mut work = Box::pin(run(handler, assignment, leases, job));
     if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         tokio::spawn(work);
     }
 }
 
-async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
-    let invoker = &handler.callee.invoker;
-    let leases = instance.leases.clone();
+async fn run(handler: Arc<Handler>, mut assignment: Assignment, leases: Leases, job: Job) {
+    let callee = &handler.callee;
     let result = {
-        let scope = spans::scope(&invoker.container, &job.request);
-        let footprint = instance.store.data().limiter.footprint();
-        let serving = pin!(serve(&handler, &mut instance, job));
-        let serving = Scope::run(scope, footprint.run(serving));
+        let scope = spans::scope(&callee.invoker.container, &job.request);
+        let serving = pin!(assignment.run(callee, |instance| serve(&handler, instance, &leases, job)));
         tokio::select! {
             biased;
-            result = invoker.container.cpu.run(serving) => result.map_err(|error| classify(&handler, &error)),
+            result = Scope::run(scope, serving) => result.map_err(|error| classify(&handler, &error)),
             reason = interrupted(&handler, &leases) => Err(Termination::Failed(reason)),
         }
     };
 
     match result {
         Ok(_in_flight) => {
-            // A request that never crosses an epoch tick must not be able to leak handles for free.
-            let state = instance.store.data_mut();
-            if instance.remaining > 0
-                && state.charge_host_resources().is_ok()
-                && !blocks_other_instances(&mut state.table)
-            {
-                handler.reuse.release(instance, invoker);
+            leases.terminate(Termination::Retired);
+            if leases.is_reusable() {
+                assignment.release(callee);
             } else {
-                leases.terminate(Termination::Retired);
-                drop(instance);
+                drop(assignment);
             }
         }
         Err(termination) => {
             leases.terminate(termination);
-            abort_outgoing_bodies(instance.store.data_mut());
-            handler.reuse.prune_offers();
+            abort_outgoing_bodies(assignment.state());
+            handler.offers.prune();
         }
     }
 }
@@ -123,27 +94,19 @@ fn classify(handler: &Handler, error: &wasmtime::Error) -> Termination {
 }
 
 /// Serves requests until the instance is idle, and returns the in-flight marker of the last one.
-async fn serve(handler: &Handler, instance: &mut Instance, first: Job) -> wasmtime::Result<InFlight> {
-    let Instance { store, export, leases, remaining, .. } = instance;
-    *remaining -= 1;
-    // The deadline of an instance that has been idle has passed.
-    store.set_epoch_deadline(1);
-
-    let export = &*match export {
+async fn serve(handler: &Handler, instance: &mut Instance, leases: &Leases, first: Job) -> wasmtime::Result<InFlight> {
+    let export = match instance.http.take() {
         Some(export) => export,
         None => {
             let pre = handler.callee.invoker.container.runtime.loader.handler_pre(&handler.code)?;
-            let instantiated = match &pre.http {
-                Some(http) => Export::Wasi(http.instantiate_async(&mut *store).await?),
-                None => {
-                    let instance = pre.instance.instantiate_async(&mut *store).await?;
-                    Export::Spin1(InboundHttp::new(&mut *store, &instance)?)
-                }
-            };
+            let component = instance.instantiate(&pre).await?;
+            let export = Export::load(&pre, &mut instance.store, &component)?;
             handler.callee.mark_instantiated();
-            export.insert(instantiated)
+            export
         }
     };
+    let Instance { store, http, remaining, .. } = instance;
+    let export = &*http.insert(export);
 
     let calls = async |accessor: &Accessor<InstanceState>| {
         // A host call does not identify its request, so a traced instance serves one at a time.
@@ -175,7 +138,7 @@ async fn serve_concurrently(
 
     loop {
         if offer.is_none() && *remaining > 0 && calls.len() < concurrency {
-            offer = handler.reuse.offer(leases);
+            offer = handler.offers.add(leases);
         }
 
         let is_serving = !calls.is_empty();
@@ -186,7 +149,7 @@ async fn serve_concurrently(
                 continue;
             }
             Some(job) = OptionFuture::from(offer.as_mut()) => job.ok(),
-            () = background_tasks(accessor), if !is_serving => match offer.take().and_then(|offer| handler.reuse.withdraw(offer)) {
+            () = background_tasks(accessor), if !is_serving => match offer.take().and_then(|offer| handler.offers.withdraw(offer)) {
                 None => return Ok(in_flight),
                 job => job,
             },
@@ -198,7 +161,7 @@ async fn serve_concurrently(
                 *remaining -= 1;
                 calls.push(call(accessor, export, job));
             }
-            // The pool drops an offer without a job once the instance has become unusable.
+            // An offer is dropped without a job once the instance has become unusable.
             None => *remaining = 0,
         }
     }

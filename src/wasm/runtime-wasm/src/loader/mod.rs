@@ -19,7 +19,7 @@ use wasmtime::{
     component::{self, types::ComponentItem},
 };
 use wasmtime_wasi::{p2, p3};
-use wasmtime_wasi_http::handler::ProxyPre;
+use wasmtime_wasi_http::{p2::bindings::ProxyIndices, p3::bindings::ServiceIndices};
 
 use self::{
     code_cache::{CodeCache, Slot},
@@ -82,9 +82,14 @@ impl HandlerCode {
 /// The linked code of a [`HandlerCode`].
 pub(crate) struct HandlerPre {
     pub instance: component::InstancePre<InstanceState>,
-    /// The same code with its `wasi:http` handler resolved, which saves each request the lookup.
-    pub http: Option<ProxyPre<InstanceState>>,
+    pub http: Option<HttpIndices>,
     code: ComponentCode,
+}
+
+/// The location of a component's `wasi:http` handler, which saves each instance the lookup.
+pub(crate) enum HttpIndices {
+    P2(ProxyIndices),
+    P3(ServiceIndices),
 }
 
 /// A linked command, by WASI version.
@@ -255,12 +260,10 @@ impl Loader {
     }
 
     fn link_handler(&self, code: &ComponentCode, entrypoint: Export) -> wasmtime::Result<HandlerPre> {
-        use wasmtime_wasi_http::{p2::bindings::ProxyPre as ProxyPreP2, p3::bindings::ServicePre};
-
         let instance = self.linker.link_component(&code.component, &code.modules)?;
         let http = match entrypoint {
-            Export::HttpP2 => Some(ProxyPre::P2(ProxyPreP2::new(instance.clone())?)),
-            Export::HttpP3 => Some(ProxyPre::P3(ServicePre::new(instance.clone())?)),
+            Export::HttpP2 => Some(HttpIndices::P2(ProxyIndices::new(&instance)?)),
+            Export::HttpP3 => Some(HttpIndices::P3(ServiceIndices::new(&instance)?)),
             _ => None,
         };
         Ok(HandlerPre { instance, http, code: code.clone() })

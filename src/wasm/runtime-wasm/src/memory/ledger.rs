@@ -148,6 +148,10 @@ impl Ledger {
         self.limit / 2 / average.max(1) + 1
     }
 
+    pub fn waiters(&self) -> usize {
+        self.waiters
+    }
+
     pub fn has_waiters(&self) -> bool {
         self.waiters > 0
     }

@@ -17,6 +17,7 @@ pub(crate) struct Limiter {
     footprint: Arc<Footprint>,
     /// Bytes that are charged but not allocated yet.
     prepaid: u64,
+    allocated: u64,
     limit: InstanceLimit,
 }
 
@@ -34,12 +35,17 @@ impl Limiter {
     pub async fn admit(account: Account, initial_bytes: u64, limit: InstanceLimit) -> Result<Self, GrowError> {
         account.grow(initial_bytes).await?;
         let footprint = Footprint::new(account.budget.clone(), initial_bytes, account.is_command);
-        Ok(Self { account, footprint, prepaid: initial_bytes, limit })
+        Ok(Self { account, footprint, prepaid: initial_bytes, allocated: 0, limit })
     }
 
     /// All of the instance's code must run in [`Footprint::run`].
     pub fn footprint(&self) -> Arc<Footprint> {
         self.footprint.clone()
+    }
+
+    /// Returns the size of the instance's linear memories and GC heap.
+    pub fn allocated(&self) -> u64 {
+        self.allocated
     }
 
     async fn charge(&self, bytes: u64) -> Result<(), GrowError> {
@@ -87,6 +93,7 @@ impl ResourceLimiterAsync for Limiter {
             self.charge(bytes - self.prepaid).await.map_err(GrowError::into_trap)?;
         }
         self.prepaid = self.prepaid.saturating_sub(bytes);
+        self.allocated += bytes;
         Ok(true)
     }
 

@@ -80,6 +80,16 @@ impl MemoryBudget {
         self.ledger.lock().instances_fitting()
     }
 
+    /// Returns the bytes that all instances except the largest share.
+    pub fn shared_limit(&self) -> u64 {
+        self.ledger.lock().limit() / 2
+    }
+
+    /// Returns the number of instances that wait for memory.
+    pub fn waiters(&self) -> usize {
+        self.ledger.lock().waiters()
+    }
+
     /// Charges host memory until the reservation is dropped.
     pub fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, OutOfMemory> {
         let mut reservation = Reservation { budget: self.clone(), bytes: 0 };
@@ -97,6 +107,12 @@ impl MemoryBudget {
     pub async fn contended(&self) {
         // The sender is a field of `self`, so the channel is never closed.
         let _ = self.has_waiters.subscribe().wait_for(|has_waiters| *has_waiters).await;
+    }
+
+    /// Resolves when no instance is waiting for memory, or after [`STALL_TIMEOUT`].
+    pub async fn settled(&self) {
+        let mut has_waiters = self.has_waiters.subscribe();
+        let _ = tokio::time::timeout(STALL_TIMEOUT, has_waiters.wait_for(|has_waiters| !has_waiters)).await;
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {

@@ -1,6 +1,6 @@
 //! A message-driven trigger on an in-memory queue, run in real containers.
 
-use std::fs;
+use std::{fs, num::NonZeroU32};
 
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -28,6 +28,8 @@ const REJECT: u32 = 1;
 const TRAP: u32 = 2;
 const SPIN: u32 = 3;
 const GROW: u32 = 4;
+/// Traps unless it is the first message of its instance.
+const EXPECT_NEW: u32 = 5;
 
 const POOL: PoolSize = PoolSize { slots: 4, slot_bytes: 16 << 20 };
 const MEMORY_LIMIT: u64 = 1 << 20;
@@ -74,7 +76,7 @@ impl Trigger for QueueTrigger {
 
 impl QueueTrigger {
     async fn deliver(&self, message: u32) -> Outcome {
-        let invocation = self.callee.invoke(&self.code, None, move |mut store, instance| async move {
+        let invocation = self.callee.invoke(&self.code, async move |mut store, instance| {
             let interface = instance.get_export_index(&mut store, None, HANDLER);
             let index = instance.get_export_index(&mut store, interface.as_ref(), "handle").expect("an export");
             let handle = instance.get_typed_func::<(u32,), (Result<(), ()>,)>(&mut store, index)?;
@@ -92,12 +94,15 @@ fn component(on_start: &str) -> Vec<u8> {
         r#"(component
              (core module $guest
                (memory 1)
+               (global $is_used (mut i32) (i32.const 0))
                (func $start {on_start})
                (start $start)
                (func (export "handle") (param $message i32) (result i32)
                  (if (i32.eq (local.get $message) (i32.const {TRAP})) (then unreachable))
                  (if (i32.eq (local.get $message) (i32.const {SPIN})) (then (loop $forever (br $forever))))
                  (if (i32.eq (local.get $message) (i32.const {GROW})) (then (drop (memory.grow (i32.const 100)))))
+                 (if (i32.and (i32.eq (local.get $message) (i32.const {EXPECT_NEW})) (global.get $is_used)) (then unreachable))
+                 (global.set $is_used (i32.const 1))
                  (i32.eq (local.get $message) (i32.const {REJECT}))))
              (core instance $guest (instantiate $guest))
              (func $handle (param "message" u32) (result (result)) (canon lift (core func $guest "handle")))
@@ -133,6 +138,10 @@ struct Fixture {
 
 impl Fixture {
     fn start(on_start: &str, handler_timeout: Duration) -> Self {
+        Self::start_with_reuse(on_start, handler_timeout, 1)
+    }
+
+    fn start_with_reuse(on_start: &str, handler_timeout: Duration, requests_per_instance: u32) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let compiler = Engine::new(&wasm_compiler::engine_config(POOL.slot_bytes)).expect("an engine");
         let code = compiler.precompile_component(&component(on_start)).expect("compilation succeeds");
@@ -140,7 +149,7 @@ impl Fixture {
 
         let config = standalone::config(dir.path(), POOL, |_| Ok(Box::new(NoImports)));
         let runtime = WasmRuntime::new(config.expect("open /proc/meminfo"));
-        let container = runtime.create(spec(&dir, handler_timeout)).expect("a container");
+        let container = runtime.create(spec(&dir, handler_timeout, requests_per_instance)).expect("a container");
         container.start().expect("the container starts");
         Self { container, _runtime: runtime, dir }
     }
@@ -163,10 +172,11 @@ impl Fixture {
     }
 }
 
-fn spec(dir: &TempDir, handler_timeout: Duration) -> ContainerSpec {
+fn spec(dir: &TempDir, handler_timeout: Duration, requests_per_instance: u32) -> ContainerSpec {
     let mut spec = standalone::spec(dir.path(), dir.path().join("code"));
     spec.limits.memory_bytes = Some(MEMORY_LIMIT);
     spec.http.handler_timeout = Some(handler_timeout);
+    spec.http.requests_per_instance = NonZeroU32::new(requests_per_instance).expect("not zero");
     spec
 }
 
@@ -184,6 +194,25 @@ async fn messages_are_counted_and_leave_no_instance() {
     assert_eq!(container.http_latency().last().map(|bucket| bucket.count), Some(messages));
     assert_eq!(container.instances(), 0);
     assert_eq!(container.http_address(), None);
+}
+
+#[tokio::test]
+async fn messages_reuse_an_instance_until_its_limit_or_a_trap() {
+    let fixture = Fixture::start_with_reuse("", DEADLINE, 3);
+
+    for (message, instances) in [(ACCEPT, 1), (REJECT, 1), (ACCEPT, 0), (ACCEPT, 1), (TRAP, 0), (ACCEPT, 1)] {
+        assert_eq!(fixture.publish(message).await.is_ok(), message == ACCEPT);
+        assert_eq!(fixture.container.instances(), instances);
+    }
+}
+
+#[tokio::test]
+async fn handler_that_fails_its_first_reuse_gets_new_instances() {
+    let fixture = Fixture::start_with_reuse("", DEADLINE, 100);
+
+    for outcome in [Ok(()), Err(FailureReason::Trap), Ok(()), Ok(()), Ok(())] {
+        assert_eq!(fixture.publish(EXPECT_NEW).await, outcome);
+    }
 }
 
 #[tokio::test]

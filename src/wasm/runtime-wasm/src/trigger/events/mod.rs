@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   subscriber: reconnects ─► consumer: orders and parks ─┐
-//!   DeadLetterQueue: retries ─────────────────────────────┼─► target ─► Callee::invoke: a new instance per event
+//!   DeadLetterQueue: retries ─────────────────────────────┼─► target ─► Callee::invoke
 //!   cron: claims each tick ───────────────────────────────┘
 //! ```
 //!

@@ -9,7 +9,6 @@ use wasm_capabilities::handlers::{Event, Handler, HandlerError};
 use super::Declared;
 use crate::{
     container::guest::Guest,
-    instance::ConfigureWasi,
     loader::HandlerCode,
     trigger::invocation::{Callee, FailureReason, Invoker},
 };
@@ -23,7 +22,6 @@ pub(super) struct Target {
     handler: Handler,
     trigger_type: &'static str,
     span_name: String,
-    cron_expression: Option<String>,
 }
 
 /// A failed call, which has been counted and logged.
@@ -49,11 +47,12 @@ impl Target {
         let (code, handler) = select_handler(guest, source)?;
         let trigger_type = source.type_name();
         let span_name = format!("{trigger_type} process {component}").trim_end().to_owned();
-        let cron_expression = match source {
-            EventSource::Cron { cron_expression } => Some(cron_expression.clone()),
-            _ => None,
-        };
-        Ok(Self { callee: Callee::new(invoker, guest), code, handler, trigger_type, span_name, cron_expression })
+
+        let mut callee = Callee::new(invoker, guest);
+        if let EventSource::Cron { cron_expression } = source {
+            callee.set_variable(CRON_VARIABLE, cron_expression.clone());
+        }
+        Ok(Self { callee, code, handler, trigger_type, span_name })
     }
 
     pub async fn call(&self, event: Event<'_>) -> Result<(), Failure> {
@@ -66,16 +65,10 @@ impl Target {
             span.set("messaging.destination.name", &message.topic);
         }
 
-        let configure_wasi = self.cron_expression.clone().map(|expression| -> ConfigureWasi {
-            Box::new(move |wasi| {
-                wasi.env(CRON_VARIABLE, expression);
-            })
-        });
-
         let mut returned = None;
         let verdict = &mut returned;
-        let invocation = self.callee.invoke(&self.code, configure_wasi, move |mut store, instance| async move {
-            let result = self.handler.call(&mut store, instance, event).await?;
+        let invocation = self.callee.invoke(&self.code, async move |store, instance| {
+            let result = self.handler.call(store, instance, event).await?;
             *verdict = result.as_ref().err().cloned();
             Ok(result)
         });

@@ -2,7 +2,6 @@
 
 use std::{
     fmt::Display,
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -14,15 +13,20 @@ use tokio::{
     time::Instant,
 };
 use wasm_capabilities::OutOfMemory;
-use wasmtime::{Store, component::Instance};
+use wasmtime::{Store, component};
 
-use super::{FailureReason, Invoker};
+use super::{
+    Assignment, FailureReason, Instance, Invoker, RequestClass, Reuse, SharedPool,
+    admission::{Admission, Admitter},
+    pool::Grant,
+    reuse::Variable,
+};
 use crate::{
     container::{environment::Environment, exit::ExitStatus, guest::Guest},
-    fairness::{Demand, Permit},
+    fairness::Permit,
     instance::{ConfigureWasi, InstanceOptions, InstanceState},
     loader::HandlerCode,
-    memory::{Evictable, GrowError, Limiter, Policy},
+    memory::{Evictable, Limiter, Policy},
 };
 
 /// Maximum running requests per component, without streams. Further requests queue.
@@ -32,8 +36,9 @@ const CONCURRENCY_MAX: usize = 256;
 pub(crate) struct Callee {
     pub invoker: Arc<Invoker>,
     pub environment: Arc<Environment>,
-    initial_memory_bytes: u64,
-    pub(super) slots: u32,
+    pub(super) admitter: Admitter,
+    reuse: Option<Reuse>,
+    variable: Option<Variable>,
     external_permits: Arc<Semaphore>,
     /// Calls from other components have their own permits, since their callers hold one each.
     nested_permits: Arc<Semaphore>,
@@ -48,47 +53,79 @@ pub(crate) struct Permits {
 
 impl Callee {
     pub fn new(invoker: Arc<Invoker>, guest: &Guest) -> Self {
+        let program = &guest.program;
+        let admitter = Admitter {
+            invoker: invoker.clone(),
+            initial_memory_bytes: program.initial_memory_bytes,
+            slots: program.slots,
+        };
+        let shared_pool = || guest.pool.get_or_init(|| SharedPool::new(&admitter)).clone();
+
         Self {
+            reuse: (invoker.requests_per_instance > 1).then(|| Reuse::new(shared_pool())),
             invoker,
             environment: guest.environment.clone(),
-            initial_memory_bytes: guest.program.initial_memory_bytes,
-            slots: guest.program.slots,
+            admitter,
+            variable: None,
             external_permits: Arc::new(Semaphore::new(CONCURRENCY_MAX)),
             nested_permits: Arc::new(Semaphore::new(CONCURRENCY_MAX)),
             was_instantiated: AtomicBool::new(false),
         }
     }
 
-    /// Serves one request in a new instance of `code`, within the container's limits. Dropping the future cancels it.
+    /// Adds a variable to the handler's environment. If the shared pool has another one, the handler gets a pool of its own.
+    pub fn set_variable(&mut self, name: &'static str, value: String) {
+        let variable = (name, value);
+        if let Some(reuse) = &mut self.reuse
+            && *reuse.pool.variable.get_or_init(|| variable.clone()) != variable
+        {
+            reuse.pool = SharedPool::new(&self.admitter);
+        }
+        self.variable = Some(variable);
+    }
+
+    /// Returns `None` if each request gets a new instance.
+    pub fn reuse(&self) -> Option<&Reuse> {
+        self.reuse.as_ref().filter(|reuse| reuse.is_enabled())
+    }
+
+    /// Serves one request in an instance of `code`, within the container's limits. Dropping the future cancels it.
     ///
     /// `call` invokes the handler. Its outer error is a trap, and its inner error is the handler's own. Either has been counted
     /// and logged when this returns, so the trigger only decides whether to acknowledge or retry.
-    pub async fn invoke<T, E: Display, F: Future<Output = wasmtime::Result<Result<T, E>>>>(
+    pub async fn invoke<T, E: Display>(
         &self,
         code: &HandlerCode,
-        configure_wasi: Option<ConfigureWasi>,
-        call: impl FnOnce(Store<InstanceState>, Instance) -> F,
+        call: impl AsyncFnOnce(&mut Store<InstanceState>, component::Instance) -> wasmtime::Result<Result<T, E>>,
     ) -> Result<T, FailureReason> {
         let invoker = &self.invoker;
-        let container = &invoker.container;
         let received_at = invoker.count_request();
         let _in_flight = invoker.begin_request()?;
 
         let serve = async {
-            let (limiter, _permits) = self.admit(false).await?;
-            let footprint = limiter.footprint();
-            let guest = pin!(async {
-                let options = InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) };
-                let mut store = InstanceState::new_store(&self.environment, options)?;
-                let pre = container.runtime.loader.handler_pre(code)?;
-                let instance = pre.instance.instantiate_async(&mut store).await?;
-                self.mark_instantiated();
-                call(store, instance).await
-            });
-            let guest = container.cpu.run(footprint.run(guest));
+            let _permit = invoker.wait_in_queue(received_at, self.acquire_permit(false)).await?;
+            let mut assignment = invoker.wait_in_queue(received_at, self.any_instance()).await?;
+            let reuse = self.reuse().filter(|_| assignment.is_reuse());
+            assignment.state().http_hooks.set_chain(None);
+            assignment.state().http_hooks.begin_request();
 
+            let guest = assignment.run(self, |instance| async {
+                let pre = invoker.container.runtime.loader.handler_pre(code)?;
+                let component = instance.instantiate(&pre).await?;
+                self.mark_instantiated();
+                call(&mut instance.store, component).await
+            });
             let returned = invoker.wait_within(invoker.handler_timeout, guest).await?;
+
+            // The call may have had effects, so it is not repeated to find out whether reuse caused a trap.
+            match (reuse, &returned) {
+                (Some(reuse), Ok(_)) => reuse.record_success(),
+                (Some(reuse), Err(_)) => reuse.record_failure(),
+                (None, _) => {}
+            }
             let returned = returned.map_err(|error| self.record_error(&error))?;
+            assignment.release(self);
+
             returned.map_err(|error| {
                 invoker.failures.record(FailureReason::NoResponse, format_args!("the guest returned an error: {error}"))
             })
@@ -105,7 +142,7 @@ impl Callee {
         let queue = async {
             let permit = self.acquire_permit(is_nested).await?;
             let policy = if is_nested { Policy::NestedRequest } else { Policy::Request(Evictable::default()) };
-            let (limiter, slot) = self.admit_instance(policy).await?;
+            let (limiter, slot) = self.check(self.admitter.admit_with(policy, 0).await)?;
             Ok((limiter, Permits { _slot: slot, _concurrency: permit }))
         };
         self.invoker.wait_in_queue(Instant::now(), queue).await
@@ -117,15 +154,52 @@ impl Callee {
         permits.clone().acquire_owned().await.map_err(|_closed| FailureReason::Overloaded)
     }
 
-    /// Waits for the memory of a new instance, and then for a slot within the Pod's share.
-    pub async fn admit_instance(&self, policy: Policy) -> Result<(Limiter, Permit), FailureReason> {
-        let container = &self.invoker.container;
-        let demand = if matches!(policy, Policy::NestedRequest) { Demand::Continuation } else { Demand::NewWork };
-        let account = container.memory.open_account(policy);
-        let limiter = Limiter::admit(account, self.initial_memory_bytes, container.instance_limit).await;
-        let limiter = limiter.map_err(|error| self.record_error(&GrowError::into_trap(error)))?;
+    async fn any_instance(&self) -> Result<Assignment, FailureReason> {
+        match self.reuse() {
+            Some(reuse) => self.pooled_instance(reuse, RequestClass::default()).await,
+            None => self.single_use_instance(Policy::Request(Evictable::default())).await,
+        }
+    }
 
-        Ok((limiter, container.runtime.slots.acquire(&container.pod, demand, self.slots).await))
+    /// Waits in the component's queue for a released instance or a new one. This is cancel safe.
+    pub async fn pooled_instance(&self, reuse: &Reuse, class: RequestClass) -> Result<Assignment, FailureReason> {
+        let (grant, checkout) = reuse.pool.instances.acquire(class).await;
+        let instance = match grant {
+            Grant::Reused(loaded) => loaded.instance,
+            Grant::New(admission) => {
+                let variable = self.variable.as_ref().or(reuse.pool.variable.get());
+                self.new_instance(admission, variable, self.invoker.requests_per_instance)?
+            }
+        };
+        Ok(Assignment { instance, checkout: Some(checkout) })
+    }
+
+    /// Waits for the memory and the slot of an instance that serves only one request.
+    pub async fn single_use_instance(&self, policy: Policy) -> Result<Assignment, FailureReason> {
+        let admission = self.admitter.admit_with(policy, 0).await;
+        Ok(Assignment { instance: self.new_instance(admission, self.variable.as_ref(), 1)?, checkout: None })
+    }
+
+    fn new_instance(
+        &self,
+        admission: Admission,
+        variable: Option<&Variable>,
+        requests: u32,
+    ) -> Result<Instance, FailureReason> {
+        let (limiter, slot) = self.check(admission)?;
+        let configure_wasi = variable.cloned().map(|(name, value)| -> ConfigureWasi {
+            Box::new(move |wasi| {
+                wasi.env(name, value);
+            })
+        });
+
+        let options = InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) };
+        let store = InstanceState::new_store(&self.environment, options).map_err(|error| self.record_error(&error))?;
+        Ok(Instance::new(store, slot, requests))
+    }
+
+    fn check(&self, admission: Admission) -> Result<(Limiter, Permit), FailureReason> {
+        admission.map_err(|error| self.record_error(&error.into_trap()))
     }
 
     /// Records that the component can be instantiated. No later failure makes the container exit.

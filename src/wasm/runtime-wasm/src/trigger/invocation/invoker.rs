@@ -68,6 +68,7 @@ pub(crate) struct Invoker {
     pub request_timeout: Option<Duration>,
     /// The limit on the time until the handler of a message or timer returns.
     pub(super) handler_timeout: Option<Duration>,
+    pub(super) requests_per_instance: u32,
     pub failures: Failures,
     /// The time until the guest responds, without probes.
     pub latency: LatencyHistogram,
@@ -90,6 +91,7 @@ impl Invoker {
             container,
             request_timeout: options.request_timeout,
             handler_timeout: options.handler_timeout,
+            requests_per_instance: options.requests_per_instance.get(),
             latency: LatencyHistogram::default(),
             streams: Streams::default(),
             drain: kill.child_token(),

@@ -86,7 +86,7 @@ impl StreamInstance {
             return Err(Shortage::Memory);
         }
 
-        let slots = container.runtime.slots.try_park(&container.pod, callee.slots).ok_or(Shortage::Slots)?;
+        let slots = container.runtime.slots.try_park(&container.pod, callee.admitter.slots).ok_or(Shortage::Slots)?;
         let preopens = callee.environment.filesystem.preopen_count();
         let preopens = container.descriptors().try_park(preopens).ok_or(Shortage::Descriptors)?;
         streams.instances.fetch_add(1, Relaxed);
