@@ -8,6 +8,10 @@
 
 mod checkout;
 mod growth;
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
