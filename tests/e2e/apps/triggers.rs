@@ -189,6 +189,23 @@ fn each_cron_tick_runs_on_one_replica() {
 }
 
 #[test]
+fn ticks_reuse_instances_that_have_their_own_expression() {
+    let site = Site::start();
+    let expressions = ["* * * * * *", "*/1 * * * * *"];
+    let triggers = json!(expressions.map(|expression| json!({"type": "cron", "cron_expression": expression})));
+    let annotations = json!({"coracle.dev/triggers": triggers.to_string(), "coracle.dev/requests-per-instance": "100"});
+    let env = [("OUT", "/host/out"), ("COUNT_TICKS", "1")];
+    roll_out(&site.cluster, &deployment("app", "events:v1", site.dir.path(), &annotations, &env));
+
+    for expression in expressions {
+        site.cluster.poll(|| {
+            let lines = site.lines();
+            lines.contains(&format!("{expression} tick 2")).then_some(()).ok_or(format!("{lines:?}"))
+        });
+    }
+}
+
+#[test]
 fn backlog_of_a_killed_replica_is_handled_by_another() {
     // More than a subscriber reads ahead, so some are unacknowledged and some still queued.
     const BACKLOG: usize = 600;

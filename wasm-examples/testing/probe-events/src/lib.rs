@@ -1,8 +1,13 @@
 //! Handles cron ticks and messages of every protocol. It appends a line for each to the file that `OUT` names.
 //!
 //! The payload `fail` then returns an error, and `trap` traps. `skip` is not recorded. A request gets its own payload back.
+//! With `COUNT_TICKS`, a tick's line has its expression and its number within the instance.
 
-use std::{fs::File, io::Write};
+use std::{
+    fs::File,
+    io::Write,
+    sync::atomic::{AtomicU32, Ordering},
+};
 
 use exports::{fermyon::spin::inbound_redis, wasmcloud::messaging::handler};
 
@@ -25,6 +30,12 @@ fn record(source: &str, payload: &[u8]) -> Result<(), String> {
 
 impl Guest for Probe {
     fn handle_cron_event(tick: Tick) -> Result<(), Error> {
+        static TICKS: AtomicU32 = AtomicU32::new(1);
+        if std::env::var_os("COUNT_TICKS").is_some() {
+            let expression = std::env::var("CORACLE_CRON_EXPRESSION").unwrap_or_default();
+            let ticks = TICKS.fetch_add(1, Ordering::Relaxed);
+            return record(&expression, format!("tick {ticks}").as_bytes()).map_err(Error::Other);
+        }
         record("cron", tick.timestamp.to_string().as_bytes()).map_err(Error::Other)
     }
 

@@ -66,6 +66,15 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
                 thread::sleep(Duration::from_millis(10));
                 (200, format!("held {} bytes\n", held.len()).into_bytes())
             }
+            // Like an interpreted app, this allocates in the first request of an instance.
+            "load" => {
+                let count = count();
+                if count == 1 {
+                    black_box(vec![1_u8; rest.parse::<usize>().unwrap_or(0) << 20]).leak();
+                }
+                thread::sleep(Duration::from_millis(10));
+                (200, format!("{count}\n").into_bytes())
+            }
             "leak" => loop {
                 black_box(vec![1_u8; 1 << 20]).leak();
             },

@@ -14,6 +14,7 @@ mod devices;
 mod extensions;
 mod fairness;
 mod http;
+mod instance_pool;
 mod kernel_datapath;
 mod limits;
 mod linking;

@@ -46,7 +46,7 @@ impl Web {
         .await
     }
 
-    fn send(&self, request: &str) -> TcpStream {
+    pub fn send(&self, request: &str) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).expect("a connection");
         stream.set_read_timeout(Some(DEADLINE)).and_then(|()| stream.write_all(request.as_bytes())).expect("a request");
         stream
@@ -83,7 +83,7 @@ async fn burst_queues_within_the_memory_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn probe_is_not_counted_and_gets_an_instance_of_its_own() {
+async fn probe_is_not_counted_and_keeps_no_instance() {
     let web = Web::start("probe-http", 0, &[(pod_annotations::REQUESTS_PER_INSTANCE.key, "100")]).await;
     let probe = "GET /count HTTP/1.0\r\nuser-agent: kube-probe/1.36\r\n\r\n";
 
