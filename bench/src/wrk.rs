@@ -32,6 +32,7 @@ pub struct Target<'a> {
 #[derive(Debug, Clone, Copy)]
 pub struct Throughput {
     pub per_second: f64,
+    pub p50: Duration,
     pub p99: Duration,
     /// In seconds.
     pub cpu_per_request: f64,
@@ -40,6 +41,7 @@ pub struct Throughput {
 impl Throughput {
     pub fn record(&self, report: &mut Report, what: &str) {
         report.record(what, "1/s", self.per_second);
+        report.record(format!("{what}: median latency"), "ms", self.p50.as_secs_f64() * 1e3);
         report.record(format!("{what}: p99 latency"), "ms", self.p99.as_secs_f64() * 1e3);
         report.record(format!("{what}: CPU per request"), "µs", self.cpu_per_request * 1e6);
     }
@@ -60,6 +62,7 @@ pub async fn compare(targets: &[Target<'_>], rounds: usize, seconds: u64) -> Res
 
     let medians = |rounds: &Vec<Throughput>| Throughput {
         per_second: median(rounds.iter().map(|round| round.per_second)),
+        p50: Duration::from_secs_f64(median(rounds.iter().map(|round| round.p50.as_secs_f64()))),
         p99: Duration::from_secs_f64(median(rounds.iter().map(|round| round.p99.as_secs_f64()))),
         cpu_per_request: median(rounds.iter().map(|round| round.cpu_per_request)),
     };
@@ -96,15 +99,19 @@ fn parse(output: &str, cpu: f64) -> Option<Throughput> {
 
     let after = |label: &str| output.lines().find_map(|line| Some(line.trim().strip_prefix(label)?.trim()));
     let requests: f64 = output.lines().find_map(|line| line.split_once(" requests in ")?.0.trim().parse().ok())?;
-    let p99 = after("99%")?;
-    let (number, unit) = p99.split_at(p99.find(char::is_alphabetic)?);
-    let (_, scale) = [("us", 1e-6), ("ms", 1e-3), ("s", 1.0)].into_iter().find(|(name, _)| *name == unit)?;
     let throughput = Throughput {
         per_second: after("Requests/sec:")?.parse().ok()?,
-        p99: Duration::try_from_secs_f64(number.parse::<f64>().ok()? * scale).ok()?,
+        p50: parse_latency(after("50%")?)?,
+        p99: parse_latency(after("99%")?)?,
         cpu_per_request: cpu / requests,
     };
     (requests > 0.0).then_some(throughput)
+}
+
+fn parse_latency(text: &str) -> Option<Duration> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    let (_, scale) = [("us", 1e-6), ("ms", 1e-3), ("s", 1.0)].into_iter().find(|(name, _)| *name == unit)?;
+    Duration::try_from_secs_f64(number.parse::<f64>().ok()? * scale).ok()
 }
 
 #[cfg(test)]
@@ -117,8 +124,8 @@ mod tests {
     fn summary_yields_rate_latency_and_cpu() {
         let throughput = parse(SUMMARY, 1.5).expect("the summary is valid");
         assert_eq!(
-            (throughput.per_second, throughput.p99.as_micros(), throughput.cpu_per_request),
-            (1000.0, 2500, 0.0005)
+            (throughput.per_second, throughput.p50.as_micros(), throughput.p99.as_micros(), throughput.cpu_per_request),
+            (1000.0, 900, 2500, 0.0005)
         );
     }
 
