@@ -35,6 +35,7 @@ mod keyvalue;
 mod languages;
 mod load;
 mod machine;
+mod mosquitto;
 mod network;
 mod overload;
 mod peers;
