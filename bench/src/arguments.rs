@@ -215,7 +215,7 @@ pub struct Arguments {
     /// Parts of `languages`
     #[arg(
         long,
-        default_value = "deploy,requests",
+        default_value = "deploy,requests,instances",
         value_delimiter = ',',
         value_name = "NAME,...",
         help_heading = "Languages"

@@ -69,10 +69,10 @@ impl<'a> App<'a> {
         Ok(Self { address, first_deploy: started.elapsed(), cluster, project, client, relay })
     }
 
-    /// Changes the greeting in the source, and waits for it at the app's URL. Any failed request is an error.
-    pub async fn edit(&mut self, number: usize) -> Result<Edit, BenchError> {
+    /// Changes the greeting in the source, appends `code`, and waits for the greeting at the app's URL. Any failed request is an error.
+    pub async fn edit(&mut self, number: usize, code: &str) -> Result<Edit, BenchError> {
         let greeting = format!("Edit {number} from");
-        let text = self.project.original_source.replace(GREETING, &greeting);
+        let text = self.project.original_source.replace(GREETING, &greeting) + code;
         let source = self.project.source();
         let address = self.address;
 

@@ -5,13 +5,14 @@
 //!
 //! 1. The first build, with `coracle run --dry-run`. It runs outside the testbed, which reaches no package registry.
 //! 2. The first deploy, from starting `coracle run --watch` to the first response at the URL that it prints.
-//! 3. The request rates at that URL, and those of the peer.
+//! 3. The request rates at that URL, and those of the peer. Then the measurements of [`instances`].
 //! 4. Edits of one string, each from saving the file to the new response at that URL. The client reaches the API
 //!    server through a relay, which counts the bytes that it sends.
 //! 5. A `coracle agent` joins, and the Deployment moves to it. The time runs from that update to the first response of
 //!    the new Pod. The agent's CPU time, which includes its exited children, shows whether it compiled.
 
 mod app;
+mod instances;
 mod language;
 mod project;
 mod rates;
@@ -54,6 +55,8 @@ pub enum Part {
     Deploy,
     /// Requests per second, compared with `wasmtime serve`, workerd, gunicorn or a native build
     Requests,
+    /// A memory limit, a burst after a pause, probes and messages, for JavaScript and Python
+    Instances,
 }
 
 /// A fresh cluster, and one language's built project.
@@ -93,10 +96,13 @@ impl Setup<'_> {
     async fn measure(&self, report: &mut Report) -> Result<(), BenchError> {
         let language = self.project.language;
         progress(&format!("languages: deploying {language}"));
-        let app = App::start(self.arguments, self.cluster, self.project).await?;
+        let mut app = App::start(self.arguments, self.cluster, self.project).await?;
 
         if self.arguments.language_parts.contains(&Part::Requests) {
             rates::measure(self, app.address, report).await?;
+        }
+        if self.arguments.language_parts.contains(&Part::Instances) {
+            instances::measure(self, &mut app, report).await?;
         }
         if self.arguments.language_parts.contains(&Part::Deploy) {
             report.record(deploy_figure(language, "first deploy"), "s", app.first_deploy.as_secs_f64());
@@ -113,7 +119,7 @@ impl Setup<'_> {
         let mut seconds = Vec::new();
         let mut kilobytes = Vec::new();
         for number in 1..=self.arguments.edit_rounds() {
-            let edit = app.edit(number).await?;
+            let edit = app.edit(number, "").await?;
             seconds.push(edit.time.as_secs_f64());
             kilobytes.push(edit.bytes_sent as f64 / 1e3);
         }
