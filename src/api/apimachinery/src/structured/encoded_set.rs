@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value};
 
-use super::set::FieldSet;
+use super::set::{FieldSet, PathElement};
 
 /// The key that marks a node with children as a member. A node without children is always one.
 const MEMBER: &str = ".";
@@ -77,8 +77,14 @@ fn add(node: &mut Map<String, Value>, set: &FieldSet) {
 }
 
 fn remove(node: &mut Map<String, Value>, set: &FieldSet) {
-    for (element, removed) in set.children() {
-        let key = element.encode();
+    // The same set is removed from every manager, so iterate over the smaller side.
+    let candidates: Vec<(String, &FieldSet)> = if set.children().len() <= node.len() {
+        set.children().map(|(element, removed)| (element.encode(), removed)).collect()
+    } else {
+        node.keys().filter_map(|key| Some((key.clone(), set.child(&PathElement::decode(key)?)?))).collect()
+    };
+
+    for (key, removed) in candidates {
         let Some(Value::Object(child)) = node.get_mut(&key) else { continue };
 
         let member = is_member(child) && !removed.is_member();
@@ -101,7 +107,6 @@ mod tests {
     use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
-    use crate::structured::PathElement;
 
     fn set() -> impl Strategy<Value = FieldSet> {
         let element =

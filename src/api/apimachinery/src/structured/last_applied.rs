@@ -3,6 +3,8 @@
 //! When kubectl applies to an object that has the annotation, it may take over the fields listed there without
 //! conflicts. The annotation is kept up to date so that the user can return to client-side apply.
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 
 use super::{
@@ -52,11 +54,13 @@ pub fn apply(
 fn unresolved_conflicts(request: &Request<'_>, live: &Value, last: &str, conflicts: Vec<Conflict>) -> Vec<Conflict> {
     let Ok(last) = serde_json::from_str::<Value>(last) else { return conflicts };
     let difference = Difference::between(request.schema, &last, live);
-    let kubectl_fields = field_paths(request.schema, &last)
+    let kubectl_fields: HashSet<String> = field_paths(request.schema, &last)
         .difference(&difference.modified)
         .difference(&difference.added)
         .difference(&difference.removed)
-        .paths();
+        .paths()
+        .into_iter()
+        .collect();
     conflicts.into_iter().filter(|conflict| !kubectl_fields.contains(&conflict.path)).collect()
 }
 

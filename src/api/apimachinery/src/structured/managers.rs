@@ -5,7 +5,7 @@
 //! Server-managed metadata (name, timestamps, resource version) has no owner. Neither do the fields that the endpoint
 //! cannot change: `status` for most requests, and `spec` for the status subresource.
 
-use std::sync::LazyLock;
+use std::{collections::HashSet, sync::LazyLock};
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -383,6 +383,7 @@ fn merge_oldest(entries: &mut Vec<Entry>) {
         merged.time = merged.time.max(entries[*index].time.clone());
     }
 
+    let oldest: HashSet<usize> = oldest.into_iter().collect();
     let mut index = 0;
     entries.retain(|_| {
         index += 1;

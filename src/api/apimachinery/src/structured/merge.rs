@@ -1,5 +1,7 @@
 //! Schema-aware operations on objects: merging two of them, listing field paths, and removing field paths.
 
+use std::collections::{HashMap, HashSet};
+
 use serde_json::{Map, Value};
 
 use super::{
@@ -44,14 +46,16 @@ fn merge_items(
     live: &[(PathElement, &Value)],
     changes: &[(PathElement, &Value)],
 ) -> Vec<Value> {
-    let has =
-        |list: &[(PathElement, &Value)], element: &PathElement| list.iter().any(|(candidate, _)| candidate == element);
-    let merged = |element: &PathElement, change: &Value| match live.iter().find(|(candidate, _)| candidate == element) {
-        Some((_, live)) => merge(schema, live, change),
+    // In reverse, so that the first of several items with the same key wins.
+    let live_items: HashMap<&PathElement, &Value> = live.iter().rev().map(|(element, item)| (element, *item)).collect();
+    let changed: HashSet<&PathElement> = changes.iter().map(|(element, _)| element).collect();
+    let merged = |element: &PathElement, change: &Value| match live_items.get(element) {
+        Some(live) => merge(schema, live, change),
         None => change.clone(),
     };
 
-    let mut shared = changes.iter().map(|(element, _)| element).filter(|element| has(live, element)).peekable();
+    let mut shared =
+        changes.iter().map(|(element, _)| element).filter(|element| live_items.contains_key(element)).peekable();
     let mut left = live.iter().peekable();
     let mut right = changes.iter().peekable();
     let mut out = Vec::with_capacity(live.len() + changes.len());
@@ -66,11 +70,11 @@ fn merge_items(
             }
             // The item is in both lists but out of order. It is emitted later, at its position in `changes`.
             (Some((live_element, _)), Some(_))
-                if has(changes, live_element) && shared.peek().is_some_and(|next| *next != live_element) =>
+                if changed.contains(live_element) && shared.peek().is_some_and(|next| *next != live_element) =>
             {
                 left.next();
             }
-            (Some((live_element, value)), _) if !has(changes, live_element) => {
+            (Some((live_element, value)), _) if !changed.contains(live_element) => {
                 out.push((*value).clone());
                 left.next();
             }
@@ -169,6 +173,7 @@ pub fn remove_paths(schema: Option<&Schema>, value: &Value, paths: &FieldSet) ->
 
 #[cfg(test)]
 mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
     use serde_json::json;
 
     use super::*;
@@ -194,6 +199,28 @@ mod tests {
                 with_containers(expected),
                 "{live:?} with {config:?}"
             );
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn items_merge_into_the_first_live_item_with_their_key(
+            live in vec("[a-f]", 0..8),
+            applied in prop::sample::subsequence(vec!["a", "b", "c", "d", "x"], 0..5).prop_shuffle(),
+        ) {
+            let live: Vec<_> = live.iter().zip(0..).map(|(name, image)| json!({"name": name, "image": image})).collect();
+            let config: Vec<_> = applied.iter().map(|name| json!({"name": name})).collect();
+            let is_applied = |item: &&Value| applied.iter().any(|name| item["name"] == *name);
+            let expected: (Vec<_>, Vec<_>) = (
+                config.iter().map(|new| live.iter().find(|item| item["name"] == new["name"]).unwrap_or(new)).collect(),
+                live.iter().filter(|item| !is_applied(item)).collect(),
+            );
+
+            let pod = builtin::of("", "v1", "Pod").unwrap();
+            let merged = merge(pod.field("spec").unwrap().field("containers"), &json!(live), &json!(config));
+            prop_assert_eq!(merged.as_array().unwrap().iter().partition(is_applied), expected);
         }
     }
 }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use crate::schema::{Kind, Schema};
 
 /// One element of a field path.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PathElement {
     /// A field of a map or struct: `f:name`.
     Field(String),
@@ -20,12 +20,21 @@ pub enum PathElement {
 }
 
 impl PathElement {
+    /// Like [`Self::decode`], but canonicalizes the JSON of a key or value.
     fn parse(text: &str) -> Option<Self> {
+        match Self::decode(text)? {
+            Self::Key(keys) => canonical(&keys).map(Self::Key),
+            Self::Value(value) => canonical(&value).map(Self::Value),
+            element => Some(element),
+        }
+    }
+
+    pub(super) fn decode(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(':')?;
         match kind {
             "f" => Some(Self::Field(rest.to_owned())),
-            "k" => Some(Self::Key(canonical(rest)?)),
-            "v" => Some(Self::Value(canonical(rest)?)),
+            "k" => Some(Self::Key(rest.to_owned())),
+            "v" => Some(Self::Value(rest.to_owned())),
             "i" => rest.parse().ok().map(Self::Index),
             _ => None,
         }
@@ -95,7 +104,7 @@ impl FieldSet {
         self.children.get(element)
     }
 
-    pub(super) fn children(&self) -> impl Iterator<Item = (&PathElement, &Self)> {
+    pub(super) fn children(&self) -> impl ExactSizeIterator<Item = (&PathElement, &Self)> {
         self.children.iter()
     }
 

@@ -1,5 +1,7 @@
 //! Checks an apply configuration for undeclared fields, wrong types, and list items with missing or duplicate keys.
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 
 use super::{
@@ -51,7 +53,7 @@ fn walk(schema: Option<&Schema>, value: &Value, path: String, errors: &mut Vec<S
         }
         (Kind::List(items), Value::Array(list)) => {
             let shape = shape(Some(schema));
-            let mut seen = Vec::new();
+            let mut seen = HashSet::new();
             for (index, item) in list.iter().enumerate() {
                 let element = match shape {
                     Shape::Keyed(keys) => key_element(item, keys, Some(items)),
@@ -66,7 +68,7 @@ fn walk(schema: Option<&Schema>, value: &Value, path: String, errors: &mut Vec<S
                             report(errors, &path, &format!("duplicate entries for key {element}"));
                         }
                         walk(Some(items), item, format!("{path}{element}"), errors);
-                        seen.push(element);
+                        seen.insert(element);
                     }
                 }
             }
@@ -101,5 +103,31 @@ fn format_wrapper(value: &Value) -> String {
     match value {
         Value::String(text) => format!("&value.valueUnstructured{{Value:{}}}", gotext::quote(text)),
         other => format!("&value.valueUnstructured{{Value:{}}}", gotext::plain(other)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+    use serde_json::json;
+
+    use super::*;
+    use crate::schema::builtin;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn every_repeated_item_is_reported_in_order(names in vec("[a-d]", 0..8)) {
+            let expected: Vec<String> = (0..names.len())
+                .filter(|&index| names[..index].contains(&names[index]))
+                .map(|index| format!(".metadata.finalizers: duplicate entries for key [={:?}]", names[index]))
+                .collect();
+
+            let pod = builtin::of("", "v1", "Pod").unwrap();
+            let mut errors = Vec::new();
+            walk(Some(&pod), &json!({"metadata": {"finalizers": names}}), String::new(), &mut errors);
+            prop_assert_eq!(errors, expected);
+        }
     }
 }
