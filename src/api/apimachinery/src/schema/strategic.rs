@@ -3,6 +3,8 @@
 //! Supported directives are `$patch: replace|delete|merge` and `$retainKeys` inside a map, and `$setElementOrder/LIST`
 //! and `$deleteFromPrimitiveList/LIST` next to a list.
 
+use std::collections::{HashMap, HashSet};
+
 use serde_json::{Map, Value};
 
 use super::{Kind, Patch, Schema};
@@ -63,8 +65,8 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
     }
 
     if let Some(retained) = patch.get(RETAIN) {
-        let retained = retained.as_array().ok_or(BAD_RETAIN)?;
-        let is_retained = |name: &String| retained.iter().any(|key| key == name);
+        let retained: HashSet<&str> = retained.as_array().ok_or(BAD_RETAIN)?.iter().filter_map(Value::as_str).collect();
+        let is_retained = |name: &String| retained.contains(name.as_str());
         let sets = |(name, value): (&String, &Value)| !value.is_null() && !name.starts_with('$') && !is_retained(name);
         if patch.iter().any(sets) {
             return Err(BAD_RETAIN);
@@ -72,23 +74,23 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
         fields.retain(|name, _| is_retained(name));
     }
 
-    let mut ordered = Vec::new();
+    let mut ordered = HashSet::new();
     for (key, order) in patch {
         let Some(name) = key.strip_prefix(ORDER) else { continue };
         let order = order.as_array().ok_or(BAD_ORDER)?;
-        ordered.push(name);
+        ordered.insert(name);
         if let Some(list) = merge_ordered(schema, name, fields.get(name), patch.get(name), order)? {
             fields.insert(name.to_owned(), list.into());
         }
     }
 
     for (key, change) in patch {
-        if key == RETAIN || key.starts_with(ORDER) || ordered.contains(&key.as_str()) {
+        if key == RETAIN || key.starts_with(ORDER) || ordered.contains(key.as_str()) {
             continue;
         }
 
         if let Some(name) = key.strip_prefix(DELETE) {
-            let deleted = change.as_array().ok_or(BAD_DELETE)?;
+            let deleted: HashSet<&Value> = change.as_array().ok_or(BAD_DELETE)?.iter().collect();
             if let Some(Value::Array(items)) = fields.get_mut(name) {
                 items.retain(|item| !deleted.contains(item));
             }
@@ -156,7 +158,7 @@ fn merge_ordered(
         check_order(change, order, key)?;
     }
 
-    let server = ids(original.iter().flatten(), key);
+    let server = positions(original.iter().flatten(), key);
     let merged = match (original, change) {
         (None, None) => return Ok(None),
         (Some(original), None) => original,
@@ -164,7 +166,7 @@ fn merge_ordered(
         (Some(original), Some(change)) if strategy.merges => merge_list(child, strategy, original, &change)?,
         (Some(_), Some(change)) => change,
     };
-    normalize_order(merged, &ids(order, key), &server, key).map(Some)
+    normalize_order(merged, &positions(order, key), &server, key).map(Some)
 }
 
 /// Rejects a patch whose items are not in the order of its `$setElementOrder` directive.
@@ -205,15 +207,10 @@ fn merge_list(
 ) -> Result<Vec<Value>, Error> {
     let Some(sample) = original.first().or(changes.first()) else { return Ok(original) };
     if !sample.is_object() {
-        let server = ids(&original, None);
-        original.extend(changes.iter().cloned());
-        let mut merged: Vec<Value> = Vec::with_capacity(original.len());
-        for item in original {
-            if !merged.contains(&item) {
-                merged.push(item);
-            }
-        }
-        return normalize_order(merged, &ids(changes, None), &server, None);
+        let server = positions(&original, None);
+        let mut seen = HashSet::new();
+        let merged = original.iter().chain(changes).filter(|item| seen.insert(*item)).cloned().collect();
+        return normalize_order(merged, &positions(changes, None), &server, None);
     }
 
     let items = items.and_then(Schema::items);
@@ -224,6 +221,7 @@ fn merge_list(
     }
 
     let mut replaces = false;
+    let mut deleted = HashSet::new();
     let mut plain = Vec::new();
     for change in changes {
         let Value::Object(fields) = change else {
@@ -236,8 +234,7 @@ fn merge_list(
         match fields.get(DIRECTIVE) {
             None => plain.push(change),
             Some(Value::String(directive)) if directive == "delete" => {
-                let id = merge_key_value(change, Some(key))?;
-                original.retain(|item| item.get(key) != Some(id));
+                deleted.insert(merge_key_value(change, Some(key))?);
             }
             Some(Value::String(directive)) if directive == "replace" => replaces = true,
             Some(Value::String(directive)) if directive == "merge" => {
@@ -251,21 +248,30 @@ fn merge_list(
         return Ok(plain.into_iter().cloned().collect());
     }
 
-    let server = ids(&original, Some(key));
+    original.retain(|item| item.get(key).is_none_or(|id| !deleted.contains(id)));
+    let server = positions(&original, Some(key));
+    let mut added = HashMap::new();
     let mut merged = original;
     for change in &plain {
         let id = merge_key_value(change, Some(key))?;
-        match merged.iter_mut().find(|item| item.get(key) == Some(id)) {
-            Some(item) => {
+        match server.get(id).or_else(|| added.get(id)) {
+            Some(&index) => {
+                let item = &mut merged[index];
                 if let (Value::Object(fields), Value::Object(changes)) = (item.take(), change) {
                     *item = merge_map(items, fields, changes)?.into();
                 }
             }
-            None => merged.extend(without_directives(change)),
+            None => {
+                let Some(item) = without_directives(change) else { continue };
+                if let Some(id) = item.get(key) {
+                    added.entry(id.clone()).or_insert(merged.len());
+                }
+                merged.push(item);
+            }
         }
     }
 
-    normalize_order(merged, &ids(plain, Some(key)), &server, Some(key))
+    normalize_order(merged, &positions(plain, Some(key)), &server, Some(key))
 }
 
 /// Returns the item's merge key value, or the item itself in a list of primitives.
@@ -276,28 +282,30 @@ fn merge_key_value<'a>(item: &'a Value, key: Option<&str>) -> Result<&'a Value, 
     })
 }
 
-/// Returns the [`merge_key_value`] of each item, or `None` for an item without one.
-fn ids<'a>(items: impl IntoIterator<Item = &'a Value>, key: Option<&str>) -> Vec<Option<Value>> {
-    items.into_iter().map(|item| key.map_or(Some(item), |key| item.get(key)).cloned()).collect()
+/// Maps each [`merge_key_value`] to the index of the first item that has it.
+fn positions<'a>(items: impl IntoIterator<Item = &'a Value>, key: Option<&str>) -> HashMap<Value, usize> {
+    let mut positions = HashMap::new();
+    for (index, item) in items.into_iter().enumerate() {
+        if let Some(id) = key.map_or(Some(item), |key| item.get(key)) {
+            positions.entry(id.clone()).or_insert(index);
+        }
+    }
+    positions
 }
 
 /// Sorts the items listed in `order` accordingly, and interleaves the others at their original positions in `server`.
 fn normalize_order(
     items: Vec<Value>,
-    order: &[Option<Value>],
-    server: &[Option<Value>],
+    order: &HashMap<Value, usize>,
+    server: &HashMap<Value, usize>,
     key: Option<&str>,
 ) -> Result<Vec<Value>, Error> {
-    let position = |list: &[Option<Value>], item: &Value| -> Result<Option<usize>, Error> {
-        let id = merge_key_value(item, key)?;
-        Ok(list.iter().position(|other| other.as_ref() == Some(id)))
-    };
-
     let mut patched = Vec::new();
     let mut server_only = Vec::new();
     for item in items {
-        let server_index = position(server, &item)?;
-        match position(order, &item)? {
+        let id = merge_key_value(&item, key)?;
+        let server_index = server.get(id).copied();
+        match order.get(id).copied() {
             Some(index) => patched.push((index, server_index, item)),
             None => server_only.push((server_index.unwrap_or(usize::MAX), server_index, item)),
         }
@@ -332,7 +340,7 @@ fn go_type(value: &Value) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
     use serde_json::json;
 
     use super::*;
@@ -443,6 +451,53 @@ mod tests {
             names.sort();
             names.dedup();
             prop_assert_eq!(names.len(), original.keys().chain(change.keys()).collect::<std::collections::BTreeSet<_>>().len());
+        }
+    }
+
+    /// Merges containers with linear searches. A change without an image is a deletion.
+    fn reference_merge(original: &[(u8, u8)], changes: &[(u8, Option<u8>)]) -> Vec<(u8, u8)> {
+        let position = |list: &[(u8, u8)], name: u8| list.iter().position(|item| item.0 == name);
+        let server: Vec<_> = original.iter().copied().filter(|item| !changes.contains(&(item.0, None))).collect();
+        let updates: Vec<_> = changes.iter().filter_map(|&(name, image)| Some((name, image?))).collect();
+
+        let mut merged = server.clone();
+        for &update in &updates {
+            match position(&merged, update.0) {
+                Some(index) => merged[index] = update,
+                None => merged.push(update),
+            }
+        }
+
+        let (mut updated, mut others): (Vec<_>, Vec<_>) =
+            merged.into_iter().partition(|item| position(&updates, item.0).is_some());
+        updated.sort_by_key(|item| position(&updates, item.0));
+        others.sort_by_key(|item| position(&server, item.0));
+
+        let mut result = Vec::new();
+        for item in updated {
+            result.extend(others.extract_if(.., |other| position(&server, other.0) < position(&server, item.0)));
+            result.push(item);
+        }
+        [result, others].concat()
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn keyed_lists_merge_like_the_reference(
+            original in vec((0..6u8, any::<u8>()), 0..8),
+            changes in vec((0..8u8, any::<Option<u8>>()), 0..8),
+        ) {
+            let container = |&(name, image): &(u8, u8)| json!({"name": name, "image": image});
+            let pod = |containers: Value| json!({"spec": {"containers": containers}});
+            let patch = changes.iter().map(|&(name, image)| match image {
+                Some(image) => container(&(name, image)),
+                None => json!({"name": name, "$patch": "delete"}),
+            });
+
+            let actual = patched(&pod(original.iter().map(container).collect()), &pod(patch.collect()));
+            prop_assert_eq!(actual, Ok(pod(reference_merge(&original, &changes).iter().map(container).collect())));
         }
     }
 }
