@@ -119,7 +119,7 @@ impl fmt::Display for ErrorKind {
 }
 
 /// A validation error for one field.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct FieldError {
     /// The category, which determines the start of the message.
     pub kind: ErrorKind,

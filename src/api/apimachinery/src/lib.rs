@@ -18,6 +18,7 @@ pub mod intstr;
 pub mod json;
 pub mod kinds;
 pub mod load_balancer;
+pub mod map_list;
 pub mod meta;
 pub mod names;
 pub mod openapi;

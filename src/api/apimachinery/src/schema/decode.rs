@@ -2,6 +2,8 @@
 //! fields are reported and dropped. The result is in kube-apiserver's canonical form, with empty fields omitted or
 //! zero-filled as in Go.
 
+use std::collections::HashSet;
+
 use base64::{
     Engine, alphabet,
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig, general_purpose::STANDARD},
@@ -71,8 +73,9 @@ pub fn duplicates(tree: &Tree) -> Vec<String> {
                 }
             }
             Tree::Map(fields) => {
-                for (index, (name, value)) in fields.iter().enumerate() {
-                    if fields[..index].iter().any(|(earlier, _)| earlier == name) {
+                let mut seen = HashSet::new();
+                for (name, value) in fields {
+                    if !seen.insert(name) {
                         decoder.report_field("duplicate", name);
                     }
                     let length = decoder.enter(name);

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
     json::str_field,
+    map_list::MapList,
 };
 use cel::{Decl, EvalError, PER_CALL_LIMIT, PER_OBJECT_LIMIT, Program, Value as CelValue};
 use serde_json::Value;
@@ -31,7 +32,7 @@ struct Node {
     element: Option<Box<Node>>,
     /// Whether children can be correlated with their old values.
     correlates: bool,
-    keys: Vec<String>,
+    keys: Vec<Box<str>>,
 }
 
 #[derive(Debug)]
@@ -104,14 +105,14 @@ impl Node {
         let keys = schema.get("x-kubernetes-list-map-keys").and_then(Value::as_array).into_iter().flatten();
         let kind = str_field(schema, "type").to_owned();
         let correlates = kind != "array" || list == "map";
-        let keys = keys.filter_map(|key| key.as_str().map(str::to_owned)).collect();
+        let keys = keys.filter_map(|key| key.as_str().map(Box::from)).collect();
         Some(Self { decl, kind, rules, fields, element, correlates, keys })
     }
 
-    /// Finds the old list item with the same map keys as `new`.
-    fn old_element<'o>(&self, new: &Value, old: Option<&'o Value>) -> Option<&'o Value> {
+    /// Indexes the items of the old list, if they can be correlated.
+    fn old_items<'a>(&'a self, old: Option<&'a Value>) -> Option<MapList<'a>> {
         let old = old?.as_array().filter(|_| self.correlates)?;
-        old.iter().find(|item| self.keys.iter().all(|key| item.get(key) == new.get(key)))
+        Some(MapList::new(&self.keys, old))
     }
 }
 
@@ -176,8 +177,9 @@ impl Evaluation {
         match new {
             Value::Array(items) => {
                 let Some(element) = &node.element else { return };
+                let old_items = node.old_items(old);
                 for (index, item) in items.iter().enumerate() {
-                    let old_value = node.old_element(item, old);
+                    let old_value = old_items.as_ref().and_then(|old_items| old_items.get(item));
                     let is_unchanged = old_value.map_or(unchanged, |old_value| old_value == item);
                     self.node(element, &path.index(index), item, old_value, is_unchanged);
                 }

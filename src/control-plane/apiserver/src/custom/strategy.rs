@@ -1,6 +1,8 @@
 //! The registry strategy for custom resources: pruning, defaulting, validation, generation and the `status`
 //! subresource.
 
+use std::collections::HashSet;
+
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
     gotext, kinds, names,
@@ -148,7 +150,7 @@ impl CrdVersion {
 
     /// Returns warnings for newly added finalizers whose names are invalid or not domain-qualified.
     pub fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        let before = old.map(|old| meta::list(old, "finalizers")).unwrap_or_default();
+        let before: HashSet<&str> = old.into_iter().flat_map(|old| meta::list(old, "finalizers")).collect();
         let mut added: Vec<&str> =
             meta::list(new, "finalizers").into_iter().filter(|finalizer| !before.contains(finalizer)).collect();
         added.sort_unstable();

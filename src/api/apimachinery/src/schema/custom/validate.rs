@@ -3,25 +3,28 @@
 //! Every applicable check runs, even after a failure. Updates are ratcheted: errors in unchanged values are ignored, so
 //! a stricter CRD does not block updates to existing objects.
 
+use std::collections::{HashMap, HashSet};
+
 use serde_json::{Number, Value};
 
 use super::{Rules, format::has_format};
 use crate::{
     field::{ErrorList, FieldError, Path},
     gotext,
+    map_list::MapList,
     schema::{Kind, Merge, Schema},
 };
 
 /// Validates a custom resource. On update, `old` enables ratcheting.
 pub fn validate(schema: &Schema, object: &Value, old: Option<&Value>) -> ErrorList {
-    Validator { base: Path::root() }.check_value(schema, object, old, "").errors.into()
+    Validator { base: Path::root() }.check_value(schema, object, old, "").unique_errors()
 }
 
 /// Validates only `status`, for an update of the status subresource.
 pub fn validate_status(schema: &Schema, object: &Value, old: &Value) -> ErrorList {
     match (schema.field("status"), object.get("status")) {
         (Some(schema), Some(status)) => {
-            Validator { base: Path::new("status") }.check_value(schema, status, old.get("status"), "").errors.into()
+            Validator { base: Path::new("status") }.check_value(schema, status, old.get("status"), "").unique_errors()
         }
         _ => ErrorList::new(),
     }
@@ -29,7 +32,7 @@ pub fn validate_status(schema: &Schema, object: &Value, old: &Value) -> ErrorLis
 
 /// Validates a value against a subschema, reporting errors under `path`.
 pub fn validate_subschema(schema: &Schema, value: &Value, path: &Path) -> ErrorList {
-    Validator { base: path.clone() }.check_value(schema, value, None, "").errors.into()
+    Validator { base: path.clone() }.check_value(schema, value, None, "").unique_errors()
 }
 
 /// Reports duplicate items in lists whose `x-kubernetes-list-type` is `set` or `map`.
@@ -53,16 +56,19 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Adds an error unless it is a duplicate.
     fn push(&mut self, error: FieldError) {
-        if !self.errors.contains(&error) {
-            self.errors.push(error);
-        }
+        self.errors.push(error);
     }
 
     fn merge(&mut self, other: Self) {
-        other.errors.into_iter().for_each(|error| self.push(error));
+        self.errors.extend(other.errors);
         self.passed += other.passed;
+    }
+
+    /// Returns the first occurrence of each error.
+    fn unique_errors(&self) -> ErrorList {
+        let mut seen = HashSet::new();
+        self.errors.iter().filter(|error| seen.insert(*error)).cloned().collect()
     }
 }
 
@@ -241,13 +247,13 @@ impl Validator {
     ) {
         outcome.passed += 2;
         if let Kind::List(child) = &schema.kind {
+            let old_items = match (&schema.merge, old) {
+                (Merge::Keyed(keys), Some(Value::Array(old))) => Some(MapList::new(keys, old)),
+                _ => None,
+            };
             for (index, item) in items.iter().enumerate() {
-                outcome.merge(self.check_value(
-                    child,
-                    item,
-                    old_item(schema, item, old),
-                    &format!("{location}[{index}]"),
-                ));
+                let old_item = old_items.as_ref().and_then(|old_items| old_items.get(item));
+                outcome.merge(self.check_value(child, item, old_item, &format!("{location}[{index}]")));
             }
         }
 
@@ -258,7 +264,7 @@ impl Validator {
         if let Some(max) = rules.max_items.filter(|max| size > *max) {
             outcome.push(FieldError::too_many(&self.path(location), size, max));
         }
-        if rules.unique_items && items.iter().enumerate().any(|(index, item)| items[..index].contains(item)) {
+        if rules.unique_items && items.iter().collect::<HashSet<_>>().len() < size {
             outcome.push(self.invalid(location, "", "shouldn't contain duplicates"));
         }
     }
@@ -370,12 +376,6 @@ fn pick_alternative(alternatives: impl Iterator<Item = Outcome>, first_is_enough
     (valid, best.unwrap_or_default())
 }
 
-/// Finds the old item with the same keys as `new`, if the list is a map list.
-fn old_item<'o>(schema: &Schema, new: &Value, old: Option<&'o Value>) -> Option<&'o Value> {
-    let Merge::Keyed(keys) = &schema.merge else { return None };
-    old?.as_array()?.iter().find(|item| keys.iter().all(|key| item.get(&**key) == new.get(&**key)))
-}
-
 /// Reports each duplicated value or key once, at its second occurrence.
 fn check_duplicates(merge: &Merge, items: &[Value], path: &Path, errors: &mut ErrorList) {
     let identities: Vec<Value> = match merge {
@@ -396,8 +396,11 @@ fn check_duplicates(merge: &Merge, items: &[Value], path: &Path, errors: &mut Er
         _ => return,
     };
 
+    let mut counts: HashMap<&Value, usize> = HashMap::new();
     for (index, identity) in identities.iter().enumerate() {
-        if identities[..index].iter().filter(|earlier| *earlier == identity).count() == 1 {
+        let count = counts.entry(identity).or_default();
+        *count += 1;
+        if *count == 2 {
             errors.push(FieldError::duplicate(&path.index(index), identity.clone()));
         }
     }
@@ -413,5 +416,38 @@ fn json_type(value: &Value) -> (&'static str, &'static str) {
         Value::String(_) => ("string", ""),
         Value::Array(_) => ("array", ""),
         Value::Object(_) => ("object", ""),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+    use serde_json::json;
+
+    use super::*;
+    use crate::schema::custom::compile_subschema;
+
+    #[test]
+    fn repeated_error_is_reported_at_its_first_occurrence() {
+        let schema = compile_subschema(&json!({"type": "object", "required": ["b", "a", "b"]}), false);
+        let errors = validate(&schema, &json!({}), None);
+        assert_eq!(errors.iter().map(|error| &error.field).collect::<Vec<_>>(), ["b", "a"]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn duplicate_is_reported_at_its_second_occurrence(items in vec((0..4).prop_map(Value::from), 0..12)) {
+            let path = Path::new("list");
+            let expected: ErrorList = (0..items.len())
+                .filter(|&index| items[..index].iter().filter(|earlier| **earlier == items[index]).count() == 1)
+                .map(|index| FieldError::duplicate(&path.index(index), items[index].clone()))
+                .collect();
+
+            let mut errors = ErrorList::new();
+            check_duplicates(&Merge::Set, &items, &path, &mut errors);
+            prop_assert_eq!(errors, expected);
+        }
     }
 }
