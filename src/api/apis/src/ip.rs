@@ -1,6 +1,9 @@
 //! Validation and warnings for IP addresses and CIDRs.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    collections::HashSet,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use apimachinery::{
     addresses::is_cluster_address,
@@ -30,8 +33,8 @@ fn cidr_has_leading_zeros(cidr: &str) -> bool {
 }
 
 /// Validates an IP in a field that predates strict validation. Values in `stored` are accepted as they are.
-pub(crate) fn check_legacy(errors: &mut ErrorList, path: &Path, value: &str, stored: &[&str]) {
-    if stored.contains(&value) {
+pub(crate) fn check_legacy(errors: &mut ErrorList, path: &Path, value: &str, stored: &HashSet<&str>) {
+    if stored.contains(value) {
         return;
     }
 
@@ -55,7 +58,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, value: &str) {
         return;
     };
     let before = errors.len();
-    check_legacy(errors, path, value, &[]);
+    check_legacy(errors, path, value, &HashSet::new());
     let canonical = address.to_string();
     if errors.len() == before && canonical != value {
         let detail = format!("must be in canonical form ({})", gotext::quote(&canonical));
@@ -64,8 +67,8 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, value: &str) {
 }
 
 /// Validates a CIDR in a field that predates strict validation. Values in `stored` are accepted as they are.
-pub(crate) fn check_cidr_legacy(errors: &mut ErrorList, path: &Path, value: &str, stored: &[&str]) {
-    if stored.contains(&value) {
+pub(crate) fn check_cidr_legacy(errors: &mut ErrorList, path: &Path, value: &str, stored: &HashSet<&str>) {
+    if stored.contains(value) {
         return;
     }
 
@@ -88,7 +91,7 @@ pub(crate) fn check_cidr_legacy(errors: &mut ErrorList, path: &Path, value: &str
 /// Requires a CIDR in canonical form.
 pub(crate) fn check_cidr(errors: &mut ErrorList, path: &Path, value: &str) {
     let before = errors.len();
-    check_cidr_legacy(errors, path, value, &[]);
+    check_cidr_legacy(errors, path, value, &HashSet::new());
     if errors.len() > before {
         return;
     }
@@ -215,8 +218,8 @@ mod tests {
 
     #[test]
     fn malformed_and_non_canonical_ips_and_cidrs_are_rejected() {
-        let legacy: Check = |errors, path, value| check_legacy(errors, path, value, &[]);
-        let legacy_cidr: Check = |errors, path, value| check_cidr_legacy(errors, path, value, &[]);
+        let legacy: Check = |errors, path, value| check_legacy(errors, path, value, &HashSet::new());
+        let legacy_cidr: Check = |errors, path, value| check_cidr_legacy(errors, path, value, &HashSet::new());
         let cases: &[(Check, &str, &[&str])] = &[
             (legacy, "10.9.8.7", &[]),
             (legacy, "2001:db8::ffff", &[]),
@@ -260,7 +263,7 @@ mod tests {
     #[test]
     fn stored_legacy_ip_is_accepted() {
         let mut errors = ErrorList::new();
-        check_legacy(&mut errors, &Path::new("f"), "10.9.8.007", &["10.9.8.007"]);
+        check_legacy(&mut errors, &Path::new("f"), "10.9.8.007", &HashSet::from(["10.9.8.007"]));
         assert!(errors.is_empty());
     }
 }

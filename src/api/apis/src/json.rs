@@ -3,6 +3,8 @@
 //! Readers treat a field that is missing, `null` or of the wrong type as absent. Writers do nothing if the target is
 //! not an object.
 
+use std::collections::HashMap;
+
 use apimachinery::gotext;
 use serde_json::{Map, Value, json};
 
@@ -51,6 +53,11 @@ pub(crate) fn flag(object: &Value, name: &str) -> bool {
 pub(crate) fn list<'a>(object: &'a Value, name: &str) -> &'a [Value] {
     record_lookup(object, name);
     apimachinery::json::array_field(object, name)
+}
+
+/// Indexes `items` by their string field `name`. Of several items with the same value, the first wins.
+pub(crate) fn index_by<'a>(items: &'a [Value], name: &str) -> HashMap<&'a str, &'a Value> {
+    items.iter().rev().map(|item| (text(item, name), item)).collect()
 }
 
 /// Iterates over a map field in key order.
@@ -149,4 +156,22 @@ pub(crate) fn render_ordered(object: &Value, names: &[&str]) -> String {
     let present = names.iter().filter_map(|name| Some((name, non_null(object, name)?)));
     let fields: Vec<_> = present.map(|(name, value)| format!("\"{name}\":{}", gotext::json(value))).collect();
     format!("{{{}}}", fields.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn index_equals_a_linear_search(names in vec("[a-c]?", 0..8), wanted in "[a-d]?") {
+            let items: Vec<_> = names.iter().zip(0..).map(|(name, id)| json!({"name": name, "id": id})).collect();
+            let expected = items.iter().find(|item| item["name"] == wanted);
+            prop_assert_eq!(index_by(&items, "name").get(wanted.as_str()).copied(), expected);
+        }
+    }
 }

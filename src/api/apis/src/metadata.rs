@@ -1,5 +1,7 @@
 //! Handling common to all kinds: `ObjectMeta` validation, generations, and the split between spec and status updates.
 
+use std::collections::HashSet;
+
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
     gotext,
@@ -246,7 +248,7 @@ fn check_change(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
     let new = field(new, "metadata");
     let old = field(old, "metadata");
     if has(old, "deletionTimestamp") {
-        let old_finalizers = list(old, "finalizers");
+        let old_finalizers: HashSet<&Value> = list(old, "finalizers").iter().collect();
         let added: Vec<_> = list(new, "finalizers").iter().filter(|name| !old_finalizers.contains(name)).collect();
         if !added.is_empty() {
             // Kubernetes formats the set of added finalizers with `%#v`.

@@ -1,5 +1,7 @@
 //! Table cells for Pods. The STATUS column summarizes the phase and the container states.
 
+use std::collections::HashSet;
+
 use serde_json::{Value, json};
 
 use super::cell::RowSource;
@@ -114,16 +116,16 @@ impl<'a> PodSummary<'a> {
     /// the restarts of sidecars count.
     fn add_init_containers(&mut self, row: &RowSource<'a>) -> bool {
         let declared = row.items("/spec/initContainers");
-        let is_restartable =
-            |name: &Value| declared.iter().any(|init| init["name"] == *name && init["restartPolicy"] == "Always");
-        self.total += declared.iter().filter(|init| init["restartPolicy"] == "Always").count();
+        let restartable = declared.iter().filter(|init| init["restartPolicy"] == "Always");
+        let sidecar_names: HashSet<&Value> = restartable.clone().map(|init| &init["name"]).collect();
+        self.total += restartable.count();
 
         let mut all = (0, None);
         let mut sidecars = (0, None);
         let mut initializing = false;
         for (index, status) in row.items("/status/initContainerStatuses").iter().enumerate() {
             let restarts = status["restartCount"].as_i64().unwrap_or_default();
-            let is_sidecar = is_restartable(&status["name"]);
+            let is_sidecar = sidecar_names.contains(&status["name"]);
             all = (all.0 + restarts, last_restart_time(all.1, status));
             if is_sidecar {
                 sidecars = (sidecars.0 + restarts, last_restart_time(sidecars.1, status));

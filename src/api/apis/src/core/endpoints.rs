@@ -1,5 +1,7 @@
 //! Defaulting and validation for Endpoints.
 
+use std::collections::HashSet;
+
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
@@ -49,7 +51,7 @@ fn addresses(subset: &Value) -> impl Iterator<Item = (&'static str, usize, &Valu
 
 fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     let path = Path::new("subsets");
-    let stored: Vec<&str> =
+    let stored: HashSet<&str> =
         list(old, "subsets").iter().flat_map(addresses).map(|(_, _, address)| text(address, "ip")).collect();
     for (subset_index, subset) in list(object, "subsets").iter().enumerate() {
         let path = path.index(subset_index);
@@ -66,7 +68,7 @@ fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     }
 }
 
-fn check_address(address: &Value, stored: &[&str], path: &Path, errors: &mut ErrorList) {
+fn check_address(address: &Value, stored: &HashSet<&str>, path: &Path, errors: &mut ErrorList) {
     let field_path = path.child("ip");
     let ip = text(address, "ip");
     ip::check_legacy(errors, &field_path, ip, stored);

@@ -106,7 +106,7 @@ fn validate(node: &Value, old: &Value, errors: &mut ErrorList) {
     check_features(field(node, "status"), errors);
     let path = Path::new("spec").child("podCIDRs");
     let cidrs: Vec<&str> = list(spec, "podCIDRs").iter().filter_map(Value::as_str).collect();
-    let stored: Vec<&str> = list(field(old, "spec"), "podCIDRs").iter().filter_map(Value::as_str).collect();
+    let stored: HashSet<&str> = list(field(old, "spec"), "podCIDRs").iter().filter_map(Value::as_str).collect();
     let before = errors.len();
     for (index, cidr) in cidrs.iter().enumerate() {
         ip::check_cidr_legacy(errors, &path.index(index), cidr, &stored);

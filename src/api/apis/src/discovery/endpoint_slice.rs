@@ -82,7 +82,7 @@ fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     if endpoints.len() > ENDPOINTS_MAX {
         errors.push(FieldError::too_many(&path, endpoints.len(), ENDPOINTS_MAX));
     } else {
-        let stored: Vec<&str> = list(old, "endpoints")
+        let stored: HashSet<&str> = list(old, "endpoints")
             .iter()
             .flat_map(|endpoint| list(endpoint, "addresses"))
             .filter_map(Value::as_str)
@@ -95,7 +95,7 @@ fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     check_ports(list(object, "ports"), &Path::new("ports"), errors);
 }
 
-fn check_endpoint(endpoint: &Value, kind: &str, stored: &[&str], path: &Path, errors: &mut ErrorList) {
+fn check_endpoint(endpoint: &Value, kind: &str, stored: &HashSet<&str>, path: &Path, errors: &mut ErrorList) {
     let field_path = path.child("addresses");
     let addresses = list(endpoint, "addresses");
     if addresses.is_empty() {
@@ -122,7 +122,7 @@ fn check_endpoint(endpoint: &Value, kind: &str, stored: &[&str], path: &Path, er
     check_hints(field(endpoint, "hints"), &path.child("hints"), errors);
 }
 
-fn check_address(address: &str, kind: &str, stored: &[&str], path: &Path, index: usize, errors: &mut ErrorList) {
+fn check_address(address: &str, kind: &str, stored: &HashSet<&str>, path: &Path, index: usize, errors: &mut ErrorList) {
     let field_path = path.index(index);
     match kind {
         "IPv4" | "IPv6" => {

@@ -1,5 +1,7 @@
 //! Defaulting and validation for NetworkPolicy.
 
+use std::collections::HashSet;
+
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
     names,
@@ -76,7 +78,7 @@ fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
     // An object stored with invalid label values may keep them.
     let values = if selectors(old).any(labels::has_invalid_value) { Values::Any } else { Values::Checked };
 
-    let stored: Vec<&str> = peers(old)
+    let stored: HashSet<&str> = peers(old)
         .map(|(_, peer)| field(peer, "ipBlock"))
         .flat_map(|block| list(block, "except").iter().chain([field(block, "cidr")]))
         .filter_map(Value::as_str)
@@ -141,7 +143,7 @@ fn check_port(port: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-fn check_peer(peer: &Value, values: Values, stored: &[&str], path: &Path, errors: &mut ErrorList) {
+fn check_peer(peer: &Value, values: Values, stored: &HashSet<&str>, path: &Path, errors: &mut ErrorList) {
     let mut selected = false;
     for name in ["podSelector", "namespaceSelector"] {
         if has(peer, name) {
@@ -160,7 +162,7 @@ fn check_peer(peer: &Value, values: Values, stored: &[&str], path: &Path, errors
     }
 }
 
-fn check_ip_block(block: &Value, stored: &[&str], path: &Path, errors: &mut ErrorList) {
+fn check_ip_block(block: &Value, stored: &HashSet<&str>, path: &Path, errors: &mut ErrorList) {
     let field_path = path.child("cidr");
     let cidr = text(block, "cidr");
     if !checks::required(errors, &field_path, cidr) {

@@ -1,6 +1,6 @@
 //! Validation for RuntimeClass.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use apimachinery::field::{ErrorKind, ErrorList, Path};
 use serde_json::{Value, json};
@@ -56,8 +56,9 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         let tolerations = list(scheduling, "tolerations");
         scheduling::check_tolerations(errors, &path, tolerations);
 
+        let mut seen = HashSet::new();
         for (index, toleration) in tolerations.iter().enumerate() {
-            if tolerations[..index].contains(toleration) {
+            if !seen.insert(toleration) {
                 errors.push(checks::rendered_error(
                     ErrorKind::Duplicate,
                     &path.index(index),

@@ -292,12 +292,13 @@ fn check_network(network: &Value, path: &Path, errors: &mut ErrorList) {
 
 fn check_devices(devices: &[Value], allocation: &Value, path: &Path, errors: &mut ErrorList) {
     let results = list(field(allocation, "devices"), "results");
+    let allocated: HashSet<String> = results.iter().map(|result| DEVICE.render(result)).collect();
     let mut seen = HashSet::new();
     for (index, device) in devices.iter().enumerate() {
         let path = path.index(index);
         let rendered = DEVICE.render(device);
         check_device_name(device, &path, errors);
-        if !results.iter().any(|result| DEVICE.render(result) == rendered) {
+        if !allocated.contains(&rendered) {
             let detail = "must be an allocated device in the claim";
             errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &rendered, detail));
         }

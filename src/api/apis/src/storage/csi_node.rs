@@ -12,7 +12,7 @@ use crate::{
     checks,
     core::pod::volume_plugin::check_driver_name,
     golang::{Shape, Struct},
-    json::{field, int, list, text},
+    json::{field, index_by, int, list, text},
     kind::Kind,
     metadata,
 };
@@ -42,8 +42,9 @@ impl Kind for CsiNode {
         let immutable_fields =
             |driver: &Value| [text(driver, "nodeID").to_owned(), field(driver, "topologyKeys").to_string()];
         let drivers = |object| list(field(object, "spec"), "drivers");
+        let old_drivers = index_by(drivers(old), "name");
         for driver in drivers(new) {
-            let old_driver = drivers(old).iter().find(|old_driver| text(old_driver, "name") == text(driver, "name"));
+            let old_driver = old_drivers.get(text(driver, "name"));
             if old_driver.is_some_and(|old_driver| immutable_fields(old_driver) != immutable_fields(driver)) {
                 let path = Path::new("CSINodeDriver");
                 errors.push(checks::rendered_error(

@@ -1,5 +1,7 @@
 //! Validation common to regular, init and ephemeral containers.
 
+use std::collections::HashSet;
+
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
@@ -40,14 +42,13 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, pod_
 }
 
 fn check_resize_policy(errors: &mut ErrorList, path: &Path, policies: &[Value], pod_context: &PodContext<'_>) {
-    let mut seen = Vec::new();
+    let mut seen = HashSet::new();
     for (index, policy) in policies.iter().enumerate() {
         let resource = text(policy, "resourceName");
         let restart = text(policy, "restartPolicy");
-        if seen.contains(&resource) {
+        if !seen.insert(resource) {
             errors.push(FieldError::duplicate(&path.index(index), resource));
         }
-        seen.push(resource);
         checks::required_one_of(errors, path, resource, &["cpu", "memory"]);
         checks::required_one_of(errors, path, restart, &["NotRequired", "RestartContainer"]);
         if pod_context.restart_policy == "Never" && restart != "NotRequired" {

@@ -1,5 +1,7 @@
 //! Validation of a Pod's DNS settings and host aliases.
 
+use std::collections::HashSet;
+
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
@@ -42,7 +44,12 @@ pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
         errors.push(FieldError::invalid(&path.child("nameservers"), servers.to_vec(), detail));
     }
     for (index, server) in servers.iter().enumerate() {
-        ip::check_legacy(errors, &path.child("nameservers").index(index), server.as_str().unwrap_or_default(), &[]);
+        ip::check_legacy(
+            errors,
+            &path.child("nameservers").index(index),
+            server.as_str().unwrap_or_default(),
+            &HashSet::new(),
+        );
     }
 
     let searches = list(config, "searches");
@@ -79,7 +86,7 @@ pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
 pub(crate) fn check_host_aliases(errors: &mut ErrorList, path: &Path, aliases: &[Value]) {
     for (index, alias) in aliases.iter().enumerate() {
         let path = path.index(index);
-        ip::check_legacy(errors, &path.child("ip"), text(alias, "ip"), &[]);
+        ip::check_legacy(errors, &path.child("ip"), text(alias, "ip"), &HashSet::new());
         for (index, name) in list(alias, "hostnames").iter().enumerate() {
             checks::dns_subdomain(errors, &path.child("hostnames").index(index), name.as_str().unwrap_or_default());
         }

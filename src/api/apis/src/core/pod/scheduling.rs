@@ -1,6 +1,6 @@
 //! Validation of tolerations, topology spread constraints, and scheduling and readiness gates.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -59,6 +59,9 @@ pub(crate) fn check_tolerations(errors: &mut ErrorList, path: &Path, tolerations
 
 /// Validates `topologySpreadConstraints`.
 pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[Value]) {
+    let identity = |constraint| (text(constraint, "topologyKey"), text(constraint, "whenUnsatisfiable"));
+    let last_indexes: HashMap<_, usize> = constraints.iter().map(identity).zip(0..).collect();
+
     for (index, constraint) in constraints.iter().enumerate() {
         let path = path.index(index);
         let skew = int(constraint, "maxSkew").unwrap_or_default();
@@ -75,9 +78,7 @@ pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[V
 
         let action = text(constraint, "whenUnsatisfiable");
         checks::one_of(errors, &path.child("whenUnsatisfiable"), action, &["DoNotSchedule", "ScheduleAnyway"]);
-        let is_duplicate =
-            |other: &&Value| text(other, "topologyKey") == topology && text(other, "whenUnsatisfiable") == action;
-        if constraints[index + 1..].iter().any(|other| is_duplicate(&other)) {
+        if index < last_indexes[&identity(constraint)] {
             let path = path.child("{topologyKey, whenUnsatisfiable}");
             errors.push(FieldError::duplicate(&path, format!("{{{topology}, {action}}}")));
         }

@@ -1,6 +1,6 @@
 //! Preparation and validation of Pod status updates.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::annotations;
 use crate::{
     checks, ip,
-    json::{copy_field, field, for_each_item, has, int, list, non_null, remove_field, set, text, with_field},
+    json::{copy_field, field, for_each_item, has, index_by, int, list, non_null, remove_field, set, text, with_field},
 };
 
 /// Built-in condition types, whose names are not validated.
@@ -67,10 +67,15 @@ fn preserve_observed_generations(status: &mut Value, old: &Value) {
         copy_field(status, old, OBSERVED_GENERATION);
     }
 
-    let mut old_conditions: Vec<&Value> = list(old, "conditions").iter().collect();
+    // In reverse, so that `pop` pairs conditions of the same type in their order.
+    let mut old_conditions: HashMap<&str, Vec<&Value>> = HashMap::new();
+    for condition in list(old, "conditions").iter().rev() {
+        old_conditions.entry(text(condition, "type")).or_default().push(condition);
+    }
+
     for_each_item(status, "conditions", |condition| {
-        let position = old_conditions.iter().position(|other| text(other, "type") == text(condition, "type"));
-        if let Some(old) = position.map(|index| old_conditions.remove(index)).filter(|_| !is_set(condition)) {
+        let old = old_conditions.get_mut(text(condition, "type")).and_then(Vec::pop);
+        if let Some(old) = old.filter(|_| !is_set(condition)) {
             copy_field(condition, old, OBSERVED_GENERATION);
         }
     });
@@ -170,11 +175,17 @@ fn check_transition(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[V
     }
 
     let spec_list = if list_name == "containerStatuses" { "containers" } else { "initContainers" };
+    let containers = index_by(list(spec, spec_list), "name");
+    let mut non_terminated: HashMap<&str, usize> = HashMap::new();
+    for status in new.iter().filter(|status| !has(field(status, "state"), "terminated")) {
+        *non_terminated.entry(text(status, "name")).or_default() += 1;
+    }
+
     for (index, old_status) in old.iter().enumerate() {
         let name = text(old_status, "name");
         let Some(terminated) = non_null(field(old_status, "state"), "terminated") else { continue };
         let failed = int(terminated, "exitCode").unwrap_or_default() != 0;
-        let container = list(spec, spec_list).iter().find(|container| text(container, "name") == name);
+        let container = containers.get(name);
         let container_policy = container.map_or("", |container| text(container, "restartPolicy"));
         let rules = container.is_some_and(|container| !list(container, "restartPolicyRules").is_empty());
         let may_restart = match container_policy {
@@ -188,21 +199,20 @@ fn check_transition(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[V
             continue;
         }
 
-        for new_status in new.iter().filter(|new_status| text(new_status, "name") == name) {
-            if !has(field(new_status, "state"), "terminated") {
-                let detail = "may not be transitioned to non-terminated state";
-                errors.push(FieldError::forbidden(&path.index(index).child("state"), detail));
-            }
+        for _ in 0..non_terminated.get(name).copied().unwrap_or_default() {
+            let detail = "may not be transitioned to non-terminated state";
+            errors.push(FieldError::forbidden(&path.index(index).child("state"), detail));
         }
     }
 }
 
 fn check_claims(errors: &mut ErrorList, path: &Path, status: &Value, spec: &Value) {
+    let declared = index_by(list(spec, "resourceClaims"), "name");
     let mut seen = HashSet::new();
     for (index, claim) in list(status, "resourceClaimStatuses").iter().enumerate() {
         let path = path.index(index).child("name");
         let name = text(claim, "name");
-        if !list(spec, "resourceClaims").iter().any(|claim| text(claim, "name") == name) {
+        if !declared.contains_key(name) {
             let detail = "must match the name of an entry in `spec.resourceClaims`";
             errors.push(FieldError::invalid(&path, name, detail));
         }
@@ -224,10 +234,11 @@ fn check_extended_claim(errors: &mut ErrorList, path: &Path, status: &Value, spe
         errors.push(FieldError::required(&mappings_path, "at least one request mapping is required"));
     }
 
+    let containers = ["initContainers", "containers"].into_iter().flat_map(|name| list(spec, name));
+    let container_names: HashSet<&str> = containers.map(|container| text(container, "name")).collect();
     for (index, mapping) in mappings.iter().enumerate() {
         let name = text(mapping, "containerName");
-        let mut all = ["initContainers", "containers"].into_iter().flat_map(|name| list(spec, name));
-        if !all.any(|container| text(container, "name") == name) {
+        if !container_names.contains(name) {
             let detail = "must match the name of an entry in spec.initContainers.name or spec.containers.name";
             errors.push(FieldError::invalid(&mappings_path.index(index).child("containerName"), name, detail));
         }
@@ -242,7 +253,7 @@ fn check_extended_claim(errors: &mut ErrorList, path: &Path, status: &Value, spe
 
 /// Validates `podIPs` or `hostIPs`: at most one IP per family, and no duplicates.
 fn check_ips(errors: &mut ErrorList, path: &Path, addresses: &[Value], stored: &[Value], is_host_ips: bool) {
-    let stored: Vec<_> = stored.iter().map(|address| text(address, "ip")).collect();
+    let stored: HashSet<_> = stored.iter().map(|address| text(address, "ip")).collect();
     for (index, address) in addresses.iter().enumerate() {
         ip::check_legacy(errors, &path.index(index), text(address, "ip"), &stored);
     }
@@ -301,9 +312,10 @@ fn check_users(errors: &mut ErrorList, path: &Path, containers: &[Value], spec: 
 
 /// Validates `allocatedResourcesStatus`, whose entries must name resources that the container requested.
 fn check_devices(errors: &mut ErrorList, path: &Path, statuses: &[Value], containers: &[Value]) {
+    let containers = index_by(containers, "name");
     for (index, status) in statuses.iter().enumerate() {
         // A status may refer to a container that is not in the spec.
-        let container = containers.iter().find(|container| text(container, "name") == text(status, "name"));
+        let container = containers.get(text(status, "name"));
         for (resource_index, resource) in list(status, "allocatedResourcesStatus").iter().enumerate() {
             let path = path.index(index).child("allocatedResourcesStatus").index(resource_index);
             if let Some(container) = container {
@@ -342,5 +354,30 @@ fn check_device_name(errors: &mut ErrorList, path: &Path, name: &str, resources:
     };
     if !is_requested {
         errors.push(FieldError::invalid(path, name, detail));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn conditions_of_one_type_inherit_generations_in_order(new in vec("[ab]", 0..6), old in vec("[ab]", 0..6)) {
+            let stored = |(kind, generation)| json!({"type": kind, "observedGeneration": generation});
+            let mut remaining: Vec<Value> = old.iter().zip(1..).map(stored).collect();
+            let mut status = json!({"conditions": new.iter().map(|kind| json!({"type": kind})).collect::<Value>()});
+            preserve_observed_generations(&mut status, &json!({"conditions": remaining}));
+
+            for (kind, condition) in new.iter().zip(list(&status, "conditions")) {
+                let position = remaining.iter().position(|other| other["type"] == *kind);
+                let expected = position.map_or(json!({"type": kind}), |index| remaining.remove(index));
+                prop_assert_eq!(condition, &expected);
+            }
+        }
     }
 }

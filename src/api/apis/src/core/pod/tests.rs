@@ -400,3 +400,15 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn all_but_the_last_of_equal_spread_constraints_are_duplicates() {
+    let constraint = |key| json!({"maxSkew": 1, "topologyKey": key, "whenUnsatisfiable": "DoNotSchedule"});
+    let mut spec = with_container(json!({}));
+    spec["topologySpreadConstraints"] = json!(["a", "b", "a", "a"].map(constraint));
+
+    let errors = crate::validate_create("", "Pod", &pod(spec));
+    let expected =
+        [0, 2].map(|index| format!("spec.topologySpreadConstraints[{index}].{{topologyKey, whenUnsatisfiable}}"));
+    assert_eq!(errors.into_iter().map(|error| error.field).collect::<Vec<_>>(), expected);
+}

@@ -1,6 +1,9 @@
 //! Validation of Pod updates. Most of the spec is immutable.
 
-use std::{collections::BTreeSet, fmt::Write as _};
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    fmt::Write as _,
+};
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -9,7 +12,7 @@ use apimachinery::{
 use serde_json::Value;
 
 use super::{affinity::REQUIRED, annotations, scheduling};
-use crate::json::{field, has, int, list, text};
+use crate::json::{field, has, index_by, int, list, text};
 
 const IMMUTABLE_SPEC_DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,\
     `spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),\
@@ -97,10 +100,9 @@ fn check_deadline(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value)
 }
 
 fn check_tolerations(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[Value]) {
-    let same = |one: &Value, other: &Value| {
-        ["key", "operator", "value", "effect"].iter().all(|name| text(one, name) == text(other, name))
-    };
-    if old.iter().any(|before| !new.iter().any(|after| same(before, after))) {
+    let identity = |toleration| ["key", "operator", "value", "effect"].map(|name| text(toleration, name));
+    let remaining: HashSet<_> = new.iter().map(identity).collect();
+    if old.iter().any(|before| !remaining.contains(&identity(before))) {
         let detail = "existing toleration can not be modified except its tolerationSeconds";
         errors.push(FieldError::forbidden(path, detail));
         return;
@@ -109,10 +111,11 @@ fn check_tolerations(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[
 }
 
 fn check_gates(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[Value]) {
+    let old_gates = index_by(old, "name");
+    let last_indexes: HashMap<&str, usize> = new.iter().map(|gate| text(gate, "name")).zip(0..).collect();
     for (index, gate) in new.iter().enumerate() {
         let name = text(gate, "name");
-        let is_repeated = new[index + 1..].iter().any(|other| text(other, "name") == name);
-        if !is_repeated && !old.iter().any(|other| text(other, "name") == name) {
+        if last_indexes[name] == index && !old_gates.contains_key(name) {
             let detail = format!("only deletion is allowed, but found new scheduling gate '{name}'");
             errors.push(FieldError::forbidden(&path.index(index).child("name"), detail));
         }
@@ -205,4 +208,29 @@ fn diff_field(out: &mut String, path: &str, before: &Value, after: &Value) {
 /// Whether a Pod is the mirror Pod of a static Pod.
 pub(crate) fn is_mirror(pod: &Value) -> bool {
     has(field(field(pod, "metadata"), "annotations"), annotations::MIRROR)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+    use serde_json::json;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn new_gate_is_reported_at_its_last_occurrence(new in vec("[a-d]", 0..8), old in vec("[a-d]", 0..3)) {
+            let expected: Vec<String> = (0..new.len())
+                .filter(|&index| !new[index + 1..].contains(&new[index]) && !old.contains(&new[index]))
+                .map(|index| format!("gates[{index}].name"))
+                .collect();
+
+            let gates = |names: &[String]| names.iter().map(|name| json!({"name": name})).collect::<Vec<_>>();
+            let mut errors = ErrorList::new();
+            check_gates(&mut errors, &Path::new("gates"), &gates(&new), &gates(&old));
+            prop_assert_eq!(errors.into_iter().map(|error| error.field).collect::<Vec<_>>(), expected);
+        }
+    }
 }

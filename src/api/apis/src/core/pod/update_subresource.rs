@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{annotations, golang::EPHEMERAL_CONTAINER, restart_rules, update::is_mirror};
 use crate::{
     diff,
-    json::{copy_field, entries, field, list, non_null, text},
+    json::{copy_field, entries, field, index_by, list, non_null, text},
 };
 
 /// The resources that support in-place resize.
@@ -77,10 +77,10 @@ pub(crate) fn ephemeral_containers_unsupported(old: &Value) -> Option<FieldError
 pub(crate) fn check_ephemeral_containers(errors: &mut ErrorList, new: &Value, old: &Value) {
     annotations::check_update(errors, new, old);
     let path = Path::new("spec").child("ephemeralContainers");
-    let containers = list(field(new, "spec"), "ephemeralContainers");
+    let containers = index_by(list(field(new, "spec"), "ephemeralContainers"), "name");
     for before in list(field(old, "spec"), "ephemeralContainers") {
         let name = text(before, "name");
-        let detail = match containers.iter().find(|container| text(container, "name") == name) {
+        let detail = match containers.get(name).copied() {
             None => "may not be removed\n".to_owned(),
             Some(after) if after != before => {
                 let [before, after] = [before, after].map(|container| EPHEMERAL_CONTAINER.render(container));

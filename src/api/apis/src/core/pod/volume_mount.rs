@@ -8,12 +8,15 @@ use serde_json::Value;
 use super::volume::{Volumes, check_descending_path, has_backsteps};
 use crate::{
     checks,
-    json::{field, flag, has, list, non_null, text},
+    json::{field, flag, has, index_by, list, non_null, text},
 };
 
 /// Validates `volumeMounts`.
 pub(crate) fn check_mounts(errors: &mut ErrorList, path: &Path, container: &Value, volumes: &Volumes<'_>) {
     let devices = list(container, "volumeDevices");
+    let devices_by_name = index_by(devices, "name");
+    let devices_by_path = index_by(devices, "devicePath");
+
     let mut seen = HashSet::new();
     for (index, mount) in list(container, "volumeMounts").iter().enumerate() {
         let field_path = path.index(index);
@@ -29,7 +32,7 @@ pub(crate) fn check_mounts(errors: &mut ErrorList, path: &Path, container: &Valu
             errors.push(FieldError::invalid(&field_path.child("mountPath"), mount_path, "must be unique"));
         }
 
-        if devices.iter().any(|device| text(device, "name") == name) {
+        if devices_by_name.contains_key(name) {
             errors.push(FieldError::invalid(
                 &field_path.child("name"),
                 name,
@@ -37,7 +40,7 @@ pub(crate) fn check_mounts(errors: &mut ErrorList, path: &Path, container: &Valu
             ));
         }
 
-        if devices.iter().any(|device| text(device, "devicePath") == mount_path) {
+        if devices_by_path.contains_key(mount_path) {
             let detail = "must not already exist as a path in volumeDevices";
             errors.push(FieldError::invalid(&field_path.child("mountPath"), mount_path, detail));
         }
@@ -89,6 +92,9 @@ fn check_recursive_read_only(errors: &mut ErrorList, path: &Path, mount: &Value)
 /// Validates `volumeDevices`.
 pub(crate) fn check_devices(errors: &mut ErrorList, path: &Path, container: &Value, volumes: &Volumes<'_>) {
     let mounts = list(container, "volumeMounts");
+    let mounts_by_name = index_by(mounts, "name");
+    let mounts_by_path = index_by(mounts, "mountPath");
+
     let mut names = HashSet::new();
     let mut device_paths = HashSet::new();
     for (index, device) in list(container, "volumeDevices").iter().enumerate() {
@@ -122,10 +128,10 @@ pub(crate) fn check_devices(errors: &mut ErrorList, path: &Path, container: &Val
             device_paths.insert(device_path);
         }
 
-        if mounts.iter().any(|mount| text(mount, "name") == name) {
+        if mounts_by_name.contains_key(name) {
             errors.push(FieldError::invalid(&name_path, name, "must not already exist in volumeMounts"));
         }
-        if mounts.iter().any(|mount| text(mount, "mountPath") == device_path) {
+        if mounts_by_path.contains_key(device_path) {
             let detail = "must not already exist as a path in volumeMounts";
             errors.push(FieldError::invalid(&device_field, device_path, detail));
         }

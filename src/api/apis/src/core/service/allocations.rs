@@ -1,5 +1,7 @@
 //! Preserves a Service's allocated values across updates, and releases those that a new type does not need.
 
+use std::collections::{HashMap, HashSet};
+
 use serde_json::{Value, json};
 
 use super::{is_externally_accessible, needs_cluster_ip, needs_health_check, needs_node_ports, spec_type};
@@ -61,10 +63,12 @@ fn normalize_cluster_ips(new: &mut Value, old: &Value) {
 /// another port.
 fn preserve_node_ports(new: &mut Value, old: &Value) {
     let number = |port: &Value| int(port, "nodePort").unwrap_or_default();
-    let requested: Vec<i64> = list(new, "ports").iter().map(number).collect();
+    let requested: HashSet<i64> = list(new, "ports").iter().map(number).collect();
+    let old_ports: HashMap<&str, i64> =
+        list(old, "ports").iter().map(|port| (text(port, "name"), number(port))).collect();
     let Some(ports) = new.get_mut("ports").and_then(Value::as_array_mut) else { return };
     for port in ports.iter_mut().filter(|port| port.is_object() && number(port) == 0) {
-        let same = list(old, "ports").iter().rfind(|other| text(other, "name") == text(port, "name")).map(number);
+        let same = old_ports.get(text(port, "name")).copied();
         if let Some(allocated) = same.filter(|allocated| *allocated != 0 && !requested.contains(allocated)) {
             port["nodePort"] = allocated.into();
         }
@@ -88,7 +92,7 @@ pub(super) fn drop_unneeded(new: &mut Value, old: &Value) {
 
     // Ports may be added, removed and reordered, as long as none requests a new node port.
     let number = |port: &Value| int(port, "nodePort").filter(|number| *number != 0);
-    let allocated_ports: Vec<i64> = list(old, "ports").iter().filter_map(number).collect();
+    let allocated_ports: HashSet<i64> = list(old, "ports").iter().filter_map(number).collect();
     let requests_new_port =
         list(new, "ports").iter().filter_map(number).any(|number| !allocated_ports.contains(&number));
     let may_have_node_ports = |spec: &Value| matches!(spec_type(spec), "NodePort" | "LoadBalancer");

@@ -94,7 +94,7 @@ fn check_syntax(spec: &Value, old: &Value, path: &Path, errors: &mut ErrorList) 
         checks::one_of(errors, &path.child("ipFamilyPolicy"), text(spec, "ipFamilyPolicy"), POLICIES);
     }
 
-    let stored: Vec<&str> = list(old, "clusterIPs").iter().filter_map(Value::as_str).collect();
+    let stored: HashSet<&str> = list(old, "clusterIPs").iter().filter_map(Value::as_str).collect();
     let mut all_valid = true;
     for (index, address) in addresses.iter().enumerate() {
         let address = address.as_str().unwrap_or_default();

@@ -54,7 +54,7 @@ pub(super) fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
 
     labels::check(errors, &path.child("selector"), field(spec, "selector"));
     check_session_affinity(spec, &path, errors);
-    let stored: Vec<&str> = list(old, "externalIPs").iter().filter_map(Value::as_str).collect();
+    let stored: HashSet<&str> = list(old, "externalIPs").iter().filter_map(Value::as_str).collect();
     for (index, address) in list(spec, "externalIPs").iter().enumerate() {
         let field_path = path.child("externalIPs").index(index);
         let address = address.as_str().unwrap_or_default();
@@ -213,7 +213,7 @@ fn check_source_ranges(object: &Value, spec: &Value, old: &Value, path: &Path, e
         if !is_load_balancer {
             errors.push(FieldError::forbidden(&field_path, LOAD_BALANCER_ONLY));
         }
-        let stored: Vec<&str> =
+        let stored: HashSet<&str> =
             list(old, "loadBalancerSourceRanges").iter().filter_map(Value::as_str).map(str::trim).collect();
         for (index, cidr) in ranges.iter().enumerate() {
             ip::check_cidr_legacy(errors, &field_path.index(index), cidr.as_str().unwrap_or_default().trim(), &stored);
@@ -300,7 +300,7 @@ pub(crate) fn check_load_balancer_status(
         return;
     }
 
-    let stored: Vec<&str> = list(old, "ingress").iter().map(|entry| text(entry, "ip")).collect();
+    let stored: HashSet<&str> = list(old, "ingress").iter().map(|entry| text(entry, "ip")).collect();
     for (index, entry) in ingress.iter().enumerate() {
         let field_path = path.index(index);
         let address = text(entry, "ip");
