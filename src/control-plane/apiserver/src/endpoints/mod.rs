@@ -23,7 +23,7 @@ mod watch;
 mod written;
 mod yaml_duplicates;
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use apimachinery::status::Status;
 use auth::UserInfo;
@@ -58,21 +58,27 @@ pub type HandlerResult = Result<Response<Body>, Failure>;
 
 /// Collects the `Warning` headers of a response. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub struct Warnings(Arc<Mutex<Vec<String>>>);
+pub struct Warnings(Arc<Mutex<WarningList>>);
+
+#[derive(Debug, Default)]
+struct WarningList {
+    ordered: Vec<String>,
+    seen: HashSet<String>,
+}
 
 impl Warnings {
     /// Adds a warning, ignoring duplicates.
     pub fn add(&self, warning: impl Into<String>) {
         let warning = warning.into();
         let mut warnings = self.0.lock();
-        if !warnings.contains(&warning) {
-            warnings.push(warning);
+        if warnings.seen.insert(warning.clone()) {
+            warnings.ordered.push(warning);
         }
     }
 
     /// Removes and returns all warnings.
     pub fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock())
+        std::mem::take(&mut *self.0.lock()).ordered
     }
 }
 
@@ -240,4 +246,18 @@ fn is_verb_allowed(resource: &Resource, info: &RequestInfo) -> bool {
     let in_namespace = !resource.namespaced || !info.namespace.is_empty();
     let scope_ok = in_namespace || matches!(info.verb.as_str(), "list" | "watch");
     resource.has_verb(&info.verb) && scope_ok && (needs_name == path_has_name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warnings_keep_the_order_of_their_first_occurrence() {
+        let warnings = Warnings::default();
+        for warning in ["b", "a", "b", "c", "a"] {
+            warnings.add(warning);
+        }
+        assert_eq!(warnings.take(), ["b", "a", "c"]);
+    }
 }

@@ -6,7 +6,7 @@
 //! | `allocation`, `reservedFor` | `binding` | That of the request | The cluster |
 //! | `devices` | `driver` | Prefixed with `associated-node:` or `arbitrary-node:` | The namespace, by driver name |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use apimachinery::{
     field::{FieldError, Path},
@@ -83,9 +83,9 @@ fn check_driver(core: &Core, request: &Attributes, driver: &str, is_associated: 
 
 /// Returns the drivers of the entries that were added, changed or removed.
 fn changed_drivers<'a>(new: &'a [Value], old: &'a [Value]) -> BTreeSet<&'a str> {
-    let written = new.iter().filter(|device| !old.contains(device));
-    let removed = old.iter().filter(|device| !new.contains(device));
-    written.chain(removed).map(|device| str_field(device, "driver")).collect()
+    let new: HashSet<&Value> = new.iter().collect();
+    let old: HashSet<&Value> = old.iter().collect();
+    new.symmetric_difference(&old).map(|device| str_field(device, "driver")).collect()
 }
 
 /// Whether the user is a ServiceAccount whose token is bound to the only node that the allocation selects.

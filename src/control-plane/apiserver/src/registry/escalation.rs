@@ -1,7 +1,7 @@
 //! RBAC privilege escalation prevention. Writing a role requires holding all its permissions or the `escalate` verb.
 //! Writing a binding requires holding the role's permissions or the `bind` verb.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use apimachinery::typed_view::{DecodeError, decode_without_metadata};
 use auth::{
@@ -132,14 +132,15 @@ fn quoted<T: AsRef<str>>(items: &[T]) -> String {
 
 /// Merges rules that differ only in their verbs.
 fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
-    let without_verbs = |rule: &PolicyRule| PolicyRule { verbs: Vec::new(), ..rule.clone() };
     let mut compacted: Vec<PolicyRule> = Vec::new();
-    for rule in rules {
-        let key = without_verbs(&rule);
-        match compacted.iter_mut().find(|other| without_verbs(other) == key) {
-            Some(existing) => existing.verbs.extend(rule.verbs),
-            None => compacted.push(rule),
+    let mut indexes = HashMap::new();
+    for mut rule in rules {
+        let verbs = std::mem::take(&mut rule.verbs);
+        let index = *indexes.entry(format_rule(&rule)).or_insert(compacted.len());
+        if index == compacted.len() {
+            compacted.push(rule);
         }
+        compacted[index].verbs.extend(verbs);
     }
     compacted
 }

@@ -1,5 +1,7 @@
 //! Accessors for `metadata`, and handling of its server-managed fields.
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value};
 
 pub use apimachinery::meta::{str_field, time};
@@ -81,13 +83,14 @@ pub const AFTER_ADMISSION: &str = " after mutating admission happens";
 /// Removes duplicate owner references. Returns kube-apiserver's warning if there were any.
 pub fn dedup_owner_references(object: &mut Value, when: &str) -> Option<String> {
     let owners = object.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut()?;
+    let mut seen = HashSet::new();
     let mut unique = Vec::with_capacity(owners.len());
     let mut duplicates = Vec::new();
-    for owner in owners.drain(..) {
-        if unique.contains(&owner) {
-            duplicates.push(owner["uid"].as_str().unwrap_or_default().to_owned());
+    for owner in owners.iter() {
+        if seen.insert(owner) {
+            unique.push(owner.clone());
         } else {
-            unique.push(owner);
+            duplicates.push(owner["uid"].as_str().unwrap_or_default().to_owned());
         }
     }
 
