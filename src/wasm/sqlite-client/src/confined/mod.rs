@@ -10,6 +10,7 @@
 //! - It opens devices and FIFOs, which a Linux container can create in a shared volume. Only regular files are opened.
 //! - It writes temporary files to the host's `/var/tmp`. Temporary data stays in memory.
 
+mod cached_read;
 mod quota;
 
 use std::{
@@ -96,7 +97,10 @@ static UNIX: LazyLock<UnixVfs> = LazyLock::new(|| {
     // SAFETY: SQLite returns null or a pointer to a static VFS.
     let mut unix = *unsafe { ffi::sqlite3_vfs_find(c"unix".as_ptr()).as_ref() }.expect("SQLite has a unix VFS");
     // SAFETY: As for the allocator.
-    unsafe { quota::install(&raw mut unix) };
+    unsafe {
+        quota::install(&raw mut unix);
+        cached_read::install(&raw mut unix);
+    }
 
     let vfs = Box::leak(Box::new(ffi::sqlite3_vfs {
         zName: VFS_NAME.as_ptr(),
@@ -147,13 +151,15 @@ unsafe extern "C" fn open(
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, buffer: *mut c_void, length: c_int, offset: i64) -> c_int {
+    let Some(unix_read) = UNIX_METHODS.get().and_then(|unix| unix.xRead) else { return ffi::SQLITE_IOERR_READ };
+    // SAFETY: The arguments are forwarded unchanged.
+    let read = || unsafe { unix_read(file, buffer, length, offset) };
+
     // Every transaction reads the change counter, so the kernel has it cached.
-    let would_block = nonblocking::is_enabled() && (offset, length) != CHANGE_COUNTER;
-    match UNIX_METHODS.get().and_then(|unix| unix.xRead) {
-        // SAFETY: The arguments are forwarded unchanged.
-        Some(unix_read) if !would_block => unsafe { unix_read(file, buffer, length, offset) },
-        _ => ffi::SQLITE_IOERR_READ,
+    if nonblocking::is_enabled() && (offset, length) != CHANGE_COUNTER {
+        return cached_read::cache_only(read);
     }
+    read()
 }
 
 /// Returns whether `path` exists and is not a regular file.

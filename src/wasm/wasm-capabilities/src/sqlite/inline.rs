@@ -1,8 +1,8 @@
 //! Limits the reads that run on the guest's async thread, which saves the hand-off to a blocking thread and back.
 //!
 //! Other containers share that thread, so an inline read must neither wait nor run for long. It is a cached statement whose
-//! bytecode has been inspected. It fails on a page miss, a lock, a recompilation or one of the limits here, and then runs again on
-//! a blocking thread.
+//! bytecode has been inspected. It fails on a page that is not in memory, a lock, a recompilation or one of the limits here, and then
+//! runs again on a blocking thread.
 
 use rusqlite::Connection;
 

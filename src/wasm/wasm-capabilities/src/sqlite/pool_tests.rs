@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::IoSliceMut,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -16,6 +17,10 @@ use guest_data_client::Dispatch;
 use parking_lot::Mutex;
 use pod_annotations::SQLITE;
 use prost::Message;
+use rustix::{
+    fs::{Advice, fadvise},
+    io::{Errno, ReadWriteFlags, preadv2},
+};
 use sqlite_client::Database;
 use sqlite_proto::{Call, Head, PAGE_BYTES, Page, Pages, Reply, Request};
 use tokio::{
@@ -37,6 +42,10 @@ use crate::{
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, x); INSERT INTO t VALUES (1, 10), (2, 20);";
 const READ: &str = "SELECT x FROM t WHERE id = 1";
+/// 1,000 rows of one page each, which is twice the size of SQLite's page cache.
+const LARGE_TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, x, padding);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000)
+    INSERT INTO t SELECT i, 10 * i, zeroblob(3000) FROM n";
 
 /// Returns a database file in which `sql` has run.
 fn image(sql: &str) -> Vec<u8> {
@@ -120,6 +129,24 @@ impl App {
             self.request(sql).await;
         }
         assert_eq!(self.idle(), 1, "{sql}");
+    }
+
+    /// Reads every row of [`LARGE_TABLE`] in a request of its own, in an order that defeats readahead.
+    async fn read_large_table(&self) {
+        for id in (0..1000).map(|step| 1 + step * 387 % 1000) {
+            let sql = "SELECT x FROM t WHERE id = ?".to_owned();
+            let output = open(&self.sqlite).await.execute(sql, vec![Value::Integer(id)]).await.unwrap();
+            assert!(matches!(output.batch.rows[0].values[..], [Value::Integer(x)] if x == 10 * id));
+        }
+    }
+
+    fn file(&self) -> fs::File {
+        fs::File::open(self.container.host.path("/data/default.db")).unwrap()
+    }
+
+    /// Whether the filesystem supports `RWF_NOWAIT`.
+    fn has_cached_reads(&self) -> bool {
+        preadv2(self.file(), &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT) != Err(Errno::OPNOTSUPP)
     }
 
     fn idle(&self) -> usize {
@@ -260,7 +287,7 @@ async fn page_miss_after_a_commit_elsewhere_moves_to_a_thread_with_the_same_snap
 }
 
 #[tokio::test]
-async fn open_connection_reads_a_local_commit_on_a_thread() {
+async fn open_connection_reads_a_local_commit_from_the_kernel_page_cache() {
     let app = App::local(TABLE);
     app.warm_up(READ).await;
     let reader = open(&app.sqlite).await;
@@ -268,6 +295,35 @@ async fn open_connection_reads_a_local_commit_on_a_thread() {
     app.hand_offs();
 
     assert_eq!(run(&reader, READ).await, "Integer(11)");
+    assert_eq!(app.hand_offs(), if app.has_cached_reads() { 0 } else { 1 });
+}
+
+#[tokio::test]
+async fn point_reads_of_a_large_cached_file_need_no_hand_off() {
+    let app = App::local(LARGE_TABLE);
+    app.read_large_table().await;
+
+    // One hand-off each opens the file, prepares the statement and inspects it.
+    assert_eq!(app.hand_offs(), if app.has_cached_reads() { 3 } else { 1001 });
+    assert!((1..=MAX_IDLE_BYTES).contains(&app.container.host.reserved()));
+}
+
+#[tokio::test]
+async fn pages_that_the_kernel_has_evicted_are_read_correctly() {
+    let app = App::local(LARGE_TABLE);
+    app.file().sync_all().unwrap();
+    fadvise(app.file(), 0, None, Advice::DontNeed).unwrap();
+
+    app.read_large_table().await;
+}
+
+#[tokio::test]
+async fn long_overflow_chain_is_read_on_a_thread() {
+    let app = App::local("CREATE TABLE t AS SELECT 1 AS id, zeroblob(4000000) AS padding, 10 AS x");
+    app.warm_up(READ).await;
+    app.hand_offs();
+
+    assert_eq!(app.request(READ).await, "Integer(10)");
     assert_eq!(app.hand_offs(), 1);
 }
 
