@@ -17,7 +17,7 @@ mod target;
 use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use clap::ValueEnum;
@@ -65,6 +65,8 @@ struct Setup<'a> {
     name: String,
     replicated: Target,
     baseline: Target,
+    /// The host path of the baseline's database.
+    baseline_file: PathBuf,
     valkey: Valkey,
 }
 
@@ -126,7 +128,7 @@ impl<'a> Setup<'a> {
         baseline.expect_pragma("synchronous", SYNCHRONOUS_FULL).await?;
 
         let name = if servers == 1 { "1 server".to_owned() } else { format!("{servers} servers") };
-        Ok(Self { arguments, cluster, name, replicated, baseline, valkey })
+        Ok(Self { arguments, cluster, name, replicated, baseline, baseline_file: volume.join("small.db"), valkey })
     }
 
     async fn measure(&self, parts: &[Part], report: &mut Report) -> Result<(), BenchError> {

@@ -7,12 +7,15 @@
 
 use std::time::{Duration, Instant};
 
+use tokio::process::Command;
+
 use super::{
     Setup,
     target::{Load, Operation, Target},
 };
 use crate::{
-    Arguments,
+    Arguments, command,
+    deadline::DEADLINE,
     error::BenchError,
     report::{Better, Report, median},
     wrk,
@@ -27,6 +30,7 @@ const TABLES: u32 = 20;
 
 pub async fn measure_sqlite(setup: &Setup<'_>, report: &mut Report) -> Result<(), BenchError> {
     compare(setup, report, "SQLite point reads", Operation::Read, LOCAL_FILE).await?;
+    compare_with_plain_sqlite(setup, report).await?;
     compare(setup, report, "SQLite commits", Operation::Update, LOCAL_FILE).await?;
 
     let mixed = async |target: &Target, duration| {
@@ -40,6 +44,26 @@ pub async fn measure_sqlite(setup: &Setup<'_>, report: &mut Report) -> Result<()
         record(report, &name, ("cluster", replicated[index]), (LOCAL_FILE, baseline[index]));
     }
     measure_single_read(setup, report).await
+}
+
+/// Compares the baseline's sequential reads with those of Python's `sqlite3` module on the same file.
+async fn compare_with_plain_sqlite(setup: &Setup<'_>, report: &mut Report) -> Result<(), BenchError> {
+    let phase = setup.arguments.phase();
+    let mut local = Vec::new();
+    let mut plain = Vec::new();
+    for _ in 0..setup.arguments.load_rounds() {
+        local.push(setup.baseline.run(Load::sequential(Operation::Read), phase).await?);
+
+        let mut python = Command::new("python3");
+        python.args(["-c", include_str!("plain_reads.py")]);
+        python.arg(&setup.baseline_file).arg(phase.as_secs_f64().to_string());
+        let output = command::output_within(phase + DEADLINE, &mut python).await?;
+        plain.push(serde_json::from_str::<f64>(&output)?);
+    }
+
+    let name = format!("{}: unreplicated SQLite point reads", setup.name);
+    record(report, &name, (LOCAL_FILE, median(local)), ("plain SQLite", median(plain)));
+    Ok(())
 }
 
 /// Compares the CPU time of a request that opens a database and reads one row with that of an empty request.
