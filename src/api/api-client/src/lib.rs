@@ -4,7 +4,8 @@
 //! `lastTransitionTime` is `null`, for example. A strict decode is tried first, so ordinary objects cost nothing extra.
 //!
 //! One object never stops a watch: [`watcher`] logs and skips an object that cannot be decoded even so. All watchers of a process
-//! share one decoded copy of each object. A component that keeps a store of objects uses a [`Reflector`].
+//! share one decoded copy of each object. A component that keeps a store of objects uses a [`Reflector`], or subscribes to one
+//! of its node's [`ClusterWatches`].
 //!
 //! Nodes and the command line reach the servers through a [`pool`], which fails over between them.
 
@@ -20,6 +21,7 @@ pub mod pool;
 mod raw_object;
 mod reflector;
 mod shared;
+mod shared_watch;
 mod watcher;
 
 pub use decode::{decode, request, request_object};
@@ -28,6 +30,7 @@ pub use instances::INSTANCES;
 pub use raw_object::RawObject;
 pub use reflector::{Delta, ObjectKey, Reflector};
 pub use shared::decode_shared;
+pub use shared_watch::{ClusterWatches, SharedWatch, Subscription};
 pub use watcher::{dynamic_watcher, full_watcher, watcher};
 
 /// An API object whose kind is known at compile time.

@@ -294,7 +294,7 @@ impl Agent {
         };
 
         let runtime_dir = config.data_dir.path().join(data_dir::RUNTIME);
-        tasks.spawn("repair-report", repair_report::run(kube::Api::all(api.clone()), node_name.clone(), runtime_dir));
+        tasks.spawn("repair-report", repair_report::run(kube::Api::all(api), node_name.clone(), runtime_dir));
 
         let dns = network::cluster_dns::start(&network, &config, tasks)?;
 
@@ -317,8 +317,7 @@ impl Agent {
             tasks.spawn("ingress-keys", network::erase_ingress_keys(cache, network.serves_ingress.clone()));
         }
         let ingress = config.ingress.clone().map(|ingress| {
-            let services = cache.as_ref().map_or(api, OfflineCache::read_only_client);
-            network::ingress::start(&network, ingress, services, &tunnel, self.node_state.subscribe(), &metrics, tasks)
+            network::ingress::start(&network, ingress, &tunnel, self.node_state.subscribe(), &metrics, tasks)
         });
 
         let has_listed_pods = Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods()));
@@ -339,6 +338,7 @@ impl Agent {
             root_dir: config.data_dir.path().join(data_dir::KUBELET),
             volumes_dir: config.data_dir.path().join("volumes"),
             client,
+            watches: network.watches.clone(),
             has_listed_pods,
             cri_socket: self.cri_socket.clone(),
             agent_socket,

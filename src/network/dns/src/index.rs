@@ -2,13 +2,16 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use api_client::{Delta, ObjectKey, Reflector};
+use api_client::{ClusterWatches, Delta, ObjectKey};
+use futures::{StreamExt, stream::BoxStream};
 use k8s_openapi::api::{core::v1, discovery::v1 as discovery};
-use kube::{Api, Client, ResourceExt, runtime::watcher::Config};
+use kube::ResourceExt;
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+
+pub type Deltas<T> = BoxStream<'static, Delta<T>>;
 
 #[derive(Debug, PartialEq)]
 pub enum Service {
@@ -100,15 +103,13 @@ impl SharedIndex {
         }
     }
 
-    pub async fn watch(self: Arc<Self>, client: Client) {
-        let services = Api::<v1::Service>::all(client.clone());
-        let services = Reflector::new(services, Config::default(), |service| Some(convert_service(&service)));
-        let slices = Api::<discovery::EndpointSlice>::all(client);
-        let slices = Reflector::new(slices, Config::default(), |slice| Some(convert_slice(&slice)));
-        self.consume(services, slices).await;
+    pub async fn watch(self: Arc<Self>, watches: ClusterWatches) {
+        let services = watches.services.subscribe(|service| Some(convert_service(&service)));
+        let slices = watches.slices.subscribe(|slice| Some(convert_slice(&slice)));
+        self.consume(services.into_stream(), slices.into_stream()).await;
     }
 
-    pub async fn consume(&self, services: Reflector<Service>, slices: Reflector<Slice>) {
+    pub async fn consume(&self, services: Deltas<Service>, slices: Deltas<Slice>) {
         tokio::join!(
             self.reflect(services, |index| &mut index.services, &self.services_listed),
             self.reflect(slices, |index| &mut index.slices, &self.slices_listed),
@@ -117,11 +118,11 @@ impl SharedIndex {
 
     async fn reflect<T: PartialEq + Send + 'static>(
         &self,
-        mut reflector: Reflector<T>,
+        mut deltas: Deltas<T>,
         store: fn(&mut Index) -> &mut BTreeMap<ObjectKey, T>,
         listed: &watch::Sender<bool>,
     ) {
-        while let Some(delta) = reflector.next().await {
+        while let Some(delta) = deltas.next().await {
             let is_list = matches!(delta, Delta::Replace(_));
             delta.apply_to(store(&mut self.index.write()));
             if is_list {

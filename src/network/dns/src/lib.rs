@@ -18,8 +18,8 @@ mod zone;
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
+use api_client::ClusterWatches;
 use component_base::{SharedEntropy, Tasks};
-use kube::Client;
 
 use crate::{forwarder::Forwarder, index::SharedIndex, resolver::Resolver, zone::Zone};
 pub use crate::{
@@ -30,8 +30,8 @@ pub use crate::{
 
 /// The configuration of one node's DNS server.
 pub struct Config {
-    /// Watches Services and EndpointSlices.
-    pub client: Client,
+    /// The source of Services and EndpointSlices.
+    pub watches: ClusterWatches,
     /// The cluster domain, usually `cluster.local`.
     pub domain: String,
     /// The IP to which clients send their queries. It is never used as an upstream server, even if the host names it.
@@ -51,7 +51,7 @@ pub struct Config {
 pub fn start(config: Config, tasks: &Tasks) -> Result<Server, InvalidDomain> {
     let index = Arc::new(SharedIndex::default());
     let zone = Zone::new(&config.domain, index.clone(), config.node_ips)?;
-    tasks.spawn("dns-watches", index.watch(config.client));
+    tasks.spawn("dns-watches", index.watch(config.watches));
 
     let upstreams = move || {
         let servers = ResolvConf::read(&config.resolv_conf).nameservers.into_iter();

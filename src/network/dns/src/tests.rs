@@ -70,11 +70,12 @@ async fn cluster() -> Arc<SharedIndex> {
     index
 }
 
-/// Returns a reflector that ends after it has listed `objects`.
-fn list<K: Object, V: Send + 'static>(objects: impl Into<Vec<Value>>, convert: fn(&K) -> V) -> Reflector<V> {
+/// Returns a stream that ends after it has listed `objects`.
+fn list<K: Object, V: Send + 'static>(objects: impl Into<Vec<Value>>, convert: fn(&K) -> V) -> index::Deltas<V> {
     let objects: Vec<K> = from_value(Value::Array(objects.into())).expect("valid objects");
     let events = objects.into_iter().map(Event::InitApply).chain([Event::InitDone]);
     Reflector::from_events::<K, K>(stream::iter(events).map(Ok).boxed(), move |object| Some(convert(&object)))
+        .into_stream()
 }
 
 fn resolver(index: Arc<SharedIndex>, upstreams: Arc<Mutex<Vec<SocketAddr>>>) -> Resolver {

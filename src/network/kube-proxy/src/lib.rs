@@ -35,6 +35,7 @@ mod watches;
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
+use api_client::ClusterWatches;
 use apimachinery::load_balancer::Offer;
 use cluster_network::{ClusterNetwork, Problems, exposed_ports::ExposedPorts};
 use component_base::{Tasks, metrics::Metrics};
@@ -84,9 +85,9 @@ pub struct Config {
 }
 
 /// Runs the proxy until `tasks` stops. Its nftables table, `coracle-proxy`, stays in place afterwards.
-pub fn spawn(config: &Config, client: &Client, tasks: &Tasks) {
+pub fn spawn(config: &Config, client: &Client, shared: &ClusterWatches, tasks: &Tasks) {
     let proxy = Proxy::new(config);
-    let events = watches::start(config, client, proxy.metrics());
+    let events = watches::start(config, client, shared, proxy.metrics());
 
     // Ending the stream lets a commit finish, so that it cannot race with a teardown.
     let events = events.take_until(tasks.stopping().cancelled_owned()).boxed();

@@ -17,7 +17,7 @@ use futures::{
     channel::mpsc,
     stream::{self, BoxStream},
 };
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::ResourceExt;
 use nftables::{Table, conntrack};
 use tokio::{
@@ -123,7 +123,7 @@ impl Enforcer {
         let namespaces = watch(client, |namespace: &Namespace| Some(namespace.labels().clone()));
         let pods = watch(client, move |pod: &Pod| PodInfo::from_status(pod, &node_name));
         let node_name = self.config.node_name.clone();
-        let nodes = watch(client, move |node: &Node| PodInfo::ingress_proxy(node, &node_name));
+        let nodes = self.config.nodes.subscribe(move |node| PodInfo::ingress_proxy(&node, &node_name)).into_stream();
 
         let watches = [
             namespaces.map(Input::Namespaces).boxed(),

@@ -27,8 +27,10 @@ mod watch;
 
 use std::{net::IpAddr, sync::Arc};
 
+use api_client::SharedWatch;
 use cluster_network::Problems;
 use component_base::Tasks;
+use k8s_openapi::api::core::v1::Node;
 
 pub use handle::Handle;
 pub use ingress_proxy::{BackendPod, IngressPolicy, IngressProxy};
@@ -42,6 +44,8 @@ pub const TABLE: &str = "coracle-policy";
 pub struct Config {
     /// The node's API client, which may respond from the offline cache.
     pub client: kube::Client,
+    /// The watch of all Nodes, for the IPs of their ingress proxies.
+    pub nodes: SharedWatch<Node>,
     /// Whether the node still runs from its offline cache, so that waiting for a server would be in vain.
     pub is_offline: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The name of this node.

@@ -34,9 +34,11 @@ mod virtual_ip;
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use api_client::SharedWatch;
 use cluster_network::{ClusterNetwork, Problems, exposed_ports::ExposedPorts};
 use component_base::{Tasks, blocking};
 use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 
 use crate::kernel_features::{FeatureError, Purpose};
@@ -76,7 +78,7 @@ pub struct Config {
 /// Fails without root, if the kernel rejects the node's table or link, or if another agent uses this network namespace.
 /// Lesser faults are recorded in `problems`, including a missing kernel feature that leaves a part of the datapath
 /// working.
-pub async fn start(config: Config, client: kube::Client, problems: Problems, tasks: &Tasks) -> Result<(), Error> {
+pub async fn start(config: Config, nodes: SharedWatch<Node>, problems: Problems, tasks: &Tasks) -> Result<(), Error> {
     nftables::table_names().map_err(Error::Preflight)?;
     let lock = lock::Lock::acquire()?;
 
@@ -96,7 +98,7 @@ pub async fn start(config: Config, client: kube::Client, problems: Problems, tas
 
     // Neither task is cancelled during a change, which could otherwise outlast the lock and race with a teardown.
     let stopping = tasks.stopping();
-    tasks.spawn("node-network-nodes", nodes::watch(client, config, sender));
+    tasks.spawn("node-network-nodes", nodes::watch(nodes, config, sender));
     tasks.spawn_graceful("node-network", async move {
         tokio::join!(reconciler.run(stopping.cancelled()), firewall.run(stopping.cancelled()));
         drop(lock);

@@ -6,11 +6,11 @@ use std::{
     sync::Arc,
 };
 
-use api_client::{ObjectKey, Reflector};
+use api_client::{ObjectKey, SharedWatch};
 use cluster_network::{Backend, DualStack, Problem, blocks, node_ips};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::{Api, Client, ResourceExt, runtime::watcher};
+use kube::ResourceExt;
 use tokio::sync::watch;
 
 use crate::{Config, report::degraded};
@@ -42,12 +42,12 @@ struct Summary {
 }
 
 /// Publishes the topology after each complete list and each relevant change.
-pub async fn watch(client: Client, config: Config, topology: watch::Sender<Option<Arc<Topology>>>) {
-    let api = Api::<Node>::all(client);
-    let mut reflector = Reflector::new(api, watcher::Config::default(), |node| Some(Summary::new(&node)));
+pub async fn watch(source: SharedWatch<Node>, config: Config, topology: watch::Sender<Option<Arc<Topology>>>) {
+    let mut deltas = source.subscribe(|node| Some(Summary::new(&node)));
     let mut nodes = BTreeMap::new();
 
-    while let Some(delta) = reflector.next().await {
+    loop {
+        let delta = deltas.next().await;
         if delta.apply_to(&mut nodes) {
             topology.send_replace(Some(Arc::new(Topology::new(&config, &nodes))));
         }

@@ -30,9 +30,10 @@ use std::{
 };
 
 pub use api_client::failure_detection::Outage;
-use api_client::failure_detection::PeerReport;
+use api_client::{SharedWatch, failure_detection::PeerReport};
 use cluster_network::{ClusterNetwork, Datapath, Problems};
 use component_base::Tasks;
+use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 
 use crate::monitor::Monitor;
@@ -46,8 +47,8 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The settings of a node.
 pub struct Config {
-    /// Used to watch Nodes.
-    pub client: kube::Client,
+    /// The watch of all Nodes.
+    pub nodes: SharedWatch<Node>,
     /// The name of this node.
     pub node_name: String,
     /// The cluster's CIDRs and backend.
@@ -86,9 +87,9 @@ impl State {
 impl Peers {
     /// Watches the Nodes, and checks their health, until `tasks` stops.
     pub fn start(config: Config, tasks: &Tasks) -> Self {
-        let Config { client, node_name, network, has_external_cni, checks_health, problems } = config;
+        let Config { nodes, node_name, network, has_external_cni, checks_health, problems } = config;
         let state = Arc::new(State::default());
-        tasks.spawn("peer-nodes", node_watch::run(client, state.nodes.clone()));
+        tasks.spawn("peer-nodes", node_watch::run(nodes, state.nodes.clone()));
 
         let monitor = checks_health.then(|| Monitor::start(node_name, network, has_external_cni, state.clone(), tasks));
         let peers = Self { state, monitor };

@@ -77,6 +77,8 @@ pub struct Config {
     pub volumes_dir: PathBuf,
     /// An API client authenticated as `system:node:NAME`.
     pub client: kube::Client,
+    /// The source of Services, for the Pods' environment variables.
+    pub watches: api_client::ClusterWatches,
     /// Reports whether the API server has listed this node's Pods since startup. Until then the client may respond from
     /// the offline cache, so Pods missing from a list are not cleaned up as orphans.
     pub has_listed_pods: Arc<dyn Fn() -> bool + Send + Sync>,

@@ -215,7 +215,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     tasks.spawn("file-changes", files.clone().run());
     tasks.spawn("log-rotation", context.rotation.clone().run());
     let shared = context.clone();
-    tasks.spawn("services", async move { shared.services.follow(shared.config.client.clone()).await });
+    tasks.spawn("services", async move { shared.services.follow(&shared.config.watches.services).await });
     pod_adapters::serve_deferred_volumes(&context, &pods);
     tasks.spawn("plugin-sockets", serve_sockets(context.plugins.clone(), pods.clone()));
     tasks.spawn("device-health", pod_adapters::wake_on_device_change(context.clone(), pods.clone()));

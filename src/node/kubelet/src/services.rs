@@ -5,10 +5,9 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-use api_client::{Delta, ObjectKey, Reflector};
+use api_client::{Delta, ObjectKey, SharedWatch};
 use k8s_openapi::api::core::v1::{Pod, Service};
-use kube::{Api, Client, runtime::watcher};
-use kubelet_base::{pod::PodExt, retry::WATCH_BACKOFF};
+use kubelet_base::pod::PodExt;
 use parking_lot::Mutex;
 use runtime_ipc::service_env::ServiceEnv;
 use tokio::sync::watch;
@@ -117,17 +116,13 @@ impl Services {
     }
 
     /// Keeps the cache up to date until the future is dropped.
-    pub async fn follow(&self, client: Client) {
-        let project = |service: Arc<Service>| line_of(&service);
-        let mut reflector =
-            Reflector::new(Api::all(client), watcher::Config::default(), project).with_backoff(WATCH_BACKOFF);
-
-        while let Some(delta) = reflector.next_or_error().await {
-            match delta {
-                Ok(Delta::Replace(lines)) => self.replace(lines),
-                Ok(Delta::Apply(key, line)) => self.state.lock().update(&key, Some(line)),
-                Ok(Delta::Delete(key, _)) => self.state.lock().update(&key, None),
-                Err(error) => tracing::debug!(%error, "failed to watch services"),
+    pub async fn follow(&self, source: &SharedWatch<Service>) {
+        let mut deltas = source.subscribe(|service| line_of(&service));
+        loop {
+            match deltas.next().await {
+                Delta::Replace(lines) => self.replace(lines),
+                Delta::Apply(key, line) => self.state.lock().update(&key, Some(line)),
+                Delta::Delete(key, _) => self.state.lock().update(&key, None),
             }
         }
     }

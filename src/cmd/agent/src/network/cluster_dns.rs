@@ -44,7 +44,7 @@ pub fn start(context: &Context, config: &Config, tasks: &Tasks) -> Result<Addres
     let nodes = context.peers.nodes();
     let node_ips = move |name: &str| nodes.borrow().get(name).map(|node| node.node_ips.clone()).unwrap_or_default();
     let dns = dns::Config {
-        client: context.client.clone(),
+        watches: context.watches.clone(),
         domain: config.cluster_domain.clone(),
         cluster_ip: config.dns_address,
         node_ips: Box::new(node_ips),

@@ -31,7 +31,7 @@ pub async fn start(context: &Context, tasks: &Tasks) -> Result<(), node_network:
         added_service_cidrs,
         exposed_ports: context.exposed_ports.subscribe(),
     };
-    node_network::start(config, context.client.clone(), context.problems.clone(), tasks).await
+    node_network::start(config, context.watches.nodes.clone(), context.problems.clone(), tasks).await
 }
 
 /// The userspace proxy and DNS listen on cluster IPs.

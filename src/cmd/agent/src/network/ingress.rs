@@ -55,11 +55,10 @@ pub struct IngressConfig {
     pub access_log: Option<PathBuf>,
 }
 
-/// Returns the status for the Node's annotation. `services` watches Services and EndpointSlices.
+/// Returns the status for the Node's annotation.
 pub fn start(
     context: &Context,
     settings: IngressConfig,
-    services: kube::Client,
     tunnel: &Tunnel,
     node: watch::Receiver<NodeState>,
     metrics: &Metrics,
@@ -105,7 +104,7 @@ pub fn start(
         metrics: metrics.clone(),
         traffic: context.traffic.clone(),
     };
-    ingress_proxy::run(Clients { secrets: context.client.clone(), services }, config, tasks);
+    ingress_proxy::run(Clients { secrets: context.client.clone(), watches: context.watches.clone() }, config, tasks);
     receiver
 }
 

@@ -18,7 +18,7 @@ pub mod virtual_ip;
 
 use std::{net::IpAddr, sync::Arc};
 
-use api_client::Reflector;
+use api_client::{ClusterWatches, Reflector};
 use cluster_network::{ClusterNetwork, Problems, blocks, exposed_ports::ExposedPorts};
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use event_recorder::{Broadcaster, Source};
@@ -38,6 +38,8 @@ use crate::Config;
 pub struct Context {
     /// Reads through the offline cache, if there is one.
     pub client: Client,
+    /// They use `client`.
+    pub watches: ClusterWatches,
     pub node_name: String,
     pub node_ip: IpAddr,
     /// The configured ExternalIPs, if the node serves LoadBalancer Services.
@@ -72,8 +74,9 @@ impl Context {
         let (traffic, demand_signals) = Registry::new();
         let problems = Problems::default();
         let has_external_cni = config.runtime_endpoint.is_some() || config.runtime.network_plugins.is_some();
+        let watches = ClusterWatches::start(&client, tasks);
         let peers = node_peers::Config {
-            client: client.clone(),
+            nodes: watches.nodes.clone(),
             node_name: config.identity.node_name().to_owned(),
             network: config.network,
             has_external_cni,
@@ -82,6 +85,7 @@ impl Context {
         };
         let context = Self {
             client,
+            watches,
             node_name: config.identity.node_name().to_owned(),
             node_ip: config.node_ip,
             load_balancer_ips: if config.load_balancer {

@@ -26,6 +26,7 @@ pub fn start(
 
     let config = network_policy::Config {
         client: context.client.clone(),
+        nodes: context.watches.nodes.clone(),
         is_offline: Arc::new(move || !has_listed_pods()),
         node_name: context.node_name.clone(),
         dns_ip,

@@ -44,5 +44,5 @@ pub fn start(
         hold_timeout: HOLD_TIMEOUT,
         metrics: metrics.clone(),
     };
-    kube_proxy::spawn(&config, &context.client, tasks);
+    kube_proxy::spawn(&config, &context.client, &context.watches, tasks);
 }

@@ -9,14 +9,11 @@ mod virtual_hosts;
 
 use std::{sync::Arc, time::Duration};
 
-use api_client::{Delta, Reflector};
+use api_client::{ClusterWatches, Delta, Reflector};
 use component_base::Tasks;
 use futures::{StreamExt, stream, stream::BoxStream};
 use ingress_config::secret;
-use k8s_openapi::api::{
-    core::v1::{Secret, Service},
-    discovery::v1::EndpointSlice,
-};
+use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client, runtime::watcher};
 use service_traffic::ServiceName;
 use tokio::time::{MissedTickBehavior, interval};
@@ -52,8 +49,8 @@ pub trait Source: Send + 'static {
 pub struct Clients {
     /// For the virtual hosts, which are watched while the node is selected.
     pub secrets: Client,
-    /// For Services and EndpointSlices, which are watched only while there is a virtual host.
-    pub services: Client,
+    /// For Services and EndpointSlices, to which the proxy subscribes only while there is a virtual host.
+    pub watches: ClusterWatches,
 }
 
 /// Runs the proxy until `tasks` stops. Requests in flight then get a few seconds to complete.
@@ -139,11 +136,8 @@ impl Source for Clients {
     }
 
     fn services(&self) -> BoxStream<'static, Change> {
-        let all = watcher::Config::default;
-        let services =
-            Reflector::new(Api::<Service>::all(self.services.clone()), all(), |service| ServiceSummary::of(&service));
-        let slices =
-            Reflector::new(Api::<EndpointSlice>::all(self.services.clone()), all(), |slice| SliceSummary::of(&slice));
+        let services = self.watches.services.subscribe(|service| ServiceSummary::of(&service));
+        let slices = self.watches.slices.subscribe(|slice| SliceSummary::of(&slice));
         stream::select(services.into_stream().map(Change::Service), slices.into_stream().map(Change::Slice)).boxed()
     }
 }

@@ -16,8 +16,12 @@ use crate::Config;
 const NODE_NAME: &str = "local";
 
 fn config(api: &fake_api::FakeApi) -> Config {
+    let (nodes, watch_nodes) = api_client::SharedWatch::new(api.client());
+    tokio::spawn(watch_nodes);
+
     Config {
         client: api.client(),
+        nodes,
         is_offline: Arc::new(|| false),
         node_name: NODE_NAME.to_owned(),
         dns_ip: node::DNS_IP,

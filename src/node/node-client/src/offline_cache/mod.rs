@@ -128,18 +128,8 @@ impl OfflineCache {
 
     /// An API client that goes through the cache.
     pub fn client(self: &Arc<Self>) -> Client {
-        self.client_with(true)
-    }
-
-    /// Like [`Self::client`], but its responses are not recorded. A watch that stops for good must use it if another
-    /// client watches the same objects, because the cache follows only one of them.
-    pub fn read_only_client(self: &Arc<Self>) -> Client {
-        self.client_with(false)
-    }
-
-    fn client_with(self: &Arc<Self>, should_record: bool) -> Client {
         let cache = self.clone();
-        Client::new(tower::service_fn(move |request| cache.clone().handle(request, should_record)), "default")
+        Client::new(tower::service_fn(move |request| cache.clone().handle(request)), "default")
     }
 
     /// Erases the ingress proxy's Secrets. They are recorded again from its next list.
@@ -171,11 +161,7 @@ impl OfflineCache {
         }
     }
 
-    async fn handle(
-        self: Arc<Self>,
-        request: Request<Body>,
-        should_record: bool,
-    ) -> Result<Response<ResponseBody>, kube::Error> {
+    async fn handle(self: Arc<Self>, request: Request<Body>) -> Result<Response<ResponseBody>, kube::Error> {
         let Some(cacheable) = CacheableRequest::parse(&request) else {
             return Ok(self.client.send(request).await?.map(BodyExt::boxed_unsync));
         };
@@ -189,7 +175,7 @@ impl OfflineCache {
             return Ok(full_response(snapshot::end()));
         }
         let response = self.client.send(request).await?;
-        Ok(if should_record { self.record(cacheable, response) } else { response.map(BodyExt::boxed_unsync) })
+        Ok(self.record(cacheable, response))
     }
 
     /// The snapshot, unless a server is reached before `not_before`.

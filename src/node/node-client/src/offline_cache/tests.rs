@@ -158,25 +158,6 @@ async fn cache_is_not_served_if_a_server_responds_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn read_only_client_is_served_from_the_cache_but_does_not_change_it() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let server = Server::new(true);
-    let count_pods = async |agent: &Agent| {
-        let own = kube::api::ListParams::default().fields("spec.nodeName=n");
-        Api::<Pod>::all(agent.cache.read_only_client()).list(&own).await.expect("a response").items.len()
-    };
-
-    let agent = Agent::start(dir.path(), &server);
-    next_list(&mut agent.pods()).await;
-    *server.pods.lock() = json!([]);
-    assert_eq!(count_pods(&agent).await, 0);
-    agent.tasks.drain().await;
-
-    server.is_up.send_replace(false);
-    assert_eq!(count_pods(&Agent::start(dir.path(), &server)).await, 1);
-}
-
-#[tokio::test(start_paused = true)]
 async fn erased_virtual_hosts_are_not_served_offline() {
     let count = async |agent: &Agent| {
         let selector = kube::api::ListParams::default().labels(ingress_config::secret::LABEL);
