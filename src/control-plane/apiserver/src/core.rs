@@ -100,6 +100,7 @@ pub struct Core {
     /// Handles the paths under `/coracle/`.
     pub extra_routes: Router,
     pub(crate) crds: Arc<crate::custom::CrdIndex>,
+    pub(crate) deflate_cache: Arc<parking_lot::Mutex<crate::endpoints::deflate::DeflateCache>>,
     pub(crate) bootstrapped: Arc<AtomicBool>,
 }
 

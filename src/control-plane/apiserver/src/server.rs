@@ -117,6 +117,7 @@ impl ApiServer {
             policies: Arc::default(),
             webhooks: Arc::default(),
             crds: Arc::default(),
+            deflate_cache: Arc::default(),
             bootstrapped: Arc::new(AtomicBool::new(false)),
             config,
             clock,

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use component_base::{Backoff, SharedEntropy, tasks::supervised};
-use http::{Request, Response, header};
+use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::{body::Incoming, client::conn::http2};
 use kube::client::Body;
@@ -24,10 +24,11 @@ use tower::BoxError;
 
 use super::{
     Address, Servers, Unreachable,
+    deflate::Decoder,
     dial::{self, ServerConnection},
     health::{FailureDetector, Health},
 };
-use crate::metered::{self, Decoder};
+use crate::metered;
 
 /// The maximum streams per connection. The server allows 1,000; the rest is headroom for streams that are closing.
 const STREAMS_MAX: usize = 900;
@@ -228,14 +229,13 @@ impl Connection {
         loop {
             let (generation, address, mut requests) = self.wait_connected(used, deadline).await?;
             match requests.try_send_request(request).await {
-                Ok(response) => {
+                Ok(mut response) => {
                     if self.detector.is_failure(response.status(), is_read) {
                         self.dialer.health.report(&address);
                     } else if response.status().is_success() && self.dialer.health.end_outage() {
                         tracing::warn!(%address, "the cluster is serving requests again");
                     }
-                    let coding = response.headers().get(header::CONTENT_ENCODING);
-                    let decoder = coding.is_some_and(|coding| coding == metered::CONTENT_CODING).then(Decoder::default);
+                    let decoder = Decoder::for_response(response.headers_mut());
                     return Ok(response.map(|body| ResponseBody { body, decoder, _guard: guard }));
                 }
                 Err(mut failed) => match failed.take_message() {

@@ -10,6 +10,7 @@
 //! and a write must not be repeated blindly. Like client-go, the pool retries responses with `Retry-After`.
 
 mod connection;
+mod deflate;
 mod dial;
 mod health;
 mod servers;
@@ -158,16 +159,17 @@ impl Pool {
     }
 
     async fn send(self, mut request: Request<Body>) -> Result<Response<ResponseBody>, BoxError> {
+        let codings = deflate::accept_encoding(request.uri(), crate::metered::is_enabled());
         let headers = request.headers_mut();
         headers.entry(header::USER_AGENT).or_insert(HeaderValue::from_static(self.0.user_agent));
         if let Some(bearer) = &self.0.bearer {
             headers.insert(header::AUTHORIZATION, bearer.clone());
         }
         // kube requests `identity` for watches. The connection decodes the body, so the caller still gets that.
-        if crate::metered::is_enabled()
+        if let Some(codings) = codings
             && headers.get(header::ACCEPT_ENCODING).is_none_or(|coding| coding == "identity")
         {
-            headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static(crate::metered::CONTENT_CODING));
+            headers.insert(header::ACCEPT_ENCODING, codings);
         }
 
         let mut retries = 0;

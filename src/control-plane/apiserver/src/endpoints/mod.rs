@@ -3,7 +3,7 @@
 pub mod apply;
 pub mod body;
 mod create;
-mod deflate;
+pub(crate) mod deflate;
 mod delete;
 #[cfg(test)]
 mod fuzz;

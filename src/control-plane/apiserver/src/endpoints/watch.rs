@@ -50,8 +50,10 @@ pub async fn watch(
     };
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
-    // The compressed size of a Secret would reveal how much it resembles another one, which an attacker may have chosen.
-    Ok(if context.info.resource == "secrets" { response } else { deflate::if_accepted(&context.headers, response) })
+    if is_protobuf {
+        return Ok(response);
+    }
+    Ok(deflate::if_accepted(&core.deflate_cache, &context.info, &context.headers, response))
 }
 
 /// Starts the watch, and returns its events as lines of JSON.
