@@ -1,5 +1,6 @@
 //! The EndpointSlice controller. Maintains the EndpointSlices of each Service that has a selector.
 
+mod coalescing;
 mod hints;
 pub mod plan;
 
@@ -10,8 +11,13 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 use kube::ResourceExt;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use self::hints::{ZoneCapacity, is_topology_aware, worker_cpu, zone_capacity, zone_of};
+use self::{
+    coalescing::WriteLimiter,
+    hints::{ZoneCapacity, is_topology_aware, worker_cpu, zone_capacity, zone_of},
+};
 use crate::{
     endpoints::{self, plan::is_managed, selection},
     framework::{
@@ -33,6 +39,7 @@ struct Controller {
     slices: CachedApi<EndpointSlice>,
     recorder: Recorder,
     queue: Queue<Key>,
+    limiter: Mutex<WriteLimiter>,
 }
 
 /// Starts the EndpointSlice controller.
@@ -50,7 +57,15 @@ pub fn start(context: &Context) {
     enqueue_on_node_change(&nodes, &services, &queue);
 
     let slices = CachedApi::new(client, slices, context.clock.clone());
-    let controller = Arc::new(Controller { services, pods, nodes, slices, recorder, queue: queue.clone() });
+    let controller = Arc::new(Controller {
+        services,
+        pods,
+        nodes,
+        slices,
+        recorder,
+        queue: queue.clone(),
+        limiter: Mutex::default(),
+    });
     spawn_workers(context, NAME, 5, &queue, move |key| {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
@@ -100,6 +115,7 @@ impl Controller {
     async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
         // The garbage collector deletes the slices of a deleted Service.
         let Some(service) = self.services.get(key).filter(|service| is_managed(service)) else {
+            self.limiter.lock().remove(key);
             return Ok(Outcome::Done);
         };
         let pods = selection::pods_of(&service, &self.pods);
@@ -113,6 +129,19 @@ impl Controller {
         let capacity =
             if is_topology_aware(&service) { zone_capacity(&self.nodes.list()) } else { ZoneCapacity::new() };
         let plan = plan::plan(&service, &pods, &slices, zone, &capacity);
+        if plan.is_empty() {
+            return Ok(Outcome::Done);
+        }
+
+        let now = Instant::now();
+        let delay = self.limiter.lock().delay(key, now);
+        if let Some(delay) = delay
+            && coalescing::can_wait(&service, &slices, &plan)
+        {
+            return Ok(Outcome::RequeueAfter(delay));
+        }
+
+        self.limiter.lock().record_write(key, now);
         match apply(&self.slices, &key.namespace, &plan).await {
             Err(error) if !is_conflict(&error) => {
                 let message = format!("Error updating Endpoint Slices for Service {key}: {error}");
