@@ -29,6 +29,7 @@ use tokio::{sync::Mutex, time::Instant};
 use self::plan::{Action, ClusterView, NodeView, Planner, Volume};
 use crate::{
     framework::{CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, spawn_workers},
+    nodelifecycle::{BY_NODE, index_by_node},
     pods,
     pvcprotection::{
         BY_CLAIM, index_by_claim,
@@ -75,7 +76,7 @@ pub fn start(context: &Context) {
     enqueue_on(&controller.claims, &queue, |claim| claim.spec.as_ref()?.volume_name.clone());
     enqueue_on(&controller.volumes, &queue, |volume| volume.spec.clone().filter(|spec| spec.csi.is_some()));
     enqueue_on(&controller.drivers, &queue, |driver| driver.spec.attach_required);
-    enqueue_on(controller.nodes.cache(), &queue, |node| Some(NodeView::of(node)));
+    enqueue_on_node_change(controller.nodes.cache(), &controller.pods, &queue);
     enqueue_on(controller.attachments.cache(), &queue, ResourceExt::resource_version);
 
     let controller = Arc::new(Mutex::new(controller));
@@ -94,6 +95,26 @@ fn enqueue_on<K: api_client::Object<DynamicType = ()>, T: PartialEq + 'static>(
     let queue = queue.clone();
     informer.on_change(move |change| {
         if change.old.as_deref().and_then(relevant) != change.new.as_deref().and_then(relevant) {
+            queue.add(());
+        }
+    });
+}
+
+/// Ignores nodes that neither have nor need a volume, because a reconcile reads every Pod that has one.
+fn enqueue_on_node_change(nodes: &Informer<Node>, pods: &Informer<Pod>, queue: &Queue<()>) {
+    index_by_node(pods);
+    let pods = pods.clone();
+    let queue = queue.clone();
+    nodes.on_change(move |change| {
+        let old = change.old.as_deref().map(NodeView::of);
+        let new = change.new.as_deref().map(NodeView::of);
+        if old == new {
+            return;
+        }
+
+        let own_pods = pods.by_index(BY_NODE, &change.object().name_any());
+        let has_claims = own_pods.iter().any(|pod| claim_names(pod).next().is_some());
+        if has_claims || old.iter().chain(&new).any(NodeView::has_volumes) {
             queue.add(());
         }
     });
@@ -189,6 +210,34 @@ impl Controller {
                 }
                 Ok(())
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use component_base::SystemClock;
+    use serde_json::from_value;
+
+    use super::*;
+
+    #[test]
+    fn join_triggers_a_reconcile_only_if_the_node_has_or_needs_a_volume() {
+        for (pod_node, in_use, is_triggered) in [("old", None, false), ("new", None, true), ("old", Some(["v"]), true)]
+        {
+            let nodes = Informer::new();
+            let pods = Informer::new();
+            let queue = Queue::new(Arc::new(SystemClock));
+            enqueue_on_node_change(&nodes, &pods, &queue);
+
+            let metadata = json!({"name": "new", "resourceVersion": "1"});
+            let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
+            let spec = json!({"nodeName": pod_node, "containers": [], "volumes": [volume]});
+            let status = json!({"volumesInUse": in_use});
+            pods.observe_write(from_value::<Pod>(json!({"metadata": metadata, "spec": spec})).unwrap());
+            nodes.observe_write(from_value::<Node>(json!({"metadata": metadata, "status": status})).unwrap());
+
+            assert_eq!(!queue.is_empty(), is_triggered, "{pod_node} {in_use:?}");
         }
     }
 }

@@ -69,6 +69,10 @@ impl NodeView {
             is_running: readiness(node) == "True" || is_autonomous(node),
         }
     }
+
+    pub fn has_volumes(&self) -> bool {
+        !self.attached.is_empty() || !self.in_use.is_empty()
+    }
 }
 
 /// One API write.

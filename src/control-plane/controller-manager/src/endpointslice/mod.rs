@@ -24,6 +24,7 @@ use crate::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_conflict, is_not_found,
         is_terminating_namespace, spawn_workers,
     },
+    nodelifecycle::{BY_NODE, index_by_node},
 };
 
 const NAME: &str = "endpointslice-controller";
@@ -31,6 +32,8 @@ const NAME: &str = "endpointslice-controller";
 const COOLDOWN_PER_POD: Duration = Duration::from_micros(100);
 /// Index of EndpointSlices by their Service's `namespace/name`.
 pub(crate) const BY_SERVICE: &str = "service";
+/// Index of the topology-aware Services, all under the empty string.
+const TOPOLOGY_AWARE: &str = "topology-aware";
 
 struct Controller {
     services: Informer<Service>,
@@ -54,7 +57,7 @@ pub fn start(context: &Context) {
     services.enqueue_changes(&queue);
     endpoints::enqueue_on_pod_change(&pods, &services, &queue);
     enqueue_on_slice_change(&slices, plan::CONTROLLER, &queue);
-    enqueue_on_node_change(&nodes, &services, &queue);
+    enqueue_on_node_change(&nodes, &pods, &services, &queue);
 
     let slices = CachedApi::new(client, slices, context.clock.clone());
     let controller = Arc::new(Controller {
@@ -96,17 +99,32 @@ pub(crate) fn enqueue_on_slice_change(slices: &Informer<EndpointSlice>, manager:
     });
 }
 
-/// Enqueues all Services when a node is added, deleted or moved to another zone, and the topology-aware ones when the
-/// capacity of its zone changes.
-fn enqueue_on_node_change(nodes: &Informer<Node>, services: &Informer<Service>, queue: &Queue<Key>) {
+/// Enqueues the Services of a node's Pods when it is added, deleted or moved to another zone, and the topology-aware ones when the
+/// capacity of a zone changes.
+fn enqueue_on_node_change(
+    nodes: &Informer<Node>,
+    pods: &Informer<Pod>,
+    services: &Informer<Service>,
+    queue: &Queue<Key>,
+) {
+    index_by_node(pods);
+    selection::add_indexes(pods, services);
+    services.add_index(TOPOLOGY_AWARE, |service| is_topology_aware(service).then(String::new).into_iter().collect());
+
+    let pods = pods.clone();
     let services = services.clone();
     let queue = queue.clone();
-    nodes.on_change(move |Change { old, new }| {
-        let same = matches!((old, new), (Some(old), Some(new)) if zone_of(old) == zone_of(new));
-        let same_cpu = matches!((old, new), (Some(old), Some(new)) if worker_cpu(old) == worker_cpu(new));
-        if !same || !same_cpu {
-            let services = services.list().into_iter().filter(|service| !same || is_topology_aware(service));
-            services.for_each(|service| queue.add(Key::of(&*service)));
+    nodes.on_change(move |change| {
+        let old = change.old.as_deref();
+        let new = change.new.as_deref();
+        let has_moved = old.map(zone_of) != new.map(zone_of);
+        if has_moved {
+            for pod in pods.by_index(BY_NODE, &change.object().name_any()) {
+                selection::services_of(&pod, &services).for_each(|service| queue.add(Key::of(&*service)));
+            }
+        }
+        if has_moved || old.map(worker_cpu) != new.map(worker_cpu) {
+            services.by_index(TOPOLOGY_AWARE, "").iter().for_each(|service| queue.add(Key::of(&**service)));
         }
     });
 }
@@ -169,4 +187,37 @@ pub(crate) async fn apply(slices: &CachedApi<EndpointSlice>, namespace: &str, pl
         slices.delete(slice).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use component_base::SystemClock;
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn join_enqueues_only_the_services_that_depend_on_the_node() {
+        let nodes = Informer::new();
+        let pods = Informer::new();
+        let services = Informer::new();
+        let queue = Queue::new(Arc::new(SystemClock));
+        enqueue_on_node_change(&nodes, &pods, &services, &queue);
+        for (name, node, mode) in [("here", "new", ""), ("elsewhere", "old", ""), ("zonal", "old", "Auto")] {
+            let metadata = json!({
+                "namespace": "n", "name": name, "resourceVersion": "1", "labels": {"app": name},
+                "annotations": {"service.kubernetes.io/topology-mode": mode},
+            });
+            let pod = json!({"metadata": metadata, "spec": {"nodeName": node, "containers": []}});
+            let service = json!({"metadata": metadata, "spec": {"selector": {"app": name}}});
+            pods.observe_write(from_value::<Pod>(pod).unwrap());
+            services.observe_write(from_value::<Service>(service).unwrap());
+        }
+
+        nodes.observe_write(from_value::<Node>(json!({"metadata": {"name": "new", "resourceVersion": "1"}})).unwrap());
+
+        assert_eq!(queue.len(), 2);
+        assert_eq!(queue.get().await, Key::new("n", "here"));
+        assert_eq!(queue.get().await, Key::new("n", "zonal"));
+    }
 }

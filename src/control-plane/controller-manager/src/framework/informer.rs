@@ -173,6 +173,11 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
         self.0.store.read().count_by_index(index, value)
     }
 
+    /// Returns the values under which any object is indexed, in arbitrary order.
+    pub fn index_values(&self, index: &str) -> Vec<String> {
+        self.0.store.read().index_values(index)
+    }
+
     /// Returns the number of cached objects.
     pub fn len(&self) -> usize {
         self.0.store.read().len()

@@ -166,6 +166,10 @@ impl<K: Resource + Clone> Store<K> {
         self.indexes.get(index).and_then(|index| index.entries.get(value)).map_or(0, BTreeMap::len)
     }
 
+    pub(super) fn index_values(&self, index: &str) -> Vec<String> {
+        self.indexes.get(index).map(|index| index.entries.keys().cloned().collect()).unwrap_or_default()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.objects.len()
     }

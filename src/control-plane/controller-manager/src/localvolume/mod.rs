@@ -42,6 +42,8 @@ use crate::{
 const NAME: &str = "local-volume-provisioner";
 /// Index of PVs by the node that holds their data.
 const BY_NODE: &str = "local-volume-node";
+/// Index of the unbound PVCs, all under the empty string.
+const UNBOUND: &str = "local-volume-unbound";
 /// Removing a large directory is slow, so several removals run concurrently.
 const RECLAIM_WORKERS: usize = 4;
 
@@ -73,6 +75,7 @@ pub fn start(context: &Context) {
     let claims = context.informers.of::<PersistentVolumeClaim>();
     let volumes = context.informers.of::<PersistentVolume>();
     volumes.add_index(BY_NODE, |volume| volume.annotations().get(NODE).cloned().into_iter().collect());
+    claims.add_index(UNBOUND, |claim| is_unbound(claim).then(String::new).into_iter().collect());
     let provision_queue = Queue::new(context.clock.clone());
     let reclaim_queue = Queue::new(context.clock.clone());
 
@@ -183,8 +186,8 @@ fn is_unbound(claim: &PersistentVolumeClaim) -> bool {
 }
 
 fn enqueue_unbound(claims: &Informer<PersistentVolumeClaim>, queue: &Queue<Work>) {
-    for claim in claims.list().iter().filter(|claim| is_unbound(claim)) {
-        queue.add(Work::Claim(Key::of(&**claim)));
+    for claim in claims.by_index(UNBOUND, "") {
+        queue.add(Work::Claim(Key::of(&*claim)));
     }
 }
 

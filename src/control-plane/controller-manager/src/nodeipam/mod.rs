@@ -33,6 +33,8 @@ const NAME: &str = "node-ipam-controller";
 const SERVICE_ACCOUNT: &str = "node-controller";
 /// See [`Queue::cool_down`].
 const COOLDOWN_PER_POD: Duration = Duration::from_micros(10);
+/// Index of Pods by the first address of each block in which they have an IP.
+const BY_BLOCK: &str = "block";
 
 /// The cluster's Pod CIDRs and the way they are divided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +53,7 @@ pub fn start(context: &Context, range: PodRange) {
     let nodes = context.informers.of::<Node>();
     let pods = context.informers.of::<Pod>();
     index_by_node(&pods);
+    index_by_block(&pods, range.node_mask);
 
     let queue = Queue::new(context.clock.clone());
     let node_queue = queue.clone();
@@ -105,10 +108,9 @@ impl Allocator {
             return Ok(Outcome::Done);
         }
 
-        let (own, others): (Vec<_>, Vec<_>) =
-            self.pods.list().into_iter().partition(|pod| pods::node_name(pod) == &*key.name);
+        let own_ips = own_pods.iter().flat_map(|pod| pod_ips(pod)).collect();
         let taken = self.reservations.lock().taken(key, self.nodes.cache());
-        let usage = plan::Usage { taken, own_ips: pod_ips(&own), other_ips: pod_ips(&others) };
+        let usage = plan::Usage { taken, own_ips, other_ips: used_blocks(&self.pods) };
         let plan = plan::plan(&self.range, &demand, &usage);
         if plan.is_exhausted {
             let message = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
@@ -138,11 +140,51 @@ fn needs_ip(pod: &Pod) -> bool {
     !pods::is_finished(pod) && pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true))
 }
 
-fn pod_ips(pods: &[Arc<Pod>]) -> Vec<IpAddr> {
-    let addresses = pods.iter().filter(|pod| needs_ip(pod)).flat_map(|pod| endpoints::plan::addresses(pod));
-    addresses.filter_map(|ip| ip.parse().ok()).collect()
+fn pod_ips(pod: &Pod) -> impl Iterator<Item = IpAddr> {
+    endpoints::plan::addresses(pod).filter(|_| needs_ip(pod)).filter_map(|ip| ip.parse().ok())
+}
+
+fn index_by_block(pods: &Informer<Pod>, ipv4_mask: u8) {
+    let block_of = move |ip: IpAddr| IpNet::new(ip, if ip.is_ipv4() { ipv4_mask } else { plan::NODE_MASK_IPV6 }).ok();
+    pods.add_index(BY_BLOCK, move |pod| {
+        pod_ips(pod).filter_map(block_of).map(|block| block.network().to_string()).collect()
+    });
+}
+
+/// Returns the first address of each block that contains a Pod's IP, without reading the Pods.
+fn used_blocks(pods: &Informer<Pod>) -> Vec<IpAddr> {
+    pods.index_values(BY_BLOCK).iter().filter_map(|ip| ip.parse().ok()).collect()
 }
 
 fn strings(blocks: &[IpNet]) -> Vec<String> {
     blocks.iter().map(ToString::to_string).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_block_with_running_pods_is_listed_once() {
+        let pods = Informer::new();
+        index_by_block(&pods, 24);
+        for (version, ip, phase) in [
+            ("1", "10.0.1.5", "Running"),
+            ("2", "10.0.1.6", "Running"),
+            ("3", "fd00:0:0:5::2", "Running"),
+            ("4", "10.0.2.5", "Running"),
+            ("5", "10.0.2.5", "Succeeded"),
+        ] {
+            let pod = json!({
+                "metadata": {"name": ip, "resourceVersion": version},
+                "spec": {"containers": []},
+                "status": {"phase": phase, "podIP": ip, "podIPs": [{"ip": ip}]},
+            });
+            pods.observe_write(serde_json::from_value::<Pod>(pod).unwrap());
+        }
+
+        let mut blocks = used_blocks(&pods);
+        blocks.sort();
+        assert_eq!(blocks, ["10.0.1.0", "fd00:0:0:5::"].map(|ip| ip.parse::<IpAddr>().unwrap()));
+    }
 }

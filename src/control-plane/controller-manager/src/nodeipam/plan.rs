@@ -7,7 +7,7 @@ use ipnet::{IpAdd, IpNet};
 
 use super::PodRange;
 
-const NODE_MASK_IPV6: u8 = 64;
+pub const NODE_MASK_IPV6: u8 = 64;
 /// The least number of spare IPs that a node keeps, so that a new Pod does not wait for a block.
 const SPARE_IPS_MIN: usize = 32;
 
@@ -39,7 +39,7 @@ pub struct Usage {
     pub taken: Vec<IpNet>,
     /// The IPs of the node's Pods.
     pub own_ips: Vec<IpAddr>,
-    /// The IPs of all other Pods.
+    /// An IP of each block that other Pods use. The blocks of `own_ips` may be among them.
     pub other_ips: Vec<IpAddr>,
 }
 
