@@ -66,16 +66,16 @@ async fn measure_cluster(
     sleep(SETTLE_TIME).await;
 
     let written_before = written_bytes(&arguments.work_dir)?;
-    let link_before = link_bytes()?;
+    let link_before = LinkBytes::read()?.total();
     sleep(Duration::from_secs(arguments.idle_seconds)).await;
-    let link_idle = link_bytes()?;
+    let link_idle = LinkBytes::read()?.total();
     let written = (written_bytes(&arguments.work_dir)? - written_before) / f64::from(servers);
 
     for round in 0..ROLLOUTS {
         cluster.roll_out(APP, round.into()).await?;
     }
     sleep(SETTLE_TIME).await;
-    let per_rollout = (link_bytes()? - link_idle) / f64::from(ROLLOUTS);
+    let per_rollout = (LinkBytes::read()?.total() - link_idle) / f64::from(ROLLOUTS);
 
     let daily = |bytes: f64| bytes / 1e6 * SECONDS_PER_DAY / arguments.idle_seconds as f64;
     report.record(format!("idle site, {case}: block writes per server"), "MB/day", daily(written));
@@ -84,12 +84,23 @@ async fn measure_cluster(
     Ok(())
 }
 
-/// Returns the bytes received and sent on the testbed's link, which only the agent uses.
-fn link_bytes() -> Result<f64, BenchError> {
-    let path = "/proc/thread-self/net/dev";
-    let devices = fs::read_to_string(path).map_err(BenchError::file(path))?;
-    let counters = devices.lines().find_map(|line| line.trim_start().strip_prefix("eth0:")).unwrap_or_default();
-    Ok(column(path, counters, 0)? + column(path, counters, 8)?)
+/// The counters of the testbed's link, which only the agent uses.
+pub struct LinkBytes {
+    from_agent: f64,
+    pub to_agent: f64,
+}
+
+impl LinkBytes {
+    pub fn read() -> Result<Self, BenchError> {
+        let path = "/proc/thread-self/net/dev";
+        let devices = fs::read_to_string(path).map_err(BenchError::file(path))?;
+        let counters = devices.lines().find_map(|line| line.trim_start().strip_prefix("eth0:")).unwrap_or_default();
+        Ok(Self { from_agent: column(path, counters, 0)?, to_agent: column(path, counters, 8)? })
+    }
+
+    fn total(&self) -> f64 {
+        self.from_agent + self.to_agent
+    }
 }
 
 /// Syncs the file system of `dir`, and returns the bytes written to its block device.

@@ -7,7 +7,10 @@
 //!
 //! The time runs until the last status patch is acknowledged. A client samples the latency of a get and a patch every
 //! 100 ms, and of a list of one node's Pods every second, while the Pods start and for 20 idle seconds.
+//!
+//! Before that, [`agent_traffic`] measures the watch traffic of a real node.
 
+mod agent_traffic;
 mod nodes;
 pub mod scheduling;
 
@@ -36,6 +39,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     check_capacity(arguments, arguments.control_plane_pods)?;
+    agent_traffic::measure(arguments, report)?;
     with_testbed(arguments, async |testbed| {
         let work = async |cluster: &Cluster| measure_on(arguments, cluster, report).await;
         testbed.run(Role::Server, &["--store-quota", STORE_QUOTA], work).await
@@ -98,14 +102,18 @@ async fn measure_on(arguments: &Arguments, cluster: &Cluster, report: &mut Repor
 }
 
 async fn deploy(arguments: &Arguments, cluster: &Cluster) -> Result<(), BenchError> {
-    let deploy_one = async |first_pod: usize| {
-        let workload = Workload::new(&format!("app-{}", first_pod / PODS_PER_DEPLOYMENT), IMAGE, arguments.port)
-            .replicas(PODS_PER_DEPLOYMENT.min(arguments.control_plane_pods - first_pod))
-            .container("resources", resources());
-        cluster.deploy(&workload).await
-    };
-    let first_pods = (0..arguments.control_plane_pods).step_by(PODS_PER_DEPLOYMENT);
-    stream::iter(first_pods).map(deploy_one).buffer_unordered(CONCURRENT_CREATES).try_collect().await
+    let deploy_one = async |workload: Workload| cluster.deploy(&workload).await;
+    let workloads = workloads(arguments, arguments.control_plane_pods);
+    stream::iter(workloads).map(deploy_one).buffer_unordered(CONCURRENT_CREATES).try_collect().await
+}
+
+/// Divides `pods` simulated Pods into Deployments.
+fn workloads(arguments: &Arguments, pods: usize) -> impl Iterator<Item = Workload> {
+    (0..pods).step_by(PODS_PER_DEPLOYMENT).map(move |first_pod| {
+        Workload::new(&format!("app-{}", first_pod / PODS_PER_DEPLOYMENT), IMAGE, arguments.port)
+            .replicas(PODS_PER_DEPLOYMENT.min(pods - first_pod))
+            .container("resources", resources())
+    })
 }
 
 /// Latency samples of API requests.

@@ -39,12 +39,18 @@ struct Node {
 
 impl Nodes {
     pub async fn register(cluster: &Cluster, count: usize) -> Result<Self, BenchError> {
+        // Nothing connects to a simulated node. Its IP is a loopback address in case something tries.
+        Self::register_in(cluster, Ipv4Addr::new(127, 1, 0, 0), count).await
+    }
+
+    /// Like [`Self::register`], with the node IPs that follow `subnet`.
+    pub async fn register_in(cluster: &Cluster, subnet: Ipv4Addr, count: usize) -> Result<Self, BenchError> {
         let nodes = Vec::new();
         let tasks = JoinSet::new();
         let ready_pods = watch::Sender::new(0);
         let mut this = Self { nodes, tasks, ready_pods, _open_files: RaisedFileLimit::new() };
 
-        let registrations = stream::iter((1..).take(count)).map(|number| Node::register(cluster, number));
+        let registrations = stream::iter((1..).take(count)).map(|number| Node::register(cluster, subnet, number));
         let mut registrations = registrations.buffer_unordered(CONCURRENT_REGISTRATIONS);
         while let Some((node, lease)) = registrations.try_next().await? {
             // Spread the renewals over their interval.
@@ -92,14 +98,13 @@ impl Nodes {
 
 impl Node {
     /// Creates the Node and its Lease, and also returns the Lease.
-    async fn register(cluster: &Cluster, number: u32) -> Result<(Self, Value), BenchError> {
+    async fn register(cluster: &Cluster, subnet: Ipv4Addr, number: u32) -> Result<(Self, Value), BenchError> {
         let name = format!("node-{number}");
         // Impersonation applies the Node authorizer, NodeRestriction and flow control, as a kubelet's certificate would.
         let mut config = cluster.config.clone();
         config.auth_info.impersonate = Some(format!("system:node:{name}"));
         config.auth_info.impersonate_groups = Some(vec!["system:nodes".to_owned()]);
-        // Nothing connects to a simulated node. Its IP is a loopback address in case something tries.
-        let ip = Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 0).to_bits() + number);
+        let ip = Ipv4Addr::from_bits(subnet.to_bits() + number);
         let node = Self { client: cluster::client(config)?, name, ip };
 
         let resources = json!({"cpu": "32", "memory": "128Gi", "pods": PODS_PER_NODE.to_string()});
