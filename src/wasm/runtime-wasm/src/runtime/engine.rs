@@ -42,8 +42,9 @@ fn with_pool(PoolSize { slots, slot_bytes }: PoolSize) -> wasmtime::Result<Engin
         .max_component_instance_size(4 << 20)
         .table_keep_resident(64 << 10)
         .max_unused_warm_slots(32)
-        // The scan for dirty pages misses those that are swapped out or being migrated, so the next instance would see them:
-        // https://github.com/bytecodealliance/wasmtime/pull/14357. Without it, keeping linear memory resident saves no CPU.
+        // The next instance would see any dirty page that the scan misses, and wasmtime does not verify that the kernel reports them all.
+        // It has missed swapped pages before: https://github.com/bytecodealliance/wasmtime/pull/14357. Without the scan, keeping
+        // linear memory resident saves no CPU.
         .pagemap_scan(Enabled::No);
 
     let mut config = wasm_compiler::engine_config(slot_bytes);
