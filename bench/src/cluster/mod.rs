@@ -73,10 +73,10 @@ pub fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, Benc
     Ok(serde_json::from_value(value)?)
 }
 
-/// Sums the series of the metric `name` whose labels contain `labels`, in lines of Prometheus' text format.
-pub fn sum_series<'a>(lines: impl Iterator<Item = &'a str>, name: &str, labels: &str) -> f64 {
+/// Sums the series of the metric `name` whose labels contain `labels`, in Prometheus' text format.
+pub fn sum_series(metrics: &str, name: &str, labels: &str) -> f64 {
     let prefix = format!("{name}{{");
-    let series = lines.filter(|line| line.starts_with(&prefix) && line.contains(labels));
+    let series = metrics.lines().filter(|line| line.starts_with(&prefix) && line.contains(labels));
     // A timestamp may follow the value.
     let values = series.filter_map(|line| line.rsplit_once("} ")?.1.split(' ').next()?.parse::<f64>().ok());
     values.fold(0.0, |sum, value| sum + value)
@@ -129,7 +129,7 @@ impl Cluster {
 
     /// Sums the series of the API server's metric `name` whose labels contain `labels`.
     pub async fn sum_metric(&self, name: &str, labels: &str) -> Result<f64, BenchError> {
-        Ok(sum_series(self.get("/metrics").await?.lines(), name, labels))
+        Ok(sum_series(&self.get("/metrics").await?, name, labels))
     }
 
     /// Returns the store's current revision.

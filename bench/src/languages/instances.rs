@@ -126,11 +126,14 @@ impl Setup<'_> {
         let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]});
         change(&mut pod);
 
-        cluster.create(&core_path("pods"), &pod).await?;
+        let created: Value = serde_json::from_str(&cluster.create(&core_path("pods"), &pod).await?)?;
+        let uid = created["metadata"]["uid"].as_str().unwrap_or_default();
         let ready = &cluster.ready(name, 1).await?[0];
         let address = SocketAddr::new(ready.ip()?, self.arguments.port);
         load::until_ok(address, "/").await?;
-        Ok(Pod { cluster, name, node: ready.node().to_owned(), address })
+
+        let metrics_path = format!("/api/v1/nodes/{}/proxy/metrics/cadvisor?pods={uid}", ready.node());
+        Ok(Pod { cluster, name, metrics_path, address })
     }
 
     fn figure(&self, what: &str) -> String {
@@ -141,17 +144,18 @@ impl Setup<'_> {
 struct Pod<'a> {
     cluster: &'a Cluster,
     name: &'static str,
-    node: String,
+    metrics_path: String,
     address: SocketAddr,
 }
 
 impl Pod<'_> {
     /// Reads a metric of the app's container.
     async fn metric(&self, name: &str) -> Result<f64, BenchError> {
-        let metrics = self.cluster.get(&format!("/api/v1/nodes/{}/proxy/metrics/cadvisor", self.node)).await?;
-        let container = format!("container=\"{}\"", project::NAME);
-        let lines = metrics.lines().filter(|line| line.contains(&container));
-        Ok(sum_series(lines, name, &format!("pod=\"{}\"", self.name)))
+        let metrics = self.cluster.get(&self.metrics_path).await?;
+        if !metrics.lines().any(|line| line.starts_with(name)) {
+            return Err(BenchError::Other(format!("failed to find the metric {name} of Pod {}", self.name)));
+        }
+        Ok(sum_series(&metrics, name, &format!("container=\"{}\"", project::NAME)))
     }
 
     async fn delete(self) -> Result<(), BenchError> {
