@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod attachments;
+pub mod event_annotations;
 pub mod expansion;
 pub mod host_ports;
 pub mod labels;

@@ -1,4 +1,4 @@
-//! Parts of Events and conditions that `coracle run` recognizes, because their reasons are not specific enough.
+//! Parts of Events and conditions that released versions of `coracle run` recognize.
 //!
 //! The cluster may be of another release than the command line, so they must not change.
 

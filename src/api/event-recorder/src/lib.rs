@@ -26,6 +26,9 @@ const QUEUE_CAPACITY: usize = 100_000;
 /// Maximum length of an event message, in characters.
 const MAX_MESSAGE_CHARS: usize = 1_024;
 
+/// The key and the value of an Event's annotation.
+pub type Annotation = (&'static str, u64);
+
 /// The `type` field of an Event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Severity {
@@ -92,7 +95,19 @@ impl Recorder {
         reason: impl Into<Cow<'static, str>>,
         message: impl Into<String>,
     ) {
-        self.enqueue(object, severity, reason.into(), None, message.into());
+        self.record_annotated(object, severity, reason.into(), message.into(), None);
+    }
+
+    /// Like [`Self::record`]. Occurrences with the same message must have the same annotation.
+    pub fn record_annotated(
+        &self,
+        object: ObjectReference,
+        severity: Severity,
+        reason: Cow<'static, str>,
+        message: String,
+        annotation: Option<Annotation>,
+    ) {
+        self.enqueue(object, severity, reason, None, message, annotation);
     }
 
     /// Records an event in the form of the `events.k8s.io` API, which has an `action`, an `eventTime` and a `series`.
@@ -104,7 +119,7 @@ impl Recorder {
         action: &'static str,
         message: String,
     ) {
-        self.enqueue(object, severity, reason.into(), Some(action), message);
+        self.enqueue(object, severity, reason.into(), Some(action), message, None);
     }
 
     fn enqueue(
@@ -114,6 +129,7 @@ impl Recorder {
         reason: Cow<'static, str>,
         action: Option<&'static str>,
         message: String,
+        annotation: Option<Annotation>,
     ) {
         let event = PendingEvent {
             sink: self.sink.clone(),
@@ -121,6 +137,7 @@ impl Recorder {
             severity,
             reason,
             action,
+            annotation,
             message: truncate_message(message),
             at: self.broadcaster.clock.now(),
         };

@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
-    QUEUE_CAPACITY, Severity, Source,
+    Annotation, QUEUE_CAPACITY, Severity, Source,
     correlator::{CorrelatedEvent, Correlator, Occurrence},
 };
 
@@ -43,6 +43,7 @@ pub(crate) struct PendingEvent {
     pub severity: Severity,
     pub reason: Cow<'static, str>,
     pub action: Option<&'static str>,
+    pub annotation: Option<Annotation>,
     pub message: String,
     pub at: Timestamp,
 }
@@ -152,6 +153,7 @@ impl PendingEvent {
             metadata: ObjectMeta {
                 name: Some(correlated.name.clone()),
                 namespace: Some(namespace.to_owned()),
+                annotations: self.annotation.map(|(key, value)| [(key.to_owned(), value.to_string())].into()),
                 ..Default::default()
             },
             involved_object: self.object.clone(),

@@ -4,7 +4,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use component_base::SharedClock;
 pub use event_recorder::Severity;
-use event_recorder::{Broadcaster, Source, object_reference};
+use event_recorder::{Annotation, Broadcaster, Source, object_reference};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolumeClaim, Pod};
 use kube::Client;
 use parking_lot::Mutex;
@@ -26,6 +26,7 @@ struct PodEvent {
     severity: Severity,
     reason: Cow<'static, str>,
     message: String,
+    annotation: Option<Annotation>,
 }
 
 /// Holds back the events of one Pod until it is dropped, so that writing them does not delay the Pod.
@@ -65,13 +66,16 @@ impl Recorder {
         }
     }
 
-    fn send(&self, pod: ObjectReference, PodEvent { field_path, severity, reason, message }: PodEvent) {
-        self.inner.record(ObjectReference { field_path, ..pod }, severity, reason, message);
+    fn send(&self, pod: ObjectReference, PodEvent { field_path, severity, reason, message, annotation }: PodEvent) {
+        self.inner.record_annotated(ObjectReference { field_path, ..pod }, severity, reason, message, annotation);
     }
 
     /// Records an event about a Pod.
     pub fn pod(&self, pod: &Pod, severity: Severity, reason: impl Into<Cow<'static, str>>, message: impl Into<String>) {
-        self.record(pod, PodEvent { field_path: None, severity, reason: reason.into(), message: message.into() });
+        self.record(
+            pod,
+            PodEvent { field_path: None, severity, reason: reason.into(), message: message.into(), annotation: None },
+        );
     }
 
     /// Records an event about one container of a Pod.
@@ -83,8 +87,21 @@ impl Recorder {
         reason: impl Into<Cow<'static, str>>,
         message: impl Into<String>,
     ) {
+        self.container_annotated(pod, container, severity, reason, message.into(), None);
+    }
+
+    /// Like [`Self::container`], with an annotation for clients.
+    pub fn container_annotated(
+        &self,
+        pod: &Pod,
+        container: &str,
+        severity: Severity,
+        reason: impl Into<Cow<'static, str>>,
+        message: String,
+        annotation: Option<Annotation>,
+    ) {
         let field_path = pod.find_container(container).map(|(_, path)| path);
-        self.record(pod, PodEvent { field_path, severity, reason: reason.into(), message: message.into() });
+        self.record(pod, PodEvent { field_path, severity, reason: reason.into(), message, annotation });
     }
 
     /// Records an event that the runtime reported for a container.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use component_base::{Backoff, SharedClock};
+use component_helpers::event_annotations::DOWNLOADED_BYTES;
 use cri::{labels, v1};
 use image_reference::Reference;
 use jiff::Timestamp;
@@ -376,7 +377,11 @@ impl Images {
                 continue;
             };
             let message = format!("Pulling image \"{requested}\": {progress}");
-            self.recorder.container(pod, &container.name, Severity::Normal, "Pulling", message);
+            let bytes = match progress {
+                cri::PullProgress::Downloading { done, .. } => Some((DOWNLOADED_BYTES, done)),
+                cri::PullProgress::Compiling { .. } => None,
+            };
+            self.recorder.container_annotated(pod, &container.name, Severity::Normal, "Pulling", message, bytes);
         }
     }
 

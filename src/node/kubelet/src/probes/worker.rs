@@ -9,6 +9,7 @@
 use std::{sync::Arc, time::Duration};
 
 use component_base::{Backoff, failpoint, panics};
+use component_helpers::event_annotations::HTTP_STATUS;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use kubelet_base::{events::Severity, pod::PodExt, retry::OPERATION_BACKOFF};
 use tokio::{
@@ -18,6 +19,8 @@ use tokio::{
 
 use super::{
     Outcome, ProbeError, ProbeKind, Results,
+    error::ProbeFailure,
+    http::HttpError,
     prober::{ProbeResult, Target},
 };
 use crate::{
@@ -182,13 +185,24 @@ impl ProbeWorker {
 
     fn record_event(&self, result: ProbeResult) {
         let kind = self.kind.as_str();
+        let status = match &result {
+            Ok(Err(ProbeFailure::Http(HttpError::Status(code)))) => Some((HTTP_STATUS, u64::from(*code))),
+            _ => None,
+        };
         let (reason, message) = match result {
             Ok(Ok(None)) => return,
             Ok(Ok(Some(warning))) => ("ProbeWarning", format!("{kind} probe warning: {warning}")),
             Ok(Err(cause)) => ("Unhealthy", format!("{kind} probe failed: {cause}")),
             Err(cause) => ("Unhealthy", format!("{kind} probe errored and resulted in unknown state: {cause}")),
         };
-        self.context.recorder.container(&self.pod(), &self.container, Severity::Warning, reason, message);
+        self.context.recorder.container_annotated(
+            &self.pod(),
+            &self.container,
+            Severity::Warning,
+            reason,
+            message,
+            status,
+        );
     }
 
     fn has_startup_probe(&self) -> bool {
