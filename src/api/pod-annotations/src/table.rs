@@ -63,6 +63,8 @@ annotations! {
     LLM: Text = "coracle.dev/llm", "URL";
     /// Renames the models that a guest requests
     LLM_MODELS: Text = "coracle.dev/llm-models", "`NAME=NAME,…`";
+    /// Runs the container's `command` as a [task](../apps/tasks.md), instead of serving with the component's handlers
+    TASK: bool = "coracle.dev/task", "`true` or `false` (default)";
     /// Sets the line settings of [serial ports](../apps/devices.md#serial-ports)
     SERIAL: Text = "coracle.dev/serial", "`PATH=BAUD,FRAMING,FLOW; …`";
 }

@@ -14,6 +14,7 @@ const INTERNAL: &[&str] = &[
     "images",
     "key-value-default",
     "prune",
+    "release-command",
     "runtime-config-version",
     "source",
     "sqlite-app",
