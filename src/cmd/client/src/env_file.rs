@@ -14,6 +14,8 @@ use std::{io, path::Path};
 use crate::CliError;
 
 const BLANKS: [char; 2] = [' ', '\t'];
+/// Backticks are quotes in the files of Node.js and wrangler.
+const LITERAL_QUOTES: [char; 2] = ['\'', '`'];
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
@@ -80,8 +82,8 @@ fn value(text: &str) -> Result<(String, &str), Reason> {
     let trimmed = text.trim_start_matches(BLANKS);
     let (value, after) = if let Some(quoted) = trimmed.strip_prefix('"') {
         unescape(quoted).ok_or(Reason::UnclosedQuote)?
-    } else if let Some(quoted) = trimmed.strip_prefix('\'') {
-        let (value, after) = quoted.split_once('\'').ok_or(Reason::UnclosedQuote)?;
+    } else if let Some(quoted) = trimmed.strip_prefix(LITERAL_QUOTES) {
+        let (value, after) = quoted.split_once(&trimmed[..1]).ok_or(Reason::UnclosedQuote)?;
         (value.to_owned(), after)
     } else {
         let (line, rest) = split_line(text);
@@ -130,6 +132,7 @@ SINGLE='C:\new # "x"
 second' # A comment
 DOUBLE="a\n\"b\" \$c \d
  second"
+BACKTICKS=`it's "x"`
 "#;
 
     #[test]
@@ -141,6 +144,7 @@ DOUBLE="a\n\"b\" \$c \d
             ("EMPTY", ""),
             ("SINGLE", "C:\\new # \"x\"\nsecond"),
             ("DOUBLE", "a\n\"b\" $c \\d\n second"),
+            ("BACKTICKS", "it's \"x\""),
         ];
         assert_eq!(parse(SAMPLE).unwrap(), expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
