@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{address, cli, deploy, expect_exit, get, run};
+use super::{address, cli, expect_exit, get, run, serve};
 use crate::{
     cluster::{Cluster, guest},
     ports::free_node_port,
@@ -187,9 +187,8 @@ fn record_follows_an_export_an_import_and_a_deletion() {
     app.deploy();
 
     let (_, stderr) = app.coracle(0, &["sql", "import", "app", "first.db", "--yes"]);
-    assert!(stderr.contains("coracle restart"), "{stderr}");
-    assert_eq!(app.statuses(), json!(["applied", "pending"]));
-    app.coracle(0, &["restart"]);
+    assert!(stderr.contains("Applied the migrations 2_second"), "{stderr}");
+    assert_eq!(app.statuses(), json!(["applied", "applied"]));
     assert_eq!(app.count("default", "runs"), 2);
 
     rusqlite::Connection::open(app.dir.path().join("plain.db")).unwrap().execute_batch(TABLES).unwrap();
@@ -202,6 +201,10 @@ fn record_follows_an_export_an_import_and_a_deletion() {
     assert!(stderr.contains("`coracle restart app -n default` runs all its migrations again"), "{stderr}");
     assert_eq!(app.statuses(), json!(["pending", "pending"]));
     assert!(app.copies().is_empty());
+
+    // The template has not changed.
+    assert!(app.try_deploy(0).1.contains("Applied the migrations 1_tables, 2_second"));
+    assert_eq!(app.count("default", "runs"), 2);
 }
 
 #[test]
@@ -254,11 +257,13 @@ fn stopped_app_without_an_earlier_revision_is_restored() {
 }
 
 #[test]
-fn migrations_of_a_guest_without_sqlite_are_reported() {
+fn migrations_of_a_guest_without_sqlite_fail_its_deployment() {
     let cluster = Cluster::up();
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("1_tables.sql"), TABLES).unwrap();
 
-    deploy(&cluster, &guest("hello-http.wasm"), &["--migrations", dir.path().to_str().unwrap()]);
+    let arguments = ["--detach", "--migrations", dir.path().to_str().unwrap()];
+    let (_, stderr) = expect_exit(1, &mut serve(&cluster, &guest("hello-http.wasm"), &arguments));
+    assert!(stderr.contains("without applying the migrations 1_tables"), "{stderr}");
     cluster.wait_for_events(&["SchemaIgnored: The SQL files in /etc/sqlite-migrations do not run"]);
 }

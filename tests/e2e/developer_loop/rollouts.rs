@@ -1,14 +1,15 @@
 //! Health checks, and `restart`, `history` and `rollback` after good, failed and interrupted rollouts.
 
-use std::{net::SocketAddr, process::Command, time::Duration};
+use std::{fs, net::SocketAddr, process::Command, time::Duration};
 
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Process, address, cli, expect_exit, get, run, traffic::Traffic};
 use crate::{
     cluster::{Cluster, guest},
-    ports::free_node_port,
+    linux,
+    ports::{free_node_port, free_port},
 };
 
 const DEPLOYMENT: &str = "deployment/shop";
@@ -231,4 +232,92 @@ fn missing_namespace_is_created() {
     let (_, stderr) = expect_exit(0, &mut shop.command("1", "/", &["-n", "staging"]));
 
     assert!(stderr.contains("Created namespace staging"), "{stderr}");
+}
+
+#[test]
+fn host_of_another_app_stops_a_deployment_before_any_change() {
+    let port = free_port().to_string();
+    let cluster = Cluster::up_with(&["--ingress-http-port", &port, "--ingress-https-port", "0"]);
+    let deploy = |name| run(&cluster, &guest("probe-http.wasm"), &["-d", "--name", name, "--host", "shop.test"]);
+    expect_exit(0, &mut deploy("shop"));
+
+    let (_, stderr) = expect_exit(1, &mut deploy("store"));
+    assert!(stderr.contains("host shop.test is served by shop"), "{stderr}");
+    assert_eq!(cluster.kubectl(&["get", "deployments,services,ingresses", "-l", "coracle.dev/app=store"]), "");
+}
+
+#[test]
+fn restarts_do_not_push_a_version_out_of_the_history() {
+    let shop = Shop::new();
+    shop.deploy("1", &[]);
+    shop.cluster.kubectl(&["patch", DEPLOYMENT, "-p", r#"{"spec": {"revisionHistoryLimit": 3}}"#]);
+    shop.deploy("2", &[]);
+    for _ in 0..5 {
+        shop.succeed(&["restart", "shop"]);
+    }
+
+    shop.succeed(&["rollback", "shop"]);
+    assert_eq!(shop.variable("VERSION"), "1");
+}
+
+#[test]
+fn deployment_keeps_placement_and_names_the_other_additions_that_it_removes() {
+    let shop = Shop::new();
+    shop.deploy("1", &[]);
+    let addition = json!({"nodeSelector": {"kubernetes.io/hostname": "node"}, "volumes": [{"name": "cache"}]});
+    shop.cluster.kubectl(&["patch", DEPLOYMENT, "-p", &json!({"spec": {"template": {"spec": addition}}}).to_string()]);
+
+    let (_, stderr) = expect_exit(0, &mut shop.command("1", "/", &[]));
+    assert!(stderr.contains("added to the Pods: nodeSelector"), "{stderr}");
+    assert!(stderr.contains("removes the volume cache"), "{stderr}");
+    let spec = &shop.cluster.get(&[DEPLOYMENT])["spec"]["template"]["spec"];
+    assert_eq!([&spec["nodeSelector"], &spec["volumes"]], [&addition["nodeSelector"], &Value::Null]);
+}
+
+#[test]
+fn history_shows_who_deployed_which_commit() {
+    let shop = Shop::new();
+    let dir = tempfile::tempdir().unwrap();
+    let project = format!("name = 'shop'\nbuild.output = '{}'", guest("probe-http.wasm").display());
+    fs::write(dir.path().join("coracle.toml"), project).unwrap();
+    let script = "git init -q && git add . && git -c user.name=A -c user.email=a@example.com commit -qm 'Add a shop'";
+    expect_exit(0, Command::new("sh").args(["-c", script]).current_dir(dir.path()));
+    expect_exit(0, run(&shop.cluster, dir.path(), &["-d", "--node-port", &shop.node_port]).env("USER", "ana"));
+    expect_exit(0, cli(&shop.cluster, &["restart", "shop"]).env("USER", "ben"));
+    shop.cluster.kubectl(&["set", "env", DEPLOYMENT, "A=1"]);
+    shop.cluster.kubectl(&["rollout", "status", DEPLOYMENT]);
+
+    let entries: Vec<Value> = serde_json::from_str(&shop.succeed(&["history", "shop", "-o", "json"])).unwrap();
+    for (entry, author) in entries.iter().zip(["ana as ", "ben as "]) {
+        assert!(entry["author"].as_str().unwrap().starts_with(author), "{entry}");
+        assert!(entry["commit"].as_str().unwrap().ends_with(" Add a shop"), "{entry}");
+    }
+    assert_eq!(entries[2]["author"], Value::Null, "kubectl records no author");
+}
+
+#[test]
+fn linux_app_must_listen_and_has_no_replicated_database() {
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
+    let node_port = free_node_port().to_string();
+    let deploy = |script: &str, arguments: &[&str]| {
+        let mut command = cli(&cluster, &["deploy", &image, "--name", "shop", "--node-port", &node_port]);
+        command.args(arguments).args(["--", "sh", "-c", &format!("trap exit TERM; {script} & wait")]);
+        command
+    };
+    // A Wasm app would fail after five probes.
+    let slow_server = "sleep 7; mkdir /www; echo one >/www/index.html; httpd -f -p 8080 -h /www";
+    let address = address(&expect_exit(0, &mut deploy(slow_server, &["--health", "/"])).0);
+    assert_eq!(get(address, "/"), "one\n");
+    let (status, _) = expect_exit(0, &mut cli(&cluster, &["status", "shop"]));
+    assert!(status.contains("deleted with their container") && !status.contains("SQLite"), "{status}");
+
+    let (_, stderr) = expect_exit(1, &mut deploy("sleep 600", &["--timeout", "3"]));
+    assert!(stderr.contains("Restored the previous version"), "{stderr}");
+
+    let migrations = tempfile::tempdir().unwrap();
+    fs::write(migrations.path().join("1_t.sql"), "CREATE TABLE t (x);").unwrap();
+    let (_, stderr) = expect_exit(1, &mut deploy(slow_server, &["--migrations", migrations.path().to_str().unwrap()]));
+    assert!(stderr.contains("is a Linux container, which cannot have `migrations`"), "{stderr}");
+    assert_eq!(get(address, "/"), "one\n");
 }

@@ -34,6 +34,7 @@ pub mod prompt;
 pub mod push;
 mod restore;
 mod retry;
+mod rollout;
 mod run;
 pub mod secret;
 pub mod shutdown;
@@ -41,6 +42,7 @@ pub mod sql;
 pub mod standalone;
 mod static_files;
 pub mod table;
+mod task;
 pub mod token;
 pub mod values;
 

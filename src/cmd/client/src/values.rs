@@ -57,8 +57,9 @@ pub(crate) fn secret_name(text: &str) -> Result<String, String> {
 }
 
 /// Validates the path and query of a URL.
-pub(crate) fn url_path(text: &str) -> Result<String, String> {
-    if !text.starts_with('/') || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+pub(crate) fn health_path(text: &str) -> Result<String, String> {
+    let is_path = text.starts_with('/') && text.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_path && text != crate::rollout::health::NONE {
         return Err("expected a percent-encoded path that starts with /, such as /healthz".to_owned());
     }
     Ok(text.to_owned())

@@ -3,7 +3,7 @@
 use client::{
     CliError, RestoreOptions, Scope,
     output::print_hint,
-    sql::{Catalog, SqlError, import_file},
+    sql::{Catalog, SqlError, restore_file},
 };
 use component_base::blocking;
 use indicatif::HumanBytes;
@@ -34,7 +34,7 @@ pub async fn restore(catalog: &Catalog, scope: &Scope, name: &str, options: &Res
         selection.confirm(format!("database {name}")).await?;
     }
 
-    let size = import_file(&catalog.open(name), name, &file, exists || options.yes).await?;
+    let size = restore_file(catalog, name, &file, exists || options.yes).await?;
     print_hint(&format!("restored database {name} ({})", HumanBytes(size)));
     Ok(())
 }

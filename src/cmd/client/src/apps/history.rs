@@ -11,7 +11,7 @@ use super::{Target, update::get_deployment};
 use crate::{
     CliError, migrations,
     output::{Format, print_json},
-    run::revisions::{Revision, Revisions, restarted_at, without_restart},
+    rollout::revisions::{Revision, Revisions, restarted_at, without_restart},
     table::print_table,
 };
 
@@ -45,6 +45,8 @@ struct Entry {
     status: &'static str,
     images: Vec<String>,
     changes: Vec<String>,
+    author: Option<String>,
+    commit: Option<String>,
 }
 
 impl History {
@@ -57,7 +59,8 @@ impl History {
         if self.format.is_json() {
             print_json(&json!(entries));
         } else {
-            print_table(&["REVISION", "AGE", "STATUS", "IMAGE", "CHANGES"], entries.into_iter().map(Entry::into_row));
+            let headings = ["REVISION", "AGE", "STATUS", "IMAGE", "CHANGES", "AUTHOR", "COMMIT"];
+            print_table(&headings, entries.into_iter().map(Entry::into_row));
         }
         Ok(())
     }
@@ -81,23 +84,36 @@ impl Entry {
             (None, None) => Vec::new(),
         };
 
+        // A restored revision is newer than its ReplicaSet.
+        let provenance = revisions.provenance(&revision.template);
         let created = revision.set.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let created = provenance.as_ref().map(|provenance| provenance.time).or(created);
         // This host's clock may be behind that of the server.
         let age = created.map(|time| duration::human(duration::whole_seconds(time, SystemClock.now()).max(0)));
         let containers = revision.template.spec.iter().flat_map(|spec| &spec.containers);
         Self {
             revision: revision.number,
-            created: created.map(|time| time.to_string()),
+            created: created.map(|time| format!("{time:.0}")),
             age: age.unwrap_or_default(),
             status,
             images: containers.filter_map(|container| container.image.clone()).collect(),
             changes,
+            author: provenance.as_ref().map(|provenance| provenance.author.clone()),
+            commit: provenance.and_then(|provenance| provenance.commit),
         }
     }
 
-    fn into_row(self) -> [String; 5] {
+    fn into_row(self) -> [String; 7] {
         let images: Vec<_> = self.images.iter().map(|image| abbreviate(image)).collect();
-        [self.revision.to_string(), self.age, self.status.to_owned(), images.join(" "), self.changes.join(", ")]
+        [
+            self.revision.to_string(),
+            self.age,
+            self.status.to_owned(),
+            images.join(" "),
+            self.changes.join(", "),
+            self.author.unwrap_or_default(),
+            self.commit.unwrap_or_default(),
+        ]
     }
 }
 
@@ -139,7 +155,7 @@ fn abbreviate(image: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::revisions::tests::revisions;
+    use crate::rollout::revisions::tests::revisions;
 
     #[test]
     fn entries_name_their_status_and_changes() {

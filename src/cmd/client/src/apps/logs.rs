@@ -15,7 +15,7 @@ use kube::{
 };
 
 use super::Target;
-use crate::{CliError, output::print_hint, run::copy_log};
+use crate::{CliError, output::print_hint, rollout::logs::copy as copy_log};
 
 /// Arguments of `coracle logs`.
 #[derive(Debug, Args)]

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     CliError, brokers, dead_letters,
     output::{Format, print_json, print_line, printable},
-    run::{is_app_event, revisions::number as revision},
+    rollout::{is_app_event, revisions::number as revision},
     table::print_table,
 };
 
@@ -186,7 +186,7 @@ mod tests {
     use serde_json::from_value;
 
     use super::*;
-    use crate::run::revisions::REVISION;
+    use crate::rollout::revisions::REVISION;
 
     /// Revision 1 serves. Each revision has one Pod, and the Pod of `warned` has a Warning Event.
     fn rollout(is_newest_ready: bool, warned: u8, reason: &str) -> Rollout {

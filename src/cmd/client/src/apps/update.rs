@@ -1,32 +1,28 @@
 //! `coracle scale`, `coracle restart` and `coracle rollback`. A change that fails is undone.
 
-use std::{collections::BTreeSet, future::ready};
+use std::{future::ready, time::Duration};
 
 use clap::Args;
-use component_base::{Clock, SystemClock};
-use k8s_openapi::api::{
-    apps::v1::{Deployment, DeploymentSpec},
-    autoscaling::v2::HorizontalPodAutoscaler,
-    core::v1::{Pod, PodTemplateSpec},
-};
+use k8s_openapi::api::{apps::v1::Deployment, autoscaling::v2::HorizontalPodAutoscaler, core::v1::PodTemplateSpec};
 use kube::{Api, Client, ResourceExt, api::ListParams};
 
 use super::{
     AppError, Target,
     app::{self, App},
+    data::annotations,
     urls::Routes,
 };
 use crate::{
-    CliError, brokers,
+    CliError,
+    migrations::Schema,
     output::{print_hint, print_line, printable},
-    run::{
-        RunError,
-        completion::{self, Completion},
-        is_managed,
-        revisions::{self, RESTARTED_AT, Revision, Revisions, without_restart},
-        template_removals,
+    rollout::{
+        self, Change, Goal, Monitor, Provenance, Request,
+        revisions::{self, Revision, Revisions, without_restart},
     },
+    run::{RunError, is_managed, template_removals},
     secret, shutdown,
+    task::release,
 };
 
 /// Arguments of a command that changes a Deployment.
@@ -62,8 +58,8 @@ pub struct Rollback {
 struct Updater<'a> {
     client: &'a Client,
     revisions: Revisions,
-    completion: Completion,
-    timeout: u32,
+    monitor: Monitor,
+    goal: Goal,
 }
 
 impl Update {
@@ -87,10 +83,8 @@ impl Scale {
             check_autoscalers(&client, &namespace, &name, replicas).await?;
             updater.finish_rollout().await?;
 
-            // A failure undoes only the scale, and only an increase.
-            let spec = updater.revisions.spec();
-            let fallback = (spec.replicas < Some(replicas)).then_some(spec);
-            updater.apply(fallback, |spec| spec.replicas = Some(replicas), ready(())).await
+            let request = Request { replicas: Some(replicas), ..Request::default() };
+            updater.apply(request, Schema::default(), ready(())).await
         };
         until_interrupted(&client, &namespace, &name, scale).await
     }
@@ -110,9 +104,8 @@ impl Rollback {
                 }
                 None => previous(&updater.revisions, |_| true),
             };
-            let mut template = prepare_rollback(&updater.revisions, revision?);
-            secret::remove_overrides(&client, &namespace, &name, &mut template).await?;
-            updater.replace_template(template, ready(())).await
+            let request = updater.rollback_request(revision?).await?;
+            updater.replace_template(request, ready(())).await
         };
         until_interrupted(&client, &namespace, &name, roll_back).await
     }
@@ -134,11 +127,13 @@ pub(crate) async fn roll(
         let mut updater = Updater::start(client, namespace, name, timeout).await?;
         updater.finish_rollout().await?;
 
-        let mut template = updater.revisions.spec().template;
-        change(&mut template);
-        let annotations = template.metadata.get_or_insert_default().annotations.get_or_insert_default();
-        annotations.insert(RESTARTED_AT.to_owned(), SystemClock.now().to_string());
-        updater.replace_template(template, before_undo).await
+        let request = updater
+            .request(&updater.revisions.spec().template, |template| {
+                change(template);
+                revisions::restart(template);
+            })
+            .await;
+        updater.replace_template(request, before_undo).await
     };
     until_interrupted(client, namespace, name, roll).await
 }
@@ -156,16 +151,41 @@ pub(crate) async fn roll_back_where(
     accept: impl Fn(&PodTemplateSpec) -> bool,
 ) -> Result<(), CliError> {
     let roll_back = async {
-        let mut updater = Updater::start(client, namespace, name, timeout).await?;
+        let updater = Updater::start(client, namespace, name, timeout).await?;
         if accept(&updater.revisions.spec().template) {
-            return updater.completion.wait(&updater.revisions.deployment, true, timeout).await.map(drop);
+            let Updater { mut monitor, revisions, goal, .. } = updater;
+            return Change::adopt(&monitor, revisions.deployment, None, Schema::default(), goal)
+                .wait(&mut monitor)
+                .await;
         }
 
-        let mut template = prepare_rollback(&updater.revisions, previous(&updater.revisions, accept)?);
-        secret::remove_overrides(client, namespace, name, &mut template).await?;
-        updater.replace_template(template, ready(())).await
+        // The caller restores the database, so the schemas are not compared.
+        let request = updater.rollback_request(previous(&updater.revisions, accept)?).await?;
+        updater.apply(request, Schema::default(), ready(())).await
     };
     until_interrupted(client, namespace, name, roll_back).await
+}
+
+/// Runs the release command and the pending migrations of an app whose database has been replaced.
+pub(crate) async fn migrate(client: &Client, deployment: &Deployment, timeout: u32) -> Result<(), CliError> {
+    let namespace = &deployment.namespace().unwrap_or_default();
+    let name = &deployment.name_any();
+    let migrate = async {
+        let mut updater = Updater::watch(client, get_deployment(client, namespace, name).await?, timeout).await?;
+        updater.finish_rollout().await?;
+
+        let template = updater.revisions.spec().template;
+        let schema = Schema::compare(client, &updater.revisions.deployment, None).await?;
+        release::run(client, namespace, name, &template, updater.goal).await?;
+        if !schema.has_pending() {
+            return Ok(());
+        }
+
+        print_hint(&format!("Restarting {name} to apply its migrations"));
+        let request = updater.request(&template, revisions::restart).await;
+        updater.apply(request, schema, ready(())).await
+    };
+    until_interrupted(client, namespace, name, migrate).await
 }
 
 /// Gets the Deployment of an app.
@@ -183,9 +203,18 @@ impl<'a> Updater<'a> {
             let owner = format!("{} {}", owner.kind, owner.name);
             return Err(AppError::Controlled { name: name.to_owned(), owner }.into());
         }
+        Self::watch(client, deployment, timeout).await
+    }
 
-        let completion = Completion::start(client, &deployment).await?;
-        Ok(Self { client, revisions: Revisions::read(client, deployment).await?, completion, timeout })
+    async fn watch(client: &'a Client, deployment: Deployment, timeout: u32) -> Result<Self, CliError> {
+        let namespace = deployment.namespace().unwrap_or_default();
+        let selector = revisions::selector(&deployment)?.to_string();
+        let monitor = Monitor::start(client, &namespace, &deployment.name_any(), &selector, None).await?;
+
+        // The Service of another tool can select any Pods.
+        let has_service = is_managed(&deployment) && monitor.observation().backends.is_some();
+        let goal = Goal { timeout: Duration::from_secs(timeout.into()), has_service, ..Goal::default() };
+        Ok(Self { client, revisions: Revisions::read(client, deployment).await?, monitor, goal })
     }
 
     /// Waits for an unfinished rollout, and undoes it if it fails, so that a change never builds on a bad version. The
@@ -198,91 +227,82 @@ impl<'a> Updater<'a> {
         };
 
         print_hint(&format!("Waiting for an earlier rollout of {}", deployment.name_any()));
-        let finished = match self.completion.wait(&deployment, true, self.timeout).await {
-            Ok(finished) => finished,
+        let mut change = Change::adopt(&self.monitor, deployment, Some(fallback), Schema::default(), self.goal);
+        match change.wait(&mut self.monitor).await {
             Err(error @ CliError::Run(RunError::RolloutFailed { .. } | RunError::RolloutTimeout { .. })) => {
                 print_hint(&printable(&format!("warning: the earlier rollout has failed: {error}")));
-                completion::record_failure(self.client, &deployment, Some(&fallback)).await;
-                completion::undo(self.client, &deployment, &fallback).await.ok_or(error)?
+                if !change.undo(&mut self.monitor).await {
+                    return Err(error);
+                }
             }
-            Err(error) => return Err(error),
-        };
-        self.revisions = Revisions::read(self.client, finished).await?;
+            result => result?,
+        }
+        self.revisions = Revisions::read(self.client, change.applied).await?;
         Ok(())
     }
 
-    async fn replace_template(
-        self,
-        template: PodTemplateSpec,
-        before_undo: impl Future<Output = ()>,
-    ) -> Result<(), CliError> {
-        if self.revisions.spec().paused == Some(true) {
-            return Err(AppError::Paused(self.revisions.deployment.name_any()).into());
-        }
-
-        self.revisions.record_outcome(self.client).await;
-        let fallback = self.revisions.fallback();
-        self.apply(fallback, |spec| spec.template = template.clone(), before_undo).await
+    /// Requests a changed copy of a revision's template. It has the same commit.
+    async fn request(&self, base: &PodTemplateSpec, change: impl FnOnce(&mut PodTemplateSpec)) -> Request {
+        let commit = self.revisions.provenance(base).and_then(|provenance| provenance.commit);
+        let provenance = Provenance::new(self.client, commit).await;
+        let mut template = base.clone();
+        change(&mut template);
+        Request { template: Some(template), provenance: Some(provenance), ..Request::default() }
     }
 
-    /// Changes the spec, waits for the rollout, and prints the result. A failure restores `fallback`.
+    async fn rollback_request(&self, revision: &Revision) -> Result<Request, CliError> {
+        let mut restored = prepare_rollback(&self.revisions, revision);
+        secret::remove_overrides(self.client, &self.monitor.namespace, &self.monitor.name, &mut restored).await?;
+        Ok(self.request(&revision.template, |template| *template = restored).await)
+    }
+
+    /// Like [`Self::apply`], and compares the new template with the database.
+    async fn replace_template(self, request: Request, before_undo: impl Future<Output = ()>) -> Result<(), CliError> {
+        let current = &self.revisions.deployment;
+        let mut desired = current.clone();
+        desired.spec.get_or_insert_default().template = request.template.clone().unwrap_or_default();
+
+        let schema = Schema::compare(self.client, &desired, revisions::template(current)).await?;
+        self.apply(request, schema, before_undo).await
+    }
+
+    /// Changes the Deployment, waits for the rollout, and prints the result. A failure is undone.
     async fn apply(
-        mut self,
-        fallback: Option<DeploymentSpec>,
-        change: impl Fn(&mut DeploymentSpec),
+        self,
+        request: Request,
+        schema: Schema,
         before_undo: impl Future<Output = ()>,
     ) -> Result<(), CliError> {
-        let before = &self.revisions.deployment;
-        let applied = revisions::amend(self.client, before, change).await?;
-        let applied = applied.ok_or_else(|| RunError::Superseded(before.name_any()))?;
-        let is_unchanged = revisions::template(before) == revisions::template(&applied);
-
-        match self.completion.wait(&applied, is_unchanged, self.timeout).await {
-            Ok(deployment) => {
-                // The change has been made, and an error would make the caller undo its part of it.
-                if let Err(error) = print_result(self.client, App::from(deployment)).await {
-                    print_hint(&printable(&format!("warning: failed to read the app's URLs: {error}")));
-                }
-                Ok(())
-            }
-            Err(error @ CliError::Run(RunError::Superseded(_))) => Err(error),
-            Err(error) => {
+        let Self { client, revisions, mut monitor, goal } = self;
+        let mut change = Change::apply(&monitor, revisions, request, schema, goal).await?;
+        if let Err(error) = change.wait(&mut monitor).await {
+            if !matches!(error, CliError::Run(RunError::Superseded(_))) {
                 before_undo.await;
-                if !is_unchanged {
-                    completion::record_failure(self.client, &applied, fallback.as_ref()).await;
-                }
-                if let Some(fallback) = &fallback {
-                    completion::undo(self.client, &applied, fallback).await;
-                }
-                Err(error)
             }
+            change.undo(&mut monitor).await;
+            return Err(error);
         }
+
+        let app = App::from(monitor.observation().deployment.as_deref().cloned().unwrap_or(change.applied));
+        print_line(&format!("{}: {}", app.name, app.status));
+        // The change has been made, and an error would make the caller undo its part of it.
+        match Routes::read(client, Some(&app.namespace)).await {
+            Ok(routes) => routes.urls(&app).iter().for_each(|url| print_line(url)),
+            Err(error) => print_hint(&printable(&format!("warning: failed to read the app's URLs: {error}"))),
+        }
+        Ok(())
     }
 }
 
 /// Selects the revision that an unfinished rollout is replacing, or else the last one that served and differs by more
 /// than a restart or a change of secrets.
 fn previous(revisions: &Revisions, accept: impl Fn(&PodTemplateSpec) -> bool) -> Result<&Revision, AppError> {
-    let current = comparable(&revisions.spec().template);
-    let differs = |revision: &&Revision| {
-        let mut template = revision.template.clone();
-        secret::carry_over(&current, &mut template, &revisions.deployment.name_any());
-        comparable(&template) != current
-    };
+    let current = revisions.spec().template;
+    let differs = |revision: &&Revision| !revisions.is_restart(&revision.template, &current);
 
     let mut candidates = revisions.outgoing().into_iter().chain(revisions.earlier().filter(differs));
     let revision = candidates.find(|revision| accept(&revision.template));
     revision.ok_or_else(|| AppError::NoEarlierRevision(revisions.deployment.name_any()))
-}
-
-/// Returns `template` without its restart, and without the default that the server adds to the volume of secrets.
-fn comparable(template: &PodTemplateSpec) -> PodTemplateSpec {
-    let mut template = without_restart(template);
-    let volumes = template.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten());
-    for projected in volumes.filter_map(|volume| volume.projected.as_mut()) {
-        projected.default_mode.take_if(|mode| *mode == 0o644);
-    }
-    template
 }
 
 /// Returns the template of `revision` with the current secrets, and prints what it lacks.
@@ -299,6 +319,9 @@ fn prepare_rollback(revisions: &Revisions, revision: &Revision) -> PodTemplateSp
     }
     if let Some(current) = revisions.current().filter(|_| !removals.is_empty()) {
         print_hint(&format!("The options are those of `coracle run`. To undo this, use --to {}", current.number));
+    }
+    if annotations(&current).contains_key(release::ANNOTATION) {
+        print_hint("warning: the migrations of later release commands stay, so the queries of this revision may fail");
     }
     template
 }
@@ -327,21 +350,6 @@ async fn check_autoscalers(client: &Client, namespace: &str, name: &str, replica
     Ok(())
 }
 
-async fn print_result(client: &Client, app: App) -> Result<(), CliError> {
-    let namespace = Some(app.namespace.as_str());
-    print_line(&format!("{}: {}", app.name, app.status));
-    Routes::read(client, namespace).await?.urls(&app).iter().for_each(|url| print_line(url));
-
-    // Some users may not list Pods.
-    let selected = ListParams::default().labels_from(&app.selector()?);
-    let pods: Vec<Pod> = app::list(client, namespace, &selected).await.unwrap_or_default();
-    let current = pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
-    for (reason, message) in current.filter_map(brokers::warning).collect::<BTreeSet<_>>() {
-        print_hint(&printable(&format!("warning: {reason}: {message}")));
-    }
-    Ok(())
-}
-
 /// Runs `update`. On Ctrl-C, it prints the state of the app.
 async fn until_interrupted(
     client: &Client,
@@ -353,7 +361,7 @@ async fn until_interrupted(
     tokio::select! {
         result = update => result,
         () = interrupted => {
-            completion::print_interruption(client, namespace, name).await;
+            rollout::print_interruption(client, namespace, name).await;
             Err(CliError::Exit(shutdown::INTERRUPTED))
         }
     }

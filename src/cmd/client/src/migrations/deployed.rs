@@ -41,17 +41,28 @@ impl Deployed {
 
     /// Fails with instructions if the database is not replicated.
     pub async fn get(client: &Client, namespace: &str, name: &str) -> Result<Self, CliError> {
-        let deployment = Api::<Deployment>::namespaced(client.clone(), namespace).get_opt(name).await?;
-        let (app, template) = match &deployment {
-            Some(deployment) => (App::from(deployment.clone()), deployment.spec.clone().unwrap_or_default().template),
-            None => {
-                let app = App::get_job(client, namespace, name).await?;
-                let job = Api::<Job>::namespaced(client.clone(), namespace).get(name).await?;
-                (app, job.spec.unwrap_or_default().template)
-            }
-        };
+        if let Some(deployment) = Api::<Deployment>::namespaced(client.clone(), namespace).get_opt(name).await? {
+            return Self::of_deployment(client, deployment).await;
+        }
 
-        let name = name.to_owned();
+        let app = App::get_job(client, namespace, name).await?;
+        let job = Api::<Job>::namespaced(client.clone(), namespace).get(name).await?;
+        Self::new(client, app, job.spec.unwrap_or_default().template, None).await
+    }
+
+    /// Like [`Self::get`], for a Deployment that need not exist yet.
+    pub async fn of_deployment(client: &Client, deployment: Deployment) -> Result<Self, CliError> {
+        let template = deployment.spec.clone().unwrap_or_default().template;
+        Self::new(client, App::from(deployment.clone()), template, Some(deployment)).await
+    }
+
+    async fn new(
+        client: &Client,
+        app: App,
+        template: PodTemplateSpec,
+        deployment: Option<Deployment>,
+    ) -> Result<Self, CliError> {
+        let name = app.name.clone();
         let on_volume = |location| MigrationsError::OnVolume { app: name.clone(), location };
         let owner = match locate::database(client, &app, DATABASE).await? {
             Some(Location::Replicated(owner)) => owner,
@@ -63,8 +74,8 @@ impl Deployed {
             None => return Err(MigrationsError::Ephemeral(name).into()),
         };
 
-        let catalog = Catalog::new(client.clone(), namespace.to_owned());
-        Ok(Self { client: client.clone(), namespace: namespace.to_owned(), name, deployment, template, owner, catalog })
+        let catalog = Catalog::new(client.clone(), app.namespace.clone());
+        Ok(Self { client: client.clone(), namespace: app.namespace, name, deployment, template, owner, catalog })
     }
 
     /// Returns the full name of one of the app's databases.
@@ -76,13 +87,17 @@ impl Deployed {
     pub async fn records(&self, label: &str) -> Result<Vec<Record>, SqlError> {
         migration_record::read(&self.catalog.open(&self.database(label)).snapshot().await?)
     }
+}
 
-    /// Returns the migrations of a template. It has none unless they are in a ConfigMap.
-    pub async fn files(&self, template: &PodTemplateSpec) -> Result<Vec<Migration>, CliError> {
-        let Some(name) = config_map_name(template) else { return Ok(Vec::new()) };
-        let config_map = Api::<ConfigMap>::namespaced(self.client.clone(), &self.namespace).get(name).await?;
-        Ok(files_of(&config_map)?)
-    }
+/// Returns the migrations of a template. It has none unless they are in a ConfigMap.
+pub async fn read_files(
+    client: &Client,
+    namespace: &str,
+    template: &PodTemplateSpec,
+) -> Result<Vec<Migration>, CliError> {
+    let Some(name) = config_map_name(template) else { return Ok(Vec::new()) };
+    let config_map = Api::<ConfigMap>::namespaced(client.clone(), namespace).get(name).await?;
+    Ok(files_of(&config_map)?)
 }
 
 /// Returns the name of the ConfigMap that holds a template's migrations.

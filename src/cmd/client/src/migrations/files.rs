@@ -21,7 +21,8 @@ const BYTES_MAX: usize = 1 << 20;
 const KEY_BYTES_MAX: usize = 253;
 /// Stops the search of a mistaken directory.
 const ENTRIES_MAX: usize = 20_000;
-const VOLUME: &str = "sqlite-migrations";
+/// The name of their volume.
+pub const VOLUME: &str = "sqlite-migrations";
 
 /// The migrations of a directory, in order.
 #[derive(Debug)]

@@ -4,7 +4,10 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use sqlite_client::migrations::{DATABASE, Migration, MigrationError, Record, Source, State, last_batch, states};
 
-use super::{Migrations, deployed::Deployed};
+use super::{
+    Migrations,
+    deployed::{Deployed, read_files},
+};
 use crate::{
     CliError,
     output::{Format, print_hint, print_json, print_line, printable},
@@ -16,7 +19,7 @@ use crate::{
 pub async fn run(app: &Deployed, environment: Option<&str>, format: Format) -> Result<(), CliError> {
     let files = match project_files(&app.name, environment)? {
         Some(files) => files,
-        None => app.files(&app.template).await?,
+        None => read_files(&app.client, &app.namespace, &app.template).await?,
     };
     let records = app.records(DATABASE).await?;
     let rows = rows(&files, &records);

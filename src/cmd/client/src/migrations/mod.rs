@@ -4,17 +4,16 @@ mod deployed;
 mod files;
 mod list;
 mod restore;
+mod schema;
 
 use clap::{Args, Subcommand};
-use k8s_openapi::api::core::v1::PodTemplateSpec;
-use kube::Client;
 use pod_annotations::{SQLITE_MIGRATIONS, SQLITE_MIGRATIONS_COPY};
-use serde::Deserialize;
-use serde_json::Value;
-use sqlite_client::migrations::{DATABASE, current_copy, last_batch};
 
 use self::deployed::Deployed;
-pub(crate) use self::files::Migrations;
+pub(crate) use self::{
+    files::{Migrations, VOLUME},
+    schema::Schema,
+};
 use crate::{
     CliError,
     apps::Scope,
@@ -94,6 +93,8 @@ pub enum MigrationsError {
     NotConfirmed(String),
     #[error("database {0} was not restored, because its migrations changed meanwhile; see `coracle migrations list`")]
     Changed(String),
+    #[error("{app} has started, but its database lacks the migrations {}; repeat the command", printable(&.names.join(", ")))]
+    StillPending { app: String, names: Vec<String> },
 }
 
 impl Command {
@@ -111,34 +112,4 @@ impl Command {
         app.catalog.close().await;
         result
     }
-}
-
-/// Returns a note for a failed rollout if the database now has migrations that the `previous` Pod template lacks.
-pub(crate) async fn failure_hint(
-    client: &Client,
-    namespace: &str,
-    app: &str,
-    previous: Option<&Value>,
-) -> Option<String> {
-    let deployed = Deployed::get(client, namespace, app).await.ok()?;
-    let records = deployed.records(DATABASE).await.ok()?;
-    let template = previous.and_then(|template| PodTemplateSpec::deserialize(template).ok()).unwrap_or_default();
-    let known = deployed.files(&template).await.ok()?;
-
-    let names = last_batch(&records).into_iter().map(|record| record.name.as_str());
-    let names: Vec<&str> = names.filter(|name| known.iter().all(|file| file.name != *name)).collect();
-    if names.is_empty() {
-        return None;
-    }
-
-    // Without a previous version, the failed Pods stay, and would run the migrations again.
-    let stop = if previous.is_none() { format!("`coracle scale {app} 0 -n {namespace}` and ") } else { String::new() };
-    let mut hint = format!("The database keeps the changes of {}, which must not be edited now", names.join(", "));
-    if current_copy(&records).is_some() {
-        hint += &format!(". To undo them, run {stop}`coracle migrations restore {app} -n {namespace}`");
-    } else if names.len() == records.len() {
-        let owner = deployed.sql_argument();
-        hint += &format!(". To discard all its data instead, run {stop}`coracle sql delete {owner} -n {namespace}`");
-    }
-    Some(printable(&hint))
 }

@@ -23,11 +23,9 @@ use crate::{
     },
     output::{print_hint, print_line, printable},
     prompt::confirm,
-    sql::{LOCK_TIMEOUT, SqlError, interruptible, migration_record},
+    sql::{LOCK_TIMEOUT, SqlError, interruptible, migration_record, replaced},
+    task::release,
 };
-
-/// The start of a replaced database's label. The digits of its last migration's time follow.
-const REPLACED_PREFIX: &str = "default.replaced-";
 
 pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(), CliError> {
     let database = app.database(DATABASE);
@@ -36,10 +34,10 @@ pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(),
 
     let batch = last_batch(&records);
     let time = batch.first().map_or("", |record| record.applied_at.as_str());
-    let replaced = replaced_label(time);
+    let replaced = replaced::name(DATABASE, time);
     let exists = |copy: &&str| is_copy_label(DATABASE, copy) && labels.iter().any(|label| label == copy);
     let Some(copy) = current_copy(&records).filter(exists) else {
-        let later = labels.iter().rfind(|label| label.starts_with(REPLACED_PREFIX) && **label > replaced);
+        let later = labels.iter().rfind(|label| label.starts_with(&replaced::name(DATABASE, "")) && **label > replaced);
         let later = match later {
             Some(label) if is_restored(&records, &app.records(label).await?) => label,
             _ => return Err(MigrationsError::NoCopy(app.name.clone()).into()),
@@ -62,19 +60,12 @@ pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(),
         app.catalog.delete(&app.database(label)).await?;
         print_hint(&format!("deleted the unused copy {}", app.database(label)));
     }
+    release::reset(&app.client, &app.namespace, &app.name).await?;
     interruptible(replace(app, &records, copy, &replaced)).await?;
 
     print_line(&printable(&format!("restored database {database} to {time}")));
-    let arguments = format!("{} --database {replaced} -n {}", app.sql_argument(), app.namespace);
-    print_hint(&format!(
-        "The discarded writes are in `coracle sql {arguments}`, until `coracle sql delete {arguments}`"
-    ));
+    replaced::print_location(&app.catalog, &app.database(&replaced));
     Ok(app.catalog.delete(&app.database(copy)).await?)
-}
-
-/// Returns the label for a replaced database whose last migrations ran at `time`. Labels sort by that time.
-fn replaced_label(time: &str) -> String {
-    format!("{REPLACED_PREFIX}{}", time.replace(|character: char| !character.is_ascii_digit(), ""))
 }
 
 /// Whether `records` are those of `replaced` before its last batch, and not those of an import or a new database.
@@ -133,12 +124,8 @@ async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(
 async fn replace(app: &Deployed, records: &[Record], copy: &str, replaced: &str) -> Result<(), CliError> {
     let open = |label: &str| app.catalog.open(&app.database(label));
     let replacing = async {
-        // Most pages are saved before the writers are blocked. An earlier attempt may have done that already.
         let database = open(DATABASE);
-        let mut saved = open(replaced).lock(LOCK_TIMEOUT).await?;
-        if saved.snapshot().size() == 0 {
-            saved.prefill(database.snapshot().await?).await?;
-        }
+        let mut saved = replaced::prefill(&database, &open(replaced)).await?;
 
         let mut lock = database.lock(LOCK_TIMEOUT).await?;
         let source = open(copy).snapshot().await?;
@@ -150,14 +137,4 @@ async fn replace(app: &Deployed, records: &[Record], copy: &str, replaced: &str)
         Ok::<bool, SqlError>(true)
     };
     if replacing.await? { Ok(()) } else { Err(MigrationsError::Changed(app.database(DATABASE)).into()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn label_of_a_replaced_database_is_stable() {
-        assert_eq!(replaced_label("2026-12-31T12:00:00.123Z"), "default.replaced-20261231120000123");
-    }
 }

@@ -22,6 +22,7 @@ pub struct Settings {
     pub image: Option<ImageReference>,
     pub job: Option<bool>,
     pub args: Option<Vec<String>>,
+    pub release_command: Option<ReleaseCommand>,
     pub health: Option<HealthPath>,
     pub replicas: Option<NonZeroU16>,
     pub autoscaling: Option<Autoscaling>,
@@ -157,6 +158,7 @@ impl Settings {
             image: new.image.or(self.image.filter(|_| !has_build)),
             job: new.job.or(self.job),
             args: new.args.or(self.args),
+            release_command: new.release_command.or(self.release_command),
             health: new.health.or(self.health),
             replicas: new.replicas.or(self.replicas.filter(|_| new.autoscaling.is_none())),
             autoscaling: new.autoscaling.or(self.autoscaling.filter(|_| new.replicas.is_none())),
@@ -252,7 +254,8 @@ validated_strings! {
     AppName: "name", String::deserialize, values::app_name;
     Namespace: "namespace", String::deserialize, values::namespace;
     Host: "host", String::deserialize, values::ingress_host;
-    HealthPath: "health path", String::deserialize, values::url_path;
+    HealthPath: "health path", String::deserialize, values::health_path;
+    ReleaseCommand: "release command", String::deserialize, crate::task::release::validate;
     RoutePattern: "route pattern", String::deserialize, values::route_pattern;
     Memory: "size", quantity, values::size;
     Cpu: "CPU limit", quantity, values::cpu;

@@ -33,10 +33,24 @@ pub enum RunError {
     RolloutFailed { name: String, description: String },
     /// The app was not ready within `--timeout`.
     #[error("{name} is not ready after {seconds} s; see `coracle status {name} -n {namespace}`, or raise --timeout")]
-    RolloutTimeout { namespace: String, name: String, seconds: u32 },
+    RolloutTimeout { namespace: String, name: String, seconds: u64 },
     /// Another command changed the Deployment's template, or deleted the Deployment.
     #[error("another command has changed or deleted {0} in the meantime, and its change stays; see `coracle history`")]
     Superseded(String),
+    /// The release command did not succeed. `description` is a verb phrase.
+    #[error("the release command of {name} {description}")]
+    ReleaseFailed { name: String, description: String },
+    /// The release command of another deployment has outlasted `--timeout`.
+    #[error(
+        "an earlier release command is still running; wait, or stop it with `kubectl delete job {job} -n {namespace}`"
+    )]
+    ReleaseRunning { namespace: String, job: String },
+    /// Another Ingress has one of the app's host names.
+    #[error(
+        "host {host} is served by {name} in namespace {namespace}; remove it there first. An app's data and secrets belong to its \
+         name, so a renamed app starts without them"
+    )]
+    HostInUse { host: String, namespace: String, name: String },
     /// The node would run the app without applying its migrations.
     #[error("node {0} does not support migrations; upgrade it first")]
     MigrationsUnsupported(String),

@@ -16,14 +16,16 @@ use super::{
     mounts::{MountOptions, file_content},
     overrides::variable_env,
     project::Adapter,
-    rollout,
 };
 use crate::{
     CliError, heading,
     migrations::{self, Migrations},
     output::print_hint,
     project_file::settings::{Autoscaling, Binding},
-    secret, values,
+    rollout::health,
+    secret,
+    task::release,
+    values,
 };
 
 /// The label whose value is the app's name. All of the app's objects and Pods have it.
@@ -65,9 +67,12 @@ pub struct WorkloadOptions {
     /// CPU limit of each Pod, such as 500m
     #[arg(long, value_name = "QUANTITY", value_parser = values::cpu, help_heading = heading::WORKLOAD)]
     pub(super) cpu: Option<String>,
-    /// URL path that a new version must answer before it gets traffic
-    #[arg(long, value_name = "PATH", value_parser = values::url_path, help_heading = heading::WORKLOAD)]
+    /// URL path that a new version must answer before it gets traffic, or `none` to skip the default check
+    #[arg(long, value_name = "PATH", value_parser = values::health_path, help_heading = heading::WORKLOAD)]
     pub health: Option<String>,
+    /// Command that must succeed once, with a new version's image, secrets and data, before that version gets traffic
+    #[arg(long, value_name = "COMMAND", value_parser = release::validate, help_heading = heading::WORKLOAD)]
+    pub(super) release_command: Option<String>,
     /// Directory of static files, which are served before the handler
     #[arg(long, value_name = "DIR", help_heading = heading::WORKLOAD)]
     pub(super) assets: Option<PathBuf>,
@@ -132,6 +137,9 @@ pub struct WorkloadOptions {
     /// Whether an app that is no server ignores `health`. `coracle init` sets the key before the kind is known.
     #[arg(skip)]
     pub(super) is_health_optional: bool,
+    /// Whether the image is a reference, whose content is unknown.
+    #[arg(skip)]
+    pub(super) may_be_linux: bool,
     /// The content of `migrations`, once read.
     #[arg(skip)]
     pub(super) migration_files: Option<Arc<Migrations>>,
@@ -144,6 +152,8 @@ pub struct Existing {
     pub has_secrets: bool,
     /// The scale of its Deployment.
     pub replicas: Option<u16>,
+    /// Whether it runs an image of the same repository without any health check, and so may be no server.
+    pub is_unchecked: bool,
 }
 
 /// How an app runs.
@@ -165,11 +175,9 @@ pub struct Workload {
     /// How it runs.
     pub kind: Kind,
     /// The desired number of Pods.
-    pub replicas: usize,
+    pub replicas: u16,
     /// The port on the node, for a server in the host's network.
     pub host_port: Option<u16>,
-    /// The value of [`REVISION_LABEL`].
-    pub revision: String,
     /// The manifests, in the order in which they are applied.
     pub objects: Vec<Value>,
 }
@@ -221,6 +229,21 @@ impl WorkloadOptions {
         Ok(())
     }
 
+    /// Returns an option that has no effect on a Linux container.
+    pub(super) fn wasm_only_option(&self) -> Option<&'static str> {
+        let options = [
+            (self.has_migrations(), "`migrations` (--migrations); use a `release_command`"),
+            (self.mounts.has_schema(), "`sqlite_schema` (--sqlite-schema); use a `release_command`"),
+            (!self.triggers.is_empty(), "`triggers`"),
+        ];
+        options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
+    }
+
+    /// Returns the release command, unless it is absent or empty.
+    pub(super) fn release_command(&self) -> Option<&str> {
+        self.release_command.as_deref().filter(|line| !line.is_empty())
+    }
+
     /// Whether the app has a directory of migrations.
     pub fn has_migrations(&self) -> bool {
         self.migrations.is_some()
@@ -246,7 +269,7 @@ impl WorkloadOptions {
         let selector = json!({APP_LABEL: name});
         let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
         let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
-        let (template, revision) = self.template(kind, name, image, secret, defaults, existing);
+        let template = self.template(kind, name, image, secret, defaults, existing);
         let replicas = self.scale(existing);
         let host_port = (self.host_network && kind.is_server()).then(|| self.port.unwrap_or(DEFAULT_PORT));
 
@@ -287,7 +310,7 @@ impl WorkloadOptions {
                 autoscaler::spec(autoscaling, kind, name),
             ));
         }
-        Workload { kind, replicas: replicas.unwrap_or(1).into(), host_port, revision, objects }
+        Workload { kind, replicas: replicas.unwrap_or(1), host_port, objects }
     }
 
     /// Returns `spec.replicas`. A kept scale is repeated, because server-side apply resets a field that its manager
@@ -301,7 +324,6 @@ impl WorkloadOptions {
         Some(self.autoscaling.map_or(current, |bounds| current.max(bounds.min).min(bounds.max.get())))
     }
 
-    /// Returns the Pod template and its revision.
     fn template(
         &self,
         kind: Kind,
@@ -310,8 +332,11 @@ impl WorkloadOptions {
         secret: &str,
         defaults: &[(&str, &str)],
         existing: &Existing,
-    ) -> (Value, String) {
+    ) -> Value {
         let mut pod = self.pod_spec(kind, name, image, secret);
+        if let Some(probe) = self.startup_probe(kind, existing) {
+            pod["containers"][0]["startupProbe"] = probe;
+        }
         if self.host_network {
             pod["hostNetwork"] = true.into();
             pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
@@ -340,12 +365,13 @@ impl WorkloadOptions {
         if !annotations.is_empty() {
             metadata["annotations"] = json!(annotations);
         }
-        (json!({"metadata": metadata, "spec": pod}), revision)
+        json!({"metadata": metadata, "spec": pod})
     }
 
     fn annotations(&self) -> BTreeMap<&str, &str> {
         let mut annotations = self.mounts.annotations();
         annotations.extend(self.has_migrations().then_some(migrations::ANNOTATION));
+        annotations.extend(self.release_command().map(|line| (release::ANNOTATION, line)));
         annotations.extend(self.annotation.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         annotations
     }
@@ -367,16 +393,26 @@ impl WorkloadOptions {
         if kind.is_server() {
             container["ports"] = json!([{"name": kind.scheme(), "containerPort": self.port.unwrap_or(DEFAULT_PORT)}]);
         }
-        if let Some(path) = &self.health {
-            container["startupProbe"] = rollout::startup_probe(path, kind.scheme());
-            if self.adapter.is_some() {
-                container["startupProbe"]["timeoutSeconds"] = LOAD_TIMEOUT_SECONDS.into();
-            }
-        }
         if kind == Kind::TcpServer {
             container["readinessProbe"] = json!({"tcpSocket": {"port": kind.scheme()}, "periodSeconds": 1});
         }
         json!({"containers": [container]})
+    }
+
+    fn startup_probe(&self, kind: Kind, existing: &Existing) -> Option<Value> {
+        let is_exposed = self.port.is_some() || self.node_port.is_some() || !self.hosts.is_empty();
+        let is_server = is_exposed || (kind.is_server() && self.triggers.is_empty() && !existing.is_unchecked);
+        let mut probe = match self.health.as_deref() {
+            Some(health::NONE) => return None,
+            Some(path) => health::startup_probe(Some(path), kind.scheme()),
+            // The runtime listens for a Wasm handler, but a Linux container would be ready before it does.
+            None if self.may_be_linux && is_server => health::startup_probe(None, kind.scheme()),
+            None => return None,
+        };
+        if self.adapter.is_some() {
+            probe["timeoutSeconds"] = LOAD_TIMEOUT_SECONDS.into();
+        }
+        Some(probe)
     }
 
     /// The last value of a repeated name wins, because server-side apply rejects duplicates.
@@ -438,7 +474,7 @@ fn ingress_spec(kind: Kind, service: &str, hosts: &[String]) -> Value {
 }
 
 /// Prevents the kubelet from expanding `$(NAME)` and `$$`.
-fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     text.replace('$', "$$")
 }
 
@@ -527,7 +563,10 @@ mod tests {
 
     #[test]
     fn revision_changes_with_the_pod_spec_only() {
-        let revision = |arguments| workload(true, arguments).unwrap().revision;
+        let revision = |arguments| {
+            workload(true, arguments).unwrap().objects[1]["spec"]["template"]["metadata"]["labels"][REVISION_LABEL]
+                .take()
+        };
         assert_eq!(revision(&[]), revision(&["--replicas", "3"]));
         assert_ne!(revision(&[]), revision(&["-e", "A=1"]));
     }

@@ -1,7 +1,7 @@
 //! `coracle run` and `coracle deploy`: from a Wasm binary or a project to a URL.
 //!
 //! ```text
-//!   plan ─► build ─► manifests ─► removals ─► push ─► objects ─► observer ─► rollout ─► node_port, port_forward or ingress; logs
+//!   plan ─► build ─► manifests ─► removals ─► push ─► release command ─► rollout ─► node_port, port_forward or ingress
 //!      ▲
 //!   sources (--watch)
 //! ```
@@ -10,25 +10,20 @@
 
 mod autoscaler;
 mod build;
-pub(crate) mod completion;
 mod data_defaults;
 mod error;
-mod health;
+mod foreign_fields;
+mod hosts;
 mod ingress;
-mod logs;
 mod manifests;
 mod mounts;
 mod node_port;
 mod objects;
-mod observer;
 mod overrides;
-mod ownership;
 mod plan;
-mod port_forward;
+pub(crate) mod port_forward;
 mod project;
 mod removals;
-pub(crate) mod revisions;
-mod rollout;
 mod session;
 mod sources;
 mod volume_sources;
@@ -44,8 +39,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 pub use self::{
-    build::BuildError, error::RunError, ingress::Served, logs::copy as copy_log, objects::Objects,
-    observer::is_app_event, removals::between_templates as template_removals,
+    build::BuildError, error::RunError, ingress::Served, objects::Objects,
+    removals::between_templates as template_removals,
 };
 use self::{
     build::Built,
@@ -55,8 +50,8 @@ use self::{
     sources::{Source, SourceWatcher},
 };
 pub(crate) use self::{
-    manifests::{APP_LABEL, VARIABLE_PREFIX, push_item},
-    objects::is_managed,
+    manifests::{APP_LABEL, REVISION_LABEL, VARIABLE_PREFIX, escape, push_item},
+    objects::{delete_object, is_managed},
     overrides::variable_env,
     project::{
         Adapter, Language, Project, derive_name, is_image_reference, javascript, marker_files, read_package,
@@ -68,7 +63,7 @@ use crate::{
     cluster::ClusterOptions,
     heading, init, local_cluster,
     output::{print_error, print_hint, print_line},
-    push, secret, shutdown, static_files, values,
+    push, rollout, secret, shutdown, static_files, values,
 };
 
 /// Arguments of `coracle run`.
@@ -136,6 +131,8 @@ struct Build {
     kind: Kind,
     /// When the build tools exited.
     finished: Instant,
+    /// See [`rollout::describe_commit`].
+    commit: Option<String>,
     /// The flags, merged with the project file as it was read for this build.
     options: WorkloadOptions,
 }
@@ -208,7 +205,7 @@ impl Run {
                 result.and(deleted.map(drop))
             }
             Some(client) if matches!(result, Err(CliError::Exit(shutdown::INTERRUPTED))) => {
-                if completion::print_interruption(&client, namespace, name).await {
+                if rollout::print_interruption(&client, namespace, name).await {
                     print_hint("To finish the deployment, repeat the command");
                 } else if !self.detach {
                     print_hint(&format!(
@@ -294,12 +291,13 @@ impl Run {
 
         let Plan { project, mut options, .. } = plan;
         options.read_files()?;
-        let built = build::build(&project, &target.name, &options).await;
+        let commit = async { rollout::describe_commit(origin.dir()?).await };
+        let (commit, built) = tokio::join!(commit, build::build(&project, &target.name, &options));
         if let Some(watcher) = watcher {
             // Otherwise a build that generates assets would trigger itself.
             options.packaged_dirs().try_for_each(|dir| watcher.skip_changes(&dir)).map_err(watch_failed)?;
         }
-        package(built?, options)
+        Ok(Build { commit, ..package(built?, options)? })
     }
 
     /// Starts the local cluster if it is selected and not running. Returns a client, and whether it was started.
@@ -332,6 +330,11 @@ impl Run {
             print_line(documents.collect::<Vec<_>>().join("---\n").trim_end());
         }
 
+        if let Some(command) = build.options.release_command() {
+            print_hint(&format!(
+                "warning: these manifests do not run the release command; run `coracle task -- {command}`"
+            ));
+        }
         if let Image::Built { output, .. } = &build.image {
             print_hint("Unless this version has run before, push its image first:");
             let assets = assets_of(&build.options)?;
@@ -386,9 +389,13 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
     }
 
     let kind = options.kind(exports)?;
+    if kind == Kind::Job && options.release_command().is_some() {
+        return unusable("`release_command` (--release-command) needs a server or a handler, and this app is a Job");
+    }
+    options.may_be_linux = exports.is_none();
     options.check_health(kind)?;
     options.read_migrations()?;
-    Ok(Build { image, kind, finished, options })
+    Ok(Build { image, kind, finished, commit: None, options })
 }
 
 fn watch_failed(source: io::Error) -> CliError {

@@ -17,6 +17,8 @@ const SCHEMA_DIR: &str = "/etc/sqlite-schema";
 const SCHEMA_KEY: &str = "default.sql";
 const RUNTIME_CONFIG_KEY: &str = "runtime-config.toml";
 const DEFAULT_VOLUME_SIZE: &str = "1Gi";
+/// The name of a volume is this and its index.
+pub const VOLUME_PREFIX: &str = "volume-";
 
 /// The files of flags are read once, while the command line is parsed.
 #[derive(Debug, Clone, Args)]
@@ -165,7 +167,7 @@ impl MountOptions {
         }
 
         for (index, (volume, mount)) in mounts.iter_mut().enumerate() {
-            volume["name"] = format!("volume-{index}").into();
+            volume["name"] = format!("{VOLUME_PREFIX}{index}").into();
             mount["name"] = volume["name"].clone();
         }
         if !mounts.is_empty() {

@@ -1,31 +1,36 @@
-//! Applies and deletes an app's objects. Objects that `coracle run` did not create are never changed.
-//!
-//! A staged deployment takes nothing from the version that serves. [`Objects::apply`] updates the Deployment and
-//! creates what is missing, and [`Objects::commit`] makes all other changes once the new version is ready.
+//! Applies and deletes an app's objects. Those of other tools are never changed, unless they come from `--dry-run`.
 
-use std::fmt::Debug;
+use std::{fmt::Debug, time::Duration};
 
-use futures::future::try_join_all;
+use api_client::Reflector;
+use futures::{StreamExt, future::try_join_all};
 use k8s_openapi::api::{
-    apps::v1::Deployment,
+    apps::v1::{Deployment, DeploymentSpec},
     autoscaling::v2::HorizontalPodAutoscaler,
     batch::v1::Job,
-    core::v1::{Namespace, PersistentVolumeClaim, Service},
+    core::v1::{Namespace, PersistentVolumeClaim, Service, ServiceAccount},
     networking::v1::Ingress,
 };
 use kube::{
     Api, Client, Resource, ResourceExt,
     api::{ApiResource, DeleteParams, DynamicObject, ObjectMeta, Patch, PatchParams, PostParams, Preconditions},
+    runtime::watcher::Config,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{RunError, manifests::Workload, ownership, removals::Snapshot, revisions, volume_sources::VolumeSources};
-use crate::{CliError, output::print_hint};
+use super::{APP_LABEL, RunError, manifests::Workload, removals::Snapshot, volume_sources::VolumeSources};
+use crate::{
+    CliError,
+    output::print_hint,
+    rollout::{self, Provenance, Request},
+    task::release,
+};
 
 /// The field manager, which also marks an object as created by `coracle run`.
 pub(super) const MANAGER: &str = "coracle-run";
 const AUTOSCALER: &str = "HorizontalPodAutoscaler";
+const SERVICE_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The Service, Ingress, Deployment, Job and HorizontalPodAutoscaler that have the app's name, and its Secrets and
 /// ConfigMaps.
@@ -37,19 +42,12 @@ pub struct Objects {
     pub volume_sources: VolumeSources,
 }
 
-/// Values that the API server assigned to the applied objects.
-#[derive(Debug, Default)]
-pub struct Applied {
-    /// The UID of the Job, if the app is one.
-    pub job_uid: Option<String>,
-    /// The node port of the Service, if it has one.
-    pub node_port: Option<u16>,
-    /// Whether the Deployment already had this spec, so that its Pods predate the command.
-    pub is_unchanged: bool,
-    /// The Deployment, if the app is one.
-    pub deployment: Option<Deployment>,
-    /// Whether an autoscaler may change the number of Pods during the rollout.
-    pub is_autoscaled: bool,
+/// The changes that [`Objects::apply`] makes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// Only those that take nothing from the version that serves.
+    Additions,
+    All,
 }
 
 /// The app's objects, before and during a change.
@@ -63,6 +61,7 @@ struct Slot {
     existing: Option<DynamicObject>,
     /// As first read.
     previous: Option<DynamicObject>,
+    is_written: bool,
 }
 
 impl Objects {
@@ -92,25 +91,18 @@ impl Objects {
         }
     }
 
-    /// Takes back the Deployment's fields that other subcommands have patched. This changes only `managedFields`.
-    ///
-    /// # Errors
-    /// Fails if a request fails.
-    pub async fn reclaim_fields(&self, deployed: &mut Deployed) -> kube::Result<()> {
-        let Some(slot) = deployed.0.iter_mut().find(|slot| slot.kind == "Deployment") else { return Ok(()) };
-        let Some(object) = &mut slot.existing else { return Ok(()) };
-        while let Some(entries) = ownership::reclaim(object.managed_fields()) {
-            let patch = json!({"metadata": {"resourceVersion": object.resource_version(), "managedFields": entries}});
-            match slot.api.patch(&self.name, &PatchParams::default(), &Patch::Merge(patch)).await {
-                Err(kube::Error::Api(status)) if status.code == 409 => *object = slot.api.get(&self.name).await?,
-                result => return result.map(drop),
-            }
+    /// Waits for the ServiceAccount that a new namespace gets a moment later. Until then, its Pods are rejected.
+    pub async fn wait_for_service_account(&self) {
+        let api = Api::<ServiceAccount>::namespaced(self.client.clone(), &self.namespace);
+        if let Ok(None) = api.get_opt("default").await {
+            let mut accounts =
+                Reflector::objects(api, Config::default().fields("metadata.name=default")).into_applied();
+            let _ = tokio::time::timeout(SERVICE_ACCOUNT_TIMEOUT, accounts.next()).await;
         }
-        Ok(())
     }
 
-    /// Returns the objects that [`Objects::apply`] would leave. An update is a dry run on the server, because fields
-    /// that other tools have set survive it.
+    /// Returns the objects that a deployment would leave. An update is a dry run on the server, which adds its defaults and the
+    /// fields that other tools have set.
     ///
     /// # Errors
     /// Fails if another tool created one of the workload's objects, or the server rejects an update.
@@ -119,10 +111,17 @@ impl Objects {
         let objects = deployed.0.iter().filter_map(|slot| {
             let manifest = slot.manifest(workload)?.clone();
             Some(async move {
-                // A staged deployment creates the autoscaler last, when a rejection would come too late.
+                // An update creates the autoscaler last, when a rejection would come too late.
                 let is_late = slot.kind == AUTOSCALER && deployed.template().is_some();
                 if (slot.existing.is_none() && !is_late) || slot.kind == "Job" {
                     return Ok(manifest);
+                }
+                if let Some(existing) = deployed.deployment().filter(|_| slot.kind == "Deployment") {
+                    let DeploymentSpec { template, strategy, replicas, .. } =
+                        serde_json::from_value(manifest["spec"].clone()).map_err(kube::Error::SerdeError)?;
+                    let request = Request { template: Some(template), strategy, replicas, provenance: None };
+                    let updated = rollout::patch(&self.client, &existing, &request, true).await?;
+                    return Ok(updated.map_or(manifest, |updated| json!(updated)));
                 }
                 slot.apply(&self.name, manifest, PatchParams::apply(MANAGER).dry_run())
                     .await
@@ -132,88 +131,63 @@ impl Objects {
         Ok(Snapshot(try_join_all(objects).await?))
     }
 
-    /// Applies `workload` with server-side apply, and deletes the objects of `deployed` that it does not contain. A Job
-    /// is replaced, so that it runs again. If `is_staged`, the changes that could affect the version that serves are
-    /// left to [`Self::commit`].
+    /// Creates the claims, Secrets and ConfigMaps of `workload`.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub async fn apply_volumes(&self, workload: &Workload) -> kube::Result<()> {
+        self.create_claims(workload).await?;
+        self.volume_sources.apply(&workload.objects).await
+    }
+
+    /// Applies the objects of `workload` that no earlier stage has, except for its Deployment, and deletes those of `deployed` that it
+    /// does not contain. A Job is replaced, so that it runs again.
     ///
     /// # Errors
     /// Fails before any change if another tool created one of the workload's objects.
-    pub async fn apply(
-        &self,
-        deployed: &mut Deployed,
-        workload: &Workload,
-        is_staged: bool,
-    ) -> Result<Applied, CliError> {
+    pub async fn apply(&self, deployed: &mut Deployed, workload: &Workload, stage: Stage) -> Result<(), CliError> {
         self.check_ownership(deployed, workload)?;
-        self.create_claims(workload).await?;
-        self.volume_sources.apply(&workload.objects).await?;
-
-        let is_autoscaled = deployed.0.iter().any(|slot| slot.kind == AUTOSCALER && slot.existing.is_some());
-        for slot in &mut deployed.0 {
-            let mut manifest = slot.manifest(workload).cloned();
-            if is_staged && slot.is_deferred(manifest.as_ref()) {
-                continue;
+        for slot in deployed.0.iter_mut().filter(|slot| !slot.is_written) {
+            let manifest = slot.manifest(workload);
+            let is_due = match slot.kind.as_str() {
+                "Deployment" => manifest.is_none(),
+                _ => stage == Stage::All || slot.is_addition(manifest),
+            };
+            if is_due {
+                slot.write(&self.name, manifest.cloned()).await?;
             }
-            if let Some(manifest) = manifest.as_mut().filter(|_| is_staged)
-                && let Some(replicas) = slot.surplus_replicas(workload)
-            {
-                manifest["spec"]["replicas"] = replicas.into();
-            }
-            slot.write(&self.name, manifest).await?;
         }
-        self.volume_sources.prune(&workload.objects).await?;
-
-        let generation = |object: &Option<DynamicObject>| object.as_ref().map(|object| object.metadata.generation);
-        let is_unchanged = deployed.0.iter().any(|slot| {
-            slot.kind == "Deployment"
-                && slot.existing.is_some()
-                && generation(&slot.previous) == generation(&slot.existing)
-        });
-        Ok(Applied {
-            job_uid: deployed.get("Job").and_then(ResourceExt::uid),
-            node_port: deployed.node_port(),
-            is_unchanged,
-            deployment: deployed.deployment(),
-            is_autoscaled,
-        })
+        Ok(())
     }
 
-    /// Makes the changes that a staged [`Self::apply`] has left out.
+    /// Creates the Deployment. [`rollout::Change`] makes all later changes.
     ///
     /// # Errors
-    /// Fails before any change if a newer deployment has replaced `applied`.
-    pub async fn commit(
+    /// Fails if another command has deleted the Deployment that `desired` was to update.
+    pub async fn create_deployment(
         &self,
-        deployed: &mut Deployed,
-        workload: &Workload,
-        applied: &mut Applied,
-    ) -> Result<(), CliError> {
-        let Some(deployment) = &applied.deployment else { return Ok(()) };
-        if revisions::refresh(&self.client, deployment).await?.is_none() {
+        mut desired: Deployment,
+        provenance: &Provenance,
+    ) -> Result<Deployment, CliError> {
+        desired.annotations_mut().insert(Provenance::ANNOTATION.to_owned(), provenance.encode());
+        // It is the preview of an update, and the Deployment has been deleted since.
+        if desired.metadata.uid.is_some() {
             return Err(RunError::Superseded(self.name.clone()).into());
         }
 
-        for slot in deployed.0.iter_mut().filter(|slot| slot.kind != "Deployment") {
-            let manifest = slot.manifest(workload).cloned();
-            slot.write(&self.name, manifest).await?;
-        }
-        if deployed.0.iter().any(|slot| slot.surplus_replicas(workload).is_some()) {
-            let replicas = i32::try_from(workload.replicas).ok();
-            let scaled = revisions::amend(&self.client, deployment, |spec| spec.replicas = replicas).await?;
-            applied.deployment = Some(scaled.ok_or_else(|| RunError::Superseded(self.name.clone()))?);
-        }
-        applied.node_port = deployed.node_port();
-        Ok(())
+        let api = Api::<Deployment>::namespaced(self.client.clone(), &self.namespace);
+        // Earlier releases deploy with server-side apply, which would never remove the fields of a create.
+        Ok(api.patch(&self.name, &PatchParams::apply(MANAGER), &Patch::Apply(desired)).await?)
     }
 
     /// Restores the Service, the Ingress and the autoscaler as they were first read. Returns the kinds that differed.
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn revert(&self, deployed: Deployed) -> kube::Result<Vec<String>> {
+    pub async fn revert(&self, deployed: &mut Deployed) -> kube::Result<Vec<String>> {
         let mut kinds = Vec::new();
         let spec = |object: &Option<DynamicObject>| object.as_ref().map(|object| object.data["spec"].clone());
-        for mut slot in deployed.0 {
+        for slot in &mut deployed.0 {
             if matches!(slot.kind.as_str(), "Deployment" | "Job") || spec(&slot.previous) == spec(&slot.existing) {
                 continue;
             }
@@ -225,7 +199,7 @@ impl Objects {
                 json!(object)
             });
             slot.write(&self.name, manifest).await?;
-            kinds.push(slot.kind);
+            kinds.push(slot.kind.clone());
         }
         Ok(kinds)
     }
@@ -240,6 +214,7 @@ impl Objects {
         for mut slot in slots.into_iter().rev() {
             slot.delete().await?;
         }
+        release::reset(&self.client, &self.namespace, &self.name).await?;
         Ok(self.volume_sources.delete_all().await? || existed)
     }
 
@@ -286,7 +261,7 @@ impl Objects {
                 Err(kube::Error::Api(status)) if status.code == 403 && is_optional => None,
                 result => result?,
             };
-            Ok(Slot { previous: existing.clone(), existing, kind: resource.kind, api })
+            Ok(Slot { previous: existing.clone(), existing, is_written: false, kind: resource.kind, api })
         }))
         .await
         .map(Deployed)
@@ -309,7 +284,13 @@ impl Deployed {
         serde_json::from_value(json!(self.get("Deployment")?)).ok()
     }
 
-    fn node_port(&self) -> Option<u16> {
+    /// Returns the UID of the Job that `coracle run` created.
+    pub fn job_uid(&self) -> Option<String> {
+        self.get("Job")?.uid()
+    }
+
+    /// Returns the node port of the Service, if it has one.
+    pub fn node_port(&self) -> Option<u16> {
         self.get("Service")?.data.pointer("/spec/ports/0/nodePort")?.as_u64()?.try_into().ok()
     }
 
@@ -331,26 +312,20 @@ impl Slot {
         self.existing.as_ref().is_some_and(|object| !is_managed(object))
     }
 
-    /// Whether a staged deployment writes `manifest` only once the new version is ready.
-    fn is_deferred(&self, manifest: Option<&Value>) -> bool {
+    /// Whether `manifest` is written before the new version is ready.
+    fn is_addition(&self, manifest: Option<&Value>) -> bool {
         const TARGET_PORT: &str = "/spec/ports/0/targetPort";
         match (self.kind.as_str(), &self.existing, manifest) {
-            ("Deployment", ..) => false,
-            (AUTOSCALER, ..) => true,
+            (AUTOSCALER, ..) => false,
             // New Pods become endpoints only if they have the port.
-            ("Service", Some(old), Some(new)) => old.data.pointer(TARGET_PORT) == new.pointer(TARGET_PORT),
-            (_, existing, _) => existing.is_some(),
+            ("Service", Some(old), Some(new)) => old.data.pointer(TARGET_PORT) != new.pointer(TARGET_PORT),
+            (_, existing, _) => existing.is_none(),
         }
-    }
-
-    /// Returns the earlier replicas of a Deployment, if `workload` has fewer.
-    fn surplus_replicas(&self, workload: &Workload) -> Option<usize> {
-        let replicas = usize::try_from(self.previous.as_ref()?.data.pointer("/spec/replicas")?.as_u64()?).ok()?;
-        (replicas > workload.replicas).then_some(replicas)
     }
 
     /// Applies `manifest`, or deletes the object if there is none.
     async fn write(&mut self, name: &str, manifest: Option<Value>) -> Result<(), kube::Error> {
+        self.is_written = true;
         if manifest.is_none() || self.kind == "Job" {
             self.delete().await?;
         }
@@ -382,19 +357,25 @@ impl Slot {
     }
 }
 
-/// Returns whether `coracle run` created the object.
+/// Returns whether `coracle run` created the object, or printed its manifest.
 pub fn is_managed(object: &impl Resource) -> bool {
+    let is_labelled = object.labels().get(APP_LABEL) == Some(&object.name_any());
+    has_manager(object) || (is_labelled && object.owner_references().is_empty())
+}
+
+/// Returns whether `coracle run` has applied the object.
+pub(super) fn has_manager(object: &impl Resource) -> bool {
     object.managed_fields().iter().any(|entry| entry.manager.as_deref() == Some(MANAGER))
 }
 
 /// Deletes `object`, but not a later one with its name.
-pub(super) async fn delete_object<K>(api: &Api<K>, object: &K) -> Result<(), kube::Error>
+pub async fn delete_object<K>(api: &Api<K>, object: &K) -> Result<(), kube::Error>
 where
     K: Resource + Clone + Debug + DeserializeOwned,
 {
     let preconditions = Preconditions { uid: object.uid(), resource_version: None };
     match api.delete(&object.name_any(), &DeleteParams::background().preconditions(preconditions)).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         result => result.map(drop),
     }
 }

@@ -44,6 +44,7 @@ impl WorkloadOptions {
         options.memory = self.memory.clone().or_else(|| Some(settings.resources.memory.clone()?.0));
         options.cpu = self.cpu.clone().or_else(|| Some(settings.resources.cpu.clone()?.0));
         options.migrations = self.migrations.clone().or_else(|| resolve(&settings.migrations));
+        options.release_command = self.release_command.clone().or_else(|| Some(settings.release_command.clone()?.0));
         if self.health.is_none() {
             options.health = settings.health.clone().map(|path| path.0);
             options.is_health_optional = true;

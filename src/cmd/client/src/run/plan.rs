@@ -99,6 +99,14 @@ impl Origin {
         Ok(plan)
     }
 
+    /// Returns the project's directory. A binary or an image has none.
+    pub fn dir(&self) -> Option<&Path> {
+        match self {
+            Self::ProjectFile { file, .. } => Some(parent(file)),
+            Self::Detected(project) => project.dir(),
+        }
+    }
+
     /// Lists the files whose changes require a new version.
     pub fn sources(&self, run: &Run) -> Vec<Source> {
         let mut sources = Vec::new();
@@ -108,15 +116,11 @@ impl Origin {
             sources.extend(plan.options.paths().into_iter().map(Source::Path));
         }
 
-        let dir = match self {
-            Self::ProjectFile { file, .. } => {
-                sources.push(Source::Path(file.clone()));
-                Some(parent(file))
-            }
-            Self::Detected(project) => project.dir(),
-        };
+        if let Self::ProjectFile { file, .. } = self {
+            sources.push(Source::Path(file.clone()));
+        }
         // The build reports the error, whose fix may be in any file.
-        sources.extend(dir.filter(|_| plan.is_err()).map(|dir| Source::Project(dir.to_owned())));
+        sources.extend(self.dir().filter(|_| plan.is_err()).map(|dir| Source::Project(dir.to_owned())));
         sources
     }
 }

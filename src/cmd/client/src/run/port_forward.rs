@@ -22,8 +22,8 @@ use tokio_tungstenite::{
     tungstenite::{self, Message, handshake::client::generate_key, protocol::Role},
 };
 
-use super::rollout::Backend;
 use crate::output::print_hint;
+use crate::rollout::pods::Backend;
 
 /// Every message starts with its channel. The first two bytes on each channel are the port number.
 const PROTOCOL: &str = "v4.channel.k8s.io";
@@ -35,7 +35,7 @@ const LINGER: Duration = Duration::from_secs(10);
 const CONNECTIONS_MAX: usize = 256;
 
 #[derive(Debug, thiserror::Error)]
-enum ForwardError {
+pub enum ForwardError {
     #[error(transparent)]
     Request(#[from] http::Error),
     #[error(transparent)]
@@ -96,20 +96,25 @@ async fn serve(listener: TcpListener, client: Client, namespace: String, mut bac
         let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}/portforward?ports={port}");
         let client = client.clone();
         connections.spawn(async move {
-            if let Err(error) = async { relay(stream, connect(&client, &path).await?).await }.await {
+            if let Err(error) = async { relay(stream, connect(&client, &path, PROTOCOL).await?).await }.await {
                 print_hint(&format!("warning: failed to forward a connection to {pod}: {error}"));
             }
         });
     }
 }
 
-async fn connect(client: &Client, path: &str) -> Result<WebSocketStream<TokioIo<Upgraded>>, ForwardError> {
+/// Opens a WebSocket to a Pod's subresource. `client` must use HTTP/1.1.
+pub async fn connect(
+    client: &Client,
+    path: &str,
+    protocol: &str,
+) -> Result<WebSocketStream<TokioIo<Upgraded>>, ForwardError> {
     let request = Request::get(path)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "websocket")
         .header(header::SEC_WEBSOCKET_VERSION, "13")
         .header(header::SEC_WEBSOCKET_KEY, generate_key())
-        .header(header::SEC_WEBSOCKET_PROTOCOL, PROTOCOL)
+        .header(header::SEC_WEBSOCKET_PROTOCOL, protocol)
         .body(Body::empty())?;
     let response = client.send(request).await?;
 

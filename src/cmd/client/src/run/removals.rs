@@ -14,13 +14,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{
-    Served,
+    Served, foreign_fields,
     manifests::{ASSETS_LABEL, POD_NAME, VARIABLE_PREFIX, WorkloadOptions},
-    revisions::RESTARTED_AT,
 };
 use crate::{
     apps::data::{Data, Location, annotations},
-    migrations, secret,
+    migrations,
+    rollout::revisions::RESTARTED_AT,
+    secret,
+    task::release,
 };
 
 /// The objects of an app, as JSON.
@@ -39,6 +41,11 @@ pub fn between(before: &Snapshot, after: &Snapshot, name: &str, options: &Worklo
         if let Some((old, new)) = port(&old).zip(port(&new)).filter(|(old, new)| old != new && options.port.is_none()) {
             removals.push(format!("changes the port from {old} to {new} (--port)"));
         }
+    }
+
+    let template = |snapshot: &Snapshot| snapshot.get::<Value>("Deployment", "/spec/template");
+    if let Some((old, new)) = template(before).zip(template(after)) {
+        removals.extend(foreign_fields::removed(&old, &new, name).iter().map(|field| format!("removes {field}")));
     }
 
     // A manifest that leaves the scale to the cluster gets one replica.
@@ -110,7 +117,8 @@ pub fn leaves_data(before: &Snapshot, after: &Snapshot, name: &str) -> bool {
 }
 
 impl Snapshot {
-    fn get<T: DeserializeOwned>(&self, kind: &str, pointer: &str) -> Option<T> {
+    /// Returns a field of the object of a kind.
+    pub fn get<T: DeserializeOwned>(&self, kind: &str, pointer: &str) -> Option<T> {
         T::deserialize(self.0.iter().find(|object| object["kind"] == kind)?.pointer(pointer)?).ok()
     }
 
@@ -171,6 +179,7 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
     let names = annotations(template).keys().filter(|name| !is_location(name) && *name != RESTARTED_AT);
     settings.extend(names.map(|name| match name.as_str() {
         key if key == migrations::ANNOTATION.0 => "the migrations (--migrations)".to_owned(),
+        release::ANNOTATION => "the release command (--release-command)".to_owned(),
         key if key == TRIGGERS.key => format!("the annotation {name} (--annotation, or `triggers` in coracle.toml)"),
         key if key == SQLITE_SCHEMA.key => "the schema file (--sqlite-schema)".to_owned(),
         _ => format!("the annotation {name} (--annotation)"),
@@ -183,7 +192,10 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
     let labels = template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
     let flags = [
         (container.is_some_and(|container| container.args.is_some()), "the arguments (after --)"),
-        (container.is_some_and(|container| container.startup_probe.is_some()), "the health check (--health)"),
+        (
+            container.and_then(|container| container.startup_probe.as_ref()?.http_get.as_ref()).is_some(),
+            "the health check (--health)",
+        ),
         (limits.is_some_and(|limits| limits.contains_key("memory")), "the memory limit (--memory)"),
         (limits.is_some_and(|limits| limits.contains_key("cpu")), "the CPU limit (--cpu)"),
         (labels.is_some_and(|labels| labels.contains_key(ASSETS_LABEL)), "the static files (--assets)"),

@@ -6,7 +6,8 @@ use std::{
     fmt::Debug,
 };
 
-use component_base::{Entropy, OsEntropy};
+use component_base::{Clock, Entropy, OsEntropy, SystemClock};
+use jiff::SignedDuration;
 use k8s_openapi::{
     ByteString,
     api::{
@@ -23,10 +24,12 @@ use serde_json::Value;
 
 use super::{
     manifests::APP_LABEL,
-    objects::{MANAGER, delete_object, is_managed},
+    objects::{MANAGER, delete_object, has_manager},
 };
 
 const SUFFIX_LENGTH: usize = 10;
+/// A younger object may belong to a simultaneous deployment, which has no revision until its release command has ended.
+const UNUSED_AGE_MIN: SignedDuration = SignedDuration::from_hours(1);
 
 /// A handle on the Secrets and ConfigMaps that `coracle run` created for one app.
 pub struct VolumeSources {
@@ -71,9 +74,11 @@ impl VolumeSources {
         Ok(())
     }
 
-    /// Deletes those that are neither among `manifests` nor used by a revision of the app's Deployment.
+    /// Deletes the old ones that are neither among `manifests` nor used by a revision of the app's Deployment.
     pub(super) async fn prune(&self, manifests: &[Value]) -> kube::Result<()> {
         let (mut secrets, mut config_maps) = tokio::try_join!(self.list(&self.secrets), self.list(&self.config_maps))?;
+        secrets.retain(is_old);
+        config_maps.retain(is_old);
         let mut used: BTreeSet<String> = manifests.iter().map(|manifest| name(manifest).to_owned()).collect();
         let mut names = secrets.iter().map(Secret::name_any).chain(config_maps.iter().map(ConfigMap::name_any));
         if names.all(|name| used.contains(&name)) {
@@ -114,13 +119,17 @@ impl VolumeSources {
         match api.list(&self.selector()).await {
             // Only some options need access to these kinds, and then the write reports the error.
             Err(kube::Error::Api(status)) if status.code == 403 => Ok(Vec::new()),
-            result => Ok(result?.into_iter().filter(is_managed).collect()),
+            result => Ok(result?.into_iter().filter(has_manager).collect()),
         }
     }
 
     fn selector(&self) -> ListParams {
         ListParams::default().labels(&format!("{APP_LABEL}={}", self.app))
     }
+}
+
+fn is_old(object: &impl ResourceExt) -> bool {
+    object.creation_timestamp().is_some_and(|created| SystemClock.now().duration_since(created.0) > UNUSED_AGE_MIN)
 }
 
 fn name(manifest: &Value) -> &str {

@@ -12,7 +12,8 @@ use crate::run::{VARIABLE_PREFIX, push_item};
 
 /// The directory in which a container finds its secrets.
 pub const DIR: &str = "/etc/secrets";
-const VOLUME: &str = "secrets";
+/// The name of their volume.
+pub const VOLUME: &str = "secrets";
 
 /// Gives the first container of a Pod spec the app's secrets. Call it after adding the other variables and volumes. It
 /// is idempotent.

@@ -35,6 +35,10 @@ impl Catalog {
         Self { transport: Arc::new(transport), namespace, transport_dropped }
     }
 
+    pub(crate) fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
     pub(crate) async fn list(&self) -> Result<Vec<DatabaseInfo>, SqlError> {
         Ok(sqlite_client::list(self.transport.clone(), &self.namespace).await?)
     }

@@ -1,20 +1,16 @@
 //! `coracle sql delete`.
 
 use indicatif::HumanBytes;
-use k8s_openapi::api::apps::v1::Deployment;
-use kube::{Api, ResourceExt, api::ListParams};
 use pod_annotations::SQLITE_MIGRATIONS;
 use sqlite_client::migrations::{DATABASE, is_copy_label};
 
-use super::{Catalog, LOCK_TIMEOUT, SqlError, schema_record};
+use super::{Catalog, Dependents, LOCK_TIMEOUT, SqlError, schema_record};
 use crate::{
     CliError,
-    apps::{
-        Scope,
-        data::{Data, Location, annotations},
-    },
+    apps::Scope,
     output::{print_hint, printable},
     prompt::confirm,
+    task::release,
 };
 
 /// Deletes the database `APP/LABEL`, and its copies from before migrations, which cannot be restored without it.
@@ -29,6 +25,7 @@ pub(super) async fn run(catalog: &Catalog, scope: &Scope, name: String, is_confi
         return Err(SqlError::NotConfirmed { action: "delete", name }.into());
     }
 
+    let dependents = if label == DATABASE { Some(Dependents::prepare(scope, &name).await?) } else { None };
     let mut lock = catalog.open(&name).lock(LOCK_TIMEOUT).await.map_err(SqlError::from)?;
     let had_schema_file = schema_record::exists(lock.snapshot());
     lock.begin_commit(0).finish().await.map_err(SqlError::from)?;
@@ -44,13 +41,22 @@ pub(super) async fn run(catalog: &Catalog, scope: &Scope, name: String, is_confi
             "warning: the app's schema file runs again when its next Pod starts; restart the app before you load or import data",
         );
     }
-    if label == DATABASE {
-        warn_of_migrations(scope, app).await?;
+    if let Some(dependents) = dependents {
+        let namespace = scope.namespace();
+        for name in dependents.with_annotation(SQLITE_MIGRATIONS.key) {
+            print_hint(&format!(
+                "warning: {name} has no tables until `coracle restart {name} -n {namespace}` runs all its migrations again"
+            ));
+        }
+        for name in dependents.with_annotation(release::ANNOTATION) {
+            print_hint(&format!("warning: {name} has no tables until `coracle deploy` runs its release command again"));
+        }
+
         if !others.is_empty() {
             print_hint("The app's other databases stay. To delete them:");
         }
         for other in others {
-            print_hint(&printable(&format!("  {}", command(app, &other, &scope.namespace()))));
+            print_hint(&printable(&format!("  {}", command(app, &other, &namespace))));
         }
     }
     Ok(())
@@ -59,23 +65,4 @@ pub(super) async fn run(catalog: &Catalog, scope: &Scope, name: String, is_confi
 /// Returns the command that deletes a database.
 pub(crate) fn command(app: &str, label: &str, namespace: &str) -> String {
     format!("coracle sql delete {app} --database {label} -n {namespace}")
-}
-
-/// Names the Deployments that have migrations for the deleted database, if the user may list them.
-async fn warn_of_migrations(scope: &Scope, app: &str) -> Result<(), CliError> {
-    let namespace = scope.namespace();
-    let api = Api::<Deployment>::namespaced(scope.cluster.client()?, &namespace);
-    for deployment in api.list(&ListParams::default()).await.map(|list| list.items).unwrap_or_default() {
-        let name = deployment.name_any();
-        let template = deployment.spec.unwrap_or_default().template;
-        if deployment.metadata.deletion_timestamp.is_none()
-            && annotations(&template).contains_key(SQLITE_MIGRATIONS.key)
-            && Data::of(&template, &name).sqlite == Some(Location::Replicated(app.to_owned()))
-        {
-            print_hint(&format!(
-                "warning: {name} has no tables until `coracle restart {name} -n {namespace}` runs all its migrations again"
-            ));
-        }
-    }
-    Ok(())
 }

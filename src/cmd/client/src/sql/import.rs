@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use component_base::{Entropy, OsEntropy};
+use component_base::{Clock, Entropy, OsEntropy, SystemClock};
 use rusqlite::{
     Connection, ErrorCode, OpenFlags,
     backup::{Backup, StepResult},
@@ -21,7 +21,7 @@ use sqlite_proto::{DATABASE_BYTES_MAX, PAGE_BYTES, Page, page_count};
 use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 
-use super::{LOCK_TIMEOUT, SqlError, migration_record, progress_bar, schema_record};
+use super::{Catalog, LOCK_TIMEOUT, SqlError, migration_record, progress_bar, replaced, schema_record};
 use crate::{
     CliError,
     export_file::journals,
@@ -34,12 +34,30 @@ const FORMAT_VERSIONS: (u64, [u8; 2]) = (18, [1, 1]);
 /// The offset of the header's schema cookie.
 const SCHEMA_COOKIE: usize = 40;
 
-/// Replaces a database with the SQLite file at `path`, and returns its size. Without `may_replace`, it must not exist.
-pub async fn import_file(
+/// Like `coracle sql import`, but keeps a copy of an existing database. Returns the new size.
+pub async fn restore_file(catalog: &Catalog, name: &str, path: &Path, may_replace: bool) -> Result<u64, CliError> {
+    let copy = replaced::name(name, &format!("{:.3}", SystemClock.now()));
+    let saved = match catalog.size(name).await {
+        Ok(_) if may_replace => Some(catalog.open(&copy)),
+        Ok(_) | Err(SqlError::NotFound { .. }) => None,
+        Err(error) => return Err(error.into()),
+    };
+
+    let size = import_file(&catalog.open(name), name, path, may_replace, saved.as_ref()).await?;
+    if saved.is_some() {
+        replaced::print_location(catalog, &copy);
+    }
+    Ok(size)
+}
+
+/// Replaces a database with the SQLite file at `path`, and returns its size. Without `may_replace`, it must not exist. Its content
+/// moves to `saved`.
+pub(super) async fn import_file(
     database: &Arc<Database>,
     name: &str,
     path: &Path,
     may_replace: bool,
+    saved: Option<&Arc<Database>>,
 ) -> Result<u64, CliError> {
     let dir = crate::export_file::temp_dir();
     let copy = NamedTempFile::with_prefix_in("coracle-import-", &dir).map_err(CliError::file(&dir))?;
@@ -49,7 +67,10 @@ pub async fn import_file(
         let target = copy.path().to_owned();
         spawn_blocking(move || prepare(&source, &target)).await.map_err(io::Error::other)??;
 
-        let mut lock = database.lock(LOCK_TIMEOUT).await?;
+        let mut lock = match saved {
+            Some(saved) => save(database, saved).await.map_err(|error| SqlError::NotSaved(error.into()))?,
+            None => database.lock(LOCK_TIMEOUT).await?,
+        };
         if lock.snapshot().size() > 0 && !may_replace {
             return Err(SqlError::NotConfirmed { action: "replace", name: name.to_owned() });
         }
@@ -62,6 +83,14 @@ pub async fn import_file(
         upload(&mut lock, &copy).await
     };
     Ok(importing.await.map_err(|error| SqlError::Import { path: path.to_owned(), source: error.into() })?)
+}
+
+/// Copies `database`, and returns its lock.
+async fn save(database: &Arc<Database>, copy: &Arc<Database>) -> Result<WriteLock, SqlError> {
+    let mut saved = replaced::prefill(database, copy).await?;
+    let lock = database.lock(LOCK_TIMEOUT).await?;
+    saved.replace(lock.snapshot()).await?;
+    Ok(lock)
 }
 
 /// Copies the database at `source` into the empty file `target`, and validates it.

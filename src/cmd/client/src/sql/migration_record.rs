@@ -46,8 +46,6 @@ pub(super) fn carry_over(replaced: &Snapshot, path: &Path) -> Result<(), SqlErro
         }
         let last = printable(&last.name);
         print_hint(&format!("warning: the file records no migrations, so those up to {last} count as applied to it"));
-    } else if applied.iter().any(|record| imported.iter().all(|other| other.name != record.name)) {
-        print_hint("warning: the file may lack migrations that the app has; to apply them, run `coracle restart`");
     }
     Ok(())
 }

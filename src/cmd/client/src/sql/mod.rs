@@ -5,12 +5,14 @@
 mod authorizer;
 mod catalog;
 pub(crate) mod delete;
+mod dependents;
 mod dump;
 mod export;
 mod import;
 pub(crate) mod migration_record;
 mod output;
 pub(crate) mod owner;
+pub(crate) mod replaced;
 mod schema_record;
 mod script;
 mod session;
@@ -22,8 +24,8 @@ use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use sqlite_proto::DATABASE_BYTES_MAX;
 
-use self::{authorizer::Denial, session::Session, shell::Shell};
-pub use self::{catalog::Catalog, import::import_file};
+use self::{authorizer::Denial, dependents::Dependents, import::import_file, session::Session, shell::Shell};
+pub use self::{catalog::Catalog, import::restore_file};
 use crate::{
     CliError, RestoreOptions,
     apps::{Scope, has_project_file},
@@ -82,13 +84,19 @@ enum Operation {
         /// Replace an existing database without confirmation
         #[arg(short, long)]
         yes: bool,
+        /// How long to wait for the app's migrations and release command
+        #[arg(long, default_value_t = 300, value_name = "SECONDS")]
+        timeout: u32,
     },
-    /// Atomically replace a database with its copy in a snapshot. Nothing else in the cluster changes
+    /// Atomically replace a database with its copy in a snapshot, and apply the app's migrations. The replaced database is kept
     Restore {
         #[command(flatten)]
         app: App,
         #[command(flatten)]
         options: RestoreOptions,
+        /// How long to wait for the app's migrations and release command
+        #[arg(long, default_value_t = 300, value_name = "SECONDS")]
+        timeout: u32,
     },
     /// Delete a database, and its copy from before the last migrations
     Delete {
@@ -139,6 +147,10 @@ pub enum SqlError {
     NotConfirmed { action: &'static str, name: String },
     #[error("failed to import {path}: {source}")]
     Import { path: PathBuf, source: Box<SqlError> },
+    #[error(
+        "failed to keep a copy of the database: {0}; to restore without one, run `coracle sql export` and `delete` first"
+    )]
+    NotSaved(Box<SqlError>),
     #[error("the file is empty; to remove a database, run `coracle sql delete`")]
     EmptyFile,
     #[error("the database has {}, and the limit is {}", HumanBytes(*.0), HumanBytes(DATABASE_BYTES_MAX))]
@@ -186,7 +198,7 @@ impl Sql {
         }
 
         let app = match &self.operation {
-            Some(Operation::List) if self.environment.is_none() => return Ok(String::new()),
+            Some(Operation::List) if self.environment.is_none() && !has_project_file() => return Ok(String::new()),
             Some(Operation::List) => None,
             Some(
                 Operation::Export { app, .. }
@@ -252,13 +264,17 @@ impl Sql {
                 let size = interruptible(export::run(&catalog.open(&name), file)).await?;
                 print_hint(&format!("exported {} from database {name}", HumanBytes(size)));
             }
-            Some(Operation::Import { file, yes, .. }) => {
+            Some(Operation::Import { file, yes, timeout, .. }) => {
                 let may_replace = *yes || confirm_replacement(catalog, &name).await.map_err(CliError::from)?;
-                let size = interruptible(import_file(&catalog.open(&name), &name, file, may_replace)).await?;
+                let dependents = Dependents::prepare(&self.scope, &name).await?;
+                let size = interruptible(import_file(&catalog.open(&name), &name, file, may_replace, None)).await?;
                 print_hint(&format!("imported {} into database {name}", HumanBytes(size)));
+                dependents.migrate(*timeout).await?;
             }
-            Some(Operation::Restore { options, .. }) => {
+            Some(Operation::Restore { options, timeout, .. }) => {
+                let dependents = Dependents::prepare(&self.scope, &name).await?;
                 interruptible(restore(catalog, &self.scope, &name, options)).await?;
+                dependents.migrate(*timeout).await?;
             }
             Some(Operation::Delete { yes, .. }) => delete::run(catalog, &self.scope, name, *yes).await?,
         }

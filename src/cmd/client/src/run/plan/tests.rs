@@ -69,7 +69,8 @@ fn conflicts_between_the_file_and_flags_are_rejected() {
 #[test]
 fn scale_is_kept_unless_the_file_sets_it() {
     let replicas = |file, replicas| {
-        let deployment = object(file, "", "Deployment", &Existing { has_secrets: false, replicas });
+        let deployment =
+            object(file, "", "Deployment", &Existing { has_secrets: false, replicas, is_unchecked: false });
         deployment["spec"].get("replicas").and_then(Value::as_u64)
     };
 

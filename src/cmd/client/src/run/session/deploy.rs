@@ -1,188 +1,174 @@
-//! Starts the rollout of a build: checks it, confirms its removals, pushes its image and applies its objects.
+//! Rolls out a prepared version: its release command, its Pods, and then its routes.
 
-use std::{
-    collections::HashSet,
-    io::{self, IsTerminal},
-    time::Duration,
-};
+use std::{mem, time::Duration};
 
-use k8s_openapi::api::{apps::v1::DeploymentSpec, core::v1::Pod};
-use kube::{Api, ResourceExt, api::DeleteParams};
-use pod_annotations::{KEY_VALUE, SQLITE};
-use tokio::{task::spawn_blocking, time::Instant};
+use k8s_openapi::api::apps::v1::Deployment;
+use tokio::time::Instant;
 
-use super::{Flow, Progress, Pulls, Session};
+use super::{Session, Version};
 use crate::{
     CliError,
-    output::{print_hint, printable},
-    prompt,
-    push::push,
-    run::{
-        Build, Image, RunError, Target,
-        data_defaults::DataDefaults,
-        health::HealthFailure,
+    migrations::Schema,
+    output::print_hint,
+    rollout::{
+        Change, Goal, Milestone, Provenance, Request, Rollout,
         logs::FOLLOWED_PODS_MAX,
-        manifests::{Existing, Kind, Workload},
-        objects::Deployed,
-        removals,
-        revisions::{self, RESTARTED_AT, Revisions},
-        rollout::{self, Rollout, Status},
+        revisions::{self, Revisions},
     },
-    secret,
+    run::{
+        RunError, Target, hosts,
+        objects::{Deployed, Stage},
+    },
+    task::release,
 };
 
 impl Session<'_> {
-    pub(super) async fn deploy(&mut self, build: Build) -> Result<Flow, CliError> {
+    /// Returns once a Deployment is ready, or a Job has exited or satisfies `--detach`.
+    pub(super) async fn deploy(&mut self, version: Version) -> Result<(), CliError> {
         let Target { namespace, name } = self.target;
-        let image = build.image.reference(self.target)?;
-        let options = &build.options;
+        let workload = &version.workload;
+        let goal = Goal {
+            timeout: Duration::from_secs(self.options.timeout.into()),
+            has_service: workload.kind.is_server() && workload.host_port.is_none(),
+            needs_brokers: true,
+            wasm_only_option: version.build.options.wasm_only_option(),
+            node_ready_by: self.node_ready_by,
+        };
         let objects = self.objects();
-        let (mut deployed, has_secrets) = tokio::try_join!(
-            async { objects.read().await.map_err(CliError::from) },
-            secret::check(&self.client, namespace, name, &options.required_secrets),
-        )?;
-        let workload = self.plan(&build, &image, &deployed, has_secrets).await?;
-        secret::check_overrides(&self.client, namespace, name, &workload.objects).await?;
-        objects.reclaim_fields(&mut deployed).await?;
-        let preview = objects.preview(&deployed, &workload).await?;
-        let snapshot = deployed.snapshot();
-        // A new project file lacks the flags of earlier runs, and a script must not switch to empty storage unasked.
-        let needs_consent = options.has_project_file && removals::leaves_data(&snapshot, &preview, name);
-        self.confirm(&removals::between(&snapshot, &preview, name, options), needs_consent).await?;
+        objects.apply_volumes(workload).await?;
+        self.monitor.reset_warnings();
+        let Some(desired) = &version.deployment else { return self.run_job(&version, goal).await };
 
-        *self.connected = Some(self.client.clone());
-        if deployed.template().is_none() {
-            objects.create_namespace().await?;
-        }
-        if let Image::Built { artifact, .. } = &build.image {
-            push(&self.client, artifact, &self.target.repository()).await?;
+        let schema = Schema::compare(&self.client, desired, version.previous.as_ref()).await?;
+        if let Some(template) = revisions::template(desired) {
+            release::run(&self.client, namespace, name, template, goal).await?;
         }
 
-        let fallback = self.prepare_replacement(&deployed).await?;
-        // A host name replaces the node port, which must come back if no node serves the Ingress.
-        let is_guarded = options.has_project_file || options.health.is_some() || !options.hosts.is_empty();
-        let is_staged = is_guarded && fallback.is_some() && workload.kind != Kind::Job;
-        let applied = objects.apply(&mut deployed, &workload, is_staged).await?;
-        if applied.is_unchanged && fallback.is_none() {
-            self.retry_failed_pods();
+        // The prompt, the push and the release command may have taken minutes.
+        let mut deployed = objects.read().await?;
+        let mut change = self.apply(&version, desired, &mut deployed, schema, goal).await?;
+        let result = self.complete(&version, &mut change, &mut deployed).await;
+        if result.is_err() && change.undo(&mut self.monitor).await {
+            self.revert(&mut deployed).await;
         }
-        self.delete_stale_pods().await?;
-
-        print_hint(&format!("Starting {image}"));
-        if workload.replicas > FOLLOWED_PODS_MAX && !self.options.detach {
-            print_hint(&format!("Following the logs of {FOLLOWED_PODS_MAX} Pods"));
-        }
-        self.current = Some(Progress {
-            rollout: Rollout { workload, applied },
-            options: options.clone(),
-            fallback,
-            staged: is_staged.then_some(deployed),
-            built_at: build.finished,
-            deadline: Some(Instant::now() + Duration::from_secs(self.options.timeout.into())),
-            pulls: Pulls::default(),
-            status: Status::Progressing,
-            was_ready: false,
-            had_pods: false,
-            printed: HashSet::new(),
-        });
-        self.report().await
+        self.current = Some(change.rollout);
+        self.prune(&version).await;
+        result
     }
 
-    /// Records how the Deployment's latest rollout has ended, and returns the spec of the version that serves.
-    async fn prepare_replacement(&self, deployed: &Deployed) -> Result<Option<DeploymentSpec>, CliError> {
-        let Some(known) = deployed.deployment() else { return Ok(None) };
-        // The prompt and the push may have taken minutes.
-        let Some(latest) = revisions::api(&self.client, &known).get_opt(&self.target.name).await? else {
-            return Ok(None);
+    /// Writes the Deployment, and those other objects that take nothing from a version that serves.
+    async fn apply(
+        &mut self,
+        version: &Version,
+        desired: &Deployment,
+        deployed: &mut Deployed,
+        schema: Schema,
+        goal: Goal,
+    ) -> Result<Change, CliError> {
+        let objects = self.objects();
+        let provenance = Provenance::new(&self.client, version.build.commit.clone()).await;
+        let Some(existing) = deployed.deployment() else {
+            objects.apply(deployed, &version.workload, Stage::All).await?;
+            let created = objects.create_deployment(desired.clone(), &provenance).await?;
+            return Ok(Change::adopt(&self.monitor, created, None, schema, goal));
         };
 
-        let revisions = Revisions::read(&self.client, latest).await?;
-        revisions.record_outcome(&self.client).await;
-        Ok(revisions.fallback())
+        let revisions = Revisions::read(&self.client, existing).await?;
+        let old = revisions.spec();
+        let new = desired.spec.clone().unwrap_or_default();
+        let is_serving = revisions.fallback().is_some();
+        if !is_serving && old.template == new.template {
+            // Their cause may have been fixed, and their backoff would hide that for minutes.
+            self.stale_pods.extend(self.monitor.failing_pods());
+        }
+
+        objects.apply(deployed, &version.workload, if is_serving { Stage::Additions } else { Stage::All }).await?;
+        let request = Request {
+            template: Some(new.template),
+            strategy: new.strategy,
+            replicas: if is_serving { new.replicas.max(old.replicas) } else { new.replicas },
+            provenance: Some(provenance),
+        };
+        let change = Change::apply(&self.monitor, revisions, request, schema, goal).await;
+        // A simultaneous deployment may need the additions too.
+        if !matches!(change, Ok(_) | Err(CliError::Run(RunError::Superseded(_)))) {
+            self.revert(deployed).await;
+        }
+        change
     }
 
-    /// Builds the objects, with the locations of the app's data that no option selects.
-    async fn plan(
-        &self,
-        build: &Build,
-        image: &str,
-        deployed: &Deployed,
-        has_secrets: bool,
-    ) -> Result<Workload, CliError> {
-        let options = &build.options;
-        let secret = self.objects().volume_sources.secret_name(&options.mounts.secret_data()).await?;
-        let data =
-            DataDefaults { client: &self.client, template: deployed.template(), is_cluster_new: self.is_cluster_new };
-        if options.has_migrations() {
-            data.check_migrations().await?;
-        }
+    /// Waits for the new Pods, makes the remaining changes, and prints the URL.
+    async fn complete(
+        &mut self,
+        version: &Version,
+        change: &mut Change,
+        deployed: &mut Deployed,
+    ) -> Result<(), CliError> {
+        let Version { workload, build, .. } = version;
+        let name = &self.target.name;
+        self.announce(version).await?;
+        change.wait(&mut self.monitor).await?;
 
-        let mut defaults = Vec::new();
-        if options.annotation(SQLITE.key).is_none() {
-            defaults.push((SQLITE.key, data.sqlite().await?));
-        }
-        if options.annotation(KEY_VALUE.key).is_none() {
-            defaults.push((KEY_VALUE.key, data.key_value(&build.image, &self.target.name).await?));
-        }
+        self.objects().apply(deployed, workload, Stage::All).await?;
+        // Another app may have claimed a host at the same time.
+        hosts::check(&self.client, self.target, &build.options.hosts).await?;
+        print_hint(&format!("{name} is ready after {} ms", build.finished.elapsed().as_millis()));
 
-        let defaults: Vec<_> = defaults.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
-        let spec = deployed.deployment().and_then(|deployment| deployment.spec);
-        let replicas = spec.as_ref().and_then(|spec| u16::try_from(spec.replicas?).ok());
-        let existing = Existing { has_secrets, replicas };
-        let mut workload = options.workload(build.kind, self.target, image, &secret, &defaults, &existing);
-
-        // Dropping the annotation would replace the Pods of an unchanged app.
-        if let Some(time) = spec.as_ref().and_then(|spec| revisions::restarted_at(&spec.template))
-            && options.annotation(RESTARTED_AT).is_none()
-            && let Some(deployment) = workload.objects.iter_mut().find(|object| object["kind"] == "Deployment")
-        {
-            deployment["spec"]["template"]["metadata"]["annotations"][RESTARTED_AT] = time.as_str().into();
+        // A node port or an Ingress can still fail, and the restored version then needs its replicas.
+        let mut url = self.find_url(version, deployed.node_port()).await?;
+        if revisions::replicas(&change.applied) > usize::from(workload.replicas) {
+            change.scale(&mut self.monitor, workload.replicas.into()).await?;
+            url = self.host_port_url(workload).or(url);
         }
-        Ok(workload)
+        self.print_url(url);
+        Ok(())
     }
 
-    /// Prints the removals. Before the session's first change, a user at a terminal must confirm them. With
-    /// `needs_consent`, any other user must pass `--yes`.
-    async fn confirm(&self, removals: &[String], needs_consent: bool) -> Result<(), RunError> {
-        for removal in removals {
-            print_hint(&printable(&format!("warning: this run {removal}")));
-        }
+    async fn run_job(&mut self, version: &Version, goal: Goal) -> Result<(), CliError> {
+        let objects = self.objects();
+        let mut deployed = objects.read().await?;
+        objects.apply(&mut deployed, &version.workload, Stage::All).await?;
+        self.current = None;
+        self.prune(version).await;
+        self.announce(version).await?;
 
-        // A prompt on a redirected stderr would be invisible.
-        let is_at_terminal = prompt::is_interactive() && io::stderr().is_terminal();
-        if removals.is_empty() || self.options.yes || self.connected.is_some() {
-            return Ok(());
-        }
-        if !is_at_terminal {
-            return if needs_consent { Err(RunError::Declined) } else { Ok(()) };
-        }
-
-        // On a thread of its own, so that Ctrl-C is still handled.
-        let question = format!("Deploy {} with these changes?", self.target.name);
-        let is_confirmed = spawn_blocking(move || prompt::confirm(&question)).await.unwrap_or(false);
-        if is_confirmed { Ok(()) } else { Err(RunError::Declined) }
-    }
-
-    /// Marks the failed Pods as stale. Their cause may have been fixed, and their backoff would hide that for minutes.
-    fn retry_failed_pods(&mut self) {
-        let probe_failures = self.observer.probe_failures();
-        for pod in self.observer.pods().chunks(1) {
-            if rollout::server_failure(pod, true).is_some() || HealthFailure::find(pod, &probe_failures).is_some() {
-                self.stale_pods.insert(pod[0].name_any());
+        let mut rollout = Rollout::of_job(deployed.job_uid().unwrap_or_default(), goal, Instant::now());
+        loop {
+            match self.monitor.next(&mut rollout).await? {
+                Milestone::Ready if self.options.detach => return Ok(()),
+                Milestone::Ready => {}
+                Milestone::Exited(exit) if exit.code == 0 => return Ok(()),
+                Milestone::Exited(exit) => {
+                    print_hint(&format!("{} {}", self.target.name, exit.description));
+                    return Err(CliError::Exit(u8::try_from(exit.code).unwrap_or(u8::MAX)));
+                }
             }
         }
     }
 
-    async fn delete_stale_pods(&mut self) -> Result<(), CliError> {
-        let api = Api::<Pod>::namespaced(self.client.clone(), &self.target.namespace);
-        let names: Vec<_> = self.observer.pods().iter().map(|pod| pod.name_any()).collect();
-        for name in names.iter().filter(|name| self.stale_pods.contains(*name)) {
-            match api.delete(name, &DeleteParams::default()).await {
-                Ok(_) => {}
-                Err(kube::Error::Api(status)) if status.code == 404 => {}
-                Err(error) => return Err(error.into()),
-            }
+    /// Replaces the stale Pods, and reports that the version is starting.
+    async fn announce(&mut self, version: &Version) -> Result<(), CliError> {
+        self.monitor.replace_pods(&mem::take(&mut self.stale_pods)).await?;
+
+        print_hint(&format!("Starting {}", version.image));
+        if usize::from(version.workload.replicas) > FOLLOWED_PODS_MAX && !self.options.detach {
+            print_hint(&format!("Following the logs of {FOLLOWED_PODS_MAX} Pods"));
         }
         Ok(())
+    }
+
+    async fn revert(&self, deployed: &mut Deployed) {
+        let name = &self.target.name;
+        match self.objects().revert(deployed).await.map_err(CliError::from) {
+            Ok(kinds) if kinds.is_empty() => {}
+            Ok(kinds) => print_hint(&format!("Undid the changes to the {} of {name}", kinds.join(" and "))),
+            Err(error) => print_hint(&format!("warning: failed to restore the routes of {name}: {error}")),
+        }
+    }
+
+    async fn prune(&self, version: &Version) {
+        if let Err(error) = self.objects().volume_sources.prune(&version.workload.objects).await {
+            print_hint(&format!("warning: failed to delete unused Secrets and ConfigMaps: {}", CliError::from(error)));
+        }
     }
 }

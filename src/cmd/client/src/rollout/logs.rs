@@ -12,10 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt, api::LogParams};
 use tokio::task::JoinSet;
 
-use super::{
-    manifests::{Kind, Workload},
-    rollout::container,
-};
+use super::pods::container;
 use crate::output::print_hint;
 
 /// Maximum number of Pods whose logs are followed.
@@ -24,6 +21,13 @@ pub const FOLLOWED_PODS_MAX: usize = 10;
 const TAIL_LINES: i64 = 50;
 /// Longer lines are written in pieces.
 const LINE_BYTES_MAX: u64 = 64 << 10;
+
+/// The destination of followed logs.
+#[derive(Clone, Copy)]
+pub enum Sink {
+    Stdout,
+    Stderr,
+}
 
 /// One log stream per container attempt. Dropping it closes them.
 pub struct Logs {
@@ -39,8 +43,8 @@ impl Logs {
         Self { api, followed: HashSet::new(), streams: JoinSet::new() }
     }
 
-    /// Copies the logs of newly started containers to stdout. With several replicas, lines start with the Pod's name.
-    pub fn follow(&mut self, workload: &Workload, pods: &[Arc<Pod>]) {
+    /// Copies the logs of newly started containers. With several `replicas`, lines start with the Pod's name. A Job has none.
+    pub fn follow(&mut self, pods: &[Arc<Pod>], replicas: Option<usize>, sink: Sink) {
         while self.streams.try_join_next().is_some() {}
 
         for (pod, attempt) in
@@ -50,12 +54,12 @@ impl Logs {
                 continue;
             }
 
-            let prefix = if workload.replicas > 1 { format!("[{pod}] ") } else { String::new() };
-            let tail_lines = (workload.kind != Kind::Job).then_some(TAIL_LINES);
+            let prefix = if replicas > Some(1) { format!("[{pod}] ") } else { String::new() };
+            let tail_lines = replicas.and(Some(TAIL_LINES));
             let parameters = LogParams { follow: true, tail_lines, ..LogParams::default() };
             let api = self.api.clone();
             self.streams.spawn(async move {
-                if let Err(error) = copy(&api, &pod, &parameters, &prefix).await {
+                if let Err(error) = copy_to(sink, &api, &pod, &parameters, &prefix).await {
                     print_hint(&format!("warning: failed to follow the log of {pod}: {error}"));
                 }
             });
@@ -107,6 +111,10 @@ fn attempt(pod: &Pod) -> Option<i32> {
 /// # Errors
 /// Fails if the request fails.
 pub async fn copy(api: &Api<Pod>, pod: &str, parameters: &LogParams, prefix: &str) -> io::Result<()> {
+    copy_to(Sink::Stdout, api, pod, parameters, prefix).await
+}
+
+async fn copy_to(sink: Sink, api: &Api<Pod>, pod: &str, parameters: &LogParams, prefix: &str) -> io::Result<()> {
     let mut log = pin!(api.log_stream(pod, parameters).await.map_err(io::Error::other)?);
     loop {
         let mut line = prefix.as_bytes().to_vec();
@@ -114,8 +122,12 @@ pub async fn copy(api: &Api<Pod>, pod: &str, parameters: &LogParams, prefix: &st
             return Ok(());
         }
 
-        // A slow reader of stdout blocks this thread. A closed pipe only means that the reader is done.
-        if tokio::task::block_in_place(|| io::stdout().write_all(&line)).is_err() {
+        let write = || match sink {
+            Sink::Stdout => io::stdout().write_all(&line),
+            Sink::Stderr => io::stderr().write_all(&line),
+        };
+        // A slow reader blocks this thread. A closed pipe only means that the reader is done.
+        if tokio::task::block_in_place(write).is_err() {
             return Ok(());
         }
     }

@@ -1,7 +1,6 @@
-//! The revisions of a Deployment, and changes to it that never overwrite a newer one.
-//!
-//! A command can be interrupted at any point, so the revision that serves is always derived from the cluster.
+//! The revisions of a Deployment.
 
+use component_base::{Clock, SystemClock};
 use k8s_openapi::api::{
     apps::v1::{Deployment, DeploymentSpec, ReplicaSet},
     core::v1::PodTemplateSpec,
@@ -11,19 +10,18 @@ use kube::{
     api::{ListParams, Patch, PatchParams},
     core::Selector,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::CliError;
+use super::Provenance;
+use crate::{CliError, run::delete_object, secret};
 
 /// The template annotation whose change replaces the Pods, as with `kubectl rollout restart`.
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// The field manager of [`amend`]. The next deployment takes over its fields.
-pub const UPDATE_MANAGER: &str = "coracle-update";
 /// The ReplicaSet annotation with its number.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// The ReplicaSet annotation with the number under which it failed. A later attempt has another number.
-const FAILED_REVISION: &str = "coracle.dev/failed-revision";
+pub(super) const FAILED_REVISION: &str = "coracle.dev/failed-revision";
 
 /// A Deployment and its revisions.
 pub struct Revisions {
@@ -84,12 +82,14 @@ impl Revisions {
     /// Whether the Deployment's template has rolled out, even if its Pods have failed since.
     pub fn is_finished(&self) -> bool {
         let Some(status) = &self.deployment.status else { return false };
-        // The condition of the previous rollout stays until the next one has made progress.
-        let subject = self.current().map(|current| format!("\"{}\"", current.set.name_any())).unwrap_or_default();
-        let reports_success = status.conditions.iter().flatten().any(|condition| {
-            condition.reason.as_deref() == Some("NewReplicaSetAvailable")
-                && condition.message.as_ref().is_some_and(|message| message.contains(&subject))
-        });
+        // The previous rollout's condition stays until the next has made progress. With `Recreate`, a rollback makes none that counts.
+        let is_recreated = self.spec().strategy.is_some_and(|strategy| strategy.type_.as_deref() == Some("Recreate"));
+        let is_condition_current = match self.current() {
+            Some(current) => !is_recreated || current.earlier_numbers().next().is_none(),
+            None => self.all.is_empty(),
+        };
+        let mut reasons = status.conditions.iter().flatten().filter_map(|condition| condition.reason.as_deref());
+        let reports_success = is_condition_current && reasons.any(|reason| reason == "NewReplicaSetAvailable");
         let was_complete = reports_success
             && status.observed_generation >= self.deployment.metadata.generation
             && status.replicas == status.updated_replicas;
@@ -118,6 +118,54 @@ impl Revisions {
         (self.is_finished() || self.current().is_some_and(|current| current.available() > 0)).then(|| self.spec())
     }
 
+    /// Whether a rollout to `template` would keep Pods that are running.
+    pub fn has_pods(&self, template: &PodTemplateSpec) -> bool {
+        self.all.iter().any(|revision| revision.template == *template && revision.available() > 0)
+    }
+
+    /// Whether `later` differs from `earlier` by no more than a restart or a change of secrets.
+    pub fn is_restart(&self, earlier: &PodTemplateSpec, later: &PodTemplateSpec) -> bool {
+        let mut earlier = earlier.clone();
+        secret::carry_over(later, &mut earlier, &self.deployment.name_any());
+        without_restart(&earlier) == without_restart(later)
+    }
+
+    /// Returns the provenance of the revision with `template`. One of another tool has none, although it inherits the annotation.
+    pub fn provenance(&self, template: &PodTemplateSpec) -> Option<Provenance> {
+        let provenance = Provenance::of(&self.all.iter().find(|revision| revision.template == *template)?.set)?;
+        let heirs = self.all.iter().filter(|revision| Provenance::of(&revision.set).as_ref() == Some(&provenance));
+        let original = heirs.min_by_key(|revision| revision.earlier_numbers().next().unwrap_or(revision.number))?;
+        (original.template == *template).then_some(provenance)
+    }
+
+    /// Makes space for a revision with `template`, so that the controller deletes no version in favour of a restart or a failure.
+    /// Errors are ignored.
+    pub async fn trim(&self, client: &Client, template: &PodTemplateSpec) {
+        let api = Api::<ReplicaSet>::namespaced(client.clone(), &self.deployment.namespace().unwrap_or_default());
+        for revision in self.expendable(template) {
+            let _ = delete_object(&api, &revision.set).await;
+        }
+    }
+
+    fn expendable(&self, next: &PodTemplateSpec) -> Vec<&Revision> {
+        let limit =
+            self.spec().revision_history_limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let mut old: Vec<_> = self.all.iter().filter(|revision| revision.template != *next).collect();
+        let excess = old.len().saturating_sub(limit);
+
+        let mut last_served: Option<&Revision> = None;
+        old.retain(|revision| {
+            let is_redundant = revision.has_failed()
+                || last_served
+                    .replace(revision)
+                    .is_some_and(|last| self.is_restart(&last.template, &revision.template));
+            let is_idle = revision.set.spec.as_ref().is_some_and(|spec| spec.replicas == Some(0));
+            is_redundant && is_idle && Some(&revision.template) != template(&self.deployment)
+        });
+        old.truncate(excess);
+        old
+    }
+
     /// Records whether the current revision has served. Call it before that revision is replaced.
     pub async fn record_outcome(&self, client: &Client) {
         let Some(current) = self.current() else { return };
@@ -131,10 +179,7 @@ impl Revisions {
 
 impl Revision {
     fn new(set: ReplicaSet) -> Option<Self> {
-        let number = number(&set)?;
-        let mut template = set.spec.as_ref()?.template.clone()?;
-        template.metadata.as_mut()?.labels.as_mut()?.remove("pod-template-hash");
-        Some(Self { number, template, set })
+        Some(Self { number: number(&set)?, template: original_template(&set)?, set })
     }
 
     /// Whether its rollout failed or was abandoned.
@@ -175,38 +220,28 @@ pub async fn refresh(client: &Client, known: &Deployment) -> kube::Result<Option
     Ok(latest.filter(|latest| !is_superseded(known, latest)))
 }
 
-/// Changes the replicas, strategy or template of the Deployment, unless [`refresh`] returns `None`.
-pub async fn amend(
-    client: &Client,
-    known: &Deployment,
-    change: impl Fn(&mut DeploymentSpec),
-) -> kube::Result<Option<Deployment>> {
-    let parameters = PatchParams { field_manager: Some(UPDATE_MANAGER.to_owned()), ..PatchParams::default() };
-    let replacement = |mut value: Value| {
-        value["$patch"] = "replace".into();
-        value
-    };
+/// Whether `set` belongs to `deployment` and has its template.
+pub fn is_current(set: &ReplicaSet, deployment: &Deployment) -> bool {
+    set.owner_references().iter().any(|owner| Some(&owner.uid) == deployment.metadata.uid.as_ref())
+        && set.metadata.deletion_timestamp.is_none()
+        && original_template(set).as_ref() == template(deployment)
+}
 
-    while let Some(latest) = refresh(client, known).await? {
-        let old = latest.spec.clone().unwrap_or_default();
-        let mut new = old.clone();
-        change(&mut new);
+fn original_template(set: &ReplicaSet) -> Option<PodTemplateSpec> {
+    let mut template = set.spec.as_ref()?.template.clone()?;
+    template.metadata.as_mut()?.labels.as_mut()?.remove("pod-template-hash");
+    Some(template)
+}
 
-        let metadata = json!({"resourceVersion": latest.resource_version()});
-        let mut patch = json!({"metadata": metadata, "spec": {"replicas": new.replicas}});
-        if new.strategy != old.strategy {
-            patch["spec"]["strategy"] = replacement(json!(new.strategy));
-        }
-        if new.template != old.template {
-            patch["spec"]["template"] = replacement(json!(new.template));
-        }
-        match api(client, known).patch(&known.name_any(), &parameters, &Patch::Strategic(patch)).await {
-            // Usually the controller has written the status.
-            Err(kube::Error::Api(status)) if status.code == 409 => {}
-            result => return result.map(Some),
-        }
-    }
-    Ok(None)
+/// Returns the desired number of Pods.
+pub fn replicas(deployment: &Deployment) -> usize {
+    deployment.spec.as_ref().and_then(|spec| usize::try_from(spec.replicas?).ok()).unwrap_or(1)
+}
+
+/// Changes `template`, so that it gets new Pods.
+pub fn restart(template: &mut PodTemplateSpec) {
+    let annotations = template.metadata.get_or_insert_default().annotations.get_or_insert_default();
+    annotations.insert(RESTARTED_AT.to_owned(), SystemClock.now().to_string());
 }
 
 /// Returns the revision number of a ReplicaSet.
@@ -276,16 +311,14 @@ pub mod tests {
             let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "shop", "uid": "1"});
             let set = json!({
                 "metadata": {"name": format!("shop-{number}"), "annotations": annotations, "ownerReferences": [owner]},
-                "spec": {"replicas": 3, "selector": {}, "template": template(version)},
+                "spec": {"replicas": available, "selector": {}, "template": template(version)},
                 "status": {"replicas": 3, "availableReplicas": available},
             });
             serde_json::from_value(set).unwrap()
         });
 
-        let finished = versions.len() - usize::from(!is_finished);
-        let message = format!("ReplicaSet \"shop-{finished}\" has successfully progressed.");
-        let condition =
-            json!({"type": "Progressing", "status": "True", "reason": "NewReplicaSetAvailable", "message": message});
+        let reason = if is_finished { "NewReplicaSetAvailable" } else { "ReplicaSetUpdated" };
+        let condition = json!({"type": "Progressing", "status": "True", "reason": reason});
         let deployment = json!({
             "metadata": {"name": "shop", "uid": "1"},
             "spec": {"replicas": 3, "selector": {}, "template": template(versions[versions.len() - 1].0)},
@@ -309,6 +342,16 @@ pub mod tests {
     fn fallback_without_available_pods_is_the_last_revision_that_served() {
         assert_eq!(fallback(&[("a", 0), ("b", 0)], true).as_deref(), Some("b"));
         assert_eq!(fallback(&[("a", 0), ("b!", 0), ("c", 0)], false).as_deref(), Some("a"));
+    }
+
+    #[test]
+    fn full_history_loses_restarts_and_failures_first() {
+        let mut revisions = revisions(&[("a", 0), ("b!", 0), ("a'", 0), ("c", 0), ("c'", 3)], true);
+        for (limit, expected) in [(5, &[][..]), (4, &[2]), (1, &[2, 3])] {
+            revisions.deployment.spec.as_mut().unwrap().revision_history_limit = Some(limit);
+            let expendable = revisions.expendable(&PodTemplateSpec::default());
+            assert_eq!(Vec::from_iter(expendable.iter().map(|revision| revision.number)), expected);
+        }
     }
 
     #[test]

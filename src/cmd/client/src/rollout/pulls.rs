@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use component_helpers::event_annotations::DOWNLOADED_BYTES;
 use k8s_openapi::api::core::v1::Event;
+use kube::ResourceExt;
 use tokio::time::Instant;
 
 /// The kubelet's first progress Event follows after this long. Each later one doubles the interval.
 const FIRST_EVENT_DELAY: Duration = Duration::from_secs(5);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
-/// This phase reports no amounts. The node itself stops a compiler that hangs.
-const COMPILING: &str = "compiling";
 
 /// The running pulls, by the name of the Pod and the field path of the container.
 #[derive(Default)]
@@ -20,7 +20,8 @@ pub struct Pulls {
 
 struct Pull {
     started_at: Instant,
-    progress: String,
+    message: String,
+    downloaded_bytes: Option<String>,
     next_event_at: Instant,
 }
 
@@ -30,16 +31,20 @@ impl Pulls {
         let key = (event.involved_object.name.clone(), event.involved_object.field_path.clone());
         match event.reason.as_deref()? {
             "Pulling" => {
-                let progress = event.message.as_deref()?.split_once("\": ").map_or("", |(_image, progress)| progress);
+                // Compilation reports no amounts. The node itself stops a compiler that hangs.
+                let downloaded_bytes = event.annotations().get(DOWNLOADED_BYTES).cloned();
                 let known = self.running.get(&key);
-                if known.is_some_and(|pull| pull.progress == progress) && !progress.starts_with(COMPILING) {
+                if downloaded_bytes.is_some() && known.is_some_and(|pull| pull.downloaded_bytes == downloaded_bytes) {
                     return None;
                 }
 
                 let started_at = known.map_or(now, |pull| pull.started_at);
                 let next_event_at = now + (now - started_at) + FIRST_EVENT_DELAY;
-                self.running.insert(key, Pull { started_at, progress: progress.to_owned(), next_event_at });
-                self.reminded_at = Some(now);
+                if self.running.is_empty() {
+                    self.reminded_at = Some(now);
+                }
+                let message = event.message.clone().unwrap_or_default();
+                self.running.insert(key, Pull { started_at, message, downloaded_bytes, next_event_at });
             }
             "Pulled" | "Failed" => {
                 self.running.remove(&key)?;
@@ -58,12 +63,7 @@ impl Pulls {
     pub fn remind(&mut self, now: Instant) -> Option<String> {
         self.reminded_at = Some(now);
         let pull = self.running.values().min_by_key(|pull| pull.started_at)?;
-        let separator = if pull.progress.is_empty() { "" } else { ": " };
-        Some(format!(
-            "Still pulling the image after {} s{separator}{}",
-            (now - pull.started_at).as_secs(),
-            pull.progress
-        ))
+        Some(format!("{} ({} s so far)", pull.message, (now - pull.started_at).as_secs()))
     }
 }
 
@@ -73,14 +73,15 @@ mod tests {
 
     use super::*;
 
-    /// Returns the second from which the timeout counts after each Event, given as its second, reason and progress.
+    /// Returns the second from which the timeout counts after each Event, given as its second, reason and downloaded bytes.
     fn restarts(events: &[(u64, &str, &str)]) -> Vec<Option<u64>> {
         let start = Instant::now();
         let mut pulls = Pulls::default();
-        let observe = |&(second, reason, progress): &(u64, &str, &str)| {
-            let message = format!("Pulling image \"app\"{progress}");
-            let event =
-                json!({"metadata": {}, "involvedObject": {"name": "app"}, "reason": reason, "message": message});
+        let observe = |&(second, reason, bytes): &(u64, &str, &str)| {
+            let mut event = json!({"metadata": {}, "involvedObject": {"name": "app"}, "reason": reason});
+            if !bytes.is_empty() {
+                event["metadata"]["annotations"] = json!({DOWNLOADED_BYTES: bytes});
+            }
             let restart = pulls.observe(&from_value(event).unwrap(), start + Duration::from_secs(second));
             restart.map(|time| (time - start).as_secs())
         };
@@ -89,16 +90,14 @@ mod tests {
 
     #[test]
     fn compilation_suspends_the_timeout_until_the_next_event_is_due() {
-        let compiling = ": compiling WebAssembly";
-        let events =
-            [(0, "Pulling", ""), (155, "Pulling", compiling), (315, "Pulling", compiling), (400, "Pulled", "")];
+        let events = [(0, "Pulling", ""), (155, "Pulling", ""), (315, "Pulling", ""), (400, "Pulled", "")];
 
         assert_eq!(restarts(&events), [Some(5), Some(315), Some(635), Some(400)]);
     }
 
     #[test]
     fn stalled_download_and_cached_image_do_not_suspend_the_timeout() {
-        let stalled = ": 1.0 of 2.0 MB";
+        let stalled = "1000";
         let events = [(0, "Pulled", ""), (0, "Pulling", ""), (5, "Pulling", stalled), (15, "Pulling", stalled)];
 
         assert_eq!(restarts(&events), [None, Some(5), Some(15), None]);

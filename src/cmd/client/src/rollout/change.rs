@@ -1,0 +1,243 @@
+//! Writes a Deployment, and restores the version that served if the change fails.
+
+use std::time::Duration;
+
+use k8s_openapi::api::{
+    apps::v1::{Deployment, DeploymentSpec, DeploymentStrategy},
+    core::v1::PodTemplateSpec,
+};
+use kube::{
+    Client, ResourceExt,
+    api::{Patch, PatchParams},
+};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{
+    Goal, Monitor, Provenance, Rollout,
+    revisions::{self, FAILED_REVISION, Revisions},
+};
+use crate::{
+    CliError,
+    apps::AppError,
+    migrations::Schema,
+    output::{print_hint, printable},
+    run::RunError,
+};
+
+/// Earlier releases deploy with server-side apply, and take over the fields of this manager first.
+const MANAGER: &str = "coracle-update";
+/// Long enough for restored Pods to start, if the strategy `Recreate` has stopped them.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The fields of a Deployment to replace.
+#[derive(Clone, Default)]
+pub struct Request {
+    pub template: Option<PodTemplateSpec>,
+    pub strategy: Option<DeploymentStrategy>,
+    pub replicas: Option<i32>,
+    /// Recorded if the template differs.
+    pub provenance: Option<Provenance>,
+}
+
+/// A change that has been written. It must end with [`Self::wait`], and with [`Self::undo`] if anything fails.
+#[must_use]
+pub struct Change {
+    pub applied: Deployment,
+    pub rollout: Rollout,
+    /// The spec that served before. It is `None` if no revision has ever served.
+    fallback: Option<DeploymentSpec>,
+    schema: Schema,
+}
+
+impl Change {
+    /// Follows a Deployment as it is: a new one, or one whose rollout an earlier command has started.
+    pub fn adopt(
+        monitor: &Monitor,
+        applied: Deployment,
+        fallback: Option<DeploymentSpec>,
+        schema: Schema,
+        goal: Goal,
+    ) -> Self {
+        let rollout = Rollout::of_deployment(applied.clone(), goal, &monitor.observation(), Instant::now());
+        Self { applied, rollout, fallback, schema }
+    }
+
+    /// Writes `request`.
+    ///
+    /// # Errors
+    /// Fails without a change if the Deployment is paused, or no longer has the template of `revisions`.
+    pub async fn apply(
+        monitor: &Monitor,
+        mut revisions: Revisions,
+        mut request: Request,
+        schema: Schema,
+        goal: Goal,
+    ) -> Result<Self, CliError> {
+        let Monitor { client, name, .. } = monitor;
+        if let Some(template) = &mut request.template {
+            if revisions.spec().paused == Some(true) {
+                return Err(AppError::Paused(name.clone()).into());
+            }
+            // Only a container that starts applies migrations.
+            if schema.has_pending() && revisions.has_pods(template) {
+                revisions::restart(template);
+            }
+        }
+
+        loop {
+            let spec = revisions.spec();
+            if let Some(template) = request.template.as_ref().filter(|template| **template != spec.template) {
+                revisions.trim(client, template).await;
+                revisions.record_outcome(client).await;
+            }
+
+            if let Some(applied) = patch(client, &revisions.deployment, &request, false).await? {
+                // A failed scale must not end the rollout of another tool.
+                let fallback = if request.template.is_some() { revisions.fallback() } else { Some(spec) };
+                return Ok(Self::adopt(monitor, applied, fallback, schema, goal));
+            }
+
+            // The status has changed, and the version that serves may have too.
+            let latest = revisions::refresh(client, &revisions.deployment).await?;
+            revisions = Revisions::read(client, latest.ok_or_else(|| RunError::Superseded(name.clone()))?).await?;
+        }
+    }
+
+    /// Waits until the change has rolled out, and the database has the version's migrations.
+    pub async fn wait(&mut self, monitor: &mut Monitor) -> Result<(), CliError> {
+        monitor.next(&mut self.rollout).await?;
+        self.schema.verify(revisions::replicas(&self.applied) > 0).await
+    }
+
+    /// Sets the replicas as a part of this change, and waits for the result.
+    pub async fn scale(&mut self, monitor: &mut Monitor, replicas: i32) -> Result<(), CliError> {
+        let request = |_: &Deployment| Request { replicas: Some(replicas), ..Request::default() };
+        self.amend(monitor, request, self.rollout.goal).await?;
+        monitor.next(&mut self.rollout).await.map(drop)
+    }
+
+    /// Marks the revision as failed, restores the spec that served, and prints the result. Returns whether the Deployment has that spec
+    /// now. A newer template or scale of another command stays.
+    pub async fn undo(&mut self, monitor: &mut Monitor) -> bool {
+        let revisions = Revisions::read(&monitor.client, self.applied.clone()).await.ok();
+        let fallback = self.fallback.take();
+        let previous = fallback.as_ref().map(|spec| &spec.template);
+        if previous != revisions::template(&self.applied)
+            && let Some(current) = revisions.as_ref().and_then(Revisions::current)
+        {
+            current.set_failed(&monitor.client, true).await;
+        }
+
+        let mut is_restored = false;
+        if let Some(fallback) = &fallback {
+            let provenance = revisions.and_then(|revisions| revisions.provenance(&fallback.template));
+            match self.restore(monitor, fallback, provenance.map(Provenance::renew)).await {
+                Ok(()) => is_restored = true,
+                // The migrations now belong to the other command's version.
+                Err(CliError::Run(RunError::Superseded(_))) => return false,
+                Err(error) => {
+                    let name = &monitor.name;
+                    print_hint(&format!("warning: failed to restore {name}: {error}; run `coracle rollback {name}`"));
+                }
+            }
+        }
+        if let Some(hint) = self.schema.failure_hint(previous).await {
+            print_hint(&printable(&hint));
+        }
+        is_restored
+    }
+
+    async fn restore(
+        &mut self,
+        monitor: &mut Monitor,
+        fallback: &DeploymentSpec,
+        provenance: Option<Provenance>,
+    ) -> Result<(), CliError> {
+        let failed = self.applied.spec.clone().unwrap_or_default();
+        // Fewer replicas cannot be the cause of a failure.
+        let was_scaled_up = failed.replicas > fallback.replicas;
+        if failed.template == fallback.template && !was_scaled_up {
+            return Ok(());
+        }
+
+        let failed_replicas = revisions::replicas(&self.applied);
+        let request = |latest: &Deployment| Request {
+            template: Some(fallback.template.clone()),
+            strategy: fallback.strategy.clone(),
+            replicas: fallback.replicas.filter(|_| was_scaled_up && revisions::replicas(latest) == failed_replicas),
+            provenance: provenance.clone(),
+        };
+        // The Service is restored later, and selects the restored Pods now only if they have its port.
+        let has_service = self.rollout.goal.has_service && port_name(&failed) == port_name(fallback);
+        self.amend(monitor, request, Goal { timeout: RESTORE_TIMEOUT, has_service, ..Goal::default() }).await?;
+
+        let state = match monitor.next(&mut self.rollout).await {
+            Ok(_) => "is ready",
+            Err(error @ CliError::Run(RunError::Superseded(_))) => return Err(error),
+            Err(_) => "is not ready yet",
+        };
+        let what = if failed.template == fallback.template { "scale" } else { "version" };
+        print_hint(&format!("Restored the previous {what} of {}, which {state}", monitor.name));
+        Ok(())
+    }
+
+    /// Writes the Deployment again, unless it has been superseded, and starts judging that write.
+    async fn amend(
+        &mut self,
+        monitor: &Monitor,
+        request: impl Fn(&Deployment) -> Request,
+        goal: Goal,
+    ) -> Result<(), CliError> {
+        while let Some(latest) = revisions::refresh(&monitor.client, &self.applied).await? {
+            if let Some(applied) = patch(&monitor.client, &latest, &request(&latest), false).await? {
+                self.rollout = Rollout::of_deployment(applied.clone(), goal, &monitor.observation(), Instant::now());
+                self.applied = applied;
+                return Ok(());
+            }
+        }
+        Err(RunError::Superseded(monitor.name.clone()).into())
+    }
+}
+
+/// Replaces the requested fields as a whole, whoever has set them. Returns `None` if the Deployment has changed since `known`, which a dry
+/// run ignores.
+pub async fn patch(
+    client: &Client,
+    known: &Deployment,
+    request: &Request,
+    is_dry_run: bool,
+) -> kube::Result<Option<Deployment>> {
+    let replacement = |mut value: Value| {
+        value["$patch"] = "replace".into();
+        value
+    };
+
+    let mut patch = json!({});
+    if !is_dry_run {
+        patch["metadata"]["resourceVersion"] = known.resource_version().into();
+    }
+    if let Some(replicas) = request.replicas {
+        patch["spec"]["replicas"] = replicas.into();
+    }
+    if let Some(strategy) = &request.strategy {
+        patch["spec"]["strategy"] = replacement(json!(strategy));
+    }
+    if request.template.is_some() && request.template.as_ref() != revisions::template(known) {
+        patch["spec"]["template"] = replacement(json!(request.template));
+        // `kubectl rollout undo` copies a revision's annotations here, and the controller would copy them to the next one.
+        let provenance = request.provenance.as_ref().map(Provenance::encode);
+        patch["metadata"]["annotations"] = json!({Provenance::ANNOTATION: provenance, FAILED_REVISION: null});
+    }
+
+    let parameters =
+        PatchParams { field_manager: Some(MANAGER.to_owned()), dry_run: is_dry_run, ..PatchParams::default() };
+    match revisions::api(client, known).patch(&known.name_any(), &parameters, &Patch::Strategic(patch)).await {
+        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn port_name(spec: &DeploymentSpec) -> Option<&String> {
+    spec.template.spec.as_ref()?.containers.first()?.ports.as_ref()?.first()?.name.as_ref()
+}

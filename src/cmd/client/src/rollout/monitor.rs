@@ -1,0 +1,215 @@
+//! Feeds the state machine from the watches, and reports a rollout's progress to the user.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use component_base::timer::sleep_until_some;
+use k8s_openapi::api::core::v1::{Event, Pod};
+use kube::{Api, Client, runtime::watcher::Config};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+use super::{
+    health::HealthFailure,
+    logs::{Logs, Sink},
+    machine::{Failure, Observation, Rollout, State, creation_failure},
+    observer::Observer,
+    pods::{self, Backend, Exit},
+};
+use crate::{
+    CliError, brokers,
+    output::{print_hint, printable},
+    run::{RunError, delete_object},
+};
+
+/// How long a failure waits for the last followed lines. The streams of healthy Pods never end.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for the end of a log that is not followed. Its request ends unless the node is unreachable.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Follows the rollouts of one Deployment or Job.
+pub struct Monitor {
+    pub client: Client,
+    pub namespace: String,
+    pub name: String,
+    observer: Observer,
+    logs: Logs,
+    /// `None` if logs are printed only after a failure.
+    sink: Option<Sink>,
+    omits_logs: bool,
+    backends: watch::Sender<Vec<Backend>>,
+    /// Replicas have the same warnings, which are printed once.
+    printed: HashSet<String>,
+}
+
+/// A state of a rollout that is no error.
+pub enum Milestone {
+    Ready,
+    /// The Job's container has exited, with any code.
+    Exited(Exit),
+}
+
+impl Monitor {
+    /// Starts watching. Call it before the change, because earlier Events are not reported. `selector` is that of the Pods.
+    pub async fn start(
+        client: &Client,
+        namespace: &str,
+        name: &str,
+        selector: &str,
+        sink: Option<Sink>,
+    ) -> Result<Self, CliError> {
+        Ok(Self {
+            client: client.clone(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            observer: Observer::start(client, namespace, name, Config::default().labels(selector)).await?,
+            logs: Logs::new(Api::namespaced(client.clone(), namespace)),
+            sink,
+            omits_logs: false,
+            backends: watch::Sender::default(),
+            printed: HashSet::new(),
+        })
+    }
+
+    /// Returns the app's objects, as last seen.
+    pub fn observation(&self) -> Observation {
+        self.observer.observation()
+    }
+
+    /// Returns the ready endpoints, which stay current while [`Self::next`] runs.
+    pub fn backends(&self) -> watch::Receiver<Vec<Backend>> {
+        self.backends.subscribe()
+    }
+
+    /// Stops printing the log of a failure, because the user is attached to the container.
+    pub fn omit_logs(&mut self) {
+        self.omits_logs = true;
+    }
+
+    /// Lets the next version print warnings that an earlier one has had.
+    pub fn reset_warnings(&mut self) {
+        self.printed.clear();
+    }
+
+    /// Returns the Pods that cannot start, or that fail their health check.
+    pub fn failing_pods(&self) -> Vec<Arc<Pod>> {
+        let Observation { mut pods, probe_failures, .. } = self.observation();
+        pods.retain(|pod| {
+            pods::scheduling_failure(pod).is_some()
+                || pods::start_failure(pod).is_some()
+                || HealthFailure::of(pod, &probe_failures).is_some()
+        });
+        pods
+    }
+
+    /// Deletes Pods whose status is out of date. No rollout is judged by them.
+    pub async fn replace_pods(&mut self, pods: &[Arc<Pod>]) -> Result<(), CliError> {
+        let api = Api::<Pod>::namespaced(self.client.clone(), &self.namespace);
+        for pod in pods {
+            delete_object(&api, pod).await?;
+            self.observer.ignore(pod);
+        }
+        Ok(())
+    }
+
+    /// Waits for the next state. For a Deployment that is ready, it reports logs and warnings, and never returns.
+    ///
+    /// # Errors
+    /// Fails as soon as one of the rollout's Pods does, and prints the end of that Pod's log.
+    pub async fn next(&mut self, rollout: &mut Rollout) -> Result<Milestone, CliError> {
+        loop {
+            let now = Instant::now();
+            let seen = self.observation();
+            let pods = rollout.pods(&seen);
+            let events = self.observer.take_events(rollout.owner(&seen), &pods);
+            self.backends.send_replace(seen.backends.clone().unwrap_or_default());
+            self.report(rollout, &pods, &events, now);
+
+            match rollout.step(&seen, &events, now) {
+                None | Some(State::Progressing) => {}
+                Some(State::Ready) => return Ok(Milestone::Ready),
+                Some(State::Exited(exit)) => {
+                    if exit.code != 0 || self.sink.is_some() {
+                        self.finish_logs(&pods).await;
+                    }
+                    return Ok(Milestone::Exited(exit));
+                }
+                Some(State::Failed(failure)) => return Err(self.explain(failure, rollout, &pods).await.into()),
+                Some(State::Superseded) => return Err(RunError::Superseded(self.name.clone()).into()),
+            }
+
+            let wake_at = rollout.wake_at(now);
+            tokio::select! {
+                changed = self.observer.changed() => {
+                    if let Err(error) = changed {
+                        print_hint(&format!("warning: {error}; retrying"));
+                    }
+                }
+                () = sleep_until_some(wake_at.and(rollout.pulls.next_reminder())) => {
+                    if let Some(line) = rollout.pulls.remind(Instant::now()) {
+                        print_hint(&printable(&line));
+                    }
+                }
+                () = sleep_until_some(wake_at) => {}
+            }
+        }
+    }
+
+    fn report(&mut self, rollout: &Rollout, pods: &[Arc<Pod>], events: &[Arc<Event>], now: Instant) {
+        if let Some(sink) = self.sink {
+            self.logs.follow(pods, rollout.replicas(), sink);
+        }
+
+        let mut lines: Vec<_> = events.iter().filter_map(|event| describe(event, rollout, now)).collect();
+        for pod in pods {
+            lines.extend(brokers::warning(pod).map(|(reason, message)| format!("warning: {reason}: {message}")));
+            if rollout.is_serving() {
+                let failure = pods::start_failure(pod).or_else(|| Some(pods::exit(pod)?.description));
+                lines.extend(failure.map(|failure| format!("warning: {} {failure}", self.name)));
+            }
+        }
+        for line in lines {
+            if self.printed.insert(line.clone()) {
+                line.lines().for_each(|line| print_hint(&printable(line)));
+            }
+        }
+    }
+
+    async fn explain(&mut self, failure: Failure, rollout: &Rollout, pods: &[Arc<Pod>]) -> RunError {
+        let name = self.name.clone();
+        let seconds = rollout.goal.timeout.as_secs();
+        let description = match failure {
+            Failure::Pod(description) => Some(description),
+            Failure::Health(failure) => Some(failure.explain(&self.client).await),
+            Failure::Timeout => {
+                let obstacle = pods.iter().find_map(|pod| pods::obstacle(pod));
+                obstacle.map(|obstacle| printable(&format!("is not ready after {seconds} s: {obstacle}")))
+            }
+        };
+
+        let limit = if self.sink.is_some() { DRAIN_TIMEOUT } else { TAIL_TIMEOUT };
+        let _ = timeout(limit, self.finish_logs(pods)).await;
+        match description {
+            Some(description) => RunError::RolloutFailed { name, description },
+            None => RunError::RolloutTimeout { namespace: self.namespace.clone(), name, seconds },
+        }
+    }
+
+    async fn finish_logs(&mut self, pods: &[Arc<Pod>]) {
+        if self.sink.is_some() {
+            self.logs.drain().await;
+        } else if !self.omits_logs {
+            self.logs.print_tail(pods).await;
+        }
+    }
+}
+
+/// Formats a Warning Event, unless it is expected or becomes the command's error.
+fn describe(event: &Event, rollout: &Rollout, now: Instant) -> Option<String> {
+    let reason = event.reason.as_deref()?;
+    let message = event.message.as_deref()?;
+    let is_expected = reason == "FailedScheduling" && rollout.is_node_starting(now);
+    let is_error = creation_failure(event).is_some() && !rollout.is_serving();
+    (event.type_.as_deref()? == "Warning" && !is_expected && !is_error).then(|| format!("warning: {reason}: {message}"))
+}

@@ -1,0 +1,108 @@
+//! Finds another Ingress that serves one of an app's host names.
+
+use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
+use kube::{Api, Client, ResourceExt, api::ListParams};
+
+use super::{RunError, Served, Target};
+use crate::CliError;
+
+const SHARE_ANNOTATION: &str = "coracle.dev/share-hosts-with";
+
+/// Fails if the app would not get the requests for one of `hosts`, or would take them from another app.
+pub async fn check(client: &Client, target: &Target, hosts: &[String]) -> Result<(), CliError> {
+    if hosts.is_empty() {
+        return Ok(());
+    }
+
+    let all = ListParams::default();
+    let ingresses = match Api::<Ingress>::all(client.clone()).list(&all).await {
+        // An Ingress for a host of another namespace gets no address, which fails the rollout later.
+        Err(kube::Error::Api(status)) if status.code == 403 => {
+            Api::namespaced(client.clone(), &target.namespace).list(&all).await?
+        }
+        result => result?,
+    };
+    for host in hosts {
+        if let Some(other) = find_owner(&ingresses.items, target, host) {
+            let namespace = other.namespace().unwrap_or_default();
+            return Err(RunError::HostInUse { host: host.clone(), namespace, name: other.name_any() }.into());
+        }
+    }
+    Ok(())
+}
+
+fn find_owner<'a>(ingresses: &'a [Ingress], target: &Target, host: &str) -> Option<&'a Ingress> {
+    let is_own = |ingress: &Ingress| {
+        ingress.name_any() == target.name && ingress.metadata.namespace.as_ref() == Some(&target.namespace)
+    };
+    // As in the controller, the oldest claim wins.
+    let claims = ingresses.iter().filter(|ingress| claims(ingress, &target.namespace, host));
+    let oldest = claims.min_by_key(|ingress| (ingress.creation_timestamp(), ingress.namespace(), ingress.name_any()));
+    oldest.filter(|ingress| !is_own(ingress))
+}
+
+/// Whether `ingress` competes with an Ingress of `namespace` for the path `/` of `host`.
+fn claims(ingress: &Ingress, namespace: &str, host: &str) -> bool {
+    let Some(spec) = &ingress.spec else { return false };
+    // No controller may have its class.
+    if spec.ingress_class_name.is_some() && Served::of(ingress).is_none() {
+        return false;
+    }
+
+    let mut guests = ingress.annotations().get(SHARE_ANNOTATION).into_iter().flat_map(|list| list.split(','));
+    let is_shared = ingress.metadata.namespace.as_deref() == Some(namespace)
+        || guests.any(|guest| ["*", namespace].contains(&guest.trim()));
+    let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+    spec.rules.iter().flatten().any(|rule| match &rule.host {
+        Some(name) if name == host => !is_shared || has_root(rule),
+        Some(_) => !is_shared && rule.host == wildcard,
+        None => false,
+    })
+}
+
+fn has_root(rule: &IngressRule) -> bool {
+    let mut paths = rule.http.iter().flat_map(|http| &http.paths);
+    paths.any(|path| path.path_type != "Exact" && matches!(path.path.as_deref(), None | Some("" | "/")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    /// Takes the namespace, name, host and path of each Ingress, oldest first. The namespace `open` shares its hosts.
+    fn owner(ingresses: &[[&str; 4]]) -> Option<String> {
+        let ingress = |(second, [namespace, name, host, path]): (usize, &[&str; 4])| {
+            let metadata = json!({
+                "namespace": namespace,
+                "name": name,
+                "creationTimestamp": format!("2030-01-01T00:00:0{second}Z"),
+                "annotations": {SHARE_ANNOTATION: if *namespace == "open" { "b, a" } else { "" }},
+            });
+            let rule = json!({"host": host, "http": {"paths": [{"path": path, "pathType": "Prefix", "backend": {}}]}});
+            from_value(json!({"metadata": metadata, "spec": {"rules": [rule]}})).unwrap()
+        };
+        let ingresses: Vec<Ingress> = ingresses.iter().enumerate().map(ingress).collect();
+        let target = Target { namespace: "a".to_owned(), name: "shop".to_owned() };
+        find_owner(&ingresses, &target, "x.test").map(ResourceExt::name_any)
+    }
+
+    #[test]
+    fn older_app_keeps_its_host_but_cannot_take_another() {
+        let other = ["a", "other", "x.test", "/"];
+
+        assert_eq!(owner(&[["a", "shop", "x.test", "/"], other]), None);
+        assert_eq!(owner(&[["a", "shop", "y.test", "/"], other]).as_deref(), Some("other"));
+        assert_eq!(owner(&[other, ["a", "shop", "x.test", "/"]]).as_deref(), Some("other"));
+    }
+
+    #[test]
+    fn other_path_or_wildcard_conflicts_only_in_a_namespace_that_does_not_share() {
+        for (host, path) in [("x.test", "/api"), ("*.test", "/")] {
+            let conflicts =
+                ["a", "open", "closed"].map(|namespace| owner(&[[namespace, "other", host, path]]).is_some());
+            assert_eq!(conflicts, [false, false, true], "{host}{path}");
+        }
+    }
+}

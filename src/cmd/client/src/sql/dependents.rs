@@ -1,0 +1,78 @@
+//! The apps that use a database which is replaced or deleted.
+
+use k8s_openapi::api::apps::v1::Deployment;
+use kube::{Api, Client, ResourceExt, api::ListParams};
+
+use crate::{
+    CliError,
+    apps::{
+        App, Scope,
+        data::{Location, annotations},
+        locate, update,
+    },
+    output::{print_hint, printable},
+    rollout::revisions,
+    task::release,
+};
+
+/// The Deployments that use one database.
+pub struct Dependents {
+    client: Client,
+    deployments: Vec<Deployment>,
+}
+
+impl Dependents {
+    /// Finds those of the database `APP/LABEL`, and makes their release commands due. Call it before the change, so that the next
+    /// deployment finishes an interrupted one.
+    pub async fn prepare(scope: &Scope, database: &str) -> Result<Self, CliError> {
+        let client = scope.cluster.client()?;
+        let namespace = scope.namespace();
+        let (owner, label) = database.split_once('/').unwrap_or_default();
+        let replicated = Some(Location::Replicated(owner.to_owned()));
+        let all = match Api::<Deployment>::namespaced(client.clone(), &namespace).list(&ListParams::default()).await {
+            // Access to a namespace's data needs no access to its objects.
+            Err(kube::Error::Api(status)) if status.code == 403 => {
+                print_hint("warning: failed to list the apps, so their migrations are not checked; deploy them again");
+                Vec::new()
+            }
+            result => result?.items,
+        };
+
+        let mut deployments = Vec::new();
+        for deployment in all.into_iter().filter(|deployment| deployment.metadata.deletion_timestamp.is_none()) {
+            let app = App::from(deployment.clone());
+            // An unreadable runtime configuration must not prevent a restore.
+            if app.data.sqlite == replicated
+                && !locate::database(&client, &app, label).await.is_ok_and(|location| location != replicated)
+            {
+                deployments.push(deployment);
+            }
+        }
+
+        let dependents = Self { client, deployments };
+        for name in dependents.with_annotation(release::ANNOTATION) {
+            release::reset(&dependents.client, &namespace, &name).await?;
+        }
+        Ok(dependents)
+    }
+
+    /// Returns the names of the apps whose Pod template has `annotation`.
+    pub fn with_annotation(&self, annotation: &str) -> Vec<String> {
+        let has_annotation = |deployment: &&Deployment| {
+            revisions::template(deployment).is_some_and(|template| annotations(template).contains_key(annotation))
+        };
+        self.deployments.iter().filter(has_annotation).map(ResourceExt::name_any).collect()
+    }
+
+    /// Gives the replaced database the schema of each app.
+    pub async fn migrate(&self, timeout: u32) -> Result<(), CliError> {
+        for deployment in &self.deployments {
+            if let Err(error) = update::migrate(&self.client, deployment, timeout).await {
+                let name = deployment.name_any();
+                print_hint(&printable(&format!("The database has been replaced, but may lack the schema of {name}")));
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}
