@@ -56,7 +56,7 @@ fn new_app_of_run_has_its_own_store_and_an_existing_one_keeps_sharing() {
     expect_exit(0, &mut kv(&cluster, "default", &["set", "notes:a", "changed"]));
 
     let (_, stderr) = expect_exit(0, &mut cli(&cluster, &["delete", "shop"]));
-    assert!(stderr.contains("coracle sql delete shop -n default"), "{stderr}");
+    assert!(!stderr.contains("coracle sql delete"), "the app has no database: {stderr}");
     assert!(stderr.contains("coracle kv clear --store shop/default -n default"), "{stderr}");
     let address = deploy(&cluster, &project, &["--name", "shop"]);
     assert_eq!(get(address, NOTE), "shared");

@@ -102,7 +102,8 @@ fn project_file_selects_the_app_and_its_namespace() {
         assert_eq!([&status["name"], &status["namespace"]], ["shop", "team"]);
     }
     assert!(fail(&["status", "other"]).contains("in namespace default"));
-    assert_eq!(json_of(command(&["list"])), json!({"apps": []}));
+    assert_eq!(json_of(command(&["list"]))["apps"][0]["namespace"], "team");
+    assert_eq!(json_of(command(&["list", "-n", "default"])), json!({"apps": []}));
     assert_eq!(json_of(command(&["list", "-A"]))["apps"][0]["name"], "shop");
 
     expect_exit(0, &mut command(&["scale", "2"]));
@@ -119,4 +120,42 @@ fn project_file_selects_the_app_and_its_namespace() {
 
     fs::write(&file, "name = \"shop\"\nnamespce = \"team\"\n").expect("write project file");
     assert!(fail(&["delete", "shop"]).contains("coracle.toml"), "an invalid file must not select another namespace");
+}
+
+#[test]
+fn status_and_logs_work_for_daemon_sets_and_stateful_sets() {
+    let cluster = Cluster::up();
+    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+
+    for (kind, name) in [("DaemonSet", "agent"), ("StatefulSet", "queue")] {
+        let container = json!({"name": name, "image": "coracle.local/probe-http:v1"});
+        let template = json!({"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}});
+        let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": template});
+        cluster.apply(&json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}));
+        cluster.kubectl(&["rollout", "status", &format!("{kind}/{name}")]);
+
+        let status = json_of(cli(&cluster, &["status", name]));
+        assert_eq!([&status["kind"], &status["status"]], [kind, "1/1 ready"]);
+        let pod = status["pods"][0]["name"].as_str().expect("a Pod");
+        let ip = cluster.field(&format!("pod/{pod}"), ".status.podIP");
+        get(format!("{ip}:8080").parse().expect("an address"), "/log/marker");
+        cluster.poll(|| {
+            let (logs, _) = expect_exit(0, &mut cli(&cluster, &["logs", name]));
+            if logs.contains("marker") { Ok(()) } else { Err(logs) }
+        });
+
+        let (_, stderr) = expect_exit(1, &mut cli(&cluster, &["restart", name]));
+        assert!(stderr.contains(&format!("{name} is a {kind}")), "{stderr}");
+    }
+}
+
+#[test]
+fn deletion_of_an_app_without_data_names_only_its_image() {
+    let cluster = Cluster::up();
+    deploy(&cluster, &guest("probe-http.wasm"), &["--name=app"]);
+
+    let (_, stderr) = expect_exit(0, &mut cli(&cluster, &["delete", "app"]));
+    let [_, command] = Vec::from_iter(stderr.lines())[..] else { panic!("expected two lines: {stderr}") };
+    expect_exit(0, &mut cli(&cluster, &Vec::from_iter(command.split_whitespace().skip(1))));
+    assert_eq!(json_of(cli(&cluster, &["image", "list", "--cluster"])), json!([]));
 }

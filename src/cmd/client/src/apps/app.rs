@@ -1,21 +1,27 @@
-//! What Deployments and Jobs have in common.
+//! A common view of Deployments, StatefulSets, DaemonSets and Jobs.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
 use k8s_openapi::{
     NamespaceResourceScope,
-    api::{apps::v1::Deployment, batch::v1::Job, core::v1::PodTemplateSpec},
+    api::{
+        apps::v1::{DaemonSet, Deployment, StatefulSet},
+        batch::v1::Job,
+        core::v1::{PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume},
+    },
     apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta},
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::Selector};
 use pod_annotations::sqlite;
 use serde::de::DeserializeOwned;
 
-use super::{AppError, data::Data};
-use crate::CliError;
+use super::{AppError, data::Data, urls::unless_forbidden};
+use crate::{CliError, task};
 
-/// A Deployment or a Job.
+/// A workload.
 pub struct App {
+    /// The kind of its object.
+    pub kind: &'static str,
     pub namespace: String,
     pub name: String,
     /// Such as `2/3 ready` or `completed`.
@@ -25,11 +31,12 @@ pub struct App {
     pub uid: Option<String>,
     pub images: Vec<String>,
     pub pod_labels: BTreeMap<String, String>,
+    pub template: PodTemplateSpec,
     pub data: Data,
     selector: LabelSelector,
 }
 
-/// The number of a Deployment's Pods.
+/// The number of a workload's Pods.
 #[derive(Clone, Copy)]
 pub struct Replicas {
     pub desired: i32,
@@ -37,38 +44,50 @@ pub struct Replicas {
 }
 
 impl App {
-    /// Gets the Deployment of that name, or else the Job.
+    /// Gets the Deployment of that name, or else another workload.
     ///
     /// # Errors
-    /// Fails if there is neither.
+    /// Fails if there is none.
     pub async fn get(client: &Client, namespace: &str, name: &str) -> Result<Self, CliError> {
         if let Some(deployment) = Api::<Deployment>::namespaced(client.clone(), namespace).get_opt(name).await? {
             return Ok(deployment.into());
         }
-        Self::get_job(client, namespace, name).await
+        if let Some(job) = Api::<Job>::namespaced(client.clone(), namespace).get_opt(name).await? {
+            return Ok(job.into());
+        }
+
+        let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
+        let app = Self::list_sets(client, Some(namespace), &by_name).await?.into_iter().next();
+        Ok(app.ok_or_else(|| AppError::NotFound { namespace: namespace.to_owned(), name: name.to_owned() })?)
     }
 
-    /// Gets the app of a name that no Deployment has.
-    ///
-    /// # Errors
-    /// Fails if no Job has it either.
-    pub async fn get_job(client: &Client, namespace: &str, name: &str) -> Result<Self, CliError> {
-        let job = Api::<Job>::namespaced(client.clone(), namespace).get_opt(name).await?;
-        Ok(job.ok_or_else(|| AppError::NotFound { namespace: namespace.to_owned(), name: name.to_owned() })?.into())
-    }
-
-    /// Lists the apps of one namespace or of all, sorted by namespace and name.
+    /// Lists the apps of one namespace or of all, sorted by namespace and name. The Job of a task is no app.
     ///
     /// # Errors
     /// Fails if a request fails.
     pub async fn list(client: &Client, namespace: Option<&str>) -> Result<Vec<Self>, CliError> {
         let all = ListParams::default();
-        let (deployments, jobs) =
-            tokio::try_join!(list::<Deployment>(client, namespace, &all), list::<Job>(client, namespace, &all))?;
-        let mut apps: Vec<Self> =
-            deployments.into_iter().map(Self::from).chain(jobs.into_iter().map(Self::from)).collect();
+        let without_tasks = ListParams::default().labels(&format!("!{}", task::job::LABEL));
+        let (deployments, jobs, mut apps) = tokio::try_join!(
+            list::<Deployment>(client, namespace, &all),
+            list::<Job>(client, namespace, &without_tasks),
+            Self::list_sets(client, namespace, &all),
+        )?;
+
+        apps.extend(deployments.into_iter().map(Self::from));
+        apps.extend(jobs.into_iter().map(Self::from));
         apps.sort_by(|left, right| (&left.namespace, &left.name).cmp(&(&right.namespace, &right.name)));
         Ok(apps)
+    }
+
+    /// Lists StatefulSets and DaemonSets. A role that only deploys apps has no access to them.
+    async fn list_sets(client: &Client, namespace: Option<&str>, parameters: &ListParams) -> kube::Result<Vec<Self>> {
+        let (stateful, daemons) = tokio::join!(
+            list::<StatefulSet>(client, namespace, parameters),
+            list::<DaemonSet>(client, namespace, parameters),
+        );
+        let stateful = unless_forbidden(stateful)?.into_iter().map(Self::from);
+        Ok(stateful.chain(unless_forbidden(daemons)?.into_iter().map(Self::from)).collect())
     }
 
     /// Returns the selector of the app's Pods and ReplicaSets.
@@ -79,39 +98,66 @@ impl App {
         Selector::try_from(self.selector.clone()).map_err(|error| CliError::Rejected(error.to_string()))
     }
 
-    fn new(
-        metadata: ObjectMeta,
-        workload: &str,
-        status: String,
-        selector: LabelSelector,
-        template: PodTemplateSpec,
-    ) -> Self {
-        let data = Data::of(&template, workload);
-        let containers = template.spec.unwrap_or_default().containers;
+    fn new(kind: &'static str, metadata: ObjectMeta, selector: LabelSelector, template: PodTemplateSpec) -> Self {
+        let name = metadata.name.unwrap_or_default();
+        let containers = template.spec.iter().flat_map(|spec| &spec.containers);
         Self {
+            kind,
             namespace: metadata.namespace.unwrap_or_default(),
-            name: metadata.name.unwrap_or_default(),
-            status,
+            status: String::new(),
             replicas: None,
             uid: metadata.uid,
-            images: containers.into_iter().filter_map(|container| container.image).collect(),
-            pod_labels: template.metadata.and_then(|metadata| metadata.labels).unwrap_or_default(),
-            data,
+            images: containers.filter_map(|container| container.image.clone()).collect(),
+            pod_labels: template.metadata.as_ref().and_then(|metadata| metadata.labels.clone()).unwrap_or_default(),
+            data: Data::of(&template, &name),
+            name,
+            template,
             selector,
         }
+    }
+
+    fn with_replicas(self, replicas: Replicas, is_updating: bool) -> Self {
+        let updating = if is_updating { ", updating" } else { "" };
+        let status = format!("{}/{} ready{updating}", replicas.ready, replicas.desired);
+        Self { status, replicas: Some(replicas), ..self }
     }
 }
 
 impl From<Deployment> for App {
     fn from(deployment: Deployment) -> Self {
-        let workload = deployment.name_any();
         let spec = deployment.spec.unwrap_or_default();
         let status = deployment.status.unwrap_or_default();
-        let updating = if status.updated_replicas < status.replicas { ", updating" } else { "" };
         let replicas = Replicas { desired: spec.replicas.unwrap_or(1), ready: status.ready_replicas.unwrap_or(0) };
-        let status = format!("{}/{} ready{updating}", replicas.ready, replicas.desired);
-        let app = Self::new(deployment.metadata, &workload, status, spec.selector, spec.template);
-        Self { replicas: Some(replicas), ..app }
+        Self::new("Deployment", deployment.metadata, spec.selector, spec.template)
+            .with_replicas(replicas, status.updated_replicas < status.replicas)
+    }
+}
+
+impl From<StatefulSet> for App {
+    fn from(set: StatefulSet) -> Self {
+        let mut spec = set.spec.unwrap_or_default();
+        let status = set.status.unwrap_or_default();
+        let replicas = Replicas { desired: spec.replicas.unwrap_or(1), ready: status.ready_replicas.unwrap_or(0) };
+
+        // The controller adds these volumes, with each Pod's ordinal in place of the asterisk.
+        let volumes = spec.template.spec.get_or_insert_default().volumes.get_or_insert_default();
+        for name in spec.volume_claim_templates.iter().flatten().map(ResourceExt::name_any) {
+            let claim_name = format!("{name}-{}-*", set.metadata.name.as_deref().unwrap_or_default());
+            let claim = PersistentVolumeClaimVolumeSource { claim_name, read_only: None };
+            volumes.push(Volume { name, persistent_volume_claim: Some(claim), ..Volume::default() });
+        }
+        Self::new("StatefulSet", set.metadata, spec.selector, spec.template)
+            .with_replicas(replicas, status.updated_replicas.unwrap_or(0) < status.replicas)
+    }
+}
+
+impl From<DaemonSet> for App {
+    fn from(set: DaemonSet) -> Self {
+        let spec = set.spec.unwrap_or_default();
+        let status = set.status.unwrap_or_default();
+        let replicas = Replicas { desired: status.desired_number_scheduled, ready: status.number_ready };
+        Self::new("DaemonSet", set.metadata, spec.selector, spec.template)
+            .with_replicas(replicas, status.updated_number_scheduled.unwrap_or(0) < status.current_number_scheduled)
     }
 }
 
@@ -126,13 +172,8 @@ impl From<Job> for App {
             ("Suspended", "True") => Some("suspended"),
             _ => None,
         });
-        Self::new(
-            job.metadata,
-            &workload,
-            status.unwrap_or("running").to_owned(),
-            spec.selector.unwrap_or_default(),
-            spec.template,
-        )
+        let app = Self::new("Job", job.metadata, spec.selector.unwrap_or_default(), spec.template);
+        Self { status: status.unwrap_or("running").to_owned(), data: Data::of(&app.template, &workload), ..app }
     }
 }
 

@@ -8,9 +8,6 @@ use pod_annotations::{
     key_value::{DEFAULT_STORE, Scope, app_store},
     sqlite,
 };
-use sqlite_client::migrations::{DATABASE, is_copy_label};
-
-use crate::sql;
 
 /// The persistent data of an app.
 pub struct Data {
@@ -94,37 +91,26 @@ impl Data {
         ]
     }
 
-    /// Returns a line for each location and volume.
-    pub fn describe(&self) -> Vec<String> {
-        let locations = self.locations().into_iter();
-        let mut lines: Vec<_> =
-            locations.filter_map(|(kind, location)| Some(format!("{} in {}", kind.name, location?))).collect();
-        lines.extend(self.volumes.iter().map(|Mount { claim, path, .. }| format!("{path} in the volume {claim}")));
+    /// Returns a line for each location and volume. A Linux container has no access to the databases and stores of Wasm guests.
+    pub fn describe(&self, is_linux: bool) -> Vec<String> {
+        let volumes = self.volumes.iter().map(Mount::to_string);
+        if is_linux {
+            let files = if self.volumes.is_empty() { "no volume, so all files" } else { "all other files" };
+            return volumes.chain([format!("{files} are deleted with their container")]).collect();
+        }
+
+        let locations = self.locations().into_iter().filter_map(|(kind, location)| Some(kind.describe(location?)));
+        let mut lines: Vec<_> = locations.chain(volumes).collect();
         if self.runtime_config.is_some() {
             lines.push(format!("{} may select other stores and databases", spin_app::RUNTIME_CONFIG_PATH));
         }
         lines
     }
+}
 
-    /// Returns the commands that delete the data of `app`. Data under another name is shared, so it gets none.
-    /// `databases` has the labels of its replicated databases.
-    pub fn delete_commands(&self, app: &str, namespace: &str, databases: &[String]) -> Vec<String> {
-        let mut commands = Vec::new();
-        if matches!(&self.sqlite, Some(Location::Replicated(owner)) if owner == app) {
-            let has_default = databases.iter().any(|label| label == DATABASE);
-            let others = databases.iter().map(String::as_str).filter(|label| *label != DATABASE);
-            let (copies, others): (Vec<&str>, Vec<&str>) =
-                others.partition(|label| has_default && is_copy_label(DATABASE, label));
-            let also =
-                if copies.is_empty() { String::new() } else { format!("   # and its copy {}", copies.join(", ")) };
-            commands.push(format!("coracle sql delete {app} -n {namespace}{also}"));
-            commands.extend(others.into_iter().map(|label| sql::delete::command(app, label, namespace)));
-        }
-        if self.key_value.store_owner() == Some(app) {
-            commands.push(format!("coracle kv clear --store {} -n {namespace}", app_store(app)));
-        }
-        commands.extend(self.volumes.iter().map(|mount| format!("kubectl delete pvc {} -n {namespace}", mount.claim)));
-        commands
+impl fmt::Display for Mount {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} in the volume {}", self.path, self.claim)
     }
 }
 
@@ -132,6 +118,13 @@ impl Data {
 pub struct Kind {
     pub name: &'static str,
     pub annotation: &'static str,
+}
+
+impl Kind {
+    /// Returns a phrase such as `SQLite in the volume data`.
+    pub fn describe(&self, location: &Location) -> String {
+        format!("{} in {location}", self.name)
+    }
 }
 
 impl Location {

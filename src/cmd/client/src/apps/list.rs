@@ -32,11 +32,10 @@ pub(super) async fn print(client: &Client, namespace: Option<&str>, format: Form
 
 /// Returns the fields that the JSON of `list` and `status` has in common. Scripts depend on their names.
 pub(super) fn to_json(app: &App, routes: &Routes) -> Value {
-    let kind = if app.replicas.is_some() { "Deployment" } else { "Job" };
     json!({
         "name": app.name,
         "namespace": app.namespace,
-        "kind": kind,
+        "kind": app.kind,
         "status": app.status,
         "replicas": app.replicas.map(|replicas| replicas.desired),
         "readyReplicas": app.replicas.map(|replicas| replicas.ready),

@@ -1,7 +1,8 @@
-//! The subcommands that operate apps. An app is a Deployment or a Job, whichever tool created it.
+//! The subcommands that operate apps. An app is a Deployment, StatefulSet, DaemonSet or Job, whichever tool created it.
 
 mod app;
 pub mod data;
+mod delete;
 mod history;
 mod list;
 pub(crate) mod locate;
@@ -12,25 +13,10 @@ mod urls;
 mod warnings;
 
 use clap::{Args, Subcommand};
-use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::Client;
-use pod_annotations::{KEY_VALUE, key_value};
-use serde::Deserialize;
 
-pub use self::app::App;
-use self::data::{Data, Location};
-use crate::{
-    CliError,
-    cluster::ClusterOptions,
-    dead_letters,
-    output::{Format, print_hint, print_line, printable},
-    project_file,
-    prompt::confirm,
-    run::Objects,
-    secret,
-    sql::Catalog,
-    values,
-};
+pub use self::{app::App, urls::Routes};
+use crate::{CliError, cluster::ClusterOptions, output::Format, project_file, values};
 
 /// Subcommands on apps.
 #[derive(Debug, Subcommand)]
@@ -76,12 +62,15 @@ pub enum Apps {
 /// The reason that a command on an app failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AppError {
-    /// No Deployment or Job has the name.
+    /// No workload has the name.
     #[error("no app {name:?} in namespace {namespace}; see `coracle list --all-namespaces`")]
     NotFound { namespace: String, name: String },
     /// The command needs a Deployment.
     #[error("{0} is a Job, which has neither replicas nor revisions")]
     IsJob(String),
+    /// The same, for a StatefulSet or DaemonSet.
+    #[error("{name} is a {kind}, and this command needs a Deployment; use `kubectl rollout` or `kubectl scale`")]
+    NotDeployment { name: String, kind: &'static str },
     /// A controller would undo the change.
     #[error("{name} is controlled by {owner}; change that instead")]
     Controlled { name: String, owner: String },
@@ -133,7 +122,10 @@ impl Apps {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), CliError> {
         match self {
-            Self::List { all_namespaces, format, scope } => {
+            Self::List { all_namespaces, format, mut scope } => {
+                if !all_namespaces && scope.namespace.is_none() && has_project_file() {
+                    scope.select(None, None)?;
+                }
                 let namespace = (!all_namespaces).then(|| scope.namespace());
                 list::print(&scope.cluster.client()?, namespace.as_deref(), format).await
             }
@@ -146,7 +138,7 @@ impl Apps {
             Self::Restart(command) => command.restart().await,
             Self::History(command) => command.run().await,
             Self::Rollback(command) => command.run().await,
-            Self::Delete { yes, target } => target.delete(yes).await,
+            Self::Delete { yes, target } => delete::run(&target, yes).await,
         }
     }
 }
@@ -206,58 +198,4 @@ impl Target {
         let app = App::get(&client, &namespace, &name).await?;
         Ok((client, app))
     }
-
-    async fn delete(self, is_confirmed: bool) -> Result<(), CliError> {
-        let (namespace, name) = self.resolve()?;
-        if self.name.is_none() && !is_confirmed && !confirm(&format!("Delete app {name} in namespace {namespace}?")) {
-            return Err(AppError::NotConfirmed(name).into());
-        }
-
-        let client = self.scope.cluster.client()?;
-        let objects = Objects::new(client.clone(), &namespace, &name);
-        let template =
-            objects.read().await?.template().and_then(|template| PodTemplateSpec::deserialize(template).ok());
-        if !objects.delete().await? {
-            self.get().await?;
-            return Err(AppError::Foreign(name).into());
-        }
-        print_line(&format!("deleted {name}"));
-        if let Some(template) = template {
-            let letters = dead_letters::summary(&client, &namespace, &name).await;
-            let databases = Catalog::new(client.clone(), namespace.clone()).labels(&name).await.unwrap_or_default();
-            let databases: Vec<String> = databases.into_keys().collect();
-            print_remaining_data(&Data::of(&template, &name), &databases, letters, &name, &namespace);
-        }
-
-        let secrets = secret::names(&client, &namespace, &name).await.unwrap_or_default().join(" ");
-        if !secrets.is_empty() {
-            let object = secret::object_name(&name);
-            print_hint(&format!("The app's secrets stay in the Secret {object}. To delete them:"));
-            print_hint(&printable(&format!("  coracle secret delete {secrets} --app {name} -n {namespace}")));
-        }
-        Ok(())
-    }
-}
-
-fn print_remaining_data(data: &Data, databases: &[String], dead_letters: Option<String>, name: &str, namespace: &str) {
-    let print_list = |heading: &str, lines: Vec<String>| {
-        if !lines.is_empty() {
-            print_hint(heading);
-            lines.iter().for_each(|line| print_hint(&printable(&format!("  {line}"))));
-        }
-    };
-
-    let mut locations = data.describe();
-    let mut commands = data.delete_commands(name, namespace, databases);
-    if let Some(letters) = dead_letters {
-        locations.push(format!("{letters}, which a new app of the same name would get"));
-        commands.push(format!("coracle dead-letters purge {name} -n {namespace}"));
-    }
-
-    print_list("Any data of the app stays:", locations);
-    if data.key_value == Location::NamespaceStore {
-        let option = format!("--annotation {KEY_VALUE}={}", key_value::Scope::Namespace);
-        print_hint(&format!("A new Spin application uses the shared store only with {option}"));
-    }
-    print_list("To delete the app's own data:", commands);
 }

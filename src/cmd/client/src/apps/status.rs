@@ -66,13 +66,14 @@ pub(super) async fn print(client: &Client, app: &App, format: Format) -> Result<
     let rollout = Rollout::of(&sets, &pods, &events);
     let rows: Vec<_> = pods.iter().map(|pod| PodRow::new(pod, &sets)).collect();
     let warnings = warnings::summarize(events, &pods);
+    let data = app.data.describe(is_linux(&pods));
 
     if format.is_json() {
         let mut status = list::to_json(app, &routes);
         status["revision"] = json!(rollout.newest);
         status["revisionFailing"] = json!(rollout.is_failing);
         status["earlierServingRevision"] = json!(rollout.earlier);
-        status["data"] = json!(app.data.describe());
+        status["data"] = json!(data);
         status["pods"] = json!(rows);
         status["warnings"] = json!(warnings);
         status["deadLetters"] = json!(dead_letters::count(client.clone(), &app.namespace, &app.name).await.ok());
@@ -85,7 +86,7 @@ pub(super) async fn print(client: &Client, app: &App, format: Format) -> Result<
         let logs = format!("coracle logs {} -n {}", app.name, app.namespace);
         print_line(&format!("Revision {newest} is failing, and revision {earlier} still serves; see `{logs}`"));
     }
-    for (label, values) in [("Image:", &app.images), ("URL:", &routes.urls(app)), ("Data:", &app.data.describe())] {
+    for (label, values) in [("Image:", &app.images), ("URL:", &routes.urls(app)), ("Data:", &data)] {
         values.iter().for_each(|value| print_line(&printable(&format!("{label:<7}{value}"))));
     }
     if !rows.is_empty() {
@@ -165,6 +166,14 @@ fn warning_cells(warning: Warning) -> [String; 4] {
     // This host's clock may be behind that of the node.
     let seconds = warning.last_seen.map_or(0, |time| duration::whole_seconds(time, SystemClock.now()).max(0));
     [warning.reason, duration::human(seconds), warning.object, warning.message]
+}
+
+/// Whether the app has only Linux containers. An image reference does not show that before a container has started.
+fn is_linux(pods: &[Pod]) -> bool {
+    let statuses = pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()).flat_map(|pod| &pod.status);
+    let containers = statuses.flat_map(|status| status.container_statuses.iter().flatten());
+    let mut started = containers.filter(|container| container.container_id.is_some()).peekable();
+    started.peek().is_some() && started.all(|container| container.user.is_some())
 }
 
 fn is_owned_by(object: &impl ResourceExt, uid: Option<&str>) -> bool {

@@ -183,16 +183,19 @@ pub(crate) async fn migrate(client: &Client, deployment: &Deployment, timeout: u
 
         print_hint(&format!("Restarting {name} to apply its migrations"));
         let request = updater.request(&template, revisions::restart).await;
-        updater.apply(request, schema, ready(())).await
+        updater.roll_out(request, schema, ready(())).await.map(drop)
     };
     until_interrupted(client, namespace, name, migrate).await
 }
 
 /// Gets the Deployment of an app.
-pub(super) async fn get_deployment(client: &Client, namespace: &str, name: &str) -> Result<Deployment, CliError> {
+pub(crate) async fn get_deployment(client: &Client, namespace: &str, name: &str) -> Result<Deployment, CliError> {
     match Api::<Deployment>::namespaced(client.clone(), namespace).get_opt(name).await? {
         Some(deployment) => Ok(deployment),
-        None => Err(AppError::IsJob(App::get_job(client, namespace, name).await?.name).into()),
+        None => match App::get(client, namespace, name).await? {
+            App { kind: "Job", name, .. } => Err(AppError::IsJob(name).into()),
+            App { kind, name, .. } => Err(AppError::NotDeployment { name, kind }.into()),
+        },
     }
 }
 
@@ -266,14 +269,33 @@ impl<'a> Updater<'a> {
         self.apply(request, schema, before_undo).await
     }
 
-    /// Changes the Deployment, waits for the rollout, and prints the result. A failure is undone.
+    /// Like [`Self::roll_out`], and prints the result.
     async fn apply(
         self,
         request: Request,
         schema: Schema,
         before_undo: impl Future<Output = ()>,
     ) -> Result<(), CliError> {
-        let Self { client, revisions, mut monitor, goal } = self;
+        let client = self.client;
+        let app = self.roll_out(request, schema, before_undo).await?;
+
+        print_line(&format!("{}: {}", app.name, app.status));
+        // The change has been made, and an error would make the caller undo its part of it.
+        match Routes::read(client, Some(&app.namespace)).await {
+            Ok(routes) => routes.urls(&app).iter().for_each(|url| print_line(url)),
+            Err(error) => print_hint(&printable(&format!("warning: failed to read the app's URLs: {error}"))),
+        }
+        Ok(())
+    }
+
+    /// Changes the Deployment, and waits for the rollout. A failure is undone.
+    async fn roll_out(
+        self,
+        request: Request,
+        schema: Schema,
+        before_undo: impl Future<Output = ()>,
+    ) -> Result<App, CliError> {
+        let Self { revisions, mut monitor, goal, .. } = self;
         let mut change = Change::apply(&monitor, revisions, request, schema, goal).await?;
         if let Err(error) = change.wait(&mut monitor).await {
             if !matches!(error, CliError::Run(RunError::Superseded(_))) {
@@ -282,15 +304,7 @@ impl<'a> Updater<'a> {
             change.undo(&mut monitor).await;
             return Err(error);
         }
-
-        let app = App::from(monitor.observation().deployment.as_deref().cloned().unwrap_or(change.applied));
-        print_line(&format!("{}: {}", app.name, app.status));
-        // The change has been made, and an error would make the caller undo its part of it.
-        match Routes::read(client, Some(&app.namespace)).await {
-            Ok(routes) => routes.urls(&app).iter().for_each(|url| print_line(url)),
-            Err(error) => print_hint(&printable(&format!("warning: failed to read the app's URLs: {error}"))),
-        }
-        Ok(())
+        Ok(App::from(monitor.observation().deployment.as_deref().cloned().unwrap_or(change.applied)))
     }
 }
 

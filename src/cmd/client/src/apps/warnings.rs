@@ -12,7 +12,7 @@ use crate::brokers;
 /// The reason of the Events in which the runtime reports the failed requests since a container's start.
 pub const REQUESTS_FAILED: &str = "RequestsFailed";
 /// The kinds whose Events count only while their object is current.
-const TRACKED_KINDS: [&str; 5] = ["Deployment", "Ingress", "Job", "ReplicaSet", "Service"];
+const TRACKED_KINDS: [&str; 7] = ["DaemonSet", "Deployment", "Ingress", "Job", "ReplicaSet", "Service", "StatefulSet"];
 
 /// A row of `coracle status`.
 #[derive(Debug, Serialize)]

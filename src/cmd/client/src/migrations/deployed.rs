@@ -2,7 +2,6 @@
 
 use k8s_openapi::api::{
     apps::v1::Deployment,
-    batch::v1::Job,
     core::v1::{ConfigMap, PodTemplateSpec},
 };
 use kube::{Api, Client, ResourceExt};
@@ -25,7 +24,8 @@ pub struct Deployed {
     pub client: Client,
     pub namespace: String,
     pub name: String,
-    /// `None` for a Job.
+    pub kind: &'static str,
+    /// `None` for any other kind.
     pub deployment: Option<Deployment>,
     pub template: PodTemplateSpec,
     /// The `APP` in the names of its databases.
@@ -45,23 +45,15 @@ impl Deployed {
             return Self::of_deployment(client, deployment).await;
         }
 
-        let app = App::get_job(client, namespace, name).await?;
-        let job = Api::<Job>::namespaced(client.clone(), namespace).get(name).await?;
-        Self::new(client, app, job.spec.unwrap_or_default().template, None).await
+        Self::new(client, App::get(client, namespace, name).await?, None).await
     }
 
     /// Like [`Self::get`], for a Deployment that need not exist yet.
     pub async fn of_deployment(client: &Client, deployment: Deployment) -> Result<Self, CliError> {
-        let template = deployment.spec.clone().unwrap_or_default().template;
-        Self::new(client, App::from(deployment.clone()), template, Some(deployment)).await
+        Self::new(client, App::from(deployment.clone()), Some(deployment)).await
     }
 
-    async fn new(
-        client: &Client,
-        app: App,
-        template: PodTemplateSpec,
-        deployment: Option<Deployment>,
-    ) -> Result<Self, CliError> {
+    async fn new(client: &Client, app: App, deployment: Option<Deployment>) -> Result<Self, CliError> {
         let name = app.name.clone();
         let on_volume = |location| MigrationsError::OnVolume { app: name.clone(), location };
         let owner = match locate::database(client, &app, DATABASE).await? {
@@ -74,8 +66,9 @@ impl Deployed {
             None => return Err(MigrationsError::Ephemeral(name).into()),
         };
 
-        let catalog = Catalog::new(client.clone(), app.namespace.clone());
-        Ok(Self { client: client.clone(), namespace: app.namespace, name, deployment, template, owner, catalog })
+        let App { namespace, kind, template, .. } = app;
+        let catalog = Catalog::new(client.clone(), namespace.clone());
+        Ok(Self { client: client.clone(), namespace, name, kind, deployment, template, owner, catalog })
     }
 
     /// Returns the full name of one of the app's databases.

@@ -93,7 +93,11 @@ pub enum MigrationsError {
     NotConfirmed(String),
     #[error("database {0} was not restored, because its migrations changed meanwhile; see `coracle migrations list`")]
     Changed(String),
-    #[error("{app} has started, but its database lacks the migrations {}; repeat the command", printable(&.names.join(", ")))]
+    #[error(
+        "{app} has started without applying the migrations {}; remove `migrations` (--migrations) if the app does not use SQLite, \
+         and otherwise repeat the command",
+        printable(&.names.join(", "))
+    )]
     StillPending { app: String, names: Vec<String> },
 }
 

@@ -78,6 +78,9 @@ fn is_restored(records: &[Record], replaced: &[Record]) -> bool {
 /// Returns once the app has no Pod with a migration that is not in `records`.
 async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(), CliError> {
     let Some(deployment) = &app.deployment else {
+        if app.kind != "Job" {
+            return Err(AppError::NotDeployment { name: app.name.clone(), kind: app.kind }.into());
+        }
         print_hint("warning: a Job has no revisions, so its next run applies these migrations again");
         return Ok(());
     };

@@ -1,0 +1,124 @@
+//! `coracle delete`. It names everything that stays, and the commands that delete that.
+
+use images::cluster::HOST;
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use kube::Client;
+use pod_annotations::key_value::app_store;
+use serde::Deserialize;
+use sqlite_client::migrations::{DATABASE, is_copy_label};
+
+use super::{
+    AppError, Target,
+    data::{Data, Location},
+};
+use crate::{
+    CliError, dead_letters,
+    kv::Store,
+    output::{print_hint, print_line, printable},
+    prompt::confirm,
+    run::Objects,
+    secret,
+    sql::{self, Catalog},
+};
+
+/// Something that outlives its app. Data under another name is shared, and gets no commands.
+struct Remainder {
+    description: String,
+    commands: Vec<String>,
+}
+
+pub(super) async fn run(target: &Target, is_confirmed: bool) -> Result<(), CliError> {
+    let (namespace, name) = target.resolve()?;
+    if target.name.is_none() && !is_confirmed && !confirm(&format!("Delete app {name} in namespace {namespace}?")) {
+        return Err(AppError::NotConfirmed(name).into());
+    }
+
+    let client = target.scope.cluster.client()?;
+    let objects = Objects::new(client.clone(), &namespace, &name);
+    let template = objects.read().await?.template().and_then(|template| PodTemplateSpec::deserialize(template).ok());
+    if !objects.delete().await? {
+        target.get().await?;
+        return Err(AppError::Foreign(name).into());
+    }
+    print_line(&format!("deleted {name}"));
+
+    let template = template.unwrap_or_default();
+    let mut remainders = remaining_data(&client, &Data::of(&template, &name), &namespace, &name).await;
+    if let Some(letters) = dead_letters::summary(&client, &namespace, &name).await {
+        let description = format!("{letters}, which a new app of the same name would get");
+        remainders.push(Remainder::new(description, format!("coracle dead-letters purge {name} -n {namespace}")));
+    }
+
+    let secrets = secret::names(&client, &namespace, &name).await.unwrap_or_default().join(" ");
+    if !secrets.is_empty() {
+        let description = format!("Secrets in the Secret {}", secret::object_name(&name));
+        let command = format!("coracle secret delete {secrets} --app {name} -n {namespace}");
+        remainders.push(Remainder::new(description, command));
+    }
+
+    let image = format!("{HOST}/{namespace}/{name}");
+    let mut images = template.spec.iter().flat_map(|spec| &spec.containers).filter_map(|it| it.image.as_ref());
+    if images.any(|reference| reference.starts_with(&format!("{image}@"))) {
+        let command = format!("coracle image rm --cluster {image}");
+        remainders.push(Remainder::new("The image in the cluster registry".to_owned(), command));
+    }
+
+    for Remainder { description, commands } in remainders {
+        let advice = if commands.is_empty() { "" } else { ". To delete it:" };
+        print_hint(&printable(&format!("Kept: {description}{advice}")));
+        commands.iter().for_each(|command| print_hint(&printable(&format!("  {command}"))));
+    }
+    Ok(())
+}
+
+impl Remainder {
+    fn new(description: String, command: String) -> Self {
+        Self { description, commands: vec![command] }
+    }
+}
+
+/// Leaves out the cluster's databases and stores if they are known to be empty.
+async fn remaining_data(client: &Client, data: &Data, namespace: &str, app: &str) -> Vec<Remainder> {
+    let mut remainders = Vec::new();
+    for (kind, location) in data.locations() {
+        let commands = match location {
+            // Every app has access to the namespace's store.
+            None | Some(Location::NamespaceStore) => continue,
+            Some(Location::Replicated(owner)) => {
+                let labels = Catalog::new(client.clone(), namespace.to_owned()).labels(owner).await;
+                let labels = labels.map_or_else(|_| vec![DATABASE.to_owned()], |all| all.into_keys().collect());
+                if labels.is_empty() {
+                    continue;
+                }
+                if owner == app { database_commands(&labels, namespace, app) } else { Vec::new() }
+            }
+            Some(Location::AppStore(owner) | Location::SpinStore(owner)) => {
+                let store = Store::new(client.clone(), namespace, app_store(owner));
+                if store.count(1).await.is_ok_and(|keys| keys == 0) {
+                    continue;
+                }
+                let command = format!("coracle kv clear --store {} -n {namespace}", store.name);
+                Vec::from_iter((owner == app).then_some(command))
+            }
+            Some(_) => Vec::new(),
+        };
+        remainders.extend(location.map(|location| Remainder { description: kind.describe(location), commands }));
+    }
+
+    for mount in &data.volumes {
+        let command = format!("kubectl delete pvc {} -n {namespace}", mount.claim);
+        remainders.push(Remainder::new(mount.to_string(), command));
+    }
+    remainders
+}
+
+fn database_commands(labels: &[String], namespace: &str, app: &str) -> Vec<String> {
+    let has_default = labels.iter().any(|label| label == DATABASE);
+    let others = labels.iter().map(String::as_str).filter(|label| *label != DATABASE);
+    let (copies, others): (Vec<&str>, Vec<&str>) =
+        others.partition(|label| has_default && is_copy_label(DATABASE, label));
+
+    let also = if copies.is_empty() { String::new() } else { format!("   # and its copy {}", copies.join(", ")) };
+    let default = has_default.then(|| format!("coracle sql delete {app} -n {namespace}{also}"));
+    default.into_iter().chain(others.into_iter().map(|label| sql::delete::command(app, label, namespace))).collect()
+}
