@@ -144,9 +144,10 @@ impl ProjectFile {
     }
 
     fn parse(path: &Path, text: &str, environment: Option<&str>) -> Result<Self, CliError> {
-        let invalid = |offset: usize, reason: &str| {
-            let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
-            CliError::ProjectFile { path: path.to_owned(), line, reason: printable(reason) }
+        let invalid = |offset: usize, reason: &str| CliError::ProjectFile {
+            path: path.to_owned(),
+            line: line_number(text, offset),
+            reason: printable(reason),
         };
         let mut settings: Settings = toml::from_str(text)
             .map_err(|error| invalid(error.span().unwrap_or_default().start, &explain(error.message())))?;
@@ -243,4 +244,9 @@ fn explain(message: &str) -> String {
         }
         None => message.to_owned(),
     }
+}
+
+/// Returns the line of a byte offset, counted from 1.
+pub fn line_number(text: &str, offset: usize) -> usize {
+    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::files;
-use crate::{CliError, env_file, output::printable, run::read_package};
+use crate::{CliError, env_file, output::printable, project_file::line_number, run::read_package};
 
 /// In wrangler's order of precedence.
 pub const FILE_NAMES: [&str; 3] = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
@@ -103,7 +103,10 @@ impl Wrangler {
         };
         let text = fs_utils::text::read(&path).map_err(CliError::file(&path))?;
         let parsed = if path.ends_with("wrangler.toml") {
-            toml::from_str(&text).map_err(|error| error.message().to_owned())
+            toml::from_str(&text).map_err(|error| {
+                let line = line_number(&text, error.span().unwrap_or_default().start);
+                format!("line {line}: {}", error.message())
+            })
         } else {
             jsonc_parser::parse_to_serde_value(&text, &jsonc_parser::ParseOptions::default())
                 .map_err(|error| error.to_string())
