@@ -18,7 +18,7 @@ use tokio::process::Command;
 
 use crate::{
     CliError,
-    apps::{App, data::Location},
+    apps::{App, AppError, Routes, data::Location},
     cluster::ClusterOptions,
     dead_letters,
     kv::{KvError, Store},
@@ -57,6 +57,7 @@ impl Dashboard {
             port: self.port,
             dead_letters: query(&client, count_dead_letters),
             data: query(&client, describe_data),
+            urls: query(&client, list_urls),
             client,
             namespace,
             entropy: Arc::new(OsEntropy),
@@ -123,6 +124,15 @@ async fn describe_data(client: kube::Client, namespace: String, workload: String
         databases.extend(own.map(|database| json!({"name": database.name, "size": database.size})));
     }
     Ok(json!({"databases": databases, "stores": stores}))
+}
+
+/// Returns the URLs that `coracle status` prints, and the app's UID, because workloads of several kinds can share a name.
+async fn list_urls(client: kube::Client, namespace: String, workload: String) -> ::dashboard::QueryResult {
+    match tokio::try_join!(App::get(&client, &namespace, &workload), Routes::read(&client, Some(&namespace))) {
+        Ok((app, routes)) => Ok(json!({"uid": app.uid, "urls": routes.urls(&app)})),
+        Err(CliError::App(AppError::NotFound { .. })) => Ok(json!({"urls": []})),
+        Err(error) => Err(unavailable(&error)),
+    }
 }
 
 fn store_failure(error: keyvalue::Error) -> (StatusCode, String) {

@@ -7,16 +7,17 @@
 //! | `/session` | yes | The default namespace |
 //! | `/dead-letters/NAMESPACE/WORKLOAD` | yes | Their count |
 //! | `/data/NAMESPACE/WORKLOAD` | yes | Its databases and key-value stores |
+//! | `/urls/NAMESPACE/WORKLOAD` | yes | Its URLs |
 //! | `/proxy/PATH` | yes | The API server's response for `PATH`, as opaque bytes |
 //! | `/stream/PATH` | yes | The same over a WebSocket, for watches and logs |
 
 #![forbid(unsafe_code)]
 
 mod access;
-mod guest_data;
 mod page;
 mod proxy;
 mod stream;
+mod workload;
 
 use std::{
     io,
@@ -39,7 +40,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::access::Token;
-pub use self::guest_data::{QueryResult, WorkloadQuery};
+pub use self::workload::{QueryResult, WorkloadQuery};
 
 /// The delay after a failed `accept`, in which other connections can free their file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -56,6 +57,8 @@ pub struct Config {
     pub dead_letters: WorkloadQuery,
     /// The source of the lists of databases and stores.
     pub data: WorkloadQuery,
+    /// The source of the URLs.
+    pub urls: WorkloadQuery,
     /// The source of the token.
     pub entropy: SharedEntropy,
 }
@@ -142,13 +145,14 @@ impl Dashboard {
     }
 }
 
-fn router(Config { client, namespace, dead_letters, data, .. }: Config, token: Token) -> Router {
+fn router(Config { client, namespace, dead_letters, data, urls, .. }: Config, token: Token) -> Router {
     let session = Json(json!({"namespace": namespace}));
     // Nesting strips the prefix from the URI and leaves its escapes as they are.
     Router::new()
         .route("/session", get(session))
-        .route("/dead-letters/{namespace}/{workload}", get(guest_data::respond).with_state::<()>(dead_letters))
-        .route("/data/{namespace}/{workload}", get(guest_data::respond).with_state::<()>(data))
+        .route("/dead-letters/{namespace}/{workload}", get(workload::respond).with_state::<()>(dead_letters))
+        .route("/data/{namespace}/{workload}", get(workload::respond).with_state::<()>(data))
+        .route("/urls/{namespace}/{workload}", get(workload::respond).with_state::<()>(urls))
         .nest_service("/proxy", any(proxy::forward).with_state::<()>(client.clone()))
         .nest_service("/stream", get(stream::upgrade).with_state::<()>(client))
         .route_layer(middleware::from_fn_with_state(Arc::new(token), access::require_token))

@@ -48,6 +48,7 @@ fn config(port: u16) -> Config {
         namespace: "shop".to_owned(),
         dead_letters: query(json!({"count": 3})),
         data: query(json!({"stores": []})),
+        urls: query(json!({"urls": []})),
         entropy: Arc::new(SeededEntropy::new(1)),
     }
 }
@@ -76,6 +77,7 @@ async fn cluster_routes_need_the_token() {
         "/session",
         "/dead-letters/shop/app",
         "/data/shop/app",
+        "/urls/shop/app",
         "/proxy",
         "/proxy/",
         "/proxy/api/v1/secrets",
@@ -159,9 +161,10 @@ async fn unreachable_api_server_is_a_bad_gateway() {
 }
 
 #[tokio::test]
-async fn guest_data_is_summarized_or_the_failure_is_returned() {
+async fn workload_is_summarized_or_the_failure_is_returned() {
     assert_eq!(send_with_token("GET", "/dead-letters/shop/app", &[HOST], "").await.body(), r#"{"count":3}"#);
     assert_eq!(send_with_token("GET", "/data/shop/app", &[HOST], "").await.body(), r#"{"stores":[]}"#);
+    assert_eq!(send_with_token("GET", "/urls/shop/app", &[HOST], "").await.body(), r#"{"urls":[]}"#);
 
     let response = send_with_token("GET", "/dead-letters/other/app", &[HOST], "").await;
     assert_eq!(response.status(), StatusCode::FORBIDDEN);

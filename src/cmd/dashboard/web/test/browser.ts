@@ -76,6 +76,10 @@ function hasField(object: string, path: string, expected: string): Promise<void>
   return eventually(async () => assert.equal(await kubectl(`get ${object} -o jsonpath={${path}}`), expected));
 }
 
+async function cliStatus(app: string): Promise<{ urls: string[]; revisionFailing: boolean }> {
+  return JSON.parse(await fixture.coracle(`status ${app} --output json`));
+}
+
 describe("dashboard", () => {
   const errors: string[] = [];
   let browser: Browser;
@@ -115,7 +119,7 @@ describe("dashboard", () => {
     await screenshot(page, "overview");
   });
 
-  it("shows a workload's URL, volumes and the logs of all replicas, with whole names on narrow screens", async () => {
+  it("shows a workload's URLs as the CLI does, its volumes and the logs of all replicas, with whole names on narrow screens", async () => {
     const name = "temperature-collector";
     const volumeMounts = [{ name: "scratch", mountPath: "/scratch" }];
     const initContainers = [{ name: "init", image: "coracle.local/probe:v1", args: ["args", "prepared"] }];
@@ -123,15 +127,21 @@ describe("dashboard", () => {
     const volumes = [{ name: "scratch", emptyDir: {} }];
     await apply(workload("Deployment", name, { replicas: 2 }, { initContainers, containers, volumes }));
     await kubectl(`expose deployment ${name} --port=80 --target-port=8080 --type=NodePort`);
-    await kubectl(`create ingress ${name} --class=other --rule=/*=${name}:80`);
+    await kubectl(`create ingress ${name} --class=other --rule=shop.test/*=${name}:80`);
     const nodePort = await kubectl(`get service ${name} -o jsonpath={.spec.ports[0].nodePort}`);
 
     await visit("workloads");
     await page.getByRole("link", { name, exact: true }).click();
     await shows(
       region("Network"),
-      new RegExp(`Ingress ${name}\\s+No address\\s+Service ${name}\\s+http://[\\d.]+:${nodePort}`),
+      new RegExp(`URL\\s+http://[\\d.]+:${nodePort}\\s+In the cluster\\s+${name}.default:80`),
     );
+    const ports = [80, 8443].map((port) => ({ port, protocol: "TCP" }));
+    const status = { loadBalancer: { ingress: [{ ip: "192.0.2.1", ports }] } };
+    await kubectl(`patch ingress ${name} --subresource=status --type=merge -p ${JSON.stringify({ status })}`);
+    await shows(region("Network"), "https://shop.test:8443");
+    assert.deepEqual(await region("Network").getByRole("link").allInnerTexts(), (await cliStatus(name)).urls);
+    await screenshot(page, "network");
     await shows(region("Volumes"), /scratch\s+\/scratch\s+emptyDir/);
     await page.getByRole("link", { name: "Logs" }).click();
     await page.getByLabel("Container", { exact: true }).selectOption("init");
@@ -291,26 +301,60 @@ describe("dashboard", () => {
     await hasField("deployment/web", ".spec.replicas", "3");
   });
 
-  for (const [resource, name] of [
-    ["deployments", "web"],
-    ["statefulsets", "db"],
-    ["daemonsets", "agent"],
+  for (const [resource, name, rollBack] of [
+    ["deployments", "web", "coracle rollback web -n default"],
+    ["statefulsets", "db", "kubectl rollout undo statefulset/db -n default"],
+    ["daemonsets", "agent", "kubectl rollout undo daemonset/agent -n default"],
   ]) {
-    it(`restarts and rolls back ${resource}`, async () => {
-      const [object, annotations] = [`${resource}/${name}`, ".spec.template.metadata.annotations"];
+    it(`restarts ${resource}, and shows the command that rolls them back`, async () => {
       await visit(`${resource}/default/${name}`);
       await button("Restart").click();
       await confirm("Restart");
-      assert.match(await kubectl(`get ${object} -o jsonpath={${annotations}}`), /restartedAt/);
+      const annotations = await kubectl(`get ${resource}/${name} -o jsonpath={.spec.template.metadata.annotations}`);
+      assert.match(annotations, /restartedAt/);
 
       await button("Roll back").click();
-      await shows(page.getByRole("dialog"), /current revision is 2.*Revision 1/s);
-      await screenshot(page, "roll-back");
-      await confirm("Roll back");
-      await hasField(object, annotations, "");
-      await hasField(object, ".spec.template.metadata.labels", `{"app":"${name}"}`);
+      assert.equal(await page.getByRole("dialog").locator("code").first().innerText(), rollBack);
+      await confirm("Close");
     });
   }
+
+  it("agrees with the CLI on whether an app is failing, and shows a rollback that ends it", async () => {
+    const showsStatus = async (text: "Ready" | "Failing") => {
+      await eventually(async () => assert.equal((await cliStatus("shop")).revisionFailing, text === "Failing"));
+      await visit("workloads");
+      await shows(page.getByRole("row", { name: /^shop / }), text);
+      await visit("");
+      await shows(
+        page.locator(".tile", { hasText: "Workloads" }),
+        text === "Failing" ? "1 Failing" : /^(?!.*Failing)/s,
+      );
+      await visit("deployments/default/shop");
+      await shows(page.locator("header.title"), text);
+      await shows(region("Owner tree"), new RegExp(`Deployment\\s+shop\\s+${text}`));
+    };
+    await apply(workload("Deployment", "shop", {}));
+    await showsStatus("Ready");
+
+    const ip = await kubectl("get pods -l app=shop -o jsonpath={.items[0].status.podIP}");
+    assert.equal((await fetch(`http://${ip}:8080/trap`)).status, 500);
+    await showsStatus("Failing");
+    await kubectl("set env deployment/shop VERSION=2");
+    await showsStatus("Ready");
+
+    const containers = [{ name: "app", image: "coracle.local/missing:v1", imagePullPolicy: "Never" }];
+    await apply(workload("Deployment", "shop", {}, { containers }));
+    await showsStatus("Failing");
+
+    await button("Roll back").click();
+    const command = await page.getByRole("dialog").locator("code").first().innerText();
+    await screenshot(page, "roll-back");
+    await confirm("Close");
+    await fixture.coracle(command.replace("coracle ", ""));
+    await showsStatus("Ready");
+    await hasField("deployment/shop", ".spec.template.spec.containers[0].env[0].value", "2");
+    await kubectl("delete deployment shop --cascade=foreground");
+  });
 
   it("deletes only after confirmation", async () => {
     await visit("statefulsets/default/db");

@@ -32,9 +32,9 @@ export async function kubectl(command: string, input?: unknown): Promise<string>
 }
 
 /** Runs a subcommand of `coracle` as the administrator. */
-export async function coracle(command: string) {
+export async function coracle(command: string): Promise<string> {
   const words = [...command.split(" "), "--kubeconfig", ADMIN_KUBECONFIG];
-  await promisify(execFile)(setting("TEST_BINARY"), words, { timeout: TIMEOUT_MS });
+  return (await promisify(execFile)(setting("TEST_BINARY"), words, { timeout: TIMEOUT_MS })).stdout;
 }
 
 export function apply(...items: object[]): Promise<string> {

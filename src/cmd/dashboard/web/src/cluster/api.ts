@@ -66,17 +66,18 @@ export async function request<T>(path: string, options: RequestOptions = {}): Pr
   return JSON.parse(await requestText(path, options));
 }
 
-/** The summaries of a workload's guest data, by their route. */
-interface GuestData {
+/** The CLI's summaries of a workload, by their route. */
+interface Summaries {
+  urls: { uid?: string; urls: string[] };
   "dead-letters": { count: number };
   data: { databases: { name: string; size: number }[]; stores: { name: string; keys: number; hasMore: boolean }[] };
 }
 
-export async function readGuestData<Route extends keyof GuestData>(
+export async function readSummary<Route extends keyof Summaries>(
   route: Route,
   { namespace = "", name }: { namespace?: string; name: string },
   signal: AbortSignal,
-): Promise<GuestData[Route]> {
+): Promise<Summaries[Route]> {
   return JSON.parse(await send(`/${[route, namespace, name].map(encodeURIComponent).join("/")}`, { signal }));
 }
 

@@ -1,25 +1,14 @@
 /** The kinds that the page reads, and their API paths. */
 
-import type {
-  ControllerRevision,
-  Ingress,
-  KubeEvent,
-  KubeObject,
-  LabelSelector,
-  Node,
-  Pod,
-  Service,
-  Workload,
-} from "./types";
+import type { KubeEvent, KubeObject, LabelSelector, Node, Pod, Service, Workload } from "./types";
 
 export interface ObjectTypes {
   Namespace: KubeObject;
   Node: Node;
   Pod: Pod;
   Service: Service;
-  Ingress: Ingress;
+  Ingress: KubeObject;
   Event: KubeEvent;
-  ControllerRevision: ControllerRevision;
   Deployment: Workload;
   StatefulSet: Workload;
   DaemonSet: Workload;

@@ -1,6 +1,16 @@
 /** Summarizes the status of objects in the words that kubectl uses. */
 
-import type { Condition, ContainerStatus, KubeEvent, Member, Node, Pod, PodTemplate, Workload } from "./types";
+import type {
+  Condition,
+  ContainerStatus,
+  KubeEvent,
+  KubeObject,
+  Member,
+  Node,
+  Pod,
+  PodTemplate,
+  Workload,
+} from "./types";
 
 export type Tone = "good" | "pending" | "bad" | "neutral";
 
@@ -39,11 +49,14 @@ export function podStatus(pod: Pod): Status {
   const failing = containers.find(({ tone }) => tone === "bad");
   if (failing) return failing;
 
-  if (phase === "Running")
-    return { text: phase, tone: condition(pod, "Ready")?.status === "True" ? "good" : "pending" };
+  if (phase === "Running") return { text: phase, tone: isPodReady(pod) ? "good" : "pending" };
   if (phase !== "Pending") return { text: phase, tone: "bad" };
   const scheduled = condition(pod, "PodScheduled");
   return { text: (scheduled?.status === "False" && scheduled.reason) || containers[0]?.text || phase, tone: "pending" };
+}
+
+export function isPodReady(pod: Pod): boolean {
+  return condition(pod, "Ready")?.status === "True";
 }
 
 export function containerStatuses({ status }: Pod): ContainerStatus[] {
@@ -75,12 +88,19 @@ export function replicaCounts({ kind, spec, status = {} }: Workload): [number, n
   return [status.readyReplicas ?? 0, spec.replicas ?? 1];
 }
 
-export function workloadStatus(workload: Workload): Status {
+/** Returns the revision of a Deployment's ReplicaSet, and 0 for any other object. */
+export function revisionOf({ metadata }: KubeObject): number {
+  return Number(metadata.annotations?.["deployment.kubernetes.io/revision"] ?? 0);
+}
+
+/** `isFailing` depends on the workload's Pods and Events. */
+export function workloadStatus(workload: Workload, isFailing: boolean): Status {
   const { kind, metadata, spec, status = {} } = workload;
   const isTrue = (type: string) => condition(workload, type)?.status === "True";
   if (metadata.deletionTimestamp) return TERMINATING;
   if (isTrue("Complete")) return { text: "Complete", tone: "neutral" };
   if (isTrue("Failed") || isTrue("ReplicaFailure")) return { text: "Failed", tone: "bad" };
+  if (isFailing && kind !== "Job") return { text: "Failing", tone: "bad" };
   if (spec.suspend || spec.paused) return { text: spec.paused ? "Paused" : "Suspended", tone: "neutral" };
   if (kind === "CronJob") return { text: "Scheduled", tone: "good" };
   if (kind === "Job") return { text: "Running", tone: "pending" };

@@ -114,29 +114,8 @@ export interface Workload extends KubeObject {
   };
 }
 
-interface LoadBalancerStatus {
-  loadBalancer?: { ingress?: { ip?: string; hostname?: string; ports?: { port: number }[] }[] };
-}
-
 export interface Service extends KubeObject {
-  spec: {
-    type: string;
-    selector?: Record<string, string>;
-    ports?: { name?: string; protocol: string; port: number; nodePort?: number }[];
-  };
-  status?: LoadBalancerStatus;
-}
-
-export interface Ingress extends KubeObject {
-  spec?: {
-    rules?: { host?: string; http?: { paths: { path?: string; backend: { service?: { name: string } } }[] } }[];
-  };
-  status?: LoadBalancerStatus;
-}
-
-export interface ControllerRevision extends KubeObject {
-  revision: number;
-  data?: { spec?: { template?: PodTemplate } };
+  spec: { selector?: Record<string, string>; ports?: { port: number }[] };
 }
 
 export interface Node extends KubeObject {

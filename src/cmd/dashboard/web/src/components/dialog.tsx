@@ -4,10 +4,10 @@ import { ApiError } from "../cluster/api";
 
 interface Props {
   title: string;
-  confirmLabel: string;
+  confirmLabel?: string;
   isDestructive?: boolean;
-  /** `undefined` disables the confirm button. */
-  onConfirm: (() => Promise<unknown>) | undefined;
+  /** Without it, the dialog has only a Close button. */
+  onConfirm?: () => Promise<unknown>;
   onClose(): void;
   children: ComponentChildren;
 }
@@ -45,11 +45,13 @@ export function ConfirmDialog({ title, confirmLabel, isDestructive, onConfirm, o
         )}
         <footer>
           <button type="button" onClick={() => dialog.current?.close()}>
-            Cancel
+            {onConfirm ? "Cancel" : "Close"}
           </button>
-          <button type="submit" class={isDestructive ? "danger" : "primary"} disabled={!onConfirm || state.isBusy}>
-            {confirmLabel}
-          </button>
+          {onConfirm && (
+            <button type="submit" class={isDestructive ? "danger" : "primary"} disabled={state.isBusy}>
+              {confirmLabel}
+            </button>
+          )}
         </footer>
       </form>
     </dialog>

@@ -1,13 +1,11 @@
-/** The buttons and dialogs that scale, restart, roll back and delete. */
+/** The buttons and dialogs that scale, restart and delete, and the commands that roll back. */
 
 import type { ComponentType } from "preact";
 import { useState } from "preact/hooks";
-import { useList, usePoll } from "../cluster/hooks";
-import { controllerOf, type DetailKind, formatSelector, isControlledBy, type WorkloadKind } from "../cluster/kinds";
-import { isAllowed, remove, restart, revisionOf, rollBack, scale } from "../cluster/operations";
-import { imagesOf } from "../cluster/status";
+import { usePoll } from "../cluster/hooks";
+import { controllerOf, type DetailKind, type WorkloadKind } from "../cluster/kinds";
+import { isAllowed, remove, restart, scale } from "../cluster/operations";
 import type { KubeObject, Workload } from "../cluster/types";
-import { Age, Empty, ErrorNotice } from "../components/common";
 import { ConfirmDialog } from "../components/dialog";
 import { sectionHref, sectionOf } from "../route";
 
@@ -109,47 +107,20 @@ function RestartDialog({ kind, object, onClose }: DialogProps) {
   );
 }
 
+/** The page does not patch the template, because `coracle rollback` also handles secrets, the schema and a failure. */
 function RollBackDialog({ kind, object, onClose }: DialogProps) {
-  const selection = { namespace: object.metadata.namespace, labelSelector: formatSelector(object.spec.selector) };
-  const history = useList(kind === "Deployment" ? "ReplicaSet" : "ControllerRevision", selection);
-  const [current, ...earlier] = history.items
-    .filter((source) => isControlledBy(source, object))
-    .map(revisionOf)
-    .sort((one, other) => other.number - one.number);
-  const [chosenNumber, setChosenNumber] = useState<number>();
-  const chosen = earlier.find(({ number }) => number === chosenNumber) ?? earlier[0];
+  const { name, namespace } = object.metadata;
+  const [list, rollBack] =
+    kind === "Deployment"
+      ? [`coracle history ${name}`, `coracle rollback ${name}`]
+      : ["history", "undo"].map((verb) => `kubectl rollout ${verb} ${kind.toLowerCase()}/${name}`);
 
   return (
-    <ConfirmDialog
-      title={`Roll back ${object.metadata.name}`}
-      confirmLabel="Roll back"
-      onConfirm={chosen && (() => rollBack(kind, object, chosen))}
-      onClose={onClose}
-    >
-      <ErrorNotice error={history.error} what="revisions" />
-      {current && (
-        <p class="muted">
-          The current revision is {current.number}: {imagesOf(current.template)}
-        </p>
-      )}
-      {history.isLoaded && !chosen && <Empty>There is no earlier revision.</Empty>}
-      {earlier.map(({ number, template, changeCause, source }) => (
-        <label key={number} class="choice">
-          <input
-            type="radio"
-            name="revision"
-            checked={number === chosen?.number}
-            onChange={() => setChosenNumber(number)}
-          />
-          <span>
-            <b>Revision {number}</b> {imagesOf(template)}
-            <br />
-            <span class="muted">
-              Created <Age timestamp={source.metadata.creationTimestamp} /> ago. {changeCause}
-            </span>
-          </span>
-        </label>
-      ))}
+    <ConfirmDialog title={`Roll back ${name}`} onClose={onClose}>
+      <p>To return to the previous revision, run:</p>
+      <code class="command">{`${rollBack} -n ${namespace}`}</code>
+      <p>To list the revisions:</p>
+      <code class="command">{`${list} -n ${namespace}`}</code>
     </ConfirmDialog>
   );
 }

@@ -1,6 +1,6 @@
 /** The replicated databases and the key-value stores of an app. */
 
-import { readGuestData } from "../cluster/api";
+import { readSummary } from "../cluster/api";
 import { usePoll } from "../cluster/hooks";
 import type { Workload } from "../cluster/types";
 import { Card, ErrorNotice, SmallTable } from "../components/common";
@@ -14,7 +14,7 @@ type Row = [name: string, size: string];
 
 export function Data({ workload: { kind, metadata } }: { workload: Workload }) {
   const key = KINDS.includes(kind) ? metadata.uid : undefined;
-  const { value, error } = usePoll(key, INTERVAL_MS, (signal) => readGuestData("data", metadata, signal));
+  const { value, error } = usePoll(key, INTERVAL_MS, (signal) => readSummary("data", metadata, signal));
   if (error || !value) return <ErrorNotice error={error} what="databases and stores" />;
 
   const rows = [

@@ -1,6 +1,7 @@
 /** The page of one node, workload or Pod. */
 
 import type { ComponentChildren } from "preact";
+import { useWorkloadStatus } from "../cluster/failing";
 import { useObject } from "../cluster/hooks";
 import { fieldEquals, formatSelector, type WorkloadKind } from "../cluster/kinds";
 import * as status from "../cluster/status";
@@ -114,6 +115,7 @@ function PodDetail({ route, pod }: { route: ObjectRoute; pod: Pod }) {
 function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: WorkloadKind; workload: Workload }) {
   const descendants = useDescendants(workload);
   const { pods, selection } = descendants;
+  const statusOf = useWorkloadStatus(selection);
   const figures = useWasmFigures(workload.metadata.uid, pods.items);
   const fields = {
     [kind === "Job" ? "Completions" : "Ready"]: status.replicaCounts(workload)?.join(" of "),
@@ -125,10 +127,10 @@ function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: W
   const actions = <WorkloadActions kind={kind} object={workload} />;
   const tabs = { Pods: <PodTable pods={pods} selection={selection} />, Logs: <Logs pods={pods.items} /> };
   return (
-    <Frame route={route} object={workload} status={status.workloadStatus(workload)} actions={actions} tabs={tabs}>
+    <Frame route={route} object={workload} status={statusOf(workload)} actions={actions} tabs={tabs}>
       <FailedRequests namespace={workload.metadata.namespace} pods={pods.items} />
       <DeadLetters workload={workload} />
-      <Network workload={workload} pods={pods.items} />
+      <Network workload={workload} />
       <div class="plots">
         <UsagePlots resource="pods" selection={selection} objects={pods.items} isLoading={!pods.isLoaded} />
         <WasmPlots {...figures} />

@@ -1,6 +1,7 @@
 /** The tables of nodes, workloads, Pods and events. */
 
 import { useMemo } from "preact/hooks";
+import { type StatusOf, useWorkloadStatus } from "../cluster/failing";
 import { useList, usePoll } from "../cluster/hooks";
 import type { Selection, Snapshot } from "../cluster/informer";
 import { controllerOf, detailKindOf, WORKLOAD_KINDS } from "../cluster/kinds";
@@ -91,10 +92,10 @@ export function NodeList() {
   );
 }
 
-const WORKLOAD_COLUMNS: Column<Workload>[] = [
+const workloadColumns = (statusOf: StatusOf): Column<Workload>[] => [
   NAME,
   // On a phone, only the first two columns are on screen.
-  statusColumn(status.workloadStatus, "Status", "9.5rem"),
+  statusColumn(statusOf, "Status", "9.5rem"),
   NAMESPACE,
   { title: "Kind", width: "8rem", value: ({ kind }) => kind },
   { title: "Ready", width: "7rem", value: (workload) => status.replicaCounts(workload)?.join("/") ?? "–" },
@@ -119,12 +120,14 @@ export function useWorkloads(namespace: string) {
 
 export function WorkloadList({ namespace }: { namespace: string }) {
   const { snapshot, failed } = useWorkloads(namespace);
+  const statusOf = useWorkloadStatus({ namespace });
+  const columns = useMemo(() => workloadColumns(statusOf), [statusOf]);
   return (
     <>
       {!snapshot.error && (
         <ErrorNotice error={failed[0]?.error} what={failed.map(({ kind }) => `${kind}s`).join(", ")} />
       )}
-      <DataTable what="workloads" stateKey="workloads" snapshot={snapshot} columns={WORKLOAD_COLUMNS} href={hrefOf} />
+      <DataTable what="workloads" stateKey="workloads" snapshot={snapshot} columns={columns} href={hrefOf} />
     </>
   );
 }

@@ -1,38 +1,42 @@
-/** The Services and Ingresses that lead to a workload, with their URLs. */
+/** The URLs of a workload, as `coracle status` prints them, and the addresses of its Services. */
 
-import type { ComponentChildren } from "preact";
-import { useList } from "../cluster/hooks";
+import { readSummary } from "../cluster/api";
+import { useList, usePoll } from "../cluster/hooks";
 import { templateOf } from "../cluster/status";
-import type { Pod, Workload } from "../cluster/types";
-import { ingressUrls, selects, serviceUrls } from "../cluster/urls";
-import { Card, ErrorNotice, SmallTable } from "../components/common";
+import type { Service, Workload } from "../cluster/types";
+import { Card, ErrorNotice, Fields } from "../components/common";
 
-export function Network({ workload, pods }: { workload: Workload; pods: Pod[] }) {
-  const { namespace } = workload.metadata;
-  const [services, ingresses] = [useList("Service", { namespace }), useList("Ingress", { namespace })];
+/** The URL of a node port also depends on the nodes, which are not watched here. */
+const INTERVAL_MS = 30_000;
+
+export function Network({ workload }: { workload: Workload }) {
+  const { namespace, uid } = workload.metadata;
+  const services = useList("Service", { namespace });
+  const ingresses = useList("Ingress", { namespace });
   const selecting = services.items.filter((service) => selects(service, templateOf(workload)?.metadata?.labels));
-  const names = selecting.map(({ metadata }) => metadata.name);
-  const nodeIp = pods.find(({ status }) => status?.hostIP)?.status?.hostIP;
+  const addresses = selecting.flatMap(
+    ({ metadata, spec }) => spec.ports?.map(({ port }) => `${metadata.name}.${namespace}:${port}`) ?? [],
+  );
 
-  const rows: [string, ...ComponentChildren[]][] = [];
-  for (const ingress of ingresses.items) {
-    const urls = ingressUrls(ingress, names);
-    if (urls) rows.push([`Ingress ${ingress.metadata.name}`, urls.length > 0 ? links(urls) : "No address"]);
-  }
-  for (const service of selecting) {
-    const { name } = service.metadata;
-    const internal = service.spec.ports?.map(({ port }) => `${name}.${namespace}:${port}`).join(", ");
-    rows.push([`Service ${name}`, links(serviceUrls(service, nodeIp)), internal]);
-  }
+  // Every URL leads through a Service. A new key loads the URLs at once.
+  const versions = [...selecting, ...ingresses.items].map(({ metadata }) => metadata.resourceVersion);
+  const key = selecting.length > 0 ? versions.join() : undefined;
+  const summary = usePoll(key, INTERVAL_MS, (signal) => readSummary("urls", workload.metadata, signal));
+  const urls = summary.value?.uid === uid ? summary.value.urls : [];
 
-  const error = services.error ?? ingresses.error;
-  if (rows.length === 0 && !error) return null;
+  const error = services.error ?? ingresses.error ?? summary.error;
+  if (selecting.length === 0 && !error) return null;
   return (
     <Card title="Network">
-      <ErrorNotice error={error} what={services.error ? "Services" : "Ingresses"} />
-      {rows.length > 0 && <SmallTable head={["Object", "URL", "In the cluster"]} rows={rows} />}
+      <ErrorNotice error={error} what="Services and Ingresses" />
+      <Fields fields={{ URL: urls.length > 0 && links(urls), "In the cluster": addresses.join(", ") }} />
     </Card>
   );
+}
+
+function selects({ spec }: Service, labels: Record<string, string> = {}): boolean {
+  const selector = Object.entries(spec.selector ?? {});
+  return selector.length > 0 && selector.every(([key, value]) => labels[key] === value);
 }
 
 function links(urls: string[]) {

@@ -2,9 +2,10 @@
 
 import type { ComponentChildren } from "preact";
 import { request } from "../cluster/api";
+import { useWorkloadStatus } from "../cluster/failing";
 import { useList, usePoll } from "../cluster/hooks";
 import type { Snapshot } from "../cluster/informer";
-import { eventTime, memberStatus, nodeStatus, podStatus, type Status, workloadStatus } from "../cluster/status";
+import { eventTime, memberStatus, nodeStatus, podStatus, type Status } from "../cluster/status";
 import type { Member } from "../cluster/types";
 import { Age, Badge, Card, Empty, ErrorNotice, ObjectLink, SmallTable } from "../components/common";
 import { formatCount } from "../format";
@@ -16,6 +17,7 @@ const MEMBERS_INTERVAL_MS = 5000;
 const WARNINGS_MAX = 6;
 
 export function Overview({ namespace }: { namespace: string }) {
+  const workloadStatus = useWorkloadStatus({ namespace });
   return (
     <div class="stack">
       <div class="tiles">

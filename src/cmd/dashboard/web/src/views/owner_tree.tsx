@@ -2,11 +2,11 @@
 
 import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
+import { type StatusOf, useWorkloadStatus } from "../cluster/failing";
 import { useList, useObject } from "../cluster/hooks";
 import type { Selection, Snapshot } from "../cluster/informer";
 import { controllerOf, detailKindOf, formatSelector, isControlledBy } from "../cluster/kinds";
-import { revisionOf } from "../cluster/operations";
-import { podStatus, replicaCounts, workloadStatus } from "../cluster/status";
+import { podStatus, replicaCounts, revisionOf } from "../cluster/status";
 import type { KubeObject, Pod, Workload } from "../cluster/types";
 import { Badge, Card, ErrorNotice, ObjectLink } from "../components/common";
 import { formatCount } from "../format";
@@ -51,14 +51,22 @@ export function OwnerTree({ object, descendants }: { object: Pod | Workload; des
   const parent = useController(object);
   const grandparent = useController(parent?.object);
   const objects = [...(descendants?.controllers.items ?? []), ...(descendants?.pods.items ?? [])];
+  const root = grandparent?.object ?? parent?.object ?? object;
+  const labelSelector = isPod(root) ? "" : formatSelector(root.spec.selector);
+  const statusOf = useWorkloadStatus(labelSelector ? { namespace: root.metadata.namespace, labelSelector } : undefined);
 
   let tree = (
-    <Item reference={referenceTo(object)} object={object} isCurrent>
-      <Children owner={object} objects={objects} />
+    <Item reference={referenceTo(object)} object={object} statusOf={statusOf} isCurrent>
+      <Children owner={object} objects={objects} statusOf={statusOf} />
     </Item>
   );
   for (const ancestor of [parent, grandparent]) {
-    if (ancestor) tree = <Item {...ancestor}>{tree}</Item>;
+    if (ancestor)
+      tree = (
+        <Item {...ancestor} statusOf={statusOf}>
+          {tree}
+        </Item>
+      );
   }
 
   return (
@@ -79,18 +87,25 @@ function useController(owned: KubeObject | undefined) {
   );
 }
 
-function Children({ owner, objects }: { owner: KubeObject; objects: (Pod | Workload)[] }) {
-  const revision = (object: Pod | Workload) => (isPod(object) ? 0 : revisionOf(object).number);
+function Children({
+  owner,
+  objects,
+  statusOf,
+}: {
+  owner: KubeObject;
+  objects: (Pod | Workload)[];
+  statusOf: StatusOf;
+}) {
   const children = objects
     .filter((object) => isControlledBy(object, owner))
-    .map((object) => ({ object, revision: revision(object), created: Date.parse(object.metadata.creationTimestamp) }))
+    .map((object) => ({ object, revision: revisionOf(object), created: Date.parse(object.metadata.creationTimestamp) }))
     .sort((one, other) => other.revision - one.revision || other.created - one.created);
 
   return (
     <>
       {children.slice(0, CHILDREN_MAX).map(({ object }) => (
-        <Item key={object.metadata.uid} reference={referenceTo(object)} object={object}>
-          {!isPod(object) && <Children owner={object} objects={objects} />}
+        <Item key={object.metadata.uid} reference={referenceTo(object)} object={object} statusOf={statusOf}>
+          {!isPod(object) && <Children owner={object} objects={objects} statusOf={statusOf} />}
         </Item>
       ))}
       {children.length > CHILDREN_MAX && (
@@ -105,17 +120,18 @@ function Children({ owner, objects }: { owner: KubeObject; objects: (Pod | Workl
 interface ItemProps {
   reference: Reference;
   object: Pod | Workload | undefined;
+  statusOf: StatusOf;
   isCurrent?: boolean;
   children: ComponentChildren;
 }
 
-function Item({ reference, object, isCurrent, children }: ItemProps) {
+function Item({ reference, object, statusOf, isCurrent, children }: ItemProps) {
   return (
     <li>
       <div>
         <span class="muted">{reference.kind}</span>
         {isCurrent ? <b>{reference.name}</b> : <ObjectLink to={reference} />}
-        {object && <Badge {...(isPod(object) ? podStatus(object) : workloadStatus(object))} />}
+        {object && <Badge {...(isPod(object) ? podStatus(object) : statusOf(object))} />}
         {object && !isPod(object) && <span class="muted">{replicaCounts(object)?.join("/")}</span>}
       </div>
       <ul>{children}</ul>

@@ -1,5 +1,5 @@
-//! Serves summaries of a workload's guest data. The page cannot read it through the proxy, because the protocols of the
-//! key-value and SQLite services are binary.
+//! Serves the CLI's summaries of a workload. The page cannot read guest data through the proxy, because the protocols of
+//! the key-value and SQLite services are binary, and its URLs must be those that `coracle status` prints.
 
 use std::{pin::Pin, sync::Arc};
 
