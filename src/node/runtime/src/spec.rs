@@ -155,6 +155,7 @@ pub fn wasm_spec(
         deferred: context.deferred.into(),
         stdin: config.stdin,
         stdin_once: config.stdin_once,
+        tty: config.tty,
     })
 }
 

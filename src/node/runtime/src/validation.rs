@@ -100,8 +100,9 @@ pub fn check_container(config: &v1::ContainerConfig, pod: &v1::PodSandboxConfig)
     if let Some(name) = pod.linux.as_ref().and_then(|linux| linux.sysctls.keys().next()) {
         return reject("securityContext.sysctls", &format!("{name} is a kernel parameter, and guests have no kernel"));
     }
-    if config.tty {
-        return reject("tty", "a guest has no terminal; stdin works");
+    let is_task = matches!(pod_annotations::TASK.get(&pod.annotations), Ok(Some(true)));
+    if config.tty && !(is_task && config.stdin) {
+        return reject("tty", "only a task with stdin has a terminal; stdin works without one");
     }
 
     for mount in &config.mounts {

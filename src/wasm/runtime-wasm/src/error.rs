@@ -69,6 +69,9 @@ pub enum RuntimeError {
         pod_annotations::TRIGGERS
     )]
     NoTrigger,
+    /// A task's Spin application has only handlers.
+    #[error("the Spin application cannot run a task, because it has no command trigger")]
+    NoSpinCommand,
     /// The image's layer of static assets is unreadable or corrupt.
     #[error("failed to load the static assets: {0}")]
     Assets(#[from] images::assets::IndexError),
@@ -153,4 +156,9 @@ pub enum LoadError {
     /// A command was required.
     #[error("the program is an HTTP component, not a command")]
     NotACommand,
+    /// A task's component has only handlers.
+    #[error(
+        "the component cannot run a task, because it does not export wasi:cli/run; if it is a JavaScript, Python or Go app, deploy it again"
+    )]
+    NoTaskExport,
 }

@@ -85,5 +85,6 @@ pub fn spec(dir: &Path, code: PathBuf) -> ContainerSpec {
         deferred: Arc::default(),
         stdin: false,
         stdin_once: false,
+        tty: false,
     }
 }

@@ -30,12 +30,10 @@ use fs_utils::confined_dir::ConfinedDir;
 use futures::future::LocalBoxFuture;
 use tokio::io::AsyncWriteExt;
 
+use self::process::{EXIT_INTERRUPTED, Process, Session};
 pub use self::{
     process::LookupError,
     stdio::{Input, Output, Stdio},
-};
-use self::{
-    process::{EXIT_INTERRUPTED, Process, Session},
     terminal::Terminal,
 };
 
@@ -117,7 +115,7 @@ pub async fn run(host: Rc<dyn Host>, mut command: Command, tty: bool) -> Result<
     let result = tokio::select! {
         biased;
         () = interrupts.next() => Ok(EXIT_INTERRUPTED),
-        never = terminal.process_input(&session) => match never {},
+        never = terminal.process_input(|| session.interrupt()) => match never {},
         result = Process::new(session.clone(), command).run() => result,
     };
 

@@ -1,11 +1,16 @@
 //! A terminal's line discipline in canonical mode: echo, line editing, Ctrl-C, Ctrl-D and newline translation.
+//!
+//! WASI has no `termios`, so a program hides a password with ECMA-48's send/receive mode, in a write of its own.
 
 use std::{
     convert::Infallible,
     future::pending,
     io,
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
 };
 
@@ -15,10 +20,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use crate::{
-    process::Session,
-    stdio::{CHUNK_BYTES, Input, Output, Stdio},
-};
+use crate::stdio::{CHUNK_BYTES, Input, Output, Stdio};
 
 /// As in Linux, the rest of a longer line is neither stored nor echoed.
 const LINE_BYTES_MAX: usize = 4095;
@@ -33,12 +35,18 @@ const CTRL_W: u8 = 0x17;
 const ESCAPE: u8 = 0x1b;
 const DELETE: u8 = 0x7f;
 
+const ECHO_OFF: &[u8] = b"\x1b[12h";
+const ECHO_ON: &[u8] = b"\x1b[12l";
+
 /// Entered lines. An empty one makes a single read return EOF.
 type LineQueue = Arc<Mutex<mpsc::Receiver<Vec<u8>>>>;
 
-pub(crate) struct Terminal {
+/// The line discipline between a client's raw terminal and a command.
+#[derive(Debug)]
+pub struct Terminal {
     keys: Input,
     echo: Output,
+    is_echo_on: Arc<AtomicBool>,
     lines: mpsc::Sender<Vec<u8>>,
     queue: LineQueue,
 }
@@ -49,36 +57,46 @@ impl Terminal {
         let (lines, queue) = mpsc::channel(QUEUED_LINES_MAX);
         let queue = Arc::new(Mutex::new(queue));
         let mut stdin = Input::new(LineReader { queue: queue.clone(), line: Vec::new() });
-        let mut stdout = Output::new(CrlfWriter { client: client.stdout, unwritten: Vec::new() });
+        let is_echo_on = Arc::new(AtomicBool::new(true));
+        let screen = Screen { client: client.stdout, unwritten: Vec::new(), is_echo_on: is_echo_on.clone() };
+        let mut stdout = Output::new(screen);
         stdin.is_terminal = true;
         stdout.is_terminal = true;
 
-        let terminal = Self { keys: client.stdin, echo: stdout.clone(), lines, queue };
+        let terminal = Self { keys: client.stdin, echo: stdout.clone(), is_echo_on, lines, queue };
         (terminal, Stdio { stdin, stderr: stdout.clone(), stdout })
     }
 
-    /// Handles keystrokes for as long as it is polled. When the client's input ends, commands read EOF.
-    pub async fn process_input(self, session: &Session) -> Infallible {
+    /// Handles keystrokes for as long as it is polled, and calls `interrupt` for each Ctrl-C. When the client's input ends,
+    /// commands read EOF.
+    pub async fn process_input(self, interrupt: impl Fn()) -> Infallible {
         let mut editor = LineEditor::default();
         while let Some(keys) = self.keys.read_chunk(CHUNK_BYTES).await.ok().filter(|keys| !keys.is_empty()) {
             let mut echo = Vec::new();
             for key in keys {
                 let Some(event) = editor.press(key, &mut echo) else { continue };
-                // Write errors only mean that the client has disconnected, and the queue's receiver is ours.
-                let _ = self.echo.send(std::mem::take(&mut echo)).await;
+                self.echo(std::mem::take(&mut echo)).await;
                 match event {
+                    // The queue's receiver is ours.
                     Event::Line(line) => _ = self.lines.send(line).await,
                     Event::Interrupt => {
                         while self.queue.lock().try_recv().is_ok() {}
-                        session.interrupt();
+                        interrupt();
                     }
                 }
             }
-            let _ = self.echo.send(echo).await;
+            self.echo(echo).await;
         }
 
         drop(self);
         pending().await
+    }
+
+    async fn echo(&self, bytes: Vec<u8>) {
+        if self.is_echo_on.load(Ordering::Relaxed) {
+            // An error only means that the client has disconnected.
+            let _ = self.echo.send(bytes).await;
+        }
     }
 }
 
@@ -172,21 +190,25 @@ impl AsyncRead for LineReader {
     }
 }
 
-/// Translates `\n` to `\r\n`.
-struct CrlfWriter {
+/// Translates `\n` to `\r\n`, and consumes the sequences that control the echo.
+struct Screen {
     client: Output,
     unwritten: Vec<u8>,
+    is_echo_on: Arc<AtomicBool>,
 }
 
-impl AsyncWrite for CrlfWriter {
+impl AsyncWrite for Screen {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.as_mut().poll_flush(context))?;
-        self.unwritten = bytes.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]);
+        match bytes {
+            ECHO_OFF | ECHO_ON => self.is_echo_on.store(bytes == ECHO_ON, Ordering::Relaxed),
+            _ => self.unwritten = bytes.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]),
+        }
         Poll::Ready(Ok(bytes.len()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { client, unwritten } = self.get_mut();
+        let Self { client, unwritten, .. } = self.get_mut();
         while !unwritten.is_empty() {
             let length = ready!(Pin::new(&mut *client).poll_write(context, unwritten))?;
             if length == 0 {

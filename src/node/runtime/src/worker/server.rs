@@ -371,6 +371,7 @@ fn runtime_failure(error: RuntimeError) -> Failure {
         | RuntimeError::TriggerList(_)
         | RuntimeError::Trigger { .. }
         | RuntimeError::NoTrigger
+        | RuntimeError::NoSpinCommand
         | RuntimeError::SpinSelection(_) => Status::invalid_argument(message),
         RuntimeError::NoSlot { .. } => Status::resource_exhausted(message),
         RuntimeError::Engine(_) | RuntimeError::Thread(_) | RuntimeError::Assets(_) => Status::internal(message),

@@ -10,8 +10,8 @@ use tokio::{
     io::AsyncWriteExt,
     sync::{Semaphore, oneshot},
 };
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use wasm_shell::{Command, Host, Input, LookupError, Output, ResolvedPath, Stdio};
+use tokio_util::task::AbortOnDropHandle;
+use wasm_shell::{Command, Host, LookupError, ResolvedPath};
 
 use super::{
     Container,
@@ -21,8 +21,7 @@ use super::{
 use crate::{
     cpu::executors::{COMMAND_NICE, lower_thread_priority},
     error::RuntimeError,
-    instance::ConfigureWasi,
-    stdio::connect_session,
+    stdio::session_stdio,
 };
 
 /// Maximum concurrent sessions of one container. Each has a thread.
@@ -66,13 +65,7 @@ impl Container {
     /// Fails if the command cannot be started.
     pub async fn exec(self: &Arc<Self>, args: Vec<String>, tty: bool, streams: Streams) -> Result<i32, ExecError> {
         let permit = self.exec.sessions.clone().try_acquire_owned().map_err(|_| ExecError::TooManySessions)?;
-        let stdio = Stdio {
-            stdin: streams.stdin.map_or_else(Input::null, Input::new),
-            stdout: streams.stdout.map_or_else(Output::null, Output::new),
-            stderr: streams.stderr.map_or_else(Output::null, Output::new),
-        };
-        // Nothing depends on the terminal's size, and unread events would stall the connection.
-        drop(streams.sizes);
+        let stdio = session_stdio(streams);
 
         let environment = &self.environment;
         let env = environment.service_env.merged(&environment.env);
@@ -128,14 +121,7 @@ impl ExecHost {
         let program = runtime.loader.load(program)?;
         let environment = Arc::new(self.0.environment.for_exec(spec, &program, &command)?);
 
-        let broken_pipe = CancellationToken::new();
-        let configure_wasi: ConfigureWasi = {
-            let broken_pipe = broken_pipe.clone();
-            Box::new(move |wasi| connect_session(wasi, command.stdio, &broken_pipe))
-        };
-        let run = self.0.command(&program, environment, Some(configure_wasi))?;
-        let run =
-            async move { broken_pipe.run_until_cancelled(run).await.unwrap_or(ExitStatus::new(exit::BROKEN_PIPE, "")) };
+        let run = self.0.command(&program, program.command()?, environment)?.run_in_session(command.stdio);
         Ok(AbortOnDropHandle::new(self.0.resources().executors.commands.spawn(run)))
     }
 }

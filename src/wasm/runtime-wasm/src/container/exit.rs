@@ -4,6 +4,8 @@ use jiff::Timestamp;
 use wasm_capabilities::OutOfMemory;
 use wasmtime::Trap;
 
+/// 128 + SIGINT.
+pub(crate) const INTERRUPTED: i32 = 130;
 /// 128 + SIGABRT.
 const ABORTED: i32 = 134;
 /// 128 + SIGKILL.

@@ -41,7 +41,7 @@ use crate::{
     loader::LinkedProgram,
     runtime::RuntimeState,
     stdio::AttachError,
-    trigger::{Task, Triggers, command::CommandTrigger},
+    trigger::{Task, Triggers, command::CommandTrigger, task::TaskTrigger},
 };
 
 /// The resource usage of a container.
@@ -207,7 +207,9 @@ impl Container {
 
     /// Returns whether the container has no state between requests: it runs neither a command nor a schema file.
     pub fn is_resumable(&self) -> bool {
-        self.triggers.get::<CommandTrigger>().is_none() && !self.resources().awaits_schema.load(Ordering::Relaxed)
+        let runs_command =
+            self.triggers.get::<CommandTrigger>().is_some() || self.triggers.get::<TaskTrigger>().is_some();
+        !runs_command && !self.resources().awaits_schema.load(Ordering::Relaxed)
     }
 
     /// Returns the current resource usage.
@@ -248,9 +250,15 @@ impl Container {
     /// Connects a client to the guest's stdio until the container exits.
     ///
     /// # Errors
-    /// Fails if the client reads too slowly.
+    /// Fails if the client reads too slowly, or is the second one of a task.
     pub async fn attach(&self, streams: Streams) -> Result<(), AttachError> {
-        self.resources().console.attach(streams, self.wait()).await
+        let Some(task) = self.triggers.get::<TaskTrigger>().filter(|task| task.needs_client) else {
+            return self.resources().console.attach(streams, self.wait()).await;
+        };
+
+        task.attach(streams)?;
+        self.wait().await;
+        Ok(())
     }
 
     /// Reopens the log file after rotation.

@@ -75,6 +75,8 @@ pub struct ContainerSpec {
     pub stdin: bool,
     /// Whether stdin closes when the first client detaches.
     pub stdin_once: bool,
+    /// Whether the client of a task with `stdin` has a terminal.
+    pub tty: bool,
 }
 
 /// The properties of a Pod that its containers depend on.

@@ -181,6 +181,22 @@ impl Loader {
         })
     }
 
+    /// Returns the command that a task runs. A component with handlers can export one beside them.
+    pub fn task_pre(&self, program: &LinkedProgram) -> Result<Arc<CommandPre>, LoadError> {
+        let Some(code) = program.handler() else { return program.command() };
+        let handler = self.handler_pre(code)?;
+        let instance = handler.instance.clone();
+
+        let command = if code.exports("wasi:cli/run@0.3.0") {
+            p3::bindings::CommandPre::new(instance).map(|pre| CommandPre::P3(pre, handler.code.clone()))
+        } else if code.exports("wasi:cli/run@0.2.0") {
+            p2::bindings::CommandPre::new(instance).map(|pre| CommandPre::P2(pre, handler.code.clone()))
+        } else {
+            return Err(LoadError::NoTaskExport);
+        };
+        command.map(Arc::new).map_err(LoadError::Link)
+    }
+
     /// Unloads handler components as they become idle.
     pub async fn unload_idle(&self) -> Infallible {
         self.handler_code.run().await

@@ -16,7 +16,7 @@ use tokio::{
 };
 use wasmtime_wasi::WasiCtxBuilder;
 
-pub(crate) use self::session::connect_session;
+pub(crate) use self::session::{connect_session, session_stdio};
 use self::{stdin::Stdin, stdout::ConsoleOutput};
 
 /// Maximum output queued for one client. A guest never waits for a client, so a slower one is disconnected.
@@ -32,6 +32,9 @@ pub enum AttachError {
     /// The client's backlog exceeded its limit.
     #[error("the container wrote faster than its client read, so output was dropped; the container's log is complete")]
     ClientTooSlow,
+    /// A task's streams belong to its first client.
+    #[error("another client is attached to the task")]
+    TaskHasClient,
 }
 
 /// The standard streams that all instances of a container share.

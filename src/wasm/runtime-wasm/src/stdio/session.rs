@@ -1,4 +1,4 @@
-//! The streams of an exec session as a guest's stdio.
+//! The streams of an exec session or a task's client as a guest's stdio.
 
 use std::{
     io,
@@ -6,15 +6,25 @@ use std::{
     task::{Context, Poll},
 };
 
+use cri_streaming::Streams;
 use tokio::io::AsyncWrite;
 use tokio_util::sync::CancellationToken;
-use wasm_shell::{Output, Stdio};
+use wasm_shell::{Input, Output, Stdio};
 use wasmtime_wasi::{
     WasiCtxBuilder,
     cli::{IsTerminal, StdoutStream},
 };
 
 use super::stdin::Stdin;
+
+/// Nothing depends on the terminal's size, and unread events would stall the connection, so that stream is dropped.
+pub(crate) fn session_stdio(streams: Streams) -> Stdio {
+    Stdio {
+        stdin: streams.stdin.map_or_else(Input::null, Input::new),
+        stdout: streams.stdout.map_or_else(Output::null, Output::new),
+        stderr: streams.stderr.map_or_else(Output::null, Output::new),
+    }
+}
 
 /// A write to a closed pipe cancels `broken_pipe` and never completes. The caller then kills the guest, as SIGPIPE would.
 pub(crate) fn connect_session(builder: &mut WasiCtxBuilder, stdio: Stdio, broken_pipe: &CancellationToken) {

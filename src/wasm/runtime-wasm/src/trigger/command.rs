@@ -1,10 +1,15 @@
-//! Runs a WASI command to completion: as a container's entrypoint, for exec and for Wagi.
+//! Runs a WASI command to completion: as a container's entrypoint, as a task, for exec and for Wagi.
 
-use std::{pin::pin, sync::Arc};
+use std::{
+    pin::pin,
+    sync::{Arc, OnceLock},
+};
 
 use futures::FutureExt;
 use telemetry::{Scope, SpanKind};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::sync::CancellationToken;
+use wasm_shell::Stdio;
 use wasmtime_wasi::I32Exit;
 
 use super::{Task, Trigger, TriggerContext};
@@ -20,6 +25,7 @@ use crate::{
     instance::{ConfigureWasi, InstanceOptions, InstanceState, ModuleState},
     loader::{CommandPre, LinkedProgram},
     memory::{GrowError, Limiter, Policy},
+    stdio::connect_session,
 };
 
 /// Runs the entrypoint once, when the container starts. Its unit of failure is the container, as for a process.
@@ -31,72 +37,107 @@ pub(crate) struct CommandTrigger {
 
 impl Trigger for CommandTrigger {
     fn configure(context: &TriggerContext<'_>) -> Result<Option<Self>, RuntimeError> {
-        let (program, guest) = match context.guests {
-            Guests::Program(guest) if context.guests.is_command() => (0, guest),
-            Guests::Program(_) => return Ok(None),
-            Guests::Spin { app, components, .. } => {
-                let index = app.components.iter().position(|component| Some(component.id.as_str()) == app.command());
-                let Some(index) = index else { return Ok(None) };
-                (index, &components[index])
-            }
+        let program = match context.guests {
+            Guests::Program(_) => context.guests.is_command().then_some(0),
+            Guests::Spin { app, .. } => spin_command(app),
         };
+        let Some(program) = program else { return Ok(None) };
+
+        let guest = &context.guests.all()[program];
         guest.program.command()?;
         Ok(Some(Self { program, environment: guest.environment.clone() }))
     }
 
     fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
-        let run = container.command(&container.programs[self.program], self.environment.clone(), None)?;
-        Ok(Task { executor: container.resources().executors.commands.clone(), run: run.boxed() })
+        let program = &container.programs[self.program];
+        let command = container.command(program, program.command()?, self.environment.clone())?;
+        Ok(Task { executor: container.resources().executors.commands.clone(), run: command.run(None).boxed() })
+    }
+}
+
+/// Returns the index of the component that has a Spin application's command trigger.
+pub(super) fn spin_command(app: &spin_app::App) -> Option<usize> {
+    app.components.iter().position(|component| Some(component.id.as_str()) == app.command())
+}
+
+/// A command that has its slot. It does not hold its program, whose reference count divides the code among containers.
+pub(crate) struct Command {
+    pre: Arc<CommandPre>,
+    environment: Arc<Environment>,
+    initial_memory_bytes: u64,
+    is_traced: bool,
+    kill: CancellationToken,
+    kill_code: Arc<OnceLock<i32>>,
+    _slot: (OwnedSemaphorePermit, Permit),
+}
+
+impl Command {
+    /// Runs until the guest exits or the container is killed. Unless `configure_wasi` replaces its stdio, a trap is
+    /// reported in the container's log.
+    pub async fn run(self, configure_wasi: Option<ConfigureWasi>) -> ExitStatus {
+        let container = &self.environment.container;
+        let is_logged = configure_wasi.is_none();
+        let guest = async {
+            let account = container.memory.open_account(Policy::Command);
+            let limit = container.instance_limit;
+            let limiter =
+                Limiter::admit(account, self.initial_memory_bytes, limit).await.map_err(GrowError::into_trap)?;
+            let options = InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) };
+
+            let (span, scope) =
+                self.is_traced.then(|| container.start_span(None, SpanKind::Internal, "run")).flatten().unzip();
+            let code = Scope::run(scope, run(&self.pre, &self.environment, options)).await;
+            drop(span);
+            container.flush_telemetry().await;
+            code
+        };
+
+        match self.kill.run_until_cancelled(guest).await {
+            Some(Ok(code)) => ExitStatus::new(code, ""),
+            Some(Err(error)) => {
+                if is_logged {
+                    container.report(format_args!("the guest was terminated: {error:?}"));
+                }
+                ExitStatus::from_error(&error)
+            }
+            None => self.stopped(),
+        }
+    }
+
+    /// Like [`Self::run`], with a client's streams. A write to a closed one kills the guest, as SIGPIPE would.
+    pub async fn run_in_session(self, stdio: Stdio) -> ExitStatus {
+        let broken_pipe = CancellationToken::new();
+        let configure_wasi: ConfigureWasi = {
+            let broken_pipe = broken_pipe.clone();
+            Box::new(move |wasi| connect_session(wasi, stdio, &broken_pipe))
+        };
+        let status = broken_pipe.run_until_cancelled(self.run(Some(configure_wasi))).await;
+        status.unwrap_or_else(|| ExitStatus::new(exit::BROKEN_PIPE, ""))
+    }
+
+    /// Returns the exit status of a command whose container was killed.
+    pub fn stopped(&self) -> ExitStatus {
+        ExitStatus::new(self.kill_code.get().copied().unwrap_or(exit::KILLED), "the container was stopped")
     }
 }
 
 impl Container {
-    /// Returns a future that runs `program` until it exits or the container is killed. Unless `configure_wasi`
-    /// replaces its stdio, a trap is reported in the container's log.
+    /// Reserves a slot for `pre`, which is the command of `program`.
     pub(crate) fn command(
         &self,
         program: &LinkedProgram,
+        pre: Arc<CommandPre>,
         environment: Arc<Environment>,
-        configure_wasi: Option<ConfigureWasi>,
-    ) -> Result<impl Future<Output = ExitStatus> + Send + use<>, RuntimeError> {
-        // The future must not hold `program`, whose reference count divides its code among containers.
-        let pre = program.command()?;
-        let initial_memory_bytes = program.initial_memory_bytes;
-        let slot = self.acquire_command_slot(program.slots)?;
-        let kill = self.kill.clone();
-        let kill_code = self.kill_code.clone();
-        let is_logged = configure_wasi.is_none();
-        // Other commands may be servers, whose requests must not all join one trace.
-        let is_traced = program.imports.iter().any(|import| import.starts_with("wasi:otel/"));
-
-        Ok(async move {
-            let _slot = slot;
-            let guest = async {
-                let account = environment.container.memory.open_account(Policy::Command);
-                let limit = environment.container.instance_limit;
-                let limiter =
-                    Limiter::admit(account, initial_memory_bytes, limit).await.map_err(GrowError::into_trap)?;
-                let options = InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) };
-
-                let container = &environment.container;
-                let (span, scope) =
-                    is_traced.then(|| container.start_span(None, SpanKind::Internal, "run")).flatten().unzip();
-                let code = Scope::run(scope, run(&pre, &environment, options)).await;
-                drop(span);
-                container.flush_telemetry().await;
-                code
-            };
-
-            match kill.run_until_cancelled(guest).await {
-                Some(Ok(code)) => ExitStatus::new(code, ""),
-                Some(Err(error)) => {
-                    if is_logged {
-                        environment.container.report(format_args!("the guest was terminated: {error:?}"));
-                    }
-                    ExitStatus::from_error(&error)
-                }
-                None => ExitStatus::new(kill_code.get().copied().unwrap_or(exit::KILLED), "the container was stopped"),
-            }
+    ) -> Result<Command, RuntimeError> {
+        Ok(Command {
+            pre,
+            environment,
+            initial_memory_bytes: program.initial_memory_bytes,
+            // Other commands may be servers, whose requests must not all join one trace.
+            is_traced: program.imports.iter().any(|import| import.starts_with("wasi:otel/")),
+            kill: self.kill.clone(),
+            kill_code: self.kill_code.clone(),
+            _slot: self.acquire_command_slot(program.slots)?,
         })
     }
 

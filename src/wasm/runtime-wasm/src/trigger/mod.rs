@@ -9,6 +9,7 @@
 pub(crate) mod command;
 mod events;
 pub(crate) mod invocation;
+pub(crate) mod task;
 #[cfg(test)]
 mod tests;
 
@@ -23,14 +24,14 @@ use futures::{
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use self::{command::CommandTrigger, events::EventTriggers, invocation::Invoker};
+use self::{command::CommandTrigger, events::EventTriggers, invocation::Invoker, task::TaskTrigger};
 use crate::{
     container::{Container, exit::ExitStatus, guest::Guests, spec::ContainerSpec},
     error::RuntimeError,
     http::HttpServer,
 };
 
-/// Every trigger. A container gets each one that applies to it.
+/// A container gets each of these that applies to it, unless it is a task.
 const TRIGGER_TYPES: &[TriggerType] = &[
     TriggerType::of::<CommandTrigger>(),
     TriggerType::of::<HttpServer>(),
@@ -38,6 +39,7 @@ const TRIGGER_TYPES: &[TriggerType] = &[
     #[cfg(test)]
     TriggerType::of::<tests::QueueTrigger>(),
 ];
+const TASK_TRIGGER_TYPES: &[TriggerType] = &[TriggerType::of::<TaskTrigger>()];
 
 /// A source of calls to the guests of one container.
 pub(crate) trait Trigger: Any + Send + Sync {
@@ -114,8 +116,9 @@ pub(crate) struct Triggers {
 impl Triggers {
     pub fn configure(spec: &ContainerSpec, guests: &Guests, kill: &CancellationToken) -> Result<Self, RuntimeError> {
         let context = TriggerContext { spec, guests, kill, invoker: OnceCell::new() };
+        let is_task = pod_annotations::TASK.get(&spec.pod.annotations)? == Some(true);
         let mut all = Vec::new();
-        for trigger_type in TRIGGER_TYPES {
+        for trigger_type in if is_task { TASK_TRIGGER_TYPES } else { TRIGGER_TYPES } {
             all.extend((trigger_type.configure)(&context)?);
         }
         if all.is_empty() {

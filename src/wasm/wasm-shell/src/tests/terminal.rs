@@ -56,6 +56,17 @@ fn ctrl_c_ends_a_session_without_an_interactive_shell() {
 }
 
 #[test]
+fn input_is_not_echoed_in_send_receive_mode() {
+    let container = Container::new();
+    container.write("root/tmp/off", "\x1b[12h");
+    container.write("root/tmp/on", "\x1b[12l");
+    let script = "cat off; echo password; upper; cat on; echo name; upper";
+    let steps = [("", "password\r\n"), ("a\r\x04", "A\r\nname\r\n"), ("b\r\x04", "b\r\nB\r\n")];
+
+    assert_eq!(converse(container, &["sh", "-c", script], &steps), 0);
+}
+
+#[test]
 fn file_names_cannot_send_escape_sequences() {
     let container = Container::new();
     container.write("root/tmp/a\x1b[2J", "");
