@@ -128,6 +128,9 @@ pub struct StdioConfig {
     pub once: bool,
     /// Whether the container has a TTY.
     pub terminal: bool,
+    /// Whether the output and the exit are held back until a client attaches, so that a task's client misses nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_client: bool,
 }
 
 impl StdioConfig {

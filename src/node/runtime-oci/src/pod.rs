@@ -78,6 +78,7 @@ pub struct Pod {
     id: String,
     dir: PathBuf,
     config: v1::PodSandboxConfig,
+    is_task: bool,
     shim: tokio::sync::Mutex<Option<Arc<Connection>>>,
     /// The containers that were running when the runtime reconnected to an existing shim.
     adoptable: Mutex<Vec<String>>,
@@ -92,6 +93,7 @@ pub struct Pod {
 impl Pod {
     pub(crate) fn new(shared: Arc<RuntimeInner>, id: &str, dir: PathBuf, config: &v1::PodSandboxConfig) -> Self {
         let resources = config.linux.as_ref().and_then(|linux| linux.resources.clone());
+        let is_task = matches!(pod_annotations::TASK.get(&config.annotations), Ok(Some(true)));
         let config = v1::PodSandboxConfig {
             metadata: config.metadata.clone(),
             linux: config.linux.clone(),
@@ -105,6 +107,7 @@ impl Pod {
             id: id.to_owned(),
             dir,
             config,
+            is_task,
             shim: Default::default(),
             adoptable: Mutex::default(),
             limits_logs: AtomicBool::new(true),
@@ -231,7 +234,7 @@ impl Pod {
 
         let stop_signal = stop_signal(&container.image.stop_signal);
         let v1::ContainerConfig { stdin, stdin_once: once, tty: terminal, .. } = *container.config;
-        let stdio_config = StdioConfig { stdin, once, terminal };
+        let stdio_config = StdioConfig { stdin, once, terminal, awaits_client: self.is_task && stdin };
         if stdin {
             write(StdioConfig::FILE, &encode(&stdio_config))
                 .map_err(syscall_error("write the container's stdio settings"))?;

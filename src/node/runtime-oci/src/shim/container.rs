@@ -45,7 +45,19 @@ pub struct Container {
     stdio_config: StdioConfig,
     /// Attached clients.
     pub attached: Vec<AttachedClient>,
+    delivery: Delivery,
     exit_status: Option<(ExitStatus, Instant)>,
+}
+
+/// How much of a container's output its attached clients get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    /// A task has no client yet. Its output is not read, and its exit is not reported.
+    AwaitsClient,
+    /// The exit of a task is reported once its client has all output.
+    Complete,
+    /// Clients get the output from their attachment until [`DRAIN_TIMEOUT`] after the exit.
+    BestEffort,
 }
 
 impl Container {
@@ -95,6 +107,7 @@ impl Container {
             input,
             stdio_config,
             attached: Vec::new(),
+            delivery: if stdio_config.awaits_client { Delivery::AwaitsClient } else { Delivery::BestEffort },
             exit_status: None,
         };
         Ok((container, stdio))
@@ -119,6 +132,19 @@ impl Container {
         let _ = seqpacket::send(socket.as_fd(), b"input", &input);
         let readers = [AttachedClient::new(Stream::Stdout, stdout), AttachedClient::new(Stream::Stderr, stderr)];
         self.attached.extend(readers);
+
+        if self.delivery == Delivery::AwaitsClient {
+            self.delivery = Delivery::Complete;
+            self.restart_drain(Instant::now());
+        }
+    }
+
+    /// Stops waiting for a task's client, because the container is being stopped.
+    pub fn release_output(&mut self) {
+        if self.delivery == Delivery::AwaitsClient {
+            self.restart_drain(Instant::now());
+        }
+        self.delivery = Delivery::BestEffort;
     }
 
     /// Handles the end of an attached client's input. With `stdinOnce`, this closes the container's stdin.
@@ -136,7 +162,7 @@ impl Container {
         let is_readable =
             |stream| !self.attached.iter().any(|client| client.stream == stream && client.write_deadline().is_some());
         streams
-            .filter(move |(stream, _)| is_readable(*stream))
+            .filter(move |(stream, _)| self.delivery != Delivery::AwaitsClient && is_readable(*stream))
             .filter_map(|(stream, output)| Some((stream, output.as_ref()?.as_fd())))
     }
 
@@ -182,20 +208,36 @@ impl Container {
     /// Returns the earliest pending deadline: the end of output draining, or an attached client's write timeout.
     pub fn next_deadline(&self) -> Option<Instant> {
         let readers = self.attached.iter().filter_map(AttachedClient::write_deadline);
-        readers.chain(self.exit_status.map(|(_, until)| until)).min()
+        readers.chain(self.draining().map(|(_, until)| until)).min()
     }
 
     /// Detaches clients that have disconnected or timed out.
     pub fn prune_clients(&mut self, now: Instant) {
         self.attached.retain(|client| !client.closed && client.write_deadline().is_none_or(|until| now < until));
+
+        // The time that a task's client takes to read does not count.
+        let is_writing = self.attached.iter().any(|client| client.write_deadline().is_some());
+        if self.delivery == Delivery::Complete && is_writing {
+            self.restart_drain(now);
+        }
     }
 
     /// Returns the exit status once all output has been logged or draining has timed out.
     pub fn finished(&self, now: Instant) -> Option<ExitStatus> {
-        let (exit_status, until) = self.exit_status?;
+        let (exit_status, until) = self.draining()?;
         let delivered = self.attached.iter().all(|client| client.write_deadline().is_none());
         let drained = delivered && self.outputs.iter().all(Option::is_none);
         (self.started && (drained || now >= until)).then_some(exit_status)
+    }
+
+    fn draining(&self) -> Option<(ExitStatus, Instant)> {
+        self.exit_status.filter(|_| self.delivery != Delivery::AwaitsClient)
+    }
+
+    fn restart_drain(&mut self, now: Instant) {
+        if let Some((_, until)) = &mut self.exit_status {
+            *until = now + DRAIN_TIMEOUT;
+        }
     }
 
     /// Flushes the log's unterminated lines.

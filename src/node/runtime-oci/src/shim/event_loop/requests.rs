@@ -106,7 +106,10 @@ impl EventLoop {
     fn shut_down(&mut self) {
         self.shutdown_deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
         self.pending_starts.iter().filter_map(|start| start.child).for_each(kill);
-        self.containers.iter().for_each(|container| container.cgroup.kill());
+        for container in &mut self.containers {
+            container.release_output();
+            container.cgroup.kill();
+        }
     }
 
     fn find(&self, name: &str) -> Result<&Container, RequestError> {
@@ -196,7 +199,9 @@ impl EventLoop {
         }
     }
 
-    fn stop(&self, name: &str, force: bool) -> Result<(), RequestError> {
+    fn stop(&mut self, name: &str, force: bool) -> Result<(), RequestError> {
+        self.containers.iter_mut().filter(|container| container.name == name).for_each(Container::release_output);
+
         let container = self.find(name)?;
         if force {
             let preparing = self.pending_starts.iter().filter(|start| start.container.as_deref() == Some(name));
