@@ -40,6 +40,9 @@ func (r request) compile(p *program, path string) (module, error) {
 	if err := p.overlay.addTree("_std", filepath.Join(p.toolchain.GOROOT, "src")); err != nil {
 		return nil, err
 	}
+	if err := p.preserveExitCodes(); err != nil {
+		return nil, err
+	}
 	if err := p.importDriver(); err != nil {
 		return nil, err
 	}
@@ -70,6 +73,18 @@ func (r request) link(p *program, path string, servesHTTP bool) (module, error) 
 		return nil, p.explain(err)
 	}
 	return os.ReadFile(path)
+}
+
+// preserveExitCodes patches os.Exit, which has no hook.
+func (p *program) preserveExitCodes() error {
+	path := filepath.Join(p.toolchain.GOROOT, "src", "os", "proc.go")
+	source, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+
+	const exit = "syscall.Exit(code)"
+	return p.overlay.add(path, bytes.Replace(source, []byte(exit), []byte("coracleExit(uint32(uint8(code))); "+exit), 1))
 }
 
 func (p *program) driverPath() string { return p.overlay.importPath() + "/guest/sqlite" }

@@ -4,8 +4,10 @@
 package guest
 
 import (
+	"log"
 	"net"
 	"net/http"
+	"os"
 	_ "unsafe" // for go:linkname
 
 	"coracle.dev/adapter/guest/server"
@@ -22,6 +24,12 @@ func init() {
 	onServe(App.AddServer)
 	wasi.HandleMessage = App.HandleMessage
 	wasi.HandleTick = App.HandleTick
+	wasi.RunTask = func() {
+		onServe(func(*http.Server, net.Listener) {
+			log.Fatalf("coracle: failed to run the task %q: main starts a server instead; check os.Args first", os.Args)
+		})
+		App.Main()
+	}
 	wasi.HandleRequest = func(exchange *wasi.Exchange) {
 		App.HandleRequest(exchange, server.Incoming{
 			Method:    exchange.Method,

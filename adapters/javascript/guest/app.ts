@@ -8,12 +8,15 @@ import { loadApp, readSettings } from "./loader.ts";
 import { captureListeners } from "./service-worker.ts";
 
 export type Handler = (event: object, env: Env, context: ExecutionContext) => unknown;
-export type Handlers = Partial<Record<"fetch" | "scheduled" | "message", Handler>>;
+export type Handlers = Partial<Record<"fetch" | TriggerHandler, Handler>>;
+export type TriggerHandler = keyof typeof HANDLER_USES;
 
 export interface App extends Handlers {
   env: Env;
   settings: Settings;
 }
+
+const HANDLER_USES = { scheduled: "has a cron trigger", message: "has a message trigger", task: "runs a task" };
 
 let app: App | undefined;
 
@@ -32,6 +35,7 @@ export async function startApp(): Promise<App> {
     fetch: findHandler(exported, "fetch") ?? listeners.fetch,
     scheduled: findHandler(exported, "scheduled") ?? listeners.scheduled,
     message: findHandler(exported, "message"),
+    task: findHandler(exported, "task"),
   };
   if (!handlers.fetch && !handlers.scheduled && !handlers.message) {
     throw new Error("the app has no handler: add `export default { fetch(request, env, ctx) { ... } }`");
@@ -46,11 +50,10 @@ export function checkTriggers(app: App): void {
   if (app.settings.hasMessages) requireHandler(app, "message");
 }
 
-export function requireHandler(app: App, name: "scheduled" | "message"): Handler {
+export function requireHandler(app: App, name: TriggerHandler): Handler {
   const handler = app[name];
   if (handler) return handler;
-  const trigger = name === "scheduled" ? "cron" : "message";
-  throw new Error(`the app has a ${trigger} trigger, but its default export has no ${name}() handler`);
+  throw new Error(`the app ${HANDLER_USES[name]}, but its default export has no ${name}() handler`);
 }
 
 function findHandler(exported: unknown, name: keyof Handlers): Handler | undefined {

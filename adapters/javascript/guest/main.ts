@@ -2,8 +2,9 @@
 
 import "./web/globals.ts";
 import { handle } from "./http/server.ts";
-import { handleCronEvent, handleMessage } from "./triggers.ts";
+import { handleCronEvent, handleMessage, runTask } from "./triggers.ts";
 
 export const incomingHandler = { handle };
 export const handler = { handleMessage };
+export const run = { run: runTask };
 export { handleCronEvent };

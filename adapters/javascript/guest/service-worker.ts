@@ -12,7 +12,7 @@ export function captureListeners(env: Env): Handlers {
   const listeners = { fetch: [] as Listener[], scheduled: [] as Listener[] };
   const handlers: Handlers = {};
 
-  const all: Required<Omit<Handlers, "message">> = {
+  const all: Required<Omit<Handlers, "message" | "task">> = {
     fetch(request, _env, context) {
       let response: unknown;
       const respondWith = (value: unknown) => {

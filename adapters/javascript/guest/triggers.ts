@@ -1,19 +1,21 @@
-// The message and cron handlers.
+// The message, cron and task handlers.
 
-import { type App, currentApp, requireHandler, startApp } from "./app.ts";
+import { getArguments } from "wasi:cli/environment@0.2.0";
+import { exitWithCode } from "wasi:cli/exit@0.2.12";
+import { type App, currentApp, requireHandler, startApp, type TriggerHandler } from "./app.ts";
 import { backgroundWork, context } from "./context.ts";
 import { closeDatabases } from "./d1.ts";
 import { beginCall, drive, endCall } from "./host/event-loop.ts";
 import { formatError } from "./loader.ts";
 
 export async function handleMessage({ subject, body }: { subject: string; body: Uint8Array }): Promise<void> {
-  const failure = await run("message", () => ({ topic: subject, payload: new Uint8Array(body) }));
+  const { failure } = await run("message", () => ({ topic: subject, payload: new Uint8Array(body) }));
   if (failure !== undefined) throw { payload: failure };
 }
 
 export async function handleCronEvent({ timestamp }: { timestamp: bigint }): Promise<void> {
   const scheduledTime = Number(timestamp) * 1000;
-  const failure = await run("scheduled", (app) => ({
+  const { failure } = await run("scheduled", (app) => ({
     cron: String(app.env.CORACLE_CRON_EXPRESSION ?? ""),
     scheduledTime,
     // A failed tick is never repeated.
@@ -22,8 +24,16 @@ export async function handleCronEvent({ timestamp }: { timestamp: bigint }): Pro
   if (failure !== undefined) throw { payload: { tag: "other", val: failure } };
 }
 
+/** The handler can return an exit code. */
+export async function runTask(): Promise<void> {
+  const { result, failure } = await run("task", () => ({ args: getArguments() }));
+  if (failure !== undefined) exitWithCode(1);
+  else if (typeof result === "number") exitWithCode(result & 0xff);
+}
+
 /** Returns the first failure. One in `waitUntil` counts too, or the message would be acknowledged and lost. */
-async function run(name: "message" | "scheduled", createEvent: (app: App) => object): Promise<string | undefined> {
+async function run(name: TriggerHandler, createEvent: (app: App) => object) {
+  let result: unknown;
   let failure: string | undefined;
   const onError = (error: unknown) => {
     reportError(error);
@@ -33,7 +43,7 @@ async function run(name: "message" | "scheduled", createEvent: (app: App) => obj
   beginCall();
   try {
     const app = currentApp() ?? (await drive(startApp()));
-    await drive(requireHandler(app, name)(createEvent(app), app.env, context()));
+    result = await drive(requireHandler(app, name)(createEvent(app), app.env, context()));
   } catch (error) {
     onError(error);
   }
@@ -41,5 +51,5 @@ async function run(name: "message" | "scheduled", createEvent: (app: App) => obj
 
   closeDatabases();
   endCall();
-  return failure;
+  return { result, failure };
 }

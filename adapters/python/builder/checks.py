@@ -39,7 +39,10 @@ def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[
     for name in sorted(name for name in project.files if name.endswith(_SQLITE_SUFFIXES)):
         with (project.root / name).open("rb") as file:
             if file.read(len(_SQLITE_MAGIC)) == _SQLITE_MAGIC:
-                warnings.append(f"{name} only seeds an empty database; to load later changes, use `coracle sql import`")
+                warnings.append(
+                    f"{name} is deployed, and its rows seed the database if that is empty; to keep them on your host, "
+                    "list it in build.exclude of coracle.toml"
+                )
     return warnings
 
 

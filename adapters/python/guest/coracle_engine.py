@@ -18,8 +18,8 @@ sys.path[:] = ["/python", "/site-packages", "/world", "/bundled", "/2"]
 
 # These imports must follow the overlay.
 from coracle_adapter import preload  # noqa: E402
-from coracle_adapter.exports import Handler, IncomingHandler, WitWorld  # noqa: E402
+from coracle_adapter.exports import Handler, IncomingHandler, Run, WitWorld  # noqa: E402
 
-__all__ = ["Handler", "IncomingHandler", "WitWorld"]
+__all__ = ["Handler", "IncomingHandler", "Run", "WitWorld"]
 
 preload.run(overlay, "/2")

@@ -227,11 +227,11 @@ class SqliteTest(unittest.TestCase):
         self.assertTrue(os.path.isfile(self.path))
         self.assertFalse(os.path.exists(f"{self.directory}/notes.txt"))
 
-    def test_missing_table_has_a_note_on_importing_the_local_file(self) -> None:
+    def test_missing_table_has_a_note_on_the_release_command(self) -> None:
         db = connect("default")
         self.addCleanup(db.close)
 
         with self.assertRaisesRegex(sqlite3.OperationalError, "^no such table: absent$") as caught:
             db.execute("SELECT * FROM absent")
 
-        self.assertIn("coracle sql import", caught.exception.__notes__[0])
+        self.assertIn("release_command", caught.exception.__notes__[0])

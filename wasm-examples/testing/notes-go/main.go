@@ -35,6 +35,11 @@ func main() {
 		log.Fatal(err)
 	}
 
+	if len(os.Args) > 1 {
+		add(os.Args[1])
+		return
+	}
+
 	http.Handle("GET /api/notes", handler(listNotes))
 	http.Handle("GET /api/notes/{id}", handler(getNote))
 	http.Handle("POST /api/notes", handler(createNote))
@@ -47,6 +52,18 @@ func main() {
 		panic("requested by the client")
 	})
 	log.Fatal(http.ListenAndServe(":8080", nil))
+}
+
+// add is the task that stores a note.
+func add(text string) {
+	payload, err := json.Marshal(note{Text: text})
+	if err == nil {
+		_, err = insert(payload)
+	}
+	if err != nil {
+		log.Print(err)
+		os.Exit(3)
+	}
 }
 
 // OnMessage stores the note in the payload.

@@ -19,6 +19,7 @@ var (
 	HandleRequest func(*Exchange)
 	HandleMessage func(topic string, payload []byte) error
 	HandleTick    func(scheduled time.Time) error
+	RunTask       func()
 )
 
 // AfterCall, if set, runs before an export returns and the instance is suspended.
@@ -63,6 +64,14 @@ func handleTick(timestamp int64) unsafe.Pointer {
 	var err error
 	call(func() { err = HandleTick(time.Unix(timestamp, 0).UTC()) })
 	return lowerResult(err, 8)
+}
+
+// As in a process, the other goroutines end with main.
+//
+//go:wasmexport wasi:cli/run@0.2.0#run
+func runTask() uint32 {
+	RunTask()
+	return 0
 }
 
 func call(handler func()) {

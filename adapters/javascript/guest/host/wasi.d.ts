@@ -16,6 +16,11 @@ declare module "wasi:clocks/monotonic-clock@0.2.0" {
 
 declare module "wasi:cli/environment@0.2.0" {
   export function getEnvironment(): [name: string, value: string][];
+  export function getArguments(): string[];
+}
+
+declare module "wasi:cli/exit@0.2.12" {
+  export function exitWithCode(code: number): void;
 }
 
 declare module "wasi:filesystem/preopens@0.2.0" {

@@ -1,19 +1,25 @@
 """The component's exports. componentize-py finds the classes by their names."""
 
+import atexit
 import functools
+import gc
 import inspect
+import sys
 import traceback
+import weakref
 from datetime import UTC, datetime
 
 import wit_world
 from componentize_py_types import Err
 from wit_world import exports
+from wit_world.imports import environment
+from wit_world.imports.exit import exit_with_code
 from wit_world.imports.wasi_http_types import IncomingRequest, ResponseOutparam
 from wit_world.imports.wasmcloud_messaging_types import BrokerMessage
 
-from . import loader, snapshot, sqlite, tasks
+from . import command, loader, snapshot, sqlite, tasks
 from .exchange import Exchange
-from .stdlib import threads
+from .stdlib import terminal, threads
 
 HEALTH_PATH = "/.well-known/coracle/health"
 
@@ -40,6 +46,24 @@ class WitWorld(wit_world.WitWorld):
     def handle_cron_event(self, tick: wit_world.Tick) -> None:
         if (error := _call_handler("on_cron", datetime.fromtimestamp(tick.timestamp, UTC))) is not None:
             raise Err(wit_world.CronError_Other(error))
+
+
+class Run(exports.Run):
+    def run(self) -> None:
+        snapshot.resume()
+        loader.prepare_task()
+        terminal.buffer_output()
+        exit_code = command.run(environment.get_arguments())
+
+        # The interpreter is never finalized. The hook of `weakref` would drop the host's resources while they are used.
+        atexit.unregister(weakref.finalize._exitfunc)  # type: ignore[attr-defined]
+        atexit._run_exitfuncs()
+        sqlite.end_call()
+        # Collecting the program's globals flushes the files that it has left open.
+        sys.modules.pop("__main__", None)
+        gc.collect()
+        terminal.flush_output()
+        exit_with_code(exit_code)
 
 
 @functools.cache

@@ -37,6 +37,25 @@ class App:
 
 def load() -> App:
     """Can be called again after it has failed."""
+    config = _enter_project()
+    module = _import(config["module"], config["file"])
+    if config["expression"] is None:
+        return App(module, None, config["handlers"])
+    return App(module, create_server(eval(config["expression"], vars(module))), config["handlers"])
+
+
+def prepare_task() -> None:
+    """Makes the project's modules importable, without importing any."""
+    config = _enter_project()
+
+    # `.flaskenv` is not deployed. Flask finds an app in the module by itself, but not every factory.
+    target = config["module"] or config["file"]
+    expression = config["expression"] or ""
+    os.environ.setdefault("FLASK_APP", f"{target}:{expression}" if expression.endswith(")") else target)
+
+
+def _enter_project() -> Any:
+    """Returns the builder's configuration."""
     with open(CONFIG_PATH, encoding="utf-8") as file:
         config = json.load(file)
 
@@ -44,11 +63,7 @@ def load() -> App:
     sys.argv[:] = [config["file"]]
     sys.path[:] = [*config["path"], *_LIBRARY_PATH, os.path.dirname(config["file"])]
     _evict_shadowed_modules(config["top_level"])
-
-    module = _import(config["module"], config["file"])
-    if config["expression"] is None:
-        return App(module, None, config["handlers"])
-    return App(module, create_server(eval(config["expression"], vars(module))), config["handlers"])
+    return config
 
 
 def create_server(app: Any) -> WsgiServer | AsgiServer:

@@ -60,6 +60,13 @@ export default {
     await insert(env, Draft.parse(JSON.parse(new TextDecoder().decode(payload))));
   },
 
+  async task({ args }: { args: string[] }, env: Env) {
+    const draft = Draft.safeParse({ text: args[1] });
+    if (!draft.success) return 3;
+    await insert(env, draft.data);
+    return 0;
+  },
+
   async scheduled({ scheduledTime }: { scheduledTime: number }, env: Env) {
     const seconds = scheduledTime / 1000;
     await env.DB.prepare("INSERT INTO ticks VALUES (?)").bind(seconds).run();

@@ -245,7 +245,7 @@ def _exception(message: str, kind: type[_sqlite3.Error], name: str) -> _sqlite3.
     error.sqlite_errorcode = getattr(_sqlite3, name)
     if message.startswith("no such table"):
         error.add_note(
-            "Commands such as `flask db upgrade` and `manage.py migrate` change only your local file. To replace the "
-            "app's database with that file, run `coracle sql import APP FILE`."
+            "Commands on your host change only your local file. To create the app's tables, set `release_command` in "
+            'coracle.toml, for example to "flask db upgrade", or run the command once with `coracle task`.'
         )
     return error

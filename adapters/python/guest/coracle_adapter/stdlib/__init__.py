@@ -2,7 +2,7 @@
 
 import sys
 
-from . import hashes, system, threads, tls
+from . import hashes, system, terminal, threads, tls
 
 
 def install() -> None:
@@ -10,4 +10,5 @@ def install() -> None:
     sys.modules["_ssl"] = tls
     hashes.install()
     system.install()
+    terminal.install()
     threads.install()
