@@ -16,7 +16,9 @@ use crate::{
     new::New,
     output::print_line,
     run::{Deploy, Run},
-    secret, sql, token,
+    secret, sql,
+    task::Task,
+    token,
 };
 
 /// The subcommands for projects, apps and their data.
@@ -33,6 +35,8 @@ pub enum Command {
     /// The verbs of an app
     #[command(flatten)]
     Apps(Apps),
+    /// Run a command once, with an app's image, secrets and data
+    Task(Task),
     /// Set, list and delete an app's secrets
     #[command(subcommand)]
     Secret(secret::Command),
@@ -73,6 +77,7 @@ impl Command {
             Self::Run(command) => Box::pin(command.run()).await?,
             Self::Deploy(command) => Box::pin(command.run()).await?,
             Self::Apps(command) => Box::pin(command.run()).await?,
+            Self::Task(command) => Box::pin(command.run()).await?,
             Self::Secret(command) => Box::pin(command.run()).await?,
             Self::Kv(command) => Box::pin(command.run(restore_store)).await?,
             Self::Sql(command) => Box::pin(command.run(restore_database)).await?,

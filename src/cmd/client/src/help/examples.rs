@@ -56,6 +56,10 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Return to the previous revision", "coracle rollback shop"),
         ("Return to revision 3", "coracle rollback shop --to 3"),
     ]),
+    ("task", &[
+        ("Create a user of the current directory's Django app", "coracle task -- python manage.py createsuperuser"),
+        ("Pass a file to a script of an app", "coracle task shop -- python seed.py < products.csv"),
+    ]),
     ("delete", &[
         ("Delete an app and keep its volumes", "coracle delete shop"),
     ]),

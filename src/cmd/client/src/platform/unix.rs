@@ -3,6 +3,8 @@
 pub use std::os::unix::fs::FileExt;
 use std::{env, io, process::Output};
 
+use futures::{Stream, stream};
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::{
     process::{Child, Command},
     signal::unix::{SignalKind, signal},
@@ -28,6 +30,32 @@ pub fn interruption() -> io::Result<impl Future<Output = ()> + Send> {
             _ = interrupt.recv() => {}
         }
     })
+}
+
+/// Returns a stream with an item for each change of the terminal's size.
+pub fn resizes() -> io::Result<impl Stream<Item = ()> + Send> {
+    let mut changes = signal(SignalKind::window_change())?;
+    Ok(stream::poll_fn(move |context| changes.poll_recv(context)))
+}
+
+/// Keeps the terminal of stdin in raw mode until it is dropped.
+pub struct RawTerminal(Termios);
+
+impl RawTerminal {
+    pub fn enter() -> io::Result<Self> {
+        let original = tcgetattr(io::stdin())?;
+        let mut raw = original.clone();
+        raw.make_raw();
+        tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
+        Ok(Self(original))
+    }
+}
+
+impl Drop for RawTerminal {
+    fn drop(&mut self) {
+        // It fails if the terminal has hung up.
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
 }
 
 /// Makes a [`SHELL`] command run `line`.

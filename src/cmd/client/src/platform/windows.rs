@@ -3,10 +3,12 @@
 use std::{
     fs::File,
     io::{self, Read, Seek, SeekFrom, Write},
+    os::windows::io::{AsRawHandle, RawHandle},
     pin::pin,
     process::Output,
 };
 
+use futures::{Stream, stream};
 use tokio::{
     process::{Child, Command},
     signal::windows::{ctrl_break, ctrl_c},
@@ -23,6 +25,16 @@ pub const VENV_PIP: &str = ".venv/Scripts/pip.exe";
 pub const VENV_COMPONENTIZE: &str = ".venv/Scripts/componentize-py.exe";
 
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
+/// The console's input mode without line editing, echo and Ctrl-C, in which keys arrive as escape sequences.
+const ENABLE_VIRTUAL_TERMINAL_INPUT: u32 = 0x200;
+/// `ENABLE_PROCESSED_OUTPUT`, `ENABLE_WRAP_AT_EOL_OUTPUT` and `ENABLE_VIRTUAL_TERMINAL_PROCESSING`.
+const VIRTUAL_TERMINAL_OUTPUT: u32 = 0x7;
+
+#[link(name = "kernel32")]
+unsafe extern "system" {
+    fn GetConsoleMode(console: RawHandle, mode: *mut u32) -> i32;
+    fn SetConsoleMode(console: RawHandle, mode: u32) -> i32;
+}
 
 /// Installs the handlers of Ctrl-C and Ctrl-Break, and returns a future that resolves at the first event.
 pub fn interruption() -> io::Result<impl Future<Output = ()> + Send> {
@@ -34,6 +46,44 @@ pub fn interruption() -> io::Result<impl Future<Output = ()> + Send> {
             _ = interrupt.recv() => {}
         }
     })
+}
+
+/// Returns a stream without items, because a console signals no change of its size.
+pub fn resizes() -> io::Result<impl Stream<Item = ()> + Send> {
+    Ok(stream::pending())
+}
+
+/// Keeps the console in raw mode until it is dropped. The fields are its original modes.
+pub struct RawTerminal {
+    input: u32,
+    output: Option<u32>,
+}
+
+impl RawTerminal {
+    pub fn enter() -> io::Result<Self> {
+        let input = replace_console_mode(io::stdin(), ENABLE_VIRTUAL_TERMINAL_INPUT)?;
+        // An old console shows escape sequences as text.
+        let output = replace_console_mode(io::stdout(), VIRTUAL_TERMINAL_OUTPUT).ok();
+        Ok(Self { input, output })
+    }
+}
+
+impl Drop for RawTerminal {
+    fn drop(&mut self) {
+        // These fail if the console is closed.
+        let _ = replace_console_mode(io::stdin(), self.input);
+        if let Some(mode) = self.output {
+            let _ = replace_console_mode(io::stdout(), mode);
+        }
+    }
+}
+
+fn replace_console_mode(stream: impl AsRawHandle, mode: u32) -> io::Result<u32> {
+    let console = stream.as_raw_handle();
+    let mut previous = 0;
+    // SAFETY: Both functions reject a handle that is not a console's, and `previous` outlives the call.
+    let is_set = unsafe { GetConsoleMode(console, &raw mut previous) != 0 && SetConsoleMode(console, mode) != 0 };
+    if is_set { Ok(previous) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Makes a [`SHELL`] command run `line`. `cmd` does not parse the escapes that `arg` adds. With `/S`, it removes only the
