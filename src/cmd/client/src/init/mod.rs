@@ -1,6 +1,7 @@
 //! `coracle init`: derives a `coracle.toml` from an existing project. `coracle run` takes its [`defaults`] from the same
 //! sources.
 
+pub mod python;
 mod site;
 pub mod wrangler;
 
@@ -135,9 +136,17 @@ fn describe(dir: &Path, project: Project) -> Result<String, CliError> {
         Project::Site(_) => Ok(format!("{}\n[assets]\ndirectory = \".\"\n", health("/"))),
         Project::Spin(manifest) => Ok(spin_application(dir, &read_spin_manifest(&manifest)?)),
         // Without `health`, the adapter checks that the app loads. A route may be a client's, or below a prefix.
-        Project::Adapted { entry, .. } => {
-            let build = entry.map(|entry| format!("\n[build]\nentry = {}\n", json!(entry)));
-            Ok(format!("{ADAPTER_KEYS}{}{}", data(dir, &[]), build.unwrap_or_default()))
+        Project::Adapted { adapter, entry, .. } => {
+            let mut text = format!("{ADAPTER_KEYS}{}", data(dir, &[]));
+            let mut build = entry.map(|entry| format!("entry = {}\n", json!(entry))).unwrap_or_default();
+            if adapter == Adapter::Python
+                && let Some(command) = python::release_command(dir)
+            {
+                text += "\n# Runs once for each version, before that gets traffic.\n";
+                text += &format!("release_command = {}\n", json!(command));
+                build.extend(python::exclude_key(dir));
+            }
+            Ok(if build.is_empty() { text } else { format!("{text}\n[build]\n{build}") })
         }
         project => {
             let mut text = health(health_routes(dir).next().unwrap_or("/")) + &data(dir, &[]);
@@ -281,6 +290,22 @@ mod tests {
     fn existing_file_is_not_overwritten() {
         let error = init(&[("Cargo.toml", ""), (FILE_NAME, "")]).unwrap_err();
         assert!(error.to_string().contains("already exists"), "{error}");
+    }
+
+    #[test]
+    fn release_command_is_that_of_the_migration_tool() {
+        let command = |files: &[(&str, &str)]| {
+            let settings = init(&[files, &[("requirements.txt", "")]].concat()).unwrap();
+            settings.release_command.map(|command| command.0).unwrap_or_default()
+        };
+        let django =
+            |settings| command(&[("src/manage.py", "DJANGO_SETTINGS_MODULE"), ("src/shop/settings.py", settings)]);
+
+        assert_eq!(django("DATABASES = {\n    'default': {}\n}"), "python src/manage.py migrate");
+        assert_eq!(django("DATABASES = {\n}\n# DATABASES = {1}"), "");
+        assert_eq!(command(&[("migrations/env.py", "from flask import current_app")]), "flask db upgrade");
+        assert_eq!(command(&[("alembic.ini", ""), ("migrations/env.py", "")]), "alembic upgrade head");
+        assert_eq!(command(&[("manage.py", "from flask_script import Manager")]), "");
     }
 
     #[test]

@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::{
     manifests::{VARIABLE_PREFIX, WorkloadOptions},
-    project::Adapter,
+    project::{Adapter, Project},
 };
 use crate::{
-    CliError, env_file,
+    CliError, env_file, init,
     migrations::Migrations,
     project_file::{FILE_NAME, ProjectFile, settings::FilePath},
 };
@@ -102,6 +102,18 @@ impl WorkloadOptions {
         self.health.get_or_insert_with(|| ADAPTER_HEALTH_PATH.to_owned());
         self.service_links.get_or_insert(false);
         self.annotation.insert(0, (REQUESTS_PER_INSTANCE.key.to_owned(), ADAPTER_REQUESTS_PER_INSTANCE.to_owned()));
+    }
+
+    /// Lets a Django app apply its migrations, unless the options have a release command, even an empty one, or SQL files.
+    pub(super) fn add_release_default(&mut self, project: &Project) {
+        if let Project::Adapted { dir, adapter: Adapter::Python, .. } = project.innermost()
+            && self.release_command.is_none()
+            && self.migrations.is_none()
+            && !self.mounts.has_schema()
+            && !self.job
+        {
+            self.release_command = init::python::django_release_command(dir);
+        }
     }
 
     /// Repeats the `conflicts_with` rules of the flags, which clap cannot apply to the project file.

@@ -95,6 +95,7 @@ impl Origin {
         if let Some(dir) = plan.project.site() {
             plan.options.assets.get_or_insert_with(|| dir.to_owned());
         }
+        plan.options.add_release_default(&plan.project);
         plan.keep_files_private()?;
         Ok(plan)
     }
