@@ -16,6 +16,7 @@ mod rollouts;
 mod run;
 mod secrets;
 mod static_files;
+mod tasks;
 mod traffic;
 mod tutorial;
 mod verbs;

@@ -113,6 +113,9 @@ fn exercise(language: &'static Language, user: User) {
 
     let address = edit_keeps_the_rows_and_the_secret(&app, address);
     version_that_fails_to_load_replaces_nothing(&app, address);
+    if language.project != RUST.project {
+        task_stores_a_note_and_has_an_exit_code(&app, address);
+    }
     // Without root, each command has a user namespace of its own.
     app.output(&["down"]);
 }
@@ -202,6 +205,14 @@ fn version_that_fails_to_load_replaces_nothing(app: &App, address: SocketAddr) {
 
     assets_and_outgoing_call_work(address);
     assert_eq!(create(address, "after a failure")["id"], 5);
+}
+
+/// Only the Python app uses the command's first word.
+fn task_stores_a_note_and_has_an_exit_code(app: &App, address: SocketAddr) {
+    expect_exit(3, &mut app.coracle(&["task", "--", "add.py", ""]));
+    app.output(&["task", "--", "add.py", "from a task"]);
+
+    assert_eq!(notes(address)[5], json!({"id": 6, "text": "from a task"}));
 }
 
 /// A copy of the project in the home directory of a user, and its broker.

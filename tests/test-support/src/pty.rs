@@ -68,22 +68,32 @@ impl Pty {
 
     /// Returns the next line that was written to the slave, without its newline. Blocks the thread, and panics after a minute.
     pub fn read_line(&self) -> String {
+        let mut line = self.read_until("\n");
+        line.pop();
+        line
+    }
+
+    /// Like [`Self::read_line`], but returns the output up to and including `end`.
+    pub fn read_until(&self, end: &str) -> String {
         let deadline = Instant::now() + READ_TIMEOUT;
-        let mut line = Vec::new();
-        loop {
+        let mut text = Vec::new();
+        while !text.ends_with(end.as_bytes()) {
             let timeout =
                 Timespec::try_from(deadline.saturating_duration_since(Instant::now())).expect("a minute fits");
             let mut master = [PollFd::new(&self.master, PollFlags::IN)];
             let ready =
                 rustix::io::retry_on_intr(|| poll(&mut master, Some(&timeout))).expect("the master can be polled");
-            assert!(ready > 0, "timed out reading {}, after {:?}", self.path.display(), String::from_utf8_lossy(&line));
+            assert!(ready > 0, "timed out reading {}, after {:?}", self.path.display(), String::from_utf8_lossy(&text));
 
             let mut byte = [0];
             (&self.master).read_exact(&mut byte).expect("the master is readable");
-            match byte {
-                [b'\n'] => return String::from_utf8_lossy(&line).into_owned(),
-                [byte] => line.push(byte),
-            }
+            text.extend(byte);
         }
+        String::from_utf8_lossy(&text).into_owned()
+    }
+
+    /// Returns the slave, for a standard stream of a child process.
+    pub fn stdio(&self) -> std::process::Stdio {
+        self.slave.try_clone().expect("the descriptor can be duplicated").into()
     }
 }
