@@ -7,9 +7,13 @@ use crate::{Host, OutOfMemory, Reservation};
 /// The largest buffer, also in a container without a memory limit. Spin has the same limit for query results.
 const MAX_BYTES: usize = 128 << 20;
 
+/// Bounds the bytes that are reserved ahead of their use, so that a large charge can come close to the limit.
+const MAX_STEP_BYTES: usize = 16 << 20;
+
 /// A growing buffer's share of the container's memory limit, released on drop.
 pub(crate) struct Charge {
     host: Arc<dyn Host>,
+    max_bytes: usize,
     used: usize,
     reserved: usize,
     reservations: Vec<(usize, Reservation)>,
@@ -25,7 +29,13 @@ pub(crate) enum ChargeError {
 
 impl Charge {
     pub(crate) fn new(host: &Arc<dyn Host>) -> Self {
-        Self { host: host.clone(), used: 0, reserved: 0, reservations: Vec::new() }
+        Self { host: host.clone(), max_bytes: MAX_BYTES, used: 0, reserved: 0, reservations: Vec::new() }
+    }
+
+    /// Like [`Self::new`], but the container's memory limit replaces [`MAX_BYTES`] if it has one.
+    pub(crate) fn up_to_limit(host: &Arc<dyn Host>) -> Self {
+        let max_bytes = if host.has_memory_limit() { usize::MAX } else { MAX_BYTES };
+        Self { max_bytes, ..Self::new(host) }
     }
 
     /// Charges a buffer of a known size.
@@ -46,9 +56,9 @@ impl Charge {
 
     /// Adds `bytes`. Reservations grow geometrically, so a large result takes few calls to the host.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), ChargeError> {
-        let used = self.used.checked_add(bytes).filter(|&used| used <= MAX_BYTES).ok_or(ChargeError::TooLarge)?;
+        let used = self.used.checked_add(bytes).filter(|&used| used <= self.max_bytes).ok_or(ChargeError::TooLarge)?;
         if used > self.reserved {
-            let step = (used - self.reserved).max(self.reserved / 8);
+            let step = (used - self.reserved).max(MAX_STEP_BYTES.min(self.reserved / 8));
             self.reservations.push((step, self.host.reserve(step)?));
             self.reserved += step;
         }

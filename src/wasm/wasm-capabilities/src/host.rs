@@ -134,6 +134,9 @@ pub trait Host: Send + Sync + 'static {
 
     /// Charges host memory to the container's memory limit until the reservation is dropped.
     fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory>;
+
+    /// Returns whether the container has `limits.memory`. Otherwise only the node's memory bounds [`Self::reserve`].
+    fn has_memory_limit(&self) -> bool;
 }
 
 /// Measures a blocking thread's CPU time. It must be used and dropped on that thread.

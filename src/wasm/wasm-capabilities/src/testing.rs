@@ -252,6 +252,10 @@ impl Host for TestHost {
             Err(used) => Err(OutOfMemory::Limit { used: used as u64, requested: bytes as u64, limit: limit as u64 }),
         }
     }
+
+    fn has_memory_limit(&self) -> bool {
+        self.memory_limit.load(Ordering::Relaxed) < usize::MAX
+    }
 }
 
 struct Reserved {

@@ -86,4 +86,8 @@ impl Host for CapabilityHost {
     fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory> {
         Ok(Box::new(self.container.memory.reserve(bytes)?))
     }
+
+    fn has_memory_limit(&self) -> bool {
+        self.container.memory.has_limit()
+    }
 }

@@ -60,6 +60,10 @@ impl MemoryBudget {
         self.update(|ledger| ledger.set_limits(request, limits.memory_bytes));
     }
 
+    pub fn has_limit(&self) -> bool {
+        self.ledger.lock().limit() < u64::MAX
+    }
+
     /// Returns the bytes in use.
     pub fn used(&self) -> u64 {
         self.ledger.lock().used()

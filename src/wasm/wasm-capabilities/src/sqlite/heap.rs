@@ -3,13 +3,19 @@
 //! A short statement can allocate any amount of memory, and SQLite's heap limit is process-wide. So its allocator is
 //! wrapped, and charges the [`Heap`] that the current thread has entered. SQLite turns a failed allocation into a failed
 //! statement. The same check bounds its recursion, since the compiler allocates at every level.
+//!
+//! A transaction on a replicated database keeps its changed pages and their rollback journal in the heap. So a heap may
+//! grow to the container's memory limit, unlike other host buffers.
 
 use std::{cell::RefCell, mem, sync::Arc};
 
 use sqlite_client::with_accounting;
 
 use super::{Error, hooks, inline};
-use crate::{Host, charge::Charge};
+use crate::{
+    Host, OutOfMemory,
+    charge::{Charge, ChargeError},
+};
 
 /// Half of a thread's default stack. The rest is for the callers, and for recursion between two allocations.
 const MAX_STACK_BYTES: usize = 1 << 20;
@@ -33,7 +39,11 @@ impl Entered {
     fn allocate(&mut self, bytes: usize, size: usize) -> bool {
         let result = match self.stack_base.abs_diff(stack_address()) {
             _ if size > inline::MAX_ALLOCATION_BYTES && hooks::is_inline() => Err(Error::NotInline),
-            ..MAX_STACK_BYTES => self.charge.grow(bytes).map_err(Error::from),
+            ..MAX_STACK_BYTES => self.charge.grow(bytes).map_err(|error| match error {
+                // A higher limit does not help on a full node.
+                ChargeError::OutOfMemory(OutOfMemory::Node { .. }) => Error::Memory(error),
+                _ => Error::HeapLimit(error),
+            }),
             _ => Err(Error::TooDeep),
         };
         let Err(error) = result else { return true };
@@ -60,7 +70,7 @@ pub(super) struct Heap {
 
 impl Heap {
     pub(super) fn new(host: &Arc<dyn Host>) -> Self {
-        Self { host: host.clone(), charge: Charge::new(host) }
+        Self { host: host.clone(), charge: Charge::up_to_limit(host) }
     }
 
     /// Returns the bytes taken from the container's limit.

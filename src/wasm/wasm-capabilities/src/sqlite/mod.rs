@@ -164,6 +164,11 @@ enum Error {
     Libsql(#[from] libsql::Error),
     #[error(transparent)]
     Memory(#[from] ChargeError),
+    #[error(
+        "{0}; set a higher memory limit (`memory` under [resources] in coracle.toml), such as three times the size \
+         of a table that is rebuilt"
+    )]
+    HeapLimit(ChargeError),
     #[error("{}", message(.0))]
     Sqlite(#[from] rusqlite::Error),
 }

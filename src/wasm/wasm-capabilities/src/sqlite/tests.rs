@@ -238,6 +238,26 @@ async fn memory_limit_fails_only_the_statement() {
 }
 
 #[tokio::test]
+async fn connection_exceeds_128_mib_only_within_a_memory_limit() {
+    // A temporary table is in SQLite's heap, like the changed pages of a replicated database.
+    let create = format!("CREATE TEMP TABLE t AS {ENDLESS} SELECT zeroblob(1 << 20) FROM n LIMIT 140");
+    let container = TestContainer::new();
+    let sqlite = configure(&container);
+
+    let message = error(&open(&sqlite).await, &create).await;
+    assert!(message.contains("more than 128 MiB") && message.contains("`memory` under [resources]"), "{message}");
+
+    container.host.set_memory_limit(136 << 20);
+    let message = error(&open(&sqlite).await, &create).await;
+    assert!(message.starts_with("out of memory: ") && message.contains("`memory` under [resources]"), "{message}");
+
+    container.host.set_memory_limit(200 << 20);
+    let connection = open(&sqlite).await;
+    run(&connection, &create).await;
+    assert!(container.host.reserved() > 140 << 20);
+}
+
+#[tokio::test]
 async fn deep_recursion_does_not_overflow_the_stack() {
     // Each table's foreign key action is compiled inside the previous one's.
     let table = |n: u32| format!("CREATE TABLE t{n} (x PRIMARY KEY REFERENCES t{} ON DELETE CASCADE);", n - 1);
