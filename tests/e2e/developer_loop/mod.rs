@@ -9,6 +9,7 @@ mod home;
 mod host_cluster;
 mod laptop_access;
 mod migrations;
+mod model;
 mod notes;
 mod project_file;
 mod projects;

@@ -30,6 +30,7 @@ async fn handle(request: Request) -> impl IntoResponse {
         "/sqlite/3" => sqlite::v3(),
         "/sqlite/3-async" => sqlite::v3_async().await,
         "/sqlite/count" => sqlite::count().await,
+        "/sqlite/dump" => sqlite::dump().await,
         "/sqlite/trap" => sqlite::trap_in_transaction().await,
         "/redis/1" => redis::v1(&address),
         "/redis/2" => redis::v2(&address),
@@ -39,6 +40,7 @@ async fn handle(request: Request) -> impl IntoResponse {
         "/postgres/3" => postgres::v3(&address),
         "/postgres/4" => postgres::v4(&address),
         "/postgres/4-async" => postgres::v4_async(&address).await,
+        "/env" => Ok(std::env::vars().map(|(name, value)| format!("{name}={value}")).collect()),
         _ => Err("no such path".into()),
     };
     match lines {

@@ -68,6 +68,13 @@ pub async fn count() -> Lines {
     Ok(vec![count.to_string()])
 }
 
+/// Lists the names of all tables, and then the values of `t`.
+pub async fn dump() -> Lines {
+    const SELECT: &str = "SELECT name FROM sqlite_schema WHERE type = 'table' UNION ALL SELECT CAST(x AS TEXT) FROM t";
+    let rows = Connection::open_default().await?.execute(SELECT, []).await?.collect().await?;
+    Ok(rows.iter().filter_map(|row| row.get::<&str>(0)).map(str::to_owned).collect())
+}
+
 pub async fn trap_in_transaction() -> Lines {
     let connection = Connection::open_default().await?;
     connection.execute("BEGIN", []).await?.result().await?;
