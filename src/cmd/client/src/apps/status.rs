@@ -106,7 +106,7 @@ pub(super) async fn print(client: &Client, app: &App, format: Format) -> Result<
 }
 
 impl Rollout {
-    /// `sets` is sorted by revision, and `events` has the current warnings.
+    /// `sets` is sorted by revision, and `events` has the current warnings. The dashboard's `failing.ts` has the same rule.
     fn of(sets: &[ReplicaSet], pods: &[Pod], events: &[Event]) -> Self {
         let Some((newest, earlier)) = sets.split_last() else { return Self::default() };
         let is_serving = |set: &&ReplicaSet| set.status.as_ref().and_then(|status| status.ready_replicas) > Some(0);
