@@ -47,10 +47,10 @@ pub enum RunError {
     ReleaseRunning { namespace: String, job: String },
     /// Another Ingress has one of the app's host names.
     #[error(
-        "host {host} is served by {name} in namespace {namespace}; remove it there first. An app's data and secrets belong to its \
+        "host {host} is served by {owner}; remove it there first. An app's data and secrets belong to its \
          name, so a renamed app starts without them"
     )]
-    HostInUse { host: String, namespace: String, name: String },
+    HostInUse { host: String, owner: String },
     /// The node would run the app without applying its migrations.
     #[error("node {0} does not support migrations; upgrade it first")]
     MigrationsUnsupported(String),

@@ -1,12 +1,28 @@
 //! Finds another Ingress that serves one of an app's host names.
 
-use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
-use kube::{Api, Client, ResourceExt, api::ListParams};
+use std::time::Duration;
 
-use super::{RunError, Served, Target};
+use api_client::Reflector;
+use futures::StreamExt;
+use k8s_openapi::api::{
+    core::v1::Event,
+    networking::v1::{Ingress, IngressRule, IngressSpec},
+};
+use kube::{
+    Api, Client, ResourceExt,
+    api::{ListParams, ObjectMeta, PostParams},
+    runtime::watcher::Config,
+};
+use tokio::time::sleep;
+
+use super::{RunError, Served, Target, delete_object};
 use crate::CliError;
 
 const SHARE_ANNOTATION: &str = "coracle.dev/share-hosts-with";
+/// The reason of the controller's Event for a host that belongs to another namespace.
+const CONFLICT_REASON: &str = "HostnameConflict";
+/// Without any verdict, no node serves Ingresses, which the rollout reports.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Fails if the app would not get the requests for one of `hosts`, or would take them from another app.
 pub async fn check(client: &Client, target: &Target, hosts: &[String]) -> Result<(), CliError> {
@@ -15,20 +31,49 @@ pub async fn check(client: &Client, target: &Target, hosts: &[String]) -> Result
     }
 
     let all = ListParams::default();
-    let ingresses = match Api::<Ingress>::all(client.clone()).list(&all).await {
-        // An Ingress for a host of another namespace gets no address, which fails the rollout later.
+    let (ingresses, is_complete) = match Api::<Ingress>::all(client.clone()).list(&all).await {
         Err(kube::Error::Api(status)) if status.code == 403 => {
-            Api::namespaced(client.clone(), &target.namespace).list(&all).await?
+            (Api::namespaced(client.clone(), &target.namespace).list(&all).await?, false)
         }
-        result => result?,
+        result => (result?, true),
     };
+
     for host in hosts {
         if let Some(other) = find_owner(&ingresses.items, target, host) {
-            let namespace = other.namespace().unwrap_or_default();
-            return Err(RunError::HostInUse { host: host.clone(), namespace, name: other.name_any() }.into());
+            let owner = format!("{} in namespace {}", other.name_any(), other.namespace().unwrap_or_default());
+            return Err(RunError::HostInUse { host: host.clone(), owner }.into());
+        }
+
+        let is_new = !ingresses.iter().any(|ingress| claims(ingress, &target.namespace, host));
+        if is_new && !is_complete && is_in_other_namespace(client, target, host).await? {
+            return Err(RunError::HostInUse { host: host.clone(), owner: "another namespace".to_owned() }.into());
         }
     }
     Ok(())
+}
+
+/// Gets the controller's verdict on a temporary Ingress without routes, for a user who cannot see other namespaces.
+async fn is_in_other_namespace(client: &Client, target: &Target, host: &str) -> kube::Result<bool> {
+    let api = Api::<Ingress>::namespaced(client.clone(), &target.namespace);
+    let metadata = ObjectMeta { generate_name: Some("coracle-host-check-".to_owned()), ..ObjectMeta::default() };
+    let rules = Some(vec![IngressRule { host: Some(host.to_owned()), http: None }]);
+    let ingress = Ingress { metadata, spec: Some(IngressSpec { rules, ..IngressSpec::default() }), status: None };
+    let ingress = api.create(&PostParams::default(), &ingress).await?;
+
+    let name = ingress.name_any();
+    let by_name = Config::default().fields(&format!("metadata.name={name}"));
+    let mut statuses = Reflector::new(api.clone(), by_name, |ingress| Served::of(&ingress)).into_applied();
+    let events = Api::<Event>::namespaced(client.clone(), &target.namespace);
+    let by_object = Config::default().fields(&format!("involvedObject.name={name},reason={CONFLICT_REASON}"));
+    let mut conflicts = Reflector::objects(events, by_object).into_applied();
+    let has_conflict = tokio::select! {
+        _ = statuses.next() => false,
+        _ = conflicts.next() => true,
+        () = sleep(VERDICT_TIMEOUT) => false,
+    };
+
+    delete_object(&api, &ingress).await?;
+    Ok(has_conflict)
 }
 
 fn find_owner<'a>(ingresses: &'a [Ingress], target: &Target, host: &str) -> Option<&'a Ingress> {
