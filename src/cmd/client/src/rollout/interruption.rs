@@ -10,7 +10,7 @@ use super::revisions::{self, Revisions};
 use crate::{CliError, output::print_hint};
 
 /// Keeps an unreachable cluster from delaying the exit after Ctrl-C.
-const STATE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prints the state of a rollout that the user has stopped waiting for. Returns `false` if there is none.
 pub async fn print_interruption(client: &Client, namespace: &str, name: &str) -> bool {

@@ -22,7 +22,7 @@ pub mod revisions;
 
 pub use self::{
     change::{Change, Request, patch},
-    interruption::print_interruption,
+    interruption::{STATE_TIMEOUT, print_interruption},
     machine::{Goal, Rollout},
     monitor::{Milestone, Monitor},
     observer::is_app_event,

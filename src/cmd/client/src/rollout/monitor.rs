@@ -113,6 +113,15 @@ impl Monitor {
         Ok(())
     }
 
+    /// Waits until none of the Pods that have been seen can run any more.
+    pub async fn wait_until_stopped(&mut self) {
+        while !self.observation().pods.iter().all(|pod| pods::is_stopped(pod)) {
+            if let Err(error) = self.observer.changed().await {
+                print_hint(&format!("warning: {error}; retrying"));
+            }
+        }
+    }
+
     /// Waits for the next state. For a Deployment that is ready, it reports logs and warnings, and never returns.
     ///
     /// # Errors

@@ -72,6 +72,11 @@ pub fn has_ready_container(pod: &Pod) -> bool {
     container(pod).is_some_and(|container| container.ready)
 }
 
+/// Whether a Pod that is never restarted has ended.
+pub(super) fn is_stopped(pod: &Pod) -> bool {
+    exit(pod).is_some() || has_failed(pod)
+}
+
 fn has_failed(pod: &Pod) -> bool {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Failed")
 }

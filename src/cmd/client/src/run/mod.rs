@@ -63,7 +63,9 @@ use crate::{
     cluster::ClusterOptions,
     heading, init, local_cluster,
     output::{print_error, print_hint, print_line},
-    push, rollout, secret, shutdown, static_files, values,
+    push, rollout, secret, shutdown, static_files,
+    task::release,
+    values,
 };
 
 /// Arguments of `coracle run`.
@@ -205,7 +207,12 @@ impl Run {
                 result.and(deleted.map(drop))
             }
             Some(client) if matches!(result, Err(CliError::Exit(shutdown::INTERRUPTED))) => {
-                if rollout::print_interruption(&client, namespace, name).await {
+                if release::is_running(&client, namespace, name).await {
+                    print_hint(&format!(
+                        "\nThe release command continues in the cluster, and {name} keeps its version. To finish the \
+                         deployment, repeat the command"
+                    ));
+                } else if rollout::print_interruption(&client, namespace, name).await {
                     print_hint("To finish the deployment, repeat the command");
                 } else if !self.detach {
                     print_hint(&format!(

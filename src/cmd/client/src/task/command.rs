@@ -12,7 +12,7 @@ use kube::{
     Api, Client, ResourceExt,
     api::{LogParams, PostParams},
 };
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{attach::attach, job};
 use crate::{
@@ -20,7 +20,6 @@ use crate::{
     apps::{Target, update::get_deployment},
     output::{print_hint, printable},
     rollout::{Goal, Milestone, Monitor, Rollout, logs, pods::Exit, revisions::Revisions},
-    run::delete_object,
     shutdown,
 };
 
@@ -28,11 +27,7 @@ use crate::{
 const DEADLINE_SECONDS: i64 = 24 * 60 * 60;
 /// It is deleted this long after it has finished.
 const TTL_SECONDS: i32 = 10 * 60;
-/// A Linux command is PID 1, which by default ignores the SIGTERM that follows Ctrl-C.
-const GRACE_SECONDS: i64 = 5;
 const SUFFIX_LENGTH: usize = 5;
-/// Keeps an unreachable cluster from delaying the exit.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `coracle task`.
 #[derive(Debug, Args)]
@@ -58,21 +53,19 @@ impl Task {
 
         let api = Api::<Job>::namespaced(client.clone(), &namespace);
         let name = job::name(&app, &format!("task-{}", OsEntropy.suffix(SUFFIX_LENGTH)));
-        let monitor = job::monitor(&client, &namespace, &name, None).await?;
+        let mut monitor = job::monitor(&client, &namespace, &name, None).await?;
         let interrupted = shutdown::listen()?;
         let job = api.create(&PostParams::default(), &manifest(&name, &app, &template, &self.command, tty)).await?;
         let result = tokio::select! {
-            result = self.follow(monitor, &job, tty) => result,
+            result = self.follow(&mut monitor, &job, tty) => result,
             () = interrupted => Err(CliError::Exit(shutdown::INTERRUPTED)),
         };
 
-        if !matches!(timeout(DELETE_TIMEOUT, delete_object(&api, &job)).await, Ok(Ok(()))) {
-            print_hint(&format!("warning: failed to delete the task; run `kubectl delete job {name} -n {namespace}`"));
-        }
+        job::stop(&mut monitor, &job).await;
         exit_status(result?)
     }
 
-    async fn follow(&self, mut monitor: Monitor, job: &Job, tty: bool) -> Result<Exit, CliError> {
+    async fn follow(&self, monitor: &mut Monitor, job: &Job, tty: bool) -> Result<Exit, CliError> {
         let namespace = &monitor.namespace.clone();
         let goal = Goal { timeout: Duration::from_secs(self.timeout.into()), ..Goal::default() };
         let mut rollout = Rollout::of_job(job.uid().unwrap_or_default(), goal, Instant::now());
@@ -92,7 +85,7 @@ impl Task {
         monitor.omit_logs();
         let direct_client = self.target.scope.cluster.direct_client()?;
         let attached = attach(&direct_client, namespace, &pod, tty);
-        let ((), exit) = tokio::try_join!(attached, wait_for_exit(&mut monitor, &mut rollout))?;
+        let ((), exit) = tokio::try_join!(attached, wait_for_exit(monitor, &mut rollout))?;
         Ok(exit)
     }
 }
@@ -110,7 +103,6 @@ fn manifest(name: &str, app: &str, template: &PodTemplateSpec, command: &[String
     spec.ttl_seconds_after_finished = Some(TTL_SECONDS);
 
     let pod = spec.template.spec.get_or_insert_default();
-    pod.termination_grace_period_seconds = Some(GRACE_SECONDS);
     for container in &mut pod.containers {
         container.stdin = Some(true);
         container.stdin_once = Some(true);

@@ -1,22 +1,30 @@
 //! The Job of a task.
 
+use std::time::Duration;
+
 use k8s_openapi::api::{
     batch::v1::{Job, JobSpec},
     core::v1::PodTemplateSpec,
 };
-use kube::{Client, api::ObjectMeta};
+use kube::{Api, Client, api::ObjectMeta};
 use pod_annotations::{SQLITE, TASK, TRIGGERS, sqlite::CLUSTER};
 use sha2::{Digest, Sha256};
+use tokio::time::timeout;
 
 use crate::{
     CliError,
+    output::print_hint,
     rollout::{Monitor, logs::Sink},
-    run::{APP_LABEL, escape},
+    run::{APP_LABEL, delete_object, escape},
 };
 
 /// The label of a task's Job and Pod, with the app's name. They lack [`APP_LABEL`], by which the app's Service selects Pods.
 pub const LABEL: &str = "coracle.dev/task-of";
 const NAME_BYTES_MAX: usize = 63;
+/// A Linux command is PID 1, which by default ignores SIGTERM.
+const GRACE_SECONDS: u8 = 5;
+/// Keeps an unreachable cluster or node from delaying the exit.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3 * GRACE_SECONDS as u64);
 
 /// Returns `APP-SUFFIX`. If that is too long, a hash replaces the end of the app's name.
 pub fn name(app: &str, suffix: &str) -> String {
@@ -51,6 +59,7 @@ pub fn manifest(name: &str, app: &str, template: &PodTemplateSpec, command: &[St
 
     let spec = template.spec.get_or_insert_default();
     spec.restart_policy = Some("Never".to_owned());
+    spec.termination_grace_period_seconds = Some(GRACE_SECONDS.into());
     spec.containers.truncate(1);
     for container in &mut spec.containers {
         container.command = Some(command.iter().map(|word| escape(word)).collect());
@@ -74,6 +83,22 @@ pub async fn monitor(client: &Client, namespace: &str, name: &str, sink: Option<
     Monitor::start(client, namespace, name, &format!("batch.kubernetes.io/job-name={name}"), sink).await
 }
 
+/// Deletes a Job, and waits for its command to end. Otherwise that could still change the data after the user has been told otherwise.
+pub async fn stop(monitor: &mut Monitor, job: &Job) {
+    let api = Api::<Job>::namespaced(monitor.client.clone(), &monitor.namespace);
+    let stopped = async {
+        delete_object(&api, job).await?;
+        monitor.wait_until_stopped().await;
+        Ok::<_, kube::Error>(())
+    };
+    if !matches!(timeout(STOP_TIMEOUT, stopped).await, Ok(Ok(()))) {
+        let Monitor { name, namespace, .. } = monitor;
+        print_hint(&format!(
+            "warning: the command may still be running; run `kubectl delete job {name} -n {namespace}`"
+        ));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
@@ -89,7 +114,11 @@ mod tests {
         let job = manifest("seed", "shop", &template, &["echo".to_owned(), "$(A)".to_owned()]);
         let expected = json!({
             "metadata": {"labels": {LABEL: "shop"}, "annotations": {SQLITE.key: "cluster:shop", TASK.key: "true"}},
-            "spec": {"restartPolicy": "Never", "containers": [{"name": "shop", "command": ["echo", "$$(A)"]}]},
+            "spec": {
+                "restartPolicy": "Never",
+                "terminationGracePeriodSeconds": 5,
+                "containers": [{"name": "shop", "command": ["echo", "$$(A)"]}],
+            },
         });
         assert_eq!(json!(job.spec.unwrap().template), expected);
     }

@@ -12,7 +12,7 @@ use crate::{
     CliError,
     apps::data::annotations,
     output::{print_hint, printable},
-    rollout::{Goal, Milestone, Monitor, Rollout, logs::Sink},
+    rollout::{Goal, Milestone, Monitor, Rollout, STATE_TIMEOUT, logs::Sink},
     run::{REVISION_LABEL, RunError, delete_object},
 };
 
@@ -42,6 +42,9 @@ pub async fn run(
 
     let job = loop {
         let Some(earlier) = api.get_opt(&name).await? else {
+            // The Pod of a deleted Job runs until its grace period has passed.
+            let running = RunError::ReleaseRunning { namespace: namespace.to_owned(), job: name.clone() };
+            timeout(goal.timeout, monitor.wait_until_stopped()).await.map_err(|_| running)?;
             match api.create(&PostParams::default(), &job::manifest(&name, app, template, &command)).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => continue,
                 result => break result?,
@@ -66,8 +69,7 @@ pub async fn run(
         Outcome::Failed(description) => description,
         Outcome::Running => format!("was stopped after {} s; raise --timeout", goal.timeout.as_secs()),
     };
-    // Otherwise it could still change the data, after the user has been told that it failed.
-    delete_object(&api, &job).await?;
+    job::stop(&mut monitor, &job).await;
     Err(RunError::ReleaseFailed { name: app.to_owned(), description }.into())
 }
 
@@ -78,6 +80,13 @@ pub async fn reset(client: &Client, namespace: &str, app: &str) -> kube::Result<
         Some(job) if is_task_of(&job, app) => delete_object(&api, &job).await,
         _ => Ok(()),
     }
+}
+
+/// Whether the app's release command has yet to finish. Errors and delays count as `false`.
+pub async fn is_running(client: &Client, namespace: &str, app: &str) -> bool {
+    let api = Api::<Job>::namespaced(client.clone(), namespace);
+    let Ok(Ok(job)) = timeout(STATE_TIMEOUT, api.get(&job::name(app, SUFFIX))).await else { return false };
+    job.status.is_none_or(|status| status.succeeded.unwrap_or(0) == 0 && status.failed.unwrap_or(0) == 0)
 }
 
 enum Outcome {
