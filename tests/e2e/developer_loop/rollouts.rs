@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr, process::Command, time::Duration};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Process, address, cli, expect_exit, get, run, traffic::Traffic};
+use super::{Process, address, cli, expect_exit, get, laptop_access::grant, run, traffic::Traffic};
 use crate::{
     cluster::{Cluster, guest},
     linux,
@@ -244,6 +244,19 @@ fn host_of_another_app_stops_a_deployment_before_any_change() {
     let (_, stderr) = expect_exit(1, &mut deploy("store"));
     assert!(stderr.contains("host shop.test is served by shop"), "{stderr}");
     assert_eq!(cluster.kubectl(&["get", "deployments,services,ingresses", "-l", "coracle.dev/app=store"]), "");
+
+    // This user cannot see the other app.
+    let ana = grant(&cluster, "ana", "--namespace=team");
+    let deploy_to = |host| {
+        let mut command = run(&cluster, &guest("probe-http.wasm"), &["-d", "--host", "team.test", "--host", host]);
+        command.env("KUBECONFIG", &ana);
+        command
+    };
+    expect_exit(0, &mut deploy_to("free.test"));
+    let (_, stderr) = expect_exit(1, &mut deploy_to("shop.test"));
+    assert!(stderr.contains("host shop.test is served by another namespace"), "{stderr}");
+    let hosts = cluster.kubectl(&["get", "ingresses", "-n", "team", "-o", "jsonpath={.items[*].spec.rules[*].host}"]);
+    assert_eq!(hosts, "team.test free.test");
 }
 
 #[test]
@@ -320,4 +333,27 @@ fn linux_app_must_listen_and_has_no_replicated_database() {
     let (_, stderr) = expect_exit(1, &mut deploy(slow_server, &["--migrations", migrations.path().to_str().unwrap()]));
     assert!(stderr.contains("is a Linux container, which cannot have `migrations`"), "{stderr}");
     assert_eq!(get(address, "/"), "one\n");
+}
+
+#[test]
+fn rollback_to_a_revision_without_its_service_is_rejected() {
+    let shop = Shop::new();
+    shop.deploy("1", &[]);
+    let port = free_port().to_string();
+    let arguments = ["-d", "--name", "shop", "--host-network", "--port", &port];
+    expect_exit(0, &mut run(&shop.cluster, &guest("probe-http.wasm"), &arguments));
+
+    let (_, stderr) = expect_exit(1, &mut cli(&shop.cluster, &["rollback", "shop"]));
+    assert!(stderr.contains("revision 1 needs a Service"), "{stderr}");
+}
+
+#[test]
+fn release_command_has_ended_when_its_timeout_is_reported() {
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
+    let mut deploy = cli(&cluster, &["deploy", &image, "--name", "shop", "--release-command", "sleep 600"]);
+    expect_exit(1, deploy.args(["--timeout", "8"]));
+
+    let running = "jsonpath={.items[*].status.containerStatuses[*].state.running}";
+    assert_eq!(cluster.kubectl(&["get", "pods", "-o", running]), "");
 }

@@ -69,7 +69,7 @@ pub enum AppError {
     #[error("{0} is a Job, which has neither replicas nor revisions")]
     IsJob(String),
     /// The same, for a StatefulSet or DaemonSet.
-    #[error("{name} is a {kind}, and this command needs a Deployment; use `kubectl rollout` or `kubectl scale`")]
+    #[error("{name} is a {kind}, and this command needs a Deployment; use kubectl")]
     NotDeployment { name: String, kind: &'static str },
     /// A controller would undo the change.
     #[error("{name} is controlled by {owner}; change that instead")]
@@ -89,6 +89,11 @@ pub enum AppError {
     /// No ReplicaSet has or had the number.
     #[error("{name} has no revision {number}; see `coracle history {name}`")]
     NoRevision { name: String, number: u64 },
+    /// The revision would be unreachable.
+    #[error(
+        "revision {number} needs a Service, which {name} has lost with `host_network`; deploy that version instead"
+    )]
+    NoService { name: String, number: u64 },
     /// A new template would not roll out.
     #[error("the rollouts of {0} are paused; resume them with `kubectl rollout resume deployment/{0}`")]
     Paused(String),

@@ -254,6 +254,17 @@ impl<'a> Updater<'a> {
     }
 
     async fn rollback_request(&self, revision: &Revision) -> Result<Request, CliError> {
+        // A version in the node's network has no Service, and a rollback does not restore routes.
+        let uses_host_network = |template: &PodTemplateSpec| template.spec.as_ref().and_then(|spec| spec.host_network);
+        if is_managed(&self.revisions.deployment)
+            && uses_host_network(&self.revisions.spec().template) == Some(true)
+            && uses_host_network(&revision.template) != Some(true)
+            && has_ports(&revision.template)
+            && !self.goal.has_service
+        {
+            return Err(AppError::NoService { name: self.monitor.name.clone(), number: revision.number }.into());
+        }
+
         let mut restored = prepare_rollback(&self.revisions, revision);
         secret::remove_overrides(self.client, &self.monitor.namespace, &self.monitor.name, &mut restored).await?;
         Ok(self.request(&revision.template, |template| *template = restored).await)
@@ -319,6 +330,10 @@ fn previous(revisions: &Revisions, accept: impl Fn(&PodTemplateSpec) -> bool) ->
     revision.ok_or_else(|| AppError::NoEarlierRevision(revisions.deployment.name_any()))
 }
 
+fn has_ports(template: &PodTemplateSpec) -> bool {
+    template.spec.iter().flat_map(|spec| &spec.containers).any(|container| container.ports.is_some())
+}
+
 /// Returns the template of `revision` with the current secrets, and prints what it lacks.
 fn prepare_rollback(revisions: &Revisions, revision: &Revision) -> PodTemplateSpec {
     let name = revisions.deployment.name_any();
@@ -351,12 +366,12 @@ async fn check_autoscalers(client: &Client, namespace: &str, name: &str, replica
 
         let min = spec.min_replicas.unwrap_or(1);
         let max = spec.max_replicas;
-        if (min..=max).contains(&replicas) {
+        if replicas == 0 {
+            print_hint(&format!("warning: the autoscaling of {name} is suspended until it has a replica again"));
+        } else if (min..=max).contains(&replicas) {
             print_hint(&format!(
                 "warning: {name} is autoscaled, so its load will select {min} to {max} replicas again"
             ));
-        } else if replicas == 0 {
-            print_hint(&format!("warning: the autoscaling of {name} is suspended until it has a replica again"));
         } else {
             return Err(AppError::Autoscaled { name: name.to_owned(), min, max });
         }
