@@ -12,11 +12,16 @@ use test_support::RecordingServer;
 
 use super::{cli, http_component, spin_project};
 use crate::{
-    cluster::{Cluster, coracle, guest},
+    cluster::{Cluster, coracle, coracle_after_script, guest},
     developer_loop::{Process, deploy, expect_exit, get, run, serve},
     http,
     ports::{free_node_port, free_port},
 };
+
+/// libfaketime leaves files in `/dev/shm`, so root makes that private.
+const IN_TWO_HOURS: &str = "mount -t tmpfs none /dev/shm
+    export FAKETIME=+2h FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
+    LD_PRELOAD=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1); export LD_PRELOAD";
 
 #[test]
 fn app_is_listed_scaled_rolled_back_and_deleted() {
@@ -78,7 +83,7 @@ fn removals_are_named_and_need_confirmation_at_a_terminal() {
     let (code, output) = at_terminal(&command(&["-d", "-e", "A=1", "-e", "B=1"]), "n\n");
     assert_eq!(code, Some(1), "{output}");
     assert!(output.contains("removes the secret TOKEN") && output.contains("replicas from 2 to 1"), "{output}");
-    assert!(!output.contains("hunter2") && !output.contains("FOREIGN"), "{output}");
+    assert!(!output.contains("hunter2") && output.contains("removes the environment variable FOREIGN"), "{output}");
     assert_eq!(at_terminal(&command(&["--watch", "--rm"]), "\n").0, Some(1));
     assert!(env().contains("TOKEN"));
 
@@ -86,7 +91,7 @@ fn removals_are_named_and_need_confirmation_at_a_terminal() {
     assert_eq!(at_terminal(&command(&["-d", "-e", "A=1", "--yes"]), "n\n").0, Some(0));
     let (_, stderr) = expect_exit(0, &mut command(&["-d"]));
     assert!(stderr.contains("warning: this run removes the environment variable A"), "{stderr}");
-    assert_eq!(env().split(' ').count(), 2, "FOREIGN and POD_NAME remain");
+    assert_eq!(env(), "POD_NAME");
 
     let (_, stderr) = expect_exit(0, &mut command(&["-d"]));
     assert!(!stderr.contains("this run"), "{stderr}");
@@ -114,6 +119,11 @@ fn rollback_restores_the_previous_secrets() {
         cluster.kubectl(&["delete", "replicaset", name]);
     }
     deploy(&["--secret", "KEY=good"]);
+    assert_eq!(secrets(), 2, "a recent Secret may belong to a simultaneous deployment");
+
+    let mut later = coracle_after_script(IN_TWO_HOURS);
+    later.arg("deploy").arg(guest("probe-http.wasm")).args(["--secret", "KEY=good"]);
+    expect_exit(0, later.env("KUBECONFIG", cluster.data().join("admin.kubeconfig")));
     assert_eq!(secrets(), 1);
 }
 

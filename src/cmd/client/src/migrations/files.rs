@@ -73,7 +73,7 @@ impl Migrations {
 
     fn name(&self, app: &str) -> String {
         let digest = Sha256::digest(json!(self.data()).to_string());
-        format!("{app}-migrations-{}", hex::encode(&digest[..5]))
+        name_prefix(app) + &hex::encode(&digest[..5])
     }
 
     fn data(&self) -> BTreeMap<String, String> {
@@ -151,6 +151,11 @@ fn check_journal(dir: &Path, files: &[Migration]) -> Result<(), CliError> {
 
 fn invalid(path: &Path, reason: impl ToString) -> CliError {
     MigrationsError::Invalid { location: path.display().to_string(), reason: reason.to_string() }.into()
+}
+
+/// Returns the start of the names of an app's ConfigMaps with migrations.
+pub fn name_prefix(app: &str) -> String {
+    format!("{app}-migrations-")
 }
 
 #[cfg(test)]

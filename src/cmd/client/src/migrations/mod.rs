@@ -11,7 +11,7 @@ use pod_annotations::{SQLITE_MIGRATIONS, SQLITE_MIGRATIONS_COPY};
 
 use self::deployed::Deployed;
 pub(crate) use self::{
-    files::{Migrations, VOLUME},
+    files::{Migrations, VOLUME, name_prefix},
     schema::Schema,
 };
 use crate::{

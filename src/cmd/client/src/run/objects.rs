@@ -364,7 +364,7 @@ pub fn is_managed(object: &impl Resource) -> bool {
 }
 
 /// Returns whether `coracle run` has applied the object.
-pub(super) fn has_manager(object: &impl Resource) -> bool {
+fn has_manager(object: &impl Resource) -> bool {
     object.managed_fields().iter().any(|entry| entry.manager.as_deref() == Some(MANAGER))
 }
 

@@ -25,6 +25,9 @@ use crate::{
     task::release,
 };
 
+/// The record of `kubectl apply`, which is no setting.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
 /// The objects of an app, as JSON.
 #[derive(Default)]
 pub struct Snapshot(pub Vec<Value>);
@@ -132,8 +135,8 @@ impl Snapshot {
         let spec = ingress.spec.clone().unwrap_or_default();
         let has_tls = spec.tls.is_some() || Served::of(&ingress).is_some_and(|served| served.has_https());
 
-        let mut settings: BTreeSet<_> =
-            ingress.annotations().keys().map(|name| format!("the Ingress annotation {name}")).collect();
+        let annotations = ingress.annotations().keys().filter(|name| *name != LAST_APPLIED);
+        let mut settings: BTreeSet<_> = annotations.map(|name| format!("the Ingress annotation {name}")).collect();
         for rule in spec.rules.into_iter().flatten() {
             let host = rule.host.unwrap_or_else(|| "*".to_owned());
             let tls = if has_tls { " and its TLS" } else { "" };

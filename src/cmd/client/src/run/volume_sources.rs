@@ -24,8 +24,9 @@ use serde_json::Value;
 
 use super::{
     manifests::APP_LABEL,
-    objects::{MANAGER, delete_object, has_manager},
+    objects::{MANAGER, delete_object, is_managed},
 };
+use crate::migrations;
 
 const SUFFIX_LENGTH: usize = 10;
 /// A younger object may belong to a simultaneous deployment, which has no revision until its release command has ended.
@@ -116,10 +117,13 @@ impl VolumeSources {
     }
 
     async fn list<K: Resource + Clone + Debug + DeserializeOwned>(&self, api: &Api<K>) -> kube::Result<Vec<K>> {
+        // Another tool may have applied the output of `--dry-run`.
+        let is_own =
+            |object: &K| is_managed(object) || object.name_any().starts_with(&migrations::name_prefix(&self.app));
         match api.list(&self.selector()).await {
             // Only some options need access to these kinds, and then the write reports the error.
             Err(kube::Error::Api(status)) if status.code == 403 => Ok(Vec::new()),
-            result => Ok(result?.into_iter().filter(has_manager).collect()),
+            result => Ok(result?.into_iter().filter(is_own).collect()),
         }
     }
 

@@ -73,7 +73,7 @@ impl Session<'_> {
             print_hint(&format!("warning: node port {port} is not reachable from this host"));
         }
         if self.options.detach {
-            print_hint("To forward a local port instead, run without --detach");
+            print_hint("To forward a local port instead, use `coracle run` without --detach");
             return Ok(None);
         }
 
