@@ -15,6 +15,7 @@ use crate::guest_api::{PostError, post};
 /// A client of a namespace's databases.
 pub struct Catalog {
     transport: Arc<Transport>,
+    client: kube::Client,
     namespace: String,
     /// Resolves once the last clone of the transport is dropped.
     transport_dropped: oneshot::Receiver<Infallible>,
@@ -22,6 +23,7 @@ pub struct Catalog {
 
 impl Catalog {
     pub(crate) fn new(api: kube::Client, namespace: String) -> Self {
+        let client = api.clone();
         let (guard, transport_dropped) = oneshot::channel();
         let transport = move |request| {
             let _owned_by_transport = &guard;
@@ -32,7 +34,11 @@ impl Catalog {
             });
             reply.boxed()
         };
-        Self { transport: Arc::new(transport), namespace, transport_dropped }
+        Self { transport: Arc::new(transport), client, namespace, transport_dropped }
+    }
+
+    pub(crate) fn client(&self) -> &kube::Client {
+        &self.client
     }
 
     pub(crate) fn namespace(&self) -> &str {

@@ -7,14 +7,13 @@ use sqlite_client::migrations::{DATABASE, is_copy_label};
 use super::{Catalog, Dependents, LOCK_TIMEOUT, SqlError, schema_record};
 use crate::{
     CliError,
-    apps::Scope,
     output::{print_hint, printable},
     prompt::confirm,
     task::release,
 };
 
 /// Deletes the database `APP/LABEL`, and its copies from before migrations, which cannot be restored without it.
-pub(super) async fn run(catalog: &Catalog, scope: &Scope, name: String, is_confirmed: bool) -> Result<(), CliError> {
+pub(super) async fn run(catalog: &Catalog, name: String, is_confirmed: bool) -> Result<(), CliError> {
     let size = catalog.size(&name).await?;
     let (app, label) = name.split_once('/').unwrap_or_default();
     let labels = catalog.labels(app).await?.into_keys().filter(|other| other != label);
@@ -25,7 +24,7 @@ pub(super) async fn run(catalog: &Catalog, scope: &Scope, name: String, is_confi
         return Err(SqlError::NotConfirmed { action: "delete", name }.into());
     }
 
-    let dependents = if label == DATABASE { Some(Dependents::prepare(scope, &name).await?) } else { None };
+    let dependents = if label == DATABASE { Some(Dependents::prepare(catalog, &name).await?) } else { None };
     let mut lock = catalog.open(&name).lock(LOCK_TIMEOUT).await.map_err(SqlError::from)?;
     let had_schema_file = schema_record::exists(lock.snapshot());
     lock.begin_commit(0).finish().await.map_err(SqlError::from)?;
@@ -42,7 +41,7 @@ pub(super) async fn run(catalog: &Catalog, scope: &Scope, name: String, is_confi
         );
     }
     if let Some(dependents) = dependents {
-        let namespace = scope.namespace();
+        let namespace = catalog.namespace();
         for name in dependents.with_annotation(SQLITE_MIGRATIONS.key) {
             print_hint(&format!(
                 "warning: {name} has no tables until `coracle restart {name} -n {namespace}` runs all its migrations again"
@@ -56,7 +55,7 @@ pub(super) async fn run(catalog: &Catalog, scope: &Scope, name: String, is_confi
             print_hint("The app's other databases stay. To delete them:");
         }
         for other in others {
-            print_hint(&printable(&format!("  {}", command(app, &other, &namespace))));
+            print_hint(&printable(&format!("  {}", command(app, &other, namespace))));
         }
     }
     Ok(())

@@ -3,10 +3,11 @@
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{Api, Client, ResourceExt, api::ListParams};
 
+use super::Catalog;
 use crate::{
     CliError,
     apps::{
-        App, Scope,
+        App,
         data::{Location, annotations},
         locate, update,
     },
@@ -24,12 +25,12 @@ pub struct Dependents {
 impl Dependents {
     /// Finds those of the database `APP/LABEL`, and makes their release commands due. Call it before the change, so that the next
     /// deployment finishes an interrupted one.
-    pub async fn prepare(scope: &Scope, database: &str) -> Result<Self, CliError> {
-        let client = scope.cluster.client()?;
-        let namespace = scope.namespace();
+    pub async fn prepare(catalog: &Catalog, database: &str) -> Result<Self, CliError> {
+        let client = catalog.client().clone();
+        let namespace = catalog.namespace();
         let (owner, label) = database.split_once('/').unwrap_or_default();
         let replicated = Some(Location::Replicated(owner.to_owned()));
-        let all = match Api::<Deployment>::namespaced(client.clone(), &namespace).list(&ListParams::default()).await {
+        let all = match Api::<Deployment>::namespaced(client.clone(), namespace).list(&ListParams::default()).await {
             // Access to a namespace's data needs no access to its objects.
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 print_hint("warning: failed to list the apps, so their migrations are not checked; deploy them again");
@@ -51,7 +52,7 @@ impl Dependents {
 
         let dependents = Self { client, deployments };
         for name in dependents.with_annotation(release::ANNOTATION) {
-            release::reset(&dependents.client, &namespace, &name).await?;
+            release::reset(&dependents.client, namespace, &name).await?;
         }
         Ok(dependents)
     }

@@ -266,17 +266,17 @@ impl Sql {
             }
             Some(Operation::Import { file, yes, timeout, .. }) => {
                 let may_replace = *yes || confirm_replacement(catalog, &name).await.map_err(CliError::from)?;
-                let dependents = Dependents::prepare(&self.scope, &name).await?;
+                let dependents = Dependents::prepare(catalog, &name).await?;
                 let size = interruptible(import_file(&catalog.open(&name), &name, file, may_replace, None)).await?;
                 print_hint(&format!("imported {} into database {name}", HumanBytes(size)));
                 dependents.migrate(*timeout).await?;
             }
             Some(Operation::Restore { options, timeout, .. }) => {
-                let dependents = Dependents::prepare(&self.scope, &name).await?;
+                let dependents = Dependents::prepare(catalog, &name).await?;
                 interruptible(restore(catalog, &self.scope, &name, options)).await?;
                 dependents.migrate(*timeout).await?;
             }
-            Some(Operation::Delete { yes, .. }) => delete::run(catalog, &self.scope, name, *yes).await?,
+            Some(Operation::Delete { yes, .. }) => delete::run(catalog, name, *yes).await?,
         }
         Ok(())
     }
