@@ -83,7 +83,7 @@ pub async fn monitor(client: &Client, namespace: &str, name: &str, sink: Option<
     Monitor::start(client, namespace, name, &format!("batch.kubernetes.io/job-name={name}"), sink).await
 }
 
-/// Deletes a Job, and waits for its command to end. Otherwise that could still change the data after the user has been told otherwise.
+/// Deletes a Job, and waits for its command to end. Otherwise it could change the data after its stop has been reported.
 pub async fn stop(monitor: &mut Monitor, job: &Job) {
     let api = Api::<Job>::namespaced(monitor.client.clone(), &monitor.namespace);
     let stopped = async {
