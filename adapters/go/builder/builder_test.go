@@ -46,7 +46,7 @@ func mustLoad(t *testing.T, r request) *program {
 
 func expectError(t *testing.T, r request, isUnsupported bool, text string) {
 	t.Helper()
-	_, err := r.build()
+	_, err := r.run()
 	if err == nil || !strings.Contains(err.Error(), text) || errors.As(err, new(unsupportedError)) != isUnsupported {
 		t.Errorf("got %#v, want %q (unsupported: %t)", err, text, isUnsupported)
 	}
@@ -65,7 +65,7 @@ func withModule(path, source string, contents files) files {
 }
 
 func TestHTTPClientIsACommand(t *testing.T) {
-	outcome, err := project(t, files{"go.mod": goMod, "main.go": withImport(command, "net/http")}).build()
+	outcome, err := project(t, files{"go.mod": goMod, "main.go": withImport(command, "net/http")}).run()
 	if err != nil || !outcome.Command {
 		t.Errorf("got %+v, %v", outcome, err)
 	}
@@ -235,7 +235,7 @@ func TestUnavailableToolchainNamesTheRemedy(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	_, err := findToolchain(dir)
+	_, err := request{}.findToolchain(dir)
 	if err == nil || !strings.Contains(err.Error(), "lines of go.mod") || !strings.Contains(err.Error(), "go1.999.0") {
 		t.Errorf("got %v", err)
 	}

@@ -46,7 +46,7 @@ func (r request) compile(p *program, path string) (module, error) {
 	if err := p.importDriver(); err != nil {
 		return nil, err
 	}
-	defer showProgress(!exists(path))()
+	defer showProgress("WebAssembly", !exists(path))()
 
 	linked, err := r.link(p, path, p.mayServe())
 	// The adapter must not wait for a server that main cannot start.
@@ -123,15 +123,19 @@ func (p *program) glue(port int, servesHTTP bool) []byte {
 	return file.Bytes()
 }
 
-// explain adds the cause to compile errors that are not mistakes in the app's code.
-func (p *program) explain(err error) error {
-	err = errors.New(sourcePath.ReplaceAllStringFunc(err.Error(), func(path string) string {
+// withProjectPaths makes the files of compile errors relative to the project.
+func (p *program) withProjectPaths(err error) error {
+	return errors.New(sourcePath.ReplaceAllStringFunc(err.Error(), func(path string) string {
 		if file := filepath.Join(p.toolchain.dir, path); exists(file) {
 			return p.relative(file)
 		}
 		return path
 	}))
+}
 
+// explain adds the cause to compile errors that are not mistakes in the app's code.
+func (p *program) explain(err error) error {
+	err = p.withProjectPaths(err)
 	for _, heading := range failedPackage.FindAllStringSubmatch(err.Error(), -1) {
 		pkg := p.find(heading[1])
 		if pkg == nil || pkg.Standard || strings.HasPrefix(pkg.ImportPath, p.overlay.importPath()+"/") {
@@ -161,9 +165,9 @@ func (p *program) explain(err error) error {
 }
 
 // showProgress reports a slow build until the returned function is called.
-func showProgress(isFirstBuild bool) (stop func()) {
+func showProgress(target string, isFirstBuild bool) (stop func()) {
 	if isFirstBuild {
-		log.Print("Compiling the app and its dependencies for WebAssembly")
+		log.Printf("Compiling the app and its dependencies for %s", target)
 	}
 
 	done := make(chan struct{})

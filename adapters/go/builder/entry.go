@@ -1,7 +1,6 @@
 package main
 
 import (
-	"errors"
 	"fmt"
 	"go/build"
 	"io/fs"
@@ -12,6 +11,8 @@ import (
 	"strings"
 )
 
+var serverNames = []string{"api", "app", "http", "server", "web"}
+
 // findProgram loads build.entry, else the root package, else the only main package or the only server. Those below cmd
 // take precedence over others, such as examples.
 func (r request) findProgram(scratch string) (*program, error) {
@@ -20,23 +21,24 @@ func (r request) findProgram(scratch string) (*program, error) {
 		if strings.HasSuffix(dir, ".go") {
 			dir = path.Dir(dir)
 		}
-		if !isMainPackage(filepath.Join(r.Project, dir)) {
+		if !r.isMainPackage(filepath.Join(r.Project, dir)) {
 			return nil, fmt.Errorf("build.entry: %s is not the directory of a main package", r.Entry)
 		}
 		return r.load(path.Clean(dir), scratch)
 	}
-	if isMainPackage(r.Project) {
+	if r.isMainPackage(r.Project) {
 		return r.load(".", scratch)
 	}
 
-	dirs := mainPackages(r.Project)
+	dirs := r.mainPackages()
 	isOutsideCmd := func(dir string) bool { return !strings.HasPrefix(dir+"/", "cmd/") }
 	if commands := slices.DeleteFunc(slices.Clone(dirs), isOutsideCmd); len(commands) > 0 {
 		dirs = commands
 	}
 	switch len(dirs) {
 	case 0:
-		return nil, errors.New("the project has no main package for GOOS=wasip1")
+		system, _ := r.platform()
+		return nil, fmt.Errorf("the project has no main package for GOOS=%s", system)
 	case 1:
 		return r.load(dirs[0], scratch)
 	}
@@ -51,10 +53,17 @@ func (r request) findProgram(scratch string) (*program, error) {
 			direct = append(direct, p)
 		case p.mayServe():
 			indirect = append(indirect, p)
+		case p.isLinux && p.checkOtherServers() != nil:
+			indirect = append(indirect, p)
 		}
 	}
 	if len(direct) == 0 {
 		direct = indirect
+	}
+	// Tools such as cmd/migrate often import the server's packages.
+	if len(direct) > 1 {
+		isTool := func(p *program) bool { return !slices.Contains(serverNames, path.Base(p.name)) }
+		direct = slices.DeleteFunc(direct, isTool)
 	}
 	if len(direct) != 1 {
 		names := "./" + strings.Join(dirs, ", ./")
@@ -63,9 +72,9 @@ func (r request) findProgram(scratch string) (*program, error) {
 	return direct[0], direct[0].loadError()
 }
 
-// mainPackages returns directories relative to root, with slashes.
-func mainPackages(root string) (dirs []string) {
-	fs.WalkDir(os.DirFS(root), ".", func(dir string, entry fs.DirEntry, err error) error {
+// mainPackages returns directories relative to the project, with slashes.
+func (r request) mainPackages() (dirs []string) {
+	fs.WalkDir(os.DirFS(r.Project), ".", func(dir string, entry fs.DirEntry, err error) error {
 		if err != nil || !entry.IsDir() || dir == "." {
 			return nil
 		}
@@ -74,7 +83,7 @@ func mainPackages(root string) (dirs []string) {
 			return fs.SkipDir
 		}
 
-		if isMainPackage(filepath.Join(root, dir)) {
+		if r.isMainPackage(filepath.Join(r.Project, dir)) {
 			dirs = append(dirs, dir)
 		}
 		return nil
@@ -83,10 +92,9 @@ func mainPackages(root string) (dirs []string) {
 }
 
 // isMainPackage ignores errors in the files, which the compiler reports later.
-func isMainPackage(dir string) bool {
+func (r request) isMainPackage(dir string) bool {
 	context := build.Default
-	context.GOOS = "wasip1"
-	context.GOARCH = "wasm"
+	context.GOOS, context.GOARCH = r.platform()
 	context.CgoEnabled = true
 
 	p, _ := context.ImportDir(dir, 0)

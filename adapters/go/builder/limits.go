@@ -14,7 +14,7 @@ import (
 const (
 	noSockets   = "needs sockets, which a Go component lacks"
 	noUpgrade   = "takes over connections, as for WebSockets, which a component cannot do"
-	orContainer = "; if the app uses this, run it as a Linux container, with `image` in coracle.toml"
+	orContainer = "; if the app uses this, set `target = \"linux\"` in coracle.toml"
 
 	dotenvModule = "github.com/joho/godotenv"
 	sqliteHeader = "SQLite format 3\x00"
@@ -51,19 +51,23 @@ var (
 // listenCalls succeed, but their network is in memory, so no client can connect.
 var listenCalls = []string{"net.Listen", "net.ListenTCP", "net.ListenPacket", "net.ListenUDP", "tls.Listen"}
 
+var memoryDatabases = []string{`":memory:"`, `"file::memory:"`, `"file::memory:?cache=shared"`}
+
 // callWarnings apply to the app's own code. A name without an operand matches any.
 var callWarnings = []struct {
 	names   []string
 	problem string
+	// reason is why check rejects the call. It is empty if the app works nevertheless.
+	reason string
 }{
 	{[]string{"net.Dial", "net.DialTimeout", "net.DialTCP", "net.DialUDP", "net.ListenPacket", "net.ListenUDP",
-		"net.LookupHost", "net.LookupIP", "tls.Dial", "tls.DialWithDialer"}, noSockets + orContainer},
-	{[]string{".Hijack"}, noUpgrade + orContainer},
+		"net.LookupHost", "net.LookupIP", "tls.Dial", "tls.DialWithDialer"}, noSockets + orContainer, "needs sockets"},
+	{[]string{".Hijack"}, noUpgrade + orContainer, "takes over connections"},
 	{[]string{".ListenAndServeTLS", ".ServeTLS", ".RunTLS"},
-		"still loads its certificate, but the app gets plain HTTP; for HTTPS, set `hosts` in coracle.toml"},
+		"still loads its certificate, but the app gets plain HTTP; for HTTPS, set `hosts` in coracle.toml", ""},
 	{[]string{"os.WriteFile", "ioutil.WriteFile", "os.Create", "os.OpenFile"},
 		"writes a file, which is lost at each restart unless it is on a volume, and which concurrent instances " +
-			`overwrite; keep data in sql.Open("sqlite", "default")`},
+			`overwrite; keep data in sql.Open("sqlite", "default")`, "writes a file"},
 }
 
 func isIn(importPath, module string) bool { return strings.HasPrefix(importPath+"/", module+"/") }
@@ -158,10 +162,12 @@ func (p *program) warnings(linked module) (warnings []string) {
 		}
 	}
 
-	// A listener that is only passed to http.Serve works.
-	_, listener := p.firstUse(listenCalls...)
-	if _, at := p.firstUse(".Accept", ".AcceptTCP"); at != nil && listener != nil {
+	if at := p.acceptsConnections(); at != nil {
 		warnings = append(warnings, fmt.Sprintf("%s: Accept %s%s", at, noSockets, orContainer))
+	}
+	for _, state := range p.sharedState() {
+		warnings = append(warnings, state+", but concurrent requests run in separate instances, which share no memory; "+
+			"use the database or a secret, or set `target = \"linux\"` in coracle.toml")
 	}
 
 	readsDotenv := p.find(dotenvModule) != nil || p.uses[`".env"`] != nil
@@ -169,6 +175,15 @@ func (p *program) warnings(linked module) (warnings []string) {
 		warnings = append(warnings, ".env is not deployed; set its variables with `coracle secret set --env-file .env`")
 	}
 	return warnings
+}
+
+// acceptsConnections ignores a listener that is only passed to http.Serve, which works.
+func (p *program) acceptsConnections() *location {
+	if _, listener := p.firstUse(listenCalls...); listener == nil {
+		return nil
+	}
+	_, at := p.firstUse(".Accept", ".AcceptTCP")
+	return at
 }
 
 // databaseWarnings describes the ways in which the app can lose, repeat or miss rows.
@@ -180,7 +195,7 @@ func (r request) databaseWarnings(p *program) (warnings []string) {
 		warnings = append(warnings, fmt.Sprintf("%s: main runs again in every new instance; "+
 			"if it runs this statement, rows are lost or repeated, so move it to a migration", p.startupWrite))
 	}
-	if _, at := p.firstUse(`":memory:"`, `"file::memory:"`, `"file::memory:?cache=shared"`); at != nil {
+	if _, at := p.firstUse(memoryDatabases...); at != nil {
 		warnings = append(warnings, fmt.Sprintf(`%s: an in-memory database fails to open, `+
 			`because instances share no memory; open "default"`, at))
 	}

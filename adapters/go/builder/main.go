@@ -1,5 +1,5 @@
-// The builder compiles a Go project into a core module for the world of adapters/wit. It reads a JSON request from
-// stdin, and writes a JSON result to stdout. It must compile with Go 1.22, which still builds commands.
+// The builder compiles a Go project into a core module for the world of adapters/wit, or into a Linux binary. It reads a
+// JSON request from stdin, and writes a JSON result to stdout. It must compile with Go 1.22, which still builds commands.
 package main
 
 import (
@@ -12,20 +12,23 @@ import (
 )
 
 type request struct {
-	Project     string   `json:"project"`
-	Cache       string   `json:"cache"`
-	Output      string   `json:"output"`
-	Entry       string   `json:"entry"`
-	Files       []string `json:"files"`
-	Port        int      `json:"port"`
-	HasMessages bool     `json:"has_messages"`
-	Crons       []string `json:"crons"`
+	Action       string   `json:"action"`
+	Architecture string   `json:"architecture"`
+	Project      string   `json:"project"`
+	Cache        string   `json:"cache"`
+	Output       string   `json:"output"`
+	Entry        string   `json:"entry"`
+	Files        []string `json:"files"`
+	Port         int      `json:"port"`
+	HasMessages  bool     `json:"has_messages"`
+	Crons        []string `json:"crons"`
 
 	// adapter is the directory of this module.
 	adapter string
 }
 
 type result struct {
+	Binary      string   `json:"binary,omitempty"`
 	Component   string   `json:"component,omitempty"`
 	Layers      []layer  `json:"layers,omitempty"`
 	Command     bool     `json:"command,omitempty"`
@@ -37,7 +40,7 @@ type result struct {
 // A layer maps paths in the image to files on this host.
 type layer map[string]string
 
-// An unsupportedError means that the program needs something that WASI lacks.
+// An unsupportedError means that the program needs another target: Linux instead of WASI, or else a Dockerfile.
 type unsupportedError struct{ error }
 
 func unsupported(format string, arguments ...any) error {
@@ -55,7 +58,7 @@ func main() {
 		log.Fatalf("failed to read the request: %v", err)
 	}
 
-	outcome, err := r.build()
+	outcome, err := r.run()
 	if err != nil {
 		outcome = result{Error: err.Error(), Unsupported: errors.As(err, new(unsupportedError))}
 	}
@@ -64,13 +67,35 @@ func main() {
 	}
 }
 
-func (r request) build() (result, error) {
+func (r request) run() (result, error) {
 	scratch, err := os.MkdirTemp("", "coracle-go-")
 	if err != nil {
 		return result{}, err
 	}
 	defer os.RemoveAll(scratch)
 
+	switch r.Action {
+	case "", "wasm":
+		return r.buildWasm(scratch)
+	case "check":
+		return result{}, r.check(scratch)
+	case "compile":
+		return r.buildLinux(scratch)
+	}
+	return result{}, fmt.Errorf("the Go builder has no action %q", r.Action)
+}
+
+func (r request) isLinux() bool { return r.Action == "compile" }
+
+// platform returns GOOS and GOARCH.
+func (r request) platform() (system, architecture string) {
+	if r.isLinux() {
+		return "linux", r.Architecture
+	}
+	return "wasip1", "wasm"
+}
+
+func (r request) buildWasm(scratch string) (result, error) {
 	p, err := r.findProgram(scratch)
 	if err != nil {
 		return result{}, err

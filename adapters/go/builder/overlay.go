@@ -37,7 +37,7 @@ type overlay struct {
 	root, module string
 }
 
-// newOverlay returns an overlay with the adapter's packages, and with a go.mod if the project has none.
+// newOverlay returns an overlay with a go.mod if the project has none, and for WASI with the adapter's packages.
 func newOverlay(r request, t *toolchain, scratch string) (*overlay, error) {
 	o := &overlay{Replace: map[string]string{}, scratch: scratch, adapter: r.adapter}
 	if t.GOMOD == "" {
@@ -47,8 +47,15 @@ func newOverlay(r request, t *toolchain, scratch string) (*overlay, error) {
 		if err := o.add(filepath.Join(o.root, "go.mod"), []byte(goMod)); err != nil {
 			return nil, err
 		}
-	} else if err := o.readModule(t); err != nil {
-		return nil, err
+	}
+	if r.isLinux() {
+		return o, nil
+	}
+
+	if t.GOMOD != "" {
+		if err := o.readModule(t); err != nil {
+			return nil, err
+		}
 	}
 	return o, o.addTree("guest", filepath.Join(o.root, adapterDir, "guest"))
 }

@@ -16,6 +16,7 @@ type program struct {
 	// name is the package's directory in messages.
 	name      string
 	project   string
+	isLinux   bool
 	toolchain *toolchain
 	overlay   *overlay
 	// packages are in dependency order, so the main package is last.
@@ -30,13 +31,13 @@ type goPackage struct {
 	Standard                bool
 	Module                  *struct{ Main bool }
 	GoFiles, IgnoredGoFiles []string
-	Imports                 []string
+	CgoFiles, Imports       []string
 	Error                   *struct{ Pos, Err string }
 }
 
 // load also returns the program if only its sources or dependencies have an error.
 func (r request) load(dir, scratch string) (*program, error) {
-	t, err := findToolchain(filepath.Join(r.Project, dir))
+	t, err := r.findToolchain(filepath.Join(r.Project, dir))
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +45,7 @@ func (r request) load(dir, scratch string) (*program, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &program{name: "./" + dir, project: r.Project, toolchain: t, overlay: o}
+	p := &program{name: "./" + dir, project: r.Project, isLinux: r.isLinux(), toolchain: t, overlay: o}
 	if dir == "." {
 		p.name = "package main"
 	}
@@ -69,7 +70,7 @@ func (p *program) listPackages() error {
 	if err != nil {
 		return err
 	}
-	const fields = "-json=ImportPath,Name,Dir,Standard,Module,GoFiles,IgnoredGoFiles,Imports,Error"
+	const fields = "-json=ImportPath,Name,Dir,Standard,Module,GoFiles,IgnoredGoFiles,CgoFiles,Imports,Error"
 	output, err := p.toolchain.run("list", overlay, "-e", "-deps", "-buildvcs=false", fields, ".")
 	if err != nil {
 		return err
@@ -90,10 +91,10 @@ func (p *program) loadError() error {
 		if pkg.Error == nil {
 			continue
 		}
-		if err := p.checkCgo(pkg); err != nil {
+		if err := p.checkCgo(pkg); err != nil && !p.isLinux {
 			return err
 		}
-		if len(pkg.GoFiles) == 0 && len(pkg.IgnoredGoFiles) > 0 {
+		if len(pkg.GoFiles) == 0 && len(pkg.IgnoredGoFiles) > 0 && !p.isLinux {
 			return unsupported("%s has no files for GOOS=wasip1", p.describe(pkg.ImportPath))
 		}
 		return errors.New(strings.TrimPrefix(pkg.Error.Pos+": "+pkg.Error.Err, ": "))

@@ -27,6 +27,7 @@ type sources struct {
 	startupWrite *location
 	// The keys of uses are "operand.Name", ".Name", and literals with their quotes.
 	imports, uses map[string]*location
+	functions     []*function
 }
 
 // A location has a path relative to the project.
@@ -51,7 +52,7 @@ func (s *sources) firstUse(keys ...string) (string, *location) {
 func (s *sources) scan(pkg *goPackage, path, name string) {
 	source, readErr := os.ReadFile(path)
 	files := token.NewFileSet()
-	file, parseErr := parser.ParseFile(files, name, source, parser.SkipObjectResolution)
+	file, parseErr := parser.ParseFile(files, name, source, 0)
 	if s.syntaxError == nil {
 		s.syntaxError = errors.Join(readErr, parseErr)
 	}
@@ -62,6 +63,7 @@ func (s *sources) scan(pkg *goPackage, path, name string) {
 		}
 	}
 
+	s.functions = append(s.functions, scanFunctions(file, at)...)
 	ast.Inspect(file, func(node ast.Node) bool {
 		switch node := node.(type) {
 		case *ast.ImportSpec:

@@ -31,9 +31,14 @@ type toolchain struct {
 	variables []string
 }
 
-func findToolchain(dir string) (*toolchain, error) {
+func (r request) findToolchain(dir string) (*toolchain, error) {
+	system, architecture := r.platform()
 	// The client disables workspaces only to build the builder.
-	variables := []string{"GOOS=wasip1", "GOARCH=wasm", "CGO_ENABLED=0", "GOWORK="}
+	variables := []string{"GOOS=" + system, "GOARCH=" + architecture, "CGO_ENABLED=0", "GOWORK="}
+	if r.isLinux() {
+		// This makes go list report the packages that use cgo.
+		variables = append(variables, "CGO_ENABLED=1")
+	}
 	t := &toolchain{dir: dir, command: "go", variables: variables}
 	output, err := t.run("env", "-json", "GOROOT", "GOVERSION", "GOMODCACHE", "GOWORK", "GOMOD")
 	if err != nil {

@@ -4,7 +4,7 @@ import { mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { bundle } from "./bundle.js";
 import { checkImports } from "./check-imports.js";
-import { checkSource } from "./check-source.js";
+import { checkSource, checkStartup } from "./check-source.js";
 import { cutBundle } from "./layers.js";
 import { Project } from "./project.js";
 import { listSources } from "./sources.js";
@@ -12,6 +12,8 @@ import { unicodeTable } from "./unicode.js";
 
 /**
  * @typedef {object} Request
+ * @property {string} [action]
+ * @property {boolean} [installed] Whether the client has run the package manager, for the action `check`.
  * @property {string} project
  * @property {string} cache
  * @property {string} output
@@ -29,7 +31,10 @@ import { unicodeTable } from "./unicode.js";
 export async function buildApp(request, toolchain) {
   const project = new Project(request, toolchain);
   const output = await bundle(project);
-  const warnings = [...output.warnings, ...checkImports(project, output), ...checkSource(project, output)];
+  const warnings = [
+    ...output.warnings,
+    ...[checkImports, checkSource, checkStartup].flatMap((check) => check(project, output)),
+  ];
 
   const { dependencies, source, chunks } = cutBundle(output.lines);
   /** @type {import("../guest/app-layout.ts").Manifest} */

@@ -35,7 +35,7 @@ const TOP_LEVEL_DELETION = /^(?:await )?[\w.]+\.(?:exec|prepare)\(["'`]\s*(?:DRO
  * @param {import("./project.js").Project} project
  * @param {import("./bundle.js").Bundle} bundle
  */
-export function checkSource(project, { lines, modules }) {
+export function checkSource(project, { lines }) {
   const source = lines.filter(({ module }) => isSource(module));
   /** @type {string[] | undefined} */
   let code;
@@ -55,11 +55,20 @@ export function checkSource(project, { lines, modules }) {
     if (site) throw new UnsupportedError(`${site} needs ${need}`);
   }
 
-  const warnings = UNAVAILABLE.flatMap(([pattern, warning]) => {
+  return UNAVAILABLE.flatMap(([pattern, warning]) => {
     const site = firstUse(pattern);
     return site ? `${site} ${warning}` : [];
   });
-  const drop = source.find(({ text }) => TOP_LEVEL_DELETION.test(text))?.origin;
+}
+
+/**
+ * Returns warnings about the data and the settings that the app loads with.
+ * @param {import("./project.js").Project} project
+ * @param {import("./bundle.js").Bundle} bundle
+ */
+export function checkStartup(project, { lines, modules }) {
+  const warnings = [];
+  const drop = lines.find(({ module, text }) => isSource(module) && TOP_LEVEL_DELETION.test(text))?.origin;
   if (drop) warnings.push(`${drop.file}:${drop.line + 1} deletes rows in every new instance: move it to a migration`);
   if ("shim:dotenv" in modules && project.read(".env") !== "") {
     warnings.push(".env is not deployed: put its values into [env] of coracle.toml, or use `coracle secret set`");

@@ -2,17 +2,37 @@
 
 import { readFileSync } from "node:fs";
 import { buildApp } from "./app.js";
+import { checkBundle, checkManifest } from "./compatibility.js";
 import { BuildError } from "./errors.js";
 import { cachedEngine, cachedToolchain } from "./toolchain.js";
 
 const MIN_NODE_VERSION = 20;
 
 /** @param {import("./app.js").Request} request */
-async function build(request) {
+async function run(request) {
   if (Number.parseInt(process.versions.node, 10) < MIN_NODE_VERSION) {
     throw new BuildError(`Node.js ${process.versions.node} is too old: install version ${MIN_NODE_VERSION} or later`);
   }
 
+  const action = request.action ?? "wasm";
+  if (action === "wasm") return build(request);
+  if (action === "check") return check(request);
+  throw new BuildError(`the JavaScript builder has no action "${action}"`);
+}
+
+/** @param {import("./app.js").Request} request */
+async function check(request) {
+  checkManifest(request);
+  // A static site has no entry module.
+  if (!request.entry) return {};
+  if (!request.installed) return { needs_packages: true };
+
+  await checkBundle(request, await cachedToolchain(request.cache));
+  return {};
+}
+
+/** @param {import("./app.js").Request} request */
+async function build(request) {
   const toolchain = await cachedToolchain(request.cache);
   // The app comes first, so that its errors do not wait for the engine.
   const { layers, sources, warnings } = await buildApp(request, toolchain);
@@ -20,7 +40,7 @@ async function build(request) {
 }
 
 try {
-  console.log(JSON.stringify(await build(JSON.parse(readFileSync(0, "utf8")))));
+  console.log(JSON.stringify(await run(JSON.parse(readFileSync(0, "utf8")))));
 } catch (error) {
   if (!(error instanceof BuildError)) throw error;
   console.log(JSON.stringify({ error: error.message, unsupported: error.unsupported }));

@@ -73,11 +73,16 @@ const PACKAGES = {
   "hono/cloudflare-workers": HONO_HOST,
 };
 
-const NODE_FRAMEWORKS = ["express", "fastify", "koa", "@hapi/hapi", "@nestjs/core"];
-const WEBSOCKET_SERVERS = ["@hono/node-ws", "socket.io"];
+export const NODE_FRAMEWORKS = ["express", "fastify", "koa", "@hapi/hapi", "@nestjs/core"];
+export const WEBSOCKET_SERVERS = ["@hono/node-ws", "socket.io"];
 
 /** The packages that `replacementFor` or `describeUnsupported` know by name. */
 export const KNOWN_PACKAGES = [...Object.keys(PACKAGES), ...NODE_FRAMEWORKS, ...WEBSOCKET_SERVERS];
+
+/** @param {string} specifier */
+export function hasBuiltin(specifier) {
+  return Object.hasOwn(BUILTINS, specifier.replace(/^node:/, ""));
+}
 
 /**
  * @param {string} specifier

@@ -2,24 +2,14 @@
 
 import json
 from pathlib import Path, PurePosixPath
-from typing import TypedDict
 
-from . import checks, engine, entry, packages
+from . import checks, django_settings, engine, entry, packages
 from .cache import Cache, write_atomically
 from .project import Project
+from .request import Request
 from .tools import Tools
 
 _CONFIG_NAME = "coracle-app.json"
-
-
-class Request(TypedDict):
-    project: str
-    cache: str
-    output: str
-    entry: str | None
-    files: list[str]
-    has_messages: bool
-    crons: list[str]
 
 
 def build(request: Request) -> dict[str, object]:
@@ -38,6 +28,7 @@ def build(request: Request) -> dict[str, object]:
 
     # Building an engine is slow, so the checks that need none come first.
     warnings = checks.check_source(project, app, reachable)
+    django_settings.check_database(project, reachable)
     installed = packages.install(project.root, cache, tools)
     checks.check_imports(project, reachable, installed, None)
     built = engine.build(installed, cache, tools)

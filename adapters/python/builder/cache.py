@@ -40,7 +40,7 @@ def digest(parts: Iterable[str | bytes]) -> str:
 
 def builder_digest(*names: str) -> str:
     """Returns the digest of some of the builder's own modules, for the key of what they produce."""
-    return digest(Path(__file__).with_name(f"{name}.py").read_bytes() for name in names)
+    return digest((Path(__file__).parent / f"{name}.py").read_bytes() for name in names)
 
 
 def write_atomically(path: Path, content: bytes) -> None:

@@ -42,6 +42,30 @@ NATIVE = {
 }
 NATIVE_PACKAGES = frozenset(" ".join(NATIVE.values()).split())
 
+# Native packages that also work without their binaries.
+PURE_FALLBACKS = frozenset(
+    """
+    chardet charset-normalizer frozenlist lazy-object-proxy markupsafe msgpack multidict propcache protobuf pydantic
+    pyrsistent pyyaml simplejson sqlalchemy tomli wrapt yarl zope-interface
+    """.split()
+)
+
+# What pure packages need that the guest lacks, or has only in part.
+NEEDS = {
+    name: need
+    for need, names in {
+        "sockets": """
+            aiohttp aiomysql aiopg aioredis aiosmtplib asyncmy cassandra-driver django-redis fastapi-mail flask-mail
+            kafka-python kombu mariadb mongoengine motor mysql-connector mysql-connector-python neo4j oracledb paho-mqtt
+            pg8000 pika psycopg pymemcache pymongo pymssql pymysql redis valkey
+            """,
+        "WebSockets": "channels flask-sock flask-socketio python-socketio",
+        "threads": "apscheduler flask-apscheduler",
+        "worker processes": "celery django-q django-q2 dramatiq huey rq",
+    }.items()
+    for name in names.split()
+}
+
 # Modules that Python used to include, and the packages that provide them now.
 BACKPORTS = {
     "cgi": "legacy-cgi",

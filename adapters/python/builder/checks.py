@@ -10,12 +10,14 @@ from .requirements import name_of, read_text
 from .source import DROP_TABLE, Certainty, Import
 from .tools import GUEST_PYTHON
 
+_OR_LINUX = '; if the app uses this, set `target = "linux"` in coracle.toml'
 _SQLITE_SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")
 _SQLITE_MAGIC = b"SQLite format 3\0"
+_PYDANTIC_USERS = ("fastapi", "ninja", "pydantic_settings", "sqlmodel")
 
 
 def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
-    startup = _startup_functions(entry, modules)
+    startup = startup_functions(entry, modules)
     warnings = _check_drops(project, startup, modules) + _check_secrets(startup, modules)
     for module in modules:
         for call in module.summary.unsupported:
@@ -24,7 +26,7 @@ def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[
                 message = f"{module.file}:{call.line}: a Timer fires only if its instance gets a later request"
             elif min(module.certainty, call.certainty) is Certainty.CERTAIN:
                 raise BuildError(message, is_unsupported=True)
-            warnings.append(message)
+            warnings.append(message + _OR_LINUX)
 
     if setup := project.summary(entry.file).main_setup:
         warnings.append(
@@ -51,18 +53,18 @@ def check_imports(project: Project, modules: list[Module], installed: Installed,
     warnings = []
     for module in modules:
         for statement in module.external:
-            problem = _diagnose(project, statement, installed, engine)
+            problem = diagnose(project, statement, installed, engine)
             if statement.certainty is Certainty.OPTIONAL or not problem:
                 continue
 
             message = f"{module.file}:{statement.line}: {problem}"
             if min(module.certainty, statement.certainty) is Certainty.CERTAIN:
                 raise BuildError(message, is_unsupported=problem.is_unsupported)
-            warnings.append(message)
+            warnings.append(message + _OR_LINUX if problem.is_unsupported else message)
     return warnings
 
 
-def _startup_functions(entry: Entry, modules: list[Module]) -> set[str]:
+def startup_functions(entry: Entry, modules: list[Module]) -> set[str]:
     """Returns the functions that run in every new instance. It follows calls by their last name only."""
     startup: set[str] = set()
     called = {"", (entry.expression or "").partition("(")[0], "lifespan"}
@@ -97,7 +99,7 @@ def _check_drops(project: Project, startup: set[str], modules: list[Module]) -> 
     ]
 
 
-def _diagnose(project: Project, statement: Import, installed: Installed, engine: Engine | None) -> BuildError | None:
+def diagnose(project: Project, statement: Import, installed: Installed, engine: Engine | None) -> BuildError | None:
     top_level = statement.module.partition(".")[0]
     for name in (statement.module, *(f"{statement.module}.{name}" for name in statement.names)):
         if package := _native_package(name, installed):
@@ -106,7 +108,7 @@ def _diagnose(project: Project, statement: Import, installed: Installed, engine:
     if top_level in catalog.MISSING_STDLIB:
         return BuildError(f"Python has no module {top_level} in WebAssembly", is_unsupported=True)
     if engine is None:
-        return None
+        return _check_pydantic(statement, installed)
     if top_level not in engine.available:
         if top_level == project.root.name and "__init__.py" in project.files:
             remedy = "deploy its parent directory, and move the list of dependencies there"
@@ -115,6 +117,16 @@ def _diagnose(project: Project, statement: Import, installed: Installed, engine:
     if top_level in engine.failures:
         return _explain(top_level, engine.failures[top_level], installed)
     return None
+
+
+def _check_pydantic(statement: Import, installed: Installed) -> BuildError | None:
+    """Predicts the most common failure of an import. Parts of pydantic itself load without its core."""
+    top_level = statement.module.partition(".")[0]
+    defines_models = statement.module == "pydantic" and "BaseModel" in statement.names
+    is_installed = top_level in installed.owners and installed.owners.get("pydantic", "").startswith("pydantic 2.")
+    if not is_installed or not (defines_models or top_level in _PYDANTIC_USERS):
+        return None
+    return _explain(top_level, Failure(error="", missing="pydantic_core", importers=["pydantic"]), installed)
 
 
 def _explain(top_level: str, failure: Failure, installed: Installed) -> BuildError:

@@ -49,6 +49,16 @@ def find(project: Project, configured: str | None, handlers: list[str]) -> Entry
     return entry
 
 
+def from_module(project: Project, target: str, entry: Entry) -> Entry | None:
+    """Returns another module of the same app, given as `MODULE:EXPRESSION`."""
+    return _from_target(project, target, entry.roots[0])
+
+
+def source_roots(project: Project) -> list[str]:
+    has_src = any(source.startswith("src/") for source in project.sources) and "src/__init__.py" not in project.files
+    return ["src"] if has_src else []
+
+
 def _find(project: Project, configured: str | None, handlers: list[str]) -> Entry:
     if configured is not None:
         entry = _from_target(project, configured, "")
@@ -139,8 +149,7 @@ def _from_file(project: Project, file: str, expression: str | None, root: str | 
 
     name = file.removeprefix(f"{root}/" if root else "").removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     module = name if project.module_file(root, name) == file and name not in ("__init__", "__main__") else None
-    has_src = any(source.startswith("src/") for source in project.sources) and "src/__init__.py" not in project.files
-    roots = list(dict.fromkeys([root, "", *(["src"] if has_src else [])]))
+    roots = list(dict.fromkeys([root, "", *source_roots(project)]))
 
     if expression:
         _check_expression(file, summary, expression)

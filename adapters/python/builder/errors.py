@@ -1,9 +1,16 @@
-"""The builder's error."""
+"""The builder's errors."""
 
 
 class BuildError(Exception):
-    """`is_unsupported` means that the app needs a Linux container."""
+    """`is_unsupported` means that the app needs another target: Linux instead of Wasm, or else a Dockerfile."""
 
     def __init__(self, message: str, *, is_unsupported: bool = False) -> None:
         super().__init__(message)
         self.is_unsupported = is_unsupported
+
+    def response(self) -> dict[str, object]:
+        return {"error": str(self), "unsupported": self.is_unsupported}
+
+
+class ResolutionError(BuildError):
+    """No versions of the dependencies suit the guest's Python."""

@@ -13,7 +13,7 @@ from subprocess import CompletedProcess
 
 from . import catalog
 from .cache import digest
-from .errors import BuildError
+from .errors import BuildError, ResolutionError
 from .packages import Installed
 from .requirements import Requirements, name_of
 from .tools import GUEST_PYTHON, Tools, progress
@@ -22,18 +22,18 @@ from .tools import GUEST_PYTHON, Tools, progress
 _WHEEL_PYTHONS = (GUEST_PYTHON, "3.12", "3.10", "3.8", "3.7")
 _PLATFORM = ("--python-platform", "x86_64-manylinux_2_28")
 # uv exits with 1 if the requirements cannot be met, and with 2 after other errors, such as those of the network.
-_UNSATISFIABLE = 1
-_CONCURRENCY = 6
+UNSATISFIABLE = 1
+CONCURRENCY = 6
 
 _BINARY_SUFFIXES = (".so", ".pyd", ".dylib", ".dll")
 # Some of these differ between installations of one wheel.
 _UNUSED_NAMES = ("RECORD", "componentize-py.toml", "uv_cache.json")
 _UNUSED_SUFFIXES = (".c", ".cpp", ".exe", ".h", ".po", ".pxd", ".pyc", ".pyx")
-_BACKPORTED_IMPORT = re.compile(rf"^(?:import|from) ({'|'.join(catalog.BACKPORTS)})\b".encode(), re.MULTILINE)
+BACKPORTED_IMPORT = re.compile(rf"^(?:import|from) ({'|'.join(catalog.BACKPORTS)})\b".encode(), re.MULTILINE)
 _PYTHON_2_ERROR = re.compile(r"SyntaxError: (Missing parentheses|multiple exception types|leading zeros)")
 
 
-def explain(stderr: str, summary: str) -> str:
+def explain(stderr: str, summary: str, python: str = GUEST_PYTHON) -> str:
     """Returns a known cause of uv's failure in one line, and otherwise `summary` and all of `stderr`."""
     if invalid := re.search(r"Couldn't parse requirement.*?^\s*([^\n]+)\n\s*\^+$", stderr, re.DOTALL | re.MULTILINE):
         remedy = "replace git:// with git+https://" if "git://" in invalid[1] else "write it as NAME==VERSION"
@@ -41,7 +41,7 @@ def explain(stderr: str, summary: str) -> str:
 
     package = re.search(r"Failed to (?:download and )?build `(.+?)`", stderr)
     if package and _PYTHON_2_ERROR.search(stderr):
-        return f"{package[1]} is written for Python 2, and apps run on Python {GUEST_PYTHON}; upgrade it"
+        return f"{package[1]} is written for Python 2, and apps run on Python {python}; upgrade it"
     if package and (exceptions := re.findall(r"^\s+([\w.]+Error: .+)", stderr, re.MULTILINE)):
         return f"{package[1]} fails to build from source with {exceptions[-1]}; try a later version"
     return f"{summary}:\n{stderr.strip()}"
@@ -91,21 +91,22 @@ class Installer:
 
     def _resolve(self, lines: list[str], constraints: list[str]) -> list[str]:
         result = self._compile(lines, constraints)
-        if result.returncode == _UNSATISFIABLE:
-            with ThreadPoolExecutor(_CONCURRENCY) as pool:
+        if result.returncode == UNSATISFIABLE:
+            with ThreadPoolExecutor(CONCURRENCY) as pool:
                 probes = list(pool.map(lambda line: self._compile([line], [], "--no-deps"), lines))
             lines = [line for line, probe in zip(lines, probes, strict=True) if self._succeeded(line, probe)]
             result = self._compile(lines, constraints)
 
         # Frozen pins are complete, and work together even if their metadata disagrees.
-        if result.returncode == _UNSATISFIABLE and all("==" in line for line in lines[:-1]):
+        if result.returncode == UNSATISFIABLE and all("==" in line for line in lines[:-1]):
             frozen = self._compile(lines, [], "--no-deps")
             if frozen.returncode == 0:
                 progress(f"Installing only the pinned versions, because they conflict:\n{result.stderr.strip()}")
                 result = frozen
 
         if result.returncode != 0:
-            raise BuildError(explain(result.stderr, f"the dependencies cannot be resolved for Python {GUEST_PYTHON}"))
+            error = ResolutionError if result.returncode == UNSATISFIABLE else BuildError
+            raise error(explain(result.stderr, f"the dependencies cannot be resolved for Python {GUEST_PYTHON}"))
         return result.stdout.splitlines()
 
     def _compile(self, lines: list[str], constraints: list[str], *options: str) -> CompletedProcess[str]:
@@ -117,7 +118,7 @@ class Installer:
         )
 
     def _succeeded(self, line: str, result: CompletedProcess[str]) -> bool:
-        if result.returncode == _UNSATISFIABLE:
+        if result.returncode == UNSATISFIABLE:
             self._result.omitted[name_of(line)] = explain(result.stderr, "uv cannot install it")
             progress(f"Skipping {line.partition(' --')[0]}, which cannot be installed")
         elif result.returncode != 0:
@@ -125,7 +126,7 @@ class Installer:
         return result.returncode == 0
 
     def _install_all(self, pins: list[str]) -> None:
-        with ThreadPoolExecutor(_CONCURRENCY) as pool:
+        with ThreadPoolExecutor(CONCURRENCY) as pool:
             targets = list(pool.map(self._download, pins))
         for target in filter(None, targets):
             self._merge(target)
@@ -165,7 +166,7 @@ class Installer:
                 content = path.read_bytes()
                 self._contents += [relative.as_posix(), digest([content])]
                 if path.suffix == ".py" and not {"test", "tests", "testing"} & set(relative.parts):
-                    self._backports.update(name.decode() for name in _BACKPORTED_IMPORT.findall(content))
+                    self._backports.update(name.decode() for name in BACKPORTED_IMPORT.findall(content))
                 destination = self._result.directory / relative
                 destination.parent.mkdir(parents=True, exist_ok=True)
                 destination.write_bytes(content)

@@ -1,8 +1,17 @@
 """The builder's entry point: reads the client's request from stdin, and writes the result to stdout."""
 
+import importlib
 import json
 import sys
 from pathlib import Path
+
+# The module and function of each action. An edit waits for imports, so only one module is loaded.
+_ACTIONS = {
+    "wasm": ("builder.build", "build"),
+    "check": ("builder.compatibility", "check"),
+    "describe": ("builder.linux.describe", "describe"),
+    "install": ("builder.linux.packages", "install"),
+}
 
 
 def main() -> dict[str, object]:
@@ -16,13 +25,18 @@ def main() -> dict[str, object]:
 
     # Isolated mode leaves the script's directory out of the path.
     sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-    from builder.build import build
     from builder.errors import BuildError
 
+    action = request.get("action") or "wasm"
+    if action not in _ACTIONS:
+        return {"error": f"the Python builder has no action {action!r}"}
+
     try:
-        return build(request)
+        module, function = _ACTIONS[action]
+        response: dict[str, object] = getattr(importlib.import_module(module), function)(request)
+        return response
     except BuildError as error:
-        return {"error": str(error), "unsupported": error.is_unsupported}
+        return error.response()
     except OSError as error:
         return {"error": str(error)}
 

@@ -2,6 +2,7 @@
 
 import ast
 import codecs
+import contextlib
 import json
 import re
 from collections.abc import Callable
@@ -14,6 +15,14 @@ from .errors import BuildError
 TomlParser = Callable[[str], dict[str, Any]]
 
 _MANIFESTS = ("pyproject.toml", "uv.lock", "poetry.lock", "Pipfile", "Pipfile.lock", "setup.py")
+# The lists that count if no manifest declares a dependency, in order of precedence.
+_OTHER_LISTS = (
+    *(f"requirements{separator}{name}.txt" for name in ("production", "prod", "base", "common") for separator in "/-_"),
+    "requirements/main.txt",
+    "requirements/requirements.txt",
+    "requirement.txt",
+    "Requirements.txt",
+)
 
 
 @dataclass
@@ -31,6 +40,11 @@ def inputs(root: Path) -> list[str | bytes]:
     listed = Requirements()
     if (root / "requirements.txt").is_file():
         _read_list(root, root / "requirements.txt", listed, listed.lines, ())
+    if not listed.lines:
+        # A manifest may take precedence, so `read` reports the errors.
+        with contextlib.suppress(BuildError):
+            _read_other_list(root, listed)
+
     archives = [line for line in listed.lines if line.endswith((".whl", ".tar.gz", ".zip")) and "://" not in line]
     for name in ("pyproject.toml", "Pipfile"):
         if (root / name).is_file():
@@ -65,6 +79,8 @@ def read(root: Path, parse_toml: TomlParser) -> Requirements:
     if not result.lines and (root / "setup.py").is_file():
         result.lines += _install_requires(read_text(root / "setup.py"))
     result.lines = listed + result.lines
+    if not result.lines:
+        _read_other_list(root, result)
     return result
 
 
@@ -78,6 +94,13 @@ def read_text(path: Path) -> str:
     content = path.read_bytes()
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace").replace("\r\n", "\n")
+
+
+def _read_other_list(root: Path, result: Requirements) -> None:
+    paths = [root / name for name in _OTHER_LISTS]
+    paths += [script.with_name("requirements.txt") for script in sorted(root.glob("*/manage.py"))]
+    if path := next((path for path in paths if path.is_file()), None):
+        _read_list(root, path, result, result.lines, ())
 
 
 def _read_list(root: Path, path: Path, result: Requirements, lines: list[str], parents: tuple[Path, ...]) -> bool:
@@ -126,13 +149,20 @@ def _read_pyproject(pyproject: dict[str, Any], lock: dict[str, Any], result: Req
 
     _add_indexes([*tool.get("poetry", {}).get("source", []), *tool.get("uv", {}).get("index", [])], result)
 
-    # Of several versions of a package, the last is for the newest Python.
+    # Of several versions of a package, the last is for the newest Python. Only uv records where each applies.
     for name, package in {name_of(package["name"]): package for package in lock.get("package", [])}.items():
         source = package.get("source", {})
         if "git" in source or source.get("type") == "git":
             url, _, commit = source.get("git", "").partition("#")
             pin = f"git+{source.get('url', url.partition('?')[0])}@{source.get('resolved_reference', commit)}"
             result.lines = [f"{name} @ {pin}" if name_of(line) == name else line for line in result.lines]
+        elif "resolution-markers" in package:
+            result.constraints += [
+                f"{name}=={fork['version']} ; {marker}"
+                for fork in lock["package"]
+                if fork["name"] == package["name"]
+                for marker in fork.get("resolution-markers", [])
+            ]
         elif "version" in package:
             result.constraints.append(f"{name}=={package['version']}")
 
@@ -159,7 +189,7 @@ def _add_table(name: str, value: str | dict[str, Any], result: Requirements) -> 
     elif location := table.get("url") or table.get("file") or table.get("path"):
         line += f" @ {location}"
     else:
-        line += _specifier(table.get("version", "*"))
+        line += specifier(table.get("version", "*"))
 
     markers = [table["markers"]] if "markers" in table else []
     if "platform" in table:
@@ -167,7 +197,7 @@ def _add_table(name: str, value: str | dict[str, Any], result: Requirements) -> 
     result.lines.append(line + (" ; " + " and ".join(f"({marker})" for marker in markers) if markers else ""))
 
 
-def _specifier(constraint: str) -> str:
+def specifier(constraint: str) -> str:
     """Translates Poetry's constraints to PEP 440. Of alternatives, it takes the last."""
     clauses = []
     for operator, version in re.findall(r"([\^~<>=!]*)\s*(\d[^\s,]*)", constraint.rpartition("|")[2]):

@@ -63,10 +63,12 @@ class Tools:
 
         return self._cache.entry("tools", digest([sys.platform, *requirements]), fill) / "lib"
 
-    def uv(self, *arguments: str | Path, cwd: Path, env: Mapping[str, str] | None = None) -> "CompletedProcess[str]":
+    def uv(
+        self, *arguments: str | Path, cwd: Path, env: Mapping[str, str] | None = None, python: str = sys.executable
+    ) -> "CompletedProcess[str]":
         """Runs `uv pip`. Unlike pip, it evaluates environment markers for another interpreter than its own."""
         cache = self._cache.entry("uv", "downloads", lambda _: None)
-        options = ("--quiet", "--cache-dir", cache, "--python", sys.executable)
+        options = ("--quiet", "--cache-dir", cache, "--python", python)
         return run(self._program(_UV), "pip", *arguments, *options, cwd=cwd, env={**self._uv_settings, **(env or {})})
 
     def parse_toml(self, text: str) -> dict[str, Any]:

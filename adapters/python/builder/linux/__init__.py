@@ -1,0 +1,1 @@
+"""The actions for the Linux target, whose base image is `python:VERSION-slim`."""

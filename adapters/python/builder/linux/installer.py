@@ -1,0 +1,148 @@
+"""Installs the dependencies for the base image: as wheels, and from source where a package has none."""
+
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from subprocess import CompletedProcess
+
+from .. import catalog
+from ..errors import BuildError
+from ..installer import BACKPORTED_IMPORT, CONCURRENCY, UNSATISFIABLE, explain
+from ..requirements import Requirements, name_of
+from ..tools import Tools, progress
+from . import elf, layout, version
+from .resolver import Resolver
+from .target import Target
+
+# Without a compiler, a source distribution builds its pure fallback, or fails quickly.
+_NO_COMPILER = {"CC": "false", "CXX": "false", "CARGO": "false"}
+# Debug information has the paths of the build.
+_COMPILER = {"CFLAGS": "-O2 -g0", "CXXFLAGS": "-O2 -g0"}
+# The first minor version whose base image lacks each module of `catalog.BACKPORTS`.
+_REMOVED_IN = {"cgi": 13, "distutils": 12, "imghdr": 13, "pkg_resources": 12}
+
+
+class MissingWheelError(BuildError):
+    """A pin cannot be installed for this version of Python, but has wheels for `python`."""
+
+    def __init__(self, message: str, python: str) -> None:
+        super().__init__(message, is_unsupported=True)
+        self.python = python
+
+    def response(self) -> dict[str, object]:
+        return {**super().response(), "suggested_version": self.python}
+
+
+class Installer:
+    def __init__(self, root: Path, directory: Path, tools: Tools, target: Target) -> None:
+        self._root = root
+        self._scratch = directory / "scratch"
+        self._prefix = directory / "python"
+        self._site = self._prefix / f"lib/python{target.version}/site-packages"
+        self._tools = tools
+        self._target = target
+
+    def install(self, declared: Requirements, servers: list[str]) -> list[str]:
+        """Returns warnings."""
+        progress(f"Installing the dependencies for Python {self._target.version} on linux/{self._target.architecture}")
+        self._scratch.mkdir()
+        self._site.mkdir(parents=True)
+        self._resolver = Resolver(self._root, self._scratch, self._tools, self._target, declared.options)
+
+        self._install(self._resolver.resolve(declared, servers))
+        self._install(self._backports())
+        layout.finish(self._prefix, self._site, self._target)
+        shutil.rmtree(self._scratch)
+
+        warnings = declared.warnings + self._resolver.warnings
+        if "mysqlclient" in map(name_of, declared.lines):
+            warnings.append("PyMySQL provides the module MySQLdb, because mysqlclient has no wheels for Linux")
+        return warnings
+
+    def _install(self, pins: list[str]) -> None:
+        if not pins or self._install_wheels(pins, self._target).returncode == 0:
+            return
+
+        sources = self._without_wheels(pins, self._target)
+        result = self._install_wheels([pin for pin in pins if pin not in sources], self._target)
+        if result.returncode != 0:
+            raise BuildError(explain(result.stderr, "failed to install the dependencies", self._target.version))
+
+        # Old releases of these take minutes to fail on a newer Python.
+        native = [pin for pin in sources if name_of(pin) in catalog.NATIVE_PACKAGES]
+        if native and not version.declared(self._root):
+            self._suggest_version(native, pins)
+        for pin in sources:
+            if problem := self._build(pin):
+                self._suggest_version([pin], pins)
+                raise BuildError(problem, is_unsupported=True)
+
+    def _install_wheels(self, pins: list[str], target: Target, *options: str) -> CompletedProcess[str]:
+        # uv rejects URLs of source trees with --only-binary, so they count as having no wheels.
+        arguments = ("install", "--no-deps", "--only-binary", ":all:", "-r", self._resolver.write(pins))
+        return self._tools.uv(*arguments, "--target", self._site, *target.uv_options(), *options, cwd=self._root)
+
+    def _without_wheels(self, pins: list[str], target: Target) -> list[str]:
+        def probe(pin: str) -> CompletedProcess[str]:
+            return self._install_wheels([pin], target, "--dry-run", "--reinstall")
+
+        with ThreadPoolExecutor(CONCURRENCY) as pool:
+            results = dict(zip(pins, pool.map(probe, pins), strict=True))
+        for pin, result in results.items():
+            if result.returncode not in (0, UNSATISFIABLE) and "://" not in pin:
+                raise BuildError(explain(result.stderr, f"failed to download {name_of(pin)}", target.version))
+        return [pin for pin, result in results.items() if result.returncode != 0]
+
+    def _suggest_version(self, failed: list[str], pins: list[str]) -> None:
+        """Raises an error if another Python has wheels for the failed pins and the well-known native ones."""
+        needed = list(dict.fromkeys(failed + [pin for pin in pins if name_of(pin) in catalog.NATIVE_PACKAGES]))
+        for minor in sorted(version.MINORS, key=lambda minor: abs(minor - self._target.minor))[1:]:
+            other = replace(self._target, version=f"3.{minor}")
+            if self._install_wheels(needed, other, "--dry-run", "--reinstall").returncode == 0:
+                names = ", ".join(pin.split()[0] for pin in failed)
+                raise MissingWheelError(
+                    f"Python {self._target.version} has no wheels of {names}; put {other.version} in .python-version",
+                    other.version,
+                )
+
+    def _build(self, pin: str) -> str | None:
+        """Installs a source distribution, or returns why it cannot run in the image."""
+        name = pin.split()[0]
+        progress(f"Building {name} from source")
+        built = self._scratch / "built"
+        shutil.rmtree(built, ignore_errors=True)
+
+        can_compile = self._target.can_compile()
+        result = self._tools.uv(
+            *("install", "--no-deps", "-r", self._resolver.write([pin]), "--target", built),
+            cwd=self._root,
+            env=_COMPILER if can_compile else _NO_COMPILER,
+            python=self._target.build_interpreter(),
+        )
+        if result.returncode != 0:
+            return explain(result.stderr, f"{name} has no wheel, and fails to build from source", self._target.version)
+
+        for path in sorted(path for path in built.rglob("*") if path.is_file()):
+            content = path.read_bytes()
+            if not content.startswith(elf.MAGIC) and path.suffix not in (".so", ".pyd", ".dylib", ".dll"):
+                continue
+            if not can_compile:
+                host = f"linux/{self._target.architecture} with Python {self._target.version}"
+                return f"{name} has native code and no wheel, so it can only be built on {host}"
+            if library := elf.missing_library(content):
+                return f"{name} has no wheel, and its build needs {library}, which the base image lacks"
+
+        shutil.copytree(built, self._site, dirs_exist_ok=True)
+        return None
+
+    def _backports(self) -> list[str]:
+        """Returns the packages for the modules that a dependency imports and this Python has removed."""
+        removed = {name for name, minor in _REMOVED_IN.items() if self._target.minor >= minor}
+        imported: set[str] = set()
+        for path in self._site.rglob("*.py") if removed else ():
+            if {"test", "tests", "testing"}.isdisjoint(path.relative_to(self._site).parts):
+                imported.update(name.decode() for name in BACKPORTED_IMPORT.findall(path.read_bytes()))
+
+        lines = {catalog.BACKPORTS[name] for name in imported & removed}
+        return sorted(line for line in lines if not any(self._site.glob(f"{name_of(line).replace('-', '_')}-*")))
