@@ -56,7 +56,11 @@ func (r request) linkWithCgo(p *program, path string, cause *goPackage) error {
 	}
 	name, _, _ := strings.Cut(strings.TrimSpace(string(compiler)), " ")
 	if _, err := exec.LookPath(name); err != nil {
-		return unsupported("%s, but the C compiler %s is not installed", needs, name)
+		// Some distributions of Go default to a compiler that they do not include.
+		if _, err := exec.LookPath("cc"); err != nil {
+			return unsupported("%s, but no C compiler is installed", needs)
+		}
+		p.toolchain.variables = append(p.toolchain.variables, "CC=cc")
 	}
 
 	err = p.linkLinux(path, true)

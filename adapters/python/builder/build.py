@@ -6,7 +6,7 @@ from pathlib import Path, PurePosixPath
 from . import checks, django_settings, engine, entry, packages
 from .cache import Cache, write_atomically
 from .project import Project
-from .request import Request
+from .request import Request, trigger_handlers
 from .tools import Tools
 
 _CONFIG_NAME = "coracle-app.json"
@@ -20,8 +20,7 @@ def build(request: Request) -> dict[str, object]:
     project = Project(Path(request["project"]), request["files"], tools.confirm_syntax_error)
     project.load_summaries(output)
 
-    triggers = {"on_message": request["has_messages"], "on_cron": bool(request["crons"])}
-    handlers = [name for name, is_configured in triggers.items() if is_configured]
+    handlers = trigger_handlers(request)
     app = entry.find(project, request["entry"], handlers)
     reachable = project.reachable(app.file, app.search_path())
     project.save_summaries(output)

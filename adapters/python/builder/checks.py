@@ -18,7 +18,7 @@ _PYDANTIC_USERS = ("fastapi", "ninja", "pydantic_settings", "sqlmodel")
 
 def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
     startup = startup_functions(entry, modules)
-    warnings = _check_drops(project, startup, modules) + _check_secrets(startup, modules)
+    warnings = check_drops(project, startup, modules) + _check_secrets(startup, modules)
     for module in modules:
         for call in module.summary.unsupported:
             message = f"{module.file}:{call.line}: {call.name} needs {call.feature}, which components do not have"
@@ -65,14 +65,18 @@ def check_imports(project: Project, modules: list[Module], installed: Installed,
 
 
 def startup_functions(entry: Entry, modules: list[Module]) -> set[str]:
-    """Returns the functions that run in every new instance. It follows calls by their last name only."""
-    startup: set[str] = set()
-    called = {"", (entry.expression or "").partition("(")[0], "lifespan"}
+    """Returns the functions that run in every new instance."""
+    return with_callees({"", (entry.expression or "").partition("(")[0], "lifespan"}, modules)
+
+
+def with_callees(called: set[str], modules: list[Module]) -> set[str]:
+    """Follows calls by their last name only."""
+    found: set[str] = set()
     while called:
-        startup |= called
+        found |= called
         called = {name for module in modules for caller in called for name in module.summary.calls.get(caller, ())}
-        called -= startup
-    return startup
+        called -= found
+    return found
 
 
 def _check_secrets(startup: set[str], modules: list[Module]) -> list[str]:
@@ -85,7 +89,7 @@ def _check_secrets(startup: set[str], modules: list[Module]) -> list[str]:
     ]
 
 
-def _check_drops(project: Project, startup: set[str], modules: list[Module]) -> list[str]:
+def check_drops(project: Project, startup: set[str], modules: list[Module]) -> list[str]:
     def drops_tables(text: str) -> bool:
         files = (file for file in project.files if f"/{file}".endswith("/" + text.removeprefix("./")))
         return not text.endswith(".sql") or any(DROP_TABLE.search(read_text(project.root / file)) for file in files)

@@ -9,7 +9,7 @@ from .cache import Cache
 from .errors import BuildError, ResolutionError
 from .packages import Installed
 from .project import Module, Project
-from .request import Request
+from .request import Request, trigger_handlers
 from .requirements import name_of, read_text
 from .source import Certainty
 from .tools import GUEST_PYTHON, Tools
@@ -37,7 +37,7 @@ def _problems(request: Request) -> Iterator[str]:
     yield from declared_problems(requirements.read(root, tools.parse_toml))
 
     project = Project(root, request["files"], tools.confirm_syntax_error)
-    app = entry.find(project, request["entry"], [])
+    app = entry.find(project, request["entry"], trigger_handlers(request))
     modules = project.reachable(app.file, app.search_path())
     yield from source_problems(project, app, modules)
 

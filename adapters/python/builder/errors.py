@@ -14,3 +14,14 @@ class BuildError(Exception):
 
 class ResolutionError(BuildError):
     """No versions of the dependencies suit the guest's Python."""
+
+
+class PythonVersionError(BuildError):
+    """The dependencies of a Linux image can be installed only for another version of Python."""
+
+    def __init__(self, cause: str, version: str) -> None:
+        super().__init__(f"{cause}; put {version} in .python-version", is_unsupported=True)
+        self.version = version
+
+    def response(self) -> dict[str, object]:
+        return {**super().response(), "suggested_version": self.version}

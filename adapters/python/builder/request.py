@@ -21,3 +21,8 @@ class InstallRequest(Request):
     version: str
     architecture: str
     command: str
+
+
+def trigger_handlers(request: Request) -> list[str]:
+    triggers = {"on_message": request["has_messages"], "on_cron": bool(request["crons"])}
+    return [name for name, is_configured in triggers.items() if is_configured]

@@ -2,12 +2,11 @@
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 from subprocess import CompletedProcess
 
 from .. import catalog
-from ..errors import BuildError
+from ..errors import BuildError, PythonVersionError
 from ..installer import BACKPORTED_IMPORT, CONCURRENCY, UNSATISFIABLE, explain
 from ..requirements import Requirements, name_of
 from ..tools import Tools, progress
@@ -21,17 +20,6 @@ _NO_COMPILER = {"CC": "false", "CXX": "false", "CARGO": "false"}
 _COMPILER = {"CFLAGS": "-O2 -g0", "CXXFLAGS": "-O2 -g0"}
 # The first minor version whose base image lacks each module of `catalog.BACKPORTS`.
 _REMOVED_IN = {"cgi": 13, "distutils": 12, "imghdr": 13, "pkg_resources": 12}
-
-
-class MissingWheelError(BuildError):
-    """A pin cannot be installed for this version of Python, but has wheels for `python`."""
-
-    def __init__(self, message: str, python: str) -> None:
-        super().__init__(message, is_unsupported=True)
-        self.python = python
-
-    def response(self) -> dict[str, object]:
-        return {**super().response(), "suggested_version": self.python}
 
 
 class Installer:
@@ -51,7 +39,8 @@ class Installer:
         self._resolver = Resolver(self._root, self._scratch, self._tools, self._target, declared.options)
 
         self._install(self._resolver.resolve(declared, servers))
-        self._install(self._backports())
+        if backports := self._backports():
+            self._install(backports)
         layout.finish(self._prefix, self._site, self._target)
         shutil.rmtree(self._scratch)
 
@@ -61,11 +50,13 @@ class Installer:
         return warnings
 
     def _install(self, pins: list[str]) -> None:
-        if not pins or self._install_wheels(pins, self._target).returncode == 0:
-            return
-
-        sources = self._without_wheels(pins, self._target)
-        result = self._install_wheels([pin for pin in pins if pin not in sources], self._target)
+        # uv would build a repository for the host, even with --only-binary.
+        sources = [pin for pin in pins if "==" not in pin and "/" in pin and ".whl" not in pin]
+        wheels = [pin for pin in pins if pin not in sources]
+        result = self._install_wheels(wheels, self._target)
+        if result.returncode == UNSATISFIABLE:
+            sources += self._without_wheels(wheels)
+            result = self._install_wheels([pin for pin in pins if pin not in sources], self._target)
         if result.returncode != 0:
             raise BuildError(explain(result.stderr, "failed to install the dependencies", self._target.version))
 
@@ -79,32 +70,23 @@ class Installer:
                 raise BuildError(problem, is_unsupported=True)
 
     def _install_wheels(self, pins: list[str], target: Target, *options: str) -> CompletedProcess[str]:
-        # uv rejects URLs of source trees with --only-binary, so they count as having no wheels.
         arguments = ("install", "--no-deps", "--only-binary", ":all:", "-r", self._resolver.write(pins))
         return self._tools.uv(*arguments, "--target", self._site, *target.uv_options(), *options, cwd=self._root)
 
-    def _without_wheels(self, pins: list[str], target: Target) -> list[str]:
-        def probe(pin: str) -> CompletedProcess[str]:
-            return self._install_wheels([pin], target, "--dry-run", "--reinstall")
+    def _without_wheels(self, pins: list[str]) -> list[str]:
+        def probe(pin: str) -> int:
+            return self._install_wheels([pin], self._target, "--dry-run").returncode
 
         with ThreadPoolExecutor(CONCURRENCY) as pool:
-            results = dict(zip(pins, pool.map(probe, pins), strict=True))
-        for pin, result in results.items():
-            if result.returncode not in (0, UNSATISFIABLE) and "://" not in pin:
-                raise BuildError(explain(result.stderr, f"failed to download {name_of(pin)}", target.version))
-        return [pin for pin, result in results.items() if result.returncode != 0]
+            return [pin for pin, code in zip(pins, pool.map(probe, pins), strict=True) if code == UNSATISFIABLE]
 
     def _suggest_version(self, failed: list[str], pins: list[str]) -> None:
         """Raises an error if another Python has wheels for the failed pins and the well-known native ones."""
         needed = list(dict.fromkeys(failed + [pin for pin in pins if name_of(pin) in catalog.NATIVE_PACKAGES]))
-        for minor in sorted(version.MINORS, key=lambda minor: abs(minor - self._target.minor))[1:]:
-            other = replace(self._target, version=f"3.{minor}")
+        for other in self._target.alternatives():
             if self._install_wheels(needed, other, "--dry-run", "--reinstall").returncode == 0:
                 names = ", ".join(pin.split()[0] for pin in failed)
-                raise MissingWheelError(
-                    f"Python {self._target.version} has no wheels of {names}; put {other.version} in .python-version",
-                    other.version,
-                )
+                raise PythonVersionError(f"Python {self._target.version} has no wheels of {names}", other.version)
 
     def _build(self, pin: str) -> str | None:
         """Installs a source distribution, or returns why it cannot run in the image."""
@@ -120,15 +102,16 @@ class Installer:
             env=_COMPILER if can_compile else _NO_COMPILER,
             python=self._target.build_interpreter(),
         )
+        host = f"linux/{self._target.architecture} with Python {self._target.version}"
         if result.returncode != 0:
-            return explain(result.stderr, f"{name} has no wheel, and fails to build from source", self._target.version)
+            hint = "" if can_compile else f" (native code can only be built on {host})"
+            return explain(result.stderr, f"{name} has no wheel, and fails to build{hint}", self._target.version)
 
         for path in sorted(path for path in built.rglob("*") if path.is_file()):
             content = path.read_bytes()
             if not content.startswith(elf.MAGIC) and path.suffix not in (".so", ".pyd", ".dylib", ".dll"):
                 continue
             if not can_compile:
-                host = f"linux/{self._target.architecture} with Python {self._target.version}"
                 return f"{name} has native code and no wheel, so it can only be built on {host}"
             if library := elf.missing_library(content):
                 return f"{name} has no wheel, and its build needs {library}, which the base image lacks"

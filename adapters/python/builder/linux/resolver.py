@@ -6,7 +6,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 
 from .. import catalog
-from ..errors import BuildError
+from ..errors import BuildError, PythonVersionError
 from ..installer import UNSATISFIABLE, explain
 from ..requirements import Requirements, name_of
 from ..tools import Tools
@@ -81,14 +81,23 @@ class Resolver:
             if frozen.returncode == 0:
                 self.warnings.append(f"only the pinned versions are installed:\n{result.stderr.strip()}")
                 result = frozen
+
+        if result.returncode == UNSATISFIABLE and "Python" in result.stderr:
+            for other in self._target.alternatives():
+                if self._compile(lines, constraints, target=other).returncode == 0:
+                    cause = f"the dependencies do not support Python {self._target.version}"
+                    raise PythonVersionError(cause, other.version)
         return self._pins(result)
 
-    def _compile(self, lines: list[str], constraints: list[str], *options: str) -> CompletedProcess[str]:
+    def _compile(
+        self, lines: list[str], constraints: list[str], *options: str, target: Target | None = None
+    ) -> CompletedProcess[str]:
+        target = target or self._target
         return self._tools.uv(
-            *("compile", self.write(lines), "--constraints", self.write(constraints), *self._target.uv_options()),
+            *("compile", self.write(lines), "--constraints", self.write(constraints), *target.uv_options()),
             *("--no-annotate", "--no-header", *options),
             cwd=self._root,
-            python=self._target.build_interpreter(),
+            python=target.build_interpreter(),
         )
 
     def _pins(self, result: CompletedProcess[str]) -> list[str]:

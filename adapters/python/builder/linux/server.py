@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Callable
 from dataclasses import replace
 
-from .. import django_settings, entry
+from .. import checks, django_settings, entry
 from ..entry import Entry
 from ..errors import BuildError
 from ..project import Module, Project
@@ -18,6 +18,7 @@ _ASGI_SOURCE = re.compile(r"(?m)^async def (app|application)\(|\b(get_asgi_appli
 _SOCKET_IO_WRAPPER = re.compile(r"(?m)^(\w+) = socketio\.[AW]SGIApp\([^)]*\bapp\b")
 # The calls that `image/coracle_app.py` intercepts.
 _DEVELOPMENT_SERVER = r"(\w*app\w*|socket_?io|sio|uvicorn)\.run\("
+_DESTRUCTIVE_CALL = re.compile(r"(drop|reset)(_\w+)?|remove|unlink|rmtree")
 
 _THREADS = 8
 # Each WebSocket occupies a thread.
@@ -88,7 +89,9 @@ class Server:
             return False
 
         # A restart must not delete data.
-        is_destructive = any(re.search(r"drop|reset|remove|unlink", name) for name in setup)
+        called = checks.with_callees({name.removesuffix("()").rpartition(".")[2] for name in setup}, self._modules)
+        deletes = any(_DESTRUCTIVE_CALL.fullmatch(name) for name in called)
+        is_destructive = deletes or checks.check_drops(self._project, called, self._modules)
         if not is_destructive and re.search(rf"\b{_DEVELOPMENT_SERVER}", self._source):
             return True
 

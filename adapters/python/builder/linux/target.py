@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..tools import run
+from .version import MINORS
 
 # That of Debian 12, on which the oldest base images are built.
 GLIBC_MINOR = 36
@@ -25,6 +26,11 @@ class Target:
     @property
     def minor(self) -> int:
         return int(self.version.split(".")[1])
+
+    def alternatives(self) -> list["Target"]:
+        """Returns the platform with each other version of Python, the closest first."""
+        minors = sorted(set(MINORS) - {self.minor}, key=lambda minor: (abs(minor - self.minor), minor))
+        return [Target(f"3.{minor}", self.architecture) for minor in minors]
 
     def uv_options(self) -> tuple[str, ...]:
         name = f"{_MACHINES[self.architecture]}-manylinux_2_{GLIBC_MINOR}"

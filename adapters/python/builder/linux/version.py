@@ -9,7 +9,7 @@ from ..errors import BuildError
 from ..requirements import read_text, specifier
 
 # The minor versions of Python 3 that have a base image and that uv can install packages for.
-MINORS = range(7, max(15, sys.version_info.minor + 1))
+MINORS = range(7, max(16, sys.version_info.minor + 1))
 
 # Each pattern captures a version or a constraint. Parsing TOML would slow every edit.
 _DECLARATIONS = (
