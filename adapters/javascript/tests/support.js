@@ -10,7 +10,7 @@ import { buildApp } from "../builder/app.js";
 
 /** @typedef {Record<string, string | Uint8Array>} Files */
 
-const ADAPTER = fileURLToPath(new URL("..", import.meta.url));
+export const ADAPTER = fileURLToPath(new URL("..", import.meta.url));
 const WEB_GLOBALS = /** @type {const} */ ([
   "AbortController",
   "AbortSignal",
@@ -38,11 +38,11 @@ export function temporaryDirectory() {
 }
 
 /**
- * Builds a project whose entry module is `index.ts`, and returns the contents of its layers.
+ * Writes a project whose entry module is `index.ts`, and returns the request for its build.
  * @param {Files} files
  * @param {Partial<import("../builder/app.js").Request>} [options]
  */
-export async function build(files, options) {
+export function writeProject(files, options) {
   const project = temporaryDirectory();
   for (const [path, contents] of Object.entries(files)) {
     mkdirSync(dirname(join(project, path)), { recursive: true });
@@ -50,11 +50,20 @@ export async function build(files, options) {
   }
 
   const defaults = { entry: "index.ts", has_messages: false, crons: [], bindings: {} };
-  const request = { project, cache: "", output: temporaryDirectory(), ...defaults, ...options };
+  return { project, cache: "", output: temporaryDirectory(), ...defaults, ...options };
+}
+
+/**
+ * Builds a project, and returns the contents of its layers.
+ * @param {Files} files
+ * @param {Partial<import("../builder/app.js").Request>} [options]
+ */
+export async function build(files, options) {
+  const request = writeProject(files, options);
   const { layers, sources, warnings } = await buildApp(request, ADAPTER);
   const read = (/** @type {Record<string, string>} */ layer) =>
     Object.fromEntries(Object.entries(layer).map(([path, file]) => [`/${path}`, readFileSync(file, "utf8")]));
-  return { layers: layers.map(read), sources: sources.map((path) => relative(project, path)), warnings };
+  return { layers: layers.map(read), sources: sources.map((path) => relative(request.project, path)), warnings };
 }
 
 /** @type {string | undefined} */

@@ -32,6 +32,21 @@ class RequirementsTest(unittest.TestCase):
 
         self.assertEqual((result.lines, result.constraints), (["flask"], ["flask<3"]))
 
+    def test_finds_the_production_list_in_a_directory(self) -> None:
+        lists = {"base": "django", "local": "-r base.txt\nipdb", "production": "-r base.txt\ngunicorn"}
+
+        result = read({f"requirements/{name}.txt": text for name, text in lists.items()})
+
+        self.assertEqual(result.lines, ["django", "gunicorn"])
+
+    def test_lock_file_pins_a_version_for_each_python(self) -> None:
+        fork = '[[package]]\nname = "a"\nversion = "{}"\nresolution-markers = ["{}"]\n'
+        lock = fork.format(1, "python_version < '3.12'") + fork.format(2, "python_version >= '3.12'")
+
+        result = read({"pyproject.toml": '[project]\ndependencies = ["a"]', "uv.lock": lock})
+
+        self.assertEqual(result.constraints, ["a==1 ; python_version < '3.12'", "a==2 ; python_version >= '3.12'"])
+
     def test_rejects_an_include_cycle(self) -> None:
         with self.assertRaisesRegex(BuildError, "includes itself"):
             read({"requirements.txt": "-r requirements.txt"})
