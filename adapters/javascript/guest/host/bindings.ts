@@ -12,11 +12,8 @@ const DISPOSE = inBindingsRealm<symbol>("return symbolDispose");
 // The engine never runs finalizers, so registering each resource only costs time.
 inBindingsRealm("FinalizationRegistry.prototype.register = FinalizationRegistry.prototype.unregister = () => {}");
 
-/**
- * Frees the copies that the bindings have made of strings and lists for the host. They free only what the host returns,
- * so an instance would otherwise grow by every byte that it sends.
- */
-export const freeArguments = inBindingsRealm<() => void>(`
+/** The copies of strings and lists that the bindings have made for the host, and that have not been freed. */
+const copies = inBindingsRealm<number[]>(`
   const allocate = $realloc;
   const pointers = [];
   $realloc = (old, oldSize, alignment, size) => {
@@ -24,10 +21,19 @@ export const freeArguments = inBindingsRealm<() => void>(`
     pointers.push(pointer);
     return pointer;
   };
-  return () => {
-    while (pointers.length > 0) $dealloc(pointers.pop());
-  };
+  return pointers;
 `);
+const deallocate = inBindingsRealm<(pointer: number | undefined) => void>("return $dealloc");
+
+/** The bindings free only what the host returns, so an instance would otherwise grow by every byte that it sends. */
+export function freeArguments(): void {
+  while (copies.length > 0) deallocate(copies.pop());
+}
+
+/** The engine has freed the result of the previous call, such as an error message. A second free corrupts its heap. */
+export function forgetResult(): void {
+  copies.length = 0;
+}
 
 /** Drops a resource. The host traps if the resource still has children, such as a stream's pollable. */
 export function drop(resource: object): void {

@@ -3,7 +3,7 @@
 
 import { subscribeDuration } from "wasi:clocks/monotonic-clock@0.2.0";
 import { type Pollable, poll } from "wasi:io/poll@0.2.0";
-import { drop, freeArguments } from "./bindings.ts";
+import { drop, forgetResult, freeArguments } from "./bindings.ts";
 import { nextDeadline, now, runTimer } from "./timers.ts";
 
 /** An owner of host resources. `close` is idempotent. */
@@ -66,6 +66,7 @@ export function drive<T>(value: T | PromiseLike<T>): Promise<T> {
 
 /** Runs the timers that became due while the instance was idle. */
 export function beginCall(): void {
+  forgetResult();
   if (nextDeadline() === undefined) return;
   const time = now();
   while (runTimer(time));
