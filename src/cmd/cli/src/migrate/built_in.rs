@@ -148,7 +148,7 @@ async fn preview(
         }
 
         for secret in missing {
-            if !stand_ins::is_generated(site, &secret) {
+            if stand_ins::generator(site, &secret).is_none() {
                 let ObjectKey { namespace, name } = secret.clone();
                 let subject = Subject { kind: "Secret".to_owned(), namespace, name, file: String::new() };
                 let message = "a route or Gateway needs it, and it is not in the manifests";

@@ -28,6 +28,9 @@ const KINDS: &[(&str, &[&str])] = &[
     ("helm.cattle.io", &[]),
     ("upgrade.cattle.io", &[]),
     ("metallb.io", &["IPAddressPool"]),
+    ("bitnami.com", &["SealedSecret"]),
+    ("kustomize.toolkit.fluxcd.io", &["Kustomization"]),
+    ("gateway.envoyproxy.io", &[]),
     (GATEWAY_GROUP, &[]),
     (TRAEFIK_GROUP, &[]),
     (TRAEFIK_V2_GROUP, &[]),
@@ -68,7 +71,7 @@ pub async fn read(client: &Client, findings: &mut Findings) -> Result<Site, Migr
             && capabilities.supports_operation(verbs::LIST)
             && let Err(error) = list(client, &resource, &mut site).await
         {
-            let subject = Subject { kind: resource.kind.clone(), name: "*".to_owned(), ..Subject::default() };
+            let subject = Subject::all(&resource.kind);
             let message = format!("failed to list them, so other findings may be wrong: {error}");
             findings.add(Severity::Warning, &subject, "Unreadable", message, "use an administrator's kubeconfig");
         }
@@ -102,7 +105,7 @@ async fn list(client: &Client, resource: &ApiResource, site: &mut Site) -> kube:
 }
 
 /// Excludes k3s's own objects, and those that controllers create from templates.
-fn is_moved(object: &Object) -> bool {
+pub fn is_moved(object: &Object) -> bool {
     let is_packaged = PACKAGED_ADDONS.contains(&object.annotation("objectset.rio.cattle.io/owner-name"))
         && object.annotation("objectset.rio.cattle.io/owner-gvk").starts_with("k3s.cattle.io/");
     let is_service_lb = object.id.kind == "DaemonSet" && object.has_metadata_key("svccontroller.k3s.cattle.io/svcname");

@@ -12,10 +12,10 @@ use apimachinery::{
     kinds::{Registry, split_api_version},
 };
 use regex::{Captures, Regex};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{
-    MigrateError,
+    MigrateError, cluster, gitops,
     report::{Findings, Severity, Subject},
     routes,
     site::{Object, Site, Skipped},
@@ -27,12 +27,17 @@ const SOPS_MARKER: &str = "ENC[AES256_GCM,";
 /// A variable of Flux or `envsubst`.
 static VARIABLE: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"\$\{([A-Za-z_][A-Za-z0-9_]*)[^{}]*\}").expect("a valid pattern"));
+/// A field that only an API server sets. The parser removes it from the objects.
+static RESOURCE_VERSION: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r#"resourceVersion"?: *["'][0-9]+["']"#).expect("a valid pattern"));
 
 /// The settings that a file inherits from its parent directories.
 #[derive(Clone, Default)]
 struct Scope {
     /// The `namespace` of the nearest kustomization that has one.
     namespace: Option<String>,
+    /// The labels that all kustomizations add to selectors.
+    labels: Map<String, Value>,
     is_in_chart: bool,
 }
 
@@ -60,6 +65,9 @@ pub fn read(paths: &[PathBuf], findings: &mut Findings) -> Result<Site, MigrateE
         let skipped = if is_patch { Some("Kustomize patch") } else { add_file(path, scope, &mut site, findings) };
         site.skipped.extend(skipped.map(|reason| Skipped { file: path.display().to_string(), reason }));
     }
+
+    site.objects.retain(|object| !object.is_exported || cluster::is_moved(object));
+    gitops::set_default_namespaces(&mut site.objects);
     Ok(site)
 }
 
@@ -80,6 +88,7 @@ impl Walk {
     fn visit_directory(&mut self, dir: &Path, mut scope: Scope, findings: &mut Findings) -> io::Result<()> {
         let kustomization = read_kustomization(dir).unwrap_or_default();
         scope.namespace = kustomization["namespace"].as_str().map(str::to_owned).or(scope.namespace);
+        scope.labels.extend(gitops::selector_labels(&kustomization));
         scope.is_in_chart |= dir.join("Chart.yaml").is_file();
 
         for chart in array_field(&kustomization, "helmCharts") {
@@ -129,14 +138,16 @@ fn add_file(path: &Path, scope: &Scope, site: &mut Site, findings: &mut Findings
     }
 
     let documents = manifests::read_documents(path, &text);
+    let is_exported = RESOURCE_VERSION.is_match(&text);
     let mut has_encrypted = false;
     for mut object in documents.objects {
         if object.get("sops").is_some() {
             has_encrypted = true;
             continue;
         }
-        set_namespace(&mut object, scope.namespace.as_deref().unwrap_or("default"));
-        let mut object = Object::new(object, path.display().to_string());
+        set_namespace(&mut object, scope.namespace.as_deref().unwrap_or_default());
+        let mut object = Object { is_exported, ..Object::new(object, path.display().to_string()) };
+        gitops::add_labels(&mut object, &scope.labels);
         if routes::is_route(&object) || object.group == routes::GATEWAY_GROUP {
             object.value.get_mut("spec").into_iter().for_each(substitute_variables);
         }
@@ -146,7 +157,7 @@ fn add_file(path: &Path, scope: &Scope, site: &mut Site, findings: &mut Findings
     if !has_encrypted && documents.malformed + documents.other == 0 {
         None
     } else if has_encrypted || text.contains(SOPS_MARKER) {
-        Some("SOPS")
+        Some(Skipped::SOPS)
     } else if has_template_syntax {
         Some("template")
     } else if documents.malformed > 0 && text.contains("apiVersion") {
@@ -159,13 +170,12 @@ fn add_file(path: &Path, scope: &Scope, site: &mut Site, findings: &mut Findings
 }
 
 fn report_unreadable(path: &Path, cause: &str, findings: &mut Findings) {
-    let file = path.display().to_string();
-    let subject = Subject { kind: "File".to_owned(), name: file.clone(), file, ..Subject::default() };
+    let subject = Subject::file(&path.display().to_string());
     let message = format!("it was not checked completely: {cause}");
     findings.add(Severity::Warning, &subject, "Unreadable", message, "");
 }
 
-/// Gives a namespaced object a namespace, and removes that of a cluster-scoped one.
+/// Gives a namespaced object a namespace, which may be empty, and removes that of a cluster-scoped one.
 fn set_namespace(object: &mut Value, default: &str) {
     let (group, version) = split_api_version(str_field(object, "apiVersion"));
     let kind = str_field(object, "kind");

@@ -11,6 +11,7 @@
 mod built_in;
 mod cluster;
 mod files;
+mod gitops;
 mod k3s_config;
 mod network_policy;
 mod objects;

@@ -11,8 +11,9 @@ use super::{
     report::{
         Findings,
         Severity::{Error, Note, Warning},
+        Subject,
     },
-    site::{Object, Site},
+    site::{Object, Site, Skipped},
 };
 
 const K3S_PATHS: [&str; 4] = ["/etc/rancher", "/run/flannel", "/run/k3s", "/var/lib/rancher"];
@@ -22,6 +23,7 @@ const LONGHORN_FIX: &str =
     "install it with csi.kubeletRootDir=/var/lib/kubelet and restore a backup, or use local volumes";
 
 pub fn check(site: &Site, configuration: &Configuration, findings: &mut Findings) {
+    check_decryption_keys(site, findings);
     for object in &site.objects {
         let id = &object.id;
         match (object.group.as_str(), id.kind.as_str()) {
@@ -30,7 +32,7 @@ pub fn check(site: &Site, configuration: &Configuration, findings: &mut Findings
                 findings.add(Error, id, "HelmController", "there is no Helm controller, so nothing is installed", fix);
             }
             ("helm.cattle.io", "HelmChartConfig") => {
-                let fix = "pass spec.valuesContent to `helm install` as --values";
+                let fix = "install the chart version that k3s runs, and pass spec.valuesContent as --values";
                 findings.add(Warning, id, "HelmController", "there is no Helm controller to apply these values", fix);
             }
             ("upgrade.cattle.io", "Plan") => {
@@ -56,6 +58,23 @@ pub fn check(site: &Site, configuration: &Configuration, findings: &mut Findings
         if let Some(template) = object.pod_template() {
             check_pod(site, object, &template["spec"], findings);
         }
+    }
+}
+
+/// Encrypted manifests are useless without a key that may exist only in the old cluster.
+fn check_decryption_keys(site: &Site, findings: &mut Findings) {
+    let fix = "export the key before you stop k3s, and apply it first";
+    if site.all("bitnami.com", "SealedSecret").next().is_some() {
+        let message = "a new cluster cannot decrypt them without the old sealing key";
+        findings.add(Warning, &Subject::all("SealedSecret"), "DecryptionKey", message, fix);
+    }
+
+    let mut kustomizations = site.all("kustomize.toolkit.fluxcd.io", "Kustomization");
+    if site.skipped.iter().any(|file| file.reason == Skipped::SOPS)
+        || kustomizations.any(|kustomization| kustomization.spec()["decryption"].is_object())
+    {
+        let message = "a new cluster cannot decrypt SOPS files without their key";
+        findings.add(Warning, &Subject::all("File"), "DecryptionKey", message, fix);
     }
 }
 
@@ -93,6 +112,14 @@ fn check_service(site: &Site, service: &Object, configuration: &Configuration, f
             let message = format!("the node port {port} is outside {range}");
             findings.add(Error, &service.id, "NodePort", message, "set `service-node-port-range`");
         }
+    }
+
+    let requested_ip = str_field(spec, "loadBalancerIP");
+    let is_built_in = spec["loadBalancerClass"].is_null() && *configuration.get("load-balancer") != false;
+    if spec["type"] == "LoadBalancer" && is_built_in && !requested_ip.is_empty() {
+        let message = format!("it is served only if {requested_ip} is a node's IP or the virtual IP");
+        let fix = "remove loadBalancerIP, which ServiceLB ignores, or set `load-balancer: false` and install MetalLB";
+        findings.add(Warning, &service.id, "LoadBalancerIP", message, fix);
     }
 
     if service.has_metadata_key("svccontroller.k3s.cattle.io/") {

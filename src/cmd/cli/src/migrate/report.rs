@@ -30,6 +30,17 @@ pub struct Subject {
     pub file: String,
 }
 
+impl Subject {
+    pub fn file(path: &str) -> Self {
+        Self { kind: "File".to_owned(), name: path.to_owned(), file: path.to_owned(), ..Self::default() }
+    }
+
+    /// Stands for all objects of a kind, so that they share one finding.
+    pub fn all(kind: &str) -> Self {
+        Self { kind: kind.to_owned(), name: "*".to_owned(), ..Self::default() }
+    }
+}
+
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
     pub severity: Severity,

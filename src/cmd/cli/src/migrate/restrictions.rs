@@ -1,4 +1,4 @@
-//! Warns about access restrictions that could be lost when the built-in proxy replaces another one.
+//! Warns about access restrictions and settings that could be lost when the built-in proxy replaces another one.
 
 use apimachinery::json::{array_field, str_field, strs_field};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{
     network_policy,
     report::{Findings, Severity},
-    routes::NETWORKING_GROUP,
+    routes::{GATEWAY_GROUP, NETWORKING_GROUP},
     site::{Object, Site},
 };
 
@@ -38,6 +38,8 @@ pub fn check(site: &Site, is_traefik_replaced: bool, findings: &mut Findings) {
         }
     }
 
+    check_ignored_settings(site, findings);
+
     let is_proxy_label = |key: &str, value: &str| {
         let is_traefik = value == "traefik" || key == "app.kubernetes.io/instance" && value.starts_with("traefik-");
         GATEWAY_LABELS.iter().any(|prefix| key.starts_with(prefix))
@@ -49,6 +51,28 @@ pub fn check(site: &Site, is_traefik_replaced: bool, findings: &mut Findings) {
             let fix = "replace it with nginx.ingress.kubernetes.io/allowlist-source-range on Ingresses, \
                 or a SecurityPolicy with clientCIDRs on a Gateway";
             findings.add(Severity::Warning, &policy.id, "ProxyNetworkPolicy", message, fix);
+        }
+    }
+}
+
+/// Reports the objects that configure another controller's Gateways.
+fn check_ignored_settings(site: &Site, findings: &mut Findings) {
+    let access_policies = ingress_controller::access_policy_kinds();
+    for object in &site.objects {
+        let spec = object.spec();
+        let has_parameters = object.is(GATEWAY_GROUP, "GatewayClass") && spec["parametersRef"].is_object();
+        if has_parameters || object.is("gateway.envoyproxy.io", "EnvoyProxy") {
+            let message = "the built-in controller ignores these parameters, and serves a Gateway on the nodes' IPs";
+            let fix = "if they set an IP, put it in the Gateway's spec.addresses";
+            findings.add(Severity::Warning, &object.id, "IgnoredParameters", message, fix);
+        }
+
+        let targets = ["targetRefs", "targetSelectors"].into_iter().flat_map(|field| array_field(spec, field));
+        let mut kinds = targets.chain([&spec["targetRef"]]).map(|target| str_field(target, "kind"));
+        let is_policy = kinds.any(|kind| matches!(kind, "Gateway" | "ListenerSet") || kind.ends_with("Route"));
+        if is_policy && !access_policies.iter().any(|(group, kind)| object.is(group, kind)) {
+            let fix = "use the route's own fields, such as timeouts, or keep the policy's controller";
+            findings.add(Severity::Warning, &object.id, "IgnoredPolicy", "the built-in controller ignores it", fix);
         }
     }
 }

@@ -27,12 +27,18 @@ pub struct Skipped {
     pub reason: &'static str,
 }
 
+impl Skipped {
+    pub const SOPS: &str = "SOPS";
+}
+
 #[derive(Debug)]
 pub struct Object {
     pub id: Subject,
     pub group: String,
     /// A JSON object without `status`.
     pub value: Value,
+    /// Whether its file is the output of an API server, as from `kubectl get -o yaml`.
+    pub is_exported: bool,
 }
 
 impl Object {
@@ -47,7 +53,7 @@ impl Object {
             file,
         };
         let (group, _) = split_api_version(str_field(&value, "apiVersion"));
-        Self { id, group: group.to_owned(), value }
+        Self { id, group: group.to_owned(), value, is_exported: false }
     }
 
     pub fn is(&self, group: &str, kind: &str) -> bool {

@@ -78,10 +78,10 @@ pub fn missing_services(site: &Site) -> Vec<Value> {
     services.collect()
 }
 
-/// Whether cert-manager, Sealed Secrets or External Secrets creates a Secret.
-pub fn is_generated(site: &Site, secret: &ObjectKey) -> bool {
+/// Returns the object from which cert-manager, Sealed Secrets or External Secrets creates a Secret.
+pub fn generator<'a>(site: &'a Site, secret: &ObjectKey) -> Option<&'a Object> {
     let name = secret.name.as_str();
-    site.objects.iter().filter(|object| object.id.namespace == secret.namespace).any(|object| {
+    site.objects.iter().filter(|object| object.id.namespace == secret.namespace).find(|object| {
         match object.id.kind.as_str() {
             "Certificate" => object.spec()["secretName"] == name,
             "SealedSecret" | "ExternalSecret" => match str_at(object.spec(), "/target/name") {

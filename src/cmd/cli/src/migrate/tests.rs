@@ -497,3 +497,165 @@ async fn application_with_the_chart_has_precedence_and_provides_its_extra_object
 
     assert_eq!(reasons(&run_on(&objects, None).await.findings, Severity::Error), NONE);
 }
+
+#[tokio::test]
+async fn dropped_route_with_a_middleware_is_reported_as_open() {
+    let guarded = |name: &str, middleware: &str| {
+        ingress_route(name, "web", &format!("match: 'Host(`a`)', middlewares: [{{name: {middleware}}}]"))
+    };
+    let objects = [
+        object("traefik.io/v1alpha1", "Middleware", "lan", "{ipAllowList: {}}"),
+        object("traefik.io/v1alpha1", "Middleware", "bouncer", "{plugin: {bouncer: {}}}"),
+        guarded("served", "lan"),
+        guarded("plugin", "bouncer"),
+        guarded("missing", "absent"),
+        ingress("provider", "traefik", "web", "{traefik.ingress.kubernetes.io/router.middlewares: a@file}"),
+        ingress_route("syntax", "web", "match: 'Host(`a`, `b`)', middlewares: [{name: lan}]"),
+        ingress_route("unrestricted", "web", "match: 'Host(`a`, `b`)'"),
+        ingress_route("unreachable", "ftp", "match: 'Host(`a`)', middlewares: [{name: lan}]"),
+    ];
+
+    let findings = run_on(&objects, None).await.findings;
+
+    let open = findings.0.iter().filter(|finding| finding.message.ends_with("its paths unrestricted"));
+    assert_eq!(Vec::from_iter(open.map(|finding| &finding.subject.name)), ["provider", "missing", "plugin", "syntax"]);
+}
+
+#[tokio::test]
+async fn password_secret_that_the_new_cluster_may_lack_is_a_warning() {
+    let secret = |name: &str| format!("{{apiVersion: v1, kind: Secret, metadata: {{name: {name}}}}}");
+    let mut objects = vec![
+        secret("plain"),
+        // A cluster has both.
+        secret("sealed"),
+        object("bitnami.com/v1alpha1", "SealedSecret", "sealed", "{}"),
+        object("external-secrets.io/v1", "ExternalSecret", "external", "{}"),
+    ];
+    for name in ["plain", "sealed", "external", "absent"] {
+        objects.push(object("traefik.io/v1alpha1", "Middleware", name, &format!("{{basicAuth: {{secret: {name}}}}}")));
+        objects.push(ingress_route(name, "web", &format!("match: 'Host(`a`)', middlewares: [{{name: {name}}}]")));
+    }
+
+    let report = run_on(&objects, None).await;
+
+    assert_eq!(
+        reasons(&report.findings, Severity::Warning),
+        ["* DecryptionKey", "absent SecretNotFound", "external SecretNotFound", "sealed SecretNotFound"]
+    );
+    assert_eq!(report.to_string().matches("its paths unrestricted").count(), 3, "{report}");
+}
+
+#[tokio::test]
+async fn encrypted_manifests_cause_one_warning_about_their_key() {
+    for encrypted in [
+        object("bitnami.com/v1alpha1", "SealedSecret", "NAME", "{}"),
+        object("kustomize.toolkit.fluxcd.io/v1", "Kustomization", "NAME", "{decryption: {provider: sops}}"),
+        "{apiVersion: v1, kind: Secret, metadata: {name: NAME}, sops: {}}".to_owned(),
+    ] {
+        let findings = run_on(&["a", "b"].map(|name| encrypted.replace("NAME", name)), None).await.findings;
+
+        assert_eq!(reasons(&findings, Severity::Warning), ["* DecryptionKey"], "{encrypted}");
+    }
+}
+
+#[tokio::test]
+async fn load_balancer_ip_is_reported_only_for_the_built_in_load_balancer() {
+    let ip = "loadBalancerIP: 192.0.2.9";
+    for (config, fields, is_reported) in [
+        ("", ip.to_owned(), true),
+        ("", format!("{ip}, loadBalancerClass: example.com/other"), false),
+        ("", "loadBalancerIP: ''".to_owned(), false),
+        ("disable: [servicelb]", ip.to_owned(), false),
+    ] {
+        let service =
+            object("v1", "Service", "lb", &format!("{{type: LoadBalancer, ports: [{{port: 80}}], {fields}}}"));
+
+        let findings = run(&write(&[("config.yaml", config), ("site/a.yaml", &service)]), None).await.findings;
+
+        let expected = Vec::from_iter(is_reported.then_some("lb LoadBalancerIP"));
+        assert_eq!(reasons(&findings, Severity::Warning), expected, "{config} {fields}");
+    }
+}
+
+#[tokio::test]
+async fn ignored_settings_of_another_gateway_controller_are_reported() {
+    let envoy = "gateway.envoyproxy.io/v1alpha1";
+    let class = "{controllerName: example.com/other, parametersRef: {group: example.com, kind: Config, name: a}}";
+    let objects = [
+        object("gateway.networking.k8s.io/v1", "GatewayClass", "class", class),
+        object(envoy, "EnvoyProxy", "proxy", "{}"),
+        object(envoy, "BackendTrafficPolicy", "timeouts", "{targetRefs: [{kind: HTTPRoute, name: a}]}"),
+        object("gateway.nginx.org/v1alpha1", "ClientSettingsPolicy", "limits", "{targetRef: {kind: Gateway, name: a}}"),
+        object(envoy, "SecurityPolicy", "login", "{targetRefs: [{kind: HTTPRoute, name: a}]}"),
+        object("autoscaling.k8s.io/v1", "VerticalPodAutoscaler", "vpa", "{targetRef: {kind: Deployment, name: a}}"),
+    ];
+
+    let mut warnings = reasons(&run_on(&objects, Some(Controller::BuiltIn)).await.findings, Severity::Warning);
+
+    warnings.retain(|warning| warning.contains("Ignored"));
+    assert_eq!(
+        warnings,
+        ["class IgnoredParameters", "limits IgnoredPolicy", "proxy IgnoredParameters", "timeouts IgnoredPolicy"]
+    );
+}
+
+#[tokio::test]
+async fn invalid_objects_of_an_export_are_one_warning() {
+    let job = |name: &str| {
+        let labels = json!({"batch.kubernetes.io/controller-uid": name});
+        let pod = json!({"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]});
+        let template = json!({"metadata": {"labels": labels}, "spec": pod});
+        let spec = json!({"selector": {"matchLabels": labels}, "template": template});
+        let metadata = json!({"name": name, "uid": name, "resourceVersion": "7"});
+        json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec})
+    };
+    let metadata = json!({"name": "derived", "ownerReferences": [{"kind": "ReplicaSet"}]});
+    let spec = json!({"containers": [], "runtimeClassName": "kata"});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
+    let list = json!({"apiVersion": "v1", "kind": "List", "items": [job("a"), job("b"), pod]});
+
+    let findings = run(&write(&[("site/backup.json", &list.to_string())]), None).await.findings;
+
+    let findings = findings.0.iter().map(|finding| (finding.severity, finding.reason.as_str()));
+    assert_eq!(Vec::from_iter(findings), [(Severity::Warning, "Exported")]);
+}
+
+#[tokio::test]
+async fn labels_of_a_kustomization_complete_selectors() {
+    let deployment = object("apps/v1", "Deployment", "web", "{template: {spec: {containers: [{name: a, image: a}]}}}");
+    for (kustomization, is_valid) in [
+        ("commonLabels: {app: web}", true),
+        ("labels: [{pairs: {app: web}, includeSelectors: true}]", true),
+        ("labels: [{pairs: {app: web}}]", false),
+    ] {
+        let dir = write(&[("site/kustomization.yaml", kustomization), ("site/web/deployment.yaml", &deployment)]);
+
+        let report = run(&dir, None).await;
+
+        assert_eq!(!report.has(Severity::Error), is_valid, "{kustomization}\n{report}");
+    }
+}
+
+#[test]
+fn objects_default_to_the_target_namespace_of_argo_cd_or_flux() {
+    let application = |path: &str, namespace: &str| {
+        let spec = format!("{{source: {{path: {path}}}, destination: {{namespace: {namespace}}}}}");
+        object("argoproj.io/v1alpha1", "Application", namespace, &spec)
+    };
+    let flux = "{path: ./apps/blog/, targetNamespace: blog}";
+    let flux = object("kustomize.toolkit.fluxcd.io/v1", "Kustomization", "blog", flux);
+    let owners = [application(".", "root"), application("apps", "apps"), application("apps/shop", "shop"), flux];
+    let dir = write(&[
+        ("site/apps/blog/service.yaml", SERVICE),
+        ("site/apps/shop/own/kustomization.yaml", "namespace: own"),
+        ("site/apps/shop/own/service.yaml", SERVICE),
+        ("site/apps/shop/service.yaml", SERVICE),
+        ("site/other/service.yaml", SERVICE),
+        ("site/owners.yaml", &owners.join("\n---\n")),
+    ]);
+
+    let site = files::read(&[dir.path().join("site")], &mut Findings::default()).unwrap();
+
+    let namespaces = site.all("", "Service").map(|service| &service.id.namespace);
+    assert_eq!(Vec::from_iter(namespaces), ["blog", "own", "shop", "default"]);
+}

@@ -12,7 +12,7 @@ use apimachinery::{
 use serde_json::Value;
 
 use super::{
-    report::{Findings, Severity},
+    report::{Findings, Severity, Subject},
     site::{Object, Site},
 };
 
@@ -52,6 +52,11 @@ fn validate(object: &Object, findings: &mut Findings) {
         if has_variable {
             let fix = "check the output of `flux build` or `envsubst`";
             findings.add(Severity::Note, &object.id, "Variable", "it is invalid until its variables are replaced", fix);
+        } else if object.is_exported {
+            // It was valid in its cluster, and a backup can have many such objects.
+            let message = "it is an export of a cluster, with objects that cannot be created as they are";
+            let fix = "apply the original manifests instead, or find the objects with `kubectl apply --dry-run=server`";
+            findings.add(Severity::Warning, &Subject::file(&object.id.file), "Exported", message, fix);
         } else {
             findings.add(Severity::Error, &object.id, "Invalid", format!("the API rejects it: {message}"), "");
         }

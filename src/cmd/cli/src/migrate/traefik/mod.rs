@@ -26,6 +26,19 @@ use super::{
 
 const CLASS: &str = "traefik";
 const ANNOTATION_PREFIX: &str = "traefik.ingress.kubernetes.io/";
+/// The reasons for which Traefik drops a route, and matches its requests against the remaining ones.
+const DROPPING_REASONS: [&str; 9] = [
+    "BackendNotFound",
+    "CrossNamespace",
+    "ExternalName",
+    "OldApiGroup",
+    "Plugin",
+    "Provider",
+    "ReferenceNotFound",
+    "RuleSyntax",
+    "SecretNotFound",
+];
+const OPEN_PATHS: &str = "; if Traefik drops the route, another route for its host can serve its paths unrestricted";
 
 pub fn is_used(site: &Site) -> bool {
     site.objects.iter().any(is_used_by)
@@ -60,8 +73,9 @@ pub fn check(site: &Site, installation: &Installation, configuration: &Configura
     }
 
     for route in &site.objects {
+        let mut own = Findings::default();
         let mut checker =
-            Checker { site, installation, pod_cidrs: &pod_cidrs, route, visited: BTreeSet::new(), findings };
+            Checker { site, installation, pod_cidrs: &pod_cidrs, route, visited: BTreeSet::new(), findings: &mut own };
         match route.group.as_str() {
             TRAEFIK_V2_GROUP if !is_v2 => {
                 let message = format!("Traefik 3 does not read the API group {TRAEFIK_V2_GROUP}");
@@ -72,7 +86,21 @@ pub fn check(site: &Site, installation: &Installation, configuration: &Configura
             _ if routes::is_route(route) => checker.ingress(),
             _ => {}
         }
+
+        for mut finding in own.0 {
+            let is_dropped = finding.severity != Severity::Note && DROPPING_REASONS.contains(&finding.reason.as_str());
+            if is_dropped && has_middleware(route) {
+                finding.message.push_str(OPEN_PATHS);
+            }
+            findings.0.insert(finding);
+        }
     }
+}
+
+/// Any Middleware counts as a restriction, because a plugin or a missing one could be.
+fn has_middleware(route: &Object) -> bool {
+    !route.annotation(&format!("{ANNOTATION_PREFIX}router.middlewares")).is_empty()
+        || array_field(route.spec(), "routes").iter().any(|entry| !array_field(entry, "middlewares").is_empty())
 }
 
 fn is_own_gateway(site: &Site, gateway: &Object) -> bool {
@@ -323,7 +351,7 @@ impl<'a> Checker<'a> {
     fn referenced(&mut self, kind: &str, name: &str, object: Option<&'a Object>) {
         let Some(object) = object else {
             let message = format!("the {kind} {name} is not in the input, in the API group {TRAEFIK_GROUP}");
-            return self.error("ReferenceNotFound", message, "create it; Traefik drops the route without it");
+            return self.error("ReferenceNotFound", message, "create it before the route");
         };
         if !self.visited.insert(&object.id) {
             return;
@@ -349,14 +377,21 @@ impl<'a> Checker<'a> {
 
     fn secret(&mut self, middleware: &Object, name: &str) {
         let namespace = &middleware.id.namespace;
-        if name.is_empty() || self.site.find("", "Secret", namespace, name).is_some() {
+        if name.is_empty() {
             return;
         }
-        if !super::stand_ins::is_generated(self.site, &api_client::ObjectKey::new(namespace, name)) {
-            let severity = if self.site.is_cluster { Severity::Error } else { Severity::Note };
-            let message = format!("its Middleware needs the Secret {namespace}/{name}, which is not in the input");
-            self.findings.add(severity, &self.route.id, "SecretNotFound", message, "copy it from k3s");
-        }
+
+        // A generated Secret is in the old cluster, but the new one may lack the key or credentials to create it.
+        let generator = super::stand_ins::generator(self.site, &api_client::ObjectKey::new(namespace, name));
+        let (severity, cause) = match generator {
+            Some(generator) => (Severity::Warning, format!("must be created from its {}", generator.id.kind)),
+            None if self.site.find("", "Secret", namespace, name).is_some() => return,
+            None if self.site.is_cluster => (Severity::Error, "is not in the cluster".to_owned()),
+            None => (Severity::Warning, "is not in the manifests".to_owned()),
+        };
+        let message = format!("its Middleware needs the Secret {namespace}/{name}, which {cause}");
+        let fix = "apply the route only once the Secret exists";
+        self.findings.add(severity, &self.route.id, "SecretNotFound", message, fix);
     }
 
     /// Checks a Service or TraefikService in one of Traefik's objects.
