@@ -18,3 +18,4 @@ pub mod resources;
 pub mod storage;
 pub mod taints;
 pub mod wasm_isolation;
+pub mod wasm_only;

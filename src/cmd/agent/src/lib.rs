@@ -24,7 +24,7 @@ use api_client::node_liveness::NameInUse;
 use apimachinery::load_balancer::{Offer, port_name};
 use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
-use component_helpers::wasm_isolation;
+use component_helpers::{wasm_isolation, wasm_only};
 use fs_utils::{data_dir, state_files};
 use futures::{FutureExt, future::BoxFuture};
 use node_client::offline_cache::{self, LineCodec, OfflineCache, SERVER_WAIT};
@@ -328,6 +328,9 @@ impl Agent {
         let mut options = kubelet::Options { image_archive_dir, ..config.kubelet };
         if config.runtime_endpoint.is_none() && confinement::has_mount_namespaces() {
             options.registration.labels.insert(wasm_isolation::LABEL.to_owned(), wasm_isolation::VALUE.to_owned());
+        }
+        if config.runtime_endpoint.is_none() && !rustix::process::geteuid().is_root() {
+            options.registration.labels.insert(wasm_only::LABEL.to_owned(), wasm_only::VALUE.to_owned());
         }
 
         let kubelet = kubelet::Config {

@@ -6,7 +6,7 @@ use api_client::{Delta, Reflector, failure_detection::PARTICIPANT_ANNOTATION, no
 use apimachinery::load_balancer;
 use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
 use component_base::Tasks;
-use component_helpers::{local_volumes, taints, wasm_isolation};
+use component_helpers::{local_volumes, taints, wasm_isolation, wasm_only};
 use cri::v1;
 use ingress_config::ProxyStatus;
 use k8s_openapi::{
@@ -412,8 +412,10 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
         }
         Err(kube::Error::Api(status)) if status.code == 409 => {
             let mut patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
-            // An earlier start may have used a runtime that isolates Pods.
-            patch["metadata"]["labels"][wasm_isolation::LABEL] = json!(labels.get(wasm_isolation::LABEL));
+            // An earlier start may have used another runtime or user.
+            for key in [wasm_isolation::LABEL, wasm_only::LABEL] {
+                patch["metadata"]["labels"][key] = json!(labels.get(key));
+            }
             let node = api.patch(&config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
             reconcile_spec(&api, config, node).await
         }
