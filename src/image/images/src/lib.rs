@@ -25,6 +25,7 @@
 
 mod archive;
 pub mod assets;
+mod base;
 pub mod blobs;
 pub mod cluster;
 #[cfg(target_os = "linux")]
@@ -62,6 +63,7 @@ mod wasm;
 mod wasm_layers;
 
 pub use archive::{ArchiveError, ExtractedArchive, ExtractedImage, ExtractedSignature};
+pub use base::RemoteImage;
 pub use error::ImageError;
 pub use inspect::{InspectError, Interface, Kind, inspect};
 pub use layout::Format;
