@@ -16,11 +16,7 @@ from . import version
 from .image.coracle_django import LOCAL_HOSTS
 from .server import Server
 
-_DEFAULT_ENV = {
-    "PYTHONUNBUFFERED": "1",
-    # gunicorn and uvicorn otherwise ignore the ingress's X-Forwarded-Proto, which breaks redirects and CSRF checks.
-    "FORWARDED_ALLOW_IPS": "*",
-}
+_DEFAULT_ENV = {"PYTHONUNBUFFERED": "1"}
 _SETTINGS_MODULE = re.compile(r"""(?m)^os\.environ\.setdefault\(\s*["']DJANGO_SETTINGS_MODULE["'],\s*["']([\w.]+)""")
 
 

@@ -73,7 +73,7 @@ impl Command {
     ) -> Result<(), E> {
         match self {
             Self::New(command) => command.run()?,
-            Self::Init(command) => command.run()?,
+            Self::Init(command) => command.run().await?,
             Self::Run(command) => Box::pin(command.run()).await?,
             Self::Deploy(command) => Box::pin(command.run()).await?,
             Self::Apps(command) => Box::pin(command.run()).await?,

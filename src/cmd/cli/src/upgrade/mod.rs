@@ -124,7 +124,7 @@ impl Upgrade {
 
         // The tag keeps the packages in the registry, and moving it lets the registry collect the previous release.
         let artifact = Artifact::from_files(ARTIFACT_TYPE, "application/gzip", packages);
-        push::push(&client, &artifact, upgrade::REPOSITORY).await?;
+        push::push(&client, &push::Payload::from(&artifact), upgrade::REPOSITORY).await?;
         Rollout::request(&client, Some(&spec)).await?;
 
         print_hint("The upgrade continues without this command. `coracle upgrade --status` shows its progress.");

@@ -17,6 +17,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ]),
     ("init", &[
         ("Describe the project in this directory", "coracle init"),
+        ("Run it as a Linux container, even if it could run as Wasm", "coracle init --target linux"),
     ]),
     ("deploy", &[
         ("Deploy the current project as its coracle.toml describes it", "coracle deploy"),

@@ -1,8 +1,10 @@
 //! `coracle init`: derives a `coracle.toml` from an existing project. `coracle run` takes its [`defaults`] from the same
 //! sources.
 
+mod linux;
 pub mod python;
 mod site;
+mod target;
 pub mod wrangler;
 
 use std::{
@@ -19,9 +21,15 @@ use self::wrangler::Wrangler;
 use crate::{
     CliError, env_file,
     migrations::Migrations,
-    output::print_hint,
-    project_file::{FILE_NAME, settings::Settings},
-    run::{Adapter, Language, Project, javascript, read_package, read_spin_manifest, variable_env},
+    output::{print_hint, printable},
+    project_file::{
+        FILE_NAME,
+        settings::{BuildTarget, Settings},
+    },
+    run::{
+        Adapter, Language, Project, derive_name, javascript, linux::LinuxProject, read_package, read_spin_manifest,
+        variable_env,
+    },
     values,
 };
 
@@ -50,11 +58,14 @@ pub struct Init {
     /// Name of the app. Defaults to the name that `coracle run` gives it
     #[arg(long, value_parser = values::app_name)]
     name: Option<String>,
+    /// What to build the project into. Defaults to wasm if the project can run there
+    #[arg(long)]
+    target: Option<BuildTarget>,
 }
 
 impl Init {
     /// Runs the subcommand.
-    pub fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), CliError> {
         let path = self.directory.join(FILE_NAME);
         let exists = || CliError::Usage(format!("{} already exists; edit it, or delete it first", path.display()));
         if path.exists() {
@@ -62,9 +73,33 @@ impl Init {
         }
 
         let dir = dunce::canonicalize(&self.directory).map_err(CliError::file(&self.directory))?;
-        let project = Project::detect(&dir, false).or_else(|error| only_binary(&dir).ok_or(error))?;
-        let name = self.name.map_or_else(|| project.default_name(), Ok)?;
-        let text = format!("name = {}\n{}", json!(name), describe(&dir, project)?);
+        let project = Project::detect(&dir, false).or_else(|error| only_binary(&dir).ok_or(error));
+        let name = match (self.name, &project) {
+            (Some(name), _) => name,
+            (None, Ok(project)) => project.default_name()?,
+            (None, Err(_)) => derive_name(dir.file_name().unwrap_or_default())?,
+        };
+
+        let comment = match self.target {
+            Some(BuildTarget::Wasm) => None,
+            Some(BuildTarget::Linux) => Some(String::new()),
+            None => target::linux_reason(&dir, project.as_ref().ok(), &name).await?.map(|reason| {
+                format!(
+                    "# The app runs as a Linux container: {}.\n",
+                    printable(reason.lines().next().unwrap_or_default())
+                )
+            }),
+        };
+        let keys = match comment.zip(LinuxProject::detect(&dir)) {
+            Some((comment, linux)) => {
+                format!("\n{comment}target = \"linux\"\n{}", linux::describe(&linux, &name).await?)
+            }
+            None if self.target == Some(BuildTarget::Linux) => {
+                return Err(CliError::Usage(LinuxProject::UNKNOWN.to_owned()));
+            }
+            None => describe(&dir, project?)?,
+        };
+        let text = format!("name = {}\n{keys}", json!(name));
         match File::create_new(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(exists()),
             file => file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(CliError::file(&path))?,
@@ -88,8 +123,8 @@ impl Init {
 pub fn defaults(dir: &Path, given: &Settings, has_assets: bool) -> Result<Option<Settings>, CliError> {
     let build = &given.build;
     let has_site = has_assets || given.assets.is_some();
-    if given.image.is_some() || build.output.is_some() || build.entry.is_some() || (has_site && build.command.is_some())
-    {
+    let is_explicit = given.image.is_some() || build.output.is_some() || build.entry.is_some();
+    if is_explicit || given.target == Some(BuildTarget::Linux) || (has_site && build.command.is_some()) {
         return Ok(None);
     }
 
@@ -142,8 +177,7 @@ fn describe(dir: &Path, project: Project) -> Result<String, CliError> {
             if adapter == Adapter::Python
                 && let Some(command) = python::release_command(dir)
             {
-                text += "\n# Runs once for each version, before that gets traffic.\n";
-                text += &format!("release_command = {}\n", json!(command));
+                text += &release_key(&command);
                 build.extend(python::exclude_key(dir));
             }
             Ok(if build.is_empty() { text } else { format!("{text}\n[build]\n{build}") })
@@ -222,8 +256,16 @@ fn data(dir: &Path, required: &[String]) -> String {
     if !required.is_empty() {
         text += &format!("\n# Set each with `coracle secret set`.\nsecrets = {}\n", json!(required));
     }
+    text + &example_secrets(dir)
+}
 
-    // An example does not say which of its variables are secret or required.
+fn release_key(command: &str) -> String {
+    format!("\n# Runs once for each version, before that gets traffic.\nrelease_command = {}\n", json!(command))
+}
+
+/// Returns a comment, since an example does not say which of its variables are secret or required.
+fn example_secrets(dir: &Path) -> String {
+    let mut text = String::new();
     let examples = env_file::read(&dir.join(".env.example")).unwrap_or_default();
     let names = Vec::from_iter(examples.into_iter().map(|(name, _)| name));
     if !names.is_empty() {
@@ -272,7 +314,16 @@ mod tests {
     use super::*;
     use crate::project_file::{ProjectFile, settings::Binding};
 
+    fn run(dir: &Path, target: Option<BuildTarget>) -> Result<(), CliError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(Init { directory: dir.to_owned(), name: None, target }.run())
+    }
+
     fn init(files: &[(&str, &str)]) -> Result<Settings, CliError> {
+        init_for(Some(BuildTarget::Wasm), files)
+    }
+
+    fn init_for(target: Option<BuildTarget>, files: &[(&str, &str)]) -> Result<Settings, CliError> {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("My [Shop]");
         for (file, content) in files {
@@ -280,7 +331,7 @@ mod tests {
             fs::write(dir.join(file), content).unwrap();
         }
 
-        Init { directory: dir.clone(), name: None }.run()?;
+        run(&dir, target)?;
         let file = ProjectFile::read(&dir.join(FILE_NAME), None).unwrap();
         assert_eq!(file.name.as_deref(), Some("my-shop"));
         Ok(file.settings)
@@ -309,6 +360,26 @@ mod tests {
     }
 
     #[test]
+    fn tokio_server_gets_the_linux_target_with_its_port_and_volumes() {
+        let manifest = ("Cargo.toml", "dependencies.tokio.features = ['full']");
+        let source = "TcpListener::bind(\"0.0.0.0:3000\")\nconnect(\"sqlite:shop.db\")\ncreate_dir_all(\"uploads\")";
+        let settings = init_for(None, &[manifest, ("src/main.rs", source)]).unwrap();
+
+        assert_eq!(settings.target, Some(BuildTarget::Linux));
+        assert_eq!([settings.port, settings.replicas].map(|value| value.unwrap().get()), [3000, 1]);
+        let volumes = settings.volumes.values().map(|volume| format!("{} {:?}", volume.path.0, volume.files));
+        assert_eq!(Vec::from_iter(volumes), [r#"/data [LinkedFile("shop.db")]"#, "/app/uploads []"]);
+    }
+
+    #[test]
+    fn project_of_another_language_uses_its_dockerfile() {
+        let settings = init_for(None, &[("Dockerfile", "FROM ruby\nEXPOSE 4567/tcp\n")]).unwrap();
+
+        assert_eq!(settings.build.dockerfile.unwrap().0, "Dockerfile");
+        assert_eq!(settings.port.unwrap().get(), 4567);
+    }
+
+    #[test]
     fn health_path_is_a_route_of_the_sources() {
         let health = |source| init(&[("Cargo.toml", ""), ("src/api/mod.rs", source)]).unwrap().health.unwrap().0;
         assert_eq!(health(r#"route("/health", get(ok))"#), "/health");
@@ -324,7 +395,7 @@ mod tests {
     fn binary_keeps_the_name_that_run_gives_it() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cart_api.wasm"), "").unwrap();
-        Init { directory: dir.path().to_owned(), name: None }.run().unwrap();
+        run(dir.path(), None).unwrap();
 
         let file = ProjectFile::read(&dir.path().join(FILE_NAME), None).unwrap();
         assert_eq!(file.name.as_deref(), Some("cart-api"));

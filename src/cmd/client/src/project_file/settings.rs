@@ -6,6 +6,7 @@ use std::{
 };
 
 use apimachinery::names;
+use clap::ValueEnum;
 use serde::{Deserialize, Deserializer, de::Error};
 use spin_app::{CronSchedule, DayMatch, EventSource};
 use toml::{Spanned, Value};
@@ -18,10 +19,12 @@ use crate::values;
 pub struct Settings {
     pub name: Option<AppName>,
     pub namespace: Option<Namespace>,
+    pub target: Option<BuildTarget>,
     pub build: Build,
     pub image: Option<ImageReference>,
     pub job: Option<bool>,
     pub args: Option<Vec<String>>,
+    pub start_command: Option<Text>,
     pub release_command: Option<ReleaseCommand>,
     pub health: Option<HealthPath>,
     pub replicas: Option<NonZeroU16>,
@@ -48,6 +51,14 @@ pub struct Settings {
     pub environments: BTreeMap<Spanned<String>, Settings>,
 }
 
+/// What a project is built into.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum BuildTarget {
+    Wasm,
+    Linux,
+}
+
 /// Replaces the build that the project's files select.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -58,8 +69,11 @@ pub struct Build {
     pub output: Option<FilePath>,
     /// A JavaScript module, a Python `MODULE:NAME` or a Go package.
     pub entry: Option<FilePath>,
-    /// The files that a Python or Go app does not need.
+    /// The files that the app does not need.
     pub exclude: Option<Vec<Glob>>,
+    pub base: Option<ImageReference>,
+    pub dockerfile: Option<FilePath>,
+    pub architectures: Option<Vec<Architecture>>,
 }
 
 /// A pattern for paths relative to the project.
@@ -117,6 +131,9 @@ pub struct Volume {
     pub path: MountPath,
     pub size: Option<Memory>,
     pub claim: Option<ClaimName>,
+    /// The files of a Linux image that are symlinks into the volume.
+    #[serde(default)]
+    pub files: Vec<LinkedFile>,
 }
 
 /// A message or cron trigger.
@@ -136,10 +153,23 @@ impl Settings {
         self.annotations.iter().find(|(key, _)| key.0 == name).map(|(_, value)| value.0.as_str())
     }
 
+    /// Returns a key that only a build for the Linux target reads.
+    pub fn linux_key(&self) -> Option<&'static str> {
+        let keys = [
+            (self.start_command.is_some(), "`start_command`"),
+            (self.build.base.is_some(), "`build.base`"),
+            (self.build.dockerfile.is_some(), "`build.dockerfile`"),
+            (self.build.architectures.is_some(), "`build.architectures`"),
+            (self.volumes.values().any(|volume| !volume.files.is_empty()), "`files` of a volume"),
+        ];
+        keys.into_iter().find_map(|(is_set, key)| is_set.then_some(key))
+    }
+
     /// Applies an environment, except for its name.
     pub(super) fn with_overrides(self, new: Self) -> Self {
         let has_build = new.build.is_set();
-        let build = if new.image.is_some() { Build::default() } else { self.build };
+        let has_image = new.image.is_some();
+        let build = if has_image { Build::default() } else { self.build };
         // An inherited claim would share the files of another environment.
         let volumes = self.volumes.into_iter().map(|(name, volume)| (name, Volume { claim: None, ..volume }));
         // Another directory must not make files public that the handler guards.
@@ -149,15 +179,20 @@ impl Settings {
         Self {
             name: self.name,
             namespace: new.namespace.or(self.namespace),
+            target: new.target.or(self.target),
             build: Build {
                 command: new.build.command.or(build.command),
                 output: new.build.output.or(build.output),
                 entry: new.build.entry.or(build.entry),
                 exclude: new.build.exclude.or(build.exclude),
+                base: new.build.base.or(build.base),
+                dockerfile: new.build.dockerfile.or(build.dockerfile),
+                architectures: new.build.architectures.or(build.architectures),
             },
             image: new.image.or(self.image.filter(|_| !has_build)),
             job: new.job.or(self.job),
             args: new.args.or(self.args),
+            start_command: new.start_command.or(self.start_command.filter(|_| !has_image)),
             release_command: new.release_command.or(self.release_command),
             health: new.health.or(self.health),
             replicas: new.replicas.or(self.replicas.filter(|_| new.autoscaling.is_none())),
@@ -263,6 +298,8 @@ validated_strings! {
     ClaimName: "claim name", String::deserialize, values::name;
     MountPath: "mount path", String::deserialize, mount_path;
     FilePath: "path", String::deserialize, file_path;
+    LinkedFile: "file", String::deserialize, linked_file;
+    Architecture: "architecture", String::deserialize, architecture;
     ImageReference: "image", String::deserialize, image_reference;
     EnvName: "environment variable name", String::deserialize, env_name;
     VariableName: "variable name", String::deserialize, variable_name;
@@ -303,6 +340,17 @@ fn file_path(text: &str) -> Result<String, String> {
         return Err("a backslash in double quotes starts an escape; use / or single quotes".to_owned());
     }
     require(text, !text.is_empty(), "it is empty").map(|path| path.replace('\\', "/"))
+}
+
+fn linked_file(text: &str) -> Result<String, String> {
+    let path = file_path(text)?;
+    let path = path.trim_start_matches("./");
+    let is_inside = path.split('/').all(|name| !matches!(name, "" | "." | ".."));
+    require(path, is_inside, "expected a file below the project's directory; mount a volume for a directory")
+}
+
+fn architecture(text: &str) -> Result<String, String> {
+    require(text, crate::run::ARCHITECTURES.contains(&text), "expected amd64 or arm64")
 }
 
 fn mount_path(text: &str) -> Result<String, String> {

@@ -12,11 +12,9 @@ use images::{
     package::{self, Artifact, Assets},
 };
 
+pub use self::payload::Payload;
 pub use self::publish::publish;
-use self::{
-    client::RegistryClient,
-    payload::{ImageFile, Payload},
-};
+use self::{client::RegistryClient, payload::ImageFile};
 use crate::{
     CliError,
     cluster::ClusterOptions,
@@ -83,23 +81,22 @@ fn is_site(path: &Path) -> bool {
     path.join("index.html").is_file() && package::spin_manifest(path).is_none()
 }
 
-/// Pushes `artifact` to the cluster registry and returns its [`reference()`]. Progress is shown if stderr is a terminal.
+/// Pushes `payload` to the cluster registry. Progress is shown if stderr is a terminal.
 ///
 /// `name` is `[NAMESPACE/]NAME[:TAG]`. The `edit` role in a namespace allows pushing under `NAMESPACE/`.
 ///
 /// # Errors
 /// Fails if the name is invalid, or the registry is unreachable or rejects the push.
-pub async fn push(client: &kube::Client, artifact: &Artifact, name: &str) -> Result<String, CliError> {
-    RegistryClient(client.clone()).push(&Payload::from(artifact), &parse_name(name)?).await?;
-    reference(artifact, name)
+pub async fn push(client: &kube::Client, payload: &Payload, name: &str) -> Result<(), CliError> {
+    RegistryClient(client.clone()).push(payload, &parse_name(name)?).await.map(drop)
 }
 
-/// Returns the reference, pinned by digest, that `artifact` has once it is pushed as `name`.
+/// Returns the reference, pinned by digest, that `payload` has once it is pushed as `name`.
 ///
 /// # Errors
 /// Fails if the name is invalid.
-pub fn reference(artifact: &Artifact, name: &str) -> Result<String, CliError> {
-    Ok(pinned(parse_name(name)?, &Payload::from(artifact)))
+pub(crate) fn reference(payload: &Payload, name: &str) -> Result<String, CliError> {
+    Ok(pinned(parse_name(name)?, payload))
 }
 
 /// Returns the command that pushes the artifact of `file` and `assets`. For a site without a handler, `file` is its

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use images::{
-    ExtractedArchive,
+    ExtractedArchive, ExtractedImage,
     blobs::Digest,
     package::{self, Artifact},
 };
@@ -19,12 +19,12 @@ use crate::{CliError, platform::FileExt};
 
 /// An image that is ready to be pushed.
 pub struct Payload {
-    pub blobs: Vec<Blob>,
+    pub(super) blobs: Vec<Blob>,
     /// The manifests that the root refers to, each after its own entries.
-    pub entries: Vec<Manifest>,
-    pub root: Manifest,
+    pub(super) entries: Vec<Manifest>,
+    pub(super) root: Manifest,
     /// The manifests with the image's cosign signatures, each with its tag or digest.
-    pub signatures: Vec<(String, Manifest)>,
+    pub(super) signatures: Vec<(String, Manifest)>,
 }
 
 /// A file with one or more images. It must outlive its payloads.
@@ -78,26 +78,32 @@ impl ImageFile {
 
     /// Returns the image to push as `name`, which selects among an archive's images.
     pub fn payload(&self, name: &str) -> Result<Payload, CliError> {
-        let image = match self {
-            Self::Artifact(artifact) => return Ok(Payload::from(&**artifact)),
-            Self::Archive { archive, .. } => archive.image(name)?,
-        };
-
-        let mut blobs = Vec::new();
-        for (digest, path) in image.blobs {
-            let size = path.metadata().map_err(CliError::file(&path))?.len();
-            blobs.push(Blob { digest, size, content: Content::File(path) });
+        match self {
+            Self::Artifact(artifact) => Ok(Payload::from(&**artifact)),
+            Self::Archive { archive, .. } => Payload::of_image(&archive.image(name)?),
         }
-
-        let manifest = |(media_type, content): (String, Vec<u8>)| Manifest { media_type, content: content.into() };
-        let mut entries: Vec<Manifest> = image.manifests.into_iter().map(manifest).collect();
-        let root = entries.pop().expect("an extracted image has a manifest");
-        let signatures = image.signatures.into_iter().map(|it| (it.reference, manifest(it.manifest))).collect();
-        Ok(Payload { blobs, entries, root, signatures })
     }
 }
 
 impl Payload {
+    /// Returns the payload of an image whose blobs are files.
+    pub fn of_image(image: &ExtractedImage) -> Result<Self, CliError> {
+        let mut blobs = Vec::new();
+        for (digest, path) in &image.blobs {
+            let size = path.metadata().map_err(CliError::file(path))?.len();
+            blobs.push(Blob { digest: digest.clone(), size, content: Content::File(path.clone()) });
+        }
+
+        let manifest = |(media_type, content): &(String, Vec<u8>)| Manifest {
+            media_type: media_type.clone(),
+            content: content.clone().into(),
+        };
+        let mut entries: Vec<Manifest> = image.manifests.iter().map(manifest).collect();
+        let root = entries.pop().expect("an extracted image has a manifest");
+        let signatures = image.signatures.iter().map(|it| (it.reference.clone(), manifest(&it.manifest))).collect();
+        Ok(Self { blobs, entries, root, signatures })
+    }
+
     /// The digest that identifies the image.
     pub fn digest(&self) -> Digest {
         Digest::of(&self.root.content)

@@ -5,11 +5,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use component_helpers::event_annotations::HTTP_STATUS;
-use http::{Request, StatusCode, header::USER_AGENT};
+use http::{Request, Response, StatusCode, header::USER_AGENT};
 use k8s_openapi::api::core::v1::{Event, Pod, Probe};
 use kube::{Client, ResourceExt, client::Body};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::pods::{container, is_linux, is_running};
 use crate::{output::printable, retry::NoRetry, run::REVISION_LABEL};
@@ -32,6 +34,15 @@ pub struct HealthFailure {
     status: Option<u16>,
     /// The kubelet's latest message.
     cause: String,
+}
+
+/// The result of [`request_root`].
+pub(super) enum RootResponse {
+    Healthy,
+    /// The description is a verb phrase.
+    Failed(String),
+    /// The server has closed the connection, the API server has no route to the Pod, or the user may not use its proxy.
+    Missing,
 }
 
 /// Returns the `startupProbe` for a health path. Without a path, it only connects.
@@ -97,7 +108,7 @@ impl HealthFailure {
         }
 
         let latest = events().max_by_key(|event| event.last_timestamp.clone())?;
-        let proxy_path = format!("/api/v1/namespaces/{}/pods/{}:{port}/proxy{path}", pod.namespace()?, pod.name_any());
+        let proxy_path = proxy_path(pod, port, &path)?;
         Some(Self { path, proxy_path, status: http_status(latest), cause: latest.message.clone().unwrap_or_default() })
     }
 
@@ -117,22 +128,55 @@ impl HealthFailure {
 
     /// Like [`Self::describe`]. Events lack the body, so this repeats the request.
     pub async fn explain(&self, client: &Client) -> String {
-        let body = tokio::time::timeout(Duration::from_secs(TIMEOUT_SECONDS), self.fetch_body(client)).await;
-        self.describe(&body.ok().flatten().unwrap_or_default())
+        let mut body = String::new();
+        if self.status.is_some()
+            && let Ok(Some(response)) =
+                timeout(Duration::from_secs(TIMEOUT_SECONDS), get(client, &self.proxy_path)).await
+            && Some(response.status().as_u16()) == self.status
+        {
+            body = excerpt(response.body());
+        }
+        self.describe(&body)
     }
+}
 
-    /// Returns the start of the body as one line, if the response has the same status.
-    async fn fetch_body(&self, client: &Client) -> Option<String> {
-        let status = self.status?;
-        // The runtime does not count a request of this agent as traffic.
-        let request = Request::get(&self.proxy_path).header(USER_AGENT, "kube-probe/coracle").extension(NoRetry);
-        let request = request.body(Body::empty()).ok()?;
-        let response = client.send(request).await.ok().filter(|response| response.status().as_u16() == status)?;
+/// Requests `/` of a ready Pod. Any status below 500 may be intended.
+pub(super) async fn request_root(client: &Client, pod: &Pod, limit: Duration) -> RootResponse {
+    let request = async {
+        let port = pod.spec.as_ref()?.containers.first()?.ports.as_ref()?.first()?.container_port;
+        get(client, &proxy_path(pod, port, "/")?).await
+    };
+    // The API server reports its own failures as a Status.
+    let is_status = |body: &[u8]| serde_json::from_slice::<Value>(body).is_ok_and(|body| body["kind"] == "Status");
 
-        let body = response.into_body().collect_bytes().await.ok()?;
-        let line = String::from_utf8_lossy(&body).split_whitespace().collect::<Vec<_>>().join(" ");
-        Some(line.chars().take(BODY_CHARS_MAX).collect())
-    }
+    let outcome = match timeout(limit, request).await {
+        Err(_) => format!("has not answered GET / after {} s", limit.as_secs()),
+        Ok(None) => return RootResponse::Missing,
+        Ok(Some(response)) if is_status(response.body()) => return RootResponse::Missing,
+        Ok(Some(response)) if !response.status().is_server_error() => return RootResponse::Healthy,
+        Ok(Some(response)) => format!("GET / returned {}: {}", response.status().as_u16(), excerpt(response.body())),
+    };
+    let fix = "to check another path, set `health` in coracle.toml (--health)";
+    RootResponse::Failed(printable(&format!("listens, but {outcome}; {fix}")))
+}
+
+fn proxy_path(pod: &Pod, port: i32, path: &str) -> Option<String> {
+    Some(format!("/api/v1/namespaces/{}/pods/{}:{port}/proxy{path}", pod.namespace()?, pod.name_any()))
+}
+
+async fn get(client: &Client, proxy_path: &str) -> Option<Response<Bytes>> {
+    // The runtime does not count a request of this agent as traffic.
+    let request = Request::get(proxy_path).header(USER_AGENT, "kube-probe/coracle").extension(NoRetry);
+    let (head, body) = client.send(request.body(Body::empty()).ok()?).await.ok()?.into_parts();
+    // The body of a success is not needed, and may be an endless stream.
+    let body = if head.status.is_success() { Bytes::new() } else { body.collect_bytes().await.ok()? };
+    Some(Response::from_parts(head, body))
+}
+
+/// Returns the start of a body as one line.
+fn excerpt(body: &[u8]) -> String {
+    let line = String::from_utf8_lossy(body).split_whitespace().collect::<Vec<_>>().join(" ");
+    line.chars().take(BODY_CHARS_MAX).collect()
 }
 
 #[cfg(test)]

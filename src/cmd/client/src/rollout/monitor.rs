@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    health::HealthFailure,
+    health::{self, HealthFailure, RootResponse},
     logs::{Logs, Sink},
     machine::{Failure, Observation, Rollout, State, creation_failure},
     observer::Observer,
@@ -27,6 +27,8 @@ use crate::{
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for the end of a log that is not followed. Its request ends unless the node is unreachable.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the exit of a server that has closed a connection may take to reach its Pod's status.
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Follows the rollouts of one Deployment or Job.
 pub struct Monitor {
@@ -116,9 +118,46 @@ impl Monitor {
     /// Waits until none of the Pods that have been seen can run any more.
     pub async fn wait_until_stopped(&mut self) {
         while !self.observation().pods.iter().all(|pod| pods::is_stopped(pod)) {
-            if let Err(error) = self.observer.changed().await {
-                print_hint(&format!("warning: {error}; retrying"));
+            self.changed().await;
+        }
+    }
+
+    /// Checks that a rollout whose Pods only had to listen also responds. A server may listen before it has loaded the app, or
+    /// fail every request without its database.
+    ///
+    /// # Errors
+    /// Fails like [`Self::next`].
+    pub async fn check_response(&mut self, rollout: &Rollout) -> Result<(), RunError> {
+        let pods = rollout.pods(&self.observation());
+        let Some(pod) = pods.first() else { return Ok(()) };
+
+        let description = match health::request_root(&self.client, pod, rollout.goal.timeout).await {
+            RootResponse::Healthy => return Ok(()),
+            RootResponse::Failed(description) => description,
+            RootResponse::Missing => {
+                let Ok(exit) = timeout(EXIT_REPORT_TIMEOUT, self.next_exit(rollout)).await else {
+                    print_hint("warning: the app listens, but its responses are unchecked; set `health` (--health)");
+                    return Ok(());
+                };
+                exit.description
             }
+        };
+        let pods = rollout.pods(&self.observation());
+        Err(self.explain(Failure::Pod(description), rollout, &pods).await)
+    }
+
+    async fn next_exit(&mut self, rollout: &Rollout) -> Exit {
+        loop {
+            if let Some(exit) = rollout.pods(&self.observation()).iter().find_map(|pod| pods::exit(pod)) {
+                return exit;
+            }
+            self.changed().await;
+        }
+    }
+
+    async fn changed(&mut self) {
+        if let Err(error) = self.observer.changed().await {
+            print_hint(&format!("warning: {error}; retrying"));
         }
     }
 
@@ -150,11 +189,7 @@ impl Monitor {
 
             let wake_at = rollout.wake_at(now);
             tokio::select! {
-                changed = self.observer.changed() => {
-                    if let Err(error) = changed {
-                        print_hint(&format!("warning: {error}; retrying"));
-                    }
-                }
+                () = self.changed() => {}
                 () = sleep_until_some(wake_at.and(rollout.pulls.next_reminder())) => {
                     if let Some(line) = rollout.pulls.remind(Instant::now()) {
                         print_hint(&printable(&line));

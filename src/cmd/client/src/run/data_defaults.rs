@@ -30,6 +30,7 @@ pub struct DataDefaults<'a> {
 pub fn new_scope<'a>(image: &Image, name: &'a str) -> Option<Scope<'a>> {
     match image {
         Image::Built { artifact, .. } => (artifact.app.is_some() || artifact.has_files()).then_some(Scope::App(name)),
+        Image::Linux(_) => None,
         Image::Reference(_) => Some(Scope::AppIfSpin(name)),
     }
 }
@@ -75,6 +76,7 @@ impl DataDefaults<'_> {
                 let mut stores = components.flat_map(|component| &component.key_value_stores);
                 stores.any(|store| store == DEFAULT_STORE).then_some("The app")
             }
+            Image::Linux(_) => None,
             Image::Reference(_) => Some("If it is a Spin application, the app"),
         };
         if let Some(subject) = subject {

@@ -54,6 +54,12 @@ pub enum RunError {
     /// The node would run the app without applying its migrations.
     #[error("node {0} does not support migrations; upgrade it first")]
     MigrationsUnsupported(String),
+    /// No node can run the image of the Linux target.
+    #[error(
+        "failed to deploy for the Linux target: no node of the cluster can run Linux containers, which need root on amd64 or \
+         arm64. Start a cluster with `sudo coracle up`, or install Coracle as a service, and select it with --context"
+    )]
+    NoLinuxNode,
     /// Another program listens on the node port. The text is the node's.
     #[error("{0} (--node-port)")]
     NodePortConflict(String),

@@ -21,6 +21,7 @@ const KEPT: [(&str, &[&str]); 2] = [
             "runtimeClassName",
             "securityContext",
             "serviceAccountName",
+            "shareProcessNamespace",
             "tolerations",
             "topologySpreadConstraints",
         ],
@@ -44,8 +45,8 @@ pub fn carry_over(old: &Value, new: &mut Value) -> Vec<String> {
     for (pointer, kept) in KEPT {
         let Some(object) = new.pointer_mut(pointer).and_then(Value::as_object_mut) else { continue };
         for (key, value) in fields(old, pointer) {
-            if kept.contains(&key.as_str()) && *value != json!({}) && !object.contains_key(key) {
-                object.insert(key.clone(), value.clone());
+            if kept.contains(&key.as_str()) && *value != json!({}) {
+                merge(object.entry(key).or_insert(Value::Null), value);
                 names.push(key.clone());
             }
         }
@@ -58,11 +59,24 @@ pub fn carry_over(old: &Value, new: &mut Value) -> Vec<String> {
     names
 }
 
+/// Sets the fields of `overrides` in `value`. Objects are merged, and anything else is replaced.
+pub fn merge(value: &mut Value, overrides: &Value) {
+    match (value, overrides) {
+        (Value::Object(fields), Value::Object(overrides)) => {
+            for (key, field) in overrides {
+                merge(fields.entry(key).or_insert(Value::Null), field);
+            }
+        }
+        (value, _) => value.clone_from(overrides),
+    }
+}
+
 /// Names the other additions to `old` that `new` lacks or resets. Both must have the API server's defaults.
 pub fn removed(old: &Value, new: &Value, app: &str) -> Vec<String> {
     let mut names = Vec::new();
     for (pointer, derived) in DERIVED {
-        for (key, value) in fields(old, pointer).filter(|(key, _)| !derived.contains(&key.as_str())) {
+        let is_kept = |key: &str| KEPT.iter().any(|(object, kept)| *object == pointer && kept.contains(&key));
+        for (key, value) in fields(old, pointer).filter(|(key, _)| !derived.contains(&key.as_str()) && !is_kept(key)) {
             if new.pointer(pointer).and_then(|object| object.get(key)) != Some(value) {
                 names.push(format!("the field {key}"));
             }

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use spin_app::EventSource;
 
 use super::{
-    Target, autoscaler,
+    Target, autoscaler, linux_pod,
     mounts::{MountOptions, file_content},
     overrides::variable_env,
     project::Adapter,
@@ -44,7 +44,7 @@ pub const DEFAULT_PORT: u16 = 8080;
 const LOAD_TIMEOUT_SECONDS: u32 = 30;
 
 /// The options of `coracle run` that shape the objects. The skipped fields come from the project file.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct WorkloadOptions {
     /// Number of Pods [default: 1]
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::WORKLOAD)]
@@ -137,9 +137,12 @@ pub struct WorkloadOptions {
     /// Whether an app that is no server ignores `health`. `coracle init` sets the key before the kind is known.
     #[arg(skip)]
     pub(super) is_health_optional: bool,
-    /// Whether the image is a reference, whose content is unknown.
+    /// Whether the image is of the Linux target, or a reference, whose content is unknown.
     #[arg(skip)]
     pub(super) may_be_linux: bool,
+    /// The architectures of the Linux target, in order. It is empty for any other image, and until they are selected.
+    #[arg(skip)]
+    pub(super) architectures: Vec<String>,
     /// The content of `migrations`, once read.
     #[arg(skip)]
     pub(super) migration_files: Option<Arc<Migrations>>,
@@ -237,6 +240,11 @@ impl WorkloadOptions {
             (!self.triggers.is_empty(), "`triggers`"),
         ];
         options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
+    }
+
+    /// Whether the image is built for the Linux target.
+    pub(super) fn is_linux_target(&self) -> bool {
+        !self.architectures.is_empty()
     }
 
     /// Returns the release command, unless it is absent or empty.
@@ -344,6 +352,9 @@ impl WorkloadOptions {
         if let Some(is_enabled) = self.service_links {
             pod["enableServiceLinks"] = is_enabled.into();
         }
+        if self.is_linux_target() {
+            linux_pod::apply(&mut pod, &self.architectures);
+        }
         self.mounts.mount(&mut pod, secret);
         if let Some(files) = &self.migration_files {
             files.attach(&mut pod, name);
@@ -361,6 +372,9 @@ impl WorkloadOptions {
         if self.assets.is_some() {
             // The image differs too, so the revision does.
             metadata["labels"][ASSETS_LABEL] = "true".into();
+        }
+        if self.is_linux_target() {
+            metadata["labels"][linux_pod::LABEL] = self.architectures.join(".").into();
         }
         if !annotations.is_empty() {
             metadata["annotations"] = json!(annotations);
@@ -401,7 +415,8 @@ impl WorkloadOptions {
 
     fn startup_probe(&self, kind: Kind, existing: &Existing) -> Option<Value> {
         let is_exposed = self.port.is_some() || self.node_port.is_some() || !self.hosts.is_empty();
-        let is_server = is_exposed || (kind.is_server() && self.triggers.is_empty() && !existing.is_unchecked);
+        let is_unchecked = existing.is_unchecked && !self.is_linux_target();
+        let is_server = is_exposed || (kind.is_server() && self.triggers.is_empty() && !is_unchecked);
         let mut probe = match self.health.as_deref() {
             Some(health::NONE) => return None,
             Some(path) => health::startup_probe(Some(path), kind.scheme()),

@@ -15,6 +15,7 @@ mod error;
 mod foreign_fields;
 mod hosts;
 mod ingress;
+mod linux_pod;
 mod manifests;
 mod mounts;
 mod node_port;
@@ -43,19 +44,21 @@ pub use self::{
     removals::between_templates as template_removals,
 };
 use self::{
-    build::Built,
+    build::{Built, linux::LinuxImage},
     manifests::{Existing, Kind, WorkloadOptions},
     plan::{Origin, Plan},
     session::Session,
     sources::{Source, SourceWatcher},
 };
 pub(crate) use self::{
+    build::{check_wasm, linux::default_base, list_files},
+    linux_pod::ARCHITECTURES,
     manifests::{APP_LABEL, REVISION_LABEL, VARIABLE_PREFIX, escape, push_item},
     objects::{delete_object, is_managed},
     overrides::variable_env,
     project::{
-        Adapter, Language, Project, derive_name, is_image_reference, javascript, marker_files, read_package,
-        read_spin_manifest,
+        Adapter, Language, Project, Sources, data_paths, derive_name, is_image_reference, javascript, linux, listener,
+        marker_files, read_package, read_spin_manifest,
     },
 };
 use crate::{
@@ -63,7 +66,8 @@ use crate::{
     cluster::ClusterOptions,
     heading, init, local_cluster,
     output::{print_error, print_hint, print_line},
-    push, rollout, secret, shutdown, static_files,
+    push::{self, Payload},
+    rollout, secret, shutdown, static_files,
     task::release,
     values,
 };
@@ -145,6 +149,7 @@ enum Image {
         output: PathBuf,
         artifact: Box<Artifact>,
     },
+    Linux(Box<LinuxImage>),
     Reference(String),
 }
 
@@ -152,9 +157,20 @@ impl Image {
     /// Returns the reference that the Pods use. A built image has it once it is pushed.
     fn reference(&self, target: &Target) -> Result<String, CliError> {
         match self {
-            Self::Built { artifact, .. } => push::reference(artifact, &target.repository()),
             Self::Reference(reference) => Ok(reference.clone()),
+            Self::Built { artifact, .. } => push::reference(&Payload::from(&**artifact), &target.repository()),
+            Self::Linux(image) => push::reference(&Payload::of_image(&image.content)?, &target.repository()),
         }
+    }
+
+    /// Pushes the image to the cluster registry, if it was built.
+    async fn push(&self, client: &Client, target: &Target) -> Result<(), CliError> {
+        let payload = match self {
+            Self::Reference(_) => return Ok(()),
+            Self::Built { artifact, .. } => Payload::from(&**artifact),
+            Self::Linux(image) => Payload::of_image(&image.content)?,
+        };
+        push::push(client, &payload, &target.repository()).await
     }
 }
 
@@ -180,13 +196,13 @@ impl Run {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), CliError> {
         let origin = Origin::locate(&self)?;
-        let Plan { project, name, namespace, mut options } = origin.plan(&self)?;
+        let Plan { project, name, namespace, options } = origin.plan(&self)?;
         let target = Target { namespace: namespace.unwrap_or_else(|| self.cluster.default_namespace()), name };
         for warning in init::warnings(&project) {
             print_hint(&format!("warning: {warning}"));
         }
         if self.dry_run {
-            options.read_files()?;
+            let options = complete(&project, options, None).await?;
             return self
                 .print_manifests(&target, &package(build::build(&project, &target.name, &options).await?, options)?);
         }
@@ -196,7 +212,7 @@ impl Run {
 
         let mut connected = None;
         let result = tokio::select! {
-            result = self.develop(&origin, &target, &options.required_secrets, &mut connected) => result,
+            result = self.develop(&origin, &target, &project, &options.required_secrets, &mut connected) => result,
             () = shutdown::listen()? => Err(CliError::Exit(shutdown::INTERRUPTED)),
         };
 
@@ -231,18 +247,21 @@ impl Run {
         &self,
         origin: &Origin,
         target: &Target,
+        project: &Project,
         required_secrets: &[String],
         connected: &mut Option<Client>,
     ) -> Result<(), CliError> {
-        // A missing secret is reported before the build, even if the local cluster has to start for that.
+        // A missing secret is reported before the build, even if the local cluster has to start for that. A Linux image
+        // depends on the nodes.
         let mut connection = None;
-        if !required_secrets.is_empty() {
+        if !required_secrets.is_empty() || matches!(project, Project::Linux(_)) {
             let (client, started) = self.connect().await?;
             secret::check(&client, &target.namespace, &target.name, required_secrets).await?;
             connection = Some((client, started));
         }
 
-        let mut builds = pin!(self.builds(origin, target)?);
+        let early_client = connection.as_ref().map(|(client, _)| client.clone());
+        let mut builds = pin!(self.builds(origin, target, early_client.as_ref())?);
         let first = loop {
             match builds.next().await {
                 Some(Ok(build)) => break build,
@@ -268,6 +287,7 @@ impl Run {
         &self,
         origin: &Origin,
         target: &Target,
+        client: Option<&Client>,
     ) -> Result<impl Stream<Item = Result<Build, CliError>>, CliError> {
         // The watcher starts first, so that it sees edits made during the first build.
         let watcher =
@@ -279,7 +299,7 @@ impl Run {
             if !is_first && let Err(error) = watcher.as_mut()?.changed().await {
                 return Some((Err(watch_failed(error)), None));
             }
-            let build = self.build(origin, target, watcher.as_mut()).await;
+            let build = self.build(origin, target, client, watcher.as_mut()).await;
             Some((build, Some((watcher, false))))
         });
         Ok(builds.fuse())
@@ -289,6 +309,7 @@ impl Run {
         &self,
         origin: &Origin,
         target: &Target,
+        client: Option<&Client>,
         watcher: Option<&mut SourceWatcher<impl Fn() -> Vec<Source>>>,
     ) -> Result<Build, CliError> {
         let plan = origin.plan(self)?;
@@ -296,8 +317,8 @@ impl Run {
             return Err(CliError::Usage("the app's name or namespace has changed; run the command again".to_owned()));
         }
 
-        let Plan { project, mut options, .. } = plan;
-        options.read_files()?;
+        let Plan { project, options, .. } = plan;
+        let options = complete(&project, options, client).await?;
         let commit = async { rollout::describe_commit(origin.dir()?).await };
         let (commit, built) = tokio::join!(commit, build::build(&project, &target.name, &options));
         if let Some(watcher) = watcher {
@@ -325,7 +346,7 @@ impl Run {
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), CliError> {
         let image = build.image.reference(target)?;
         let scope = data_defaults::new_scope(&build.image, &target.name).map(|scope| scope.to_string());
-        let mut defaults = vec![(SQLITE.key, CLUSTER)];
+        let mut defaults = Vec::from_iter((!build.options.is_linux_target()).then_some((SQLITE.key, CLUSTER)));
         defaults.extend(scope.as_deref().map(|scope| (KEY_VALUE.key, scope)));
 
         let existing = Existing::default();
@@ -342,13 +363,30 @@ impl Run {
                 "warning: these manifests do not run the release command; run `coracle task -- {command}`"
             ));
         }
-        if let Image::Built { output, .. } = &build.image {
-            print_hint("Unless this version has run before, push its image first:");
-            let assets = assets_of(&build.options)?;
-            print_hint(&format!("  {}", push::command(output, assets.as_ref(), &target.repository())));
-        }
+
+        let output = match &build.image {
+            Image::Built { output, .. } => output.clone(),
+            Image::Linux(image) => image.write_layout()?,
+            Image::Reference(_) => return Ok(()),
+        };
+        print_hint("Unless this version has run before, push its image first:");
+        let assets = assets_of(&build.options)?;
+        print_hint(&format!("  {}", push::command(&output, assets.as_ref(), &target.repository())));
         Ok(())
     }
+}
+
+/// Adds the content of the files that `options` name, and the architectures of the Linux target.
+async fn complete(
+    project: &Project,
+    mut options: WorkloadOptions,
+    client: Option<&Client>,
+) -> Result<WorkloadOptions, CliError> {
+    options.read_files()?;
+    if let Project::Linux(_) = project {
+        options.architectures = linux_pod::select_architectures(client, &options.architectures).await?;
+    }
+    Ok(options)
 }
 
 fn assets_of(options: &WorkloadOptions) -> Result<Option<Assets>, CliError> {
@@ -370,6 +408,7 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
         (_, None) if options.handler_first.is_some() => return unusable("--handler-first needs --assets"),
         (Built::Reference(_), Some(_)) => return unusable("assets (--assets) cannot be added to an image reference"),
         (Built::Reference(reference), None) => (Image::Reference(reference), None),
+        (Built::Linux(image), _) => (Image::Linux(image), None),
         (Built::Site, _) if options.has_migrations() || options.mounts.has_schema() || !options.triggers.is_empty() => {
             return unusable("migrations, a schema and triggers need a handler, and this app is a static site");
         }

@@ -21,7 +21,7 @@ const DEFAULT_VOLUME_SIZE: &str = "1Gi";
 pub const VOLUME_PREFIX: &str = "volume-";
 
 /// The files of flags are read once, while the command line is parsed.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct MountOptions {
     /// Secret, as an environment variable and a file in /etc/secrets. A VALUE of @FILE reads a file. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = secret, help_heading = heading::WORKLOAD)]
@@ -54,6 +54,7 @@ struct ProjectVolume {
     claim: String,
     dir: String,
     size: Option<String>,
+    files: Vec<String>,
 }
 
 impl MountOptions {
@@ -70,7 +71,9 @@ impl MountOptions {
             let claim = volume.claim.clone().map_or_else(|| format!("{app}-{}", name.0), |claim| claim.0);
             let dir = volume.path.0.clone();
             if !self.volume.iter().any(|flag| flag.0 == claim || Path::new(&flag.1) == Path::new(&dir)) {
-                self.project_volumes.push(ProjectVolume { claim, dir, size: volume.size.clone().map(|size| size.0) });
+                let size = volume.size.clone().map(|size| size.0);
+                let files = volume.files.iter().map(|file| file.0.clone()).collect();
+                self.project_volumes.push(ProjectVolume { claim, dir, size, files });
             }
         }
     }
@@ -102,6 +105,11 @@ impl MountOptions {
         self.runtime_config.is_some()
     }
 
+    /// Whether a runtime configuration is given.
+    pub fn has_runtime_config(&self) -> bool {
+        self.runtime_config.is_some() || self.runtime_config_path.is_some()
+    }
+
     /// Whether a schema file is given.
     pub fn has_schema(&self) -> bool {
         self.sqlite_schema.is_some() || self.sqlite_schema_path.is_some()
@@ -112,6 +120,21 @@ impl MountOptions {
         let flags = self.volume.iter().map(|(claim, dir)| (claim.as_str(), dir.as_str(), None));
         let project = self.project_volumes.iter();
         flags.chain(project.map(|volume| (volume.claim.as_str(), volume.dir.as_str(), volume.size.as_deref())))
+    }
+
+    /// Returns the mount path of each volume.
+    pub fn mount_paths(&self) -> impl Iterator<Item = &str> {
+        self.volumes().map(|(_, dir, _)| dir)
+    }
+
+    /// Returns each file of the project that is a symlink into a volume, with its destination there.
+    pub fn linked_files(&self) -> impl Iterator<Item = (&str, String)> {
+        self.project_volumes.iter().flat_map(|volume| {
+            volume.files.iter().map(|file| {
+                let name = file.rsplit('/').next().unwrap_or(file);
+                (file.as_str(), format!("{}/{name}", volume.dir.trim_end_matches('/')))
+            })
+        })
     }
 
     /// Returns the data of the app's Secret.

@@ -7,7 +7,10 @@ use serde_json::json;
 
 use super::{
     manifests::{VARIABLE_PREFIX, WorkloadOptions},
-    project::{Adapter, Project},
+    project::{
+        Adapter, Project,
+        linux::{LinuxProject, Stack},
+    },
 };
 use crate::{
     CliError, env_file, init,
@@ -41,6 +44,7 @@ impl WorkloadOptions {
         options.service_links = settings.service_links;
         options.bindings = settings.bindings.clone();
         options.exclude = settings.build.exclude.iter().flatten().map(|glob| glob.0.clone()).collect();
+        options.architectures = settings.build.architectures.iter().flatten().map(|name| name.0.clone()).collect();
         options.memory = self.memory.clone().or_else(|| Some(settings.resources.memory.clone()?.0));
         options.cpu = self.cpu.clone().or_else(|| Some(settings.resources.cpu.clone()?.0));
         options.migrations = self.migrations.clone().or_else(|| resolve(&settings.migrations));
@@ -104,9 +108,30 @@ impl WorkloadOptions {
         self.annotation.insert(0, (REQUESTS_PER_INSTANCE.key.to_owned(), ADAPTER_REQUESTS_PER_INSTANCE.to_owned()));
     }
 
+    /// Adds the defaults of the Linux target.
+    ///
+    /// # Errors
+    /// Fails if an option needs Wasm.
+    pub(super) fn add_linux_defaults(&mut self) -> Result<(), CliError> {
+        let others = [
+            (self.assets.is_some(), "`assets` (--assets); the app serves its own files"),
+            (self.annotation(REQUESTS_PER_INSTANCE.key).is_some(), "`requests_per_instance`"),
+            (self.mounts.has_runtime_config(), "`runtime_config` (--runtime-config)"),
+        ];
+        let other = others.into_iter().find_map(|(is_set, option)| is_set.then_some(option));
+        if let Some(option) = self.wasm_only_option().or(other) {
+            return Err(CliError::Usage(format!("an app with `target = \"linux\"` cannot have {option}")));
+        }
+
+        // A Service named `db` would set DB_PORT to a URL.
+        self.service_links.get_or_insert(false);
+        Ok(())
+    }
+
     /// Lets a Django app apply its migrations, unless the options have a release command, even an empty one, or SQL files.
     pub(super) fn add_release_default(&mut self, project: &Project) {
-        if let Project::Adapted { dir, adapter: Adapter::Python, .. } = project.innermost()
+        if let Project::Adapted { dir, adapter: Adapter::Python, .. }
+        | Project::Linux(LinuxProject { dir, stack: Stack::Python, .. }) = project.innermost()
             && self.release_command.is_none()
             && self.migrations.is_none()
             && !self.mounts.has_schema()

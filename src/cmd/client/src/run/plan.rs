@@ -148,8 +148,12 @@ impl Plan {
         if !options.bindings.is_empty() && adapter != Some(Adapter::JavaScript) {
             return Err(CliError::Usage(format!("`bindings` in {FILE_NAME} need a JavaScript handler")));
         }
-        if !options.exclude.is_empty() && !matches!(adapter, Some(Adapter::Python | Adapter::Go)) {
-            return Err(CliError::Usage(format!("`build.exclude` in {FILE_NAME} needs a Python or Go app")));
+        if let Project::Linux(_) = project {
+            options.add_linux_defaults()?;
+        } else if !options.exclude.is_empty() && !matches!(adapter, Some(Adapter::Python | Adapter::Go)) {
+            return Err(CliError::Usage(format!(
+                "`build.exclude` in {FILE_NAME} needs a Python or Go app, or the Linux target"
+            )));
         }
 
         let namespace = run.namespace.clone().or_else(|| Some(file.settings.namespace.clone()?.0));

@@ -11,10 +11,10 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use pod_annotations::{SQLITE_SCHEMA, TRIGGERS};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
-    Served, foreign_fields,
+    Served, foreign_fields, linux_pod,
     manifests::{ASSETS_LABEL, POD_NAME, VARIABLE_PREFIX, WorkloadOptions},
 };
 use crate::{
@@ -87,6 +87,10 @@ pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &st
     remaining.extend(required.map(|variable| secret_variable(&variable.name)));
     let mut removals: Vec<_> = removed(&settings(old, &old_data, name), &remaining).collect();
 
+    if let Some(switch) = target_switch(old, new) {
+        removals.push(switch.to_owned());
+        return removals;
+    }
     for ((kind, from), (_, to)) in old_data.locations().into_iter().zip(new_data.locations()) {
         let Some(from) = from.filter(|from| Some(*from) != to) else { continue };
         let to = to.map_or_else(|| "the container, which loses it on restart".to_owned(), Location::to_string);
@@ -110,6 +114,10 @@ pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &st
 /// Whether the app `name` would leave any of its data behind.
 pub fn leaves_data(before: &Snapshot, after: &Snapshot, name: &str) -> bool {
     let Some((old, new)) = before.template().zip(after.template()) else { return false };
+    if target_switch(&old, &new).is_some() {
+        return true;
+    }
+
     let old = Data::of(&old, name);
     let new = Data::of(&new, name);
     let is_unmounted = |claim: &String| new.volumes.iter().all(|mount| mount.claim != *claim);
@@ -117,6 +125,17 @@ pub fn leaves_data(before: &Snapshot, after: &Snapshot, name: &str) -> bool {
     old.locations().into_iter().zip(new.locations()).any(|((_, from), (_, to))| from.is_some() && from != to)
         || old.volumes.iter().any(|mount| is_unmounted(&mount.claim))
         || (old.runtime_config.is_some() && new.runtime_config.is_none())
+}
+
+/// Describes a change between the Linux target and any other image.
+fn target_switch(old: &PodTemplateSpec, new: &PodTemplateSpec) -> Option<&'static str> {
+    match [old, new].map(|template| linux_pod::is_linux_target(&json!(template))) {
+        [false, true] => {
+            Some("switches to the Linux target, which cannot read a Wasm app's databases and key-value store")
+        }
+        [true, false] => Some("leaves the Linux target, whose SQLite files a Wasm app does not read"),
+        _ => None,
+    }
 }
 
 impl Snapshot {

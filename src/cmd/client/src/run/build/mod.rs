@@ -1,7 +1,10 @@
 //! Builds a project with its language's own tools. Their output goes to stderr.
 
 mod adapter;
+mod cache;
+pub mod linux;
 mod packages;
+mod project_files;
 mod rust;
 mod step;
 
@@ -14,7 +17,7 @@ use std::{
 use serde::Deserialize;
 use spin_app::Source;
 
-use self::step::Step;
+use self::{linux::LinuxImage, step::Step};
 use super::{
     manifests::WorkloadOptions,
     project::{Adapter, Language, Project, parent, read_package, read_spin_manifest, wasm_main},
@@ -46,6 +49,9 @@ pub enum BuildError {
         /// Installation instructions.
         fix: &'static str,
     },
+    /// The standard library for this Rust target is not installed.
+    #[error("failed to build: Rust's {0} target is missing; run `rustup target add {0}`")]
+    MissingTarget(String),
     /// A command could not be started.
     #[error("failed to run `{command}`: {source}")]
     Spawn {
@@ -68,11 +74,24 @@ pub enum BuildError {
     /// The project needs a facility that WASI lacks.
     #[error(
         "failed to build: {0}\n\
-         To run the app as a Linux container instead, on a node that runs as root:\n  \
-         docker build -t app . && docker save -o app.tar app\n  \
-         coracle run --port PORT $(coracle image push app.tar default/app)"
+         To run the app as a Linux container, set `target = \"linux\"` in coracle.toml, or create that file with \
+         `coracle init --target linux`"
     )]
     Unsupported(String),
+    /// This host cannot build the project for the Linux target, and the project has no Dockerfile.
+    #[error("failed to build: {0}; add a Dockerfile, which Docker, Podman or Buildah then builds")]
+    NeedsDockerfile(String),
+    /// The dependencies of a Linux app can be installed only for another version of Python.
+    #[error("failed to build: {reason}, and delete `build.base` from coracle.toml")]
+    PythonVersion {
+        /// The cause and the first part of its fix.
+        reason: String,
+        /// The minor version that suits them.
+        version: String,
+    },
+    /// The base image is unavailable.
+    #[error("{0}; to use another image, set `build.base` in coracle.toml")]
+    BaseImage(Box<images::ImageError>),
 }
 
 /// The result of a build.
@@ -81,6 +100,8 @@ pub enum Built {
     File(PathBuf),
     /// The [`images::package::Contents`] of an app that runs in an adapter.
     Adapted(PathBuf, Adapter),
+    /// The image of the Linux target.
+    Linux(Box<LinuxImage>),
     /// An image reference, which needs no build.
     Reference(String),
     /// Static files without a handler.
@@ -108,6 +129,7 @@ pub async fn build(project: &Project, name: &str, options: &WorkloadOptions) -> 
                 None => Ok(Built::File(build_go_command(dir).await?)),
             };
         }
+        Project::Linux(project) => return Ok(Built::Linux(Box::new(linux::build(project, name, options).await?))),
         Project::Site(_) => return Ok(Built::Site),
         Project::Image(reference) => return Ok(Built::Reference(reference.clone())),
         Project::Binary(file) | Project::PrebuiltSpin(file) => Ok(file.clone()),
@@ -117,6 +139,26 @@ pub async fn build(project: &Project, name: &str, options: &WorkloadOptions) -> 
         Project::Directory(dir, Language::Python) => build_python(dir).await,
     };
     file.map(Built::File)
+}
+
+/// Checks that `project` can run as Wasm, without compiling it.
+///
+/// # Errors
+/// Fails with [`BuildError::Unsupported`] if it may need more.
+pub async fn check_wasm(project: &Project, name: &str) -> Result<(), CliError> {
+    match project {
+        Project::Adapted { dir, adapter, entry } => adapter::check(dir, *adapter, entry.as_deref(), name).await,
+        Project::Directory(dir, Language::Rust) => Ok(rust::check(dir)?),
+        _ => Ok(()),
+    }
+}
+
+/// Lists the files of a project that its image may have, relative to `dir`.
+///
+/// # Errors
+/// Fails if a directory is unreadable, or the project is too large.
+pub fn list_files(dir: &Path) -> Result<Vec<String>, CliError> {
+    Ok(project_files::list(dir, None, &[])?.into_iter().map(|file| file.path).collect())
 }
 
 async fn build_spin(manifest: &Path) -> Result<(), CliError> {

@@ -22,31 +22,57 @@ const LOCKS: [(&str, &str); 5] = [
     ("bun.lock", "bun"),
     ("bun.lockb", "bun"),
 ];
+const YARN_BERRY: &str = "@yarnpkg/cli-dist";
+/// The names of the package managers.
+pub const MANAGERS: [&str; 4] = ["npm", "pnpm", "yarn", "bun"];
 
-/// Installs `node_modules` with the package manager whose lock file the project has, or else with npm. npm fetches a
-/// package manager that is not installed.
+/// The package manager whose lock file a project has, or else npm.
+pub struct PackageManager {
+    pub name: &'static str,
+    /// It need not exist.
+    pub lock: PathBuf,
+}
+
+impl PackageManager {
+    pub fn of(dir: &Path) -> Self {
+        let (lock, name) = find_lock(dir).unwrap_or_else(|| (dir.join(LOCKS[0].0), NPM));
+        Self { name, lock }
+    }
+
+    /// Whether it is Yarn 2 or later, which has other options.
+    pub fn is_yarn_berry(&self) -> bool {
+        manager_package(&self.lock, self.name).starts_with(YARN_BERRY)
+    }
+
+    /// Runs it in `dir`. npm fetches a package manager that is not installed, because it would itself ignore the locked versions.
+    pub async fn run(&self, dir: &Path, arguments: &[&str], env: &[(&str, &str)]) -> Result<(), BuildError> {
+        let run = async |program: &str, arguments: &[&str]| {
+            let mut step = Step::new(dir, program, arguments, INSTALL_NODE);
+            step.command.envs(env.iter().copied());
+            step.run().await.map(drop)
+        };
+
+        let suffix = if [NPM, "bun"].contains(&self.name) { "" } else { NPM_SUFFIX };
+        match run(&format!("{}{suffix}", self.name), arguments).await {
+            Err(BuildError::MissingTool { .. }) if self.name != NPM => {
+                let package = format!("--package={}", manager_package(&self.lock, self.name));
+                run(NPM, &[&["exec", "--yes", &package, "--", self.name], arguments].concat()).await
+            }
+            result => result,
+        }
+    }
+}
+
+/// Installs `node_modules` with the project's package manager.
 pub async fn install_npm(dir: &Path) -> Result<(), CliError> {
     if !dir.join("package.json").exists() {
         return Ok(());
     }
 
-    let (lock, manager) = find_lock(dir).unwrap_or_else(|| (dir.join(LOCKS[0].0), NPM));
-    let install = async {
-        if manager == NPM {
-            return Step::new(dir, NPM, &["install", "--no-audit", "--no-fund"], INSTALL_NODE).run().await;
-        }
-
-        let program = format!("{manager}{}", if manager == "bun" { "" } else { NPM_SUFFIX });
-        match Step::new(dir, &program, &["install"], INSTALL_NODE).run().await {
-            // npm itself would ignore the locked versions.
-            Err(BuildError::MissingTool { .. }) => {
-                let package = format!("--package={}", manager_package(&lock, manager));
-                Step::new(dir, NPM, &["exec", "--yes", &package, "--", manager, "install"], INSTALL_NODE).run().await
-            }
-            result => result,
-        }
-    };
-    install_if_changed(&[dir.join("package.json"), lock.clone()], &dir.join("node_modules"), install).await
+    let manager = PackageManager::of(dir);
+    let arguments: &[&str] = if manager.name == NPM { &["install", "--no-audit", "--no-fund"] } else { &["install"] };
+    let inputs = [dir.join("package.json"), manager.lock.clone()];
+    install_if_changed(&inputs, &dir.join("node_modules"), manager.run(dir, arguments, &[])).await
 }
 
 /// Returns the project's lock file and its package manager. That of a workspace's member is in a parent directory.
@@ -73,15 +99,15 @@ fn manager_package(lock: &Path, manager: &str) -> String {
         ("yarn", _) if text.contains("\n__metadata:") => "4",
         _ => "1",
     });
-    let name = if manager == "yarn" && !version.starts_with('1') { "@yarnpkg/cli-dist" } else { manager };
+    let name = if manager == "yarn" && !version.starts_with('1') { YARN_BERRY } else { manager };
     format!("{name}@{version}")
 }
 
 /// Runs `install` unless it has succeeded for this content of `inputs`, whose checksum stays in `packages`.
-pub async fn install_if_changed(
+pub async fn install_if_changed<T>(
     inputs: &[PathBuf],
     packages: &Path,
-    install: impl Future<Output = Result<Vec<u8>, BuildError>>,
+    install: impl Future<Output = Result<T, BuildError>>,
 ) -> Result<(), CliError> {
     let checksum = || {
         let contents = inputs.iter().map(|input| fs::read(input).unwrap_or_default());

@@ -10,6 +10,9 @@ const CONVENTIONAL_ENTRIES: [&str; 10] =
     ["src/index", "src/worker", "src/server", "src/main", "src/app", "index", "worker", "server", "app", "api/index"];
 /// Frameworks whose apps have a `fetch` method.
 const FETCH_FRAMEWORKS: [&str; 4] = ["hono", "itty-router", "elysia", "h3"];
+/// Frameworks whose apps listen on a socket of their own.
+const NODE_SERVERS: [&str; 9] =
+    ["@adonisjs/core", "@hapi/hapi", "@nestjs/core", "express", "fastify", "koa", "polka", "restify", "socket.io"];
 
 /// A package that builds a static site.
 pub struct SiteBuilder {
@@ -37,6 +40,11 @@ const SITE_BUILDERS: [SiteBuilder; 11] = [
 /// Returns whether a `package.json` has the dependency `name`.
 pub fn depends_on(package: &Value, name: &str) -> bool {
     ["dependencies", "devDependencies"].iter().any(|table| package[*table].get(name).is_some())
+}
+
+/// Returns the framework of a package that is a server for Node.js.
+pub fn node_server(package: &Value) -> Option<&'static str> {
+    NODE_SERVERS.into_iter().find(|name| package["dependencies"].get(name).is_some())
 }
 
 /// Returns whether `path` names a JavaScript or TypeScript file.

@@ -1,6 +1,10 @@
 //! Detects what a path contains, and which files it is built from.
 
+pub mod data_paths;
 pub mod javascript;
+pub mod linux;
+pub mod listener;
+mod source_lines;
 
 use std::{
     ffi::OsStr,
@@ -10,11 +14,13 @@ use std::{
 use serde_json::Value;
 use spin_app::{App, FileMount};
 
+use self::linux::LinuxProject;
+pub use self::source_lines::Sources;
 use super::{BuildError, RunError, sources::Source};
 use crate::{
     CliError,
     init::wrangler,
-    project_file::{FILE_NAME, ProjectFile},
+    project_file::{FILE_NAME, ProjectFile, settings::BuildTarget},
     values,
 };
 
@@ -61,6 +67,8 @@ pub enum Project {
     Directory(PathBuf, Language),
     /// A directory with an ordinary app, which runs in an adapter. Without `entry`, the builder finds it.
     Adapted { dir: PathBuf, adapter: Adapter, entry: Option<String> },
+    /// A directory with sources, which become a Linux image.
+    Linux(LinuxProject),
     /// Static files without a handler. They are in this directory, unless an option names another.
     Site(PathBuf),
     /// A shell command that runs in `dir`, and produces `output`.
@@ -126,6 +134,12 @@ impl Project {
         match MARKERS.iter().find(|(marker, _)| path.join(marker).exists()) {
             Some((_, marker)) => Ok(Self::directory(path, *marker, has_assets)),
             None if !has_assets && path.join("main.go").is_file() => Ok(Self::directory(path, Marker::Go, has_assets)),
+            None if !has_assets
+                && PYTHON_APP_FILES.iter().any(|file| path.join(file).is_file())
+                && !path.join(INDEX_PAGE).is_file() =>
+            {
+                Ok(Self::directory(path, Marker::Python, has_assets))
+            }
             None if has_assets || path.join(INDEX_PAGE).is_file() => Ok(Self::Site(path)),
             None => Err(RunError::UnknownProject(path).into()),
         }
@@ -138,11 +152,19 @@ impl Project {
     pub fn configured(file: &ProjectFile, entry: &Path, has_assets: bool) -> Result<Self, CliError> {
         let invalid = |reason: &str| CliError::Usage(format!("{}: {reason}", file.dir().join(FILE_NAME).display()));
         let build = &file.settings.build;
+        let is_linux = file.settings.target == Some(BuildTarget::Linux);
+        if let Some(key) = file.settings.linux_key().filter(|_| !is_linux || file.settings.image.is_some()) {
+            return Err(invalid(&format!("{key} needs a build with `target = \"linux\"`")));
+        }
         if let Some(image) = &file.settings.image {
             if build.is_set() {
                 return Err(invalid("`image` cannot be used with `build`"));
             }
             return Ok(Self::Image(image.0.clone()));
+        }
+
+        if is_linux {
+            return LinuxProject::configured(file).map(Self::Linux).map_err(invalid);
         }
 
         let project = match (&build.output, &build.entry) {
@@ -241,6 +263,7 @@ impl Project {
             Self::Directory(dir, _) | Self::Adapted { dir, .. } | Self::Site(dir) | Self::Command { dir, .. } => {
                 Some(dir)
             }
+            Self::Linux(project) => Some(&project.dir),
             Self::Binary(_) | Self::Image(_) | Self::Spin(_) | Self::PrebuiltSpin(_) => None,
         }
     }
@@ -260,7 +283,7 @@ impl Project {
     pub fn without_build(self) -> Result<Self, CliError> {
         match self {
             Self::Spin(manifest) => Ok(Self::PrebuiltSpin(manifest)),
-            Self::Directory(..) | Self::Adapted { .. } => {
+            Self::Directory(..) | Self::Adapted { .. } | Self::Linux(_) => {
                 Err(CliError::Usage("--no-build needs a spin.toml or a .wasm file".to_owned()))
             }
             Self::Command { output, .. } => Ok(*output),
@@ -281,9 +304,7 @@ impl Project {
             Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {
                 dunce::canonicalize(parent(manifest)).ok().and_then(|dir| dir.file_name().map(ToOwned::to_owned))
             }
-            Self::Directory(dir, _) | Self::Adapted { dir, .. } | Self::Site(dir) | Self::Command { dir, .. } => {
-                dir.file_name().map(ToOwned::to_owned)
-            }
+            _ => self.dir().and_then(Path::file_name).map(ToOwned::to_owned),
         };
         derive_name(&source.unwrap_or_default())
     }
@@ -294,7 +315,10 @@ impl Project {
             // The files of a site are among the options' paths.
             Self::Image(_) | Self::Site(_) => Vec::new(),
             Self::Binary(file) => vec![Source::Path(file.clone())],
-            Self::Directory(dir, _) | Self::Adapted { dir, .. } | Self::Command { dir, .. } => {
+            Self::Directory(dir, _)
+            | Self::Adapted { dir, .. }
+            | Self::Command { dir, .. }
+            | Self::Linux(LinuxProject { dir, .. }) => {
                 vec![Source::Project(dir.clone())]
             }
             Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {

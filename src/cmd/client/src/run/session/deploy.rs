@@ -108,6 +108,9 @@ impl Session<'_> {
         let name = &self.target.name;
         self.announce(version).await?;
         change.wait(&mut self.monitor).await?;
+        if build.options.is_linux_target() && build.options.health.is_none() {
+            self.monitor.check_response(&change.rollout).await?;
+        }
 
         self.objects().apply(deployed, workload, Stage::All).await?;
         // Another app may have claimed a host at the same time.

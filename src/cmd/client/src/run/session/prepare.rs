@@ -12,12 +12,11 @@ use crate::{
     CliError,
     output::{print_hint, printable},
     prompt,
-    push::push,
     rollout::revisions::{self, RESTARTED_AT},
     run::{
-        Build, Image, RunError, Target,
+        Build, RunError, Target,
         data_defaults::DataDefaults,
-        foreign_fields, hosts,
+        foreign_fields, hosts, linux_pod,
         manifests::{Existing, Workload},
         objects::Deployed,
         removals,
@@ -60,9 +59,7 @@ impl Session<'_> {
             objects.create_namespace().await?;
             objects.wait_for_service_account().await;
         }
-        if let Image::Built { artifact, .. } = &build.image {
-            push(&self.client, artifact, &self.target.repository()).await?;
-        }
+        build.image.push(&self.client, self.target).await?;
 
         let previous = snapshot.get("Deployment", "/spec/template");
         Ok(Version { build, image, workload, deployment: preview.get("Deployment", ""), previous })
@@ -80,7 +77,7 @@ impl Session<'_> {
         let secret = self.objects().volume_sources.secret_name(&options.mounts.secret_data()).await?;
         let data = DataDefaults {
             client: &self.client,
-            template: deployed.template(),
+            template: deployed.template().filter(|template| !linux_pod::is_linux_target(template)),
             is_cluster_new: self.node_ready_by.is_some(),
         };
         if options.has_migrations() {
@@ -88,10 +85,10 @@ impl Session<'_> {
         }
 
         let mut defaults = Vec::new();
-        if options.annotation(SQLITE.key).is_none() {
+        if options.annotation(SQLITE.key).is_none() && !options.is_linux_target() {
             defaults.push((SQLITE.key, data.sqlite().await?));
         }
-        if options.annotation(KEY_VALUE.key).is_none() {
+        if options.annotation(KEY_VALUE.key).is_none() && !options.is_linux_target() {
             defaults.push((KEY_VALUE.key, data.key_value(&build.image, &self.target.name).await?));
         }
 
@@ -115,7 +112,7 @@ impl Session<'_> {
             template["metadata"]["annotations"][RESTARTED_AT] = time.as_str().into();
         }
 
-        let kept = foreign_fields::carry_over(&json!(old.template), template);
+        let kept = foreign_fields::carry_over(&linux_pod::without_own_fields(json!(old.template)), template);
         if !kept.is_empty() {
             print_hint(&printable(&format!("Keeping what another tool has added to the Pods: {}", kept.join(", "))));
         }

@@ -8,8 +8,9 @@ use std::{
 };
 
 use sha2::{Digest, Sha256};
+use tempfile::TempDir;
 
-use super::embedded::FILES;
+use super::adapter::embedded::FILES;
 use crate::CliError;
 
 const DIR_VARIABLE: &str = "CORACLE_CACHE_DIR";
@@ -34,15 +35,13 @@ impl Cache {
         let parent = self.root.join("client/adapters");
         let dir = parent.join(key(FILES.iter().flat_map(|(path, content)| [path.as_bytes(), content])));
         let extract = || {
-            fs::create_dir_all(&parent)?;
-            let temp = tempfile::tempdir_in(&parent)?;
+            let temp = temp_dir(&parent)?;
             for (path, content) in FILES {
                 let path = temp.path().join(path);
                 path.parent().map_or(Ok(()), fs::create_dir_all)?;
                 fs::write(path, content)?;
             }
-            // A concurrent build may have been faster.
-            fs::rename(temp.path(), &dir).or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) })
+            publish(&temp, &dir)
         };
 
         if dir.is_dir() { touch(&dir) } else { extract() }.map_err(CliError::file(&dir))?;
@@ -60,6 +59,26 @@ impl Cache {
     pub fn language(&self, name: &str) -> Result<PathBuf, CliError> {
         let dir = self.root.join(name);
         fs::create_dir_all(&dir).map_err(CliError::file(&dir))?;
+        Ok(dir)
+    }
+
+    /// Returns an entry of the Linux target. If it is missing, `fill` gets an empty directory, which is then renamed.
+    pub async fn entry(
+        &self,
+        kind: &str,
+        inputs: &[&[u8]],
+        fill: impl AsyncFnOnce(&Path) -> Result<(), CliError>,
+    ) -> Result<PathBuf, CliError> {
+        let parent = self.root.join("linux").join(kind);
+        let dir = parent.join(key(inputs.iter().copied()));
+        if dir.is_dir() {
+            touch(&dir).map_err(CliError::file(&dir))?;
+            return Ok(dir);
+        }
+
+        let temp = temp_dir(&parent).map_err(CliError::file(&parent))?;
+        fill(temp.path()).await?;
+        publish(&temp, &dir).map_err(CliError::file(&dir))?;
         Ok(dir)
     }
 
@@ -82,6 +101,16 @@ impl Cache {
 fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
     let hash = parts.into_iter().fold(Sha256::new(), |hash, part| hash.chain_update(part).chain_update([0]));
     hex::encode(&hash.finalize()[..8])
+}
+
+fn temp_dir(parent: &Path) -> io::Result<TempDir> {
+    fs::create_dir_all(parent)?;
+    tempfile::tempdir_in(parent)
+}
+
+/// Renames `temp` to `dir`, unless a concurrent build has been faster.
+fn publish(temp: &TempDir, dir: &Path) -> io::Result<()> {
+    fs::rename(temp.path(), dir).or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) })
 }
 
 /// Updates the modification time of a directory, also on Windows, where `File::open` rejects one.

@@ -22,10 +22,11 @@ const SKIPPED_NAMES: [&str; 4] = [FILE_NAME, "node_modules", "__pycache__", "app
 /// The magic numbers of ELF, Mach-O and PE.
 const EXECUTABLE_HEADERS: [&[u8; 4]; 3] = [b"\x7fELF", b"\xcf\xfa\xed\xfe", b"MZ\x90\0"];
 
+#[derive(Clone)]
 pub struct ProjectFile {
     /// Relative to the project, with `/` as the separator.
     pub path: String,
-    bytes: u64,
+    pub bytes: u64,
 }
 
 /// Lists the files below `dir`, in order. Symlinks are followed.
@@ -88,6 +89,11 @@ pub fn layers(dir: &Path, files: Vec<ProjectFile>) -> Vec<BTreeMap<String, PathB
         layers
     };
     [large, small].into_iter().flat_map(divide).collect()
+}
+
+/// Whether a file of a Go project is read only by the compiler.
+pub fn is_go_source(path: &str) -> bool {
+    path.ends_with(".go") || path.starts_with("vendor/") || matches!(path, "go.mod" | "go.sum")
 }
 
 /// Dot files and `.env` files often hold credentials.

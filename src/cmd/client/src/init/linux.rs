@@ -1,0 +1,120 @@
+//! Derives the keys of a project for the Linux target.
+
+use std::{collections::BTreeSet, path::Path};
+
+use serde_json::json;
+
+use super::{files, python};
+use crate::{
+    CliError,
+    output::print_hint,
+    run::{
+        Sources, data_paths, default_base,
+        javascript::depends_on,
+        linux::{APP_DIR, DOCKERFILE, LinuxProject, Stack},
+        list_files, listener, read_package,
+    },
+};
+
+/// The mount path of the volume with the SQLite files.
+const DATA_DIR: &str = "/data";
+/// Packages that migrate a database, each with a glob of its migrations and its command. The first match counts.
+const NODE_MIGRATIONS: [(&str, &str, &str); 5] = [
+    ("prisma", "prisma/migrations/*/migration.sql", "prisma migrate deploy"),
+    ("prisma", "prisma/schema.prisma", "prisma db push"),
+    ("drizzle-kit", "drizzle/*.sql", "drizzle-kit migrate"),
+    ("knex", "knexfile.*", "knex migrate:latest"),
+    ("sequelize-cli", "migrations/*.js", "sequelize db:migrate"),
+];
+
+/// Returns all keys but `name` and `target`.
+pub async fn describe(project: &LinuxProject, name: &str) -> Result<String, CliError> {
+    let dir = &project.dir;
+    let paths = list_files(dir)?;
+    let sources = Sources::read(dir, paths.iter().map(String::as_str));
+
+    let mut text = String::new();
+    if let Some(port) = port(project, &sources) {
+        text += &format!("\n# The app listens on this port, which it also gets as PORT.\nport = {port}\n");
+    }
+    if let Some(command) = release_command(project) {
+        text += &super::release_key(&command);
+    }
+    text += &super::example_secrets(dir);
+
+    let volumes = volumes(&sources);
+    if !volumes.is_empty() {
+        text += "\n# A volume is on one node, and its files are not made for several servers.\nreplicas = 1\n";
+    }
+
+    let build = build_keys(project, name).await;
+    if !build.is_empty() {
+        text += &format!("\n[build]\n{build}");
+    }
+    Ok(text + &volumes)
+}
+
+fn port(project: &LinuxProject, sources: &Sources) -> Option<u16> {
+    if let Stack::Dockerfile(file) = &project.stack {
+        let text = fs_utils::text::read(file).ok()?;
+        let ports = text.lines().rev().find_map(|line| line.trim().strip_prefix("EXPOSE "))?;
+        return ports.trim().split([' ', '/']).next()?.parse().ok();
+    }
+
+    let script = || Some(read_package(&project.dir).ok()?["scripts"]["start"].as_str()?.to_owned());
+    listener::find_port(&project.start_command().or_else(script).unwrap_or_default(), sources)
+}
+
+fn release_command(project: &LinuxProject) -> Option<String> {
+    let dir = &project.dir;
+    let declared = project.procfile("release").and_then(|line| {
+        let is_simple = !line.contains([';', '&', '|', '$', '<', '>']);
+        if is_simple { Some(line) } else { Some(format!("sh -c {}", shlex::try_quote(&line).ok()?)) }
+    });
+
+    match project.stack {
+        Stack::Python => declared.or_else(|| python::release_command(dir)),
+        Stack::Node => declared.or_else(|| {
+            let package = read_package(dir).ok()?;
+            let is_used = |(name, glob, _): &(&str, &str, &str)| depends_on(&package, name) && files(dir, glob).next().is_some();
+            NODE_MIGRATIONS.into_iter().find(is_used).map(|(.., command)| command.to_owned())
+        }),
+        Stack::Go | Stack::Rust | Stack::Dockerfile(_) => None,
+    }
+}
+
+async fn build_keys(project: &LinuxProject, name: &str) -> String {
+    if let Stack::Dockerfile(_) = project.stack {
+        return format!("dockerfile = {}\n", json!(DOCKERFILE));
+    }
+
+    let mut text = String::new();
+    match default_base(project, name).await {
+        Ok(Some(base)) => text += &format!("# To update it, delete the digest.\nbase = {}\n", json!(base)),
+        Ok(None) => {}
+        Err(error) => print_hint(&format!("warning: {error}")),
+    }
+
+    let dockerfile = fs_utils::text::read(&project.dir.join(DOCKERFILE)).unwrap_or_default();
+    if ["apt-get ", "apt install", "apk add"].iter().any(|command| dockerfile.contains(command)) {
+        text +=
+            &format!("# If the app needs the system packages of this file:\n# dockerfile = {}\n", json!(DOCKERFILE));
+    }
+    text
+}
+
+fn volumes(sources: &Sources) -> String {
+    let (dirs, databases): (Vec<_>, Vec<_>) = data_paths::find(sources).into_iter().partition(|data| data.is_dir);
+    let mut text = String::new();
+
+    let linked = BTreeSet::from_iter(databases.iter().flat_map(|database| &database.candidates));
+    if !linked.is_empty() {
+        text += "\n# These files of the project's directory are symlinks into the volume.\n";
+        text += &format!("[volumes.data]\npath = {}\nfiles = {}\n", json!(DATA_DIR), json!(linked));
+    }
+    for path in dirs.iter().map(|dir| &dir.candidates[0]) {
+        let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
+        text += &format!("\n[volumes.{name}]\npath = {}\n", json!(format!("{APP_DIR}/{path}")));
+    }
+    text
+}

@@ -1,0 +1,54 @@
+//! Chooses a project's target: Wasm if the project can run there, and otherwise Linux.
+
+use std::path::Path;
+
+use super::{files, is_front_end, site, wrangler::Wrangler};
+use crate::{
+    CliError,
+    output::print_hint,
+    run::{
+        BuildError, Language, Project, check_wasm,
+        javascript::{depends_on, node_server, site_builder},
+        linux::{DOCKERFILE, LinuxProject, Stack},
+        read_package,
+    },
+};
+
+/// Returns the reason why the project needs the Linux target, if it does. `project` is `None` if its language is unknown.
+pub async fn linux_reason(dir: &Path, project: Option<&Project>, name: &str) -> Result<Option<String>, CliError> {
+    let Some(linux) = LinuxProject::detect(dir) else { return Ok(None) };
+    let Some(project) = project else { return Ok(Some(format!("the project has only a {DOCKERFILE}"))) };
+    let is_component = files(dir, "wit").next().is_some() || matches!(project, Project::Spin(_) | Project::Binary(_));
+    if is_component || Wrangler::read(dir)?.is_some() {
+        return Ok(None);
+    }
+
+    if linux.stack == Stack::Node {
+        let package = read_package(dir)?;
+        // A site may have a server for its development.
+        let is_started = package["scripts"]["start"].as_str().is_some_and(|line| !line.contains("serve "));
+        let is_site =
+            matches!(project, Project::Site(_)) || (is_front_end(dir, project)? && site_builder(&package).is_some());
+        if let Some(server) =
+            node_server(&package).filter(|_| !is_site || (is_started && !depends_on(&package, "react-scripts")))
+        {
+            return Ok(Some(format!("{server} is a server for Node.js")));
+        }
+        if is_front_end(dir, project)? {
+            return Ok(match site::describe(dir, &package) {
+                Err(CliError::Build(BuildError::Unsupported(reason))) => Some(reason),
+                Err(_) if is_started => Some("the `start` script runs Node.js".to_owned()),
+                _ => None,
+            });
+        }
+    }
+
+    if matches!(project, Project::Directory(_, Language::Rust) | Project::Adapted { .. }) {
+        match check_wasm(project, name).await {
+            Ok(()) => {}
+            Err(CliError::Build(BuildError::Unsupported(reason))) => return Ok(Some(reason)),
+            Err(error) => print_hint(&format!("warning: the project may not run as Wasm: {error}")),
+        }
+    }
+    Ok(None)
+}

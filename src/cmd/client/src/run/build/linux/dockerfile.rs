@@ -1,0 +1,147 @@
+//! Builds a project's Dockerfile with Docker, Podman or Buildah.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufRead, BufReader, Read},
+    path::Path,
+    process::Stdio,
+};
+
+use flate2::bufread::GzDecoder;
+use images::ExtractedArchive;
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::{
+    APP_DIR, Context,
+    image::Image,
+    layer::{Entry, Tree},
+};
+use crate::{
+    CliError,
+    output::print_hint,
+    project_file::FILE_NAME,
+    run::{BuildError, build::Step, linux_pod::USER},
+};
+
+const ENGINES: [&str; 3] = ["docker", "podman", "buildah"];
+const INSTALL_ENGINE: &str = "a Dockerfile needs one of them installed and running";
+/// These follow the project's own rules, and so override them.
+const IGNORED: &str = "\n**/.git\n**/.env\n**/.env.*\n**/*.env\n";
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+
+/// Returns the image of each architecture. Their blobs are in `scratch`.
+pub async fn build(context: &Context<'_>, file: &Path, scratch: &Path) -> Result<Vec<Image>, CliError> {
+    let Context { project, name, options, .. } = context;
+    let dir = &project.dir;
+    let engine = find_engine().await?;
+
+    // Each engine prefers the ignore file that is named after the Dockerfile.
+    let copy = scratch.join("Dockerfile");
+    fs::copy(file, &copy).map_err(CliError::file(file))?;
+    let own_files =
+        [file.with_added_extension("dockerignore"), dir.join(".containerignore"), dir.join(".dockerignore")];
+    let rules = own_files.iter().find_map(|path| fs_utils::text::read(path).ok()).unwrap_or_default();
+    fs::write(copy.with_added_extension("dockerignore"), rules + IGNORED).map_err(CliError::file(scratch))?;
+
+    let mut images = Vec::new();
+    for architecture in &options.architectures {
+        let tag = format!("localhost/coracle-{name}:{architecture}");
+        let platform = format!("--platform=linux/{architecture}");
+        let mut build = Step::new(dir, engine, &["build", &platform, "--tag", &tag], INSTALL_ENGINE);
+        build.command.arg("--file").arg(&copy).arg(".").env("DOCKER_BUILDKIT", "1").env("BUILDAH_LAYERS", "true");
+        build.run().await?;
+
+        // Buildah would split an absolute path of Windows at its colon.
+        let save: &[&str] = match engine {
+            "buildah" => &["push", "--quiet", &tag, "oci-archive:image.tar"],
+            _ => &["save", "--output=image.tar", &tag],
+        };
+        Step::new(scratch, engine, save, INSTALL_ENGINE).exchange(&[]).await?;
+
+        let archive = scratch.join("image.tar");
+        let layout = scratch.join(architecture);
+        let manifests = ExtractedArchive::open(&archive, &layout)?.image(&tag)?.manifests;
+        fs::remove_file(&archive).map_err(CliError::file(&archive))?;
+
+        let manifests = Vec::from_iter(manifests.into_iter().map(|(_, manifest)| manifest));
+        let mut image = Image::read(&tag, &manifests, &layout, architecture)?;
+        adapt(context, &mut image).await?;
+        images.push(image);
+    }
+    Ok(images)
+}
+
+/// Returns the first engine that works. Docker's client is often installed without a daemon.
+async fn find_engine() -> Result<&'static str, BuildError> {
+    for engine in ENGINES {
+        let status = Command::new(engine).arg("info").stdout(Stdio::null()).stderr(Stdio::null()).status().await;
+        if status.is_ok_and(|status| status.success()) {
+            return Ok(engine);
+        }
+    }
+    Err(BuildError::MissingTool { tool: "Docker, Podman or Buildah".to_owned(), fix: INSTALL_ENGINE })
+}
+
+/// Gives the image the port, a numeric user other than root, and the symlinks to volumes.
+async fn adapt(context: &Context<'_>, image: &mut Image) -> Result<(), CliError> {
+    let field = |name| image.config.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let user = field("User");
+    let working_dir = field("WorkingDir");
+
+    let mounts = &context.options.mounts;
+    let is_in_app_dir = |path: &str| Path::new(path).starts_with(APP_DIR);
+    if Path::new(&working_dir) != Path::new(APP_DIR) && mounts.linked_files().next().is_some() {
+        let reason = format!("`files` of a volume need `WORKDIR {APP_DIR}` in the Dockerfile");
+        return Err(BuildError::Settings(reason).into());
+    }
+    if let Some(path) = mounts.mount_paths().find(|path| is_in_app_dir(path) && !is_in_app_dir(&working_dir)) {
+        print_hint(&format!("warning: {FILE_NAME} has a volume at {path}, but the image's WORKDIR is {working_dir:?}"));
+    }
+
+    let mut links = Tree::default();
+    for (file, destination) in mounts.linked_files() {
+        links.add(&format!("{APP_DIR}/{file}"), Entry::Symlink(destination));
+    }
+    if mounts.linked_files().next().is_some() {
+        image.push(links.into_layer(&context.cache).await?);
+    }
+
+    // The kubelet cannot verify that a name is not root's.
+    let name = user.split(':').next().unwrap_or_default();
+    let ids = if name.parse::<u32>().is_ok() { Some(user.clone()) } else { look_up_user(image, name) };
+    let ids = ids.filter(|ids| ids.split(':').next() != Some("0")).unwrap_or_else(|| {
+        print_hint(&format!(
+            "warning: the Dockerfile sets no USER other than root, so the app runs as the user {USER}"
+        ));
+        format!("{USER}:{USER}")
+    });
+    image.set("User", ids);
+    image.set_env("PORT", &context.port().to_string());
+    Ok(())
+}
+
+/// Returns `UID:GID` from the image's `/etc/passwd`.
+fn look_up_user(image: &Image, name: &str) -> Option<String> {
+    if name.is_empty() {
+        return None;
+    }
+
+    let passwd = image.layer_paths().rev().find_map(|layer| read_passwd(layer).ok()?)?;
+    let mut users = passwd.lines().map(|line| Vec::from_iter(line.split(':')));
+    Some(users.find(|fields| fields[0] == name)?.get(2..4)?.join(":"))
+}
+
+fn read_passwd(layer: &Path) -> io::Result<Option<String>> {
+    let mut file = BufReader::new(File::open(layer)?);
+    let is_compressed = file.fill_buf()?.starts_with(GZIP_MAGIC);
+    let content: Box<dyn Read> = if is_compressed { Box::new(GzDecoder::new(file)) } else { Box::new(file) };
+
+    for entry in tar::Archive::new(content).entries()? {
+        let entry = entry?;
+        if Path::new("/").join(entry.path()?) == Path::new("/etc/passwd") {
+            return io::read_to_string(entry).map(Some);
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,155 @@
+//! Derives the version, the build and the start command of a Node.js app.
+
+use std::{path::Path, process::Stdio};
+
+use regex::Regex;
+use serde_json::Value;
+
+use super::{APP_DIR, Interpreter, layer::Tree};
+use crate::{
+    CliError,
+    project_file::FILE_NAME,
+    run::{
+        BuildError,
+        build::{INSTALL_NODE, Step, packages},
+        project::{javascript::depends_on, linux::LinuxProject, read_package},
+    },
+};
+
+/// The servers that frameworks build, whose projects have no script for them.
+const BUILT_SERVERS: [(&str, &str); 3] = [
+    ("nuxt", "node .output/server/index.mjs"),
+    ("@sveltejs/adapter-node", "node build"),
+    ("@astrojs/node", "node dist/server/entry.mjs"),
+];
+const ENTRIES: [&str; 6] = ["server.js", "index.js", "app.js", "src/server.js", "src/index.js", "src/app.js"];
+/// Build outputs, which the listing of a project skips as dot files.
+const HIDDEN_OUTPUTS: [&str; 2] = [".next", ".output"];
+/// The parts of those that a server does not read. `standalone` has a copy of `.env`.
+const UNUSED_OUTPUTS: [&str; 6] =
+    [".next/cache", ".next/dev", ".next/diagnostics", ".next/standalone", ".next/trace", ".next/trace-build"];
+/// Limits the expansion of scripts that run each other.
+const SCRIPT_DEPTH_MAX: usize = 4;
+
+/// `command` is that of the project file or the Procfile.
+pub async fn describe(project: &LinuxProject, command: Option<String>) -> Result<Interpreter, CliError> {
+    let dir = &project.dir;
+    let package = read_package(dir)?;
+    let command = command.or_else(|| Some(format!("node {}", shlex::try_quote(project.entry.as_ref()?).ok()?)));
+    let Some(command) = command.or_else(|| default_command(dir, &package)) else {
+        let fix = format!("add a `start` script to package.json, or set `start_command` in {FILE_NAME}");
+        return Err(BuildError::Settings(format!("found no command that starts the app; {fix}")).into());
+    };
+    let command = expand_scripts(&command, &package, SCRIPT_DEPTH_MAX);
+
+    let declared = [".nvmrc", ".node-version"].iter().find_map(|file| fs_utils::text::read(&dir.join(file)).ok());
+    let range = declared.as_deref().or(package["engines"]["node"].as_str()).unwrap_or_default();
+    let version = select_version(range, host_version(dir).await?).to_string();
+    let base = if command.starts_with("bun ") {
+        "docker.io/oven/bun:1-slim".to_owned()
+    } else if depends_on(&package, "@prisma/client") {
+        // The slim image lacks OpenSSL.
+        format!("docker.io/library/node:{version}")
+    } else {
+        format!("docker.io/library/node:{version}-slim")
+    };
+
+    let env = [("NODE_ENV", "production"), ("HOST", "0.0.0.0")].map(|(name, value)| (name.into(), value.into()));
+    Ok(Interpreter { version, command, env: env.into(), base })
+}
+
+/// Returns the command that runs the `build` script, if there is one.
+pub fn build_command(dir: &Path) -> Option<String> {
+    read_package(dir).ok()?["scripts"]["build"].is_string().then(|| "npm run build".to_owned())
+}
+
+/// Returns the outputs of the build that are in dot directories.
+pub fn hidden_outputs(dir: &Path) -> Result<Vec<Tree>, CliError> {
+    let select = |path: &str, host: &Path| {
+        !UNUSED_OUTPUTS.iter().any(|unused| path.ends_with(unused))
+            && !host.file_name().is_some_and(|name| name.to_string_lossy().starts_with(".env"))
+    };
+
+    let mut trees = Vec::new();
+    for name in HIDDEN_OUTPUTS.into_iter().filter(|name| dir.join(name).is_dir()) {
+        let mut tree = Tree::default();
+        tree.add_dir(&format!("{APP_DIR}/{name}"), &dir.join(name), &select)?;
+        trees.push(tree.into_sources());
+    }
+    Ok(trees)
+}
+
+/// Returns the major version of the host's Node.js.
+pub async fn host_version(dir: &Path) -> Result<u32, BuildError> {
+    let mut node = Step::new(dir, "node", &["--version"], INSTALL_NODE);
+    node.command.stdout(Stdio::piped());
+    let output = String::from_utf8_lossy(&node.exchange(&[]).await?).into_owned();
+    major_version(&output).ok_or_else(|| BuildError::Settings(format!("node reports the version {output:?}")))
+}
+
+/// Returns the first number in `text`.
+pub fn major_version(text: &str) -> Option<u32> {
+    text.split(|character: char| !character.is_ascii_digit()).find(|word| !word.is_empty())?.parse().ok()
+}
+
+/// Replaces each `npm run NAME` with its script. The image has no other package manager, and npm does not pass on signals.
+pub fn expand_scripts(line: &str, package: &Value, depth: usize) -> String {
+    let managers = packages::MANAGERS.join("|");
+    let call = Regex::new(&format!(r"^(?:{managers}) +(?:run(?:-script)? +)?([\w:.-]+)$")).expect("a valid pattern");
+    let script = |name: &str| package["scripts"][name].as_str().filter(|_| depth > 0);
+
+    let expand = |command: &str| {
+        let name = call.captures(command.trim())?.get(1)?.as_str();
+        let steps = script(&format!("pre{name}")).into_iter().chain([script(name)?]);
+        Some(expand_scripts(&Vec::from_iter(steps).join(" && "), package, depth - 1))
+    };
+    let commands = line.split(" && ").map(|command| expand(command).unwrap_or_else(|| command.to_owned()));
+    Vec::from_iter(commands).join(" && ")
+}
+
+fn default_command(dir: &Path, package: &Value) -> Option<String> {
+    let script = |name: &str| package["scripts"][name].is_string().then(|| format!("npm run {name}"));
+    let built = BUILT_SERVERS.into_iter().find(|(name, _)| depends_on(package, name));
+    let mut entries = package["main"].as_str().into_iter().chain(ENTRIES);
+    let entry = entries.find(|path| path.ends_with("js") && dir.join(path).is_file());
+
+    script("start:prod")
+        .or_else(|| built.map(|(_, command)| command.to_owned()))
+        .or_else(|| script("start"))
+        .or_else(|| Some(format!("node {}", shlex::try_quote(entry?).ok()?)))
+        .or_else(|| script("dev"))
+}
+
+/// Returns the host's major version if a range of npm allows it, and otherwise the range's first.
+fn select_version(range: &str, host: u32) -> u32 {
+    let allows_host = |alternative: &str| {
+        let (lower, upper) = alternative.split_once('<').unwrap_or((alternative, ""));
+        let is_open = lower.contains('>');
+        let above = major_version(lower).is_none_or(|lower| lower == host || (is_open && lower < host));
+        above && major_version(upper).is_none_or(|upper| host < upper)
+    };
+    if range.split("||").any(allows_host) { host } else { major_version(range).unwrap_or(host) }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn version_is_the_hosts_unless_the_project_excludes_it() {
+        let ranges = ["", "lts/*", ">=18", "^20 || ^22.1", ">=18 <23", "v20.11.0\n", ">=24", ">=18.0.0 <21", "18.x"];
+        assert_eq!(ranges.map(|range| select_version(range, 22)), [22, 22, 22, 22, 22, 20, 24, 18, 18]);
+    }
+
+    #[test]
+    fn scripts_run_without_a_package_manager() {
+        let scripts =
+            json!({"prestart": "yarn migrate", "start": "node .", "migrate": "knex up", "loop": "npm run loop"});
+        let expand = |line| expand_scripts(line, &json!({"scripts": scripts}), SCRIPT_DEPTH_MAX);
+
+        assert_eq!(expand("npm start"), "knex up && node .");
+        assert_eq!(expand("npm run other && npm run loop"), "npm run other && npm run loop");
+    }
+}

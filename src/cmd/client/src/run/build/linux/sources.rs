@@ -1,0 +1,135 @@
+//! The layers with a project's own files, and the symlinks that keep its data in volumes.
+
+use std::path::Path;
+
+use super::{
+    APP_DIR, Context, Stack,
+    entrypoint::Seed,
+    layer::{Entry, Layer, Tree},
+    node,
+};
+use crate::{
+    CliError,
+    output::print_hint,
+    project_file::FILE_NAME,
+    run::{
+        build::project_files::{self, ProjectFile},
+        project::{Sources, data_paths, listener},
+    },
+};
+
+const SEED_DIR: &str = "/opt/seed";
+/// Dot files that have no secrets, and that start commands and release commands read.
+const CONFIGURATION_FILES: [&str; 2] = [".babelrc", ".sequelizerc"];
+const KEY_EXTENSIONS: [&str; 5] = ["", "json", "key", "p8", "pem"];
+const KEY_BYTES_MAX: u64 = 32 << 10;
+
+pub struct Packaged {
+    pub layers: Vec<Layer>,
+    pub seeds: Vec<Seed>,
+}
+
+/// Packages the files, and warns of data that is in no volume. Only an image with a shell can seed a volume.
+pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged, CliError> {
+    let Context { project, options, cache, .. } = context;
+    print_warnings(context);
+
+    let mut extras = Tree::default();
+    // Many apps exit if this file is missing.
+    extras.add(&format!("{APP_DIR}/.env"), Entry::Content(Vec::new()));
+    for name in CONFIGURATION_FILES.into_iter().filter(|name| project.dir.join(name).is_file()) {
+        extras.add(&format!("{APP_DIR}/{name}"), Entry::File(project.dir.join(name)));
+    }
+
+    let mut seeds: Vec<Seed> = Vec::new();
+    for (file, destination) in options.mounts.linked_files() {
+        extras.add(&format!("{APP_DIR}/{file}"), Entry::Symlink(destination.clone()));
+        if !context.files.iter().any(|listed| listed.path == file) {
+            continue;
+        }
+
+        // A release command creates the database before the app could copy it.
+        if has_shell && options.release_command().is_none() {
+            print_hint(&format!(
+                "warning: {file} is deployed, and a new volume starts with a copy; to keep it on your host, list it in \
+                 `build.exclude` of {FILE_NAME}"
+            ));
+            let source = format!("{SEED_DIR}/{file}");
+            extras.add(&source, Entry::File(project.dir.join(file)));
+            seeds.push(Seed { source, destination });
+        } else {
+            print_hint(&format!("Your {file} is not deployed; the app has its own in a volume"));
+        }
+    }
+
+    let shipped = context.files.iter().filter(|file| is_shipped(context, file)).cloned().collect();
+    let mut trees = vec![extras];
+    for files in project_files::layers(&project.dir, shipped).into_iter().filter(|files| !files.is_empty()) {
+        let mut tree = Tree::default();
+        for (path, host) in files {
+            tree.add(&path, Entry::File(host));
+        }
+        // Go's file server omits a time of zero, and has no `ETag`.
+        trees.push(if project.stack == Stack::Go { tree } else { tree.into_sources() });
+    }
+    if project.stack == Stack::Node {
+        trees.extend(node::hidden_outputs(&project.dir)?);
+    }
+
+    let mut layers = Vec::new();
+    for tree in trees {
+        layers.push(tree.into_layer(cache).await?);
+    }
+    Ok(Packaged { layers, seeds })
+}
+
+fn is_shipped(context: &Context<'_>, file: &ProjectFile) -> bool {
+    let Context { project, options, .. } = context;
+    let path = file.path.as_str();
+    let is_compiled = match project.stack {
+        Stack::Go => project_files::is_go_source(path),
+        Stack::Rust => path.ends_with(".rs") || path.ends_with("Cargo.toml") || path.ends_with("Cargo.lock"),
+        _ => false,
+    };
+    // SQLite's journals belong to the local database.
+    let database = ["-wal", "-shm", "-journal"].iter().find_map(|suffix| path.strip_suffix(suffix)).unwrap_or(path);
+    let host = project.dir.join(path);
+    if is_compiled || is_in_volume(context, database) || options.base_env_file.as_ref() == Some(&host) {
+        return false;
+    }
+
+    let may_be_key =
+        file.bytes <= KEY_BYTES_MAX && KEY_EXTENSIONS.iter().any(|it| host.extension().unwrap_or_default() == *it);
+    if may_be_key && fs_utils::text::read(&host).is_ok_and(|text| text.contains("PRIVATE KEY-----")) {
+        print_hint(&format!("warning: {path} has a private key, and is not deployed; see `coracle secret set --help`"));
+        return false;
+    }
+    true
+}
+
+fn is_in_volume(context: &Context<'_>, path: &str) -> bool {
+    let mounts = &context.options.mounts;
+    mounts.linked_files().any(|(file, _)| file == path)
+        || mounts.mount_paths().any(|dir| Path::new(APP_DIR).join(path).starts_with(dir))
+}
+
+fn print_warnings(context: &Context<'_>) {
+    let sources = Sources::read(&context.project.dir, context.files.iter().map(|file| file.path.as_str()));
+    let has_volume_at = |dir: &Path| context.options.mounts.mount_paths().any(|path| dir.starts_with(path));
+    for data in data_paths::find(&sources) {
+        // The source may have an absolute path.
+        let is_kept = |path: &String| is_in_volume(context, path) || has_volume_at(&Path::new("/").join(path));
+        if !data.candidates.iter().any(is_kept) {
+            print_hint(&format!(
+                "warning: {}: {} is lost at each restart and deployment; add it to `volumes` in {FILE_NAME}",
+                data.location, data.candidates[0]
+            ));
+        }
+    }
+
+    if context.project.stack != Stack::Python
+        && let Some(location) = listener::find_loopback(&sources)
+    {
+        print_hint(&format!("warning: {location}: a server on localhost is unreachable in a Pod; listen on 0.0.0.0"));
+    }
+}
