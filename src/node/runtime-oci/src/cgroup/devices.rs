@@ -194,8 +194,13 @@ mod tests {
         test_support::skip_unless!(root.unified_dir().is_some(), "requires a cgroup v2 hierarchy");
         let group = root.child(format!("coracle-devices-{}", std::process::id()));
 
+        // `test` runs the program too, and does not need the tun driver.
+        let script = "read go; cat /dev/null && ! head -c 1 /dev/kmsg && ! head -c 1 /dev/loop-control && \
+                      mknod tun c 10 200 && test -r tun -a -w tun";
+        let nodes = tempfile::tempdir().expect("a temporary directory");
         let mut shell = Command::new("sh")
-            .args(["-c", "read go; cat /dev/null && ! head -c 1 /dev/kmsg && ! head -c 1 /dev/loop-control"])
+            .args(["-c", script])
+            .current_dir(&nodes)
             .stdin(std::process::Stdio::piped())
             .stderr(std::process::Stdio::null())
             .spawn()

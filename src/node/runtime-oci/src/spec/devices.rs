@@ -227,14 +227,15 @@ fn node_path(destination: &Path) -> PathBuf {
 }
 
 /// Builds the device cgroup rules. A privileged container may use everything. Others may use the default devices,
-/// terminals and `devices`, and may `mknod` but not open any other device.
+/// terminals, `/dev/net/tun` and `devices`, and may `mknod` but not open any other device.
 pub fn rules(devices: &[Device], privileged: bool) -> Value {
     if privileged {
         return json!([{"allow": true, "access": "rwm"}]);
     }
 
-    // null, zero, full, random, urandom; tty, console, ptmx; pts
-    let common = [(1, Some(3)), (1, Some(5)), (1, Some(7)), (1, Some(8)), (1, Some(9))];
+    // As in runc: null, zero, full, random, urandom, and tun, which needs `CAP_NET_ADMIN` to create a link.
+    let common = [(1, Some(3)), (1, Some(5)), (1, Some(7)), (1, Some(8)), (1, Some(9)), (10, Some(200))];
+    // tty, console, ptmx and pts.
     let terminals = [(5, Some(0)), (5, Some(1)), (5, Some(2)), (136, None)];
 
     let mut rules = vec![
