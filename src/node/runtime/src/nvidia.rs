@@ -10,6 +10,8 @@ pub const HANDLER: &str = "nvidia";
 /// The start of a GPU's CDI name. The variable cannot name devices of another kind.
 pub const DEVICE_PREFIX: &str = "nvidia.com/gpu=";
 const VARIABLE: &str = "NVIDIA_VISIBLE_DEVICES";
+/// The device plugin's ID for the only GPU of a Jetson. The generated CDI spec does not list it.
+const TEGRA_ID: &str = "tegra";
 
 /// Requests the GPUs that the variable names. The container's value overrides that of the image, `image_env`.
 pub fn request_devices(config: &mut v1::ContainerConfig, image_env: &[String]) -> Result<(), CdiError> {
@@ -29,6 +31,7 @@ pub fn request_devices(config: &mut v1::ContainerConfig, image_env: &[String]) -
     }
 
     for id in ids {
+        let id = if id == TEGRA_ID { "0" } else { id };
         let name = format!("{DEVICE_PREFIX}{}", id.strip_prefix(DEVICE_PREFIX).unwrap_or(id));
         if !is_qualified_name(&name) {
             return Err(CdiError::InvalidGpu(id.to_owned()));
@@ -58,6 +61,7 @@ mod tests {
             (None, "nvidia.com/gpu=all"),
             (Some("0, GPU-1f,1:0"), "nvidia.com/gpu=0 nvidia.com/gpu=GPU-1f nvidia.com/gpu=1:0"),
             (Some("nvidia.com/gpu=2"), "nvidia.com/gpu=2"),
+            (Some("tegra"), "nvidia.com/gpu=0"),
             (Some("none"), ""),
             (Some("void"), ""),
             (Some(""), ""),
