@@ -121,7 +121,8 @@ impl Listeners {
 
     fn needs_socket(&self, frontend: &Frontend) -> bool {
         let key = frontend.key;
-        let is_on_node = key.is_wildcard() || key.address.ip() == self.node_ip;
+        let is_on_node =
+            key.is_wildcard() || key.address.ip() == self.node_ip || frontend.kind == FrontendKind::Localhost;
         match self.server.datapath {
             _ if frontend.kind == FrontendKind::NodeLocal => false,
             Datapath::Userspace => true,
@@ -131,16 +132,18 @@ impl Listeners {
     }
 
     /// Closes the socket of `key`, and opens it if the frontend still exists. A node port takes precedence over a
-    /// frontend with the same port on the node's IP, whose port it then reserves too.
+    /// frontend with the same port on the node's IP or on localhost, whose port it then reserves too.
     async fn rebind(&mut self, key: FrontendKey) {
-        let on_node_ip = FrontendKey::new(key.protocol, self.node_ip, key.address.port());
-        let keys = if on_node_ip.to_wildcard() == key { &[key, on_node_ip][..] } else { &[key] };
+        let local =
+            [self.node_ip, Ipv4Addr::LOCALHOST.into()].map(|ip| FrontendKey::new(key.protocol, ip, key.address.port()));
+        let mut keys = vec![key];
+        keys.extend(local.into_iter().filter(|local| local.to_wildcard() == key));
 
-        for key in keys {
+        for key in &keys {
             self.close(*key).await;
         }
         for key in keys {
-            self.open(*key).await;
+            self.open(key).await;
         }
     }
 
@@ -186,6 +189,11 @@ impl Listeners {
         match socket.and_then(|socket| self.server.clone().spawn(key.protocol, socket, balancer.clone())) {
             Ok(task) => {
                 self.tasks.insert(key, task);
+            }
+            // A retry would take the port while the host process restarts.
+            Err(error) if balancer.frontend().kind == FrontendKind::Localhost => {
+                let service = &balancer.frontend().service;
+                tracing::info!(%service, address = %key, %error, "not serving Service on localhost");
             }
             Err(error) => {
                 if previous_failure.is_none() {

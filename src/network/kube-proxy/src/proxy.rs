@@ -19,7 +19,7 @@ use crate::{
     kernel::KernelBackend,
     listeners::Listeners,
     metrics::ProxyMetrics,
-    model::{LocalNode, Model, ServiceEntry, SliceEntry},
+    model::{Frontend, FrontendKind, LocalNode, Model, ServiceEntry, SliceEntry},
     nodes::{HostNode, Nodes},
     relay::Relay,
 };
@@ -152,7 +152,8 @@ impl Proxy {
     fn respond(&self, (service, reply): FrontendQuery) {
         let mut frontends = self.model.tcp_frontends(&service);
         // Otherwise the sockets belong to a host process, or to another agent that reports them itself.
-        frontends.retain(|frontend| self.kernel.is_some() || self.listeners.is_bound(frontend.key));
+        let has_rules = |frontend: &Frontend| self.kernel.is_some() && frontend.kind != FrontendKind::Localhost;
+        frontends.retain(|frontend| has_rules(frontend) || self.listeners.is_bound(frontend.key));
         // The query may have been cancelled.
         let _ = reply.send(frontends);
     }

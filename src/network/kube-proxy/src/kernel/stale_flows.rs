@@ -26,7 +26,8 @@ const PROBLEM: &str = "kube-proxy/conntrack";
 pub type ServingEndpoints = BTreeMap<FrontendKey, Arc<[SocketAddr]>>;
 
 pub fn can_have_stale_flows(key: FrontendKey, outages: &Outages) -> bool {
-    key.protocol == Protocol::Udp || key.protocol == Protocol::Tcp && !outages.is_empty()
+    let is_translated = !key.address.ip().is_loopback();
+    is_translated && (key.protocol == Protocol::Udp || key.protocol == Protocol::Tcp && !outages.is_empty())
 }
 
 pub struct FlowCleaner {

@@ -56,6 +56,8 @@ pub enum FrontendKind {
     },
     /// The node's IP, assigned by the built-in `servicelb` controller.
     BuiltInLoadBalancer,
+    /// The same port on 127.0.0.1, in the kernel datapath. It is optional: a host process that has the port is no conflict.
+    Localhost,
     /// The cluster's virtual IP, or one assigned by another controller, such as MetalLB.
     LoadBalancerIp,
     ExternalIp,

@@ -1,6 +1,10 @@
 //! Computes the frontends of one Service: a pure function of the Service, its EndpointSlices and the local node.
 
-use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
 
 use apimachinery::load_balancer;
 use cluster_network::Datapath;
@@ -105,6 +109,11 @@ impl ServiceFamily<'_> {
             }
         }
 
+        let is_on_node_ip = addresses.iter().any(|(kind, _)| *kind == FrontendKind::BuiltInLoadBalancer);
+        if is_on_node_ip && self.node.datapath == Datapath::Kernel && self.cluster_ip.is_ipv4() {
+            addresses.push((FrontendKind::Localhost, at(Ipv4Addr::LOCALHOST.into())));
+        }
+
         let external_ips = self.spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok());
         let external_ips = external_ips.filter(|ip| self.can_translate(*ip) && self.is_valid_in_datapath(*ip));
         addresses.extend(external_ips.map(|ip| (FrontendKind::ExternalIp, at(ip))));
@@ -197,11 +206,11 @@ impl ServiceFamily<'_> {
     }
 
     fn source_ranges(&self, kind: FrontendKind, ip: IpAddr) -> SourceRanges {
-        if !matches!(kind, FrontendKind::BuiltInLoadBalancer | FrontendKind::LoadBalancerIp) {
+        if !matches!(kind, FrontendKind::BuiltInLoadBalancer | FrontendKind::Localhost | FrontendKind::LoadBalancerIp) {
             return SourceRanges::default();
         }
 
-        // A node that holds the virtual IP uses it as the source of its own connections to it.
+        // The node's own connections to 127.0.0.1, or to a virtual IP that it holds, have that IP as their source.
         let ranges = SourceRanges::of(self.service);
         if ranges.allows(self.node.ip) { ranges.with(ip) } else { ranges }
     }

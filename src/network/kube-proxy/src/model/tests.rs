@@ -12,6 +12,7 @@ use crate::tests::{
 
 const CLUSTER_IP: &str = "10.96.0.9:80";
 const NODE_PORT: &str = "0.0.0.0:30080";
+const LOCALHOST: &str = "127.0.0.1:80";
 
 fn node(datapath: Datapath) -> LocalNode {
     LocalNode {
@@ -162,7 +163,7 @@ fn hints_apply_if_they_are_complete_and_one_matches() {
 fn built_in_load_balancer_needs_this_node_and_the_port_in_its_status() {
     let service = |ip, port| with_built_in_ingress(web(json!({})), &[ip], port);
 
-    assert_eq!(addresses(&service(NODE_IP, 80)), [NODE_PORT, CLUSTER_IP, "192.168.10.1:80"]);
+    assert_eq!(addresses(&service(NODE_IP, 80)), [NODE_PORT, CLUSTER_IP, LOCALHOST, "192.168.10.1:80"]);
     assert_eq!(addresses(&service("192.168.10.2", 80)), [NODE_PORT, CLUSTER_IP]);
     assert_eq!(addresses(&service(NODE_IP, 81)), [NODE_PORT, CLUSTER_IP]);
 }
@@ -175,13 +176,13 @@ fn node_that_is_listed_by_its_previous_ip_serves_its_current_one() {
 
     model.set_reported_ip(Some([192, 168, 10, 9].into()));
 
-    assert_eq!(changed_frontends(&mut model).into_keys().collect::<Vec<_>>(), ["192.168.10.1:80"]);
+    assert_eq!(changed_frontends(&mut model).into_keys().collect::<Vec<_>>(), [LOCALHOST, "192.168.10.1:80"]);
 }
 
 #[test]
 fn node_that_is_listed_by_its_external_ip_also_serves_its_node_ip() {
     let service = with_built_in_ingress(web(json!({})), &["203.0.113.1", "203.0.113.2"], 80);
-    assert_eq!(addresses(&service), [NODE_PORT, CLUSTER_IP, "192.168.10.1:80", "203.0.113.1:80"]);
+    assert_eq!(addresses(&service), [NODE_PORT, CLUSTER_IP, LOCALHOST, "192.168.10.1:80", "203.0.113.1:80"]);
 }
 
 #[test]

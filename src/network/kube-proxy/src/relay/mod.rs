@@ -1,6 +1,6 @@
 //! Relays connections in userspace.
 //!
-//! This carries all traffic of the userspace backend. The nftables backend uses it only for node ports on loopback and for the
+//! This carries all traffic of the userspace backend. The nftables backend uses it only for connections to loopback and for the
 //! activator.
 
 mod affinity;

@@ -254,6 +254,37 @@ async fn node_port_on_loopback_is_relayed_from_a_routable_source() {
 }
 
 #[tokio::test]
+async fn built_in_load_balancer_serves_localhost_if_it_allows_the_node() {
+    require_root!();
+    let lab = Lab::new();
+    let service =
+        |ranges: &[&str]| with_built_in_ingress(web(json!({"loadBalancerSourceRanges": ranges})), &[NODE_IP], 80);
+    let mut proxy = start(&lab, service(&[]), &[local(B)]).await;
+    assert_eq!(lab.node.tcp("127.0.0.1:80").await.server, "b");
+
+    for (range, is_served) in [("192.168.10.0/24", true), ("203.0.113.0/24", false)] {
+        proxy.set_service(service(&[range])).await;
+        assert_eq!(lab.node.try_tcp("127.0.0.1:80").await.is_ok(), is_served, "{range}");
+    }
+
+    proxy.delete_service(service(&[])).await;
+    assert!(std::net::TcpListener::bind("127.0.0.1:80").is_ok());
+}
+
+#[tokio::test]
+async fn host_process_on_localhost_does_not_conflict_with_a_load_balancer() {
+    require_root!();
+    let lab = Lab::new();
+    lab.node.serve("host", "127.0.0.1:80");
+    let _proxy = start(&lab, with_built_in_ingress(web(json!({})), &[NODE_IP], 80), &[local(B)]).await;
+
+    assert_eq!(lab.node.tcp("127.0.0.1:80").await.server, "host");
+    assert_eq!(lab.outside.tcp("192.168.10.1:80").await.server, "b");
+    assert_eq!(lab.config.offer.borrow().refusal("TCP", 80), None);
+    assert_eq!(problems(&lab.config), []);
+}
+
+#[tokio::test]
 async fn host_process_keeps_its_port() {
     require_root!();
     let lab = Lab::new();
@@ -289,6 +320,7 @@ async fn built_in_load_balancer_reserves_its_port_with_or_without_an_equal_node_
         proxy.set_service(with_built_in_ingress(service, &[NODE_IP], 30080)).await;
 
         assert_eq!(lab.outside.tcp(NODE_PORT).await.server, "b");
+        assert_eq!(lab.node.tcp("127.0.0.1:30080").await.server, "b");
         assert!(std::net::TcpListener::bind(NODE_PORT).is_err());
         assert_eq!(problems(&lab.config), []);
     }
