@@ -1,4 +1,4 @@
-//! Path lookups in the extracted files of a Wasm image.
+//! Path lookups in the files of an image.
 //!
 //! The image's symlinks are untrusted, so they are resolved here and never by the kernel. The directory does not change
 //! after extraction, so a resolved path stays inside it.
@@ -9,6 +9,8 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use fs_utils::ignore_not_found;
+
 use crate::layout::{Format, detect_format};
 
 /// Linux's limit for one lookup.
@@ -16,7 +18,8 @@ const SYMLINKS_MAX: usize = 40;
 /// The `PATH` that container runtimes use for an image without one.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Resolves `path` as if `root` were `/`. The result is relative to `root` and contains no symlink or `..`.
+/// Resolves `path` as if `root` were `/`. The result is relative to `root` and contains no symlink or `..`. It need not
+/// exist.
 pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
     let mut resolved = PathBuf::new();
     let mut symlinks_left = SYMLINKS_MAX;
@@ -34,7 +37,7 @@ fn resolve_into(root: &Path, path: &Path, resolved: &mut PathBuf, symlinks_left:
             }
             Component::Normal(name) => {
                 let on_host = root.join(&*resolved).join(name);
-                if fs::symlink_metadata(&on_host)?.is_symlink() {
+                if ignore_not_found(fs::symlink_metadata(&on_host).map(|data| data.is_symlink()))? {
                     *symlinks_left = symlinks_left.checked_sub(1).ok_or(rustix::io::Errno::LOOP)?;
                     resolve_into(root, &fs::read_link(&on_host)?, resolved, symlinks_left)?;
                 } else {

@@ -23,6 +23,8 @@
 // Some items serve only the Linux modules.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports))]
 
+#[cfg(target_os = "linux")]
+mod anonymous_volumes;
 mod archive;
 pub mod assets;
 mod base;
@@ -76,6 +78,7 @@ pub use wasm_binary::backend::MEMORY_RESERVATION_MAX;
 
 #[cfg(target_os = "linux")]
 pub use self::{
+    anonymous_volumes::AnonymousVolume,
     compile::{Compiler, compile_main},
     pull::Phase,
     root::IdMapping,

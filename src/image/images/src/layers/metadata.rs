@@ -41,7 +41,7 @@ pub fn apply_metadata(fd: impl AsFd, entry: &Entry) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies the owner, xattrs and mode of `other` to an open directory.
+/// Copies the owner, xattrs and mode of `other` to an open file or directory.
 pub fn copy_metadata(fd: impl AsFd, other: &Path, data: &Metadata) -> io::Result<()> {
     rustix::fs::fchown(&fd, Some(Uid::from_raw(data.uid())), Some(Gid::from_raw(data.gid())))?;
     for name in xattrs(other)? {

@@ -167,7 +167,9 @@ impl<'a> AppDir<'a> {
     /// Resolves the symlinks of an existing path that is relative to the manifest.
     fn host_path(&self, path: &Path) -> io::Result<PathBuf> {
         if self.confined {
-            Ok(self.root.join(image_root::resolve(self.root, path)?))
+            let resolved = self.root.join(image_root::resolve(self.root, path)?);
+            fs::symlink_metadata(&resolved)?;
+            Ok(resolved)
         } else {
             fs::canonicalize(self.root.join(path))
         }

@@ -2,7 +2,7 @@
 
 use std::{
     os::fd::{AsFd, OwnedFd},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -144,7 +144,7 @@ impl Pods {
                     let id = id.clone();
                     blocking::run(move || {
                         pods.mount_image_volumes(&sandbox, &id, &mut config, network.as_deref())?;
-                        pods.create_linux(&sandbox, &id, (&config, &edits), &image, network, log_path)
+                        pods.create_linux(&sandbox, &id, (config, &edits), &image, network, log_path)
                     })
                     .await
                 }
@@ -240,28 +240,42 @@ impl Pods {
         &self,
         sandbox: &Sandbox,
         id: &str,
-        (config, edits): (&v1::ContainerConfig, &ContainerEdits),
+        (mut config, edits): (v1::ContainerConfig, &ContainerEdits),
         image: &LinuxImage,
         network: Option<Arc<Namespace>>,
         log_path: Option<PathBuf>,
     ) -> Result<Workload, Status> {
-        self.check_target(sandbox, config)?;
+        self.check_target(sandbox, &config)?;
         let pod = self.linux_pod(sandbox);
         if let Some(network) = &network {
             pod.set_network(network.clone(), sandbox.record.ip);
         }
 
         // Validate before mounting anything.
-        pod.check(config).map_err(linux_status)?;
+        pod.check(&config).map_err(linux_status)?;
         let log_limits = deferred_files::log_limits(&config.annotations)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let dir = self.records.container_dir(sandbox.id(), id);
         let user_namespace = open_user_namespace(&sandbox.record.config(), network.as_deref())?;
         let owners = user_namespace.as_ref().map(PodUserNamespace::id_mapping);
         let root = self.images.mount_root(image, &dir, owners).map_err(image_status_error)?;
-        let spec =
-            ContainerSpec { id, root: &root, image: &linux_image(&image.config), config, edits, log_path, log_limits };
-        pod.create(&spec).map(Workload::Linux).map_err(linux_status)
+
+        let mounts: Vec<_> = config.mounts.iter().map(|mount| Path::new(&mount.container_path)).collect();
+        let volumes = self.images.anonymous_volumes(image, &root, &dir, &mounts).map_err(image_status_error)?;
+        config.mounts.extend(volumes.iter().map(|volume| v1::Mount {
+            container_path: volume.container_path.clone(),
+            host_path: volume.host_path.to_string_lossy().into_owned(),
+            ..Default::default()
+        }));
+
+        let image = &linux_image(&image.config);
+        let spec = ContainerSpec { id, root: &root, image, config: &config, edits, log_path, log_limits };
+        let container = pod.create(&spec).map_err(linux_status)?;
+
+        // Only now does the root have the working directory, which may be in a volume.
+        let root_id = owners.map_or(0, |owners| owners.root);
+        volumes.iter().try_for_each(|volume| volume.create(root_id)).map_err(image_status_error)?;
+        Ok(Workload::Linux(container))
     }
 
     /// Checks that the target of an ephemeral container is a running Linux container of the same Pod.

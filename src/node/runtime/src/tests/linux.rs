@@ -136,6 +136,33 @@ async fn linux_container_survives_runtime_restart_and_crash() {
     assert!(!mounted.contains(node.path("runtime").to_str().expect("a path")), "nothing is mounted any more");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn each_container_gets_a_writable_copy_of_the_images_volumes() {
+    test_support::require_root!();
+    let node = Node::start().await;
+    let data = node.path("image-db/root/data");
+    fs::create_dir_all(&data).and_then(|()| fs::write(data.join("rows"), "image\n")).expect("a file");
+    let script = "echo added >>../rows && touch /missing/file && ! touch /file 2>/dev/null && cat /data/rows && \
+                  ! busybox grep ' /data overlay ' /proc/mounts";
+    let defaults = serde_json::json!({
+        "Cmd": ["/bin/sh", "-c", script], "WorkingDir": "/data/work", "Volumes": {"/data": {}, "/missing": {}},
+    });
+    let name = image_with_config(&node, "db", defaults).await;
+    let sandbox = sandbox(&node, "db").await;
+    let security = v1::LinuxContainerSecurityContext { readonly_rootfs: true, ..Default::default() };
+    let linux = Some(v1::LinuxContainerConfig { security_context: Some(security), resources: None });
+
+    for container_name in ["first", "second"] {
+        let config = v1::ContainerConfig { linux: linux.clone(), ..container(container_name, &name, &[]) };
+        let status = node.run_to_completion(&sandbox, config).await;
+        assert_eq!(node.log(&status), ["stdout image", "stdout added"]);
+        assert_eq!(status.exit_code, 0);
+    }
+
+    node.remove_sandbox(&sandbox).await;
+    assert_eq!(node.sandbox_dirs(), 0);
+}
+
 /// CVE-2022-23648, CVE-2026-53488: an image's volumes, labels and annotations are trusted as if they came from the
 /// kubelet.
 #[tokio::test(flavor = "multi_thread")]

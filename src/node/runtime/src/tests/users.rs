@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 
 use cri::namespaces::user_namespace;
 
-use super::{linux::image, *};
+use super::{linux::image_with_config, *};
 
 const FIRST_ID: u32 = 65536;
 
@@ -18,7 +18,9 @@ async fn wasm_and_linux_containers_agree_on_file_ownership() {
     test_support::require_root!();
     let node = Node::start().await;
     let guest = node.image("probe").await;
-    let linux = image(&node, "users", "").await;
+    let defaults = serde_json::json!({"Entrypoint": ["/bin/sh", "-c"], "Volumes": {"/copied": {}, "/empty": {}}});
+    std::fs::create_dir_all(node.path("image-users/root/copied/dir")).expect("a directory");
+    let linux = image_with_config(&node, "users", defaults).await;
     let options =
         v1::NamespaceOption { userns_options: Some(user_namespace(&(FIRST_ID..2 * FIRST_ID))), ..Default::default() };
     let security = v1::LinuxSandboxSecurityContext { namespace_options: Some(options), ..Default::default() };
@@ -41,9 +43,10 @@ async fn wasm_and_linux_containers_agree_on_file_ownership() {
     assert_eq!(status.exit_code, 0, "{:?}", node.log(&status));
 
     let script = "busybox stat -c %u / /bin/busybox /data/guests /image/bin/busybox; echo > /data/own; \
-                  busybox rm /bin/cat; busybox mkdir /new; busybox stat -c %u /new";
+                  busybox rm /bin/cat; busybox mkdir /new; busybox stat -c %u /new; \
+                  touch /copied/dir/file /empty/file; busybox stat -c %u /copied/dir /empty";
     let status = node.run_to_completion(&sandbox, with(container("process", &linux, &[script]))).await;
-    assert_eq!(node.log(&status), ["stdout 0"; 5]);
+    assert_eq!(node.log(&status), ["stdout 0"; 7]);
 
     for name in ["guests", "own"] {
         assert_eq!(std::fs::metadata(data.join(name)).expect("it exists").uid(), 0, "{name}");
