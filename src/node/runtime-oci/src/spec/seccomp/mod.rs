@@ -8,10 +8,11 @@ use cri::v1::{SecurityProfile, security_profile::ProfileType};
 use serde_json::{Value, json};
 
 use super::SpecError;
-use syscalls::{BY_CAPABILITY, FOR_ALL};
+use syscalls::{BY_CAPABILITY, DENIED, FOR_ALL};
 
 /// Maximum size of a `Localhost` profile.
 const PROFILE_BYTES_MAX: u64 = 4 << 20;
+const EPERM: u32 = 1;
 const ENOSYS: u32 = 38;
 /// The `CLONE_NEW*` flags of all namespace types.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
@@ -49,32 +50,40 @@ fn parse_file(path: &str) -> Result<Value, Box<dyn Error + Send + Sync>> {
 }
 
 /// Builds the default profile: what ordinary programs need, plus the syscalls that `capabilities` enable.
+///
+/// Denied syscalls return `EPERM`. Those that the profile or libseccomp does not know return `ENOSYS`, because libc falls back to
+/// an older syscall only after that error.
 fn default(capabilities: &[String]) -> Value {
     let has_capability = |name: &str| capabilities.iter().any(|granted| granted.strip_prefix("CAP_") == Some(name));
-    let mut names: Vec<&str> = FOR_ALL.iter().flat_map(|(_, names)| names.split_whitespace()).collect();
+    let mut allowed: Vec<&str> = FOR_ALL.iter().flat_map(|(_, names)| names.split_whitespace()).collect();
+    let mut denied: Vec<&str> = DENIED.split_whitespace().collect();
     for (capability, syscalls) in BY_CAPABILITY {
-        if has_capability(capability) {
-            names.extend(syscalls.split_whitespace());
-        }
+        let names = if has_capability(capability) { &mut allowed } else { &mut denied };
+        names.extend(syscalls.split_whitespace());
     }
+    // Seccomp cannot inspect the arguments of `clone3`, so libc must fall back to `clone`, whose rules follow.
+    denied.retain(|name| !allowed.contains(name) && !matches!(*name, "clone" | "clone3"));
 
-    let allow = |names: Value| json!({"names": names, "action": "SCMP_ACT_ALLOW"});
-    let only = |name: &str, operator: &str, value: u64, second: u64| {
-        let argument = json!({"index": 0, "op": operator, "value": value, "valueTwo": second});
-        json!({"names": [name], "action": "SCMP_ACT_ALLOW", "args": [argument]})
+    let allow = |names: &[&str]| json!({"names": names, "action": "SCMP_ACT_ALLOW"});
+    let deny = |names: &[&str]| json!({"names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": EPERM});
+    let when = |mut rule: Value, operator: &str, value: u64, second: u64| {
+        rule["args"] = json!([{"index": 0, "op": operator, "value": value, "valueTwo": second}]);
+        rule
     };
-    let mut syscalls = vec![allow(json!(names))];
+    let mut syscalls = vec![allow(&allowed), deny(&denied)];
     // `PER_LINUX`, `PER_LINUX32`, both with `UNAME26`, and the query value.
-    syscalls.extend([0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff].map(|kind| only("personality", "SCMP_CMP_EQ", kind, 0)));
+    let personalities = [0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
+    syscalls.extend(personalities.map(|kind| when(allow(&["personality"]), "SCMP_CMP_EQ", kind, 0)));
 
     // All address families except `AF_ALG` (38) and `AF_VSOCK` (40).
     let families = [("SCMP_CMP_LT", 38), ("SCMP_CMP_EQ", 39), ("SCMP_CMP_GT", 40)];
-    syscalls.extend(families.map(|(operator, family)| only("socket", operator, family, 0)));
+    syscalls.extend(families.map(|(operator, family)| when(allow(&["socket"]), operator, family, 0)));
+    syscalls.extend([38, 40].map(|family| when(deny(&["socket"]), "SCMP_CMP_EQ", family, 0)));
+
     if !has_capability("SYS_ADMIN") {
-        // Allow `clone` without namespace flags. Seccomp cannot inspect the arguments of `clone3`, so it returns
-        // ENOSYS, which makes libc fall back to `clone`.
-        syscalls.push(only("clone", "SCMP_CMP_MASKED_EQ", NEW_NAMESPACES, 0));
-        syscalls.push(json!({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS}));
+        syscalls.push(when(allow(&["clone"]), "SCMP_CMP_MASKED_EQ", NEW_NAMESPACES, 0));
+        let flags = (0..u64::BITS).map(|bit| 1 << bit).filter(|flag| NEW_NAMESPACES & flag != 0);
+        syscalls.extend(flags.map(|flag| when(deny(&["clone"]), "SCMP_CMP_MASKED_EQ", flag, flag)));
     }
 
     let architectures: &[&str] = match std::env::consts::ARCH {
@@ -82,7 +91,9 @@ fn default(capabilities: &[String]) -> Value {
         "aarch64" => &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"],
         _ => &[],
     };
-    json!({"defaultAction": "SCMP_ACT_ERRNO", "architectures": architectures, "syscalls": syscalls})
+    json!({
+        "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": ENOSYS, "architectures": architectures, "syscalls": syscalls,
+    })
 }
 
 /// Swaps the operands of masked comparisons. The OCI spec has the mask first, but libcontainer 0.7.0 reads them the
@@ -128,7 +139,7 @@ mod tests {
     #[test]
     fn each_syscall_is_listed_once() {
         let mut seen = HashSet::new();
-        let all = FOR_ALL.iter().flat_map(|(_, names)| names.split_whitespace());
+        let all = FOR_ALL.iter().map(|(_, names)| *names).chain([DENIED]).flat_map(str::split_whitespace);
         assert_eq!(all.filter(|name| !seen.insert(*name)).collect::<Vec<_>>(), [""; 0]);
     }
 

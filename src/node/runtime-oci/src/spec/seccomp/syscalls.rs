@@ -1,7 +1,8 @@
-//! The syscalls that the default seccomp profile allows, grouped by purpose.
-//!
-//! It omits syscalls that reach beyond the container and need no capability that a container can hold (keyrings, swap,
-//! kexec, obsolete module calls), and rarely used ones with a history of vulnerabilities (`io_uring`, `userfaultfd`).
+//! The syscalls that the default seccomp profile lists, grouped by purpose.
+
+/// Denied to every container. They reach beyond it, or are rarely used and have a history of vulnerabilities.
+pub(super) const DENIED: &str = "add_key keyctl request_key swapon swapoff kexec_load kexec_file_load pivot_root \
+    migrate_pages move_pages sysfs uselib ustat vm86 vm86old userfaultfd io_uring_setup io_uring_enter io_uring_register";
 
 /// Allowed for every container.
 pub(super) const FOR_ALL: [(&str, &str); 14] = [
