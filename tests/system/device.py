@@ -44,6 +44,7 @@ def run(cluster: Cluster, report: Report) -> None:
 
     check_worker(cluster, report)
     check_limits(cluster, report)
+    check_containers(cluster, report)
     check_oom(cluster, report)
     check_resize(cluster, report)
     check_network(cluster, report)
@@ -127,6 +128,23 @@ def check_limits(cluster: Cluster, report: Report) -> None:
 
     with report.check("the kubelet reports the usage of Linux and Wasm Pods"):
         eventually(lambda: expect_equal({"web", "hello"} - pods_with_memory_usage(cluster), set()))
+
+
+def check_containers(cluster: Cluster, report: Report) -> None:
+    with report.check("a container that is not privileged can open /dev/net/tun"):
+        cluster.machine.run("modprobe tun")
+        cluster.exec("web", "mknod /dev/tun c 10 200 && true <>/dev/tun")
+
+    with report.check("an image's VOLUME has its files, and is writable despite a read-only root"):
+        entries = cluster.exec("stranger", "echo added >>/cache/entries && cat /cache/entries")
+        expect_equal(entries.split(), ["image", "added"])
+        expect_in("Read-only", cluster.exec("stranger", "(echo added >>/version) 2>&1 || true"))
+
+    with report.check("exec processes have the container's cgroup and a seccomp filter"):
+        # The second one loads the cached filter.
+        for _ in range(2):
+            state = cluster.exec("client", "cat /proc/self/cgroup; grep Seccomp: /proc/self/status")
+            expect_equal(state.split(), ["0::/", "Seccomp:", "2"])
 
 
 def pods_with_memory_usage(cluster: Cluster) -> set[str]:
@@ -267,6 +285,10 @@ def check_reboot(cluster: Cluster, report: Report) -> None:
         expect_pods_to_return(cluster, PODS, containers)
         expect_equal(cluster.exec("web", "cat /data/unsynced /sized/unsynced").split(), ["before-reboot"] * 2)
         expect_web_limits(cluster, 400, 48)
+
+    with report.check("init containers run again after a reboot"):
+        boot_id = machine.run("cat /proc/sys/kernel/random/boot_id")
+        expect_equal(cluster.exec("stranger", "cat /memory/boot-id"), boot_id)
 
     with report.check("the unit stopped cleanly, and systemd unmounted every file system"):
         journal = machine.run("journalctl --boot -1 --no-pager --output cat _PID=1")

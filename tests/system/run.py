@@ -49,10 +49,11 @@ def tar(files: dict[str, bytes], symlinks: dict[str, str]) -> bytes:
 
 def busybox_image(busybox: Path, arch: str, version: str) -> bytes:
     """Returns an image in the format of `docker save`. Its file /version gives each version a layer of its own."""
-    files = {"bin/busybox": busybox.read_bytes(), "version": version.encode()}
+    files = {"bin/busybox": busybox.read_bytes(), "version": version.encode(), "cache/entries": b"image\n"}
     layer = tar(files, {f"bin/{applet}": "busybox" for applet in APPLETS})
     rootfs = {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]}
-    config = json.dumps({"os": "linux", "architecture": arch, "config": {"Env": ["PATH=/bin"]}, "rootfs": rootfs})
+    defaults = {"Env": ["PATH=/bin"], "Volumes": {"/cache": {}}}
+    config = json.dumps({"os": "linux", "architecture": arch, "config": defaults, "rootfs": rootfs})
     manifest = json.dumps([{"Config": "config.json", "RepoTags": [f"busybox:{version}"], "Layers": ["layer.tar"]}])
     return tar({"manifest.json": manifest.encode(), "config.json": config.encode(), "layer.tar": layer}, {})
 

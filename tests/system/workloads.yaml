@@ -76,14 +76,26 @@ spec:
       volumeMounts: [{name: data, mountPath: /data}]
   volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
 ---
-# BestEffort, and not allowed by the NetworkPolicy.
+# BestEffort, and not allowed by the NetworkPolicy. Its init container writes to a volume that a reboot empties.
 apiVersion: v1
 kind: Pod
 metadata: {name: stranger}
 spec:
   terminationGracePeriodSeconds: 1
+  initContainers:
+    - name: init
+      image: busybox:v1
+      imagePullPolicy: Never
+      command: [sh, -c, "cat /proc/sys/kernel/random/boot_id > /memory/boot-id"]
+      volumeMounts: [{name: memory, mountPath: /memory}]
   containers:
-    - {name: main, image: "busybox:v1", imagePullPolicy: Never, command: [sleep, "100000"]}
+    - name: main
+      image: busybox:v1
+      imagePullPolicy: Never
+      command: [sleep, "100000"]
+      securityContext: {readOnlyRootFilesystem: true}
+      volumeMounts: [{name: memory, mountPath: /memory}]
+  volumes: [{name: memory, emptyDir: {medium: Memory}}]
 ---
 apiVersion: v1
 kind: Pod
