@@ -47,7 +47,7 @@ add_tier() {
             packages+=(python3-venv)
             steps+=(go_toolchain adapter_libraries)
             steps+=("once test_servers" "once web_server_and_broker" etcd_tools python_clients "rust_tool cargo-nextest 0.9.132")
-            steps+=("optional_tool oras oras>=1.2" "optional_tool cosign cosign>=3")
+            steps+=("optional_tool oras oras>=1.2" "optional_tool cosign cosign>=3" "optional_tool valkey-server valkey-server")
             steps+=("optional_tool vault vault>=1.15" "optional_tool minio minio-server" "optional_tool traefik traefik=3")
             ;;
         test-windows)

@@ -105,7 +105,8 @@ test_servers() {
     local dir=.tools/servers postgresql program
     private_apt
     postgresql=$(apt-cache "${apt[@]}" depends postgresql | grep -o 'postgresql-[0-9]\+' | sed -n 1p)
-    unpack $dir redis-{server,tools} "$postgresql" mariadb-{server,client}-core nats-server pebble containerd runc containernetworking-plugins
+    unpack $dir redis-{server,tools} "$postgresql" "${postgresql/-/-client-}" mariadb-{server,client}-core nats-server pebble \
+        containerd runc containernetworking-plugins
 
     for program in bin/{redis-{server,cli},pebble{,-challtestsrv},containerd,ctr} sbin/nats-server 'lib/postgresql/*/bin/'{initdb,postgres}; do
         wrap $dir "usr/$program"
