@@ -2,6 +2,7 @@
 
 mod build_errors;
 mod client_binary;
+mod database_servers;
 mod engines;
 mod examples;
 mod existing_projects;
