@@ -16,7 +16,6 @@ use libcontainer::{
         OciSpecError,
         runtime::{LinuxNamespaceType, Process, Spec},
     },
-    seccomp::initialize_seccomp,
     syscall::{Syscall, syscall::create_syscall},
 };
 use nix::{
@@ -30,6 +29,7 @@ use super::{
     BoxError,
     executor::{self, CommandError},
     report::Reporter,
+    seccomp::Filter,
     stdio::{Stdio, StdioError},
 };
 use crate::{
@@ -97,6 +97,11 @@ pub fn exec_in_container(
         fs::write("/proc/self/oom_score_adj", score.to_string()).map_err(failed("set oom_score_adj"))?;
     }
 
+    // This precedes entering the cgroup, so that it does not count against the container's CPU limit.
+    let profile = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
+    let filter = profile.map(|profile| Filter::cached(profile, dir)).transpose();
+    let filter = filter.map_err(failed("compile the seccomp filter"))?;
+
     // The shim has not reaped the init process, so its PID cannot have been reused.
     let init_pid = Pid::from_raw(init_pid).ok_or(ExecError::NoProcess)?;
     let container = pidfd_open(init_pid, PidfdFlags::empty()).map_err(failed("open the container's pidfd"))?;
@@ -118,7 +123,7 @@ pub fn exec_in_container(
             dup2_stdout(&stdout).map_err(syscall_failed("set standard output"))?;
             dup2_stderr(&stderr).map_err(syscall_failed("set standard error"))?;
             drop((stdin, stdout, stderr, container));
-            confine(&spec, &process)?;
+            confine(&process, filter.as_ref())?;
             Err(ExecError::Command(executor::run(&process, console)))
         }),
     }
@@ -149,7 +154,7 @@ pub fn set_rlimits(process: &Process) -> Result<(), ExecError> {
 }
 
 /// Applies the container's user, capabilities, AppArmor profile and seccomp filter, in libcontainer's order.
-fn confine(spec: &Spec, process: &Process) -> Result<(), ExecError> {
+fn confine(process: &Process, filter: Option<&Filter>) -> Result<(), ExecError> {
     let syscalls = create_syscall();
     let syscalls: &dyn Syscall = syscalls.as_ref();
     nix::sys::stat::umask(Mode::from_bits_truncate(0o022));
@@ -169,13 +174,9 @@ fn confine(spec: &Spec, process: &Process) -> Result<(), ExecError> {
     setgroups(&groups).map_err(failed("set supplementary groups"))?;
     syscalls.set_id(user.uid().into(), user.gid().into()).map_err(failed("set the user"))?;
     close_on_exec()?;
-    let filter = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-    let no_new_privileges = process.no_new_privileges() == Some(true);
 
-    let load = || match filter {
-        Some(filter) => initialize_seccomp(filter).map(|_| ()).map_err(failed("load the seccomp filter")),
-        None => Ok(()),
-    };
+    let no_new_privileges = process.no_new_privileges() == Some(true);
+    let load = || filter.map_or(Ok(()), Filter::load).map_err(syscall_failed("load the seccomp filter"));
 
     // Without no_new_privs, loading a filter needs CAP_SYS_ADMIN, so it must precede dropping capabilities.
     if !no_new_privileges {

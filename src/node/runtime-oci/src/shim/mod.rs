@@ -26,6 +26,7 @@ mod executor;
 mod namespaces;
 mod pause;
 mod report;
+mod seccomp;
 mod stdio;
 mod zygote;
 

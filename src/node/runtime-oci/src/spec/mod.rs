@@ -7,7 +7,7 @@ mod error;
 pub mod mounts;
 pub mod process;
 pub mod resources;
-mod seccomp;
+pub mod seccomp;
 pub mod user;
 
 use std::{
