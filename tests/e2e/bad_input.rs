@@ -2,7 +2,10 @@
 
 use std::{fs, net::TcpListener};
 
-use crate::cluster::{Cluster, coracle};
+use crate::{
+    cluster::{Cluster, coracle},
+    ports::free_cidrs,
+};
 
 fn stderr(output: &std::process::Output) -> String {
     assert!(!output.status.success(), "expected the command to fail: {}", String::from_utf8_lossy(&output.stdout));
@@ -103,7 +106,8 @@ fn up_fails_and_stops_the_runtime_when_the_kubelet_port_is_in_use() {
     let address = listener.local_addr().expect("get local address").to_string();
     let mut up = coracle();
     up.args(["up", "--listen", "127.0.0.1:0", "--kubelet-listen", &address, "--data-dir"]).arg(dir.path());
-    let output = up.output().expect("run command");
+    let (_slot, cidrs) = free_cidrs();
+    let output = up.args(cidrs).output().expect("run command");
     assert!(!String::from_utf8_lossy(&output.stdout).contains("Coracle is up"));
     let error = stderr(&output);
     assert!(error.contains(&address) && error.contains("choose another address with --kubelet-listen"), "{error}");

@@ -1,4 +1,4 @@
-//! Allocates ports so that concurrent tests do not collide.
+//! Allocates ports and CIDRs so that concurrent tests do not collide.
 
 use std::{
     net::TcpStream,
@@ -18,6 +18,14 @@ pub fn free_port() -> u16 {
 /// Returns a free NodePort. Clusters allocate NodePorts independently and could otherwise pick the same one.
 pub fn free_node_port() -> u16 {
     free_port_from(31_000, 100)
+}
+
+/// Returns the flags for Pod and Service CIDRs that no other cluster uses until the slot is dropped.
+pub fn free_cidrs() -> (Slot, Vec<String>) {
+    let slot = Slot::claim("network");
+    let cidrs = [("cluster", 64), ("service", 96)];
+    let flags = cidrs.map(|(flag, first)| format!("--{flag}-cidr=127.{}.0.0/16", first + slot.number));
+    (slot, flags.to_vec())
 }
 
 /// Each test process owns a block of `count` ports at or above `first`, and allocates from it round-robin.

@@ -13,6 +13,7 @@ use super::expect_exit;
 use crate::{
     cluster::{Cluster, coracle, coracle_after_script, guest, root},
     ports::{free_node_port, free_port},
+    process::startup_error,
 };
 
 const UID: u32 = 54321;
@@ -75,6 +76,10 @@ fn errors_name_the_access_step_and_flags_select_the_cluster() {
         assert!(output.contains(&step) && !output.contains("stop the process"), "{line}: {output}");
     }
     assert!(!host.home.path().join(".local").exists());
+
+    // The default CIDRs include those of every test.
+    let error = startup_error(host.user("up --data-dir second --listen 127.0.0.1:0 --kubelet-listen 127.0.0.1:0"));
+    assert!(error.contains("--cluster-cidr") && !host.home.path().join("second/server").exists(), "{error}");
 
     host.write_stale_kubeconfig();
     for line in ["run app.wasm", "list", "kv list"] {

@@ -4,7 +4,6 @@ use std::{fs, path::Path};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
-use test_support::Slot;
 use x509_parser::{
     pem::Pem,
     prelude::{FromDer, X509Certificate},
@@ -18,6 +17,7 @@ use crate::{
         trust::{aggregated_api, start_extension_server},
     },
     cluster::{Cluster, coracle},
+    ports::free_cidrs,
     process::try_run,
 };
 
@@ -161,10 +161,9 @@ fn check_separate_cas(cluster: &Cluster) {
 
 #[test]
 fn three_servers_rotate_with_an_agent_that_is_offline_at_first() {
-    let slot = Slot::claim("network");
+    let (_slot, cidrs) = free_cidrs();
     let mut servers = Servers::form(0);
-    let cidrs = [("cluster", 64), ("service", 96)];
-    servers.arguments = cidrs.map(|(flag, first)| format!("--{flag}-cidr=127.{}.0.0/16", first + slot.number)).to_vec();
+    servers.arguments = cidrs;
     servers.grow_to(3);
     let token_file = servers.dir.path().join("agent-token");
     fs::write(&token_file, servers.token("agent")).expect("write token");

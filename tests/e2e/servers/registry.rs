@@ -6,6 +6,7 @@ use super::{Servers, agent::Agent};
 use crate::{
     cluster::{coracle, guest},
     cluster_registry::counter_pod,
+    ports::free_cidrs,
     process::succeeded,
 };
 
@@ -23,7 +24,10 @@ fn large_guest() -> Vec<u8> {
 
 #[test]
 fn acknowledged_push_survives_the_loss_of_the_receiving_server() {
-    let mut servers = Servers::form(3);
+    let (_slot, cidrs) = free_cidrs();
+    let mut servers = Servers::form(0);
+    servers.arguments = cidrs;
+    servers.grow_to(3);
     let token = servers.token("agent");
     let dir = servers.dir.path().to_owned();
     fs::write(dir.join("app.wasm"), large_guest()).expect("write data");

@@ -29,6 +29,7 @@ use crate::{
     lifecycle::{self, Exit, Role, systemd},
     network::{
         address_tracker::AddressTracker,
+        cidr_claim::CidrClaim,
         host::{self, Host},
     },
     node_name::{self, host_name},
@@ -238,8 +239,9 @@ impl Agent {
         };
         let identity = config.identity.clone();
         let disk_budget = config.kubelet.eviction.disk_budget();
+        let cidrs = CidrClaim::acquire(&config)?;
         let agent = ::agent::Agent::start(config, shutdown.boxed()).await?;
-        Ok(RunningAgent { agent, identity, disk_budget })
+        Ok(RunningAgent { agent, identity, disk_budget, _cidrs: cidrs })
     }
 
     async fn config(&self, addresses: &AddressTracker) -> Result<::agent::Config, DaemonError> {
@@ -284,6 +286,7 @@ struct RunningAgent {
     agent: ::agent::Agent,
     identity: Arc<Identity>,
     disk_budget: DiskBudget,
+    _cidrs: CidrClaim,
 }
 
 impl Role for RunningAgent {

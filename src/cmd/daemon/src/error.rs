@@ -29,6 +29,18 @@ pub enum DaemonError {
          `{ACCESS_COMMAND}`; for a second one, choose other addresses with --listen and --kubelet-listen"
     )]
     HostClusterRunning(std::net::SocketAddr),
+    /// The CIDRs of the userspace datapath overlap those of another cluster.
+    #[error(
+        "failed to start: another Coracle cluster on this host uses the CIDRs {pods} and {services}; stop it, or choose others \
+         in 127.64.0.0/10, such as --cluster-cidr 127.80.0.0/12 --service-cidr 127.97.0.0/16 (for an existing cluster, with \
+         `coracle network migrate`)"
+    )]
+    CidrsInUse {
+        /// The other cluster's Pod CIDR.
+        pods: ipnet::Ipv4Net,
+        /// The other cluster's Service CIDR.
+        services: ipnet::Ipv4Net,
+    },
     /// A task has panicked, and the role does not restart.
     #[error(transparent)]
     Panic(component_base::Panic),

@@ -31,7 +31,7 @@ use crate::{
     agent::{AgentOptions, default_join_config},
     config::ConfigFile,
     lifecycle::{self, Exit, Lifecycle},
-    network::host::Host,
+    network::{cidr_claim, host::Host},
     node_name,
     options::capacity,
     server::ServerOptions,
@@ -82,11 +82,24 @@ impl Up {
         conflict(loopback(DEFAULT_PORT), loopback(kubelet::config::PORT)).map_or(Ok(()), Err)
     }
 
+    /// Rejects a new cluster before it stores CIDRs that its node cannot claim, which only a migration could change.
+    fn check_new_cidrs(&self, host: &Host) -> Result<(), DaemonError> {
+        let others = cidr_claim::published();
+        if others.is_empty() || !self.server.join.is_empty() || data_dir::has_server_state(&self.server.data_dir) {
+            return Ok(());
+        }
+
+        // The server reports invalid options.
+        let network = ::server::NetworkOptions::from(&self.server.network).preview(&self.server.data_dir, host);
+        network.map_or(Ok(()), |network| cidr_claim::check(&network.cluster, &others))
+    }
+
     /// Replaces an error whose cause is the cluster of another user, because it would advise stopping that cluster.
     fn explain_conflict(&self, error: DaemonError) -> DaemonError {
         let is_conflict = causes(&error)
             .filter_map(|cause| cause.downcast_ref::<io::Error>())
             .any(|cause| matches!(cause.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied));
+        let is_conflict = is_conflict || matches!(error, DaemonError::CidrsInUse { .. });
         is_conflict.then(|| conflict(self.server.listen, self.agent.kubelet_listen)).flatten().unwrap_or(error)
     }
 
@@ -110,6 +123,8 @@ impl Up {
         self.agent.wasm_pool(&capacity::host_limits())?;
         let external_ips = self.agent.registration()?.external_ips;
         let host = Host { addresses: addresses.clone(), ..self.agent.host()? };
+        self.check_new_cidrs(&host)?;
+
         let agent_dir = self.agent_dir();
         // The node's name and claim are read before the node starts. A directory that is in use is reported then.
         if ::agent::Identity::exists(&agent_dir)

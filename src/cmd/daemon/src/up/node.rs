@@ -19,7 +19,7 @@ use crate::{
     DaemonError,
     agent::{in_process_config, wait_for_pod_statuses},
     lifecycle::{self, Exit, Role, systemd},
-    network::address_tracker::AddressTracker,
+    network::{address_tracker::AddressTracker, cidr_claim::CidrClaim},
     node_name,
     upgrade::server_identity,
 };
@@ -39,6 +39,7 @@ pub struct RunningNode<'a> {
     node: Node<'a>,
     agent: Agent,
     name: String,
+    _cidrs: CidrClaim,
 }
 
 impl<'a> Node<'a> {
@@ -52,8 +53,9 @@ impl<'a> Node<'a> {
             config = self.config() => config?,
         };
         let name = config.identity.node_name().to_owned();
+        let cidrs = CidrClaim::acquire(&config)?;
         let agent = Agent::start(config, cancelled.boxed()).await?;
-        Ok(RunningNode { node: self, agent, name })
+        Ok(RunningNode { node: self, agent, name, _cidrs: cidrs })
     }
 
     async fn stop_server(self) {

@@ -399,6 +399,14 @@ impl Identity {
         TlsFiles { certificate: self.serving.clone(), client_cas: self.trust.cluster.clone() }
     }
 
+    /// The cluster CAs that the node trusts, followed by those that it once trusted.
+    ///
+    /// # Errors
+    /// If their files cannot be read.
+    pub fn known_cluster_cas(&self) -> Result<Vec<CertificateDer<'static>>, JoinError> {
+        Ok(trust::known_cluster_cas(&self.files)?)
+    }
+
     /// The cluster-wide settings.
     pub fn cluster_info(&self) -> &ClusterInfo {
         &self.cluster_info
