@@ -7,7 +7,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use component_helpers::event_annotations::HTTP_STATUS;
-use http::{Request, Response, StatusCode, header::USER_AGENT};
+use http::{
+    Request, Response, StatusCode,
+    header::{LOCATION, USER_AGENT},
+};
 use k8s_openapi::api::core::v1::{Event, Pod, Probe};
 use kube::{Client, ResourceExt, client::Body};
 use serde_json::{Value, json};
@@ -22,6 +25,7 @@ const FAILURE_THRESHOLD: i32 = 3600;
 const TIMEOUT_SECONDS: u64 = 5;
 /// The number of failures of one Pod that fails a rollout.
 const FAILURES_MAX: i32 = 5;
+const REDIRECTS_MAX: usize = 3;
 const BODY_CHARS_MAX: usize = 300;
 
 /// A Pod that keeps failing its health check.
@@ -85,6 +89,12 @@ fn pending_probe(pod: &Pod) -> Option<(&Probe, i32)> {
     Some((spec.startup_probe.as_ref()?, spec.ports.as_ref()?.first()?.container_port))
 }
 
+/// Whether `event` reports a probe of a Linux container that may only be slow to listen.
+pub(super) fn is_slow_start(event: &Event, pods: &[Arc<Pod>]) -> bool {
+    let is_subject = |pod: &Arc<Pod>| is_linux(pod) && pod.metadata.uid == event.involved_object.uid;
+    is_probe_failure(event) && http_status(event).is_none() && pods.iter().any(is_subject)
+}
+
 fn http_status(event: &Event) -> Option<u16> {
     event.annotations().get(HTTP_STATUS)?.parse().ok()
 }
@@ -144,7 +154,14 @@ impl HealthFailure {
 pub(super) async fn request_root(client: &Client, pod: &Pod, limit: Duration) -> RootResponse {
     let request = async {
         let port = pod.spec.as_ref()?.containers.first()?.ports.as_ref()?.first()?.container_port;
-        get(client, &proxy_path(pod, port, "/")?).await
+        let root = proxy_path(pod, port, "")?;
+        let mut response = get(client, &format!("{root}/")).await?;
+        // Many apps only redirect to their login page.
+        for _ in 0..REDIRECTS_MAX {
+            let Some(path) = redirect_path(&response, &root) else { break };
+            response = get(client, &path).await?;
+        }
+        Some(response)
     };
     // The API server reports its own failures as a Status.
     let is_status = |body: &[u8]| serde_json::from_slice::<Value>(body).is_ok_and(|body| body["kind"] == "Status");
@@ -158,6 +175,17 @@ pub(super) async fn request_root(client: &Client, pod: &Pod, limit: Duration) ->
     };
     let fix = "to check another path, set `health` in coracle.toml (--health)";
     RootResponse::Failed(printable(&format!("listens, but {outcome}; {fix}")))
+}
+
+/// Returns the target of a redirect, if it is a path of the Pod whose proxy path is `root`.
+fn redirect_path(response: &Response<Bytes>, root: &str) -> Option<String> {
+    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?.to_str().ok()?;
+    // The API server may have rewritten it. A target with `..` could otherwise reach the API with the user's credentials.
+    let path = location.split_once(root).map_or(location, |(_, path)| path);
+    let is_own = path.starts_with('/')
+        && !path.starts_with("//")
+        && !path.to_ascii_lowercase().replace("%2e", ".").contains("..");
+    is_own.then(|| format!("{root}{path}"))
 }
 
 fn proxy_path(pod: &Pod, port: i32, path: &str) -> Option<String> {
@@ -184,6 +212,20 @@ mod tests {
     use super::*;
 
     const NOW: &str = "2030-01-01T00:01:00Z";
+
+    #[test]
+    fn only_redirects_within_the_pod_are_followed() {
+        let follow = |location| {
+            let response = Response::builder().status(302).header(LOCATION, location).body(Bytes::new()).unwrap();
+            redirect_path(&response, "/pods/a/proxy")
+        };
+        for location in ["/login?next=/", "https://server/pods/a/proxy/login?next=/"] {
+            assert_eq!(follow(location).as_deref(), Some("/pods/a/proxy/login?next=/"));
+        }
+        for location in ["https://example.com/", "//example.com", "/../../secrets", "/%2E%2e/b"] {
+            assert_eq!(follow(location), None);
+        }
+    }
 
     fn pod(probe: Value, is_started: bool) -> Arc<Pod> {
         let container = json!({"name": "shop", "ports": [{"containerPort": 8080}], "startupProbe": probe});

@@ -74,7 +74,13 @@ impl Logs {
     /// Prints the end of the log of a failed container to stderr.
     pub async fn print_tail(&self, pods: &[Arc<Pod>]) {
         let is_unready = |pod: &Pod| container(pod).is_some_and(|container| !container.ready);
-        let Some(pod) = pods.iter().find(|pod| attempt(pod).is_some() && is_unready(pod)) else { return };
+        if let Some(pod) = pods.iter().find(|pod| attempt(pod).is_some() && is_unready(pod)) {
+            self.print_tail_of(pod).await;
+        }
+    }
+
+    /// Like [`Self::print_tail`], for a container that may be ready.
+    pub async fn print_tail_of(&self, pod: &Pod) {
         let Some(status) = container(pod) else { return };
         let parameters =
             LogParams { container: Some(status.name.clone()), tail_lines: Some(TAIL_LINES), ..LogParams::default() };

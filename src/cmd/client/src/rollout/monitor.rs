@@ -142,8 +142,11 @@ impl Monitor {
                 exit.description
             }
         };
-        let pods = rollout.pods(&self.observation());
-        Err(self.explain(Failure::Pod(description), rollout, &pods).await)
+
+        if let Some(pod) = rollout.pods(&self.observation()).first().filter(|_| self.sink.is_none()) {
+            let _ = timeout(TAIL_TIMEOUT, self.logs.print_tail_of(pod)).await;
+        }
+        Err(RunError::RolloutFailed { name: self.name.clone(), description })
     }
 
     async fn next_exit(&mut self, rollout: &Rollout) -> Exit {
@@ -205,7 +208,8 @@ impl Monitor {
             self.logs.follow(pods, rollout.replicas(), sink);
         }
 
-        let mut lines: Vec<_> = events.iter().filter_map(|event| describe(event, rollout, now)).collect();
+        let events = events.iter().filter(|event| rollout.is_serving() || !health::is_slow_start(event, pods));
+        let mut lines: Vec<_> = events.filter_map(|event| describe(event, rollout, now)).collect();
         for pod in pods {
             lines.extend(brokers::warning(pod).map(|(reason, message)| format!("warning: {reason}: {message}")));
             if rollout.is_serving() {
