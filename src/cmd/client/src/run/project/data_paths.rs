@@ -6,7 +6,7 @@ use regex::Regex;
 
 use super::source_lines::{Line, Sources};
 
-const DATABASE: &str = r#"[/:"'`]((?:[A-Za-z0-9_-]+/)*[A-Za-z0-9_-]+\.(?:db|db3|sqlite|sqlite3))[?"'`]"#;
+const DATABASE: &str = r#"[/:"'`]((?:[A-Za-z0-9_-]+/)*[A-Za-z0-9_-]+\.(?:db|db3|sqlite|sqlite3))(?:[?"'`]|$)"#;
 const UPLOADS: &str = r#"["'`](?:\.{1,2}/)*((?:[A-Za-z0-9_-]+/)*(?:uploads|media))/?["'`]"#;
 /// Without one of these, such a literal is a route or a table.
 const FILE_CONTEXT: &str = r"MEDIA_ROOT|(?i:folder|dir|dest|join\(|resolve\(|save|create\()";
@@ -46,24 +46,29 @@ pub fn find(sources: &Sources) -> Vec<DataPath> {
 
         let name = Path::new(&path).file_name();
         if !found.iter().any(|known| Path::new(&known.candidates[0]).file_name() == name) {
-            found.push(DataPath { is_dir, candidates: candidates(sources, &line, &path), location: line.location() });
+            found.push(DataPath {
+                is_dir,
+                candidates: candidates(sources, &line, &path, is_dir),
+                location: line.location(),
+            });
         }
     }
     found
 }
 
 /// Lists the paths that `path` may be relative to. If the app has run on this host, one exists.
-fn candidates(sources: &Sources, line: &Line<'_>, path: &str) -> Vec<String> {
+fn candidates(sources: &Sources, line: &Line<'_>, path: &str, is_dir: bool) -> Vec<String> {
     let source_dir = Path::new(line.file).parent().unwrap_or(Path::new(""));
     let is_anchored = line.file.ends_with(".prisma")
         || ["__dirname", "__file__", "import.meta", "BASE_DIR"].iter().any(|it| line.source.contains(it));
 
+    // These libraries resolve a relative URL of a database in a directory of their own.
+    let libraries = [("flask_sqlalchemy", "instance"), ("datasource ", "prisma")].into_iter();
+    let url_roots = libraries.filter(|(name, _)| !is_dir && sources.contains(name)).map(|(_, dir)| Path::new(dir));
+
     let mut roots = Vec::new();
     roots.extend(source_dir.ancestors().find(|dir| sources.dir.join(dir).join("manage.py").exists()));
-    // Flask-SQLAlchemy resolves a relative URL there.
-    roots.extend(
-        (line.text.contains("sqlite:") && sources.contains("flask_sqlalchemy")).then_some(Path::new("instance")),
-    );
+    roots.extend(url_roots.clone());
     roots.extend(source_dir.ancestors().filter(|_| is_anchored));
     roots.push(Path::new(""));
 
@@ -75,9 +80,12 @@ fn candidates(sources: &Sources, line: &Line<'_>, path: &str) -> Vec<String> {
     }
 
     let is_same = |known: &&String| Path::new(known).file_name() == Path::new(path).file_name();
-    let existing =
-        paths.iter().find(|path| sources.dir.join(path).exists()).or_else(|| sources.paths.iter().find(is_same));
-    existing.cloned().map_or(paths, |path| vec![path])
+    let existing = paths.iter().find(|path| sources.dir.join(path).exists());
+    let Some(existing) = existing.or_else(|| sources.paths.iter().find(is_same)) else { return paths };
+
+    // A secret can give the deployed app another URL than this host's.
+    let others = url_roots.map(|root| normalize(&root.join(path))).filter(|other| other != existing);
+    [existing.clone()].into_iter().chain(others).collect()
 }
 
 fn normalize(path: &Path) -> String {
@@ -118,6 +126,15 @@ mod tests {
         let settings = "from django.db import x\n'NAME': BASE_DIR / 'db.sqlite3',\nMEDIA_ROOT = BASE_DIR / 'media'";
         let django = paths(&[("web/manage.py", ""), ("web/shop/settings.py", settings)]);
         assert_eq!(django, ["web/db.sqlite3 web/shop/db.sqlite3 db.sqlite3", "web/media web/shop/media media"]);
+    }
+
+    #[test]
+    fn url_of_an_env_file_is_relative_to_the_directory_of_its_library() {
+        let schema = ("prisma/schema.prisma", "datasource db {\n  provider = \"sqlite\"");
+        assert_eq!(paths(&[schema, (".env", "DATABASE_URL=file:./dev.db")]), ["prisma/dev.db dev.db"]);
+
+        let flask = ("app.py", "import flask_sqlalchemy, sqlite3\nURI = join(root, 'blog.db')");
+        assert_eq!(paths(&[flask, ("blog.db", "")]), ["blog.db instance/blog.db"]);
     }
 
     #[test]

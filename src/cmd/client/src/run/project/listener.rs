@@ -18,14 +18,16 @@ pub fn find_port(command: &str, sources: &Sources) -> Option<u16> {
     let port = |pattern: &Regex, text: &str| {
         pattern.captures(text)?[1].parse().ok().filter(|port| !CLIENT_PORTS.contains(port))
     };
-    let in_sources = |start: &str| {
+    let in_sources = |start: &str, excluded: &[&str]| {
         let pattern = number_after(start);
-        sources.lines().filter(|line| !line.text.contains("://")).find_map(|line| port(&pattern, line.text))
+        let mut lines = sources.lines().filter(|line| !excluded.iter().any(|text| line.text.contains(text)));
+        lines.find_map(|line| port(&pattern, line.text))
     };
 
+    // A number beside `PORT` is only a default, which a `.env` file overrides.
     port(&number_after(r"(?: -p| --port|PORT|0\.0\.0\.0)[ =:]"), command)
-        .or_else(|| in_sources(LISTEN_CALL))
-        .or_else(|| in_sources(PORT_VARIABLE))
+        .or_else(|| in_sources(LISTEN_CALL, &["://", "PORT"]))
+        .or_else(|| in_sources(PORT_VARIABLE, &["://"]))
 }
 
 /// Returns the location of a line that listens only on the loopback interface.
@@ -53,6 +55,12 @@ mod tests {
             assert_eq!(find_port("", &Sources::of(&[("main.js", source)]).0), expected, "{source}");
         }
         assert_eq!(find_port("next start -p 3100", &Sources::of(&[("a.js", "listen(3000)")]).0), Some(3100));
+    }
+
+    #[test]
+    fn port_of_an_env_file_overrides_the_default() {
+        let (sources, _dir) = Sources::of(&[("a.js", "app.listen(process.env.PORT || 3000)"), (".env", "PORT=5000")]);
+        assert_eq!(find_port("", &sources), Some(5000));
     }
 
     #[test]

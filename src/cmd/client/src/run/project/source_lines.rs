@@ -18,6 +18,8 @@ const SKIPPED_DIRS: [&str; 12] = [
     "tests",
     "vendor",
 ];
+/// The deployed app usually gets the same port and database path as secrets.
+const ENV_FILES: [&str; 2] = [".env", ".env.example"];
 /// Longer lines are minified code or data.
 const LINE_BYTES_MAX: usize = 400;
 
@@ -26,7 +28,7 @@ pub struct Sources {
     pub dir: PathBuf,
     /// All files, relative to `dir`.
     pub paths: Vec<String>,
-    /// The paths and texts of the source files, shallowest first.
+    /// The paths and texts of the `.env` files, and then of the source files, shallowest first.
     files: Vec<(String, String)>,
 }
 
@@ -50,7 +52,8 @@ impl Sources {
         };
 
         let read = |path: &String| Some((path.clone(), fs_utils::text::read(&dir.join(path)).ok()?));
-        let mut files = Vec::from_iter(paths.iter().filter(is_source).filter_map(read));
+        let env_files = ENV_FILES.map(str::to_owned);
+        let mut files = Vec::from_iter(env_files.iter().chain(paths.iter().filter(is_source)).filter_map(read));
         files.sort_by_key(|(path, _)| path.matches('/').count());
         Self { dir: dir.to_owned(), paths, files }
     }
