@@ -43,8 +43,10 @@ pub async fn describe(project: &LinuxProject, name: &str) -> Result<String, CliE
     text += &super::example_secrets(dir);
 
     let volumes = volumes(&sources);
+    text +=
+        "\n# Each deployment and restart deletes the files that the app has written, unless they are in `volumes`.\n";
     if !volumes.is_empty() {
-        text += "\n# A volume is on one node, and its files are not made for several servers.\nreplicas = 1\n";
+        text += "# A volume is on one node, and its files are not made for several servers.\nreplicas = 1\n";
     }
 
     let build = build_keys(project, name).await;
@@ -76,7 +78,8 @@ fn release_command(project: &LinuxProject) -> Option<String> {
         Stack::Python => declared.or_else(|| python::release_command(dir)),
         Stack::Node => declared.or_else(|| {
             let package = read_package(dir).ok()?;
-            let is_used = |(name, glob, _): &(&str, &str, &str)| depends_on(&package, name) && files(dir, glob).next().is_some();
+            let is_used =
+                |(name, glob, _): &(&str, &str, &str)| depends_on(&package, name) && files(dir, glob).next().is_some();
             NODE_MIGRATIONS.into_iter().find(is_used).map(|(.., command)| command.to_owned())
         }),
         Stack::Go | Stack::Rust | Stack::Dockerfile(_) => None,

@@ -124,7 +124,8 @@ pub fn defaults(dir: &Path, given: &Settings, has_assets: bool) -> Result<Option
     let build = &given.build;
     let has_site = has_assets || given.assets.is_some();
     let is_explicit = given.image.is_some() || build.output.is_some() || build.entry.is_some();
-    if is_explicit || given.target == Some(BuildTarget::Linux) || (has_site && build.command.is_some()) {
+    let is_linux = given.target == Some(BuildTarget::Linux) || given.linux_key().is_some();
+    if is_explicit || is_linux || (has_site && build.command.is_some()) {
         return Ok(None);
     }
 

@@ -23,6 +23,9 @@ pub async fn linux_reason(dir: &Path, project: Option<&Project>, name: &str) -> 
         return Ok(None);
     }
 
+    if let Stack::Dockerfile(_) = linux.stack {
+        print_hint(&format!("The project is a static site. To use its {DOCKERFILE} instead, pass --target linux"));
+    }
     if linux.stack == Stack::Node {
         let package = read_package(dir)?;
         // A site may have a server for its development.

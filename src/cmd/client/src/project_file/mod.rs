@@ -11,10 +11,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
 pub use self::inherited_data::RUNTIME_CONFIG;
 use self::{
     inherited_data::Environment,
-    settings::{FilePath, Settings},
+    settings::{Build, FilePath, Settings},
 };
 use crate::{
     CliError, init,
@@ -232,8 +235,14 @@ impl ProjectFile {
 
 /// Adds the fix to a message of the parser. serde exposes the valid keys only as a part of its message.
 fn explain(message: &str) -> String {
-    let unknown = message.strip_prefix("unknown field `").and_then(|rest| rest.rsplit_once("`, expected "));
-    let suggestion = unknown.and_then(|(key, expected)| {
+    let suggestion = unknown_key(message).and_then(|(key, expected)| {
+        if has_key::<Settings>(key) {
+            return Some(format!("`{key}` is a top-level key; move it above the first table"));
+        }
+        if has_key::<Build>(key) {
+            return Some(format!("unknown key `{key}`; move it into `[build]`"));
+        }
+
         let nearest = component_base::errors::nearest(key, expected.split('`').skip(1).step_by(2))?;
         Some(format!("unknown key `{key}`; the nearest valid key is `{nearest}`"))
     });
@@ -244,6 +253,17 @@ fn explain(message: &str) -> String {
         }
         None => message.to_owned(),
     }
+}
+
+/// Returns the key that a message rejects, and its list of valid keys.
+fn unknown_key(message: &str) -> Option<(&str, &str)> {
+    message.strip_prefix("unknown field `")?.rsplit_once("`, expected ")
+}
+
+/// Whether the table `T` has `key`, with a value of any type.
+fn has_key<T: DeserializeOwned>(key: &str) -> bool {
+    let error = toml::from_str::<T>(&format!("{} = 0", json!(key))).err();
+    error.is_none_or(|error| unknown_key(error.message()).is_none())
 }
 
 /// Returns the line of a byte offset, counted from 1.

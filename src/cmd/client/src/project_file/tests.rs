@@ -32,6 +32,12 @@ fn unknown_key_is_reported_with_its_line_and_the_nearest_key() {
 }
 
 #[test]
+fn misplaced_key_is_reported_with_its_table() {
+    assert_error("dockerfile = 'Dockerfile'", 1, "move it into `[build]`");
+    assert_error("[build]\nsecrets = ['A']", 2, "`secrets` is a top-level key");
+}
+
+#[test]
 fn invalid_value_is_reported_in_an_environment_that_is_not_selected() {
     for (entry, expected) in [
         ("name = 'Shop'", "invalid name"),

@@ -151,3 +151,24 @@ fn health_of_a_job_is_an_error_only_as_a_flag() {
     assert!(plan("health = '/'", "").unwrap().options.check_health(Kind::Job).is_ok());
     assert!(plan("", "--health /").unwrap().options.check_health(Kind::Job).is_err());
 }
+
+#[test]
+fn keys_that_the_target_cannot_honour_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("package.json"), "{}").unwrap();
+    let run = parse(&[dir.path().to_str().unwrap()]);
+
+    for (target, key, expected) in [
+        ("wasm", "start_command = 'node .'", "`start_command` needs a build with"),
+        ("wasm", "volumes.data = { path = '/data', files = ['a.db'] }", "`files` of a volume needs"),
+        ("linux", "migrations = 'sql'", "cannot have `migrations`"),
+        ("linux", "assets.directory = 'public'", "cannot have `assets`"),
+        ("linux", "build.entry = 'missing.js'", "`build.entry` names no file"),
+        ("linux", "build.dockerfile = 'Missing'", "`build.dockerfile` names no file"),
+        ("linux", "volumes.data.path = '/app/'", "would hide the project's files"),
+    ] {
+        fs::write(dir.path().join(FILE_NAME), format!("name = 'shop'\ntarget = '{target}'\n{key}")).unwrap();
+        let error = Origin::locate(&run).unwrap().plan(&run).err().unwrap().to_string();
+        assert!(error.contains(expected), "{key}: {error}");
+    }
+}

@@ -66,8 +66,15 @@ impl LinuxProject {
         };
 
         let is_dockerfile = matches!(project.stack, Stack::Dockerfile(_));
+        let is_missing = |path: &String| !project.dir.join(path).is_file();
         if build.output.is_some() {
             Err("`build.output` cannot be used with the Linux target")
+        } else if matches!(&project.stack, Stack::Dockerfile(file) if !file.is_file()) {
+            Err("`build.dockerfile` names no file")
+        } else if project.stack == Stack::Node && project.entry.as_ref().is_some_and(is_missing) {
+            Err("`build.entry` names no file; to run the output of a build, set `start_command` instead")
+        } else if settings.volumes.values().any(|volume| Path::new(APP_DIR).starts_with(&volume.path.0)) {
+            Err("a volume at /app would hide the project's files; mount it at a directory below, or use `files`")
         } else if is_dockerfile && (build.entry.is_some() || build.base.is_some() || build.exclude.is_some()) {
             Err("`build.entry`, `build.base` and `build.exclude` cannot be used with a Dockerfile")
         } else if project.start_command.is_some() && !matches!(project.stack, Stack::Python | Stack::Node) {

@@ -41,7 +41,7 @@ use super::{
 };
 use crate::{
     CliError,
-    output::print_hint,
+    output::{print_hint, printable},
     project_file::FILE_NAME,
     run::{
         linux_pod::USER,
@@ -152,6 +152,11 @@ impl<'a> Context<'a> {
     async fn assemble(&mut self) -> Result<Vec<Image>, CliError> {
         // The base image comes first, since the project's own build may take minutes.
         let interpreter = self.interpreter().await?;
+        if let Some(Interpreter { command, .. }) = &interpreter
+            && self.project.start_command().is_none()
+        {
+            print_hint(&printable(&format!("The app starts with `{command}`; to change that, set `start_command`")));
+        }
         let mut images = self.bases(interpreter.as_ref()).await?;
         if self.run_build_command().await? {
             self.files = project_files::list(&self.project.dir, None, &self.options.exclude)?;
