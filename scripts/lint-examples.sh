@@ -6,7 +6,7 @@ export PATH=$PWD/.tools/node/node_modules/.bin:$PWD/.tools/venv/bin:$PWD/.tools/
 cd wasm-examples
 
 (cd ../adapters/javascript && biome ci --error-on-warnings && tsc)
-biome ci --indent-style=space --line-width=120 --error-on-warnings hello-js/{src,package.json,tsconfig.json} testing/notes-js/src
+biome ci --indent-style=space --line-width=120 --error-on-warnings hello-js/{src,package.json,tsconfig.json} testing/notes-js/src testing/notes-linux/express
 # The examples' packages are development dependencies of the adapter.
 examples=$(mktemp -d)
 trap 'rm -r "$examples"' EXIT
@@ -15,7 +15,7 @@ cp -r testing/notes-js/src "$examples/src/notes"
 ln -s "$PWD/../adapters/javascript/node_modules" "$examples"
 tsc --project "$examples"
 
-python=(../adapters/python hello-python testing/notes-python)
+python=(../adapters/python hello-python testing/notes-python testing/notes-linux/fastapi)
 ruff check --no-cache --quiet --config ../adapters/python/.ruff.toml "${python[@]}"
 ruff format --no-cache --quiet --diff --config ../adapters/python/.ruff.toml "${python[@]}"
 componentize-py --quiet --wit-path ../adapters/wit --world app bindings "$examples/bindings"
@@ -26,6 +26,8 @@ MYPYPATH=$examples/bindings "${mypy[@]}" ../adapters/python/{builder,guest,tests
 
 (cd hello-go && GOOS=wasip1 GOARCH=wasm go vet)
 (cd testing/notes-go && GOOS=wasip1 GOARCH=wasm go vet)
+(cd testing/notes-linux/go && go vet)
+rustfmt --check --edition 2024 testing/notes-linux/axum/src/main.rs
 (cd ../adapters/go && go vet ./builder && GOOS=wasip1 GOARCH=wasm go vet ./guest/... ./shims/...)
-unformatted=$(gofmt -d ../adapters/go hello-go testing/notes-go)
+unformatted=$(gofmt -d ../adapters/go hello-go testing/notes-go testing/notes-linux/go)
 [ -z "$unformatted" ] || { echo "$unformatted"; exit 1; }

@@ -1,0 +1,74 @@
+//! The data, the checks and the target of a deployed Linux app.
+
+use std::{env, fs, process::Command};
+
+use test_support::require_root;
+
+use super::{Project, bases};
+use crate::{
+    cluster::{Cluster, guest},
+    developer_loop::{
+        expect_exit, get,
+        home::{Home, without_root},
+        notes_api::wait_until,
+    },
+};
+
+/// Counts the requests to `/visit` in a table that it does not create.
+const COUNTER: &str = r#"import os, sqlite3
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        with sqlite3.connect("visits.db") as database:
+            database.execute("UPDATE visits SET count = count + ?", [self.path == "/visit"])
+            [count] = database.execute("SELECT count FROM visits").fetchone()
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(f"{count} {os.getuid()}".encode())
+
+HTTPServer(("", int(os.environ["PORT"])), Handler).serve_forever()
+"#;
+
+#[test]
+fn sqlite_file_survives_deployments_and_the_target_never_changes_unasked() {
+    require_root!();
+    let cluster = Cluster::up();
+    let project = Project::new(&[("app.py", COUNTER), ("Procfile", "web: python app.py\n")]);
+    bases::serve_python(&project.mirror);
+    let seed =
+        "import sqlite3; sqlite3.connect('visits.db').executescript('CREATE TABLE visits AS SELECT 40 AS count')";
+    expect_exit(0, Command::new("python3").args(["-c", seed]).current_dir(project.dir()));
+
+    project.write("coracle.toml", &format!("build.output = {:?}", guest("hello-http.wasm")));
+    project.deploy(&cluster);
+    fs::remove_file(project.dir().join("coracle.toml")).expect("delete file");
+    expect_exit(0, &mut project.coracle(&["init", "--target", "linux"]));
+    assert!(project.read("coracle.toml").contains("-slim@sha256:"));
+    let (_, stderr) = expect_exit(1, &mut project.deploy_command(&cluster));
+    assert!(stderr.contains("switches to the Linux target") && stderr.contains("--yes"), "{stderr}");
+
+    expect_exit(0, project.deploy_command(&cluster).arg("--yes"));
+    let address = project.deploy(&cluster);
+    wait_until(|| get(address, "/"), |body| body == "40 65534");
+    assert_eq!(get(address, "/visit"), "41 65534");
+
+    project.edit("app.py", "send_response(200)", "send_response(500)");
+    let (_, stderr) = expect_exit(1, &mut project.deploy_command(&cluster));
+    assert!(stderr.contains("GET / returned 500: 41"), "{stderr}");
+
+    project.edit("app.py", "send_response(500)", "send_response(200, 'Fine')");
+    let (_, stderr) = expect_exit(0, &mut project.deploy_command(&cluster));
+    assert!(!stderr.contains("another tool") && !stderr.contains("this run"), "{stderr}");
+    expect_exit(0, &mut project.in_cluster(&cluster, &["task", "--", "grep", "-q", "SQLite", "/data/visits.db"]));
+}
+
+#[test]
+fn cluster_without_root_is_reported_before_the_build() {
+    let home = Home::new(without_root(), env::temp_dir());
+    let project = Project::new(&[("coracle.toml", "target = 'linux'\nbuild.command = 'touch built'"), ("go.mod", "")]);
+
+    let (_, stderr) = expect_exit(1, home.command("coracle", &["deploy"]).current_dir(project.dir()));
+    assert!(stderr.contains("no node of the cluster can run Linux containers"), "{stderr}");
+    assert!(!project.dir().join("built").exists());
+}
