@@ -56,12 +56,6 @@ impl HostImage {
         self
     }
 
-    /// Adds the shared libraries of a program of the host, but not the program.
-    pub fn add_libraries_of(&mut self, program: impl Into<PathBuf>) -> &mut Self {
-        self.binaries.push(program.into());
-        self
-    }
-
     /// Adds a file that everyone can read and execute.
     pub fn file(&mut self, path: &str, content: &str) -> &mut Self {
         append_file(&mut self.layer, relative(path), content.as_bytes());

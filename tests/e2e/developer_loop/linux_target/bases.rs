@@ -10,6 +10,9 @@ use crate::{developer_loop::expect_exit, host_image::HostImage};
 /// The parts of Python's library that no app of the tests imports, and that are large.
 const UNUSED_MODULES: [&str; 7] =
     ["__pycache__", "config-", "ensurepip", "idlelib", "lib2to3", "site-packages", "test"];
+/// The libraries that manylinux wheels may expect of a system.
+const SYSTEM_LIBRARIES: [&str; 6] =
+    ["libdl.so.2", "libpthread.so.0", "libresolv.so.2", "librt.so.1", "libstdc++.so.6", "libutil.so.1"];
 
 /// Serves `python:VERSION-slim`.
 pub fn serve_python(registry: &FakeRegistry) {
@@ -25,8 +28,10 @@ pub fn serve_python(registry: &FakeRegistry) {
             image.copy(module.path(), &format!("/usr/local/lib/python{version}/{name}"));
         }
     }
-    // Wheels expect these of every system. Node.js links to the same.
-    image.add_libraries_of(node()[0].as_str());
+    for name in SYSTEM_LIBRARIES {
+        let [path] = words(Command::new("cc").arg(format!("-print-file-name={name}")));
+        image.copy(path, &format!("/usr/lib/{name}"));
+    }
 
     let config = json!({"Env": ["PATH=/usr/local/bin:/bin", format!("PYTHON_VERSION={version}")], "Cmd": ["python3"]});
     image.serve(registry, "library/python", &format!("{version}-slim"), &config);
@@ -34,18 +39,13 @@ pub fn serve_python(registry: &FakeRegistry) {
 
 /// Serves `node:MAJOR-slim`.
 pub fn serve_node(registry: &FakeRegistry) {
-    let [program, version] = node();
+    let [program, version] = words(Command::new("node").args(["-p", "`${process.execPath} ${process.versions.node}`"]));
     let mut image = with_shell();
     image.copy(program, "/usr/local/bin/node");
 
     let major = version.split('.').next().expect("a major version");
     let config = json!({"Env": ["PATH=/usr/local/bin:/bin", format!("NODE_VERSION={version}")], "Cmd": ["node"]});
     image.serve(registry, "library/node", &format!("{major}-slim"), &config);
-}
-
-/// Returns the path and the version of Node.js.
-fn node() -> [String; 2] {
-    words(Command::new("node").args(["-p", "`${process.execPath} ${process.versions.node}`"]))
 }
 
 fn with_shell() -> HostImage {
