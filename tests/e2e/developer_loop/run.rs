@@ -7,6 +7,8 @@ use std::{
     net::{TcpListener, TcpStream},
 };
 
+use test_support::Slot;
+
 use super::{Process, address, deploy, expect_exit, get, run, serve};
 use crate::{
     cluster::{Cluster, coracle, guest},
@@ -132,6 +134,10 @@ fn failure_of_the_local_cluster_is_reported() {
     command.env_remove("KUBECONFIG").env_remove("XDG_DATA_HOME").env("HOME", home.path());
     command.env("CORACLE_LISTEN", taken.local_addr().expect("local address").to_string());
     command.env("CORACLE_KUBELET_LISTEN", "127.0.0.1:0");
+    // The default CIDRs overlap those of other tests, which would be reported first.
+    let slot = Slot::claim("network");
+    command.env("CORACLE_CLUSTER_CIDR", format!("127.{}.0.0/16", 64 + slot.number));
+    command.env("CORACLE_SERVICE_CIDR", format!("127.{}.0.0/16", 96 + slot.number));
 
     let (_, stderr) = expect_exit(1, command.arg("run").arg(guest("probe-http.wasm")));
     assert!(stderr.contains("failed to start a local cluster") && stderr.contains("in use"), "{stderr}");
