@@ -57,6 +57,11 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
                 spin(Duration::from_millis(rest.parse().unwrap_or(0)));
                 (200, b"spun\n".to_vec())
             }
+            "log-and-spin" => {
+                println!("spinning");
+                spin(Duration::from_millis(rest.parse().unwrap_or(0)));
+                (200, b"spun\n".to_vec())
+            }
             "hog" => {
                 let held = black_box(vec![1_u8; rest.parse::<usize>().unwrap_or(0) << 20]);
                 (200, format!("held {} bytes\n", held.len()).into_bytes())

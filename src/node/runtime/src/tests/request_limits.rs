@@ -52,6 +52,13 @@ impl Web {
         stream
     }
 
+    /// Sends a request, and waits until the guest computes. The request is already in flight while it has no instance.
+    async fn start_spinning(&self, milliseconds: u32) -> TcpStream {
+        let client = self.send(&format!("GET /log-and-spin/{milliseconds} HTTP/1.1\r\nhost: pod\r\n\r\n"));
+        until("the guest runs", || async { self.log().await.contains("spinning").then_some(()) }).await;
+        client
+    }
+
     pub async fn failures(&self, reason: &str) -> u64 {
         let labels = ["web", "default", "web", reason];
         self.node.metric(&self.id, "container_wasm_http_request_failures_total", &labels).await
@@ -126,8 +133,7 @@ async fn timeout_fails_only_its_own_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnect_cancels_a_computing_guest() {
     let web = Web::start("probe-http", 0, &[(pod_annotations::REQUEST_TIMEOUT_SECONDS.key, "0")]).await;
-    let client = web.send("GET /spin/600000 HTTP/1.1\r\nhost: pod\r\n\r\n");
-    web.wait_for_in_flight(1).await;
+    let client = web.start_spinning(600_000).await;
 
     drop(client);
 
