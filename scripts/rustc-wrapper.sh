@@ -31,10 +31,14 @@ dep_info=$out_dir/$CARGO_CRATE_NAME$suffix.d
 # Such an artifact contains the path of this clone.
 grep -q '^# env-dep:CARGO_MANIFEST_DIR=' "$dep_info" && clone=$root || clone=''
 
-# The dep-info file has a line `PATH:` for every source, with spaces escaped.
-mapfile -t sources < <(sed -n '/^#/d; s/\\ / /g; s/:$//p' "$dep_info")
+# The dep-info file has a line `PATH:` for every source, with spaces escaped. Clippy also lists the workspace's manifest, whose
+# lints Cargo already tracks as flags.
+mapfile -t sources < <(sed -n '/^#/d; /^Cargo\.toml:$/d; s/\\ / /g; s/:$//p' "$dep_info")
 sources=("${sources[@]#"$PWD"/}")
 checksums=$(sha256sum -- "${sources[@]}") || exit 0
+
+# Cargo would record the absolute paths of these inputs of clippy, and rebuild in a clone at another path.
+sed -i -E '/^#/!s, ([^ ]|\\ )*/clippy\.toml| Cargo\.toml,,g' "$dep_info"
 
 # A source that was edited during the compilation may not be the one that rustc read.
 [ -z "$(find "${sources[@]}" -maxdepth 0 -newer "$fingerprint/invoked.timestamp")" ] || exit 0
