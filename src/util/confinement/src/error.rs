@@ -1,5 +1,7 @@
 //! The crate's error type.
 
+use std::os::fd::RawFd;
+
 use std::{
     io,
     path::{Path, PathBuf},
@@ -31,7 +33,7 @@ pub enum Error {
     Threads,
     /// `..` would lead from the directory to the host's root.
     #[error("failed to confine the process: its descriptor {0} is a directory")]
-    OpenDirectory(String),
+    OpenDirectory(RawFd),
     /// The Landlock ruleset was rejected.
     #[error("failed to apply the Landlock rules: {0}")]
     Landlock(#[from] landlock::RulesetError),

@@ -15,6 +15,7 @@
 mod bind;
 mod capabilities;
 mod compiler;
+mod descriptors;
 mod error;
 mod layers;
 mod mount_view;

@@ -6,7 +6,7 @@ use nix::sched::{CloneFlags, setns};
 use rustix::process::getpid;
 
 use crate::{
-    Error, Layers, PathRules, capabilities,
+    Error, Layers, PathRules, capabilities, descriptors,
     root::{Root, reopen_null_streams},
     rootless, seccomp,
 };
@@ -37,7 +37,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Confines the calling process irrevocably.
+    /// Confines the calling process irrevocably, and closes the descriptors that it inherited, except for the standard streams.
     ///
     /// # Errors
     /// Fails if the process has several threads or an open directory, or if a layer that the kernel offers cannot be set up.
@@ -46,7 +46,8 @@ impl Worker {
         if thread_count().map_err(Error::syscall("count the threads"))? > 1 {
             return Err(Error::Threads);
         }
-        if let Some(number) = open_directory().map_err(Error::syscall("list the descriptors"))? {
+        descriptors::close_inherited().map_err(Error::syscall("close inherited descriptors"))?;
+        if let Some(number) = descriptors::find_directory().map_err(Error::syscall("list the descriptors"))? {
             return Err(Error::OpenDirectory(number));
         }
         // rustix may read this from `/proc/self/auxv`, once.
@@ -77,12 +78,4 @@ fn thread_count() -> io::Result<u32> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(THREADS_FIELD));
     field.and_then(|count| count.parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
-
-/// Returns the number of a descriptor that is a directory.
-fn open_directory() -> io::Result<Option<String>> {
-    // The listing's own descriptor is closed before the others are checked.
-    let links: Vec<_> = fs::read_dir("/proc/self/fd")?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
-    let directory = links.iter().find(|link| link.is_dir());
-    Ok(directory.and_then(|link| link.file_name()).map(|number| number.to_string_lossy().into_owned()))
 }

@@ -2,6 +2,8 @@
 
 use std::{fs::File, os::unix::net::UnixListener, process::Stdio};
 
+use rustix::fs::OFlags;
+
 use super::*;
 
 /// Asserts that each operation fails in `confined`, and succeeds in `control`.
@@ -109,6 +111,22 @@ async fn worker_with_an_open_directory_is_rejected() {
         command.stderr(File::open(env::temp_dir()).expect("open a directory"));
     });
     assert_eq!(worker.greeting, "failed to confine the process: its descriptor 2 is a directory");
+}
+
+#[tokio::test]
+async fn descriptor_that_the_parent_leaks_is_closed() {
+    let files = tempfile::tempdir().expect("a temporary directory");
+    let _leaked = rustix::fs::open(files.path(), OFlags::DIRECTORY, Mode::empty()).expect("open a directory");
+
+    for profile in ["worker", "compiler"] {
+        let subject = Subject::start(profile, |_| {});
+        assert!(!subject.greeting.starts_with("failed"), "{}", subject.greeting);
+
+        let links = fs::read_dir(format!("/proc/{}/fd", subject.pid())).expect("list the descriptors");
+        let targets: Vec<_> =
+            links.map(|link| fs::read_link(link.expect("an entry").path()).expect("a link")).collect();
+        assert!(!targets.contains(&files.path().to_owned()), "the {profile} has {targets:?}");
+    }
 }
 
 #[tokio::test]
