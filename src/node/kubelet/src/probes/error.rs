@@ -4,7 +4,10 @@ use std::io;
 
 use kubelet_base::rpc::RpcError;
 
-use super::{grpc::GrpcError, http::HttpError};
+use super::{
+    grpc::GrpcError,
+    http::{HttpError, TransportError},
+};
 
 /// A handler that ran and failed.
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +22,17 @@ pub enum ProbeFailure {
     ExecExit { code: i32, output: String },
     #[error("command timed out: {command:?} timed out after {seconds}s")]
     ExecTimeout { command: String, seconds: i64 },
+}
+
+impl ProbeFailure {
+    /// Whether nothing listens on the port.
+    pub fn is_refused(&self) -> bool {
+        let (Self::Tcp(dial) | Self::Http(HttpError::Transport { source: TransportError::Dial(dial), .. })) = self
+        else {
+            return false;
+        };
+        matches!(dial, DialError::Connect { cause, .. } if cause.kind() == io::ErrorKind::ConnectionRefused)
+    }
 }
 
 /// A handler that could not be run.

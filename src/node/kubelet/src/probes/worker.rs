@@ -2,7 +2,8 @@
 //!
 //! For the first period, and until its first success, a failed readiness or startup probe is retried after 5 ms, 10 ms,
 //! 20 ms and so on. These fast retries neither count as failures nor record events. A Pod thus becomes ready promptly
-//! instead of up to a period late.
+//! instead of up to a period late. While its port refuses connections, which costs the app nothing, the retries are
+//! closer together, and continue beyond a short first period.
 //!
 //! Later probes are aligned to the node's ticks, so that 10,000 of them cause only ten wake-ups per second.
 
@@ -30,8 +31,12 @@ use crate::{
 
 /// The label under which panics are counted.
 const TASK_NAME: &str = "probe";
+const FIRST_RETRY: Duration = Duration::from_millis(5);
 /// The probe's period ends these retries, so they need no maximum.
-const FAST_RETRIES: Backoff = Backoff::new(Duration::from_millis(5), Duration::MAX).without_jitter();
+const FAST_RETRIES: Backoff = Backoff::new(FIRST_RETRY, Duration::MAX).without_jitter();
+
+/// For this long, a refused connection keeps the fast retries going. One failure still counts in each period.
+const LISTEN_TIME: Duration = Duration::from_secs(10);
 
 /// The task of one probe.
 pub struct ProbeWorker {
@@ -93,6 +98,22 @@ impl Schedule {
     }
 }
 
+/// The time in which a failed probe is retried instead of counted.
+#[derive(Clone, Copy)]
+struct FastRetries {
+    /// The time of the container's first probe.
+    started: Instant,
+    until: Instant,
+}
+
+impl FastRetries {
+    /// Returns the time of the next retry. A port that opens is noticed within a tenth of the time that it took.
+    fn next(self, now: Instant, is_refused: bool, backoff: &mut Backoff) -> Option<Instant> {
+        let delay = if is_refused { FIRST_RETRY.max((now - self.started) / 10) } else { backoff.next_delay() };
+        Some(now + delay).filter(|retry_at| *retry_at < self.until)
+    }
+}
+
 impl ProbeWorker {
     /// Probes until the future is dropped or the result is final.
     pub async fn run(mut self: Box<Self>) {
@@ -103,13 +124,14 @@ impl ProbeWorker {
             self.results.wait_for(&self.target.container_id, ProbeKind::Startup, Outcome::Success).await;
         }
 
-        let mut due = Instant::now();
+        let started = Instant::now();
+        let mut due = started;
         let mut has_fast_retries = !self.schedule.is_jittered && self.kind != ProbeKind::Liveness;
         let mut streak = (Outcome::Success, 0_u32);
         loop {
-            let retry_until = has_fast_retries.then(|| due + self.schedule.period);
+            let retries = has_fast_retries.then(|| FastRetries { started, until: due + self.schedule.period });
             // Boxed, so that the task is small while it sleeps.
-            let outcome = Box::pin(self.supervised_probe(retry_until)).await;
+            let (outcome, is_refused) = Box::pin(self.supervised_probe(retries)).await;
             streak = (outcome, if streak.0 == outcome { streak.1.saturating_add(1) } else { 1 });
             let is_settled = streak.1 >= self.schedule.threshold(outcome);
             let has_changed = is_settled && self.results.set(&self.target.container_id, self.kind, outcome);
@@ -122,20 +144,25 @@ impl ProbeWorker {
                 return;
             }
 
-            if std::mem::take(&mut has_fast_retries) {
-                due = Instant::now();
+            if has_fast_retries && is_refused && started.elapsed() < LISTEN_TIME {
+                // The next period's retries begin where these have ended.
+                due = (due + self.schedule.period).max(Instant::now());
+            } else {
+                if std::mem::take(&mut has_fast_retries) {
+                    due = Instant::now();
+                }
+                due = self.context.prober.next_tick((due + self.schedule.period).max(Instant::now()));
             }
-            due = self.context.prober.next_tick((due + self.schedule.period).max(Instant::now()));
             sleep_until(due).await;
         }
     }
 
     /// Repeats [`Self::probe`] with backoff while it panics. A panic is no probe failure, so that a bug in the kubelet
     /// does not restart a healthy container.
-    async fn supervised_probe(&mut self, retry_until: Option<Instant>) -> Outcome {
+    async fn supervised_probe(&mut self, retries: Option<FastRetries>) -> (Outcome, bool) {
         let mut backoff = OPERATION_BACKOFF;
         loop {
-            let error = match panics::catch(TASK_NAME, self.probe(retry_until)).await {
+            let error = match panics::catch(TASK_NAME, self.probe(retries)).await {
                 Ok(outcome) => return outcome,
                 Err(error) => error,
             };
@@ -147,21 +174,21 @@ impl ProbeWorker {
         }
     }
 
-    /// Runs the probe and records its result. A failure is retried instead while the retry would start before
-    /// `retry_until`.
-    async fn probe(&mut self, retry_until: Option<Instant>) -> Outcome {
+    /// Runs the probe and records its result, after any `retries`. Also returns whether the connection was refused.
+    async fn probe(&mut self, retries: Option<FastRetries>) -> (Outcome, bool) {
         let mut backoff = FAST_RETRIES;
         loop {
             // Boxed, so that its memory is free between the retries.
             let result = Box::pin(self.attempt()).await;
             let outcome = if matches!(result, Ok(Ok(_))) { Outcome::Success } else { Outcome::Failure };
+            let is_refused = matches!(&result, Ok(Err(failure)) if failure.is_refused());
 
-            let retry_at = Instant::now() + backoff.next_delay();
-            if outcome == Outcome::Success || retry_until.is_none_or(|until| retry_at >= until) {
+            let retry_at = retries.and_then(|retries| retries.next(Instant::now(), is_refused, &mut backoff));
+            let Some(retry_at) = retry_at.filter(|_| outcome == Outcome::Failure) else {
                 self.results.count(&self.container, self.kind, &result);
                 self.record_event(result);
-                return outcome;
-            }
+                return (outcome, is_refused);
+            };
 
             self.finish_attempt(false);
             sleep_until(retry_at).await;
@@ -216,4 +243,27 @@ impl ProbeWorker {
 
 fn find_container<'p>(pod: &'p Pod, name: &str) -> Option<&'p Container> {
     pod.containers().iter().chain(pod.init_containers()).find(|container| container.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the milliseconds at which a probe that keeps failing is attempted in its first second.
+    fn attempts(is_refused: bool) -> Vec<u128> {
+        let started = Instant::now();
+        let retries = FastRetries { started, until: started + Duration::from_secs(1) };
+        let mut backoff = FAST_RETRIES;
+        let times = std::iter::successors(Some(started), |now| retries.next(*now, is_refused, &mut backoff));
+        times.map(|time| (time - started).as_millis()).collect()
+    }
+
+    #[test]
+    fn only_a_refused_connection_is_retried_closely() {
+        assert_eq!(attempts(false), [0, 5, 15, 35, 75, 155, 315, 635]);
+
+        let refused = attempts(true);
+        assert!(refused.len() < 50 && refused.last() > Some(&900), "{refused:?}");
+        assert!(refused.windows(2).all(|pair| pair[1] - pair[0] <= 100), "{refused:?}");
+    }
 }
