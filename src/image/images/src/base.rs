@@ -9,7 +9,7 @@ use crate::{
     blobs::{Blobs, Digest},
     manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest, OCI_MANIFEST},
     platform,
-    registry_client::{failure::RequestError, remote::RemoteClient},
+    registry_client::{failure::RequestError, remote::RemoteClient, retry::with_retries},
 };
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ impl RemoteImage {
     /// Fails if no registry serves the image.
     pub async fn resolve(&self) -> Result<Digest, ImageError> {
         let tag = self.reference.digest_or_tag();
-        self.with_any_client(async |client| match client.resolve(tag).await.map_err(|error| self.error(error))? {
+        self.with_any_client(async |client| match self.send(|| client.resolve(tag)).await? {
             Some(digest) => Ok(digest),
             None => Ok(Digest::of(&self.manifest(client, tag).await?.1)),
         })
@@ -107,7 +107,7 @@ impl RemoteImage {
 
     /// Fetches the manifest that has the tag or digest `reference`.
     async fn manifest(&self, client: &RemoteClient, reference: &str) -> Result<(Manifest, Vec<u8>), ImageError> {
-        let bytes = client.manifest(reference).await.map_err(|error| self.error(error))?;
+        let bytes = self.send(|| client.manifest(reference)).await?;
         let actual = Digest::of(&bytes);
         if reference.contains(':') && actual.as_str() != reference {
             let subject = format!("manifest of {}", self.reference);
@@ -124,12 +124,19 @@ impl RemoteImage {
             return Ok(digest);
         }
 
-        let mut response = client.blob(digest.as_str(), 0).await.map_err(|error| self.error(error))?;
+        let mut response = self.send(|| client.blob(digest.as_str(), 0)).await?;
         let mut writer = blobs.writer(descriptor.size)?;
         while let Some(chunk) = response.chunk().await.map_err(|error| self.error(error.into()))? {
             writer.write(&chunk)?;
         }
         writer.finish(Some(&digest))
+    }
+
+    async fn send<T, F>(&self, request: impl Fn() -> F) -> Result<T, ImageError>
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        with_retries(&self.reference, IDLE_TIMEOUT, request).await.map_err(|error| self.error(error))
     }
 
     fn error(&self, error: RequestError) -> ImageError {

@@ -70,6 +70,7 @@ pub use error::ImageError;
 pub use inspect::{InspectError, Interface, Kind, inspect};
 pub use layout::Format;
 pub use linux::{LinuxConfig, LinuxImage, LinuxRecord};
+pub use manifest::{OCI_CONFIG, OCI_INDEX, OCI_MANIFEST};
 pub use record::{AssetsRecord, ImageRecord, Layout};
 pub use registries::{Credentials, InvalidAuth, Registries, Registry};
 pub use signatures::{Signature, SignatureError};

@@ -13,9 +13,8 @@ mod progress;
 mod signatures;
 mod source;
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc};
 
-use component_base::Backoff;
 use http::StatusCode;
 use image_reference::Reference;
 
@@ -28,20 +27,15 @@ use crate::{
     layout::{self, ImagePlan},
     manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
     registry_client::{
-        CONNECT_TIMEOUT, MANIFEST_BYTES_MAX,
+        MANIFEST_BYTES_MAX,
         failure::{RequestError, is_timeout},
+        retry::with_retries,
     },
     store::{Lease, Names, NewImage},
 };
 
 pub use progress::Phase;
 pub(crate) use progress::Progress;
-
-/// The delays before the retries of a request, unless `Retry-After` is longer.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
-const RETRIES_MAX: u32 = 4;
-/// A longer `Retry-After` fails the pull, so that the Pod's status shows the cause.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// An attempt to pull an image from one registry.
 struct Pull<'a> {
@@ -199,29 +193,11 @@ impl Pull<'_> {
         })
     }
 
-    /// Sends a request with a timeout, and again after a transient error response.
     async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, RequestError>>,
     {
-        let mut backoff = BACKOFF;
-        loop {
-            let error = match tokio::time::timeout(self.store.config.idle_timeout + CONNECT_TIMEOUT, request()).await {
-                Ok(Ok(value)) => return Ok(value),
-                Ok(Err(error)) => error,
-                Err(_) => return Err(RequestError::timeout()),
-            };
-
-            let Some(response) = error.transient_response() else { return Err(error) };
-            let retry_after = response.retry_after.unwrap_or_default();
-            if backoff.failures() == RETRIES_MAX || retry_after > RETRY_AFTER_MAX {
-                return Err(error);
-            }
-
-            let delay = backoff.next_delay().max(retry_after);
-            tracing::debug!(image = %self.reference, %error, ?delay, "retrying registry request");
-            tokio::time::sleep(delay).await;
-        }
+        with_retries(self.reference, self.store.config.idle_timeout, request).await
     }
 
     fn registry_error(&self, message: String) -> ImageError {

@@ -3,6 +3,7 @@
 pub mod failure;
 mod redirect;
 pub mod remote;
+pub mod retry;
 mod token;
 
 use std::time::Duration;

@@ -58,6 +58,19 @@ async fn unchanged_tag_is_resolved_with_a_head_request_only() {
 }
 
 #[tokio::test]
+async fn base_image_download_is_retried_after_a_transient_response() {
+    let registry = wasm_registry(MODULE);
+    let image = crate::RemoteImage::new(&format!("{}/app:v1", registry.host()), &Registries::default());
+    let image = image.expect("a valid reference");
+
+    for fragment in ["/manifests/", "/blobs/"] {
+        registry.respond_next(fragment, 1, "429 Too Many Requests", "", "");
+        let downloaded = image.download("amd64", dir().path()).await.expect("download succeeds");
+        assert!(downloaded.blobs.contains_key(&Digest::of(MODULE)));
+    }
+}
+
+#[tokio::test]
 async fn stored_image_is_pulled_again_only_with_access_to_its_registry() {
     let node = Node::new();
     let private = wasm_registry(MODULE);

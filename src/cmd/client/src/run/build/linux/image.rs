@@ -6,15 +6,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use images::{ExtractedImage, blobs::Digest};
+use images::{ExtractedImage, OCI_CONFIG, OCI_INDEX, OCI_MANIFEST, blobs::Digest};
 use serde_json::{Value, json};
 
 use super::layer::{self, Layer};
 use crate::{CliError, run::BuildError};
 
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 /// Docker's media types of layers, and their OCI equivalents.
 const LAYER_TYPES: [(&str, &str); 2] = [
     ("application/vnd.docker.image.rootfs.diff.tar.gzip", layer::MEDIA_TYPE),
@@ -126,19 +123,19 @@ pub fn index(images: Vec<Image>, scratch: &Path) -> Result<ExtractedImage, CliEr
 
         let manifest = json!({
             "schemaVersion": 2,
-            "mediaType": MANIFEST,
-            "config": descriptor(CONFIG, config.as_bytes()),
+            "mediaType": OCI_MANIFEST,
+            "config": descriptor(OCI_CONFIG, config.as_bytes()),
             "layers": descriptors,
             "annotations": annotations,
         });
         let manifest = manifest.to_string().into_bytes();
-        let mut entry = descriptor(MANIFEST, &manifest);
+        let mut entry = descriptor(OCI_MANIFEST, &manifest);
         entry["platform"] = json!({"architecture": architecture, "os": "linux"});
         entries.push(entry);
-        result.manifests.push((MANIFEST.to_owned(), manifest));
+        result.manifests.push((OCI_MANIFEST.to_owned(), manifest));
     }
 
-    result.manifests.push((INDEX.to_owned(), index_of(&entries)));
+    result.manifests.push((OCI_INDEX.to_owned(), index_of(&entries)));
     Ok(result)
 }
 
@@ -161,7 +158,7 @@ pub fn write_layout(image: &ExtractedImage, dir: &Path) -> io::Result<()> {
 }
 
 fn index_of(entries: &[Value]) -> Vec<u8> {
-    json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries}).to_string().into_bytes()
+    json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries}).to_string().into_bytes()
 }
 
 fn descriptor(media_type: &str, content: &[u8]) -> Value {
