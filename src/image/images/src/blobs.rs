@@ -294,11 +294,6 @@ pub struct BlobWriter {
 }
 
 impl BlobWriter {
-    /// Returns the number of bytes written.
-    pub fn written(&self) -> u64 {
-        self.length
-    }
-
     /// Appends `bytes` to the blob.
     ///
     /// # Errors

@@ -12,13 +12,14 @@ mod layer;
 mod progress;
 mod signatures;
 mod source;
+mod spool;
 
 use std::{path::PathBuf, sync::Arc};
 
 use http::StatusCode;
 use image_reference::Reference;
 
-use self::{client::Client, download::Download, source::is_interruption};
+use self::{client::Client, download::Download};
 use crate::{
     ImageError, ImageRecord, Store,
     blobs::Digest,
@@ -43,10 +44,11 @@ struct Pull<'a> {
     reference: &'a Reference,
     client: Client,
     progress: Arc<Progress>,
+    spool_dir: PathBuf,
 }
 
 impl Pull<'_> {
-    async fn run(self, lease: &mut Lease<'_>) -> Result<ImageRecord, ImageError> {
+    async fn run(&self, lease: &mut Lease<'_>) -> Result<ImageRecord, ImageError> {
         let image = self.reference.to_string();
         let (digest, mut bytes) = match self.resolve_to_stored(lease).await? {
             Some(stored) => stored,
@@ -87,7 +89,7 @@ impl Pull<'_> {
         let planned = layout::plan(&image, &manifest, &config)?;
         let new_image = NewImage { image: &image, manifest: &manifest, bytes: &bytes, names };
         let plan = match planned {
-            ImagePlan::Linux(plan) => return self.store.add_linux(new_image, plan, &self, lease).await,
+            ImagePlan::Linux(plan) => return self.store.add_linux(new_image, plan, self, lease).await,
             ImagePlan::Wasm(plan) => plan,
         };
         plan.layers.iter().for_each(|layer| lease.add(layer));
@@ -149,7 +151,7 @@ impl Pull<'_> {
         serde_json::from_slice(bytes).map_err(|error| self.registry_error(format!("invalid manifest: {error}")))
     }
 
-    /// Downloads a blob unless it is already stored. After an interruption, `lease` keeps the part that has arrived.
+    /// Downloads a blob unless it is already stored.
     async fn blob(
         &self,
         descriptor: &Descriptor,
@@ -163,26 +165,11 @@ impl Pull<'_> {
             return Ok(digest);
         }
 
-        let mut writer = match lease.partial_blob.take_if(|(partial, _)| *partial == digest) {
-            Some((_, writer)) => writer,
-            None => self.store.blobs.writer(limit)?,
-        };
-        progress.receive(writer.written());
-        let mut download = Download::new(self, descriptor, writer.written());
-        loop {
-            match download.next().await {
-                Ok(Some(chunk)) => {
-                    writer.write(&chunk)?;
-                    progress.receive(chunk.len() as u64);
-                }
-                Ok(None) => break,
-                Err(error) => {
-                    if is_interruption(&error) && writer.written() > 0 {
-                        lease.partial_blob = Some((digest, writer));
-                    }
-                    return Err(error);
-                }
-            }
+        let mut writer = self.store.blobs.writer(limit)?;
+        let mut download = Download::new(self, descriptor);
+        while let Some(chunk) = download.next().await? {
+            writer.write(&chunk)?;
+            progress.receive(chunk.len() as u64);
         }
 
         writer.finish(Some(&digest)).map_err(|error| match error {

@@ -9,12 +9,13 @@
 //!   ROOT/roots/                symlinks to the layer lists of containers
 //!   ROOT/empty/                the lower directory for images without layers
 //!   ROOT/images.json           the index of images and their names, with a copy in `images.json.copy`
+//!   ROOT/partial/KEY/HEX       the downloads of unfinished pulls, by the digest of the image reference
 //!   ROOT/tmp/                  incomplete files
 //! ```
 //!
 //! **Guarantees.** An image enters `images.json` only after all its content is durable. A failed pull or import leaves
-//! nothing behind, except that a pull that stalled or lost its connection keeps its content for a while for the retry.
-//! A crash leaves at most unreferenced content, which [`Store::open`] removes. A layer that a container uses is never
+//! nothing behind, except that an interrupted pull keeps its content for a while for the retry, and its downloads also across a restart.
+//! A crash otherwise leaves at most unreferenced content, which [`Store::open`] removes. A layer that a container uses is never
 //! removed. Machine code is loaded only from `compiled/`, which only the store's user can write, and only after its
 //! checksum has been verified. Other content is verified at its first use ([`Store::intact`]).
 
@@ -115,7 +116,7 @@ pub struct Store {
     checks: Checks,
     /// The number of leases on each blob or layer.
     leased: Mutex<BTreeMap<Digest, usize>>,
-    /// The content of interrupted pulls, by full image reference.
+    /// The content of interrupted pulls, by their key.
     partial_pulls: Mutex<HashMap<String, lease::PartialPull>>,
     /// One lock per image being pulled, layer being unpacked or binary being compiled, to avoid duplicate work.
     pub(crate) locks: KeyedLocks,
@@ -185,6 +186,7 @@ impl Store {
         };
         store.drop_incomplete_images()?;
         store.remove_unreferenced()?;
+        store.adopt_spools();
         Ok(store)
     }
 

@@ -1,9 +1,11 @@
-//! Downloads a blob, and resumes with a `Range` request after an interruption.
+//! Downloads a blob, and resumes with a `Range` request after an interruption, also one of an earlier pull or process.
+
+use std::io;
 
 use bytes::Bytes;
 use futures::StreamExt;
 
-use super::{Pull, client::BlobStream};
+use super::{Pull, client::BlobStream, spool::Spool};
 use crate::{ImageError, manifest::Descriptor, registry_client::failure::RequestError};
 
 /// A blob that is being downloaded. It is resumed as long as each attempt makes progress, so a large blob eventually
@@ -14,6 +16,9 @@ pub struct Download<'a> {
     /// The offset of the next chunk.
     offset: u64,
     attempt: Option<Attempt>,
+    /// `None` if it has failed. The download continues without it.
+    spool: Option<Spool>,
+    is_replaying: bool,
 }
 
 struct Attempt {
@@ -25,13 +30,41 @@ struct Attempt {
 }
 
 impl<'a> Download<'a> {
-    /// Prepares to download `blob` from `offset` on.
-    pub fn new(pull: &'a Pull<'a>, blob: &'a Descriptor, offset: u64) -> Self {
-        Self { pull, blob, offset, attempt: None }
+    pub fn new(pull: &'a Pull<'a>, blob: &'a Descriptor) -> Self {
+        let spool = Spool::open(&pull.spool_dir, blob, pull.store.config.disk_budget).ok();
+        Self { pull, blob, offset: 0, attempt: None, spool, is_replaying: true }
     }
 
     /// Returns the next chunk, or `None` at the end of the blob.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ImageError> {
+        if self.is_replaying {
+            if let Some(chunk) = self.with_spool(Spool::replay).flatten() {
+                self.offset += chunk.len() as u64;
+                return Ok(Some(chunk));
+            }
+            if self.offset > 0 && self.offset >= self.blob.size {
+                return Ok(None);
+            }
+            self.is_replaying = false;
+        }
+
+        let chunk = self.receive().await?;
+        if let Some(chunk) = &chunk {
+            self.with_spool(|spool| spool.append(chunk));
+        }
+        Ok(chunk)
+    }
+
+    fn with_spool<T>(&mut self, operation: impl FnOnce(&mut Spool) -> io::Result<T>) -> Option<T> {
+        let result = operation(self.spool.as_mut()?);
+        if let Err(error) = &result {
+            tracing::debug!(digest = self.blob.digest, %error, "failed to keep a partial download");
+            self.spool = None;
+        }
+        result.ok()
+    }
+
+    async fn receive(&mut self) -> Result<Option<Bytes>, ImageError> {
         loop {
             let mut attempt = match self.attempt.take() {
                 Some(attempt) => attempt,

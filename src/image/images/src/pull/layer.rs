@@ -1,4 +1,4 @@
-//! Streams a layer from the registry straight to the unpacker. The blob itself is never written to disk.
+//! Streams a layer from the registry straight to the unpacker. The blob itself is not stored.
 
 use std::io::{self, Read};
 
@@ -29,7 +29,7 @@ impl LayerSource for Pull<'_> {
 impl Pull<'_> {
     /// Sends a layer's bytes to `sink` until the receiver is dropped.
     async fn feed(&self, layer: &Descriptor, sink: mpsc::Sender<Bytes>) -> Result<(), ImageError> {
-        let mut download = Download::new(self, layer, 0);
+        let mut download = Download::new(self, layer);
         loop {
             let chunk = match download.next().await {
                 Ok(Some(chunk)) => chunk,

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     Credentials, ImageError, ImageRecord, Registries, SignatureError, Store,
+    blobs::Digest,
     cluster::{HOST, Location},
     registries::Endpoint,
     registry_client::{CONNECT_TIMEOUT, failure::RequestError, remote::RemoteClient},
@@ -44,14 +45,16 @@ impl Store {
 
         let source = self.select_source(&image, credentials.as_ref(), registries).await;
         let source = source.map_err(|error| self.explain_stored(&name, error))?;
-        let mut lease = self.lease_for(&name);
+        let mut lease = self.lease_for(pull_key(&name));
         let pulled = match source {
             Source::Local(record) => self.verify(&name, &record).map(|()| *record),
             Source::Cluster(client) => self.pull_with(Client::Cluster(client), &image, &mut lease).await,
             Source::Endpoints(endpoints) => self.pull_from_any(endpoints, &image, &mut lease).await,
         };
         if pulled.as_ref().is_err_and(is_interruption) {
-            self.retain_partial_pull(&name, lease);
+            lease.retain();
+        } else {
+            self.remove_spools(&pull_key(&name));
         }
         pulled.map_err(|error| self.explain_stored(&name, error))
     }
@@ -186,7 +189,27 @@ impl Store {
     ) -> Result<ImageRecord, ImageError> {
         let name = image.to_string();
         let tracker = self.track_progress(&name);
-        let pulled = Pull { store: self, reference: image, client, progress: tracker.progress() }.run(lease).await;
+        let key = pull_key(&name);
+        let pull = Pull {
+            store: self,
+            reference: image,
+            client,
+            progress: tracker.progress(),
+            spool_dir: self.spool_dir(&key),
+        };
+
+        let mut is_resumed = pull.spool_dir.exists();
+        let pulled = loop {
+            let pulled = pull.run(lease).await;
+            if !pulled.as_ref().is_err_and(is_bad_content) {
+                break pulled;
+            }
+            self.remove_spools(&key);
+            // A power cut can damage a partial download, so the registry gets another chance.
+            if !std::mem::take(&mut is_resumed) {
+                break pulled;
+            }
+        };
         pulled.map_err(|error| self.report_altered(&name, error))
     }
 }
@@ -198,8 +221,17 @@ async fn look_up(socket: PathBuf, image: &Reference) -> Result<Option<ClusterCli
 }
 
 /// Returns whether a retry is likely to need the content that has been downloaded.
-pub(super) fn is_interruption(error: &ImageError) -> bool {
+fn is_interruption(error: &ImageError) -> bool {
     matches!(error, ImageError::Stalled { .. } | ImageError::Connection { .. })
+}
+
+fn is_bad_content(error: &ImageError) -> bool {
+    matches!(error, ImageError::WrongDigest { .. } | ImageError::Layout { .. } | ImageError::TooLarge { .. })
+}
+
+/// Identifies the pulls of a full image reference. Those of different images share no unverified content.
+fn pull_key(name: &str) -> String {
+    Digest::of(name.as_bytes()).hex().to_owned()
 }
 
 /// Describes a failure that another endpoint may not have. Returns `None` for a fault of the image or of this node.

@@ -3,7 +3,12 @@
 mod protocol;
 mod signatures;
 
-use std::{collections::BTreeMap, path::Path, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use component_base::SystemClock;
 use test_support::FakeRegistry;
@@ -180,6 +185,60 @@ async fn interrupted_layer_download_is_resumed() {
     }
 }
 
+/// Interrupts a pull in its large layer, and returns that layer's partial download.
+async fn interrupt_pull(dir: &Path, registry: &FakeRegistry) -> PathBuf {
+    registry.truncate_blobs_after(60_000);
+    registry.stall_on(Some("bytes=60000-"));
+    let host = registry.host();
+    store(dir).pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect_err("the second request stalls");
+    registry.stall_on(None);
+    registry.truncate_blobs_after(usize::MAX);
+    registry.take_requests();
+
+    let mut pulls = std::fs::read_dir(dir.join("images/partial")).expect("a directory");
+    pulls.next().expect("a pull").expect("an entry").path().join(Digest::of(&large().layers[0]).hex())
+}
+
+#[tokio::test]
+async fn download_resumes_after_a_restart() {
+    test_support::require_root!();
+    let dir = dir();
+    let registry = linux_registry(&large());
+    let spool = interrupt_pull(dir.path(), &registry).await;
+
+    let host = registry.host();
+    store(dir.path()).pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect("pull succeeds");
+
+    let blobs: Vec<_> = registry.take_request_lines().into_iter().filter(|line| line.contains("/blobs/")).collect();
+    assert_eq!(blobs, [format!("GET /v2/app/blobs/{} bytes=60000-", Digest::of(&large().layers[0]))]);
+    assert!(!spool.exists());
+}
+
+#[tokio::test]
+async fn damaged_partial_download_is_fetched_again() {
+    test_support::require_root!();
+    for length in [100, 60_000, 1 << 20] {
+        let dir = dir();
+        let registry = linux_registry(&large());
+        std::fs::write(interrupt_pull(dir.path(), &registry).await, vec![0; length]).expect("write succeeds");
+
+        let host = registry.host();
+        store(dir.path()).pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect("pull succeeds");
+    }
+}
+
+#[tokio::test]
+async fn partial_download_of_an_earlier_process_is_removed_for_disk_space() {
+    test_support::require_root!();
+    let dir = dir();
+    let spool = interrupt_pull(dir.path(), &linux_registry(&large())).await;
+
+    let store = store(dir.path());
+    assert!(spool.exists());
+    store.remove("another", |_| None).expect("it need not be there");
+    assert!(!spool.exists());
+}
+
 #[tokio::test]
 async fn failed_layer_aborts_pull_and_leaves_nothing() {
     test_support::require_root!();
@@ -194,7 +253,7 @@ async fn failed_layer_aborts_pull_and_leaves_nothing() {
     let error = store.pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect_err("must be rejected");
     assert!(matches!(&error, ImageError::WrongDigest { expected, .. } if expected == digest.as_str()), "{error}");
 
-    for content in ["blobs/sha256", "layers", "tmp"] {
+    for content in ["blobs/sha256", "layers", "partial", "tmp"] {
         assert_eq!(std::fs::read_dir(store.root().join(content)).expect("a directory").count(), 0, "{content}");
     }
 }
@@ -218,7 +277,7 @@ async fn retry_after_stall_reuses_downloaded_layers() {
         if removes {
             // Removing any image signals disk pressure and discards partial pulls.
             store.remove("another", |_| None).expect("it need not be there");
-            for content in ["blobs/sha256", "layers", "tmp"] {
+            for content in ["blobs/sha256", "layers", "partial", "tmp"] {
                 assert_eq!(std::fs::read_dir(store.root().join(content)).expect("a directory").count(), 0, "{content}");
             }
             continue;

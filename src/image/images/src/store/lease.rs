@@ -6,14 +6,17 @@
 use std::{
     collections::BTreeSet,
     fs,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
 use super::{Index, Store};
-use crate::blobs::{BlobWriter, Digest, Scratch};
+use crate::blobs::{Digest, Scratch};
 
 /// How long the content of an interrupted pull is retained. The kubelet retries at least every five minutes.
 pub(super) const PARTIAL_PULL_TTL: Duration = Duration::from_secs(30 * 60);
+/// The directory of partial downloads, by the key of their pull.
+const SPOOLS_DIR: &str = "partial";
 
 /// Protects the content of a running pull or import from garbage collection. On drop, content that no image references
 /// is removed, so a failure leaves nothing behind.
@@ -21,8 +24,8 @@ pub(super) const PARTIAL_PULL_TTL: Duration = Duration::from_secs(30 * 60);
 pub struct Lease<'a> {
     store: &'a Store,
     content: BTreeSet<Digest>,
-    /// The start of a blob whose download was interrupted.
-    pub partial_blob: Option<(Digest, BlobWriter)>,
+    /// The key of the pull that holds the lease.
+    pull: Option<String>,
 }
 
 impl Lease<'_> {
@@ -32,24 +35,29 @@ impl Lease<'_> {
             *self.store.leased.lock().entry(content.clone()).or_default() += 1;
         }
     }
+
+    /// Retains the content of an interrupted pull, so that the retry need not fetch it again.
+    pub fn retain(mut self) {
+        if let Some(key) = self.pull.take() {
+            self.store.add_partial_pull(key, std::mem::take(&mut self.content));
+        }
+    }
 }
 
-/// The leased content of a pull that stalled or lost its connection.
+/// The leased content of a pull that has not finished.
 #[derive(Debug)]
 pub struct PartialPull {
     content: BTreeSet<Digest>,
-    partial_blob: Option<(Digest, BlobWriter)>,
     since: Instant,
-}
-
-impl PartialPull {
-    fn into_lease(self, store: &Store) -> Lease<'_> {
-        Lease { store, content: self.content, partial_blob: self.partial_blob }
-    }
 }
 
 impl Drop for Lease<'_> {
     fn drop(&mut self) {
+        // The pull was cancelled, as by a shutdown.
+        if let Some(key) = self.pull.take_if(|key| self.store.spool_dir(key).exists()) {
+            self.store.add_partial_pull(key, BTreeSet::new());
+        }
+
         let index = self.store.index.lock();
         self.store.leased.lock().retain(|content, holders| {
             *holders -= usize::from(self.content.contains(content));
@@ -65,29 +73,48 @@ impl Drop for Lease<'_> {
 impl Store {
     /// Creates an empty lease.
     pub(crate) fn lease(&self) -> Lease<'_> {
-        Lease { store: self, content: BTreeSet::new(), partial_blob: None }
+        Lease { store: self, content: BTreeSet::new(), pull: None }
     }
 
-    /// Creates a lease for a pull of `name`, taking over the content of an earlier interrupted pull.
-    pub(crate) fn lease_for(&self, name: &str) -> Lease<'_> {
+    /// Creates a lease for the pull `key`, taking over the content of an earlier interrupted pull.
+    pub(crate) fn lease_for(&self, key: String) -> Lease<'_> {
+        let content = self.partial_pulls.lock().remove(&key).map(|before| before.content).unwrap_or_default();
         self.expire_partial_pulls(PARTIAL_PULL_TTL);
-        let before = self.partial_pulls.lock().remove(name);
-        before.map_or_else(|| self.lease(), |before| before.into_lease(self))
+        Lease { store: self, content, pull: Some(key) }
     }
 
-    /// Retains the content of an interrupted pull of `name` so that the retry need not fetch it again.
-    pub(crate) fn retain_partial_pull(&self, name: &str, mut lease: Lease<'_>) {
-        let content = std::mem::take(&mut lease.content);
-        let partial_blob = lease.partial_blob.take();
-        let partial_pull = PartialPull { content, partial_blob, since: Instant::now() };
-        self.partial_pulls.lock().insert(name.to_owned(), partial_pull);
+    /// Returns the directory of the partial downloads of the pull `key`.
+    pub(crate) fn spool_dir(&self, key: &str) -> PathBuf {
+        self.config.root.join(SPOOLS_DIR).join(key)
+    }
+
+    pub(crate) fn remove_spools(&self, key: &str) {
+        let _ = fs::remove_dir_all(self.spool_dir(key));
+    }
+
+    /// Creates the directory of partial downloads, and retains those of an earlier process like those of this one.
+    pub(super) fn adopt_spools(&self) {
+        let dir = self.config.root.join(SPOOLS_DIR);
+        // The store must open on a full disk. A pull reports the error.
+        let _ = fs::create_dir_all(&dir);
+
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            self.add_partial_pull(entry.file_name().to_string_lossy().into_owned(), BTreeSet::new());
+        }
+    }
+
+    fn add_partial_pull(&self, key: String, content: BTreeSet<Digest>) {
+        self.partial_pulls.lock().insert(key, PartialPull { content, since: Instant::now() });
     }
 
     /// Releases the content of pulls that were interrupted at least `age` ago.
     pub(super) fn expire_partial_pulls(&self, age: Duration) {
-        let is_old = |_: &String, partial_pulls: &mut PartialPull| partial_pulls.since.elapsed() >= age;
+        let is_old = |_: &String, partial_pull: &mut PartialPull| partial_pull.since.elapsed() >= age;
         let old: Vec<_> = self.partial_pulls.lock().extract_if(is_old).collect();
-        old.into_iter().for_each(|(_, partial_pull)| drop(partial_pull.into_lease(self)));
+        for (key, PartialPull { content, .. }) in old {
+            self.remove_spools(&key);
+            drop(Lease { store: self, content, pull: None });
+        }
     }
 
     /// Removes the unreferenced items of `content` and all unreferenced layers. Layers are only moved aside, and are

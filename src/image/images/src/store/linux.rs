@@ -76,7 +76,7 @@ impl Store {
         let mut missing = Vec::new();
         for layer in plan.layers.iter().filter(|layer| !self.has_layer(&layer.chain)) {
             let lock = self.locks.get(layer.chain.as_str()).lock_owned().await;
-            if !self.layers.has(&layer.chain) {
+            if !self.has_layer(&layer.chain) {
                 locks.insert(layer.chain.clone(), lock);
                 missing.push(layer);
             }
