@@ -13,6 +13,11 @@ use crate::{
 
 /// Builds an OCI archive with an [`Image`] for each name.
 fn archive(names: &[&str]) -> Vec<u8> {
+    let images: Vec<_> = names.iter().map(|name| Image::new(name)).collect();
+    archive_of(&Vec::from_iter(names.iter().copied().zip(&images)))
+}
+
+fn archive_of(images: &[(&str, &Image)]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     let mut add = |path: &str, content: &[u8]| {
         let mut header = tar::Header::new_gnu();
@@ -21,8 +26,7 @@ fn archive(names: &[&str]) -> Vec<u8> {
     };
 
     let mut entries = Vec::new();
-    for name in names {
-        let image = Image::new(name);
+    for (name, image) in images {
         for blob in image.blobs.iter().chain([&image.manifest]) {
             add(&format!("blobs/{}", digest(blob).replace(':', "/")), blob);
         }
@@ -115,4 +119,31 @@ fn archive_directory_is_imported_at_start_and_on_change_and_survives_garbage_col
         if listed.contains(&pulled) { Err(listed) } else { Ok(listed) }
     });
     assert!([first, second, late].iter().all(|name| listed.contains(name)), "{listed}");
+}
+
+#[test]
+fn damaged_image_without_another_copy_runs_with_a_warning_until_it_is_imported_again() {
+    let registry = test_support::FakeRegistry::start();
+    let name = &*format!("{}/only-copy:v1", registry.host());
+    let image = Image::with_files(name);
+    let mut cluster = Cluster::split();
+    let import = |cluster: &Cluster| {
+        succeeded(image_command(cluster, &["import", "-"], &archive_of(&[(name, &image)])));
+    };
+    import(&cluster);
+    succeeded(image_command(&cluster, &["rm", "--cluster", name], b""));
+
+    cluster.shut_down_node();
+    let files = cluster.data().join("agent/runtime/images/files");
+    let unused = files.join(image.id().trim_start_matches("sha256:")).join("unused");
+    fs::write(&unused, "damage").expect("damage a file");
+    cluster.start_agent();
+
+    for (pod, policy) in [("never", "Never"), ("if-not-present", "IfNotPresent")] {
+        assert_ran(&cluster, &create_pod(&cluster, pod, name, policy, &[]), &image);
+        cluster.wait_for_events(&[&format!("{pod} ImageDamaged: Container image \"{name}\" is damaged")]);
+    }
+
+    import(&cluster);
+    assert_eq!(fs::read_to_string(&unused).expect("read the file"), "intact");
 }

@@ -31,6 +31,28 @@ impl Image {
         Self { manifest: manifest.to_string().into_bytes(), blobs: [config, EMPTY_COMMAND.to_vec()] }
     }
 
+    /// Like [`Image::new`], but the module is in a file system layer, beside the file `unused`.
+    fn with_files(name: &str) -> Self {
+        let mut layer = tar::Builder::new(Vec::new());
+        for (path, content) in [("app.wasm", EMPTY_COMMAND), ("unused", b"intact")] {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            header.set_mode(0o755);
+            layer.append_data(&mut header, path, content).expect("append file");
+        }
+        let layer = layer.into_inner().expect("finish layer");
+
+        let config =
+            json!({"architecture": "wasm", "os": "wasip1", "author": name, "config": {"Entrypoint": ["/app.wasm"]}});
+        let config = config.to_string().into_bytes();
+        let manifest = json!({
+            "schemaVersion": 2, "mediaType": MANIFEST,
+            "config": descriptor("application/vnd.oci.image.config.v1+json", &config),
+            "layers": [descriptor("application/vnd.oci.image.layer.v1.tar", &layer)],
+        });
+        Self { manifest: manifest.to_string().into_bytes(), blobs: [config, layer] }
+    }
+
     fn id(&self) -> String {
         digest(&self.manifest)
     }

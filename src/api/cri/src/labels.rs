@@ -40,6 +40,9 @@ pub const POD_DAEMON_NODE: &str = "coracle.dev/daemon-node";
 pub const IMPORT_FILE: &str = "coracle.dev/import-file";
 /// Key in the verbose `ImageStatus` info during a pull or import: an encoded [`crate::PullProgress`]. Coracle extension.
 pub const PULL_PROGRESS: &str = "coracle.dev/pull-progress";
+/// Annotation in the `spec` of `ImageStatus`: the damage that a pull should repair. The image can be used meanwhile.
+/// Coracle extension.
+pub const IMAGE_DAMAGE: &str = "coracle.dev/damage";
 /// Key in the verbose `ImageStatus` info of a Wasm image: the imports and exports of its binaries, as a JSON object by
 /// name. Coracle extension.
 pub const IMAGE_INTERFACES: &str = "coracle.dev/interfaces";

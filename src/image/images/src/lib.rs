@@ -84,6 +84,6 @@ pub use self::{
     pull::Phase,
     root::IdMapping,
     spin::compose_main,
-    store::{Config, ResolvedImage, Store},
+    store::{Config, ResolvedImage, Store, UsableImage},
     wasm::{Entry, Modules, Program, SpinComponent, SpinImage, WasmImage},
 };

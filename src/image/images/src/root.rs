@@ -124,7 +124,8 @@ impl Store {
         dir: &Path,
         owners: Option<IdMapping<'_>>,
     ) -> Result<PathBuf, ImageError> {
-        let record = self.intact(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
+        let record =
+            self.usable(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?.record;
         self.verify(reference, &record)?;
         let Some(image) = self.linux_image(&record) else {
             let problem = "contains only a Wasm binary and no files to mount".to_owned();

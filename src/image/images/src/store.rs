@@ -43,6 +43,7 @@ use fs_utils::{DiskUsage, disk_budget::DiskBudget, mirror, repairs};
 use parking_lot::Mutex;
 use signature::PublicKeys;
 
+pub use self::integrity::UsableImage;
 use self::{index::Index, integrity::Checks};
 pub(crate) use self::{
     index::Names,
@@ -203,9 +204,10 @@ impl Store {
     /// Looks up an image and prepares it for its runtime, compiling Wasm binaries that have no cached code.
     ///
     /// # Errors
-    /// Fails if the image is not stored or is damaged, lacks a required signature or does not compile.
+    /// Fails if the image is not [usable](Self::usable), lacks a required signature or does not compile.
     pub async fn resolve(&self, reference: &str) -> Result<ResolvedImage, ImageError> {
-        let record = self.intact(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
+        let record =
+            self.usable(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?.record;
         self.verify(reference, &record)?;
         if let Some(image) = self.linux_image(&record) {
             return Ok(ResolvedImage::Linux(image));

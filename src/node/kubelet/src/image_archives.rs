@@ -168,7 +168,7 @@ impl Importer {
         let image = Some(v1::ImageSpec { image: name, ..Default::default() });
         let request = v1::ImageStatusRequest { image, verbose: false };
         let status = self.context.cri.images.clone().image_status(request).await.ok()?;
-        Some(status.into_inner().image.is_some_and(|image| image.pinned))
+        Some(status.into_inner().image.is_some_and(|image| image.pinned && crate::images::damage(&image).is_none()))
     }
 
     async fn save(&self) {

@@ -159,6 +159,7 @@ impl Images {
             Box::pin(self.wait_for_imports(&image, policy)).await;
         }
 
+        let pull = || Box::pin(self.pull_or_back_off(pod, container, &image, &reference, objects, sandbox()));
         if policy != "Always" {
             let present = self.present(&image).await.map_err(|status| {
                 let message = format!("Failed to inspect image \"{requested}\": {}", rpc_error(&status));
@@ -184,6 +185,16 @@ impl Images {
                 && (self.records.allows(present, own_credentials).await
                     || Box::pin(self.account_has_pulled(pod, &reference, present)).await)
             {
+                if damage(present).is_some() {
+                    if policy != "Never"
+                        && let Ok(id) = pull().await
+                    {
+                        return Ok(id);
+                    }
+                    self.warn_of_damage(pod, container, present);
+                    return Ok(present.id.clone());
+                }
+
                 let message = format!(
                     "Container image \"{requested}\" already present on machine and can be accessed by the pod"
                 );
@@ -202,7 +213,7 @@ impl Images {
             }
         }
 
-        Box::pin(self.pull_or_back_off(pod, container, &image, &reference, objects, sandbox())).await
+        pull().await
     }
 
     /// Ensures that the images of the container's image volumes are present.
@@ -240,9 +251,8 @@ impl Images {
 
     /// Waits until no archive is being imported, unless the image can be used already.
     async fn wait_for_imports(&self, image: &str, policy: &str) {
-        if policy == "Always"
-            || !matches!(self.present(image).await, Ok(Some(found)) if signature_problem(&found).is_none())
-        {
+        let is_sound = |found: &v1::Image| signature_problem(found).or(damage(found)).is_none();
+        if policy == "Always" || !matches!(self.present(image).await, Ok(Some(found)) if is_sound(&found)) {
             let mut importing = self.importing.subscribe();
             let _ = tokio::time::timeout(IMPORT_WAIT_MAX, importing.wait_for(|importing| !importing)).await;
         }
@@ -303,7 +313,11 @@ impl Images {
         match pulled {
             Ok((reference, pulling)) => {
                 self.forget(&key);
-                let size = self.size(&reference).await;
+                // Without its registry, the runtime may return the image that it has.
+                let stored = self.look_up(&reference).await.ok().flatten().unwrap_or_default();
+                self.warn_of_damage(pod, container, &stored);
+
+                let size = stored.size;
                 let message = format!(
                     "Successfully pulled image \"{requested}\" in {} ({} including waiting). Image size: {size} bytes.",
                     go_duration(pulling),
@@ -402,12 +416,19 @@ impl Images {
         }
     }
 
-    async fn size(&self, reference: &str) -> u64 {
-        let image = Some(v1::ImageSpec { image: reference.to_owned(), ..Default::default() });
-        let request = v1::ImageStatusRequest { image, verbose: false };
-        let response = self.client.images.clone().image_status(request).await;
-        response.ok().and_then(|response| response.into_inner().image).map_or(0, |image| image.size)
+    fn warn_of_damage(&self, pod: &Pod, container: &Container, image: &v1::Image) {
+        let Some(damage) = damage(image) else { return };
+        let requested = container.image.as_deref().unwrap_or_default();
+        let message = format!(
+            "Container image \"{requested}\" is damaged, and is used until it is pulled or imported again: {damage}"
+        );
+        self.recorder.container(pod, &container.name, Severity::Warning, "ImageDamaged", message);
     }
+}
+
+/// Returns the damage of a stored image that can still be used.
+pub fn damage(image: &v1::Image) -> Option<&String> {
+    image.spec.as_ref()?.annotations.get(labels::IMAGE_DAMAGE)
 }
 
 /// Returns why the runtime would not use a stored image.

@@ -42,8 +42,7 @@ impl ImageService for CriImages {
     async fn image_status(&self, request: Request<v1::ImageStatusRequest>) -> RpcResult<v1::ImageStatusResponse> {
         let v1::ImageStatusRequest { image: requested, verbose } = request.into_inner();
         let name = image_name(requested)?;
-        // The kubelet pulls a damaged image again, also with `IfNotPresent`, because it is reported as absent.
-        let record = self.pods.images.intact(&name);
+        let (record, damage) = self.pods.images.usable(&name).map(|image| (image.record, image.damage)).unzip();
         let mut info = HashMap::new();
         if let Some(record) = record.as_ref().filter(|_| verbose) {
             let text = serde_json::to_string(record).map_err(|error| Status::internal(error.to_string()))?;
@@ -61,10 +60,11 @@ impl ImageService for CriImages {
         }
 
         let image = record.map(|record| {
-            let rejection = self.pods.images.verify(&name, &record).err();
-            let spec = rejection.map(|error| v1::ImageSpec {
+            let rejection = self.pods.images.verify(&name, &record).err().map(|error| (REJECTED, error.to_string()));
+            let damage = damage.flatten().map(|damage| (labels::IMAGE_DAMAGE, damage));
+            let spec = rejection.or(damage).map(|(key, problem)| v1::ImageSpec {
                 image: record.id.to_string(),
-                annotations: [(REJECTED.to_owned(), error.to_string())].into(),
+                annotations: [(key.to_owned(), problem)].into(),
                 ..Default::default()
             });
             v1::Image { spec, ..image(&record) }

@@ -81,11 +81,12 @@ impl Store {
     ) -> Result<Source, ImageError> {
         let name = image.to_string();
         let failed = |message| ImageError::Registry { image: name.clone(), message };
+        let local = || self.usable(&name).map(|image| image.record);
         if image.registry().eq_ignore_ascii_case(HOST) {
             let socket = registries.cluster_socket.clone();
             let socket = socket.ok_or_else(|| failed("this runtime was not started by an agent".to_owned()))?;
             // A node that starts without a quorum must run its Pods, also those that pull on every start.
-            if let Some(record) = self.intact(&name)
+            if let Some(record) = local()
                 && let Err(error) = look_up(socket.clone(), image).await
             {
                 tracing::warn!(%image, %error, "the cluster registry is unavailable; using the image on this node");
@@ -105,7 +106,7 @@ impl Store {
                     let prefix = format!("{HOST}/{}@", Location::of_parsed(image).repository);
                     let was_mirrored =
                         |record: &ImageRecord| record.digests.iter().any(|name| name.starts_with(&prefix));
-                    if let Some(record) = self.intact(&name).filter(was_mirrored) {
+                    if let Some(record) = local().filter(was_mirrored) {
                         return Ok(Source::Local(Box::new(record)));
                     }
                 }
@@ -114,7 +115,7 @@ impl Store {
 
         // For `latest`, the pull policy defaults to `Always`, but no registry may have an imported image.
         let is_imported = |record: &ImageRecord| name.ends_with(":latest") && record.imported_tags.contains(&name);
-        if let Some(record) = self.intact(&name).filter(is_imported) {
+        if let Some(record) = local().filter(is_imported) {
             return Ok(Source::Local(Box::new(record)));
         }
 

@@ -151,7 +151,10 @@ impl Store {
             let fetched = self.fetch(image, layer, source, stop).await;
             drop(permit);
             let committed = match fetched {
-                Ok(unpacked) => queue.commit(&self.layers, layer.chain.clone(), unpacked).await,
+                Ok(unpacked) => {
+                    self.remove_damaged_layer(&layer.chain);
+                    queue.commit(&self.layers, layer.chain.clone(), unpacked).await
+                }
                 Err(error) => Err(error),
             };
             if let Err(error) = committed {

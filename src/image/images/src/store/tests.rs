@@ -184,13 +184,13 @@ async fn compat_image_provides_binary_and_files() {
     let files = files.expect("files");
     assert_eq!(fs::read_to_string(files.join("etc/motd")).expect("a file"), "hi");
 
-    // A damaged file makes the image absent, and the next import unpacks it again.
+    // A damaged file is reported, and the next import unpacks it again.
     drop(store);
     fs::write(files.join("etc/motd"), "ho").expect("write succeeds");
     let store = open(dir.path());
-    assert_eq!(store.intact("files:v1"), None);
+    assert!(store.usable("files:v1").is_some_and(|image| image.damage.is_some()));
     store.import(&path, "files:v1").await.expect("import succeeds");
-    assert!(store.intact("files:v1").is_some());
+    assert!(store.usable("files:v1").is_some_and(|image| image.damage.is_none()));
     assert_eq!(fs::read_to_string(files.join("etc/motd")).expect("a file"), "hi");
 }
 
@@ -200,7 +200,7 @@ async fn corrupt_index_is_restored_with_its_imported_images() {
     let record = open(dir.path()).import(&file(dir.path(), MODULE), "app:v1").await.expect("import succeeds");
     fs::write(dir.path().join("images/images.json"), "{\"images\":").expect("write succeeds");
 
-    assert_eq!(open(dir.path()).intact("app:v1"), Some(record));
+    assert_eq!(open(dir.path()).usable("app:v1"), Some(UsableImage { record, damage: None }));
 }
 
 #[tokio::test]

@@ -102,7 +102,7 @@ async fn image_with_missing_layer_is_dropped() {
 }
 
 #[tokio::test]
-async fn damaged_layer_is_unpacked_again() {
+async fn damaged_layer_stays_in_use_until_it_is_unpacked_again() {
     test_support::require_root!();
     let dir = dir();
     let store = open(dir.path());
@@ -112,11 +112,17 @@ async fn damaged_layer_is_unpacked_again() {
     let stray = resolve(&store, "a.b/shop:v1").await.layers[0].join("stray");
     fs::write(&stray, "").expect("write succeeds");
 
+    for _restart in 0..2 {
+        let store = open(dir.path());
+        let damage = store.usable("a.b/shop:v1").and_then(|image| image.damage).expect("the damage is found");
+        assert!(damage.ends_with("its checksum is wrong"), "{damage}");
+        assert!(resolve(&store, "a.b/shop:v1").await.layers[0].join("stray").exists());
+    }
+
     let store = open(dir.path());
-    assert!(store.intact("a.b/shop:v1").is_none());
     store.import(&dir.path().join("shop"), "a.b/shop:v1").await.expect("import succeeds");
 
-    assert!(store.intact("a.b/shop:v1").is_some() && !stray.exists());
+    assert!(store.usable("a.b/shop:v1").is_some_and(|image| image.damage.is_none()) && !stray.exists());
     assert_eq!(stored_content(&store), intact);
 }
 
