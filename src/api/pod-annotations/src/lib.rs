@@ -1,4 +1,4 @@
-//! The annotations with which users configure Wasm Pods.
+//! The annotations with which users configure Pods.
 //!
 //! One table declares them. It gives each its type, tells known keys from misspelt ones, and generates their reference.
 

@@ -67,6 +67,9 @@ annotations! {
     TASK: bool = "coracle.dev/task", "`true` or `false` (default)";
     /// Sets the line settings of [serial ports](../apps/devices.md#serial-ports)
     SERIAL: Text = "coracle.dev/serial", "`PATH=BAUD,FRAMING,FLOW; …`";
+    /// Forwards this TCP port of the Pod's IPv4 address to a [Linux container](../apps/linux-containers.md#the-app) that listens only
+    /// on 127.0.0.1
+    LOCALHOST_PORT: NonZeroU16 = "coracle.dev/localhost-port", "1 to 65535";
 }
 
 #[cfg(test)]

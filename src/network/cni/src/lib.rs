@@ -20,6 +20,7 @@ mod error;
 pub mod host_ports;
 mod ipam;
 pub mod kernel;
+mod localhost;
 mod namespace;
 pub mod plugins;
 pub mod ports;
@@ -30,5 +31,6 @@ mod veth;
 
 pub use error::NetworkError;
 pub use ipam::{Ipam, IpamError, PodIps, format_blocks, parse_blocks};
+pub use localhost::forward_to_localhost;
 pub use namespace::Namespace;
 pub use ports::{dial_address, is_cluster_address, listen_port, unshifted_port};

@@ -41,7 +41,7 @@ use crate::{
 /// The address of `lo` in a new namespace.
 const DEFAULT_LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8);
 /// The part of 127.0.0.0/8 that stays private to each namespace.
-const PRIVATE_LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 10);
+pub(crate) const PRIVATE_LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 10);
 /// The part of 127.0.0.0/8 for Pods and Services.
 const CLUSTER_LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 64, 0, 0), 10);
 const ALIASES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(240, 0, 0, 0), 4);

@@ -25,7 +25,7 @@ use tonic::Status;
 use super::{
     CompactContainer, Container, Lifecycle, Pods, Sandbox,
     containers::{failed, running},
-    network::user_range,
+    network::{forward_localhost_port, user_range},
     reserved,
 };
 use crate::{
@@ -143,6 +143,7 @@ impl Pods {
                     let sandbox = sandbox.clone();
                     let id = id.clone();
                     blocking::run(move || {
+                        forward_localhost_port(&sandbox, network.as_deref())?;
                         pods.mount_image_volumes(&sandbox, &id, &mut config, network.as_deref())?;
                         pods.create_linux(&sandbox, &id, (config, &edits), &image, network, log_path)
                     })

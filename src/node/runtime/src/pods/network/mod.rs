@@ -18,6 +18,7 @@ use std::{
 
 use cni::{Namespace, NetworkError};
 use cri::{labels, v1};
+use pod_annotations::LOCALHOST_PORT;
 use tonic::Status;
 
 pub use self::datapath::NetworkConfig;
@@ -248,6 +249,21 @@ impl Pods {
             None => Ok(()),
         }
     }
+}
+
+/// Applies [`LOCALHOST_PORT`] in the sandbox's own `network` namespace.
+///
+/// # Errors
+/// Fails if the annotation is invalid or cannot be honoured.
+pub(super) fn forward_localhost_port(sandbox: &Sandbox, network: Option<&Namespace>) -> Result<(), Status> {
+    let port = LOCALHOST_PORT.get(&sandbox.record.config().annotations);
+    let Some(port) = port.map_err(|error| Status::invalid_argument(error.to_string()))? else { return Ok(()) };
+    let Some(network) = network else {
+        return Err(Status::invalid_argument(format!("annotation {LOCALHOST_PORT} cannot be used with hostNetwork")));
+    };
+
+    cni::forward_to_localhost(network, port.get())
+        .map_err(|error| Status::failed_precondition(format!("failed to apply annotation {LOCALHOST_PORT}: {error}")))
 }
 
 /// Returns the image of each of the Pod's containers, including init containers. Other kubelets do not list them.
