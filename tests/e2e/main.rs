@@ -39,7 +39,6 @@ mod graceful_shutdown;
 mod guest_disk;
 mod helm;
 mod host;
-mod host_image;
 mod host_resources;
 mod http;
 mod idle_files;

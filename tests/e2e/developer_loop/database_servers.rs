@@ -8,13 +8,12 @@ use std::{
 
 use serde_json::json;
 use tempfile::TempDir;
-use test_support::{path_with_tools, require_root, require_tool, skip_unless, tool};
+use test_support::{HostImage, path_with_tools, require_root, require_tool, skip_unless, tool};
 
 use super::{cli, expect_exit};
 use crate::{
     cluster::{Cluster, coracle, root},
-    host_image::HostImage,
-    process::assert_fails,
+    process::{assert_fails, output_with, succeeded},
 };
 
 const POSTGRES_IMAGE: &str = "docker.io/library/postgres:18";
@@ -115,7 +114,7 @@ fn import_postgresql(cluster: &Cluster) {
     let prefix = format!("/usr/lib/postgresql/{version}");
     let share = format!("/usr/share/postgresql/{version}");
 
-    let mut image = HostImage::new();
+    let mut image = HostImage::with_busybox();
     // All of `lib` would bring LLVM.
     for file in ["lib/dict_snowball.so", "lib/plpgsql.so"] {
         image.copy(dir.join(file), &format!("{prefix}/{file}"));
@@ -132,15 +131,21 @@ fn import_postgresql(cluster: &Cluster) {
         "Entrypoint": ["docker-entrypoint.sh"], "Cmd": ["postgres"], "StopSignal": "SIGINT",
         "Env": [format!("PATH=/bin:{prefix}/bin"), "TZ=UTC"],
     });
-    image.import(cluster, POSTGRES_IMAGE, &config);
+    import(cluster, image.save(POSTGRES_IMAGE, &config));
 }
 
 fn import_valkey(cluster: &Cluster) {
     let server = fs::canonicalize(tool("valkey-server")).expect("resolve link");
-    let mut image = HostImage::new();
+    let mut image = HostImage::with_busybox();
     image.copy(&server, "/bin/valkey-server").symlink("/bin/valkey-check-rdb", "valkey-server");
     image.copy(server.with_file_name("valkey-cli"), "/bin/valkey-cli");
-    image.import(cluster, VALKEY_IMAGE, &json!({"Env": ["PATH=/bin"]}));
+    import(cluster, image.save(VALKEY_IMAGE, &json!({"Env": ["PATH=/bin"]})));
+}
+
+fn import(cluster: &Cluster, archive: Vec<u8>) {
+    let mut command = coracle();
+    command.args(["image", "import", "-", "--local", "--data-dir"]).arg(cluster.data());
+    succeeded(output_with(&mut command, archive));
 }
 
 /// Deploys an app that only has the image's client program.

@@ -1,8 +1,9 @@
-//! Utilities shared by the workspace's tests. Use this crate only as a dev-dependency.
+//! Utilities shared by the workspace's tests. Only the benchmarks have it as a regular dependency.
 //!
 //! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
 //! - [`tool`] locates a program that `scripts/setup.sh` has fetched, and [`require_tool!`] skips a test without it.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
+//! - [`HostImage`] and [`base_images`] are stand-ins for public Linux images.
 //! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`], [`NatsServer`], [`S3Server`] and [`VaultServer`] run
 //!   real servers.
 //! - [`RecordingServer`] serves fixed responses and records the requests.
@@ -13,8 +14,10 @@
 //! - [`Slot`] keeps the ports and CIDRs of concurrent test processes apart.
 //! - [`network_policy`] generates NetworkPolicies and evaluates them with a reference model.
 
+pub mod base_images;
 mod brokers;
 mod databases;
+mod host_image;
 mod mount_namespace;
 pub mod network_policy;
 mod process;
@@ -31,6 +34,7 @@ mod vault;
 
 pub use brokers::{MqttBroker, NatsServer, publish_mqtt};
 pub use databases::{MariaDbServer, PostgresServer, RedisServer};
+pub use host_image::HostImage;
 pub use mount_namespace::enter_shared_mount_namespace;
 pub use process::Process;
 pub use pty::Pty;

@@ -1,10 +1,10 @@
 //! The data, the checks and the target of a deployed Linux app.
 
-use std::{env, fs, process::Command};
+use std::{env, fs, process::Command, sync::mpsc, thread};
 
-use test_support::require_root;
+use test_support::{base_images, require_root};
 
-use super::{Project, bases};
+use super::Project;
 use crate::{
     cluster::{Cluster, guest},
     developer_loop::{
@@ -35,7 +35,7 @@ fn sqlite_file_survives_deployments_and_the_target_never_changes_unasked() {
     require_root!();
     let cluster = Cluster::up();
     let project = Project::new(&[("app.py", COUNTER), ("Procfile", "web: python app.py\n")]);
-    bases::serve_python(&project.mirror);
+    base_images::serve_python(&project.mirror);
     let seed =
         "import sqlite3; sqlite3.connect('visits.db').executescript('CREATE TABLE visits AS SELECT 40 AS count')";
     expect_exit(0, Command::new("python3").args(["-c", seed]).current_dir(project.dir()));

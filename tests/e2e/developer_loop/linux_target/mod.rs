@@ -1,6 +1,5 @@
 //! `target = "linux"`: images that the client assembles, and their deployments.
 
-mod bases;
 mod image;
 mod lifecycle;
 mod notes;
@@ -13,7 +12,7 @@ use std::{
 };
 
 use tempfile::TempDir;
-use test_support::FakeRegistry;
+use test_support::{FakeRegistry, base_images};
 
 use super::{
     address, expect_exit,
@@ -35,8 +34,7 @@ impl Project {
     fn new(files: &[(&str, &str)]) -> Self {
         let root = tempfile::tempdir().expect("create directory");
         let mirror = FakeRegistry::start();
-        let registries = format!("mirrors: {{docker.io: {{endpoint: ['http://{}']}}}}", mirror.host());
-        fs::write(root.path().join("registries.yaml"), registries).expect("write file");
+        fs::write(root.path().join("registries.yaml"), base_images::mirror_config(&mirror)).expect("write file");
 
         let project = Self { root, mirror, node_port: free_node_port().to_string() };
         for (path, content) in files {

@@ -1,8 +1,8 @@
 //! The apps of `wasm-examples/testing/notes-linux`, from `coracle init` to a rollback.
 
-use test_support::{require_root, skip_unless};
+use test_support::{base_images, require_root, skip_unless};
 
-use super::{Project, bases};
+use super::Project;
 use crate::{
     cluster::{Cluster, root},
     developer_loop::{
@@ -22,7 +22,7 @@ fn fastapi_app_works_with_postgresql() {
     start_postgresql(&cluster);
 
     let project = Project::new(&[]);
-    bases::serve_python(&project.mirror);
+    base_images::serve_python(&project.mirror);
     exercise(&cluster, &project, "fastapi", "main.py");
 }
 
@@ -30,7 +30,7 @@ fn fastapi_app_works_with_postgresql() {
 fn express_app_works() {
     require_root!();
     let project = Project::new(&[]);
-    bases::serve_node(&project.mirror);
+    base_images::serve_node(&project.mirror);
     exercise(&Cluster::up(), &project, "express", "server.js");
 }
 

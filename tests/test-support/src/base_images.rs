@@ -3,9 +3,8 @@
 use std::{fs, process::Command};
 
 use serde_json::json;
-use test_support::FakeRegistry;
 
-use crate::{developer_loop::expect_exit, host_image::HostImage};
+use crate::{FakeRegistry, HostImage, host_image::stdout_of};
 
 /// The parts of Python's library that no app of the tests imports, and that are large.
 const UNUSED_MODULES: [&str; 7] =
@@ -13,6 +12,11 @@ const UNUSED_MODULES: [&str; 7] =
 /// The libraries that manylinux wheels may expect of a system.
 const SYSTEM_LIBRARIES: [&str; 6] =
     ["libdl.so.2", "libpthread.so.0", "libresolv.so.2", "librt.so.1", "libstdc++.so.6", "libutil.so.1"];
+
+/// Returns a `registries.yaml` that makes `registry` the mirror of Docker Hub.
+pub fn mirror_config(registry: &FakeRegistry) -> String {
+    format!("mirrors: {{docker.io: {{endpoint: ['http://{}']}}}}", registry.host())
+}
 
 /// Serves `python:VERSION-slim`.
 pub fn serve_python(registry: &FakeRegistry) {
@@ -49,7 +53,7 @@ pub fn serve_node(registry: &FakeRegistry) {
 }
 
 fn with_shell() -> HostImage {
-    let mut image = HostImage::new();
+    let mut image = HostImage::with_busybox();
     image
         .symlink("/usr/bin/env", "/bin/busybox")
         .file("/etc/passwd", "nobody:x:65534:65534::/nonexistent:/bin/false\n");
@@ -57,6 +61,6 @@ fn with_shell() -> HostImage {
 }
 
 fn words<const COUNT: usize>(command: &mut Command) -> [String; COUNT] {
-    let words = Vec::from_iter(expect_exit(0, command).0.split_whitespace().map(str::to_owned));
+    let words = Vec::from_iter(stdout_of(command).split_whitespace().map(str::to_owned));
     words.try_into().expect("the expected number of words")
 }

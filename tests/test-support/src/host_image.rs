@@ -9,15 +9,12 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
-use test_support::FakeRegistry;
 
-use crate::{
-    cluster::{Cluster, coracle, root},
-    process::{output_with, succeeded},
-    registry::{MANIFEST, digest},
-};
+use crate::{FakeRegistry, checkout};
 
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const BUSYBOX: &str = "/bin/busybox";
 
 /// An image of one layer. Paths in it are absolute, and their parents are created.
@@ -29,12 +26,12 @@ pub struct HostImage {
 
 impl HostImage {
     /// Returns an image with busybox's applets in `/bin`, and `/tmp`.
-    pub fn new() -> Self {
+    pub fn with_busybox() -> Self {
         let mut image = Self { layer: Builder::new(Vec::new()), binaries: Vec::new() };
         image.layer.follow_symlinks(false);
         image.copy(BUSYBOX, BUSYBOX).writable_dir("/tmp");
 
-        let (applets, _) = succeeded(Command::new(BUSYBOX).arg("--list").output().expect("run busybox"));
+        let applets = stdout_of(Command::new(BUSYBOX).arg("--list"));
         for applet in applets.lines().filter(|applet| *applet != "busybox") {
             image.symlink(&format!("/bin/{applet}"), "busybox");
         }
@@ -47,8 +44,8 @@ impl HostImage {
         let source = fs::canonicalize(source).unwrap_or_else(|error| panic!("{}: {error}", source.display()));
         if source.is_dir() {
             self.layer.append_dir_all(relative(path), &source).expect("append directory");
-            let found = Command::new("find").arg(&source).args(["-name", "*.so"]).output().expect("run find");
-            self.binaries.extend(succeeded(found).0.lines().map(PathBuf::from));
+            let found = stdout_of(Command::new("find").arg(&source).args(["-name", "*.so"]));
+            self.binaries.extend(found.lines().map(PathBuf::from));
         } else {
             self.layer.append_path_with_name(&source, relative(path)).expect("append file");
             self.binaries.push(source);
@@ -62,6 +59,7 @@ impl HostImage {
         self
     }
 
+    /// Adds a symlink.
     pub fn symlink(&mut self, path: &str, target: &str) -> &mut Self {
         let mut header = header(EntryType::Symlink, 0o777, 0);
         self.layer.append_link(&mut header, relative(path), target).expect("append symlink");
@@ -75,23 +73,19 @@ impl HostImage {
         self
     }
 
-    /// Imports the image on the cluster's node. `config` is the OCI `config` object, with fields such as `Env` and `Cmd`.
-    pub fn import(self, cluster: &Cluster, name: &str, config: &Value) {
+    /// Returns the image `name` in the format of `docker save`. `config` is the OCI `config` object, with fields such as `Env` and `Cmd`.
+    pub fn save(self, name: &str, config: &Value) -> Vec<u8> {
         let (layer, config) = self.finish(config);
         let manifest = json!([{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]);
 
-        // This is the format of `docker save`.
         let mut archive = Builder::new(Vec::new());
         append_file(&mut archive, "manifest.json", manifest.to_string().as_bytes());
         append_file(&mut archive, "config.json", config.to_string().as_bytes());
         append_file(&mut archive, "layer.tar", &layer);
-
-        let mut command = coracle();
-        command.args(["image", "import", "-", "--local", "--data-dir"]).arg(cluster.data());
-        succeeded(output_with(&mut command, archive.into_inner().expect("finish archive")));
+        archive.into_inner().expect("finish archive")
     }
 
-    /// Serves the image as `REPOSITORY:TAG`. `config` is as for [`Self::import`].
+    /// Serves the image as `REPOSITORY:TAG`. `config` is as for [`Self::save`].
     pub fn serve(self, registry: &FakeRegistry, repository: &str, tag: &str, config: &Value) {
         let add_blob = |media_type: &str, content: Vec<u8>| {
             let digest = digest(&content);
@@ -125,7 +119,7 @@ impl HostImage {
     /// Returns the host path of the dynamic linker and of each library, by its path in the image.
     fn libraries(&self) -> BTreeMap<String, String> {
         // `scripts/setup.sh` unpacks the libraries that the host lacks for its servers.
-        let unpacked = root().join(format!(".tools/servers/usr/lib/{ARCH}-linux-gnu"));
+        let unpacked = checkout().join(format!(".tools/servers/usr/lib/{ARCH}-linux-gnu"));
         // ldd fails for the files that are not dynamically linked, but lists the others.
         let output = Command::new("ldd").args(&self.binaries).env("LD_LIBRARY_PATH", unpacked).output();
         let output = String::from_utf8(output.expect("run ldd").stdout).expect("valid string");
@@ -138,6 +132,17 @@ impl HostImage {
         });
         libraries.collect()
     }
+}
+
+/// Runs a command that must succeed.
+pub(crate) fn stdout_of(command: &mut Command) -> String {
+    let output = command.output().unwrap_or_else(|error| panic!("failed to run {command:?}: {error}"));
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).expect("valid string")
+}
+
+fn digest(content: &[u8]) -> String {
+    format!("sha256:{}", hex::encode(Sha256::digest(content)))
 }
 
 fn relative(path: &str) -> &str {
