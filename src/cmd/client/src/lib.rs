@@ -22,6 +22,7 @@ pub mod kubeconfig;
 pub mod kv;
 mod local_ca;
 pub mod local_cluster;
+mod local_database;
 mod logging;
 pub mod migrations;
 mod new;

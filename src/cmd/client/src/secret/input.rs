@@ -9,7 +9,7 @@ use std::{
 use console::Term;
 
 use super::{SecretError, store::Changes};
-use crate::{CliError, env_file, output::print_hint, prompt, values};
+use crate::{CliError, env_file, local_database, output::print_hint, project_file::FILE_NAME, prompt, values};
 
 /// Linux limits an environment variable, including its name, to 128 KiB.
 pub(super) const VALUE_BYTES_MAX: usize = 127 << 10;
@@ -44,11 +44,17 @@ pub(super) fn from_stdin(name: &str) -> Result<Changes, CliError> {
 /// Reads the secrets of a `.env` file. The last value of a repeated name wins. A name without a value is skipped, because the
 /// placeholder of an example file must not erase a secret.
 pub(super) fn from_file(path: &Path) -> Result<Changes, CliError> {
-    let variables = env_file::read(path)?.into_iter();
-    let mut changes = variables.map(|(name, value)| change(name, value)).collect::<Result<Changes, _>>()?;
+    let mut variables = env_file::read(path)?;
+    // The dotenv libraries allow dots, and one such line must not block the others.
+    for (name, _) in variables.extract_if(.., |(name, _)| name.contains('.')) {
+        print_hint(&format!("warning: skipping {name}: {}", SecretError::InvalidName));
+    }
+
+    let mut changes = variables.into_iter().map(|(name, value)| change(name, value)).collect::<Result<Changes, _>>()?;
     for (name, _) in changes.extract_if(.., |_, value| value.as_ref().is_some_and(Vec::is_empty)) {
         print_hint(&format!(
-            "warning: skipping {name}, which has no value; to remove a secret, use `coracle secret delete`"
+            "warning: skipping {name}, which has no value; to remove a secret, use `coracle secret delete`, and for an empty \
+             variable, `env` in {FILE_NAME}"
         ));
     }
     if changes.is_empty() { Err(SecretError::EmptyFile(path.to_owned()).into()) } else { Ok(changes) }
@@ -61,6 +67,9 @@ fn change(name: String, value: String) -> Result<(String, Option<Vec<u8>>), Secr
     }
     if value.contains('\0') {
         return Err(SecretError::Nul(name));
+    }
+    if local_database::is_in(&format!("{name}={value}")) {
+        print_hint(&format!("warning: {name} {}; use the server's Service or IP", local_database::WARNING));
     }
     Ok((name, Some(value.into_bytes())))
 }
@@ -114,6 +123,13 @@ mod tests {
         for bytes in [text.as_bytes(), utf16.as_slice()] {
             assert_eq!(from_pipe(bytes).unwrap(), "caf\u{e9}\nb");
         }
+    }
+
+    #[test]
+    fn name_with_a_dot_does_not_block_the_rest_of_a_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "process.env.KEY = a\nTOKEN=b").unwrap();
+        assert_eq!(Vec::from_iter(from_file(file.path()).unwrap().into_keys()), ["TOKEN"]);
     }
 
     #[test]
