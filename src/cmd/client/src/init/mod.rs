@@ -169,7 +169,7 @@ fn describe(dir: &Path, project: Project) -> Result<String, CliError> {
     }
 
     match project {
-        Project::Site(_) => Ok(format!("{}\n[assets]\ndirectory = \".\"\n", health("/"))),
+        Project::Site(_) => site::describe_plain(dir),
         Project::Spin(manifest) => Ok(spin_application(dir, &read_spin_manifest(&manifest)?)),
         // Without `health`, the adapter checks that the app loads. A route may be a client's, or below a prefix.
         Project::Adapted { adapter, entry, .. } => {
@@ -370,6 +370,15 @@ mod tests {
         assert_eq!([settings.port, settings.replicas].map(|value| value.unwrap().get()), [3000, 1]);
         let volumes = settings.volumes.values().map(|volume| format!("{} {:?}", volume.path.0, volume.files));
         assert_eq!(Vec::from_iter(volumes), [r#"/data [LinkedFile("shop.db")]"#, "/app/uploads []"]);
+    }
+
+    #[test]
+    fn server_beside_an_index_page_is_not_published_as_a_site() {
+        let page = ("index.html", "");
+        assert!(init_for(None, &[page]).unwrap().assets.is_some());
+
+        let error = init_for(None, &[page, ("server/serve.go", "package main")]).unwrap_err();
+        assert!(error.to_string().contains("serve.go"), "{error}");
     }
 
     #[test]

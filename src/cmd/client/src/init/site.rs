@@ -1,4 +1,4 @@
-//! Derives the build and the output directory of a package that is a static site.
+//! Derives the build and the output directory of a static site.
 
 use std::path::Path;
 
@@ -27,8 +27,26 @@ const SERVER_BUILDERS: [&str; 8] = [
     "@astrojs/node",
 ];
 const COMMON_OUTPUTS: [&str; 4] = ["dist", "build", "out", "public"];
+/// The extensions of code that only a server runs.
+const SERVER_EXTENSIONS: [&str; 2] = ["go", "php"];
 
-/// Returns the keys of the project file.
+/// Returns the keys for a directory that has an index page, and nothing to build.
+///
+/// # Errors
+/// Fails if it also has a server's sources, which a site would publish and not run.
+pub fn describe_plain(dir: &Path) -> Result<String, CliError> {
+    let patterns = SERVER_EXTENSIONS.into_iter().flat_map(|suffix| [format!("*.{suffix}"), format!("*/*.{suffix}")]);
+    if let Some(source) = patterns.flat_map(|pattern| files(dir, &pattern).next()).next() {
+        return Err(CliError::Usage(format!(
+            "{} is a server's code; to run it, add a go.mod or a Dockerfile and pass --target linux, and to publish it as a \
+             static file, write `assets.directory = \".\"` into {FILE_NAME}",
+            source.display()
+        )));
+    }
+    Ok(format!("{}\n[assets]\ndirectory = \".\"\n", health("/")))
+}
+
+/// Returns the keys for a package.
 ///
 /// # Errors
 /// Fails if the output is unknown, or is a server.
