@@ -63,6 +63,94 @@ fn sqlite_file_survives_deployments_and_the_target_never_changes_unasked() {
     expect_exit(0, &mut project.in_cluster(&cluster, &["task", "--", "grep", "-q", "SQLite", "/data/visits.db"]));
 }
 
+/// Is nearly always handling a request of a sequential client, and has no handler for SIGTERM.
+const SLOW_SERVER: &str = r#"package main
+
+import (
+	"net/http"
+	"os"
+	"time"
+)
+
+func main() {
+	panic(http.ListenAndServe(":"+os.Getenv("PORT"), http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		time.Sleep(100 * time.Millisecond)
+		w.Write([]byte("first"))
+	})))
+}
+"#;
+
+#[test]
+fn deployment_fails_no_request_of_a_server_that_exits_on_sigterm() {
+    require_root!();
+    let cluster = Cluster::up();
+    let project = Project::new(&[("go.mod", "module shop\n\ngo 1.22\n"), ("main.go", SLOW_SERVER)]);
+    expect_exit(0, &mut project.coracle(&["init", "--target", "linux"]));
+    let address = project.deploy(&cluster);
+    wait_until(|| get(address, "/"), |body| body == "first");
+
+    thread::scope(|scope| {
+        // The requests continue until the receiver is dropped.
+        let (sender, bodies) = mpsc::channel();
+        let client = scope.spawn(move || while sender.send(get(address, "/")).is_ok() {});
+
+        project.edit("main.go", "first", "second");
+        project.deploy(&cluster);
+        assert!(bodies.iter().any(|body| body == "second"));
+        drop(bodies);
+        client.join().expect("no request fails");
+    });
+}
+
+/// Opens a log in a directory without files, and listens only on localhost.
+const LOCAL_SERVER: &str = r#"package main
+
+import (
+	"net/http"
+	"os"
+)
+
+func main() {
+	if err := os.WriteFile("logs/app.log", []byte("started"), 0o600); err != nil {
+		panic(err)
+	}
+	panic(http.ListenAndServe("127.0.0.1:3000", http.FileServer(http.Dir("logs"))))
+}
+"#;
+
+#[test]
+fn server_on_localhost_is_reachable_and_has_its_empty_directory() {
+    require_root!();
+    let cluster = Cluster::up();
+    let project =
+        Project::new(&[("go.mod", "module shop\n\ngo 1.22\n"), ("main.go", LOCAL_SERVER), ("logs/.gitkeep", "")]);
+    expect_exit(0, &mut project.coracle(&["init", "--target", "linux"]));
+
+    let address = project.deploy(&cluster);
+    wait_until(|| get(address, "/app.log"), |body| body == "started");
+}
+
+#[test]
+fn new_app_whose_only_database_is_on_localhost_needs_consent() {
+    require_root!();
+    let cluster = Cluster::up();
+    let database = ("database.go", "package main\n\nconst dbHost = \"localhost\"\n");
+    let project = Project::new(&[
+        ("go.mod", "module shop\n\ngo 1.22\n"),
+        ("main.go", LOCAL_SERVER),
+        ("logs/.gitkeep", ""),
+        database,
+    ]);
+    expect_exit(0, &mut project.coracle(&["init", "--target", "linux"]));
+
+    let (_, stderr) = expect_exit(1, &mut project.deploy_command(&cluster));
+    assert!(stderr.contains("error: database.go:3 has a database on localhost"), "{stderr}");
+
+    expect_exit(0, project.deploy_command(&cluster).arg("--yes"));
+    let (_, stderr) = expect_exit(0, &mut project.deploy_command(&cluster));
+    assert!(stderr.contains("warning: database.go:3 has a database on localhost"), "{stderr}");
+}
+
 #[test]
 fn cluster_without_root_is_reported_before_the_build() {
     let home = Home::new(without_root(), env::temp_dir());

@@ -2,15 +2,16 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use pod_annotations::LOCALHOST_PORT;
 use serde_json::json;
 
 use super::{files, python};
 use crate::{
     CliError,
-    output::print_hint,
+    output::{print_hint, printable},
     run::{
-        Sources, data_paths, default_base,
-        javascript::depends_on,
+        DEFAULT_PORT, Sources, data_paths, default_base,
+        javascript::{depends_on, expand_scripts},
         linux::{APP_DIR, DOCKERFILE, LinuxProject, Stack},
         list_files, listener, read_package,
     },
@@ -18,6 +19,11 @@ use crate::{
 
 /// The mount path of the volume with the SQLite files.
 const DATA_DIR: &str = "/data";
+const MIGRATION_SCRIPTS: [&str; 7] =
+    ["migrate:deploy", "db:migrate", "db-migrate", "migrate", "migrate:up", "migrate:latest", "migration:run"];
+/// A script with one of these words writes migrations, deletes data or needs the developer's host.
+const DEVELOPMENT_WORDS: [&str; 12] =
+    ["create", "dev", "docker", "down", "drop", "force", "fresh", "generate", "make", "reset", "rollback", "undo"];
 /// Packages that migrate a database, each with a glob of its migrations and its command. The first match counts.
 const NODE_MIGRATIONS: [(&str, &str, &str); 5] = [
     ("prisma", "prisma/migrations/*/migration.sql", "prisma migrate deploy"),
@@ -34,7 +40,8 @@ pub async fn describe(project: &LinuxProject, name: &str) -> Result<String, CliE
     let sources = Sources::read(dir, paths.iter().map(String::as_str));
 
     let mut text = String::new();
-    if let Some(port) = port(project, &sources) {
+    let port = port(project, &sources);
+    if let Some(port) = port {
         text += &format!("\n# The app listens on this port, which it also gets as PORT.\nport = {port}\n");
     }
     if let Some(command) = release_command(project) {
@@ -47,6 +54,13 @@ pub async fn describe(project: &LinuxProject, name: &str) -> Result<String, CliE
         "\n# Each deployment and restart deletes the files that the app has written, unless they are in `volumes`.\n";
     if !volumes.is_empty() {
         text += "# A volume is on one node, and its files are not made for several servers.\nreplicas = 1\n";
+    }
+
+    if let Some(location) = listener::find_loopback(&project.stack, &sources) {
+        let port = port.unwrap_or(DEFAULT_PORT);
+        text +=
+            &format!("\n# {} listens only on localhost, so the Pod forwards this port there.\n", printable(&location));
+        text += &format!("[annotations]\n{} = \"{port}\"\n", json!(LOCALHOST_PORT.key));
     }
 
     let build = build_keys(project, name).await;
@@ -69,21 +83,29 @@ fn port(project: &LinuxProject, sources: &Sources) -> Option<u16> {
 
 fn release_command(project: &LinuxProject) -> Option<String> {
     let dir = &project.dir;
-    let declared = project.procfile("release").and_then(|line| {
-        let is_simple = !line.contains([';', '&', '|', '$', '<', '>']);
-        if is_simple { Some(line) } else { Some(format!("sh -c {}", shlex::try_quote(&line).ok()?)) }
-    });
-
-    match project.stack {
-        Stack::Python => declared.or_else(|| python::release_command(dir)),
-        Stack::Node => declared.or_else(|| {
-            let package = read_package(dir).ok()?;
-            let is_used =
-                |(name, glob, _): &(&str, &str, &str)| depends_on(&package, name) && files(dir, glob).next().is_some();
-            NODE_MIGRATIONS.into_iter().find(is_used).map(|(.., command)| command.to_owned())
-        }),
+    let line = match project.stack {
+        Stack::Python => project.procfile("release").or_else(|| python::release_command(dir)),
+        Stack::Node => project.procfile("release").or_else(|| node_migration(dir)),
         Stack::Go | Stack::Rust | Stack::Dockerfile(_) => None,
-    }
+    }?;
+
+    let sets_variable = line.split(' ').next().is_some_and(|word| word.contains('='));
+    let needs_shell = sets_variable || line.contains([';', '&', '|', '$', '<', '>']);
+    if needs_shell { Some(format!("sh -c {}", shlex::try_quote(&line).ok()?)) } else { Some(line) }
+}
+
+/// Returns the project's own script that applies its migrations, or else the command of its tool.
+fn node_migration(dir: &Path) -> Option<String> {
+    let package = read_package(dir).ok()?;
+    let script = |name: &str| Some(expand_scripts(package["scripts"][name].as_str()?, &package));
+    let only_applies = |line: &String| {
+        !line.split(|character: char| !character.is_alphabetic()).any(|word| DEVELOPMENT_WORDS.contains(&word))
+    };
+    let is_used =
+        |(name, glob, _): &(&str, &str, &str)| depends_on(&package, name) && files(dir, glob).next().is_some();
+
+    let own = MIGRATION_SCRIPTS.into_iter().filter_map(script).find(only_applies);
+    own.or_else(|| NODE_MIGRATIONS.into_iter().find(is_used).map(|(.., command)| command.to_owned()))
 }
 
 async fn build_keys(project: &LinuxProject, name: &str) -> String {
@@ -120,4 +142,25 @@ fn volumes(sources: &Sources) -> String {
         text += &format!("\n[volumes.{name}]\npath = {}\n", json!(format!("{APP_DIR}/{path}")));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_command_is_the_script_that_only_applies_migrations() {
+        let release = |scripts| {
+            let dir = tempfile::tempdir().unwrap();
+            let package = json!({"scripts": scripts, "dependencies": {"express": "5"}});
+            std::fs::write(dir.path().join("package.json"), package.to_string()).unwrap();
+            release_command(&LinuxProject::detect(dir.path()).unwrap())
+        };
+
+        assert_eq!(release(json!({"db:migrate": "yarn up", "up": "tsx migrate.ts"})).unwrap(), "tsx migrate.ts");
+        assert_eq!(release(json!({"migrate": "MODE=live knex up"})).unwrap(), "sh -c 'MODE=live knex up'");
+        for line in ["prisma migrate dev", "sequelize db:migrate:undo:all && sequelize db:migrate"] {
+            assert_eq!(release(json!({"migrate": line})), None);
+        }
+    }
 }

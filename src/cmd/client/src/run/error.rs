@@ -28,6 +28,13 @@ pub enum RunError {
     /// The user declined the removals.
     #[error("nothing was changed; repeat the app's earlier options, or pass --yes")]
     Declined,
+    /// The source at this location connects to localhost, and nothing configures a new app otherwise.
+    #[error(
+        "{0} {warning}, and the app has no secret or variable that could name another; take the address from a secret, or pass \
+         --yes if the app does not use that database",
+        warning = crate::local_database::WARNING
+    )]
+    LocalDatabase(String),
     /// A Pod cannot start, or a server exited. `description` is a verb phrase.
     #[error("{name} {description}")]
     RolloutFailed { name: String, description: String },

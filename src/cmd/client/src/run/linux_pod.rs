@@ -16,6 +16,8 @@ pub const LABEL: &str = "coracle.dev/linux";
 pub const USER: u32 = 65534;
 /// The architectures that a build supports.
 pub const ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
+/// Most servers exit at once on SIGTERM. It is delayed until the proxies have dropped the Pod and its last requests have ended.
+const DRAIN_SECONDS: u32 = 2;
 const ARCHITECTURE_LABEL: &str = "kubernetes.io/arch";
 
 /// Adds the target's fields to a Pod spec.
@@ -70,7 +72,10 @@ fn fields(architectures: &[String]) -> [Value; 2] {
         // As PID 1, a server without a handler would ignore SIGTERM, and leave zombies.
         "shareProcessNamespace": true,
     });
-    let container = json!({"securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}});
+    let container = json!({
+        "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
+        "lifecycle": {"preStop": {"sleep": {"seconds": DRAIN_SECONDS}}},
+    });
     [pod, container]
 }
 

@@ -53,7 +53,7 @@ use self::{
 pub(crate) use self::{
     build::{check_wasm, linux::default_base, list_files},
     linux_pod::ARCHITECTURES,
-    manifests::{APP_LABEL, REVISION_LABEL, VARIABLE_PREFIX, escape, push_item},
+    manifests::{APP_LABEL, DEFAULT_PORT, REVISION_LABEL, VARIABLE_PREFIX, escape, push_item},
     objects::{delete_object, is_managed},
     overrides::variable_env,
     project::{
@@ -101,7 +101,7 @@ pub struct Run {
     /// Delete the app's objects on exit
     #[arg(long)]
     rm: bool,
-    /// Remove the settings of omitted options from an existing app without confirmation
+    /// Deploy without confirmation, even if that removes the settings of omitted options
     #[arg(short, long)]
     yes: bool,
     /// How long to wait for the app to become ready

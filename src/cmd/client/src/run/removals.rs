@@ -48,6 +48,7 @@ pub fn between(before: &Snapshot, after: &Snapshot, name: &str, options: &Worklo
 
     let template = |snapshot: &Snapshot| snapshot.get::<Value>("Deployment", "/spec/template");
     if let Some((old, new)) = template(before).zip(template(after)) {
+        let old = linux_pod::without_own_fields(old);
         removals.extend(foreign_fields::removed(&old, &new, name).iter().map(|field| format!("removes {field}")));
     }
 

@@ -23,8 +23,6 @@ const LOCKS: [(&str, &str); 5] = [
     ("bun.lockb", "bun"),
 ];
 const YARN_BERRY: &str = "@yarnpkg/cli-dist";
-/// The names of the package managers.
-pub const MANAGERS: [&str; 4] = ["npm", "pnpm", "yarn", "bun"];
 
 /// The package manager whose lock file a project has, or else npm.
 pub struct PackageManager {

@@ -29,13 +29,30 @@ pub struct ProjectFile {
     pub bytes: u64,
 }
 
-/// Lists the files below `dir`, in order. Symlinks are followed.
+/// The content of a project that its app can read.
+#[derive(Default)]
+pub struct Listing {
+    pub files: Vec<ProjectFile>,
+    /// The directories with no listed entry, such as a `logs` that has only a `.gitkeep`.
+    pub empty_dirs: Vec<String>,
+}
+
+/// Returns only the files of [`scan`].
+///
+/// # Errors
+/// Fails like it.
+pub fn list(dir: &Path, assets: Option<&Path>, exclude: &[Pattern]) -> Result<Vec<ProjectFile>, CliError> {
+    Ok(scan(dir, assets, exclude)?.files)
+}
+
+/// Lists the content of `dir`, with the files in order. Symlinks are followed.
 ///
 /// # Errors
 /// Fails if a directory is unreadable, or a limit is exceeded.
-pub fn list(dir: &Path, assets: Option<&Path>, exclude: &[Pattern]) -> Result<Vec<ProjectFile>, CliError> {
+pub fn scan(dir: &Path, assets: Option<&Path>, exclude: &[Pattern]) -> Result<Listing, CliError> {
     let assets = assets.and_then(|assets| dunce::canonicalize(assets).ok());
     let mut files = Vec::new();
+    let mut empty_dirs = Vec::new();
     let mut total_bytes = 0;
     let mut entries = 0;
     // Each directory comes with its resolved ancestors, which end a cycle of symlinks.
@@ -43,6 +60,7 @@ pub fn list(dir: &Path, assets: Option<&Path>, exclude: &[Pattern]) -> Result<Ve
 
     while let Some((prefix, ancestors)) = pending.pop() {
         let current = dir.join(&prefix);
+        let earlier_entries = entries;
         for entry in fs::read_dir(&current).map_err(CliError::file(&current))? {
             let entry = entry.map_err(CliError::file(&current))?;
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -70,10 +88,13 @@ pub fn list(dir: &Path, assets: Option<&Path>, exclude: &[Pattern]) -> Result<Ve
                 return Err(BuildError::Settings(format!("the project exceeds {limits} at {path}; {fix}")).into());
             }
         }
+        if entries == earlier_entries {
+            empty_dirs.extend(prefix.strip_suffix('/').map(str::to_owned));
+        }
     }
 
     files.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(files)
+    Ok(Listing { files, empty_dirs })
 }
 
 /// Assigns each file to a layer by a hash of its path, so that an edit changes one small layer.

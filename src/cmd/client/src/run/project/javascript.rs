@@ -1,10 +1,13 @@
-//! Tells a package that handles requests from one that builds a static site.
+//! Interprets a `package.json`: its scripts, and whether it handles requests or builds a static site.
 
 use std::path::Path;
 
 use regex::Regex;
 use serde_json::Value;
 
+const SCRIPT_CALL: &str = r"^(?:npm|pnpm|yarn|bun) +(?:run(?:-script)? +)?([\w:.-]+)$";
+/// Limits the expansion of scripts that run each other.
+const SCRIPT_DEPTH_MAX: usize = 4;
 const EXTENSIONS: [&str; 6] = ["ts", "tsx", "mts", "js", "jsx", "mjs"];
 const CONVENTIONAL_ENTRIES: [&str; 10] =
     ["src/index", "src/worker", "src/server", "src/main", "src/app", "index", "worker", "server", "app", "api/index"];
@@ -47,6 +50,24 @@ pub fn node_server(package: &Value) -> Option<&'static str> {
     NODE_SERVERS.into_iter().find(|name| package["dependencies"].get(name).is_some())
 }
 
+/// Replaces each `npm run NAME` with its script. An image has no other package manager, and npm does not pass on signals.
+pub fn expand_scripts(line: &str, package: &Value) -> String {
+    expand_scripts_to_depth(line, package, SCRIPT_DEPTH_MAX)
+}
+
+fn expand_scripts_to_depth(line: &str, package: &Value, depth: usize) -> String {
+    let call = Regex::new(SCRIPT_CALL).expect("a valid pattern");
+    let script = |name: &str| package["scripts"][name].as_str().filter(|_| depth > 0);
+
+    let expand = |command: &str| {
+        let name = call.captures(command.trim())?.get(1)?.as_str();
+        let steps = script(&format!("pre{name}")).into_iter().chain([script(name)?]);
+        Some(expand_scripts_to_depth(&Vec::from_iter(steps).join(" && "), package, depth - 1))
+    };
+    let commands = line.split(" && ").map(|command| expand(command).unwrap_or_else(|| command.to_owned()));
+    Vec::from_iter(commands).join(" && ")
+}
+
 /// Returns whether `path` names a JavaScript or TypeScript file.
 pub fn is_module(path: &str) -> bool {
     path.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension) || extension == "cjs")
@@ -83,4 +104,21 @@ pub fn find_handler(dir: &Path, package: &Value, includes_listeners: bool) -> Op
 
 fn has_fetch_framework(package: &Value) -> bool {
     FETCH_FRAMEWORKS.iter().any(|name| depends_on(package, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn scripts_run_without_a_package_manager() {
+        let scripts =
+            json!({"prestart": "yarn migrate", "start": "node .", "migrate": "knex up", "loop": "npm run loop"});
+        let expand = |line| expand_scripts(line, &json!({"scripts": scripts}));
+
+        assert_eq!(expand("npm start"), "knex up && node .");
+        assert_eq!(expand("npm run other && npm run loop"), "npm run other && npm run loop");
+    }
 }

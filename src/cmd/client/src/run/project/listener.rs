@@ -2,7 +2,7 @@
 
 use regex::Regex;
 
-use super::Sources;
+use super::{Sources, linux::Stack};
 
 /// The ports of the databases and brokers that apps connect to.
 const CLIENT_PORTS: [u16; 12] = [1025, 1433, 1883, 2525, 3306, 4222, 5432, 5672, 6379, 9092, 11211, 27017];
@@ -31,7 +31,12 @@ pub fn find_port(command: &str, sources: &Sources) -> Option<u16> {
 }
 
 /// Returns the location of a line that listens only on the loopback interface.
-pub fn find_loopback(sources: &Sources) -> Option<String> {
+pub fn find_loopback(stack: &Stack, sources: &Sources) -> Option<String> {
+    // The start command sets the address.
+    if matches!(stack, Stack::Python | Stack::Dockerfile(_)) {
+        return None;
+    }
+
     let pattern = format!(r"{LISTEN_CALL}.*(?:127\.0\.0\.1|127, ?0, ?0, ?1|(?i:localhost))");
     let pattern = Regex::new(&pattern).expect("a valid pattern");
     let is_client =
@@ -65,7 +70,7 @@ mod tests {
 
     #[test]
     fn loopback_of_a_client_or_a_message_is_no_listener() {
-        let find = |source| find_loopback(&Sources::of(&[("main.rs", source)]).0);
+        let find = |source| find_loopback(&Stack::Rust, &Sources::of(&[("main.rs", source)]).0);
         assert_eq!(find("\nTcpListener::bind(\"127.0.0.1:3000\")").as_deref(), Some("main.rs:2"));
         assert_eq!(find("Addr: \"localhost:6379\"\nlisten(80, () => log('http://localhost'))"), None);
     }

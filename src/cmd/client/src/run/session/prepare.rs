@@ -14,7 +14,7 @@ use crate::{
     prompt,
     rollout::revisions::{self, RESTARTED_AT},
     run::{
-        Build, RunError, Target,
+        Build, Image, RunError, Target,
         data_defaults::DataDefaults,
         foreign_fields, hosts, linux_pod,
         manifests::{Existing, Workload},
@@ -46,6 +46,9 @@ impl Session<'_> {
             secret::check(&self.client, namespace, name, &options.required_secrets),
             hosts::check(&self.client, self.target, &options.hosts),
         )?;
+        if deployed.template().is_none() && !has_secrets && !self.options.yes {
+            reject_local_database(&build)?;
+        }
         let workload = self.plan(&build, &image, &deployed, has_secrets).await?;
         secret::check_overrides(&self.client, namespace, name, &workload.objects).await?;
         let preview = objects.preview(&deployed, &workload).await?;
@@ -139,6 +142,16 @@ impl Session<'_> {
         let question = format!("Deploy {} with these changes?", self.target.name);
         let is_confirmed = spawn_blocking(move || prompt::confirm(&question)).await.unwrap_or(false);
         if is_confirmed { Ok(()) } else { Err(RunError::Declined) }
+    }
+}
+
+/// Fails for an app without variables whose database is on localhost. Drivers connect lazily, so it would pass its health check.
+fn reject_local_database(build: &Build) -> Result<(), RunError> {
+    match &build.image {
+        Image::Linux(image) if build.options.base_env.is_empty() && build.options.env.is_empty() => {
+            image.local_database.clone().map_or(Ok(()), |location| Err(RunError::LocalDatabase(location)))
+        }
+        _ => Ok(()),
     }
 }
 

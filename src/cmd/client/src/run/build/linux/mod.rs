@@ -36,7 +36,7 @@ use super::{
     adapter::Builder,
     cache::Cache,
     packages,
-    project_files::{self, ProjectFile},
+    project_files::{self, Listing, ProjectFile},
     run_shell,
 };
 use crate::{
@@ -59,6 +59,8 @@ const BINARY: &str = "/usr/local/bin/app";
 /// The image index of a build.
 pub struct LinuxImage {
     pub content: ExtractedImage,
+    /// The location in the sources of a hard-coded database on localhost.
+    pub local_database: Option<String>,
     output: PathBuf,
     /// Holds the blobs that are not in the cache.
     _scratch: TempDir,
@@ -71,6 +73,9 @@ struct Context<'a> {
     options: &'a WorkloadOptions,
     cache: Cache,
     files: Vec<ProjectFile>,
+    empty_dirs: Vec<String>,
+    /// Set once the sources are packaged.
+    local_database: Option<String>,
 }
 
 /// How a Python or Node.js app starts.
@@ -110,7 +115,8 @@ pub async fn build(project: &LinuxProject, name: &str, options: &WorkloadOptions
             images => images?,
         },
     };
-    Ok(LinuxImage { content: image::index(images, scratch.path())?, output, _scratch: scratch })
+    let content = image::index(images, scratch.path())?;
+    Ok(LinuxImage { content, local_database: context.local_database, output, _scratch: scratch })
 }
 
 /// Returns the base image that suits `project`, with its digest if the registry is reachable. A static binary needs none.
@@ -142,11 +148,11 @@ impl LinuxImage {
 
 impl<'a> Context<'a> {
     fn new(project: &'a LinuxProject, name: &'a str, options: &'a WorkloadOptions) -> Result<Self, CliError> {
-        let files = match project.stack {
-            Stack::Dockerfile(_) => Vec::new(),
-            _ => project_files::list(&project.dir, None, &options.exclude)?,
+        let Listing { files, empty_dirs } = match project.stack {
+            Stack::Dockerfile(_) => Listing::default(),
+            _ => project_files::scan(&project.dir, None, &options.exclude)?,
         };
-        Ok(Self { project, name, options, cache: Cache::open()?, files })
+        Ok(Self { project, name, options, cache: Cache::open()?, files, empty_dirs, local_database: None })
     }
 
     async fn assemble(&mut self) -> Result<Vec<Image>, CliError> {
@@ -159,9 +165,10 @@ impl<'a> Context<'a> {
         }
         let mut images = self.bases(interpreter.as_ref()).await?;
         if self.run_build_command().await? {
-            self.files = project_files::list(&self.project.dir, None, &self.options.exclude)?;
+            *self = Self::new(self.project, self.name, self.options)?;
         }
         let sources = sources::package(self, interpreter.is_some()).await?;
+        self.local_database = sources.local_database;
 
         for (image, architecture) in images.iter_mut().zip(&self.options.architectures) {
             match &interpreter {
@@ -228,7 +235,11 @@ impl<'a> Context<'a> {
         if *stack == Stack::Node || line.starts_with("npm ") {
             packages::install_npm(dir).await?;
         }
-        run_shell(dir, &line).await?;
+        let result = run_shell(dir, &line).await;
+        if result.is_err() && build_command.is_none() {
+            print_hint(&format!("If the app runs without that script, set `build.command = \"\"` in {FILE_NAME}"));
+        }
+        result?;
         Ok(true)
     }
 

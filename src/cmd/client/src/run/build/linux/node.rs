@@ -2,7 +2,6 @@
 
 use std::{path::Path, process::Stdio};
 
-use regex::Regex;
 use serde_json::Value;
 
 use super::{APP_DIR, Interpreter, layer::Tree};
@@ -11,8 +10,12 @@ use crate::{
     project_file::FILE_NAME,
     run::{
         BuildError,
-        build::{INSTALL_NODE, Step, packages},
-        project::{javascript::depends_on, linux::LinuxProject, read_package},
+        build::{INSTALL_NODE, Step},
+        project::{
+            javascript::{depends_on, expand_scripts},
+            linux::LinuxProject,
+            read_package,
+        },
     },
 };
 
@@ -28,8 +31,6 @@ const HIDDEN_OUTPUTS: [&str; 2] = [".next", ".output"];
 /// The parts of those that a server does not read. `standalone` has a copy of `.env`.
 const UNUSED_OUTPUTS: [&str; 6] =
     [".next/cache", ".next/dev", ".next/diagnostics", ".next/standalone", ".next/trace", ".next/trace-build"];
-/// Limits the expansion of scripts that run each other.
-const SCRIPT_DEPTH_MAX: usize = 4;
 
 /// `command` is that of the project file or the Procfile.
 pub async fn describe(project: &LinuxProject, command: Option<String>) -> Result<Interpreter, CliError> {
@@ -40,7 +41,7 @@ pub async fn describe(project: &LinuxProject, command: Option<String>) -> Result
         let fix = format!("add a `start` script to package.json, or set `start_command` in {FILE_NAME}");
         return Err(BuildError::Settings(format!("found no command that starts the app; {fix}")).into());
     };
-    let command = expand_scripts(&command, &package, SCRIPT_DEPTH_MAX);
+    let command = expand_scripts(&command, &package);
 
     let declared = [".nvmrc", ".node-version"].iter().find_map(|file| fs_utils::text::read(&dir.join(file)).ok());
     let range = declared.as_deref().or(package["engines"]["node"].as_str()).unwrap_or_default();
@@ -92,21 +93,6 @@ pub fn major_version(text: &str) -> Option<u32> {
     text.split(|character: char| !character.is_ascii_digit()).find(|word| !word.is_empty())?.parse().ok()
 }
 
-/// Replaces each `npm run NAME` with its script. The image has no other package manager, and npm does not pass on signals.
-pub fn expand_scripts(line: &str, package: &Value, depth: usize) -> String {
-    let managers = packages::MANAGERS.join("|");
-    let call = Regex::new(&format!(r"^(?:{managers}) +(?:run(?:-script)? +)?([\w:.-]+)$")).expect("a valid pattern");
-    let script = |name: &str| package["scripts"][name].as_str().filter(|_| depth > 0);
-
-    let expand = |command: &str| {
-        let name = call.captures(command.trim())?.get(1)?.as_str();
-        let steps = script(&format!("pre{name}")).into_iter().chain([script(name)?]);
-        Some(expand_scripts(&Vec::from_iter(steps).join(" && "), package, depth - 1))
-    };
-    let commands = line.split(" && ").map(|command| expand(command).unwrap_or_else(|| command.to_owned()));
-    Vec::from_iter(commands).join(" && ")
-}
-
 fn default_command(dir: &Path, package: &Value) -> Option<String> {
     let script = |name: &str| package["scripts"][name].is_string().then(|| format!("npm run {name}"));
     let built = BUILT_SERVERS.into_iter().find(|(name, _)| depends_on(package, name));
@@ -133,23 +119,11 @@ fn select_version(range: &str, host: u32) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn version_is_the_hosts_unless_the_project_excludes_it() {
         let ranges = ["", "lts/*", ">=18", "^20 || ^22.1", ">=18 <23", "v20.11.0\n", ">=24", ">=18.0.0 <21", "18.x"];
         assert_eq!(ranges.map(|range| select_version(range, 22)), [22, 22, 22, 22, 22, 20, 24, 18, 18]);
-    }
-
-    #[test]
-    fn scripts_run_without_a_package_manager() {
-        let scripts =
-            json!({"prestart": "yarn migrate", "start": "node .", "migrate": "knex up", "loop": "npm run loop"});
-        let expand = |line| expand_scripts(line, &json!({"scripts": scripts}), SCRIPT_DEPTH_MAX);
-
-        assert_eq!(expand("npm start"), "knex up && node .");
-        assert_eq!(expand("npm run other && npm run loop"), "npm run other && npm run loop");
     }
 }

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use pod_annotations::LOCALHOST_PORT;
+
 use super::{
     APP_DIR, Context, Stack,
     entrypoint::Seed,
@@ -9,7 +11,7 @@ use super::{
     node,
 };
 use crate::{
-    CliError,
+    CliError, local_database,
     output::print_hint,
     project_file::FILE_NAME,
     run::{
@@ -27,16 +29,26 @@ const KEY_BYTES_MAX: u64 = 32 << 10;
 pub struct Packaged {
     pub layers: Vec<Layer>,
     pub seeds: Vec<Seed>,
+    /// The location of a hard-coded database on localhost.
+    pub local_database: Option<String>,
 }
 
 /// Packages the files, and warns of data that is in no volume. Only an image with a shell can seed a volume.
 pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged, CliError> {
     let Context { project, options, cache, .. } = context;
-    print_warnings(context);
+    let sources = Sources::read(&project.dir, context.files.iter().map(|file| file.path.as_str()));
+    print_warnings(context, &sources);
+    let local_database = find_local_database(&sources).filter(|_| !options.host_network);
+    if let Some(location) = &local_database {
+        print_hint(&format!("warning: {location} {}; read the address from a secret", local_database::WARNING));
+    }
 
     let mut extras = Tree::default();
     // Many apps exit if this file is missing.
     extras.add(&format!("{APP_DIR}/.env"), Entry::Content(Vec::new()));
+    for dir in &context.empty_dirs {
+        extras.add(&format!("{APP_DIR}/{dir}"), Entry::Directory(0o755));
+    }
     for name in CONFIGURATION_FILES.into_iter().filter(|name| project.dir.join(name).is_file()) {
         extras.add(&format!("{APP_DIR}/{name}"), Entry::File(project.dir.join(name)));
     }
@@ -80,7 +92,7 @@ pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged,
     for tree in trees {
         layers.push(tree.into_layer(cache).await?);
     }
-    Ok(Packaged { layers, seeds })
+    Ok(Packaged { layers, seeds, local_database })
 }
 
 fn is_shipped(context: &Context<'_>, file: &ProjectFile) -> bool {
@@ -113,10 +125,14 @@ fn is_in_volume(context: &Context<'_>, path: &str) -> bool {
         || mounts.mount_paths().any(|dir| Path::new(APP_DIR).join(path).starts_with(dir))
 }
 
-fn print_warnings(context: &Context<'_>) {
-    let sources = Sources::read(&context.project.dir, context.files.iter().map(|file| file.path.as_str()));
+fn find_local_database(sources: &Sources) -> Option<String> {
+    let mut code = sources.lines().filter(|line| !line.file.starts_with(".env"));
+    code.find(|line| local_database::is_hard_coded(line.text)).map(|line| line.location())
+}
+
+fn print_warnings(context: &Context<'_>, sources: &Sources) {
     let has_volume_at = |dir: &Path| context.options.mounts.mount_paths().any(|path| dir.starts_with(path));
-    for data in data_paths::find(&sources) {
+    for data in data_paths::find(sources) {
         // The source may have an absolute path.
         let is_kept = |path: &String| is_in_volume(context, path) || has_volume_at(&Path::new("/").join(path));
         if !data.candidates.iter().any(is_kept) {
@@ -127,9 +143,12 @@ fn print_warnings(context: &Context<'_>) {
         }
     }
 
-    if context.project.stack != Stack::Python
-        && let Some(location) = listener::find_loopback(&sources)
+    if context.options.annotation(LOCALHOST_PORT.key).is_none()
+        && let Some(location) = listener::find_loopback(&context.project.stack, sources)
     {
-        print_hint(&format!("warning: {location}: a server on localhost is unreachable in a Pod; listen on 0.0.0.0"));
+        print_hint(&format!(
+            "warning: {location}: a server on localhost is unreachable in a Pod; listen on 0.0.0.0, or set the annotation \
+             {LOCALHOST_PORT} to its port"
+        ));
     }
 }
