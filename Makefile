@@ -120,10 +120,11 @@ test-full: dev-toolchain guests check-docs windows-client check-macos
 	@earlier=$$($(DEV) scripts/build-commit.sh $(EARLIER_RELEASE)) && $(DEV) CORACLE_EARLIER_BINARY=$$earlier scripts/test.sh full
 	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)
 
-test-system: guests
+test-system: dev-toolchain guests
+	@$(DEV) cargo build $(LINTED) --locked -p coracle
 	@set -e; for arch in $(ARCHS); do \
 		scripts/setup.sh test-system $$arch; \
-		tests/system/run.py $$arch "$(DIST)"; \
+		tests/system/run.py $$arch "$(DIST)" --client "$(CARGO_TARGET_DIR)/debug/coracle"; \
 	done
 
 test-install: test-setup test-packages test-cargo-install

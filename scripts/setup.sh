@@ -89,6 +89,7 @@ add_tier() {
             local family=arm
             [ "${arch:?test-system needs amd64 or arm64}" != amd64 ] || family=x86
             packages+=("qemu-system-$family:qemu-system-$cpu" cpio:cpio e2fsprogs fakeroot:fakeroot kmod)
+            steps+=(go_toolchain)
             ;;
         amd64 | arm64) ;;
         *) fail "unknown tier $1" ;;

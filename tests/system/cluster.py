@@ -25,9 +25,10 @@ def main_pid(unit: str) -> str:
 
 
 class Cluster:
-    def __init__(self, machine: Machine, work: Path) -> None:
+    def __init__(self, machine: Machine, work: Path, client: Path) -> None:
         self.machine = machine
         self.work = work
+        self.client = client
         self.kubeconfig = work / "kubeconfig"
 
     def install_package(self) -> None:

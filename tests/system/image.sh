@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds a Debian system for QEMU in DIR: `kernel`, `initrd`, the root file system `disk`, and `busybox` for container images.
-# Does nothing if DIR is up to date.
+# Builds a Debian system for QEMU in DIR: `kernel`, `initrd`, the root file system `disk`, and `busybox` and `python.tar` for
+# container images. Does nothing if DIR is up to date.
 #
 #   image.sh amd64|arm64 DIR
 #
@@ -15,6 +15,7 @@ PATH+=:/usr/sbin:/sbin
 
 suite=bookworm
 packages=('?essential' mawk systemd systemd-sysv udev dbus kmod procps iproute2 nftables e2fsprogs busybox-static)
+python_packages=(python3 dash coreutils)
 guest=tests/system/guest
 
 checksum=$(cat "$script" $guest/* | sha256sum)
@@ -34,12 +35,14 @@ download() {
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
     [ -n "$mirror" ] || fail "failed to find a Debian mirror: this needs Debian and \`apt-get update\`"
 
-    mkdir -p "$work"/{lists,archives}/partial
+    mkdir -p "$work"/{lists,archives,python}/partial
     echo "deb [arch=$arch] $mirror $suite main" >"$work/sources.list"
     local options=(-qq -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::Cache=$work"
         -o "Dir::State=$work" -o Dir::State::Status=/dev/null -o "APT::Architecture=$arch" -o "APT::Architectures=$arch"
         -o APT::Sandbox::User=root)
     apt-get "${options[@]}" update
+    apt-get "${options[@]}" -o "Dir::Cache::Archives=$work/python" install --yes --download-only --no-install-recommends \
+        "${python_packages[@]}"
     apt-get "${options[@]}" install --yes --download-only --no-install-recommends "${packages[@]}" usr-is-merged
 
     # The kernel's dependencies only generate an initramfs.
@@ -93,6 +96,16 @@ configure() {
     done
 }
 
+# Writes the layer of a stand-in for the official Python image.
+build_python_layer() {
+    local layer=$work/python-layer deb
+    mkdir -p "$layer"/{tmp,usr/local/bin}
+    for deb in "$work"/python/*.deb; do dpkg-deb --extract "$deb" "$layer"; done
+    chmod 1777 "$layer/tmp"
+    ln -s /usr/bin/python3 "$layer/usr/local/bin"
+    tar -c -C "$layer" --exclude=./usr/share -f "$output/python.tar" .
+}
+
 build_initrd() {
     local initrd=$work/initrd module
     mkdir -p "$initrd"/{bin,dev,root}
@@ -116,6 +129,7 @@ extract
 release=$(ls "$root/usr/lib/modules")
 configure
 build_initrd
+build_python_layer
 cp "$root/boot/vmlinuz-$release" "$output/kernel"
 cp "$root/usr/bin/busybox" "$output"
 mke2fs -q -t ext4 -E lazy_itable_init=0,root_owner=0:0 -d "$root" "$output/disk" 8G >/dev/null

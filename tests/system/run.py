@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import device
+import linux_target
 import no_nat
 import upgrade
 from checks import Failure, Report
@@ -23,6 +24,7 @@ from vm import ARCHITECTURES, Machine, MachineLost
 
 SCENARIOS: dict[str, Callable[[Cluster, Report], None]] = {
     "device": device.run,
+    "linux-target": linux_target.run,
     "no-nat": no_nat.run,
     "upgrade": upgrade.run,
 }
@@ -71,7 +73,7 @@ def collect_inputs(scenario: str, inputs: Path, package: Path, image: Path, arch
         (inputs / f"busybox-{version}.tar").write_bytes(busybox_image(image / "busybox", arch, version))
 
 
-def run_scenario(name: str, arch: str, package: Path, image: Path) -> bool:
+def run_scenario(name: str, arch: str, package: Path, image: Path, client: Path) -> bool:
     """Returns whether all checks passed. Otherwise the guest's disk and console log are kept."""
     work = Path(tempfile.mkdtemp(prefix=f"coracle-{name}-{arch}-"))
     collect_inputs(name, work / "input", package, image, arch)
@@ -82,7 +84,7 @@ def run_scenario(name: str, arch: str, package: Path, image: Path) -> bool:
     try:
         machine.boot()
         report.log(machine.run("uname -rm; systemctl --version | sed -n 1p").replace("\n", ", "))
-        SCENARIOS[name](Cluster(machine, work), report)
+        SCENARIOS[name](Cluster(machine, work, client), report)
     except Failure as error:
         report.fail("the rest of the scenario", error)
         if machine.qemu:
@@ -103,6 +105,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("arch", choices=ARCHITECTURES)
     parser.add_argument("dist", type=Path, metavar="DIST", help="the directory that `make dist` has written")
+    parser.add_argument("--client", type=Path, default="target/debug/coracle", help="a binary for this host")
     parser.add_argument("--scenario", choices=SCENARIOS, action="append", help="default: all")
     options = parser.parse_args()
 
@@ -115,7 +118,8 @@ def main() -> int:
     image = CHECKOUT / ".tools/system" / options.arch
     subprocess.run([CHECKOUT / "tests/system/image.sh", options.arch, image], check=True)
 
-    results = [run_scenario(name, options.arch, packages[0], image) for name in options.scenario or SCENARIOS]
+    client = options.client.resolve()
+    results = [run_scenario(name, options.arch, packages[0], image, client) for name in options.scenario or SCENARIOS]
     print("PASSED" if all(results) else "FAILED")
     return 0 if all(results) else 1
 
