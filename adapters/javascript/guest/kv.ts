@@ -96,7 +96,7 @@ export class KVNamespace {
     return { value: read(entry.value), metadata: entry.metadata ?? null };
   }
 
-  /** An expired entry is hidden but not deleted: without a conditional delete, that could undo a concurrent `put`. */
+  /** An expired entry is hidden until the store deletes it. A delete from here could undo a concurrent `put`. */
   #read(key: string): Entry | undefined {
     const stored = this.#call("GET", (bucket) => bucket.get(checkKey(key)));
     const entry = stored && decodeEntry(stored);

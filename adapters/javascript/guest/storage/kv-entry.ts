@@ -1,7 +1,8 @@
 // The stored form of a key-value entry.
 //
 // A value without metadata or an expiration is stored as it is, so other languages and `coracle kv` can read it. Any
-// other is stored as `MAGIC`, one line of JSON and the value, so that a single write replaces all three.
+// other is stored as `MAGIC`, one line of JSON and the value, so that a single write replaces all three. The
+// cluster's store reads `expiration`, which must be the first member of the JSON.
 
 export interface Entry {
   value: Uint8Array<ArrayBuffer>;

@@ -4,11 +4,12 @@
 
 #![forbid(unsafe_code)]
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 pub use read_lease::{Grant, LeaseCall};
+use sha2::{Digest, Sha256};
 
 /// The servers' endpoint. It takes a [`Request`] by POST and returns a [`Response`].
 pub const PATH: &str = "/coracle/v1/keyvalue";
@@ -24,6 +25,10 @@ pub const BATCH_OPERATIONS_MAX: usize = 128;
 pub const BATCH_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 /// Maximum size of an encoded request or response.
 pub const MESSAGE_BYTES_MAX: usize = 3 << 20;
+/// Maximum number of reads in a watch.
+pub const WATCH_READS_MAX: usize = 8192;
+/// A watch returns after this long if no result has changed.
+pub const WATCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A batch of operations in one namespace: either all reads or all writes. They run in order and fail individually.
 #[derive(Clone, PartialEq, Message)]
@@ -40,12 +45,21 @@ pub struct Request {
     /// The operations.
     #[prost(message, repeated, tag = "4")]
     pub operations: Vec<Operation>,
+    /// Instead of operations: a long poll that returns once one of these reads has another result. Each outcome is an
+    /// [`Output::Boolean`] that is true if it has.
+    #[prost(message, repeated, tag = "5")]
+    pub watch: Vec<WatchedRead>,
 }
 
 impl Request {
     /// Whether the batch consists of writes.
     pub fn is_write(&self) -> bool {
         self.operations.first().is_some_and(Operation::is_write)
+    }
+
+    /// Whether the request is a long poll. See [`Self::watch`].
+    pub fn is_watch(&self) -> bool {
+        !self.watch.is_empty()
     }
 
     /// Returns the bucket and the call if the batch is an [`Action::Lease`].
@@ -63,6 +77,9 @@ impl Request {
 
     /// Checks the batch and its operations against the protocol's limits.
     pub fn validate(&self) -> Result<(), ValidationError> {
+        if self.is_watch() {
+            return self.validate_watch();
+        }
         if !(1..=BATCH_OPERATIONS_MAX).contains(&self.operations.len()) {
             return Err(ValidationError::OperationCount);
         }
@@ -72,6 +89,26 @@ impl Request {
         }
         check_length("batch", self.size(), BATCH_BYTES_MAX)
     }
+
+    fn validate_watch(&self) -> Result<(), ValidationError> {
+        let mut operations = self.watch.iter().map(|read| &read.operation);
+        let has_write = operations.clone().any(Operation::is_write);
+        if has_write || !self.operations.is_empty() || self.watch.len() > WATCH_READS_MAX {
+            return Err(ValidationError::InvalidWatch);
+        }
+        operations.try_for_each(Operation::validate)
+    }
+}
+
+/// A read, and the result that the client has.
+#[derive(Clone, PartialEq, Message)]
+pub struct WatchedRead {
+    /// The read.
+    #[prost(message, required, tag = "1")]
+    pub operation: Operation,
+    /// The [`Output::digest`] of the result.
+    #[prost(fixed64, tag = "2")]
+    pub digest: u64,
 }
 
 /// Identifies a write batch across retries, like a client session in the Raft dissertation (section 6.3).
@@ -101,7 +138,7 @@ pub struct Operation {
     #[prost(string, tag = "2")]
     pub key: String,
     /// `None` if the sender is newer and used an unknown action.
-    #[prost(oneof = "Action", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "Action", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub action: Option<Action>,
 }
 
@@ -150,6 +187,9 @@ pub enum ValidationError {
     /// The batch has both reads and writes.
     #[error("a batch cannot mix reads and writes")]
     MixedBatch,
+    /// The watch has too many reads, or other operations.
+    #[error("a watch must consist of at most {WATCH_READS_MAX} reads")]
+    InvalidWatch,
     /// The sender is of a later release.
     #[error("unknown operation; upgrade the servers")]
     UnknownAction,
@@ -196,6 +236,9 @@ pub enum Action {
     /// A call for a read lease on the bucket. It must be alone in its batch. Returns [`Output::Lease`].
     #[prost(message, tag = "10")]
     Lease(LeaseCall),
+    /// Returns [`Output::Boolean`]: whether the container that the key names as `POD/CONTAINER` is running on a Ready node.
+    #[prost(message, tag = "11")]
+    IsRunning(()),
 }
 
 /// The arguments of [`Action::List`].
@@ -313,6 +356,15 @@ pub enum Output {
     /// A read lease, or its denial.
     #[prost(message, tag = "7")]
     Lease(Grant),
+}
+
+impl Output {
+    /// Returns the first eight bytes of the SHA-256 of the encoding, in big-endian order.
+    pub fn digest(&self) -> u64 {
+        let mut encoded = Vec::new();
+        self.encode(&mut encoded);
+        Sha256::digest(encoded)[..8].iter().fold(0, |digest, byte| digest << 8 | u64::from(*byte))
+    }
 }
 
 /// A page of a bucket's keys.

@@ -13,6 +13,8 @@ struct KeyValueRequest {
     namespace: Bytes,
     #[prost(message, repeated, tag = "4")]
     operations: Vec<()>,
+    #[prost(message, repeated, tag = "5")]
+    watch: Vec<()>,
 }
 
 /// Outlines a [`sqlite_proto::Request`].
@@ -35,7 +37,9 @@ struct Write {
 
 pub(crate) fn allows_key_value(request: Bytes, namespace: &str) -> bool {
     KeyValueRequest::decode(request).is_ok_and(|request| {
-        request.namespace == namespace.as_bytes() && request.operations.len() <= keyvalue_proto::BATCH_OPERATIONS_MAX
+        request.namespace == namespace.as_bytes()
+            && request.operations.len() <= keyvalue_proto::BATCH_OPERATIONS_MAX
+            && request.watch.len() <= keyvalue_proto::WATCH_READS_MAX
     })
 }
 

@@ -11,7 +11,7 @@ use runtime_ipc::{
     protocol::{RelayKeyValue, RelaySqlite},
     rpc::Server,
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tower::BoxError;
 
 use crate::{connectivity::Connectivity, local_server::ClientSelector};
@@ -73,10 +73,10 @@ fn relay(
         let connectivity = connectivity.clone();
         let slots = slots.clone();
         async move {
-            let _slot = slots.acquire().await;
+            let slot = slots.acquire().await.ok();
             connectivity.admit()?;
 
-            let posting = post(clients.select(), connectivity.clone(), endpoint, request);
+            let posting = post(clients.select(), connectivity.clone(), endpoint, request, slot);
             let response = tokio::select! {
                 response = posting => response.map_err(|error| error.to_string()),
                 // This request may have been applied, so only its retry gets `CutOff`.
@@ -93,10 +93,13 @@ async fn post(
     connectivity: Arc<Connectivity>,
     endpoint: Endpoint,
     body: Bytes,
+    slot: Option<SemaphorePermit<'_>>,
 ) -> Result<Bytes, BoxError> {
     let request =
         Request::post(endpoint.path).header(header::CONTENT_TYPE, "application/x-protobuf").body(body.into())?;
     let (head, body) = connectivity.send(client, request).await?.into_parts();
+    // A watch waits for minutes, and has a small response.
+    let _slot = slot.filter(|_| head.status != StatusCode::ACCEPTED);
     let body = Limited::new(body, endpoint.response_bytes_max).collect().await?.to_bytes();
     if head.status.is_success() {
         return Ok(body);

@@ -30,9 +30,10 @@ mod snapshot;
 
 use std::{io, sync::Arc, time::Duration};
 
-use component_base::{SharedEntropy, Tasks, metrics::Metrics};
+use apiserver::keys;
+use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
 use fs_utils::disk_budget::DiskBudget;
-use guest_data::{Disks, Namespaces, Replica};
+use guest_data::{Containers, Disks, Namespaces, Replica};
 use raft::{PeerError, PeerStream, RaftStore};
 use secret_encryption::Encryption;
 use serde::{Deserialize, Serialize};
@@ -52,8 +53,6 @@ pub struct Config {
     pub cluster_store: RaftStore,
     /// The size limit of that store in bytes, or 0.
     pub store_quota: u64,
-    /// The prefix of the keys of Namespace objects in that store.
-    pub namespaces_prefix: String,
     /// Protects the data encryption key.
     pub encryption: Arc<Encryption>,
     /// The directory of both stores.
@@ -72,6 +71,8 @@ pub struct Config {
     pub sqlite: sqlite_store::Limits,
     /// The free space that guests' writes must leave.
     pub disk_budget: DiskBudget,
+    /// The time against which key-value entries expire.
+    pub clock: SharedClock,
     /// The source of keys, nonces and session IDs.
     pub entropy: SharedEntropy,
     /// The registry for the metrics of the store and its services.
@@ -149,7 +150,9 @@ impl GuestStore {
             store_quota: config.store_quota,
             revision_offset: 0,
             namespaces: config.namespaces(),
+            containers: config.containers(),
             limits: config.keyvalue,
+            clock: config.clock.clone(),
             entropy: config.entropy.clone(),
             metrics: keyvalue_metrics.clone(),
         });
@@ -341,7 +344,15 @@ impl Config {
     }
 
     fn namespaces(&self) -> Namespaces {
-        Namespaces { store: Arc::new(self.cluster_store.clone()), prefix: self.namespaces_prefix.clone() }
+        Namespaces { store: Arc::new(self.cluster_store.clone()), prefix: keys::prefix("", "namespaces") }
+    }
+
+    fn containers(&self) -> Containers {
+        Containers {
+            store: Arc::new(self.cluster_store.clone()),
+            pods_prefix: keys::prefix("", "pods"),
+            nodes_prefix: keys::prefix("", "nodes"),
+        }
     }
 }
 

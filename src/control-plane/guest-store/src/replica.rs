@@ -199,7 +199,9 @@ async fn serve(this: &GuestStore, store: &RaftStore) -> Result<(), StoreError> {
         store_quota: 0,
         revision_offset: created,
         namespaces: config.namespaces(),
+        containers: config.containers(),
         limits: config.keyvalue,
+        clock: config.clock.clone(),
         entropy: config.entropy.clone(),
         metrics: this.keyvalue_metrics.clone(),
     });

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod containers;
 mod disks;
 mod leadership;
 mod namespaces;
@@ -15,6 +16,7 @@ use storage::StoreError;
 pub use storage::{AdmissionError, Demand};
 
 pub use self::{
+    containers::Containers,
     disks::{Disks, Purpose, Reservation},
     leadership::{Fence, Leadership, Term},
     namespaces::{Deletions, Namespaces},

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  reads    any server    read barrier ─► local keyspace                                    (`read`)
+//!  watches  any server    repeat the reads after each change, until a result differs        (`watch`)
 //!  writes   Raft leader   queue ─► plan against the local keyspace ─► one transaction       (`writer`, `plan`)
 //! ```
 //!
@@ -12,6 +13,7 @@
 //! - Operations are linearizable.
 //! - A write batch is applied at most once, however often it is retried: its results are stored in the same transaction.
 //! - Quotas are exact, because one task plans all writes.
+//! - The leader deletes an entry soon after its `expiry`. Until then, and under a read lease, a read can still return it.
 //! - Data belongs to a namespace's UID, so a re-created namespace starts empty. The leader deletes the old data.
 //!
 //! Until all servers support the guest store, a second instance serves the same keys from the cluster's store. They are outside
@@ -20,17 +22,19 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+mod expiry;
 mod layout;
 mod metrics;
 mod plan;
 mod rate_limit;
 mod read;
+mod watch;
 mod writer;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use component_base::SharedEntropy;
-use guest_data::{Disks, Fence, Leadership, Namespaces, Replica, Term};
+use component_base::{SharedClock, SharedEntropy};
+use guest_data::{Containers, Disks, Fence, Leadership, Namespaces, Replica, Term};
 use keyvalue_proto::{Grant, Output, Reply, Request, Results};
 use parking_lot::Mutex;
 use read_lease::WritePermit;
@@ -72,8 +76,12 @@ pub struct Parts {
     pub revision_offset: u64,
     /// The owners of the data.
     pub namespaces: Namespaces,
+    /// The source of [`keyvalue_proto::Action::IsRunning`].
+    pub containers: Containers,
     /// Quotas and rate limits.
     pub limits: Limits,
+    /// The time against which entries expire.
+    pub clock: SharedClock,
     /// The source of session IDs.
     pub entropy: SharedEntropy,
     /// The counters, which outlive the service.
@@ -86,9 +94,11 @@ pub struct Service {
     replica: Replica,
     disks: Disks,
     namespaces: Namespaces,
+    containers: Containers,
     revision_offset: u64,
     store_quota: u64,
     limits: Limits,
+    clock: SharedClock,
     entropy: SharedEntropy,
     metrics: ServiceMetrics,
     read_slots: Arc<Semaphore>,
@@ -104,15 +114,29 @@ type WriterHandle = (mpsc::UnboundedSender<Job>, Arc<Leadership>);
 impl Service {
     /// Creates the service. It accepts writes only while [`Service::lead`] runs.
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { store, replica, disks, store_quota, revision_offset, namespaces, limits, entropy, metrics } = parts;
+        let Parts {
+            store,
+            replica,
+            disks,
+            store_quota,
+            revision_offset,
+            namespaces,
+            containers,
+            limits,
+            clock,
+            entropy,
+            metrics,
+        } = parts;
         Arc::new(Self {
             store,
             replica,
             disks,
             namespaces,
+            containers,
             revision_offset,
             store_quota,
             limits,
+            clock,
             entropy,
             metrics,
             read_slots: Arc::new(Semaphore::new(CONCURRENT_READS)),
@@ -127,6 +151,9 @@ impl Service {
     pub async fn execute(self: &Arc<Self>, request: Request) -> Reply {
         if let Err(error) = request.validate() {
             return Reply::Invalid(error.to_string());
+        }
+        if request.is_watch() {
+            return watch::execute(self, request).await.unwrap_or_else(|error| Reply::Unavailable(error.to_string()));
         }
         if let Some((bucket, call)) = request.lease_call() {
             self.metrics.leased_reads.inc_by(call.hits.into());

@@ -1,4 +1,4 @@
-//! Turns write batches into one transaction: deduplication, the operations' semantics, quotas and garbage collection.
+//! Turns write batches into one transaction: deduplication, the operations' semantics, quotas, expiry and garbage collection.
 //!
 //! A full store rejects every transaction that contains a put. Deletes then run without a session record, which is safe
 //! as long as no key can be re-created between two attempts. They delete the usage record instead of updating it.
@@ -8,6 +8,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use storage::{KeyRange, Op, RangeRequest, StoreError};
 
 use crate::{
     Limits, Service,
+    expiry::{Expired, Sweeper},
     layout::{self, NamespaceRecord, SessionRecord, Usage, entry_size},
     rate_limit::KEY_COST,
 };
@@ -45,6 +47,7 @@ pub(crate) struct Planner {
     namespaces: HashMap<String, Namespace>,
     /// Keys of a deleted namespace that are still to be deleted.
     garbage: Vec<Bytes>,
+    sweeper: Sweeper,
 }
 
 #[derive(Clone, Default)]
@@ -80,7 +83,8 @@ impl Planner {
             let namespace = Namespace { record: decode(&kv.key, kv.value)?, usage: load_usage(replica, &uid)? };
             namespaces.insert(uid, namespace);
         }
-        Ok(Self { service, namespaces, garbage: Vec::new() })
+        let sweeper = Sweeper::new(service.clock.clone());
+        Ok(Self { service, namespaces, garbage: Vec::new(), sweeper })
     }
 
     /// Returns the usage of all namespaces, including deleted ones whose data still exists.
@@ -91,6 +95,11 @@ impl Planner {
         })
     }
 
+    /// Returns the time until a plan has expired entries to look for.
+    pub fn sweep_delay(&self) -> Option<Duration> {
+        self.sweeper.delay()
+    }
+
     /// Plans `requests` in order. With `collect`, also deletes some data of deleted namespaces. That requires a sync of the namespaces
     /// since the previous plan. Without `has_space`, puts are rejected.
     pub fn plan(&mut self, requests: &[Request], collect: bool, has_space: bool) -> Result<Plan, StoreError> {
@@ -98,6 +107,9 @@ impl Planner {
         let mut overlay = Overlay { replica: &service.replica, changes: BTreeMap::new() };
         // First, so that no request writes to a namespace that this transaction considers deleted.
         let more_garbage = collect && self.collect_garbage(&mut overlay)?;
+        if let Some(expired) = self.sweeper.step(&service.replica)? {
+            self.delete_expired(&mut overlay, expired);
+        }
         let replies = requests.iter().map(|request| self.plan_batch(&mut overlay, request, has_space));
         let replies = replies.collect::<Result<_, _>>()?;
 
@@ -117,12 +129,44 @@ impl Planner {
             if self.garbage.is_empty() {
                 self.garbage.push(layout::namespace(&uid));
                 self.namespaces.remove(&uid);
+                self.sweeper.remove(&uid);
             }
         }
 
         let remaining = self.garbage.len().saturating_sub(GARBAGE_ROUND_KEYS);
         overlay.changes.extend(self.garbage.drain(remaining..).map(|key| (key, None)));
         Ok(true)
+    }
+
+    /// This must precede the requests, because the entries were read from the replica.
+    fn delete_expired(&mut self, overlay: &mut Overlay<'_>, Expired { uid, entries }: Expired) {
+        let store_full = self.is_store_full();
+        let Some(Namespace { usage, .. }) = self.namespaces.get_mut(&uid).filter(|_| !entries.is_empty()) else {
+            return;
+        };
+
+        for (key, value) in entries {
+            usage.bytes = usage.bytes.saturating_sub(entry_size(&key, &value));
+            usage.keys = usage.keys.saturating_sub(1);
+            overlay.changes.insert(key, None);
+        }
+        overlay.changes.insert(layout::usage(&uid), (!store_full).then(|| usage.encode_to_vec().into()));
+    }
+
+    /// Schedules the sweeps that a batch calls for. Any namespace's expired entries may be the cause of a rejection.
+    fn schedule_sweeps(&mut self, request: &Request, outcomes: &[Outcome]) {
+        for operation in &request.operations {
+            if let Some(Action::Set(value) | Action::Swap(Swap { value, .. })) = &operation.action {
+                self.sweeper.observe(&request.namespace_uid, value);
+            }
+        }
+
+        let quotas = [Reason::KeyQuota, Reason::ByteQuota, Reason::TotalQuota, Reason::StoreFull];
+        if outcomes.iter().filter_map(failure_reason).any(|reason| quotas.contains(&reason)) {
+            for uid in self.namespaces.keys() {
+                self.sweeper.sweep_once(uid);
+            }
+        }
     }
 
     fn find_deleted_namespace(&self) -> Result<Option<String>, StoreError> {
@@ -176,9 +220,10 @@ impl Planner {
         let record = SessionRecord { sequence: session.sequence, outcomes: outcomes.collect::<Result<_, _>>()? };
         let Batch { usage, cost, .. } = batch;
         self.service.write_limiter.charge(&request.namespace, cost + KEY_COST + record.encoded_len() as u64);
+        self.schedule_sweeps(request, &record.outcomes);
 
         // A guest that keeps retrying must not fill the disk with the records of batches that had no effect.
-        if store_full || record.outcomes.iter().all(is_rejected_as_full) {
+        if store_full || record.outcomes.iter().all(|outcome| failure_reason(outcome) == Some(Reason::StoreFull)) {
             if let Some(namespace) = self.namespaces.get_mut(uid).filter(|namespace| namespace.usage != usage) {
                 namespace.usage = usage;
                 overlay.changes.insert(layout::usage(uid), None);
@@ -330,8 +375,11 @@ fn failed(reason: Reason, limit: u64) -> Output {
     Output::Failed(Failure { reason: reason.into(), limit, message: String::new() })
 }
 
-fn is_rejected_as_full(outcome: &Outcome) -> bool {
-    matches!(&outcome.output, Some(Output::Failed(failure)) if failure.reason() == Reason::StoreFull)
+fn failure_reason(outcome: &Outcome) -> Option<Reason> {
+    match &outcome.output {
+        Some(Output::Failed(failure)) => Some(failure.reason()),
+        _ => None,
+    }
 }
 
 fn results(outcomes: Vec<Outcome>) -> Reply {

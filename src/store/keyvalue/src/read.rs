@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use guest_data::{Replica, blocking};
 use keyvalue_proto::{Action, KeyPage, List, Operation, Output, Reply, Request, Results};
 use storage::{KeyRange, StoreError};
@@ -13,9 +14,11 @@ const PAGE_KEYS: usize = 1000;
 /// A batch is cut short once it has cost this much, which bounds the response and the time that it holds a slot.
 const BATCH_COST_MAX: u64 = 1 << 20;
 /// The cost of a request and its read barrier, in bytes.
-const REQUEST_COST: u64 = 4096;
+pub(crate) const REQUEST_COST: u64 = 4096;
 /// The cost of a key that a listing scans.
 const SCAN_COST: u64 = 16;
+/// The cost of decoding a Pod and its Node.
+const CONTAINER_COST: u64 = 1024;
 
 /// Runs a batch of reads.
 pub(crate) async fn execute(service: &Arc<Service>, request: Request) -> Result<Reply, StoreError> {
@@ -44,7 +47,7 @@ fn read_batch(service: &Service, request: &Request) -> Result<Reply, StoreError>
     let mut outcomes = Vec::new();
     let mut cost = REQUEST_COST;
     for operation in &request.operations {
-        let (output, bytes) = read(&service.replica, &request.namespace_uid, operation)?;
+        let (output, bytes) = read(service, request, operation, &mut Vec::new())?;
         outcomes.push(output.into());
         cost += KEY_COST + bytes;
         if cost >= BATCH_COST_MAX {
@@ -60,8 +63,15 @@ fn read_batch(service: &Service, request: &Request) -> Result<Reply, StoreError>
     Ok(Reply::Results(Results { outcomes, revision: 0 }))
 }
 
-/// Runs one read, and returns its output and its cost in bytes.
-fn read(replica: &Replica, uid: &str, operation: &Operation) -> Result<(Output, u64), StoreError> {
+/// Runs one read, and returns its output and its cost in bytes. Any keys of API objects that it reads are added to `objects`.
+pub(crate) fn read(
+    service: &Service,
+    request: &Request,
+    operation: &Operation,
+    objects: &mut Vec<Bytes>,
+) -> Result<(Output, u64), StoreError> {
+    let replica = &service.replica;
+    let uid = &request.namespace_uid;
     let key = || layout::entry(uid, &operation.bucket, &operation.key);
     match &operation.action {
         Some(Action::Get(())) => Ok(match replica.get(&key())? {
@@ -70,6 +80,10 @@ fn read(replica: &Replica, uid: &str, operation: &Operation) -> Result<(Output, 
         }),
         Some(Action::Exists(())) => Ok((Output::Boolean(replica.keys(KeyRange::key(key()), 1)?.count > 0), 0)),
         Some(Action::List(list)) => list_keys(replica, &layout::bucket(uid, &operation.bucket), list),
+        Some(Action::IsRunning(())) => {
+            let is_running = service.containers.is_running(&request.namespace, &operation.key, objects)?;
+            Ok((Output::Boolean(is_running), CONTAINER_COST))
+        }
         _ => Err(StoreError::Invalid("the operation is not a read".to_owned())),
     }
 }

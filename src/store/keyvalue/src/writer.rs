@@ -4,15 +4,16 @@
 //! conflicts and guests have at most one Raft proposal in flight. The transactions need no comparisons: the store is
 //! fenced by the term, and a round starts only when the outcome of the previous one is in the local keyspace.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
+use component_base::Clock;
 use guest_data::{AdmissionError, Deletions, Leadership, Purpose, Reservation, blocking};
 use keyvalue_proto::{Action, BATCH_BYTES_MAX, Output, Reason, Reply, Request};
 use read_lease::WritePermit;
 use storage::{KeyRange, StoreError};
 use tokio::{
     sync::{mpsc, oneshot},
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 use crate::{
@@ -81,6 +82,16 @@ async fn has_data(service: &Service) -> Result<bool, StoreError> {
     Ok(blocking(move || replica.keys(KeyRange::prefix(layout::namespaces()), 1)).await?.count > 0)
 }
 
+/// Resolves when a round has expired entries to look for.
+async fn sweep_due(planner: Option<&Planner>, clock: &dyn Clock) {
+    while let Some(delay) = planner.and_then(Planner::sweep_delay) {
+        if timeout(delay, clock.jump()).await.is_err() {
+            return;
+        }
+    }
+    pending().await
+}
+
 impl Writer {
     /// Runs rounds until the store fails.
     async fn serve(&mut self) -> Result<(), StoreError> {
@@ -100,6 +111,7 @@ impl Writer {
                     Some(job) => self.next_job = Some(job),
                     None => return Ok(()),
                 },
+                () = sweep_due(self.planner.as_ref(), &*self.service.clock) => {}
             }
             self.round().await?;
         }
@@ -136,7 +148,8 @@ impl Writer {
         };
         let collect = self.has_garbage && self.sync_namespaces().await;
         // The few point reads of a lone operation take less time than waking another thread and being woken by it.
-        let is_lone = !collect && matches!(&requests[..], [request] if request.operations.len() == 1);
+        let is_sweeping = planner.sweep_delay() == Some(Duration::ZERO);
+        let is_lone = !collect && !is_sweeping && matches!(&requests[..], [request] if request.operations.len() == 1);
         let plan = move || planner.plan(&requests, collect, has_space).map(|plan| (plan, planner));
         let (Plan { operations, mut replies, more_garbage }, planner) =
             if is_lone { plan()? } else { blocking(plan).await? };

@@ -5,6 +5,7 @@
 //! while it is not empty.
 
 mod cache;
+mod watch;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use component_base::Backoff;
 use futures::future::BoxFuture;
 use keyvalue_proto::{
-    BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
+    Action, BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
 };
 use parking_lot::Mutex;
 use prost::Message;
@@ -22,7 +23,8 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use self::cache::Cache;
+pub use self::watch::Watch;
+use self::{cache::Cache, watch::Poller};
 use crate::Dispatch;
 
 /// Time limit for an operation to be sent, and again for its batch to succeed. It covers a leader election and an
@@ -67,7 +69,10 @@ pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, Dispatch)> + Se
 pub struct Client {
     reads: Arc<Queue>,
     writes: Arc<Queue>,
+    /// For [`Action::IsRunning`]. A server of 0.1 rejects its whole batch, which must not fail the reads of guests.
+    liveness_reads: Arc<Queue>,
     cache: Option<Cache>,
+    poller: Poller,
 }
 
 impl Client {
@@ -81,7 +86,13 @@ impl Client {
                 state: Mutex::default(),
             })
         };
-        Self { reads: queue(), writes: queue(), cache: None }
+        Self {
+            reads: queue(),
+            writes: queue(),
+            liveness_reads: queue(),
+            cache: None,
+            poller: Poller::new(transport.clone(), namespace),
+        }
     }
 
     /// Serves repeated reads from memory, under [read leases](read_lease). It is for long-lived processes, because a lease
@@ -121,7 +132,11 @@ impl Client {
     }
 
     async fn send(&self, operation: Operation) -> Result<Output, Error> {
-        let queue = if operation.is_write() { &self.writes } else { &self.reads };
+        let queue = match operation.action {
+            Some(Action::IsRunning(())) => &self.liveness_reads,
+            _ if operation.is_write() => &self.writes,
+            _ => &self.reads,
+        };
         let deadline = Instant::now() + TIMEOUT;
 
         let size = u32::try_from(operation.encoded_len() + OPERATION_OVERHEAD).unwrap_or(QUEUE_BYTES);
@@ -329,7 +344,6 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use futures::{FutureExt, future::ready};
-    use keyvalue_proto::Action;
 
     use super::*;
 

@@ -125,7 +125,6 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     let guest_store = GuestStore::start(guest_store::Config {
         cluster_store: store.clone(),
         store_quota: config.store_quota,
-        namespaces_prefix: apiserver::keys::prefix("", "namespaces"),
         encryption: encryption.clone(),
         data_dir: dirs.store.clone(),
         cluster: identity.cluster.clone(),
@@ -135,6 +134,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
         keyvalue: config.keyvalue,
         sqlite: config.sqlite,
         disk_budget: config.disk_budget,
+        clock: config.clock.clone(),
         entropy: config.entropy.clone(),
         metrics: metrics.clone(),
     });

@@ -1,6 +1,6 @@
 //! The handling that both protocols share: limits, authorization and forwarding.
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use apiserver::{ApiServer, fail, respond};
 use auth::UserInfo;
@@ -11,11 +11,13 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use http::header;
+use futures::FutureExt;
+use http::{StatusCode, header};
 use prost::Message;
 use raft::RaftStore;
 use storage::{Store, StoreError};
 use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::{access, forward::Forwarder};
@@ -23,6 +25,9 @@ use crate::GuestStore;
 
 /// Time limit for receiving a request's body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The memory that a long poll takes in addition to its request.
+const LONG_POLL_OVERHEAD_BYTES: usize = 8 << 10;
+const CONTENT_TYPE: [(header::HeaderName, &str); 1] = [(header::CONTENT_TYPE, "application/x-protobuf")];
 
 /// The request of a protocol.
 pub trait Request: Message + Default + 'static {
@@ -34,6 +39,11 @@ pub trait Request: Message + Default + 'static {
 
     /// It is set already if another server has forwarded the request.
     fn namespace_uid(&mut self) -> &mut String;
+
+    /// Whether the reply can take minutes.
+    fn is_long_poll(&self) -> bool {
+        false
+    }
 
     /// Runs the authorized request, here or on the leader.
     fn execute(self, route: Route<'_>) -> impl Future<Output = Result<Self::Reply, Failure>> + Send;
@@ -70,6 +80,10 @@ pub struct Endpoint {
     pub api: watch::Receiver<Option<ApiServer>>,
     pub forwarder: Forwarder,
     pub slots: Semaphore,
+    /// One permit per byte.
+    pub long_poll_memory: Semaphore,
+    /// Ends the long polls, which would delay the server's shutdown.
+    pub stopping: CancellationToken,
 }
 
 pub async fn handle<R: Request>(
@@ -83,10 +97,11 @@ pub async fn handle<R: Request>(
     }
 
     let reply = match read_request::<R>(body).await {
+        Ok(request) if request.is_long_poll() => return endpoint.long_poll(user, request),
         Ok(request) => endpoint.receive(&user, request).await,
         Err(failure) => R::failure_reply(failure),
     };
-    ([(header::CONTENT_TYPE, "application/x-protobuf")], R::encode_reply(reply)).into_response()
+    (CONTENT_TYPE, R::encode_reply(reply)).into_response()
 }
 
 impl Endpoint {
@@ -94,6 +109,16 @@ impl Endpoint {
         self.cluster_store.check_serving()?;
         let failure = self.guest_store.local_failure().filter(|_| self.cluster_store.members().len() > 1);
         failure.map_or(Ok(()), |cause| Err(StoreError::Unavailable(cause)))
+    }
+
+    /// Responds at once, and sends the reply as the body. So the request has no seat of flow control, and no timeout applies.
+    fn long_poll<R: Request>(self: Arc<Self>, user: UserInfo, request: R) -> Response {
+        let reply = async move {
+            let reply = self.stopping.run_until_cancelled(self.receive(&user, request)).await;
+            let stopped = || R::failure_reply(Failure::Unavailable("the server is shutting down".to_owned()));
+            Ok::<_, Infallible>(R::encode_reply(reply.unwrap_or_else(stopped)))
+        };
+        (StatusCode::ACCEPTED, CONTENT_TYPE, Body::from_stream(reply.into_stream())).into_response()
     }
 
     async fn receive<R: Request>(&self, user: &UserInfo, mut request: R) -> R::Reply {
@@ -113,7 +138,14 @@ impl Endpoint {
         mut request: R,
         is_forwarded: bool,
     ) -> Result<R::Reply, Failure> {
-        let _slot = self.slots.try_acquire().map_err(|_| Failure::Overloaded)?;
+        let permit = if request.is_long_poll() {
+            let bytes = u32::try_from(request.encoded_len() + LONG_POLL_OVERHEAD_BYTES).unwrap_or(u32::MAX);
+            self.long_poll_memory.try_acquire_many(bytes)
+        } else {
+            self.slots.try_acquire()
+        };
+        let _permit = permit.map_err(|_| Failure::Overloaded)?;
+
         let uid = self.authorize(user, request.namespace()).await?;
         if is_forwarded && *request.namespace_uid() != uid {
             return Err(Failure::Unavailable(format!("namespace {:?} has been re-created", request.namespace())));

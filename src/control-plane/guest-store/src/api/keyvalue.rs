@@ -1,4 +1,4 @@
-//! Routes key-value batches. Every server serves reads itself, after a read barrier, and writes and the calls for
+//! Routes key-value batches. Every server serves reads and watches itself, after a read barrier, and writes and the calls for
 //! read leases go to the leader.
 
 use bytes::Bytes;
@@ -23,21 +23,21 @@ impl endpoint::Request for Request {
         &mut self.namespace_uid
     }
 
+    fn is_long_poll(&self) -> bool {
+        self.is_watch()
+    }
+
     async fn execute(self, route: Route<'_>) -> Result<Reply, Failure> {
-        let guest_store = &route.endpoint.guest_store;
-        if !guest_store.exists()?
-            && let Some(reply) = execute_unmigrated(&route, &self).await?
-        {
-            return Ok(reply);
+        if !self.is_watch() {
+            return execute(self, route).await;
         }
 
-        let services = guest_store.services().await?;
-        if (self.is_write() || self.lease_call().is_some())
-            && let Some(reply) = route.forward(&services.store, &self).await?
-        {
-            return Ok(reply);
+        // Afterwards the data is in another store, or the replica must be released.
+        let mut state = route.endpoint.guest_store.state.subscribe();
+        tokio::select! {
+            reply = execute(self, route) => reply,
+            _ = state.changed() => Err(Failure::Unavailable("the guest store has been opened or closed".to_owned())),
         }
-        Ok(services.keyvalue.execute(self).await)
     }
 
     fn observer(&self) -> fn(&GuestStore, &Reply) {
@@ -64,6 +64,23 @@ impl endpoint::Request for Request {
     fn decode_reply(response: Bytes) -> Reply {
         Reply::from_response(response)
     }
+}
+
+async fn execute(request: Request, route: Route<'_>) -> Result<Reply, Failure> {
+    let guest_store = &route.endpoint.guest_store;
+    if !guest_store.exists()?
+        && let Some(reply) = execute_unmigrated(&route, &request).await?
+    {
+        return Ok(reply);
+    }
+
+    let services = guest_store.services().await?;
+    if (request.is_write() || request.lease_call().is_some())
+        && let Some(reply) = route.forward(&services.store, &request).await?
+    {
+        return Ok(reply);
+    }
+    Ok(services.keyvalue.execute(request).await)
 }
 
 /// Runs a batch on the cluster's store. Returns `None` if it has to run on the guest store after all.

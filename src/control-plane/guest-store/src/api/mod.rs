@@ -6,7 +6,7 @@
 //! cannot serve itself to the leader of the store that has the data.
 //!
 //! The protocols' replies, including rejections, have status 200: the agent's connection pool must not retry them or
-//! fail over.
+//! fail over. A watch has status 202, and its body follows when it has a reply.
 
 mod access;
 mod endpoint;
@@ -32,6 +32,8 @@ use crate::GuestStore;
 /// Maximum concurrent requests of each protocol, besides the long polls of read leases. They must not use up the seats
 /// of the API server's flow control.
 const IN_FLIGHT_MAX: usize = 64;
+/// The memory of all watches.
+const LONG_POLL_BYTES_MAX: usize = 64 << 20;
 
 /// The dependencies of the endpoints.
 pub struct Config {
@@ -58,6 +60,8 @@ pub fn routes(config: Config) -> Router {
             api: api.clone(),
             forwarder: Forwarder::new(tls.clone(), tasks.clone()),
             slots: Semaphore::new(IN_FLIGHT_MAX + read_lease::LEASES_MAX),
+            long_poll_memory: Semaphore::new(LONG_POLL_BYTES_MAX),
+            stopping: tasks.stopping(),
         })
     };
 

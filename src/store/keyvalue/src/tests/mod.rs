@@ -1,16 +1,18 @@
 //! The service on a real single-member store, reached through the real client and socket.
 
 mod exactly_once;
+mod expiry;
 mod layout_sample;
 mod leases;
 mod namespaces;
 mod operations;
 mod quotas;
+mod watches;
 
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use component_base::{OsEntropy, metrics::Metrics};
+use component_base::{OsEntropy, SystemClock, metrics::Metrics};
 use futures::{FutureExt, StreamExt};
 use guest_data_client::keyvalue::{Client, Error};
 use guest_data_relay::{key_value_client, serve};
@@ -29,6 +31,8 @@ use tokio::task::JoinHandle;
 use super::*;
 
 const NAMESPACES: &str = "/registry/core/namespaces/";
+const PODS: &str = "/registry/core/pods/";
+const NODES: &str = "/registry/core/nodes/";
 const BUCKET: &str = "default";
 
 struct Fixture {
@@ -101,7 +105,9 @@ impl Fixture {
     async fn send(&self, session: Session, operations: Vec<Operation>) -> Reply {
         let namespace = "a".to_owned();
         let namespace_uid = "uid-a".to_owned();
-        self.service.execute(Request { namespace, namespace_uid, session: Some(session), operations }).await
+        self.service
+            .execute(Request { namespace, namespace_uid, session: Some(session), operations, watch: Vec::new() })
+            .await
     }
 
     async fn write(&self, operation: Op) {
@@ -140,7 +146,13 @@ fn new_service(store: &RaftStore, limits: Limits, store_quota: u64, disks: Disks
         store_quota,
         revision_offset: 0,
         namespaces: Namespaces { store: Arc::new(store.clone()), prefix: NAMESPACES.to_owned() },
+        containers: Containers {
+            store: Arc::new(store.clone()),
+            pods_prefix: PODS.to_owned(),
+            nodes_prefix: NODES.to_owned(),
+        },
         limits,
+        clock: Arc::new(SystemClock),
         entropy: Arc::new(OsEntropy),
         metrics: ServiceMetrics::register(metrics),
     })
