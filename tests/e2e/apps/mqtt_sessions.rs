@@ -229,6 +229,46 @@ fn shared_subscription_has_no_gap_when_a_replica_changes_its_session_after_a_bro
     site.wait_for_distinct_lines(end - start);
 }
 
+#[test]
+fn idle_triggers_send_no_request_to_the_store() {
+    /// Twice the interval at which leases are renewed when that is needed.
+    const SAMPLE: Duration = Duration::from_secs(10);
+    let site = Site::start();
+    let broker = MqttBroker::start();
+    roll_out(&site.cluster, &site.handler("shared", 2, &mqtt(&broker.url(), "$share/group/in")));
+    roll_out(&site.cluster, &site.handler("standby", 2, &mqtt(&format!("{}?client_id=app", broker.url()), "in")));
+
+    let requests = || {
+        let metrics = site.cluster.kubectl(&["get", "--raw", "/metrics"]);
+        metrics.lines().filter(|line| line.starts_with("keyvalue_requests_total")).collect::<Vec<_>>().join("\n")
+    };
+    site.cluster.poll(|| {
+        let before = requests();
+        assert!(before.contains("write"), "{before}");
+        thread::sleep(SAMPLE);
+        if requests() == before { Ok(()) } else { Err(before) }
+    });
+}
+
+#[test]
+fn replica_without_a_server_receives_the_share_of_another_session() {
+    let mut site = Site::start();
+    let mut broker = MqttBroker::start();
+    roll_out(&site.cluster, &site.handler("app", 2, &mqtt(&broker.url(), "$share/group/in")));
+    scale(&site.cluster, 0);
+    broker.publish("in", &numbers(0..20));
+
+    // The replica reaches the broker only once the store is unavailable.
+    broker.stop();
+    site.cluster.kubectl(&["scale", "deployment/app", "--replicas=1"]);
+    site.cluster.wait_for_events(&["BrokerUnavailable"]);
+    site.cluster.kill();
+    broker.restart();
+
+    site.wait_for_distinct_lines(20);
+    assert!(has_logged(site.cluster.data(), "draining another session"));
+}
+
 fn triggers_and_replicas_with_one_client_id_share_one_connection(broker: &Broker) {
     let site = Site::start();
     let address = format!("{}?client_id=app", broker.url());

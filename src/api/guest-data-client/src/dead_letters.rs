@@ -19,7 +19,7 @@ use futures::{FutureExt, future::try_join_all, try_join};
 use keyvalue_proto::{Action, List, Operation, Output, Swap};
 use prost::Message;
 
-use crate::keyvalue::{Client, Error};
+use crate::keyvalue::{Client, Error, Watch};
 
 const MESSAGES: &str = "dead-letters/messages";
 const PAYLOADS: &str = "dead-letters/payloads";
@@ -125,6 +125,22 @@ pub struct Versions {
     pub retries: Option<Bytes>,
 }
 
+impl Versions {
+    /// Reads the counters of `workload`, and adds them to `watch`.
+    ///
+    /// # Errors
+    /// Fails as [`Client::execute`] does.
+    pub async fn read(watch: &Watch, workload: &str) -> Result<Self, Error> {
+        let read = async |counter| {
+            let output =
+                watch.execute(Operation::new(COUNTERS, &format!("{workload}/{counter}"), Action::Get(()))).await?;
+            Ok::<_, Error>(if let Output::Value(value) = output { Some(value) } else { None })
+        };
+        let (changes, retries) = try_join!(read(CHANGES), read(RETRIES))?;
+        Ok(Self { changes, retries })
+    }
+}
+
 /// The dead letters of one namespace. Concurrent calls are batched. Every method fails as [`Client::execute`] does.
 #[derive(Clone)]
 pub struct DeadLetters(pub Arc<Client>);
@@ -202,7 +218,7 @@ impl DeadLetters {
         self.update(key, resume).await
     }
 
-    /// Makes the workload's replicas retry, within about a second, all letters that are not stopped.
+    /// Makes the workload's replicas retry all letters that are not stopped.
     pub async fn retry_now(&self, workload: &str) -> Result<(), Error> {
         self.increment(workload, RETRIES).await
     }
@@ -225,13 +241,6 @@ impl DeadLetters {
             }
         }
         Ok(())
-    }
-
-    /// Reads the counters of `workload`.
-    pub async fn versions(&self, workload: &str) -> Result<Versions, Error> {
-        let keys = [CHANGES, RETRIES].map(|counter| format!("{workload}/{counter}"));
-        let (changes, retries) = try_join!(self.read(COUNTERS, &keys[0]), self.read(COUNTERS, &keys[1]))?;
-        Ok(Versions { changes, retries })
     }
 
     async fn delete_chunks(&self, key: &LetterKey) -> Result<(), Error> {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use guest_data_client::keyvalue::{Client, Error};
+use guest_data_client::keyvalue::{Client, Error, Watch};
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, List, Operation, Output, Reason, Swap};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage};
@@ -14,6 +14,8 @@ use crate::{ContainerContext, GuestData};
 /// The stores of one namespace.
 pub(crate) struct ClusterBackend {
     pub(crate) client: Arc<Client>,
+    /// Records the reads, if it is set.
+    watch: Option<Arc<Watch>>,
 }
 
 impl ClusterBackend {
@@ -24,19 +26,38 @@ impl ClusterBackend {
         let client = key_value_clients.get_or_else(context.namespace.to_owned(), create);
         // The namespace may have been re-created since a lease was granted.
         client.release_leases();
-        Self { client }
+        Self { client, watch: None }
+    }
+
+    /// Returns a backend whose reads are added to the returned watch.
+    pub(super) fn watched(self) -> (Self, Arc<Watch>) {
+        let watch = Watch::new(self.client.clone());
+        (Self { watch: Some(watch.clone()), ..self }, watch)
+    }
+
+    /// Whether `container`, given as `POD/CONTAINER`, is running on a Ready node. `false` if the server is too old to know.
+    pub(super) async fn is_running(&self, container: &str) -> Result<bool, BackendError> {
+        match self.send(Operation::new("", container, Action::IsRunning(()))).await {
+            Err(Error::Rejected(_)) => Ok(false),
+            result => boolean(&result?),
+        }
     }
 
     async fn execute(&self, store: &str, key: &str, action: Action) -> Result<Output, BackendError> {
-        Ok(self.client.execute(Operation::new(store, key, action)).await?)
+        Ok(self.send(Operation::new(store, key, action)).await?)
+    }
+
+    async fn send(&self, operation: Operation) -> Result<Output, Error> {
+        match &self.watch {
+            // Boxed, so that the calls of guests hold no memory for it.
+            Some(watch) => Box::pin(watch.execute(operation)).await,
+            None => self.client.execute(operation).await,
+        }
     }
 
     /// Runs operations a batch at a time, and yields their outputs in order.
     fn execute_all(&self, operations: Vec<Operation>) -> impl Stream<Item = Result<Output, BackendError>> {
-        stream::iter(operations)
-            .map(|operation| self.client.execute(operation))
-            .buffered(BATCH_OPERATIONS_MAX)
-            .err_into()
+        stream::iter(operations).map(|operation| self.send(operation)).buffered(BATCH_OPERATIONS_MAX).err_into()
     }
 
     async fn write_all(&self, operations: Vec<Operation>) -> Result<(), BackendError> {

@@ -1,11 +1,14 @@
 //! Leases in the cluster's key-value store, by which the replicas of a workload divide work.
 //!
-//! A lease expires when an observer reads the same value in several consecutive intervals. That compares no clocks, and an outage of
-//! the store expires nothing. Leases are advisory: two holders can overlap, which may repeat work but must lose none.
+//! A lease is bound or unbound. A bound one lasts while its holder's container is running on a Ready node, so it needs no renewal. Any
+//! other lease expires when an observer reads the same value in several consecutive intervals. That compares no clocks, and an outage
+//! of the store expires nothing. Leases are advisory: two holders can overlap, which may repeat work but must lose none.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use component_base::SharedClock;
+use futures::future::try_join_all;
+use guest_data_client::keyvalue::Watch;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
@@ -14,20 +17,31 @@ use super::{
     backend::{Backend, BackendError},
     cluster::ClusterBackend,
 };
+use crate::ContainerContext;
 
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// A lease that is not released expires, so a terminating Pod need not wait for the store.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// An operation that takes longer indicates an outage.
+const OUTAGE_AFTER: Duration = Duration::from_secs(5);
 const MISSED_RENEWALS_MAX: u32 = 3;
-const STALE_AFTER_MS: u64 = 60_000;
+const STALE_AFTER: Duration = Duration::from_secs(60);
 
 /// One holder's view of leases.
 pub(crate) struct Leases {
     pub backend: ClusterBackend,
+    /// Reports when a read through `backend` has changed, a lease may have expired, or a renewal is due.
+    pub watch: Arc<Watch>,
     pub holder: String,
+    /// The holder's container, as `POD/CONTAINER`.
+    container: String,
     clock: SharedClock,
-    /// By store and key.
+    /// The leases that are expiring or have expired, by store and key.
     observed: Mutex<BTreeMap<String, BTreeMap<String, Observation>>>,
+    /// When [`Self::hold`] last wrote.
+    held_at: Mutex<Option<Instant>>,
+    /// When a holder of 0.1 was last seen. It would let a bound lease expire.
+    outdated_seen_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +61,7 @@ pub(crate) struct Lease<T> {
     pub data: T,
     /// Whether the lease has long expired, by the wall clock. A wrong clock makes this true for a live holder.
     pub is_stale: bool,
+    pub is_bound: bool,
     renewed_at: u64,
     /// `None` if the lease does not exist.
     stored: Option<Vec<u8>>,
@@ -60,6 +75,11 @@ struct Record<T> {
     /// In Unix milliseconds. Each write increases it.
     renewed_at: u64,
     data: T,
+    /// The holder's container. Missing in the records of 0.1.
+    #[serde(default)]
+    container: String,
+    #[serde(default)]
+    is_bound: bool,
 }
 
 struct Observation {
@@ -72,14 +92,33 @@ impl<T> Lease<T> {
     /// Returns a lease that [`Leases::claim`] creates.
     pub fn absent(store: &str, key: &str, data: T) -> Self {
         let holder = Holder::Vacant;
-        Self { store: store.into(), key: key.into(), holder, data, is_stale: false, renewed_at: 0, stored: None }
+        Self {
+            store: store.into(),
+            key: key.into(),
+            holder,
+            data,
+            is_stale: false,
+            is_bound: false,
+            renewed_at: 0,
+            stored: None,
+        }
     }
 }
 
 impl Leases {
-    /// `holder` is unique in the namespace, and the same after a container's restart.
-    pub fn new(backend: ClusterBackend, holder: String, clock: SharedClock) -> Self {
-        Self { backend, holder, clock, observed: Mutex::default() }
+    /// `holder` is unique in the namespace, and the same after a restart of `container`.
+    pub fn new(context: &ContainerContext<'_>, holder: String, container: &str, clock: SharedClock) -> Self {
+        let (backend, watch) = ClusterBackend::new(context).watched();
+        Self {
+            backend,
+            watch,
+            holder,
+            container: format!("{}/{container}", context.pod_name),
+            clock,
+            observed: Mutex::default(),
+            held_at: Mutex::default(),
+            outdated_seen_at: Mutex::default(),
+        }
     }
 
     /// Returns the leases in `store`, apart from unreadable ones.
@@ -87,31 +126,52 @@ impl Leases {
         let read = async {
             let keys = self.backend.list_keys(store, None).await?.keys;
             let values = self.backend.get_many(store, &keys).await?;
-            Ok((keys, values))
+            if let Some(observed) = self.observed.lock().get_mut(store) {
+                observed.retain(|key, _| keys.binary_search(key).is_ok());
+            }
+            try_join_all(keys.iter().zip(values).map(|(key, value)| self.observe(store, key, value))).await
         };
-        let (keys, values) = self.reset_on_error(read.await)?;
-
-        if let Some(observed) = self.observed.lock().get_mut(store) {
-            observed.retain(|key, _| keys.binary_search(key).is_ok());
-        }
-        Ok(keys.iter().zip(values).filter_map(|(key, value)| self.observe(store, key, value?)).collect())
+        Ok(self.reset_on_error(read.await)?.into_iter().flatten().collect())
     }
 
     /// Returns a lease, which has the `default` data if it does not exist or is unreadable.
     pub async fn get<T: DeserializeOwned>(&self, store: &str, key: &str, default: T) -> Result<Lease<T>, BackendError> {
         let stored = self.reset_on_error(self.backend.get(store, key).await)?;
-        let lease = stored.clone().and_then(|value| self.observe(store, key, value));
+        let lease = self.reset_on_error(self.observe(store, key, stored.clone()).await)?;
         Ok(lease.unwrap_or_else(|| Lease { stored, ..Lease::absent(store, key, default) }))
     }
 
-    /// Acquires or renews `lease`, and stores its data. Returns `false` if it has changed since it was read.
+    /// Acquires or renews `lease` as an unbound one, and stores its data. Returns `false` if it has changed since it was read.
     pub async fn claim<T: Serialize>(&self, lease: &Lease<T>) -> Result<bool, BackendError> {
-        self.write(lease, &self.holder).await
+        self.write(lease, self.record(lease)).await
+    }
+
+    /// Like [`Self::claim`], for a bound lease. Call it after each change of [`Self::watch`]. It writes only if that is needed.
+    pub async fn hold<T: Serialize>(&self, lease: &Lease<T>) -> Result<bool, BackendError> {
+        let record = Record { is_bound: true, ..self.record(lease) };
+        let is_stored = lease.stored == serde_json::to_vec(&record).ok();
+        let is_recent = |time: Instant| time.elapsed() < RENEW_INTERVAL * MISSED_RENEWALS_MAX;
+        let has_outdated_peer = self.outdated_seen_at.lock().is_some_and(is_recent);
+        let can_expire = has_outdated_peer || !self.backend.is_running(&self.container).await?;
+
+        let now = Instant::now();
+        let due = self.held_at.lock().map_or(now, |time| time + RENEW_INTERVAL);
+        let must_write = !is_stored || can_expire && due <= now;
+        if can_expire {
+            self.watch.invalidate_at(if must_write { now + RENEW_INTERVAL } else { due });
+        }
+        if !must_write {
+            return Ok(true);
+        }
+
+        *self.held_at.lock() = Some(now);
+        self.write(lease, record).await
     }
 
     /// Lets another holder acquire `lease` at once, if this one has it.
     pub async fn release<T: Serialize>(&self, lease: &Lease<T>) -> Result<bool, BackendError> {
-        if lease.holder == Holder::Local { self.write(lease, "").await } else { Ok(false) }
+        let record = Record { holder: String::new(), ..self.record(lease) };
+        if lease.holder == Holder::Local { self.write(lease, record).await } else { Ok(false) }
     }
 
     /// Deletes `lease`, if this holder has it.
@@ -119,36 +179,83 @@ impl Leases {
         if lease.holder == Holder::Local { self.backend.delete(&lease.store, &lease.key).await } else { Ok(()) }
     }
 
+    /// Whether the store has been unavailable for a while.
+    pub fn is_in_outage(&self) -> bool {
+        self.watch.unanswered_since().borrow().is_some_and(|since| since.elapsed() > OUTAGE_AFTER)
+    }
+
     /// Starts the expiry of all leases again.
     pub fn reset(&self) {
         self.observed.lock().clear();
     }
 
-    async fn write<T: Serialize>(&self, lease: &Lease<T>, holder: &str) -> Result<bool, BackendError> {
-        let renewed_at = self.now().max(lease.renewed_at.saturating_add(1));
-        let record = Record { holder: holder.to_owned(), renewed_at, data: &lease.data };
+    /// Returns the record by which this holder has `lease`, unbound and not renewed.
+    fn record<'a, T>(&self, lease: &'a Lease<T>) -> Record<&'a T> {
+        Record {
+            holder: self.holder.clone(),
+            renewed_at: lease.renewed_at,
+            data: &lease.data,
+            container: self.container.clone(),
+            is_bound: false,
+        }
+    }
+
+    async fn write<T: Serialize>(&self, lease: &Lease<T>, mut record: Record<&T>) -> Result<bool, BackendError> {
+        record.renewed_at = self.now().max(lease.renewed_at.saturating_add(1));
         let value = serde_json::to_vec(&record).map_err(|error| BackendError::Other(error.to_string()))?;
         self.backend.compare_and_swap(&lease.store, &lease.key, lease.stored.as_deref(), value).await
     }
 
-    fn observe<T: DeserializeOwned>(&self, store: &str, key: &str, stored: Vec<u8>) -> Option<Lease<T>> {
-        let Record { holder, renewed_at, data } = serde_json::from_slice(&stored).ok()?;
+    /// Returns `None` for a missing or unreadable lease.
+    async fn observe<T: DeserializeOwned>(
+        &self,
+        store: &str,
+        key: &str,
+        stored: Option<Vec<u8>>,
+    ) -> Result<Option<Lease<T>>, BackendError> {
+        let record = stored.as_deref().and_then(|stored| serde_json::from_slice(stored).ok());
+        let Some(Record { holder, renewed_at, data, container, is_bound }) = record else { return Ok(None) };
+
+        let age = Duration::from_millis(self.now().saturating_sub(renewed_at));
+        let mut is_stale = age >= STALE_AFTER;
         let holder = if holder == self.holder {
             Holder::Local
-        } else if holder.is_empty() || self.has_expired(store, key, renewed_at) {
+        } else if holder.is_empty() {
+            Holder::Vacant
+        } else if is_bound && self.backend.is_running(&container).await? {
+            if let Some(observed) = self.observed.lock().get_mut(store) {
+                observed.remove(key);
+            }
+            is_stale = false;
+            Holder::Other
+        } else if self.has_expired(store, key, renewed_at, is_bound) {
             Holder::Vacant
         } else {
+            if container.is_empty() {
+                *self.outdated_seen_at.lock() = Some(Instant::now());
+            }
             Holder::Other
         };
-        let is_stale = self.now().saturating_sub(renewed_at) > STALE_AFTER_MS;
-        Some(Lease { store: store.into(), key: key.into(), holder, data, is_stale, renewed_at, stored: Some(stored) })
+
+        if holder == Holder::Vacant && !is_stale {
+            self.watch.invalidate_at(Instant::now() + STALE_AFTER.saturating_sub(age));
+        }
+        Ok(Some(Lease { store: store.into(), key: key.into(), holder, data, is_stale, is_bound, renewed_at, stored }))
     }
 
-    fn has_expired(&self, store: &str, key: &str, renewed_at: u64) -> bool {
+    fn has_expired(&self, store: &str, key: &str, renewed_at: u64, is_bound: bool) -> bool {
         let now = Instant::now();
         let mut observed = self.observed.lock();
         let entry = observed.entry(store.into()).or_default().entry(key.into());
-        entry.or_insert(Observation { renewed_at, missed: 0, counted_at: now }).has_expired(renewed_at, now)
+        // The cluster has taken a while to notice that the container is not running. If it is wrong, the holder renews at once.
+        let missed = if is_bound { MISSED_RENEWALS_MAX - 1 } else { 0 };
+        let observation = entry.or_insert(Observation { renewed_at, missed, counted_at: now });
+
+        let has_expired = observation.has_expired(renewed_at, now);
+        if !has_expired {
+            self.watch.invalidate_at(observation.counted_at + RENEW_INTERVAL);
+        }
+        has_expired
     }
 
     fn now(&self) -> u64 {
@@ -180,6 +287,13 @@ impl Observation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn record_of_0_1_is_unbound() {
+        let record: Record<u8> = serde_json::from_str(r#"{"holder":"pod","renewed_at":7,"data":1}"#).unwrap();
+        let rewritten = r#"{"holder":"pod","renewed_at":7,"data":1,"container":"","is_bound":false}"#;
+        assert_eq!(serde_json::to_string(&record).unwrap(), rewritten);
+    }
 
     #[test]
     fn only_consecutive_missed_renewals_expire_a_lease() {

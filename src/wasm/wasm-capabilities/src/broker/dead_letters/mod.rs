@@ -25,19 +25,15 @@ use tokio_util::sync::CancellationToken;
 use super::{Message, Replica};
 use crate::{
     ContainerContext, Host,
-    keyvalue::{ClusterBackend, Holder, Leases, RELEASE_TIMEOUT, RENEW_INTERVAL},
+    keyvalue::{Holder, Leases, RELEASE_TIMEOUT, RENEW_INTERVAL},
 };
 
 const LEASES: &str = "dead-letters/leases";
-/// The store has no watches, so a replica reads two counters at these intervals.
-const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-const BUSY_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay before a letter's first retry, and between two listings.
+/// The delay before a letter's first retry, and the least between two listings.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
+const LISTING_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A full store lets letters be removed, but not the counters be incremented.
 const RELIST_INTERVAL: Duration = Duration::from_secs(60);
-/// A read that takes longer indicates an outage.
-const OUTAGE_AFTER: Duration = Duration::from_secs(5);
 const ERROR_BYTES_MAX: usize = 512;
 
 /// The Pod's settings for failing messages.
@@ -144,8 +140,6 @@ struct Index {
     /// Increases when the user resets the schedules.
     generation: u64,
     has_lease: bool,
-    /// The start of the oldest read of the store that has not succeeded.
-    waiting_since: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -160,7 +154,6 @@ struct Refreshed {
     versions: Versions,
     count: usize,
     listed_at: Instant,
-    renewed_at: Instant,
 }
 
 impl RetryPolicy {
@@ -181,11 +174,11 @@ impl Failure {
 impl DeadLetterQueue {
     /// Creates the queue. It does not connect yet.
     pub fn new(context: &ContainerContext<'_>, replica: &Replica, host: Arc<dyn Host>, policy: RetryPolicy) -> Self {
-        let backend = ClusterBackend::new(context);
+        let leases = Leases::new(context, context.pod_name.to_owned(), &replica.container, replica.clock.clone());
         Self {
             policy,
-            store: DeadLetters(backend.client.clone()),
-            leases: Leases::new(backend, context.pod_name.to_owned(), replica.clock.clone()),
+            store: DeadLetters(leases.backend.client.clone()),
+            leases,
             host,
             clock: replica.clock.clone(),
             workload: replica.workload.clone(),
@@ -205,7 +198,7 @@ impl DeadLetterQueue {
 
     /// Whether the store has been unavailable for a while.
     pub fn is_in_outage(&self) -> bool {
-        self.index.lock().waiting_since.is_some_and(|since| since.elapsed() > OUTAGE_AFTER)
+        self.leases.is_in_outage()
     }
 
     /// Stores a message durably.
@@ -243,7 +236,7 @@ impl DeadLetterQueue {
     /// Retries letters until `stop`, and lets the running handlers finish.
     pub async fn run(&self, handlers: &dyn Handlers, stop: &CancellationToken) {
         tokio::select! {
-            never = self.refresh_periodically(handlers) => match never {},
+            never = self.refresh_on_change(handlers) => match never {},
             () = self.retry_until(handlers, stop) => {}
         }
         if self.index.lock().has_lease {
@@ -266,33 +259,36 @@ impl DeadLetterQueue {
         index.bytes = index.bytes.saturating_sub(bytes);
     }
 
-    async fn refresh_periodically(&self, handlers: &dyn Handlers) -> Infallible {
-        let now = Instant::now();
-        let mut state = Refreshed { versions: Versions::default(), count: 0, listed_at: now, renewed_at: now };
+    async fn refresh_on_change(&self, handlers: &dyn Handlers) -> Infallible {
+        let watch = &self.leases.watch;
+        let mut state = Refreshed { versions: Versions::default(), count: 0, listed_at: Instant::now() };
         handlers.report_usage(0, 0);
         loop {
+            let changed = watch.changed();
             let started_at = Instant::now();
-            if let Err(error) = self.refresh(&mut state, handlers).await {
-                tracing::debug!(%error, "failed to list dead letters");
+            match self.refresh(&mut state, handlers).await {
+                Ok(()) if state.count == 0 => {}
+                Ok(()) => watch.invalidate_at(state.listed_at + RELIST_INTERVAL),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to list dead letters");
+                    watch.invalidate_at(Instant::now() + RENEW_INTERVAL);
+                }
             }
             let cost = started_at.elapsed();
-            self.update_lease(&mut state).await;
+            self.update_lease().await;
             self.refreshed.notify_one();
 
-            let interval = if state.count == 0 { IDLE_INTERVAL } else { BUSY_INTERVAL };
-            let _ = timeout(interval, self.parked.notified()).await;
+            tokio::select! {
+                () = changed => {}
+                () = self.parked.notified() => {}
+            }
             // This spaces the listings of a burst, which get longer as it goes on.
-            sleep(cost.clamp(FIRST_DELAY, BUSY_INTERVAL)).await;
+            sleep(cost.clamp(FIRST_DELAY, LISTING_DELAY_MAX)).await;
         }
     }
 
     async fn refresh(&self, state: &mut Refreshed, handlers: &dyn Handlers) -> Result<(), Error> {
-        self.index.lock().waiting_since.get_or_insert_with(Instant::now);
-        let versions = self.store.versions(&self.workload).await;
-        if !matches!(versions, Err(Error::Unavailable(_))) {
-            self.index.lock().waiting_since = None;
-        }
-        let versions = versions?;
+        let versions = Versions::read(&self.leases.watch, &self.workload).await?;
         if versions == state.versions && (state.count == 0 || state.listed_at.elapsed() < RELIST_INTERVAL) {
             return Ok(());
         }
@@ -318,7 +314,7 @@ impl DeadLetterQueue {
     }
 
     /// Holds the lease only while there is something to retry.
-    async fn update_lease(&self, state: &mut Refreshed) {
+    async fn update_lease(&self) {
         let is_needed = self.index.lock().letters.values().any(|schedule| schedule.due.is_some());
         let had_lease = self.index.lock().has_lease;
         let has_lease = if !is_needed {
@@ -326,13 +322,10 @@ impl DeadLetterQueue {
                 self.release_lease().await;
             }
             false
-        } else if had_lease && state.renewed_at.elapsed() < RENEW_INTERVAL - BUSY_INTERVAL {
-            true
         } else {
-            state.renewed_at = Instant::now();
             match self.leases.get(LEASES, &self.lease_key(), ()).await {
                 // A full store rejects the lease, and only retries can free it.
-                Ok(lease) if lease.holder != Holder::Other => self.leases.claim(&lease).await.unwrap_or(true),
+                Ok(lease) if lease.holder != Holder::Other => self.leases.hold(&lease).await.unwrap_or(true),
                 Ok(_) | Err(_) => false,
             }
         };

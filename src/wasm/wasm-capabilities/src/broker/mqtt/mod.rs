@@ -5,6 +5,7 @@ mod connection;
 mod drain;
 mod filter;
 mod ledger;
+mod offline;
 pub(super) mod packet;
 mod publisher;
 mod recovery;

@@ -21,7 +21,7 @@ use super::{
     ledger::{Ledger, Ownership},
     sessions::{Assignment, Sessions},
     slots::Session,
-    subscription::{HANDOVER_INTERVAL, SESSION_SECONDS, end_session},
+    subscription::{SESSION_SECONDS, end_session},
 };
 use crate::{
     broker::{BrokerError, Inbox},
@@ -32,17 +32,23 @@ use crate::{
 const STUCK_DELAY: Duration = Duration::from_secs(60);
 /// The same for a session that this replica's broker does not have.
 const ABSENT_DELAY: Duration = Duration::from_secs(24 * 3600);
+/// How long a vacant session is left to its holder's replacement. When a workload is scaled to zero, this replica stops meanwhile.
+const VACANCY_DELAY: Duration = Duration::from_secs(2);
+/// Every replica reads every lease, so the time between two searches grows with their number, up to [`RENEW_INTERVAL`].
+const SEARCH_INTERVAL_PER_LEASE: Duration = Duration::from_millis(50);
 
 /// The state of recovery during one connection.
 pub(super) struct Recovery<'a> {
-    sessions: &'a Sessions,
+    pub sessions: &'a Sessions,
     options: &'a Options,
     filters: &'a [Filter],
     inboxes: &'a [Inbox],
     /// `None` for a subscription without sessions.
-    own: Option<&'a Assignment>,
+    pub own: Option<&'a Assignment>,
     /// The sessions that the search skips, by client ID.
     skipped: Mutex<BTreeMap<String, Skip>>,
+    /// When each session was first seen without a holder, by client ID.
+    vacant_since: Mutex<BTreeMap<String, Instant>>,
 }
 
 enum Skip {
@@ -55,8 +61,29 @@ enum Search {
     Reassigned,
     /// This replica has acquired the session.
     Abandoned(Box<Lease<Session>>),
-    /// `is_expected` means that an earlier revision is about to abandon a session.
-    Empty { is_expected: bool },
+    /// The number of leases that were read.
+    Empty(usize),
+}
+
+/// The state of a session after an attempt to empty it.
+#[derive(Clone, Copy)]
+pub(super) enum Drained {
+    Deleted,
+    /// It has messages that can be neither handled nor parked.
+    Stuck,
+    /// It belongs to another workload, and this replica's broker does not have it.
+    Absent,
+}
+
+impl Drained {
+    /// Returns the delay before the client ID is to be tried again.
+    fn delay(self) -> Duration {
+        match self {
+            Self::Deleted => RENEW_INTERVAL,
+            Self::Stuck => STUCK_DELAY,
+            Self::Absent => ABSENT_DELAY,
+        }
+    }
 }
 
 /// Leaves a session's waiting messages with the broker when it is dropped.
@@ -76,37 +103,39 @@ impl<'a> Recovery<'a> {
         inboxes: &'a [Inbox],
         own: Option<&'a Assignment>,
     ) -> Self {
-        Self { sessions, options, filters, inboxes, own, skipped: Mutex::default() }
+        Self { sessions, options, filters, inboxes, own, skipped: Mutex::default(), vacant_since: Mutex::default() }
     }
 
     /// Returns once the replica is to continue in session 0.
-    pub async fn run(self) {
+    pub async fn run(&self) {
         // Sessions drain concurrently, because one on a busy topic takes minutes. Each is boxed, so that a subscription without any
         // holds no memory for them.
         let mut drains = FuturesUnordered::<BoxFuture<'_, ()>>::new();
         let ids = &self.sessions.ids;
         let mut has_provisional = ids.fixed.is_none() && self.own.is_some_and(|own| own.client_id != ids.provisional);
         loop {
-            let delay = match alongside(&mut drains, self.search()).await {
+            let changed = self.sessions.leases.watch.changed();
+            let count = match alongside(&mut drains, self.search()).await {
                 Ok(Search::Reassigned) => return,
                 Ok(Search::Abandoned(lease)) => {
                     self.skipped.lock().insert(lease.key.clone(), Skip::WhileDraining);
                     drains.push(self.empty_abandoned(lease).boxed());
                     continue;
                 }
-                Ok(Search::Empty { is_expected: true }) => HANDOVER_INTERVAL,
-                Ok(Search::Empty { .. }) | Err(_) => RENEW_INTERVAL,
+                Ok(Search::Empty(count)) => u32::try_from(count).unwrap_or(u32::MAX),
+                Err(_) => 0,
             };
 
             if std::mem::take(&mut has_provisional) {
                 drains.push(self.empty_provisional().boxed());
             }
-            alongside(&mut drains, sleep(delay)).await;
+            alongside(&mut drains, sleep(RENEW_INTERVAL.min(SEARCH_INTERVAL_PER_LEASE * count))).await;
+            alongside(&mut drains, changed).await;
         }
     }
 
     async fn empty_abandoned(&self, lease: Box<Lease<Session>>) {
-        let delay = self.empty(&lease).await.unwrap_or_else(|error| {
+        let delay = self.empty(&lease).await.map(Drained::delay).unwrap_or_else(|error| {
             // A new Pod may take any session of its subscription.
             if !error.is_takeover() {
                 let message = format!("failed to drain an abandoned session on {}: {error}", self.options.url);
@@ -114,7 +143,7 @@ impl<'a> Recovery<'a> {
             }
             RENEW_INTERVAL
         });
-        self.skipped.lock().insert(lease.key, Skip::Until(Instant::now() + delay));
+        self.skip(lease.key, delay);
     }
 
     /// This session rarely exists, and a broker may reject its ID, so a failure is retried only on the next connection.
@@ -126,11 +155,18 @@ impl<'a> Recovery<'a> {
         }
 
         let lease = Lease::absent(store, &ids.provisional, Session { slot: u16::MAX, ..template.clone() });
-        let delay = self.empty(&lease).await.unwrap_or_else(|error| {
+        let delay = self.empty(&lease).await.map(Drained::delay).unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to drain a provisional MQTT session");
             RENEW_INTERVAL
         });
-        self.skipped.lock().insert(lease.key, Skip::Until(Instant::now() + delay));
+        self.skip(lease.key, delay);
+    }
+
+    /// Leaves a session to the search after `delay`.
+    fn skip(&self, client_id: String, delay: Duration) {
+        let until = Instant::now() + delay;
+        self.skipped.lock().insert(client_id, Skip::Until(until));
+        self.sessions.leases.watch.invalidate_at(until);
     }
 
     /// Looks for a session without a holder, and acquires it.
@@ -145,7 +181,7 @@ impl<'a> Recovery<'a> {
             && let Some(client_id) = ids.of_slot(0)
         {
             let first = leases.get(&sessions.store, &client_id, Session::default()).await?;
-            if first.holder != Holder::Other && sessions.claim(first, 0, &[], false).await? {
+            if self.is_available(&first) && sessions.claim(first, 0).await? {
                 return Ok(Search::Reassigned);
             }
         }
@@ -158,25 +194,44 @@ impl<'a> Recovery<'a> {
             }
         }
 
-        let mut is_expected = false;
+        let count = candidates.len();
         for lease in candidates.into_iter().filter(|lease| self.may_empty(lease, inherited)) {
-            if lease.holder == Holder::Other {
-                is_expected |= lease.store == *workload_store && lease.data.revision != sessions.template.revision;
-            } else if leases.claim(&lease).await? {
+            let is_superseded = lease.store == *workload_store && lease.data.revision != sessions.template.revision;
+            let is_available = self.is_available(&lease) || is_superseded && lease.holder == Holder::Vacant;
+            if is_available && leases.claim(&lease).await? {
                 return Ok(Search::Abandoned(Box::new(lease)));
             }
         }
-        Ok(Search::Empty { is_expected })
+        Ok(Search::Empty(count))
+    }
+
+    /// Whether this replica has `lease`, or none has had it for [`VACANCY_DELAY`].
+    fn is_available(&self, lease: &Lease<Session>) -> bool {
+        let mut vacant_since = self.vacant_since.lock();
+        if lease.holder != Holder::Vacant {
+            vacant_since.remove(&lease.key);
+            return lease.holder == Holder::Local;
+        }
+
+        let now = Instant::now();
+        let available_at = *vacant_since.entry(lease.key.clone()).or_insert(now) + VACANCY_DELAY;
+        if now < available_at {
+            self.sessions.leases.watch.invalidate_at(available_at);
+        }
+        now >= available_at
     }
 
     /// Whether this subscription has the handlers for the messages of `lease`, and nothing needs the session to remain.
     fn may_empty(&self, lease: &Lease<Session>, inherited: &BTreeSet<String>) -> bool {
-        let Sessions { template, siblings, workload_store, ids, .. } = self.sessions;
+        let Sessions { template, siblings, workload_store, ids, leases, .. } = self.sessions;
         let session = &lease.data;
         let is_skipped = match self.skipped.lock().get(&lease.key) {
             Some(Skip::WhileDraining) => true,
-            Some(Skip::Until(time)) => Instant::now() < *time,
-            None => false,
+            Some(Skip::Until(time)) if Instant::now() < *time => {
+                leases.watch.invalidate_at(*time);
+                true
+            }
+            Some(Skip::Until(_)) | None => false,
         };
         if is_skipped || self.own.is_some_and(|own| own.client_id == lease.key) {
             return false;
@@ -196,14 +251,18 @@ impl<'a> Recovery<'a> {
             && (has_same_filters || session.broker == template.broker && session.component == template.component)
     }
 
-    /// Handles the messages in a session, and deletes it. Returns the delay before its client ID is to be tried again.
-    async fn empty(&self, lease: &Lease<Session>) -> Result<Duration, BrokerError> {
+    /// Handles the messages in a session, and deletes it.
+    pub async fn empty(&self, lease: &Lease<Session>) -> Result<Drained, BrokerError> {
         let inbox = &self.inboxes[0];
         let options =
             Options { client_id: lease.key.clone(), session_seconds: SESSION_SECONDS, ..self.options.clone() };
         let client = Client::connect(&*inbox.host, &options).await?;
         let version = client.version;
         let is_resumed = client.accepted.is_resumed;
+        if is_resumed && self.sessions.leases.is_in_outage() {
+            let message = format!("the cluster's store is unavailable; draining another session on {}", options.url);
+            inbox.observer.warn("SessionTakenOffline", message);
+        }
 
         let ledger = Revoking(Ledger::new());
         let connection = Connection::new(&client, self.filters, self.inboxes, &ledger.0);
@@ -217,20 +276,21 @@ impl<'a> Recovery<'a> {
             }
         };
         if connection.run(client.socket, work).await? == Ending::Kept {
-            return Ok(STUCK_DELAY);
+            return Ok(Drained::Stuck);
         }
         end_session(inbox, &options, version).await?;
 
         // The Pods of a DaemonSet can each have their own broker at one address, which then has the session.
         if !is_resumed && lease.store != self.sessions.workload_store {
             self.sessions.release(&lease.store).await;
-            return Ok(ABSENT_DELAY);
+            return Ok(Drained::Absent);
         }
         self.sessions.delete(&lease.store, &lease.key).await;
-        Ok(RENEW_INTERVAL)
+        Ok(Drained::Deleted)
     }
 
-    /// Renews the lease on a session that this replica empties. A provisional session gets one, so that another replica can finish.
+    /// Renews the lease on a session that this replica empties. It is unbound, so that it expires if the drain is cancelled.
+    /// A provisional session gets one, so that another replica can finish.
     async fn hold(&self, abandoned: &Lease<Session>) -> Infallible {
         let leases = &self.sessions.leases;
         loop {

@@ -19,8 +19,9 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     client_ids::ClientIds,
@@ -29,7 +30,7 @@ use super::{
 use crate::{
     ContainerContext,
     broker::Replica,
-    keyvalue::{Backend, BackendError, ClusterBackend, Holder, Lease, Leases, RELEASE_TIMEOUT, RENEW_INTERVAL},
+    keyvalue::{Backend, BackendError, Holder, Lease, Leases, RELEASE_TIMEOUT, RENEW_INTERVAL},
 };
 
 /// How long a replica that knows its client ID waits for the store.
@@ -62,6 +63,8 @@ pub(super) struct Sessions {
     /// The names of the container's sessions when this replica first listed them.
     pub inherited: OnceLock<BTreeSet<String>>,
     pub has_subscribed: AtomicBool,
+    /// When another client last took over this replica's session during an outage of the store.
+    pub evicted_offline_at: Mutex<Option<Instant>>,
 }
 
 /// The session that a replica uses.
@@ -91,7 +94,7 @@ impl Sessions {
         let node = replica.node.as_deref().unwrap_or_default();
         let holder = format!("{}/{}/{}", context.pod_name, replica.container, session.name);
         Self {
-            leases: Leases::new(ClusterBackend::new(context), holder, replica.clock.clone()),
+            leases: Leases::new(context, holder, &replica.container, replica.clock.clone()),
             ids: ClientIds::new(context, format!("{workload_store} {}", session.name), fixed_id, provisional_id),
             store: fixed_id
                 .map_or_else(|| workload_store.clone(), |id| store_name("sessions", &[&session.broker, id, node])),
@@ -101,6 +104,7 @@ impl Sessions {
             siblings,
             inherited: OnceLock::new(),
             has_subscribed: AtomicBool::new(false),
+            evicted_offline_at: Mutex::default(),
         }
     }
 
@@ -128,6 +132,12 @@ impl Sessions {
         self.join_group().await?;
         loop {
             let mut leases = self.leases.list::<Session>(&self.store).await?;
+            // Only the lease of a connected replica is bound or renewed, so that one which cannot reach the broker loses it.
+            for lease in leases.iter().filter(|lease| lease.holder == Holder::Local && lease.is_bound) {
+                // A full store rejects this, and the next attempt to connect repeats it.
+                let _ = self.leases.claim(lease).await;
+            }
+
             leases.retain(|lease| Some(&lease.key) == self.ids.of_slot(lease.data.slot).as_ref());
             let candidate = Candidate {
                 revision: &self.template.revision,
@@ -146,10 +156,9 @@ impl Sessions {
             let mut stale_filters = lease.data.filters.clone();
             stale_filters.retain(|filter| !self.template.filters.contains(filter));
 
-            // This renews no lease. Only a connected replica renews its lease, so that one which cannot reach the broker loses it.
             let was_created_meanwhile =
                 lease.holder == Holder::Other && lease.data.revision == candidate.revision && !lease.is_stale;
-            if lease.holder == Holder::Local || !was_created_meanwhile && self.claim(lease, slot, &[], false).await? {
+            if lease.holder == Holder::Local || !was_created_meanwhile && self.claim(lease, slot).await? {
                 return Ok(Acquired::Session(Assignment { client_id, slot, stale_filters, is_confirmed: true }));
             }
         }
@@ -161,24 +170,39 @@ impl Sessions {
         matches!(lease, Ok(Ok(lease)) if lease.holder == Holder::Other)
     }
 
-    /// Renews the lease on a session to which this replica is connected, the first time after `delay`.
-    pub async fn hold(&self, own: &Assignment, is_subscribed: bool, mut delay: Duration) -> Infallible {
+    /// Holds the lease on a session to which this replica is connected, starting after `delay`.
+    pub async fn hold(&self, own: &Assignment, is_subscribed: bool, delay: Duration) -> Infallible {
+        sleep(delay).await;
+        let mut reclaim_at = None;
         loop {
-            sleep(std::mem::replace(&mut delay, RENEW_INTERVAL)).await;
-            if let Err(error) = self.renew(own, is_subscribed).await {
+            let changed = self.leases.watch.changed();
+            if let Err(error) = self.renew(own, is_subscribed, &mut reclaim_at).await {
                 tracing::debug!(%error, "failed to renew the lease on an MQTT session");
             }
+            changed.await;
         }
     }
 
-    async fn renew(&self, own: &Assignment, is_subscribed: bool) -> Result<(), BackendError> {
+    async fn renew(
+        &self,
+        own: &Assignment,
+        is_subscribed: bool,
+        reclaim_at: &mut Option<Instant>,
+    ) -> Result<(), BackendError> {
         if own.client_id == self.ids.provisional {
             return Ok(());
         }
         let lease = self.leases.get(&self.store, &own.client_id, Session::default()).await?;
-        if lease.holder != Holder::Other || !lease.data.is_subscribed {
+
+        // A new Pod that has acquired the session gets some time to connect. If it cannot, this replica takes the lease back.
+        let now = Instant::now();
+        let is_contested = lease.holder == Holder::Other && !lease.data.is_subscribed;
+        *reclaim_at = is_contested.then(|| reclaim_at.unwrap_or(now + RENEW_INTERVAL));
+        if let Some(time) = reclaim_at.filter(|time| now < *time) {
+            self.leases.watch.invalidate_at(time);
+        } else if lease.holder != Holder::Other || is_contested {
             let unsubscribed = if is_subscribed { own.stale_filters.as_slice() } else { &[] };
-            self.claim(lease, own.slot, unsubscribed, is_subscribed).await?;
+            self.leases.hold(&self.with_own_data(lease, own.slot, unsubscribed, is_subscribed)).await?;
         }
         if own.is_confirmed { Ok(()) } else { self.join_group().await }
     }
@@ -212,18 +236,23 @@ impl Sessions {
         let _ = timeout(RELEASE_TIMEOUT, release).await;
     }
 
-    /// Writes the lease of one of this subscription's sessions. It keeps the previous filters, apart from the `unsubscribed` ones.
-    pub async fn claim(
+    /// Acquires one of this subscription's sessions.
+    pub async fn claim(&self, lease: Lease<Session>, slot: u16) -> Result<bool, BackendError> {
+        self.leases.claim(&self.with_own_data(lease, slot, &[], false)).await
+    }
+
+    /// Replaces the data of `lease`. It keeps the previous filters, apart from the `unsubscribed` ones.
+    fn with_own_data(
         &self,
         mut lease: Lease<Session>,
         slot: u16,
         unsubscribed: &[String],
         is_subscribed: bool,
-    ) -> Result<bool, BackendError> {
+    ) -> Lease<Session> {
         let previous = std::mem::replace(&mut lease.data, Session { slot, is_subscribed, ..self.template.clone() });
         let is_stale = |filter: &String| !self.template.filters.contains(filter) && !unsubscribed.contains(filter);
         lease.data.filters.extend(previous.filters.into_iter().filter(is_stale));
-        self.leases.claim(&lease).await
+        lease
     }
 }
 

@@ -16,7 +16,7 @@ use std::{
 
 use parking_lot::Mutex;
 use spin_app::MqttSource;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{
     Client, Options, client_id,
@@ -37,8 +37,6 @@ use crate::{
 
 /// Outlasts a site's holiday, or a scale to zero over a weekend.
 pub(super) const SESSION_SECONDS: u32 = 7 * 24 * 3600;
-/// The interval of reads while another replica is about to release a session. The store has no watches.
-pub(super) const HANDOVER_INTERVAL: Duration = Duration::from_millis(500);
 /// A replica without a lease yields for this long to a client that keeps evicting it.
 const YIELD_DURATION: Duration = Duration::from_secs(120);
 const EVICTIONS_MAX: u32 = 3;
@@ -149,6 +147,9 @@ impl Subscription {
 
             // A broker closes a connection when another has the same client ID, and then sends that one the waiting messages.
             ledger.set_ownership(Ownership::InDoubt);
+            if error.is_takeover() && self.sessions.leases.is_in_outage() {
+                *self.sessions.evicted_offline_at.lock() = Some(Instant::now());
+            }
             if self.is_leased && !observer.has_successor() && self.sessions.is_taken(&own).await {
                 ledger.set_ownership(Ownership::Revoked);
                 // The Pod that has the lease may be unable to connect as well, so this must not hide a failure.
@@ -187,10 +188,12 @@ impl Subscription {
         let is_contested = self.evictions.load(Ordering::Relaxed) >= EVICTIONS_MAX;
         let mut yield_until = Instant::now() + if is_contested { YIELD_DURATION } else { Duration::ZERO };
         let mut is_reported = false;
+        let watch = &self.sessions.leases.watch;
         loop {
+            let changed = watch.changed();
             match self.sessions.acquire().await {
                 Acquired::Session(own) if own.is_confirmed || Instant::now() >= yield_until => return own,
-                Acquired::Session(_) => {}
+                Acquired::Session(_) => watch.invalidate_at(yield_until),
                 Acquired::StandBy { is_covered } => {
                     // If the store becomes unavailable, the holder probably still has the connection.
                     yield_until = Instant::now() + YIELD_DURATION;
@@ -199,7 +202,7 @@ impl Subscription {
                     }
                 }
             }
-            sleep(HANDOVER_INTERVAL).await;
+            changed.await;
         }
     }
 
@@ -222,7 +225,7 @@ impl Subscription {
             return Ok(());
         };
         let client = client?;
-        // No replica renews its lease while the broker is down.
+        // No replica holds its lease while the broker is down.
         self.sessions.leases.reset();
         // Another replica has deleted the session. If this one recreated it without a lease, no replica would ever empty it.
         let is_deleted = own.slot > 0 && !own.is_confirmed && !client.accepted.is_resumed;
@@ -275,6 +278,7 @@ impl Subscription {
             let recovery = Recovery::new(&self.sessions, &self.options, &self.filters, inboxes, leased);
             tokio::select! {
                 never = self.hold_subscribed(connection, own), if self.is_leased => match never {},
+                never = recovery.cover_outages() => match never {},
                 () = recovery.run() => Ok::<_, BrokerError>(()),
             }
         };
@@ -295,7 +299,7 @@ impl Subscription {
         Ok(ending)
     }
 
-    /// Renews the lease, and ends the subscriptions of an earlier revision once their queue has been handled.
+    /// Holds the lease, and ends the subscriptions of an earlier revision once their queue has been handled.
     async fn hold_subscribed(&self, connection: &Connection<'_>, own: &Assignment) -> Infallible {
         if !own.stale_filters.is_empty() {
             // The lease keeps those filters meanwhile, so that the session's next holder can finish.
