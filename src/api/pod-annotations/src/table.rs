@@ -19,6 +19,9 @@ annotations! {
     /// [trigger](../apps/triggers.md)'s handler returns
     REQUEST_TIMEOUT_SECONDS: Seconds = "coracle.dev/request-timeout-seconds",
         "Seconds, or `0` for no limit. Default `60` for HTTP and `900` for other triggers";
+    /// Lets an HTTP component [keep running](../apps/wasm.md#failed-requests) after its client has disconnected
+    DISCONNECT_GRACE_SECONDS: Seconds = "coracle.dev/disconnect-grace-seconds",
+        "Seconds; default `1`. `coracle deploy` sets `30` for JavaScript";
     /// Sets how many requests [one instance serves](../apps/wasm.md#instance-reuse)
     REQUESTS_PER_INSTANCE: NonZeroU32 = "coracle.dev/requests-per-instance", "Positive integer; default `1`";
     /// Sets how many of those a [WASI 0.3 instance](../apps/wasm.md#http-components) serves at once

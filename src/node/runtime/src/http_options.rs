@@ -4,8 +4,8 @@ use std::{collections::HashMap, net::SocketAddr, num::NonZeroU32, time::Duration
 
 use cri::{labels, v1};
 use pod_annotations::{
-    CONCURRENT_REQUESTS_PER_INSTANCE, InvalidValue, LOCAL_CALLS, REQUEST_TIMEOUT_SECONDS, REQUESTS_PER_INSTANCE,
-    TRUST_FORWARDED_PROTO,
+    CONCURRENT_REQUESTS_PER_INSTANCE, DISCONNECT_GRACE_SECONDS, InvalidValue, LOCAL_CALLS, REQUEST_TIMEOUT_SECONDS,
+    REQUESTS_PER_INSTANCE, TRUST_FORWARDED_PROTO,
 };
 use runtime_wasm::HttpOptions;
 use serde::Deserialize;
@@ -19,6 +19,7 @@ const PORT_DEFAULT: u16 = 8080;
 const SPIN_PORT_DEFAULT: u16 = 80;
 const CONCURRENT_REQUESTS_DEFAULT: NonZeroU32 = NonZeroU32::new(16).expect("not zero");
 const REQUEST_TIMEOUT_SECONDS_DEFAULT: u32 = 60;
+const DISCONNECT_GRACE_SECONDS_DEFAULT: u32 = 1;
 /// No client waits for the handler of a message or timer, and applications move their long jobs there.
 const HANDLER_TIMEOUT_SECONDS_DEFAULT: u32 = 900;
 
@@ -58,6 +59,7 @@ pub fn http_options(
     let seconds = REQUEST_TIMEOUT_SECONDS.get(annotations)?;
     let timeout =
         |default: u32| Some(Duration::from_secs(seconds.unwrap_or(default).into())).filter(|it| !it.is_zero());
+    let grace_seconds = DISCONNECT_GRACE_SECONDS.get(annotations)?.unwrap_or(DISCONNECT_GRACE_SECONDS_DEFAULT);
     let spin_port = if is_spin { spin_port(config)? } else { None };
 
     Ok(HttpOptions {
@@ -68,6 +70,7 @@ pub fn http_options(
             .unwrap_or(CONCURRENT_REQUESTS_DEFAULT),
         request_timeout: timeout(REQUEST_TIMEOUT_SECONDS_DEFAULT),
         handler_timeout: timeout(HANDLER_TIMEOUT_SECONDS_DEFAULT),
+        disconnect_grace: Duration::from_secs(grace_seconds.into()),
         local_calls: LOCAL_CALLS.get(annotations)?.unwrap_or(true),
         trusts_forwarded_proto: TRUST_FORWARDED_PROTO.get(annotations)?,
     })

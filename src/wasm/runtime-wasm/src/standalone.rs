@@ -6,6 +6,7 @@ use std::{
     num::NonZeroU32,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use component_base::{OsEntropy, SystemClock};
@@ -76,6 +77,7 @@ pub fn spec(dir: &Path, code: PathBuf) -> ContainerSpec {
             concurrent_requests_per_instance: NonZeroU32::MIN,
             request_timeout: None,
             handler_timeout: None,
+            disconnect_grace: Duration::from_secs(1),
             local_calls: false,
             trusts_forwarded_proto: None,
         },

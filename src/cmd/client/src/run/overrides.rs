@@ -2,7 +2,7 @@
 
 use std::{num::NonZeroU16, path::PathBuf, sync::Arc};
 
-use pod_annotations::{REQUESTS_PER_INSTANCE, TRIGGERS};
+use pod_annotations::{DISCONNECT_GRACE_SECONDS, REQUESTS_PER_INSTANCE, TRIGGERS};
 use serde_json::json;
 
 use super::{
@@ -20,6 +20,8 @@ use crate::{
 
 /// An adapter loads the app in each new instance, which is too slow for each request.
 const ADAPTER_REQUESTS_PER_INSTANCE: &str = "10000";
+/// Cloudflare lets the work of `waitUntil` continue for this long after a client has left.
+const WAIT_UNTIL_SECONDS: &str = "30";
 /// An adapter answers this path with 200 once the app has loaded.
 const ADAPTER_HEALTH_PATH: &str = "/.well-known/coracle/health";
 
@@ -106,6 +108,9 @@ impl WorkloadOptions {
         self.health.get_or_insert_with(|| ADAPTER_HEALTH_PATH.to_owned());
         self.service_links.get_or_insert(false);
         self.annotation.insert(0, (REQUESTS_PER_INSTANCE.key.to_owned(), ADAPTER_REQUESTS_PER_INSTANCE.to_owned()));
+        if adapter == Adapter::JavaScript {
+            self.annotation.insert(0, (DISCONNECT_GRACE_SECONDS.key.to_owned(), WAIT_UNTIL_SECONDS.to_owned()));
+        }
     }
 
     /// Adds the defaults of the Linux target.

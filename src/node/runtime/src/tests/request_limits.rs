@@ -142,6 +142,17 @@ async fn disconnect_cancels_a_computing_guest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn guest_finishes_within_the_grace_period_after_a_disconnect() {
+    let web = Web::start("probe-http", 0, &[(pod_annotations::DISCONNECT_GRACE_SECONDS.key, "600")]).await;
+    let client = web.start_spinning(3000).await;
+
+    drop(client);
+
+    web.wait_until_empty().await;
+    assert_eq!(web.failures("cancelled").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn half_closed_client_gets_its_response() {
     let web = Web::start("probe-http", 0, &[]).await;
     let mut client = web.send("GET /sleep/50 HTTP/1.1\r\nhost: pod\r\n\r\n");

@@ -139,6 +139,8 @@ pub struct HttpOptions {
     pub request_timeout: Option<Duration>,
     /// The limit on the time until the handler of a message or timer returns.
     pub handler_timeout: Option<Duration>,
+    /// How long a guest may keep running after its client has disconnected.
+    pub disconnect_grace: Duration,
     /// Whether outgoing requests to HTTP components on this node may bypass TCP.
     pub local_calls: bool,
     /// Whether `X-Forwarded-Proto` sets the scheme of a request's URL. With `None`, only that of the built-in ingress does.

@@ -22,9 +22,6 @@ use wasmtime_wasi_http::{Error, WasiBody};
 use super::{Response, exchange::Receiver};
 use crate::trigger::invocation::{FailureReason, InFlight, StreamInstance};
 
-/// How long a guest may keep running after its client has disconnected.
-const CANCEL_GRACE: Duration = Duration::from_secs(1);
-
 /// How a request ended, from best to worst. An instance remembers the worst, and is reused only after `Completed`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Outcome {
@@ -114,14 +111,14 @@ impl Leases {
     }
 
     /// Resolves once the instance has been without a lease for too long, and returns the worst outcome.
-    pub async fn expired(&self, background_timeout: Option<Duration>) -> Outcome {
+    pub async fn expired(&self, background_timeout: Option<Duration>, disconnect_grace: Duration) -> Outcome {
         loop {
             let changed = self.0.changed.notified();
             let State { leases, worst, .. } = self.state();
             let grace = match worst {
                 _ if leases > 0 => None,
                 Outcome::Completed => background_timeout,
-                Outcome::Abandoned => Some(CANCEL_GRACE),
+                Outcome::Abandoned => Some(disconnect_grace),
                 Outcome::Failed => return worst,
             };
 

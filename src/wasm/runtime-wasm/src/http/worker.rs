@@ -77,7 +77,7 @@ async fn run(handler: Arc<Handler>, mut assignment: Assignment, leases: Leases, 
 /// Resolves when a running instance must be discarded, because its container was killed or no client waits for it.
 async fn interrupted(handler: &Handler, leases: &Leases) -> FailureReason {
     let invoker = &handler.callee.invoker;
-    match invoker.kill.run_until_cancelled(leases.expired(invoker.request_timeout)).await {
+    match invoker.kill.run_until_cancelled(leases.expired(invoker.request_timeout, invoker.disconnect_grace)).await {
         Some(Outcome::Completed) => {
             invoker.failures.record(FailureReason::Timeout, "the guest kept running after its response")
         }

@@ -68,6 +68,8 @@ pub(crate) struct Invoker {
     pub request_timeout: Option<Duration>,
     /// The limit on the time until the handler of a message or timer returns.
     pub(super) handler_timeout: Option<Duration>,
+    /// How long a guest may keep running after its client has disconnected.
+    pub disconnect_grace: Duration,
     pub(super) requests_per_instance: u32,
     pub failures: Failures,
     /// The time until the guest responds, without probes.
@@ -91,6 +93,7 @@ impl Invoker {
             container,
             request_timeout: options.request_timeout,
             handler_timeout: options.handler_timeout,
+            disconnect_grace: options.disconnect_grace,
             requests_per_instance: options.requests_per_instance.get(),
             latency: LatencyHistogram::default(),
             streams: Streams::default(),
