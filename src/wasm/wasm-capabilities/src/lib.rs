@@ -1,4 +1,4 @@
-//! Host capabilities for Wasm components: config, key-value, logging, blobs, databases, messaging, LLMs and telemetry.
+//! Host capabilities for Wasm components: config, key-value, logging, blobs, databases, messaging, cryptography, LLMs and telemetry.
 //!
 //! Each capability is one module with one implementation behind thin adapters for its WIT versions. All have the same
 //! life cycle:
@@ -18,6 +18,7 @@ pub mod broker;
 mod capability;
 mod charge;
 mod config;
+mod crypto;
 mod data_dir;
 mod database;
 mod error;
@@ -59,6 +60,7 @@ pub use self::{
 capabilities! {
     blobstore: blobstore::Blobstore,
     config: config::Config,
+    crypto: crypto::Crypto,
     key_value: keyvalue::KeyValue,
     llm: llm::Llm,
     logging: logging::Logging,

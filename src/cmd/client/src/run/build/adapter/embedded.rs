@@ -199,6 +199,7 @@ pub const FILES: &[(&str, &[u8])] = files![
     "python/guest/coracle_engine.py",
     "wit/deps/cli.wit",
     "wit/deps/clocks.wit",
+    "wit/deps/crypto.wit",
     "wit/deps/exit.wit",
     "wit/deps/http.wit",
     "wit/deps/io.wit",
