@@ -1,6 +1,7 @@
 // The modules of other hosts that an app gets a replacement for, and those that it cannot have.
 
 import { isBuiltin } from "node:module";
+import { unenvModule } from "./unenv.js";
 
 /**
  * @typedef {object} Replacement
@@ -11,26 +12,27 @@ import { isBuiltin } from "node:module";
 export const WEBSOCKETS = "WebSocket upgrades, which WASI does not support";
 export const DURABLE_OBJECTS = "Durable Objects, which only Cloudflare has";
 
-/** @type {Record<string, string>} */
+/**
+ * The built-ins for which unenv, the default, has only a mock.
+ * @type {Record<string, string>}
+ */
 const BUILTINS = {
-  assert: "unenv/node/assert",
-  "assert/strict": "unenv/node/assert/strict",
+  async_hooks: "coracle:async-hooks",
   buffer: "coracle:buffer",
   crypto: "coracle:crypto",
+  dgram: "coracle:dgram",
   events: "events/",
-  path: "unenv/node/path",
-  "path/posix": "unenv/node/path",
+  net: "coracle:net",
   process: "coracle:process",
-  punycode: "unenv/node/punycode",
-  querystring: "unenv/node/querystring",
   stream: "readable-stream",
   "stream/promises": "readable-stream/lib/stream/promises.js",
-  "stream/web": "unenv/node/stream/web",
   string_decoder: "string_decoder/",
+  timers: "coracle:timers",
   "timers/promises": "coracle:timers-promises",
-  url: "unenv/node/url",
+  tls: "coracle:tls",
   util: "coracle:util",
   "util/types": "util/support/types.js",
+  worker_threads: "coracle:worker-threads",
   zlib: "coracle:zlib",
 };
 
@@ -54,6 +56,8 @@ const PACKAGES = {
   "@hono/node-server": HONO_HOST,
   "@hono/node-server/conninfo": HONO_HOST,
   "@hono/node-server/serve-static": HONO_HOST,
+  bcrypt: { module: "coracle:bcrypt" },
+  bcryptjs: { module: "coracle:bcrypt" },
   bun: { module: "coracle:bun" },
   "cloudflare:workers": {
     module: "coracle:cloudflare-workers",
@@ -75,14 +79,13 @@ const PACKAGES = {
 
 export const NODE_FRAMEWORKS = ["express", "fastify", "koa", "@hapi/hapi", "@nestjs/core"];
 export const WEBSOCKET_SERVERS = ["@hono/node-ws", "socket.io"];
+export const SOCKET_CLIENTS = [
+  ...["mongodb", "mongoose", "mssql", "mysql", "mysql2", "mysql2/promise", "pg", "postgres"],
+  ...["amqplib", "bull", "bullmq", "ioredis", "kafkajs", "mqtt", "nats", "nodemailer", "redis"],
+];
 
 /** The packages that `replacementFor` or `describeUnsupported` know by name. */
-export const KNOWN_PACKAGES = [...Object.keys(PACKAGES), ...NODE_FRAMEWORKS, ...WEBSOCKET_SERVERS];
-
-/** @param {string} specifier */
-export function hasBuiltin(specifier) {
-  return Object.hasOwn(BUILTINS, specifier.replace(/^node:/, ""));
-}
+export const KNOWN_PACKAGES = [...Object.keys(PACKAGES), ...NODE_FRAMEWORKS, ...WEBSOCKET_SERVERS, ...SOCKET_CLIENTS];
 
 /**
  * @param {string} specifier
@@ -90,8 +93,11 @@ export function hasBuiltin(specifier) {
  * @returns {Replacement | undefined}
  */
 export function replacementFor(specifier, project) {
-  const builtin = BUILTINS[specifier.replace(/^node:/, "")];
-  if (builtin) return { module: builtin };
+  if (specifier.startsWith("node:") || isBuiltin(specifier)) {
+    const name = specifier.replace(/^node:/, "");
+    const module = BUILTINS[name] ?? unenvModule(name, project);
+    return module ? { module } : undefined;
+  }
 
   const replacement = PACKAGES[specifier];
   if (replacement !== HONO_HOST || (project.assetsBinding && project.assetsDirectory !== undefined)) return replacement;
@@ -100,7 +106,7 @@ export function replacementFor(specifier, project) {
 }
 
 /**
- * Describes a module without a replacement, to follow the word "needs".
+ * Describes a module that cannot work, to follow the word "needs".
  * @param {string} specifier
  */
 export function describeUnsupported(specifier) {
@@ -108,6 +114,7 @@ export function describeUnsupported(specifier) {
     return `${specifier}, which runs only on Node.js's HTTP server (Hono and other fetch handlers work)`;
   }
   if (WEBSOCKET_SERVERS.includes(specifier)) return `${specifier} and ${WEBSOCKETS}`;
+  if (SOCKET_CLIENTS.includes(specifier)) return `${specifier} and its sockets, which JavaScript cannot open as Wasm`;
   if (/\.wasm(\?|$)/.test(specifier)) return `the WebAssembly module ${specifier}, which the engine cannot run`;
   if (specifier.endsWith(".node")) return `the native addon ${specifier}, which a component cannot load`;
   if (/^(node:)?worker_threads$/.test(specifier)) return "worker threads, which a component cannot start";

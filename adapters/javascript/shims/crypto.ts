@@ -1,12 +1,14 @@
-// The hashes, HMACs and random values of `node:crypto`. Web Crypto has the rest.
+// The hashes, HMACs, key derivation and random values of `node:crypto`. Web Crypto has the rest.
 
+import { type Data, toBytes } from "coracle:crypto-data";
+import { pbkdf2, pbkdf2Sync, scrypt, scryptSync } from "coracle:crypto-kdf";
 import { Buffer } from "node:buffer";
 import { hmac } from "@noble/hashes/hmac";
 import { md5, sha1 } from "@noble/hashes/legacy";
 import { sha224, sha256, sha384, sha512 } from "@noble/hashes/sha2";
 import type { CHash } from "@noble/hashes/utils";
 
-type Data = string | ArrayBuffer | ArrayBufferView;
+export { pbkdf2, pbkdf2Sync, scrypt, scryptSync };
 
 const ALGORITHMS: Record<string, CHash> = { md5, sha1, sha224, sha256, sha384, sha512 };
 const MAX_RANDOM_BYTES = 65536;
@@ -126,14 +128,6 @@ function findAlgorithm(name: string): CHash {
   return algorithm;
 }
 
-/** Returns a view of binary data, not a copy. */
-function toBytes(data: Data, encoding?: BufferEncoding): Uint8Array {
-  if (typeof data === "string") return Buffer.from(data, encoding);
-  if (ArrayBuffer.isView(data)) return new Uint8Array(data.buffer, data.byteOffset, data.byteLength);
-  if (data instanceof ArrayBuffer) return new Uint8Array(data);
-  throw new TypeError("the data must be a string, an ArrayBuffer or a view of one");
-}
-
 export default {
   createHash,
   createHmac,
@@ -145,10 +139,14 @@ export default {
   getRandomValues,
   hash,
   KeyObject,
+  pbkdf2,
+  pbkdf2Sync,
   randomBytes,
   randomFillSync,
   randomInt,
   randomUUID,
+  scrypt,
+  scryptSync,
   subtle,
   timingSafeEqual,
   webcrypto,

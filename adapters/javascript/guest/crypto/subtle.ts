@@ -1,49 +1,60 @@
-// Adds secret-key operations to the engine's `crypto.subtle`, which keeps digests, RSA and ECDSA.
+// `crypto.subtle`. Only `digest` is the engine's.
 
 import { cbc, ctr, gcm } from "@noble/ciphers/aes.js";
 import { equalBytes } from "@noble/ciphers/utils.js";
 import { type Bytes, toBytes } from "../web/bytes.ts";
+import {
+  AES_ALGORITHMS,
+  DERIVATION_ALGORITHMS,
+  hashName,
+  KEY_PAIR_ALGORITHMS,
+  normalize,
+  type Parameters,
+  SECRET_KEY_ALGORITHMS,
+  unsupported,
+} from "./algorithms.ts";
 import { derive } from "./derivation.ts";
 import { hmac } from "./hmac.ts";
-import * as keys from "./keys.ts";
+import * as keyPairs from "./key-pairs.ts";
+import { extractMaterial, type KeyOptions, materialFor } from "./keys.ts";
+import { decodeSecret, exportSecret, importSecret, keySize } from "./secret-keys.ts";
+import * as signatures from "./signatures.ts";
 
 type Algorithm = AlgorithmIdentifier;
-type KeyOptions = [extractable: boolean, usages: KeyUsage[]];
 
-const engine = {
-  importKey: crypto.subtle.importKey.bind(crypto.subtle) as (...args: unknown[]) => Promise<CryptoKey>,
-  sign: crypto.subtle.sign.bind(crypto.subtle),
-  verify: crypto.subtle.verify.bind(crypto.subtle),
-};
-
-export const secretKeyMethods = {
+const methods = {
   async importKey(format: KeyFormat, data: unknown, algorithm: Algorithm, ...options: KeyOptions) {
-    const parameters = keys.normalize(algorithm);
-    if (keys.isSecretAlgorithm(parameters.name)) {
-      return keys.importSecret(keys.decodeSecret(format, data), parameters, ...options);
-    }
-    if (!["ECDSA", "RSASSA-PKCS1-V1_5"].includes(parameters.name)) throw keys.unsupported("importKey", parameters.name);
-    return engine.importKey(format, data, algorithm, ...options);
-  },
-
-  async sign(algorithm: Algorithm, key: CryptoKey, data: BufferSource) {
-    if (keys.normalize(algorithm).name !== "HMAC") return engine.sign(algorithm, key, data);
-    return (await authenticate(key, "sign", data)).buffer;
-  },
-
-  async verify(algorithm: Algorithm, key: CryptoKey, signature: BufferSource, data: BufferSource) {
-    if (keys.normalize(algorithm).name !== "HMAC") return engine.verify(algorithm, key, signature, data);
-    return equalBytes(toBytes(signature).slice(), await authenticate(key, "verify", data));
+    const parameters = normalize(algorithm);
+    if (KEY_PAIR_ALGORITHMS.includes(parameters.name)) return keyPairs.importKey(format, data, parameters, ...options);
+    if (!SECRET_KEY_ALGORITHMS.includes(parameters.name)) throw unsupported("importKey", parameters.name);
+    return importSecret(decodeSecret(format, data), parameters, ...options);
   },
 
   async exportKey(format: KeyFormat, key: CryptoKey) {
-    return keys.exportSecret(format, key);
+    const material = extractMaterial(key);
+    return "tag" in material ? keyPairs.exportKey(format, key, material) : exportSecret(format, key, material);
   },
 
   async generateKey(algorithm: Algorithm, ...options: KeyOptions) {
-    const parameters = keys.normalize(algorithm);
-    const bytes = crypto.getRandomValues(new Uint8Array(keys.keySize("generateKey", parameters)));
-    return keys.importSecret(bytes, parameters, ...options);
+    const parameters = normalize(algorithm);
+    if (KEY_PAIR_ALGORITHMS.includes(parameters.name)) return keyPairs.generateKeyPair(parameters, ...options);
+
+    const bytes = crypto.getRandomValues(new Uint8Array(keySize("generateKey", parameters)));
+    return importSecret(bytes, parameters, ...options);
+  },
+
+  async sign(algorithm: Algorithm, key: CryptoKey, data: BufferSource) {
+    const parameters = normalize(algorithm);
+    if (KEY_PAIR_ALGORITHMS.includes(parameters.name)) return signatures.sign(parameters, key, toBytes(data)).buffer;
+    return (await authenticate("sign", parameters, key, data)).buffer;
+  },
+
+  async verify(algorithm: Algorithm, key: CryptoKey, signature: BufferSource, data: BufferSource) {
+    const parameters = normalize(algorithm);
+    const claimed = toBytes(signature).slice();
+    if (KEY_PAIR_ALGORITHMS.includes(parameters.name))
+      return signatures.verify(parameters, key, claimed, toBytes(data));
+    return equalBytes(claimed, await authenticate("verify", parameters, key, data));
   },
 
   async deriveBits(algorithm: Algorithm, key: CryptoKey, bits: number | null) {
@@ -51,17 +62,17 @@ export const secretKeyMethods = {
   },
 
   async deriveKey(algorithm: Algorithm, key: CryptoKey, derivedAlgorithm: Algorithm, ...options: KeyOptions) {
-    const parameters = keys.normalize(derivedAlgorithm);
-    const bytes = await deriveFrom(algorithm, key, "deriveKey", keys.keySize("deriveKey", parameters) * 8);
-    return keys.importSecret(bytes, parameters, ...options);
+    const parameters = normalize(derivedAlgorithm);
+    const bytes = await deriveFrom(algorithm, key, "deriveKey", keySize("deriveKey", parameters) * 8);
+    return importSecret(bytes, parameters, ...options);
   },
 
   async encrypt(algorithm: Algorithm, key: CryptoKey, data: BufferSource) {
-    return crypt("encrypt", keys.normalize(algorithm), key, data);
+    return crypt("encrypt", normalize(algorithm), key, data);
   },
 
   async decrypt(algorithm: Algorithm, key: CryptoKey, data: BufferSource) {
-    return crypt("decrypt", keys.normalize(algorithm), key, data);
+    return crypt("decrypt", normalize(algorithm), key, data);
   },
 
   /** An extension of Workers. */
@@ -72,27 +83,28 @@ export const secretKeyMethods = {
 };
 
 export function installSubtleCrypto(): void {
-  Object.assign(Object.getPrototypeOf(crypto.subtle), secretKeyMethods);
+  Object.assign(Object.getPrototypeOf(crypto.subtle), methods);
 }
 
-async function authenticate(key: CryptoKey, usage: KeyUsage, data: BufferSource): Promise<Bytes> {
-  const secret = keys.secretFor(key, "HMAC", usage);
+async function authenticate(usage: KeyUsage, parameters: Parameters, key: CryptoKey, data: BufferSource) {
+  if (parameters.name !== "HMAC") throw unsupported(usage, parameters.name);
+  const secret = materialFor<Bytes>(key, parameters, usage);
   const message = toBytes(data).slice();
-  return (await hmac(keys.hashName(key.algorithm), secret))(message);
+  return (await hmac(hashName(key.algorithm), secret))(message);
 }
 
 function deriveFrom(algorithm: Algorithm, key: CryptoKey, usage: KeyUsage, bits: number | null): Promise<Bytes> {
-  const parameters = keys.normalize(algorithm);
-  if (!keys.DERIVATION_ALGORITHMS.includes(parameters.name)) throw keys.unsupported(usage, parameters.name);
-  return derive(parameters, keys.secretFor(key, parameters.name, usage), bits);
+  const parameters = normalize(algorithm);
+  if (!DERIVATION_ALGORITHMS.includes(parameters.name)) throw unsupported(usage, parameters.name);
+  return derive(parameters, materialFor<Bytes>(key, parameters, usage), bits);
 }
 
-function crypt(operation: "encrypt" | "decrypt", parameters: keys.Parameters, key: CryptoKey, data: BufferSource) {
+function crypt(operation: "encrypt" | "decrypt", parameters: Parameters, key: CryptoKey, data: BufferSource) {
   const { name, iv, counter, additionalData, tagLength = 128 } = parameters;
-  if (!keys.AES_ALGORITHMS.includes(name)) throw keys.unsupported(operation, name);
-  if (tagLength !== 128) throw keys.unsupported(operation, `a tag of ${tagLength} bits`);
+  if (!AES_ALGORITHMS.includes(name)) throw unsupported(operation, name);
+  if (tagLength !== 128) throw unsupported(operation, `a tag of ${tagLength} bits`);
 
-  const secret = keys.secretFor(key, name, operation);
+  const secret = materialFor<Bytes>(key, parameters, operation);
   const nonce = toBytes(name === "AES-CTR" ? counter : iv);
   const input = toBytes(data);
   try {
