@@ -110,7 +110,7 @@ kubernetes_clients() {
 
 python_clients() {
     cmp -s {scripts/tools,.tools/python}/test.txt && return
-    log "fetching wasmtime and Python's Kubernetes and gRPC clients from PyPI"
+    log "fetching Python's Kubernetes and gRPC clients from PyPI"
     pip install --no-compile --no-warn-conflicts --only-binary :all: --upgrade --target .tools/python -r scripts/tools/test.txt
     cp scripts/tools/test.txt .tools/python
 }

@@ -2,6 +2,7 @@
 
 import _sqlite3
 import dataclasses
+import enum
 import sys
 import time
 from collections import deque
@@ -126,6 +127,9 @@ class Connection(Resource):
         super().__exit__()
 
 
+Hash = enum.Enum("Hash", "SHA1 SHA256 SHA384 SHA512")
+
+
 def _numbered(sql: str) -> str:
     """CPython does not bind names by position. The tests use :a and :b, in that order."""
     return sql.replace(":a", "?1").replace(":b", "?2")
@@ -155,6 +159,7 @@ _define("wit_world.imports")
 _define("wit_world.imports.monotonic_clock", subscribe_duration=subscribe_duration)
 _define("wit_world.imports.poll", Pollable=Pollable, poll=poll)
 _define("wit_world.imports.sqlite", Connection=Connection)
+crypto: Any = _define("wit_world.imports.operations", Hash=Hash)
 outgoing_handler: Any = _define("wit_world.imports.outgoing_handler")
 streams: Any = _define("wit_world.imports.streams")
 types: Any = _define("wit_world.imports.wasi_http_types", IncomingBody=Body, OutgoingBody=Body)

@@ -199,7 +199,6 @@ pub const FILES: &[(&str, &[u8])] = files![
     "python/guest/coracle_adapter/sqlite/statement.py",
     "python/guest/coracle_adapter/stdlib/__init__.py",
     "python/guest/coracle_adapter/stdlib/hashes.py",
-    "python/guest/coracle_adapter/stdlib/kdf.wat",
     "python/guest/coracle_adapter/stdlib/system.py",
     "python/guest/coracle_adapter/stdlib/terminal.py",
     "python/guest/coracle_adapter/stdlib/threads.py",
