@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { bundle } from "./bundle.js";
 import { checkImports } from "./check-imports.js";
 import { checkSource, checkStartup } from "./check-source.js";
+import { intlFiles } from "./intl/index.js";
 import { cutBundle } from "./layers.js";
 import { Project } from "./project.js";
 import { listSources } from "./sources.js";
@@ -16,6 +17,7 @@ import { unicodeTable } from "./unicode.js";
  * @property {boolean} [installed] Whether the client has run the package manager, for the action `check`.
  * @property {string} project
  * @property {string} cache
+ * @property {string | null} [release_files]
  * @property {string} output
  * @property {string} entry
  * @property {string | null} [assets_directory] Relative to the project.
@@ -44,12 +46,18 @@ export async function buildApp(request, toolchain) {
     importsServe: output.included.has("shim:serve"),
   };
 
+  const code = dependencies.code + source.code;
+  const intl = intlFiles(code, join(request.output, "intl"));
   const layers = [
-    writeLayer(request.output, {
-      "dependencies.js": dependencies.code,
-      "dependencies.lines.json": JSON.stringify(dependencies.table),
-      "unicode.json": JSON.stringify(unicodeTable(dependencies.code + source.code, request.output)),
-    }),
+    {
+      ...writeLayer(request.output, {
+        "dependencies.js": dependencies.code,
+        "dependencies.lines.json": JSON.stringify(dependencies.table),
+        "intl.json": JSON.stringify(intl.index),
+        "unicode.json": JSON.stringify(unicodeTable(code, request.output)),
+      }),
+      ...intl.files,
+    },
     writeLayer(request.output, {
       "app.json": JSON.stringify(manifest),
       "source.js": source.code,

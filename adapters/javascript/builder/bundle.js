@@ -4,10 +4,12 @@ import { readFileSync } from "node:fs";
 import { posix } from "node:path";
 import querystring from "node:querystring";
 import { pathToFileURL } from "node:url";
+import { ASYNC_CONTEXT, NO_NATIVE_AWAIT, passContextToThenables } from "./async-context.js";
 import { checkImports } from "./check-imports.js";
 import { BuildError, UnsupportedError } from "./errors.js";
-import { displayName, isSource, ROOT_MODULE } from "./project.js";
+import { displayName, isHandwritten, ROOT_MODULE } from "./project.js";
 import { substitutionsPlugin } from "./resolve.js";
+import { unenvPlugin } from "./unenv.js";
 
 const IMPORTABLE_FILES = "a plain import gives a .css, .html, .sql or .txt file as a string, and a .bin file as bytes";
 const UNRESOLVED = /^Could not resolve "([^"*]+)"$/;
@@ -26,7 +28,7 @@ const PRISMA_HINT =
  * @property {Line[]} lines
  * @property {import("esbuild").Metafile["inputs"]} modules All modules and their imports, by ID.
  * @property {Set<string>} included The modules that are left after tree shaking.
- * @property {import("./resolve.js").Gaps} gaps
+ * @property {import("./resolve.js").Stubs} stubs
  * @property {string[]} warnings
  */
 
@@ -36,15 +38,28 @@ const PRISMA_HINT =
  * @returns {Promise<Bundle>}
  */
 export async function bundle(project, external) {
+  const output = await bundleOnce(project, external, false);
+  return output.included.has(`shim:${ASYNC_CONTEXT}`) ? bundleOnce(project, external, true) : output;
+}
+
+/**
+ * @param {import("./project.js").Project} project
+ * @param {string[] | undefined} external
+ * @param {boolean} hasAsyncContext
+ * @returns {Promise<Bundle>}
+ */
+async function bundleOnce(project, external, hasAsyncContext) {
   /** @type {typeof import("esbuild")} */
   const esbuild = project.require("esbuild");
-  /** @type {import("./resolve.js").Gaps} */
-  const gaps = { stubs: new Map(), members: new Map() };
+  /** @type {import("./resolve.js").Stubs} */
+  const stubs = new Map();
+  // The context comes first, because modules keep references to the globals that it wraps.
+  const prelude = hasAsyncContext ? `import "coracle:${ASYNC_CONTEXT}"; ` : "";
 
   const result = await esbuild
     .build({
       stdin: {
-        contents: `import * as app from ${JSON.stringify(project.entryPath)}; __coracle.setExports(app);`,
+        contents: `${prelude}import * as app from ${JSON.stringify(project.entryPath)}; __coracle.setExports(app);`,
         resolveDir: project.directory,
       },
       absWorkingDir: project.directory,
@@ -55,8 +70,13 @@ export async function bundle(project, external) {
       format: "esm",
       conditions: ["workerd", "worker", "browser"],
       target: "firefox140",
-      // Every literal that can have `\p{...}` becomes a call of `RegExp`. esbuild's own test misses one in a class.
-      supported: { "dynamic-import": false, "regexp-sticky-and-unicode-flags": false, "regexp-set-notation": false },
+      supported: {
+        "dynamic-import": false,
+        // Every literal that can have `\p{...}` becomes a call of `RegExp`. esbuild's own test misses one in a class.
+        "regexp-sticky-and-unicode-flags": false,
+        "regexp-set-notation": false,
+        ...(hasAsyncContext ? NO_NATIVE_AWAIT : {}),
+      },
       loader: { ".js": "jsx", ".css": "text", ".html": "text", ".txt": "text", ".sql": "text" },
       define: definitions(project),
       inject: ["coracle:globals"],
@@ -66,7 +86,7 @@ export async function bundle(project, external) {
       sourcesContent: false,
       metafile: true,
       logLevel: "silent",
-      plugins: [substitutionsPlugin(project, gaps), loadersPlugin(project)],
+      plugins: [substitutionsPlugin(project, stubs), unenvPlugin(project), loadersPlugin(project)],
     })
     .catch(async (/** @type {import("esbuild").BuildFailure} */ failure) => {
       if (!failure.errors) throw failure;
@@ -81,10 +101,10 @@ export async function bundle(project, external) {
   const warnings = result.warnings.filter(isRelevant).map(formatMessage);
 
   return {
-    lines: annotate(project, code, JSON.parse(output("bundle.js.map")), modules),
+    lines: annotate(project, passContextToThenables(code), JSON.parse(output("bundle.js.map")), modules),
     modules,
     included: includedModules(result.metafile),
-    gaps,
+    stubs,
     warnings,
   };
 }
@@ -181,7 +201,7 @@ function annotate(project, code, sourceMap, modules) {
 function isRelevant({ id, text, location }) {
   // A replaced module, such as `dotenv/config`, has nothing to run.
   const isReplaced = id === "ignored-bare-import" && text.includes('by plugin "substitutions"');
-  return location !== null && isSource(location.file) && !isReplaced;
+  return location !== null && isHandwritten(location.file) && !isReplaced;
 }
 
 /**
@@ -214,7 +234,7 @@ function prismaError(errors) {
 /** @param {import("esbuild").Message[]} errors */
 function toBuildError(errors) {
   for (const { text, location } of errors) {
-    const [, specifier, name] = /^No matching export in "facade:(\S+) in .* for import "(.*)"$/.exec(text) ?? [];
+    const [, specifier, name] = /^No matching export in "facade:(\S+)(?: in .*)?" for import "(.*)"$/.exec(text) ?? [];
     if (!name || !location) continue;
     const site = `${displayName(location.file)}:${location.line}`;
     return new UnsupportedError(`${site} needs { ${name} } from "${specifier}", which has no such export here`);

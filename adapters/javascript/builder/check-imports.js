@@ -1,53 +1,57 @@
 // Reports the imports that cannot work, with the package that needs them and the user's line that imports it.
 
 import { UnsupportedError } from "./errors.js";
-import { isRequireOptional } from "./optional-require.js";
-import { isSource, packageOf, ROOT_MODULE } from "./project.js";
+import { isHandwritten, isSource, packageOf, ROOT_MODULE } from "./project.js";
+import { describeUnsupported } from "./substitutions.js";
+import { systemNeed } from "./unenv.js";
 
 /**
  * @typedef {import("./project.js").Project} Project
  * @typedef {{importer: string, module: string, specifier: string, kind: string}} Import
  */
 
+const FAILS_ON_USE = 'using it fails, unless you set target = "linux" in coracle.toml';
+const TOP_LEVEL_REQUIRE = /^(?:(?:const|let|var|module\.|exports\.)[^=;]*= *)?(?:\w+\()?require\(["']([^"']+)/gm;
 const ADDON_TOOLS = /^(?:bindings|node-addon-api|node-gyp-build|nan|prebuild-install|(?:@mapbox\/)?node-pre-gyp)$/;
 
 /**
- * Throws if the app evaluates a stub whenever it loads. Returns warnings for those that the user's code may reach.
+ * Throws for an import that the app cannot do without. Returns warnings for those that it may reach.
  * @param {Project} project
  * @param {import("./bundle.js").Bundle} bundle
  */
-export function checkImports(project, { modules, included, gaps }) {
+export function checkImports(project, { modules, included, stubs }) {
   const importsOf = reverseImports(modules);
-  const warnings = [];
+  const warnings = new Map();
   const errors = new Map();
 
-  for (const [stub, need] of [...gaps.stubs].sort()) {
-    if (!included.has(stub)) continue;
+  for (const edge of [...importsOf.values()].flat()) {
+    const stub = included.has(edge.module) ? stubs.get(edge.module) : undefined;
+    const system = included.has(edge.importer) ? systemNeed(project, edge.specifier, edge.importer) : undefined;
+    if (!stub && !system) continue;
 
-    const chain = findChain(stub, importsOf, (edge) => isUnconditional(project, edge));
-    if (chain) {
-      const { site, message } = explain(project, chain, need);
-      if (!errors.has(site)) errors.set(site, message);
+    const need = stub ?? describeUnsupported(edge.specifier);
+    const chain = findChain(edge, importsOf, (step) => isUnconditional(project, step));
+    const cause = chain && explain(project, chain, need);
+    const isOwn = isHandwritten(edge.importer);
+    if (cause && (stub || cause.isAddon || (isOwn && system !== "files" && system !== "client"))) {
+      if (!errors.has(cause.site)) errors.set(cause.site, cause.message);
       continue;
     }
 
-    // A package that falls back by itself is fine. The user's code is not known to, and a database driver has no
-    // alternative to sockets.
-    const isSocket = stub.startsWith("unsupported:cloudflare:sockets ");
-    const isNeeded = (/** @type {Import} */ edge) =>
-      isSource(edge.importer) || (isSocket && edge.module === stub) || isUnconditional(project, edge);
-    const lazyChain = findChain(stub, importsOf, isNeeded);
-    if (lazyChain) warnings.push(`${explain(project, lazyChain, need).message}; the import fails if it runs`);
-  }
-  if (errors.size > 0) throw new UnsupportedError([...errors.values()].slice(0, 5).join("\n"));
+    // The packages of a Worker already run without an operating system, except that Workers have sockets.
+    const isSocket = system === "sockets" || edge.specifier === "cloudflare:sockets";
+    if (!isOwn && !isSocket && !stub && !included.has("shim:serve")) continue;
 
-  for (const [module, members] of gaps.members) {
-    if (included.has(module)) warnings.push(`a part of ${packageOf(module)?.name ?? module} calls ${members}`);
+    // A package that loads a module on demand can do without it, except for a database driver.
+    const isNeeded = (/** @type {Import} */ step) =>
+      isHandwritten(step.importer) || step.specifier === "cloudflare:sockets" || isUnconditional(project, step);
+    const lazyChain = findChain(edge, importsOf, isNeeded);
+    const lazy = lazyChain && explain(project, lazyChain, need);
+    if (lazy && !warnings.has(lazy.site)) warnings.set(lazy.site, `${lazy.message}; ${FAILS_ON_USE}`);
   }
-  if ([...included].some((module) => packageOf(module)?.name === "bcryptjs")) {
-    warnings.push("bcryptjs is very slow without a JIT compiler: a hash of the default cost takes tens of seconds");
-  }
-  return warnings.sort();
+
+  if (errors.size > 0) throw new UnsupportedError([...errors.values()].sort().slice(0, 5).join("\n"));
+  return [...warnings.values()].sort();
 }
 
 /** @param {import("./bundle.js").Bundle["modules"]} modules */
@@ -65,14 +69,14 @@ function reverseImports(modules) {
 }
 
 /**
- * Returns the shortest chain of accepted imports from the root to `module`.
- * @param {string} module
+ * Returns the shortest chain of accepted imports from the root that ends with `last`.
+ * @param {Import} last
  * @param {Map<string, Import[]>} importsOf
  * @param {(edge: Import) => boolean} accept
  */
-function findChain(module, importsOf, accept) {
+function findChain(last, importsOf, accept) {
   /** @type {Map<string, Import[]>} */
-  const chains = new Map([[module, []]]);
+  const chains = new Map(accept(last) ? [[last.importer, [last]]] : []);
   // The iteration includes the entries that it adds, so this is a breadth-first search.
   for (const [current, chain] of chains) {
     if (current === ROOT_MODULE) return chain;
@@ -84,12 +88,14 @@ function findChain(module, importsOf, accept) {
 }
 
 /**
+ * Whether an import runs whenever its module loads. A `require` counts only in an unindented, plain statement.
  * @param {Project} project
  * @param {Import} edge
  */
 function isUnconditional(project, { importer, specifier, kind }) {
-  if (kind === "require-call") return !isRequireOptional(project, importer, specifier);
-  return kind === "import-statement";
+  if (kind !== "require-call") return kind === "import-statement";
+  const calls = project.read(importer).matchAll(TOP_LEVEL_REQUIRE);
+  return [...calls].some(([, required]) => required === specifier);
 }
 
 /**
@@ -110,7 +116,7 @@ function explain(project, chain, need) {
 
   const subject = culprit === direct ? "which" : `whose dependency ${culprit}`;
   const predicate = addon ? "is a native addon, and a component cannot load one" : `needs ${need}`;
-  return { site, message: `${site} imports ${direct}, ${subject} ${predicate}` };
+  return { site, isAddon: addon !== undefined, message: `${site} imports ${direct}, ${subject} ${predicate}` };
 }
 
 /**

@@ -1,7 +1,7 @@
 // Reports the globals in the user's code that cannot work. It reads the bundle, which has no types or dead code.
 
 import { UnsupportedError } from "./errors.js";
-import { isSource } from "./project.js";
+import { isHandwritten, isSource } from "./project.js";
 import { DURABLE_OBJECTS, WEBSOCKETS } from "./substitutions.js";
 
 /** @type {[RegExp, string][]} */
@@ -12,7 +12,10 @@ const UNSUPPORTED = [
 
 /** @type {[RegExp, string][]} Code can test for these, or use them only in a rare path. */
 const UNAVAILABLE = [
-  [/\bIntl\.[A-Z]/, "uses Intl, which the engine does not have"],
+  [
+    /\bIntl\.(?!Collator|DateTimeFormat|NumberFormat)[A-Z]/,
+    "uses a part of Intl other than Collator, DateTimeFormat and NumberFormat, which the engine does not have",
+  ],
   [
     /\bnew (?:WebSocket|Worker|HTMLRewriter)\(/,
     "uses WebSocket, Worker or HTMLRewriter, which the engine does not have",
@@ -40,23 +43,26 @@ export function checkSource(project, { lines }) {
   /** @type {string[] | undefined} */
   let code;
 
-  /** @param {RegExp} pattern */
-  function firstUse(pattern) {
+  /**
+   * @param {RegExp} pattern
+   * @param {(module: string) => boolean} isChecked
+   */
+  function firstUse(pattern, isChecked) {
     // Most projects have no match, and need no parser.
-    if (!source.some(({ text }) => pattern.test(text))) return undefined;
+    if (!source.some(({ module, text }) => isChecked(module) && pattern.test(text))) return undefined;
     code ??= withoutText(project, source.map(({ text }) => text).join("\n")).split("\n");
 
-    const origin = source[code.findIndex((text) => pattern.test(text))]?.origin;
+    const origin = source.find(({ module }, index) => isChecked(module) && pattern.test(code?.[index] ?? ""))?.origin;
     return origin && `${origin.file}:${origin.line + 1}`;
   }
 
   for (const [pattern, need] of UNSUPPORTED) {
-    const site = firstUse(pattern);
+    const site = firstUse(pattern, isSource);
     if (site) throw new UnsupportedError(`${site} needs ${need}`);
   }
 
   return UNAVAILABLE.flatMap(([pattern, warning]) => {
-    const site = firstUse(pattern);
+    const site = firstUse(pattern, isHandwritten);
     return site ? `${site} ${warning}` : [];
   });
 }

@@ -1,22 +1,21 @@
 // The action `check`: decides whether a project can run as Wasm. Unlike a build, it assumes that all code runs.
 
 import { existsSync, readFileSync } from "node:fs";
-import { isBuiltin } from "node:module";
 import { resolve } from "node:path";
 import { bundle } from "./bundle.js";
 import { checkImports } from "./check-imports.js";
 import { checkSource } from "./check-source.js";
 import { BuildError, UnsupportedError } from "./errors.js";
-import { isSource, Project } from "./project.js";
-import { hasBuiltin, NODE_FRAMEWORKS, WEBSOCKET_SERVERS } from "./substitutions.js";
+import { isHandwritten, isSource, Project } from "./project.js";
+import { NODE_FRAMEWORKS, SOCKET_CLIENTS, WEBSOCKET_SERVERS } from "./substitutions.js";
+import { isSystemBuiltin } from "./unenv.js";
 
 /** @type {[string[], string][]} */
 const INCOMPATIBLE_PACKAGES = [
   [NODE_FRAMEWORKS, "needs Node.js's HTTP server"],
   [[...WEBSOCKET_SERVERS, "ws"], "needs WebSockets"],
-  [["@prisma/client", "argon2", "bcrypt", "better-sqlite3", "canvas", "sharp", "sqlite3"], "has native code"],
-  [["mongodb", "mongoose", "mssql", "mysql", "mysql2", "pg", "postgres"], "needs sockets"],
-  [["amqplib", "bull", "bullmq", "ioredis", "kafkajs", "mqtt", "nats", "nodemailer", "redis"], "needs sockets"],
+  [["@prisma/client", "argon2", "better-sqlite3", "canvas", "sharp", "sqlite3"], "has native code"],
+  [SOCKET_CLIENTS, "needs sockets"],
   [["cron", "node-cron", "node-schedule"], "runs jobs in the background"],
 ];
 
@@ -39,8 +38,8 @@ export function checkManifest({ project, entry }) {
   }
 
   // A package can provide a built-in's name, but not with the prefix.
-  for (const [, specifier = ""] of entry ? read(entry).matchAll(STATIC_IMPORT) : []) {
-    if (isBuiltin(specifier) && !hasBuiltin(specifier) && !dependencies.includes(specifier)) {
+  for (const [, specifier = ""] of entry && isHandwritten(entry) ? read(entry).matchAll(STATIC_IMPORT) : []) {
+    if (isSystemBuiltin(specifier) && !dependencies.includes(specifier)) {
       throw new UnsupportedError(`${entry} needs the Node.js built-in ${specifier}`);
     }
   }

@@ -38,7 +38,7 @@ export async function buildEngine(toolchainDir, outputFile) {
       bundle: true,
       format: "esm",
       target: "es2023",
-      external: ["wasi:*", "fermyon:*"],
+      external: ["wasi:*", "fermyon:*", "coracle:*"],
       nodePaths: [modules],
       logLevel: "silent",
     });

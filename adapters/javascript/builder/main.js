@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { buildApp } from "./app.js";
 import { checkBundle, checkManifest } from "./compatibility.js";
 import { BuildError } from "./errors.js";
-import { cachedEngine, cachedToolchain } from "./toolchain.js";
+import { cachedEngine, cachedToolchain, prebuiltEngineName } from "./toolchain.js";
 
 const MIN_NODE_VERSION = 20;
 
@@ -17,6 +17,7 @@ async function run(request) {
   const action = request.action ?? "wasm";
   if (action === "wasm") return build(request);
   if (action === "check") return check(request);
+  if (action === "engine") return { engine: await cachedEngine(request.cache), name: prebuiltEngineName() };
   throw new BuildError(`the JavaScript builder has no action "${action}"`);
 }
 
@@ -36,7 +37,7 @@ async function build(request) {
   const toolchain = await cachedToolchain(request.cache);
   // The app comes first, so that its errors do not wait for the engine.
   const { layers, sources, warnings } = await buildApp(request, toolchain);
-  return { component: await cachedEngine(request.cache, toolchain), layers, sources, warnings };
+  return { component: await cachedEngine(request.cache, request.release_files), layers, sources, warnings };
 }
 
 try {

@@ -11,6 +11,7 @@ import { BuildError } from "./errors.js";
 export const ROOT_MODULE = "<stdin>";
 
 const GENERATED = /^(?:shim|facade|commonjs|unsupported|\(disabled\)):|^</;
+const BUILD_OUTPUT = /^(?:\.[^./][^/]*|build|dist)\//;
 const PACKAGE = /^(?:.*\/)?node_modules\/((?:@[^/]+\/)?[^/]+)/;
 
 export class Project {
@@ -59,6 +60,14 @@ export class Project {
  */
 export function isSource(id) {
   return !GENERATED.test(id) && !PACKAGE.test(id);
+}
+
+/**
+ * Whether a module is the user's own code as they wrote it. The output of a framework's build also contains packages.
+ * @param {string} id
+ */
+export function isHandwritten(id) {
+  return isSource(id) && !BUILD_OUTPUT.test(id);
 }
 
 /**

@@ -1,31 +1,27 @@
 // The esbuild plugin that applies `substitutions.js`.
 //
-// Something that an app cannot have becomes a stub that throws. Stubs are free of side effects, so tree shaking
+// A package or an export that an app cannot have becomes a stub that throws. Stubs are free of side effects, so tree shaking
 // removes the unused ones, and `check-imports.js` reports those that remain.
 
 import { readFileSync } from "node:fs";
 import { builtinModules, isBuiltin } from "node:module";
-import { displayName } from "./project.js";
-import { describeUnsupported, KNOWN_PACKAGES, replacementFor } from "./substitutions.js";
+import { displayName, ROOT_MODULE } from "./project.js";
+import { describeUnsupported, KNOWN_PACKAGES, replacementFor, SOCKET_CLIENTS } from "./substitutions.js";
+import { unenvExports } from "./unenv.js";
 
-/**
- * @typedef {object} Gaps
- * @property {Map<string, string>} stubs What each stub stands for, by module ID.
- * @property {Map<string, string>} members Calls such as `crypto.sign()`, which tree shaking cannot see, by module ID.
- */
+/** @typedef {Map<string, string>} Stubs What each stub stands for, by module ID. */
 
 const NAMES = [...builtinModules, ...KNOWN_PACKAGES].map((name) => name.replaceAll(".", "\\.")).join("|");
 const BINARY = /\.(?:node|wasm)(?:\?|$)/;
 const SUBSTITUTED = new RegExp(`^(?:${NAMES})$|^(?:node|bun|cloudflare):|${BINARY.source}`);
-const EXPORT = /^export (?:(?:async )?(?:const|function|class) (\w+)|(?:const )?\{([^}]*)\})/gm;
 const DEFAULT_RESOLUTION = Symbol("resolve without this plugin");
 
 /**
  * @param {import("./project.js").Project} project
- * @param {Gaps} gaps Filled during the build.
+ * @param {Stubs} stubs Filled during the build.
  * @returns {import("esbuild").Plugin}
  */
-export function substitutionsPlugin(project, gaps) {
+export function substitutionsPlugin(project, stubs) {
   /**
    * @param {string} namespace
    * @param {string} path
@@ -39,35 +35,37 @@ export function substitutionsPlugin(project, gaps) {
    * @param {"module" | "export"} kind
    */
   function stub(path, need, kind) {
-    gaps.stubs.set(`unsupported:${path}`, need);
+    stubs.set(`unsupported:${path}`, need);
     return generated("unsupported", path, stubCode(need, kind));
   }
 
   /**
-   * Returns the exports that a replacement lacks and `importer` mentions.
+   * Returns a module that re-exports a shim, and adds what the shim lacks. Each importer has its own.
    * @param {string} specifier
    * @param {import("./substitutions.js").Replacement} replacement
    * @param {string} importer
    */
-  function missingExports(specifier, { module, missing }, importer) {
-    const lacking = isBuiltin(specifier) ? missingFromBuiltin(project, specifier, module) : (missing ?? {});
-    const text = project.read(importer);
-    const mentioned = Object.entries(lacking).filter(([name]) => new RegExp(`\\b${name}\\b`).test(text));
+  function facade(specifier, { module, missing = {} }, importer) {
+    const from = JSON.stringify(module);
+    const shim = readShim(module);
+    const exports = [`export * from ${from};`];
+    if (shim.includes("export default")) exports.push(`export { default } from ${from};`);
+    if (isBuiltin(specifier)) exports.push(unenvExports(project, specifier, shim, importer));
+    for (const entry of Object.entries(missing)) {
+      exports.push(`export { default as ${entry[0]} } from ${JSON.stringify(`missing:${JSON.stringify(entry)}`)};`);
+    }
 
-    const object = specifier.replace(/^node:/, "");
-    const called = mentioned.filter(([name]) => new RegExp(`\\b${object}(?:_?\\d)?\\.${name}\\(`).test(text));
-    const calls = called.map(([name]) => `${object}.${name}()`).join(", ");
-    if (calls) gaps.members.set(importer, `${calls}, which the engine does not have`);
-    return mentioned;
+    // esbuild initialises a shim that is also required lazily in the module that has the `export *`, which must stay.
+    return { ...generated("facade", `${specifier} in ${importer}`, exports.join("\n")), sideEffects: true };
   }
 
   return {
     name: "substitutions",
     setup(build) {
-      build.onResolve({ filter: /^coracle:/ }, ({ path }) => {
-        const name = path.slice("coracle:".length);
-        return generated("shim", name, readShim(name));
-      });
+      build.onResolve({ filter: /^coracle:/ }, ({ path, importer }) => ({
+        ...generated("shim", path.slice("coracle:".length), readShim(path)),
+        sideEffects: importer === ROOT_MODULE,
+      }));
 
       build.onResolve({ filter: /^missing:/, namespace: "facade" }, ({ path, importer }) => {
         const [name, need] = JSON.parse(path.slice("missing:".length));
@@ -78,40 +76,31 @@ export function substitutionsPlugin(project, gaps) {
         if (pluginData === DEFAULT_RESOLUTION) return undefined;
         const replacement = replacementFor(path, project);
 
-        if (namespace === "file" && (BINARY.test(path) || builtinModules.includes(path))) {
+        const isDriver = SOCKET_CLIENTS.includes(path);
+        if (namespace === "file" && (BINARY.test(path) || builtinModules.includes(path) || isDriver)) {
           const own = await build.resolve(path, { importer, kind, resolveDir, pluginData: DEFAULT_RESOLUTION });
-          if (own.errors.length === 0 && isOrdinaryModule(path, own.path, replacement !== undefined)) return undefined;
+          const overridesPackage = isDriver || replacement !== undefined;
+          if (own.errors.length === 0 && isOrdinaryModule(path, own.path, overridesPackage)) return undefined;
         }
 
         const importerId = namespace === "file" ? project.moduleId(importer) : importer;
         if (!replacement) return stub(`${path} in ${importerId}`, describeUnsupported(path), "module");
 
-        const target = JSON.stringify(replacement.module);
-        const isShim = replacement.module.startsWith("coracle:");
-        const missing = isShim ? missingExports(path, replacement, importerId) : [];
         if (kind === "require-call") {
+          const target = JSON.stringify(replacement.module);
           return generated("commonjs", path, `const m = require(${target}); module.exports = m.default ?? m;`);
         }
-        if (!isShim) {
-          const { path, errors } = await build.resolve(replacement.module, { kind, resolveDir: project.toolchain });
-          return { path, errors, sideEffects: false };
-        }
+        if (replacement.module.startsWith("coracle:")) return facade(path, replacement, importerId);
 
-        const exports = [`export * from ${target};`];
-        if (readShim(replacement.module.slice("coracle:".length)).includes("export default")) {
-          exports.push(`export { default } from ${target};`);
-        }
-        for (const entry of missing) {
-          exports.push(`export { default as ${entry[0]} } from ${JSON.stringify(`missing:${JSON.stringify(entry)}`)};`);
-        }
-        return generated("facade", `${path} in ${importerId}`, exports.join("\n"));
+        const resolved = await build.resolve(replacement.module, { kind, resolveDir: project.toolchain });
+        return { path: resolved.path, errors: resolved.errors, sideEffects: false };
       });
 
       // The `exports` of a package can lead to a binary under any name.
       build.onLoad({ filter: BINARY, namespace: "file" }, ({ path }) => {
         const id = project.moduleId(path);
         const need = describeUnsupported(displayName(id));
-        gaps.stubs.set(id, need);
+        stubs.set(id, need);
         return { contents: stubCode(need, "module") };
       });
 
@@ -141,29 +130,14 @@ function stubCode(need, kind) {
  * built-in's name, a package can provide it, and `./server.node` can be `server.node.js`.
  * @param {string} specifier
  * @param {string} resolved
- * @param {boolean} hasReplacement A replacement wins over an installed package, as the built-in would.
+ * @param {boolean} overridesPackage Whether the substitution wins over an installed package, as a built-in would.
  */
-function isOrdinaryModule(specifier, resolved, hasReplacement) {
+function isOrdinaryModule(specifier, resolved, overridesPackage) {
   const isPackage = resolved.replaceAll("\\", "/").includes(`/node_modules/${specifier.split("/")[0]}/`);
-  return !BINARY.test(resolved) && !(hasReplacement && isPackage);
+  return !BINARY.test(resolved) && !(overridesPackage && isPackage);
 }
 
-/** @param {string} name */
-function readShim(name) {
-  return readFileSync(new URL(`../shims/${name}.ts`, import.meta.url), "utf8");
-}
-
-/**
- * Describes each export that Node.js's own built-in has and its shim does not.
- * @param {import("./project.js").Project} project
- * @param {string} specifier
- * @param {string} shim
- */
-function missingFromBuiltin(project, specifier, shim) {
-  const builtin = `node:${specifier.replace(/^node:/, "")}`;
-  const declarations = [...readShim(shim.slice("coracle:".length)).matchAll(EXPORT)];
-  const provided = declarations.flatMap(([, name, list]) => name ?? list?.match(/\w+/g) ?? []);
-
-  const names = Object.keys(project.require(builtin)).filter((name) => !provided.includes(name));
-  return Object.fromEntries(names.map((name) => [name, `${name} of ${builtin}, which is not available`]));
+/** @param {string} specifier `coracle:NAME`. */
+function readShim(specifier) {
+  return readFileSync(new URL(`../shims/${specifier.slice("coracle:".length)}.ts`, import.meta.url), "utf8");
 }

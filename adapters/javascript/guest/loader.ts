@@ -159,9 +159,20 @@ function locate(bundleLine: number): string | undefined {
     loaded.lineTables[layer] ??= JSON.parse(loaded.readFile(`/coracle/${layer}.lines.json`)) as LineTable;
     const { files, runs } = loaded.lineTables[layer];
     const line = skipped[layer] + lineInChunk;
-    const run = runs.findLast(([start]) => start <= line);
+    const run = findRun(runs, line);
     const file = run && files[run[1]];
     return file && `${file}:${run[2] + line - run[0] + 1}`;
   }
   return undefined;
+}
+
+/** Returns the last run that starts at or before a line. Minified code has a run for each line of the bundle. */
+function findRun(runs: LineTable["runs"], line: number): LineTable["runs"][number] | undefined {
+  let low = 0;
+  for (let high = runs.length; low < high; ) {
+    const middle = (low + high) >> 1;
+    if ((runs[middle]?.[0] ?? 0) <= line) low = middle + 1;
+    else high = middle;
+  }
+  return runs[low - 1];
 }

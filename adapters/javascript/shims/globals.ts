@@ -3,11 +3,4 @@
 export { Buffer } from "coracle:buffer";
 export { env as "Bun.env", serve as "Bun.serve" } from "coracle:bun";
 export { default as process } from "coracle:process";
-
-export function setImmediate(callback: (...parameters: unknown[]) => void, ...parameters: unknown[]) {
-  return setTimeout(callback, 0, ...parameters);
-}
-
-export function clearImmediate(timer: number): void {
-  clearTimeout(timer);
-}
+export { clearImmediate, setImmediate } from "coracle:timers";

@@ -24,7 +24,7 @@ Object.assign(process, {
   argv: [],
   pid: 1,
   platform: "wasi",
-  version: "v20.0.0",
+  version: "v22.0.0",
   versions: {},
   stdout: output(console.log),
   stderr: output(console.error),
@@ -38,9 +38,13 @@ Object.assign(process, {
     queueMicrotask(() => callback(...parameters)),
   uptime: () => (performance.now() - start) / 1000,
   // A component gets no signals or other events of a process.
+  emit: () => false,
+  listeners: () => [],
+  addListener: ignoreListener,
   on: ignoreListener,
   once: ignoreListener,
   off: ignoreListener,
+  removeAllListeners: ignoreListener,
   removeListener: ignoreListener,
 });
 

@@ -16,4 +16,13 @@ export function setImmediate<T>(value?: T): Promise<T | undefined> {
   return setTimeout(0, value);
 }
 
-export default { setImmediate, setTimeout };
+export async function* setInterval<T>(delay?: number, value?: T, options?: { signal?: AbortSignal }) {
+  while (true) yield await setTimeout(delay, value, options);
+}
+
+export const scheduler = {
+  wait: (delay: number, options?: { signal?: AbortSignal }) => setTimeout(delay, undefined, options),
+  yield: () => setImmediate(),
+};
+
+export default { scheduler, setImmediate, setInterval, setTimeout };

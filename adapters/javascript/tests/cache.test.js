@@ -1,8 +1,9 @@
 import assert from "node:assert/strict";
-import { readdirSync, writeFileSync } from "node:fs";
+import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { cachedDirectory } from "../builder/toolchain.js";
+import { gzipSync } from "node:zlib";
+import { cachedDirectory, cachedEngine, prebuiltEngineName } from "../builder/toolchain.js";
 import { temporaryDirectory } from "./support.js";
 
 test("a failed fill leaves no entry", async () => {
@@ -26,4 +27,13 @@ test("concurrent fills leave one entry, which is reused", async () => {
 
   assert.deepEqual(readdirSync(cache), ["key"]);
   assert.deepEqual(readdirSync(entry), ["first"]);
+});
+
+test("the engine of a release needs no compiler", async () => {
+  const cache = temporaryDirectory();
+  const releaseFiles = temporaryDirectory();
+  writeFileSync(join(releaseFiles, prebuiltEngineName()), gzipSync("engine"));
+
+  assert.equal(readFileSync(await cachedEngine(cache, releaseFiles), "utf8"), "engine");
+  assert.deepEqual(readdirSync(cache), ["engine"]);
 });

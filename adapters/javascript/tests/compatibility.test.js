@@ -13,7 +13,7 @@ test("a database driver is unsupported before it is installed", () => {
   assert.throws(() => checkManifest(request), { message: "pg needs sockets", unsupported: true });
 });
 
-test("only a built-in without a replacement is unsupported", () => {
+test("only a built-in that needs an operating system is unsupported", () => {
   checkManifest(writeProject({ "index.ts": 'import path from "path";\nimport type { Server } from "node:http";' }));
 
   const request = writeProject({ "index.ts": 'import { readFile } from "node:fs/promises";' });
@@ -23,6 +23,19 @@ test("only a built-in without a replacement is unsupported", () => {
 test("an import that a build only warns of is unsupported", async () => {
   const message = "index.ts:1 needs the Node.js built-in node:fs, which is not available";
   await assert.rejects(check('export default { fetch: () => import("node:fs") };'), { message, unsupported: true });
+});
+
+test("a package is unsupported if it needs sockets, or files in a Node.js server", async () => {
+  const checkWith = (/** @type {string} */ index, /** @type {string} */ library) =>
+    checkBundle(writeProject({ "index.ts": index, "node_modules/library/index.js": library }), ADAPTER);
+  const worker = 'import fetch from "library"; export default { fetch };';
+  const server = `${SERVER}import fetch from "library"; serve({ fetch });`;
+  const files = 'const fs = require("fs");\nmodule.exports = () => fs.readFileSync("a");';
+  const sockets = 'const net = require("net");\nmodule.exports = () => net.connect(1);';
+
+  await checkWith(worker, files);
+  await assert.rejects(checkWith(server, files), { message: /library, which needs .* node:fs/, unsupported: true });
+  await assert.rejects(checkWith(worker, sockets), { message: /library, which needs .* node:net/, unsupported: true });
 });
 
 test("a Node.js server is unsupported only if it changes its globals", async () => {

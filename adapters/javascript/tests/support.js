@@ -15,18 +15,23 @@ const WEB_GLOBALS = /** @type {const} */ ([
   "AbortController",
   "AbortSignal",
   "Headers",
+  "ReadableStream",
   "Request",
   "Response",
   "TextDecoder",
   "TextEncoder",
+  "TransformStream",
   "URL",
+  "WritableStream",
   "atob",
   "btoa",
+  "clearInterval",
   "clearTimeout",
   "console",
   "crypto",
   "performance",
   "queueMicrotask",
+  "setInterval",
   "setTimeout",
 ]);
 
@@ -99,9 +104,9 @@ export function importGuest(file, host) {
 }
 
 /** @param {string} file */
-function bundleGuest(file) {
+export function bundleGuest(file) {
   const entryPoints = [join(ADAPTER, "guest", file)];
-  const external = ["wasi:*", "fermyon:*", "../host/bindings.ts"];
+  const external = ["wasi:*", "fermyon:*", "../host/bindings.ts", "../host/files.ts"];
   const { outputFiles } = esbuild.buildSync({ entryPoints, external, bundle: true, write: false, globalName: "guest" });
   return outputFiles[0]?.text ?? "";
 }

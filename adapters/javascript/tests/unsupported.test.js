@@ -8,18 +8,19 @@ const LIBRARY = "node_modules/library/index.js";
 /** @type {[string, import("./support.js").Files, RegExp][]} */
 const REJECTED = [
   [
-    "a built-in",
-    { "index.ts": '\nimport { readFileSync } from "fs"; readFileSync("a");' },
-    /^index.ts:2 needs the Node.js built-in node:fs,/,
+    "a subprocess",
+    { "index.ts": '\nimport { execSync } from "child_process"; execSync("date");' },
+    /^index.ts:2 needs the Node.js built-in node:child_process,/,
   ],
   [
-    "a built-in of an indirect dependency",
-    {
-      ...USES_LIBRARY,
-      [LIBRARY]: 'module.exports = require("inner");',
-      "node_modules/inner/index.js": '(function () { require("node:net"); }).call(this);',
-    },
-    /^index.ts:2 imports library, whose dependency inner needs the Node.js built-in node:net,/,
+    "a socket",
+    { "index.ts": 'import net from "node:net"; export default () => net.connect(1);' },
+    /^index.ts:1 needs the Node.js built-in node:net,/,
+  ],
+  [
+    "a database driver of a dependency",
+    { ...USES_LIBRARY, [LIBRARY]: 'const pg = require("pg");\nmodule.exports = () => new pg.Client();' },
+    /^index.ts:2 imports library, which needs pg and its sockets/,
   ],
   [
     "a native addon",
@@ -36,7 +37,11 @@ const REJECTED = [
     },
     /^index.ts:2 needs the WebAssembly module library\/a.wasm/,
   ],
-  ["a worker thread", { "index.ts": 'require("worker_threads") as unknown;' }, /^index.ts:1 needs worker threads/],
+  [
+    "a worker thread",
+    { "index.ts": 'const { Worker } = require("worker_threads");' },
+    /^index.ts:1 needs worker threads/,
+  ],
   ["Express", { "index.ts": 'import express from "express"; express();' }, /needs express, which runs only on Node/],
   [
     "a Durable Object",
@@ -57,11 +62,6 @@ const REJECTED = [
     "serveStatic without assets",
     { "index.ts": 'import { serveStatic } from "hono/bun"; serveStatic();' },
     /set assets.directory in coracle.toml/,
-  ],
-  [
-    "a missing export of a built-in",
-    { ...USES_LIBRARY, [LIBRARY]: 'import { createSign } from "crypto"; export default createSign;' },
-    /^index.ts:2 imports library, which needs createSign of node:crypto/,
   ],
   ["an API of Bun", { "index.ts": 'import { sql } from "bun"; sql();' }, /^index.ts:1 needs { sql } from "bun"/],
   [
@@ -89,10 +89,9 @@ const REJECTED = [
   ],
   [
     "a built-in beside a Prisma client",
-    { "index.ts": 'export * from "./generated/prisma"; export { connect } from "net";' },
+    { "index.ts": 'export * from "./generated/prisma"; import { connect } from "net"; connect();' },
     /^index.ts:1 needs the Node.js built-in node:net.*\n.*npx prisma generate/,
   ],
-  ["Brotli", { "index.ts": 'export { brotliCompress } from "zlib";' }, /needs brotliCompress of node:zlib/],
 ];
 
 for (const [name, files, message] of REJECTED) {
@@ -101,23 +100,17 @@ for (const [name, files, message] of REJECTED) {
 
 /** @type {[string, import("./support.js").Files][]} */
 const ACCEPTED = [
-  ["in a try block", { [LIBRARY]: 'try { require("fs"); } catch { module.exports = "ok"; }' }],
+  ["a database driver in a try block", { [LIBRARY]: 'try { require("pg"); } catch { module.exports = "ok"; }' }],
   [
-    "that is only a file's name",
+    "a built-in that is only a file's name",
     { [LIBRARY]: 'export { default } from "./fs.node";', "node_modules/library/fs.node.js": 'export default "ok";' },
   ],
-  ["in a function", { [LIBRARY]: 'module.exports = "ok"; exports.read = () => require("fs");' }],
-  ["imported dynamically", { [LIBRARY]: 'export default await import("node:fs").catch(() => "ok");' }],
-  ["that is unused", { [LIBRARY]: 'import fs from "fs"; export const read = () => fs; export default "ok";' }],
+  ["sockets in a function", { [LIBRARY]: 'module.exports = "ok"; exports.open = () => require("net").connect();' }],
+  ["a dynamic import of a driver", { [LIBRARY]: 'export default await import("pg").catch(() => "ok");' }],
+  ["files", { [LIBRARY]: 'import fs from "fs"; export default fs.existsSync("a") || "ok";' }],
+  ["a portable part of node:net", { [LIBRARY]: 'import { isIP } from "net"; export default isIP("a") || "ok";' }],
   [
-    "below an optional dependency",
-    {
-      [LIBRARY]: 'try { require("inner"); } catch { module.exports = "ok"; }',
-      "node_modules/inner/index.js": 'require("fs");',
-    },
-  ],
-  [
-    "that the browser field disables",
+    "a built-in that the browser field disables",
     {
       [LIBRARY]: 'module.exports = require("fs").open || require("crypto").createHash || "ok";',
       "node_modules/library/package.json": '{"browser": {"fs": false, "crypto": false}}',
@@ -126,7 +119,7 @@ const ACCEPTED = [
 ];
 
 for (const [name, files] of ACCEPTED) {
-  test(`a dependency's built-in ${name} is accepted`, async () => {
+  test(`a dependency with ${name} is accepted`, async () => {
     const { app, warnings } = await load({ ...USES_LIBRARY, ...files });
 
     assert.equal(app.default, "ok");
@@ -136,19 +129,26 @@ for (const [name, files] of ACCEPTED) {
 
 test("features that fail only when they run are warnings", async () => {
   const { warnings } = await build({
-    "index.ts": `import crypto from "node:crypto";
-      export const read = () => import("node:fs");
-      export const format = () => new Intl.NumberFormat();
-      export const sign = () => crypto.createSign("sha256");
+    "index.ts": `import fs from "node:fs"; export const read = () => fs.readFileSync("a");
+      export const run = () => import("node:child_process");
+      export const split = () => new Intl.Segmenter();
       export const page = \`<script>
         new WebSocket("/")</script>\`;`,
   });
 
+  const remedy = 'which is not available; using it fails, unless you set target = "linux" in coracle.toml';
   assert.deepEqual(warnings, [
-    "a part of index.ts calls crypto.createSign(), which the engine does not have",
-    "index.ts:2 needs the Node.js built-in node:fs, which is not available; the import fails if it runs",
-    "index.ts:3 uses Intl, which the engine does not have",
+    `index.ts:1 needs the Node.js built-in node:fs, ${remedy}`,
+    `index.ts:2 needs the Node.js built-in node:child_process, ${remedy}`,
+    "index.ts:3 uses a part of Intl other than Collator, DateTimeFormat and NumberFormat, which the engine does not have",
   ]);
+});
+
+test("the output of a framework's build is checked like a package", async () => {
+  const output = 'import { spawn } from "node:child_process"; export default [spawn, () => WebAssembly.compile()];';
+  const { warnings } = await build({ "dist/index.js": output }, { entry: "dist/index.js" });
+
+  assert.deepEqual(warnings, []);
 });
 
 test("dropping a table in top-level code is a warning", async () => {
