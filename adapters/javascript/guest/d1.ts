@@ -1,7 +1,16 @@
 // A SQLite database with the API of Cloudflare's D1.
 
 import { type Statement, splitStatements } from "./storage/sql-script.ts";
-import { closeDatabases, d1Error, execute, type Rows, toValue, type Value } from "./storage/sqlite.ts";
+import {
+  closeDatabases,
+  d1Error,
+  execute,
+  parametersFor,
+  type Rows,
+  totalChanges,
+  toValue,
+  type Value,
+} from "./storage/sqlite.ts";
 
 export { closeDatabases };
 
@@ -23,6 +32,7 @@ interface D1Result {
 const ROW_WRITES = new Set(["INSERT", "REPLACE", "UPDATE", "DELETE"]);
 const SCHEMA_WRITES = new Set(["CREATE", "ALTER", "DROP"]);
 const TRANSACTION_CONTROL = new Set(["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"]);
+const WRITE_COUNTERS = "SELECT total_changes(), changes(), last_insert_rowid()";
 const STATEMENT_START = /^\s*(?:$|(?:INSERT|REPLACE|UPDATE|DELETE|CREATE|ALTER|DROP|PRAGMA)\s)/i;
 
 export class D1Database {
@@ -130,8 +140,11 @@ function parse(sql: string): Statement[] {
 
 /** Runs a script. As in D1, its last statement gets the parameters and returns the rows. */
 function query(database: string, script: Statement[], parameters: Value[]): Rows {
-  const results = script.map(({ sql }, index) => execute(database, sql, index === script.length - 1 ? parameters : []));
-  return results.at(-1) as Rows;
+  return script.map((statement) => executeIn(script, statement, database, parameters)).at(-1) as Rows;
+}
+
+function executeIn(script: Statement[], statement: Statement, database: string, parameters: Value[]): Rows {
+  return execute(database, statement.sql, statement === script.at(-1) ? parametersFor(statement, parameters) : []);
 }
 
 /** Runs a script like `query`, and also reports what it has changed. */
@@ -140,14 +153,18 @@ function run(database: string, script: Statement[], parameters: Value[]): D1Resu
   const meta = { duration: 0, changes: 0, last_row_id: 0, changed_db: false, rows_read: 0, rows_written: 0 };
   let results: Row[] = [];
 
-  for (const [index, { sql, keyword }] of script.entries()) {
-    const { columns, rows } = execute(database, sql, index === script.length - 1 ? parameters : []);
+  for (const statement of script) {
+    const { keyword } = statement;
+    const isRowWrite = ROW_WRITES.has(keyword);
+    const totalBefore = isRowWrite ? totalChanges(database) : 0;
+    const { columns, rows } = executeIn(script, statement, database, parameters);
     results = rows.map((row) => toObject(columns, row));
     meta.rows_read += rows.length;
 
-    if (ROW_WRITES.has(keyword)) {
-      const [changes, rowId] = execute(database, "SELECT changes(), last_insert_rowid()").rows[0] as [number, number];
-      meta.changes += changes;
+    if (isRowWrite) {
+      const [total, direct, rowId] = execute(database, WRITE_COUNTERS).rows[0] as [number, number, number];
+      // After a failover, the host has a new connection, whose total starts at 0.
+      meta.changes += Math.max(total - totalBefore, direct);
       meta.last_row_id = rowId;
     }
     meta.changed_db ||= meta.changes > 0 || SCHEMA_WRITES.has(keyword);

@@ -7,6 +7,7 @@ import { type Content, isBuffered, toStream } from "../web/content.ts";
 import { Request, type RequestInit } from "../web/request.ts";
 import { NULL_BODY_STATUSES, REDIRECT_STATUSES, Response, setOrigin } from "../web/response.ts";
 import { type ClientRequest, type ClientResponse, send } from "./client.ts";
+import { parseDataUrl } from "./data-url.ts";
 
 const MAX_REDIRECTS = 20;
 const BODY_HEADERS = ["content-encoding", "content-language", "content-length", "content-location", "content-type"];
@@ -28,6 +29,7 @@ async function follow(input: Request | URL | string, init?: RequestInit): Promis
   const original = new Request(input, init);
   const { method, headers, signal, redirect } = original;
   let request: ClientRequest = { method, url: new URL(original.url), headers, content: takeContent(original), signal };
+  if (request.url.protocol === "data:") return dataResponse(request);
 
   if (!headers.has("accept")) headers.set("accept", "*/*");
   if (!headers.has("user-agent")) headers.set("user-agent", "Coracle");
@@ -47,6 +49,16 @@ async function follow(input: Request | URL | string, init?: RequestInit): Promis
     if (redirects === MAX_REDIRECTS) throw new TypeError(`failed to fetch ${origin}: too many redirects`);
     request = redirected(request, response.status, new URL(location, request.url.href));
   }
+}
+
+function dataResponse({ method, url, signal }: ClientRequest): Response {
+  signal.throwIfAborted();
+  const href = url.href.replace(/#.*/, "");
+  const { type, bytes } = parseDataUrl(href);
+
+  const response = new Response(method === "HEAD" ? null : bytes, { headers: { "content-type": type } });
+  setOrigin(response, href, false);
+  return response;
 }
 
 function redirected(request: ClientRequest, status: number, url: URL): ClientRequest {

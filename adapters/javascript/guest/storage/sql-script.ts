@@ -4,6 +4,8 @@ export interface Statement {
   sql: string;
   /** The first keyword in upper case. After `WITH`, it is that of the main statement. */
   keyword: string;
+  /** Whether it has the operator `/`. */
+  divides: boolean;
 }
 
 const TOKEN = /\ufeff|--[^\n]*|\/\*.*?(?:\*\/|$)|'[^']*'?|"[^"]*"?|`[^`]*`?|\[[^\]]*\]?|[\w$\u0080-\uffff]+|\S/gs;
@@ -16,7 +18,8 @@ export function splitStatements(script: string): Statement[] {
   let start = 0;
 
   function finish(end: number): void {
-    if (tokens.length > 0) statements.push({ sql: script.slice(start, end), keyword: mainKeyword(tokens) });
+    const sql = script.slice(start, end);
+    if (tokens.length > 0) statements.push({ sql, keyword: mainKeyword(tokens), divides: tokens.includes("/") });
     tokens = [];
   }
 

@@ -3,6 +3,7 @@
 import { Connection, type Value } from "fermyon:spin/sqlite@2.0.0";
 import { drop } from "../host/bindings.ts";
 import { hostErrorMessage } from "./host-error.ts";
+import type { Statement } from "./sql-script.ts";
 
 export type { Value };
 
@@ -24,6 +25,11 @@ export function execute(database: string, sql: string, parameters: Value[] = [])
   }
 }
 
+/** The rows that the connection has changed, including through triggers and foreign keys. */
+export function totalChanges(database: string): number {
+  return connections.has(database) ? (execute(database, "SELECT total_changes()").rows[0]?.[0] as number) : 0;
+}
+
 /** Closes all connections, which rolls back their open transactions. The next statement opens a new one. */
 export function closeDatabases(): void {
   clearTimeout(closeTimer);
@@ -34,6 +40,15 @@ export function closeDatabases(): void {
 
 export function d1Error(kind: string, message: string): Error {
   return new Error(`${kind}: ${message}`, { cause: new Error(message) });
+}
+
+/**
+ * D1 binds every number as a real, so `7 / ?` is not an integer division. Here only a statement that divides does so,
+ * because a TEXT column would store 2 as "2.0", and no longer find the rows that have "2".
+ */
+export function parametersFor({ divides }: Statement, parameters: Value[]): Value[] {
+  if (!divides) return parameters;
+  return parameters.map((value) => (value.tag === "integer" ? { tag: "real", val: Number(value.val) } : value));
 }
 
 export function toValue(value: unknown): Value {

@@ -22,7 +22,7 @@ export function toBytes(data: unknown): Bytes {
 
 /** Copies the chunks into a buffer of their total size. */
 export function concat(chunks: Uint8Array[]): Bytes {
-  // Iterators are slow without a JIT, and PBKDF2 calls this twice per iteration.
+  // Iterators are slow without a JIT.
   let length = 0;
   for (let index = 0; index < chunks.length; index++) length += (chunks[index] as Uint8Array).length;
 

@@ -3,19 +3,24 @@
 import "unorm"; // Adds `String.prototype.normalize`.
 import { URLPattern } from "urlpattern-polyfill/urlpattern";
 import { waitUntil } from "../context.ts";
+import { passwordHashes } from "../crypto/host.ts";
 import { installSubtleCrypto } from "../crypto/subtle.ts";
 import { clearTimeout, setInterval, setTimeout } from "../host/timers.ts";
 import { fetch } from "../http/fetch.ts";
+import { installIntl } from "../intl/install.ts";
 import { installStackFormat } from "../loader.ts";
 import { caches } from "./caches.ts";
 import { installConsole, reportError } from "./console.ts";
 import { toStream } from "./content.ts";
+import { CustomEvent, ErrorEvent, MessageEvent } from "./events.ts";
 import { Headers } from "./headers.ts";
-import { installLocale } from "./locale.ts";
+import { MessageChannel, MessagePort } from "./message-channel.ts";
+import { pipeMethods } from "./pipe.ts";
 import { Request } from "./request.ts";
 import { Response } from "./response.ts";
 import { abortSignalMethods, abortSignalStatics, urlStatics } from "./small-apis.ts";
-import { streamFrom, streamValues, TextDecoderStream, TextEncoderStream } from "./streams.ts";
+import { hiddenStreamClasses, streamFrom, streamValues, TextDecoderStream, TextEncoderStream } from "./streams.ts";
+import { WebAssembly, WebSocket } from "./unavailable.ts";
 
 const queueEngineMicrotask = globalThis.queueMicrotask;
 
@@ -31,10 +36,12 @@ define(Blob.prototype, {
   },
 });
 
+define(globalThis, { WebAssembly, WebSocket });
 define(AbortSignal.prototype, abortSignalMethods);
 define(URL, urlStatics);
 define(ReadableStream, { from: streamFrom });
-define(ReadableStream.prototype, { values: streamValues, [Symbol.asyncIterator]: streamValues });
+define(ReadableStream.prototype, { values: streamValues, [Symbol.asyncIterator]: streamValues, ...pipeMethods });
+define(globalThis, { CustomEvent, ErrorEvent, MessageEvent, MessageChannel, MessagePort, ...hiddenStreamClasses() });
 define(globalThis, {
   caches,
   // Libraries select their code for Workers' API by this prefix. Hono's `env()` is empty without it.
@@ -52,8 +59,15 @@ define(globalThis, {
   TextDecoderStream,
   TextEncoderStream,
   URLPattern,
+  [Symbol.for("coracle.passwordHashes")]: passwordHashes,
   [Symbol.for("coracle.waitUntil")]: waitUntil,
 });
+
+// Libraries recognise these classes by `Object.prototype.toString`.
+for (const name of Object.getOwnPropertyNames(globalThis)) {
+  if (!/^(?:Abort|FormData|Message|Performance|URL|\w*Stream|Event|CustomEvent|ErrorEvent)/.test(name)) continue;
+  define(Reflect.get(globalThis, name).prototype, { [Symbol.toStringTag]: name });
+}
 
 // Libraries take `location` for a sign of a browser, and the engine sets it only in its own `fetch` event.
 Reflect.deleteProperty(globalThis, "location");
@@ -64,7 +78,7 @@ Object.defineProperty(performance, "timeOrigin", { get: () => (timeOrigin ??= Da
 
 installConsole();
 installStackFormat();
-installLocale();
+installIntl();
 installSubtleCrypto();
 
 /** Unlike `Object.assign`, this replaces read-only properties and adds no enumerable ones. */

@@ -1,5 +1,6 @@
 // `Response`.
 
+import { STATUS_CODES } from "unenv/node/internal/http/constants";
 import { Body, type BodyInit, cloneContent, extractContent, setContent } from "./body.ts";
 import { Headers, type HeadersInit, headerValues } from "./headers.ts";
 
@@ -17,7 +18,7 @@ export let setOrigin: (response: Response, url: string, redirected: boolean) => 
 
 export class Response extends Body {
   #status = 200;
-  #statusText = "";
+  #statusText: string | undefined;
   #headers: Headers;
   #origin: { url: string; redirected: boolean } | undefined;
 
@@ -32,7 +33,7 @@ export class Response extends Body {
     this.#headers = new Headers(init?.headers);
     if (init) {
       this.#status = Math.trunc(init.status ?? 200);
-      this.#statusText = init.statusText ?? "";
+      this.#statusText = init.statusText;
       if (this.#status === 101) throw new RangeError("WebSocket upgrades are not supported in an HTTP component");
       if (!(this.#status >= 200 && this.#status <= 599)) throw new RangeError(`invalid status ${init.status}`);
     }
@@ -70,8 +71,9 @@ export class Response extends Body {
     return this.#status;
   }
 
+  /** As in Workers, the default is the status's usual phrase. WASI does not pass on the one that a server has sent. */
   get statusText(): string {
-    return this.#statusText;
+    return this.#statusText ?? Reflect.get(STATUS_CODES, this.#status) ?? "";
   }
 
   get ok(): boolean {

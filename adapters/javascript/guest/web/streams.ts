@@ -74,3 +74,12 @@ export class TextEncoderStream {
     this.writable = writable;
   }
 }
+
+/** Returns the classes that the engine has, but not as globals. */
+export function hiddenStreamClasses(): Record<string, unknown> {
+  const instances: object[] = [];
+  const start = (controller: object) => void instances.push(controller);
+  instances.push(new WritableStream({ start }).getWriter());
+  new TransformStream({ start });
+  return Object.fromEntries(instances.map(({ constructor: Class }) => [Class.name, Class]));
+}
