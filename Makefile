@@ -117,6 +117,7 @@ EARLIER_RELEASE ?= 764c8a91
 test-full: dev-toolchain guests check-docs windows-client check-macos
 	@scripts/setup.sh test-full
 	@scripts/test-adapters.sh
+	@node adapters/javascript/tests/workerd/run.js
 	@earlier=$$($(DEV) scripts/build-commit.sh $(EARLIER_RELEASE)) && $(DEV) CORACLE_EARLIER_BINARY=$$earlier scripts/test.sh full
 	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)
 

@@ -58,13 +58,13 @@ add_tier() {
         test-full)
             add_tier test
             packages+=(fontconfig fonts-dejavu-core libnss3-tools:certutil)
-            steps+=("once chromium_browser" dashboard_libraries)
+            steps+=("once chromium_browser" dashboard_libraries workerd_reference framework_node)
             ;;
         lint)
             add_tier build
             packages+=(shellcheck:shellcheck)
             steps+=("rust_tool cargo-deny 0.19.0" "optional_tool actionlint actionlint=1.7")
-            steps+=(go_toolchain node_linters python_linters dashboard_libraries adapter_libraries)
+            steps+=(go_toolchain node_linters python_linters dashboard_libraries adapter_libraries workerd_reference)
             ;;
         advisories) steps+=("rust_tool cargo-deny 0.19.0") ;;
         bench)

@@ -149,3 +149,16 @@ adapter_libraries() {
     log "fetching the JavaScript adapter's libraries from npm"
     npm_ci $adapter
 }
+
+# workerd with Miniflare's D1 and KV, on which the JavaScript guest's tests also run. Later versions need Node.js 22.
+workerd_reference() {
+    local reference=adapters/javascript/tests/workerd
+    [ "$reference/node_modules/.package-lock.json" -nt "$reference/package-lock.json" ] && return
+    log "fetching Miniflare and workerd from npm"
+    npm_ci $reference
+}
+
+# The frameworks of the JavaScript tests need a newer Node.js than the adapter does.
+framework_node() {
+    [ -x .tools/node24/bin/node ] || conda_create .tools/node24 nodejs=24
+}

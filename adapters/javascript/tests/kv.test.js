@@ -1,3 +1,5 @@
+// The parts of KV that a Worker cannot observe, or only by waiting: the stored format and expiry.
+
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { importGuest } from "./support.js";
@@ -24,16 +26,10 @@ const storedText = (/** @type {string} */ key) => new TextDecoder().decode(store
 
 test.beforeEach(() => stored.clear());
 
-test("a plain value is stored as its bytes, and read as any type", async () => {
+test("a plain value is stored as its bytes", async () => {
   await kv.put("key", new Response('{"a":1}').body);
 
   assert.equal(storedText("key"), '{"a":1}');
-  assert.deepEqual(await kv.get("key", "json"), { a: 1 });
-  assert.deepEqual(await kv.get("key", { type: "arrayBuffer" }), new TextEncoder().encode('{"a":1}').buffer);
-  assert.deepEqual(
-    [.../** @type {Map<string, unknown>} */ (await kv.get(["key", "absent"])).values()],
-    ['{"a":1}', null],
-  );
 });
 
 test("metadata and the expiration are stored with the value, as in the sample", async () => {
@@ -71,20 +67,4 @@ test("list keeps a value that another instance puts over an expired one", async 
 
   await kv.list();
   assert.equal(storedText("key"), "new");
-});
-
-test("list pages through a prefix in order", async () => {
-  for (const key of ["aé", "b", "a1", "aü"]) await kv.put(key, "", key === "a1" ? { metadata: 1 } : {});
-
-  const first = await kv.list({ prefix: "a", limit: 2 });
-  assert.deepEqual(first.keys, [{ name: "a1", metadata: 1 }, { name: "aé" }]);
-  const second = await kv.list({ prefix: "a", limit: 1, cursor: first.cursor });
-  assert.deepEqual(second, { keys: [{ name: "aü" }], list_complete: true, cacheStatus: null });
-});
-
-test("invalid writes store nothing", async () => {
-  await assert.rejects(kv.put("key", { a: 1 }), TypeError);
-  await assert.rejects(kv.put("", "value"), /Key name cannot be empty/);
-  await assert.rejects(kv.put("key", "value", { expiration: 1 }), /Invalid expiration of 1/);
-  assert.equal(stored.size, 0);
 });

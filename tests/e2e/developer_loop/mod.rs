@@ -8,6 +8,7 @@ mod examples;
 mod existing_projects;
 mod home;
 mod host_cluster;
+mod javascript_platform;
 mod laptop_access;
 mod linux_target;
 mod migrations;
