@@ -210,6 +210,50 @@ fn handler_guards_the_files_of_run_worker_first_under_each_of_their_paths() {
 }
 
 #[test]
+fn redirects_and_header_rules_apply_except_to_the_handler() {
+    let cluster = Cluster::up();
+    let site = site();
+    let redirects = "/old/* /:splat 301\n/alias/* /:splat 200\n/docs/* /\n/broken";
+    fs::write(site.path().join("_redirects"), redirects).expect("write file");
+    fs::write(site.path().join("_headers"), "/*\n  Cache-Control: immutable").expect("write file");
+    let flags = ["--detach", "--handler-first", "/docs/*", "--assets"];
+
+    let (url, stderr) = expect_exit(0, serve(&cluster, &guest("probe-http.wasm"), &flags).arg(site.path()));
+
+    assert!(stderr.contains("warning: line 4 of _redirects does not apply"), "{stderr}");
+    let fetch = |path: &str| send(address(&url), &format!("GET {path}"), &[]);
+    let moved = fetch("/old/about?a=1");
+    assert_eq!((moved.code, moved.header("location")), (301, "/about?a=1"));
+    let alias = fetch("/alias/about");
+    assert_eq!((alias.text(), alias.header("cache-control")), ((200, "about"), "immutable"));
+
+    for path in ["/docs/", "/alias/docs/", "/_headers", "/_redirects"] {
+        let response = fetch(path);
+        assert_eq!((response.text(), response.header("cache-control")), ((404, "unknown path\n"), ""), "{path}");
+    }
+    let missing = send(address(&url), "GET /missing", &[NAVIGATION]);
+    assert_eq!((missing.text(), missing.header("cache-control")), ((404, "lost"), "no-cache"));
+}
+
+#[test]
+fn site_is_deployed_from_the_configuration_that_its_build_generates() {
+    let cluster = Cluster::up();
+    let project = tempfile::tempdir().expect("create directory");
+    let script = r#"mkdir -p out/client out/server .wrangler/deploy
+        echo home >out/client/index.html; echo secret >out/server/index.html
+        echo '{"assets": {"directory": "../client"}}' >out/server/wrangler.json
+        echo '{"configPath": "../../out/server/wrangler.json"}' >.wrangler/deploy/config.json"#;
+    fs::write(project.path().join("build.sh"), script).expect("write file");
+    let settings = "name = 'site'\nbuild.command = 'sh build.sh'\nassets.directory = 'out'";
+    fs::write(project.path().join("coracle.toml"), settings).expect("write file");
+
+    let address = deploy(&cluster, project.path(), &[]);
+
+    assert_eq!(get(address, "/"), "home\n");
+    assert_eq!(send(address, "GET /server/", &[]).code, 404);
+}
+
+#[test]
 fn hint_of_a_dry_run_pushes_the_image_of_its_manifests() {
     let cluster = Cluster::up();
     let site = site();

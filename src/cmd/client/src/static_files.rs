@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use images::package::{Artifact, Assets, Omission};
+use images::{
+    ImageError,
+    package::{Artifact, Assets, AssetsError, IGNORE_FILE, Omission, PackageError},
+};
 
 use crate::{
     CliError,
@@ -67,10 +70,26 @@ fn entry_modules(directory: &Path) -> Result<Vec<PathBuf>, CliError> {
     Ok(entries)
 }
 
-/// Names the files that `artifact` lacks.
+/// Whether `error` is about a framework's output without static files. Any other empty directory is probably a mistake.
+pub fn is_only_configuration(assets: &Assets, error: &ImageError) -> bool {
+    matches!(error, ImageError::Package { source: PackageError::Assets(AssetsError::Empty), .. })
+        && assets.directory.join(IGNORE_FILE).exists()
+}
+
+/// Names the files and the rules that `artifact` lacks.
 pub fn print_omissions(artifact: &Artifact) {
+    for rule in artifact.skipped_rules.iter().take(SHOWN_MAX) {
+        print_hint(&format!("warning: {rule}"));
+    }
+    if artifact.skipped_rules.len() > SHOWN_MAX {
+        print_hint(&format!("warning: {} more lines do not apply", artifact.skipped_rules.len() - SHOWN_MAX));
+    }
+
     let mut paths = BTreeMap::<Omission, Vec<&str>>::new();
-    for (path, omission) in &artifact.omitted {
+    // A framework writes the app's own handler there.
+    let omitted =
+        artifact.omitted.iter().filter(|(path, omission)| *path != "/_worker.js" || **omission != Omission::Source);
+    for (path, omission) in omitted {
         paths.entry(*omission).or_default().push(path);
     }
 

@@ -1,10 +1,14 @@
 //! The image layer that holds static assets: an [`Index`] as one line of JSON, followed by the content of the files.
 //!
-//! A node serves the layer in place and never unpacks it. `assets/sample-v1` is an example, and `sample-v2` adds `handlerFirst`.
+//! A node serves the layer in place and never unpacks it. `assets/sample-v1` is an example. `sample-v2` adds `handlerFirst`, and
+//! `sample-v3` adds `headers` and `redirects`.
 
 #[cfg(test)]
 mod fuzz;
+mod header_rules;
+mod redirects;
 mod route_patterns;
+mod url_pattern;
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +17,11 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-pub use self::route_patterns::{PatternError, RoutePatterns};
+pub use self::{
+    header_rules::HeaderRules,
+    redirects::{Redirect, Redirects},
+    route_patterns::{PatternError, RoutePatterns},
+};
 
 /// Maximum number of files.
 pub(crate) const FILES_MAX: usize = 20_000;
@@ -42,7 +50,7 @@ pub enum IndexError {
 }
 
 /// The files of an assets layer. Unknown fields are rejected, because they could change what is served.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Index {
     /// If false, the image's component is a placeholder that must not be called.
@@ -53,6 +61,12 @@ pub struct Index {
     /// The paths whose requests go to the handler, even if they have a file.
     #[serde(default, skip_serializing_if = "RoutePatterns::is_empty")]
     pub handler_first: RoutePatterns,
+    /// The text of the [`HeaderRules`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub headers: String,
+    /// The text of the [`Redirects`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub redirects: String,
     /// By decoded URL path, such as `/docs/index.html`.
     pub files: BTreeMap<String, File>,
 }
@@ -165,6 +179,15 @@ mod tests {
         assert!(index.handler_first.matches("/index.html") && !index.handler_first.matches("/app.js"));
         assert_eq!(serde_json::to_string(&index).expect("JSON"), sample[..index_bytes as usize].trim_end());
         assert!(read(&sample.replace("!/*.js", "*.js")).is_err());
+    }
+
+    #[test]
+    fn sample_of_version_3_is_read_and_written_unchanged() {
+        let sample = include_str!("assets/sample-v3");
+        let (index, index_bytes) = read(sample).expect("a valid layer");
+
+        assert_eq!((index.headers.as_str(), index.redirects.as_str()), ("/*\n  X-Frame-Options: DENY\n", "/old /\n"));
+        assert_eq!(serde_json::to_string(&index).expect("JSON"), sample[..index_bytes as usize].trim_end());
     }
 
     #[test]

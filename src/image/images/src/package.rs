@@ -100,6 +100,8 @@ pub struct Artifact {
     pub sources: Vec<PathBuf>,
     /// The static files and directories that were left out and that a user may miss, by URL path.
     pub omitted: BTreeMap<String, Omission>,
+    /// The lines of `_headers` and `_redirects` that do not apply, each as a sentence with the reason.
+    pub skipped_rules: Vec<String>,
 }
 
 /// Content with its OCI descriptor fields.
@@ -128,7 +130,16 @@ impl Blob {
 
 impl Artifact {
     fn new(manifest: Blob, config: Blob, layers: Vec<Blob>, interfaces: BTreeMap<String, Interface>) -> Self {
-        Self { manifest, config, layers, interfaces, app: None, sources: Vec::new(), omitted: BTreeMap::new() }
+        Self {
+            manifest,
+            config,
+            layers,
+            interfaces,
+            app: None,
+            sources: Vec::new(),
+            omitted: BTreeMap::new(),
+            skipped_rules: Vec::new(),
+        }
     }
 
     /// Packages a Wasm binary, a file of [`Contents`], a Spin manifest (`*.toml`), or a directory with a `spin.toml`.

@@ -424,7 +424,13 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
             }
             let exports = entry_point(&artifact).ok_or_else(|| RunError::NoEntryPoint(output.clone()))?;
             if let Some(assets) = &assets {
-                artifact = artifact.with_assets(assets)?;
+                artifact = match artifact.with_assets(assets) {
+                    Err(error) if static_files::is_only_configuration(assets, &error) => {
+                        options.assets = None;
+                        Artifact::from_path(&output)?
+                    }
+                    artifact => artifact?,
+                };
             }
             (Image::Built { output, artifact: Box::new(artifact) }, Some(exports))
         }

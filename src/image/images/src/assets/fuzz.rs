@@ -1,8 +1,8 @@
-//! The fuzz target for the index of an assets layer.
+//! The fuzz targets for the index of an assets layer.
 
 use fuzzer::Fuzzer;
 
-use super::{File, Index};
+use super::{File, HeaderRules, Index, Redirect, Redirects};
 
 #[test]
 fn assets_index() {
@@ -17,6 +17,22 @@ fn assets_index() {
         }
         for path in index.files.keys().filter(|path| index.handler_first.matches(path)) {
             assert!(!index.handler_first.is_empty(), "{path}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn assets_rules() {
+    // The first line is the request's path.
+    let seeds = ["/a/b?c\n/a/:x /:x#d 301\n/* https://e/:splat", "/a/b\nhttps://:h/*\n A: :splat\n/a/:x\n ! B"];
+    Fuzzer::new("assets_rules", seeds).iterations(300).run_text(|input| {
+        let (uri, rules) = input.split_once('\n').ok_or("no rules")?;
+        let uri: http::Uri = uri.parse().map_err(|_| "not a URI")?;
+
+        HeaderRules::parse(rules, |_, _| {}).apply("host", uri.path(), &mut http::HeaderMap::new());
+        if let Some(Redirect::To(_, location)) = Redirects::parse(rules, |_, _| {}).find(&uri) {
+            assert!(!location.starts_with("//") && http::HeaderValue::try_from(&location).is_ok(), "{location}");
         }
         Ok(())
     });

@@ -12,11 +12,13 @@ use flate2::{Compression, bufread::GzEncoder};
 use super::{
     Artifact, Blob, IGNORE_FILE, Omission, PackageError,
     asset_dir::{self, Listing},
-    binary_layer, manifest_blob, wrap_binary,
+    binary_layer, manifest_blob,
+    private_files::read_optional,
+    wrap_binary,
 };
 use crate::{
     ImageError, Kind,
-    assets::{self, Content, FILES_MAX, Index, IndexError, PATH_BYTES_MAX, RoutePatterns},
+    assets::{self, Content, FILES_MAX, HeaderRules, Index, IndexError, PATH_BYTES_MAX, Redirects, RoutePatterns},
     blobs::Digest,
     layout::{ASSETS_CONFIG, ASSETS_LAYER, ASSETS_SPIN_APPLICATION, Format, SPIN_APPLICATION, WASM_LAYER},
 };
@@ -141,9 +143,10 @@ impl Artifact {
         let packed = if serves_http { pack(assets, has_handler, &self.sources) } else { Err(AssetsError::NotHttp) };
         let failed =
             |source| ImageError::Package { file: assets.directory.clone(), source: PackageError::Assets(source) };
-        let (layer, omitted) = packed.map_err(failed)?;
+        let Packed { layer, omitted, skipped_rules } = packed.map_err(failed)?;
         self.layers.push(Blob::new(ASSETS_LAYER, layer));
         self.omitted = omitted;
+        self.skipped_rules = skipped_rules;
 
         // A runtime that knows the original media types would run the app and ignore the files.
         self.config.media_type = ASSETS_CONFIG;
@@ -174,12 +177,15 @@ impl ContentWriter {
     }
 }
 
-/// Returns the layer, and the files that it lacks. `code` has the host files of the handler.
-fn pack(
-    assets: &Assets,
-    has_handler: bool,
-    code: &[PathBuf],
-) -> Result<(Vec<u8>, BTreeMap<String, Omission>), AssetsError> {
+/// A layer, and the parts of its directory that it lacks.
+struct Packed {
+    layer: Vec<u8>,
+    omitted: BTreeMap<String, Omission>,
+    skipped_rules: Vec<String>,
+}
+
+/// `code` has the host files of the handler.
+fn pack(assets: &Assets, has_handler: bool, code: &[PathBuf]) -> Result<Packed, AssetsError> {
     let handler_first = assets.handler_first.clone();
     if !has_handler && !handler_first.is_empty() {
         return Err(AssetsError::NoHandler);
@@ -206,12 +212,19 @@ fn pack(
         files.insert(path.clone(), assets::File { content_type, identity, gzip });
     }
 
-    let mut layer = serde_json::to_vec(&Index { has_handler, fallback, handler_first, files })
-        .expect("serialization is infallible");
+    let headers = read_optional(&assets.directory.join(HeaderRules::FILE_NAME))?;
+    let redirects = read_optional(&assets.directory.join(Redirects::FILE_NAME))?;
+    let mut skipped_rules = Vec::new();
+    let mut skip = |file, line, fault| skipped_rules.push(format!("line {line} of {file} does not apply: {fault}"));
+    HeaderRules::parse(&headers, |line, fault| skip(HeaderRules::FILE_NAME, line, fault));
+    Redirects::parse(&redirects, |line, fault| skip(Redirects::FILE_NAME, line, fault));
+
+    let index = Index { has_handler, fallback, handler_first, headers, redirects, files };
+    let mut layer = serde_json::to_vec(&index).expect("serialization is infallible");
     layer.push(b'\n');
     layer.append(&mut writer.bytes);
     Index::read(layer.as_slice(), layer.len() as u64)?;
-    Ok((layer, omitted))
+    Ok(Packed { layer, omitted, skipped_rules })
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, AssetsError> {

@@ -9,6 +9,7 @@ use std::{
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::assets::AssetsError;
+use crate::assets::{HeaderRules, Redirects};
 
 /// The file at the top of an assets directory that lists private files, in the syntax of `.gitignore`.
 pub const IGNORE_FILE: &str = ".assetsignore";
@@ -19,8 +20,10 @@ const PROJECT_ENTRIES: &str = "bun.lock bun.lockb coracle.toml dockerfile makefi
 const PROJECT_MARKERS: [&str; 5] = [PROJECT_FILE, "package.json", "wrangler.json", "wrangler.jsonc", "wrangler.toml"];
 /// Frameworks write their server into the assets directory under one of these names, as a file or a directory.
 const WORKER_NAMES: [&str; 4] = ["_worker.bundle", "_worker.js", "_worker.mjs", "_worker.ts"];
-/// Cloudflare reads these at the top of the directory.
-const HOSTING_CONFIGURATION: [&str; 3] = ["_headers", "_redirects", "_routes.json"];
+/// At the top of the directory, these become a part of the index.
+const RULE_FILES: [&str; 2] = [HeaderRules::FILE_NAME, Redirects::FILE_NAME];
+/// Cloudflare Pages reads this at the top of the directory.
+const PAGES_ROUTES: &str = "_routes.json";
 
 /// The reason that a file is not published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +55,14 @@ impl fmt::Display for Omission {
     }
 }
 
+/// Reads a file of rules, which is empty if it does not exist. A dangling symlink is an error.
+pub(super) fn read_optional(path: &Path) -> Result<String, AssetsError> {
+    match fs_utils::text::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => Ok(String::new()),
+        text => text.map_err(AssetsError::read(path)),
+    }
+}
+
 /// The rules for one directory. All paths are canonical.
 pub(super) struct PrivateFiles<'a> {
     root: &'a Path,
@@ -62,11 +73,7 @@ pub(super) struct PrivateFiles<'a> {
 impl<'a> PrivateFiles<'a> {
     /// Reads the ignore file of `root`. A line that does not parse is an error, because its files would be published.
     pub fn read(root: &'a Path, sources: &[PathBuf]) -> Result<Self, AssetsError> {
-        let path = root.join(IGNORE_FILE);
-        let text = match fs_utils::text::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => String::new(),
-            text => text.map_err(AssetsError::read(&path))?,
-        };
+        let text = read_optional(&root.join(IGNORE_FILE))?;
 
         // wrangler ignores case too.
         let mut builder = GitignoreBuilder::new(root);
@@ -83,9 +90,9 @@ impl<'a> PrivateFiles<'a> {
     pub fn check(&self, path: &Path) -> Option<Omission> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Some(Omission::Tooling) };
         let name = name.to_string_lossy().to_ascii_lowercase();
-        if self.is_tooling(dir, &name) {
+        if self.is_tooling(dir, &name) || (dir == self.root && RULE_FILES.contains(&name.as_str())) {
             Some(Omission::Tooling)
-        } else if dir == self.root && HOSTING_CONFIGURATION.contains(&name.as_str()) {
+        } else if dir == self.root && name == PAGES_ROUTES {
             Some(Omission::Configuration)
         } else if self.is_source(path) {
             Some(Omission::Source)

@@ -22,7 +22,7 @@ fn assets(dir: &TempDir, fallback: Option<&str>) -> Assets {
 }
 
 fn index(assets: &Assets) -> Result<Index, AssetsError> {
-    let (layer, _) = pack(assets, false, &[])?;
+    let layer = pack(assets, false, &[])?.layer;
     Ok(Index::read(layer.as_slice(), layer.len() as u64)?.0)
 }
 
@@ -73,11 +73,13 @@ fn ignore_file_has_the_syntax_of_git_in_any_encoding() {
 
 #[test]
 fn server_code_and_hosting_configuration_are_reported_whatever_the_ignore_file_says() {
-    let dir = site(&["a", "_headers", "docs/_headers", "_worker.js/index.js", "old/_worker.js.map", "notes", ".env"]);
-    fs::write(dir.path().join(IGNORE_FILE), "!_worker.js\n_headers\n!docs/_headers\nnotes").expect("a file");
+    let dir =
+        site(&["a", "_routes.json", "docs/_headers", "_worker.js/index.js", "old/_worker.js.map", "notes", ".env"]);
+    fs::write(dir.path().join(IGNORE_FILE), "!_worker.js\n_routes.json\n_headers\n!docs/_headers\nnotes")
+        .expect("a file");
 
     let expected = [
-        ("/_headers", Omission::Configuration),
+        ("/_routes.json", Omission::Configuration),
         ("/_worker.js", Omission::Worker),
         ("/notes", Omission::Ignored),
         ("/old/_worker.js.map", Omission::Worker),
@@ -85,6 +87,23 @@ fn server_code_and_hosting_configuration_are_reported_whatever_the_ignore_file_s
     let artifact = Artifact::from_assets(&assets(&dir, None)).expect("a valid site");
     assert_eq!(artifact.omitted, expected.map(|(path, omission)| (path.to_owned(), omission)).into());
     assert_eq!(published(&dir), ["/a", "/docs/_headers"]);
+}
+
+#[test]
+fn rule_files_enter_the_index_and_are_not_published() {
+    let dir = site(&["a"]);
+    let redirects = "/old /a\n/missing /a 404";
+    for (name, text) in [("_headers", "/*\n  A: b"), ("_redirects", redirects), (IGNORE_FILE, "_headers")] {
+        fs::write(dir.path().join(name), text).expect("a file");
+    }
+
+    let index = index(&assets(&dir, None)).expect("a valid site");
+    assert_eq!((index.headers.as_str(), index.redirects.as_str()), ("/*\n  A: b", redirects));
+    assert_eq!(published(&dir), ["/a"]);
+
+    let artifact = Artifact::from_assets(&assets(&dir, None)).expect("a valid site");
+    assert!(artifact.omitted.is_empty());
+    assert!(matches!(&artifact.skipped_rules[..], [rule] if rule.starts_with("line 2 of _redirects does not apply")));
 }
 
 #[test]

@@ -17,7 +17,7 @@ use std::{
 };
 
 use http::{HeaderValue, Method, StatusCode, header};
-use images::assets::{Index, IndexError};
+use images::assets::{HeaderRules, Index, IndexError, Redirect, Redirects};
 use parking_lot::{Mutex, RwLock};
 
 use self::{
@@ -30,6 +30,8 @@ use crate::trigger::invocation::Invoker;
 /// The assets of one image.
 pub(super) struct Site {
     index: Index,
+    header_rules: HeaderRules,
+    redirects: Redirects,
     layer: Arc<Layer>,
     /// The size of the index, after which the content starts.
     index_bytes: u64,
@@ -62,7 +64,11 @@ impl SiteCache {
 
         let file = fs::File::open(layer)?;
         let (index, index_bytes) = Index::read(&file, file.metadata()?.len())?;
-        let site = Arc::new(Site { index, layer: Layer::new(file, self.files.clone()), index_bytes });
+        // The client has reported the invalid lines.
+        let header_rules = HeaderRules::parse(&index.headers, |_, _| {});
+        let redirects = Redirects::parse(&index.redirects, |_, _| {});
+        let content = Layer::new(file, self.files.clone());
+        let site = Arc::new(Site { index, header_rules, redirects, layer: content, index_bytes });
 
         sites.retain(|_, site| site.strong_count() > 0);
         sites.insert(layer.to_owned(), Arc::downgrade(&site));
@@ -75,7 +81,32 @@ impl Site {
         self.dispatch(request, self.index.has_handler, invoker)
     }
 
+    /// Applies `_redirects` and `_headers` around [`Self::serve`]. Neither applies to the handler's responses.
     fn dispatch(&self, request: &Request, has_handler: bool, invoker: &Arc<Invoker>) -> Action {
+        let path = request.uri().path();
+        let is_exempt = is_probe(request) || (has_handler && routing::is_handler_first(&self.index, path));
+        let mut action = match self.redirects.find(request.uri()).filter(|_| !is_exempt) {
+            Some(Redirect::To(status, location)) => Action::Respond(response::redirect(status, location)),
+            Some(Redirect::Rewrite(path)) => self.serve(&path, request, has_handler, invoker),
+            None => self.serve(path, request, has_handler, invoker),
+        };
+
+        let response = match &mut action {
+            Action::Respond(response) => Some(response),
+            Action::CallGuest { not_found } => not_found.as_deref_mut(),
+        };
+        if let Some(response) = response {
+            self.header_rules.apply(request.uri().host().unwrap_or_default(), path, response.headers_mut());
+            // During a rollout, an old replica lacks the new files, which a rule may call immutable.
+            if response.status().is_client_error() || response.status().is_server_error() {
+                response.headers_mut().extend(response::revalidated());
+            }
+        }
+        action
+    }
+
+    /// Handles `request` as one for `path`.
+    fn serve(&self, path: &str, request: &Request, has_handler: bool, invoker: &Arc<Invoker>) -> Action {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             return if has_handler {
                 Action::CallGuest { not_found: None }
@@ -85,12 +116,12 @@ impl Site {
         }
 
         // The handler's response is final, even a 404, because it may be hiding the file.
-        if has_handler && routing::is_handler_first(&self.index, request.uri().path()) {
+        if has_handler && routing::is_handler_first(&self.index, path) {
             return Action::CallGuest { not_found: None };
         }
 
         let is_probe = is_probe(request);
-        let route = routing::route(&self.index, request.uri().path());
+        let route = routing::route(&self.index, path);
         // A probe of `/` must detect a broken handler even though there is an `index.html`.
         let is_guest_first = has_handler
             && match route {
@@ -101,9 +132,9 @@ impl Site {
 
         let response = match route {
             Route::File(file) | Route::Page(file) => Some(self.file_response(file, request, invoker)),
-            Route::Directory => Some(response::redirect_to_directory(request.uri())),
+            Route::Directory => Some(response::redirect_to_directory(path, request.uri())),
             Route::Missing(_) if is_probe => {
-                (!has_handler && request.uri().path() == "/").then(|| text_response(StatusCode::OK, "ok\n"))
+                (!has_handler && path == "/").then(|| text_response(StatusCode::OK, "ok\n"))
             }
             Route::Missing(kind) => self.missing_response(kind, request, has_handler, invoker),
         };

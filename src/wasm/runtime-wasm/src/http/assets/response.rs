@@ -105,11 +105,15 @@ impl Site {
 
 /// Adds the final slash to a path that has resolved to [`super::routing::Route::Directory`]. It is thus a prefix of a
 /// path in the index, none of which can name another host.
-pub(super) fn redirect_to_directory(uri: &Uri) -> Response {
+pub(super) fn redirect_to_directory(path: &str, uri: &Uri) -> Response {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    redirect(StatusCode::MOVED_PERMANENTLY, format!("{path}/{query}"))
+}
+
+pub(super) fn redirect(status: StatusCode, location: String) -> Response {
     let mut headers = revalidated();
-    insert(&mut headers, header::LOCATION, format!("{}/{query}", uri.path()));
-    assemble(StatusCode::MOVED_PERMANENTLY, headers, full_body(""))
+    insert(&mut headers, header::LOCATION, location);
+    assemble(status, headers, full_body(""))
 }
 
 pub(super) fn not_found() -> Response {
@@ -119,7 +123,7 @@ pub(super) fn not_found() -> Response {
 }
 
 /// The next deployment can change any response, so a cache must revalidate it on each use.
-fn revalidated() -> HeaderMap {
+pub(super) fn revalidated() -> HeaderMap {
     // The capacity is that of the largest response.
     let mut headers = HeaderMap::with_capacity(10);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));

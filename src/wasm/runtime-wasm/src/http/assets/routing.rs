@@ -101,7 +101,7 @@ mod tests {
         };
         let paths = ["/index.html", "/about.html", "/about/index.html", "/docs/index.html", "/docs/a é.txt"];
         let files = paths.into_iter().map(file).collect();
-        Index { has_handler: false, fallback: None, handler_first: Default::default(), files }
+        Index { files, ..Index::default() }
     }
 
     #[test]
