@@ -17,7 +17,7 @@ use clap::Args;
 use serde_json::json;
 use spin_app::App;
 
-use self::wrangler::Wrangler;
+use self::wrangler::{Wrangler, generated};
 use crate::{
     CliError, env_file,
     migrations::Migrations,
@@ -135,9 +135,17 @@ pub fn defaults(dir: &Path, given: &Settings, has_assets: bool) -> Result<Option
         None if !has_site && is_front_end(dir, &project)? => site::describe(dir, &read_package(dir)?)?,
         _ => return Ok(None),
     };
-    let invalid =
-        |error: toml::de::Error| format!("failed to derive settings from {}: {}", dir.display(), error.message());
-    toml::from_str(&text).map(Some).map_err(|error| CliError::Usage(invalid(error)))
+    parse_derived(dir, &text).map(Some)
+}
+
+/// Parses the keys that were derived from the project in `dir`.
+///
+/// # Errors
+/// Fails if the project's configuration has a value that a project file cannot have.
+pub fn parse_derived(dir: &Path, text: &str) -> Result<Settings, CliError> {
+    toml::from_str(text).map_err(|error| {
+        CliError::Usage(format!("failed to derive settings from {}: {}", dir.display(), error.message()))
+    })
 }
 
 /// Lists the parts of a project that its deployment leaves out.
@@ -202,6 +210,9 @@ fn wrangler_of(dir: &Path, project: &Project, has_site: bool) -> Result<Option<W
     }
 
     let mut wrangler = Wrangler::read(dir)?;
+    if generated::is_expected(dir) {
+        return Ok(Some(wrangler.unwrap_or_default()));
+    }
     if let (Some(wrangler), Project::Adapted { entry: Some(entry), .. }) = (&mut wrangler, project)
         && !wrangler.has_app()
         && !has_site

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use super::{files, is_front_end, site, wrangler::Wrangler};
+use super::{
+    files, is_front_end, site,
+    wrangler::{Wrangler, generated},
+};
 use crate::{
     CliError,
     output::print_hint,
@@ -19,7 +22,10 @@ pub async fn linux_reason(dir: &Path, project: Option<&Project>, name: &str) -> 
     let Some(linux) = LinuxProject::detect(dir) else { return Ok(None) };
     let Some(project) = project else { return Ok(Some(format!("the project has only a {DOCKERFILE}"))) };
     let is_component = files(dir, "wit").next().is_some() || matches!(project, Project::Spin(_) | Project::Binary(_));
-    if is_component || Wrangler::read(dir)?.is_some() {
+    // The Worker that OpenNext builds needs more of Node.js than the adapter has.
+    let is_next = read_package(dir).is_ok_and(|package| depends_on(&package, "next"));
+    let is_worker = Wrangler::read(dir)?.is_some_and(|wrangler| !is_next || wrangler.main.is_none());
+    if is_component || is_worker || generated::is_expected(dir) {
         return Ok(None);
     }
 
@@ -30,14 +36,14 @@ pub async fn linux_reason(dir: &Path, project: Option<&Project>, name: &str) -> 
         let package = read_package(dir)?;
         // A site may have a server for its development.
         let is_started = package["scripts"]["start"].as_str().is_some_and(|line| !line.contains("serve "));
-        let is_site =
-            matches!(project, Project::Site(_)) || (is_front_end(dir, project)? && site_builder(&package).is_some());
+        let is_front_end = is_front_end(dir, project)?;
+        let is_site = matches!(project, Project::Site(_)) || (is_front_end && site_builder(&package).is_some());
         if let Some(server) =
             node_server(&package).filter(|_| !is_site || (is_started && !depends_on(&package, "react-scripts")))
         {
             return Ok(Some(format!("{server} is a server for Node.js")));
         }
-        if is_front_end(dir, project)? {
+        if is_front_end {
             return Ok(match site::describe(dir, &package) {
                 Err(CliError::Build(BuildError::Unsupported(reason))) => Some(reason),
                 Err(_) if is_started => Some("the `start` script runs Node.js".to_owned()),

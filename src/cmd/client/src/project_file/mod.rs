@@ -17,10 +17,11 @@ use serde_json::json;
 pub use self::inherited_data::RUNTIME_CONFIG;
 use self::{
     inherited_data::Environment,
-    settings::{Build, FilePath, Settings},
+    settings::{Build, BuildTarget, FilePath, Settings},
 };
 use crate::{
-    CliError, init,
+    CliError,
+    init::{self, wrangler::generated::Generated},
     output::printable,
     run::{Project, derive_name, marker_files},
     values,
@@ -144,6 +145,34 @@ impl ProjectFile {
             self.settings = defaults.with_overrides(mem::take(&mut self.settings));
         }
         Ok(())
+    }
+
+    /// Completes the settings from the wrangler configuration that `build.command` has generated, and takes the paths of the build's
+    /// output from it.
+    ///
+    /// # Errors
+    /// Fails if that configuration is invalid, or its restrictions cannot be enforced.
+    pub fn add_generated(&mut self) -> Result<Option<Generated>, CliError> {
+        let Settings { build, target, .. } = &self.settings;
+        if build.command.is_none() || build.output.is_some() || *target == Some(BuildTarget::Linux) {
+            return Ok(None);
+        }
+        let Some(generated) = Generated::read(&self.dir)? else { return Ok(None) };
+        // An entry other than the build's input is the user's own choice.
+        if let Some((entry, main)) = build.entry.as_ref().zip(generated.source.main.as_ref())
+            && self.resolve(entry) != self.dir.join(main)
+        {
+            return Ok(None);
+        }
+
+        let defaults = init::parse_derived(&self.dir, &generated.wrangler.describe(&self.dir))?;
+        let mut given = mem::take(&mut self.settings);
+        given.build.entry = None;
+        if let Some((given, output)) = given.assets.as_mut().zip(defaults.assets.as_ref()) {
+            given.directory = output.directory.clone();
+        }
+        self.settings = defaults.with_overrides(given);
+        Ok(Some(generated))
     }
 
     fn parse(path: &Path, text: &str, environment: Option<&str>) -> Result<Self, CliError> {

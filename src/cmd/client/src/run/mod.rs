@@ -196,15 +196,14 @@ impl Run {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), CliError> {
         let origin = Origin::locate(&self)?;
-        let Plan { project, name, namespace, options } = origin.plan(&self)?;
+        let Plan { project, name, namespace, options, .. } = origin.plan(&self)?;
         let target = Target { namespace: namespace.unwrap_or_else(|| self.cluster.default_namespace()), name };
         for warning in init::warnings(&project) {
             print_hint(&format!("warning: {warning}"));
         }
         if self.dry_run {
-            let options = complete(&project, options, None).await?;
-            return self
-                .print_manifests(&target, &package(build::build(&project, &target.name, &options).await?, options)?);
+            let build = self.build(&origin, &target, None, None::<&mut SourceWatcher<fn() -> _>>).await?;
+            return self.print_manifests(&target, &build);
         }
 
         // Fails before the build, which may take minutes.
@@ -312,20 +311,30 @@ impl Run {
         client: Option<&Client>,
         watcher: Option<&mut SourceWatcher<impl Fn() -> Vec<Source>>>,
     ) -> Result<Build, CliError> {
-        let plan = origin.plan(self)?;
+        let mut plan = origin.plan(self)?;
         if plan.name != target.name || plan.namespace.as_ref().is_some_and(|namespace| *namespace != target.namespace) {
             return Err(CliError::Usage("the app's name or namespace has changed; run the command again".to_owned()));
         }
 
-        let Plan { project, options, .. } = plan;
-        let options = complete(&project, options, client).await?;
         let commit = async { rollout::describe_commit(origin.dir()?).await };
-        let (commit, built) = tokio::join!(commit, build::build(&project, &target.name, &options));
+        let build = async {
+            if build::run_command(&plan.project).await? {
+                // The command may have generated a configuration.
+                plan = origin.plan(self)?;
+            }
+            if let Some(generated) = &plan.generated {
+                generated.report();
+            }
+            complete(&plan.project, &mut plan.options, client).await?;
+            build::build(&plan.project, &target.name, &plan.options).await
+        };
+        let (commit, built) = tokio::join!(commit, build);
+
         if let Some(watcher) = watcher {
             // Otherwise a build that generates assets would trigger itself.
-            options.packaged_dirs().try_for_each(|dir| watcher.skip_changes(&dir)).map_err(watch_failed)?;
+            plan.options.packaged_dirs().try_for_each(|dir| watcher.skip_changes(&dir)).map_err(watch_failed)?;
         }
-        Ok(Build { commit, ..package(built?, options)? })
+        Ok(Build { commit, ..package(built?, plan.options)? })
     }
 
     /// Starts the local cluster if it is selected and not running. Returns a client, and whether it was started.
@@ -377,16 +386,12 @@ impl Run {
 }
 
 /// Adds the content of the files that `options` name, and the architectures of the Linux target.
-async fn complete(
-    project: &Project,
-    mut options: WorkloadOptions,
-    client: Option<&Client>,
-) -> Result<WorkloadOptions, CliError> {
+async fn complete(project: &Project, options: &mut WorkloadOptions, client: Option<&Client>) -> Result<(), CliError> {
     options.read_files()?;
     if let Project::Linux(_) = project {
         options.architectures = linux_pod::select_architectures(client, &options.architectures).await?;
     }
-    Ok(options)
+    Ok(())
 }
 
 fn assets_of(options: &WorkloadOptions) -> Result<Option<Assets>, CliError> {

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     CliError,
-    init::wrangler::Wrangler,
+    init::wrangler::{Wrangler, generated::Generated},
     project_file::{self, FILE_NAME, ProjectFile},
 };
 
@@ -33,6 +33,8 @@ pub struct Plan {
     pub name: String,
     pub namespace: Option<String>,
     pub options: WorkloadOptions,
+    /// The configuration from the last run of the project's build command, which the other fields follow.
+    pub generated: Option<Generated>,
 }
 
 impl Origin {
@@ -71,12 +73,13 @@ impl Origin {
     pub fn plan(&self, run: &Run) -> Result<Plan, CliError> {
         let mut plan = match self {
             Self::Detected(project) => match implied_file(project, run)? {
-                Some(file) => Plan::from_file(run, &file, file.dir())?,
+                Some(file) => Plan::from_file(run, file, None)?,
                 None => Plan {
                     project: project.clone(),
                     name: run.name.clone().map_or_else(|| project.default_name(), Ok)?,
                     namespace: run.namespace.clone(),
                     options: run.workload.clone(),
+                    generated: None,
                 },
             },
             Self::ProjectFile { file, entry } => {
@@ -85,7 +88,7 @@ impl Origin {
                 if entry.is_dir() || marker_files().iter().any(|marker| entry.ends_with(marker)) {
                     file.add_defaults(run.workload.assets.is_some())?;
                 }
-                Plan::from_file(run, &file, entry)?
+                Plan::from_file(run, file, Some(entry))?
             }
         };
 
@@ -127,25 +130,28 @@ impl Origin {
 }
 
 impl Plan {
-    fn from_file(run: &Run, file: &ProjectFile, entry: &Path) -> Result<Self, CliError> {
+    /// The project is detected at `entry`, or else in the file's directory.
+    fn from_file(run: &Run, mut file: ProjectFile, entry: Option<&Path>) -> Result<Self, CliError> {
+        let generated = file.add_generated()?;
         let name = run.name.clone().map_or_else(|| file.app_name(), Ok)?;
         file.check_inherited_data(|key| match key {
             project_file::RUNTIME_CONFIG => !run.workload.mounts.has_runtime_config_flag(),
             annotation => run.workload.annotation(annotation).is_none(),
         })?;
 
-        let mut options = run.workload.with_project_file(file, &name)?;
+        let mut options = run.workload.with_project_file(&file, &name)?;
         if run.environment.is_some() && options.annotation(KEY_VALUE.key).is_none() {
             // A component would otherwise share the namespace's store with the other environments.
             options.annotation.push((KEY_VALUE.key.to_owned(), key_value::Scope::App(&name).to_string()));
         }
 
-        let project = Project::configured(file, entry, options.assets.is_some())?;
+        let project = Project::configured(&file, entry.unwrap_or(file.dir()), options.assets.is_some())?;
         let adapter = match project.innermost() {
             Project::Adapted { adapter, .. } => Some(*adapter),
             _ => None,
         };
-        if !options.bindings.is_empty() && adapter != Some(Adapter::JavaScript) {
+        // A framework generates no Worker while all of its pages are static.
+        if !options.bindings.is_empty() && adapter != Some(Adapter::JavaScript) && generated.is_none() {
             return Err(CliError::Usage(format!("`bindings` in {FILE_NAME} need a JavaScript handler")));
         }
         if let Project::Linux(_) = project {
@@ -157,7 +163,7 @@ impl Plan {
         }
 
         let namespace = run.namespace.clone().or_else(|| Some(file.settings.namespace.clone()?.0));
-        Ok(Self { project, name, namespace, options })
+        Ok(Self { project, name, namespace, options, generated })
     }
 
     /// Applies the parts of a wrangler configuration that restrict access to the static files. They also hold if the project file

@@ -1,5 +1,6 @@
 //! Translates the configuration of a Cloudflare Worker into the keys of a project file.
 
+pub mod generated;
 mod restrictions;
 mod warnings;
 
@@ -16,8 +17,6 @@ use crate::{CliError, env_file, output::printable, project_file::line_number, ru
 
 /// In wrangler's order of precedence.
 pub const FILE_NAMES: [&str; 3] = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
-/// Where Cloudflare's Vite plugin writes the static files.
-const VITE_OUTPUT: &str = "dist/client";
 
 /// The top level of a configuration.
 #[derive(Default, Deserialize)]
@@ -59,6 +58,9 @@ struct Binding {
     /// The database or namespace at Cloudflare.
     #[serde(alias = "database_id")]
     id: Option<String>,
+    /// Whether another configuration has the app's first database or store.
+    #[serde(skip)]
+    is_secondary: bool,
     #[serde(flatten)]
     others: Unread,
 }
@@ -98,11 +100,13 @@ impl Wrangler {
     /// # Errors
     /// Fails if it is unreadable or invalid.
     pub fn read(dir: &Path) -> Result<Option<Self>, CliError> {
-        let Some(path) = FILE_NAMES.iter().map(|name| dir.join(name)).find(|path| path.exists()) else {
-            return Ok(None);
-        };
-        let text = fs_utils::text::read(&path).map_err(CliError::file(&path))?;
-        let parsed = if path.ends_with("wrangler.toml") {
+        let path = FILE_NAMES.iter().map(|name| dir.join(name)).find(|path| path.exists());
+        path.map(|path| Self::read_file(&path)).transpose()
+    }
+
+    fn read_file(path: &Path) -> Result<Self, CliError> {
+        let text = fs_utils::text::read(path).map_err(CliError::file(path))?;
+        let parsed = if path.extension().is_some_and(|extension| extension == "toml") {
             toml::from_str(&text).map_err(|error| {
                 let line = line_number(&text, error.span().unwrap_or_default().start);
                 format!("line {line}: {}", error.message())
@@ -111,7 +115,7 @@ impl Wrangler {
             jsonc_parser::parse_to_serde_value(&text, &jsonc_parser::ParseOptions::default())
                 .map_err(|error| error.to_string())
         };
-        parsed.map(Some).map_err(|reason| CliError::Usage(printable(&format!("{}: {reason}", path.display()))))
+        parsed.map_err(|reason| CliError::Usage(printable(&format!("{}: {reason}", path.display()))))
     }
 
     /// Whether it names a Worker or a directory of static files.
@@ -133,21 +137,22 @@ impl Wrangler {
         let mut text = if has_worker { self.data(dir) } else { String::new() };
         let directory = self.assets_directory();
 
-        // wrangler leaves the static files to the package's own build.
-        let has_script = read_package(dir).is_ok_and(|package| {
-            package["scripts"]["build"].as_str().is_some_and(|script| !script.contains("wrangler"))
-        });
         let command = self.build.command.as_deref().filter(|command| !command.is_empty());
-        let command = command.or((has_script && directory.is_some()).then_some("npm run build"));
+        let command = command.or_else(|| self.needs_build_script(dir).then_some("npm run build"));
         let build = [("command", command), ("entry", self.main.as_deref())];
         text += &table("build", build.into_iter().filter_map(|(key, value)| Some((key, json!(value?)))));
 
-        let is_single_page =
-            self.assets.as_ref().is_some_and(|assets| assets.not_found_handling == "single-page-application");
-        let assets = [("directory", directory), ("fallback", is_single_page.then_some("index.html"))];
-        let assets = assets.into_iter().filter_map(|(key, value)| Some((key, json!(value?))));
-        let patterns = self.assets.as_ref().map(Assets::worker_first).filter(|patterns| !patterns.is_empty());
-        text += &table("assets", assets.chain(patterns.map(|patterns| ("handler_first", json!(patterns)))));
+        if let Some(directory) = directory {
+            let is_single_page =
+                self.assets.as_ref().is_some_and(|assets| assets.not_found_handling == "single-page-application");
+            let patterns = self.assets.as_ref().map(Assets::worker_first).filter(|patterns| !patterns.is_empty());
+            let assets = [
+                Some(("directory", json!(directory))),
+                is_single_page.then(|| ("fallback", json!("index.html"))),
+                patterns.map(|patterns| ("handler_first", json!(patterns))),
+            ];
+            text += &table("assets", assets.into_iter().flatten());
+        }
 
         let strings = self.vars.iter().filter(|(_, value)| value.is_string());
         text += &table("env", strings.map(|(name, value)| (name.as_str(), value.clone())));
@@ -158,15 +163,23 @@ impl Wrangler {
         text
     }
 
+    /// Whether the package's `build` script is a part of a deployment. Beside a plain Worker, it only checks types or calls wrangler.
+    fn needs_build_script(&self, dir: &Path) -> bool {
+        let package = read_package(dir).unwrap_or_default();
+        let Some(script) = package["scripts"]["build"].as_str() else { return false };
+        let bundles_with_wrangler = script.split("wrangler ").skip(1).any(|rest| !rest.starts_with("types"));
+        let has_plain_main = self.main.as_ref().is_some_and(|main| dir.join(main).is_file() && !is_output(main));
+        !bundles_with_wrangler && (!has_plain_main || self.assets.is_some() || generated::is_expected(dir))
+    }
+
     fn assets_directory(&self) -> Option<&str> {
-        let directory = self.assets.as_ref().map(|assets| assets.directory.as_deref().unwrap_or(VITE_OUTPUT));
-        directory.or(self.pages_build_output_dir.as_deref())
+        self.assets.as_ref().and_then(|assets| assets.directory.as_deref()).or(self.pages_build_output_dir.as_deref())
     }
 
     /// Returns the keys for migrations and secrets. Migrations apply to the first database.
     fn data(&self, dir: &Path) -> String {
         let mut text = String::new();
-        if let Some(database) = self.d1_databases.first() {
+        if let Some(database) = self.d1_databases.first().filter(|database| !database.is_secondary) {
             let migrations = database.migrations_dir.as_deref().unwrap_or("migrations");
             if files(&dir.join(migrations), "**/*.sql").next().is_some() {
                 text += &format!("\nmigrations = {}\n", json!(migrations));
@@ -191,8 +204,9 @@ impl Wrangler {
     fn bindings(&self) -> impl Iterator<Item = (&str, Value)> {
         let kinds = [("sqlite", &self.d1_databases), ("key_value", &self.kv_namespaces)];
         let stores = kinds.into_iter().flat_map(|(kind, bindings)| {
-            bindings.iter().enumerate().map(move |(index, Binding { binding, .. })| {
-                let name = if index == 0 { "default".to_owned() } else { binding.to_ascii_lowercase() };
+            bindings.iter().enumerate().map(move |(index, Binding { binding, is_secondary, .. })| {
+                let name =
+                    if index == 0 && !is_secondary { "default".to_owned() } else { binding.to_ascii_lowercase() };
                 (binding.as_str(), json!({kind: name}))
             })
         });
@@ -202,6 +216,12 @@ impl Wrangler {
         let values = self.vars.iter().filter(|(_, value)| !value.is_string() && !value.is_null());
         stores.chain(assets).chain(values.map(|(name, value)| (name.as_str(), json!({"json": value}))))
     }
+}
+
+/// Whether a module is in a directory to which builds usually write. A second deployment must not take it for a source.
+fn is_output(module: &str) -> bool {
+    let top = module.trim_start_matches("./").split_once('/').map_or("", |(top, _)| top);
+    ["build", "dist", "out"].contains(&top) || (top.starts_with('.') && top != "..")
 }
 
 /// Renumbers the weekdays of an expression. Cloudflare counts from Sunday as 1, and a crontab from 0.

@@ -10,6 +10,8 @@ use crate::{CliError, init::files, output::printable, project_file::FILE_NAME};
 
 /// A build's output is at most this many levels below its project, as in `.svelte-kit/cloudflare` or `dist/app/browser`.
 const DEPTH_MAX: usize = 3;
+/// Where Cloudflare's Vite plugin writes the static files by default, for which the configuration names no directory.
+const VITE_OUTPUT: &str = "dist/client";
 
 impl Wrangler {
     /// Returns the configuration that applies to the static files in `assets`, and its directory. That is the one in `project`, or
@@ -29,7 +31,8 @@ impl Wrangler {
             |error: CliError| CliError::Usage(format!("failed to check which static files must stay private: {error}"));
         for dir in assets.ancestors().take(DEPTH_MAX + 1) {
             let Some(wrangler) = Self::read(dir).map_err(unchecked)? else { continue };
-            let named = wrangler.assets_directory().and_then(|named| dunce::canonicalize(dir.join(named)).ok());
+            let named = wrangler.assets_directory().or(wrangler.assets.as_ref().map(|_| VITE_OUTPUT));
+            let named = named.and_then(|named| dunce::canonicalize(dir.join(named)).ok());
             if named.as_ref() == Some(&assets) {
                 return Ok(Some((dir.to_owned(), wrangler)));
             }

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{Binding, Unread, Wrangler, crontab};
-use crate::output::printable;
+use super::{Binding, Unread, Wrangler, crontab, generated::Generated};
+use crate::output::{print_hint, printable};
 
 /// The keys of bindings and triggers that have no counterpart.
 const UNSUPPORTED_KEYS: &str = "ai analytics_engine_datasets browser containers dispatch_namespaces durable_objects \
@@ -58,6 +58,21 @@ impl Wrangler {
         keys.retain(|key| !lists(IRRELEVANT_KEYS, key));
         keys.dedup();
         keys
+    }
+}
+
+impl Generated {
+    /// Names the configuration, and warns of the unsupported bindings that the build has added. Its other unread keys are
+    /// wrangler's defaults.
+    pub fn report(&self) {
+        print_hint(&printable(&format!("Using the build's configuration {}", self.path.display())));
+
+        let reported = self.source.unread_keys();
+        for key in self.wrangler.unread_keys() {
+            if lists(UNSUPPORTED_KEYS, &key) && !reported.contains(&key) {
+                print_hint(&format!("warning: {}", describe_unread(&key)));
+            }
+        }
     }
 }
 

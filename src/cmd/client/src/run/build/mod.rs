@@ -108,18 +108,30 @@ pub enum Built {
     Site,
 }
 
-/// Builds `project` as the app `name`.
+/// Runs the command that precedes the build of `project`. Returns whether there is one.
+///
+/// # Errors
+/// Fails if a tool is missing or fails.
+pub async fn run_command(project: &Project) -> Result<bool, CliError> {
+    let Project::Command { dir, line, output } = project else { return Ok(false) };
+    if line.starts_with("npm ") || matches!(**output, Project::Adapted { adapter: Adapter::JavaScript, .. }) {
+        packages::install_npm(dir).await?;
+    }
+    run_shell(dir, line).await?;
+    Ok(true)
+}
+
+/// Builds `project` as the app `name`, after [`run_command`].
 ///
 /// # Errors
 /// Fails if a tool is missing or fails.
 pub async fn build(project: &Project, name: &str, options: &WorkloadOptions) -> Result<Built, CliError> {
     let file = match project {
-        Project::Command { dir, line, output } => {
-            if line.starts_with("npm ") || matches!(**output, Project::Adapted { adapter: Adapter::JavaScript, .. }) {
-                packages::install_npm(dir).await?;
-            }
-            run_shell(dir, line).await?;
-            return Box::pin(build(output, name, options)).await;
+        Project::Command { output, .. } => return Box::pin(build(output, name, options)).await,
+        Project::Adapted { adapter: Adapter::JavaScript, entry: None, .. } => {
+            let cause = "the build has generated no wrangler configuration; in coracle.toml, set `build.entry` to the \
+                         module that exports `fetch`, or `assets.directory` for a static site";
+            Err(BuildError::Settings(cause.to_owned()).into())
         }
         // A Job is a command, even if it can also start a server.
         Project::Adapted { dir, adapter: Adapter::Go, entry: None } if options.job => Ok(build_go_command(dir).await?),

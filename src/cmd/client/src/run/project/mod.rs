@@ -19,7 +19,7 @@ pub use self::source_lines::Sources;
 use super::{BuildError, RunError, sources::Source};
 use crate::{
     CliError,
-    init::wrangler,
+    init::wrangler::{self, Wrangler},
     project_file::{FILE_NAME, ProjectFile, settings::BuildTarget},
     values,
 };
@@ -65,7 +65,8 @@ pub enum Project {
     PrebuiltSpin(PathBuf),
     /// A directory with sources, whose toolchain writes a whole component.
     Directory(PathBuf, Language),
-    /// A directory with an ordinary app, which runs in an adapter. Without `entry`, the builder finds it.
+    /// A directory with an ordinary app, which runs in an adapter. Without `entry`, the builder finds it, or for
+    /// JavaScript a command generates a configuration that names it.
     Adapted { dir: PathBuf, adapter: Adapter, entry: Option<String> },
     /// A directory with sources, which become a Linux image.
     Linux(LinuxProject),
@@ -181,6 +182,9 @@ impl Project {
                 Ok(Self::Site(dir))
             }
             Ok(adapted @ Self::Adapted { .. }) => Ok(adapted),
+            Ok(Self::Directory(dir, Language::JavaScript)) if wrangler::generated::is_expected(&dir) => {
+                Ok(Self::Adapted { dir, adapter: Adapter::JavaScript, entry: None })
+            }
             project => project.and_then(Self::without_build),
         };
         match output {
@@ -193,7 +197,9 @@ impl Project {
 
     fn with_entry(dir: &Path, entry: &str) -> Result<Self, &'static str> {
         let has = |file: &str| dir.join(file).exists();
-        let adapter = if javascript::is_module(entry) {
+        // A framework's entry can be a package or a virtual module, which only its own build resolves.
+        let is_worker = || Wrangler::read(dir).ok().flatten().is_some_and(|it| it.main.as_deref() == Some(entry));
+        let adapter = if javascript::is_module(entry) || is_worker() {
             Adapter::JavaScript
         } else if has("go.mod") || has("main.go") {
             Adapter::Go
