@@ -6,6 +6,7 @@ mod database_servers;
 mod engines;
 mod examples;
 mod existing_projects;
+mod frameworks;
 mod home;
 mod host_cluster;
 mod javascript_platform;

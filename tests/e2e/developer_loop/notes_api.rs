@@ -55,7 +55,7 @@ pub fn wait_until<T: Debug>(observe: impl Fn() -> T, condition: impl Fn(&T) -> b
     poll(TIMEOUT, attempt).expect("the condition is met");
 }
 
-fn curl(address: SocketAddr, path: &str) -> Command {
+pub fn curl(address: SocketAddr, path: &str) -> Command {
     let mut command = Command::new("curl");
     command.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", &TIMEOUT.as_secs().to_string()]);
     command.arg(format!("http://{address}{path}"));
