@@ -2,13 +2,14 @@
 
 import _sqlite3
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Literal, Self
 
 from . import files
 from .cursor import Cursor
 from .session import LocalSession, Result, Session
-from .statement import Statement, parse
+from .statement import Statement, Value, parse
 
 _LEGACY_TRANSACTION_CONTROL = -1
 _ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
@@ -17,6 +18,9 @@ _EXCEPTIONS = {
 }
 # Apps override these to support Unicode. The host would silently use its own.
 _BUILT_IN_FUNCTIONS = frozenset({"GLOB", "LIKE", "LOWER", "NOCASE", "UPPER"})
+# A connection with this function is Django's.
+_DJANGO_FUNCTION = "DJANGO_DATE_EXTRACT"
+_MISSING_FUNCTION = re.compile(r"no such (?:function|collation sequence): (.+)")
 _REGISTRATIONS = ("create_aggregate", "create_collation", "create_function", "create_window_function")
 
 
@@ -192,11 +196,22 @@ class Connection:
         if self._trace is not None:
             self._trace(statement.sql)
         try:
-            return session.execute(statement, values)
+            return self._execute(statement, values)
+        except _sqlite3.NotSupportedError:
+            if _DJANGO_FUNCTION not in self._python_functions:
+                raise
+
+        # The host has rejected the statement before running any of it. Other apps save these imports.
+        from . import django_functions, macros
+
+        return self._execute(*macros.expand(statement, values, django_functions.MACROS))
+
+    def _execute(self, statement: Statement, values: list[Value]) -> Result:
+        try:
+            return self._open_session().execute(statement, values)
         except _sqlite3.OperationalError as error:
-            problem, _, name = str(error).partition(": ")
-            if problem in ("no such function", "no such collation sequence") and name.upper() in self._python_functions:
-                raise _unsupported_function(name) from None
+            if (missing := _MISSING_FUNCTION.search(str(error))) and missing[1].upper() in self._python_functions:
+                raise _unsupported_function(missing[1]) from None
             raise
 
 

@@ -2,13 +2,14 @@
 
 import sys
 
-from . import hashes, system, terminal, threads, tls
+from . import hashes, local_time, system, terminal, threads, tls
 
 
 def install() -> None:
     """Must run before anything imports `ssl` or `http.client`."""
     sys.modules["_ssl"] = tls
     hashes.install()
+    local_time.install()
     system.install()
     terminal.install()
     threads.install()
