@@ -3,7 +3,7 @@
 import json
 from pathlib import Path, PurePosixPath
 
-from . import checks, django_settings, engine, entry, packages
+from . import checks, django_settings, engine, entry, extensions, packages
 from .cache import Cache, write_atomically
 from .project import Project
 from .request import Request, trigger_handlers
@@ -25,13 +25,20 @@ def build(request: Request) -> dict[str, object]:
     reachable = project.reachable(app.file, app.search_path())
     project.save_summaries(output)
 
-    # Building an engine is slow, so the checks that need none come first.
+    # Extensions and engines are slow to build, so each step is preceded by the checks that can do without it.
     warnings = checks.check_source(project, app, reachable)
     django_settings.check_database(project, reachable)
     installed = packages.install(project.root, cache, tools)
     checks.check_imports(project, reachable, installed, None)
-    built = engine.build(installed, cache, tools)
+    libraries = extensions.build(project, installed, cache, tools)
+    checks.check_imports(project, reachable, installed, None)
+    built = engine.build(installed, libraries, cache, tools)
+    installed.unavailable |= dict.fromkeys(built.unlinked, "has native code that fails to link for WebAssembly")
     warnings += checks.check_imports(project, reachable, installed, built)
+    if "django" in installed.owners:
+        warnings += checks.check_django_version(installed)
+        warnings += django_settings.check_hosts_and_debug(project, reachable)
+        warnings += django_settings.check_uploads(project, reachable, request["volumes"])
 
     config = {
         "file": _in_guest(app.file),

@@ -3,8 +3,8 @@
 # Servers and their accelerators. They are not installed, even if another package requires them.
 SERVERS = frozenset(
     """
-    daphne eventlet gevent gevent-websocket granian greenlet gunicorn httptools hypercorn meinheld mod-wsgi uvicorn
-    uvicorn-worker uvloop uwsgi waitress watchfiles
+    daphne eventlet fastapi-cli fastapi-cloud-cli gevent gevent-websocket granian greenlet gunicorn httptools hypercorn
+    meinheld mod-wsgi uvicorn uvicorn-worker uvloop uwsgi waitress watchfiles
     """.split()
 )
 
@@ -19,8 +19,8 @@ DEVELOPMENT_TOOLS = frozenset(
 )
 DEVELOPMENT_PREFIXES = ("flake8-", "jupyter-", "jupyterlab-", "mkdocs-", "pylint-", "pytest-", "sphinx-", "types-")
 
-# Native packages without a pure fallback, by the module that they provide. Listing one only saves its download: any
-# other native package is installed without its binaries, and fails the build if it then cannot be imported.
+# Packages with C code and no pure fallback, by the module that they provide. Listing one only saves its download: any
+# other such package is installed without its binaries, and fails the build if it then cannot be imported.
 NATIVE = {
     "Crypto": "pycryptodome pycrypto",
     "Cryptodome": "pycryptodomex",
@@ -30,17 +30,20 @@ NATIVE = {
     "grpc": "grpcio",
     "psycopg2": "psycopg2 psycopg2-binary",
     "psycopg_binary": "psycopg-binary",
-    "pydantic_core": "pydantic-core",
     "sklearn": "scikit-learn",
     "zmq": "pyzmq",
 } | {
     name: name
     for name in """
-    asyncpg bcrypt cffi cryptography lxml matplotlib numpy orjson pandas psutil pyarrow pyodbc scipy tensorflow torch
-    ujson
+    asyncpg cffi cryptography lxml matplotlib numpy orjson pandas psutil pyarrow pyodbc scipy tensorflow torch ujson
     """.split()
 }
-NATIVE_PACKAGES = frozenset(" ".join(NATIVE.values()).split())
+C_PACKAGES = frozenset(" ".join(NATIVE.values()).split())
+
+# Rust packages without a pure fallback that are known to compile for WASI. A build tries any, but `check` only accepts
+# these.
+RUST_PACKAGES = frozenset({"bcrypt", "pydantic-core"})
+NATIVE_PACKAGES = C_PACKAGES | RUST_PACKAGES
 
 # Native packages that also work without their binaries.
 PURE_FALLBACKS = frozenset(
@@ -81,6 +84,11 @@ MISSING_STDLIB = frozenset(
     pty readline resource syslog termios tkinter tty turtle winreg winsound
     """.split()
 )
+
+
+def alternative(package: str) -> str:
+    """Returns a remark to append to an error about the package, or ""."""
+    return " (pg8000 is a pure driver for PostgreSQL, without TLS)" if package.startswith("psycopg") else ""
 
 
 def is_development_tool(name: str) -> bool:

@@ -1,10 +1,12 @@
 """Reports what cannot work in the guest: as an error if the app surely runs it, and otherwise as a warning."""
 
+import re
+
 from . import catalog
 from .engine import Engine, Failure
 from .entry import Entry
 from .errors import BuildError
-from .packages import Installed
+from .packages import NATIVE_CODE, Installed
 from .project import Module, Project
 from .requirements import name_of, read_text
 from .source import DROP_TABLE, Certainty, Import
@@ -14,6 +16,8 @@ _OR_LINUX = '; if the app uses this, set `target = "linux"` in coracle.toml'
 _SQLITE_SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")
 _SQLITE_MAGIC = b"SQLite format 3\0"
 _PYDANTIC_USERS = ("fastapi", "ninja", "pydantic_settings", "sqlmodel")
+# Before 5.2, Django fails to copy a template's context on the guest's Python.
+_OLD_DJANGO = re.compile(r"(?i)django ([1-4]\.|5\.[01]\b).*")
 
 
 def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
@@ -64,6 +68,20 @@ def check_imports(project: Project, modules: list[Module], installed: Installed,
     return warnings
 
 
+def old_django(installed: Installed) -> str | None:
+    return next(filter(_OLD_DJANGO.fullmatch, installed.owners.values()), None)
+
+
+def check_django_version(installed: Installed) -> list[str]:
+    """An app without the admin may work."""
+    if package := old_django(installed):
+        return [
+            f"{package} does not support Python {GUEST_PYTHON}, so its admin and inclusion tags fail; upgrade to "
+            'Django 5.2 or later, or set `target = "linux"` in coracle.toml'
+        ]
+    return []
+
+
 def startup_functions(entry: Entry, modules: list[Module]) -> set[str]:
     """Returns the functions that run in every new instance."""
     return with_callees({"", (entry.expression or "").partition("(")[0], "lifespan"}, modules)
@@ -106,9 +124,12 @@ def check_drops(project: Project, startup: set[str], modules: list[Module]) -> l
 def diagnose(project: Project, statement: Import, installed: Installed, engine: Engine | None) -> BuildError | None:
     top_level = statement.module.partition(".")[0]
     for name in (statement.module, *(f"{statement.module}.{name}" for name in statement.names)):
-        if package := _native_package(name, installed):
-            return BuildError(f"{package} has native code, which cannot run in WebAssembly", is_unsupported=True)
+        if native := _native_package(name, installed):
+            return BuildError(" ".join(native), is_unsupported=True)
 
+    # Without its binaries, psycopg 3 loads libpq with ctypes.
+    if top_level == "psycopg":
+        return BuildError(f"psycopg {NATIVE_CODE}{catalog.alternative(top_level)}", is_unsupported=True)
     if top_level in catalog.MISSING_STDLIB:
         return BuildError(f"Python has no module {top_level} in WebAssembly", is_unsupported=True)
     if engine is None:
@@ -128,7 +149,8 @@ def _check_pydantic(statement: Import, installed: Installed) -> BuildError | Non
     top_level = statement.module.partition(".")[0]
     defines_models = statement.module == "pydantic" and "BaseModel" in statement.names
     is_installed = top_level in installed.owners and installed.owners.get("pydantic", "").startswith("pydantic 2.")
-    if not is_installed or not (defines_models or top_level in _PYDANTIC_USERS):
+    needs_core = is_installed and (defines_models or top_level in _PYDANTIC_USERS)
+    if not needs_core or not _native_package("pydantic_core", installed):
         return None
     return _explain(top_level, Failure(error="", missing="pydantic_core", importers=["pydantic"]), installed)
 
@@ -139,26 +161,35 @@ def _explain(top_level: str, failure: Failure, installed: Installed) -> BuildErr
     missing = failure["missing"] or ""
     missing_top_level = missing.partition(".")[0]
 
-    if package := _native_package(missing, installed):
+    if native := _native_package(missing, installed):
+        package, problem = native
         subject = f"{needs}the module {missing}, which" if package in chain else f"{needs}{package}, which"
-        return BuildError(f"{subject} has native code and cannot run in WebAssembly", is_unsupported=True)
+        return BuildError(f"{subject} {problem}", is_unsupported=True)
     if missing_top_level in catalog.MISSING_STDLIB | catalog.SERVERS:
         return BuildError(f"{needs}the module {missing}, which does not exist in WebAssembly", is_unsupported=True)
     if missing and missing_top_level not in installed.owners:
         return BuildError(f"{needs}{missing}, but {_not_installed(missing_top_level, installed)}")
     return BuildError(
         f"importing {chain[0]} on Python {GUEST_PYTHON} fails in {chain[-1]} with {failure['error']}; upgrade "
-        f"{chain[-1].split()[0]}, or pin its dependencies to the versions that it was written for"
+        f"{chain[-1].split()[0]}, or pin its dependencies to the versions that it was written for",
+        is_unsupported=any(extension["package"] == chain[-1] for extension in installed.extensions.values()),
     )
 
 
-def _native_package(module: str, installed: Installed) -> str | None:
+def _native_package(module: str, installed: Installed) -> tuple[str, str] | None:
+    """Returns the package whose native code a module lacks, and a predicate that says why."""
     top_level = module.partition(".")[0]
-    if module in installed.binaries:
-        return installed.owners.get(top_level, top_level)
+    owner = installed.owners.get(top_level, top_level)
+    for binary, problem in installed.unavailable.items():
+        if binary == module or (name_of(owner) in catalog.RUST_PACKAGES and binary.startswith(f"{top_level}.")):
+            return owner, problem
+
     if top_level in catalog.NATIVE and top_level not in installed.owners:
         packages = catalog.NATIVE[top_level].split()
-        return next((name for name in packages if name in installed.omitted), packages[0])
+        package = next((name for name in packages if name in installed.omitted), packages[0])
+        return package, NATIVE_CODE + catalog.alternative(package)
+    if name_of(top_level) in catalog.RUST_PACKAGES & installed.omitted.keys():
+        return name_of(top_level), NATIVE_CODE
     return None
 
 

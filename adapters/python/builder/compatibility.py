@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from . import catalog, checks, django_settings, entry, packages, requirements
+from . import catalog, checks, django_settings, entry, extensions, packages, requirements
 from .cache import Cache
 from .errors import BuildError, ResolutionError
 from .packages import Installed
@@ -14,10 +14,9 @@ from .requirements import name_of, read_text
 from .source import Certainty
 from .tools import GUEST_PYTHON, Tools
 
-# FastAPI has supported pydantic 2 since 0.100.
-_PYDANTIC_1 = re.compile(r"(pydantic(\[.*\])?\s*(.*<\s*2(\.0)*($|[\s,;])|[=~]=\s*1\.)|fastapi\S*\s*==\s*0\.\d\d\.)")
-# Before 5.2, Django fails to copy a template's context on the guest's Python, which breaks its admin.
-_OLD_FRAMEWORK = re.compile(r"(?i)django ([1-4]\.|5\.[01]\b).*")
+# Before 0.119, FastAPI does not support a pydantic 2 that runs on the guest's Python.
+_OLD_FASTAPI = re.compile(r"fastapi 0\.(10\d|11[0-8])\b.*")
+_NEEDS_GREENLET = ("sqlalchemy.ext.asyncio", "sqlmodel.ext.asyncio")
 
 
 def check(request: Request) -> dict[str, object]:
@@ -47,6 +46,7 @@ def _problems(request: Request) -> Iterator[str]:
         yield f"the dependencies cannot be resolved for Python {GUEST_PYTHON}"
         return
     yield from installed_problems(installed)
+    yield from extension_problems(project, installed, cache)
     yield from _import_problems(project, modules, installed)
 
 
@@ -56,10 +56,6 @@ def declared_problems(declared: requirements.Requirements) -> Iterator[str]:
         extras = re.match(r"[\w.-]+\s*\[(.*?)\]", line)
         for name in [line, *(extras[1].split(",") if extras else [])]:
             yield from _package_problems(name_of(name.strip()))
-
-    has_pydantic_1 = any(_PYDANTIC_1.match(line.lower()) for line in declared.lines + declared.constraints)
-    if "fastapi" in map(name_of, declared.lines) and not has_pydantic_1:
-        yield "fastapi needs pydantic-core, which has native code"
 
 
 def source_problems(project: Project, app: entry.Entry, modules: list[Module]) -> Iterator[str]:
@@ -73,6 +69,8 @@ def source_problems(project: Project, app: entry.Entry, modules: list[Module]) -
         for statement in module.external:
             if statement.module == "smtplib":
                 yield f"{module.file}:{statement.line} needs TLS sockets for smtplib"
+            if statement.module.startswith(_NEEDS_GREENLET):
+                yield f"{module.file}:{statement.line} needs greenlet, which has native code"
         for function, line in module.summary.random_secrets:
             if function in startup:
                 yield f"{module.file}:{line} generates a secret key, which would differ in each instance"
@@ -87,10 +85,10 @@ def installed_problems(installed: Installed) -> Iterator[str]:
         yield from _package_problems(package)
         # The installer excludes native dependencies. Those with a marker are for an extra or another platform.
         for line in re.findall(r"(?m)^Requires-Dist: ([^;\n]+)$", read_text(metadata)):
-            if name_of(line) in catalog.NATIVE_PACKAGES:
+            if name_of(line) in catalog.C_PACKAGES:
                 yield f"{package} needs {name_of(line)}, which has native code"
 
-    for module in installed.binaries:
+    for module in installed.unavailable:
         package = name_of(installed.owners.get(module.partition(".")[0], ""))
         # mypyc's shared library has a generated name.
         if package and package not in catalog.PURE_FALLBACKS and not module.endswith("__mypyc"):
@@ -99,9 +97,18 @@ def installed_problems(installed: Installed) -> Iterator[str]:
     for name in installed.omitted:
         if name not in catalog.SERVERS and not catalog.is_development_tool(name):
             yield f"{name} cannot be installed for Python {GUEST_PYTHON}"
-    for owner in installed.owners.values():
-        if _OLD_FRAMEWORK.fullmatch(owner):
-            yield f"{owner} is too old for Python {GUEST_PYTHON}"
+    if django := checks.old_django(installed):
+        yield f"{django} is too old for Python {GUEST_PYTHON}"
+    if "pydantic_core" in installed.owners and _OLD_FASTAPI.fullmatch(installed.owners.get("fastapi", "")):
+        yield f"{installed.owners['fastapi']} is too old for Python {GUEST_PYTHON}"
+
+
+def extension_problems(project: Project, installed: Installed, cache: Cache) -> Iterator[str]:
+    for extension in extensions.used_by(project, installed).values():
+        if name_of(extension["package"]) not in catalog.RUST_PACKAGES:
+            yield f"{extension['package']} has Rust code that is not known to compile for WebAssembly"
+        elif obstacle := extensions.obstacle(extension, cache):
+            yield f"{extension['package']} {obstacle}"
 
 
 def _import_problems(project: Project, modules: list[Module], installed: Installed) -> Iterator[str]:
@@ -113,7 +120,7 @@ def _import_problems(project: Project, modules: list[Module], installed: Install
 
 
 def _package_problems(name: str) -> Iterator[str]:
-    if name in catalog.NATIVE_PACKAGES:
+    if name in catalog.C_PACKAGES:
         yield f"{name} has native code"
     elif name in catalog.NEEDS:
         yield f"{name} needs {catalog.NEEDS[name]}"

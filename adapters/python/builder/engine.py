@@ -3,7 +3,7 @@
 import json
 import shutil
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypedDict
 
@@ -13,6 +13,7 @@ from .packages import Installed
 from .tools import COMPILER, Tools, progress, read_json, run
 
 _GUEST = Path(__file__).resolve().parent.parent / "guest"
+_DJANGO_SUPPORT = Path(__file__).with_name("coracle_django.py")
 _WIT = _GUEST.parent.parent / "wit"
 
 # The first packages are the least likely to be imported again (see `snapshot.resume`).
@@ -21,11 +22,9 @@ _FRAMEWORKS = ("flask", "starlette", "django", "sqlalchemy")
 _NOT_PRELOADED = ("pip", "pkg_resources", "setuptools", "test", "tests", "docs", "examples")
 
 _COMPONENTIZE = """
-import pathlib, sys
+import sys
 sys.path.insert(0, sys.argv.pop(1))
-import componentize_py, wasmtime
-extension = wasmtime.wat2wasm(pathlib.Path(sys.argv.pop(1)).read_text("utf-8"))
-pathlib.Path("work/_coracle_kdf.cpython-314-wasm32-wasi.so").write_bytes(extension)
+import componentize_py
 try:
     componentize_py.script()
 except AssertionError as error:
@@ -47,25 +46,35 @@ class Engine:
     component: Path
     available: frozenset[str]
     failures: dict[str, Failure]
+    # The extensions that were left out, because the engine failed to build with them.
+    unlinked: list[str] = field(default_factory=list)
 
 
-def build(installed: Installed, cache: Cache, tools: Tools) -> Engine:
-    sources = sorted([*_GUEST.rglob("*.py"), *_GUEST.rglob("*.wat"), *_WIT.rglob("*.wit")])
+def build(installed: Installed, libraries: dict[str, Path], cache: Cache, tools: Tools) -> Engine:
+    """`libraries` has the file of each extension module, in a cache entry that is named after its inputs."""
+    sources = sorted([*_GUEST.rglob("*.py"), _DJANGO_SUPPORT, *_WIT.rglob("*.wit")])
     contents = [path.read_bytes() for path in sources if not path.name.startswith("test_")]
-    key = digest([*COMPILER, builder_digest("engine"), installed.digest, *contents])
-    directory = cache.entry("engines", key, lambda directory: _componentize(installed, directory, tools))
+    extensions = [library.parent.name for library in libraries.values()]
+    key = digest([COMPILER, builder_digest("engine"), installed.digest, *extensions, *contents])
+    directory = cache.entry("engines", key, lambda directory: _componentize(installed, libraries, directory, tools))
 
     report = read_json(directory / "report.json")
-    return Engine(directory / "engine.wasm", frozenset(report["available"]), report["failures"])
+    return Engine(directory / "engine.wasm", frozenset(report["available"]), report["failures"], report["unlinked"])
 
 
-def _componentize(installed: Installed, directory: Path, tools: Tools) -> None:
-    compiler = tools.install(*COMPILER)
+def _componentize(installed: Installed, libraries: dict[str, Path], directory: Path, tools: Tools) -> None:
+    compiler = tools.install(COMPILER)
     progress("Building the Python engine, which is reused until the dependencies change")
 
     work = directory / "work"
     # The guest's interpreter writes bytecode beside its first modules.
     shutil.copytree(_GUEST, work / "guest", ignore=shutil.ignore_patterns("__pycache__"), copy_function=shutil.copyfile)
+    shutil.copyfile(_DJANGO_SUPPORT, work / "guest" / _DJANGO_SUPPORT.name)
+    (work / "extensions").mkdir()
+    linked = {module: work / "extensions" / f"{module}.abi3.so" for module in libraries}
+    for module, path in linked.items():
+        shutil.copyfile(libraries[module], path)
+
     # componentize-py would otherwise add the host's packages.
     (work / "venv/lib/site-packages").mkdir(parents=True)
     names = [name for name in installed.owners if not name.startswith("_") and name not in _NOT_PRELOADED]
@@ -74,7 +83,7 @@ def _componentize(installed: Installed, directory: Path, tools: Tools) -> None:
     while True:
         (work / "plan.json").write_text(json.dumps(plan))
         result = run(
-            *(sys.executable, "-I", "-c", _COMPONENTIZE, compiler, _GUEST / "coracle_adapter/stdlib/kdf.wat"),
+            *(sys.executable, "-I", "-c", _COMPONENTIZE, compiler),
             *("--wit-path", _WIT, "--world", "app", "componentize", "coracle_engine", "--output", "engine.wasm"),
             *("-p", work / "guest", "-p", installed.directory, "-p", work),
             cwd=directory,
@@ -82,14 +91,21 @@ def _componentize(installed: Installed, directory: Path, tools: Tools) -> None:
         )
         if result.returncode == 0:
             break
-        if not (work / "importing").exists():
-            raise BuildError(f"componentize-py failed:\n{result.stderr.strip()}")
 
-        # The package has trapped, for example in a call to the host. It may work in a real instance.
-        name = (work / "importing").read_text("utf-8")
-        (work / "importing").unlink()
-        plan.remove(name)
-        progress(f"Building the engine again, without importing {name} in advance")
+        if (work / "importing").exists():
+            # The package has trapped, for example in a call to the host. It may work in a real instance.
+            name = (work / "importing").read_text("utf-8")
+            (work / "importing").unlink()
+            plan.remove(name)
+            progress(f"Building the engine again, without importing {name} in advance")
+        elif culprits := [module for module, path in linked.items() if path.name in result.stderr]:
+            # The extension needs a symbol or an interface that the engine lacks. The app may work without it.
+            progress(f"Building the engine again, without {', '.join(culprits)}:\n{result.stderr.strip()}")
+            for module in culprits:
+                linked.pop(module).unlink()
+        else:
+            raise BuildError(f"componentize-py failed:\n{result.stderr.strip()}", is_unsupported=bool(linked))
 
-    (work / "report.json").rename(directory / "report.json")
+    report = {**read_json(work / "report.json"), "unlinked": sorted(libraries.keys() - linked.keys())}
+    (directory / "report.json").write_text(json.dumps(report))
     shutil.rmtree(work)

@@ -14,7 +14,7 @@ from .source import Summary
 
 _FILE_NAMES = ("app", "main", "wsgi", "asgi", "run", "application", "server", "index", "api", "__init__")
 _APP_NAMES = ("app", "application")
-_FACTORY_NAMES = ("create_app", "make_app")
+_FACTORY_NAMES = ("create_app", "make_app", "create_application", "get_application")
 _IGNORED_DIRECTORIES = {"test", "tests", "docs", "migrations"}
 
 _SCRIPT_NAME = re.compile(r"(^|_)(tests?|conftest|db|seed|init|create|setup|populate|reset|drop|migrate)($|_)")

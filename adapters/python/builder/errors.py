@@ -16,6 +16,10 @@ class ResolutionError(BuildError):
     """No versions of the dependencies suit the guest's Python."""
 
 
+class CompilationError(BuildError):
+    """A Rust extension does not compile. The message is cargo's output."""
+
+
 class PythonVersionError(BuildError):
     """The dependencies of a Linux image can be installed only for another version of Python."""
 

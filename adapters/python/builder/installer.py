@@ -11,11 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from subprocess import CompletedProcess
 
-from . import catalog
+from . import catalog, extensions
 from .cache import digest
 from .errors import BuildError, ResolutionError
-from .packages import Installed
-from .requirements import Requirements, name_of
+from .packages import NATIVE_CODE, Installed, RustExtension
+from .requirements import Requirements, name_of, read_text
 from .tools import GUEST_PYTHON, Tools, progress
 
 # A native package's wheel for any interpreter has its pure fallback, and old releases have no wheels for new ones.
@@ -47,6 +47,24 @@ def explain(stderr: str, summary: str, python: str = GUEST_PYTHON) -> str:
     return f"{summary}:\n{stderr.strip()}"
 
 
+def rust_extension(package: str, pin: str, binary: Path, metadata: Path) -> RustExtension | None:
+    """Recognises PyO3 by the source paths in a wheel's binary, which saves the download of each C package's source."""
+    content = binary.read_bytes()
+    tag = re.search(r"(?m)^Tag: cp3(\d+)-(\w+)-", read_text(metadata / "WHEEL"))
+    pyo3 = re.search(rb"pyo3-(\d+)\.(\d+)\.", content)
+    if not tag or not pyo3:
+        return None
+    return RustExtension(
+        package=package,
+        pin=pin,
+        checksum=digest([content]),
+        python=f"3.{tag[1]}",
+        is_abi3=tag[2] == "abi3",
+        pyo3=[int(number) for number in pyo3.groups()],
+        importers=[],
+    )
+
+
 class Installer:
     def __init__(self, root: Path, directory: Path, tools: Tools) -> None:
         self._root = root
@@ -71,17 +89,20 @@ class Installer:
         resolved = self._resolve([*lines, "tzdata"], declared.constraints + pins)
         self._install_all([" ".join([pin, *hashes.get(name_of(pin), [])]) for pin in resolved])
         self._install_all(sorted({catalog.BACKPORTS[name] for name in self._backports - self._result.owners.keys()}))
+        if self._result.extensions:
+            self._find_importers()
 
-        native = sorted(self._result.omitted.keys() & catalog.NATIVE_PACKAGES)
+        native = sorted(self._result.omitted.keys() & catalog.C_PACKAGES)
         self._result.warnings = declared.warnings
         if native:
-            self._result.warnings.append(f"native packages are not installed: {', '.join(native)}")
+            names = ", ".join(name + catalog.alternative(name) for name in native)
+            self._result.warnings.append(f"native packages are not installed: {names}")
         self._result.digest = digest(self._contents)
         shutil.rmtree(self._scratch)
         return self._result
 
     def _omit(self, name: str) -> bool:
-        if name in catalog.NATIVE_PACKAGES:
+        if name in catalog.C_PACKAGES:
             self._result.omitted[name] = "it has native code"
         elif name in catalog.SERVERS:
             self._result.omitted[name] = "Coracle is the server"
@@ -112,7 +133,7 @@ class Installer:
     def _compile(self, lines: list[str], constraints: list[str], *options: str) -> CompletedProcess[str]:
         return self._tools.uv(
             *("compile", self._write([*self._options, *lines]), "--constraints", self._write(constraints)),
-            *("--excludes", self._write(sorted(catalog.SERVERS | catalog.NATIVE_PACKAGES))),
+            *("--excludes", self._write(sorted(catalog.SERVERS | catalog.C_PACKAGES))),
             *("--python-version", GUEST_PYTHON, *_PLATFORM, "--no-annotate", "--no-header", *options),
             cwd=self._root,
         )
@@ -128,8 +149,9 @@ class Installer:
     def _install_all(self, pins: list[str]) -> None:
         with ThreadPoolExecutor(CONCURRENCY) as pool:
             targets = list(pool.map(self._download, pins))
-        for target in filter(None, targets):
-            self._merge(target)
+        for pin, target in zip(pins, targets, strict=True):
+            if target:
+                self._merge(pin, target)
 
     def _download(self, pin: str) -> Path | None:
         target = Path(tempfile.mkdtemp(dir=self._scratch))
@@ -146,9 +168,11 @@ class Installer:
         result = self._tools.uv(*command, cwd=self._root, env={"CC": "false", "CXX": "false", "CARGO": "false"})
         return target if self._succeeded(pin, result) else None
 
-    def _merge(self, target: Path) -> None:
+    def _merge(self, pin: str, target: Path) -> None:
         """Moves one package's files into site-packages, except those that the guest cannot use."""
-        owner = next(target.glob("*.dist-info")).stem.replace("-", " ")
+        metadata = next(target.glob("*.dist-info"))
+        owner = metadata.stem.replace("-", " ")
+        binaries: dict[str, Path] = {}
         for path in sorted(path for path in target.rglob("*") if path.is_file()):
             relative = path.relative_to(target)
             top_level = relative.parts[0].partition(".")[0]
@@ -161,7 +185,7 @@ class Installer:
             if is_binary:
                 module = path.name.partition(".")[0]
                 if not path.with_name(f"{module}.py").exists():
-                    self._result.binaries.append(".".join([*relative.parent.parts, module]))
+                    binaries[".".join([*relative.parent.parts, module])] = path
             elif path.suffix not in _UNUSED_SUFFIXES:
                 content = path.read_bytes()
                 self._contents += [relative.as_posix(), digest([content])]
@@ -170,6 +194,24 @@ class Installer:
                 destination = self._result.directory / relative
                 destination.parent.mkdir(parents=True, exist_ok=True)
                 destination.write_bytes(content)
+
+        for module, path in binaries.items():
+            if len(binaries) == 1 and (extension := rust_extension(owner, pin, path, metadata)):
+                self._result.extensions[module] = extension
+            else:
+                self._result.unavailable[module] = NATIVE_CODE
+
+    def _find_importers(self) -> None:
+        referenced: dict[str, set[str]] = {}
+        for path in self._result.directory.rglob("*.py"):
+            top_level = path.relative_to(self._result.directory).parts[0].removesuffix(".py")
+            referenced.setdefault(top_level, set()).update(extensions.references(path.read_bytes()))
+
+        for module, extension in self._result.extensions.items():
+            importers = {module.partition(".")[0]}
+            while found := {name for name, names in referenced.items() if names & importers} - importers:
+                importers |= found
+            extension["importers"] = sorted(importers)
 
     def _write(self, lines: list[str]) -> str:
         with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt", dir=self._scratch, delete=False) as file:

@@ -11,6 +11,7 @@ class Request(TypedDict):
     files: list[str]
     has_messages: bool
     crons: list[str]
+    volumes: list[str]
 
 
 class DescribeRequest(Request):

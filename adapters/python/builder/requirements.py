@@ -15,9 +15,12 @@ from .errors import BuildError
 TomlParser = Callable[[str], dict[str, Any]]
 
 _MANIFESTS = ("pyproject.toml", "uv.lock", "poetry.lock", "Pipfile", "Pipfile.lock", "setup.py")
-# The lists that count if no manifest declares a dependency, in order of precedence.
-_OTHER_LISTS = (
-    *(f"requirements{separator}{name}.txt" for name in ("production", "prod", "base", "common") for separator in "/-_"),
+# The lists that count if no manifest declares a dependency. Of each group, the first that exists is read.
+_PRODUCTION_LISTS = tuple(
+    f"requirements{separator}{name}.txt" for name in ("production", "prod") for separator in "/-_"
+)
+_BASE_LISTS = (
+    *(f"requirements{separator}{name}.txt" for name in ("base", "common") for separator in "/-_"),
     "requirements/main.txt",
     "requirements/requirements.txt",
     "requirement.txt",
@@ -97,10 +100,19 @@ def read_text(path: Path) -> str:
 
 
 def _read_other_list(root: Path, result: Requirements) -> None:
-    paths = [root / name for name in _OTHER_LISTS]
-    paths += [script.with_name("requirements.txt") for script in sorted(root.glob("*/manage.py"))]
-    if path := next((path for path in paths if path.is_file()), None):
-        _read_list(root, path, result, result.lines, ())
+    def read_first(paths: list[Path]) -> None:
+        if path := next((path for path in paths if path.is_file()), None):
+            _read_list(root, path, result, result.lines, ())
+
+    read_first([root / name for name in _PRODUCTION_LISTS])
+    production = result.lines
+    result.lines = []
+    beside_django = [script.with_name("requirements.txt") for script in sorted(root.glob("*/manage.py"))]
+    read_first([*(root / name for name in _BASE_LISTS), *beside_django])
+
+    # The production list may include the base list, pin its packages, or only add to it.
+    names = set(map(name_of, production)) - {""}
+    result.lines = production + [line for line in result.lines if line not in production and name_of(line) not in names]
 
 
 def _read_list(root: Path, path: Path, result: Requirements, lines: list[str], parents: tuple[Path, ...]) -> bool:

@@ -17,8 +17,9 @@ if TYPE_CHECKING:
     from subprocess import CompletedProcess
 
 GUEST_PYTHON = "3.14"
-COMPILER = ("componentize-py==0.25.1", "wasmtime==51.0.0")
+COMPILER = "componentize-py==0.25.1"
 
+_CERTIFI = "certifi==2026.10.19.post1"
 _UV = "uv==0.14.0"
 _RUFF = "ruff==0.17.8"
 _TOMLI = "tomli==2.2.1"
@@ -70,6 +71,10 @@ class Tools:
         cache = self._cache.entry("uv", "downloads", lambda _: None)
         options = ("--quiet", "--cache-dir", cache, "--python", python)
         return run(self._program(_UV), "pip", *arguments, *options, cwd=cwd, env={**self._uv_settings, **(env or {})})
+
+    def ca_bundle(self) -> Path:
+        """Returns the CAs that pip trusts. On macOS, Python may have none of its own."""
+        return Path(self._uv_settings.get("SSL_CERT_FILE") or self.install(_CERTIFI) / "certifi/cacert.pem")
 
     def parse_toml(self, text: str) -> dict[str, Any]:
         """Raises `ValueError`."""

@@ -1,6 +1,6 @@
 """The module that componentize-py imports at build time, before it takes the snapshot.
 
-It mounts the adapter at /0, the dependencies at /1, and the directory of the build's plan and report at /2.
+It mounts the adapter at /0, the dependencies at /1, and the build's plan, report and extensions at /2.
 """
 
 import sys
@@ -14,7 +14,7 @@ for source, target in (("/python", "/python"), ("/0", "/0"), ("/1", "/site-packa
     overlay.add_tree(source, target)
 overlay.install()
 
-sys.path[:] = ["/python", "/site-packages", "/world", "/bundled", "/2"]
+sys.path[:] = ["/python", "/site-packages", "/0", "/world", "/bundled"]
 
 # These imports must follow the overlay.
 from coracle_adapter import preload  # noqa: E402

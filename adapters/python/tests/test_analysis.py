@@ -14,6 +14,11 @@ APP = "from flask import Flask\napp = Flask(__name__)\n"
 FACTORY = "def create_app(config=None): ...\n"
 
 
+def fastapi_without_core() -> Installed:
+    owners = {"fastapi": "fastapi 0.1", "pydantic": "pydantic 2.0", "pydantic_core": "pydantic_core 2.1"}
+    return Installed(owners=owners, unavailable={"pydantic_core._pydantic_core": "needs Rust"})
+
+
 class ProjectTest(unittest.TestCase):
     def project(self, files: dict[str, str], *, is_guest_newer: bool = False) -> Project:
         directory = tempfile.TemporaryDirectory()
@@ -44,6 +49,9 @@ class EntryTest(ProjectTest):
 
     def test_finds_a_factory_in_a_src_layout(self) -> None:
         self.assertEqual(self.find({"src/shop/__init__.py": FACTORY}), ("src", "shop", "create_app()"))
+
+    def test_finds_the_usual_factory_of_fastapi(self) -> None:
+        self.assertEqual(self.find({"main.py": "def get_application(): ..."}), ("", "main", "get_application()"))
 
     def test_factory_with_parameters_needs_a_script_that_is_not_for_the_database(self) -> None:
         script = "from app import create_app\napp = create_app('prod')"
@@ -84,7 +92,7 @@ class ChecksTest(ProjectTest):
         project = self.project({"app.py": APP + source} | {f"{name}.py": text for name, text in others.items()})
         app = entry.find(project, None, [])
         modules = project.reachable(app.file, app.search_path())
-        installed = Installed(owners={"fastapi": "fastapi 0.1", "pydantic": "pydantic 2.0"})
+        installed = fastapi_without_core()
         engine = Engine(Path(), frozenset({"flask", "fastapi", "threading"}), failures or {})
         return checks.check_source(project, app, modules) + checks.check_imports(project, modules, installed, engine)
 
@@ -95,10 +103,15 @@ class ChecksTest(ProjectTest):
         self.assertTrue(caught.exception.is_unsupported)
 
     def test_indirect_native_dependency_is_reported_with_its_chain(self) -> None:
-        failure = Failure(error="", missing="pydantic_core", importers=["fastapi", "pydantic"])
+        failure = Failure(error="", missing="pydantic_core._pydantic_core", importers=["fastapi", "pydantic"])
 
-        with self.assertRaisesRegex(BuildError, "fastapi 0.1 needs pydantic 2.0, which needs pydantic-core"):
+        with self.assertRaisesRegex(BuildError, "fastapi 0.1 needs pydantic 2.0, which needs pydantic_core"):
             self.check("import fastapi", {"fastapi": failure})
+
+    def test_error_for_psycopg_names_pg8000(self) -> None:
+        for module in ("psycopg", "psycopg2"):
+            with self.subTest(module), self.assertRaisesRegex(BuildError, f"app.py:3: {module} has native .*pg8000"):
+                self.check(f"import {module}")
 
     def test_import_in_a_function_is_a_warning(self) -> None:
         [warning] = self.check("def view():\n    import absent")

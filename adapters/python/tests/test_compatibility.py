@@ -1,6 +1,6 @@
 """The choice of the target, and the errors that precede the build of an engine."""
 
-from test_analysis import APP, ProjectTest
+from test_analysis import APP, ProjectTest, fastapi_without_core
 from test_linux import django
 
 from builder import checks, compatibility, django_settings, entry
@@ -18,14 +18,26 @@ class CheckTest(ProjectTest):
         return list(compatibility.declared_problems(Requirements(list(lines))))
 
     def test_dependencies_decide_without_installing(self) -> None:
-        problems = self.declared("Flask", "psycopg2_binary==2.9", "passlib[bcrypt]", "Celery>=5")
+        problems = self.declared("Flask", "psycopg2_binary==2.9", "python-jose[cryptography]", "Celery>=5")
 
-        expected = ["psycopg2-binary has native code", "bcrypt has native code", "celery needs worker processes"]
+        expected = ["psycopg2-binary has native code", "cryptography has native code", "celery needs worker processes"]
         self.assertEqual(problems, expected)
 
-    def test_fastapi_is_supported_only_with_pydantic_1(self) -> None:
-        self.assertEqual(self.declared("fastapi", "pydantic<2"), [])
-        self.assertIn("pydantic-core", self.declared("fastapi", "pydantic<3")[0])
+    def test_old_fastapi_is_supported_only_with_pydantic_1(self) -> None:
+        def problems(**owners: str) -> list[str]:
+            return list(compatibility.installed_problems(Installed(self.project({}).root, owners=owners)))
+
+        self.assertEqual(problems(fastapi="fastapi 0.118.0"), [])
+        self.assertEqual(problems(fastapi="fastapi 0.119.0", pydantic_core="pydantic_core 2.41"), [])
+        self.assertIn("too old", problems(fastapi="fastapi 0.118.0", pydantic_core="pydantic_core 2.41")[0])
+
+    def test_asynchronous_sqlalchemy_is_unsupported(self) -> None:
+        project = self.project({"app.py": APP + "from sqlalchemy.ext.asyncio import AsyncSession"})
+        app = entry.find(project, None, [])
+
+        problems = compatibility.source_problems(project, app, project.reachable(app.file, app.roots))
+
+        self.assertEqual(list(problems), ["app.py:3 needs greenlet, which has native code"])
 
     def test_thread_in_a_function_is_unsupported(self) -> None:
         project = self.project({"app.py": APP + "def view():\n    threading.Thread()"})
@@ -36,13 +48,13 @@ class CheckTest(ProjectTest):
         self.assertEqual(list(problems), ["app.py:4 needs threads"])
 
     def test_indirect_native_dependency_is_unsupported(self) -> None:
-        metadata = "Requires-Dist: bcrypt>=3\nRequires-Dist: numpy ; extra == 'fast'\n"
-        root = self.project({"Flask_Bcrypt-1.0.dist-info/METADATA": metadata}).root
-        installed = Installed(root, owners={"markupsafe": "markupsafe 3.0"}, binaries=["markupsafe._speedups"])
+        metadata = "Requires-Dist: pillow>=3\nRequires-Dist: numpy ; extra == 'fast'\n"
+        root = self.project({"Flask_Images-1.0.dist-info/METADATA": metadata}).root
+        installed = Installed(root, owners={"markupsafe": "markupsafe 3.0"}, unavailable={"markupsafe._speedups": ""})
 
         problems = list(compatibility.installed_problems(installed))
 
-        self.assertEqual(problems, ["flask-bcrypt needs bcrypt, which has native code"])
+        self.assertEqual(problems, ["flask-images needs pillow, which has native code"])
 
 
 class EarlyErrorTest(ProjectTest):
@@ -50,12 +62,14 @@ class EarlyErrorTest(ProjectTest):
         project = self.project(files)
         django_settings.check_database(project, project.reachable("shop/wsgi.py", [""]))
 
-    def test_fastapi_with_pydantic_2_needs_no_engine(self) -> None:
+    def test_fastapi_without_pydantic_core_needs_no_engine(self) -> None:
         project = self.project({"app.py": "import fastapi"})
-        installed = Installed(owners={"fastapi": "fastapi 0.1", "pydantic": "pydantic 2.0"})
+        message = "app.py:1: fastapi 0.1 needs pydantic 2.0, which needs pydantic_core 2.1, which needs Rust"
 
-        with self.assertRaisesRegex(BuildError, "app.py:1: fastapi 0.1 needs pydantic 2.0, which needs pydantic-core"):
-            checks.check_imports(project, project.reachable("app.py", [""]), installed, None)
+        with self.assertRaisesRegex(BuildError, message) as caught:
+            checks.check_imports(project, project.reachable("app.py", [""]), fastapi_without_core(), None)
+
+        self.assertTrue(caught.exception.is_unsupported)
 
     def test_django_with_only_postgresql_is_unsupported(self) -> None:
         with self.assertRaisesRegex(BuildError, "shop/settings.py:2: .* PostgreSQL"):
@@ -63,3 +77,29 @@ class EarlyErrorTest(ProjectTest):
 
     def test_django_with_other_settings_is_accepted(self) -> None:
         self.check_database(django(POSTGRESQL) | {"shop/local.py": "DATABASES = {}"})
+
+
+class DjangoWarningTest(ProjectTest):
+    def uploads(self, settings: str, *volumes: str) -> list[str]:
+        project = self.project(django(settings) | {"shop/models.py": "# FileField()\nscan = models.FileField()"})
+        return django_settings.check_uploads(project, project.reachable("shop/wsgi.py", [""]), list(volumes))
+
+    def test_unsupported_version_is_a_warning(self) -> None:
+        for version, count in {"4.2.30": 1, "5.1.15": 1, "5.2": 0, "6.1.4": 0}.items():
+            with self.subTest(version):
+                installed = Installed(owners={"django": f"django {version}"})
+
+                self.assertEqual(len(checks.check_django_version(installed)), count)
+
+    def test_uploads_outside_a_volume_are_a_warning(self) -> None:
+        for settings in ("", "MEDIA_ROOT = '/data2'", "MEDIA_ROOT = BASE_DIR / 'media'"):
+            with self.subTest(settings):
+                [warning] = self.uploads(settings, "/data")
+
+                self.assertIn("shop/models.py:2: uploaded files are lost", warning)
+
+    def test_uploads_on_a_volume_or_a_server_are_accepted(self) -> None:
+        self.assertEqual(self.uploads("MEDIA_ROOT = '/data/media'", "/data"), [])
+        self.assertEqual(self.uploads("MEDIA_ROOT = BASE_DIR / 'media'", "/app/media"), [])
+        self.assertEqual(self.uploads("MEDIA_ROOT = os.environ['MEDIA']", "/data"), [])
+        self.assertEqual(self.uploads("STORAGES = {'default': {'BACKEND': 'storages.backends.s3.S3Storage'}}"), [])

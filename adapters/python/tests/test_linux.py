@@ -139,7 +139,13 @@ class PackagesTest(ProjectTest):
         self.assertEqual(pins, ["psycopg==3.2.1", "psycopg2-binary==2.9.9", "psycopg-binary==3.2.1", "pymysql"])
 
     def test_windows_and_development_packages_are_omitted(self) -> None:
-        self.assertEqual(list(filter(resolver.is_needed, ["pywin32", "pytest", "selenium"])), ["selenium"])
+        needed = [name for name in ("pywin32", "pytest", "selenium") if resolver.is_needed(name, [])]
+
+        self.assertEqual(needed, ["selenium"])
+
+    def test_uwsgi_is_installed_only_for_a_command_that_runs_it(self) -> None:
+        self.assertFalse(resolver.is_needed("uwsgi", servers_of("gunicorn shop.wsgi")))
+        self.assertTrue(resolver.is_needed("uwsgi", servers_of("uwsgi --ini shop.ini")))
 
     def test_missing_bound_yields_to_a_pin(self) -> None:
         self.assertIn("werkzeug<2.3", resolver.missing_bounds(["Flask==2.0.1"]))

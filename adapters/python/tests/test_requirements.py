@@ -39,6 +39,11 @@ class RequirementsTest(unittest.TestCase):
 
         self.assertEqual(result.lines, ["django", "gunicorn"])
 
+    def test_production_list_adds_to_the_base_list(self) -> None:
+        result = read({"requirements/base.txt": "django\nredis", "requirements/prod.txt": "gunicorn\nredis==5.0"})
+
+        self.assertEqual(result.lines, ["gunicorn", "redis==5.0", "django"])
+
     def test_lock_file_pins_a_version_for_each_python(self) -> None:
         fork = '[[package]]\nname = "a"\nversion = "{}"\nresolution-markers = ["{}"]\n'
         lock = fork.format(1, "python_version < '3.12'") + fork.format(2, "python_version >= '3.12'")

@@ -18,6 +18,7 @@ mod notes;
 mod notes_api;
 mod project_file;
 mod projects;
+mod python_frameworks;
 mod rollouts;
 mod run;
 mod secrets;

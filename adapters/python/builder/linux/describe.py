@@ -13,7 +13,6 @@ from ..request import DescribeRequest
 from ..requirements import read_text
 from ..tools import Tools
 from . import version
-from .image.coracle_django import LOCAL_HOSTS
 from .server import Server
 
 _DEFAULT_ENV = {"PYTHONUNBUFFERED": "1"}
@@ -38,7 +37,7 @@ def describe(request: DescribeRequest) -> dict[str, object]:
         env = {**_DEFAULT_ENV, "PYTHONPATH": _python_path(["", *entry.source_roots(project)])}
         return {"version": python, "command": command, "env": env, "warnings": []}
 
-    warnings = _django_warnings(project, modules)
+    warnings = django_settings.check_hosts_and_debug(project, modules)
     if not command:
         server = Server(project, app, modules, lambda: requirements.read(project.root, tools.parse_toml).lines)
         command = server.command(is_entry_fixed=request["entry"] is not None)
@@ -65,22 +64,3 @@ def _environment(project: Project, app: Entry, modules: list[Module]) -> dict[st
 
 def _python_path(roots: list[str]) -> str:
     return ":".join(dict.fromkeys(posixpath.join("/app", root).rstrip("/") for root in roots))
-
-
-def _django_warnings(project: Project, modules: list[Module]) -> list[str]:
-    hosts = django_settings.find(project, modules, "ALLOWED_HOSTS")
-    if hosts is None:
-        return []
-
-    warnings = []
-    names = hosts.literal()
-    if isinstance(names, list | tuple) and "*" not in names and not LOCAL_HOSTS.issuperset(names):
-        warnings.append(
-            f"{hosts.location}: Django returns 400 for every host but {', '.join(map(str, names))}; add the host of "
-            "the app's URL to ALLOWED_HOSTS"
-        )
-
-    debug = django_settings.find(project, modules, "DEBUG")
-    if debug and debug.literal() is True:
-        warnings.append(f"{debug.location}: DEBUG = True shows code and settings to every visitor who causes an error")
-    return warnings

@@ -28,7 +28,7 @@ def finish(prefix: Path, site: Path, target: Target) -> None:
 
     shutil.copyfile(_IMAGE_MODULES / "coracle_app.py", site / "coracle_app.py")
     if (site / "django").is_dir():
-        shutil.copyfile(_IMAGE_MODULES / "coracle_django.py", site / "coracle_django.py")
+        shutil.copyfile(Path(__file__).parent.with_name("coracle_django.py"), site / "coracle_django.py")
         (site / "coracle_django.pth").write_bytes(b"import coracle_django; coracle_django.install()\n")
     if (site / "pymysql").is_dir() and not (site / "MySQLdb").exists():
         (site / "MySQLdb.py").write_bytes(b"import pymysql\n\npymysql.install_as_MySQLdb()\n")

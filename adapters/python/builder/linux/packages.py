@@ -10,9 +10,9 @@ from ..request import InstallRequest
 from ..tools import Tools, read_json
 
 _INPUTS = (
-    *("catalog", "installer", "requirements", "tools"),
+    *("catalog", "coracle_django", "installer", "requirements", "tools"),
     *(f"linux/{name}" for name in ("elf", "installer", "layout", "resolver", "target")),
-    *(f"linux/image/{name}" for name in ("coracle_app", "coracle_django")),
+    "linux/image/coracle_app",
 )
 
 # The requirements of each word of a command. uvicorn needs a second package for WebSockets.
@@ -26,6 +26,7 @@ _SERVERS = {
     "hypercorn": ["hypercorn"],
     "uvicorn": ["uvicorn", "wsproto"],
     "uvicorn_worker": ["uvicorn-worker"],
+    "uwsgi": ["uwsgi"],
     "waitress": ["waitress"],
     "fastapi run": ["fastapi-cli", "uvicorn", "wsproto"],
 }

@@ -47,7 +47,7 @@ class Resolver:
         self.warnings: list[str] = []
 
     def resolve(self, declared: Requirements, servers: list[str]) -> list[str]:
-        lines = [line for line in declared.lines if is_needed(name_of(line))]
+        lines = [line for line in declared.lines if is_needed(name_of(line), servers)]
         omitted = [line for line in declared.lines if line not in lines and re.fullmatch(r"[\w.-]+==[\w.]+", line)]
         names = set(map(name_of, lines))
         pins = self._resolve(
@@ -108,7 +108,10 @@ class Resolver:
         return result.stdout.splitlines()
 
 
-def is_needed(name: str) -> bool:
+def is_needed(name: str, servers: list[str]) -> bool:
+    # uWSGI has no wheels, takes minutes to compile, and links to the host's libraries.
+    if name == "uwsgi":
+        return name in servers
     return name in _BROWSER_DRIVERS or not (catalog.is_development_tool(name) or _OTHER_PLATFORMS.fullmatch(name))
 
 

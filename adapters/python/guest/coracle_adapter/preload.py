@@ -12,7 +12,7 @@ import sys
 import traceback
 import warnings
 
-from . import clients, compat, snapshot, sqlite, stdlib
+from . import clients, compat, extensions, snapshot, sqlite, stdlib
 from .overlay import Overlay
 
 # Other modules of the standard library are compiled when a container first imports them.
@@ -49,6 +49,9 @@ def run(overlay: Overlay, directory: str) -> None:
     clients.install()
     sqlite.install()
     compat.install()
+    extensions.install(f"{directory}/extensions")
+    if os.path.isdir("/site-packages/django"):
+        importlib.import_module("coracle_django").install()
     for name in _STDLIB.split():
         importlib.import_module(name)
     mimetypes.init()

@@ -6,8 +6,11 @@ import os
 import random
 import socket
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+from . import extensions
 
 # For each import, in order: the environment variables that it read, and the packages that it loaded.
 _imports: list[tuple[set[str], set[str]]] = []
@@ -54,12 +57,16 @@ def resume() -> None:
     """Runs once in each instance, when componentize-py has filled `os.environ`."""
     for generator in _generators:
         generator.seed()
+    if "TZ" in os.environ:
+        time.tzset()
 
     # A package that missed one of the app's variables is imported again, and so are those that may refer to it.
     stale: set[str] = set()
     for variables, packages in _imports:
         if stale or any(name in os.environ for name in variables):
             stale |= packages
+    # An extension keeps its state, and with it references to its package.
+    stale -= {module.partition(".")[0] for module in extensions.libraries}
     if stale:
         for name in [name for name in sys.modules if name.partition(".")[0] in stale]:
             del sys.modules[name]

@@ -1,7 +1,7 @@
-"""Lets a Django project that is set up for `runserver`, or for a host that runs `collectstatic`, work in the image.
+"""Lets a Django project that is set up for `runserver`, or for a host that runs `collectstatic`, work in a Pod.
 
-A .pth file calls `install` in every process, so this applies to any server and command. It changes only processes that
-create a request handler.
+The builder copies this module into the engine, and into Linux images, where it must run on Python 3.7. There a .pth
+file calls `install` in every process. It changes only processes that create a request handler.
 """
 
 from __future__ import annotations
@@ -78,13 +78,13 @@ def static_files(get_response: Any) -> Any:
     guess_type = importlib.import_module("mimetypes").guess_type
     cache = _django("utils.cache")
 
-    def middleware(request: Any) -> Any:
+    def respond(request: Any) -> Any:
         name = request.path[len(prefix) :]
         is_hidden = "/." in f"/{name}"
         is_static = request.method in ("GET", "HEAD") and request.path.startswith(prefix) and not is_hidden
         path = find(name) if is_static else None
         if not path or not os.path.isfile(path):
-            return get_response(request)
+            return None
 
         with open(path, "rb") as file:
             response = _django("http").HttpResponse(file.read(), guess_type(path)[0] or "application/octet-stream")
@@ -92,7 +92,17 @@ def static_files(get_response: Any) -> Any:
         cache.set_response_etag(response)
         return cache.get_conditional_response(request, etag=response.get("ETag"), response=response)
 
-    return middleware
+    def middleware(request: Any) -> Any:
+        return respond(request) or get_response(request)
+
+    async def async_middleware(request: Any) -> Any:
+        return respond(request) or await get_response(request)
+
+    return async_middleware if importlib.import_module("inspect").iscoroutinefunction(get_response) else middleware
+
+
+# Otherwise an ASGI app would need a thread for each request.
+vars(static_files).update(async_capable=True)
 
 
 def _django(module: str) -> Any:
