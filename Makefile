@@ -87,7 +87,8 @@ dist: toolchain
 	@set -e; for arch in $(ARCHS); do \
 		scripts/setup.sh dist $$arch; \
 		binary=$(if $(BINARY),"$(BINARY)",$$(packaging/build.sh $$arch)); \
-		packaging/package.sh $$arch "$$binary" "$(DIST)"; \
+		engine=$$(packaging/javascript-engine.sh); \
+		JAVASCRIPT_ENGINE=$$engine packaging/package.sh $$arch "$$binary" "$(DIST)"; \
 	done
 	@packaging/checksums.sh "$(DIST)" $(if $(SIGNING_KEY),"$(SIGNING_KEY)")
 

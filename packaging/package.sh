@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Writes the tarball, the Debian package, the RPM and the SBOM of a binary of this checkout, and updates SHA256SUMS.
-# The same binary and commit give the same bytes.
+# The same inputs and commit give the same bytes.
 #
 #   package.sh amd64|arm64 BINARY OUTPUT-DIR
 #
 # COMPRESSION=gzip makes larger packages than xz, in much less time. DEB_COMPRESSION is an alias.
+# JAVASCRIPT_ENGINE is the file of javascript-engine.sh. Without it, each user builds the engine.
 set -euo pipefail
 [ $# -eq 3 ] || { echo "usage: package.sh amd64|arm64 BINARY OUTPUT-DIR" >&2; exit 2; }
 arch=$1 binary=$(realpath "$2") output=$(realpath -m "$3")
@@ -39,6 +40,7 @@ build_tree() {
 
     install -D -m 644 -t "$tree/lib/systemd/system" scripts/coracle@.service
     install -D -m 644 -t "$tree/share/coracle" packaging/config.yaml
+    [ -z "${JAVASCRIPT_ENGINE:-}" ] || install -m 644 "$JAVASCRIPT_ENGINE" "$tree/share/coracle"
     install -m 755 packaging/configure.sh "$tree/share/coracle/configure"
     coracle completion bash >"$tree/share/bash-completion/completions/coracle"
     coracle completion zsh >"$tree/share/zsh/site-functions/_coracle"
@@ -51,7 +53,8 @@ build_tree() {
     install -m 644 NOTICE "$doc"
     packaging/sbom.py --target "$rust_target" --version "$version" --binary "$tree/bin/coracle" \
         --libseccomp "$(sed -n 's/^Version: //p' "$library_dir/pkgconfig/libseccomp.pc")" \
-        --gcc "$("$tool_prefix-gcc" -dumpfullversion)" --sbom "$doc/sbom.cdx.json" --licenses "$doc/third-party-licenses"
+        --gcc "$("$tool_prefix-gcc" -dumpfullversion)" --sbom "$doc/sbom.cdx.json" --licenses "$doc/third-party-licenses" \
+        ${JAVASCRIPT_ENGINE:+--javascript-engine}
     gzip -9n "$doc/third-party-licenses"
     cp "$doc/sbom.cdx.json" "$output/$name.cdx.json"
 }

@@ -12,6 +12,8 @@ from urllib.parse import quote
 
 LICENSE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice)", re.IGNORECASE)
 SOURCE_SUFFIXES = {".c", ".h", ".py", ".rs", ".sh", ".toml"}
+# The packages that adapters/javascript/guest imports.
+ENGINE_PACKAGES = ["@noble/ciphers", "unenv", "unorm", "urlpattern-polyfill"]
 PREAMBLE = """\
 Coracle includes the software below. The binary is statically linked with libseccomp, which is licensed under the
 LGPL 2.1. To link it with another version, install that version and run `make dist` in Coracle's source.
@@ -72,15 +74,31 @@ def crates(target: str) -> list[Component]:
     return sorted(found, key=lambda crate: (crate.name, crate.version))
 
 
+def npm_package(project: Path, name: str) -> Component:
+    directory = project / "node_modules" / name
+    package = json.loads((directory / "package.json").read_text())
+    expression = package["license"].replace(" or ", " OR ")
+    return Component(name, package["version"], expression, "npm", None, license_files(directory))
+
+
 def dashboard_libraries() -> list[Component]:
     web = Path("src/cmd/dashboard/web")
-    found = []
     # esbuild only bundles the others, and none of their own dependencies ends up in the page.
-    for name in sorted(json.loads((web / "package.json").read_text())["dependencies"].keys() - {"esbuild"}):
-        directory = web / "node_modules" / name
-        package = json.loads((directory / "package.json").read_text())
-        found.append(Component(name, package["version"], package["license"], "npm", None, [directory / "LICENSE"]))
-    return found
+    names = json.loads((web / "package.json").read_text())["dependencies"].keys() - {"esbuild"}
+    return [npm_package(web, name) for name in sorted(names)]
+
+
+def javascript_engine() -> list[Component]:
+    """componentize-js supplies StarlingMonkey as a binary, and does not state the versions of its parts."""
+    adapter = Path("adapters/javascript")
+    compiler = adapter / "node_modules/@bytecodealliance/componentize-js"
+    version = f"componentize-js-{json.loads((compiler / 'package.json').read_text())['version']}"
+    return [
+        *(npm_package(adapter, name) for name in ENGINE_PACKAGES),
+        Component("StarlingMonkey", version, "Apache-2.0 WITH LLVM-exception", license_files=[compiler / "LICENSE"]),
+        Component("SpiderMonkey", version, "MPL-2.0", license_files=[Path("/usr/share/common-licenses/MPL-2.0")]),
+        Component("OpenSSL", version, "Apache-2.0"),
+    ]
 
 
 def license_texts(components: list[Component]) -> str:
@@ -101,6 +119,7 @@ def main() -> None:
         parser.add_argument(f"--{name}", required=True, metavar="VERSION")
     for name in ("binary", "sbom", "licenses"):
         parser.add_argument(f"--{name}", required=True, type=Path)
+    parser.add_argument("--javascript-engine", action="store_true", help="the package includes it")
     arguments = parser.parse_args()
 
     lgpl = Path("/usr/share/common-licenses/LGPL-2.1")
@@ -111,6 +130,7 @@ def main() -> None:
         Component("rust-std", output("rustc", "--version").split()[1], "MIT OR Apache-2.0"),
         *crates(arguments.target),
         *dashboard_libraries(),
+        *(javascript_engine() if arguments.javascript_engine else []),
     ]
     digest = hashlib.sha256(arguments.binary.read_bytes()).hexdigest()
     coracle = Component("coracle", arguments.version, "Apache-2.0", sha256=digest)

@@ -76,7 +76,7 @@ add_tier() {
         dist)
             : "${arch:?dist needs amd64 or arm64}"
             packages+=(openssl:openssl python3:python3 rpm:rpmbuild)
-            steps+=(release_compiler dashboard_libraries)
+            steps+=(release_compiler dashboard_libraries adapter_libraries)
             if $is_cross; then steps+=(cross_tools); fi
             ;;
         pgo)

@@ -69,6 +69,7 @@ impl Builder {
         let request = json!({
             "project": dir.to_string_lossy(),
             "cache": cache.language(adapter.name())?.to_string_lossy(),
+            "release_files": release_files().as_deref().map(Path::to_string_lossy),
             "output": output.to_string_lossy(),
             "entry": entry,
             "files": Vec::from_iter(files.iter().map(|file| &file.path)),
@@ -111,6 +112,11 @@ impl Builder {
             None => Ok(serde_json::from_slice(&stdout).map_err(invalid)?),
         }
     }
+}
+
+/// Returns the directory in which a package installs its data files.
+fn release_files() -> Option<PathBuf> {
+    Some(env::current_exe().ok()?.parent()?.parent()?.join("share/coracle"))
 }
 
 fn step(dir: &Path, adapter: Adapter, adapters: &Path) -> Step {
