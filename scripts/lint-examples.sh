@@ -6,7 +6,8 @@ export PATH=$PWD/.tools/node/node_modules/.bin:$PWD/.tools/venv/bin:$PWD/.tools/
 cd wasm-examples
 
 (cd ../adapters/javascript && biome ci --error-on-warnings && tsc)
-biome ci --indent-style=space --line-width=120 --error-on-warnings hello-js/{src,package.json,tsconfig.json} testing/notes-js/src testing/notes-linux/express
+biome ci --indent-style=space --line-width=120 --error-on-warnings hello-js/{src,package.json,tsconfig.json} testing/notes-js/src testing/notes-linux/express \
+    ../bench/projects/react-router
 # The examples' packages are development dependencies of the adapter.
 examples=$(mktemp -d)
 trap 'rm -r "$examples"' EXIT
@@ -15,7 +16,7 @@ cp -r testing/notes-js/src "$examples/src/notes"
 ln -s "$PWD/../adapters/javascript/node_modules" "$examples"
 tsc --project "$examples"
 
-python=(../adapters/python hello-python testing/notes-python testing/notes-linux/fastapi)
+python=(../adapters/python hello-python testing/notes-python testing/notes-linux/fastapi ../bench/projects/fastapi)
 ruff check --no-cache --quiet --config ../adapters/python/.ruff.toml "${python[@]}"
 ruff format --no-cache --quiet --diff --config ../adapters/python/.ruff.toml "${python[@]}"
 componentize-py --quiet --wit-path ../adapters/wit --world app bindings "$examples/bindings"

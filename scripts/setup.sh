@@ -71,7 +71,7 @@ add_tier() {
             add_tier client
             packages+=(binutils:strip busybox-static iproute2 nftables python3-venv wrk:wrk)
             steps+=("once web_server_and_broker" "native_tool valkey-server valkey-server")
-            steps+=(kubernetes_servers go_toolchain workerd_and_esbuild gunicorn_and_flask wasmtime_cli)
+            steps+=(kubernetes_servers go_toolchain workerd_and_esbuild python_servers wasmtime_cli)
             ;;
         dist)
             : "${arch:?dist needs amd64 or arm64}"

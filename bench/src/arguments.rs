@@ -305,7 +305,7 @@ pub struct Arguments {
     /// Path to `esbuild`, which bundles the app for workerd
     #[arg(long, default_value = ".tools/bin/esbuild", value_name = "FILE", help_heading = "Binaries")]
     pub esbuild: PathBuf,
-    /// Path to a `gunicorn` that can import Flask, for `languages`
+    /// Path to a `gunicorn` that can import Flask, for `languages`. A `uvicorn` with FastAPI must be beside it
     #[arg(long, default_value = ".tools/gunicorn/bin/gunicorn", value_name = "FILE", help_heading = "Binaries")]
     pub gunicorn: PathBuf,
     /// Path to `nginx`, for `network` and `static-files`

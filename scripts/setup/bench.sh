@@ -59,9 +59,9 @@ workerd_and_esbuild() {
     esac
 }
 
-gunicorn_and_flask() {
+python_servers() {
     cmp -s {scripts/tools,.tools/gunicorn}/bench.txt && return
-    log "fetching gunicorn and Flask from PyPI"
+    log "fetching gunicorn, uvicorn, Flask and FastAPI from PyPI"
     python3 -m venv --clear --without-pip .tools/gunicorn
     pip --python .tools/gunicorn/bin/python install --only-binary :all: -r scripts/tools/bench.txt
     cp scripts/tools/bench.txt .tools/gunicorn

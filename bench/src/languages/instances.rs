@@ -33,7 +33,7 @@ pub async fn measure(setup: &Setup<'_>, app: &mut App<'_>, report: &mut Report) 
     let (limit, clients, handler) = match language {
         Language::Javascript => ("256Mi", 32, "Object.assign(app, { message() {} });\n"),
         Language::Python => ("128Mi", 8, "def on_message(topic, payload):\n    pass\n"),
-        Language::Rust | Language::Go | Language::Guestbook => return Ok(()),
+        _ => return Ok(()),
     };
     progress(&format!("languages: instances of {language}"));
 

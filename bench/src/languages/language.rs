@@ -17,6 +17,14 @@ pub enum Language {
     Go,
     /// A Spin application in Rust that uses the key-value store and SQLite
     Guestbook,
+    /// A page that React Router renders on the server
+    ReactRouter,
+    /// A FastAPI app, with pydantic's Rust extension
+    Fastapi,
+    /// An Express app on the Linux target
+    JavascriptLinux,
+    /// The Python template on the Linux target
+    PythonLinux,
 }
 
 impl Language {
@@ -25,10 +33,24 @@ impl Language {
         match self {
             Self::Rust => Some("rust"),
             Self::Javascript => Some("javascript"),
-            Self::Python => Some("python"),
+            Self::Python | Self::PythonLinux => Some("python"),
             Self::Go => Some("go"),
-            Self::Guestbook => None,
+            Self::Guestbook | Self::ReactRouter | Self::Fastapi | Self::JavascriptLinux => None,
         }
+    }
+
+    /// The directory of a project that is no template, relative to the repository.
+    pub(super) fn directory(self) -> Option<&'static str> {
+        match self {
+            Self::Guestbook => Some("wasm-examples/testing/guestbook"),
+            Self::ReactRouter => Some("bench/projects/react-router"),
+            Self::Fastapi => Some("bench/projects/fastapi"),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_linux(self) -> bool {
+        matches!(self, Self::JavascriptLinux | Self::PythonLinux)
     }
 
     /// The source file with the greeting, relative to the project.
@@ -36,7 +58,9 @@ impl Language {
         match self {
             Self::Rust | Self::Guestbook => "src/lib.rs",
             Self::Javascript => "src/index.ts",
-            Self::Python => "app.py",
+            Self::JavascriptLinux => "server.js",
+            Self::ReactRouter => "app/page.jsx",
+            Self::Python | Self::Fastapi | Self::PythonLinux => "app.py",
             Self::Go => "main.go",
         }
     }
@@ -50,6 +74,10 @@ impl fmt::Display for Language {
             Self::Python => "Python",
             Self::Go => "Go",
             Self::Guestbook => "Guestbook",
+            Self::ReactRouter => "React Router",
+            Self::Fastapi => "FastAPI",
+            Self::JavascriptLinux => "JavaScript on Linux",
+            Self::PythonLinux => "Python on Linux",
         })
     }
 }

@@ -4,8 +4,9 @@
 //! as they are. The steps are:
 //!
 //! 1. The first build, with `coracle run --dry-run`. It runs outside the testbed, which reaches no package registry.
+//!    A Linux image must then have the same digest when it is built again with an empty cache.
 //! 2. The first deploy, from starting `coracle run --watch` to the first response at the URL that it prints.
-//! 3. The request rates at that URL, and those of the peer. Then the measurements of [`instances`].
+//! 3. The request rates at that URL, and those of the peer. Then the measurements of [`pause`] and [`instances`].
 //! 4. Edits of one string, each from saving the file to the new response at that URL. The client reaches the API
 //!    server through a relay, which counts the bytes that it sends.
 //! 5. A `coracle agent` joins, and the Deployment moves to it. The time runs from that update to the first response of
@@ -14,6 +15,8 @@
 mod app;
 mod instances;
 mod language;
+mod linux;
+mod pause;
 mod project;
 mod rates;
 mod relay;
@@ -28,8 +31,11 @@ use k8s_openapi::api::apps::v1::Deployment;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-pub use self::language::Language;
-use self::{app::App, project::Project};
+use self::app::App;
+pub use self::{
+    language::Language,
+    project::{GREETING, Project},
+};
 use crate::{
     Arguments,
     agent::Agent,
@@ -53,8 +59,10 @@ const FURTHER_NODE: &str = "further-node";
 pub enum Part {
     /// The first build and deploy, the time and bytes of an edit, and a deploy on a further node
     Deploy,
-    /// Requests per second, compared with `wasmtime serve`, workerd, gunicorn or a native build
+    /// Requests per second, compared with `wasmtime serve`, workerd, gunicorn, uvicorn or a native build
     Requests,
+    /// With `requests`, the memory of React Router, FastAPI and their peers, and their first request after five minutes
+    Pause,
     /// A memory limit, a burst after a pause, probes and messages, for JavaScript and Python
     Instances,
 }
@@ -69,11 +77,19 @@ struct Setup<'a> {
 
 pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     try_all(arguments.languages.iter().copied(), |language| {
+        if language.is_linux() && !arguments.has_kernel_datapath() {
+            progress(&format!("languages: skipping {language}, which needs the kernel datapath"));
+            return Ok(());
+        }
+
         progress(&format!("languages: building {language}"));
         let project = &on_new_thread(async || Project::create(arguments, language).await)?;
         let build_time = on_new_thread(async || project.build(arguments).await)?;
         if arguments.language_parts.contains(&Part::Deploy) && arguments.build_cache.is_none() {
             report.record(deploy_figure(language, "first build"), "s", build_time.as_secs_f64());
+        }
+        if language.is_linux() {
+            on_new_thread(async || project.check_reproducible(arguments).await)?;
         }
 
         with_testbed(arguments, async |testbed| {

@@ -5,7 +5,8 @@ use std::{fs, net::SocketAddr};
 use tokio::process::Command;
 
 use super::{
-    BUILD_TIMEOUT, Language, REQUESTS, Setup, figure,
+    BUILD_TIMEOUT, Language, Part, REQUESTS, Setup, figure,
+    pause::{self, Server},
     project::{GREETING, Project, with_go},
 };
 use crate::{
@@ -50,6 +51,16 @@ pub async fn measure(setup: &Setup<'_>, address: SocketAddr, report: &mut Report
         results[1].record(report, &name(&peer.title));
         let ratio = results[0].per_second / results[1].per_second;
         report.record_ratio(name(&format!("Coracle / {}", peer.name)), Better::Higher, ratio);
+
+        if matches!(language, Language::ReactRouter | Language::Fastapi)
+            && arguments.language_parts.contains(&Part::Pause)
+        {
+            let servers = [
+                Server { name: "Coracle", address, processes: &cluster.processes },
+                Server { name: peer.name, address: peer.address, processes: &peer.processes },
+            ];
+            pause::measure(language, &servers, report).await?;
+        }
     }
     Ok(())
 }
@@ -63,9 +74,13 @@ async fn start_peer(arguments: &Arguments, project: &Project) -> Result<Option<H
         }
         Language::Javascript => peers::workerd(arguments, dir, &project.source()).await?,
         Language::Python => peers::gunicorn(arguments, dir, &project.dir()).await?,
+        Language::ReactRouter => peers::workerd(arguments, dir, &project.dir().join("worker.js")).await?,
+        Language::Fastapi => peers::uvicorn(arguments, dir, &project.dir()).await?,
         Language::Go => native_go(arguments, project).await?,
         // `wasmtime serve` lacks the Spin interfaces that it imports.
         Language::Guestbook => return Ok(None),
+        // The server is the one that the peer would run.
+        Language::JavascriptLinux | Language::PythonLinux => return Ok(None),
     };
     Ok(Some(peer))
 }

@@ -1,4 +1,4 @@
-//! The HTTP servers that run the same app as a Pod: `wasmtime serve`, workerd and gunicorn.
+//! The HTTP servers that run the same app as a Pod: `wasmtime serve`, workerd, gunicorn and uvicorn.
 
 use std::{fs, net::SocketAddr, num::NonZero, path::Path, thread};
 
@@ -63,7 +63,8 @@ pub async fn wasmtime_serve(
 /// Bundles the module `entry` into `dir`, and serves it. One V8 isolate on one thread serves all requests.
 pub async fn workerd(arguments: &Arguments, dir: &Path, entry: &Path) -> Result<HttpServer, BenchError> {
     let mut bundle = Command::new(&arguments.esbuild);
-    let script = command::output(bundle.args(["--bundle", "--format=esm"]).arg(entry)).await?;
+    bundle.args(["--bundle", "--format=esm", "--conditions=workerd", r#"--define:process.env.NODE_ENV="production""#]);
+    let script = command::output(bundle.arg(entry)).await?;
     let module = dir.join("worker.js");
     fs::write(&module, script).map_err(BenchError::file(&module))?;
 
@@ -95,6 +96,21 @@ pub async fn gunicorn(arguments: &Arguments, dir: &Path, project: &Path) -> Resu
     serve.args(["--bind", &address.to_string(), "--workers", &workers.to_string(), "--no-control-socket"]);
     serve.arg("--chdir").arg(project).arg("app:app").env("PYTHONDONTWRITEBYTECODE", "1");
     HttpServer::start(arguments, dir, "gunicorn", title(&arguments.gunicorn).await?, address, &mut serve).await
+}
+
+/// Serves the ASGI app `app:app` of `project`, with one worker per core, uvloop and httptools.
+pub async fn uvicorn(arguments: &Arguments, dir: &Path, project: &Path) -> Result<HttpServer, BenchError> {
+    let address = free_address()?;
+    let workers = thread::available_parallelism().map_or(1, NonZero::get);
+    let mut serve = Command::new(arguments.gunicorn.with_file_name("uvicorn"));
+    serve.args(["--host", &address.ip().to_string(), "--port", &address.port().to_string()]);
+    serve.args(["--workers", &workers.to_string(), "--loop", "uvloop", "--http", "httptools", "--no-access-log"]);
+    serve.arg("--app-dir").arg(project).arg("app:app").env("PYTHONDONTWRITEBYTECODE", "1");
+
+    // It prints `Running uvicorn VERSION with …`.
+    let version = command::output(Command::new(serve.as_std().get_program()).arg("--version")).await?;
+    let title = Vec::from_iter(version.split_whitespace().skip(1).take(2)).join(" ");
+    HttpServer::start(arguments, dir, "uvicorn", title, address, &mut serve).await
 }
 
 /// Returns the name and version that `program` prints, as `NAME VERSION` or `NAME (version VERSION)`.

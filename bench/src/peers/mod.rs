@@ -11,7 +11,7 @@ use std::{path::Path, process::Stdio, time::Duration};
 use tokio::process::{Child, Command};
 
 pub use self::{
-    http::{HttpServer, gunicorn, wasmtime_serve, workerd},
+    http::{HttpServer, gunicorn, uvicorn, wasmtime_serve, workerd},
     kubernetes::Kubernetes,
     link::Link,
     valkey::Valkey,
