@@ -189,6 +189,23 @@ fn each_cron_tick_runs_on_one_replica() {
 }
 
 #[test]
+fn cron_of_a_daemon_set_runs_on_every_node_unless_it_is_of_an_earlier_release() {
+    let site = Site::start();
+    let mut set = site.handler("app", 1, &json!([{"type": "cron", "cron_expression": "* * * * * *"}]));
+    set["kind"] = "DaemonSet".into();
+    set["spec"].as_object_mut().expect("a spec").retain(|key, _| key == "selector" || key == "template");
+    site.cluster.apply(&set);
+    site.wait_for_lines(1);
+
+    let pod = site.cluster.get(&["pods"])["items"][0].take();
+    assert_eq!(pod["metadata"]["annotations"]["coracle.dev/cron-on-every-replica"], "true");
+
+    site.cluster.kubectl(&["annotate", "controllerrevisions", "--all", "coracle.dev/cron-on-every-replica-"]);
+    site.cluster.kubectl(&["rollout", "restart", "daemonset/app"]);
+    site.cluster.wait_for_events(&["CronOnOneNode"]);
+}
+
+#[test]
 fn ticks_reuse_instances_that_have_their_own_expression() {
     let site = Site::start();
     let expressions = ["* * * * * *", "*/1 * * * * *"];

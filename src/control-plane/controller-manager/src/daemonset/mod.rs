@@ -1,5 +1,6 @@
 //! The DaemonSet controller. Runs one Pod on each eligible node.
 
+mod cron;
 mod plan;
 mod template;
 
@@ -121,7 +122,8 @@ impl Controller {
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let candidates = self.pods.cache().claimable(&key.namespace, uid);
         let pods = self.pods.claim(&self.sets, &*set, &selector, candidates).await?;
-        let template = template::build(&set, &hash);
+        let mut template = template::build(&set, &hash);
+        cron::annotate_template(&mut template, &current);
         let nodes = self.nodes.list();
         let observed = |pods| ObservedState {
             set: &set,
@@ -219,11 +221,12 @@ impl Controller {
             return Ok(Arc::new(revisions::renumber(&self.revisions, current, number).await?));
         }
 
+        let owner = cron::annotate_revision(set, sorted.last().map(Arc::as_ref));
         let mut collisions = set.status.as_ref().and_then(|status| status.collision_count);
         loop {
             let hash = hash::of(&spec.template, collisions);
             let created =
-                revisions::create(&self.revisions, set, &spec.template, template::REVISION, &hash, number).await?;
+                revisions::create(&self.revisions, &owner, &spec.template, template::REVISION, &hash, number).await?;
             if let Some(created) = created {
                 if collisions != set.status.as_ref().and_then(|status| status.collision_count) {
                     let mut updated = set.clone();
