@@ -18,6 +18,7 @@ mod instances;
 pub mod metered;
 pub mod node_liveness;
 pub mod pool;
+pub mod proxy;
 mod raw_object;
 mod reflector;
 mod shared;

@@ -198,7 +198,7 @@ pub async fn refresh(servers: &[Address], verifier: Arc<dyn tls::CertificateChec
 }
 
 async fn request(address: &Address, config: &Arc<ClientConfig>) -> io::Result<(Report, Reading)> {
-    let stream = connect_tls(address, config.clone(), false).await.map_err(io::Error::other)?;
+    let stream = connect_tls(address, config.clone()).await.map_err(io::Error::other)?;
     let mut bytes = Vec::new();
     stream.take(REPORT_BYTES_MAX).read_to_end(&mut bytes).await?;
     Ok((serde_json::from_slice(&bytes)?, Reading::now()))

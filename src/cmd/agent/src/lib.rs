@@ -300,7 +300,7 @@ impl Agent {
 
         let metrics = Metrics::new();
         metrics.register_process(apimachinery::VERSION);
-        config.identity.client_metrics().register(&metrics);
+        config.identity.pool().metrics().register(&metrics);
 
         let load_balancer = config.load_balancer.then(|| offer.subscribe());
         network::services::start(

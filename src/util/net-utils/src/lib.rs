@@ -8,6 +8,7 @@ mod coalesce;
 pub mod connections;
 #[cfg(target_os = "linux")]
 pub mod descriptors;
+mod fallback;
 pub mod http1;
 #[cfg(target_os = "linux")]
 pub mod inherited;
@@ -29,6 +30,7 @@ pub mod unix;
 #[cfg(target_os = "linux")]
 pub use accept::{accept, accept_inheritable};
 pub use coalesce::CoalescingStream;
+pub use fallback::with_fallback;
 #[cfg(target_os = "linux")]
 pub use listen::{ListenError, listen};
 pub use relay::relay;

@@ -49,6 +49,7 @@ pub struct Dialer {
     preferred: Mutex<Option<Address>>,
     health: Health,
     renewals: watch::Sender<u64>,
+    pub(super) reconnections: watch::Sender<()>,
     pub(super) closed: CancellationToken,
 }
 
@@ -62,7 +63,8 @@ impl Dialer {
         let preferred = Mutex::new(first);
         let health = Health::new();
         let renewals = watch::Sender::new(0);
-        Self { servers, tls, entropy, preferred, health, renewals, closed: CancellationToken::new() }
+        let reconnections = watch::Sender::new(());
+        Self { servers, tls, entropy, preferred, health, renewals, reconnections, closed: CancellationToken::new() }
     }
 
     pub(super) fn preferred(&self) -> Option<Address> {
@@ -287,6 +289,7 @@ async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: C
         let since = Instant::now();
         let address = connected.address.clone();
         state.send_replace(State::Connected { generation, address, requests: connected.requests.clone() });
+        dialer.reconnections.send_replace(());
         retired.take().iter().for_each(CancellationToken::cancel);
         lost = None;
 

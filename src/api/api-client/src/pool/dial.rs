@@ -10,17 +10,18 @@ use net_utils::tls::TrustBundle;
 use rustls::{
     ClientConfig, SignatureScheme,
     client::ResolvesClientCert,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::CertifiedKey,
 };
 use tokio::{net::TcpStream, sync::oneshot};
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::Address;
+use super::{
+    Address,
+    link::{self, Link},
+};
 
-/// Every server's certificate is valid for this name, whatever its address.
-const SERVER_NAME: &str = "kubernetes";
 /// The connect timeout, with and without another server to fail over to.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 const SINGLE_SERVER_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,9 +32,8 @@ const PING_TIMEOUT: Duration = Duration::from_millis(1250);
 /// The same with a single server, which may have rebooted and lost the connection.
 const SINGLE_SERVER_PING_INTERVAL: Duration = Duration::from_secs(20);
 const SINGLE_SERVER_PING_TIMEOUT: Duration = Duration::from_secs(10);
-/// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged.
-#[cfg(target_os = "linux")]
-const TCP_USER_TIMEOUT_MS: u32 = 2000;
+/// On a link with a long delay, a ping's timeout is this many round trips, so that it outlasts several retransmissions.
+const PING_ROUND_TRIPS: u32 = 16;
 
 /// Errors from connecting to a server.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +53,16 @@ pub enum DialError {
         address: Address,
         /// The timeout.
         after: Duration,
+    },
+    /// The server is unreachable both directly and through the proxy.
+    #[error("{direct}; through the proxy {proxy}: {cause}")]
+    Proxy {
+        /// The error of the direct attempt.
+        direct: Box<Self>,
+        /// The proxy's URL, without credentials.
+        proxy: String,
+        /// The error of the attempt through the proxy.
+        cause: String,
     },
     /// The peer does not negotiate HTTP/2.
     #[error("{address}: the peer does not support HTTP/2, so it is not a Coracle server")]
@@ -140,9 +150,7 @@ pub async fn dial(
     can_fail_over: bool,
 ) -> Result<ServerConnection, DialError> {
     let limit = if can_fail_over { DIAL_TIMEOUT } else { SINGLE_SERVER_DIAL_TIMEOUT };
-    let stream = connect_tls(address, tls.clone(), can_fail_over);
-    let timed_out = |_| DialError::Timeout { address: address.clone(), after: limit };
-    let stream = tokio::time::timeout(limit, stream).await.map_err(timed_out)??;
+    let Link { stream, round_trip } = link::open(address, tls, link::proxy_for(address), limit).await?;
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
         return Err(DialError::Protocol { address: address.clone() });
     }
@@ -152,10 +160,16 @@ pub async fn dial(
     builder.timer(TokioTimer::new());
 
     let (after, timeout) = if can_fail_over {
-        (PING_INTERVAL, PING_TIMEOUT)
+        (PING_INTERVAL, (round_trip * PING_ROUND_TRIPS).clamp(PING_TIMEOUT, SINGLE_SERVER_PING_TIMEOUT))
     } else {
         (SINGLE_SERVER_PING_INTERVAL, SINGLE_SERVER_PING_TIMEOUT)
     };
+    // This limits how long sent data may stay unacknowledged. Other systems rely on the pings.
+    #[cfg(target_os = "linux")]
+    if can_fail_over {
+        rustix::net::sockopt::set_tcp_user_timeout(stream.get_ref().0, (after + timeout).as_millis() as u32)
+            .map_err(|error| DialError::Network { address: address.clone(), source: error.into() })?;
+    }
     builder.keep_alive_interval(after).keep_alive_timeout(timeout).keep_alive_while_idle(false);
 
     let http = |source| DialError::Http { address: address.clone(), source };
@@ -177,22 +191,9 @@ pub async fn dial(
 /// Connects and performs the TLS handshake.
 ///
 /// # Errors
-/// If either fails.
-pub async fn connect_tls(
-    address: &Address,
-    tls: Arc<ClientConfig>,
-    can_fail_over: bool,
-) -> Result<TlsStream<TcpStream>, DialError> {
-    let network = |source| DialError::Network { address: address.clone(), source };
-    let stream = TcpStream::connect((address.host.as_str(), address.port)).await.map_err(network)?;
-    stream.set_nodelay(true).map_err(network)?;
-    if can_fail_over {
-        // Other systems lack this option, and rely on the HTTP/2 pings.
-        #[cfg(target_os = "linux")]
-        rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS).map_err(|e| network(e.into()))?;
-    }
-    let name = ServerName::try_from(SERVER_NAME).expect("a valid name");
-    TlsConnector::from(tls).connect(name, stream).await.map_err(network)
+/// If either fails or times out.
+pub async fn connect_tls(address: &Address, tls: Arc<ClientConfig>) -> Result<TlsStream<TcpStream>, DialError> {
+    Ok(link::open(address, &tls, link::proxy_for(address), SINGLE_SERVER_DIAL_TIMEOUT).await?.stream)
 }
 
 /// An executor whose tasks stop when the token is cancelled.

@@ -3,8 +3,8 @@
 //! [`Pool`] is a tower service for `kube::Client`. It keeps one HTTP/2 connection, and opens more only when that one
 //! reaches the stream limit. Servers are verified against the cluster CA under the name `kubernetes`, so any address
 //! works. The pool fails over when the connection breaks, when the server has lost its quorum (`health.rs`), or when
-//! keep-alives go unanswered for two seconds (30 with a single server, or on a [metered](crate::metered) link). It tries
-//! all servers in turn, with jitter and bounded backoff, indefinitely.
+//! keep-alives go unanswered for two seconds (more on a link with a long delay, and 30 with a single server or on a
+//! [metered](crate::metered) link). It tries all servers in turn, with jitter and bounded backoff, indefinitely.
 //!
 //! A request that had not been written is sent on the new connection. Any other fails, because its outcome is unknown
 //! and a write must not be repeated blindly. Like client-go, the pool retries responses with `Retry-After`.
@@ -13,6 +13,7 @@ mod connection;
 mod deflate;
 mod dial;
 mod health;
+mod link;
 mod servers;
 
 use std::{
@@ -32,7 +33,7 @@ use kube::{
 };
 use net_utils::tls::TrustBundle;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tower::{BoxError, Service, ServiceBuilder};
 
 use connection::{Connection, ResponseBody};
@@ -133,6 +134,12 @@ impl Pool {
     /// Reconnects, for example after certificate rotation. In-flight requests finish on the old connections.
     pub fn renew(&self) {
         self.0.dialer.renew();
+    }
+
+    /// Returns a receiver that is notified of each new connection. A request that never ends should move to it, so that the old one
+    /// can close.
+    pub fn reconnections(&self) -> watch::Receiver<()> {
+        self.0.dialer.reconnections.subscribe()
     }
 
     /// Closes the connections although clones of the pool remain. Their requests fail.

@@ -1,6 +1,9 @@
 //! Failover tests against fake servers.
 
-use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
+use std::{
+    net::SocketAddr,
+    sync::atomic::{AtomicU16, AtomicUsize, Ordering},
+};
 
 use component_base::entropy::SeededEntropy;
 use http_body_util::{BodyExt, Full};
@@ -11,7 +14,11 @@ use rustls::{
     ServerConfig,
     pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer},
 };
-use tokio::{net::TcpListener, task::JoinHandle};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    task::JoinHandle,
+};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
@@ -97,6 +104,45 @@ impl Cluster {
             entropy: Arc::new(SeededEntropy::new(1)),
         })
     }
+}
+
+/// Starts an HTTP proxy that connects every client to `server` if it has the credentials `site:secret`.
+async fn proxy(server: &Address) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bind succeeds");
+    let server = (server.host.clone(), server.port);
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                head.push(client.read_u8().await.expect("a request").into());
+            }
+            let status = if head.contains("Basic c2l0ZTpzZWNyZXQ=") { "200 OK" } else { "407 Unauthenticated" };
+            client.write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes()).await.expect("write succeeds");
+            tokio::spawn(net_utils::relay(client, TcpStream::connect(&server).await.expect("the server listens")));
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn proxy_is_the_fallback_and_its_error_is_reported_without_credentials() {
+    let cluster = Cluster::new();
+    let server = cluster.server().await;
+    let proxy = proxy(&server.address).await;
+    let tls = tls(TrustBundle::from_pem(&cluster.ca).expect("a valid CA"), Arc::default());
+    let open = async |address: &Address, credentials: &str| {
+        let proxy = crate::proxy::Proxy::parse(&format!("http://{credentials}@{proxy}"));
+        link::open(address, &tls, proxy, AGENT_CONNECT_TIMEOUT).await.map(drop).map_err(|error| error.to_string())
+    };
+    let closed = Address { host: "127.0.0.1".to_owned(), port: 1 };
+
+    assert_eq!(open(&closed, "site:secret").await, Ok(()));
+    assert_eq!(open(&server.address, "site:wrong").await, Ok(()));
+
+    let error = open(&closed, "site:wrong").await.expect_err("both paths fail");
+    assert!(error.contains(&format!("through the proxy http://{proxy}")), "{error}");
+    assert!(error.contains("authorization required") && !error.contains("wrong"), "{error}");
 }
 
 async fn serve(

@@ -2,7 +2,10 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use api_client::pool::{Address, ClientCertificate, IdentityError, Pool, PoolConfig, Servers, servers_of};
+use api_client::{
+    pool::{Address, ClientCertificate, IdentityError, Pool, PoolConfig, Servers, servers_of},
+    proxy::Proxy,
+};
 use component_base::{OsEntropy, errors::error_chain};
 use k8s_openapi::ByteString;
 use kube::{
@@ -60,13 +63,24 @@ impl KubeContext {
     pub(super) fn direct_client(&self) -> Result<Client, CliError> {
         // Unlike parsing the text, this resolves relative certificate paths against the kubeconfig's directory.
         let kubeconfig = Kubeconfig::read_from(&self.path).map_err(|error| invalid(&self.path, error))?;
+        let proxy = self.proxy(&kubeconfig)?;
         let options = KubeConfigOptions { context: self.name.clone(), ..KubeConfigOptions::default() };
         // This does no network I/O, so blocking on it is fine.
         let config = futures::executor::block_on(Config::from_custom_kubeconfig(kubeconfig, &options));
         let config = config.map_err(|error| invalid(&self.path, error))?;
 
-        let client = keepalive::client(config).map_err(|error| invalid(&self.path, error_chain(&error)))?;
+        let client = keepalive::client(config, proxy).map_err(|error| invalid(&self.path, error_chain(&error)))?;
         Ok(with_retries(client))
+    }
+
+    /// Returns the `proxy-url` of the context's cluster.
+    fn proxy(&self, kubeconfig: &Kubeconfig) -> Result<Option<Proxy>, CliError> {
+        let url = || {
+            let name = self.entry()?.context?.cluster;
+            kubeconfig.clusters.iter().find(|named| named.name == name)?.cluster.as_ref()?.proxy_url.clone()
+        };
+        let parse = |url: String| Proxy::parse(&url).ok_or_else(|| invalid(&self.path, "proxy-url is invalid"));
+        url().filter(|url| !url.is_empty()).map(parse).transpose()
     }
 
     /// Returns the content of the kubeconfig.

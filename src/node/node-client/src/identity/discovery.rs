@@ -6,9 +6,8 @@ use api_client::pool::{self, Address};
 use component_base::Backoff;
 use futures::future::join_all;
 use node_network::HostAddresses;
-use tokio::time::timeout;
 
-use super::{HANDSHAKE_TIMEOUT, Identity};
+use super::Identity;
 
 /// The delay between searches, which grows during an outage.
 const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -56,7 +55,7 @@ impl Identity {
 
     async fn verify(&self, address: Address) -> Option<Address> {
         let tls = pool::tls(self.trust.cluster.clone(), Arc::default());
-        timeout(HANDSHAKE_TIMEOUT, pool::connect_tls(&address, tls, true)).await.ok()?.ok()?;
+        pool::connect_tls(&address, tls).await.ok()?;
         Some(address)
     }
 }

@@ -53,8 +53,6 @@ use key_pair::CertifiedKeyPair;
 use request::CertificateKind;
 use trust::Trust;
 
-/// The timeout of the TLS handshake that fetches the CA.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after every server has been tried.
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// How often a node whose clock is not synchronized requests the time of the servers.
@@ -360,9 +358,9 @@ impl Identity {
         self.client.clone()
     }
 
-    /// The metrics of the node's API requests.
-    pub fn client_metrics(&self) -> &component_base::metrics::RestClientMetrics {
-        self.pool.metrics()
+    /// The connections of [`Self::client`].
+    pub fn pool(&self) -> &Pool {
+        &self.pool
     }
 
     /// Closes the connections of [`Self::client`].
@@ -501,14 +499,12 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
         let mut reasons = Vec::new();
         for address in all.iter() {
             let (tls, verifier) = pinned_client_config(token.ca_hash());
-            let connected = pool::connect_tls(address, Arc::new(tls), false);
-            let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connected).await {
-                Ok(Ok(_)) => match verifier.ca_certificate() {
+            let error = match pool::connect_tls(address, Arc::new(tls)).await {
+                Ok(_) => match verifier.ca_certificate() {
                     Some(ca) => return Ok(ca.clone()),
                     None => continue,
                 },
-                Ok(Err(error)) => error,
-                Err(_) => DialError::Timeout { address: address.clone(), after: HANDSHAKE_TIMEOUT },
+                Err(error) => error,
             };
             // The handshake may have failed because this host's clock is behind. The next attempt has the servers' time.
             if matches!(&error, DialError::Network { source, .. } if source.kind() == io::ErrorKind::InvalidData) {
