@@ -97,7 +97,7 @@ link_installed() {
 
 test_servers() {
     if ! has_apt; then
-        link_installed redis-{server,cli} initdb postgres mariadb{d,-install-db} nats-server pebble{,-challtestsrv} containerd ctr
+        link_installed redis-{server,cli} initdb postgres mariadb{d,-install-db} nats-server pebble{,-challtestsrv} containerd ctr tinyproxy
         ln -sfn /opt/cni/bin .tools/bin/cni
         return
     fi
@@ -106,9 +106,9 @@ test_servers() {
     private_apt
     postgresql=$(apt-cache "${apt[@]}" depends postgresql | grep -o 'postgresql-[0-9]\+' | sed -n 1p)
     unpack $dir redis-{server,tools} "$postgresql" "${postgresql/-/-client-}" mariadb-{server,client}-core nats-server pebble \
-        containerd runc containernetworking-plugins
+        containerd runc containernetworking-plugins tinyproxy-bin
 
-    for program in bin/{redis-{server,cli},pebble{,-challtestsrv},containerd,ctr} sbin/nats-server 'lib/postgresql/*/bin/'{initdb,postgres}; do
+    for program in bin/{redis-{server,cli},pebble{,-challtestsrv},containerd,ctr,tinyproxy} sbin/nats-server 'lib/postgresql/*/bin/'{initdb,postgres}; do
         wrap $dir "usr/$program"
     done
     for program in bin/mariadb-install-db sbin/mariadbd; do wrap $dir "usr/$program" "--basedir=$PWD/$dir/usr"; done

@@ -23,6 +23,7 @@ mod multi_node;
 mod node_address;
 mod policy;
 mod reload;
+mod remote_nodes;
 mod services;
 mod tls_backend;
 mod traefik;

@@ -6,6 +6,7 @@ mod claim;
 mod connectivity;
 mod guest_data;
 mod ipc;
+mod kubelet_tunnel;
 mod local_server;
 mod network;
 mod registry_relay;
@@ -365,6 +366,14 @@ impl Agent {
             metrics,
         };
         let kubelet = kubelet::start(kubelet, tasks).await?;
+        // A host with a server accepts connections anyway.
+        if config.local_server.is_none() {
+            let pool = config.identity.pool().clone();
+            tasks.spawn(
+                "kubelet-tunnel",
+                kubelet_tunnel::maintain(pool, kubelet.address, self.gate.clone(), tasks.clone()),
+            );
+        }
         self.node_state.send_modify(|node| node.serves_ingress = Some(serves_ingress));
         Ok((kubelet, network.peers))
     }

@@ -14,6 +14,7 @@ use net_utils::{
 };
 use raft::RaftStore;
 use registry::Registry;
+use reverse_tunnel::Tunnels;
 use rustls::{ServerConfig, server::Acceptor};
 use secret_encryption::Encryption;
 use tokio::{
@@ -25,7 +26,9 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use crate::{
     peer_discovery::PeerDiscovery,
-    peers::{self, ADDRESSES_ALPN, ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, REBUILD_ALPN, REGISTRY_ALPN},
+    peers::{
+        self, ADDRESSES_ALPN, ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, REBUILD_ALPN, REGISTRY_ALPN, TUNNEL_ALPN,
+    },
     rebuild::replace,
 };
 
@@ -59,6 +62,7 @@ pub struct Dispatcher {
     pub encryption: Arc<Encryption>,
     pub rotation: Arc<Rotation>,
     pub discovery: Arc<PeerDiscovery>,
+    pub tunnels: Arc<Tunnels>,
     /// The TLS configuration for API clients, once the network configuration is known.
     pub api_tls: watch::Receiver<Option<Arc<ServerConfig>>>,
     /// The TLS configuration for Raft peers.
@@ -145,6 +149,11 @@ impl Dispatcher {
 
         if stream.get_ref().1.alpn_protocol() == Some(REGISTRY_ALPN) {
             let served = self.registry.serve_peer(Box::new(stream), from);
+            return stopping.run_until_cancelled(served).await.unwrap_or(Ok(()));
+        }
+
+        if stream.get_ref().1.alpn_protocol() == Some(TUNNEL_ALPN) {
+            let served = self.tunnels.serve_peer(Box::new(stream));
             return stopping.run_until_cancelled(served).await.unwrap_or(Ok(()));
         }
 

@@ -20,9 +20,11 @@ use std::{
 use async_trait::async_trait;
 use auth::keyring::KeyName;
 use cluster_pki::{ClockTime, Pki, tls};
+use futures::FutureExt;
 use net_utils::tls::{ClientAuth, server_config_with_resolver};
 use parking_lot::Mutex;
 use raft::{Connect, Member, PeerStream, Server};
+use reverse_tunnel::PeerDialer;
 use rustls::{CertificateError, ClientConfig, ServerConfig, pki_types::ServerName};
 use tokio::{
     net::TcpStream,
@@ -47,9 +49,11 @@ pub const ADDRESSES_ALPN: &[u8] = b"coracle-addresses/1";
 pub const GUEST_STORE_ALPN: &[u8] = b"coracle-guest-store/1";
 /// The ALPN protocol with which a damaged server requests its replacement.
 pub const REBUILD_ALPN: &[u8] = b"coracle-rebuild/1";
+/// The ALPN protocol of connections into the reverse tunnel of a node that is connected to the peer.
+pub const TUNNEL_ALPN: &[u8] = b"coracle-tunnel/1";
 /// All ALPN protocols of peer connections.
-pub const PROTOCOLS: [&[u8]; 7] =
-    [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN, KEYRING_ALPN, ADDRESSES_ALPN, GUEST_STORE_ALPN, REBUILD_ALPN];
+pub const PROTOCOLS: [&[u8]; 8] =
+    [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN, KEYRING_ALPN, ADDRESSES_ALPN, GUEST_STORE_ALPN, REBUILD_ALPN, TUNNEL_ALPN];
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer certificate's name is the member ID followed by this suffix.
@@ -175,6 +179,26 @@ impl Peers {
         Arc::new(ProtocolConnector { peers: self.clone(), client })
     }
 
+    /// Returns a dialer of all members but `own_id`, for the reverse tunnels.
+    pub fn tunnel_dialer(self: &Arc<Self>, own_id: u64) -> PeerDialer {
+        let peers = self.clone();
+        let client = with_protocol(self.client.config(), TUNNEL_ALPN);
+        Box::new(move || {
+            let members = peers.members.get().map(|members| members.borrow().clone()).unwrap_or_default();
+            let dial = |member: Member| {
+                let peers = peers.clone();
+                let client = client.clone();
+                async move {
+                    let address = peers.address(member.id, &member.server);
+                    let stream = peers.dial_address(&client, member.id, &address).await?;
+                    Ok(Box::new(stream) as Box<dyn reverse_tunnel::Stream>)
+                }
+                .boxed()
+            };
+            members.into_iter().filter(|member| member.id != own_id).map(dial).collect()
+        })
+    }
+
     /// Connects to member `id` at an unverified `address` with [`ADDRESSES_ALPN`].
     pub async fn connect_for_addresses(&self, id: u64, address: &str) -> io::Result<Box<dyn PeerStream>> {
         self.dial_address(&self.addresses_client, id, address).await
@@ -230,7 +254,6 @@ impl Drop for NotifyOnDrop<'_> {
 mod tests {
     use auth::ClusterCa;
     use component_base::{Clock, OsEntropy, SharedClock, SystemClock, clock::ManualClock};
-    use futures::FutureExt;
     use jiff::SignedDuration;
     use rustls::pki_types::{CertificateDer, pem::PemObject};
     use tokio::net::TcpListener;

@@ -36,7 +36,9 @@ pub struct Config {
     pub default_toleration_seconds: admission::DefaultTolerationSeconds,
     /// TLS client configuration for kubelet connections. Without it, logs and streams are unavailable.
     pub kubelet_tls: Option<Arc<rustls::ClientConfig>>,
-    /// Whether kubelets may be behind NAT, and are then reached through the relays of the TLS network backend.
+    /// The tunnels that nodes open, by user name.
+    pub tunnels: Arc<reverse_tunnel::Tunnels>,
+    /// Whether kubelets without a tunnel can be reached through the relays of the TLS network backend.
     pub has_kubelet_relays: bool,
     /// The nodes that may read the ingress proxies' Secrets. `None` selects all.
     pub ingress_nodes: Option<k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector>,

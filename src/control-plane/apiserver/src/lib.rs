@@ -55,6 +55,7 @@ mod server;
 #[cfg(test)]
 mod server_test;
 pub mod subresources;
+mod tunnel_endpoint;
 pub mod version;
 mod webhooks;
 

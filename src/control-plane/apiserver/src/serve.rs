@@ -25,6 +25,7 @@ use crate::{
     chain::{self, PeerCertificate},
     connection_trust,
     core::Core,
+    tunnel_endpoint,
 };
 
 /// Maximum concurrent streams per HTTP/2 connection.
@@ -108,6 +109,9 @@ pub(crate) async fn connection(
         async move {
             let response = match mounted {
                 Some(mount) => Ok::<_, Infallible>(Box::pin(mount.handle(&core, request)).await),
+                None if tunnel_endpoint::is_tunnel_request(&request) => {
+                    Ok(Box::pin(tunnel_endpoint::accept(&core, request)).await)
+                }
                 None => Ok(chain::handle(core, request).await),
             };
             response.map(|response| in_flight.until_sent(response))

@@ -110,7 +110,7 @@ impl ApiServer {
                 config.default_toleration_seconds,
             )),
             authorizers,
-            kubelets: KubeletClient::new(config.kubelet_tls.clone(), config.has_kubelet_relays.then(|| cacher.clone())),
+            kubelets: KubeletClient::new(&config, &cacher),
             flow_control: FlowControl::new(config.seats, &metrics),
             metrics: ServerMetrics::new(metrics),
             extra_routes,

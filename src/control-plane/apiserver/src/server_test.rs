@@ -91,6 +91,7 @@ impl Cluster {
             seats: 600,
             kubelet_tls: None,
             ingress_nodes: None,
+            tunnels: Arc::default(),
             has_kubelet_relays: false,
             default_toleration_seconds: Default::default(),
             plugins: Arc::default(),

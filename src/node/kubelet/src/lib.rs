@@ -48,7 +48,7 @@ mod throttle;
 mod wasm_image;
 
 use std::{
-    net::Ipv4Addr,
+    net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -125,6 +125,8 @@ pub enum KubeletError {
 
 /// A handle to a running kubelet.
 pub struct Kubelet {
+    /// The address of the kubelet API.
+    pub address: SocketAddr,
     context: Arc<Context>,
     pods: Pods,
     /// Its receivers are held by everything that may still have to correct a status.
@@ -233,7 +235,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     tasks.spawn("mirror-pods", Mirrors::reconcile(context.clone()));
     tasks.spawn("pods", pods.clone().follow());
     tracing::info!(node = context.config.node_name, port, "kubelet started");
-    Ok(Kubelet { context, pods, stale_statuses })
+    Ok(Kubelet { address, context, pods, stale_statuses })
 }
 
 /// Returns the directories below which the kubelet with the root directory `root` mounts the volumes of Pods.

@@ -69,6 +69,7 @@ impl Startup {
                 seats: config.api_seats,
                 default_toleration_seconds: config.failover.default_toleration_seconds,
                 kubelet_tls: Some(tls::client(kubelet_client, pki.trust(KeyName::KubeletServing), &[], &config.clock)),
+                tunnels: self.tunnels.clone(),
                 has_kubelet_relays: network.cluster.backend == Backend::Tls,
                 ingress_nodes: config.ingress.node_selector.clone(),
                 plugins: self.plugins.clone(),

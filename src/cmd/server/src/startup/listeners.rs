@@ -77,6 +77,7 @@ impl Startup {
             encryption: self.encryption.clone(),
             rotation: self.rotation.clone(),
             discovery,
+            tunnels: self.tunnels.clone(),
             api_tls,
             peer_tls: self.peers.server.clone(),
             api,

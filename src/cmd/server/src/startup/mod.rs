@@ -19,6 +19,7 @@ use fs_utils::data_dir;
 use futures::FutureExt;
 use guest_store::GuestStore;
 use raft::RaftStore;
+use reverse_tunnel::Tunnels;
 use secret_encryption::Encryption;
 use storage::StoreError;
 use tokio::sync::{SetOnce, watch};
@@ -119,6 +120,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     let key_peers = peers.connector(ENCRYPTION_ALPN);
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
     let rotation = Rotation::new(pki.clone(), store.clone(), peers.connector(KEYRING_ALPN));
+    let tunnels = Arc::new(Tunnels::with_peers(peers.tunnel_dialer(identity.id)));
 
     let metrics = Metrics::new();
     store.register(&metrics);
@@ -151,6 +153,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
         rebuild,
         pki,
         peers,
+        tunnels,
         rotation,
         store,
         guest_store,
@@ -214,6 +217,7 @@ struct Startup {
     rebuild: Arc<Rebuild>,
     pki: Arc<Pki>,
     peers: Arc<Peers>,
+    tunnels: Arc<Tunnels>,
     rotation: Arc<Rotation>,
     store: RaftStore,
     guest_store: Arc<GuestStore>,

@@ -1,5 +1,8 @@
 //! Client for kubelets, and through them for Pods: HTTPS with a client certificate, one connection per request, and
 //! support for upgrades.
+//!
+//! A kubelet is dialled directly. One behind NAT is reached through its node's [reverse tunnel](reverse_tunnel), or if that is of an
+//! earlier release, through a [relay].
 
 mod relay;
 
@@ -17,18 +20,20 @@ use http::{Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Node;
-use net_utils::{http1, keepalive::MonitoredStream};
+use net_utils::{http1, keepalive::MonitoredStream, with_fallback};
+use reverse_tunnel::{Stream, Tunnels};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::{cacher::Cacher, core::Core, fail, keys};
+use crate::{
+    cacher::Cacher,
+    core::{Config, Core},
+    fail, keys,
+};
 
 /// Default kubelet port, used if the Node does not report one.
 const DEFAULT_PORT: u16 = 10250;
@@ -41,6 +46,7 @@ type KubeletStream = TlsStream<Box<dyn Stream>>;
 #[derive(Clone)]
 pub struct KubeletClient {
     tls: Option<TlsConnector>,
+    tunnels: Arc<Tunnels>,
     /// The source of the Nodes that relay connections. `None` unless the cluster uses the TLS network backend.
     relay_nodes: Option<Arc<Cacher>>,
 }
@@ -78,12 +84,21 @@ impl Location {
         let kubelet_ip = object["metadata"]["annotations"][KUBELET_IP_ANNOTATION].as_str().map(str::to_owned);
         Some(Self { node: node.to_owned(), host: host.to_owned(), kubelet_ip, port })
     }
+
+    /// The name in the node's certificates.
+    fn user(&self) -> String {
+        format!("system:node:{}", self.node)
+    }
 }
 
 impl KubeletClient {
-    /// Creates a client. Without `tls`, every request fails with 503.
-    pub fn new(tls: Option<Arc<rustls::ClientConfig>>, relay_nodes: Option<Arc<Cacher>>) -> Self {
-        Self { tls: tls.map(TlsConnector::from), relay_nodes }
+    /// Creates a client. Without [`Config::kubelet_tls`], every request fails with 503.
+    pub fn new(config: &Config, cacher: &Arc<Cacher>) -> Self {
+        Self {
+            tls: config.kubelet_tls.clone().map(TlsConnector::from),
+            tunnels: config.tunnels.clone(),
+            relay_nodes: config.has_kubelet_relays.then(|| cacher.clone()),
+        }
     }
 
     /// Sends `request`, whose URI must be a path. If the kubelet accepts an upgrade, it is available in the response's
@@ -107,19 +122,33 @@ impl KubeletClient {
         let Some(tls) = &self.tls else {
             return Err(Status::service_unavailable("this API server has no kubelet client certificate").into());
         };
-        let response = async {
-            let stream = match &self.relay_nodes {
-                Some(cacher) => relay::connect(tls, cacher, location).await?,
-                None => handshake(tls, connect_tcp(location).await?, location).await?,
-            };
-            exchange(stream, location, request).await
+        // Boxed, because the attempts are large and every request's future would hold them.
+        let stream = Box::pin(self.connect(tls, location)).await.map_err(|error| unreachable(error.to_string()))?;
+        exchange(stream, location, request).await.map_err(|error| unreachable(error.to_string()))
+    }
+
+    /// Connects on whichever path works first. If none does, returns the error of the direct path.
+    async fn connect(&self, tls: &TlsConnector, location: &Location) -> io::Result<KubeletStream> {
+        let tunnelled = async {
+            let transport = self.tunnels.open(&location.user()).await?;
+            timeout(CONNECT_TIMEOUT, handshake(tls, transport, location)).await?
         };
-        response.await.map_err(|error| unreachable(error.to_string()))
+        let relayed = async {
+            let nodes = self.relay_nodes.as_ref().ok_or(ErrorKind::NotConnected)?;
+            relay::connect(tls, nodes, location).await
+        };
+
+        let connected = with_fallback(connect_directly(tls, location), with_fallback(tunnelled, relayed)).await;
+        connected.map_err(|(direct, (tunnelled, relayed))| {
+            tracing::debug!(node = location.node, %direct, %tunnelled, %relayed, "failed to reach a kubelet");
+            direct
+        })
     }
 }
 
-async fn connect_tcp(location: &Location) -> io::Result<Box<dyn Stream>> {
-    connect_host(location.kubelet_ip.as_deref().unwrap_or(&location.host), location.port).await
+async fn connect_directly(tls: &TlsConnector, location: &Location) -> io::Result<KubeletStream> {
+    let transport = connect_host(location.kubelet_ip.as_deref().unwrap_or(&location.host), location.port).await?;
+    handshake(tls, transport, location).await
 }
 
 /// Opens a connection that fails once `host` is dead.
@@ -129,8 +158,19 @@ async fn connect_host(host: &str, port: u16) -> io::Result<Box<dyn Stream>> {
     Ok(Box::new(MonitoredStream::new(tcp)?))
 }
 
+/// Also checks the node's name. Nodes behind different NATs can have the same IP, and a relay could claim that of its target.
 async fn handshake(tls: &TlsConnector, transport: Box<dyn Stream>, location: &Location) -> io::Result<KubeletStream> {
-    tls.connect(ServerName::try_from(location.host.clone()).map_err(io::Error::other)?, transport).await
+    let stream = tls.connect(ServerName::try_from(location.host.clone()).map_err(io::Error::other)?, transport).await?;
+    let common_name = || {
+        let (_, certificate) = X509Certificate::from_der(stream.get_ref().1.peer_certificates()?.first()?).ok()?;
+        certificate.subject().iter_common_name().last()?.as_str().ok().map(str::to_owned)
+    };
+
+    let subject = common_name().unwrap_or_default();
+    if subject != location.user() {
+        return Err(io::Error::other(format!("the certificate belongs to {subject:?}")));
+    }
+    Ok(stream)
 }
 
 async fn exchange(
@@ -144,11 +184,6 @@ async fn exchange(
     }
     http1::send(stream, request).await.map_err(io::Error::other)
 }
-
-/// A byte stream, with or without TLS.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// The target of a proxy, webhook or aggregation connection.
 #[derive(Debug, Clone, PartialEq, Eq)]

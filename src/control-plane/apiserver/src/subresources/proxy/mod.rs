@@ -17,6 +17,7 @@ use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
 use hyper::body::Incoming;
 use net_utils::http1;
+use reverse_tunnel::Stream;
 use rustls::{ClientConfig, pki_types::ServerName};
 use serde_json::{Value, json};
 use tokio_rustls::TlsConnector;
@@ -26,7 +27,7 @@ use self::{
     path::{ProxyPath, encode_path},
 };
 use super::{
-    kubelet::{self, Backend, Stream},
+    kubelet::{self, Backend},
     stream,
 };
 use crate::{
