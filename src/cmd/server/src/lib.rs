@@ -327,6 +327,7 @@ pub struct Server {
     pki: Arc<Pki>,
     config: Config,
     advertised: String,
+    node_fallback: Option<SocketAddr>,
     kubeconfig: PathBuf,
     network: Network,
     /// Whether this start created the cluster.
@@ -388,6 +389,7 @@ impl Server {
         NodeSetup {
             pki: self.pki.clone(),
             servers: kubeconfig::urls(&self.advertised, &self.store.members()),
+            fallback: self.node_fallback,
             clock: self.config.clock.clone(),
             network: self.network.clone(),
             first_blocks: self.network.first_blocks().filter(|_| self.is_new_cluster),

@@ -1,6 +1,9 @@
 //! The server's interface to the node that runs in its process, under `coracle up`.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use apiserver::ApiServer;
 use auth::UserInfo;
@@ -18,6 +21,8 @@ pub struct NodeSetup {
     pub(crate) pki: Arc<Pki>,
     /// The URLs of all servers, starting with this one.
     pub(crate) servers: Vec<String>,
+    /// Another address of this server. It comes last, because the route to the first one selects the node IP.
+    pub(crate) fallback: Option<SocketAddr>,
     pub(crate) clock: SharedClock,
     /// The cluster's network configuration.
     pub network: Network,
@@ -31,7 +36,9 @@ impl NodeSetup {
     /// # Errors
     /// Fails if `name` is not valid in a certificate.
     pub fn credentials(&self, name: &str) -> Result<NodeCredentials, ServerError> {
-        credentials::issue(&self.pki.keyring(), &self.servers, name, self.clock.now())
+        let mut servers = self.servers.clone();
+        servers.extend(self.fallback.map(|address| format!("https://{address}")));
+        credentials::issue(&self.pki.keyring(), &servers, name, self.clock.now())
     }
 }
 

@@ -1,6 +1,9 @@
 //! The steps that bind the server's addresses and accept connections on them.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{Ipv4Addr, SocketAddr, UdpSocket},
+    sync::Arc,
+};
 
 use apiserver::ApiServer;
 use auth::keyring::KeyName;
@@ -32,6 +35,16 @@ impl Addresses {
     /// The address at which hosts of the local subnet connect. It is a wildcard if a DNS name is advertised for one.
     pub(super) fn lan(&self) -> SocketAddr {
         self.advertised.parse().ok().filter(|_| self.local.ip().is_unspecified()).unwrap_or(self.local)
+    }
+
+    /// The bound address, unless the advertised one is certain to be this host's. A router that forwards that may not hairpin.
+    pub(super) fn node_fallback(&self) -> Option<SocketAddr> {
+        let is_own = |address: SocketAddr| address == self.local || UdpSocket::bind((address.ip(), 0)).is_ok();
+        if self.advertised.parse().is_ok_and(is_own) {
+            return None;
+        }
+        let ip = if self.local.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { self.local.ip() };
+        Some(SocketAddr::new(ip, self.local.port()))
     }
 
     /// This server's entry in a Raft membership.

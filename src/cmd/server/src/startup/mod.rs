@@ -269,6 +269,7 @@ impl Startup {
         NodeSetup {
             pki: self.pki.clone(),
             servers: kubeconfig::urls(&self.addresses.advertised, &self.store.members()),
+            fallback: self.addresses.node_fallback(),
             clock: self.config.clock.clone(),
             network: network.clone(),
             first_blocks: None,
@@ -293,6 +294,7 @@ impl Startup {
             api,
             pki: self.pki,
             config: self.config,
+            node_fallback: self.addresses.node_fallback(),
             advertised: self.addresses.advertised,
             kubeconfig,
             network,
