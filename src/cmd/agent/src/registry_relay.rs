@@ -40,13 +40,13 @@ const COMPILE_PATH: &str = "/v2/_coracle/code/";
 /// The service's limit. An upload is buffered, which takes far less memory than compiling it.
 const BINARY_BYTES_MAX: usize = 128 << 20;
 /// The reason why a [`RemoteCompilation::DownloadOnly`] node does not upload.
-const RUNS_A_SERVER: &str = "this node runs a server";
+const NO_UPLOADS: &str = "this node runs a server or has a metered link";
 
 /// How this node uses the servers' compile service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RemoteCompilation {
     Disabled,
-    /// For a node that shares its host with a server, which would be no faster and would store a second copy.
+    /// For a metered link, and for a node that shares its host with a server, which would be no faster and would store a second copy.
     DownloadOnly,
     Enabled,
 }
@@ -55,10 +55,12 @@ enum RemoteCompilation {
 pub fn start(socket: &Path, config: &Config, gate: Gate, tasks: &Tasks) -> Result<(), SocketError> {
     let listener = UnixListener::from_std(unix::listen(socket, SocketType::STREAM)?.into())
         .map_err(|source| SocketError::Io { action: "listen on", path: socket.to_owned(), source })?;
-    let compilation = match (config.remote_compilation, &config.local_server) {
-        (false, _) => RemoteCompilation::Disabled,
-        (true, Some(_)) => RemoteCompilation::DownloadOnly,
-        (true, None) => RemoteCompilation::Enabled,
+    let compilation = if !config.remote_compilation {
+        RemoteCompilation::Disabled
+    } else if config.local_server.is_some() || config.kubelet.metered {
+        RemoteCompilation::DownloadOnly
+    } else {
+        RemoteCompilation::Enabled
     };
     tasks.spawn("registry-relay", accept(listener, config.identity.clone(), compilation, gate, tasks.clone()));
     Ok(())
@@ -120,7 +122,7 @@ async fn relay(
         (Ok(head), Ok(body)) => match client.send(head.map(|()| Body::from(body))).await {
             // The runtime would react to this with an upload.
             Ok(response) if is_download_only && response.status() == StatusCode::NO_CONTENT => {
-                (StatusCode::FORBIDDEN, RUNS_A_SERVER.to_owned())
+                (StatusCode::FORBIDDEN, NO_UPLOADS.to_owned())
             }
             Ok(response) => return response.map(Either::Left),
             Err(kube::Error::Service(error)) => (StatusCode::BAD_GATEWAY, error.to_string()),
@@ -145,7 +147,7 @@ fn relayed_head<B>(request: &Request<B>, compilation: RemoteCompilation) -> Resu
     }
     match (request.method(), path.starts_with(COMPILE_PATH).then_some(compilation)) {
         (_, Some(RemoteCompilation::Disabled)) => return Err("remote compilation is disabled"),
-        (&Method::POST, Some(RemoteCompilation::DownloadOnly)) => return Err(RUNS_A_SERVER),
+        (&Method::POST, Some(RemoteCompilation::DownloadOnly)) => return Err(NO_UPLOADS),
         (&Method::GET, _) | (&Method::POST, Some(RemoteCompilation::Enabled)) => {}
         _ => return Err(NOT_A_READ),
     }

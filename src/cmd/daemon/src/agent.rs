@@ -64,9 +64,6 @@ pub struct Agent {
     /// Find servers whose addresses have changed by UDP broadcast on the local subnets, on the API's port number
     #[arg(long, env = "CORACLE_LAN_DISCOVERY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::MEMBERSHIP)]
     lan_discovery: bool,
-    /// Minimize the traffic to the servers. A failure of this node is then detected after up to five minutes
-    #[arg(long, env = "CORACLE_METERED", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
-    metered: bool,
     /// CIDR for this node's Pod IPs. Defaults to the one that the cluster allocates
     #[arg(long, env = "CORACLE_POD_CIDR", value_name = "CIDR", help_heading = heading::NETWORKING)]
     pod_cidr: Option<String>,
@@ -134,6 +131,9 @@ pub struct AgentOptions {
     /// Keep this node's Pods bound to it while it is offline or not ready, instead of evicting them after five minutes
     #[arg(long, env = "CORACLE_AUTONOMOUS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
     pub autonomous: bool,
+    /// Minimize the traffic to the servers. A failure of this node is then detected after up to five minutes
+    #[arg(long, env = "CORACLE_METERED", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
+    pub metered: bool,
     /// Probe nodes that stop responding to traffic, avoid their endpoints, and report them for fast failover
     #[arg(long, env = "CORACLE_PEER_HEALTH", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NETWORKING)]
     pub peer_health: bool,
@@ -223,7 +223,7 @@ impl Agent {
     /// # Errors
     /// Fails if an option is invalid or the role fails.
     pub fn run(self) -> Result<u8, DaemonError> {
-        if self.metered {
+        if self.options.metered {
             api_client::metered::enable();
         }
         lifecycle::run(&self.data_dir, &self.upgrades, async |lifecycle| {
@@ -273,7 +273,6 @@ impl Agent {
         let mut config = config(&self.options, &self.data_dir, join, None, addresses).await?;
         config.pod_cidr.clone_from(&self.pod_cidr);
         config.lan_discovery = self.lan_discovery;
-        config.kubelet.metered = self.metered;
         config.dns_address = self.cluster_dns.unwrap_or(config.dns_address);
         if let Some(domain) = &self.cluster_domain {
             config.cluster_domain.clone_from(domain);
@@ -446,7 +445,7 @@ async fn config(
         listen_on_localhost: is_kernel_datapath && options.kubelet_listen.is_none() && !node_ip.is_loopback(),
         registration,
         autonomous: options.autonomous,
-        metered: false,
+        metered: options.metered,
         max_pods: options.capacity.max_pods(&host_limits),
         reservation,
         extended_resources,
@@ -479,7 +478,7 @@ async fn config(
         cluster_domain: cluster_info.domain,
         runtime_endpoint: options.container_runtime_endpoint.as_deref().map(socket_path),
         runtime,
-        remote_compilation: options.images.remote_compilation,
+        remote_compilation: options.images.remote_compilation.unwrap_or(!options.metered),
         remember_cluster: options.remember_cluster,
         lan_discovery: false,
         load_balancer: options.load_balancer.unwrap_or(kubelet.registration.cloud_provider.is_none()),

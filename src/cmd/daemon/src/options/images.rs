@@ -47,9 +47,10 @@ pub struct ImageOptions {
     /// Directory of image archives to import at start and on change. Defaults to `images` in the agent's data directory
     #[arg(long, env = "CORACLE_IMAGE_ARCHIVE_DIR", value_name = "DIR")]
     pub image_archive_dir: Option<PathBuf>,
-    /// Download the machine code of large Wasm binaries from the servers, instead of compiling it on this node
-    #[arg(long, env = "CORACLE_REMOTE_COMPILATION", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
-    pub remote_compilation: bool,
+    /// Download the machine code of large Wasm binaries from the servers, instead of compiling it on this node. Defaults to
+    /// true, unless --metered is set
+    #[arg(long, env = "CORACLE_REMOTE_COMPILATION", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    pub remote_compilation: Option<bool>,
     /// CredentialProviderConfig file, or a directory of them
     #[arg(long, env = "CORACLE_IMAGE_CREDENTIAL_PROVIDER_CONFIG", value_name = "PATH")]
     pub image_credential_provider_config: Option<PathBuf>,

@@ -58,6 +58,9 @@ impl Up {
     /// # Errors
     /// Fails if an option is invalid or the role fails.
     pub fn run(self) -> Result<u8, DaemonError> {
+        if self.agent.metered {
+            api_client::metered::enable();
+        }
         let result = lifecycle::run(&self.server.data_dir, &self.upgrades, async |lifecycle| {
             match self.run_roles(lifecycle).await.unwrap_or_else(Exit::from) {
                 Exit::Shutdown => self.stop_detached_runtime().await.map_or_else(Exit::from, |()| Exit::Shutdown),
