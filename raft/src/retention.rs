@@ -89,21 +89,23 @@ impl RaftStore {
     }
 
     /// Requests a purge of the log up to the applied entry `index`. It is skipped while a peer receives a snapshot,
-    /// because that peer needs the entries after it.
-    pub(crate) async fn purge_log(&self, index: u64) {
+    /// because that peer needs the entries after it. Returns `false` if it was skipped.
+    pub(crate) async fn purge_log(&self, index: u64) -> bool {
         let snapshots = &self.local.snapshot_cache;
         let is_purged = self.raft.data_metrics().borrow_watched().purged.is_some_and(|purged| purged.index >= index);
         if is_purged || snapshots.has_transfer() || self.raft.trigger().snapshot().await.is_err() {
-            return;
+            return is_purged;
         }
 
         let wait = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
         let covered = wait.metrics(|metrics| metrics.snapshot.is_some_and(|last| last.index >= index), "to purge");
-        if covered.await.is_ok() {
-            // The log no longer continues from an older snapshot.
-            snapshots.clear();
-            // This only fails once Raft has stopped, which the store reports.
-            let _ = self.raft.trigger().purge_log(index).await;
+        if covered.await.is_err() {
+            return false;
         }
+
+        // The log no longer continues from an older snapshot.
+        snapshots.clear();
+        // This only fails once Raft has stopped, which the store reports.
+        self.raft.trigger().purge_log(index).await.is_ok()
     }
 }

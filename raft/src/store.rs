@@ -66,7 +66,7 @@ pub struct Limits {
     pub revisions: u64,
     /// While a key with this prefix exists, the store does not compact its history beyond that key's last change.
     pub history_holds: Option<&'static str>,
-    /// The keys whose puts a cluster of one member acknowledges before they are on disk. A crash may lose the latest of
+    /// The keys whose puts a cluster with one voter acknowledges before they are on disk. A crash may lose the latest of
     /// them, but never reuses their revisions.
     pub lazy_prefixes: LazyPrefixes,
 }
@@ -285,6 +285,7 @@ impl RaftStore {
             store.close().await;
             return Err(error);
         }
+        store.local.service.set_started();
 
         let duties = leader_tasks::run(store.clone(), lease_changes, lease_queue, limits, options.promotes_learners);
         store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposal_queue));
@@ -326,7 +327,7 @@ impl RaftStore {
         }
 
         let recovered = self.raft.wait_for_recovery(None).await.map_err(|error| stopped(&error))?;
-        self.skip_lost_revisions().await?;
+        self.recover_from_lost_writes().await?;
 
         // openraft counts entries towards a snapshot from process start, so a frequently restarted server must purge
         // here.
@@ -464,6 +465,8 @@ fn config(limits: Limits) -> Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(limits.entries_per_snapshot),
         max_in_snapshot_log_to_keep: limits.retained_entries,
         enable_pre_vote: Some(true),
+        // For learners, which lose lazy writes. The handshake rejects any other peer whose log has shrunk.
+        allow_log_reversion: Some(true),
         // `leader_tasks` enables ticks once there are peers.
         enable_tick: false,
         ..Config::default()

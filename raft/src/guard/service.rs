@@ -36,12 +36,18 @@ pub(crate) struct ServiceState {
 
 #[derive(Debug, Default)]
 struct Faults {
+    /// Whether the store has started, which includes its recovery from a crash.
+    is_started: bool,
     corruption: Option<Arc<str>>,
     is_disk_full: bool,
     hung_disk: Option<HungDisk>,
 }
 
 impl ServiceState {
+    pub(crate) fn set_started(&self) {
+        self.faults.lock().is_started = true;
+    }
+
     /// Takes this member out of service because its replica is corrupt, or with `None` ends that.
     pub(crate) fn set_corruption(&self, reason: Option<&str>) {
         let mut faults = self.faults.lock();
@@ -85,7 +91,10 @@ impl ServiceState {
     /// Whether this member may send entries and heartbeats.
     pub(crate) fn may_replicate(&self) -> bool {
         let faults = self.faults.lock();
-        faults.corruption.is_none() && !faults.is_disk_full && faults.hung_disk != Some(HungDisk::Silent)
+        faults.is_started
+            && faults.corruption.is_none()
+            && !faults.is_disk_full
+            && faults.hung_disk != Some(HungDisk::Silent)
     }
 
     pub(crate) fn corruption(&self) -> Option<Arc<str>> {

@@ -202,8 +202,10 @@ impl<'a> WriteGroup<'a> {
                 records::put(database, &mut self.batch, VOTE, &vote);
                 self.saved.push(saved);
             }
-            // Deferred entries are committed, so they are never truncated.
-            Write::Truncate { from } => self.batch.delete_range_cf(log, disk::key(from), disk::key(u64::MAX)),
+            Write::Truncate { from } => {
+                self.deferred.records.retain(|(index, _)| *index < from);
+                self.batch.delete_range_cf(log, disk::key(from), disk::key(u64::MAX));
+            }
             Write::Purge { upto } => {
                 self.deferred.records.retain(|(index, _)| *index > upto.index);
                 self.batch.delete_range_cf(log, disk::key(0), disk::key(upto.index + 1));

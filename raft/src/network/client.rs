@@ -21,7 +21,7 @@ use openraft::{
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     sync::oneshot,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -37,6 +37,8 @@ use crate::{
 
 /// How long a voter may take to sync its vote, after the batch that it is already syncing.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a leader that must not replicate checks that again.
+const GATE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 type Error = RPCError<TypeConfig>;
 type Replies<'s> = Pin<Box<dyn Stream<Item = Result<AppendResult, Error>> + Send + 's>>;
@@ -120,14 +122,22 @@ impl Client {
         drop(step);
     }
 
+    /// Fails during startup, and while this member is out of service, even before it has transferred leadership.
+    async fn check_may_replicate(&self) -> Result<(), Unreachable<TypeConfig>> {
+        if self.peer.local.service.may_replicate() {
+            return Ok(());
+        }
+
+        // openraft backs off only when it reads a batch, so it would retry at once.
+        sleep(GATE_RETRY_DELAY).await;
+        Err(Unreachable::from_string("this server is out of service"))
+    }
+
     async fn append<S>(&self, input: S) -> Result<Replies<'static>, Error>
     where
         S: Stream<Item = Append> + Send + Unpin + 'static,
     {
-        // A member that is out of service must not replicate, even before it has transferred leadership.
-        if !self.peer.local.service.may_replicate() {
-            return Err(Unreachable::from_string("this server is out of service").into());
-        }
+        self.check_may_replicate().await?;
         let connection = self.peer.connection(self.channel).await.map_err(|error| unreachable(&error))?;
         Ok(pipeline::open(&connection, input).map_err(|error| network_error(&error))?.err_into().boxed())
     }
@@ -196,6 +206,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        self.check_may_replicate().await?;
         let sent = tokio::select! {
             sent = snapshot::send(&self.peer, vote, snapshot, false) => sent,
             closed = cancel => return Err(closed.into()),

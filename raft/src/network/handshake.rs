@@ -4,7 +4,7 @@
 //! A member whose disk was wiped has lost its acknowledged entries and its vote. Under its old ID, it could make a
 //! quorum lose them too. It is detected by a log that ends before the index that it is known to have had. Since all
 //! peers reject it, its log never grows and it stays detectable. It has to rejoin as a new member with a new ID, and
-//! learns that from the leader's handshake.
+//! learns that from the leader's handshake. The learners of a sole voter are exempt; see [`crate::lazy`].
 
 use std::{
     collections::BTreeSet,
@@ -275,11 +275,13 @@ impl LocalNode {
         let (server, data) = self.metrics().await?;
         // Read first, so that the progress is never that of an earlier leadership.
         let vote = server.borrow_watched().vote;
+        let may_lose_lazy_writes = server.borrow_watched().membership_config.voter_ids().eq([self.identity.id]);
         // Read this before the peer reports its last index: everything that it has acknowledged so far must be in its
         // log.
         let acknowledged = {
             let data = data.borrow_watched();
-            data.replication.as_ref().and_then(|progress| progress.get(&id).copied().flatten()).map(|log| log.index)
+            let matched = data.replication.as_ref().and_then(|progress| progress.get(&id).copied().flatten());
+            matched.filter(|_| !may_lose_lazy_writes).map(|log| log.index)
         };
 
         let is_leader = vote.committed && vote.leader_id.node_id == self.identity.id;

@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use storage::{KeyRange, Op, RangeRequest, Store, StoreError, Txn, WatchRequest};
 
-use super::scenarios::{LAZY_DELAY_MS, LIMITS, Scenario, run_scenario};
+use super::scenarios::{LAZY_DELAY_MS, LIMITS, Scenario, run_scenario, run_seeded_scenario};
 use crate::{RaftStore, lazy::MAX_DEFERRED_ENTRIES};
 
 async fn put(store: RaftStore, key: String, size: usize) -> Result<u64, StoreError> {
@@ -27,9 +27,14 @@ impl Scenario {
         kvs.iter().map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv.mod_revision)).collect()
     }
 
+    /// Cuts the power of the hosts, and starts them again.
+    fn restart(&mut self, hosts: &[usize]) {
+        hosts.iter().for_each(|host| self.hosts[*host].end(&self.net, true));
+        hosts.iter().for_each(|host| self.hosts[*host].start(&self.net, false, LIMITS));
+    }
+
     fn restart_all(&mut self) {
-        self.hosts.iter_mut().for_each(|host| host.end(&self.net, true));
-        self.hosts.iter_mut().for_each(|host| host.start(&self.net, false, LIMITS));
+        self.restart(&Vec::from_iter(0..self.hosts.len()));
     }
 
     fn wait(&mut self, milliseconds: u64) {
@@ -131,7 +136,67 @@ fn clean_shutdown_loses_no_lazy_write_and_skips_no_revision() {
 }
 
 #[test]
-fn no_write_is_lazy_once_there_are_peers() {
+fn learner_defers_lazy_writes_like_its_leader() {
+    const SIZE: usize = 2000;
+    run_scenario(2, |mut scenario| {
+        scenario.form();
+        scenario.put("lazy/lease", SIZE);
+        scenario.wait(LAZY_DELAY_MS + 100);
+        let before = [0, 1].map(|host| (scenario.hosts[host].disk.syncs(), scenario.hosts[host].disk.wal_bytes()));
+
+        (0..20).for_each(|_| _ = scenario.put("lazy/lease", SIZE));
+        assert_eq!(scenario.keys(1), scenario.keys(0));
+        scenario.wait(LAZY_DELAY_MS + 100);
+
+        for (host, (syncs, bytes)) in scenario.hosts.iter().zip(before) {
+            assert_eq!(host.disk.syncs(), syncs + 1);
+            let per_write = (host.disk.wal_bytes() - bytes) / 20;
+            assert!(per_write < SIZE as u64 * 3 / 2, "{per_write} bytes per write");
+        }
+    });
+}
+
+#[test]
+fn learner_and_leader_agree_after_power_cuts_of_either() {
+    for seed in 1..=4 {
+        run_seeded_scenario(seed, 2, move |mut scenario| {
+            scenario.form();
+            let mut random = StdRng::seed_from_u64(seed);
+            let mut highest = 0;
+            let mut losses = 0;
+            for round in 0..8 {
+                let synced = format!("synced/{round}");
+                scenario.put(&synced, 100);
+                for number in 0..random.random_range(2..20) {
+                    let revision = scenario.put(&format!("lazy/{round}/{number}"), 100);
+                    assert!(revision > highest, "round {round}: revision {revision} after {highest}");
+                    highest = revision;
+                }
+                let before = scenario.keys(1);
+
+                // The second cut may interrupt the recovery from the first.
+                let victims: &[usize] = [&[0][..], &[1], &[0, 1]][round % 3];
+                scenario.restart(victims);
+                scenario.wait(random.random_range(0..600));
+                scenario.restart(&victims[..random.random_range(0..=victims.len())]);
+
+                let after = scenario.keys(0);
+                assert!(after.contains_key(&synced), "round {round}");
+                scenario.until(&format!("the learner catches up in round {round}"), |hosts| {
+                    (hosts[1].store()?.progress().applied == hosts[0].store()?.progress().applied).then_some(())
+                });
+                assert_eq!(scenario.keys(1), after, "round {round}");
+                assert_eq!(scenario.store(1).keyspace().digest(), scenario.store(0).keyspace().digest());
+                assert_eq!(*scenario.store(1).out_of_service().borrow(), None, "round {round}");
+                losses += before.len() - after.len();
+            }
+            assert!(losses > 10, "only {losses} writes were lost, so the test shows little");
+        });
+    }
+}
+
+#[test]
+fn no_write_is_lazy_once_there_are_several_voters() {
     run_scenario(3, |mut scenario| {
         // The joining servers replay a skip, and entries that were deferred.
         scenario.join(0);

@@ -65,3 +65,9 @@ pub(crate) fn read_snapshot(data: SnapshotData, to: mpsc::Sender<io::Result<Byte
         }
     });
 }
+
+/// Returns a subscriber that prints what `RUST_LOG` selects.
+fn trace() -> impl tracing::Subscriber + Send + Sync {
+    let filter = tracing_subscriber::EnvFilter::from_default_env();
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).without_time().finish()
+}

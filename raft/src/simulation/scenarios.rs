@@ -44,6 +44,7 @@ pub(super) fn run_scenario(host_count: usize, scenario: impl FnOnce(Scenario) + 
 pub(super) fn run_seeded_scenario(seed: u64, host_count: usize, scenario: impl FnOnce(Scenario) + Send + 'static) {
     let thread = thread::spawn(move || {
         random::seed(seed);
+        let _log = tracing::subscriber::set_default(super::trace());
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let hosts = (0..host_count).map(|index| Host::new(index, dir.path(), (seed - 1) * 10 + index as u64)).collect();
         scenario(Scenario { now: 0, net: Net::new(seed, (1, 1)), hosts, _dir: dir });

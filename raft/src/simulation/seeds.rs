@@ -35,10 +35,7 @@ fn one() {
     let ran = thread::spawn(move || {
         random::seed(seed);
         flaw::inject(flaw);
-        let filter = tracing_subscriber::EnvFilter::from_default_env();
-        let log =
-            tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).without_time().finish();
-        tracing::subscriber::with_default(log, || World::run(seed))
+        tracing::subscriber::with_default(super::trace(), || World::run(seed))
     });
     match ran.join().expect("the simulation does not panic") {
         Ok(summary) => println!("summary {summary:?}"),

@@ -1,23 +1,26 @@
-//! Lazy durability: a cluster of one member acknowledges some writes before they are on disk.
+//! Lazy durability: a cluster with one voter acknowledges some writes before they are on disk.
 //!
 //! The log writer holds such entries back until the next sync. It happens with any other write, after the delay of the
 //! entry's key prefix, after [`MAX_DEFERRED_ENTRIES`], or on shutdown. A crash therefore loses a suffix of the log that
-//! consists only of lazy writes. With several members every entry is synced, because Raft's safety depends on it.
+//! consists only of lazy writes. With several voters every entry is synced, because Raft's safety depends on it.
 //!
-//! Clients may have seen the revisions of lost writes. So the [`LAZY`] record is made durable before the first entry is
-//! deferred, and deleted only together with a sync that ends deferral. A member that finds it at startup skips more
-//! revisions than it can have lost and compacts its history, before it serves anything. No revision is reused, and
-//! every watch from before the crash has to list again.
+//! The [`LAZY`](crate::records::LAZY) record is made durable before the first entry is deferred, and deleted only
+//! together with a sync that ends deferral. A voter that finds it at startup runs the [`recovery`].
+//!
+//! Learners defer the same entries. No commit depends on them, so the leader simply replicates again what they lose. The
+//! membership entry that promotes a learner syncs everything before it.
 //!
 //! The keyspace is written when an entry is applied, so it can reach the disk before the deferred entries. That is safe
 //! because they are committed. It also makes them redundant: when the delay is over, they are purged instead of being
 //! written, which halves the bytes.
 
+mod recovery;
+
 use std::{sync::Arc, time::Duration};
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
-use storage::{Command, Op, StoreError, Txn};
+use storage::{Command, Op, Txn};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -25,7 +28,6 @@ use tokio::{
 
 use crate::{
     RaftStore, entry,
-    records::{self, LAZY, RAFT},
     types::{Entry, StoredMembership},
 };
 
@@ -33,8 +35,8 @@ use crate::{
 pub(crate) const MAX_DEFERRED_ENTRIES: usize = 1000;
 /// Maximum size of the entries between two syncs.
 const MAX_DEFERRED_BYTES: usize = 1 << 20;
-/// Revisions skipped after a crash. An entry creates at most one, and no release may defer as many entries.
-const SKIPPED_REVISIONS: u32 = 10_000;
+/// The share of a delay after which a learner purges its deferred entries, before the leader's sync would write them.
+const LEARNER_DELAY_SHARE: f32 = 0.9;
 /// Delay before a failed sync is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -46,9 +48,9 @@ pub type LazyPrefixes = &'static [(&'static str, Duration)];
 pub(crate) enum Durability {
     /// Synced before it is acknowledged, along with all deferred entries.
     Synced,
-    /// Like `Synced`, and sets the [`LAZY`] record.
+    /// Like `Synced`, and sets the `LAZY` record.
     BeginDeferring,
-    /// Like `Synced`, and deletes the [`LAZY`] record.
+    /// Like `Synced`, and deletes the `LAZY` record.
     EndDeferring,
     /// Acknowledged at once, and written with the next sync.
     Deferred,
@@ -66,11 +68,12 @@ pub(crate) struct LazyWrites {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The index of the last applied membership, if it has no other voter or learner.
+    /// The index of the last applied membership, if it has one voter.
     sole_membership: Option<u64>,
+    is_learner: bool,
     /// The index of the last membership in the log.
     last_membership: u64,
-    /// Whether this process has set the [`LAZY`] record.
+    /// Whether this process has set the `LAZY` record.
     is_deferring: bool,
     /// The number and size of the entries since the last sync.
     entries: usize,
@@ -84,8 +87,10 @@ impl LazyWrites {
 
     /// Records the last applied membership.
     pub(crate) fn membership_applied(&self, membership: &StoredMembership) {
-        let is_sole = membership.nodes().map(|(id, _)| *id).eq([self.id]);
-        self.state.lock().sole_membership = membership.log_id().as_ref().filter(|_| is_sole).map(|id| id.index);
+        let is_sole = membership.voter_ids().count() == 1;
+        let mut state = self.state.lock();
+        state.sole_membership = membership.log_id().as_ref().filter(|_| is_sole).map(|id| id.index);
+        state.is_learner = membership.voter_ids().all(|id| id != self.id);
     }
 
     /// Records a membership entry that was found in the log at startup.
@@ -103,11 +108,12 @@ impl LazyWrites {
 
         let is_sole = state.sole_membership.is_some_and(|index| index >= state.last_membership);
         let has_capacity = state.entries <= MAX_DEFERRED_ENTRIES && state.bytes <= MAX_DEFERRED_BYTES;
-        let deadline = if is_sole && has_capacity { self.deadline_of(entries) } else { None };
+        let deadline = if is_sole && has_capacity { self.deadline_of(entries, state.is_learner) } else { None };
         let durability = match (deadline, state.is_deferring) {
             (Some(_), true) => Durability::Deferred,
             (Some(_), false) => Durability::BeginDeferring,
-            (None, true) if membership.is_some() => Durability::EndDeferring,
+            // A learner can have the record from an earlier process.
+            (None, _) if membership.is_some() => Durability::EndDeferring,
             (None, _) => Durability::Synced,
         };
 
@@ -124,12 +130,13 @@ impl LazyWrites {
     }
 
     /// Returns the deadline of the next sync if `entries` are deferred, or `None` if they must not be.
-    fn deadline_of(&self, entries: &[Entry]) -> Option<Instant> {
+    fn deadline_of(&self, entries: &[Entry], is_learner: bool) -> Option<Instant> {
+        let share = if is_learner { LEARNER_DELAY_SHARE } else { 1.0 };
         let mut deadline = *self.deadline.borrow();
         for entry in entries {
             match &entry.payload {
                 EntryPayload::Normal(Command::Txn(txn)) => {
-                    let due = Instant::now() + self.max_delay(txn)?;
+                    let due = Instant::now() + self.max_delay(txn)?.mul_f32(share);
                     deadline = Some(deadline.map_or(due, |deadline| deadline.min(due)));
                 }
                 // A compaction cannot be lost, because the recovery from a crash compacts everything.
@@ -162,32 +169,16 @@ pub(crate) async fn run(store: RaftStore, lazy: LazyWrites) {
         }
 
         store.purge_log(store.progress().applied).await;
+        if lazy.state.lock().is_learner {
+            // The leader's next entry syncs the purge. Until then, the deadline remains in the past.
+            let _ = deadlines.changed().await;
+            continue;
+        }
+
         // An empty transaction is not lazy, so it syncs everything before it.
         if let Err(error) = store.propose_local(Command::Txn(Txn::default()), None).await {
             tracing::warn!(?error, "failed to sync lazy writes");
             sleep(RETRY_DELAY).await;
         }
-    }
-}
-
-impl RaftStore {
-    /// Skips the revisions of lazy writes that the previous process may have lost. This member must be the leader, have
-    /// applied its whole log, and not accept requests yet.
-    pub(crate) async fn skip_lost_revisions(&self) -> Result<(), StoreError> {
-        let database = self.keyspace.database().clone();
-        if records::read::<bool>(&database, LAZY)?.is_none() {
-            return Ok(());
-        }
-
-        let skipped = self.raft.client_write(Command::SkipRevisions { count: SKIPPED_REVISIONS }).await;
-        skipped.map_err(|error| self.failure.or(&error))?;
-        tracing::info!(revision = self.keyspace.revision(), "skipped revisions after an unclean shutdown");
-
-        self.blocking(move || {
-            let mut batch = rocksdb::WriteBatch::default();
-            batch.delete_cf(database.family(RAFT), LAZY);
-            database.write_synced(batch)
-        })
-        .await
     }
 }
