@@ -1,6 +1,6 @@
 //! A further node: a `coracle agent` that joins a cluster that `bench` started.
 
-use std::{fs, process::Stdio};
+use std::{fs, path::PathBuf, process::Stdio};
 
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
@@ -22,6 +22,7 @@ use crate::{
 pub struct Agent {
     pub processes: Processes,
     pub log: Log,
+    pub data_dir: PathBuf,
     _child: Child,
     _dir: TempDir,
 }
@@ -51,7 +52,8 @@ impl Agent {
         let server = cluster.config.cluster_url.to_string();
         command.args(["agent", "--node-name", name, "--image-gc-high-threshold", "100"]).args(flags);
         command.args(["--join", server.trim_end_matches('/'), "--token-file"]).arg(token);
-        command.arg("--data-dir").arg(dir.path().join("data"));
+        let data_dir = dir.path().join("data");
+        command.arg("--data-dir").arg(&data_dir);
         if testbed.outside.is_none() {
             command.args(["--kubelet-listen", "127.0.0.1:0"]);
         }
@@ -60,7 +62,7 @@ impl Agent {
         command::isolate_from_host(&mut command).stdout(Stdio::null()).stderr(log_file).kill_on_drop(true);
         let child = command.spawn().map_err(BenchError::spawn(&binary))?;
         let processes = Processes::Trees(child.id().into_iter().collect());
-        let agent = Self { processes, log, _child: child, _dir: dir };
+        let agent = Self { processes, log, data_dir, _child: child, _dir: dir };
 
         let nodes = Api::<Node>::all(cluster.client.clone());
         let ready_node = async || Ok(nodes.get_opt(name).await?.filter(is_ready));

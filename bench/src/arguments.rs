@@ -196,6 +196,15 @@ pub struct Arguments {
     /// Period over which `idle` and `idle-site` measure. `density` and `control-plane` use at most 20 s
     #[arg(long, default_value_t = 300, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Sizes")]
     pub idle_seconds: u64,
+    /// Server counts for `idle-site`, each in a cluster of its own
+    #[arg(long, default_value = "1,2,3", value_delimiter = ',', value_name = "COUNT,...", value_parser = clap::value_parser!(u16).range(1..=3), help_heading = "Sizes")]
+    pub site_servers: Vec<u16>,
+    /// Real sites in `fleet`
+    #[arg(long, default_value_t = 100, value_name = "COUNT", help_heading = "Sizes")]
+    pub sites: u8,
+    /// Simulated sites in `fleet`
+    #[arg(long, default_value_t = 5000, value_name = "COUNT", help_heading = "Sizes")]
+    pub simulated_sites: usize,
     /// Time between a cluster becoming idle and the reading of its memory. A server needs up to 11 s to release the memory of a burst
     #[arg(long, default_value_t = 12, value_name = "SECONDS", help_heading = "Sizes")]
     pub settle_seconds: u64,

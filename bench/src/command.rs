@@ -71,6 +71,20 @@ pub async fn create_token(binary: &Path, data_dir: &Path, role: &str, file: &Pat
     fs::write(file, token).map_err(BenchError::file(file))
 }
 
+/// Imports and compiles `guest` as `image`, on the node that runs in `data_dir`.
+pub async fn import(binary: &Path, data_dir: &Path, guest: &Path, image: &str) -> Result<(), BenchError> {
+    if !guest.exists() {
+        return Err(BenchError::Other(format!(
+            "failed to find {}: run `make guests` or pass --guest",
+            guest.display()
+        )));
+    }
+
+    let mut import = Command::new(binary);
+    import.args(["image", "import", "--local", "--name", image, "--data-dir"]).arg(data_dir).arg(guest);
+    output(import.env("CORACLE_CONFIG", "/dev/null")).await.map(drop)
+}
+
 /// Sends SIGTERM and waits, so that a server also stops its container runtime.
 pub async fn terminate(child: &mut Child) -> Result<(), BenchError> {
     let Some(pid) = child.id() else { return Ok(()) };

@@ -1,8 +1,11 @@
 //! `bench idle-site`: the block writes of idle servers, and the traffic of an idle agent with and without `--metered`.
 //!
-//! Four probed Pods run on the first server's node. The traffic is every frame on the agent's link, with its Ethernet header. The
-//! writes are those of the block device of `--work-dir` between two syncs, so that file system must have no other user. They include
-//! the agent's.
+//! The first server's node runs four probed Pods and an app with a replicated SQLite database. The agent runs an MQTT trigger with
+//! QoS 1. Snapshots have their default schedule.
+//!
+//! The traffic is every frame on the agent's link, with its Ethernet header, and includes the keep-alives to the broker. The writes
+//! are those of the block device of `--work-dir` between two syncs, so that file system must have no other user. They include the
+//! agent's.
 
 use std::{
     fs::{self, File},
@@ -18,14 +21,23 @@ use crate::{
     Arguments,
     agent::Agent,
     cluster::{Cluster, Workload},
+    command,
     error::BenchError,
+    load,
+    mosquitto::Broker,
     report::Report,
     testbed::with_testbed,
 };
 
 /// The name, the number of servers and the agent's flags of each cluster.
-const CASES: [(&str, u16, &[&str]); 3] =
-    [("one server", 1, &[]), ("one server, metered", 1, &["--metered"]), ("three servers", 3, &[])];
+const CASES: [(&str, u16, &[&str]); 4] = [
+    ("one server", 1, &[]),
+    ("one server, metered", 1, &["--metered"]),
+    ("two servers", 2, &[]),
+    ("three servers", 3, &[]),
+];
+const DATABASE_IMAGE: &str = "probe-state:v1";
+const TRIGGER_IMAGE: &str = "probe-events:v1";
 const APP: &str = "probed";
 const REPLICAS: u8 = 4;
 const ROLLOUTS: u8 = 5;
@@ -35,20 +47,47 @@ const SECONDS_PER_DAY: f64 = 86_400.0;
 const SECTOR_BYTES: f64 = 512.0;
 
 pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
-    for (case, servers, flags) in CASES {
+    for (case, servers, flags) in CASES.into_iter().filter(|(_, servers, _)| arguments.site_servers.contains(servers)) {
         with_testbed(arguments, async |testbed| {
             if testbed.outside.is_none() {
                 return Err(BenchError::Other("run `idle-site` as root, with the kernel datapath".to_owned()));
             }
 
             let work = async |cluster: &Cluster| {
-                let _agent = Agent::join(arguments, testbed, cluster, "remote", flags).await?;
+                let agent = Agent::join(arguments, testbed, cluster, "remote", flags).await?;
+                let broker = Broker::start(arguments, cluster).await?;
+                deploy_database(arguments, cluster).await?;
+                deploy_trigger(arguments, cluster, &agent, &broker).await?;
                 measure_cluster(arguments, cluster, case, servers, report).await
             };
             testbed.run_with_servers(servers, work).await
         })?;
     }
     Ok(())
+}
+
+async fn deploy_database(arguments: &Arguments, cluster: &Cluster) -> Result<(), BenchError> {
+    cluster.import(&arguments.guest_named("probe-state"), DATABASE_IMAGE).await?;
+    let workload = Workload::new("database", DATABASE_IMAGE, arguments.port)
+        .annotation("coracle.dev/sqlite", "cluster:state")
+        .pod("nodeName", json!("node"));
+    let address = cluster.deploy_with_cluster_ip(&workload).await?;
+    load::until_ok(address, "/create/site").await
+}
+
+async fn deploy_trigger(
+    arguments: &Arguments,
+    cluster: &Cluster,
+    agent: &Agent,
+    broker: &Broker,
+) -> Result<(), BenchError> {
+    command::import(&arguments.coracle, &agent.data_dir, &arguments.guest_named("probe-events"), TRIGGER_IMAGE).await?;
+    let workload = Workload::new("trigger", TRIGGER_IMAGE, arguments.port)
+        .annotation("coracle.dev/triggers", &broker.trigger("readings"))
+        .pod("nodeName", json!("remote"))
+        .pod("hostNetwork", true.into());
+    cluster.deploy(&workload).await?;
+    cluster.wait_for_rollout("trigger").await
 }
 
 async fn measure_cluster(
@@ -92,13 +131,21 @@ pub struct LinkBytes {
 
 impl LinkBytes {
     pub fn read() -> Result<Self, BenchError> {
+        Self::of("eth0")
+    }
+
+    /// Returns the counters of another link.
+    pub fn of(device: &str) -> Result<Self, BenchError> {
         let path = "/proc/thread-self/net/dev";
         let devices = fs::read_to_string(path).map_err(BenchError::file(path))?;
-        let counters = devices.lines().find_map(|line| line.trim_start().strip_prefix("eth0:")).unwrap_or_default();
+        let counters = devices
+            .lines()
+            .find_map(|line| line.trim_start().strip_prefix(device)?.strip_prefix(':'))
+            .unwrap_or_default();
         Ok(Self { from_agent: column(path, counters, 0)?, to_agent: column(path, counters, 8)? })
     }
 
-    fn total(&self) -> f64 {
+    pub fn total(&self) -> f64 {
         self.from_agent + self.to_agent
     }
 }

@@ -20,7 +20,6 @@ use kube::{
 };
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
-use tokio::process::Command;
 
 pub use self::{
     client::{client, connect, load_config, send},
@@ -142,16 +141,7 @@ impl Cluster {
     /// Imports and compiles `guest` as `image`. An existing cluster must already have the image.
     pub async fn import(&self, guest: &Path, image: &str) -> Result<(), BenchError> {
         let Some(Installation { binary, data_dir, .. }) = &self.installation else { return Ok(()) };
-        if !guest.exists() {
-            return Err(BenchError::Other(format!(
-                "failed to find {}: run `make guests` or pass --guest",
-                guest.display()
-            )));
-        }
-
-        let mut import = Command::new(binary);
-        import.args(["image", "import", "--local", "--name", image, "--data-dir"]).arg(data_dir).arg(guest);
-        command::output(import.env("CORACLE_CONFIG", "/dev/null")).await.map(drop)
+        command::import(binary, data_dir, guest, image).await
     }
 
     /// Adds some of the namespace's warning Events to a failure. They explain why Pods do not start.
