@@ -11,7 +11,7 @@ use fs_utils::watch::{FsWatch, Watch};
 use nix::libc;
 use sha2::{Digest, Sha256};
 
-use crate::parse::{self, Manifest, ParseError};
+use manifest_file::{Manifest, ParseError};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// As in k3s, the file `NAME.skip` disables the file `NAME`.
@@ -126,7 +126,7 @@ impl Scanner<'_> {
         if text.trim().is_empty() {
             self.scan.empty.push(path.to_owned());
         }
-        match parse::file(path, &text) {
+        match manifest_file::parse(path, &text) {
             Ok(manifests) => self.scan.manifests.extend(manifests),
             Err(error) => self.fail(path, error.into()),
         }

@@ -1,7 +1,7 @@
 //! Applies a directory of manifests at start and on change, and prunes the objects that leave it.
 //!
 //! ```text
-//!  directory   reads and watches the files; `parse` and `convert` split one into objects
+//!  directory   reads and watches the files
 //!  inventory   the record of the objects that each server applies, and the rules between servers
 //!  sync        one pass: apply, then prune what `retention` does not keep
 //! ```
@@ -10,12 +10,8 @@
 //! servers coordinate through one inventory each, a Secret that lists the objects that the server applies. If several
 //! have an object, the one with the lowest member ID applies it, and it is pruned only once none has it.
 
-mod convert;
 mod directory;
-#[cfg(test)]
-mod fuzz;
 mod inventory;
-mod parse;
 mod retention;
 mod sync;
 
@@ -43,7 +39,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-pub use self::parse::{Documents, read_documents};
 use self::{
     directory::Scan,
     inventory::Inventories,

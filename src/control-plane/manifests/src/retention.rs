@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use crate::{
-    inventory::{Entry, FileId, ObjectId},
-    parse::Manifest,
-};
+use manifest_file::Manifest;
+
+use crate::inventory::{Entry, FileId, ObjectId};
 
 /// The files and manifests that a pass did not apply completely.
 #[derive(Default)]
@@ -40,13 +39,12 @@ impl Retention {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parse;
 
     #[test]
     fn unknown_kind_retains_its_file_its_namesakes_and_objects_of_unknown_origin() {
         let text = "{apiVersion: apps/v2, kind: Deployment, metadata: {name: web, namespace: shop}}";
         let mut retention = Retention::default();
-        retention.add_unresolved(&parse::file(Path::new("a.yaml"), text).unwrap()[0]);
+        retention.add_unresolved(&manifest_file::parse(Path::new("a.yaml"), text).unwrap()[0]);
 
         for (namespace, name, file, expected) in [
             ("shop", "other", Some("a.yaml"), true),

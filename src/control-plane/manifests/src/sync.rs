@@ -14,6 +14,7 @@ use kube::{
     api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams, Preconditions},
     runtime::wait::{self, await_condition},
 };
+use manifest_file::Manifest;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
@@ -21,7 +22,6 @@ use tokio::time::timeout;
 use crate::{
     directory::Scan,
     inventory::{Claims, Entry, FileId, Inventories, Inventory, MANAGER, ObjectId},
-    parse::Manifest,
     retention::Retention,
 };
 

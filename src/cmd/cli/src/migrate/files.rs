@@ -137,7 +137,7 @@ fn add_file(path: &Path, scope: &Scope, site: &mut Site, findings: &mut Findings
         return Some("template");
     }
 
-    let documents = manifests::read_documents(path, &text);
+    let documents = manifest_file::read_documents(path, &text);
     let is_exported = RESOURCE_VERSION.is_match(&text);
     let mut has_encrypted = false;
     for mut object in documents.objects {

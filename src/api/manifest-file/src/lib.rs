@@ -1,16 +1,23 @@
-//! Splits a manifest file into objects.
+//! Splits a manifest file into objects, as kubectl does.
+
+#![forbid(unsafe_code)]
+
+mod convert;
+#[cfg(test)]
+mod fuzz;
 
 use std::{path::Path, sync::Arc};
 
 use serde_json::Value;
 
-use crate::convert::{self, Scalars};
+use self::convert::Scalars;
 
 /// The metadata of an exported object that server-side apply would take as a precondition, or reject.
 const EXPORTED_METADATA: [&str; 3] = ["uid", "resourceVersion", "managedFields"];
 
 /// One object of a file. Its fields are safe to use in a URL path.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
+#[expect(missing_docs, reason = "they are those of the object")]
 pub struct Manifest {
     pub file: Arc<Path>,
     pub api_version: String,
@@ -25,6 +32,7 @@ pub struct Manifest {
 
 /// The reason that a file is invalid.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum ParseError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
@@ -34,6 +42,7 @@ pub enum ParseError {
 
 /// The reason that one document of a file is invalid. Fields are identified by JSON pointers.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum DocumentError {
     #[error("error converting YAML to JSON: {0}")]
     Yaml(#[from] yaml::Error),
@@ -49,7 +58,7 @@ pub enum DocumentError {
 ///
 /// # Errors
 /// Fails if any object is invalid.
-pub fn file(path: &Path, text: &str) -> Result<Vec<Manifest>, ParseError> {
+pub fn parse(path: &Path, text: &str) -> Result<Vec<Manifest>, ParseError> {
     // As in kubectl, the content decides. YAML in flow style also starts with a brace.
     if text.trim_start().starts_with('{') {
         match serde_json::Deserializer::from_str(text).into_iter().collect::<Result<Vec<Value>, _>>() {
@@ -78,7 +87,7 @@ pub struct Documents {
 pub fn read_documents(path: &Path, text: &str) -> Documents {
     let mut documents = Documents::default();
     for document in split_yaml(text) {
-        match file(path, document) {
+        match parse(path, document) {
             Ok(manifests) => documents.objects.extend(manifests.into_iter().map(|manifest| manifest.object)),
             Err(ParseError::Json(_) | ParseError::Document { source: DocumentError::Yaml(_), .. }) => {
                 documents.malformed += 1;
@@ -192,7 +201,7 @@ mod tests {
     use super::*;
 
     fn parse(name: &str, text: &str) -> Result<Vec<Manifest>, ParseError> {
-        file(Path::new(name), text)
+        super::parse(Path::new(name), text)
     }
 
     fn object(name: &str) -> String {

@@ -13,5 +13,5 @@ fn manifest_file() {
         r#"{"apiVersion": "v1", "kind": "PodList", "items": [{"metadata": {"name": "é"}}]} null"#,
     ];
     Fuzzer::new("manifest_file", seeds)
-        .run_text(|text| parse::file(Path::new("f.yaml"), text).map(drop).map_err(|error| error.to_string()));
+        .run_text(|text| parse(Path::new("f.yaml"), text).map(drop).map_err(|error| error.to_string()));
 }
