@@ -24,7 +24,7 @@ pub const NAMESPACE: &str = "kube-system";
 const TYPE: &str = "coracle.dev/manifests";
 /// The field selector of all inventories.
 pub const SELECTOR: &str = "type=coracle.dev/manifests";
-/// The field manager of the inventories and of all applied objects.
+/// The field manager of the inventories and of the directory's objects.
 pub const MANAGER: &str = "coracle-manifests";
 /// The key of the inventory in the Secret's data.
 const DATA_KEY: &str = "inventory.json";

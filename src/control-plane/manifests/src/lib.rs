@@ -4,14 +4,18 @@
 //!  directory   reads and watches the files
 //!  inventory   the record of the objects that each server applies, and the rules between servers
 //!  sync        one pass: apply, then prune what `retention` does not keep
+//!  bundle      the same pass for the manifests of a channel
+//!  ownership   the rules between channels
 //! ```
 //!
 //! Every server with a directory runs this, whether or not it is the leader, because only it can read its files. The
 //! servers coordinate through one inventory each, a Secret that lists the objects that the server applies. If several
 //! have an object, the one with the lowest member ID applies it, and it is pruned only once none has it.
 
+mod bundle;
 mod directory;
 mod inventory;
+mod ownership;
 mod retention;
 mod sync;
 
@@ -39,9 +43,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+pub use self::bundle::{Bundle, BundleError};
 use self::{
     directory::Scan,
     inventory::Inventories,
+    ownership::Owner,
     sync::{Problem, Report},
 };
 
@@ -161,7 +167,7 @@ impl Controller {
 
     async fn sync(&self, scan: Scan, may_prune: bool) -> Report {
         let members: Vec<u64> = self.store.members().iter().map(|member| member.id).collect();
-        let report = sync::run(&self.client, &self.inventories, &members, scan, may_prune).await;
+        let report = sync::run(&self.client, &self.inventories, &Owner::directory(), &members, scan, may_prune).await;
 
         if !report.pruned.is_empty() {
             let message = format!("Deleted objects that are no longer in a manifest: {}", report.pruned.join(", "));

@@ -1,7 +1,9 @@
-//! Selects the objects that are missing from a pass but must not be pruned, because their file is still there.
+//! Selects the objects that are missing from a pass but must not be pruned, because their file is still there or they
+//! hold data.
 
 use std::path::Path;
 
+use kube::api::DynamicObject;
 use manifest_file::Manifest;
 
 use crate::inventory::{Entry, FileId, ObjectId};
@@ -36,9 +38,41 @@ impl Retention {
     }
 }
 
+/// Whether deleting `object` can delete data. An operator may do that for any custom resource.
+pub fn holds_data(object: &DynamicObject) -> bool {
+    let Some(types) = &object.types else { return true };
+    let group = types.api_version.split_once('/').map_or("", |(group, _version)| group);
+    match types.kind.as_str() {
+        _ if group.contains('.') && !group.ends_with(".k8s.io") => true,
+        "Namespace" | "CustomResourceDefinition" | "PersistentVolume" | "PersistentVolumeClaim" => true,
+        "StatefulSet" => object.data["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] == "Delete",
+        _ => group.ends_with("snapshot.storage.k8s.io"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn volumes_their_owners_and_custom_resources_hold_data() {
+        let deleting = json!({"persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"}});
+        for (api_version, kind, spec, expected) in [
+            ("v1", "Namespace", json!({}), true),
+            ("v1", "PersistentVolumeClaim", json!({}), true),
+            ("apps/v1", "StatefulSet", deleting, true),
+            ("snapshot.storage.k8s.io/v1", "VolumeSnapshot", json!({}), true),
+            ("postgresql.example.com/v1", "Cluster", json!({}), true),
+            ("apps/v1", "StatefulSet", json!({}), false),
+            ("v1", "ConfigMap", json!({}), false),
+            ("networking.k8s.io/v1", "Ingress", json!({}), false),
+        ] {
+            let object = json!({"apiVersion": api_version, "kind": kind, "metadata": {}, "spec": spec});
+            assert_eq!(holds_data(&serde_json::from_value(object).unwrap()), expected, "{kind}");
+        }
+    }
 
     #[test]
     fn unknown_kind_retains_its_file_its_namesakes_and_objects_of_unknown_origin() {

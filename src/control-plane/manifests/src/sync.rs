@@ -21,8 +21,9 @@ use tokio::time::timeout;
 
 use crate::{
     directory::Scan,
-    inventory::{Claims, Entry, FileId, Inventories, Inventory, MANAGER, ObjectId},
-    retention::Retention,
+    inventory::{Claims, Entry, FileId, Inventories, Inventory, ObjectId},
+    ownership::Owner,
+    retention::{Retention, holds_data},
 };
 
 /// With the value `false`, this annotation keeps an object when it leaves the directory.
@@ -67,6 +68,8 @@ enum ApplyError {
     /// Omits the API server's message, which may quote the Secret's values. Events are not secret.
     #[error("it is invalid; `kubectl apply --server-side --dry-run=server` shows why")]
     InvalidSecret,
+    #[error("the channel {channel} sets {field} to another value")]
+    Conflict { channel: String, field: String },
     #[error("it is not established")]
     NotEstablished,
     #[error(transparent)]
@@ -104,10 +107,18 @@ impl Report {
 /// Applies the objects of `scan`. Prunes if `may_prune` and everything was read and applied, because a missing object
 /// may have moved into a broken file, or have a replacement that was rejected. A kind can remain unknown for good, so
 /// that protects only the objects of its own file.
-pub async fn run(client: &Client, inventories: &Inventories, members: &[u64], scan: Scan, may_prune: bool) -> Report {
+pub async fn run(
+    client: &Client,
+    inventories: &Inventories,
+    owner: &Owner,
+    members: &[u64],
+    scan: Scan,
+    may_prune: bool,
+) -> Report {
     let mut pass = Pass {
         client,
         inventories,
+        owner,
         members,
         own: Inventory::default(),
         claims: Claims::default(),
@@ -141,6 +152,7 @@ pub async fn run(client: &Client, inventories: &Inventories, members: &[u64], sc
 struct Pass<'a> {
     client: &'a Client,
     inventories: &'a Inventories,
+    owner: &'a Owner,
     members: &'a [u64],
     /// This server's inventory, as stored.
     own: Inventory,
@@ -224,7 +236,7 @@ impl Pass<'_> {
                     self.report.problems.push(Problem { reason: "ManifestConflict", message });
                 }
                 None => {
-                    if let Err(reason) = apply(self.api(&id, &entry), &manifest).await {
+                    if let Err(reason) = apply(self.api(&id, &entry), self.owner, &manifest).await {
                         self.fail(&manifest, &reason);
                     }
                 }
@@ -287,7 +299,7 @@ impl Pass<'_> {
         for id in removed {
             let deleted = match self.claims.owner(&id) {
                 Some(_) => Ok(false),
-                None => delete(self.api(&id, &entries[&id]), &id.name).await,
+                None => delete(self.api(&id, &entries[&id]), self.owner, &id.name).await,
             };
 
             match deleted {
@@ -322,17 +334,16 @@ impl Pass<'_> {
     }
 }
 
-async fn apply(api: Api<DynamicObject>, manifest: &Manifest) -> Result<(), ApplyError> {
-    let parameters = PatchParams::apply(MANAGER).force().validation_strict();
-    let is_invalid = |error: &kube::Error| matches!(code(error), Some(400 | 422 | 500));
-    let mut result = api.patch(&manifest.name, &parameters, &Patch::Apply(&manifest.object)).await;
-    if let Some(fallback) = &manifest.fallback
-        && result.as_ref().is_err_and(is_invalid)
+async fn apply(api: Api<DynamicObject>, owner: &Owner, manifest: &Manifest) -> Result<(), ApplyError> {
+    let parameters = PatchParams::apply(&owner.manager).validation_strict();
+    if owner.has_peers()
+        && let Err(error) = patch(&api, &parameters.clone().dry_run(), manifest).await
+        && let Some((channel, field)) = owner.conflict(&error)
     {
-        result = api.patch(&manifest.name, &parameters, &Patch::Apply(fallback)).await.or(result);
+        return Err(ApplyError::Conflict { channel, field });
     }
 
-    let applied = match result {
+    let applied = match patch(&api, &parameters.force(), manifest).await {
         Ok(applied) => applied,
         Err(error) if manifest.kind == "Secret" && is_invalid(&error) => return Err(ApplyError::InvalidSecret),
         Err(error) => return Err(ApplyError::Api(error.into())),
@@ -345,18 +356,40 @@ async fn apply(api: Api<DynamicObject>, manifest: &Manifest) -> Result<(), Apply
     Ok(())
 }
 
+async fn patch(api: &Api<DynamicObject>, parameters: &PatchParams, manifest: &Manifest) -> kube::Result<DynamicObject> {
+    let result = api.patch(&manifest.name, parameters, &Patch::Apply(&manifest.object)).await;
+    match &manifest.fallback {
+        Some(fallback) if result.as_ref().is_err_and(is_invalid) => {
+            match api.patch(&manifest.name, parameters, &Patch::Apply(fallback)).await {
+                Err(error) if is_invalid(&error) => result,
+                second => second,
+            }
+        }
+        _ => result,
+    }
+}
+
+fn is_invalid(error: &kube::Error) -> bool {
+    matches!(code(error), Some(400 | 422 | 500))
+}
+
 fn is_established(crd: Option<&DynamicObject>) -> bool {
     crd.is_some_and(|crd| is_condition_true(&crd.data["status"], "Established"))
 }
 
 /// Deletes an object, and returns whether it did. It keeps one that someone else has created again, one that opts out,
-/// and the namespaces that can never be deleted.
-async fn delete(api: Api<DynamicObject>, name: &str) -> kube::Result<bool> {
+/// one that another channel has too, and the namespaces that can never be deleted.
+async fn delete(api: Api<DynamicObject>, owner: &Owner, name: &str) -> kube::Result<bool> {
     let result = async {
         let object = api.get(name).await?;
         let is_namespace = object.types.as_ref().is_some_and(|types| types.kind == "Namespace");
-        if object.managed_fields().iter().all(|entry| entry.manager.as_deref() != Some(MANAGER))
-            || object.annotations().get(PRUNE_ANNOTATION).is_some_and(|value| value == "false")
+        if !owner.manages(&object) {
+            return Ok(false);
+        }
+        if owner.shares(&object) || (owner.keeps_data && holds_data(&object)) {
+            return owner.release(&api, object).await.map(|()| false);
+        }
+        if object.annotations().get(PRUNE_ANNOTATION).is_some_and(|value| value == "false")
             || (is_namespace && matches!(name, "default" | "kube-system" | "kube-public" | "kube-node-lease"))
         {
             return Ok(false);

@@ -1,0 +1,59 @@
+//! Applies manifests that are in memory, by the same rules as those of the directory.
+
+use kube::Client;
+use manifest_file::Manifest;
+use sha2::{Digest, Sha256};
+
+use crate::{directory::Scan, inventory::Inventories, ownership::Owner, sync};
+
+/// A named set of objects in the cluster, with its own inventory. Pruning keeps the objects that hold data.
+pub struct Bundle {
+    client: Client,
+    inventories: Inventories,
+    owner: Owner,
+}
+
+/// The objects that were not applied or pruned, with the reasons.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("; "))]
+pub struct BundleError(Vec<String>);
+
+impl Bundle {
+    /// Creates a handle. It neither changes a field that another of the bundles `peers` sets, nor prunes an object of one.
+    pub fn new(client: Client, name: &str, peers: Vec<String>) -> Self {
+        let inventories = Inventories::new(client.clone(), "channel", id(name));
+        Self { client, inventories, owner: Owner::channel(name, peers) }
+    }
+
+    /// Adds or updates objects, in dependency order.
+    ///
+    /// # Errors
+    /// Fails if an object is rejected. The others are applied nevertheless.
+    pub async fn apply(&self, manifests: Vec<Manifest>) -> Result<(), BundleError> {
+        self.sync(manifests, false).await
+    }
+
+    /// Like [`Self::apply`], and then prunes the bundle's other objects.
+    ///
+    /// # Errors
+    /// Fails if an object is rejected or cannot be deleted.
+    pub async fn replace(&self, manifests: Vec<Manifest>) -> Result<(), BundleError> {
+        self.sync(manifests, true).await
+    }
+
+    async fn sync(&self, manifests: Vec<Manifest>, may_prune: bool) -> Result<(), BundleError> {
+        let scan = Scan { manifests, ..Scan::default() };
+        let report = sync::run(&self.client, &self.inventories, &self.owner, &[], scan, may_prune).await;
+        for object in report.pruned {
+            tracing::info!(object, "pruned an object");
+        }
+
+        let problems: Vec<_> = report.problems.into_iter().map(|problem| problem.message).collect();
+        if problems.is_empty() { Ok(()) } else { Err(BundleError(problems)) }
+    }
+}
+
+fn id(name: &str) -> u64 {
+    let digest = Sha256::digest(name);
+    u64::from_be_bytes(std::array::from_fn(|index| digest[index]))
+}
