@@ -117,17 +117,21 @@ pub async fn collect_garbage(registry: &Registry) -> Result<(), Error> {
     };
     let cutoffs = Cutoffs { uploads: cutoff(UPLOAD_RETENTION), manifests: cutoff(UNTAGGED_RETENTION) };
 
+    let records = repositories.values().flat_map(|repository| repository.manifests.values());
+    let kept: HashSet<Digest> = records.flat_map(|record| record.keeps.iter().copied()).collect();
+
     // Reading all workloads is expensive, so first check whether anything has expired at all.
     repositories.retain(|_, repository| {
         let before = repository.clone();
-        repository.collect_garbage(cutoffs, &HashSet::new());
+        repository.collect_garbage(cutoffs, &kept);
         *repository != before
     });
     if repositories.is_empty() {
         return Ok(());
     }
 
-    let in_use = digests_in_workloads(registry).await?;
+    let mut in_use = digests_in_workloads(registry).await?;
+    in_use.extend(kept);
     for name in repositories.keys() {
         let collect = |repository: &mut Repository| {
             repository.collect_garbage(cutoffs, &in_use);

@@ -13,6 +13,9 @@ pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// Keeps a manifest's record, and the transaction that writes it, within the store's limits.
 const DESCRIPTORS_MAX: usize = 2000;
 
+/// The annotation with the digests of [`ManifestRecord::keeps`].
+const KEEPS_ANNOTATION: &str = "dev.coracle.keeps";
+
 const IMAGE_TYPES: [&str; 2] =
     ["application/vnd.oci.image.manifest.v1+json", "application/vnd.docker.distribution.manifest.v2+json"];
 pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -30,6 +33,7 @@ struct Manifest {
     layers: Option<Vec<Descriptor>>,
     manifests: Option<Vec<Descriptor>>,
     subject: Option<Descriptor>,
+    annotations: Option<serde_json::Value>,
 }
 
 #[derive(Deserialize)]
@@ -78,7 +82,9 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<(M
     } else if manifest.config.is_some() || !layers.is_empty() {
         return Err(invalid("an index must have no config and no layers"));
     }
-    if layers.len() + manifests.len() > DESCRIPTORS_MAX {
+    let keeps = manifest.annotations.as_ref().and_then(|annotations| annotations[KEEPS_ANNOTATION].as_str());
+    let keeps: Vec<Digest> = keeps.into_iter().flat_map(Digest::find_all).collect();
+    if layers.len() + manifests.len() + keeps.len() > DESCRIPTORS_MAX {
         return Err(invalid(&format!("it has more than {DESCRIPTORS_MAX} layers or manifests")));
     }
 
@@ -90,6 +96,7 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<(M
         blobs: manifest.config.into_iter().chain(layers).map(blob).collect(),
         manifests: manifests.into_iter().map(blob).collect(),
         subject: manifest.subject.map(|subject| subject.digest),
+        keeps,
         pushed,
     };
     Ok((record, non_distributable.into_iter().map(blob).collect()))

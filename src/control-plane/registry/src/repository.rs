@@ -39,6 +39,9 @@ pub struct ManifestRecord {
     /// The manifest that this one is attached to, such as the image of a signature. It need not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Digest>,
+    /// The manifests, in any repository, that garbage collection keeps as long as this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keeps: Vec<Digest>,
     /// The time of the last push, in Unix seconds.
     pub pushed: i64,
 }
@@ -269,6 +272,7 @@ mod tests {
                     blobs: Vec::new(),
                     manifests: entries.map(|entry| Blob { digest: digest(entry), size: 1 }).collect(),
                     subject: Some(digest(subject)),
+                    keeps: Vec::new(),
                     pushed: i64::from(recent == 0),
                 };
                 let tag = (tagged == 0).then(|| number.to_string());

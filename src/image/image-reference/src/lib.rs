@@ -8,6 +8,8 @@ use std::{fmt, net::Ipv6Addr, str::FromStr};
 
 /// The registry of references that name none.
 pub const DOCKER_HUB: &str = "docker.io";
+/// The cluster registry's host name in image references. It is never resolved: nodes pull through their agent.
+pub const CLUSTER_REGISTRY: &str = "registry.coracle.internal";
 const DOCKER_HUB_OLD: &str = "index.docker.io";
 const DOCKER_OFFICIAL: &str = "library";
 const DEFAULT_TAG: &str = "latest";
@@ -43,6 +45,13 @@ impl Reference {
     /// Returns `REGISTRY/REPOSITORY`.
     pub fn name(&self) -> String {
         format!("{}/{}", self.registry, self.repository)
+    }
+
+    /// Returns the repository of the cluster registry that has the image, or would mirror it.
+    pub fn cluster_repository(&self) -> String {
+        let host = self.registry().to_ascii_lowercase().replace(':', "_");
+        let repository = self.repository();
+        if host == CLUSTER_REGISTRY { repository.to_owned() } else { format!("{host}/{repository}") }
     }
 
     /// Returns the tag, which is `None` only if there is a digest.

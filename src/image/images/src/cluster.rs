@@ -10,8 +10,7 @@ use image_reference::Reference;
 
 use crate::ImageError;
 
-/// The cluster registry's host name in image references. It is never resolved: nodes pull through their agent.
-pub const HOST: &str = "registry.coracle.internal";
+pub use image_reference::CLUSTER_REGISTRY as HOST;
 
 /// An image's location in the cluster registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,12 +31,7 @@ impl Location {
     }
 
     pub(crate) fn of_parsed(image: &Reference) -> Self {
-        let host = image.registry().to_ascii_lowercase().replace(':', "_");
-        let repository = image.repository();
-        Self {
-            repository: if host == HOST { repository.to_owned() } else { format!("{host}/{repository}") },
-            reference: image.digest_or_tag().to_owned(),
-        }
+        Self { repository: image.cluster_repository(), reference: image.digest_or_tag().to_owned() }
     }
 
     /// Whether the location is a digest instead of a tag.

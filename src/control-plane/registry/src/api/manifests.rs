@@ -52,6 +52,10 @@ pub async fn put(context: &Context<'_>, name: &Name, reference: &Reference, body
     // A client may push them anyway, for a site without internet access.
     record.blobs.extend(non_distributable.into_iter().filter(|layer| current.blob(layer.digest).is_ok()));
 
+    // A site copies only the entries of an index that its nodes can run.
+    if context.parameter("sparse") == Some("true") {
+        record.manifests.retain(|entry| current.manifests.contains_key(&entry.digest));
+    }
     let may_move_tag = context.authorize(Verb::Update, Some(name)).await;
     let add = |repository: &mut Repository| {
         let moved_tag = repository.add_manifest(digest, record.clone(), tag)?;

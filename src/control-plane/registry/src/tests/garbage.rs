@@ -53,6 +53,27 @@ async fn untagged_image_expires_unless_a_workload_uses_it() {
 }
 
 #[tokio::test]
+async fn untagged_image_stays_as_long_as_the_artifact_that_names_it() {
+    let cluster = Cluster::new(1).await;
+    let server = &cluster.servers[0];
+    let named = server.push("app", "dev", b"named").await;
+    server.push("app", "dev", b"tagged").await;
+    server.push("channel", "stable", b"manifests").await;
+    let mut artifact = image(b"manifests");
+    artifact["annotations"] = json!({"dev.coracle.keeps": named});
+    server.put_manifest("channel", "stable", &artifact).await.expect(201);
+
+    cluster.advance(UNTAGGED_RETENTION);
+    collect(server).await;
+    assert!(server.file(b"named").exists());
+
+    server.call("DELETE", "/v2/channel/manifests/stable").await.expect(202);
+    collect(server).await;
+    collect(server).await;
+    assert!(!server.file(b"named").exists());
+}
+
+#[tokio::test]
 async fn full_registry_rejects_pushes_until_space_is_freed() {
     let mut cluster = Cluster::new(0).await;
     let server = cluster.add_server(true, 100 << 10);
