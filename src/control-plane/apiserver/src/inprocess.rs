@@ -15,12 +15,13 @@ use http::{HeaderValue, Request, Response, header};
 use tokio::time::Instant;
 use tower::{BoxError, Service};
 
-use crate::{chain, core::Core};
+use crate::{chain, core::Core, serve::Mounts};
 
 /// Sends requests to the API server as a fixed user. Pass it to `kube::Client::new(service, "default")`.
 #[derive(Clone, Debug)]
 pub struct InProcess {
     core: Arc<Core>,
+    mounts: Mounts,
     user: UserInfo,
     agent: HeaderValue,
 }
@@ -28,7 +29,11 @@ pub struct InProcess {
 impl InProcess {
     pub(crate) fn new(core: Arc<Core>, user: UserInfo) -> Self {
         let agent = HeaderValue::from_str(&format!("{}/coracle", agent(&user.name)));
-        Self { core, user, agent: agent.unwrap_or(HeaderValue::from_static("coracle")) }
+        Self { core, mounts: Mounts::default(), user, agent: agent.unwrap_or(HeaderValue::from_static("coracle")) }
+    }
+
+    pub(crate) fn with_mounts(self, mounts: Mounts) -> Self {
+        Self { mounts, ..self }
     }
 }
 
@@ -59,6 +64,10 @@ where
         request.extensions_mut().insert(self.user.clone());
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| self.agent.clone());
         let core = self.core.clone();
+        if let Some(mount) = self.mounts.find(request.uri().path()) {
+            return Box::pin(async move { Ok(mount.handle(&core, request).await) });
+        }
+
         Box::pin(async move {
             let method = request.method().clone();
             let started = Instant::now();

@@ -61,12 +61,26 @@ pub(crate) struct Mount {
     pub router: Router,
 }
 
+/// The mounts of a server. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Mounts(Arc<[Mount]>);
+
+impl Mounts {
+    pub fn with(&self, mount: Mount) -> Self {
+        Self(self.0.iter().cloned().chain([mount]).collect())
+    }
+
+    pub fn find(&self, path: &str) -> Option<Mount> {
+        self.0.iter().find(|mount| mount.contains(path)).cloned()
+    }
+}
+
 impl Mount {
     fn contains(&self, path: &str) -> bool {
         path.strip_prefix(self.path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    async fn handle(self, core: &Core, request: Request<Body>) -> Response<Body> {
+    pub async fn handle(self, core: &Core, request: Request<Body>) -> Response<Body> {
         let route = |request: Request<Body>| self.router.oneshot(request).map(|Ok(response)| response);
         match core.config.audit.clone() {
             Some(auditor) => auditor.record(request, route).await,
@@ -78,7 +92,7 @@ impl Mount {
 /// Serves one connection until it closes, times out, or the server shuts down.
 pub(crate) async fn connection(
     core: Arc<Core>,
-    mount: Option<Mount>,
+    mounts: Mounts,
     stream: TlsStream<TcpStream>,
     connection: Connection,
 ) -> io::Result<()> {
@@ -105,7 +119,7 @@ pub(crate) async fn connection(
         if tracked.is_anonymous() {
             request.extensions_mut().insert(tracked.clone());
         }
-        let mounted = mount.as_ref().filter(|mount| mount.contains(request.uri().path())).cloned();
+        let mounted = mounts.find(request.uri().path());
         async move {
             let response = match mounted {
                 Some(mount) => Ok::<_, Infallible>(Box::pin(mount.handle(&core, request)).await),

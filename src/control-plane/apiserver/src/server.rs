@@ -30,7 +30,7 @@ use crate::{
     metrics::ServerMetrics,
     resource_metrics,
     resources::Table,
-    serve::{self, Mount},
+    serve::{self, Mount, Mounts},
     subresources::KubeletClient,
 };
 
@@ -70,7 +70,7 @@ pub struct Parts {
 #[derive(Debug, Clone)]
 pub struct ApiServer {
     pub(crate) core: Arc<Core>,
-    mount: Option<Mount>,
+    mounts: Mounts,
 }
 
 impl ApiServer {
@@ -145,7 +145,7 @@ impl ApiServer {
 
         // Its RBAC role is one of the bootstrap objects.
         core.tasks.spawn("policy type checking", crate::policies::type_checking::run(core.clone()));
-        Ok(Self { core, mount: None })
+        Ok(Self { core, mounts: Mounts::default() })
     }
 
     /// Returns the whole API as a router. An [`auth::UserInfo`] request extension sets the user; without one, the
@@ -161,15 +161,15 @@ impl ApiServer {
     /// Returns a handle to this server that writes through `store`, a view of the same store that may reject writes.
     #[must_use]
     pub fn with_store(&self, store: SharedStore) -> Self {
-        Self { core: Arc::new(Core { store, ..(*self.core).clone() }), mount: self.mount.clone() }
+        Self { core: Arc::new(Core { store, ..(*self.core).clone() }), mounts: self.mounts.clone() }
     }
 
-    /// Returns a handle whose connections pass the requests under `path` to `router`, for a protocol with its own errors,
+    /// Returns a handle whose connections and clients pass the requests under `path` to `router`, for a protocol with its own errors,
     /// limits and timeouts. They bypass the handler chain, so `router` must call [`Self::authenticate`] and
     /// [`Self::authorize`] itself.
     #[must_use]
     pub fn with_mount(&self, path: &'static str, router: Router) -> Self {
-        Self { core: self.core.clone(), mount: Some(Mount { path, router }) }
+        Self { core: self.core.clone(), mounts: self.mounts.with(Mount { path, router }) }
     }
 
     /// Returns the user of a request, after impersonation. A request without credentials is anonymous.
@@ -217,7 +217,7 @@ impl ApiServer {
 
     /// Returns an in-process client that acts as `identity`, for use with `kube::Client::new(_, "default")`.
     pub fn client_for(&self, identity: UserInfo) -> InProcess {
-        InProcess::new(self.core.clone(), identity)
+        InProcess::new(self.core.clone(), identity).with_mounts(self.mounts.clone())
     }
 
     /// Exempts the node `name`, whose agent runs in this process, from flow control. Only the first call has an effect.
@@ -234,7 +234,7 @@ impl ApiServer {
         stream: TlsStream<TcpStream>,
         connection: Connection,
     ) -> BoxFuture<'static, io::Result<()>> {
-        serve::connection(self.core.clone(), self.mount.clone(), stream, connection).boxed()
+        serve::connection(self.core.clone(), self.mounts.clone(), stream, connection).boxed()
     }
 
     /// Returns the registry that `/metrics` renders.
