@@ -1,4 +1,4 @@
-//! Join tokens, with which servers and agents join a cluster: `coracle1.ID.SECRET.CAHASH`.
+//! Join tokens, with which servers and agents join a cluster, and sites a hub: `coracle1.ID.SECRET.CAHASH`.
 //!
 //! `CAHASH` is the hex SHA-256 of the cluster CA certificate (DER). The joining host pins it, so it authenticates the
 //! server on first contact and never sends its secret to anyone else. The cluster stores a [`TokenRecord`] in a Secret
@@ -124,6 +124,8 @@ pub enum JoinRole {
     Server,
     /// A worker node.
     Agent,
+    /// A cluster that follows the channels of this one.
+    Site,
 }
 
 impl JoinRole {
@@ -132,6 +134,7 @@ impl JoinRole {
         match self {
             Self::Server => "server",
             Self::Agent => "agent",
+            Self::Site => "site",
         }
     }
 }
@@ -143,6 +146,7 @@ impl FromStr for JoinRole {
         match text {
             "server" => Ok(Self::Server),
             "agent" => Ok(Self::Agent),
+            "site" => Ok(Self::Site),
             _ => Err(RecordError("role")),
         }
     }

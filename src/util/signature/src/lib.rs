@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+mod private_key;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +30,8 @@ use x509_parser::{
     public_key,
     x509::SubjectPublicKeyInfo,
 };
+
+pub use self::private_key::{PrivateKey, SigningError};
 
 const PEM_LABEL: &str = "PUBLIC KEY";
 const MAX_FILE_BYTES: u64 = 1 << 20;

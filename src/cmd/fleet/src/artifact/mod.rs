@@ -1,0 +1,268 @@
+//! A version of a channel: an OCI artifact with a tarball of manifests, as `flux push artifact` creates it.
+//!
+//! Versions are ordered by their creation time, and a site never applies an earlier one than it has. So a rollback is a new manifest
+//! with the old content and a later time. A signature covers the channel's name, the time and the content.
+
+use std::{collections::BTreeSet, io::Read, path::Path, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use image_reference::Reference;
+use jiff::Timestamp;
+use k8s_openapi::Resource;
+use manifest_file::Manifest;
+use serde_json::{Value, json};
+use signature::{PrivateKey, PublicKeys, SigningError};
+
+use crate::{OCI_MANIFEST, OciManifest, Reader, RegistryError, Site, images, sha256};
+
+/// The config of every artifact that this creates.
+pub const CONFIG: &[u8] = b"{}";
+/// The size limit of the tarball, with and without compression.
+pub const CONTENT_BYTES_MAX: usize = 32 << 20;
+/// The kind of an object that names a release of Coracle. It exists only in artifacts.
+const RELEASE_KIND: &str = "Release";
+const CONFIG_TYPE: &str = "application/vnd.cncf.flux.config.v1+json";
+const CONTENT_TYPE: &str = "application/vnd.cncf.flux.content.v1.tar+gzip";
+const FILE_NAME: &str = "manifests.yaml";
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+const CREATED: &str = "org.opencontainers.image.created";
+const SIGNATURE: &str = "dev.coracle.signature";
+/// The digests of the images, which a cluster registry keeps as long as the artifact.
+const KEEPS: &str = "dev.coracle.keeps";
+const TIMEOUT: &str = "dev.coracle.timeout-seconds";
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The reason that an artifact is not applied.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum ArtifactError {
+    #[error("the artifact is not a gzipped tarball of manifests: {0}")]
+    Archive(#[from] std::io::Error),
+    #[error("the manifests exceed {CONTENT_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("failed to parse {path}: {problem}")]
+    File { path: String, problem: String },
+    #[error("the artifact has no manifests")]
+    Empty,
+    #[error("a release of Coracle needs a channel of its own")]
+    Mixed,
+    #[error(transparent)]
+    Image(#[from] image_reference::InvalidReference),
+    #[error("the version is unsigned, and this site has --channel-key-file")]
+    Unsigned,
+    #[error("the version is not signed for this channel by any key in --channel-key-file")]
+    Untrusted,
+    #[error("the image {0} has no digest, so the version's signature does not cover it")]
+    Unpinned(String),
+    #[error(
+        "the version is from {created}, and this site has one from {applied}; to go back, publish it again or use `coracle \
+         channel rollback`"
+    )]
+    Older { created: Timestamp, applied: Timestamp },
+}
+
+/// A manifest and its tarball.
+#[derive(Debug, Clone)]
+pub struct Artifact {
+    /// Its digest identifies the version.
+    pub manifest: OciManifest,
+    /// The tarball.
+    pub content: Bytes,
+}
+
+/// The metadata that a new version gets.
+pub struct Stamp<'a> {
+    /// The name of the channel, without its tag.
+    pub name: &'a str,
+    /// Orders the version.
+    pub created: Timestamp,
+    /// How long each of its workloads may take to become healthy.
+    pub timeout: Duration,
+    /// Signs the version.
+    pub key: Option<&'a PrivateKey>,
+}
+
+impl Artifact {
+    /// Packs objects into a tarball for [`Self::new`].
+    pub fn pack(objects: &[Value]) -> std::io::Result<Bytes> {
+        let text = serde_json::to_vec_pretty(&json!({"apiVersion": "v1", "kind": "List", "items": objects}))?;
+        let mut header = tar::Header::new_ustar();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o644);
+
+        let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::best()));
+        archive.append_data(&mut header, FILE_NAME, text.as_slice())?;
+        Ok(archive.into_inner()?.finish()?.into())
+    }
+
+    /// Creates a version from a tarball, whose objects have `images`.
+    ///
+    /// # Errors
+    /// Fails if it cannot be signed.
+    pub fn new(content: Bytes, images: &[Reference], stamp: &Stamp<'_>) -> Result<Self, SigningError> {
+        let digests: Vec<&str> = images.iter().filter_map(Reference::digest).collect();
+        let mut annotations = json!({
+            CREATED: stamp.created.to_string(),
+            KEEPS: digests.join(","),
+            TIMEOUT: stamp.timeout.as_secs().to_string(),
+        });
+        if let Some(key) = stamp.key {
+            annotations[SIGNATURE] = STANDARD.encode(key.sign(&statement(stamp.name, stamp.created, &content))?).into();
+        }
+
+        let descriptor =
+            |media_type, blob: &[u8]| json!({"mediaType": media_type, "digest": sha256(blob), "size": blob.len()});
+        let document = json!({
+            "schemaVersion": 2,
+            "mediaType": OCI_MANIFEST,
+            "config": descriptor(CONFIG_TYPE, CONFIG),
+            "layers": [descriptor(CONTENT_TYPE, &content)],
+            "annotations": annotations,
+        });
+        let manifest = OciManifest::parse(OCI_MANIFEST, document.to_string().into()).expect("it was just built");
+        Ok(Self { manifest, content })
+    }
+
+    /// Reads a version. As in Flux, the tarball is its first layer.
+    pub async fn read(registry: &mut Reader, name: &str, reference: &str) -> Result<Self, RegistryError> {
+        let manifest = registry.manifest(name, reference).await?;
+        let content = match manifest.layers.first() {
+            Some(layer) => registry.blob(name, &layer.digest, CONTENT_BYTES_MAX).await?,
+            None => Bytes::new(),
+        };
+        Ok(Self { manifest, content })
+    }
+
+    /// See [`Stamp::timeout`].
+    pub fn timeout(&self) -> Duration {
+        let seconds = self.manifest.annotations.get(TIMEOUT).and_then(|seconds| seconds.parse::<u32>().ok());
+        seconds.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
+    }
+
+    /// Whether it has a signature, which may be invalid.
+    pub fn is_signed(&self) -> bool {
+        self.manifest.annotations.contains_key(SIGNATURE)
+    }
+
+    /// Checks that a site may apply the version of the channel `name`, and returns its objects. `applied` is the time of the version
+    /// that the site has.
+    ///
+    /// # Errors
+    /// Fails if the version is unreadable or older, or `keys` do not cover it.
+    pub fn admit(
+        &self,
+        name: &str,
+        keys: Option<&PublicKeys>,
+        applied: Option<Timestamp>,
+    ) -> Result<Vec<Manifest>, ArtifactError> {
+        let created = created(&self.manifest);
+        if let Some(keys) = keys {
+            let signature = self.manifest.annotations.get(SIGNATURE).ok_or(ArtifactError::Unsigned)?;
+            let statement = statement(name, created, &self.content);
+            if !STANDARD.decode(signature).is_ok_and(|signature| keys.verify(&statement, &signature)) {
+                return Err(ArtifactError::Untrusted);
+            }
+        }
+        if let Some(applied) = applied.filter(|applied| created < *applied) {
+            return Err(ArtifactError::Older { created, applied });
+        }
+
+        let objects = unpack(&self.content)?;
+        match images_of(&objects)?.iter().find(|image| keys.is_some() && image.digest().is_none()) {
+            Some(image) => Err(ArtifactError::Unpinned(image.to_string())),
+            None => Ok(objects),
+        }
+    }
+}
+
+/// Returns the time that orders a version. One without a time precedes all others.
+pub fn created(manifest: &OciManifest) -> Timestamp {
+    manifest.annotations.get(CREATED).and_then(|time| time.parse().ok()).unwrap_or(Timestamp::UNIX_EPOCH)
+}
+
+/// Parses the manifests in a tarball.
+///
+/// # Errors
+/// Fails unless there is an object and every file is valid, because the objects of a broken file would be pruned.
+pub fn unpack(content: &[u8]) -> Result<Vec<Manifest>, ArtifactError> {
+    let mut tarball = Vec::new();
+    GzDecoder::new(content).take(CONTENT_BYTES_MAX as u64 + 1).read_to_end(&mut tarball)?;
+    if tarball.len() > CONTENT_BYTES_MAX {
+        return Err(ArtifactError::TooLarge);
+    }
+
+    let mut objects = Vec::new();
+    for entry in tar::Archive::new(tarball.as_slice()).entries()? {
+        let entry = entry?;
+        let path = entry.path()?.into_owned();
+        if entry.header().entry_type().is_dir() || !is_manifest_file(&path) {
+            continue;
+        }
+
+        // The content is sliced, because a sparse entry would expand without limit.
+        let start = usize::try_from(entry.raw_file_position()).ok().filter(|_| entry.header().entry_type().is_file());
+        let bytes = start.and_then(|start| tarball.get(start..)?.get(..usize::try_from(entry.size()).ok()?));
+        let invalid = || ArtifactError::File {
+            path: path.display().to_string(),
+            problem: "it is not a whole text file".to_owned(),
+        };
+        objects.extend(parse_file(&path, bytes.and_then(|bytes| str::from_utf8(bytes).ok()).ok_or_else(invalid)?)?);
+    }
+
+    match objects.len() {
+        0 => Err(ArtifactError::Empty),
+        2.. if objects.iter().any(|manifest| is_release(&manifest.object)) => Err(ArtifactError::Mixed),
+        _ => Ok(objects),
+    }
+}
+
+/// Whether the file at a relative path is read. Hidden files and directories are not.
+pub fn is_manifest_file(path: &Path) -> bool {
+    let is_hidden = path.iter().any(|name| name != "." && name.as_encoded_bytes().starts_with(b"."));
+    !is_hidden && path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
+}
+
+/// Parses one file.
+///
+/// # Errors
+/// Fails if it is invalid, or is empty, as after a failed write.
+pub fn parse_file(path: &Path, text: &str) -> Result<Vec<Manifest>, ArtifactError> {
+    let invalid = |problem: String| ArtifactError::File { path: path.display().to_string(), problem };
+    if text.trim().is_empty() {
+        return Err(invalid("it is empty".to_owned()));
+    }
+    manifest_file::parse(path, text.trim_start_matches('\u{feff}')).map_err(|error| invalid(error.to_string()))
+}
+
+/// Returns the distinct images of `objects`.
+///
+/// # Errors
+/// Fails if a reference is invalid.
+pub fn images_of(objects: &[Manifest]) -> Result<Vec<Reference>, ArtifactError> {
+    let mut references = BTreeSet::new();
+    for manifest in objects {
+        references.extend(images::references(&mut manifest.object.clone()).into_iter().map(std::mem::take));
+    }
+    references.iter().map(|reference| Ok(reference.parse()?)).collect()
+}
+
+/// Returns the object that names a release of Coracle. `image` has its packages, and `upgrade` is the request for the site's hosts.
+pub fn release(image: &str, upgrade: &Value) -> Value {
+    let spec = json!({"image": image, "upgrade": upgrade});
+    json!({"apiVersion": Site::API_VERSION, "kind": RELEASE_KIND, "metadata": {"name": "coracle"}, "spec": spec})
+}
+
+/// Whether `object` is from [`release`].
+pub fn is_release(object: &Value) -> bool {
+    object["apiVersion"] == Site::API_VERSION && object["kind"] == RELEASE_KIND
+}
+
+/// Returns the message that is signed.
+fn statement(name: &str, created: Timestamp, content: &[u8]) -> Vec<u8> {
+    format!("coracle channel 1\n{name}\n{created}\n{}\n", sha256(content)).into_bytes()
+}
+
+#[cfg(test)]
+pub(crate) mod tests;
