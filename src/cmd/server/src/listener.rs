@@ -1,12 +1,20 @@
-//! The server's main port. API clients and Raft peers share it and are distinguished by ALPN.
+//! The server's main port. API clients, sites and Raft peers share it and are distinguished by ALPN.
 //!
 //! Peers use mutual TLS under a separate CA.
 
-use std::{io, net::SocketAddr, os::fd::AsFd, pin::pin, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::SocketAddr,
+    os::fd::AsFd,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use apiserver::ApiServer;
 use cluster_pki::Rotation;
 use component_base::Tasks;
+use fleet_hub::Hub;
 use guest_store::GuestStore;
 use net_utils::{
     accept_inheritable,
@@ -36,6 +44,10 @@ use crate::{
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time left for handshakes in progress once shutdown begins.
 const SHUTDOWN_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The protocols other than HTTP that use the API's certificate.
+const OTHER_PROTOCOLS: [&[u8]; 2] = [server_time::ALPN, fleet::protocol::ALPN];
+/// A site that does not acknowledge a new version in this time counts as offline, so that no command waits for it.
+const SITE_ACK_TIMEOUT_MS: u32 = 20_000;
 const BACKLOG: u32 = 1024;
 
 /// Listens on an address that the host may not have yet. The agent assigns the fallback node IP after the server has
@@ -63,6 +75,8 @@ pub struct Dispatcher {
     pub rotation: Arc<Rotation>,
     pub discovery: Arc<PeerDiscovery>,
     pub tunnels: Arc<Tunnels>,
+    /// Set before `api`.
+    pub hub: OnceLock<Arc<Hub>>,
     /// The TLS configuration for API clients, once the network configuration is known.
     pub api_tls: watch::Receiver<Option<Arc<ServerConfig>>>,
     /// The TLS configuration for Raft peers.
@@ -109,12 +123,13 @@ impl Dispatcher {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
             let is_peer_protocol = |offer: &[u8]| peers::PROTOCOLS.contains(&offer);
             let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(is_peer_protocol));
-            let is_time =
-                hello.client_hello().alpn().is_some_and(|mut offers| offers.all(|it| it == server_time::ALPN));
+            let is_only_offer =
+                |own: &&[u8]| hello.client_hello().alpn().is_some_and(|mut offers| offers.all(|it| it == *own));
+            let other_protocol = OTHER_PROTOCOLS.into_iter().find(is_only_offer);
             let mut config = if is_peer { self.peer_tls.clone() } else { self.wait_for_api_tls().await? };
-            if is_time {
+            if let Some(protocol) = other_protocol {
                 let config = Arc::make_mut(&mut config);
-                config.alpn_protocols = vec![server_time::ALPN.to_vec()];
+                config.alpn_protocols = vec![protocol.to_vec()];
                 config.send_tls13_tickets = 0;
             }
             Ok::<_, io::Error>((is_peer, hello.into_stream(config).await?))
@@ -138,7 +153,17 @@ impl Dispatcher {
             };
             // `wait_for` guarantees `Some`.
             let Some(api) = ready else { return Ok(()) };
-            return api.serve_connection(stream, connection.clone()).await;
+            let tls = stream.get_ref().1;
+            if tls.alpn_protocol() != Some(fleet::protocol::ALPN) {
+                return api.serve_connection(stream, connection.clone()).await;
+            }
+
+            let certificate = tls.peer_certificates().and_then(|chain| chain.first()).cloned();
+            rustix::net::sockopt::set_tcp_user_timeout(stream.get_ref().0, SITE_ACK_TIMEOUT_MS)?;
+            if let Some((hub, certificate)) = self.hub.get().zip(certificate) {
+                hub.clone().serve(Box::new(stream), &certificate, connection.clone()).await;
+            }
+            return Ok(());
         }
 
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());

@@ -3,7 +3,9 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use apiserver::ApiServer;
+use auth::keyring::KeyName;
 use event_recorder::{Broadcaster, Recorder};
+use fleet_hub::Hub;
 use registry::Registry;
 use tokio::sync::watch;
 
@@ -133,6 +135,20 @@ impl Startup {
             Scheduling::Default(schedule) => schedule.run_by_default(source, server, budget, events(), stopping),
         };
         self.tasks.spawn_graceful("snapshots", task);
+    }
+
+    pub(super) fn hub(&self, api: &ApiServer) -> Arc<Hub> {
+        let pki = self.pki.clone();
+        Hub::new(fleet_hub::Config {
+            api: api.clone(),
+            store: self.store.clone(),
+            tunnels: self.tunnels.clone(),
+            rotations: pki.subscribe(),
+            cas: Box::new(move || pki.keyring().bundle(KeyName::Cluster)),
+            clock: self.config.clock.clone(),
+            entropy: self.config.entropy.clone(),
+            tasks: self.tasks.clone(),
+        })
     }
 
     pub(super) fn apply_manifests(&self, api: &ApiServer) -> Result<(), ServerError> {

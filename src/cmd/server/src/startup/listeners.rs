@@ -91,6 +91,7 @@ impl Startup {
             rotation: self.rotation.clone(),
             discovery,
             tunnels: self.tunnels.clone(),
+            hub: Default::default(),
             api_tls,
             peer_tls: self.peers.server.clone(),
             api,
