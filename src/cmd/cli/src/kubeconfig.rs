@@ -44,6 +44,7 @@ pub struct Kubeconfig {
 
 impl Kubeconfig {
     pub(crate) async fn run(self) -> Result<(), HostError> {
+        self.cluster.reject_site()?;
         if self.remote.revoke(&self.cluster).await? {
             return Ok(());
         }

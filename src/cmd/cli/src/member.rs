@@ -179,7 +179,8 @@ async fn add(
         return Err(HostError::MemberExists { name, id: existing.id, address: existing.server.api_address.clone() });
     }
 
-    let token = token::create(cluster.client()?, JoinRole::Server, ttl, String::new(), Some(name.clone())).await?;
+    let token =
+        token::create(cluster.client()?, JoinRole::Server, ttl, String::new(), Some(name.clone()), None).await?;
     let urls: Vec<String> = members.iter().map(|member| format!("https://{}", member.server.api_address)).collect();
     let voters = members.iter().filter(|member| member.voter).count();
     print_hint("Save the token to a file on the new host, then run there:");

@@ -12,6 +12,7 @@ use std::{
 
 use clap::Args;
 use component_base::errors::error_chain;
+use fleet::protocol::PROXY_PATH;
 use fs_utils::data_dir::{self, ADMIN_KUBECONFIG};
 use kube::{Client, config::Kubeconfig};
 use tower::BoxError;
@@ -124,12 +125,15 @@ pub struct ClusterOptions {
     /// Data directory of a server on this host, whose admin kubeconfig is used
     #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR", help_heading = heading::CLUSTER_SELECTION)]
     data_dir: Option<PathBuf>,
+    /// Act on this site of the selected hub. The site needs --hub-access
+    #[arg(long, value_name = "NAME", value_parser = crate::values::name, help_heading = heading::CLUSTER_SELECTION)]
+    site: Option<String>,
 }
 
 impl ClusterOptions {
     /// Builds the options for a subcommand that declares `--data-dir` itself.
     pub fn new(selector: ClusterSelector, data_dir: Option<PathBuf>) -> Self {
-        Self { selector, data_dir }
+        Self { selector, data_dir, site: None }
     }
 
     /// Unless a flag selects a cluster, selects the server on this host. The environment's kubeconfigs then have no
@@ -165,6 +169,14 @@ impl ClusterOptions {
         self.client_with_advice(KubeContext::direct_client)
     }
 
+    /// Fails if `--site` was given to a subcommand that does not only use the API.
+    pub fn reject_site(&self) -> Result<(), CliError> {
+        let Some(site) = &self.site else { return Ok(()) };
+        Err(CliError::Usage(format!(
+            "this command cannot act on a site; for kubectl, use `coracle site kubeconfig {site}`"
+        )))
+    }
+
     /// Returns the value of `--data-dir`.
     pub fn data_dir(&self) -> Option<&Path> {
         self.data_dir.as_deref()
@@ -172,7 +184,7 @@ impl ClusterOptions {
 
     /// Returns the namespace of the selected context, or `default` if there is none.
     pub fn default_namespace(&self) -> String {
-        let configured = || self.select().ok()?.entry()?.context?.namespace;
+        let configured = || self.select().ok().filter(|_| self.site.is_none())?.entry()?.context?.namespace;
         configured().filter(|namespace| !namespace.is_empty()).unwrap_or_else(|| "default".to_owned())
     }
 
@@ -181,7 +193,8 @@ impl ClusterOptions {
     /// # Errors
     /// Fails like [`Self::select`].
     pub fn describe(&self) -> Result<String, CliError> {
-        Ok(describe(&self.select()?))
+        let cluster = describe(&self.select()?);
+        Ok(self.site.as_ref().map_or(cluster.clone(), |site| format!("site {site} of {cluster}")))
     }
 
     /// Returns the flags that select the same cluster in a suggested command, each after a space.
@@ -190,6 +203,7 @@ impl ClusterOptions {
             ("--kubeconfig", self.selector.kubeconfig.as_deref().map(Path::to_string_lossy)),
             ("--context", self.selector.context.as_deref().map(Into::into)),
             ("--data-dir", self.data_dir.as_deref().map(Path::to_string_lossy)),
+            ("--site", self.site.as_deref().map(Into::into)),
         ];
         let quoted = values
             .iter()
@@ -202,7 +216,7 @@ impl ClusterOptions {
     /// # Errors
     /// Fails like [`Self::select`].
     pub fn local_cluster(&self) -> Result<Option<LocalCluster>, CliError> {
-        Ok(local_cluster_of(&self.select()?))
+        Ok(local_cluster_of(&self.select()?).filter(|_| self.site.is_none()))
     }
 
     /// Returns the selected context, whose file need not exist. In order of precedence: `--context`, `--kubeconfig`,
@@ -278,10 +292,15 @@ impl ClusterOptions {
             _ => format!("this is {}; {}", describe(&context), options.advice()),
         }));
         let namespace = client.default_namespace().to_owned();
-        let service = tower::service_fn(move |request| {
+        let site = self.site.clone();
+        let service = tower::service_fn(move |mut request: http::Request<_>| {
             let client = client.clone();
             let advice = advice.clone();
+            let uri = site.as_ref().map(|site| format!("{PROXY_PATH}/{site}{}", request.uri()).parse::<http::Uri>());
             async move {
+                if let Some(uri) = uri {
+                    *request.uri_mut() = uri.map_err(|error| kube::Error::HttpError(error.into()))?;
+                }
                 client.send(request).await.map_err(|error| match error {
                     kube::Error::Service(source) => {
                         kube::Error::Service(ConnectError { source, advice: String::clone(&advice) }.into())

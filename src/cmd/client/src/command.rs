@@ -7,6 +7,7 @@ use clap::Subcommand;
 use crate::{
     CliError, RestoreOptions,
     apps::{Apps, Scope},
+    channel,
     dashboard::Dashboard,
     dead_letters,
     init::Init,
@@ -16,7 +17,7 @@ use crate::{
     new::New,
     output::print_line,
     run::{Deploy, Run},
-    secret, sql,
+    secret, site, sql,
     task::Task,
     token,
 };
@@ -50,6 +51,12 @@ pub enum Command {
     /// List, retry and purge the messages whose handler has failed
     #[command(subcommand)]
     DeadLetters(dead_letters::Command),
+    /// Publish, promote and roll back the versions that a hub's sites follow
+    #[command(subcommand)]
+    Channel(channel::Command),
+    /// Assign channels to a hub's sites, hold them, or reach one with kubectl
+    #[command(subcommand)]
+    Site(site::Command),
     /// Open the cluster's web dashboard, with the credentials of your kubeconfig
     Dashboard(Dashboard),
     /// Print the certificate of the local CA, which certifies HTTPS hosts that have no other certificate
@@ -83,6 +90,8 @@ impl Command {
             Self::Sql(command) => Box::pin(command.run(restore_database)).await?,
             Self::Migrations(command) => Box::pin(command.run()).await?,
             Self::DeadLetters(command) => Box::pin(command.run()).await?,
+            Self::Channel(command) => Box::pin(command.run()).await?,
+            Self::Site(command) => Box::pin(command.run()).await?,
             Self::Dashboard(command) => Box::pin(command.run()).await?,
             Self::LocalCa(command) => Box::pin(command.run()).await?,
             Self::Token(command) => Box::pin(command.run()).await?,

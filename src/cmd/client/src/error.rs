@@ -56,6 +56,9 @@ pub enum CliError {
     /// `coracle token` failed.
     #[error(transparent)]
     Token(#[from] crate::token::TokenError),
+    /// A channel was not changed, or its sites have failed.
+    #[error(transparent)]
+    Channel(#[from] crate::channel::ChannelError),
     /// The local CA is missing or unusable.
     #[error("failed to export the local CA: {0}")]
     LocalCa(String),

@@ -13,6 +13,7 @@ pub const CLOUD_PROVIDER: &str = "Cloud provider";
 pub const CLUSTER_SELECTION: &str = "Cluster selection";
 pub const EVICTION: &str = "Eviction";
 pub const FAILOVER: &str = "Failover";
+pub const FLEET: &str = "Fleet";
 pub const IMAGES: &str = "Images";
 pub const IMAGE_GC: &str = "Image garbage collection";
 pub const INGRESS: &str = "Ingress and load balancing";

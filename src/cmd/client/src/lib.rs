@@ -6,6 +6,7 @@
 
 mod apps;
 mod brokers;
+pub mod channel;
 pub mod cluster;
 mod command;
 mod dashboard;
@@ -39,6 +40,7 @@ mod rollout;
 mod run;
 pub mod secret;
 pub mod shutdown;
+pub mod site;
 pub mod sql;
 pub mod standalone;
 mod static_files;

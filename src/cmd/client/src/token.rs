@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bootstrap_token::{JoinRole, JoinToken, TokenRecord};
 use clap::{Subcommand, ValueEnum};
 use component_base::{Clock, OsEntropy, SystemClock};
+use fleet::{Channel, SiteTemplate};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
@@ -16,7 +17,9 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use crate::{
     CliError,
     cluster::ClusterOptions,
+    heading,
     output::{Output, print_line},
+    site, values,
 };
 
 /// The ConfigMap in `kube-system` that contains the cluster CA.
@@ -51,6 +54,12 @@ pub enum Token {
         /// Free-form description, shown by `coracle token list`
         #[arg(long, default_value = "", value_name = "TEXT")]
         description: String,
+        /// Channel that the sites of this token start to follow, as NAME:TAG. May be repeated
+        #[arg(long, value_name = "CHANNEL", help_heading = heading::FLEET)]
+        channel: Vec<Channel>,
+        /// Label that those sites get. May be repeated
+        #[arg(long, value_name = "KEY=VALUE", value_parser = values::assignment, help_heading = heading::FLEET)]
+        label: Vec<(String, String)>,
         #[command(flatten)]
         cluster: ClusterOptions,
     },
@@ -78,18 +87,29 @@ pub enum Role {
     Server,
     /// A worker node
     Agent,
+    /// A cluster that follows the channels of this one
+    Site,
 }
 
 impl Token {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), CliError> {
         match self {
-            Self::Create { role, ttl, description, cluster } => {
-                let role = match role {
-                    Role::Server => JoinRole::Server,
-                    Role::Agent => JoinRole::Agent,
+            Self::Create { role, ttl, description, channel, label, cluster } => {
+                let client = cluster.client()?;
+                let template = SiteTemplate { labels: label.into_iter().collect(), channels: channel };
+                let (role, template) = match role {
+                    Role::Site => {
+                        site::prepare_hub(&client, &template).await?;
+                        (JoinRole::Site, Some(&template))
+                    }
+                    _ if template != SiteTemplate::default() => {
+                        return Err(CliError::Usage("--channel and --label need --role site".to_owned()));
+                    }
+                    Role::Server => (JoinRole::Server, None),
+                    Role::Agent => (JoinRole::Agent, None),
                 };
-                let token = create(cluster.client()?, role, ttl, description, None).await?;
+                let token = create(client, role, ttl, description, None, template).await?;
                 print_line(&token.to_string());
                 Ok(())
             }
@@ -113,11 +133,14 @@ pub async fn create(
     ttl: SignedDuration,
     description: String,
     member: Option<String>,
+    template: Option<&SiteTemplate>,
 ) -> Result<JoinToken, CliError> {
     let ca_der = cluster_ca(client.clone()).await?;
     let token = JoinToken::generate(&OsEntropy, &ca_der);
     let mut record = TokenRecord::new(&token, role, expiration(SystemClock.now(), ttl)?, description, &OsEntropy);
     record.member = member;
+    let mut data = record.data();
+    data.extend(template.map(|template| (SiteTemplate::KEY.to_owned(), serde_json::json!(template).to_string())));
 
     let secret = Secret {
         metadata: ObjectMeta {
@@ -126,7 +149,7 @@ pub async fn create(
             ..ObjectMeta::default()
         },
         type_: Some(bootstrap_token::SECRET_TYPE.to_owned()),
-        string_data: Some(record.data()),
+        string_data: Some(data),
         ..Secret::default()
     };
     secrets(client).create(&PostParams::default(), &secret).await?;

@@ -1,5 +1,6 @@
 //! `coracle upgrade`: requests a rollout, which the cluster's leader carries out.
 
+mod channel;
 mod progress;
 
 use std::{num::NonZeroUsize, path::PathBuf, time::Duration};
@@ -8,7 +9,9 @@ use bytes::Bytes;
 use clap::Args;
 use client::{
     CliError,
+    channel::PublishOptions,
     cluster::ClusterOptions,
+    heading,
     output::{print_hint, print_line, printable},
     push,
 };
@@ -66,6 +69,11 @@ pub struct Upgrade {
     /// Leave that snapshot in a server's snapshot directory, instead of downloading it
     #[arg(long, conflicts_with = "snapshot_dir")]
     snapshot_on_server: bool,
+    /// Publish the release to a channel for the sites of this hub, instead of upgrading the hub. Each site saves a snapshot
+    #[arg(long, value_name = "NAME:TAG", conflicts_with_all = ["status", "cancel", "detach", "snapshot_dir"], help_heading = heading::FLEET)]
+    channel: Option<fleet::Channel>,
+    #[command(flatten)]
+    publish: PublishOptions,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
@@ -108,6 +116,14 @@ impl Upgrade {
         }
 
         let (mut spec, packages) = self.read_spec()?;
+        if let Some(channel) = self.channel.clone() {
+            spec.batch_size = self.batch_size.unwrap_or(spec.batch_size);
+            return Ok(channel::publish(&self.cluster, channel, &self.publish, &spec, packages).await?);
+        }
+        if self.publish.needs_channel() {
+            return Err(CliError::Usage("--no-wait needs --channel; use --detach".to_owned()).into());
+        }
+
         let hosts = self.progress().await?.inventory().await.hosts;
         check_hosts(&hosts, &spec)?;
         let agents = hosts.iter().filter(|host| !host.is_server() && host.report.is_some()).count();

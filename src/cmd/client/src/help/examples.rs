@@ -22,6 +22,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("deploy", &[
         ("Deploy the current project as its coracle.toml describes it", "coracle deploy"),
         ("Deploy one of its environments", "coracle deploy --environment staging"),
+        ("Publish it for the sites that follow its tag canary", "coracle deploy --channel canary"),
         ("Write its manifests for GitOps", "coracle deploy --dry-run > shop.yaml"),
     ]),
     ("run", &[
@@ -203,6 +204,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Upgrade all hosts", "coracle upgrade dist/coracle-*-linux-*.tar.gz"),
         ("Upgrade between 0:00 and 4:00 UTC", "coracle upgrade --window @daily dist/coracle-*-linux-arm64.tar.gz"),
         ("Show the progress", "coracle upgrade --status"),
+        ("Upgrade the sites of a hub", "coracle upgrade --channel coracle:stable dist/*.tar.gz"),
     ]),
     ("certificate list", &[
         ("Show when the keys and certificates expire", "coracle certificate list"),
@@ -231,9 +233,36 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Give a laptop access to one namespace", "coracle kubeconfig --user ana --namespace shop > kubeconfig"),
         ("End that access", "coracle kubeconfig --revoke ana"),
     ]),
+    ("channel publish", &[
+        ("Ship a directory of manifests to sites", "coracle channel publish manifests base:stable"),
+    ]),
+    ("channel promote", &[
+        ("Give the sites of stable the version of canary", "coracle channel promote shop:canary stable"),
+    ]),
+    ("channel rollback", &[
+        ("Return to the previous version", "coracle channel rollback shop:stable"),
+    ]),
+    ("channel status", &[
+        ("Show how far the version has spread", "coracle channel status shop:stable"),
+    ]),
+    ("site follow", &[
+        ("Make a site a canary", "coracle site follow shop:canary berlin"),
+        ("Assign a channel by label", "coracle site follow shop:stable -l region=north"),
+    ]),
+    ("site hold", &[
+        ("Hold a site from the hub", "coracle site hold berlin"),
+        ("Hold the site that this host belongs to", "coracle site hold --on-site"),
+    ]),
+    ("site resume", &[
+        ("Let a site take its channels' versions again", "coracle site resume berlin"),
+    ]),
+    ("site kubeconfig", &[
+        ("Write a kubeconfig for a site", "coracle site kubeconfig berlin > berlin.yaml"),
+    ]),
     ("token create", &[
         ("Save a token with which nodes can join for 24 hours", "coracle token create --role agent > token"),
         ("Create one that never expires", "coracle token create --role agent --ttl 0 --description factory"),
+        ("Create one for sites", "coracle token create --role site --channel shop:stable"),
     ]),
     ("token list", &[
         ("Show the tokens' IDs and when they expire", "coracle token list"),

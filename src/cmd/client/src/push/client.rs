@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleet::OciManifest;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{Method, Request, Response, StatusCode, header, request};
 use images::{blobs::Digest, cluster::Location};
@@ -20,6 +21,7 @@ const CONCURRENT_BLOBS_MAX: usize = 4;
 /// The delays before each retry of a push that a server failure interrupted.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(500), Duration::from_secs(2)];
 
+/// A client of the cluster registry.
 pub struct RegistryClient(pub kube::Client);
 
 /// A failed request.
@@ -87,16 +89,15 @@ impl RegistryClient {
 
     /// Uploads a blob unless the repository has it, and returns whether it did.
     async fn push_blob(&self, blob: &Blob, location: &Location, progress: &ProgressBar) -> Result<bool, Failure> {
-        let base = format!("/v2/{}/blobs", location.repository);
         let action = format!("push {location}");
         // The response to HEAD has no error message, so a denial is left for the upload to report.
-        if self.send(Request::head(format!("{base}/{}", blob.digest)), Bytes::new()).await?.status().is_success() {
+        if self.has_blob(&location.repository, blob.digest.as_str()).await? {
             progress.inc(blob.size);
             return Ok(false);
         }
 
         let mut method = Method::POST;
-        let mut url = format!("{base}/uploads/");
+        let mut url = format!("/v2/{}/blobs/uploads/", location.repository);
         let mut offset = 0;
         if blob.size > CHUNK_BYTES {
             let session = self.call(Request::post(&url), Bytes::new(), &action).await?;
@@ -117,10 +118,51 @@ impl RegistryClient {
         Ok(true)
     }
 
+    async fn has_blob(&self, repository: &str, digest: &str) -> Result<bool, Failure> {
+        let response = self.send(Request::head(format!("/v2/{repository}/blobs/{digest}")), Bytes::new()).await?;
+        Ok(response.status().is_success())
+    }
+
     async fn push_manifest(&self, manifest: &Manifest, location: &Location, reference: &str) -> Result<(), Failure> {
         let request = Request::put(format!("/v2/{}/manifests/{reference}", location.repository));
         let request = request.header(header::CONTENT_TYPE, &manifest.media_type);
         self.call(request, manifest.content.clone(), &format!("push {location}")).await.map(drop)
+    }
+
+    /// Uploads one blob, unless the repository has it.
+    pub async fn put_blob(&self, repository: &str, blob: &Blob) -> Result<(), CliError> {
+        let location = Location { repository: repository.to_owned(), reference: blob.digest.to_string() };
+        self.push_blob(blob, &location, &ProgressBar::hidden()).await?;
+        Ok(())
+    }
+
+    /// Adds a blob of any repository to `repository`. Returns `false` if the registry lacks it.
+    pub async fn mount_blob(&self, repository: &str, digest: &str) -> Result<bool, CliError> {
+        if self.has_blob(repository, digest).await? {
+            return Ok(true);
+        }
+
+        for other in self.names("/v2/_catalog", "repositories").await? {
+            if self.has_blob(&other, digest).await? {
+                let request = Request::post(format!("/v2/{repository}/blobs/uploads/?mount={digest}&from={other}"));
+                return Ok(
+                    self.call(request, Bytes::new(), &format!("mount {digest}")).await?.status() == StatusCode::CREATED
+                );
+            }
+        }
+        Ok(false)
+    }
+
+    /// Uploads a manifest whose blobs the repository has. It need not have every entry of an index.
+    pub async fn put_manifest(
+        &self,
+        repository: &str,
+        reference: &str,
+        manifest: &OciManifest,
+    ) -> Result<(), CliError> {
+        let location = Location { repository: repository.to_owned(), reference: reference.to_owned() };
+        let manifest = Manifest { media_type: manifest.media_type.clone(), content: manifest.content.clone() };
+        Ok(self.push_manifest(&manifest, &location, &format!("{reference}?sparse=true")).await?)
     }
 
     /// Lists all tags with their digests. A digest is missing if no server has the manifest.
@@ -143,6 +185,7 @@ impl RegistryClient {
         Ok(body[field].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect())
     }
 
+    /// Deletes a tag or a manifest.
     pub async fn delete(&self, location: &Location) -> Result<(), CliError> {
         let request = Request::delete(format!("/v2/{}/manifests/{}", location.repository, location.reference));
         self.call(request, Bytes::new(), &format!("remove {location}")).await?;

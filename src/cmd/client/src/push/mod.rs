@@ -12,9 +12,12 @@ use images::{
     package::{self, Artifact, Assets},
 };
 
-pub use self::payload::Payload;
+use self::payload::ImageFile;
 pub use self::publish::publish;
-use self::{client::RegistryClient, payload::ImageFile};
+pub use self::{
+    client::RegistryClient,
+    payload::{Blob, Payload},
+};
 use crate::{
     CliError,
     cluster::ClusterOptions,

@@ -38,9 +38,10 @@ pub struct Manifest {
     pub content: Bytes,
 }
 
+/// A config or a layer.
 pub struct Blob {
-    pub digest: Digest,
-    pub size: u64,
+    pub(super) digest: Digest,
+    pub(super) size: u64,
     content: Content,
 }
 
@@ -90,8 +91,7 @@ impl Payload {
     pub fn of_image(image: &ExtractedImage) -> Result<Self, CliError> {
         let mut blobs = Vec::new();
         for (digest, path) in &image.blobs {
-            let size = path.metadata().map_err(CliError::file(path))?.len();
-            blobs.push(Blob { digest: digest.clone(), size, content: Content::File(path.clone()) });
+            blobs.push(Blob::of_file(digest.as_str(), path.clone())?);
         }
 
         let manifest = |(media_type, content): &(String, Vec<u8>)| Manifest {
@@ -111,6 +111,17 @@ impl Payload {
 }
 
 impl Blob {
+    /// Returns the blob with this content.
+    pub fn in_memory(content: Bytes) -> Self {
+        Self { digest: Digest::of(&content), size: content.len() as u64, content: Content::Memory(content) }
+    }
+
+    /// Returns the blob in a file, whose digest the registry verifies.
+    pub fn of_file(digest: &str, path: PathBuf) -> Result<Self, CliError> {
+        let size = path.metadata().map_err(CliError::file(&path))?.len();
+        Ok(Self { digest: Digest::parse(digest)?, size, content: Content::File(path) })
+    }
+
     /// Reads a range that lies within the blob.
     pub fn read(&self, range: Range<u64>) -> Result<Bytes, CliError> {
         match &self.content {

@@ -10,6 +10,7 @@
 
 mod autoscaler;
 mod build;
+mod channel;
 mod data_defaults;
 mod error;
 mod foreign_fields;
@@ -36,7 +37,7 @@ use futures::{Stream, StreamExt, stream};
 use images::package::{Artifact, Assets};
 use kube::Client;
 use pod_annotations::{KEY_VALUE, SQLITE, sqlite::CLUSTER};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 pub use self::{
@@ -51,8 +52,12 @@ use self::{
     sources::{Source, SourceWatcher},
 };
 pub(crate) use self::{
-    build::{check_wasm, linux::default_base, list_files},
-    linux_pod::ARCHITECTURES,
+    build::{
+        check_wasm,
+        linux::{default_base, download_image},
+        list_files,
+    },
+    linux_pod::{ARCHITECTURES, is_linux_target},
     manifests::{APP_LABEL, DEFAULT_PORT, REVISION_LABEL, VARIABLE_PREFIX, escape, push_item},
     objects::{delete_object, is_managed},
     overrides::variable_env,
@@ -63,6 +68,7 @@ pub(crate) use self::{
 };
 use crate::{
     CliError,
+    channel::PublishOptions,
     cluster::ClusterOptions,
     heading, init, local_cluster,
     output::{print_error, print_hint, print_line},
@@ -115,6 +121,9 @@ pub struct Run {
     output: Option<String>,
     #[command(flatten)]
     cluster: ClusterOptions,
+    /// Those of a Linux image whose project names none, in place of the nodes'.
+    #[arg(skip)]
+    default_architectures: Vec<String>,
 }
 
 /// Arguments of `coracle deploy`.
@@ -123,6 +132,11 @@ pub struct Run {
 pub struct Deploy {
     #[command(flatten)]
     run: Run,
+    /// Publish the app to a channel for the sites of this hub, instead of running it here. NAME defaults to the app's
+    #[arg(long, value_name = "[NAME:]TAG", conflicts_with = "dry_run", help_heading = heading::FLEET)]
+    channel: Option<String>,
+    #[command(flatten)]
+    publish: PublishOptions,
 }
 
 /// The namespace and name of an app's objects.
@@ -151,6 +165,18 @@ enum Image {
     },
     Linux(Box<LinuxImage>),
     Reference(String),
+}
+
+impl Build {
+    /// Returns the objects for a cluster that is not known, with the data locations of a new app.
+    fn manifests(&self, target: &Target, secret: &str, existing: &Existing) -> Result<Vec<Value>, CliError> {
+        let image = self.image.reference(target)?;
+        let scope = data_defaults::new_scope(&self.image, &target.name).map(|scope| scope.to_string());
+        let mut defaults = Vec::from_iter((!self.options.is_linux_target()).then_some((SQLITE.key, CLUSTER)));
+        defaults.extend(scope.as_deref().map(|scope| (KEY_VALUE.key, scope)));
+
+        Ok(self.options.workload(self.kind, target, &image, secret, &defaults, existing).objects)
+    }
 }
 
 impl Image {
@@ -184,11 +210,15 @@ impl Target {
 impl Deploy {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), CliError> {
-        let Self { run } = self;
+        let Self { run, channel, publish } = self;
         if run.watch || run.rm || run.workload.port_forward.is_some() {
             return Err(CliError::Usage("--watch, --rm and --port-forward need `coracle run`".to_owned()));
         }
-        Run { detach: true, ..run }.run().await
+        match channel {
+            Some(channel) => Box::pin(channel::publish(run, &channel, &publish)).await,
+            None if publish.needs_channel() => Err(CliError::Usage("--no-wait needs --channel".to_owned())),
+            None => Run { detach: true, ..run }.run().await,
+        }
     }
 }
 
@@ -325,6 +355,9 @@ impl Run {
             if let Some(generated) = &plan.generated {
                 generated.report();
             }
+            if matches!(plan.project, Project::Linux(_)) && plan.options.architectures.is_empty() {
+                plan.options.architectures.clone_from(&self.default_architectures);
+            }
             complete(&plan.project, &mut plan.options, client).await?;
             build::build(&plan.project, &target.name, &plan.options).await
         };
@@ -353,13 +386,7 @@ impl Run {
     }
 
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), CliError> {
-        let image = build.image.reference(target)?;
-        let scope = data_defaults::new_scope(&build.image, &target.name).map(|scope| scope.to_string());
-        let mut defaults = Vec::from_iter((!build.options.is_linux_target()).then_some((SQLITE.key, CLUSTER)));
-        defaults.extend(scope.as_deref().map(|scope| (KEY_VALUE.key, scope)));
-
-        let existing = Existing::default();
-        let objects = build.options.workload(build.kind, target, &image, &target.name, &defaults, &existing).objects;
+        let objects = build.manifests(target, &target.name, &Existing::default())?;
         if self.output.as_deref() == Some("json") {
             print_line(&format!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": objects})));
         } else {

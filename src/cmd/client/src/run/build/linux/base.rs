@@ -91,7 +91,7 @@ pub async fn minimal(architecture: &str, cache: &Cache) -> Result<Image, CliErro
     Ok(image)
 }
 
-fn remote(reference: &str) -> Result<RemoteImage, CliError> {
+pub fn remote(reference: &str) -> Result<RemoteImage, CliError> {
     // The default file may have a node's credentials, and then only root can read it.
     let default = || fs::File::open(REGISTRIES_FILE).ok().map(|_| PathBuf::from(REGISTRIES_FILE));
     let file = env::var_os(REGISTRIES_VARIABLE).map(PathBuf::from).or_else(default);

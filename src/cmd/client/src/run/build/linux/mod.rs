@@ -17,6 +17,7 @@ mod layer;
 mod node;
 mod node_modules;
 mod python;
+mod remote_image;
 mod rust;
 mod sources;
 
@@ -27,6 +28,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tempfile::TempDir;
 
+pub use self::remote_image::download_image;
 use self::{
     image::Image,
     layer::{Entry, Tree},
