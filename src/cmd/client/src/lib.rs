@@ -60,5 +60,6 @@ pub use self::{
     logging::Logging,
     new::New,
     restore::RestoreOptions,
+    rollout::UnattendedRollout,
     run::{Deploy, Run},
 };

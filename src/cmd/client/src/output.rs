@@ -1,6 +1,9 @@
 //! Output to the terminal.
 
-use std::io::{self, IsTerminal, Write};
+use std::{
+    io::{self, IsTerminal, Write},
+    sync::OnceLock,
+};
 
 use clap::{Args, ValueEnum};
 use component_base::errors::error_chain;
@@ -61,9 +64,23 @@ pub(crate) fn print_bytes(value: &[u8]) -> Result<(), CliError> {
         .map_err(|source| CliError::System { action: "print the value", source })
 }
 
+static HINT_LOGGER: OnceLock<fn(&str)> = OnceLock::new();
+
+/// Passes all later hints to `log`, for a server that rolls apps out.
+pub fn redirect_hints(log: fn(&str)) {
+    HINT_LOGGER.get_or_init(|| log);
+}
+
 /// Prints a hint for the operator to stderr, which keeps stdout machine-readable.
 pub fn print_hint(line: &str) {
-    let _ = writeln!(io::stderr().lock(), "{line}");
+    let _ = write_hint(format!("{line}\n").as_bytes());
+}
+
+/// Like [`print_hint`], for bytes that have their own line break.
+pub(crate) fn write_hint(line: &[u8]) -> io::Result<()> {
+    let Some(log) = HINT_LOGGER.get() else { return io::stderr().write_all(line) };
+    log(&printable(String::from_utf8_lossy(line).trim_end()));
+    Ok(())
 }
 
 /// Replaces control characters, so that text from a module or an API object cannot drive the terminal.

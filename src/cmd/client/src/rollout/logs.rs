@@ -13,7 +13,7 @@ use kube::{Api, ResourceExt, api::LogParams};
 use tokio::task::JoinSet;
 
 use super::pods::container;
-use crate::output::print_hint;
+use crate::output::{print_hint, write_hint};
 
 /// Maximum number of Pods whose logs are followed.
 pub const FOLLOWED_PODS_MAX: usize = 10;
@@ -130,7 +130,7 @@ async fn copy_to(sink: Sink, api: &Api<Pod>, pod: &str, parameters: &LogParams, 
 
         let write = || match sink {
             Sink::Stdout => io::stdout().write_all(&line),
-            Sink::Stderr => io::stderr().write_all(&line),
+            Sink::Stderr => write_hint(&line),
         };
         // A slow reader blocks this thread. A closed pipe only means that the reader is done.
         if tokio::task::block_in_place(write).is_err() {

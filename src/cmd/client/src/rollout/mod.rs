@@ -19,6 +19,7 @@ pub mod pods;
 mod provenance;
 mod pulls;
 pub mod revisions;
+mod unattended;
 
 pub use self::{
     change::{Change, Request, patch},
@@ -27,4 +28,5 @@ pub use self::{
     monitor::{Milestone, Monitor},
     observer::is_app_event,
     provenance::{Provenance, describe_commit},
+    unattended::UnattendedRollout,
 };

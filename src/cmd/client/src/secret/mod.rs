@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 pub use self::command::Command;
-pub(crate) use self::template::{DIR, VOLUME, attach, carry_over, is_requirement};
+pub(crate) use self::template::{DIR, VOLUME, attach, carry_over, is_requirement, required};
 use self::{
     input::{NAME_BYTES_MAX, VALUE_BYTES_MAX},
     store::Store,

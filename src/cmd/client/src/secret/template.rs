@@ -89,7 +89,7 @@ pub fn is_requirement(variable: &EnvVar, app: &str) -> bool {
 }
 
 /// Returns the names of the secrets without which the Pods do not start.
-pub(super) fn required(template: &PodTemplateSpec, app: &str) -> Vec<String> {
+pub fn required(template: &PodTemplateSpec, app: &str) -> Vec<String> {
     let references = env(template).filter_map(|variable| variable.value_from.as_ref()?.secret_key_ref.as_ref());
     let required =
         references.filter(|reference| reference.name == object_name(app) && reference.optional != Some(true));
