@@ -27,7 +27,7 @@ use crate::{
     node_name::host_name,
     options::{
         audit::AuditOptions, auth::AuthOptions, failover::FailoverOptions, guest_data::GuestDataOptions,
-        ingress::ControllerOptions, network::NetworkOptions, snapshots::SnapshotOptions,
+        hub::HubOptions, ingress::ControllerOptions, network::NetworkOptions, snapshots::SnapshotOptions,
     },
     upgrade::{UpgradeOptions, server_identity, trial},
 };
@@ -108,6 +108,8 @@ pub struct ServerOptions {
     pub audit: AuditOptions,
     #[command(flatten)]
     pub snapshots: SnapshotOptions,
+    #[command(flatten)]
+    pub hub: Box<HubOptions>,
     /// Directory of manifests to apply at start and on change. Objects that are removed from it are deleted
     #[arg(long, env = "CORACLE_MANIFESTS_DIR", value_name = "DIR", help_heading = None)]
     pub manifests_dir: Option<PathBuf>,
@@ -165,6 +167,7 @@ impl ServerOptions {
             guest_raft_runtime: crate::executor::guest_raft_runtime,
             snapshots: self.snapshots.schedule(&self.data_dir)?,
             manifests_dir: manifests_dir.map_err(|source| CliError::OptionPath { flag: "--manifests-dir", source })?,
+            leader_task: self.hub.leader_task(&self.data_dir)?,
             auth: AuthOptions::clone(&self.auth).into(),
             tls_sans: self.tls_san.clone(),
             network: (&self.network).into(),

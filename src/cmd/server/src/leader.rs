@@ -18,6 +18,8 @@ use controller_manager::{
     CertificateSigner, PodRange, SignError,
     framework::{Clients, WorkqueueMetrics},
 };
+use fs_utils::disk_budget::DiskBudget;
+use futures::future::BoxFuture;
 use raft::{Member, RaftStore};
 use scheduler::SchedulerMetrics;
 use tokio::{net::lookup_host, sync::watch};
@@ -33,6 +35,21 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Interval at which the DNS names of servers are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Starts a task that runs for one term.
+pub type LeaderTask = Arc<dyn Fn(LeaderContext) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// The argument of a [`LeaderTask`].
+pub struct LeaderContext {
+    /// The API server, whose writes of objects are fenced by the term, with the registry mounted.
+    pub api: ApiServer,
+    /// The cluster's store.
+    pub store: RaftStore,
+    /// The tasks of the term.
+    pub tasks: Tasks,
+    /// See [`Config::disk_budget`].
+    pub disk_budget: DiskBudget,
+}
 
 /// Runs the leader's tasks during each term that this server leads, until `tasks` stop. `node_address` is this
 /// server's second address, if it has one. `fenced_api` returns the API server whose writes are fenced by a term.
@@ -75,6 +92,12 @@ pub async fn run(
         let register = || (WorkqueueMetrics::new(fenced.metrics()), SchedulerMetrics::new(fenced.metrics()));
         let metrics = metrics.get_or_insert_with(register).clone();
         start_controllers(&fenced, &config, &network, virtual_ip, &pki, metrics, &term_tasks).await;
+        if let Some(start) = &config.leader_task {
+            let api = fenced.clone();
+            let context =
+                LeaderContext { api, store: store.clone(), tasks: term_tasks.clone(), disk_budget: config.disk_budget };
+            term_tasks.spawn("site", start(context));
+        }
         tokio::select! {
             // An error means that the store is closed.
             _ = leadership.wait_for(|now| *now != Some(term)) => tracing::info!(term, "no longer the leader"),

@@ -1,8 +1,8 @@
 //! The control plane in one process: PKI, Raft store, API server, controllers and scheduler.
 //!
 //! This crate starts the components and connects them. Besides [`apiserver`], [`controller_manager`], [`scheduler`] and
-//! [`raft`], they are [`cluster_pki`], [`secret_encryption`], [`backup`], [`manifests`], [`registry`] and
-//! [`guest_store`].
+//! [`raft`], they are [`cluster_pki`], [`secret_encryption`], [`backup`], [`manifests`], [`registry`],
+//! [`guest_store`] and [`fleet_hub`].
 //!
 //! ```text
 //!  startup           the start-up sequence
@@ -84,6 +84,7 @@ pub use guest_store::Status as GuestStoreStatus;
 pub use ingress_controller::{AcmeSettings, Settings as IngressSettings};
 pub use join::{Join, JoinError};
 pub use keyvalue::Limits as KeyValueLimits;
+pub use leader::{LeaderContext, LeaderTask};
 pub use local_node::{LocalApi, NodeSetup};
 pub use network::{
     HostNetwork, Network, NetworkError, NetworkOptions, migration::migrate_network, parse_cluster_cidr,
@@ -155,6 +156,8 @@ pub struct Config {
     pub snapshots: snapshot::Scheduling,
     /// The absolute path of a directory of manifests to apply.
     pub manifests_dir: Option<PathBuf>,
+    /// Another task of the leader. That of a site is one, since this crate does not link the client.
+    pub leader_task: Option<LeaderTask>,
     /// The wall clock.
     pub clock: SharedClock,
     /// The source of randomness.

@@ -56,6 +56,7 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         audit: None,
         snapshots: crate::snapshot::Scheduling::Off,
         manifests_dir: None,
+        leader_task: None,
         clock,
         entropy: Arc::new(OsEntropy),
         raft_runtime: tokio::runtime::Handle::current(),

@@ -28,8 +28,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 const BUFFER_BYTES: usize = 1 << 20;
 
+/// The reason that a download has failed for good.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum DownloadError {
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum DownloadError {
     #[error("the cluster's registry responded to the download with {0}")]
     Rejected(StatusCode),
     #[error("the downloaded package differs from its signed checksum")]
@@ -84,15 +86,8 @@ async fn download_and_unpack(
     binary: &Path,
     budget: DiskBudget,
 ) -> Result<(), DownloadError> {
-    let mut backoff = RETRY_BACKOFF;
-    loop {
-        match resume(client, sha256, package, budget).await {
-            Ok(()) => break,
-            Err(AttemptError::Final(error)) => return Err(error),
-            Err(AttemptError::Interrupted(cause)) => tracing::warn!(cause, "failed to download the package; retrying"),
-        }
-        backoff.wait().await;
-    }
+    let path = format!("/v2/{REPOSITORY}/blobs/sha256:{sha256}");
+    download(client, &path, package, PACKAGE_BYTES_MAX, budget).await?;
 
     let sha256 = sha256.to_owned();
     let package = package.to_owned();
@@ -100,12 +95,39 @@ async fn download_and_unpack(
     blocking::run(move || unpack(&package, &sha256, &binary, budget)).await
 }
 
-async fn resume(client: &Client, sha256: &str, package: &Path, budget: DiskBudget) -> Result<(), AttemptError> {
-    let file = OpenOptions::new().append(true).create(true).mode(0o600).open(package)?;
+/// Appends the rest of the blob at the URL `path` to `file`. An interrupted transfer is resumed without limit.
+///
+/// # Errors
+/// Fails if the request is rejected, the blob exceeds `size_max`, or the file cannot be written.
+pub async fn download(
+    client: &Client,
+    path: &str,
+    file: &Path,
+    size_max: u64,
+    budget: DiskBudget,
+) -> Result<(), DownloadError> {
+    let mut backoff = RETRY_BACKOFF;
+    loop {
+        match resume(client, path, file, size_max, budget).await {
+            Ok(()) => return Ok(()),
+            Err(AttemptError::Final(error)) => return Err(error),
+            Err(AttemptError::Interrupted(cause)) => tracing::warn!(path, cause, "failed to download a blob; retrying"),
+        }
+        backoff.wait().await;
+    }
+}
+
+async fn resume(
+    client: &Client,
+    path: &str,
+    file: &Path,
+    size_max: u64,
+    budget: DiskBudget,
+) -> Result<(), AttemptError> {
+    let file = OpenOptions::new().append(true).create(true).mode(0o600).open(file)?;
     let mut length = file.metadata()?.len();
-    let request = Request::get(format!("/v2/{REPOSITORY}/blobs/sha256:{sha256}"));
-    let request =
-        request.header(header::RANGE, format!("bytes={length}-")).body(Body::empty()).map_err(io::Error::other)?;
+    let request = Request::get(path).header(header::RANGE, format!("bytes={length}-"));
+    let request = request.body(Body::empty()).map_err(io::Error::other)?;
 
     let response = timeout(IDLE_TIMEOUT, client.send(request)).await.map_err(interrupted)?.map_err(interrupted)?;
     match response.status() {
@@ -127,7 +149,7 @@ async fn resume(client: &Client, sha256: &str, package: &Path, budget: DiskBudge
     while let Some(frame) = timeout(IDLE_TIMEOUT, body.frame()).await.map_err(interrupted)? {
         let data = frame.map_err(interrupted)?.into_data().unwrap_or_default();
         length += data.len() as u64;
-        if length > PACKAGE_BYTES_MAX {
+        if length > size_max {
             return Err(AttemptError::Final(DownloadError::Corrupt));
         }
         output.write_all(&data)?;

@@ -148,7 +148,7 @@ impl Rollout {
     }
 
     /// Returns the spec unless the rollout has ended.
-    pub(crate) fn active_spec(&self) -> Option<&Spec> {
+    pub fn active_spec(&self) -> Option<&Spec> {
         let has_ended =
             self.status.as_ref().is_some_and(|status| matches!(status.phase, Phase::Complete | Phase::Failed));
         self.spec.as_ref().filter(|_| !has_ended)
@@ -160,7 +160,7 @@ impl Rollout {
     }
 
     /// Reads the latest version, which a watch may not have delivered yet.
-    pub(crate) async fn get(client: &Client) -> kube::Result<Self> {
+    pub async fn get(client: &Client) -> kube::Result<Self> {
         Ok(config_maps(client).get_opt(NAME).await?.as_ref().map(Self::from).unwrap_or_default())
     }
 

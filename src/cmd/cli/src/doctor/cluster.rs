@@ -12,7 +12,7 @@ use fs_utils::data_dir;
 use http::Request;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
-    api::core::v1::{Node, Pod},
+    api::core::v1::{ConfigMap, Node, Pod},
     apimachinery::pkg::version::Info,
 };
 use kube::{Api, Client, Resource, api::ListParams};
@@ -70,6 +70,8 @@ pub async fn check(doctor: &Doctor, installation: Option<&Installation>, now: Ti
     run("pods", pods, report, |stuck, report| objects::report_stuck_pods(&stuck, report));
     if is_ready {
         backups::check(&client, &ready_nodes, now, report).await;
+        let config_maps = Api::<ConfigMap>::namespaced(client, "kube-system");
+        run("hub", with_timeout(config_maps.get_opt(fleet::LOCAL_STATE)).await, report, check_hub);
     }
 }
 
@@ -224,6 +226,17 @@ fn check_guest_store(status: &GuestStoreStatus, members: &[Member], report: &mut
             member.id, member.server.name
         );
         report.add("members", Status::Warn, message).fix("wait until it has caught up, or remove it and join it again");
+    }
+}
+
+/// Only a site has `state`.
+fn check_hub(state: Option<ConfigMap>, report: &mut Report) {
+    match state.and_then(|state| state.data?.remove(fleet::CONNECTION_PROBLEM)).as_deref() {
+        None => {}
+        Some("") => report.ok("hub", "connected"),
+        Some(problem) => report
+            .add("hub", Status::Warn, format!("not connected: {problem}"))
+            .fix("check --hub, --hub-token-file and the route to the hub"),
     }
 }
 

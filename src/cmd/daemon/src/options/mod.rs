@@ -6,6 +6,7 @@ pub mod capacity;
 pub mod eviction;
 pub mod failover;
 pub mod guest_data;
+pub mod hub;
 pub mod images;
 pub mod ingress;
 pub mod network;
