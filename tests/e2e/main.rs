@@ -34,6 +34,7 @@ mod disk_writers;
 mod doctor;
 mod fault_injection;
 mod features;
+mod fleet;
 mod full_disk;
 mod graceful_shutdown;
 mod guest_disk;

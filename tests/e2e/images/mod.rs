@@ -2,7 +2,7 @@
 
 mod archives;
 mod compilation;
-mod registries;
+pub mod registries;
 mod signatures;
 
 use serde_json::{Value, json};

@@ -12,6 +12,7 @@ use crate::{
     registry::digest,
 };
 
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 /// The header for `user:right`.
 const BASIC: &str = "Basic dXNlcjpyaWdodA==";
 
@@ -22,8 +23,25 @@ fn content(repository: &str, image: &Image) -> HashMap<String, Vec<u8>> {
 }
 
 /// Serves `image` as `REPOSITORY:v1`.
-pub fn publish(registry: &FakeRegistry, repository: &str, image: &Image) {
+pub(super) fn publish(registry: &FakeRegistry, repository: &str, image: &Image) {
     content(repository, image).into_iter().for_each(|(path, content)| registry.put(path, MANIFEST, content));
+}
+
+/// Serves an index with an [`Image`] for each architecture as `REPOSITORY:v1`, and returns the digests of those.
+pub fn publish_index(registry: &FakeRegistry, repository: &str, architectures: &[&str]) -> Vec<String> {
+    let images: Vec<_> = architectures.iter().map(|architecture| Image::new(architecture)).collect();
+    let mut entries = Vec::new();
+    for (image, architecture) in images.iter().zip(architectures) {
+        publish(registry, repository, image);
+        registry.put(format!("/v2/{repository}/manifests/{}", image.id()), MANIFEST, image.manifest.clone());
+        let mut entry = super::descriptor(MANIFEST, &image.manifest);
+        entry["platform"] = json!({"os": "linux", "architecture": architecture});
+        entries.push(entry);
+    }
+
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
+    registry.put(format!("/v2/{repository}/manifests/v1"), INDEX, index.to_string().into_bytes());
+    images.iter().map(Image::id).collect()
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `coracle upgrade`. A test's release is a script that runs a hook and then the binary under test, with another setting for the
 //! runtime, which is therefore replaced as in a real upgrade.
 
+mod channel;
 mod earlier_release;
 mod failed_starts;
 mod one_host;

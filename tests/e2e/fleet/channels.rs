@@ -1,0 +1,150 @@
+//! Publishing, promoting, pruning and holds.
+
+use serde_json::json;
+use test_support::FakeRegistry;
+
+use super::{CHANNEL, Hub, assert_serves, config_map, object, shop};
+use crate::{
+    cluster::Cluster,
+    developer_loop::{cli, expect_exit},
+    images::registries,
+    ports::free_node_port,
+    registry::Registry,
+};
+
+#[test]
+fn site_applies_each_version_and_keeps_the_last_healthy_one() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    assert_eq!(hub.cluster.field("site/berlin", ".metadata.labels.region"), "north");
+
+    let (first, stderr) = hub.publish_to("shop:canary", 0, &shop("1"), &[]);
+    assert!(stderr.contains("no site follows shop:canary"), "{stderr}");
+    let (promoted, stderr) = hub.coracle(0, &["channel", "promote", "shop:canary", "stable"]);
+    assert!(promoted.contains(&first) && stderr.contains("shop:stable: 1 current"), "{promoted}{stderr}");
+    assert_serves(&site, "1");
+
+    let (second, _) = hub.publish(0, &shop("2"), &[]);
+    let (_, stderr) = hub.publish(1, &[shop("bad"), vec![config_map("only-in-bad")]].concat(), &[]);
+    assert!(stderr.contains("berlin: shop ") && stderr.contains(r#"secret "missing" not found"#), "{stderr}");
+    assert_serves(&site, "2");
+    assert!(!site.kubectl(&["get", "configmaps"]).contains("only-in-bad"));
+
+    let (table, _) = hub.coracle(1, &["channel", "status", CHANNEL]);
+    assert!(table.contains("1 failed") && table.contains(&second["sha256:".len()..][..12]), "{table}");
+    assert!(hub.cluster.kubectl(&["get", "sites"]).contains("shop:stable=Failed"));
+
+    // The cause was the site's own.
+    site.kubectl(&["create", "secret", "generic", "missing"]);
+    hub.coracle(0, &["site", "resume", "-l", "region=north"]);
+    hub.coracle(0, &["channel", "status", CHANNEL, "--wait"]);
+    assert_serves(&site, "bad");
+
+    hub.coracle(0, &["channel", "rollback", CHANNEL]);
+    assert_serves(&site, "2");
+}
+
+#[test]
+fn pruning_keeps_data_and_a_rejected_object_prunes_nothing() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    let data = [object("v1", "PersistentVolumeClaim", "data", &claim), object("v1", "Namespace", "team", &json!({}))];
+    hub.publish(0, &[&data[..], &[config_map("old"), config_map("kept")]].concat(), &[]);
+
+    let (_, stderr) = hub.publish(1, &[config_map("kept"), object("v1", "Unknown", "x", &json!({}))], &[]);
+    assert!(stderr.contains(r#"no matches for kind "Unknown""#), "{stderr}");
+    let (_, stderr) = hub.publish(1, &[], &[]);
+    assert!(stderr.contains("has no manifests"), "{stderr}");
+    let (_, stderr) = hub.publish(1, &[shop("1"), shop("2")].concat(), &[]);
+    assert!(stderr.contains("Deployment shop differs between"), "{stderr}");
+    site.kubectl(&["get", "configmap/old"]);
+
+    hub.publish(0, &[config_map("kept")], &[]);
+    assert!(!site.kubectl(&["get", "configmaps", "-o", "name"]).contains("/old"));
+    for kept in ["configmap/kept", "persistentvolumeclaim/data", "namespace/team"] {
+        assert_eq!(site.field(kept, ".metadata.deletionTimestamp"), "", "{kept}");
+    }
+}
+
+#[test]
+fn site_is_held_until_the_hub_and_someone_on_site_have_both_resumed_it() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    let version = |name: &str| [config_map(name)];
+    let has = |name: &str| site.kubectl(&["get", "configmaps", "-o", "name"]).contains(name);
+    hub.publish(0, &version("first"), &[]);
+
+    hub.coracle(0, &["site", "hold", "berlin"]);
+    let (_, stderr) = hub.publish(0, &version("second"), &[]);
+    assert!(stderr.contains("1 held"), "{stderr}");
+    expect_exit(0, &mut cli(&site, &["site", "hold", "--on-site"]));
+    hub.wait_for_site("berlin", "{.status.channels[0].message}=held on site");
+
+    hub.coracle(0, &["site", "resume", "berlin"]);
+    hub.publish(0, &version("third"), &[]);
+    assert!(has("first") && !has("second") && !has("third"));
+
+    expect_exit(0, &mut cli(&site, &["site", "resume", "--on-site"]));
+    hub.wait_for_state("Current");
+    assert!(has("third") && !has("first"));
+}
+
+#[test]
+fn site_gets_an_image_of_another_registry_through_the_hub_and_only_for_its_architecture() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    let registry = FakeRegistry::start();
+    let architectures = ["amd64", "arm64"];
+    let digests = registries::publish_index(&registry, "task", &architectures);
+    let flags = architectures.map(|architecture| format!("--architecture={architecture}"));
+
+    let container = json!({"name": "task", "image": format!("{}/task:v1", registry.host())});
+    let template = json!({"spec": {"restartPolicy": "Never", "containers": [container]}});
+    let job = object("batch/v1", "Job", "task", &json!({"template": template}));
+    hub.publish(0, &[job], &flags.each_ref().map(String::as_str));
+    assert_eq!(site.field("job/task", ".status.succeeded"), "1");
+
+    let own = site.field("node/node", ".status.nodeInfo.architecture");
+    for (architecture, digest) in architectures.into_iter().zip(digests) {
+        let has = |cluster: &Cluster| {
+            cluster.try_kubectl(&["get", "--raw", &format!("/v2/shop/manifests/{digest}")]).status.success()
+        };
+        assert_eq!((has(&hub.cluster), has(&site)), (true, architecture == own), "{architecture}");
+    }
+}
+
+#[test]
+fn release_command_of_a_linux_app_runs_at_the_site_and_its_failure_replaces_nothing() {
+    test_support::require_root!();
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    let registry = Registry::start();
+    let deploy = |code, version: &str| {
+        let server = "trap exit TERM; mkdir /www; echo $VERSION >/www/index.html; httpd -f -p 8080 -h /www & wait";
+        let migrate = "--release-command=sh -c 'echo migrating $VERSION; test $VERSION != bad'";
+        let flags = [format!("--env=VERSION={version}"), format!("--node-port={}", free_node_port())];
+        let app = ["deploy", &registry.image(), "--name=shop", "--namespace=team", "--channel=stable", migrate];
+        hub.coracle(code, &[&app[..], &[&flags[0], &flags[1], "--", "sh", "-c", server]].concat()).1
+    };
+    let serving = || site.kubectl(&["exec", "--namespace=team", "deployment/shop", "--", "cat", "/www/index.html"]);
+
+    deploy(0, "1");
+    assert_eq!(site.kubectl(&["logs", "--namespace=team", "job/shop-release-command"]).trim(), "migrating 1");
+
+    let stderr = deploy(1, "bad");
+    assert!(stderr.contains("berlin: the release command of shop exited with code 1"), "{stderr}");
+    assert_eq!(serving().trim(), "1");
+}
+
+#[test]
+fn sites_with_one_host_name_get_a_name_each() {
+    let hub = Hub::start();
+    let flags = ["--hub".to_owned(), hub.cluster.url(), format!("--hub-token-file={}", hub.file("token").display())];
+    let _sites = [(); 2].map(|()| Cluster::up_with(&flags.each_ref().map(String::as_str)));
+
+    hub.cluster.poll(|| match hub.cluster.kubectl(&["get", "sites", "-o", "jsonpath={.items[*].status.connected}"]) {
+        connected if connected == "true true" => Ok(()),
+        connected => Err(connected),
+    });
+}

@@ -1,0 +1,164 @@
+//! A hub and its sites, on loopback. `developer_loop::tutorial` has a fleet behind NAT.
+
+mod access;
+mod channels;
+mod faults;
+mod link;
+mod rollouts;
+mod trust;
+
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::{Cluster, guest},
+    developer_loop::{cli, expect_exit},
+    http,
+};
+
+const CHANNEL: &str = "shop:stable";
+const IMAGE: &str = "registry.coracle.internal/probe:v1";
+const PORT: u16 = 8080;
+
+/// A server without a node, whose registry has [`IMAGE`].
+struct Hub {
+    cluster: Cluster,
+}
+
+impl Hub {
+    fn start() -> Self {
+        let hub = Self { cluster: Cluster::server() };
+        hub.coracle(0, &["image", "push", text(&guest("probe-http.wasm")), IMAGE]);
+        hub.write_token();
+        hub
+    }
+
+    /// Replaces the token of the sites.
+    fn write_token(&self) {
+        let (token, _) =
+            self.coracle(0, &["token", "create", "--role=site", "--channel", CHANNEL, "--label=region=north"]);
+        fs::write(self.file("token"), token).expect("write token");
+    }
+
+    /// Starts a site, and waits until it has reported.
+    fn add_site(&self, name: &str, flags: &[&str]) -> Cluster {
+        self.add_site_with(name, &self.cluster.url(), flags, Cluster::up_with)
+    }
+
+    /// Like [`Self::add_site`], with another URL of the hub and another constructor.
+    fn add_site_with(&self, name: &str, url: &str, flags: &[&str], up: impl FnOnce(&[&str]) -> Cluster) -> Cluster {
+        let token = self.file("token");
+        let site = up(&[&["--hub", url, "--hub-token-file", text(&token), "--site-name", name], flags].concat());
+        self.wait_for_site(name, "{.status.connected}=true");
+        site
+    }
+
+    fn wait_for_site(&self, name: &str, condition: &str) {
+        self.cluster.wait_for("create", &format!("site/{name}"));
+        self.cluster.wait_for(&format!("jsonpath={condition}"), &format!("site/{name}"));
+    }
+
+    /// Asserts the exit code, and returns stdout and stderr.
+    #[track_caller]
+    fn coracle(&self, code: i32, arguments: &[&str]) -> (String, String) {
+        expect_exit(code, &mut cli(&self.cluster, arguments))
+    }
+
+    /// Publishes `objects` to [`CHANNEL`], and returns the version's digest and stderr.
+    #[track_caller]
+    fn publish(&self, code: i32, objects: &[Value], flags: &[&str]) -> (String, String) {
+        self.publish_to(CHANNEL, code, objects, flags)
+    }
+
+    #[track_caller]
+    fn publish_to(&self, channel: &str, code: i32, objects: &[Value], flags: &[&str]) -> (String, String) {
+        let dir = tempfile::tempdir().expect("create directory");
+        for (number, object) in objects.iter().enumerate() {
+            fs::write(dir.path().join(format!("{number}.json")), object.to_string()).expect("write manifest");
+        }
+        let (stdout, stderr) =
+            self.coracle(code, &[&["channel", "publish", text(dir.path()), channel], flags].concat());
+        (stdout.trim().split_once('@').unwrap_or_default().1.to_owned(), stderr)
+    }
+
+    /// Returns the entry of `coracle channel status` for the only site of [`CHANNEL`].
+    fn status(&self) -> Value {
+        let output = cli(&self.cluster, &["channel", "status", CHANNEL, "-o", "json"]).output().expect("run coracle");
+        serde_json::from_slice::<Value>(&output.stdout).map_or(Value::Null, |mut status| status["sites"][0].take())
+    }
+
+    /// Waits until that entry has `state`, and returns its message.
+    fn wait_for_state(&self, state: &str) -> String {
+        self.cluster.poll(|| match self.status() {
+            status if status["state"] == state => Ok(status["message"].as_str().unwrap_or_default().to_owned()),
+            status => Err(format!("the site is not {state}: {status}")),
+        })
+    }
+
+    /// Creates a key pair, and returns the paths of the private and the public key.
+    fn create_key(&self, name: &str) -> [String; 2] {
+        let [private, public] =
+            ["key", "pub"].map(|extension| text(&self.file(&format!("{name}.{extension}"))).to_owned());
+        expect_exit(0, Command::new("openssl").args(["genpkey", "-algorithm", "ed25519", "-out", &private]));
+        expect_exit(0, Command::new("openssl").args(["pkey", "-in", &private, "-pubout", "-out", &public]));
+        [private, public]
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.cluster.data().join(name)
+    }
+}
+
+/// Returns an app that responds with its version, and has that in a ConfigMap too. The version `bad` never starts.
+fn shop(version: &str) -> Vec<Value> {
+    let mut container = json!({"name": "shop", "image": IMAGE, "ports": [{"containerPort": PORT}]});
+    container["env"] = json!([{"name": "VERSION", "value": version}]);
+    if version.starts_with("bad") {
+        container["envFrom"] = json!([{"secretRef": {"name": "missing"}}]);
+    }
+
+    let labels = json!({"app": "shop"});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
+    let mut settings = config_map("settings");
+    settings["data"] = json!({"version": version});
+    vec![
+        object("apps/v1", "Deployment", "shop", &json!({"selector": {"matchLabels": labels}, "template": template})),
+        object("v1", "Service", "shop", &json!({"selector": labels, "ports": [{"port": PORT}]})),
+        settings,
+    ]
+}
+
+fn object(api_version: &str, kind: &str, name: &str, spec: &Value) -> Value {
+    json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec})
+}
+
+fn config_map(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}})
+}
+
+fn shop_address(site: &Cluster) -> SocketAddr {
+    SocketAddr::new(site.field("service/shop", ".spec.clusterIP").parse().expect("an IP"), PORT)
+}
+
+/// Asserts that all objects of the app have `version`, and waits until its Service responds with that.
+#[track_caller]
+fn assert_serves(site: &Cluster, version: &str) {
+    assert_eq!(site.field("configmap/settings", ".data.version"), version);
+    assert_eq!(site.field("deployment/shop", ".spec.template.spec.containers[0].env[0].value"), version);
+
+    let address = shop_address(site);
+    site.poll(|| match http::get(address, "/env/VERSION") {
+        Ok(response) if response.body == version => Ok(()),
+        response => Err(format!("{response:?} is not from {version}")),
+    });
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("a UTF-8 path")
+}
