@@ -74,7 +74,7 @@ fn deployments_tutorial_fails_no_request_and_loses_no_row() {
     shell.follow(clean_up);
 }
 
-fn read_tutorial(name: &str) -> String {
+pub fn read_tutorial(name: &str) -> String {
     let text = fs::read_to_string(root().join(format!("docs/start/{name}.md"))).expect("read tutorial");
     assert!(steps(&text).len() > 10, "the tutorial has too few commands");
     // The tests' broker is in `.tools/bin`, which is in the shell's `PATH`.
@@ -94,12 +94,12 @@ fn follow_tutorial(name: &str, text: &str, wrapper: &[&str], has_own_network: bo
     }
 }
 
-struct Step<'a> {
+pub struct Step<'a> {
     command: &'a str,
     expected: Vec<&'a str>,
 }
 
-fn steps(section: &str) -> Vec<Step<'_>> {
+pub fn steps(section: &str) -> Vec<Step<'_>> {
     let blocks = section.split("```console\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut steps: Vec<Step> = Vec::new();
     for line in blocks.flat_map(str::lines) {
@@ -112,19 +112,19 @@ fn steps(section: &str) -> Vec<Step<'_>> {
 }
 
 /// The terminal in which the reader types.
-struct Shell<'a> {
+pub struct Shell<'a> {
     process: Process,
     home: &'a Home<'a>,
 }
 
 impl<'a> Shell<'a> {
-    fn new(home: &'a Home<'a>) -> Self {
+    pub fn new(home: &'a Home<'a>) -> Self {
         let mut bash = home.bash(&[]);
         bash.stdin(Stdio::piped());
         Self { process: Process::spawn(bash), home }
     }
 
-    fn follow(&mut self, section: &[Step]) {
+    pub fn follow(&mut self, section: &[Step]) {
         let mut watcher = None;
         let mut has_published = false;
         for Step { command, expected } in section {
@@ -147,7 +147,7 @@ impl<'a> Shell<'a> {
     }
 
     /// Runs a command that must succeed, and returns its lines.
-    fn output(&mut self, command: &str) -> Vec<String> {
+    pub fn output(&mut self, command: &str) -> Vec<String> {
         self.execute(command, &[]).unwrap_or_else(|output| panic!("`{command}` failed:\n{}", output.join("\n")))
     }
 
