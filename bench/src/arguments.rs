@@ -27,6 +27,8 @@ pub enum Benchmark {
     Idle,
     /// Block writes of idle servers, and the traffic of an idle agent with and without --metered
     IdleSite,
+    /// Time and traffic of an edit on many sites, their idle cost, and a hub with thousands of simulated sites
+    Fleet,
     /// Time from applying a Deployment and a Service to the first 200 through the Service
     FirstAnswer,
     /// Time from a Wasm guest's crash to its next 200
@@ -193,7 +195,7 @@ pub struct Arguments {
     /// Duration of each round of load in `api`, `requests`, `static-files`, `streams`, `languages` and `calls`, and of the single reads in `state`
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=50), help_heading = "Sizes")]
     pub load_seconds: u64,
-    /// Period over which `idle` and `idle-site` measure. `density` and `control-plane` use at most 20 s
+    /// Period over which `idle`, `idle-site` and `fleet` measure. `density` and `control-plane` use at most 20 s
     #[arg(long, default_value_t = 300, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Sizes")]
     pub idle_seconds: u64,
     /// Server counts for `idle-site`, each in a cluster of its own
@@ -215,7 +217,7 @@ pub struct Arguments {
     /// Projects of `languages`, each in a cluster of its own
     #[arg(
         long,
-        default_value = "rust,javascript,python,go,guestbook",
+        default_value = "rust,javascript,python,go,guestbook,react-router,fastapi,javascript-linux,python-linux",
         value_delimiter = ',',
         value_name = "NAME,...",
         help_heading = "Languages"
@@ -224,7 +226,7 @@ pub struct Arguments {
     /// Parts of `languages`
     #[arg(
         long,
-        default_value = "deploy,requests,instances",
+        default_value = "deploy,requests,pause,instances",
         value_delimiter = ',',
         value_name = "NAME,...",
         help_heading = "Languages"

@@ -28,6 +28,7 @@ mod error;
 mod failover;
 mod fairness;
 mod first_answer;
+mod fleet;
 mod healing;
 mod idle;
 mod idle_site;
@@ -145,6 +146,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Keyvalue => with_any_cluster(arguments, async |c| keyvalue::measure(arguments, c, report).await),
         Benchmark::Idle => idle::measure(arguments, report),
         Benchmark::Soak => soak::measure(arguments, report),
+        Benchmark::Fleet => fleet::measure(arguments, report),
         Benchmark::IdleSite => idle_site::measure(arguments, report),
         Benchmark::Overload => with_new_cluster(arguments, async |c| overload::measure(arguments, c, report).await),
         Benchmark::Pods => pods::measure(arguments, report),
