@@ -1,7 +1,10 @@
 //! Generates `docs/reference/cli.md` from the clap definitions.
 
-use clap::{Arg, Command, builder::StyledStr};
-use client::help::{examples_of, join};
+use clap::{Arg, Args, Command, builder::StyledStr};
+use client::{
+    cluster::ClusterOptions,
+    help::{examples_of, join},
+};
 use daemon::Role;
 
 use super::tests::visible_commands;
@@ -17,6 +20,16 @@ fn documentation_matches_commands() {
         visible_commands().iter().map(|(path, command)| section(path, command, &catalog)).collect();
 
     generated_docs::check("reference/cli.md", "commands", &sections.join("\n"));
+
+    let flags = Vec::from_iter(cluster_flags().get_arguments().map(|flag| [synopsis(flag), description(flag)]));
+    generated_docs::check("reference/cli.md", "cluster flags", &table(["Flag", "Description"], flags).expect("flags"));
+}
+
+/// Returns a command with only the flags that select a cluster.
+fn cluster_flags() -> Command {
+    let mut command = ClusterOptions::augment_args(Command::new("coracle").disable_help_flag(true));
+    command.build();
+    command
 }
 
 /// Renders one command. Each block ends with a newline, and blank lines separate the blocks.
@@ -69,8 +82,10 @@ fn examples(path: &str) -> Option<String> {
     (!examples.is_empty()).then(|| format!("```sh\n{}```\n", examples.join("\n")))
 }
 
-/// Describes the arguments, except that those in `configuration.md` are only listed under their headings.
+/// Describes the arguments, but only lists the cluster flags, and those in `configuration.md` under their headings.
 fn options(path: &str, command: &Command, catalog: &OptionCatalog) -> Vec<String> {
+    let cluster_flags = cluster_flags();
+    let mut selection = Vec::new();
     let mut described = Vec::new();
     let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
     for argument in command.get_arguments() {
@@ -84,6 +99,10 @@ fn options(path: &str, command: &Command, catalog: &OptionCatalog) -> Vec<String
             continue;
         }
 
+        if cluster_flags.get_arguments().any(|flag| flag.get_help() == argument.get_help()) {
+            selection.push(format!("`--{name}`"));
+            continue;
+        }
         if !is_configuration {
             described.push([synopsis(argument), description(argument)]);
             continue;
@@ -96,6 +115,9 @@ fn options(path: &str, command: &Command, catalog: &OptionCatalog) -> Vec<String
         }
     }
 
+    if !selection.is_empty() {
+        described.push([selection.join(", "), "See [Cluster flags](#cluster-flags).".to_owned()]);
+    }
     let groups = groups.into_iter().map(|(heading, flags)| [heading.to_owned(), flags.join(", ")]);
     let linked = table(["Group", "Options, described in [Configuration](configuration.md#all-options)"], groups);
     table(["Argument", "Description"], described).into_iter().chain(linked).collect()
