@@ -144,7 +144,7 @@ async fn disconnect_cancels_a_computing_guest() {
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_finishes_within_the_grace_period_after_a_disconnect() {
     let web = Web::start("probe-http", 0, &[(pod_annotations::DISCONNECT_GRACE_SECONDS.key, "600")]).await;
-    let client = web.start_spinning(3000).await;
+    let client = web.start_spinning(5000).await;
 
     drop(client);
 
