@@ -1,4 +1,6 @@
 //! Runs each seed in its own process, so that runs share no state.
+//!
+//! Every third seed adds slow, hung and damaged disks, and steps of the wall clock.
 
 #![allow(clippy::print_stdout, reason = "seed runs report on stdout")]
 

@@ -2,6 +2,11 @@
 //!
 //! Random faults heal within seconds, so they cannot show that the cluster makes progress during one. An outage begins
 //! on a healthy cluster and does not heal by itself.
+//!
+//! | Outage | Check |
+//! |---|---|
+//! | `full-server`, `dead-full-server` | The other servers accept writes, the bank commits, and running nodes serve their Services |
+//! | `blackout` | The only server that returns serves its Services without a quorum |
 
 use std::{
     fmt,

@@ -1,4 +1,6 @@
 //! Checks after the faults end: the cluster recovers within a deadline, and all replicas are identical.
+//!
+//! All servers must be voters of both Raft groups again, without an alarm, and all Nodes ready, without `DiskPressure`.
 
 use std::{
     collections::BTreeSet,

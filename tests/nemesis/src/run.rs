@@ -1,4 +1,7 @@
 //! The test driver: forms a cluster, then runs rounds of workload, faults, recovery and checking.
+//!
+//! A round injects overlapping faults for 75 s. Recovery, two failovers of the bank and each outage follow. No process may exit by
+//! itself, except an agent that starts on a full disk.
 
 use std::{
     io::{self, Write},

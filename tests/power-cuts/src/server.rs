@@ -1,5 +1,7 @@
 //! One life of the whole server. Its keys, identity and store share the disk that loses power, including during the
 //! first start.
+//!
+//! Every tenth life is of this kind.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,7 @@
 //! The loss of one host of a healthy cluster, and the time until the bank's other replicas commit again.
+//!
+//! The host is the guest store's leader, a follower or the holder of the write lock. The time includes a client's pause of up to
+//! 250 ms, and is only reported.
 
 use std::{
     fmt,

@@ -4,7 +4,8 @@
 //! the ledger, against which [`check`] verifies that the history is strictly serializable. A [`Failover`] measures how long
 //! writes stall when one host is lost.
 //!
-//! Transfers are too frequent for revocable read leases, so the Pods also serve two read-mostly registers.
+//! Transfers are too frequent for revocable read leases, so the Pods also serve two read-mostly registers, in the key-value store
+//! and in SQLite. No result may be lower than one from before its request, or higher than the number of increments.
 
 pub mod check;
 mod database;

@@ -1,4 +1,6 @@
 //! A Coracle cluster on simulated machines, set up with the commands from the README.
+//!
+//! Each host has its own network namespace, wall clock and disk of 1 GiB.
 
 mod error;
 mod host;

@@ -1,4 +1,9 @@
 //! Compares the messages that the broker has accepted with the rows that an app has stored.
+//!
+//! Duplicates are only counted. On a plain topic, one row per replica is not a duplicate, so that count is a lower bound.
+//!
+//! Mosquitto 2.0.11 does not persist shared subscriptions. After a restart, it acknowledges their messages with "no matching
+//! subscribers" and discards them until a replica subscribes again. Those are counted separately. At any other time, such a message is lost.
 
 use std::{collections::BTreeMap, fmt};
 

@@ -1,4 +1,6 @@
 //! The faults that affect only the broker and the apps.
+//!
+//! Each round restarts the broker, updates the apps, drains a node of them, scales them to zero and makes their inserts fail.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Checks that the memory of a container runtime does not grow during a run.
+//!
+//! The median anonymous memory of an agent's runtime, which no fault kills, may grow by 16 MiB from the second quarter to the last. A run
+//! of under 20 minutes only reports it.
 
 use std::{sync::Arc, time::Duration};
 

@@ -3,6 +3,9 @@
 //! Four Deployments run the sensor tutorial's handler with default settings: one and three replicas, each on a plain
 //! and on a shared topic. At the end, every message that the broker has accepted must be stored, and the memory of the
 //! agents' runtimes must not have grown.
+//!
+//! Each app gets two messages a second. Once, in the second half, two servers lose power for a sixth of the run, or at most ten minutes.
+//! The final wait for the messages fails after seven minutes without progress.
 
 mod apps;
 mod broker;
