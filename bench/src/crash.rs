@@ -1,4 +1,6 @@
 //! `bench crash`: time from a guest's trap to its next successful response.
+//!
+//! Each round has a new Pod, which avoids the restart backoff.
 
 use std::time::Instant;
 

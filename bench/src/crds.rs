@@ -1,4 +1,6 @@
 //! `bench crds`: the memory of a server with hundreds of large CRDs, and after their deletion.
+//!
+//! It applies 408 generated CRDs, or any `--crd-manifest`, twice.
 
 use std::{
     fs,

@@ -1,4 +1,6 @@
 //! `bench first-answer`: time from applying a Deployment and a Service to the first successful response.
+//!
+//! The Service is a `NodePort`, and a round ends with the first 200.
 
 use std::time::{Duration, Instant};
 

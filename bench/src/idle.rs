@@ -1,4 +1,6 @@
 //! `bench idle`: memory, CPU and disk writes of an idle `coracle up`, and then of an agent that joins it.
+//!
+//! The cluster has no images or Pods, and the agent has its own copy of the binary. Disk writes are the kernel's `write_bytes`.
 
 use std::time::{Duration, Instant};
 

@@ -5,7 +5,7 @@
 //! bench first-answer crash --kubeconfig FILE   # some also run against an existing cluster
 //! ```
 //!
-//! `docs/internals/benchmarks.md` has the methods. Each run prints a table and saves a JSON file that includes a description of the
+//! `docs/internals/benchmarks.md` has the common rules. Each run prints a table and saves a JSON file that includes a description of the
 //! host, since results are not comparable without it.
 
 mod agent;

@@ -1,4 +1,6 @@
 //! `bench scale-from-zero`: time from connecting to a Service whose Deployment has no Pods to the response.
+//!
+//! HPAs scale 20 Deployments to zero. Each then gets one request on its node port, without retries.
 
 use std::time::{Duration, Instant};
 

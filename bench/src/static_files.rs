@@ -1,6 +1,8 @@
 //! `bench static-files`: the throughput of a site that `coracle run` deployed, alternating with nginx on the same directory.
 //!
 //! The client accepts no compression, so both send the same bytes. nginx has `sendfile`, `tcp_nopush` and `open_file_cache`.
+//!
+//! The client reaches the Pod at its IP, and nginx on loopback.
 
 use std::{fs, net::SocketAddr, path::Path};
 

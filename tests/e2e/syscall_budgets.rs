@@ -1,4 +1,7 @@
 //! Budgets for the syscalls that a Wasm worker makes per request, counted with strace.
+//!
+//! A reused instance's request makes one read, one write and one `epoll_wait`, since guest threads poll for I/O after every time slice. A new
+//! instance adds one `madvise`, which releases its memory. CPU accounting adds a `clock_gettime` if the last one is 200 µs old.
 
 use std::{
     collections::BTreeMap,

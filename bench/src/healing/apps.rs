@@ -1,4 +1,6 @@
 //! A Wasm and a Linux Deployment, each with a Service, an Ingress and one Pod per node.
+//!
+//! Their Pods have a readiness probe every second, and a grace period of 2 s.
 
 use std::{
     collections::HashSet,

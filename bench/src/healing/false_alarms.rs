@@ -1,6 +1,9 @@
 //! `bench false-alarms`: counts the Pods that are replaced while all nodes are slow but none has failed.
 //!
 //! A cluster without a leader replaces nothing, so the report also has the API's availability.
+//!
+//! Links lose 5% of their frames, and one thread per core spins. Every 45 s, one node is paused for 15 s, and its links get a delay of 300 ms.
+//! Any replaced Pod fails the benchmark.
 
 use std::{
     collections::HashSet,

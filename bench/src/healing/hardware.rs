@@ -1,4 +1,6 @@
 //! The faults of cheap hardware: disks, boots, addresses and clocks. They leave traces, so each round has a new site.
+//!
+//! A preloaded library delays or blocks syncs, and shifts the wall clock.
 
 use std::{
     collections::HashSet,

@@ -1,4 +1,7 @@
 //! Three `coracle up` nodes with a virtual IP, on the nemesis's machines. Nodes are indexed from 0.
+//!
+//! A userspace switch connects them. In a power cut, it drops a node's frames and the node's processes are killed. In a partition, they keep
+//! running.
 
 use std::{
     fs,

@@ -1,4 +1,7 @@
 //! Open-loop traffic: requests start at a fixed rate, each on a new connection, whether or not earlier ones have finished.
+//!
+//! Each Service and Ingress gets 40 connections per second. They time out after 0.9 s, so a lost SYN is a failure, or after 5 s at a surviving
+//! node's Ingress. An outage lasts from the fault until the request after the last failed one.
 
 use std::{
     collections::HashSet,

@@ -1,6 +1,13 @@
 //! The cost of an interpreted app's instances: under a memory limit, in a burst after a pause, for probes and for messages.
 //!
 //! Each measurement runs a copy of the app's Pod, at that Pod's IP.
+//!
+//! | Figure | Method |
+//! |---|---|
+//! | Memory limit | Hono with 256Mi and 32 clients, and Flask with 128Mi and 8, each beside 2 clients |
+//! | Burst | 32 requests at once, 11 s after a single one |
+//! | Probe | The guest's CPU time during ten readiness probes of a warm Pod |
+//! | Messages | 1,000 MQTT messages at QoS 1, in order, to an empty handler |
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,4 +1,14 @@
 //! The projects that `bench languages` measures, and how they differ.
+//!
+//! | Project | Peer |
+//! |---|---|
+//! | Rust with axum | `wasmtime serve`, also with 10,000 requests per instance |
+//! | JavaScript with Hono, and React Router with a page of 20 links | workerd |
+//! | Python with Flask | gunicorn with one sync worker per core, which closes the connection after each response |
+//! | FastAPI | uvicorn |
+//! | Go with `net/http` | The native build |
+//!
+//! In the guestbook, one request in twenty writes. The Linux target has an Express app and the Python template.
 
 use std::fmt;
 

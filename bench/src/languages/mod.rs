@@ -7,8 +7,8 @@
 //!    A Linux image must then have the same digest when it is built again with an empty cache.
 //! 2. The first deploy, from starting `coracle run --watch` to the first response at the URL that it prints.
 //! 3. The request rates at that URL, and those of the peer. Then the measurements of [`pause`] and [`instances`].
-//! 4. Edits of one string, each from saving the file to the new response at that URL. The client reaches the API
-//!    server through a relay, which counts the bytes that it sends.
+//! 4. Edits of one string, each from saving the file to the new response at that URL, which is polled every 20 ms. The client
+//!    reaches the API server through a relay, which counts the bytes that it sends.
 //! 5. A `coracle agent` joins, and the Deployment moves to it. The time runs from that update to the first response of
 //!    the new Pod. The agent's CPU time, which includes its exited children, shows whether it compiled.
 

@@ -1,6 +1,8 @@
 //! The memory of a framework's app and of its peer as their load ends, and their first request after a long pause.
 //!
 //! Coracle's memory is that of the whole cluster, including its control plane.
+//!
+//! Anonymous memory is read after a second of load, and 310 s later, when the last instance has expired.
 
 use std::{
     net::SocketAddr,

@@ -1,4 +1,6 @@
 //! Request rates of an app and its peer, in alternating rounds.
+//!
+//! The app is reached at its URL, a node port. The peer runs the same source on loopback.
 
 use std::{fs, net::SocketAddr};
 

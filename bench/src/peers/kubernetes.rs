@@ -1,4 +1,7 @@
 //! kube-apiserver with etcd, and optionally kube-scheduler. There are no controllers and no kubelet.
+//!
+//! kube-apiserver reaches etcd without TLS, and has the Node and RBAC authorizers and `NodeRestriction`. Like Coracle, it syncs a write to
+//! the disk under test before it acknowledges it.
 
 use std::{fs, net::SocketAddr, path::Path, time::Duration};
 

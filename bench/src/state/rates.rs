@@ -4,6 +4,12 @@
 //! of a database are in the same Pod, so they share a page cache.
 //!
 //! Key-value reads repeat one key, so a cache can serve them. Their context switches show which processes take part.
+//!
+//! A request makes 100 reads, whether there is one client or 32. It makes 50 writes with one client, and one with 32. The CPU time of a request
+//! with a single read includes opening the database.
+//!
+//! The peer of a local file's point reads is Python's `sqlite3` module on the same file, with one transaction per read. Its rate includes the
+//! interpreter's overhead, and the guest's includes a check of each payload.
 
 use std::time::{Duration, Instant};
 
