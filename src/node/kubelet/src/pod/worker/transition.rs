@@ -9,6 +9,8 @@
 //! its slot as usual, but holds back its status for longer.
 //!
 //! Recovery takes two transitions. The queue is FIFO, so all Pods serve again before the first one probes and reports.
+//!
+//! A Pod with one container costs three synced writes (creation, binding and status) and four Events, which share Raft's group commit.
 
 use std::time::Duration;
 
