@@ -24,7 +24,7 @@ pub use manifest_file::Manifest;
 
 pub use self::{
     channel::{Channel, InvalidChannel},
-    registry::{Descriptor, OCI_INDEX, OCI_MANIFEST, OciManifest, Reader, RegistryError, sha256},
+    registry::{Descriptor, OCI_MANIFEST, OciManifest, Reader, RegistryError, sha256},
     site::{
         CONNECTION_PROBLEM, ChannelState, ChannelStatus, LOCAL_HOLD, LOCAL_STATE, Report, Site, SiteSpec, SiteStatus,
         SiteTemplate,

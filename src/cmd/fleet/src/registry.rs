@@ -12,8 +12,6 @@ use sha2::{Digest, Sha256};
 
 /// The media type of an image's manifest, or an artifact's.
 pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// The media type of an index of manifests.
-pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 const ERROR_BYTES_MAX: usize = 4 << 10;
 

@@ -11,8 +11,8 @@ use client::{
     cluster::ClusterOptions,
     push::{Payload, RegistryClient},
 };
-use fleet::{Channel, OCI_INDEX, OciManifest, artifact};
-use images::{cluster::Location, package::Artifact};
+use fleet::{Channel, OciManifest, artifact};
+use images::{OCI_INDEX, cluster::Location, package::Artifact};
 use serde_json::json;
 use upgrade::{REPOSITORY, Spec};
 
