@@ -59,7 +59,8 @@ pub async fn measure(
 }
 
 async fn measure_idle(arguments: &Arguments, clusters: &[Site], report: &mut Report) -> Result<(), BenchError> {
-    let (alone, sites) = (&clusters[0], &clusters[1..]);
+    let alone = &clusters[0];
+    let sites = &clusters[1..];
     sleep(SETTLE_TIME).await;
     let before = traffic(sites)?;
     sleep(Duration::from_secs(arguments.idle_seconds)).await;

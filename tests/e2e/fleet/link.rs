@@ -67,7 +67,8 @@ fn relay(site: &TcpStream, hub: &TcpStream, counters: &Counters) -> io::Result<(
     hub.set_nodelay(true)?;
     let close = || [site, hub].map(|stream| stream.shutdown(Shutdown::Both));
     let close = &close;
-    let (mut from_site, mut to_hub) = (site.try_clone()?, hub.try_clone()?);
+    let mut from_site = site.try_clone()?;
+    let mut to_hub = hub.try_clone()?;
     let mut from_hub = hub;
     let mut to_site = site;
 
