@@ -160,9 +160,9 @@ lint:
 	@.tools/venv/bin/lychee --offline --include-fragments --no-progress '*.md' 'wasm-examples/*.md' 'wasm-examples/*/*.md' docs
 	@shellcheck -x .ci/run scripts/*.sh scripts/setup/*.sh scripts/toolchain/* packaging/*.sh packaging/*/*.sh packaging/debian/p* tests/*/*.sh tests/system/guest/*.sh
 	@if [ -x .tools/bin/actionlint ] || [ "$$CI" = true ]; then .tools/bin/actionlint; else echo "SKIPPED actionlint: not installed"; fi
-	@.tools/venv/bin/ruff check --no-cache --quiet bench/src packaging tests/system
-	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 bench/src packaging tests/system
-	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict bench/src packaging tests/system
+	@.tools/venv/bin/ruff check --no-cache --quiet packaging tests/system
+	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 packaging tests/system
+	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict packaging tests/system
 	@scripts/lint-examples.sh
 	@cd src/cmd/dashboard/web && export PATH="$(CURDIR)/.tools/node/node_modules/.bin:$$PATH" && biome ci --error-on-warnings && tsc
 

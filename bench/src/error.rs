@@ -36,6 +36,9 @@ pub enum BenchError {
     /// A response or manifest has an unexpected shape.
     #[error("failed to convert JSON: {0}")]
     Json(#[from] serde_json::Error),
+    /// A statement on a plain SQLite database failed.
+    #[error("failed to use plain SQLite: {0}")]
+    Sqlite(#[from] rusqlite::Error),
     /// A step timed out; holds what was awaited and the timeout in seconds.
     #[error("timed out after {1} s waiting for {0}")]
     Timeout(String, u64),

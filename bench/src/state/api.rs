@@ -52,10 +52,10 @@ pub async fn measure(setup: &Setup<'_>, report: &mut Report) -> Result<(), Bench
 
 fn all_series<'a>(setup: &'a Setup<'_>) -> Vec<Series<'a>> {
     let loads = [
-        ("during single-row commits", Load::concurrent(Operation::Update, CLIENTS), LOCAL_FILE),
+        ("during single-row commits", Load::new(Operation::Update, CLIENTS), LOCAL_FILE),
         // The second client starts its transaction as soon as the first has committed.
-        ("during 4 MiB commits", Load::concurrent(Operation::Rewrite, 2), LOCAL_FILE),
-        ("during key-value writes", Load::concurrent(Operation::Set, CLIENTS), &setup.valkey.name),
+        ("during 4 MiB commits", Load::new(Operation::Rewrite, 2), LOCAL_FILE),
+        ("during key-value writes", Load::new(Operation::Set, CLIENTS), &setup.valkey.name),
     ];
 
     let mut series = Vec::new();

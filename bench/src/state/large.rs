@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::{
     SMALL_MIB, Setup,
-    rates::{LOCAL_FILE, median_rates},
+    rates::{LOCAL_FILE, Side, median_rates},
     target::{Load, Operation, Target},
 };
 use crate::{
@@ -35,8 +35,8 @@ pub async fn measure(setup: &Setup<'_>, report: &mut Report) -> Result<(), Bench
     setup.cluster.processes.until_idle().await;
 
     for (what, operation) in OPERATIONS {
-        let targets = [&large, &setup.replicated, &file];
-        let [large, small, file] = median_rates(setup.arguments, targets, Load::sequential(operation)).await?;
+        let targets = [&large, &setup.replicated, &file].map(Side::Guest);
+        let [large, small, file] = median_rates(setup.arguments, targets, Load::new(operation, 1)).await?;
         report.record(format!("{name}, {what}, cluster"), "1/s", large);
         for (other, rate) in [(format!("cluster at {SMALL_MIB} MiB").as_str(), small), (LOCAL_FILE, file)] {
             report.record(format!("{name}, {what}, {other}"), "1/s", rate);

@@ -1,4 +1,4 @@
-//! `bench state`: replicated SQLite and the cluster's key-value store, compared with a local file and with Valkey.
+//! `bench state`: replicated and local SQLite compared with plain SQLite, and the cluster's key-value store compared with Valkey.
 //!
 //! Two Pods run the `probe-state` guest on one node. One uses the cluster's backends with their default limits. The other, the
 //! baseline, has its databases on a `hostPath` volume with `synchronous=FULL`, and its keys in Valkey with `appendfsync always`.
@@ -11,6 +11,7 @@
 
 mod api;
 mod large;
+mod plain_sqlite;
 mod rates;
 mod target;
 
@@ -47,7 +48,7 @@ const VALKEY_LOOPBACK_IP: Ipv4Addr = Ipv4Addr::new(127, 99, 0, 1);
 /// A part of `state`. The variant names are the command-line values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Part {
-    /// Point reads and commits per second, compared with a local file, and the CPU time of a request with one read
+    /// Point reads and commits per second, compared with plain SQLite, and the CPU time of a request with one read
     Sqlite,
     /// Key-value writes and reads per second, compared with Valkey
     Keyvalue,

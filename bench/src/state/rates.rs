@@ -1,27 +1,23 @@
-//! The parts `sqlite` and `keyvalue`: operations per second on the cluster's backend and on the baseline.
+//! The parts `sqlite` and `keyvalue`: operations per second on Coracle's backends and on their peers.
 //!
-//! After a warm-up, the two alternate for `--rounds` phases each. A rate is the median of its phases. The readers and the writer
+//! After a warm-up, they alternate for `--rounds` phases each. A rate is the median of its phases. The readers and the writer
 //! of a database are in the same Pod, so they share a page cache.
 //!
-//! Key-value reads repeat one key, so a cache can serve them. Their context switches show which processes take part.
+//! Repeated key-value reads get one key, so a cache can serve them. Their context switches show which processes take part. Uncached
+//! reads cycle through more keys than that cache holds.
 //!
-//! A request makes 100 reads, whether there is one client or 32. It makes 50 writes with one client, and one with 32. The CPU time of a request
-//! with a single read includes opening the database.
-//!
-//! The peer of a local file's point reads is Python's `sqlite3` module on the same file, with one transaction per read. Its rate includes the
-//! interpreter's overhead, and the guest's includes a check of each payload.
+//! A request makes 100 reads or one write, whether there is one client or 32. The CPU time of a request with a single read includes
+//! opening the database.
 
 use std::time::{Duration, Instant};
 
-use tokio::process::Command;
-
 use super::{
     Setup,
+    plain_sqlite::PlainSqlite,
     target::{Load, Operation, Target},
 };
 use crate::{
-    Arguments, command,
-    deadline::DEADLINE,
+    Arguments,
     error::BenchError,
     report::{Better, Report, median},
     wrk,
@@ -34,42 +30,40 @@ pub const LOCAL_FILE: &str = "local file";
 /// The number of further tables in the database of a single read.
 const TABLES: u32 = 20;
 
-pub async fn measure_sqlite(setup: &Setup<'_>, report: &mut Report) -> Result<(), BenchError> {
-    compare(setup, report, "SQLite point reads", Operation::Read, LOCAL_FILE).await?;
-    compare_with_plain_sqlite(setup, report).await?;
-    compare(setup, report, "SQLite commits", Operation::Update, LOCAL_FILE).await?;
-
-    let mixed = async |target: &Target, duration| {
-        let reads = target.run(Load::concurrent(Operation::Read, CLIENTS), duration);
-        let commits = target.run(Load::concurrent(Operation::Update, 1), duration);
-        tokio::try_join!(reads, commits).map(<[f64; 2]>::from)
-    };
-    let [replicated, baseline] = alternate(setup.arguments, [&setup.replicated, &setup.baseline], mixed).await?;
-    for (index, what) in ["point reads", "commits"].into_iter().enumerate() {
-        let name = format!("{}: SQLite {what}, {CLIENTS} readers and 1 writer", setup.name);
-        record(report, &name, ("cluster", replicated[index]), (LOCAL_FILE, baseline[index]));
-    }
-    measure_single_read(setup, report).await
+/// A system whose rates are compared.
+#[derive(Clone, Copy)]
+pub enum Side<'a> {
+    Guest(&'a Target),
+    Plain(&'a PlainSqlite),
 }
 
-/// Compares the baseline's sequential reads with those of Python's `sqlite3` module on the same file.
-async fn compare_with_plain_sqlite(setup: &Setup<'_>, report: &mut Report) -> Result<(), BenchError> {
-    let phase = setup.arguments.phase();
-    let mut local = Vec::new();
-    let mut plain = Vec::new();
-    for _ in 0..setup.arguments.load_rounds() {
-        local.push(setup.baseline.run(Load::sequential(Operation::Read), phase).await?);
-
-        let mut python = Command::new("python3");
-        python.args(["-c", include_str!("plain_reads.py")]);
-        python.arg(&setup.baseline_file).arg(phase.as_secs_f64().to_string());
-        let output = command::output_within(phase + DEADLINE, &mut python).await?;
-        plain.push(serde_json::from_str::<f64>(&output)?);
+impl Side<'_> {
+    async fn run(self, load: Load, duration: Duration) -> Result<f64, BenchError> {
+        match self {
+            Self::Guest(target) => target.run(load, duration).await,
+            Self::Plain(database) => database.run(load, duration).await,
+        }
     }
+}
 
-    let name = format!("{}: unreplicated SQLite point reads", setup.name);
-    record(report, &name, (LOCAL_FILE, median(local)), ("plain SQLite", median(plain)));
-    Ok(())
+pub async fn measure_sqlite(setup: &Setup<'_>, report: &mut Report) -> Result<(), BenchError> {
+    let plain = PlainSqlite::copy_of(&setup.baseline_file)?;
+    let sides = [Side::Guest(&setup.replicated), Side::Guest(&setup.baseline), Side::Plain(&plain)];
+    let names = ["cluster", LOCAL_FILE, "plain SQLite"];
+    compare(setup, report, "SQLite point reads", Operation::Read, sides, names).await?;
+    compare(setup, report, "SQLite commits", Operation::Update, sides, names).await?;
+
+    let mixed = async |side: Side<'_>, duration| {
+        let reads = side.run(Load::new(Operation::Read, CLIENTS), duration);
+        let commits = side.run(Load::new(Operation::Update, 1), duration);
+        tokio::try_join!(reads, commits).map(<[f64; 2]>::from)
+    };
+    let results = alternate(setup.arguments, sides, mixed).await?;
+    for (index, what) in ["point reads", "commits"].into_iter().enumerate() {
+        let name = format!("{}: SQLite {what}, {CLIENTS} readers and 1 writer", setup.name);
+        record(report, &name, names, results.map(|rates| rates[index]));
+    }
+    measure_single_read(setup, report).await
 }
 
 /// Compares the CPU time of a request that opens a database and reads one row with that of an empty request.
@@ -95,9 +89,17 @@ async fn measure_single_read(setup: &Setup<'_>, report: &mut Report) -> Result<(
 }
 
 pub async fn measure_keyvalue(setup: &Setup<'_>, report: &mut Report) -> Result<(), BenchError> {
-    compare(setup, report, "key-value writes", Operation::Set, &setup.valkey.name).await?;
-    compare(setup, report, "repeated key-value reads", Operation::Get, &setup.valkey.name).await?;
-    measure_read_switches(setup, report).await
+    let targets = [&setup.replicated, &setup.baseline];
+    let sides = targets.map(Side::Guest);
+    let names = ["cluster", &setup.valkey.name];
+    compare(setup, report, "key-value writes", Operation::Set, sides, names).await?;
+    compare(setup, report, "repeated key-value reads", Operation::Get, sides, names).await?;
+    measure_read_switches(setup, report).await?;
+
+    for target in targets {
+        target.fill_keys().await?;
+    }
+    compare(setup, report, "uncached key-value reads", Operation::GetUncached, sides, names).await
 }
 
 /// Counts each process's context switches during sequential reads. They include the switches of its background work.
@@ -107,7 +109,7 @@ async fn measure_read_switches(setup: &Setup<'_>, report: &mut Report) -> Result
     let before = roles.each_ref().map(|(_, processes)| processes.context_switches());
 
     let started = Instant::now();
-    let rate = setup.replicated.run(Load::sequential(Operation::Get), setup.arguments.phase()).await?;
+    let rate = setup.replicated.run(Load::new(Operation::Get, 1), setup.arguments.phase()).await?;
     let reads = rate * started.elapsed().as_secs_f64();
 
     for ((role, processes), before) in roles.iter().zip(&before) {
@@ -121,55 +123,58 @@ async fn measure_read_switches(setup: &Setup<'_>, report: &mut Report) -> Result
     Ok(())
 }
 
-/// Applies `load` to the targets in turn, and returns the median rate of each.
-pub async fn median_rates<const TARGETS: usize>(
+/// Applies `load` to the sides in turn, and returns the median rate of each.
+pub async fn median_rates<const SIDES: usize>(
     arguments: &Arguments,
-    targets: [&Target; TARGETS],
+    sides: [Side<'_>; SIDES],
     load: Load,
-) -> Result<[f64; TARGETS], BenchError> {
-    let phase = async |target: &Target, duration| Ok([target.run(load, duration).await?]);
-    Ok(alternate(arguments, targets, phase).await?.map(|[rate]| rate))
+) -> Result<[f64; SIDES], BenchError> {
+    let phase = async |side: Side<'_>, duration| Ok([side.run(load, duration).await?]);
+    Ok(alternate(arguments, sides, phase).await?.map(|[rate]| rate))
 }
 
-/// Records two named rates and their ratio.
-fn record(report: &mut Report, name: &str, subject: (&str, f64), baseline: (&str, f64)) {
-    for (side, rate) in [subject, baseline] {
-        report.record(format!("{name}, {side}"), "1/s", rate);
+/// Records the sides' rates, and their ratios to that of the last side, which is the peer.
+fn record<const SIDES: usize>(report: &mut Report, what: &str, names: [&str; SIDES], rates: [f64; SIDES]) {
+    for (name, rate) in names.into_iter().zip(rates) {
+        report.record(format!("{what}, {name}"), "1/s", rate);
     }
-    report.record_ratio(format!("{name}, {} / {}", subject.0, baseline.0), Better::Higher, subject.1 / baseline.1);
+
+    let peer = SIDES - 1;
+    for (name, rate) in names.into_iter().zip(rates).take(peer) {
+        report.record_ratio(format!("{what}, {name} / {}", names[peer]), Better::Higher, rate / rates[peer]);
+    }
 }
 
 /// Measures `operation` sequentially and concurrently.
-async fn compare(
+async fn compare<const SIDES: usize>(
     setup: &Setup<'_>,
     report: &mut Report,
     what: &str,
     operation: Operation,
-    baseline_name: &str,
+    sides: [Side<'_>; SIDES],
+    names: [&str; SIDES],
 ) -> Result<(), BenchError> {
-    let sequential = ("sequential".to_owned(), Load::sequential(operation));
-    let concurrent = (format!("{CLIENTS} clients"), Load::concurrent(operation, CLIENTS));
-    for (mode, load) in [sequential, concurrent] {
-        let [replicated, baseline] = median_rates(setup.arguments, [&setup.replicated, &setup.baseline], load).await?;
-        record(report, &format!("{}: {what}, {mode}", setup.name), ("cluster", replicated), (baseline_name, baseline));
+    for (mode, clients) in [("sequential".to_owned(), 1), (format!("{CLIENTS} clients"), CLIENTS)] {
+        let rates = median_rates(setup.arguments, sides, Load::new(operation, clients)).await?;
+        record(report, &format!("{}: {what}, {mode}", setup.name), names, rates);
     }
     Ok(())
 }
 
-/// Runs `phase` on the targets in turn. Returns, for each target, the median of each rate that a phase measures.
-async fn alternate<const TARGETS: usize, const RATES: usize>(
+/// Runs `phase` on the sides in turn. Returns, for each side, the median of each rate that a phase measures.
+async fn alternate<const SIDES: usize, const RATES: usize>(
     arguments: &Arguments,
-    targets: [&Target; TARGETS],
-    phase: impl AsyncFn(&Target, Duration) -> Result<[f64; RATES], BenchError>,
-) -> Result<[[f64; RATES]; TARGETS], BenchError> {
-    for target in targets {
-        phase(target, arguments.phase() / 4).await?;
+    sides: [Side<'_>; SIDES],
+    phase: impl AsyncFn(Side<'_>, Duration) -> Result<[f64; RATES], BenchError>,
+) -> Result<[[f64; RATES]; SIDES], BenchError> {
+    for side in sides {
+        phase(side, arguments.phase() / 4).await?;
     }
 
-    let mut results = targets.map(|_| Vec::new());
+    let mut results = sides.map(|_| Vec::new());
     for _ in 0..arguments.load_rounds() {
-        for (target, phases) in targets.into_iter().zip(&mut results) {
-            phases.push(phase(target, arguments.phase()).await?);
+        for (side, phases) in sides.into_iter().zip(&mut results) {
+            phases.push(phase(side, arguments.phase()).await?);
         }
     }
     Ok(results.map(|phases| std::array::from_fn(|index| median(phases.iter().map(|rates| rates[index])))))

@@ -17,8 +17,11 @@ const ROWS_PER_MIB: u32 = 1024;
 const ROWS_PER_TRANSACTION: u32 = 4 * ROWS_PER_MIB;
 /// Bounds a statement that reads the whole database.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(900);
-/// The same in every load, so that sequential and concurrent rates differ only in the number of clients.
+/// Enough that HTTP and instantiation hardly count.
 const READS_PER_REQUEST: u32 = 100;
+/// Uncached reads cycle through this many keys, which is over three times what a worker's cache holds.
+const UNCACHED_KEYS: u32 = 20_000;
+const KEYS_PER_BATCH: u32 = 1000;
 
 /// An operation of the guest. Each is one transaction.
 #[derive(Clone, Copy)]
@@ -35,14 +38,16 @@ pub enum Operation {
     Set,
     /// Gets the key that was set last. No `Set` may run at the same time.
     Get,
+    /// Gets the keys of [`Target::fill_keys`] in turn. No `Set` may run after that.
+    GetUncached,
 }
 
 /// Closed-loop clients that repeat one operation.
 #[derive(Clone, Copy)]
 pub struct Load {
-    operation: Operation,
+    pub operation: Operation,
     per_request: u32,
-    clients: usize,
+    pub clients: usize,
 }
 
 /// A Pod's database and key-value store, with the counts of the writes to them.
@@ -54,22 +59,14 @@ pub struct Target {
     rows: Cell<u32>,
     row_updates: Cell<u32>,
     sets: Cell<u32>,
+    uncached_gets: Cell<u32>,
 }
 
 impl Load {
-    /// One client, whose requests run enough operations in sequence that HTTP and instantiation hardly count.
-    pub const fn sequential(operation: Operation) -> Self {
-        let per_request = match operation {
-            Operation::Read | Operation::Get => READS_PER_REQUEST,
-            Operation::Update | Operation::Insert | Operation::Set => 50,
-            Operation::Rewrite => 1,
-        };
-        Self { operation, per_request, clients: 1 }
-    }
-
-    /// Each request makes one write, or as many reads as a sequential one.
-    pub const fn concurrent(operation: Operation, clients: usize) -> Self {
-        let per_request = if matches!(operation, Operation::Read | Operation::Get) { READS_PER_REQUEST } else { 1 };
+    /// Each request makes one write or 100 reads, whatever the number of clients.
+    pub const fn new(operation: Operation, clients: usize) -> Self {
+        let is_read = matches!(operation, Operation::Read | Operation::Get | Operation::GetUncached);
+        let per_request = if is_read { READS_PER_REQUEST } else { 1 };
         Self { operation, per_request, clients }
     }
 }
@@ -78,8 +75,15 @@ impl Target {
     /// Creates `database` and loads it with `mib` MiB of rows.
     pub async fn create(address: SocketAddr, database: &'static str, mib: u32) -> Result<Self, BenchError> {
         let rows = mib * ROWS_PER_MIB;
-        let target =
-            Self { address, database, loaded_rows: rows, rows: rows.into(), row_updates: 0.into(), sets: 0.into() };
+        let target = Self {
+            address,
+            database,
+            loaded_rows: rows,
+            rows: rows.into(),
+            row_updates: 0.into(),
+            sets: 0.into(),
+            uncached_gets: 0.into(),
+        };
 
         target.get(DEADLINE, &format!("/create/{database}")).await?;
         for first in (0..rows).step_by(ROWS_PER_TRANSACTION as usize) {
@@ -92,6 +96,15 @@ impl Target {
     /// Adds `count` empty tables with an index each.
     pub async fn add_tables(&self, count: u32) -> Result<(), BenchError> {
         self.expect(&format!("/add-tables/{}/{count}", self.database), "").await
+    }
+
+    /// Writes the keys that uncached reads cycle through.
+    pub async fn fill_keys(&self) -> Result<(), BenchError> {
+        for _ in 0..UNCACHED_KEYS / KEYS_PER_BATCH {
+            let first = self.sets.replace(self.sets.get() + KEYS_PER_BATCH);
+            self.expect(&format!("/set-many/{first}/{KEYS_PER_BATCH}"), "").await?;
+        }
+        Ok(())
     }
 
     /// The URL of a request that reads one random row.
@@ -147,6 +160,10 @@ impl Target {
             }
             Operation::Set => format!("/set/{}/{count}", fetch_add(&self.sets, count)),
             Operation::Get => format!("/get/{}/{count}", self.sets.get().saturating_sub(1)),
+            Operation::GetUncached => {
+                let offset = fetch_add(&self.uncached_gets, count) % UNCACHED_KEYS;
+                format!("/get-each/{}/{count}", self.sets.get() - UNCACHED_KEYS + offset)
+            }
         }
     }
 

@@ -21,13 +21,27 @@ pub fn set(first: u32, count: u32) -> Result<()> {
     Ok(())
 }
 
+/// Performs `count` writes from number `first`, in one batch.
+pub fn set_many(first: u32, count: u32) -> Result<()> {
+    let entries: Vec<_> = (first..first + count).map(|number| (key(number), payload(number, VALUE_BYTES))).collect();
+    Ok(batch::set_many(&store::open("default")?, &entries)?)
+}
+
 /// Reads the key of write `number` `count` times. That must be the key's last write.
 pub fn get(number: u32, count: u32) -> Result<()> {
+    get_all((0..count).map(|_| number))
+}
+
+/// Reads the keys of `count` writes from number `first`. Each must be its key's last write.
+pub fn get_each(first: u32, count: u32) -> Result<()> {
+    get_all(first..first + count)
+}
+
+fn get_all(numbers: impl Iterator<Item = u32>) -> Result<()> {
     let bucket = store::open("default")?;
-    let key = key(number);
-    let expected = Some(payload(number, VALUE_BYTES));
-    for _ in 0..count {
-        if bucket.get(&key)? != expected {
+    for number in numbers {
+        let key = key(number);
+        if bucket.get(&key)? != Some(payload(number, VALUE_BYTES)) {
             return Err(format!("key {key} does not have the value of write {number}").into());
         }
     }

@@ -60,6 +60,8 @@ fn run(segments: &[&str]) -> Result<String> {
         ["pragma", database, name] => return Table::open(database)?.pragma(name),
         ["set", first, count] => keyvalue::set(first.parse()?, count.parse()?)?,
         ["get", number, count] => keyvalue::get(number.parse()?, count.parse()?)?,
+        ["set-many", first, count] => keyvalue::set_many(first.parse()?, count.parse()?)?,
+        ["get-each", first, count] => keyvalue::get_each(first.parse()?, count.parse()?)?,
         ["check-sets", total] => keyvalue::check(total.parse()?)?,
         _ => return Err("unknown path".into()),
     }
