@@ -6,7 +6,8 @@
 //!   pairs and one hand-written DNAT rule. Each figure is the median of 21 alternating rounds of 250 ms. The endpoint
 //!   change is timed from sending the EndpointSlice patch.
 //! - **Ingress.** wrk sends requests on 64 keep-alive connections, alternately to the built-in ingress and to Debian's
-//!   nginx in front of the same two Wasm Pods. nginx has one worker per core, upstream keep-alive, the same added
+//!   nginx. Both forward to a second nginx, which returns a fixed response, and the CPU time is the proxy's alone. nginx has
+//!   one worker per core, upstream keep-alive, the same added
 //!   headers and no access log. TLS is version 1.3, with one P-256 certificate. Each figure is the median of five rounds of 5 s.
 
 mod baseline;
