@@ -42,7 +42,7 @@ export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
 DATA ?= $(CURDIR)/data
 DIST ?= $(CURDIR)/dist
 ARCHS ?= amd64 arm64
-BENCHMARKS ?= size idle requests state pods density api network soak first-answer crash scale-from-zero scheduling \
+BENCHMARKS ?= size idle requests state pods capacity density api network soak first-answer crash scale-from-zero scheduling \
 	static-files calls languages plot healing --scenarios power-cut,plot --idle-seconds 120
 # The dev profile links a prebuilt RocksDB if one can be installed, unless this is empty. Release builds always compile it.
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib

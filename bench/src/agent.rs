@@ -2,8 +2,6 @@
 
 use std::{fs, path::PathBuf, process::Stdio};
 
-use k8s_openapi::api::core::v1::Node;
-use kube::Api;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
@@ -12,7 +10,6 @@ use crate::{
     Arguments,
     cluster::Cluster,
     command::{self, Log},
-    deadline::poll,
     error::BenchError,
     processes::Processes,
     testbed::Testbed,
@@ -64,9 +61,7 @@ impl Agent {
         let processes = Processes::Trees(child.id().into_iter().collect());
         let agent = Self { processes, log, data_dir, _child: child, _dir: dir };
 
-        let nodes = Api::<Node>::all(cluster.client.clone());
-        let ready_node = async || Ok(nodes.get_opt(name).await?.filter(is_ready));
-        poll(&format!("node {name} to be Ready"), ready_node).await.map_err(|error| agent.log.explain(error))?;
+        cluster.wait_for_node(name).await.map_err(|error| agent.log.explain(error))?;
         Ok(agent)
     }
 }
@@ -79,9 +74,4 @@ impl Drop for Agent {
             let _ = command::signal(pid, Signal::KILL);
         }
     }
-}
-
-fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().filter_map(|status| status.conditions.as_ref()).flatten();
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }

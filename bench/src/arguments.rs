@@ -23,18 +23,20 @@ use crate::{
 pub enum Benchmark {
     /// Size of the stripped binary
     Size,
-    /// Memory, CPU and disk writes of an idle cluster, and of an idle agent
+    /// Memory, CPU and disk writes of an idle cluster and an idle agent with one app each, compared with Kubernetes
     Idle,
     /// Block writes of idle servers, and the traffic of an idle agent with and without --metered
     IdleSite,
     /// Time and traffic of an edit on many sites, their idle cost, and a hub with thousands of simulated sites
     Fleet,
-    /// Time from applying a Deployment and a Service to the first 200 through the Service
+    /// Time from applying a Deployment and a Service to the first 200 through the Service, compared with Kubernetes
     FirstAnswer,
     /// Time from a Wasm guest's crash to its next 200
     Crash,
     /// Time for many Pods to become Ready, and the cost of each
     Pods,
+    /// Time and memory of 1, 100 and as many Pods as fit, compared with a kubelet and containerd
+    Capacity,
     /// A full node: many Pods with readiness probes, in many Services
     Density,
     /// Memory and file descriptors of each process over hundreds of rollouts and Jobs
@@ -73,7 +75,7 @@ pub enum Benchmark {
     Watch,
     /// API latency while a guest writes to the key-value store as fast as it can
     Keyvalue,
-    /// Replicated SQLite and key-value rates, compared with a local file and with Valkey
+    /// Replicated SQLite and key-value rates, compared with plain SQLite and with Valkey
     State,
     /// Time from `coracle up` on an empty data directory to a Ready node
     Start,
@@ -156,7 +158,7 @@ pub struct Arguments {
     /// Pod counts for `pods`
     #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', value_name = "COUNT,...", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     pub pods: Vec<usize>,
-    /// Number of Pods for `density` and the `runtime-crash` scenario, ten per Service
+    /// Number of Pods for `density` and the `runtime-crash` scenario, ten per Service, and the most for `capacity`
     #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     pub density_pods: usize,
     /// Number of rollouts, and of Jobs, for `soak`. It is rounded up to a multiple of 24
@@ -301,9 +303,12 @@ pub struct Arguments {
     /// Process name of an existing cluster's processes, for measuring memory and CPU
     #[arg(long, default_value = "coracle", value_name = "NAME", help_heading = "Binaries")]
     pub process: String,
-    /// Directory with kube-apiserver, kube-scheduler and their etcd, for `api` and `scheduling`
+    /// Directory with the programs of Kubernetes' control plane and node, etcd, containerd and runc. The CNI plugins must be in ../lib/cni
     #[arg(long, default_value = ".tools/kubernetes/bin", value_name = "DIR", help_heading = "Binaries")]
     pub kubernetes_dir: PathBuf,
+    /// Path to runwasi's `containerd-shim-wasmtime-v1`. Without it, the Pods of the Kubernetes node are Linux containers
+    #[arg(long, value_name = "FILE", help_heading = "Binaries")]
+    pub runwasi: Option<PathBuf>,
     /// Path to `kubectl`, for `density` and `crds`
     #[arg(long, default_value = ".tools/bin/kubectl", value_name = "FILE", help_heading = "Binaries")]
     pub kubectl: PathBuf,

@@ -74,7 +74,9 @@ async fn measure_on(arguments: &Arguments, cluster: &Cluster, report: &mut Repor
     request_services(&services).await?;
 
     report.record_latencies(name("kubectl get pods"), &list_with_kubectl(arguments, cluster, count).await?);
-    let times = first_answer::sample(arguments, cluster, arguments.service_links).await?;
+    let workload =
+        |name: &str| Workload::new(name, &arguments.image, arguments.port).service_links(arguments.service_links);
+    let times = first_answer::sample(cluster, arguments.tail_rounds(), workload).await?;
     report.record_latencies(name("apply to first response"), &times);
 
     cluster.processes.until_idle().await;

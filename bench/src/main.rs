@@ -13,6 +13,7 @@ mod api;
 mod api_probe;
 mod arguments;
 mod calls;
+mod capacity;
 mod certificates;
 mod cluster;
 mod command;
@@ -125,9 +126,7 @@ fn run_and_save(benchmark: Benchmark, arguments: &Arguments, report: &mut Report
 
 fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     match benchmark {
-        Benchmark::FirstAnswer => {
-            with_any_cluster(arguments, async |c| first_answer::measure(arguments, c, report).await)
-        }
+        Benchmark::FirstAnswer => first_answer::measure(arguments, report),
         Benchmark::Crash => with_any_cluster(arguments, async |c| crash::measure(arguments, c, report).await),
         Benchmark::Watch => with_any_cluster(arguments, async |c| watch::measure(arguments, c, report).await),
         Benchmark::Requests => requests::measure(arguments, report),
@@ -150,6 +149,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::IdleSite => idle_site::measure(arguments, report),
         Benchmark::Overload => with_new_cluster(arguments, async |c| overload::measure(arguments, c, report).await),
         Benchmark::Pods => pods::measure(arguments, report),
+        Benchmark::Capacity => capacity::measure(arguments, report),
         Benchmark::Density => density::measure(arguments, report),
         Benchmark::Components => components::measure(arguments, report),
         Benchmark::Languages => languages::measure(arguments, report),

@@ -1,8 +1,21 @@
 # shellcheck shell=bash
 # Fetches the peers that `make bench` compares Coracle with.
 
+# Kubernetes' control plane and node. runwasi needs containerd 1.7 for Wasm layers, and Debian 12 has 1.6.
+# shellcheck disable=SC2154  # private_apt sets `work`.
 kubernetes_servers() {
-    [ -x .tools/kubernetes/bin/kube-apiserver ] || conda_create .tools/kubernetes kubernetes-server=1.34 etcd
+    local dir=.tools/kubernetes program
+    [ -x $dir/bin/kubelet ] || { rm -rf $dir && conda_create $dir kubernetes-{server,node}=1.34 etcd runc cni-plugins; }
+    [ ! -x $dir/bin/containerd ] || return 0
+    if [ -z "$(debian_mirror)" ]; then
+        command -v containerd >/dev/null || log "install containerd 1.7 or later to compare Coracle with a Kubernetes node"
+        return
+    fi
+
+    log "fetching containerd 1.7"
+    private_apt trixie "$(dpkg --print-architecture)"
+    extract "$work/containerd" containerd
+    for program in containerd-shim-runc-v2 containerd; do install -t $dir/bin "$work/containerd/usr/bin/$program"; done
 }
 
 # is_wasmtime PROGRAM MAJOR: whether PROGRAM is wasmtime of that major version or a newer one.

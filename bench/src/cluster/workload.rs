@@ -135,6 +135,13 @@ impl Cluster {
         .await
     }
 
+    /// Waits until the node `name` is Ready.
+    pub async fn wait_for_node(&self, name: &str) -> Result<(), BenchError> {
+        let nodes = Api::<Node>::all(self.client.clone());
+        let ready_node = async || Ok(nodes.get_opt(name).await?.filter(is_ready));
+        poll(&format!("node {name} to be Ready"), ready_node).await.map(drop)
+    }
+
     /// Returns the IP of one node.
     pub async fn node_ip(&self) -> Result<IpAddr, BenchError> {
         let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await?;
@@ -143,4 +150,9 @@ impl Cluster {
             addresses.filter(|address| address.type_ == "InternalIP").find_map(|address| address.address.parse().ok());
         ip.ok_or_else(|| BenchError::Other("failed to find a node with an InternalIP".to_owned()))
     }
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().filter_map(|status| status.conditions.as_ref()).flatten();
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }

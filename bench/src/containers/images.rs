@@ -27,10 +27,15 @@ use crate::error::BenchError;
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
+const WASM_LAYER: &str = "application/wasm";
 const BUSYBOX: &str = "/bin/busybox";
 /// Host directories that fill the large image with a mix of large and small files, like a distribution image.
 const HOST_DIRS: [&str; 2] = ["/usr/lib", "/usr/share"];
 const LAYER_BYTES_MAX: u64 = 64 << 20;
+
+const SLEEP: &[&str] = &["/bin/sleep", "1000000"];
+/// The port of the HTTP servers' images. runwasi has it by default.
+pub const WEB_PORT: u16 = 8080;
 
 /// The registry, which serves until the process exits.
 pub struct Registry {
@@ -46,12 +51,29 @@ pub struct Registry {
 #[derive(Default)]
 struct Content(HashMap<String, (&'static str, Bytes)>);
 
+/// The content of a registry, and the fields of [`Registry`] that describe it.
+struct Images {
+    content: Content,
+    large_bytes: u64,
+    files: Vec<u8>,
+}
+
 impl Registry {
     /// Builds the images, which takes a few seconds, and starts serving them.
     pub async fn start() -> Result<Self, BenchError> {
-        let built =
-            tokio::task::spawn_blocking(build_images).await.map_err(|error| BenchError::Other(error.to_string()))?;
-        let (content, large_bytes, files) = built.map_err(BenchError::file("test images"))?;
+        Self::serve(build_images).await
+    }
+
+    /// Serves the busybox image, and those of two HTTP servers: the Wasm `component`, and busybox's `httpd`.
+    pub async fn start_with_servers(component: Vec<u8>) -> Result<Self, BenchError> {
+        Self::serve(move || build_server_images(component)).await
+    }
+
+    async fn serve(build: impl FnOnce() -> io::Result<Images> + Send + 'static) -> Result<Self, BenchError> {
+        let built = tokio::task::spawn_blocking(build).await.map_err(|error| BenchError::Other(error.to_string()))?;
+        let Images { mut content, large_bytes, files } = built.map_err(BenchError::file("test images"))?;
+        content.0.insert("/v2/".to_owned(), ("application/json", Bytes::from_static(b"{}")));
+
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.map_err(BenchError::file("127.0.0.1:0"))?;
         let host = listener.local_addr().map_err(BenchError::file("127.0.0.1:0"))?.to_string();
         let router = Router::new().fallback(get(serve_content)).with_state(Arc::new(content));
@@ -62,6 +84,16 @@ impl Registry {
     /// Returns the reference of the busybox image, whose default entrypoint sleeps.
     pub fn busybox(&self) -> String {
         format!("{}/busybox:v1", self.host)
+    }
+
+    /// Returns the reference of the Wasm component's image.
+    pub fn component(&self) -> String {
+        format!("{}/component:v1", self.host)
+    }
+
+    /// Returns the reference of the busybox image whose entrypoint serves a page.
+    pub fn httpd(&self) -> String {
+        format!("{}/httpd:v1", self.host)
     }
 
     /// Returns the reference of the image used to measure pull throughput.
@@ -94,28 +126,41 @@ impl Content {
         descriptor
     }
 
-    fn add_image(&mut self, image: &str, layers: &[Vec<u8>]) -> io::Result<()> {
+    fn add_image(&mut self, image: &str, layers: &[Vec<u8>], entrypoint: &[&str]) -> io::Result<()> {
         let descriptors = layers.iter().map(|layer| {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
             io::copy(&mut layer.as_slice(), &mut encoder)?;
             Ok(self.add(image, LAYER, encoder.finish()?))
         });
         let descriptors = descriptors.collect::<io::Result<Vec<Value>>>()?;
-        let config = self.add(image, CONFIG, image_config(layers));
-        let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": descriptors});
+        self.add_manifest(image, image_config(layers, entrypoint), &descriptors);
+        Ok(())
+    }
+
+    fn add_wasm_image(&mut self, image: &str, component: Vec<u8>) {
+        let layer = self.add(image, WASM_LAYER, component);
+        let config = json!({
+            "architecture": "wasm", "os": "wasip1", "rootfs": {"type": "layers", "diff_ids": []},
+            "config": {"Entrypoint": ["component.wasm"]},
+        });
+        self.add_manifest(image, config.to_string().into_bytes(), &[layer]);
+    }
+
+    fn add_manifest(&mut self, image: &str, config: Vec<u8>, layers: &[Value]) {
+        let config = self.add(image, CONFIG, config);
+        let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers});
         let manifest = manifest.to_string().into_bytes();
         self.0.insert(format!("/v2/{image}/manifests/v1"), (MANIFEST, manifest.clone().into()));
         self.add(image, MANIFEST, manifest);
-        Ok(())
     }
 }
 
-fn image_config(layers: &[Vec<u8>]) -> Vec<u8> {
+fn image_config(layers: &[Vec<u8>], entrypoint: &[&str]) -> Vec<u8> {
     let diff_ids: Vec<String> = layers.iter().map(|layer| digest(layer)).collect();
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let config = json!({
         "architecture": architecture, "os": "linux", "rootfs": {"type": "layers", "diff_ids": diff_ids},
-        "config": {"Entrypoint": ["/bin/sleep", "1000000"], "Env": ["PATH=/bin"]},
+        "config": {"Entrypoint": entrypoint, "Env": ["PATH=/bin"]},
     });
     config.to_string().into_bytes()
 }
@@ -123,7 +168,7 @@ fn image_config(layers: &[Vec<u8>]) -> Vec<u8> {
 /// Writes the busybox image to `path`, in the format of `docker save`.
 pub fn save_busybox(path: &Path, reference: &str) -> io::Result<()> {
     let layer = busybox()?;
-    let config = image_config(std::slice::from_ref(&layer));
+    let config = image_config(std::slice::from_ref(&layer), SLEEP);
     let manifest = json!([{"Config": "config.json", "RepoTags": [reference], "Layers": ["layer.tar"]}]);
     let files = [("manifest.json", manifest.to_string().into_bytes()), ("config.json", config), ("layer.tar", layer)];
 
@@ -137,15 +182,25 @@ pub fn save_busybox(path: &Path, reference: &str) -> io::Result<()> {
     archive.finish()
 }
 
-fn build_images() -> io::Result<(Content, u64, Vec<u8>)> {
+fn build_images() -> io::Result<Images> {
     let mut content = Content::default();
-    content.0.insert("/v2/".to_owned(), ("application/json", Bytes::from_static(b"{}")));
-    let small = busybox()?;
-    content.add_image("busybox", std::slice::from_ref(&small))?;
+    let files = busybox()?;
+    content.add_image("busybox", std::slice::from_ref(&files), SLEEP)?;
     let large = HOST_DIRS.map(|dir| archive_host_files(Path::new(dir)));
     let large = large.into_iter().collect::<io::Result<Vec<_>>>()?;
-    content.add_image("large", &large)?;
-    Ok((content, large.iter().map(|layer| layer.len() as u64).sum(), small))
+    content.add_image("large", &large, SLEEP)?;
+    Ok(Images { content, large_bytes: large.iter().map(|layer| layer.len() as u64).sum(), files })
+}
+
+fn build_server_images(component: Vec<u8>) -> io::Result<Images> {
+    let mut content = Content::default();
+    let files = busybox()?;
+    let layers = std::slice::from_ref(&files);
+    content.add_image("busybox", layers, SLEEP)?;
+    let httpd = format!("mkdir /www && echo Hello >/www/index.html && exec httpd -f -p {WEB_PORT} -h /www");
+    content.add_image("httpd", layers, &["/bin/sh", "-c", &httpd])?;
+    content.add_wasm_image("component", component);
+    Ok(Images { content, large_bytes: 0, files })
 }
 
 /// Builds a root filesystem with busybox and a symlink for each applet.

@@ -1,9 +1,14 @@
-//! kube-apiserver with etcd, and optionally kube-scheduler. There are no controllers and no kubelet.
+//! kube-apiserver with etcd, and optionally kube-scheduler and kube-controller-manager.
 //!
 //! kube-apiserver reaches etcd without TLS, and has the Node and RBAC authorizers and `NodeRestriction`. Like Coracle, it syncs a write to
 //! the disk under test before it acknowledges it.
 
-use std::{fs, net::SocketAddr, path::Path, time::Duration};
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -22,8 +27,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// High enough that the scheduler's client never waits. The default is 50.
-const SCHEDULER_QPS: u32 = 100_000;
+/// High enough that a component's API client never waits. The defaults are at most 50.
+pub const CLIENT_QPS: u32 = 100_000;
 
 /// A running control plane, killed on drop.
 pub struct Kubernetes {
@@ -64,7 +69,7 @@ impl Kubernetes {
         let config = json!({
             "apiVersion": "kubescheduler.config.k8s.io/v1",
             "kind": "KubeSchedulerConfiguration",
-            "clientConnection": {"kubeconfig": self.cluster.kubeconfig, "qps": SCHEDULER_QPS, "burst": SCHEDULER_QPS},
+            "clientConnection": {"kubeconfig": self.cluster.kubeconfig, "qps": CLIENT_QPS, "burst": CLIENT_QPS},
             "leaderElection": {"leaderElect": false},
         });
         let path = self.dir.path().join("scheduler.json");
@@ -72,7 +77,35 @@ impl Kubernetes {
 
         let mut command = Command::new(arguments.kubernetes_dir.join("kube-scheduler"));
         command.args(["--secure-port=0", "--config"]).arg(path);
-        self.daemons.push(Daemon::spawn(arguments, self.dir.path(), "kube-scheduler", &mut command)?);
+        self.spawn(arguments, "kube-scheduler", &mut command)
+    }
+
+    /// Starts kube-controller-manager with its default controllers, and without leader election and client rate limit.
+    pub fn start_controllers(&mut self, arguments: &Arguments) -> Result<(), BenchError> {
+        let mut command = Command::new(arguments.kubernetes_dir.join("kube-controller-manager"));
+        command.args(["--secure-port=0", "--leader-elect=false"]);
+        command.args(["--kube-api-qps", "--kube-api-burst"].map(|flag| format!("{flag}={CLIENT_QPS}")));
+        for (flag, file) in [
+            ("--kubeconfig", "kubeconfig"),
+            ("--root-ca-file", "ca"),
+            ("--service-account-private-key-file", "key"),
+            ("--flex-volume-plugin-dir", "flex-volumes"),
+        ] {
+            command.arg(flag).arg(self.dir.path().join(file));
+        }
+        self.spawn(arguments, "kube-controller-manager", &mut command)
+    }
+
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.dir.path().join("kubeconfig")
+    }
+
+    pub fn daemons(&self) -> impl Iterator<Item = &Daemon> {
+        self.daemons.iter()
+    }
+
+    fn spawn(&mut self, arguments: &Arguments, name: &'static str, command: &mut Command) -> Result<(), BenchError> {
+        self.daemons.push(Daemon::spawn(arguments, self.dir.path(), name, command)?);
         self.cluster.processes = processes(&self.daemons);
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 mod http;
 mod kubernetes;
+mod kubernetes_node;
 mod link;
 pub mod nginx;
 mod valkey;
@@ -13,6 +14,7 @@ use tokio::process::{Child, Command};
 pub use self::{
     http::{HttpServer, gunicorn, uvicorn, wasmtime_serve, workerd},
     kubernetes::Kubernetes,
+    kubernetes_node::with_kubernetes_node,
     link::Link,
     valkey::Valkey,
 };
