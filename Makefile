@@ -113,13 +113,14 @@ test-windows: dev-toolchain guests windows-client
 	@scripts/setup.sh test
 	@$(DEV) scripts/test.sh full client_binary::windows_
 
-# The commit from which a test upgrades to this one.
-EARLIER_RELEASE ?= 764c8a91
+# The commits from which a test upgrades to this one.
+EARLIER_RELEASE ?= 764c8a91 df5f8ca9
 test-full: dev-toolchain guests check-docs windows-client check-macos
 	@scripts/setup.sh test-full
 	@scripts/test-adapters.sh
 	@node adapters/javascript/tests/workerd/run.js
-	@earlier=$$($(DEV) scripts/build-commit.sh $(EARLIER_RELEASE)) && $(DEV) CORACLE_EARLIER_BINARY=$$earlier scripts/test.sh full
+	@set -e; for commit in $(EARLIER_RELEASE); do earlier=$${earlier:+$$earlier:}$$($(DEV) scripts/build-commit.sh $$commit); done; \
+		$(DEV) CORACLE_EARLIER_BINARY=$$earlier scripts/test.sh full
 	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)
 
 test-system: dev-toolchain guests

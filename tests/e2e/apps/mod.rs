@@ -49,7 +49,7 @@ fn http_component(id: &str, route: &str, keys: &str) -> String {
 }
 
 /// Returns a Deployment in the host's network, where the test's servers listen. It mounts `dir` at `/host`.
-fn deployment(name: &str, image: &str, dir: &Path, annotations: &Value, env: &[(&str, &str)]) -> Value {
+pub fn deployment(name: &str, image: &str, dir: &Path, annotations: &Value, env: &[(&str, &str)]) -> Value {
     let env: Vec<_> = env.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
     let mounts = json!([{"name": "host", "mountPath": "/host"}]);
     let pod = json!({

@@ -1,27 +1,37 @@
-//! An upgrade from the real binary of an earlier release, whose updater and launcher carry it out.
+//! Upgrades from the real binaries of earlier releases, whose updater and launcher carry them out.
 
-use std::{env, fs, path::PathBuf};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
 
-use super::{release, start_with, under_traffic, under_writes, upgrade};
+use super::{release, start_with, triggers::Triggers, under_traffic, under_writes, upgrade};
 use crate::{cluster::guest, network::lab::Lab};
 
-/// The environment variable with the path of that binary.
+/// The environment variable with the paths of those binaries, separated by colons.
 const VARIABLE: &str = "CORACLE_EARLIER_BINARY";
 const SERVERS: usize = 3;
 
 #[test]
-fn three_servers_upgrade_without_a_failed_request_and_keep_their_data() {
-    let Some(earlier) = env::var_os(VARIABLE) else {
+fn three_servers_upgrade_without_a_failed_request_and_keep_their_data_and_triggers() {
+    let Some(binaries) = env::var_os(VARIABLE) else {
         test_support::skip!("requires {VARIABLE}; see `scripts/build-commit.sh`");
         return;
     };
-    let earlier = fs::canonicalize(earlier).expect("the binary exists");
-    let Some(mut lab) = start_with(SERVERS, 0, |lab| lab.binary.clone_from(&earlier)) else { return };
+    for earlier in env::split_paths(&binaries) {
+        upgrade_from(&fs::canonicalize(earlier).expect("the binary exists"));
+    }
+}
+
+fn upgrade_from(earlier: &Path) {
+    let Some(mut lab) = start_with(SERVERS, 0, |lab| lab.binary = earlier.to_owned()) else { return };
     write_data(&lab);
+    let triggers = Triggers::deploy(&lab, SERVERS);
     (0..SERVERS).for_each(|node| assert_eq!(runtime_binary(&lab, node), earlier));
 
     let package = release(&lab, "90.0.0", "release", "");
-    let output = under_traffic(&lab, SERVERS, || under_writes(&lab, || upgrade(&lab, &package, &[])));
+    let upgrade = || triggers.under_messages(&lab, || upgrade(&lab, &package, &[]));
+    let output = under_traffic(&lab, SERVERS, || under_writes(&lab, upgrade));
 
     let output = output.unwrap_or_else(|output| panic!("{output}{}", lab.last_logs()));
     assert!(output.ends_with("the upgrade is complete\n"), "{output}");

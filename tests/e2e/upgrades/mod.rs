@@ -6,6 +6,7 @@ mod earlier_release;
 mod failed_starts;
 mod one_host;
 mod several_hosts;
+mod triggers;
 
 use std::{
     fs,
