@@ -50,8 +50,11 @@ pub fn ingress_host(text: &str) -> Result<String, String> {
 
 /// Validates the name of a secret, which becomes that of an environment variable and of a file.
 pub(crate) fn secret_name(text: &str) -> Result<String, String> {
-    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-')) {
-        return Err("the name may contain only letters, digits, '_' and '-'".to_owned());
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');
+    if text.is_empty() || text.starts_with('.') || !text.bytes().all(is_allowed) {
+        return Err(
+            "the name may contain only letters, digits, '_', '-' and '.', and must not start with '.'".to_owned()
+        );
     }
     Ok(text.to_owned())
 }
@@ -155,7 +158,7 @@ mod tests {
     #[test]
     fn valid_values_pass_and_errors_show_expected_format() {
         type Parser = fn(&str) -> Result<String, String>;
-        let cases: [(Parser, &[&str], &[&str], &str); 4] = [
+        let cases: [(Parser, &[&str], &[&str], &str); 5] = [
             (
                 |text| address(text).map(|it| it.to_string()),
                 &["10.0.0.1:1", "[::1]:2"],
@@ -163,6 +166,7 @@ mod tests {
                 ":6443",
             ),
             (name, &["a", "a.b-1"], &["", "A", "a_b", "-a"], "a lowercase RFC 1123 subdomain"),
+            (secret_name, &["A_b-1", "tls.crt"], &["", "a b", "a/b", "..data"], "must not start with"),
             (host, &["a.B", "10.0.0.1", "::1", "*.a.b"], &["", "https://a", "a:1", "a b"], "without a port"),
             (
                 registry,

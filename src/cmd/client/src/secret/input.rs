@@ -45,8 +45,8 @@ pub(super) fn from_stdin(name: &str) -> Result<Changes, CliError> {
 /// placeholder of an example file must not erase a secret.
 pub(super) fn from_file(path: &Path) -> Result<Changes, CliError> {
     let mut variables = env_file::read(path)?;
-    // The dotenv libraries allow dots, and one such line must not block the others.
-    for (name, _) in variables.extract_if(.., |(name, _)| name.contains('.')) {
+    // The dotenv libraries allow a leading dot, and one such line must not block the others.
+    for (name, _) in variables.extract_if(.., |(name, _)| name.starts_with('.')) {
         print_hint(&format!("warning: skipping {name}: {}", SecretError::InvalidName));
     }
 
@@ -126,9 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn name_with_a_dot_does_not_block_the_rest_of_a_file() {
+    fn name_with_a_leading_dot_does_not_block_the_rest_of_a_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, "process.env.KEY = a\nTOKEN=b").unwrap();
+        std::fs::write(&file, ".KEY = a\nTOKEN=b").unwrap();
         assert_eq!(Vec::from_iter(from_file(file.path()).unwrap().into_keys()), ["TOKEN"]);
     }
 

@@ -28,7 +28,9 @@ use crate::{
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum SecretError {
     /// The name is not a valid key.
-    #[error("the name of a secret has 1 to {NAME_BYTES_MAX} letters, digits, '_' and '-'")]
+    #[error(
+        "the name of a secret has 1 to {NAME_BYTES_MAX} letters, digits, '_', '-' and '.', and does not start with '.'"
+    )]
     InvalidName,
     /// The name is that of the variable that every Pod gets.
     #[error("POD_NAME is reserved for the name of the Pod")]
