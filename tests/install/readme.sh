@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the README's install and first-app blocks in order, and checks their effects. debian.sh runs it inside its system, as an
+# Runs the README's steps that install the package and deploy a project, and checks their effects. debian.sh runs it inside its system, as an
 # ordinary user with sudo, in a directory with the package and app.wasm.
 #
 #   readme.sh README
@@ -11,11 +11,11 @@ output=$(mktemp)
 
 fail() { cat "$output" >&2; echo "FAILED: $*" >&2; exit 1; }
 
-# Prints the commands in the first code block of a section, without their comments.
+# Prints the commands in the code blocks of a section, without their comments. In a `console` block, they follow a prompt.
 commands() {
-    awk -v heading="## $1" '$0 == heading { found = 1 }
-        found && /^```/ && fences++ { exit }
-        fences && !/^```/ { sub(/ +#.*/, ""); print }' "$readme"
+    awk -v heading="## $1" '/^## / { found = $0 == heading }
+        /^```/ { fence = fence ? "" : $0; next }
+        found && fence && (fence != "```console" || sub(/^\$ /, "")) { sub(/ +#.*/, ""); print }' "$readme"
 }
 
 # Every client command must fail by naming the step, until the user has run it.
@@ -61,7 +61,7 @@ run_until_interrupted() {
 }
 
 [ "$(id -u)" -ne 0 ] || fail "this script must not run as root"
-mapfile -t lines < <(commands Install; commands "Your first app")
+mapfile -t lines < <(commands Install; commands "Deploy a project")
 for command in "${lines[@]}"; do
     echo "\$ $command"
     case $command in

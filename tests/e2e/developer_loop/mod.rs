@@ -20,6 +20,7 @@ mod notes_api;
 mod project_file;
 mod projects;
 mod python_frameworks;
+mod readme;
 mod rollouts;
 mod run;
 mod secrets;
