@@ -2,6 +2,9 @@
 # Runs each fuzz target whose name starts with PREFIX under libFuzzer for FUZZ_SECONDS, or on the file FUZZ_INPUT.
 #
 # Usage: fuzz.sh [PREFIX]
+#
+# An input fails if it panics, exceeds its memory limit or takes over 30 s. The corpus and the failing inputs stay in
+# fuzz/runs/CRATE/TARGET under the target directory.
 set -euo pipefail
 
 prefix=${1:-}

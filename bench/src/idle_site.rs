@@ -6,6 +6,14 @@
 //! The traffic is every frame on the agent's link, with its Ethernet header, and includes the keep-alives to the broker. The writes
 //! are those of the block device of `--work-dir` between two syncs, so that file system must have no other user. They include the
 //! agent's.
+//!
+//! To count only the site's writes, run it as root on a loop device:
+//!
+//! ```text
+//! truncate -s 8G /var/tmp/flash.img && mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 /var/tmp/flash.img
+//! mkdir -p /mnt/flash && mount -o loop /var/tmp/flash.img /mnt/flash
+//! bench idle-site --coracle PATH --work-dir /mnt/flash --idle-seconds 900
+//! ```
 
 use std::{
     fs::{self, File},

@@ -7,6 +7,23 @@
 //!
 //! `docs/internals/benchmarks.md` has the common rules. Each run prints a table and saves a JSON file that includes a description of the
 //! host, since results are not comparable without it.
+//!
+//! # Bottlenecks
+//!
+//! | Figure | Main cost | Reducing it would need |
+//! |---|---|---|
+//! | Binary size | Instantiations of generics, and unwind tables. Only the `dist` profile has LTO, to limit the build time | Fewer features, or a panic that ends the process instead of one task |
+//! | Idle memory | Mapped code, the heap, and relocated data, of which ASLR gives each process its own copy | Functions ordered by a profile, and so a second build |
+//! | First response | Six synced writes in sequence: Deployment, ReplicaSet, Pod, binding, status and EndpointSlice | Controllers that act on uncommitted writes |
+//! | Starting Pods | CPU in the server and the agent, with a flat profile | A batch API for Events, which Kubernetes lacks |
+//! | Memory per Pod | The fixed size of k8s-openapi's structs, and the watch cache | Custom API types |
+//! | Memory after deletions | Fragmentation: a few live objects keep each of mimalloc's pages resident | Separate heaps for long-lived objects |
+//! | First deploy | Cranelift. wasmtime does not support its single-pass register allocator for untrusted code | Winch, which would expose a second compiler to guests |
+//! | Requests with a new instance | Instantiation and page faults. Python also fills a function table, which wasmtime cannot do lazily for dynamically linked modules | A check that the kernel reports all dirty pages, so that wasmtime can reset them in place |
+//! | Requests with reuse | wasmtime's support for concurrent calls, and Coracle's limits and accounting | A second engine for WASI 0.2, which would split the pool and the code cache |
+//! | Requests with Service links | One call of the guest's `realloc` for each name and each value | A change to the canonical ABI |
+//! | API creates | Raft's threads take a quarter of the CPU. Allocating, copying and comparing take a fifth | A typed handler for each kind instead of one for JSON trees, and so a larger binary |
+//! | Sequential key-value writes | CPU in Raft, the agent's relay and the API's handler chain | A second path to the store, with its own authorization |
 
 mod agent;
 mod api;

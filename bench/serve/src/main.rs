@@ -1,4 +1,12 @@
 //! Serves one HTTP component on loopback, with a worker's request path and allocator, until it is interrupted.
+//!
+//! ```text
+//! make profile SERVE_FLAGS="--requests-per-instance 128"     # prints the URL and the PID
+//! wrk -t1 -c32 -d10 http://127.0.0.1:8080/ & perf record -p PID -- sleep 10
+//! ```
+//!
+//! There is no cluster, confinement or Pod network. The `profiling` profile has more codegen units than the release profile, and so less
+//! inlining. Compare its figures only with each other.
 
 #![forbid(unsafe_code)]
 

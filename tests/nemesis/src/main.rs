@@ -1,4 +1,16 @@
 //! The `nemesis` command line.
+//!
+//! It runs three `coracle up` hosts and one agent without privileges, so they have the userspace datapath and only Wasm Pods.
+//!
+//! ```text
+//! nemesis --minutes 60                              # all faults and outages
+//! nemesis --minutes 5 --seed 7 --faults kill,pause
+//! nemesis --rolling --next-binary OTHER             # upgrade and rollback; no request may fail
+//! nemesis --messages --minutes 3                    # MQTT triggers instead of bank transfers; every disruption once
+//! ```
+//!
+//! The first line of output reproduces the faults and operations, but not their timing. A failed run keeps its histories and logs, where
+//! `NEMESIS` marks each fault. Pass `--no-bank` if `--next-binary` has no replicated SQLite. Only `power-cuts` loses unsynced writes.
 
 use std::{
     io,

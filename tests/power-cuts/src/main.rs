@@ -1,4 +1,12 @@
 //! The `power-cuts` command line. See the library's documentation for the design.
+//!
+//! It needs `/dev/fuse`.
+//!
+//! ```text
+//! power-cuts --seed 1 --life 12                       # reproduce a failure
+//! power-cuts --cuts 50 --forget-fsync                 # the checker must report losses
+//! power-cuts --bank --cuts 100 --cuts-per-life 10     # three servers under replicated SQLite
+//! ```
 
 #![forbid(unsafe_code)]
 

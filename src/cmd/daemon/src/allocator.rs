@@ -2,6 +2,15 @@
 //!
 //! mimalloc also replaces `malloc`, so it serves RocksDB and SQLite. It purges freed pages only while it is being
 //! called, so a process that becomes idle after a burst would keep its peak.
+//!
+//! The options limit fragmentation, at the cost of page faults for each buffer of 512 KiB or more: a patch of a ConfigMap of 670 kB takes 60%
+//! more CPU. `MIMALLOC_ARENA_PURGE_IMMEDIATE_SIZE=32MiB` restores mimalloc's threshold.
+//!
+//! mimalloc's sampling profiler writes pprof's text format. Each process numbers its files from 1, so move them away as they appear:
+//!
+//! ```text
+//! MIMALLOC_PROFILE=/tmp/coracle.heap MIMALLOC_PROFILE_TIME_INTERVAL=7 MIMALLOC_PROFILE_SAMPLE_RATE=64KiB coracle up
+//! ```
 
 use std::{cell::Cell, convert::Infallible, ffi::c_long, time::Duration};
 

@@ -2,6 +2,13 @@
 //! [`runtime_ipc::deferred_files`] for the protocol.
 //!
 //! A deferred volume is still validated on every change, so a missing ConfigMap or Secret blocks the Pod as usual.
+//!
+//! All volumes of a Pod are written before a container starts if the Pod has an exec probe or hook, or if that container mounts one of them and:
+//!
+//! - is a Linux container;
+//! - imports a file API, as JavaScript, Python and Go components always do;
+//! - imports a host interface such as config, or is a Spin application, and mounts a volume other than the service account's; or
+//! - mounts a volume where the runtime looks for CA certificates.
 
 use std::{
     collections::HashMap,

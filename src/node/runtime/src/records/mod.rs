@@ -9,6 +9,9 @@
 //!
 //! A change is appended to the journal before its call returns, so a crash can tear only the entry of a call that got no
 //! response. On a full disk, creating and starting fail, while exits, stops and removals are queued in memory.
+//!
+//! The journal is format 2 of the directory. Format 1 is migrated at start, and a release that supports only format 1 then rejects the directory.
+//! The records from which HTTP containers resume are encrypted with a key that only the agent and the runtime hold in memory.
 
 mod directories;
 mod entry;

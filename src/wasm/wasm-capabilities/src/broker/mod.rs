@@ -9,6 +9,9 @@
 //!
 //! The protocols are implemented here, because the published clients open their own sockets, buffer without bound, or fail the
 //! connection on an oversized message, which the broker then sends again.
+//!
+//! A new broker needs a client here, and a variant of `EventSource` in `spin-app`. If guests receive its messages through a new export, add
+//! that to `Handler` and `EXPORTS` in `handlers.rs`, and to `inspect.rs` in `images`. List an interface that holds only types in `TYPE_INTERFACES`.
 
 mod dead_letters;
 mod heartbeat;
