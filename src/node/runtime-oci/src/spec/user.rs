@@ -200,6 +200,7 @@ mod tests {
         Some(Int64Value { value })
     }
 
+    /// Includes the overflow of CVE-2024-40635.
     #[test]
     fn image_user_is_resolved_by_name_or_id() {
         let root = root();

@@ -4,6 +4,7 @@ use super::*;
 
 const STATUS: &str = "cat /proc/self/status";
 
+/// Includes the inheritable set of CVE-2022-29162.
 #[tokio::test(flavor = "multi_thread")]
 async fn container_and_exec_have_only_default_privileges() {
     test_support::require_root!();

@@ -143,6 +143,7 @@ mod tests {
         assert_eq!(all.filter(|name| !seen.insert(*name)).collect::<Vec<_>>(), [""; 0]);
     }
 
+    /// CVE-2023-2431.
     #[test]
     fn missing_or_invalid_localhost_profile_is_an_error() {
         let dir = tempfile::tempdir().expect("a temporary directory");
