@@ -5,6 +5,31 @@
 //!
 //! A session is one future, and dropping it stops every command in it. The future makes blocking file system calls and
 //! is not `Send`, so it needs a thread of its own. It yields regularly, and its memory does not grow with its input.
+//!
+//! | Tool | Options |
+//! |---|---|
+//! | `cat` | `-u` |
+//! | `echo` | `-n -e -E`; others are printed |
+//! | `env` | `-i -u`, and a command |
+//! | `grep` | `-E -F -c -e -i -n -q -v -x`; no back-references |
+//! | `ls` | `-1 -A -F -L -R -S -a -d -h -l -n -p -r -t`; one entry per line, numeric owners, UTC |
+//! | `mkdir` | `-p` |
+//! | `rm` | `-f -r -R` |
+//! | `sh` | `-c -e -i -s -u`; a script file or stdin |
+//! | `sleep` | Fractions, and the suffixes `s m h d` |
+//! | `stat` | `-L -c`, with `%a %A %F %g %h %i %n %N %s %u %x %X %y %Y %z %Z` |
+//! | `tail` | `-c -n`, also with `+N`; one file |
+//! | `tar` | `-c -t -x -C -f -m -o -v --no-same-owner --no-same-permissions`; reads ustar, pax and GNU; no compression |
+//! | `test`, `[` | `-d -e -f -h -L -n -r -s -w -x -z = != -eq -ne -lt -le -gt -ge ! -a -o` |
+//! | `touch` | `-c` |
+//! | `false`, `printenv`, `pwd`, `true` | None |
+//!
+//! | Shell | Supported | Not supported |
+//! |---|---|---|
+//! | Commands | `;`, `&&`, `\|\|`, `\|`, `!`, `( )`, `{ }`, `if`, `for`, `while`, `until` | `&`, `case`, functions, `[[ ]]` |
+//! | Words | Quotes, `$x`, `${x:-y}`, `${x:+y}`, `${x:?y}`, `$?`, `$#`, `$@`, `$*`, `$1`, `$(...)`, `~`, `*`, `?`, `[a-z]` | Arithmetic, backquotes, other `${...}` forms, `IFS` |
+//! | Redirections | `<`, `>`, `>>`, `2>`, `2>>`, `2>&1`, `>&2` | Here-documents, other descriptors |
+//! | Built-ins | `:`, `break`, `cd`, `continue`, `exec`, `exit`, `export`, `help`, `set -e -u`, `unset` | `.`, `eval`, `read`, `shift`, `trap` |
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,13 @@
 //! The objects to check, from manifests or from a cluster.
+//!
+//! | Content | Treatment |
+//! |---|---|
+//! | Invalid YAML | A warning. The file's other documents are checked |
+//! | An object without a namespace | Gets that of the nearest `kustomization.yaml`, else that of the Argo CD Application or Flux Kustomization for its directory, else `default` |
+//! | Kustomize's `commonLabels`, and `labels` with `includeSelectors` | Added to the workloads and Services in and below its directory |
+//! | An export of a cluster, recognized by `resourceVersion` | k3s's packaged components, and Pods and Jobs that a controller created, are left out. Invalid objects cause one `Exported` warning for the file |
+//! | `${DOMAIN}` in a route | Replaced by the variable's name |
+//! | Services and Secrets that routes name, but that are absent | Assumed to be valid, with a note. cert-manager's Certificates, SealedSecrets and ExternalSecrets count as Secrets. With Traefik, a password Secret that is absent or generated causes a warning |
 
 use apimachinery::{
     json::{str_at, str_field},

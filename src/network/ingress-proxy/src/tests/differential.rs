@@ -1,6 +1,6 @@
 //! Generated requests go through the proxy and through nginx to one backend, which must receive the same from both.
 //!
-//! [`Difference`] lists the exceptions. docs/reference/network-limits.md repeats them.
+//! [`Difference`] lists the exceptions.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,18 @@
 //! Finds the site's installation of Traefik, and the features that it turns on.
+//!
+//! The first of these applies:
+//!
+//! | Installation | Settings that are read | Not read |
+//! |---|---|---|
+//! | A Deployment or DaemonSet of Traefik's image | Its arguments | A configuration file, environment variables |
+//! | A HelmChart | `valuesContent`, and that of its HelmChartConfig | `set`, `valuesSecrets` |
+//! | A Flux HelmRelease | `values` | `valuesFrom` |
+//! | Kustomize's `helmCharts` | `valuesInline`, and values files in the input | Other values files |
+//! | An Argo CD Application | `helm.values`, `valuesObject`, and `valueFiles` in the input | `parameters`, the defaults of a wrapping chart |
+//! | None of these | Traefik 3 in `kube-system`, with the HelmChartConfig `traefik` | The site's own installation, if k3s disables Traefik |
+//!
+//! A feature that the installation turns on causes no finding. If some settings could not be read, a missing feature is a warning instead of an
+//! error. Chart 27 or older, or a `v2` image tag, causes one warning instead of an error for each route of Traefik 2.
 
 use std::{
     fs,
