@@ -73,7 +73,7 @@ fn entry_modules(directory: &Path) -> Result<Vec<PathBuf>, CliError> {
 /// Whether `error` is about a framework's output without static files. Any other empty directory is probably a mistake.
 pub fn is_only_configuration(assets: &Assets, error: &ImageError) -> bool {
     matches!(error, ImageError::Package { source: PackageError::Assets(AssetsError::Empty), .. })
-        && assets.directory.join(IGNORE_FILE).exists()
+        && [IGNORE_FILE, "_worker.js"].iter().any(|name| assets.directory.join(name).exists())
 }
 
 /// Names the files and the rules that `artifact` lacks.
