@@ -198,7 +198,9 @@ fn blank_disk_is_formatted_once_and_one_with_a_partition_table_never() {
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     let disk = Disk::blank(&cluster.data().join("disk"));
     let mounts = Unmounter(cluster.data().join("agent/kubelet/mounts"));
-    let write_sector = |sector: &[u8]| std::fs::write(&disk.0, sector).expect("write to the disk");
+    // The kernel rejects writes while one of the kubelet's attempts to mount the device holds it.
+    let write_sector =
+        |sector: &[u8]| cluster.poll(|| std::fs::write(&disk.0, sector).map_err(|error| error.to_string()));
 
     // An MBR with one Linux partition.
     let mut mbr = [0; 512];
