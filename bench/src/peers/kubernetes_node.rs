@@ -11,9 +11,8 @@
 //! kubelet sets are covered by ordinary files.
 
 use std::{
-    env, fs,
+    env, fs, io,
     path::{Path, PathBuf},
-    process,
     time::Duration,
 };
 
@@ -23,7 +22,7 @@ use tokio::process::Command;
 
 use super::{Daemon, Kubernetes, kubernetes::CLIENT_QPS, processes};
 use crate::{
-    Arguments, command,
+    Arguments,
     containers::images::{Registry, WEB_PORT},
     deadline::with_timeout,
     error::BenchError,
@@ -35,6 +34,9 @@ use crate::{
 const NODE_NAME: &str = "node";
 const POD_CIDR: &str = "10.244.0.0/16";
 const MAX_PODS: u32 = 20_000;
+const CGROUPS: &str = "/sys/fs/cgroup";
+/// The namespace of CRI's containers, and the parent of their cgroups.
+const CONTAINERD_NAMESPACE: &str = "k8s.io";
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A full node has thousands of processes and namespaces.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -65,7 +67,7 @@ pub struct KubernetesNode {
     daemon: Daemon,
     /// Its cluster's processes include the node's.
     pub control_plane: Kubernetes,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 /// Runs `work` against a new cluster. It does nothing if Coracle's cluster is an existing one, or has the userspace datapath.
@@ -82,27 +84,8 @@ pub fn with_kubernetes_node(
         let node = KubernetesNode::start(arguments).await?;
         let cluster = &node.control_plane.cluster;
         let result = cluster.explained(work(&node).await).await.map_err(|error| node.daemon.log().explain(error));
-        drop(node);
-        result.and(remove_cgroups().await)
+        result.and(node.stop().await)
     })
-}
-
-/// The name of the containers' parent cgroup.
-fn cgroup_name() -> String {
-    format!("bench-{}", process::id())
-}
-
-/// Waits until the containers of a killed node have exited, and removes their cgroups from every hierarchy.
-async fn remove_cgroups() -> Result<(), BenchError> {
-    let mut find = Command::new("find");
-    find.args(["/sys/fs/cgroup", "-depth", "-type", "d", "-path", &format!("*/{}*", cgroup_name()), "-delete"]);
-    let removed = async {
-        while command::output(&mut find).await.is_err() {
-            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
-        }
-        Ok(())
-    };
-    with_timeout(EXIT_TIMEOUT, "the containers to exit", removed).await
 }
 
 impl KubernetesNode {
@@ -135,8 +118,37 @@ impl KubernetesNode {
             None => ("runc", registry.httpd()),
         };
         let name = format!("Kubernetes {} with {runtime}", control_plane.version);
-        Ok(Self { name, image, node_processes: processes([&daemon]), daemon, control_plane, _dir: temp_dir })
+        Ok(Self { name, image, node_processes: processes([&daemon]), daemon, control_plane, dir: temp_dir })
     }
+
+    /// Kills the cluster, waits until its containers have exited, and removes their cgroups.
+    async fn stop(self) -> Result<(), BenchError> {
+        let Self { daemon, control_plane, dir, .. } = self;
+        drop(daemon);
+        drop(control_plane);
+
+        let tasks = dir.path().join("containerd/io.containerd.runtime.v2.task").join(CONTAINERD_NAMESPACE);
+        let removed = async {
+            while remove_cgroups(&tasks).is_err() {
+                tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        with_timeout(EXIT_TIMEOUT, "the containers to exit", removed).await
+    }
+}
+
+/// Removes the cgroups of the containers that have a directory in `tasks`. It fails while one of them has a process.
+fn remove_cgroups(tasks: &Path) -> io::Result<()> {
+    // With cgroup v1, each subdirectory is a hierarchy.
+    let mut hierarchies = vec![PathBuf::from(CGROUPS)];
+    hierarchies.extend(fs::read_dir(CGROUPS)?.flatten().map(|entry| entry.path()));
+
+    for task in fs::read_dir(tasks).into_iter().flatten().flatten() {
+        let cgroups = hierarchies.iter().map(|hierarchy| hierarchy.join(CONTAINERD_NAMESPACE).join(task.file_name()));
+        cgroups.filter(|cgroup| cgroup.exists()).try_for_each(fs::remove_dir)?;
+    }
+    Ok(())
 }
 
 fn absolute(path: &Path) -> Result<PathBuf, BenchError> {
@@ -211,7 +223,6 @@ fn kubelet_config(dir: &Path) -> Value {
             "failSwapOn": false,
             "makeIPTablesUtilChains": false,
             "cgroupsPerQOS": false,
-        "cgroupRoot": format!("/{}", cgroup_name()),
             "enforceNodeAllocatable": [],
             "evictionHard": {"memory.available": "0%"},
             "imageGCHighThresholdPercent": 100,
