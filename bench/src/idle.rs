@@ -13,7 +13,6 @@ use crate::{
     cluster::{Cluster, Workload},
     command,
     error::{BenchError, try_all},
-    load,
     peers::with_kubernetes_node,
     processes::Processes,
     report::Report,
@@ -33,7 +32,7 @@ pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchEr
     let coracle = measure_coracle(arguments, report);
     let peer = with_kubernetes_node(arguments, async |node| {
         let cluster = &node.control_plane.cluster;
-        serve(cluster, &Workload::new("app", &node.image, arguments.port)).await?;
+        cluster.serve(&Workload::new("app", &node.image, arguments.port)).await?;
         let whole = format!("idle {}", node.name);
         let node_only = format!("{whole}, node only");
         observe(arguments, &[(&whole, &cluster.processes), (&node_only, &node.node_processes)], report).await
@@ -44,7 +43,7 @@ pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchEr
 fn measure_coracle(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     let observe_cluster = async |cluster: &Cluster, report: &mut Report| {
         cluster.import(&arguments.guest, &arguments.image).await?;
-        serve(cluster, &Workload::new("app", &arguments.image, arguments.port)).await?;
+        cluster.serve(&Workload::new("app", &arguments.image, arguments.port)).await?;
         observe(arguments, &[("idle", &cluster.processes)], report).await
     };
     if arguments.use_existing_cluster {
@@ -58,16 +57,11 @@ fn measure_coracle(arguments: &Arguments, report: &mut Report) -> Result<(), Ben
             let agent = Agent::join(arguments, testbed, cluster, AGENT, &[]).await?;
             command::import(&arguments.coracle, &agent.data_dir, &arguments.guest, &arguments.image).await?;
             let app = Workload::new("agent-app", &arguments.image, arguments.port).pod("nodeName", json!(AGENT));
-            serve(cluster, &app).await?;
+            cluster.serve(&app).await?;
             observe(arguments, &[("idle agent", &agent.processes)], report).await
         };
         testbed.run(Role::Up, &[], work).await
     })
-}
-
-async fn serve(cluster: &Cluster, app: &Workload) -> Result<(), BenchError> {
-    let address = cluster.deploy_with_node_port(app, cluster.node_ip().await?).await?;
-    load::until_ok(address, "/").await
 }
 
 /// Observes named sets of processes over the same period. The first must include the others.

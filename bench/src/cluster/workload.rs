@@ -13,7 +13,7 @@ use kube::{
 use serde_json::{Value, json};
 
 use super::{Cluster, core_path, group_path};
-use crate::{deadline::poll, error::BenchError};
+use crate::{deadline::poll, error::BenchError, load};
 
 /// The Pod annotation that sets how many requests an instance serves.
 const REUSE_ANNOTATION: &str = "coracle.dev/requests-per-instance";
@@ -105,6 +105,13 @@ impl Cluster {
         let port = service.spec.and_then(|spec| u16::try_from(spec.ports?.first()?.node_port?).ok());
         let port = port.ok_or_else(|| BenchError::Other(format!("Service {} has no node port", workload.name)))?;
         Ok(SocketAddr::new(node, port))
+    }
+
+    /// Like [`Self::deploy_with_node_port`] on any node, and waits for a response.
+    pub async fn serve(&self, workload: &Workload) -> Result<SocketAddr, BenchError> {
+        let address = self.deploy_with_node_port(workload, self.node_ip().await?).await?;
+        load::until_ok(address, "/").await?;
+        Ok(address)
     }
 
     async fn deploy_with_service(&self, workload: &Workload, service_type: &str) -> Result<Service, BenchError> {

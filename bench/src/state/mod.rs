@@ -31,7 +31,6 @@ use crate::{
     cluster::{Cluster, Workload},
     deadline::poll,
     error::{BenchError, try_all},
-    load,
     peers::Valkey,
     report::{Report, progress},
     testbed::{address_facing, with_testbed},
@@ -124,8 +123,8 @@ impl<'a> Setup<'a> {
             .pod("volumes", json!([{"name": "data", "hostPath": {"path": volume}}]))
             .container("volumeMounts", json!([{"name": "data", "mountPath": "/data"}]));
 
-        let replicated = Target::create(serve(cluster, &replicated).await?, "small", SMALL_MIB).await?;
-        let baseline = Target::create(serve(cluster, &baseline).await?, "small", SMALL_MIB).await?;
+        let replicated = Target::create(cluster.serve(&replicated).await?, "small", SMALL_MIB).await?;
+        let baseline = Target::create(cluster.serve(&baseline).await?, "small", SMALL_MIB).await?;
         baseline.expect_pragma("synchronous", SYNCHRONOUS_FULL).await?;
 
         let name = if servers == 1 { "1 server".to_owned() } else { format!("{servers} servers") };
@@ -158,13 +157,6 @@ async fn valkey_address(cluster: &Cluster) -> Result<SocketAddr, BenchError> {
     if address.ip().is_loopback() {
         address.set_ip(VALKEY_LOOPBACK_IP.into());
     }
-    Ok(address)
-}
-
-/// Deploys `workload`, and returns its node port once it responds.
-async fn serve(cluster: &Cluster, workload: &Workload) -> Result<SocketAddr, BenchError> {
-    let address = cluster.deploy_with_node_port(workload, cluster.node_ip().await?).await?;
-    load::until_ok(address, "/").await?;
     Ok(address)
 }
 
