@@ -74,6 +74,16 @@ fn virtual_ip_serves_load_balancers_and_ingresses() {
 }
 
 #[test]
+fn server_is_ready_only_once_the_virtual_ip_has_a_holder() {
+    let Some(mut lab) = Lab::new(1) else { return };
+    lab.node_flags = vec!["--virtual-ip".to_owned(), IPV4.to_owned()];
+    lab.start_node(0);
+
+    assert_eq!(holders(&lab, IPV4), [0], "{}", lab.last_logs());
+    request_api(&lab).expect("the first request succeeds");
+}
+
+#[test]
 fn reload_does_not_release_the_virtual_ip() {
     let Some(lab) = Lab::up(1, &["--virtual-ip", IPV4]) else { return };
     wait_for_holder(&lab, IPV4, None);

@@ -263,10 +263,13 @@ impl Server {
 
 impl Role for ::server::Server {
     async fn announce(&self) -> (upgrade::Identity, DiskBudget) {
+        let api = self.local_api();
+        api.wait_for_virtual_ip().await;
+
         print_line(&format!("Coracle serves at {}", self.url()));
         print_line(&format!("export KUBECONFIG={}", self.admin_kubeconfig().display()));
         systemd::ready();
-        (server_identity(&self.local_api(), self.admin_kubeconfig(), None), DiskBudget::default())
+        (server_identity(&api, self.admin_kubeconfig(), None), DiskBudget::default())
     }
 
     async fn ended(&self) -> Exit {

@@ -69,6 +69,11 @@ impl LocalApi {
         self.tasks.spawn("node-role", node_role::maintain(self.admin_client(), name.to_owned()));
     }
 
+    /// Waits, for a few seconds at most, until the admin kubeconfig's address is reachable if it is the virtual IP.
+    pub async fn wait_for_virtual_ip(&self) {
+        holder::wait_for_holder(self.virtual_ip).await;
+    }
+
     /// Transfers leadership, and with it the virtual IP, to another server. If none can take over, this server keeps both.
     pub async fn resign(&self) {
         tokio::join!(holder::resign(&self.store, self.virtual_ip), self.guest_store.resign());

@@ -83,6 +83,12 @@ impl Candidate {
         let _ = status.wait_for(|status| status.has_peer).await;
     }
 
+    /// Waits until this host or another has the IP, or until a [fault](Self::fault) keeps this host from knowing.
+    pub async fn wait_for_holder(&self) {
+        let mut status = self.0.status.clone();
+        let _ = status.wait_for(|status| status.is_held || status.has_seen_holder || status.fault.is_some()).await;
+    }
+
     /// Whether this host has the IP at present.
     pub fn is_held(&self) -> bool {
         self.0.status.borrow().is_held

@@ -35,6 +35,8 @@ pub struct Inputs {
 pub struct Status {
     pub fault: Option<String>,
     pub has_peer: bool,
+    /// Whether another host has had the IP since the driver started.
+    pub has_seen_holder: bool,
     pub is_held: bool,
 }
 
@@ -126,6 +128,9 @@ async fn elect(
         if let Some(packet) = packet.filter(|packet| !interface.own_macs.contains(&packet.sender)) {
             if packet.is_tagged {
                 status.send_if_modified(|status| !std::mem::replace(&mut status.has_peer, true));
+            }
+            if !matches!(packet.message, Message::Probe(_)) {
+                status.send_if_modified(|status| !std::mem::replace(&mut status.has_seen_holder, true));
             }
             let reply = election.receive(packet.message, packet.sender, Instant::now());
             interface.perform(Vec::from_iter(reply)).await?;

@@ -103,6 +103,7 @@ impl Role for RunningNode<'_> {
         serving.api.set_local_node(&self.name);
         wait_for_pod_statuses(&self.agent).await;
         self.agent.set_ready();
+        serving.api.wait_for_virtual_ip().await;
 
         self.node.progress.done();
         print_line(&summary(&serving.url, &serving.kubeconfig));

@@ -10,7 +10,7 @@ use component_base::{Backoff, Tasks};
 use kube::Client;
 use raft::RaftStore;
 use storage::Store;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use virtual_ip::{Candidate, Error, OVERLAP, RENEW_INTERVAL, Rank};
 
 use super::workloads::{self, Role};
@@ -18,6 +18,17 @@ use crate::{Config, Network, ServerError};
 
 /// Limits leadership transfers while no server can hold the IP.
 const RESIGN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
+/// Covers an election, and the interval between the leader's announcements.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Waits until a host has the `virtual_ip`. A connection that begins earlier on the future holder is stuck in address
+/// resolution, and fails after seconds with "no route to host".
+pub async fn wait_for_holder(virtual_ip: Option<IpAddr>) {
+    let Some(ip) = virtual_ip else { return };
+    if timeout(HOLDER_TIMEOUT, Candidate::join(ip).wait_for_holder()).await.is_err() {
+        tracing::warn!(%ip, "no host on this segment has the virtual IP yet");
+    }
+}
 
 /// Transfers the leadership if possible, and returns once the clients of the `virtual_ip` have moved too.
 pub async fn resign(store: &RaftStore, virtual_ip: Option<IpAddr>) {
