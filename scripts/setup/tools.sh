@@ -134,29 +134,21 @@ node_linters() {
     npm_ci .tools/node
 }
 
-# The dashboard's libraries, for its browser test, type check and SBOM. The build installs its own copy.
-dashboard_libraries() {
-    local web=src/cmd/dashboard/web
-    [ "$web/node_modules/.package-lock.json" -nt "$web/package-lock.json" ] && return
-    log "fetching the dashboard's libraries and Playwright from npm"
-    npm_ci $web
+# npm_libraries DIR DESCRIPTION: installs the packages of DIR, unless they are newer than its lock file.
+npm_libraries() {
+    [ "$1/node_modules/.package-lock.json" -nt "$1/package-lock.json" ] && return
+    log "fetching $2 from npm"
+    npm_ci "$1"
 }
 
-# The JavaScript adapter's libraries, for its unit tests and type check. The client installs its own copy.
-adapter_libraries() {
-    local adapter=adapters/javascript
-    [ "$adapter/node_modules/.package-lock.json" -nt "$adapter/package-lock.json" ] && return
-    log "fetching the JavaScript adapter's libraries from npm"
-    npm_ci $adapter
-}
+# For the dashboard's browser test, type check and SBOM. The build installs its own copy.
+dashboard_libraries() { npm_libraries src/cmd/dashboard/web "the dashboard's libraries and Playwright"; }
+
+# For the JavaScript adapter's unit tests and type check. The client installs its own copy.
+adapter_libraries() { npm_libraries adapters/javascript "the JavaScript adapter's libraries"; }
 
 # workerd with Miniflare's D1 and KV, on which the JavaScript guest's tests also run. Later versions need Node.js 22.
-workerd_reference() {
-    local reference=adapters/javascript/tests/workerd
-    [ "$reference/node_modules/.package-lock.json" -nt "$reference/package-lock.json" ] && return
-    log "fetching Miniflare and workerd from npm"
-    npm_ci $reference
-}
+workerd_reference() { npm_libraries adapters/javascript/tests/workerd "Miniflare and workerd"; }
 
 # The frameworks of the JavaScript tests need a newer Node.js than the adapter does.
 framework_node() {
