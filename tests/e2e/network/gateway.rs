@@ -1,9 +1,9 @@
 //! The built-in Gateway API implementation, as a client outside the cluster sees it.
 
-use std::{fs, process::Stdio};
+use std::fs;
 
 use serde_json::{Value, json};
-use test_support::{Process, tool};
+use test_support::tool;
 
 use super::lab::{Lab, items};
 use crate::admin::CRD_HAS_STATUS;
@@ -288,10 +288,7 @@ fn hostless_gateways_share_a_port(lab: &Lab) {
 /// The broker runs on the router, as a backend outside the cluster.
 fn tcp_route_carries_mqtt(lab: &Lab) {
     let ip = lab.router.ipv4;
-    let config = lab.dir().join("mosquitto.conf");
-    fs::write(&config, format!("user root\nallow_anonymous true\nlistener 11883 {ip}\n")).expect("write configuration");
-    let mut command = lab.router.command(tool("mosquitto"));
-    let _broker = Process::spawn(command.arg("-c").arg(&config).stderr(Stdio::null()));
+    let _broker = lab.start_broker(11883);
 
     let metadata = json!({"name": "broker", "labels": {"kubernetes.io/service-name": "broker"}});
     let objects = json!([

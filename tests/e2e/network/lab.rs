@@ -19,7 +19,7 @@ use std::{
     net::IpAddr,
     ops::Deref,
     path::{Path, PathBuf},
-    process::{Command, ExitStatus},
+    process::{Command, ExitStatus, Stdio},
     thread,
 };
 
@@ -27,7 +27,7 @@ use nemesis::machines::namespaces;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-use test_support::Process;
+use test_support::{Process, tool};
 
 pub use self::{
     host::{Host, enter},
@@ -231,6 +231,15 @@ impl Lab {
     /// Returns the reference of the busybox image.
     pub fn linux_image(&self) -> String {
         self.registry.image()
+    }
+
+    /// Starts Mosquitto on the router, with unlimited queues. It does not wait for the listener.
+    pub fn start_broker(&self, port: u16) -> Process {
+        let config = self.dir().join("mosquitto.conf");
+        let ip = self.router.ipv4;
+        let settings = format!("user root\nallow_anonymous true\nmax_queued_messages 0\nlistener {port} {ip}\n");
+        fs::write(&config, settings).expect("write configuration");
+        Process::spawn(self.router.command(tool("mosquitto")).arg("-c").arg(&config).stderr(Stdio::null()))
     }
 
     /// Imports a Wasm guest on every node as the image `name`.

@@ -1,6 +1,6 @@
 //! An app with an MQTT and a cron trigger, which must miss no message and repeat no tick during an upgrade.
 
-use std::{collections::HashSet, fs, path::PathBuf, process::Stdio, thread, time::Duration};
+use std::{collections::HashSet, fs, path::PathBuf, thread, time::Duration};
 
 use serde_json::json;
 use test_support::{Process, tool};
@@ -20,10 +20,7 @@ pub struct Triggers {
 impl Triggers {
     pub fn deploy(lab: &Lab, replicas: usize) -> Self {
         let ip = lab.router.ipv4;
-        let config = lab.dir().join("mosquitto.conf");
-        let settings = format!("user root\nallow_anonymous true\nmax_queued_messages 0\nlistener {BROKER_PORT} {ip}\n");
-        fs::write(&config, settings).expect("write configuration");
-        let broker = Process::spawn(lab.router.command(tool("mosquitto")).arg("-c").arg(&config).stderr(Stdio::null()));
+        let broker = lab.start_broker(BROKER_PORT);
 
         let dir = lab.dir().join("events");
         fs::create_dir(&dir).expect("create directory");
