@@ -123,6 +123,8 @@ expect_response() { eventually inside "curl -fsS --max-time 5 $1 | grep 'Hello f
 # Prints the URL of the example, and deploys it unless it runs already.
 example_url() { inside 'coracle run hello-http.wasm --detach 2>&1' | grep -om 1 'http://[0-9.:]*'; }
 
+extract_binary() { tar -xzf "$dist"/coracle-*-linux-"$arch".tar.gz -C "$1" --strip-components 2 --wildcards '*/bin/coracle'; }
+
 main_pid() { inside 'systemctl show --property MainPID --value coracle@up'; }
 
 # The process keeps its PID, and executes the file that has replaced its binary.
@@ -204,7 +206,7 @@ test_maintainer_scripts() {
 
 test_rpm() {
     # The same binary, packaged as if it were of an earlier commit.
-    tar -xzf "$dist"/coracle-*-linux-"$arch".tar.gz -C "$work" --strip-components 2 --wildcards '*/bin/coracle'
+    extract_binary "$work"
     SOURCE_DATE_EPOCH=1700000000 COMPRESSION=gzip packaging/package.sh "$arch" "$work/coracle" "$root/srv/earlier"
     cp tests/install/host.spec "$root/srv"
     inside 'rpmbuild -bb --quiet --define "_rpmdir /srv/host" host.spec; rpm --install host/*/*.rpm'
@@ -296,8 +298,13 @@ test_earlier_release() {
     mkdir -p "$data"
     tar -xzf tests/e2e/network/samples/loopback-cluster.tar.gz -C "$data" --exclude addresses
     install -m 644 scripts/coracle@.service "$root/etc/systemd/system"
-    touch "$root/usr/local/bin/coracle"
+    extract_binary "$root/usr/local/bin"
     inside 'systemctl daemon-reload; systemctl enable coracle@up'
+
+    # The sample has no CAs, because they would expire. It gets those of a new cluster.
+    inside 'systemd-run --unit keys --service-type=notify coracle server --config /dev/null --data-dir /srv/keys --listen 127.0.0.1:6443
+        systemctl stop keys'
+    mv "$root/srv/keys/server/pki" "$data/server"
 
     follow "Replacing a build from source with the package"
     expect_response http://127.0.0.1:30080/
