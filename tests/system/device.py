@@ -238,7 +238,9 @@ def check_pods_unaffected(cluster: Cluster, report: Report, name: str, command: 
             for level in [".", "..", "../.."]
             for file in ["cpu.max", "cpu.weight", "memory.max", "pids.max"]
         ]
-        return [containers, *read_cgroup(cluster, "client", "cgroup.procs"), *read_cgroup(cluster, "web", *files)]
+        processes = read_cgroup(cluster, "client", "cgroup.procs")
+        # The order of a recursive descent is random, because kubectl iterates over Go maps.
+        return [*sorted(containers.split()), *processes, *read_cgroup(cluster, "web", *files)]
 
     with report.check(f"{name} leaves the Pods and their cgroups alone"):
         before = state()
