@@ -243,6 +243,8 @@ def check_pods_unaffected(cluster: Cluster, report: Report, name: str, command: 
         return [*sorted(containers.split()), *processes, *read_cgroup(cluster, "web", *files)]
 
     with report.check(f"{name} leaves the Pods and their cgroups alone"):
+        # `client` runs sh and sleep. The watchdog of BusyBox's `timeout` outlives an earlier exec by up to a second.
+        eventually(lambda: expect_equal(len(read_cgroup(cluster, "client", "cgroup.procs")), 2))
         before = state()
         cluster.machine.run(command)
 
