@@ -65,7 +65,7 @@ export async function buildApp(request, toolchain) {
     }),
   ];
   // Only static files could expose them.
-  const sources = project.assetsDirectory === undefined ? [] : listSources(project, Object.keys(output.modules));
+  const sources = project.assetsDirectory === undefined ? [] : await listSources(project, Object.keys(output.modules));
   return { layers, sources, warnings: [...new Set(warnings)] };
 }
 

@@ -11,6 +11,9 @@ import { displayName, isHandwritten, ROOT_MODULE } from "./project.js";
 import { substitutionsPlugin } from "./resolve.js";
 import { unenvPlugin } from "./unenv.js";
 
+/** The conditions that select among the `exports` of a package. */
+export const CONDITIONS = ["workerd", "worker", "browser"];
+
 const IMPORTABLE_FILES = "a plain import gives a .css, .html, .sql or .txt file as a string, and a .bin file as bytes";
 const UNRESOLVED = /^Could not resolve "([^"*]+)"$/;
 const PRISMA_CLIENT = /^Could not resolve "(?:[.~#]|@\/|src\/).*(?:generated.*prisma|prisma.*(?:generated|client))/;
@@ -68,7 +71,7 @@ async function bundleOnce(project, external, hasAsyncContext) {
       bundle: true,
       external,
       format: "esm",
-      conditions: ["workerd", "worker", "browser"],
+      conditions: CONDITIONS,
       target: "firefox140",
       supported: {
         "dynamic-import": false,

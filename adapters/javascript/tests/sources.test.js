@@ -83,3 +83,34 @@ test("the sources of a bundle are exactly the files that it was built from or in
     assert.deepEqual(sources.filter((path) => path in files).sort(), secrets.sort(), `seed ${seed}`);
   }
 });
+
+test("the files that are imported only for their types are sources", async () => {
+  const server = {
+    "index.ts": `/// <reference path="./globals.d.ts" />
+      import type { A } from "./types.js";
+      import { type B } from "@/aliased";
+      import { C } from "./elided.js";
+      export type * from "./declared.js";
+      export type D = typeof import("./config.json");
+      import type { Missing } from "./missing";
+      // import "./commented.js";
+      export const page = \`<script type="module">
+        import { start } from "./client.js";
+      </script>\`;`,
+    "globals.d.ts": "declare const a: 1;",
+    "types.ts": 'import "./index"; export * from "./nested";',
+    "nested/index.d.ts": 'import { key } from "../key.js"; export const a: typeof key;',
+    "key.js": '/** @type {import("./documented").Key} */ export const key = "secret";',
+    "documented.ts": "",
+    "src/aliased.tsx": "",
+    "elided.js": "export class C {}",
+    "elided.d.ts": "",
+    "declared.d.ts": "",
+    "config.json": "{}",
+  };
+  const tsconfig = JSON.stringify({ compilerOptions: { paths: { "@/*": ["./src/*"] } } });
+  const files = { ...server, "tsconfig.json": tsconfig, "client.js": "", "commented.js": "" };
+  const { sources } = await build(files, { assets_directory: "." });
+
+  assert.deepEqual(sources.filter((path) => path in files).sort(), Object.keys(server).sort());
+});
