@@ -1,6 +1,6 @@
 // `bcryptjs` and `bcrypt`, on the host's implementation. The first is too slow to interpret, and the second is an addon.
 
-import { passwordHashes } from "coracle:password-hashes";
+import { passwordHashes } from "coracle:crypto-host";
 
 type Password = string | Uint8Array;
 type Callback<T> = (error: Error | null, result?: T) => void;

@@ -1,46 +1,61 @@
-// PBKDF2 and scrypt of `node:crypto`.
+// PBKDF2, scrypt and HKDF of `node:crypto`.
 
-import { type Data, toBytes } from "coracle:crypto-data";
-import { passwordHashes } from "coracle:password-hashes";
+import { type Callback, type Data, HOST_DIGESTS, hostDigest, runJob, toBytes, withCode } from "coracle:crypto-data";
+import { passwordHashes } from "coracle:crypto-host";
+import { type KeyObject, readSecret } from "coracle:crypto-keys";
 import { Buffer } from "node:buffer";
 import type { ScryptOptions } from "node:crypto";
+import { hkdf as deriveHkdf } from "@noble/hashes/hkdf";
+import { sha1 } from "@noble/hashes/legacy";
+import { sha256, sha384, sha512 } from "@noble/hashes/sha2";
 
-type Callback = (error: Error | null, key?: Buffer) => void;
+type Done = Callback<Buffer>;
+type HkdfArguments = [digest: string, key: Data | KeyObject, salt: Data, info: Data, length: number];
 /** Derives a key from arguments that have been validated. */
-type Job = () => Uint8Array;
+type Job = () => Buffer;
 
-const DIGESTS = ["sha1", "sha256", "sha384", "sha512"] as const;
+const MAX_HKDF_BLOCKS = 255;
 const MAX_INT32 = 2 ** 31 - 1;
 const SCRYPT_DEFAULTS = { N: 16384, r: 8, p: 1, maxmem: 32 * 1024 * 1024 };
 const SCRYPT_BLOCK_BYTES = 128;
 
 export function pbkdf2Sync(password: Data, salt: Data, iterations: number, length: number, digest: string): Buffer {
-  return Buffer.from(pbkdf2Job(password, salt, iterations, length, digest)());
+  return pbkdf2Job(password, salt, iterations, length, digest)();
 }
 
-export function pbkdf2(password: Data, salt: Data, iterations: number, length: number, digest: string, done: Callback) {
-  run(pbkdf2Job(password, salt, iterations, length, digest), done);
+export function pbkdf2(password: Data, salt: Data, iterations: number, length: number, digest: string, done: Done) {
+  runJob(pbkdf2Job(password, salt, iterations, length, digest), done);
 }
 
 export function scryptSync(password: Data, salt: Data, length: number, options?: ScryptOptions): Buffer {
-  return Buffer.from(scryptJob(password, salt, length, options)());
+  return scryptJob(password, salt, length, options)();
 }
 
-export function scrypt(password: Data, salt: Data, length: number, options: ScryptOptions | Callback, done?: Callback) {
-  if (typeof options === "function") run(scryptJob(password, salt, length), options);
-  else run(scryptJob(password, salt, length, options), done);
+export function scrypt(password: Data, salt: Data, length: number, options: ScryptOptions | Done, done?: Done) {
+  if (typeof options === "function") runJob(scryptJob(password, salt, length), options);
+  else runJob(scryptJob(password, salt, length, options), done);
+}
+
+export function hkdfSync(...[digest, key, salt, info, length]: HkdfArguments): ArrayBufferLike {
+  const hash = hostDigest(digest);
+  checkInteger("length", length, 0, MAX_HKDF_BLOCKS * HOST_DIGESTS[hash]);
+  const algorithm = { sha1, sha256, sha384, sha512 }[hash];
+  return deriveHkdf(algorithm, readSecret(key), toBytes(salt), toBytes(info), length).buffer;
+}
+
+export function hkdf(...[digest, key, salt, info, length, done]: [...HkdfArguments, Callback<ArrayBufferLike>]) {
+  // Invalid arguments throw, and nothing else can fail.
+  const derived = hkdfSync(digest, key, salt, info, length);
+  runJob(() => derived, done);
 }
 
 function pbkdf2Job(password: Data, salt: Data, iterations: number, length: number, digest: string): Job {
   checkInteger("iterations", iterations, 1);
   checkInteger("keylen", length, 0);
-  if (typeof digest !== "string") throw withCode(new TypeError("the digest must be a string"), "ERR_INVALID_ARG_TYPE");
-
-  const hash = DIGESTS.find((name) => name === digest.toLowerCase().replace(/^rsa-|-/g, ""));
-  if (!hash) throw withCode(new TypeError(`Invalid digest: ${digest}`), "ERR_CRYPTO_INVALID_DIGEST");
+  const hash = hostDigest(digest);
 
   const inputs = [toBytes(password), toBytes(salt)] as const;
-  return () => passwordHashes().pbkdf2(hash, ...inputs, iterations, length);
+  return () => Buffer.from(passwordHashes().pbkdf2(hash, ...inputs, iterations, length));
 }
 
 function scryptJob(password: Data, salt: Data, length: number, options: ScryptOptions = {}): Job {
@@ -57,7 +72,7 @@ function scryptJob(password: Data, salt: Data, length: number, options: ScryptOp
   if (SCRYPT_BLOCK_BYTES * r * (n + 2 + p) > maxmem) throw invalid("memory limit exceeded; raise maxmem");
 
   const inputs = [toBytes(password), toBytes(salt)] as const;
-  return () => passwordHashes().scrypt(...inputs, n, r, p, length);
+  return () => Buffer.from(passwordHashes().scrypt(...inputs, n, r, p, length));
 }
 
 /** Zero selects the default. */
@@ -68,24 +83,8 @@ function scryptOption(options: ScryptOptions, name: "N" | "r" | "p", alias: keyo
   return checkInteger(name, options[name] ?? options[alias] ?? 0, 0) || SCRYPT_DEFAULTS[name];
 }
 
-/** The job runs at once, because the app may then overwrite the password. */
-function run(job: Job, callback: Callback | undefined): void {
-  if (typeof callback !== "function") throw withCode(new TypeError("the callback is missing"), "ERR_INVALID_ARG_TYPE");
-
-  try {
-    const key = Buffer.from(job());
-    queueMicrotask(() => callback(null, key));
-  } catch (error) {
-    queueMicrotask(() => callback(error as Error));
-  }
-}
-
 function checkInteger(name: string, value: number, min: number, max = MAX_INT32): number {
   if (typeof value !== "number") throw withCode(new TypeError(`${name} must be a number`), "ERR_INVALID_ARG_TYPE");
   if (Number.isInteger(value) && value >= min && value <= max) return value;
   throw withCode(new RangeError(`${name} must be an integer from ${min} to ${max}`), "ERR_OUT_OF_RANGE");
-}
-
-function withCode(error: Error, code: string): Error {
-  return Object.assign(error, { code });
 }

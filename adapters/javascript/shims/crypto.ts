@@ -1,14 +1,33 @@
-// The hashes, HMACs, key derivation and random values of `node:crypto`. Web Crypto has the rest.
+// `node:crypto`, without ciphers, key agreement and key generation. This file has the hashes, HMACs and random values.
 
-import { type Data, toBytes } from "coracle:crypto-data";
-import { pbkdf2, pbkdf2Sync, scrypt, scryptSync } from "coracle:crypto-kdf";
+import { type Data, digestName, toBytes } from "coracle:crypto-data";
+import { hkdf, hkdfSync, pbkdf2, pbkdf2Sync, scrypt, scryptSync } from "coracle:crypto-kdf";
+import { createPrivateKey, createPublicKey, createSecretKey, KeyObject, readSecret } from "coracle:crypto-keys";
+import { createSign, createVerify, sign, verify } from "coracle:crypto-signatures";
 import { Buffer } from "node:buffer";
 import { hmac } from "@noble/hashes/hmac";
 import { md5, sha1 } from "@noble/hashes/legacy";
 import { sha224, sha256, sha384, sha512 } from "@noble/hashes/sha2";
 import type { CHash } from "@noble/hashes/utils";
+import * as constants from "unenv/node/internal/crypto/constants";
 
-export { pbkdf2, pbkdf2Sync, scrypt, scryptSync };
+export {
+  constants,
+  createPrivateKey,
+  createPublicKey,
+  createSecretKey,
+  createSign,
+  createVerify,
+  hkdf,
+  hkdfSync,
+  KeyObject,
+  pbkdf2,
+  pbkdf2Sync,
+  scrypt,
+  scryptSync,
+  sign,
+  verify,
+};
 
 const ALGORITHMS: Record<string, CHash> = { md5, sha1, sha224, sha256, sha384, sha512 };
 const MAX_RANDOM_BYTES = 65536;
@@ -17,32 +36,26 @@ const RANDOM_INT_RANGE = 2 ** 48;
 export const webcrypto = globalThis.crypto;
 export const subtle = webcrypto.subtle;
 
-/** A secret key. JWT libraries wrap their HMAC secrets in one. */
-export class KeyObject {
-  readonly type = "secret";
-  readonly symmetricKeySize: number;
-  readonly #bytes: Buffer;
-
-  constructor(bytes: Uint8Array) {
-    this.#bytes = Buffer.from(bytes);
-    this.symmetricKeySize = bytes.length;
-  }
-
-  export(): Buffer {
-    return Buffer.from(this.#bytes);
-  }
+interface HashState {
+  update(bytes: Uint8Array): unknown;
+  digest(): Uint8Array;
+  clone(): HashState;
 }
 
 class Hash {
-  readonly #state: { update(bytes: Uint8Array): unknown; digest(): Uint8Array };
+  readonly #state: HashState;
 
-  constructor(state: { update(bytes: Uint8Array): unknown; digest(): Uint8Array }) {
+  constructor(state: HashState) {
     this.#state = state;
   }
 
   update(data: Data, encoding?: BufferEncoding): this {
     this.#state.update(toBytes(data, encoding));
     return this;
+  }
+
+  copy(): Hash {
+    return new Hash(this.#state.clone());
   }
 
   digest(encoding?: BufferEncoding | "buffer"): Buffer | string {
@@ -56,11 +69,7 @@ export function createHash(algorithm: string): Hash {
 }
 
 export function createHmac(algorithm: string, key: Data | KeyObject): Hash {
-  return new Hash(hmac.create(findAlgorithm(algorithm), key instanceof KeyObject ? key.export() : toBytes(key)));
-}
-
-export function createSecretKey(key: Data, encoding?: BufferEncoding): KeyObject {
-  return new KeyObject(toBytes(key, encoding));
+  return new Hash(hmac.create(findAlgorithm(algorithm), readSecret(key)));
 }
 
 export function hash(algorithm: string, data: Data, encoding: BufferEncoding | "buffer" = "hex"): Buffer | string {
@@ -118,26 +127,26 @@ export function timingSafeEqual(first: Data, second: Data): boolean {
   return left.reduce((difference, byte, index) => difference | (byte ^ (right[index] as number)), 0) === 0;
 }
 
-function rejectAsymmetricKey(): never {
-  throw new Error("node:crypto has no asymmetric keys in this engine: use crypto.subtle");
-}
-
 function findAlgorithm(name: string): CHash {
-  const algorithm = ALGORITHMS[name.toLowerCase().replace(/^rsa-|-/g, "")];
+  const algorithm = ALGORITHMS[digestName(name)];
   if (!algorithm) throw new Error(`Digest method not supported: ${name}`);
   return algorithm;
 }
 
 export default {
+  constants,
   createHash,
   createHmac,
-  // `jsonwebtoken` accepts a secret key only if these exist, and falls back to one when they throw.
-  createPrivateKey: rejectAsymmetricKey,
-  createPublicKey: rejectAsymmetricKey,
+  createPrivateKey,
+  createPublicKey,
   createSecretKey,
+  createSign,
+  createVerify,
   getHashes,
   getRandomValues,
   hash,
+  hkdf,
+  hkdfSync,
   KeyObject,
   pbkdf2,
   pbkdf2Sync,
@@ -147,7 +156,9 @@ export default {
   randomUUID,
   scrypt,
   scryptSync,
+  sign,
   subtle,
   timingSafeEqual,
+  verify,
   webcrypto,
 };

@@ -17,11 +17,11 @@ test("every built-in loads", async () => {
 test("a function that needs an operating system throws when it is called", async () => {
   const { app } = await load({
     ...USES_LIBRARY,
-    [LIBRARY]: `import { spawn } from "child_process"; import { createSign } from "crypto"; import dgram from "dgram";
+    [LIBRARY]: `import { spawn } from "child_process"; import { createECDH } from "crypto"; import dgram from "dgram";
       import fs from "fs"; import net from "net"; import tls from "tls"; import { Worker } from "worker_threads";
       export const calls = {
         "child_process.spawn": () => spawn("date"),
-        "crypto.createSign": () => createSign("sha256"),
+        "crypto.createECDH": () => createECDH("prime256v1"),
         "dgram.createSocket": () => dgram.createSocket("udp4"),
         "fs.readFileSync": () => fs.readFileSync("a"),
         "net.Socket.connect": () => new net.Socket().connect(1),

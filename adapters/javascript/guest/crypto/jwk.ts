@@ -45,12 +45,12 @@ export function encodeJwk(key: Key): JsonWebKey {
   return { kty: keyType(curve), crv: CURVE_NAMES[curve], ...members };
 }
 
-/** Throws unless the JWK allows signatures with one of `algorithms`, and these options. */
-export function checkRestrictions(jwk: JsonWebKey, algorithms: string[], ...options: KeyOptions): void {
+/** Throws unless the JWK allows this use with one of `algorithms`, and these options. */
+export function checkRestrictions(jwk: JsonWebKey, use: "sig" | "enc", algorithms: string[], ...options: KeyOptions) {
   const [extractable, usages] = options;
-  const { alg, use, key_ops, ext } = jwk;
+  const { alg, key_ops, ext } = jwk;
   if (alg !== undefined && !algorithms.includes(alg)) throw invalid(`its alg is not ${algorithms.join(" or ")}`);
-  if (use !== undefined && use !== "sig" && usages.length > 0) throw invalid("its use is not sig");
+  if (jwk.use !== undefined && jwk.use !== use && usages.length > 0) throw invalid(`its use is not ${use}`);
   if (ext === false && extractable) throw invalid("it is not extractable");
 
   if (key_ops === undefined) return;

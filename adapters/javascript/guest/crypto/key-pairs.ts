@@ -1,11 +1,12 @@
 // Public and private keys: those of RSA, ECDSA and Ed25519. The engine's own trap, because it has no randomness for them.
 
-import { type Curve, decodeKey, encodeKey, generateKey, type Key } from "coracle:crypto/operations@0.1.0";
+import { type Curve, generateKey, type Key } from "coracle:crypto/operations@0.1.0";
 import { toBytes } from "../web/bytes.ts";
 import { hashName, normalize, type Parameters, RSA_ALGORITHMS, unsupported } from "./algorithms.ts";
 import { callHost } from "./host.ts";
 import { CURVE_NAMES, checkRestrictions, decodeJwk, encodeJwk } from "./jwk.ts";
-import { createKey, type KeyOptions } from "./keys.ts";
+import { keyOperations, validate } from "./key-operations.ts";
+import { checkUsages, createKey, type KeyOptions } from "./keys.ts";
 
 const ECDSA_CURVES = ["p256", "p384", "p521"] as const;
 
@@ -18,12 +19,12 @@ export function importKey(format: KeyFormat, data: unknown, parameters: Paramete
 
   let key: Key;
   if (format === "jwk") {
-    checkRestrictions(jwk, jwkAlgorithms(parameters), ...options);
+    checkRestrictions(jwk, "sig", jwkAlgorithms(parameters), ...options);
     key = validate(decodeJwk(jwk, curve));
   } else if (format === "raw" && curve) {
     key = validate({ tag: "curve", val: { curve, point: toBytes(data) } });
   } else if (format === "spki" || format === "pkcs8") {
-    key = callHost("import the key", () => decodeKey(format, toBytes(data)));
+    key = keyOperations.decode(format, toBytes(data));
   } else {
     throw unsupported("importKey", `${format} for ${parameters.name}`);
   }
@@ -45,14 +46,14 @@ export function exportKey(format: KeyFormat, cryptoKey: CryptoKey, key: Key): Ar
   }
 
   let encode: () => Uint8Array;
-  if (format === "spki" || format === "pkcs8") encode = () => encodeKey(format, key);
+  if (format === "spki" || format === "pkcs8") encode = () => keyOperations.encode(format, key);
   else if (format === "raw" && key.tag === "curve") encode = () => key.val.point;
   else throw unsupported("exportKey", `${format} for ${parameters.name}`);
 
   if (cryptoKey.type !== (format === "pkcs8" ? "private" : "public")) {
     throw new DOMException(`a ${cryptoKey.type} key cannot be exported as ${format}`, "InvalidAccessError");
   }
-  return new Uint8Array(callHost("export the key", encode)).buffer;
+  return new Uint8Array(encode()).buffer;
 }
 
 export function generateKeyPair(parameters: Parameters, ...options: KeyOptions): CryptoKeyPair {
@@ -72,8 +73,6 @@ export function generateKeyPair(parameters: Parameters, ...options: KeyOptions):
 
 function toCryptoKey(key: Key, parameters: Parameters, ...options: KeyOptions): CryptoKey {
   const type = key.val.secret ? "private" : "public";
-  if (type === "private" && options[1].length === 0)
-    throw new DOMException("a private key needs a usage", "SyntaxError");
   return createKey(type, key, keyAlgorithm(key, parameters), ...options);
 }
 
@@ -84,12 +83,6 @@ function keyAlgorithm(key: Key, parameters: Parameters): object {
   const { n, e } = key.val;
   const modulusLength = (n.length - 1) * 8 + (32 - Math.clz32(n[0] ?? 0));
   return { name, modulusLength, publicExponent: new Uint8Array(e), hash: { name: hashName(parameters) } };
-}
-
-/** Returns the key in its canonical form, such as without leading zeros. */
-function validate(key: Key): Key {
-  const format = key.val.secret ? "pkcs8" : "spki";
-  return callHost("import the key", () => decodeKey(format, encodeKey(format, key)));
 }
 
 /** Returns `undefined` for RSA. */
@@ -109,10 +102,4 @@ function jwkAlgorithms(parameters: Parameters): string[] {
   if (name === "Ed25519") return ["EdDSA", "Ed25519"];
   if (name === "ECDSA") return [namedCurve === "P-521" ? "ES512" : namedCurve.replace("P-", "ES")];
   return [hashName(parameters).replace("SHA-", name === "RSA-PSS" ? "PS" : "RS")];
-}
-
-function checkUsages(usages: KeyUsage[], allowed: KeyUsage[]): void {
-  for (const usage of usages) {
-    if (!allowed.includes(usage)) throw new DOMException(`the key cannot have the usage ${usage}`, "SyntaxError");
-  }
 }

@@ -13,6 +13,8 @@ const materials = new WeakMap<CryptoKey, Material>();
 
 export function createKey(type: KeyType, material: Material, algorithm: object, ...options: KeyOptions): CryptoKey {
   const [extractable, usages] = options;
+  if (type !== "public" && usages.length === 0) throw new DOMException(`a ${type} key needs a usage`, "SyntaxError");
+
   const key: CryptoKey = Object.create(CryptoKey.prototype, {
     type: { value: type },
     algorithm: { value: algorithm },
@@ -22,6 +24,12 @@ export function createKey(type: KeyType, material: Material, algorithm: object, 
   });
   materials.set(key, material);
   return key;
+}
+
+export function checkUsages(usages: KeyUsage[], allowed: KeyUsage[]): void {
+  for (const usage of usages) {
+    if (!allowed.includes(usage)) throw new DOMException(`the key cannot have the usage ${usage}`, "SyntaxError");
+  }
 }
 
 /** Returns the material, if the key may be used for this algorithm and operation. The algorithm determines `T`. */

@@ -1,19 +1,19 @@
 // Signatures with public and private keys.
 
-import * as host from "coracle:crypto/operations@0.1.0";
+import type * as host from "coracle:crypto/operations@0.1.0";
 import type { Bytes } from "../web/bytes.ts";
 import { HASHES, hashName, type Parameters, toUnsigned } from "./algorithms.ts";
-import { callHost } from "./host.ts";
+import { keyOperations } from "./key-operations.ts";
 import { materialFor } from "./keys.ts";
 
 export function sign(parameters: Parameters, key: CryptoKey, message: Bytes): Bytes {
   const material = materialFor<host.Key>(key, parameters, "sign");
-  return new Uint8Array(callHost("sign", () => host.sign(schemeOf(parameters, key), material, message)));
+  return keyOperations.sign(schemeOf(parameters, key), material, message);
 }
 
 export function verify(parameters: Parameters, key: CryptoKey, signature: Bytes, message: Bytes): boolean {
   const material = materialFor<host.Key>(key, parameters, "verify");
-  return callHost("verify", () => host.verify(schemeOf(parameters, key), material, message, signature));
+  return keyOperations.verify(schemeOf(parameters, key), material, message, signature);
 }
 
 function schemeOf(parameters: Parameters, key: CryptoKey): host.Scheme {

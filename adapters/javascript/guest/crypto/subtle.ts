@@ -1,8 +1,8 @@
 // `crypto.subtle`. Only `digest` is the engine's.
 
 import { cbc, ctr, gcm } from "@noble/ciphers/aes.js";
-import { equalBytes } from "@noble/ciphers/utils.js";
-import { type Bytes, toBytes } from "../web/bytes.ts";
+import { bytesToNumberBE, equalBytes, numberToBytesBE } from "@noble/ciphers/utils.js";
+import { type Bytes, concat, toBytes } from "../web/bytes.ts";
 import {
   AES_ALGORITHMS,
   DERIVATION_ALGORITHMS,
@@ -11,6 +11,7 @@ import {
   normalize,
   type Parameters,
   SECRET_KEY_ALGORITHMS,
+  toUnsigned,
   unsupported,
 } from "./algorithms.ts";
 import { derive } from "./derivation.ts";
@@ -22,12 +23,14 @@ import * as signatures from "./signatures.ts";
 
 type Algorithm = AlgorithmIdentifier;
 
+const AES_BLOCK_BYTES = 16;
+
 const methods = {
   async importKey(format: KeyFormat, data: unknown, algorithm: Algorithm, ...options: KeyOptions) {
     const parameters = normalize(algorithm);
     if (KEY_PAIR_ALGORITHMS.includes(parameters.name)) return keyPairs.importKey(format, data, parameters, ...options);
     if (!SECRET_KEY_ALGORITHMS.includes(parameters.name)) throw unsupported("importKey", parameters.name);
-    return importSecret(decodeSecret(format, data), parameters, ...options);
+    return importSecret(decodeSecret(format, data, parameters, ...options), parameters, ...options);
   },
 
   async exportKey(format: KeyFormat, key: CryptoKey) {
@@ -107,13 +110,28 @@ function crypt(operation: "encrypt" | "decrypt", parameters: Parameters, key: Cr
   const secret = materialFor<Bytes>(key, parameters, operation);
   const nonce = toBytes(name === "AES-CTR" ? counter : iv);
   const input = toBytes(data);
+  const counterBits = name === "AES-CTR" ? toUnsigned(parameters.length, "length") : undefined;
   try {
+    if (counterBits !== undefined) return applyCtr(secret, nonce, counterBits, input).buffer;
     const cipher =
-      name === "AES-GCM"
-        ? gcm(secret, nonce, additionalData && toBytes(additionalData))
-        : (name === "AES-CBC" ? cbc : ctr)(secret, nonce);
+      name === "AES-GCM" ? gcm(secret, nonce, additionalData && toBytes(additionalData)) : cbc(secret, nonce);
     return cipher[operation](input).slice().buffer;
   } catch (error) {
     throw new DOMException(`failed to ${operation}: ${(error as Error).message}`, "OperationError");
   }
+}
+
+/** Only the last `counterBits` of the block count up and wrap around, whereas `ctr` carries into the bits before them. */
+function applyCtr(secret: Bytes, block: Bytes, counterBits: number, input: Bytes): Bytes {
+  if (counterBits < 1 || counterBits > AES_BLOCK_BYTES * 8) throw new Error("the counter's length must be 1 to 128");
+  if (input.length > 2 ** counterBits * AES_BLOCK_BYTES) throw new Error("the counter would repeat: raise its length");
+
+  const period = 1n << BigInt(counterBits);
+  const start = bytesToNumberBE(block);
+  const bytesBeforeWrap = Number(period - (start % period)) * AES_BLOCK_BYTES;
+  const wrappedBlock = numberToBytesBE(start - (start % period), AES_BLOCK_BYTES);
+  return concat([
+    ctr(secret, block).encrypt(input.subarray(0, bytesBeforeWrap)),
+    ctr(secret, wrappedBlock).encrypt(input.subarray(bytesBeforeWrap)),
+  ]);
 }

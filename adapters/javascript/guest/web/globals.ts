@@ -4,6 +4,7 @@ import "unorm"; // Adds `String.prototype.normalize`.
 import { URLPattern } from "urlpattern-polyfill/urlpattern";
 import { waitUntil } from "../context.ts";
 import { passwordHashes } from "../crypto/host.ts";
+import { keyOperations } from "../crypto/key-operations.ts";
 import { installSubtleCrypto } from "../crypto/subtle.ts";
 import { clearTimeout, setInterval, setTimeout } from "../host/timers.ts";
 import { fetch } from "../http/fetch.ts";
@@ -59,6 +60,7 @@ define(globalThis, {
   TextDecoderStream,
   TextEncoderStream,
   URLPattern,
+  [Symbol.for("coracle.keyOperations")]: keyOperations,
   [Symbol.for("coracle.passwordHashes")]: passwordHashes,
   [Symbol.for("coracle.waitUntil")]: waitUntil,
 });

@@ -1,8 +1,8 @@
-// Key derivation of `node:crypto`. The expected bytes are those of Node.js.
+// Hashes and key derivation of `node:crypto`. The expected bytes are those of Node.js.
 
-import crypto, { pbkdf2, pbkdf2Sync, scrypt, scryptSync } from "node:crypto";
+import crypto, { hkdf, hkdfSync, pbkdf2, pbkdf2Sync, scrypt, scryptSync } from "node:crypto";
 import { promisify } from "node:util";
-import { differs, equal, fails, outcome, test, utf8 } from "./harness.ts";
+import { differs, equal, fails, hex, outcome, test, utf8 } from "./harness.ts";
 
 const PBKDF2 = "ea6c014dc72d6f8ccd1ed92ace1d41f0d8de8957";
 const SCRYPT = "16621b1eaeba1a929f0b199dff129ab5";
@@ -49,4 +49,19 @@ test("scrypt rejects a cost that is invalid or exceeds maxmem", async () => {
   equal(await derive({ N: 32768 }), error);
   equal(await derive({ N: 24 }), error);
   equal(await derive({ N: 65536, r: 1 }), error);
+});
+
+test("hkdf is right over several blocks, and has at most 255", async () => {
+  const derived = hkdfSync("sha256", "key", "salt", "info", 40);
+
+  equal(hex(derived.slice(32)), "ce99106e2585ace6");
+  equal(await promisify(hkdf)("sha256", crypto.createSecretKey(utf8("key")), "salt", "info", 40), derived);
+  await fails(() => hkdfSync("sha256", "key", "salt", "info", 255 * 32 + 1), "RangeError");
+});
+
+test("a copy of a hash continues independently", () => {
+  const hash = crypto.createHash("md5").update("a");
+
+  equal(hash.copy().update("bc").digest("hex"), "900150983cd24fb0d6963f7d28e17f72");
+  equal(hash.digest("hex"), "0cc175b9c0f1b6a831c399e269772661");
 });

@@ -39,7 +39,8 @@ test("a secret key round-trips as a JWK", async () => {
   equal(await subtle.exportKey("jwk", key), jwk);
 });
 
-test("an empty HMAC key is rejected", async () => {
+test("an HMAC key that is empty or not of its `length` is rejected", async () => {
+  await fails(() => subtle.importKey("raw", bytes(16), { ...HMAC, length: 256 }, false, ["sign"]), "DataError");
   await fails(() => subtle.importKey("raw", bytes(0), HMAC, false, ["sign"]), "DataError");
 });
 
@@ -113,11 +114,34 @@ test("a forged ciphertext, a wrong usage and the export of a protected key are r
   await fails(() => subtle.exportKey("raw", key), "InvalidAccessError");
 });
 
-test("a secret key with another algorithm's usage cannot be used for that", async () => {
-  const encrypt = async () => {
-    const key = await subtle.importKey("raw", bytes(16), HMAC, false, ["encrypt"]);
-    return subtle.encrypt({ name: "AES-GCM", iv: bytes(12) }, key, bytes(1));
+test("AES-CTR wraps its counter within `length` bits, and never repeats it", async () => {
+  const key = await subtle.importKey("raw", bytes(16), "AES-CTR", false, ["encrypt"]);
+  const keyStream = async (lastByte: number, length: number, size: number) => {
+    const counter = Uint8Array.of(...bytes(15), lastByte);
+    return hex(await subtle.encrypt({ name: "AES-CTR", counter, length }, key, new Uint8Array(size)));
   };
-  const reason = "the usages of a secret key are checked when it is used, not when it is imported";
-  equal(await outcome(encrypt), differs({ reason, coracle: "InvalidAccessError", workerd: "SyntaxError" }));
+
+  equal(await keyStream(0x1f, 4, 40), (await keyStream(0x1f, 128, 16)) + (await keyStream(0x10, 128, 24)));
+  await fails(() => keyStream(0, 1, 33), "OperationError");
+  await fails(() => keyStream(0, 0, 1), "OperationError");
+  await fails(() => keyStream(0, 129, 1), "OperationError");
+});
+
+test("a secret key has only the usages of its algorithm", async () => {
+  await fails(() => subtle.importKey("raw", bytes(16), HMAC, false, ["encrypt"]), "SyntaxError");
+  await fails(() => subtle.importKey("raw", bytes(16), HMAC, false, []), "SyntaxError");
+  await fails(() => subtle.generateKey({ name: "AES-GCM", length: 128 }, false, ["sign"]), "SyntaxError");
+  await fails(() => subtle.importKey("raw", bytes(16), "HKDF", false, ["sign"]), "SyntaxError");
+  await fails(() => subtle.importKey("raw", bytes(16), "PBKDF2", true, ["deriveBits"]), "SyntaxError");
+});
+
+test("the restrictions of a secret JWK apply", async () => {
+  const jwk = { kty: "oct", k: "AAAAAAAAAAAAAAAAAAAAAA", use: "enc", alg: "A128GCM" };
+  const importWith = (members: JsonWebKey) =>
+    subtle.importKey("jwk", { ...jwk, ...members }, "AES-GCM", true, ["encrypt"]);
+
+  equal((await importWith({})).type, "secret");
+  for (const members of [{ ext: false }, { key_ops: ["decrypt"] }, { use: "sig" }, { alg: "A128CBC" }]) {
+    await fails(() => importWith(members), "DataError");
+  }
 });
