@@ -49,13 +49,13 @@ def build(project: Project, installed: Installed, cache: Cache, tools: Tools) ->
     libraries = {}
     for module, extension in used_by(project, installed).items():
         try:
-            libraries[module] = _library(project.root, extension, cache, tools)
+            libraries[module] = _library(extension, cache, tools)
         except BuildError as error:
             installed.unavailable[module] = str(error)
     return libraries
 
 
-def _library(root: Path, extension: RustExtension, cache: Cache, tools: Tools) -> Path:
+def _library(extension: RustExtension, cache: Cache, tools: Tools) -> Path:
     def fill(directory: Path) -> None:
         # An edit saves the imports of these modules.
         from . import cargo, sdist
@@ -68,7 +68,7 @@ def _library(root: Path, extension: RustExtension, cache: Cache, tools: Tools) -
         progress(f"Compiling {extension['package']} for WebAssembly, which can take minutes and is done only once")
         work = directory.resolve() / "work"
         work.mkdir()
-        source = sdist.download(extension["pin"], root, work, tools)
+        source = sdist.download(extension["sdist"], extension["hashes"], work, tools)
         try:
             cargo.compile_library(source, extension, work, tools.parse_toml).rename(directory / _LIBRARY)
         except CompilationError as error:
@@ -91,7 +91,8 @@ def _check_prerequisites(extension: RustExtension, cache: Cache) -> str:
 
 
 def _key(extension: RustExtension) -> str:
-    return digest([builder_digest("cargo"), GUEST_PYTHON, extension["checksum"]])
+    source = extension["hashes"] or [extension["sdist"]]
+    return digest([builder_digest("cargo"), GUEST_PYTHON, extension["checksum"], *source])
 
 
 def _save(entry: Path, log: str) -> None:

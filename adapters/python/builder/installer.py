@@ -17,13 +17,17 @@ from .errors import BuildError, ResolutionError
 from .packages import NATIVE_CODE, Installed, RustExtension
 from .requirements import Requirements, name_of, read_text
 from .tools import GUEST_PYTHON, Tools, progress
+from .uv import Uv
 
 # A native package's wheel for any interpreter has its pure fallback, and old releases have no wheels for new ones.
-_WHEEL_PYTHONS = (GUEST_PYTHON, "3.12", "3.10", "3.8", "3.7")
+# A lock file may have the wheels of only one.
+_WHEEL_PYTHONS = (GUEST_PYTHON, "3.13", "3.12", "3.11", "3.10", "3.9", "3.8", "3.7")
 _PLATFORM = ("--python-platform", "x86_64-manylinux_2_28")
 # uv exits with 1 if the requirements cannot be met, and with 2 after other errors, such as those of the network.
 UNSATISFIABLE = 1
 CONCURRENCY = 6
+_EXCLUDED = catalog.SERVERS | catalog.C_PACKAGES
+_HASH_MISMATCH = "Hash mismatch"
 
 _BINARY_SUFFIXES = (".so", ".pyd", ".dylib", ".dll")
 # Some of these differ between installations of one wheel.
@@ -47,7 +51,7 @@ def explain(stderr: str, summary: str, python: str = GUEST_PYTHON) -> str:
     return f"{summary}:\n{stderr.strip()}"
 
 
-def rust_extension(package: str, pin: str, binary: Path, metadata: Path) -> RustExtension | None:
+def rust_extension(package: str, binary: Path, metadata: Path) -> RustExtension | None:
     """Recognises PyO3 by the source paths in a wheel's binary, which saves the download of each C package's source."""
     content = binary.read_bytes()
     tag = re.search(r"(?m)^Tag: cp3(\d+)-(\w+)-", read_text(metadata / "WHEEL"))
@@ -56,7 +60,8 @@ def rust_extension(package: str, pin: str, binary: Path, metadata: Path) -> Rust
         return None
     return RustExtension(
         package=package,
-        pin=pin,
+        sdist="",
+        hashes=[],
         checksum=digest([content]),
         python=f"3.{tag[1]}",
         is_abi3=tag[2] == "abi3",
@@ -71,7 +76,8 @@ class Installer:
         self._scratch = directory / "scratch"
         self._tools = tools
         self._result = Installed(directory / "site-packages")
-        self._options: list[str] = []
+        # The pins whose wheel for the guest's Python is not in the lock file.
+        self._unlocked_wheels: set[str] = set()
         self._contents: list[str | bytes] = []
         self._backports: set[str] = set()
 
@@ -79,15 +85,14 @@ class Installer:
         progress("Installing the dependencies")
         self._scratch.mkdir()
         self._result.directory.mkdir()
-        self._options = declared.options
+        self._uv = Uv(self._root, self._scratch, self._tools, declared)
 
         lines = [line for line in declared.lines if not self._omit(name_of(line))]
         pins = [line for line in declared.lines if line not in lines and re.fullmatch(r"[\w.-]+==[\w.]+", line)]
-        hashes = {name_of(line): re.findall(r"--hash[= ]\S+", line) for line in lines}
+        lines = self._uv.requirements(lines, lambda name: name in _EXCLUDED)
 
         # WASI has no time zone database.
-        resolved = self._resolve([*lines, "tzdata"], declared.constraints + pins)
-        self._install_all([" ".join([pin, *hashes.get(name_of(pin), [])]) for pin in resolved])
+        self._install_all(self._resolve([*lines, "tzdata"], declared.constraints + pins))
         self._install_all(sorted({catalog.BACKPORTS[name] for name in self._backports - self._result.owners.keys()}))
         if self._result.extensions:
             self._find_importers()
@@ -127,16 +132,13 @@ class Installer:
 
         if result.returncode != 0:
             error = ResolutionError if result.returncode == UNSATISFIABLE else BuildError
-            raise error(explain(result.stderr, f"the dependencies cannot be resolved for Python {GUEST_PYTHON}"))
-        return result.stdout.splitlines()
+            summary = f"the dependencies cannot be resolved for Python {GUEST_PYTHON}{self._uv.hint()}"
+            raise error(explain(result.stderr, summary))
+        return self._uv.pins(result)
 
     def _compile(self, lines: list[str], constraints: list[str], *options: str) -> CompletedProcess[str]:
-        return self._tools.uv(
-            *("compile", self._write([*self._options, *lines]), "--constraints", self._write(constraints)),
-            *("--excludes", self._write(sorted(catalog.SERVERS | catalog.C_PACKAGES))),
-            *("--python-version", GUEST_PYTHON, *_PLATFORM, "--no-annotate", "--no-header", *options),
-            cwd=self._root,
-        )
+        excludes = ("--excludes", self._uv.write(sorted(_EXCLUDED)))
+        return self._uv.compile(lines, constraints, *excludes, "--python-version", GUEST_PYTHON, *_PLATFORM, *options)
 
     def _succeeded(self, line: str, result: CompletedProcess[str]) -> bool:
         if result.returncode == UNSATISFIABLE:
@@ -155,17 +157,21 @@ class Installer:
 
     def _download(self, pin: str) -> Path | None:
         target = Path(tempfile.mkdtemp(dir=self._scratch))
-        command = ("install", "--no-deps", "-r", self._write([*self._options, pin]), "--target", target)
+        mismatch = ""
         for version in _WHEEL_PYTHONS:
             options = ("--only-binary", ":all:", "--python-version", version, *_PLATFORM)
-            result = self._tools.uv(*command, *options, cwd=self._root)
+            result = self._uv.install([pin], "--target", target, *options)
             if result.returncode == 0:
                 return target
-            if "Hash mismatch" in result.stderr:
-                raise BuildError(result.stderr.strip())
+            if _HASH_MISMATCH in result.stderr:
+                mismatch = result.stderr
+                if version == GUEST_PYTHON:
+                    self._unlocked_wheels.add(pin)
 
         # Without a compiler, a source distribution builds its pure fallback, or fails quickly.
-        result = self._tools.uv(*command, cwd=self._root, env={"CC": "false", "CXX": "false", "CARGO": "false"})
+        result = self._uv.install([pin], "--target", target, env={"CC": "false", "CXX": "false", "CARGO": "false"})
+        if result.returncode != 0 and (mismatch or _HASH_MISMATCH in result.stderr):
+            raise BuildError((mismatch or result.stderr).strip())
         return target if self._succeeded(pin, result) else None
 
     def _merge(self, pin: str, target: Path) -> None:
@@ -196,10 +202,25 @@ class Installer:
                 destination.write_bytes(content)
 
         for module, path in binaries.items():
-            if len(binaries) == 1 and (extension := rust_extension(owner, pin, path, metadata)):
+            if len(binaries) == 1 and (extension := rust_extension(owner, path, metadata)):
+                self._add_source(extension, pin)
                 self._result.extensions[module] = extension
             else:
                 self._result.unavailable[module] = NATIVE_CODE
+
+    def _add_source(self, extension: RustExtension, pin: str) -> None:
+        """Finds the source distribution in the index of the wheel. The project's hashes override that of the index."""
+        result = self._compile([pin], [], "--no-deps", "--format", "pylock.toml")
+        if result.returncode != 0:
+            raise BuildError(explain(result.stderr, f"failed to find the source distribution of {pin}"))
+
+        if sdist := self._tools.parse_toml(result.stdout)["packages"][0].get("sdist"):
+            listed = [f"sha256:{value}" for name, value in sdist.get("hashes", {}).items() if name == "sha256"]
+            locked = self._uv.hashes(pin)
+            extension["sdist"] = sdist.get("url") or (self._root / sdist["path"]).resolve().as_uri()
+            extension["hashes"] = [value for value in listed if not locked or value in locked] or locked
+        if pin in self._unlocked_wheels and not extension["is_abi3"]:
+            extension["python"] = GUEST_PYTHON
 
     def _find_importers(self) -> None:
         referenced: dict[str, set[str]] = {}
@@ -212,8 +233,3 @@ class Installer:
             while found := {name for name, names in referenced.items() if names & importers} - importers:
                 importers |= found
             extension["importers"] = sorted(importers)
-
-    def _write(self, lines: list[str]) -> str:
-        with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt", dir=self._scratch, delete=False) as file:
-            file.write("\n".join(lines))
-        return file.name

@@ -7,7 +7,7 @@ from typing import TypedDict
 
 from . import requirements
 from .cache import Cache, builder_digest, digest
-from .tools import Tools, read_json
+from .tools import Tools, index_settings, read_json
 
 NATIVE_CODE = "has native code, which cannot run in WebAssembly"
 
@@ -17,9 +17,11 @@ class RustExtension(TypedDict):
 
     # The name and version.
     package: str
-    # The requirement, with any hashes.
-    pin: str
-    # Identifies the wheel's binary, and with it the source.
+    # The URL of the source distribution in the wheel's index, or "".
+    sdist: str
+    # The permitted hashes of that file, as ALGORITHM:DIGEST.
+    hashes: list[str]
+    # Identifies the wheel's binary.
     checksum: str
     # The version that the wheel was built for. With the stable ABI, that is the oldest that it supports.
     python: str
@@ -54,7 +56,7 @@ def install(root: Path, cache: Cache, tools: Tools) -> Installed:
         installed = Installer(root, directory, tools).install(requirements.read(root, tools.parse_toml))
         (directory / "installed.json").write_text(json.dumps({**asdict(installed), "directory": None}))
 
-    version = builder_digest("catalog", "extensions", "installer", "packages", "requirements")
-    key = digest([version, *requirements.inputs(root)])
+    version = builder_digest("catalog", "extensions", "indexes", "installer", "locks", "packages", "requirements", "uv")
+    key = digest([version, *index_settings(), *requirements.inputs(root)])
     directory = cache.entry("packages", key, fill)
     return Installed(**{**read_json(directory / "installed.json"), "directory": directory / "site-packages"})

@@ -8,13 +8,16 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
+from . import indexes
 from .errors import BuildError
+from .indexes import Index, Table
 
-TomlParser = Callable[[str], dict[str, Any]]
+TomlParser = Callable[[str], Table]
 
-_MANIFESTS = ("pyproject.toml", "uv.lock", "poetry.lock", "Pipfile", "Pipfile.lock", "setup.py")
+_MANIFESTS = ("pyproject.toml", "uv.toml", "Pipfile", "setup.py")
+_LOCKS = ("poetry.lock", "pdm.lock", "Pipfile.lock", "pylock.toml")
+_ARCHIVES = (".whl", ".tar.gz", ".zip")
 # The lists that count if no manifest declares a dependency. Of each group, the first that exists is read.
 _PRODUCTION_LISTS = tuple(
     f"requirements{separator}{name}.txt" for name in ("production", "prod") for separator in "/-_"
@@ -26,6 +29,14 @@ _BASE_LISTS = (
     "requirement.txt",
     "Requirements.txt",
 )
+# Pipenv also accepts each marker as a key of a dependency.
+_MARKER_KEYS = re.compile(r"os_name|sys_platform|platform_\w+|python_(full_)?version|implementation_(name|version)")
+_OTHER_KEYS = frozenset(
+    """
+    allow-prereleases branch develop editable extras file git hashes index marker markers optional path platform python
+    ref rev source subdirectory tag url version workspace
+    """.split()
+)
 
 
 @dataclass
@@ -36,6 +47,12 @@ class Requirements:
     constraints: list[str] = field(default_factory=list)
     options: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    # The manifests' indexes, by their names in lower case.
+    indexes: dict[str, Index] = field(default_factory=dict)
+    # The indexes to which a name, or a glob pattern of names, is bound. Each has a marker, or "".
+    sources: dict[str, list[tuple[Index, str]]] = field(default_factory=dict)
+    # The lock file that belongs to the lines.
+    lock: Path | None = None
 
 
 def inputs(root: Path) -> list[str | bytes]:
@@ -48,49 +65,74 @@ def inputs(root: Path) -> list[str | bytes]:
         with contextlib.suppress(BuildError):
             _read_other_list(root, listed)
 
-    archives = [line for line in listed.lines if line.endswith((".whl", ".tar.gz", ".zip")) and "://" not in line]
+    locations = [line.rpartition("@")[2].partition(" ;")[0].strip() for line in listed.lines if "://" not in line]
+    archives = [location for location in locations if location.endswith(_ARCHIVES)]
     for name in ("pyproject.toml", "Pipfile"):
         if (root / name).is_file():
-            archives += re.findall(r"""\bpath\s*=\s*["'](.+?\.whl)["']""", read_text(root / name))
-    files = [root / name for name in (*_MANIFESTS, *archives)]
+            archives += re.findall(r"""\b(?:path|file)\s*=\s*["'](.+?)["']""", read_text(root / name))
+    files = [_uv_lock(root), *(root / name for name in (*_MANIFESTS, *_LOCKS, *archives))]
     return [repr(listed), *(path.read_bytes() if path.is_file() else b"" for path in files)]
 
 
 def read(root: Path, parse_toml: TomlParser) -> Requirements:
-    def load(name: str) -> dict[str, Any]:
-        parse = json.loads if name == "Pipfile.lock" else parse_toml
-        try:
-            return parse(read_text(root / name)) if (root / name).is_file() else {}
-        except ValueError as error:
-            raise BuildError(f"{name} is invalid: {error}") from None
-
     result = Requirements()
-    if (root / "requirements.txt").is_file():
-        includes_project = _read_list(root, root / "requirements.txt", result, result.lines, ())
-        if result.lines and not includes_project:
-            return result
+    has_list = (root / "requirements.txt").is_file()
+    includes_project = has_list and _read_list(root, root / "requirements.txt", result, result.lines, ())
 
-    # The first manifest that declares any dependencies counts, whatever requirements.txt adds.
-    listed = result.lines
-    result.lines = []
-    _read_pyproject(load("pyproject.toml"), load("uv.lock") or load("poetry.lock"), result)
-    if not result.lines:
-        packages = load("Pipfile.lock").get("default") or load("Pipfile").get("packages", {})
-        for name, specification in packages.items():
-            _add_table(name, specification, result)
-        _add_indexes(load("Pipfile").get("source", []), result)
-    if not result.lines and (root / "setup.py").is_file():
-        result.lines += _install_requires(read_text(root / "setup.py"))
-    result.lines = listed + result.lines
+    # A list that is exported from pyproject.toml has lost the packages' indexes.
+    pyproject = load(root / "pyproject.toml", parse_toml)
+    _read_sources(pyproject, result)
+    result.options[:0] = indexes.uv_options(load(root / "uv.toml", parse_toml) or _tool(pyproject, "uv"))
+
+    locks = []
+    if includes_project or not result.lines:
+        # The first manifest that declares any dependencies counts, whatever requirements.txt adds.
+        listed = result.lines
+        result.lines = []
+        _read_pyproject(pyproject, result)
+        if result.lines:
+            locks = [_uv_lock(root), root / "poetry.lock", root / "pdm.lock"]
+        else:
+            _read_pipfile(load(root / "Pipfile", parse_toml), result)
+            locks = [root / "Pipfile.lock"]
+        if not result.lines and (root / "setup.py").is_file():
+            result.lines += _install_requires(read_text(root / "setup.py"))
+        result.lines = listed + result.lines
     if not result.lines:
         _read_other_list(root, result)
+
+    result.lock = next((path for path in (*locks, root / "pylock.toml") if path.is_file()), None)
     return result
+
+
+def load(path: Path, parse_toml: TomlParser) -> Table:
+    """Returns an empty table if the file does not exist."""
+    parse = json.loads if path.name == "Pipfile.lock" else parse_toml
+    try:
+        return parse(read_text(path)) if path.is_file() else {}
+    except ValueError as error:
+        raise BuildError(f"{path.name} is invalid: {error}") from None
 
 
 def name_of(line: str) -> str:
     """Returns the normalised name of a requirement, or "" for a bare path or URL."""
     match = re.match(r"([A-Za-z0-9][\w.-]*)(?=$|[\s\[(<>=!~;@])", line)
     return re.sub(r"[-_.]+", "-", match[1]).lower() if match and not match[1].endswith(".whl") else ""
+
+
+def hashes_of(line: str) -> list[str]:
+    return re.findall(r"--hash[= ](\S+)", line)
+
+
+def marker_of(line: str) -> str:
+    return line.partition(" --hash")[0].partition(";")[2].strip()
+
+
+def with_markers(line: str, *markers: str | None) -> str:
+    """Returns a requirement that applies only where its own marker and all of `markers` do."""
+    conditions = [marker for marker in (marker_of(line), *markers) if marker]
+    combined = " and ".join(f"({marker})" if len(conditions) > 1 else marker for marker in conditions)
+    return line.partition(";")[0].strip() + (f" ; {combined}" if combined else "")
 
 
 def read_text(path: Path) -> str:
@@ -135,7 +177,7 @@ def _read_list(root: Path, path: Path, result: Requirements, lines: list[str], p
             includes_project = True
         elif line and not name_of(line) and "://" not in line and (root / location).is_dir():
             result.warnings.append(_local_directory(location))
-        elif re.search(r"@ file://.*/(work|croot|build|conda-bld|tmp)\b", line):
+        elif re.search(r"@ file://.*[_-]\d+/work\b", line):
             # In a conda environment, `pip freeze` prints the directories in which the packages were built.
             lines.append(name_of(line))
         elif line:
@@ -143,70 +185,139 @@ def _read_list(root: Path, path: Path, result: Requirements, lines: list[str], p
     return includes_project
 
 
-def _read_pyproject(pyproject: dict[str, Any], lock: dict[str, Any], result: Requirements) -> None:
-    tool = pyproject.get("tool", {})
-    sources = {name_of(name): source for name, source in tool.get("uv", {}).get("sources", {}).items()}
+def _uv_lock(root: Path) -> Path:
+    """Returns the path of the project's uv.lock, or of that of the workspace whose member it is."""
+    for parent in () if (root / "uv.lock").is_file() else root.resolve().parents:
+        member = re.escape(root.resolve().relative_to(parent).as_posix())
+        lock = parent / "uv.lock"
+        if lock.is_file() and re.search(rf'(?m)^source = {{ (editable|virtual) = "{member}" }}', read_text(lock)):
+            return lock
+    return root / "uv.lock"
+
+
+def _tool(pyproject: Table, name: str) -> Table:
+    table: Table = pyproject.get("tool", {}).get(name, {})
+    return table
+
+
+def _tables(dependencies: Table) -> list[tuple[str, Table]]:
+    """Flattens a section whose values are versions, tables, or lists of alternative tables."""
+    return [
+        (name, {"version": item} if isinstance(item, str) else item)
+        for name, value in dependencies.items()
+        for item in (value if isinstance(value, list) else [value])
+        if name != "python"
+    ]
+
+
+def _source_tables(pyproject: Table) -> list[tuple[str, Table]]:
+    """Returns the tables that can give a dependency a source. Those of an extra or a group do not apply."""
+    tables = _tables(_tool(pyproject, "uv").get("sources", {}))
+    tables += _tables(_tool(pyproject, "poetry").get("dependencies", {}))
+    return [(name, table) for name, table in tables if not {"extra", "group"} & table.keys()]
+
+
+def _read_sources(pyproject: Table, result: Requirements) -> None:
+    result.indexes["pypi"] = Index(indexes.PYPI)
+    for tool, key in (("poetry", "source"), ("pdm", "source"), ("uv", "index")):
+        result.indexes |= indexes.named(_tool(pyproject, tool).get(key, []))
+    for name, table in _source_tables(pyproject):
+        _bind(name, table, result)
+
+    for source in _tool(pyproject, "pdm").get("source", []):
+        for pattern in source.get("include_packages", []):
+            result.sources[re.sub(r"[-_.]+", "-", pattern).lower()] = [(result.indexes[source["name"].lower()], "")]
+
+
+def _bind(name: str, table: Table, result: Requirements) -> None:
+    if index := table.get("index") or table.get("source"):
+        if index.lower() not in result.indexes:
+            raise BuildError(f"{name} comes from the index {index}, which the project does not define; add it")
+        marker = marker_of(with_markers(name, *_markers(table)))
+        result.sources.setdefault(name_of(name), []).append((result.indexes[index.lower()], marker))
+
+
+def _read_pyproject(pyproject: Table, result: Requirements) -> None:
+    sources = _source_tables(pyproject)
     for line in pyproject.get("project", {}).get("dependencies", []):
-        source = sources.get(name_of(line))
-        if isinstance(source, dict) and "index" not in source:
-            _add_table(name_of(line), source, result)
-        else:
+        tables = [table for name, table in sources if name_of(name) == name_of(line)]
+        direct = [table for table in tables if {"git", "url", "path", "workspace"} & table.keys()]
+        for table in direct:
+            name_and_extras = re.split(r"[\s(<>=!~;@]+(?![^\[]*\])", line)[0]
+            _add_table(name_and_extras, table, result, marker_of(line))
+        # Where the marker of no source applies, the package comes from an index.
+        if all(map(_markers, direct)):
             result.lines.append(line)
 
     if not result.lines:
-        for name, value in tool.get("poetry", {}).get("dependencies", {}).items():
-            # Alternatives are listed from the oldest Python to the newest.
-            if name != "python":
-                _add_table(name, value[-1] if isinstance(value, list) else value, result)
+        for name, table in _tables(_tool(pyproject, "poetry").get("dependencies", {})):
+            _add_table(name, table, result)
 
-    _add_indexes([*tool.get("poetry", {}).get("source", []), *tool.get("uv", {}).get("index", [])], result)
-
-    # Of several versions of a package, the last is for the newest Python. Only uv records where each applies.
-    for name, package in {name_of(package["name"]): package for package in lock.get("package", [])}.items():
-        source = package.get("source", {})
-        if "git" in source or source.get("type") == "git":
-            url, _, commit = source.get("git", "").partition("#")
-            pin = f"git+{source.get('url', url.partition('?')[0])}@{source.get('resolved_reference', commit)}"
-            result.lines = [f"{name} @ {pin}" if name_of(line) == name else line for line in result.lines]
-        elif "resolution-markers" in package:
-            result.constraints += [
-                f"{name}=={fork['version']} ; {marker}"
-                for fork in lock["package"]
-                if fork["name"] == package["name"]
-                for marker in fork.get("resolution-markers", [])
-            ]
-        elif "version" in package:
-            result.constraints.append(f"{name}=={package['version']}")
+    if tables := _tool(pyproject, "poetry").get("source", []):
+        result.options += indexes.poetry_options(tables)
+    if tables := _tool(pyproject, "pdm").get("source", []):
+        result.options += indexes.pdm_options(tables)
 
 
-def _add_indexes(indexes: list[dict[str, Any]], result: Requirements) -> None:
-    """Omits PyPI, which every Pipfile lists: it would take precedence over the mirror that pip is configured with."""
-    urls = [index["url"] for index in indexes if "url" in index and index.get("name", "").lower() != "pypi"]
-    result.options += [f"--extra-index-url {url}" for url in urls]
+def _read_pipfile(pipfile: Table, result: Requirements) -> None:
+    result.indexes |= indexes.named(pipfile.get("source", []))
+    result.options += indexes.private_first(pipfile.get("source", []))
+    for name, table in _tables(pipfile.get("packages", {})):
+        _bind(name, table, result)
+        _add_table(name, table, result)
 
 
-def _add_table(name: str, value: str | dict[str, Any], result: Requirements) -> None:
-    """Adds a dependency in the notation of Poetry, Pipenv or uv's sources."""
-    table: dict[str, Any] = {"version": value} if isinstance(value, str) else value
-    if table.get("optional") or table.get("path") == ".":
+def _add_table(name: str, table: Table, result: Requirements, marker: str = "") -> None:
+    if table.get("optional") or "." in (table.get("path"), table.get("file")):
         return
-    if table.get("workspace") or not table.get("path", ".whl").endswith(".whl"):
+    if is_directory(table):
         result.warnings.append(_local_directory(table.get("path", name)))
-        return
+    else:
+        result.lines.append(with_markers(table_line(name, table), marker))
+
+
+def is_directory(table: Table) -> bool:
+    path = table.get("path") or table.get("file", "")
+    return "workspace" in table or (bool(path) and "://" not in path and not path.endswith(_ARCHIVES))
+
+
+def table_line(name: str, table: Table) -> str:
+    """Translates a dependency from the notation of Poetry, Pipenv or uv's sources."""
+    if unknown := [key for key in table if key not in _OTHER_KEYS and not _MARKER_KEYS.fullmatch(key)]:
+        raise BuildError(f"the key `{unknown[0]}` of the dependency {name} is not supported; add a requirements.txt")
 
     line = name + (f"[{','.join(table['extras'])}]" if table.get("extras") else "")
+    subdirectory = f"#subdirectory={table['subdirectory']}" if table.get("subdirectory") else ""
     if "git" in table:
+        # git@HOST:PATH is not a URL.
+        url = re.sub(r"^(\w+@[\w.-]+):", r"ssh://\1/", table["git"].removeprefix("git+"))
         revision = next((f"@{table[key]}" for key in ("rev", "ref", "tag", "branch") if key in table), "")
-        line += f" @ git+{table['git'].removeprefix('git+')}{revision}"
+        line += f" @ git+{url}{revision}{subdirectory}"
     elif location := table.get("url") or table.get("file") or table.get("path"):
-        line += f" @ {location}"
+        line += f" @ {location}{subdirectory}"
+    elif "://" in table.get("version", ""):
+        raise BuildError(f"the version of the dependency {name} is a URL; move it to the key `git` or `file`")
     else:
         line += specifier(table.get("version", "*"))
+    return with_markers(line, *_markers(table))
 
-    markers = [table["markers"]] if "markers" in table else []
+
+def _markers(table: Table) -> list[str]:
+    markers = [table[key] for key in ("marker", "markers") if key in table]
+    markers += [f"{key} {value}" for key, value in table.items() if _MARKER_KEYS.fullmatch(key)]
     if "platform" in table:
         markers.append(f"sys_platform == '{table['platform']}'")
-    result.lines.append(line + (" ; " + " and ".join(f"({marker})" for marker in markers) if markers else ""))
+    if table.get("python", "*") != "*":
+        markers.append(" or ".join(map(_python_marker, re.split(r"\|+", table["python"]))))
+    return markers
+
+
+def _python_marker(constraint: str) -> str:
+    """In Poetry, `<=3.9` includes 3.9.1."""
+    return " and ".join(
+        f"python_{'full_' if version.count('.') > 1 else ''}version {operator} '{version}'"
+        for operator, version in re.findall(r"([<>=!~]+)([^,]+)", specifier(constraint))
+    )
 
 
 def specifier(constraint: str) -> str:

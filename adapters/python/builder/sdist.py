@@ -2,44 +2,30 @@
 
 import hashlib
 import io
-import re
 import ssl
 import tarfile
 import urllib.request
 from pathlib import Path, PurePosixPath
 
-from . import requirements
 from .errors import BuildError
-from .tools import GUEST_PYTHON, Tools
+from .tools import Tools
 
 _TIMEOUT_SECONDS = 60
 
 
-def download(pin: str, root: Path, work: Path, tools: Tools) -> Path:
-    """Uses the indexes of the project in `root`, and returns the unpacked directory."""
-    options = requirements.read(root, tools.parse_toml).options
-    (work / "pin.txt").write_text("\n".join([*options, pin.partition(" --hash")[0]]), "utf-8")
-    arguments = ("--no-deps", "--format", "pylock.toml", "--python-version", GUEST_PYTHON)
-    result = tools.uv("compile", work / "pin.txt", *arguments, cwd=root)
-    if result.returncode != 0:
-        raise BuildError(f"needs its source distribution, which uv failed to find:\n{result.stderr.strip()}")
-
-    sdist = tools.parse_toml(result.stdout)["packages"][0].get("sdist")
-    if not sdist:
+def download(url: str, hashes: list[str], work: Path, tools: Tools) -> Path:
+    """Returns the unpacked directory. If there are `hashes`, the archive must have one of them."""
+    if not url:
         raise BuildError("has native code, and no source distribution to compile it from")
     try:
-        url = sdist.get("url") or (root / sdist["path"]).resolve().as_uri()
         with urllib.request.urlopen(url, timeout=_TIMEOUT_SECONDS, context=_tls_context(tools)) as response:
             archive = response.read()
     except OSError as error:
         raise BuildError(f"needs its source distribution, which failed to download: {error}") from None
 
-    # The project's own hashes take precedence over that of the index.
-    listed = sdist.get("hashes", {}).get("sha256")
-    expected = re.findall(r"--hash[= ]sha256:(\w+)", pin) or ([listed] if listed else [])
-    actual = hashlib.sha256(archive).hexdigest()
-    if expected and actual not in expected:
-        raise BuildError(f"needs its source distribution, which has the unexpected hash sha256:{actual}")
+    actual = f"sha256:{hashlib.sha256(archive).hexdigest()}"
+    if hashes and actual not in hashes:
+        raise BuildError(f"needs its source distribution, which has the unexpected hash {actual}")
 
     unpack(archive, work / "source")
     return work / "source"

@@ -4,6 +4,7 @@ import functools
 import importlib.util
 import json
 import os
+import re
 import shutil
 import sys
 from collections.abc import Mapping
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from .cache import Cache, digest
 from .errors import BuildError
+from .indexes import PYPI
 
 if TYPE_CHECKING:
     from subprocess import CompletedProcess
@@ -65,12 +67,17 @@ class Tools:
         return self._cache.entry("tools", digest([sys.platform, *requirements]), fill) / "lib"
 
     def uv(
-        self, *arguments: str | Path, cwd: Path, env: Mapping[str, str] | None = None, python: str = sys.executable
+        self, *arguments: str | Path, cwd: Path, env: Mapping[str, str] | None = None, python: str | None = None
     ) -> "CompletedProcess[str]":
-        """Runs `uv pip`. Unlike pip, it evaluates environment markers for another interpreter than its own."""
+        """Unlike pip, uv evaluates environment markers for another interpreter than its own."""
         cache = self._cache.entry("uv", "downloads", lambda _: None)
-        options = ("--quiet", "--cache-dir", cache, "--python", python)
-        return run(self._program(_UV), "pip", *arguments, *options, cwd=cwd, env={**self._uv_settings, **(env or {})})
+        options = ("--quiet", "--cache-dir", cache, "--python", python or sys.executable)
+        return run(self._program(_UV), *arguments, *options, cwd=cwd, env={**self._uv_settings, **(env or {})})
+
+    def public_index(self) -> str:
+        """Returns the URL of PyPI, or of the mirror that the host is configured with."""
+        env = {**self._uv_settings, **os.environ}
+        return re.sub(r"^[\w.-]+=", "", env.get("UV_DEFAULT_INDEX") or env.get("UV_INDEX_URL") or PYPI)
 
     def ca_bundle(self) -> Path:
         """Returns the CAs that pip trusts. On macOS, Python may have none of its own."""
@@ -109,6 +116,19 @@ class Tools:
             if f"{section}.{option}" in configured and variable not in os.environ
         }
         return {"UV_PYTHON_DOWNLOADS": "never", "UV_LINK_MODE": "copy", **settings}
+
+
+def index_settings() -> list[str | bytes]:
+    """Returns the host's configuration of package indexes, for a cache key. Running `pip config` would slow edits."""
+    is_setting = re.compile(r"(PIP|UV)_(\w*INDEX(_URL|_STRATEGY)?|FIND_LINKS|CONFIG_FILE)").fullmatch
+    variables = sorted(f"{name}={value}" for name, value in os.environ.items() if is_setting(name))
+
+    directories = [os.environ.get(name) for name in ("XDG_CONFIG_HOME", "APPDATA", "PROGRAMDATA")]
+    directories += ["/etc", "~", "~/.config", "~/Library/Application Support"]
+    names = ("pip.conf", ".pip/pip.conf", "pip/pip.conf", "pip/pip.ini", "uv/uv.toml")
+    files = [os.path.expanduser(f"{directory}/{name}") for directory in directories if directory for name in names]
+    files += [os.environ.get(name, "") for name in ("PIP_CONFIG_FILE", "UV_CONFIG_FILE")]
+    return [*variables, *(Path(file).read_bytes() for file in files if os.path.isfile(file))]
 
 
 def _python_with_pip(venv: Path) -> str | Path:

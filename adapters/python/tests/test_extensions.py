@@ -22,7 +22,8 @@ MODULE = "bcrypt._bcrypt"
 def installed_with(package: str = "bcrypt 5.0", python: str = "3.14", pyo3_minor: int = 27) -> Installed:
     extension = RustExtension(
         package=package,
-        pin="",
+        sdist="https://a.test/bcrypt.tar.gz",
+        hashes=["sha256:1"],
         checksum="1",
         python=python,
         is_abi3=False,
@@ -61,6 +62,13 @@ class ExtensionsTest(ProjectTest):
 
         self.assertEqual(self.build(), "bcrypt 5.0")
         self.assertEqual(self.problems(installed_with()), [])
+
+    def test_library_from_another_source_distribution_is_not_reused(self) -> None:
+        self.build()
+        other = installed_with("private bcrypt")
+        other.extensions[MODULE]["hashes"] = ["sha256:2"]
+
+        self.assertEqual(self.build(other), "private bcrypt")
 
     def test_unused_extension_is_not_built(self) -> None:
         self.app = self.project({"app.py": "import flask"})
@@ -115,10 +123,10 @@ class InputsTest(ProjectTest):
             {"WHEEL": "Tag: cp39-abi3-linux_x86_64", "rust.so": "pyo3-0.30.1/src", "c.so": "PyInit_c"}
         ).root
 
-        extension = rust_extension("a 1", "a==1", root / "rust.so", root)
+        extension = rust_extension("a 1", root / "rust.so", root)
 
         self.assertEqual(extension and (extension["python"], extension["pyo3"]), ("3.9", [0, 30]))
-        self.assertIsNone(rust_extension("a 1", "a==1", root / "c.so", root))
+        self.assertIsNone(rust_extension("a 1", root / "c.so", root))
 
     def test_archive_cannot_write_outside_its_directory(self) -> None:
         archive = io.BytesIO()

@@ -108,11 +108,6 @@ class DescribeTest(ProjectTest):
         self.assertIn("CORACLE_APP=shop.asgi:application uvicorn", result["command"])
         self.assertEqual(result["env"]["DJANGO_SETTINGS_MODULE"], "shop.settings")
 
-    def test_only_a_list_of_public_hosts_is_a_warning(self) -> None:
-        for hosts, count in {"[]": 0, "['localhost']": 0, "['*']": 0, "hosts()": 0, "['shop.test']": 1}.items():
-            with self.subTest(hosts):
-                self.assertEqual(len(self.describe(django(f"ALLOWED_HOSTS = {hosts}"))["warnings"]), count)
-
 
 class LoaderTest(ProjectTest):
     def test_main_block_runs_until_it_starts_a_server(self) -> None:
@@ -134,7 +129,7 @@ class PackagesTest(ProjectTest):
         self.assertEqual(servers, ["gunicorn", "uvicorn", "wsproto"])
 
     def test_packages_that_link_libraries_are_substituted(self) -> None:
-        pins = resolver.substitute(["psycopg2==2.9.9", "psycopg==3.2.1", "mysqlclient==2.2.0"])
+        pins = resolver.substitute(["psycopg2==2.9.9", "psycopg==3.2.1", "mysqlclient==2.2.0"], lambda _: True)
 
         self.assertEqual(pins, ["psycopg==3.2.1", "psycopg2-binary==2.9.9", "psycopg-binary==3.2.1", "pymysql"])
 

@@ -1,6 +1,5 @@
 """The formats in which projects declare dependencies."""
 
-import json
 import tempfile
 import unittest
 from pathlib import Path
@@ -44,14 +43,6 @@ class RequirementsTest(unittest.TestCase):
 
         self.assertEqual(result.lines, ["gunicorn", "redis==5.0", "django"])
 
-    def test_lock_file_pins_a_version_for_each_python(self) -> None:
-        fork = '[[package]]\nname = "a"\nversion = "{}"\nresolution-markers = ["{}"]\n'
-        lock = fork.format(1, "python_version < '3.12'") + fork.format(2, "python_version >= '3.12'")
-
-        result = read({"pyproject.toml": '[project]\ndependencies = ["a"]', "uv.lock": lock})
-
-        self.assertEqual(result.constraints, ["a==1 ; python_version < '3.12'", "a==2 ; python_version >= '3.12'"])
-
     def test_rejects_an_include_cycle(self) -> None:
         with self.assertRaisesRegex(BuildError, "includes itself"):
             read({"requirements.txt": "-r requirements.txt"})
@@ -75,19 +66,31 @@ class RequirementsTest(unittest.TestCase):
 
         self.assertEqual(result.lines, ["a>=1.2.3,<2", "b>=0.2,<0.3", "c>=1.2.3,<1.3", "d[x]==1.0", "e"])
 
-    def test_lock_file_pins_versions(self) -> None:
-        lock = '[[package]]\nname = "flask"\nversion = "3.0.1"'
+    def test_keeps_a_local_wheel_in_a_directory_named_like_that_of_conda(self) -> None:
+        line = "own @ file:///home/ada/work/own-1-py3-none-any.whl"
 
-        result = read({"pyproject.toml": '[project]\ndependencies = ["flask"]', "uv.lock": lock})
+        self.assertEqual(read({"requirements.txt": line}).lines, [line])
 
-        self.assertEqual((result.lines, result.constraints), (["flask"], ["flask==3.0.1"]))
+    def test_keeps_the_subdirectory_of_a_repository_and_the_marker(self) -> None:
+        project = """[project]\ndependencies = ["a[x, y]>=1 ; os_name == 'posix'"]\n"""
+        source = '[tool.uv.sources]\na = { git = "https://a.test/r", tag = "v1", subdirectory = "lib" }'
 
-    def test_pipfile_lock_omits_development_packages(self) -> None:
-        lock = {"default": {"flask": {"version": "==2.0.1"}}, "develop": {"pytest": {"version": "==7.0.0"}}}
+        result = read({"pyproject.toml": project + source})
 
-        result = read({"Pipfile": '[packages]\nflask = "*"', "Pipfile.lock": json.dumps(lock)})
+        self.assertEqual(result.lines, ["a[x, y] @ git+https://a.test/r@v1#subdirectory=lib ; os_name == 'posix'"])
 
-        self.assertEqual(result.lines, ["flask==2.0.1"])
+    def test_translates_poetry_alternatives_to_markers(self) -> None:
+        table = 'a = [{ version = "1", python = "<3.9" }, { version = "2", python = ">=3.9.2" }]'
+
+        result = read({"pyproject.toml": f"[tool.poetry.dependencies]\n{table}"})
+
+        self.assertEqual(result.lines, ["a==1 ; python_version < '3.9'", "a==2 ; python_full_version >= '3.9.2'"])
+
+    def test_rejects_what_it_cannot_translate(self) -> None:
+        errors = {'{ hg = "a" }': "the key `hg`", '{ index = "own" }': "the index own", '"git+https://a.test"': "a URL"}
+        for table, error in errors.items():
+            with self.subTest(table), self.assertRaisesRegex(BuildError, error):
+                read({"Pipfile": f"[packages]\na = {table}"})
 
     def test_adds_setup_py_to_a_list_that_includes_the_project(self) -> None:
         result = read({"requirements.txt": "-e .\ngunicorn", "setup.py": "setup(install_requires=['flask'])"})
@@ -97,7 +100,9 @@ class RequirementsTest(unittest.TestCase):
     def test_uses_the_private_index_of_a_pipfile(self) -> None:
         sources = '[[source]]\nname = "pypi"\nurl = "https://a.test"\n[[source]]\nname = "own"\nurl = "https://b.test"'
 
-        self.assertEqual(read({"Pipfile": sources}).options, ["--extra-index-url https://b.test"])
+        options = read({"Pipfile": sources}).options
+
+        self.assertEqual(options, ["--extra-index-url https://b.test", "--index-url https://a.test"])
 
     def test_local_wheel_of_a_manifest_is_an_input(self) -> None:
         with tempfile.TemporaryDirectory() as directory:

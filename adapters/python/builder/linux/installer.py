@@ -10,6 +10,7 @@ from ..errors import BuildError, PythonVersionError
 from ..installer import BACKPORTED_IMPORT, CONCURRENCY, UNSATISFIABLE, explain
 from ..requirements import Requirements, name_of
 from ..tools import Tools, progress
+from ..uv import Uv
 from . import elf, layout, version
 from .resolver import Resolver
 from .target import Target
@@ -36,18 +37,16 @@ class Installer:
         progress(f"Installing the dependencies for Python {self._target.version} on linux/{self._target.architecture}")
         self._scratch.mkdir()
         self._site.mkdir(parents=True)
-        self._resolver = Resolver(self._root, self._scratch, self._tools, self._target, declared.options)
+        self._uv = Uv(self._root, self._scratch, self._tools, declared)
+        resolver = Resolver(self._uv, self._target)
 
-        self._install(self._resolver.resolve(declared, servers))
+        self._install(resolver.resolve(declared, servers))
         if backports := self._backports():
             self._install(backports)
         layout.finish(self._prefix, self._site, self._target)
         shutil.rmtree(self._scratch)
 
-        warnings = declared.warnings + self._resolver.warnings
-        if "mysqlclient" in map(name_of, declared.lines):
-            warnings.append("PyMySQL provides the module MySQLdb, because mysqlclient has no wheels for Linux")
-        return warnings
+        return declared.warnings + resolver.warnings
 
     def _install(self, pins: list[str]) -> None:
         # uv would build a repository for the host, even with --only-binary.
@@ -70,8 +69,7 @@ class Installer:
                 raise BuildError(problem, is_unsupported=True)
 
     def _install_wheels(self, pins: list[str], target: Target, *options: str) -> CompletedProcess[str]:
-        arguments = ("install", "--no-deps", "--only-binary", ":all:", "-r", self._resolver.write(pins))
-        return self._tools.uv(*arguments, "--target", self._site, *target.uv_options(), *options, cwd=self._root)
+        return self._uv.install(pins, "--only-binary", ":all:", "--target", self._site, *target.uv_options(), *options)
 
     def _without_wheels(self, pins: list[str]) -> list[str]:
         def probe(pin: str) -> int:
@@ -96,12 +94,8 @@ class Installer:
         shutil.rmtree(built, ignore_errors=True)
 
         can_compile = self._target.can_compile()
-        result = self._tools.uv(
-            *("install", "--no-deps", "-r", self._resolver.write([pin]), "--target", built),
-            cwd=self._root,
-            env=_COMPILER if can_compile else _NO_COMPILER,
-            python=self._target.build_interpreter(),
-        )
+        env = _COMPILER if can_compile else _NO_COMPILER
+        result = self._uv.install([pin], "--target", built, env=env, python=self._target.build_interpreter())
         host = f"linux/{self._target.architecture} with Python {self._target.version}"
         if result.returncode != 0:
             hint = "" if can_compile else f" (native code can only be built on {host})"

@@ -7,10 +7,10 @@ from pathlib import Path
 from .. import requirements
 from ..cache import Cache, builder_digest, digest
 from ..request import InstallRequest
-from ..tools import Tools, read_json
+from ..tools import Tools, index_settings, read_json
 
 _INPUTS = (
-    *("catalog", "coracle_django", "installer", "requirements", "tools"),
+    *("catalog", "coracle_django", "indexes", "installer", "locks", "requirements", "tools", "uv"),
     *(f"linux/{name}" for name in ("elf", "installer", "layout", "resolver", "target")),
     "linux/image/coracle_app",
 )
@@ -47,7 +47,7 @@ def install(request: InstallRequest) -> dict[str, object]:
         warnings = Installer(root, directory, tools, target).install(requirements.read(root, tools.parse_toml), servers)
         (directory / "warnings.json").write_text(json.dumps(warnings))
 
-    inputs = [request["version"], request["architecture"], *servers, *requirements.inputs(root)]
+    inputs = [request["version"], request["architecture"], *servers, *index_settings(), *requirements.inputs(root)]
     directory = cache.entry("linux-packages", digest([builder_digest(*_INPUTS), *inputs]), fill)
     return {"directory": str(directory / "python"), "warnings": read_json(directory / "warnings.json")}
 

@@ -1,15 +1,14 @@
 """Resolves a project's requirements to the pins that are installed in the image."""
 
 import re
-import tempfile
-from pathlib import Path
+from collections.abc import Callable
 from subprocess import CompletedProcess
 
 from .. import catalog
 from ..errors import BuildError, PythonVersionError
 from ..installer import UNSATISFIABLE, explain
 from ..requirements import Requirements, name_of
-from ..tools import Tools
+from ..uv import Uv
 from .target import Target
 
 # `pip freeze` lists these without markers. pkg-resources is an artefact of Ubuntu's virtual environments.
@@ -38,37 +37,29 @@ _MISSING_BOUNDS = {
 
 
 class Resolver:
-    def __init__(self, root: Path, scratch: Path, tools: Tools, target: Target, options: list[str]) -> None:
-        self._root = root
-        self._scratch = scratch
-        self._tools = tools
+    def __init__(self, uv: Uv, target: Target) -> None:
+        self._uv = uv
         self._target = target
-        self._options = options
         self.warnings: list[str] = []
 
     def resolve(self, declared: Requirements, servers: list[str]) -> list[str]:
         lines = [line for line in declared.lines if is_needed(name_of(line), servers)]
         omitted = [line for line in declared.lines if line not in lines and re.fullmatch(r"[\w.-]+==[\w.]+", line)]
+        lines = self._uv.requirements(lines, lambda name: is_excluded(name, servers))
         names = set(map(name_of, lines))
         pins = self._resolve(
             lines + [line for line in servers if name_of(line) in names], declared.constraints + omitted
         )
-        pins = substitute([pin for pin in pins if not _OTHER_PLATFORMS.fullmatch(name_of(pin))])
+        if any(name_of(pin) == "mysqlclient" and self._uv.is_public(pin) for pin in pins):
+            self.warnings.append("PyMySQL provides the module MySQLdb, because mysqlclient has no wheels for Linux")
+        pins = substitute([pin for pin in pins if not _OTHER_PLATFORMS.fullmatch(name_of(pin))], self._uv.is_public)
 
         # A server that the project already depends on keeps its version.
         names = set(map(name_of, pins))
         if missing := [line for line in servers if name_of(line) not in names]:
-            result = self._compile(missing, [pin for pin in pins if "==" in pin])
+            result = self._compile(missing, [pin for pin in pins if "==" in pin], is_extra=True)
             pins += [pin for pin in self._pins(result) if name_of(pin) not in names]
-
-        hashes = {name_of(line): re.findall(r"--hash[= ]\S+", line) for line in lines}
-        return [" ".join([pin, *hashes.get(name_of(pin), [])]) for pin in pins]
-
-    def write(self, lines: list[str]) -> str:
-        """Returns the path of a requirements file, with the project's options such as its indexes."""
-        with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt", dir=self._scratch, delete=False) as file:
-            file.write("\n".join([*self._options, *lines]))
-        return file.name
+        return pins
 
     def _resolve(self, lines: list[str], constraints: list[str]) -> list[str]:
         result = self._compile(lines, constraints + missing_bounds(lines + constraints))
@@ -90,29 +81,32 @@ class Resolver:
         return self._pins(result)
 
     def _compile(
-        self, lines: list[str], constraints: list[str], *options: str, target: Target | None = None
+        self,
+        lines: list[str],
+        constraints: list[str],
+        *options: str,
+        target: Target | None = None,
+        is_extra: bool = False,
     ) -> CompletedProcess[str]:
         target = target or self._target
-        return self._tools.uv(
-            *("compile", self.write(lines), "--constraints", self.write(constraints), *target.uv_options()),
-            *("--no-annotate", "--no-header", *options),
-            cwd=self._root,
-            python=target.build_interpreter(),
-        )
+        options += target.uv_options()
+        return self._uv.compile(lines, constraints, *options, python=target.build_interpreter(), is_extra=is_extra)
 
     def _pins(self, result: CompletedProcess[str]) -> list[str]:
         if result.returncode != 0:
-            summary = f"failed to resolve the dependencies for Python {self._target.version}"
+            summary = f"failed to resolve the dependencies for Python {self._target.version}{self._uv.hint()}"
             message = explain(result.stderr, summary, self._target.version)
             raise BuildError(message, is_unsupported="Failed to build" in result.stderr)
-        return result.stdout.splitlines()
+        return self._uv.pins(result)
 
 
 def is_needed(name: str, servers: list[str]) -> bool:
+    return name in _BROWSER_DRIVERS or not (catalog.is_development_tool(name) or is_excluded(name, servers))
+
+
+def is_excluded(name: str, servers: list[str]) -> bool:
     # uWSGI has no wheels, takes minutes to compile, and links to the host's libraries.
-    if name == "uwsgi":
-        return name in servers
-    return name in _BROWSER_DRIVERS or not (catalog.is_development_tool(name) or _OTHER_PLATFORMS.fullmatch(name))
+    return name not in servers if name == "uwsgi" else _OTHER_PLATFORMS.fullmatch(name) is not None
 
 
 def missing_bounds(lines: list[str]) -> list[str]:
@@ -121,14 +115,16 @@ def missing_bounds(lines: list[str]) -> list[str]:
     return [bound for pattern in patterns for bound in _MISSING_BOUNDS[pattern] if name_of(bound) not in pinned]
 
 
-def substitute(pins: list[str]) -> list[str]:
+def substitute(pins: list[str], is_public: Callable[[str], bool]) -> list[str]:
+    """A package from another source than PyPI may differ from its public namesake, and is never substituted."""
     result = {name_of(pin): pin for pin in pins}
-    for name, pin in list(result.items()):
+    for pin in filter(is_public, pins):
+        name = name_of(pin)
         version = pin.partition("==")[2]
-        if name in _SUBSTITUTES and version:
+        if name in _SUBSTITUTES:
             del result[name]
             result.setdefault(_SUBSTITUTES[name], f"{_SUBSTITUTES[name]}=={version}")
-        elif name == "psycopg" and version:
+        elif name == "psycopg":
             result.setdefault("psycopg-binary", f"psycopg-binary=={version}")
         elif name == "mysqlclient":
             # It has no wheels for Linux. `layout.py` adds its module.
