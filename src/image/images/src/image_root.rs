@@ -11,7 +11,10 @@ use std::{
 
 use fs_utils::ignore_not_found;
 
-use crate::layout::{Format, detect_format};
+use crate::{
+    entry_point::split_command,
+    layout::{Format, detect_format},
+};
 
 /// Linux's limit for one lookup.
 const SYMLINKS_MAX: usize = 40;
@@ -51,6 +54,7 @@ fn resolve_into(root: &Path, path: &Path, resolved: &mut PathBuf, symlinks_left:
 
 /// Returns the absolute paths of the regular files that `command` can mean, best first. See [`crate::Modules::find`].
 pub fn locate(root: &Path, command: &str, working_dir: &str, path: Option<&str>) -> Vec<String> {
+    let (command, _export) = split_command(command);
     let search_path = path.unwrap_or(DEFAULT_PATH).split(':').chain([".", "/"]);
     let dirs: Vec<&str> = if command.contains('/') { vec!["."] } else { search_path.collect() };
     dirs.into_iter()

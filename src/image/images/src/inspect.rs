@@ -3,9 +3,12 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use wasmparser::{ComponentTypeRef, Parser, Payload, TypeBounds};
+use wasmparser::{ComponentTypeRef, ExternalKind, Parser, Payload, TypeBounds};
 
-use crate::layout::{Format, detect_format};
+use crate::{
+    entry_point::{START, default_function},
+    layout::{Format, detect_format},
+};
 
 const HTTP_EXPORTS: [&str; 3] = ["wasi:http/incoming-handler", "wasi:http/handler", wasm_binary::INBOUND_HTTP];
 const EVENT_EXPORTS: [&str; 5] = [
@@ -15,7 +18,6 @@ const EVENT_EXPORTS: [&str; 5] = [
     "spin:redis/inbound-redis",
     "wasmcloud:messaging/handler",
 ];
-const COMMAND_EXPORTS: [&str; 2] = ["wasi:cli/run", "_start"];
 
 /// The imports and exports of a Wasm binary, in the binary's order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +26,7 @@ pub struct Interface {
     pub format: Format,
     /// A component's top-level import names, or `module::name` for a module.
     pub imports: Vec<String>,
-    /// The export names.
+    /// A component's top-level export names, or the functions that a module exports.
     pub exports: Vec<String>,
 }
 
@@ -61,7 +63,7 @@ impl Interface {
         } else if exports_any(&EVENT_EXPORTS) {
             Some(Kind::Events)
         } else {
-            exports_any(&COMMAND_EXPORTS).then_some(Kind::Command)
+            (exports_any(&["wasi:cli/run"]) || default_function(&self.exports).is_some()).then_some(Kind::Command)
         }
     }
 }
@@ -80,7 +82,7 @@ pub fn inspect(binary: &[u8]) -> Result<Interface, InspectError> {
 fn componentized(module: &Interface) -> Option<Interface> {
     let mut exports: BTreeSet<_> =
         module.exports.iter().filter_map(|name| wasm_binary::component_export(name)).collect();
-    if module.kind() == Some(Kind::Command)
+    if default_function(&module.exports) == Some(START)
         && exports.is_empty()
         && module.imports.iter().any(|name| wasm_binary::is_spin_import(name))
     {
@@ -114,7 +116,10 @@ fn read_sections(binary: &[u8]) -> Result<Interface, InspectError> {
             }
             Payload::ExportSection(section) => {
                 for export in section {
-                    exports.push(export?.name.to_owned());
+                    let export = export?;
+                    if export.kind == ExternalKind::Func {
+                        exports.push(export.name.to_owned());
+                    }
                 }
             }
             Payload::ComponentImportSection(section) => {
@@ -152,6 +157,21 @@ mod tests {
         assert_eq!((module.format, module.kind()), (Format::Module, Some(Kind::Command)));
         assert_eq!(module.imports, ["env::f"]);
         assert_eq!(interface("(module)").kind(), None);
+    }
+
+    #[test]
+    fn reactor_is_a_command_unless_it_is_a_library() {
+        for (other, kind) in [
+            (r#"(memory (export "memory") 1) (global (export "base") i32 (i32.const 0))"#, Some(Kind::Command)),
+            (r#"(func (export "dummy"))"#, Some(Kind::Command)),
+            (r#"(func (export "migrate"))"#, None),
+        ] {
+            assert_eq!(
+                interface(&format!(r#"(module (func (export "_initialize")) {other})"#)).kind(),
+                kind,
+                "{other}"
+            );
+        }
     }
 
     #[test]

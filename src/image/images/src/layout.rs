@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ImageError, Layout,
     blobs::Digest,
+    entry_point::split_command,
     linux::{self, LinuxPlan},
     manifest::{ContainerDefaults, DOCKER_CONFIG, Descriptor, ImageConfig, Manifest, OCI_CONFIG},
     spin,
@@ -272,7 +273,7 @@ fn plan_container_image(image: &str, manifest: &Manifest, config: &[u8]) -> Resu
 fn starts_wasm(config: &ImageConfig, start: &ContainerDefaults) -> bool {
     // Check only the first word: a Linux binary may take a `.wasm` file as a later one.
     match [&start.entrypoint, &start.cmd].into_iter().flatten().flatten().next() {
-        Some(word) => word.ends_with(".wasm") || word.ends_with(spin::MANIFEST),
+        Some(word) => split_command(word).0.ends_with(".wasm") || word.ends_with(spin::MANIFEST),
         // A `FROM scratch` Spin image has no command. Its build steps are the only hint before the download.
         None => {
             let mut steps = config.history.iter().flatten().filter_map(|step| step.created_by.as_deref());

@@ -32,6 +32,7 @@ pub mod blobs;
 pub mod cluster;
 #[cfg(target_os = "linux")]
 pub mod compile;
+pub mod entry_point;
 mod error;
 mod files;
 mod image_root;

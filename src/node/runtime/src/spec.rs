@@ -10,7 +10,7 @@ use std::{
 
 use cri::{log::Storage, v1};
 use disk_quota::SizeLimit;
-use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage};
+use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage, entry_point::split_command};
 use runtime_ipc::{
     deferred_files::DeferredFiles,
     service_env::ServiceEnv,
@@ -238,17 +238,28 @@ pub fn limits(resources: &v1::LinuxContainerResources) -> Limits {
 
 /// Computes `argv` by the Kubernetes rules: `command` replaces the image's entrypoint and discards its `CMD`, and
 /// `args` replaces the `CMD`. If the image has no entrypoint and its `CMD` starts with a `.wasm` file, that file acts
-/// as the entrypoint.
+/// as the entrypoint. As in runwasi, a first argument that names an export of the image's binary replaces the entrypoint.
 fn arguments(command: &[String], args: &[String], image: &ImageRecord) -> Vec<String> {
     if !command.is_empty() {
         return [command, args].concat();
     }
     let (entrypoint, own_args) = match (image.entrypoint.as_slice(), image.cmd.as_slice()) {
-        ([], [program, rest @ ..]) if program.ends_with(".wasm") => (vec![program.clone()], rest),
+        ([], [program, rest @ ..]) if split_command(program).0.ends_with(".wasm") => (vec![program.clone()], rest),
         ([], rest) => (vec![image.program_name.clone()], rest),
         (entrypoint, rest) => (entrypoint.to_vec(), rest),
     };
-    [entrypoint.as_slice(), if args.is_empty() { own_args } else { args }].concat()
+    let args = if args.is_empty() { own_args } else { args };
+    if args.first().is_some_and(|word| names_export(word, image)) {
+        return args.to_vec();
+    }
+    [entrypoint.as_slice(), args].concat()
+}
+
+/// Returns whether `word` is `FILE#EXPORT` for the image's own binary. An artifact has no paths, so any `.wasm` file means that binary.
+fn names_export(word: &str, image: &ImageRecord) -> bool {
+    let (file, Some(_)) = split_command(word) else { return false };
+    let entrypoint = image.entrypoint.first().map(|command| split_command(command).0);
+    Path::new(file).ends_with(&image.program_name) || entrypoint.map_or(file.ends_with(".wasm"), |own| own == file)
 }
 
 /// Merges the image's and the container's variables. The last value of a name wins.
@@ -306,6 +317,13 @@ mod tests {
             ("", "c", "", "", "app c"),
             ("", "/app.wasm c", "", "", "/app.wasm c"),
             ("", "/app.wasm c", "", "a", "/app.wasm a"),
+            ("", "/app.wasm#f c", "", "", "/app.wasm#f c"),
+            ("", "/app.wasm#f c", "", "a", "/app.wasm#f a"),
+            ("", "/bin/app#f", "", "", "/bin/app#f"),
+            ("", "", "", "/app.wasm#f a", "/app.wasm#f a"),
+            ("/app.wasm", "", "", "/app.wasm#f", "/app.wasm#f"),
+            ("/app.wasm", "", "", "/input.wasm#f", "/app.wasm /input.wasm#f"),
+            ("", "", "", "issue#5", "app issue#5"),
         ];
         for (entrypoint, cmd, command, args, seen) in cases {
             let found = arguments(&words(command), &words(args), &image(entrypoint, cmd));

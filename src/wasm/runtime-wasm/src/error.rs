@@ -121,9 +121,6 @@ pub enum SpinComponentError {
     /// Its executor is `http`, which its program does not support.
     #[error(r#"it exports no HTTP handler; a CGI program needs executor = {{ type = "wagi" }}"#)]
     NoHttpHandler,
-    /// Its Wagi executor names this function instead of `_start`.
-    #[error("the Wagi entrypoint {0:?} is not supported; use _start")]
-    WagiEntrypoint(String),
 }
 
 /// The reason why a program cannot run.
@@ -142,9 +139,21 @@ pub enum LoadError {
     Link(wasmtime::Error),
     /// The program exports no entry point.
     #[error(
-        "the program exports none of _start, wasi:cli/run, wasi:http/incoming-handler and wasi:http/handler; it exports {0}"
+        "the program exports none of _start, wasi:cli/run, wasi:http/incoming-handler and wasi:http/handler; it exports {}. \
+         To call a function of a core module, set the command to FILE#FUNCTION",
+        list(.0)
     )]
-    NoEntrypoint(String),
+    NoEntrypoint(Vec<String>),
+    /// A command or a Wagi executor names an export that cannot be called.
+    #[error("failed to call the export {name:?}: {reason}; the program exports {}", list(exports))]
+    NamedExport {
+        /// The requested export.
+        name: String,
+        /// The cause.
+        reason: &'static str,
+        /// The names that the program does export.
+        exports: Vec<String>,
+    },
     /// The entry point is from an interface version that was never stable.
     #[error("the program exports {export}, which is not supported; rebuild it with {toolchain}")]
     Obsolete {
@@ -161,4 +170,8 @@ pub enum LoadError {
         "the component cannot run a task, because it does not export wasi:cli/run; if it is a JavaScript, Python or Go app, deploy it again"
     )]
     NoTaskExport,
+}
+
+fn list(exports: &[String]) -> String {
+    if exports.is_empty() { "nothing".to_owned() } else { exports.join(", ") }
 }

@@ -12,6 +12,7 @@ use super::{Lease, Store};
 use crate::{
     ImageError,
     blobs::{Digest, Scratch},
+    entry_point::split_command,
     files::{self, PROGRAM_BYTES_MAX},
     image_root::{self, host_path},
     layout::{Content, FileLayer, WasmPlan},
@@ -212,7 +213,7 @@ fn named_binary(root: &Path, binaries: &[String], plan: &mut WasmPlan) -> Option
     let mut words = plan.entrypoint.iter().chain(&plan.cmd).peekable();
 
     let Some(first) = locate(words.peek()?).into_iter().find(|found| binaries.contains(found)) else {
-        return locate(words.find(|word| word.ends_with(".wasm"))?).into_iter().next();
+        return locate(words.find(|word| split_command(word).0.ends_with(".wasm"))?).into_iter().next();
     };
     if plan.entrypoint.is_empty() {
         plan.entrypoint.extend(plan.cmd.drain(..1));

@@ -11,6 +11,7 @@ mod commands;
 mod databases;
 mod density;
 mod devices;
+mod entry_points;
 mod extensions;
 mod fairness;
 mod http;

@@ -5,7 +5,7 @@ use std::{io, path::Path, rc::Rc, sync::Arc};
 use cri_streaming::Streams;
 use disk_quota::DiskQuota;
 use futures::{FutureExt, future::LocalBoxFuture};
-use images::Program;
+use images::{Program, entry_point::split_command};
 use tokio::{
     io::AsyncWriteExt,
     sync::{Semaphore, oneshot},
@@ -102,10 +102,11 @@ impl ExecHost {
     fn find_program(&self, command: &Command) -> Option<(Program, &ContainerSpec)> {
         let spec = self.0.exec.spec.as_deref()?;
         let module = spec.modules.find(command.name(), &command.working_dir.to_string_lossy(), command.var("PATH"));
+        let (file, _export) = split_command(command.name());
         let program = match (module, &spec.entrypoint) {
             (Some(module), _) => module,
             // An image that is a single binary has no path for it.
-            (None, Entrypoint::Program(program)) if spec.args.first()? == command.name() => program.clone(),
+            (None, Entrypoint::Program(program)) if split_command(spec.args.first()?).0 == file => program.clone(),
             (None, _) => return None,
         };
         Some((program, spec))
@@ -119,9 +120,10 @@ impl ExecHost {
     ) -> Result<AbortOnDropHandle<ExitStatus>, RuntimeError> {
         let runtime = &self.0.environment.container.runtime;
         let program = runtime.loader.load(program)?;
+        let pre = program.command(split_command(command.name()).1)?;
         let environment = Arc::new(self.0.environment.for_exec(spec, &program, &command)?);
 
-        let run = self.0.command(&program, program.command()?, environment)?.run_in_session(command.stdio);
+        let run = self.0.command(&program, pre, environment)?.run_in_session(command.stdio);
         Ok(AbortOnDropHandle::new(self.0.resources().executors.commands.spawn(run)))
     }
 }

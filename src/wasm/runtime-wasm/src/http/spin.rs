@@ -155,11 +155,8 @@ impl Component {
                 let code = guest.program.http_handler().ok_or(SpinComponentError::NoHttpHandler)?;
                 Ok(Self::Http(Handler::new(callee, code.clone(), options)))
             }
-            Executor::Wagi { entrypoint, .. } if entrypoint != "_start" => {
-                Err(SpinComponentError::WagiEntrypoint(entrypoint.clone()))
-            }
-            Executor::Wagi { argv, .. } => {
-                Ok(Self::Wagi(WagiHandler::new(callee, guest.program.command()?, argv.clone())))
+            Executor::Wagi { entrypoint, argv } => {
+                Ok(Self::Wagi(WagiHandler::new(callee, guest.program.command(Some(entrypoint))?, argv.clone())))
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Classifies a program by the names of its imports and exports.
 
+use images::entry_point::default_function;
 use wasm_capabilities::handlers::TYPE_INTERFACES;
 
 use crate::{error::LoadError, network, trigger};
@@ -38,7 +39,7 @@ const REBUILD_FOR_0_2: &str = "a toolchain for WASI 0.2 or later, such as Spin S
 /// The export through which the host runs a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Export {
-    /// `_start` of a core module.
+    /// The default function of a core module.
     Start,
     /// `wasi:cli/run@0.2`.
     RunP2,
@@ -88,12 +89,10 @@ pub(crate) fn select_export(exports: &[String]) -> Result<Export, LoadError> {
 
     if has("wasi:cli/run", "0.2") {
         Ok(Export::RunP2)
-    } else if exports.iter().any(|name| name == "_start") {
+    } else if default_function(exports).is_some() {
         Ok(Export::Start)
-    } else if exports.is_empty() {
-        Err(LoadError::NoEntrypoint("nothing".to_owned()))
     } else {
-        Err(LoadError::NoEntrypoint(exports.join(", ")))
+        Err(LoadError::NoEntrypoint(exports.to_vec()))
     }
 }
 
@@ -167,6 +166,7 @@ mod tests {
     fn real_entrypoint_wins_over_the_stub_command() {
         for (exports, expected) in [
             ("memory _start", Export::Start),
+            ("_initialize", Export::Start),
             ("wasi:cli/run@0.2.0", Export::RunP2),
             ("wasi:cli/run@0.2.6 wasi:cli/run@0.3.0", Export::RunP3),
             ("wasi:cli/run@0.2.6 wasi:http/incoming-handler@0.2.9", Export::HttpP2),

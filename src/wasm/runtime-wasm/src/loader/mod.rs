@@ -11,11 +11,14 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use images::Program;
+use images::{
+    Program,
+    entry_point::{START, default_function},
+};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use wasmtime::{
-    Engine, InstancePre,
+    Engine, ExternType, InstancePre,
     component::{self, types::ComponentItem},
 };
 use wasmtime_wasi::{p2, p3};
@@ -46,6 +49,8 @@ pub(crate) struct LinkedProgram {
     kind: ProgramKind,
     /// A component's imported interfaces and functions, or a module's imports as `module::name`.
     pub imports: Vec<String>,
+    /// A component's exported interfaces and functions, or a module's exported functions.
+    pub exports: Vec<String>,
     /// The size of the largest linear memory at instantiation.
     pub initial_memory_bytes: u64,
     /// The slots of the pool that an instance takes: one for each linear memory, of which a composed component has several.
@@ -56,7 +61,9 @@ pub(crate) struct LinkedProgram {
 }
 
 enum ProgramKind {
-    Command(Arc<CommandPre>),
+    Module(InstancePre<ModuleState>),
+    /// A component that is a command.
+    Command(Arc<CommandPre>, ComponentCode),
     Handler(Arc<HandlerCode>),
 }
 
@@ -94,9 +101,10 @@ pub(crate) enum HttpIndices {
 
 /// A linked command, by WASI version.
 pub(crate) enum CommandPre {
-    P1(InstancePre<ModuleState>),
-    P2(p2::bindings::CommandPre<InstanceState>, ComponentCode),
-    P3(p3::bindings::CommandPre<InstanceState>, ComponentCode),
+    /// A core module and the function to call.
+    P1(InstancePre<ModuleState>, String),
+    P2(p2::bindings::CommandPre<InstanceState>),
+    P3(p3::bindings::CommandPre<InstanceState>),
 }
 
 impl LinkedProgram {
@@ -111,10 +119,8 @@ impl LinkedProgram {
     /// Returns the resident bytes of the program's code, divided among the containers that hold it.
     pub fn code_share(self: &Arc<Self>) -> u64 {
         let bytes = match &self.kind {
-            ProgramKind::Command(command) => match &**command {
-                CommandPre::P1(pre) => self.resident_code.bytes([pre.module().image_range()]),
-                CommandPre::P2(_, code) | CommandPre::P3(_, code) => self.resident_code.bytes(code.mappings()),
-            },
+            ProgramKind::Module(pre) => self.resident_code.bytes([pre.module().image_range()]),
+            ProgramKind::Command(_, code) => self.resident_code.bytes(code.mappings()),
             ProgramKind::Handler(code) => {
                 code.slot.peek().map_or(0, |pre| self.resident_code.bytes(pre.code.mappings()))
             }
@@ -125,7 +131,7 @@ impl LinkedProgram {
     /// Returns `None` for a command.
     pub fn handler(&self) -> Option<&Arc<HandlerCode>> {
         match &self.kind {
-            ProgramKind::Command(_) => None,
+            ProgramKind::Module(_) | ProgramKind::Command(..) => None,
             ProgramKind::Handler(code) => Some(code),
         }
     }
@@ -134,10 +140,30 @@ impl LinkedProgram {
         self.handler().filter(|code| matches!(code.entrypoint, Export::HttpP2 | Export::HttpP3 | Export::HttpSpin1))
     }
 
-    pub fn command(&self) -> Result<Arc<CommandPre>, LoadError> {
-        match &self.kind {
-            ProgramKind::Command(command) => Ok(command.clone()),
-            ProgramKind::Handler(_) => Err(LoadError::NotACommand),
+    /// Returns the command that calls `export`, or else the program's default entry point.
+    pub fn command(&self, export: Option<&str>) -> Result<Arc<CommandPre>, LoadError> {
+        let reject = |name: &str, reason| {
+            Err(LoadError::NamedExport { name: name.to_owned(), reason, exports: self.exports.clone() })
+        };
+
+        match (&self.kind, export) {
+            (ProgramKind::Module(pre), _) => {
+                let name = export.or_else(|| default_function(&self.exports));
+                let name = name.ok_or_else(|| LoadError::NoEntrypoint(self.exports.clone()))?;
+                let Some(ExternType::Func(function)) = pre.module().get_export(name) else {
+                    return reject(name, "no such function");
+                };
+                if function.params().len() > 0 || function.results().len() > 0 {
+                    return reject(name, "it must have no parameters and no results");
+                }
+                Ok(Arc::new(CommandPre::P1(pre.clone(), name.to_owned())))
+            }
+            // `wasi:cli/run` is the `_start` of a module that became a component.
+            (ProgramKind::Command(command, _), None | Some(START)) => Ok(command.clone()),
+            (ProgramKind::Handler(_), None) => Err(LoadError::NotACommand),
+            (_, Some(name)) => {
+                reject(name, "only the functions of a core module can be named, and this is a component")
+            }
         }
     }
 }
@@ -182,15 +208,14 @@ impl Loader {
     }
 
     /// Returns the command that a task runs. A component with handlers can export one beside them.
-    pub fn task_pre(&self, program: &LinkedProgram) -> Result<Arc<CommandPre>, LoadError> {
-        let Some(code) = program.handler() else { return program.command() };
-        let handler = self.handler_pre(code)?;
-        let instance = handler.instance.clone();
+    pub fn task_pre(&self, program: &LinkedProgram, export: Option<&str>) -> Result<Arc<CommandPre>, LoadError> {
+        let (Some(code), None) = (program.handler(), export) else { return program.command(export) };
+        let instance = self.handler_pre(code)?.instance.clone();
 
         let command = if code.exports("wasi:cli/run@0.3.0") {
-            p3::bindings::CommandPre::new(instance).map(|pre| CommandPre::P3(pre, handler.code.clone()))
+            p3::bindings::CommandPre::new(instance).map(CommandPre::P3)
         } else if code.exports("wasi:cli/run@0.2.0") {
-            p2::bindings::CommandPre::new(instance).map(|pre| CommandPre::P2(pre, handler.code.clone()))
+            p2::bindings::CommandPre::new(instance).map(CommandPre::P2)
         } else {
             return Err(LoadError::NoTaskExport);
         };
@@ -220,13 +245,12 @@ impl Loader {
     fn load_module(&self, path: &Path) -> Result<LinkedProgram, LoadError> {
         let module = map_module(&self.engine, path)?;
         let memories = Memories::from(module.resources_required());
-        let exports: Vec<_> = module.exports().map(|export| export.name().to_owned()).collect();
-        select_export(&exports)?;
-        let command = CommandPre::P1(self.linker.link_module(&module).map_err(LoadError::Link)?);
+        let functions = module.exports().filter(|export| export.ty().func().is_some());
 
         Ok(LinkedProgram {
-            kind: ProgramKind::Command(Arc::new(command)),
+            kind: ProgramKind::Module(self.linker.link_module(&module).map_err(LoadError::Link)?),
             imports: module.imports().map(|import| format!("{}::{}", import.module(), import.name())).collect(),
+            exports: functions.map(|export| export.name().to_owned()).collect(),
             initial_memory_bytes: initial_memory_bytes(memories),
             slots: memories.count.max(1),
             resident_code: ResidentCode::default(),
@@ -239,15 +263,16 @@ impl Loader {
         let component_type = code.component.component_type();
         let exports: Vec<_> = component_type.exports(&self.engine).map(|(name, _)| name.to_owned()).collect();
         let entrypoint = select_export(&exports)?;
-        let kind = self.link_component(&code, entrypoint, exports, path).map_err(LoadError::Link)?;
+        let kind = self.link_component(&code, entrypoint, exports.clone(), path).map_err(LoadError::Link)?;
         let imports = component_type
             .imports(&self.engine)
             .filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_) | ComponentItem::Module(_)));
 
         Ok(LinkedProgram {
-            _counted: matches!(kind, ProgramKind::Command(_)).then(|| self.commands.clone()),
+            _counted: matches!(kind, ProgramKind::Command(..)).then(|| self.commands.clone()),
             kind,
             imports: imports.map(|(name, _)| name.to_owned()).collect(),
+            exports,
             initial_memory_bytes: initial_memory_bytes(code.memories),
             slots: code.memories.count.max(1),
             resident_code: ResidentCode::default(),
@@ -268,11 +293,11 @@ impl Loader {
                 let handler = HandlerCode { entrypoint, exports, path: path.to_owned(), slot };
                 return Ok(ProgramKind::Handler(Arc::new(handler)));
             }
-            Export::RunP3 => CommandPre::P3(p3::bindings::CommandPre::new(link()?)?, code.clone()),
+            Export::RunP3 => CommandPre::P3(p3::bindings::CommandPre::new(link()?)?),
             // `_start` is not a valid name in a component.
-            Export::RunP2 | Export::Start => CommandPre::P2(p2::bindings::CommandPre::new(link()?)?, code.clone()),
+            Export::RunP2 | Export::Start => CommandPre::P2(p2::bindings::CommandPre::new(link()?)?),
         };
-        Ok(ProgramKind::Command(Arc::new(command)))
+        Ok(ProgramKind::Command(Arc::new(command), code.clone()))
     }
 
     fn link_handler(&self, code: &ComponentCode, entrypoint: Export) -> wasmtime::Result<HandlerPre> {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures::FutureExt;
+use images::entry_point::INITIALIZE;
 use telemetry::{Scope, SpanKind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
@@ -32,25 +33,26 @@ use crate::{
 pub(crate) struct CommandTrigger {
     /// An index into the container's programs.
     program: usize,
+    pre: Arc<CommandPre>,
     environment: Arc<Environment>,
 }
 
 impl Trigger for CommandTrigger {
     fn configure(context: &TriggerContext<'_>) -> Result<Option<Self>, RuntimeError> {
+        let export = context.named_export()?;
         let program = match context.guests {
-            Guests::Program(_) => context.guests.is_command().then_some(0),
+            Guests::Program(_) => (context.guests.is_command() || export.is_some()).then_some(0),
             Guests::Spin { app, .. } => spin_command(app),
         };
         let Some(program) = program else { return Ok(None) };
 
         let guest = &context.guests.all()[program];
-        guest.program.command()?;
-        Ok(Some(Self { program, environment: guest.environment.clone() }))
+        Ok(Some(Self { program, pre: guest.program.command(export)?, environment: guest.environment.clone() }))
     }
 
     fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
         let program = &container.programs[self.program];
-        let command = container.command(program, program.command()?, self.environment.clone())?;
+        let command = container.command(program, self.pre.clone(), self.environment.clone())?;
         Ok(Task { executor: container.resources().executors.commands.clone(), run: command.run(None).boxed() })
     }
 }
@@ -169,18 +171,22 @@ async fn call(
     options: InstanceOptions,
 ) -> wasmtime::Result<Result<(), ()>> {
     match command {
-        CommandPre::P1(pre) => {
+        CommandPre::P1(pre, function) => {
             let mut store = ModuleState::new_store(environment, options)?;
             let instance = pre.instantiate_async(&mut store).await?;
-            let start = instance.get_typed_func::<(), ()>(&mut store, "_start")?;
-            start.call_async(&mut store, ()).await.map(Ok)
+            if function != INITIALIZE
+                && let Some(initialize) = instance.get_func(&mut store, INITIALIZE)
+            {
+                initialize.typed::<(), ()>(&store)?.call_async(&mut store, ()).await?;
+            }
+            instance.get_typed_func::<(), ()>(&mut store, function)?.call_async(&mut store, ()).await.map(Ok)
         }
-        CommandPre::P2(pre, _) => {
+        CommandPre::P2(pre) => {
             let mut store = InstanceState::new_store(environment, options)?;
             let command = pre.instantiate_async(&mut store).await?;
             command.wasi_cli_run().call_run(&mut store).await
         }
-        CommandPre::P3(pre, _) => {
+        CommandPre::P3(pre) => {
             let mut store = InstanceState::new_store(environment, options)?;
             let command = pre.instantiate_async(&mut store).await?;
             store.run_concurrent(async |accessor| command.wasi_cli_run().call_run(accessor).await).await?

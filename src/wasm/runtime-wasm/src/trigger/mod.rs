@@ -21,13 +21,14 @@ use futures::{
     future::{BoxFuture, join_all},
     stream::FuturesUnordered,
 };
+use images::entry_point::split_command;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use self::{command::CommandTrigger, events::EventTriggers, invocation::Invoker, task::TaskTrigger};
 use crate::{
     container::{Container, exit::ExitStatus, guest::Guests, spec::ContainerSpec},
-    error::RuntimeError,
+    error::{LoadError, RuntimeError},
     http::HttpServer,
 };
 
@@ -88,6 +89,18 @@ impl TriggerContext<'_> {
     pub fn invoker(&self) -> Arc<Invoker> {
         let container = &self.guests.environment().container;
         self.invoker.get_or_init(|| Invoker::new(container.clone(), &self.spec.http, self.kill)).clone()
+    }
+
+    /// Returns the export that the container's command names, which runs in place of any handler.
+    pub fn named_export(&self) -> Result<Option<&str>, LoadError> {
+        match (self.spec.args.first().and_then(|command| split_command(command).1), self.guests) {
+            (Some(name), Guests::Spin { components, .. }) => Err(LoadError::NamedExport {
+                name: name.to_owned(),
+                reason: "a Spin application runs only through its triggers",
+                exports: components.iter().flat_map(|guest| guest.program.exports.clone()).collect(),
+            }),
+            (export, _) => Ok(export),
+        }
     }
 
     /// Returns whether the container has an HTTP trigger.

@@ -42,15 +42,19 @@ pub(crate) struct TaskTrigger {
 
 impl Trigger for TaskTrigger {
     fn configure(context: &TriggerContext<'_>) -> Result<Option<Self>, RuntimeError> {
+        let export = context.named_export()?;
         let program = match context.guests {
             Guests::Program(_) => 0,
             Guests::Spin { app, .. } => spin_command(app).ok_or(RuntimeError::NoSpinCommand)?,
         };
         let guest = &context.guests.all()[program];
+        // An app with handlers accepts any words, so a `#` is literal unless it follows the name of a binary.
+        let names_binary = context.spec.args.first().is_some_and(|command| command.contains(".wasm#"));
+        let export = export.filter(|_| names_binary || context.guests.is_command());
 
         Ok(Some(Self {
             program,
-            pre: guest.environment.container.runtime.loader.task_pre(&guest.program)?,
+            pre: guest.environment.container.runtime.loader.task_pre(&guest.program, export)?,
             environment: guest.environment.clone(),
             needs_client: context.spec.stdin,
             tty: context.spec.tty,
