@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use serde_json::json;
+
 use super::lab::{DUAL_STACK, Host, Kind, Lab, Pod, PodSpec, Protocol, Source};
 use crate::{
     doctor,
@@ -45,6 +47,46 @@ fn host_stays_closed_and_reports_conflicts() {
     doctor().assert("firewall", "ok", "");
 
     denied_port_of_a_service_is_reported(&lab);
+}
+
+#[test]
+fn node_port_with_the_annotation_honors_input_rules_and_network_policy() {
+    let Some(lab) = Lab::up(1, &[]) else { return };
+    let pods = lab.start_pods(&[PodSpec::new("web", Kind::Wasm, 0).label("app", "web")]);
+    let node = lab.node(0);
+    let [guarded, plain] = [("guarded", 30001, "true"), ("plain", 30002, "false")].map(|(name, port, annotation)| {
+        let ports = json!([{"port": 80, "targetPort": pods[0].address().port(), "nodePort": port}]);
+        lab.apply(&json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": name, "annotations": {"coracle.dev/host-firewall": annotation}},
+            "spec": {"type": "NodePort", "selector": {"app": "web"}, "ports": ports},
+        }));
+        let address = SocketAddr::from((node.ipv4, port));
+        lab.reach(&lab.client, Protocol::Tcp, address);
+        address
+    });
+    let wait_until_closed = |address| {
+        lab.poll(|| match lab.client.probe(Protocol::Tcp, address, DROP_TIMEOUT) {
+            outcome if outcome.is_reached() => Err(format!("{address} is open")),
+            _ => Ok(()),
+        });
+    };
+
+    node.sh(&format!("iptables-nft -A INPUT -s {} -p tcp --dport 30001:30002 -j DROP", lab.client.ipv4));
+    wait_until_closed(guarded);
+    lab.reach(&lab.client, Protocol::Tcp, plain);
+    lab.reach(node, Protocol::Tcp, guarded);
+
+    node.sh("iptables-nft -I INPUT -p tcp --dport 30001 -j ACCEPT");
+    lab.reach(&lab.client, Protocol::Tcp, guarded);
+
+    // The node relays these connections, but they are not exempt as its own are.
+    lab.apply(&json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "deny"},
+        "spec": {"podSelector": {}},
+    }));
+    wait_until_closed(plain);
+    wait_until_closed(guarded);
 }
 
 fn denied_port_of_a_service_is_reported(lab: &Lab) {

@@ -5,6 +5,9 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use k8s_openapi::api::core::v1::ObjectReference;
 
+/// On a Service, `true` subjects its TCP node ports to the input rules of each host's firewall.
+pub const HOST_FIREWALL_ANNOTATION: &str = "coracle.dev/host-firewall";
+
 /// The Service of each exposed port.
 pub type ExposedPorts = BTreeMap<ExposedPort, ObjectReference>;
 

@@ -31,3 +31,6 @@ pub const KUBELET_IP_ANNOTATION: &str = "coracle.dev/kubelet-ip";
 
 /// The packet mark bit that requests masquerading. kube-proxy uses the same bit.
 pub const MASQUERADE_MARK: u32 = 0x4000;
+/// The packet mark bit of a connection that the Service proxy relays for an outside client. NetworkPolicy applies to it, unlike to the
+/// node's own connections.
+pub const RELAY_MARK: u32 = 0x1000;

@@ -127,7 +127,8 @@ impl Scan {
                 // The entry of a connection to a Pod that vanished lasts for days.
                 let is_served = |server: SocketAddr| {
                     let is_relay = server.ip() == LINK_LOCAL_IPV4 || server.ip().is_loopback();
-                    is_relay || frontend.serving.binary_search(&server).is_ok()
+                    let is_listener = frontend.honors_firewall && is_node_ip(server.ip());
+                    is_relay || is_listener || frontend.serving.binary_search(&server).is_ok()
                 };
 
                 let flows = equal_range(flows, &address.port(), |flow| flow.original.destination.port());

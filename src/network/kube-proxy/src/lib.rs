@@ -66,6 +66,8 @@ pub struct Config {
     pub offer: watch::Sender<Offer>,
     /// Receives the ports that the kernel datapath opens to all clients.
     pub exposed_ports: watch::Sender<ExposedPorts>,
+    /// Whether the host's firewall has input rules. The node ports that must honour them are relayed then, instead of translated.
+    pub has_input_rules: watch::Receiver<bool>,
     /// Receives port conflicts and failed commits.
     pub problems: Problems,
     /// Whether the cluster has any NetworkPolicy. The activator would bypass it, and is disabled then.

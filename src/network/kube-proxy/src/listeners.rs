@@ -2,7 +2,8 @@
 //!
 //! In the userspace datapath every frontend has a socket, and that is the whole backend. In the kernel datapath only
 //! frontends on the node's own addresses have one. It reserves the port, so that DNAT never takes a port from a host
-//! process, and it relays connections to loopback, which DNAT cannot do without `route_localnet`.
+//! process, and it relays connections to loopback, which DNAT cannot do without `route_localnet`. It also relays those that
+//! have to pass the host's input rules, which DNAT would bypass.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -236,7 +237,8 @@ impl Server {
             let is_healthy = self.is_healthy.load(Ordering::Relaxed);
             let served = Box::pin(health_check::serve(client, &frontend.service, local_endpoints, is_healthy));
             self.health_checks.admit(source).until_evicted(served).await;
-        } else if client.local_addr().is_ok_and(|destination| self.relays(destination.ip())) {
+        } else if frontend.honors_firewall || client.local_addr().is_ok_and(|destination| self.relays(destination.ip()))
+        {
             self.relay.serve_tcp(client, source, &balancer).await;
         } else {
             reset(client);

@@ -4,7 +4,7 @@
 //! or firewalld. In [`iptables`], where programs customarily add their own chains, Coracle adds one too. A [`native`]
 //! nftables ruleset is loaded as a whole from its owner's configuration, so Coracle reports it with the fix instead.
 //!
-//! Conversely, Services bypass the firewall's [`input`] rules, which is reported too.
+//! Conversely, most Services bypass the firewall's [`input`] rules, which is reported too.
 
 mod input;
 mod iptables;
@@ -123,6 +123,10 @@ fn open_firewalls(config: &Config) -> (Vec<Problem>, Vec<Error>) {
     let mut errors = Vec::new();
     let mut chains = native::foreign_chains().map_err(|error| errors.push(error)).unwrap_or_default();
     chains.retain(|chain| chain.filters(config.network.pods));
+
+    let has_input_chain = chains.iter().any(|chain| !chain.is_forward) || Iptables::legacy_in_use().next().is_some();
+    let has_input_rules = has_input_chain || !errors.is_empty();
+    config.has_input_rules.send_if_modified(|known| std::mem::replace(known, has_input_rules) != has_input_rules);
 
     for iptables in iptables_in_use(&chains) {
         match iptables.allow_pod_traffic(config) {

@@ -67,6 +67,8 @@ pub struct Config {
     pub added_service_cidrs: watch::Receiver<Option<BTreeSet<IpNet>>>,
     /// The ports that the Service proxy has opened.
     pub exposed_ports: watch::Receiver<ExposedPorts>,
+    /// Receives whether the host's firewall may have input rules.
+    pub has_input_rules: watch::Sender<bool>,
 }
 
 /// Sets up the host, and keeps it in line with the cluster until `tasks` stop. The host's state then stays in place.

@@ -45,6 +45,7 @@ pub fn config() -> Config {
         has_cloud_routes: false,
         added_service_cidrs: watch::channel(Some(BTreeSet::new())).1,
         exposed_ports: watch::channel(ExposedPorts::new()).1,
+        has_input_rules: watch::Sender::default(),
     }
 }
 

@@ -30,6 +30,7 @@ pub async fn start(context: &Context, tasks: &Tasks) -> Result<(), node_network:
         has_cloud_routes: context.has_cloud_routes,
         added_service_cidrs,
         exposed_ports: context.exposed_ports.subscribe(),
+        has_input_rules: context.has_input_rules.clone(),
     };
     node_network::start(config, context.watches.nodes.clone(), context.problems.clone(), tasks).await
 }

@@ -51,6 +51,8 @@ pub struct Context {
     pub has_cloud_routes: bool,
     /// Written by the Service proxy, and read by the check of the host's firewall.
     pub exposed_ports: watch::Sender<ExposedPorts>,
+    /// Whether the host's firewall has input rules. True until that is known.
+    pub has_input_rules: watch::Sender<bool>,
     pub problems: Problems,
     /// The node's primary blocks, IPv4 first. Empty until they are assigned.
     pub primary_blocks: watch::Receiver<Vec<IpNet>>,
@@ -97,6 +99,7 @@ impl Context {
             has_external_cni,
             has_cloud_routes: config.kubelet.registration.has_cloud_routes(),
             exposed_ports: watch::Sender::default(),
+            has_input_rules: watch::Sender::new(true),
             problems,
             primary_blocks: primary_blocks.subscribe(),
             serves_ingress: serves_ingress.subscribe(),

@@ -35,6 +35,7 @@ pub fn start(
         node_local: node_local.into(),
         offer,
         exposed_ports: context.exposed_ports.clone(),
+        has_input_rules: context.has_input_rules.subscribe(),
         problems: context.problems.clone(),
         has_policies: context.has_policies.subscribe(),
         runtime_socket,

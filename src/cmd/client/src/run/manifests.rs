@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::Args;
+use cluster_network::exposed_ports::HOST_FIREWALL_ANNOTATION;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use spin_app::EventSource;
@@ -94,7 +95,7 @@ pub struct WorkloadOptions {
     /// Container port. A command that is given one runs as a server instead of a Job [default: 8080]
     #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::NETWORKING)]
     pub port: Option<u16>,
-    /// Node port of the Service. Defaults to a free one, which then stays the same
+    /// Node port of the Service, which bypasses the nodes' firewalls. Defaults to a free one, which stays the same and does not
     #[arg(long, value_name = "PORT", help_heading = heading::NETWORKING)]
     pub node_port: Option<u16>,
     /// Forward this port of 127.0.0.1, or a free one, to the app instead of exposing it on the nodes
@@ -289,7 +290,12 @@ impl WorkloadOptions {
         }
         objects.extend(self.migration_files.as_ref().map(|files| files.config_map(namespace, name)));
         if kind.is_server() && host_port.is_none() {
-            objects.push(object("v1", "Service", self.service_spec(kind, &selector)));
+            let mut service = object("v1", "Service", self.service_spec(kind, &selector));
+            // Only a node port that the user has asked for bypasses the firewall, as in Kubernetes.
+            if service["spec"]["type"] == "NodePort" && self.node_port.is_none() {
+                service["metadata"]["annotations"] = json!({HOST_FIREWALL_ANNOTATION: "true"});
+            }
+            objects.push(service);
         }
         if !self.hosts.is_empty() {
             objects.push(object("networking.k8s.io/v1", "Ingress", ingress_spec(kind, name, &self.hosts)));
@@ -536,6 +542,14 @@ mod tests {
         assert_eq!(rule["host"], "cart.example");
         assert_eq!(rule["http"]["paths"][0]["backend"]["service"]["port"]["name"], service["ports"][0]["name"]);
         assert!(workload(false, &["--host", "cart.example"]).unwrap_err().to_string().contains("--port"));
+    }
+
+    #[test]
+    fn only_a_node_port_that_was_not_requested_honors_the_firewall() {
+        let annotations = |arguments| workload(true, arguments).unwrap().objects[0]["metadata"]["annotations"].clone();
+
+        assert_eq!(annotations(&[]), json!({HOST_FIREWALL_ANNOTATION: "true"}));
+        assert_eq!(annotations(&["--node-port", "30080"]), Value::Null);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //!   prerouting, output ─► services
 //!     @source-ranges ─► a chain per restricted load balancer address, which drops other clients
 //!     service-ips; then node-ports, for a local destination other than loopback
+//!       @firewalled-… ─► host-firewall, for clients outside the cluster
 //!       @connections-… counts the connection
 //!       @external-… ─► for clients outside the cluster, if a local traffic policy applies
 //!       @masquerade-… marks the packet
@@ -31,6 +32,8 @@ pub const ACTIVATOR_CHAIN: &str = "activator";
 pub const RELAY_CHAIN: &str = "relay";
 /// Drops a SYN that the activator cannot hold, and reports it as demand.
 pub const DEMAND_CHAIN: &str = "demand";
+/// Leaves a connection untranslated if the host has input rules. It then traverses them on its way to the node port's listener.
+pub const HOST_FIREWALL_CHAIN: &str = "host-firewall";
 const SERVICES_CHAIN: &str = "services";
 
 /// A group of frontends whose keys have the same type, and which therefore share sets.
@@ -59,6 +62,11 @@ impl Group {
     /// The set of frontends whose clients are all masqueraded.
     pub fn masquerade(self) -> String {
         format!("masquerade-{}", self.name())
+    }
+
+    /// The set of frontends that honour the host's firewall.
+    pub fn firewalled(self) -> String {
+        format!("firewalled-{}", self.name())
     }
 
     /// The set of TCP frontends, each with a counter of new connections.
@@ -144,6 +152,7 @@ pub fn define(table: &mut Table, network: &ClusterNetwork) {
     // This precedes the chain of `coracle-node` that masquerades marked packets.
     table.set_chain("postrouting", Chain::nat(Hook::Postrouting, priority::SRCNAT - 10, postrouting));
     table.set_chain(SERVICES_CHAIN, Chain::regular(services));
+    table.set_chain(HOST_FIREWALL_CHAIN, Chain::regular([]));
     table.set_chain(NO_ENDPOINTS_CHAIN, Chain::regular([Rule::new().reject_with_tcp_reset(), Rule::new().reject()]));
 }
 
@@ -183,16 +192,21 @@ fn define_group(table: &mut Table, group: Group, pod_cidr: IpNet) {
     table.define_set(&group.masquerade(), SetSpec::set(&fields));
     table.define_set(&group.connections(), SetSpec::set(&fields).counted());
 
+    let from_outside = |rule: Rule| {
+        rule.not_in_cidr(Field::Saddr, pod_cidr).not_equal(Field::SaddrType, Value::integer(address_type::LOCAL))
+    };
+    let firewall = group.is_node_port.then(|| {
+        table.define_set(&group.firewalled(), SetSpec::set(&fields));
+        from_outside(Rule::new().in_set(&fields, &group.firewalled()))
+            .verdict(Verdict::Jump(HOST_FIREWALL_CHAIN.to_owned()))
+    });
     let rules = [
         Rule::new().in_set(&fields, &group.connections()),
-        Rule::new()
-            .not_in_cidr(Field::Saddr, pod_cidr)
-            .not_equal(Field::SaddrType, Value::integer(address_type::LOCAL))
-            .verdict_from_map(&fields, &group.verdicts(ClientKind::External)),
+        from_outside(Rule::new()).verdict_from_map(&fields, &group.verdicts(ClientKind::External)),
         Rule::new().in_set(&fields, &group.masquerade()).set_mark_bits(MASQUERADE_MARK),
         Rule::new().verdict_from_map(&fields, &group.verdicts(ClientKind::Internal)),
     ];
-    table.set_chain(&group.name(), Chain::regular(rules));
+    table.set_chain(&group.name(), Chain::regular(firewall.into_iter().chain(rules)));
 }
 
 /// Without SNAT, a Pod that reaches itself through a Service would reply to itself and bypass the reverse translation.

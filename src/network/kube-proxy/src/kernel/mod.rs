@@ -57,6 +57,7 @@ pub struct KernelBackend {
     dropped_syns: DroppedSyns,
     traffic: Registry,
     has_policies: watch::Receiver<bool>,
+    has_input_rules: watch::Receiver<bool>,
     cleaner: FlowCleaner,
     /// The frontends whose flows must be checked after the next commit.
     unchecked: ServingEndpoints,
@@ -78,6 +79,7 @@ impl KernelBackend {
             dropped_syns: DroppedSyns::default(),
             traffic: config.traffic.clone(),
             has_policies: config.has_policies.clone(),
+            has_input_rules: config.has_input_rules.clone(),
             cleaner: FlowCleaner::spawn(config.problems.clone()),
             unchecked: ServingEndpoints::new(),
             outages: Outages::default(),
@@ -139,6 +141,8 @@ impl KernelBackend {
         self.has_activator_failed = activator.is_err();
         self.report(ACTIVATOR_PROBLEM, "ActivatorFailed", activator.err());
 
+        self.ruleset.set_host_firewall(*self.has_input_rules.borrow_and_update());
+
         let result = self.commit_table(detects_demand).await;
         self.has_commit_failed = result.is_err();
         match &result {
@@ -182,6 +186,7 @@ impl KernelBackend {
             let destinations = tokio::select! {
                 () = self.ruleset.table.drifted() => return self.check_all_flows(),
                 Ok(()) = self.has_policies.changed() => return,
+                Ok(()) = self.has_input_rules.changed() => return,
                 destinations = self.dropped_syns.next() => destinations,
             };
 

@@ -17,7 +17,9 @@ use nftables::{Chain, Data, Family, Field, Key, Rule, SetSpec, Table, Value, Ver
 
 use super::{
     activator,
-    layout::{self, ACTIVATOR_CHAIN, DEMAND_CHAIN, Group, NO_ENDPOINTS_CHAIN, RELAY_CHAIN, protocol_rule},
+    layout::{
+        self, ACTIVATOR_CHAIN, DEMAND_CHAIN, Group, HOST_FIREWALL_CHAIN, NO_ENDPOINTS_CHAIN, RELAY_CHAIN, protocol_rule,
+    },
     slots::{Difference, Slots},
 };
 use crate::model::{
@@ -114,6 +116,12 @@ impl Ruleset {
             );
             self.table.set_chain(chain, Chain::regular([rule]));
         }
+    }
+
+    /// Without input rules, DNAT has nothing to bypass. Unlike the relay, it keeps working while the agent restarts.
+    pub fn set_host_firewall(&mut self, has_input_rules: bool) {
+        let skip_dnat = has_input_rules.then(|| Rule::new().verdict(Verdict::Accept));
+        self.table.set_chain(HOST_FIREWALL_CHAIN, Chain::regular(skip_dnat));
     }
 
     /// Sets the NFLOG group that receives dropped SYNs.
@@ -228,6 +236,9 @@ impl<'a> Renderer<'a> {
         renderer.add_verdicts();
         if frontend.key.protocol == Protocol::Tcp {
             renderer.add_element(renderer.group.connections(), Data::None);
+        }
+        if frontend.honors_firewall {
+            renderer.add_element(renderer.group.firewalled(), Data::None);
         }
         renderer.objects
     }

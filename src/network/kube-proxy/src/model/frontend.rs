@@ -82,6 +82,8 @@ pub struct Frontend {
     /// The timeout of `sessionAffinity: ClientIP`.
     pub affinity: Option<Duration>,
     pub source_ranges: SourceRanges,
+    /// Whether this is a TCP node port of the kernel datapath whose outside clients must pass the host's input rules.
+    pub honors_firewall: bool,
 }
 
 impl Frontend {
@@ -94,12 +96,13 @@ impl Frontend {
         !matches!(self.kind, FrontendKind::NodeLocal | FrontendKind::ClusterIp) && self.external.is_none()
     }
 
-    /// Whether any client outside the cluster may connect.
+    /// Whether any client outside the cluster may connect, whatever the host's input rules are.
     pub fn is_exposed(&self) -> bool {
         use FrontendKind::{BuiltInLoadBalancer, ExternalIp, LoadBalancerIp, NodePort};
 
         matches!(self.kind, NodePort | BuiltInLoadBalancer | LoadBalancerIp | ExternalIp)
             && self.source_ranges.cidrs().is_none()
+            && !self.honors_firewall
     }
 
     pub fn service_reference(&self) -> ObjectReference {

@@ -271,6 +271,7 @@ fn node_local_frontend(endpoint: &NodeLocalEndpoint) -> Frontend {
         serving: [endpoint.target].into(),
         affinity: None,
         source_ranges: SourceRanges::default(),
+        honors_firewall: false,
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use apimachinery::load_balancer;
-use cluster_network::Datapath;
+use cluster_network::{Datapath, exposed_ports::HOST_FIREWALL_ANNOTATION};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort, ServiceSpec};
 use kube::ResourceExt;
 use service_traffic::Activation;
@@ -195,7 +195,14 @@ impl ServiceFamily<'_> {
             serving: [].into(),
             affinity: None,
             source_ranges: SourceRanges::default(),
+            honors_firewall: self.honors_firewall(kind, key),
         }
+    }
+
+    /// The userspace datapath has only sockets, which never bypass the firewall.
+    fn honors_firewall(&self, kind: FrontendKind, key: FrontendKey) -> bool {
+        (kind, key.protocol, self.node.datapath) == (FrontendKind::NodePort, Protocol::Tcp, Datapath::Kernel)
+            && self.service.annotations().get(HOST_FIREWALL_ANNOTATION).is_some_and(|value| value == "true")
     }
 
     fn affinity(&self) -> Option<Duration> {

@@ -1,7 +1,7 @@
 //! Relays connections in userspace.
 //!
-//! This carries all traffic of the userspace backend. The nftables backend uses it only for connections to loopback and for the
-//! activator.
+//! This carries all traffic of the userspace backend. The nftables backend uses it only for connections to loopback, for the
+//! activator, and for node ports behind the host's firewall.
 
 mod affinity;
 mod balancer;

@@ -9,13 +9,15 @@ use std::{
     time::Duration,
 };
 
+use cluster_network::node::RELAY_MARK;
 use component_base::Backoff;
+use nix::sys::socket::{setsockopt, sockopt};
 use node_peers::Outage;
 use runtime_ipc::handoff::hand_off;
 use service_traffic::Activation;
 use tokio::{
     io::copy_bidirectional,
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
     time::{Instant, sleep, timeout_at},
 };
 
@@ -106,10 +108,11 @@ impl Relay {
         balancer: &Balancer,
         endpoints: &[Endpoint],
     ) -> Result<(), TcpStream> {
+        let is_marked = balancer.frontend().honors_firewall && !source.is_loopback();
         for endpoint in balancer.candidates(endpoints, source) {
             let forwarded = match self.mesh_to(&endpoint) {
                 Some(mesh) => Box::pin(self.forward_through(mesh, client, source, endpoint.address, balancer)).await,
-                None => self.forward_to(client, &endpoint).await,
+                None => self.forward_to(client, &endpoint, is_marked).await,
             };
             match forwarded {
                 Ok(()) => return Ok(()),
@@ -165,7 +168,7 @@ impl Relay {
         pending().await
     }
 
-    async fn forward_to(&self, mut client: TcpStream, endpoint: &Endpoint) -> Forwarded {
+    async fn forward_to(&self, mut client: TcpStream, endpoint: &Endpoint, is_marked: bool) -> Forwarded {
         if let Some(runtime) = self.runtime.as_ref().filter(|_| endpoint.locality == Locality::ThisNode) {
             match hand_off(runtime, endpoint.address, client.as_fd()).await {
                 Ok(()) => return Ok(()),
@@ -173,7 +176,7 @@ impl Relay {
             }
         }
 
-        let mut server = match TcpStream::connect(cni::dial_address(endpoint.address)).await {
+        let mut server = match connect(cni::dial_address(endpoint.address), is_marked).await {
             Ok(server) => server,
             Err(error) => return Err((client, error)),
         };
@@ -182,4 +185,13 @@ impl Relay {
         let _ = copy_bidirectional(&mut client, &mut server).await;
         Ok(())
     }
+}
+
+/// Opens a connection, which is subject to NetworkPolicy if it `is_marked`.
+async fn connect(address: SocketAddr, is_marked: bool) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if is_marked {
+        setsockopt(&socket, sockopt::Mark, &RELAY_MARK)?;
+    }
+    socket.connect(address).await
 }

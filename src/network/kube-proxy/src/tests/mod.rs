@@ -35,6 +35,7 @@ fn config(node_ip: &str, pods: DualStack, services: DualStack) -> Config {
         network: ClusterNetwork { pods, services, backend: Backend::Auto },
         external_ips: Vec::new(),
         exposed_ports: watch::Sender::default(),
+        has_input_rules: watch::channel(false).1,
         node_local: Vec::new(),
         offer: watch::Sender::new(Offer { first_port: 1, refused: BTreeMap::new() }),
         problems: Problems::default(),

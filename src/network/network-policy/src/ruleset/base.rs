@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use cluster_network::node::POD_LINK_PREFIX;
+use cluster_network::node::{POD_LINK_PREFIX, RELAY_MARK};
 use nftables::{Chain, Family, Field, Hook, Protocol, Rule, SetSpec, Table, Value, Verdict, ct_state, priority};
 
 use super::{DNS_PROTOCOLS, FAMILIES, set_name};
@@ -74,7 +74,8 @@ pub(super) fn define(table: &mut Table, dns_ip: IpAddr) {
     let from_proxy = FAMILIES.map(|family| {
         goto(Rule::new().in_set(&[Field::Saddr(family)], &set_name(INGRESS_PROXY, family)), Direction::Ingress)
     });
-    let output = [accept_established(), accept_neighbor_discovery()].into_iter().chain(from_proxy);
+    let relayed = goto(Rule::new().has_any_bit(Field::Mark, RELAY_MARK), Direction::Ingress);
+    let output = [accept_established(), accept_neighbor_discovery(), relayed].into_iter().chain(from_proxy);
     table.set_chain("output", Chain::filter(Hook::Output, priority::FILTER, output));
 }
 

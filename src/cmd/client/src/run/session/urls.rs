@@ -70,7 +70,9 @@ impl Session<'_> {
             if let Some(address) = node_port::find_reachable(pods, port).await {
                 return Ok(Some(address));
             }
-            print_hint(&format!("warning: node port {port} is not reachable from this host"));
+            print_hint(&format!(
+                "warning: node port {port} is not reachable from this host; if the node has a firewall, allow the port there"
+            ));
         }
         if self.options.detach {
             print_hint("To forward a local port instead, use `coracle run` without --detach");
