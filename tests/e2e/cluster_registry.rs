@@ -9,7 +9,7 @@ use std::{
 use crate::{
     cluster::{Cluster, coracle, guest},
     manifest::Pod,
-    process::{assert_fails, succeeded},
+    process::{assert_fails, stdout_or_stderr, succeeded},
     registry::Registry,
 };
 
@@ -68,6 +68,56 @@ fn pushed_and_imported_images_run_on_a_node_that_joins_later() {
     assert_fails(image(&cluster, &["rm", "--cluster", "app"]), "manifest not found");
     cluster.apply(&counter_pod("absent", "registry.coracle.internal/docker.io/library/app"));
     cluster.wait_for_events(&["registry.coracle.internal/docker.io/library/app:latest: not found"]);
+}
+
+#[test]
+fn pod_uses_the_image_of_another_namespace_only_with_a_grant() {
+    let cluster = Cluster::up();
+    let pinned = succeeded(image(&cluster, &["push", "counter-cli.wasm", "ana/app:v1"])).0.trim().to_owned();
+    let tagged = "registry.coracle.internal/ana/app:v1";
+    let shared = "registry.coracle.internal/shared:v1";
+    succeeded(image(&cluster, &["push", "probe-http.wasm", "shared:v1"]));
+    cluster.kubectl(&["create", "namespace", "ana"]);
+    cluster.poll(|| stdout_or_stderr(&cluster.try_kubectl(&["-n", "ana", "get", "serviceaccount", "default"])));
+    cluster.apply(&counter_pod("own", tagged).metadata("namespace: ana"));
+    cluster.kubectl(&["-n", "ana", "wait", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=2m", "pod/own"]);
+
+    let denied = "belongs to namespace ana";
+    let create = |pod: &Pod| cluster.try_kubectl_with(&["create", "-f", "-"], &pod.to_string());
+    let server = || Pod::http("server").image(shared);
+    for pod in [
+        counter_pod("tag", tagged),
+        counter_pod("digest", &pinned),
+        counter_pod("spelling", "Registry.Coracle.Internal/ana/app:v1"),
+        server().spec(format!("initContainers: [{{name: init, image: '{tagged}'}}]")),
+        server().data(format!("image: {{reference: '{tagged}'}}")),
+    ] {
+        assert_fails(create(&pod), denied);
+    }
+    cluster.apply(&server());
+    assert_fails(cluster.try_kubectl(&["set", "image", "pod/server", &format!("c={tagged}")]), denied);
+    assert_fails(cluster.try_kubectl(&["debug", "pod/server", "--image", tagged]), denied);
+
+    // The ID of a single-platform image is its digest.
+    let (_, id) = pinned.split_once('@').expect("a digest");
+    cluster.apply(&counter_pod("id", id).container("imagePullPolicy: Never"));
+    cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=ErrImageNeverPull", "pod/id");
+
+    // The node has pulled the shared image last.
+    let listed = cluster.poll(|| {
+        let names = cluster.field("node/node", ".status.images[*].names");
+        if names.contains(shared) { Ok(names) } else { Err(names) }
+    });
+    assert!(!listed.contains("/ana/"), "{listed}");
+
+    let grant = ["--clusterrole=coracle:image-puller", "--serviceaccount=default:default"];
+    cluster.kubectl(&[&["-n", "ana", "create", "rolebinding", "pull"][..], &grant].concat());
+    run_counter(&cluster, "granted", tagged);
+
+    // Without the grant, a Pod that has the image can still be changed, but the image is nobody else's.
+    cluster.kubectl(&["delete", "namespace", "ana"]);
+    cluster.kubectl(&["label", "pod/granted", "changed=true"]);
+    assert_fails(create(&counter_pod("orphan", tagged)), denied);
 }
 
 #[test]

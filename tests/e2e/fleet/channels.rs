@@ -3,9 +3,9 @@
 use serde_json::json;
 use test_support::FakeRegistry;
 
-use super::{CHANNEL, Hub, assert_serves, config_map, object, shop};
+use super::{CHANNEL, Hub, assert_serves, config_map, object, shop, text};
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, guest},
     developer_loop::{cli, expect_exit},
     images::registries,
     ports::free_node_port,
@@ -112,6 +112,26 @@ fn site_gets_an_image_of_another_registry_through_the_hub_and_only_for_its_archi
         };
         assert_eq!((has(&hub.cluster), has(&site)), (true, architecture == own), "{architecture}");
     }
+}
+
+#[test]
+fn site_runs_an_image_from_the_repository_of_another_namespace() {
+    let hub = Hub::start();
+    let mut site = hub.add_site("berlin", &[]);
+    let image = "registry.coracle.internal/team/task:v1";
+    hub.coracle(0, &["image", "push", text(&guest("counter-cli.wasm")), image]);
+
+    let container = json!({"name": "task", "image": image, "args": ["/tmp"]});
+    let template = json!({"spec": {"restartPolicy": "Never", "containers": [container]}});
+    hub.publish(0, &[object("batch/v1", "Job", "task", &json!({"template": template}))], &[]);
+    assert_eq!(site.field("job/task", ".status.succeeded"), "1");
+
+    // A site that an earlier release has run has the version without its grant.
+    let grant = "clusterrolebinding/coracle:channel:shop:default:team:task";
+    site.kubectl(&["delete", grant]);
+    site.stop();
+    site.start();
+    site.wait_for("create", grant);
 }
 
 #[test]

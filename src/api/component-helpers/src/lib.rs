@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod attachments;
+pub mod cluster_registry;
 pub mod event_annotations;
 pub mod expansion;
 pub mod host_ports;

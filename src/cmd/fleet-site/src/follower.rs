@@ -14,6 +14,7 @@ use component_base::{Backoff, errors::error_chain};
 use fleet::{
     ChannelState, ChannelStatus, Reader,
     artifact::{self, Artifact},
+    image_grants,
 };
 use futures::{FutureExt, future::OptionFuture};
 use kube::Client;
@@ -67,6 +68,10 @@ impl<'a> Follower<'a> {
     }
 
     pub async fn run(mut self) {
+        if let Err(error) = Box::pin(self.restore_image_grants()).await {
+            tracing::warn!(channel = self.name, %error, "failed to grant the applied version access to its images");
+        }
+
         loop {
             let target = self.targets.borrow_and_update().clone();
             let next = Box::pin(self.step(target.as_ref())).await.unwrap_or_else(|error| {
@@ -88,6 +93,20 @@ impl<'a> Follower<'a> {
                 else => pending().await,
             }
         }
+    }
+
+    /// A version is applied only once, but its Pods need their grants whenever they are created. An earlier release made none.
+    async fn restore_image_grants(&self) -> Result<(), BoxError> {
+        let Some(applied) = self.records.get(&self.name).await.applied else { return Ok(()) };
+        let (_, objects) = self.read_local(&applied).await?;
+        let grants = image_grants::of(&self.name, &objects);
+        if grants.is_empty() {
+            return Ok(());
+        }
+
+        let bundle = Bundle::new(self.site.client.clone(), &self.name, self.followed_channels().await);
+        let _guard = self.site.bundle_lock.lock().await;
+        Ok(bundle.apply(grants).await?)
     }
 
     async fn step(&mut self, target: Option<&Target>) -> kube::Result<Next> {
@@ -240,6 +259,7 @@ impl<'a> Follower<'a> {
         let artifact = Artifact::read(&mut registry, &self.downloader.repository, &version.digest).await?;
         let mut objects = artifact::unpack(&artifact.content)?;
         objects.retain(|manifest| !artifact::is_release(&manifest.object));
+        objects.extend(image_grants::of(&self.name, &objects));
         Ok((artifact.timeout(), objects))
     }
 

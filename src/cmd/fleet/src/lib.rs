@@ -15,6 +15,7 @@ pub mod artifact;
 mod channel;
 #[cfg(test)]
 mod fuzz;
+pub mod image_grants;
 pub mod images;
 pub mod protocol;
 mod registry;

@@ -12,6 +12,7 @@
 #![allow(clippy::result_large_err, reason = "rejections are rare, and callers return the Status as it is")]
 
 mod certificates;
+mod image_access;
 mod ingress_class;
 mod limit_ranger;
 mod namespace_lifecycle;
@@ -164,6 +165,7 @@ impl Chain {
         node_restriction::validate(request, &pods, &*self.reader)?;
         pod_security::validate(request, &pods, &*self.reader)?.into_iter().for_each(warn);
         service_account::validate(request, &pods, &*self.reader)?;
+        image_access::validate(request, &pods, &*self.authorizer)?;
         priority::validate(request, &*self.reader)?;
         storage::validate(request, &*self.reader)?;
         runtime_class::validate(request, &pods, &*self.reader)?;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use component_base::{Backoff, SharedClock};
-use component_helpers::event_annotations::DOWNLOADED_BYTES;
+use component_helpers::{cluster_registry::NamespacedRepository, event_annotations::DOWNLOADED_BYTES};
 use cri::{labels, v1};
 use image_reference::Reference;
 use jiff::Timestamp;
@@ -166,6 +166,8 @@ impl Images {
                 self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
                 ImageError { reason: WaitingReason::ImageInspectError, message, retry_in: Some(Duration::from_secs(1)) }
             })?;
+
+            let present = present.filter(|found| !is_id_of_foreign_image(pod, &image, found));
 
             // A pull may fetch the signature that the stored image lacks.
             let rejection = present.as_deref().and_then(signature_problem);
@@ -454,6 +456,16 @@ fn parse(image: &str) -> Result<(String, Reference), ImageNameError> {
 
     let has_version = image.rsplit('/').next().is_some_and(|last| last.contains(':'));
     Ok((if has_version { image.to_owned() } else { format!("{image}:latest") }, reference))
+}
+
+/// Returns whether `requested` has found an image that only other namespaces' repositories have, without naming one of them.
+/// Admission authorizes repositories, so it cannot check an image ID.
+fn is_id_of_foreign_image(pod: &Pod, requested: &str, found: &v1::Image) -> bool {
+    let is_foreign = |name: &String| {
+        NamespacedRepository::of(name).is_some_and(|it| Some(it.namespace) != pod.metadata.namespace.as_deref())
+    };
+    let mut names = found.repo_digests.iter().chain(&found.repo_tags).peekable();
+    NamespacedRepository::of(requested).is_none() && names.peek().is_some() && names.all(is_foreign)
 }
 
 #[cfg(test)]

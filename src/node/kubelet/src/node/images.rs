@@ -1,5 +1,6 @@
 //! The node's `status.images`, which the scheduler uses for image locality.
 
+use component_helpers::cluster_registry::NamespacedRepository;
 use cri::v1;
 use k8s_openapi::api::core::v1::ContainerImage;
 
@@ -8,7 +9,7 @@ const IMAGES_MAX: usize = 50;
 /// Maximum number of names per image.
 const NAMES_MAX: usize = 5;
 
-/// Lists the runtime's largest images.
+/// Lists the runtime's largest images. The users of all namespaces read Nodes, so a namespace's repositories are left out.
 pub(super) async fn list(client: &cri::Clients) -> Result<Vec<ContainerImage>, tonic::Status> {
     let images = client.images.clone().list_images(v1::ListImagesRequest { filter: None }).await?;
     Ok(largest(images.into_inner().images))
@@ -16,11 +17,12 @@ pub(super) async fn list(client: &cri::Clients) -> Result<Vec<ContainerImage>, t
 
 fn largest(mut images: Vec<v1::Image>) -> Vec<ContainerImage> {
     images.sort_by(|one, other| other.size.cmp(&one.size).then_with(|| one.id.cmp(&other.id)));
-    let images = images.into_iter().take(IMAGES_MAX).map(|image| {
-        let names = image.repo_digests.into_iter().chain(image.repo_tags).take(NAMES_MAX).collect();
-        ContainerImage { names: Some(names), size_bytes: i64::try_from(image.size).ok() }
+    let images = images.into_iter().filter_map(|image| {
+        let names = image.repo_digests.into_iter().chain(image.repo_tags);
+        let names: Vec<_> = names.filter(|name| NamespacedRepository::of(name).is_none()).take(NAMES_MAX).collect();
+        (!names.is_empty()).then(|| ContainerImage { names: Some(names), size_bytes: i64::try_from(image.size).ok() })
     });
-    images.collect()
+    images.take(IMAGES_MAX).collect()
 }
 
 #[cfg(test)]
