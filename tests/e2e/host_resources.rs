@@ -197,6 +197,8 @@ impl HostResources {
         for mount in self.mounts().iter().rev() {
             let _ = Command::new("umount").arg("-l").arg(mount).output();
         }
+        // A rootless node has its Secret volumes in `/dev/shm`.
+        let _ = fs::read_link(self.agent.join("kubelet/tmpfs")).and_then(fs::remove_dir_all);
     }
 }
 

@@ -1,10 +1,15 @@
-//! Init containers run again when their Pod has lost what they set up, and only then.
+//! A reboot clears the volumes in memory. Init containers run again when their Pod has lost what they set up, and only then.
 
-use std::{fs, net::SocketAddr};
+use std::{fs, net::SocketAddr, process::Command};
 
 use mount_utils::mounts::unmount_under;
 
-use crate::{cluster::Cluster, http::get_until_ok, linux, manifest::Pod};
+use crate::{
+    cluster::{Cluster, coracle},
+    http::get_until_ok,
+    linux,
+    manifest::Pod,
+};
 
 const IN_MEMORY: &str = "emptyDir: {medium: Memory}";
 const MOUNTS: &str = "volumeMounts: [{name: d, mountPath: /data}]";
@@ -51,6 +56,50 @@ fn wasm_init_container_runs_again_after_a_reboot_without_a_server() {
     wait_for_body(&cluster, address, "/cat/data/users", "present");
     cluster.start();
     cluster.wait_for("jsonpath={.status.initContainerStatuses[0].restartCount}=1", "pod/app");
+}
+
+#[test]
+fn secret_volume_is_not_on_disk_and_returns_after_a_reboot_without_a_server() {
+    test_support::require_root!();
+    check_secret_volume(&["env"]);
+}
+
+#[test]
+fn rootless_secret_volume_is_not_on_disk_and_returns_after_a_reboot_without_a_server() {
+    test_support::require_root!();
+    check_secret_volume(&["unshare", "--map-user=1000", "--map-group=1000"]);
+}
+
+/// `wrapper` runs the agent.
+fn check_secret_volume(wrapper: &[&str]) {
+    const PASSWORD: &str = "correct-horse-battery";
+    let agent = || {
+        let plain = coracle();
+        let mut command = Command::new(wrapper[0]);
+        command.args(&wrapper[1..]).arg(plain.get_program());
+        command.envs(plain.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command
+    };
+    let mut cluster = Cluster::split();
+    cluster.shut_down_node();
+    cluster.start_agent_with(agent());
+
+    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    cluster.kubectl(&["create", "secret", "generic", "db", &format!("--from-literal=password={PASSWORD}")]);
+    // The inner mount makes the kubelet write a second copy.
+    cluster.apply(&Pod::http("app").data("secret: {secretName: db}").volume_at("inner", "/data/inner", "emptyDir: {}"));
+    let address = address(&cluster);
+    wait_for_body(&cluster, address, "/cat/data/password", PASSWORD);
+    let token = get_until_ok(address, "/cat/var/run/secrets/kubernetes.io/serviceaccount/token").0.body;
+
+    cluster.kill();
+    cluster.shut_down_node();
+    let mut grep = Command::new("grep");
+    let found = grep.args(["-rlF", "-e", PASSWORD, "-e", &token]).arg(cluster.data().join("agent")).output();
+    assert_eq!(String::from_utf8_lossy(&found.expect("run grep").stdout), "");
+
+    cluster.start_agent_with(agent());
+    wait_for_body(&cluster, address, "/cat/data/password", PASSWORD);
 }
 
 #[test]

@@ -265,6 +265,9 @@ impl Agent {
         let agent_socket = ipc::start(&runtime_root, uncached, connectivity, tasks);
         let tunnel = network::tunnel::start(&network, &config, agent_socket.clone(), tasks);
 
+        if let Err(error) = kubelet::prepare_tmpfs(&config.data_dir.path().join(data_dir::KUBELET)) {
+            tracing::error!(%error, "failed to set up the tmpfs for secret volumes");
+        }
         let runtime_socket = match config.runtime_endpoint {
             Some(_) => None,
             None => {

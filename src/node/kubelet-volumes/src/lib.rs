@@ -6,7 +6,7 @@
 //!
 //! Setup is idempotent: a restarted kubelet sets up all volumes of a running Pod again and leaves correct ones
 //! untouched. ConfigMap, Secret, projected and downward API volumes are written atomically, so a container sees either
-//! all old files or all new ones.
+//! all old files or all new ones. Secret and projected volumes are in memory (`tmpfs.rs`).
 //!
 //! Only the volumes that containers use are set up. A Pod worker calls [`resolve`] for those whose data is outside the
 //! Pod directory, which the [`MountManager`] may have to mount, and then [`prepare`] for the others.
@@ -36,6 +36,7 @@ mod projected;
 #[cfg(test)]
 mod remove_test;
 mod subpath;
+mod tmpfs;
 mod uses;
 
 use std::{
@@ -63,6 +64,7 @@ pub use manager::{SetupObserver, VolumeManager};
 pub use mount_manager::{MOUNTS_DIR, MountManager, Usage};
 pub use mounts::{MountError, container_path, devices, is_recursive_read_only, mounts, sub_path};
 pub use subpath::{SubPathError, bind as bind_subpaths};
+pub use tmpfs::{TMPFS_DIR, clear_tmpfs, prepare_tmpfs};
 
 use self::{
     error::SetupError,
@@ -162,10 +164,13 @@ async fn set_up(
     }
 
     let observer = manager.observer.clone();
+    let root = manager.node.root_dir.clone();
+    let uid = pod.uid().to_owned();
     blocking::run(move || {
         for (volume, plugin, path, setup) in writes {
             let started_at = Instant::now();
-            let applied = setup.apply(&path, owners.group);
+            let linked = tmpfs::link(&root, &uid, &path).map_err(SetupError::Tmpfs);
+            let applied = linked.and_then(|()| setup.apply(&path, owners.group));
             observer.volume_set_up(plugin, applied.is_ok(), started_at.elapsed());
             applied.map_err(|source| VolumeError { volume, source })?;
         }
@@ -198,7 +203,9 @@ async fn unmount_and_remove(pod_dir: &Path, dir: &Path) {
 
     // Symlinks are not followed, and `hostPath` volumes are never inside the directory.
     let tree = dir.to_owned();
-    if let Err(error) = ignore_not_found(blocking::run(move || remove_tree(&tree)).await) {
+    let pod_dir = pod_dir.to_owned();
+    let remove = move || tmpfs::remove_pod(&pod_dir).and_then(|()| remove_tree(&tree));
+    if let Err(error) = ignore_not_found(blocking::run(remove).await) {
         tracing::warn!(%error, dir = %dir.display(), "failed to remove pod directory");
     }
 }

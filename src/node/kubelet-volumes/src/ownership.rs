@@ -72,19 +72,23 @@ fn mode(group: Option<u32>) -> u32 {
 
 /// Mounts a tmpfs of at most `bytes` at `path`, unless one is already mounted.
 pub(super) fn mount_memory(path: &Path, bytes: u64, group: Option<u32>) -> io::Result<()> {
+    let owner = group.map(|group| format!(",gid={group}")).unwrap_or_default();
+    mount_tmpfs(path, &format!("size={bytes},mode={:o}{owner}", mode(group) | STICKY))
+}
+
+/// Mounts a tmpfs with these `options` at `path`, unless one is already mounted.
+pub(super) fn mount_tmpfs(path: &Path, options: &str) -> io::Result<()> {
     fs::create_dir_all(path)?;
     let device = |path: &Path| fs::metadata(path).map(|data| data.dev());
     if device(path)? != device(path.parent().unwrap_or(path))? {
         return Ok(());
     }
 
-    let owner = group.map(|group| format!(",gid={group}")).unwrap_or_default();
-    let options = format!("size={bytes},mode={:o}{owner}", mode(group) | STICKY);
-    let mount = |options: String| -> io::Result<()> {
+    let mount = |options: &str| -> io::Result<()> {
         Ok(rustix::mount::mount("tmpfs", path, "tmpfs", MountFlags::empty(), CString::new(options)?.as_c_str())?)
     };
     // Keep the contents out of swap. `noswap` requires Linux 6.4.
-    match mount(format!("{options},noswap")) {
+    match mount(&format!("{options},noswap")) {
         Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => mount(options),
         mounted => mounted,
     }

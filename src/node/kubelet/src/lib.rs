@@ -59,7 +59,7 @@ use component_base::Tasks;
 use fs_utils::watch::FsWatch;
 use kubelet_base::{NodeContext, events::Recorder, fields::NodeInfo, object_cache::ObjectCache, tokens::Tokens};
 use kubelet_plugins::{Plugins, claimed_kubelet_dir, serve_sockets};
-use kubelet_volumes::{LocalVolumes, MOUNTS_DIR, VolumeManager};
+use kubelet_volumes::{LocalVolumes, MOUNTS_DIR, TMPFS_DIR, VolumeManager, clear_tmpfs};
 use net_utils::{ListenError, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -68,7 +68,7 @@ pub use config::{Config, ConfigError, Options, TunnelHandler};
 pub use credentials::CredentialProviders;
 pub use eviction::{EvictionSettings, FileSystem, Signal, parse_duration};
 pub use image_gc::ImageGcPolicy;
-pub use kubelet_volumes::MARKER_FILES as VOLUME_MARKER_FILES;
+pub use kubelet_volumes::{MARKER_FILES as VOLUME_MARKER_FILES, prepare_tmpfs};
 pub use logs::{PodLogsDir, external_log_dirs, remove_external_logs};
 pub use network_policy::NetworkPolicyHook;
 pub use node::{CloudProvider, Registration, Reservation, memory_capacity, stop_all_pods};
@@ -147,6 +147,11 @@ impl Kubelet {
         // Just after its start, the kubelet has not adopted the running Pods, and would skip their hooks.
         let _ = tokio::time::timeout(shutdown::REPORT_TIMEOUT, self.readiness_reported()).await;
         shutdown::stop_pods(&self.context, &self.pods, grace, has_peers).await;
+
+        // A mount would keep the user from deleting the data directory.
+        if let Err(error) = clear_tmpfs(&self.context.config.root_dir) {
+            tracing::warn!(%error, "failed to remove secret volumes");
+        }
     }
 }
 
@@ -241,7 +246,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
 /// Returns the directories below which the kubelet with the root directory `root` mounts the volumes of Pods.
 pub fn mount_dirs(root: &Path) -> Vec<PathBuf> {
     let of_drivers = claimed_kubelet_dir(root).into_iter().flat_map(|dir| [dir.join("pods"), dir.join("plugins")]);
-    [root.join("pods"), root.join(MOUNTS_DIR)].into_iter().chain(of_drivers).collect()
+    [root.join("pods"), root.join(MOUNTS_DIR), root.join(TMPFS_DIR)].into_iter().chain(of_drivers).collect()
 }
 
 fn build_context(

@@ -404,12 +404,14 @@ fn create_mqtt_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns the directories that the Landlock rules of all workers have.
-fn node_grants(root: &Path) -> [Grant; 4] {
+fn node_grants(root: &Path) -> [Grant; 5] {
     [
         (root.join(IMAGES_DIR), Access::ReadOnly),
         (root.join(GUESTS_DIR), Access::ReadWrite),
         (mqtt_dir(root, ""), Access::ReadWrite),
         (root.with_file_name("kubelet").join("pods"), Access::ReadWrite),
+        // The Secret and projected volumes in `pods` are symlinks to this directory.
+        (root.with_file_name("kubelet").join("tmpfs"), Access::ReadOnly),
     ]
 }
 
