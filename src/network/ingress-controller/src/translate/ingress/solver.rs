@@ -1,8 +1,8 @@
 //! Serves the HTTP-01 challenges of cert-manager.
 //!
 //! A solver Ingress may be in another namespace than the host's owner. Whoever serves a challenge can obtain a
-//! certificate for the host, so the owner is notified and can restrict the namespaces. The route is also unusable for
-//! anything else: it takes one path on port 80, sees no credentials, and its responses are plain text.
+//! certificate for the host, so the owner has to list that namespace. The route is also unusable for anything else: it
+//! takes one path on port 80, sees no credentials, and its responses are plain text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use ingress_config::{
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressRule};
 use kube::ResourceExt;
 
-use super::{Ingress, rule_host};
+use super::{HTTPS_PORT, Ingress, rule_host};
 use crate::translate::{Problem, Translation, acme, claims::Claims, hosts};
 
 const PORT: u16 = 80;
@@ -20,7 +20,7 @@ const CHALLENGE_DIRECTORY: &str = "/.well-known/acme-challenge";
 const SOLVER_LABEL: &str = "acme.cert-manager.io/http01-solver";
 /// Identifies a path that cert-manager has added to an existing Ingress.
 const SOLVER_SERVICE_PREFIX: &str = "cm-acme-http-solver-";
-/// On a host's owner, a comma-separated list of the other namespaces whose solvers are served. The default is `*`.
+/// On a host's owner, a comma-separated list of the other namespaces whose solvers are served, or `*`.
 const NAMESPACES_ANNOTATION: &str = "coracle.dev/acme-solver-namespaces";
 /// Tokens have 43 characters in practice.
 const MAX_TOKEN_BYTES: usize = 128;
@@ -102,7 +102,7 @@ pub fn add_all(ingresses: &[Ingress<'_>], claims: &Claims<'_>, ports: &mut [BTre
 
     for (host, mut challenges) in by_host {
         let mut patterns = hosts::covering(host).filter(|pattern| *pattern != Host::Any);
-        let holder = patterns.find_map(|pattern| claims.holder(PORT, &pattern));
+        let holder = patterns.find_map(|pattern| claims.holder(PORT, &pattern).or(claims.holder(HTTPS_PORT, &pattern)));
         let outranked_by = |index: usize| holder.filter(|holder| !holder.admits(ingresses[index].namespace()));
         // Other namespaces must not use up the owner's share.
         challenges.sort_by_key(|(index, _)| outranked_by(*index).is_some());
@@ -110,8 +110,7 @@ pub fn add_all(ingresses: &[Ingress<'_>], claims: &Claims<'_>, ports: &mut [BTre
         let mut served = 0;
         for (index, route) in challenges {
             let source = &ingresses[index].owner.source;
-            let owner = outranked_by(index);
-            let result = match owner {
+            let result = match outranked_by(index) {
                 _ if served == MAX_CHALLENGES_PER_HOST => Err(format!("it has {served} other challenges")),
                 Some(owner) if owner.is_gateway() => Err(format!("it belongs to {}", owner.source)),
                 Some(owner) => check_foreign(ingresses, owner.source.namespace(), host, source.namespace(), route),
@@ -125,18 +124,12 @@ pub fn add_all(ingresses: &[Ingress<'_>], claims: &Claims<'_>, ports: &mut [BTre
             }
             served += 1;
             ports[index].insert(PORT);
-            if let Some(owner) = owner {
-                let message = format!(
-                    "{source} serves an ACME challenge for {}; to forbid that, set the annotation {NAMESPACES_ANNOTATION}",
-                    hosts::describe(host)
-                );
-                output.warn(&owner.source, Problem::new("ForeignChallenge", message));
-            }
         }
     }
 }
 
-/// Checks the challenge of a `namespace` that does not own the host. Any of the owner's Ingresses for it can object.
+/// Checks the challenge of a `namespace` that does not own the host. One of the owner's Ingresses for it must list the
+/// namespace, and none may have a list without it.
 fn check_foreign(
     ingresses: &[Ingress<'_>],
     owner: &str,
@@ -149,18 +142,18 @@ fn check_foreign(
         return Err("its backend is outside the cluster".to_owned());
     }
 
-    let objects = |ingress: &&Ingress<'_>| {
-        let list = ingress.object.annotations().get(NAMESPACES_ANNOTATION);
-        ingress.namespace() == owner
-            && list.is_some_and(|list| !list.split(',').any(|entry| ["*", namespace].contains(&entry.trim())))
-            && hosts::covering(host).any(|pattern| ingress.hosts.contains(&pattern))
+    let has_host = |ingress: &&Ingress<'_>| {
+        ingress.namespace() == owner && hosts::covering(host).any(|pattern| ingress.hosts.contains(&pattern))
     };
-    ingresses.iter().find(objects).map_or(Ok(()), |ingress| {
-        Err(format!(
-            "the annotation {NAMESPACES_ANNOTATION} of {} does not list namespace {namespace}",
-            ingress.owner.source
-        ))
-    })
+    let lists = ingresses.iter().filter(has_host).filter_map(|it| it.object.annotations().get(NAMESPACES_ANNOTATION));
+    let mut lists = lists.peekable();
+    let has_namespace = |list: &String| list.split(',').any(|entry| ["*", namespace].contains(&entry.trim()));
+    if lists.peek().is_some() && lists.all(has_namespace) {
+        return Ok(());
+    }
+    Err(format!(
+        "the annotation {NAMESPACES_ANNOTATION} of its Ingress in namespace {owner} does not list namespace {namespace}"
+    ))
 }
 
 /// Puts a challenge before all other routes of its host.

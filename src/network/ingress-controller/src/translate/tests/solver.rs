@@ -13,12 +13,38 @@ fn add_solver<'a>(cluster: &'a mut Cluster, name: &str, host: &str, path: &str) 
     solver
 }
 
+fn allow_solvers(owner: &mut Value, namespaces: &str) {
+    owner["metadata"]["annotations"]["coracle.dev/acme-solver-namespaces"] = namespaces.into();
+}
+
 fn challenge(host: &str) -> Request<'_> {
     Request { port: 80, host, path: CHALLENGE, method: "GET", ..Request::default() }
 }
 
 #[test]
-fn solver_of_another_namespace_gets_only_its_challenge() {
+fn solver_of_another_namespace_is_rejected_by_default() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/web", &[("x.test", "/", "one")]);
+    add_solver(&mut cluster, "b/solver", "x.test", CHALLENGE);
+
+    let output = cluster.reconcile();
+
+    assert_eq!(output.send(&challenge("x.test")), "a/one");
+    let events = output.events();
+    assert!(events.len() == 1 && events[0].starts_with("b/solver ChallengeRejected"), "{events:?}");
+}
+
+#[test]
+fn solver_of_another_namespace_is_rejected_for_a_host_that_has_only_https() {
+    let mut cluster = Cluster::new();
+    cluster.gateway("a/gw", "[{name: https, port: 443, protocol: HTTPS, hostname: x.test}]");
+    add_solver(&mut cluster, "b/solver", "x.test", CHALLENGE);
+
+    assert_eq!(cluster.reconcile().route(&challenge("x.test")), None);
+}
+
+#[test]
+fn allowed_solver_of_another_namespace_gets_only_its_challenge() {
     let mut cluster = Cluster::new();
     cluster.secret("a/tls", 0);
     add_solver(&mut cluster, "b/solver", "x.test", CHALLENGE);
@@ -26,6 +52,7 @@ fn solver_of_another_namespace_gets_only_its_challenge() {
 
     cluster.annotated("a/web", ("x.test", "/", "one"), "force-ssl-redirect: true")["spec"]["tls"] =
         yaml("[{secretName: tls}]");
+    allow_solvers(cluster.get("Ingress", "a/web"), "b");
     let output = cluster.reconcile();
 
     let request = challenge("x.test");
@@ -38,15 +65,14 @@ fn solver_of_another_namespace_gets_only_its_challenge() {
     {
         assert_eq!(output.send(&other), "a/one", "{other:?}");
     }
-    let events = output.events();
-    assert!(events.len() == 1 && events[0].starts_with("a/web ForeignChallenge: Ingress b/solver"), "{events:?}");
+    assert_eq!(output.events(), NONE);
 }
 
 #[test]
 fn challenge_precedes_authentication_and_keeps_the_routes_of_a_wildcard() {
     for annotations in [BASIC_AUTH, "auth-tls-secret: ca"] {
         let mut cluster = cluster();
-        cluster.annotated("a/web", ("*.w.test", "/", "two"), annotations);
+        allow_solvers(cluster.annotated("a/web", ("*.w.test", "/", "two"), annotations), "*");
         let before = cluster.reconcile().route_of(80, "v.w.test", "/").clone();
         add_solver(&mut cluster, "b/solver", "v.w.test", CHALLENGE);
 
@@ -74,7 +100,7 @@ fn label_does_not_admit_other_paths() {
 fn owner_restricts_the_namespaces_of_solvers() {
     for (list, expected) in [("", "a/one"), ("certs", "a/one"), ("certs, b", "b/three")] {
         let mut cluster = cluster();
-        cluster.get("Ingress", "a/open")["metadata"]["annotations"]["coracle.dev/acme-solver-namespaces"] = list.into();
+        allow_solvers(cluster.get("Ingress", "a/open"), list);
         add_solver(&mut cluster, "b/solver", "x.test", CHALLENGE);
 
         assert_eq!(cluster.reconcile().send(&challenge("x.test")), expected, "{list}");
@@ -84,6 +110,7 @@ fn owner_restricts_the_namespaces_of_solvers() {
 #[test]
 fn owners_solver_wins_the_same_path() {
     let mut cluster = cluster();
+    allow_solvers(cluster.get("Ingress", "a/open"), "b");
     add_solver(&mut cluster, "b/solver", "x.test", CHALLENGE);
     add_solver(&mut cluster, "a/solver", "x.test", CHALLENGE);
 
