@@ -67,7 +67,12 @@ fn run_with_host_creates_and_removes_an_ingress() {
     let (port, https_port) = ports.split_once(' ').expect(&ports);
     let port: u16 = port.parse().expect(&ports);
     assert_eq!(url, format!("https://app.localhost:{https_port}\n"));
-    assert_eq!(request((Ipv4Addr::LOCALHOST, port), "GET /", "app.localhost"), Ok("probe\n".to_owned()));
+    let response =
+        request((Ipv4Addr::LOCALHOST, port), "POST /", &format!("app.localhost:{port}")).expect_err("a redirect");
+    assert!(response.starts_with("HTTP/1.0 308") && response.contains(url.trim()), "{response}");
+
+    cluster.kubectl(&["annotate", "ingresses", "--all", "nginx.ingress.kubernetes.io/ssl-redirect=false"]);
+    assert_eq!(cluster.poll(|| request((Ipv4Addr::LOCALHOST, port), "GET /", "app.localhost")), "probe\n");
 
     run(&["--node-port", &crate::ports::free_node_port().to_string()]);
     assert_eq!(cluster.kubectl(&["get", "ingresses", "-o", "name"]), "");

@@ -231,7 +231,8 @@ pub fn port_error(
     is_pending.then_some(if has_failed { PORT_FAILED } else { PORT_PENDING })
 }
 
-fn is_unavailable(snapshot: &Snapshot, port: u16) -> bool {
+/// Whether the nodes have failed to bind a port, and none serves it.
+pub fn is_unavailable(snapshot: &Snapshot, port: u16) -> bool {
     !addresses::is_served(snapshot, port) && addresses::bind_failure(snapshot, port).is_some()
 }
 

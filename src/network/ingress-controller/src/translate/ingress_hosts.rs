@@ -74,9 +74,13 @@ pub fn add_all(
     https.add_default_certificate(references, table);
 
     let http = Port::collect(ingresses, HTTP_PORT, Protocol::Http, claims, table, output);
+    let is_https_available = !acme::is_unavailable(references.snapshot(), HTTPS_PORT);
     for (&host, members) in &http.members {
         http.add_http_host(host, scopes.get(host).copied(), table, output);
-        if references.settings().https_redirect {
+
+        let has_https = is_https_available && scopes.contains_key(host);
+        let prefers_https = members.iter().any(|index| ingresses[*index].prefers_https());
+        if references.settings().https_redirect || has_https && prefers_https {
             table.entry(HTTP_PORT, Protocol::Http, host).redirect_to_https();
         }
         for index in members {

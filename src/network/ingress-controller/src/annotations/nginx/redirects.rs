@@ -28,6 +28,8 @@ pub enum AppliesTo {
 #[derive(Debug, Default)]
 pub struct Https {
     pub redirect: AppliesTo,
+    /// Whether `ssl-redirect` is explicitly false.
+    pub is_redirect_disabled: bool,
     pub hsts: AppliesTo,
     pub hsts_header: String,
 }
@@ -60,7 +62,9 @@ impl Options {
             _ => AppliesTo::NoHost,
         };
 
-        self.https.redirect = scope(reader.flag("ssl-redirect")?, AppliesTo::CertifiedHosts);
+        let ssl_redirect = reader.flag("ssl-redirect")?;
+        self.https.is_redirect_disabled = ssl_redirect == Some(false);
+        self.https.redirect = scope(ssl_redirect, AppliesTo::CertifiedHosts);
         if reader.flag("force-ssl-redirect")? == Some(true) {
             self.https.redirect = AppliesTo::AllHosts;
         }

@@ -225,6 +225,11 @@ impl<'a> Ingress<'a> {
         self.object.labels().contains_key(APP_LABEL)
     }
 
+    /// Whether its hosts redirect to HTTPS by default. The URL of an app has that scheme.
+    pub fn prefers_https(&self) -> bool {
+        self.is_app() && !self.options.https.is_redirect_disabled
+    }
+
     /// Whether all its hosts need a certificate, even those that `spec.tls` does not list.
     pub fn needs_tls(&self) -> bool {
         self.is_app() || self.allows(Protocol::Https) && !self.allows(Protocol::Http)

@@ -1,4 +1,4 @@
-//! The redirect of a whole virtual host to HTTPS, for `--ingress-https-redirect`.
+//! The redirect of a whole virtual host to HTTPS, for apps and `--ingress-https-redirect`.
 //!
 //! Each route is marked instead of being replaced, because it still serves ACME challenges, and the requests that a trusted proxy
 //! has received over HTTPS.

@@ -1,4 +1,4 @@
-//! `--ingress-https-redirect`.
+//! The redirect of `--ingress-https-redirect`, and of the hosts of apps.
 
 use super::*;
 use crate::{
@@ -29,16 +29,31 @@ fn every_path_is_redirected_to_a_host_with_a_certificate() {
 }
 
 #[test]
+fn host_of_an_app_is_redirected_without_the_option_unless_https_is_unavailable() {
+    for (https_port, is_redirected) in [("{hostPort: 443}", true), ("{hostPort: 443, error: address in use}", false)] {
+        let mut cluster = Cluster::new();
+        cluster.node("n1", "10.0.0.1", &format!("{{80: {{hostPort: 80}}, 443: {https_port}}}"));
+        cluster.ingress("a/app", &[("x.test", "/", "one")])["metadata"]["labels"]["coracle.dev/app"] = "app".into();
+
+        let output = cluster.reconcile_with_local_ca();
+
+        assert_eq!(output.route_of(80, "x.test", "/").requires_https, is_redirected, "{https_port}");
+    }
+}
+
+#[test]
 fn challenge_is_not_redirected() {
-    let mut cluster = cluster();
-    cluster.settings.acme = Some(AcmeSettings { directory: String::new(), contact: None, ca_file: None });
-    cluster.acme = State::of([Record::of("a", "x.test").with_challenge()]);
-    cluster.ingress("a/web", &[("x.test", "/", "one")]);
+    for mut cluster in [cluster(), Cluster::new()] {
+        cluster.settings.acme = Some(AcmeSettings { directory: String::new(), contact: None, ca_file: None });
+        cluster.acme = State::of([Record::of("a", "x.test").with_challenge()]);
+        cluster.ingress("a/web", &[("x.test", "/", "one")])["metadata"]["labels"]["coracle.dev/app"] = "web".into();
 
-    let output = cluster.reconcile();
+        let output = cluster.reconcile_with_local_ca();
 
-    let route = output.route_of(80, "x.test", "/.well-known/acme-challenge/t0ken");
-    assert!(route.direct_response.is_some() && !route.requires_https);
+        let route = output.route_of(80, "x.test", "/.well-known/acme-challenge/t0ken");
+        assert!(route.direct_response.is_some() && !route.requires_https);
+        assert!(output.route_of(80, "x.test", "/").requires_https);
+    }
 }
 
 #[test]
