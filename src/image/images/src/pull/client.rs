@@ -111,7 +111,8 @@ impl ClusterClient {
         }
 
         match read_error(response).await {
-            (code, _) if code == "MANIFEST_UNKNOWN" => Ok(None),
+            // Some hosts, such as an IPv6 address, make an invalid name for a mirror.
+            (code, _) if code == "MANIFEST_UNKNOWN" || code == "NAME_INVALID" => Ok(None),
             // Its content was lost. The pull reports that.
             (code, _) if code == "BLOB_UNKNOWN" => Ok(Some(client)),
             (_, message) => Err(RequestError::Other(message)),

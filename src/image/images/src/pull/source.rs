@@ -102,12 +102,21 @@ impl Store {
                 Ok(None) => {}
                 Err(error) => {
                     tracing::warn!(%image, %error, "failed to look the image up in the cluster registry");
-                    // The name may belong to a stranger in the public registry.
+                    // The name may be mirrored, and belong to a stranger in the public registry.
                     let prefix = format!("{HOST}/{}@", Location::of_parsed(image).repository);
-                    let was_mirrored =
-                        |record: &ImageRecord| record.digests.iter().any(|name| name.starts_with(&prefix));
-                    if let Some(record) = local().filter(was_mirrored) {
+                    let is_private = |record: &ImageRecord| {
+                        record.imported_tags.contains(&name) || record.digests.iter().any(|it| it.starts_with(&prefix))
+                    };
+                    if let Some(record) = local().filter(is_private) {
                         return Ok(Source::Local(Box::new(record)));
+                    }
+
+                    let has_pulled_before = self.status(&name).is_some_and(|record| !is_private(&record));
+                    if !has_pulled_before && image.digest().is_none() {
+                        return Err(failed(format!(
+                            "the cluster registry may have an import of this name, and is unavailable: {error}; to pull without it, \
+                             name the image by digest"
+                        )));
                     }
                 }
             }

@@ -426,6 +426,21 @@ async fn mirrored_image_is_not_replaced_while_the_cluster_registry_is_unavailabl
     store.pull(&mirrored, None, &registries).await.expect("keep the local image");
     assert_eq!(upstream.take_requests(), [""; 0]);
 
-    store.pull(&public, None, &registries).await.expect("other images are still pulled");
+    let error = store.pull(&public, None, &registries).await.expect_err("any new tag may be mirrored");
+    assert!(error.to_string().contains("name the image by digest"), "{error}");
+    assert_eq!(upstream.take_requests(), [""; 0]);
+
+    let pinned = format!("{host}/app@{}", Digest::of(&upstream.get("/v2/app/manifests/v1")));
+    upstream.put(
+        pinned.replace(host, "/v2").replace('@', "/manifests/"),
+        OCI_MANIFEST,
+        upstream.get("/v2/app/manifests/v1"),
+    );
+    store.remove(&store.status(&mirrored).expect("the image").id.to_string(), |_| None).expect("remove the image");
+    store.pull(&pinned, None, &registries).await.expect("a digest cannot be replaced");
+
+    store.pull(&public, None, &plain(host)).await.expect("pull without a cluster");
+    upstream.take_requests();
+    store.pull(&public, None, &registries).await.expect("this tag is known to come from its registry");
     assert_ne!(upstream.take_requests(), [""; 0]);
 }
