@@ -6,7 +6,7 @@ use rusqlite::{OpenFlags, config::DbConfig};
 use tokio::runtime::Handle;
 
 use crate::{
-    Error, Snapshot, WriteLock,
+    Error, Snapshot, WriteLock, math,
     vfs::{self, SharedFile},
 };
 
@@ -42,7 +42,7 @@ impl Connection {
     pub fn open() -> rusqlite::Result<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut connection = rusqlite::Connection::open_with_flags_and_vfs("cluster", flags, vfs::register())?;
-        harden(&connection)?;
+        configure(&connection)?;
         // Nothing would change during a wait.
         connection.busy_handler(None::<fn(i32) -> bool>)?;
         // SAFETY: The connection uses that VFS.
@@ -74,8 +74,10 @@ impl Connection {
     }
 }
 
-/// Applies SQLite's recommendations for a database that someone else may have crafted, and keeps temporary data in memory.
-pub fn harden(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
+/// Prepares a connection to an app's database: adds the math functions, applies SQLite's recommendations for a database that
+/// someone else may have crafted, and keeps temporary data in memory.
+pub fn configure(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
+    math::register(connection)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
     connection.pragma_update(None, "cell_size_check", true)?;

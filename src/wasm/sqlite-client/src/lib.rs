@@ -26,6 +26,7 @@ mod connection;
 mod copy;
 mod database;
 mod file;
+mod math;
 pub mod migrations;
 mod nonblocking;
 mod page_buffer;
@@ -45,7 +46,7 @@ pub use self::{
     confined::{SqliteFile, initialize, with_quota},
 };
 pub use self::{
-    connection::{Access, Connection, harden},
+    connection::{Access, Connection, configure},
     database::{Database, Snapshot},
     nonblocking::without_blocking,
     rpc::{Transport, list},

@@ -16,7 +16,7 @@ use rusqlite::{
     backup::{Backup, StepResult},
     ffi,
 };
-use sqlite_client::{Database, Snapshot, WriteLock, harden};
+use sqlite_client::{Database, Snapshot, WriteLock, configure};
 use sqlite_proto::{DATABASE_BYTES_MAX, PAGE_BYTES, Page, page_count};
 use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
@@ -188,7 +188,7 @@ fn copy(source: &Connection, target: &Path) -> rusqlite::Result<()> {
 
 pub(super) fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags(path, flags)?;
-    harden(&connection)?;
+    configure(&connection)?;
     Ok(connection)
 }
 

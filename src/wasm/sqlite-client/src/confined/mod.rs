@@ -55,7 +55,7 @@ impl SqliteFile {
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs(proc_fd_path(&dir).join(name), flags, VFS_NAME)?;
-        crate::harden(&connection)?;
+        crate::configure(&connection)?;
         Ok(Self { connection, _dir: dir })
     }
 }
