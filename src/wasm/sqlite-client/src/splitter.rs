@@ -72,6 +72,11 @@ impl Splitter {
         self.state == State::Start && self.terminator.is_none()
     }
 
+    /// Whether a string, a quoted name or a block comment is open.
+    pub fn is_quoted(&self) -> bool {
+        self.terminator.is_some_and(|terminator| terminator != "\n")
+    }
+
     /// Removes and returns the incomplete statement.
     pub fn take_rest(&mut self) -> Option<String> {
         Some(mem::take(self).pending).filter(|rest| !rest.is_empty())

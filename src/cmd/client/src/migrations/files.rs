@@ -21,6 +21,8 @@ const BYTES_MAX: usize = 1 << 20;
 const KEY_BYTES_MAX: usize = 253;
 /// Stops the search of a mistaken directory.
 const ENTRIES_MAX: usize = 20_000;
+/// The extensions of migrations that are programs, as goose, Knex and others run them beside SQL files.
+const PROGRAM_EXTENSIONS: [&str; 10] = ["cjs", "go", "js", "mjs", "mts", "php", "py", "rb", "sh", "ts"];
 /// The name of their volume.
 pub const VOLUME: &str = "sqlite-migrations";
 
@@ -34,7 +36,7 @@ impl Migrations {
     /// Reads a directory in the layout of wrangler, Drizzle, Prisma, sqlx, dbmate or goose.
     ///
     /// # Errors
-    /// Fails if a SQL file would not run, two contradict each other, or the files do not fit into a ConfigMap.
+    /// Fails if a migration would not run, two contradict each other, or the files do not fit into a ConfigMap.
     pub fn read(dir: &Path) -> Result<Self, CliError> {
         let mut files = Vec::new();
         let mut bytes = 0;
@@ -120,10 +122,20 @@ fn find_sql_files(root: &Path) -> Result<BTreeMap<String, PathBuf>, CliError> {
                     return Err(invalid(root, format!("{prefix}{name} is not a regular file")));
                 }
                 files.insert(format!("{prefix}{name}"), path);
+            } else if is_program_migration(&format!("{prefix}{name}")) {
+                let reason = "would never run; rewrite it as SQL, or run the migrations with a `release_command`";
+                return Err(invalid(root, format!("{prefix}{name} {reason}")));
             }
         }
     }
     Ok(files)
+}
+
+/// Whether a relative path is numbered like a migration, and names a program other than a Go test.
+fn is_program_migration(path: &str) -> bool {
+    path.starts_with(|first: char| first.is_ascii_digit())
+        && path.rsplit_once('.').is_some_and(|(_, extension)| PROGRAM_EXTENSIONS.contains(&extension))
+        && !path.ends_with("_test.go")
 }
 
 /// Checks that Drizzle, which follows its journal, would run the same files in the same order.
@@ -179,7 +191,7 @@ mod tests {
 
     #[test]
     fn every_layout_gives_the_same_config_map() {
-        let expected = read(&[("2_a.sql", "A\n"), ("10_b.sql", "B\n"), ("README.md", "")]).unwrap();
+        let expected = read(&[("2_a.sql", "A\n"), ("10_b.sql", "B\n"), ("2_a.md", ""), ("embed.go", "")]).unwrap();
         assert_eq!(expected["data"], json!({"2_a.sql": "A\n", "10_b.sql": "B\n"}));
 
         for files in [
@@ -225,6 +237,8 @@ mod tests {
         let large = "x".repeat(BYTES_MAX);
         for (path, content, message) in [
             ("seed.sql", "", "seed.sql would never run"),
+            ("3_backfill.go", "", "3_backfill.go would never run"),
+            ("3_c/migration.ts", "", "3_c/migration.ts would never run"),
             ("old/3_c.sql", "", "old/3_c.sql would never run"),
             ("1_a.up.sql", "", "1_a.sql and 1_a.up.sql are two files of one migration"),
             ("1_a_down.sql", "", "1_a_down.sql seems to undo 1_a.sql"),

@@ -9,8 +9,9 @@ mod tests;
 
 use sha2::{Digest, Sha256, Sha384};
 
-pub use self::record::{
-    CLEAR_COPY, CREATE, INSERT, NOW, Record, Source, State, TABLES, current_copy, last_batch, states,
+pub use self::{
+    record::{CLEAR_COPY, CREATE, INSERT, NOW, Record, Source, State, TABLES, current_copy, last_batch, states},
+    sections::SectionError,
 };
 
 /// The label of the database that migrations apply to.
@@ -59,6 +60,8 @@ pub enum MigrationError {
     EditedBeforeImport { path: String, table: &'static str },
     #[error("{path} failed halfway, according to the table {table}; repair the database, and correct that row")]
     Unfinished { path: String, table: &'static str },
+    #[error("{path}: {reason}")]
+    Sections { path: String, reason: SectionError },
 }
 
 impl Migration {
@@ -79,8 +82,11 @@ impl Migration {
     }
 
     /// Returns the SQL to run: [`Self::sql`], with empty lines in place of a down section.
-    pub fn up(&self) -> String {
-        sections::up(&self.sql)
+    ///
+    /// # Errors
+    /// Fails if the sections are ambiguous. Only a pending migration is checked, because one that has run cannot be edited.
+    pub fn up(&self) -> Result<String, MigrationError> {
+        sections::up(&self.sql).map_err(|reason| MigrationError::Sections { path: self.path.clone(), reason })
     }
 
     fn is_named_like_a_down_migration(&self) -> bool {
@@ -91,6 +97,12 @@ impl Migration {
     /// Returns the SHA-256 of [`Self::sql`], in hex.
     pub fn checksum(&self) -> String {
         hex::encode(Sha256::digest(&self.sql))
+    }
+
+    /// Whether this file ran with `checksum`. It may have got a leading `-- Up` since, which a new database requires.
+    fn is_unchanged(&self, checksum: &str) -> bool {
+        let has_checksum = |sql: &str| hex::encode(Sha256::digest(sql)) == checksum;
+        has_checksum(&self.sql) || self.sql.strip_prefix("-- Up\n").is_some_and(has_checksum)
     }
 
     /// Whether `checksum` is the SHA-256 or SHA-384 of this file as some editor saves it. Other tools hash the bytes.

@@ -197,7 +197,7 @@ pub fn states(files: &[Migration], records: &[Record]) -> Vec<Result<State, Migr
     let state = |(index, file): (usize, &Migration)| {
         let path = file.path.clone();
         if let Some(record) = own.iter().find(|record| record.is_of(file)) {
-            let is_unchanged = record.checksum == file.checksum();
+            let is_unchanged = file.is_unchanged(&record.checksum);
             return if is_unchanged { Ok(State::Applied) } else { Err(MigrationError::Edited(path)) };
         }
         // A row without a name does not cover a file that was added after its adoption.
@@ -214,7 +214,7 @@ pub fn states(files: &[Migration], records: &[Record]) -> Vec<Result<State, Migr
         }
         match missing.iter().find(|record| record.resembles(file)) {
             Some(record) => Err(MigrationError::Renamed { path, recorded: record.name.clone() }),
-            None => Ok(State::Pending),
+            None => file.up().map(|_| State::Pending),
         }
     };
     files.iter().enumerate().map(state).collect()

@@ -114,6 +114,20 @@ fn file_with_the_number_description_or_content_of_a_missing_one_is_a_rename() {
 }
 
 #[test]
+fn ambiguous_sections_fail_only_a_pending_file() {
+    let ambiguous = [file("1_a.sql", "A;\n-- Down\nB;")];
+    assert!(matches!(states(&ambiguous, &[])[..], [Err(MigrationError::Sections { .. })]));
+
+    let records = [record(Source::Coracle, &["1_a", &ambiguous[0].checksum()])];
+    assert_eq!(states(&ambiguous, &records), [Ok(State::Applied)]);
+
+    // The corrected file suits both databases.
+    let corrected = [file("1_a.sql", "-- Up\nA;\n-- Down\nB;")];
+    assert_eq!(states(&corrected, &[]), [Ok(State::Pending)]);
+    assert_eq!(states(&corrected, &records), [Ok(State::Applied)]);
+}
+
+#[test]
 fn checksums_of_other_tools_match_in_any_line_ending() {
     let bytes = "\u{feff}A\r\nB\r\n";
     let sha256 = hex::encode(Sha256::digest(bytes));

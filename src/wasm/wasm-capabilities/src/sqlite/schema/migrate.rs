@@ -219,7 +219,7 @@ impl Plan {
                 State::Adoptable => plan.adopted.push(file.clone()),
                 State::Pending => {
                     let script =
-                        Script::parse_migration(&file.up()).map_err(Error::from).map_err(in_file(dir, file))?;
+                        Script::parse_migration(&file.up()?).map_err(Error::from).map_err(in_file(dir, file))?;
                     plan.pending.push((file.clone(), script));
                 }
             }
