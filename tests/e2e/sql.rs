@@ -152,6 +152,15 @@ fn script_runs_statements_across_lines_and_has_no_effect_if_one_fails() {
 }
 
 #[test]
+fn statements_in_an_argument_have_no_effect_if_one_fails() {
+    let fixture = Fixture::new(Cluster::server());
+    succeeded(fixture.sql("CREATE TABLE t AS SELECT 1 AS x"));
+
+    assert_fails(fixture.sql("DELETE FROM t; INSERT INTO t SELECT * FROM absent"), "nothing was changed");
+    assert_eq!(fixture.rows("SELECT x FROM t"), json!([[1]]));
+}
+
+#[test]
 fn export_of_d1_loads_unless_a_parent_row_is_missing() {
     let fixture = Fixture::new(Cluster::server());
     let export = |user: u32| {

@@ -45,7 +45,7 @@ pub struct Sql {
     /// Name of the app, or cluster:NAME for the databases under that name, whichever app uses them. Defaults to the app
     /// of the current directory. If a subcommand has the same name, put `--` before it
     app: Option<String>,
-    /// Statements to run. Defaults to those on standard input, which run in one transaction unless that is a terminal
+    /// Statements to run in one transaction. Defaults to those on standard input; at a terminal, they commit one by one
     sql: Option<String>,
     /// Label of the database, as guests open it
     #[arg(short, long, default_value = "default", value_name = "LABEL", value_parser = name_part)]

@@ -27,7 +27,7 @@ pub struct Shell {
     name: String,
     format: Output,
     splitter: Splitter,
-    /// Set if standard input is not a terminal.
+    /// Set unless the input is a prompt.
     script: Option<Script>,
     line_number: usize,
 }
@@ -38,6 +38,7 @@ impl Shell {
     }
 
     pub async fn run_text(mut self, text: &str) -> Result<(), SqlError> {
+        self.script = Some(Script::default());
         for line in text.split_inclusive('\n') {
             if self.push_line(line).await?.is_break() {
                 break;
