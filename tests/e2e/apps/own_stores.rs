@@ -7,10 +7,13 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{cli, http_component, push, spin_project, sqlite::OLD_NODE};
+use super::{
+    cli, http_component, push, spin_project,
+    sqlite::{FOREIGN_NODE, remove_pod_annotation},
+};
 use crate::{
     cluster::{Cluster, guest},
-    developer_loop::{deploy, expect_exit, get, serve},
+    developer_loop::{deploy, expect_exit, get},
     http,
 };
 
@@ -37,12 +40,10 @@ fn new_app_of_run_has_its_own_store_and_an_existing_one_keeps_sharing() {
     let note = |path: &Path, name| http::get(deploy(&cluster, path, &["--name", name]), NOTE).unwrap().body;
     expect_exit(0, &mut kv(&cluster, "default", &["set", "notes:a", "shared"]));
 
-    cluster.apply(OLD_NODE);
-    let (_, stderr) = expect_exit(0, &mut serve(&cluster, &project, &["--detach", "--name", "early"]));
-    assert!(stderr.contains("node old does not support a key-value store for each app"), "{stderr}");
-    cluster.kubectl(&["delete", "node", "old"]);
+    cluster.apply(FOREIGN_NODE);
+    assert_eq!(note(&project, "early"), "none");
+    remove_pod_annotation(&cluster, "early", "coracle.dev/key-value");
     assert_eq!(note(&project, "early"), "shared");
-    assert_eq!(cluster.field("deployment/early", ".metadata.generation"), "1");
 
     assert_eq!(note(Path::new(&push(&cluster, &project)), "published"), "none");
     assert_eq!(note(&project, "shop"), "none");
@@ -84,13 +85,12 @@ fn spin_app_keeps_its_store_when_its_deployment_is_deleted() {
 
     create("new", json!({}));
     create("chosen", json!({"coracle.dev/key-value": "cluster"}));
-    cluster.apply(OLD_NODE);
-    cluster.wait_for_events(&["old RegisteredNode"]);
-    create("early", json!({}));
-    cluster.wait_for_events(&["new OwnKeyValueStore", "early SharedKeyValueStore: Node old"]);
-    cluster.kubectl(&["delete", "node", "old"]);
+    cluster.apply(FOREIGN_NODE);
+    cluster.wait_for_events(&["foreign RegisteredNode"]);
+    create("later", json!({}));
+    cluster.wait_for_events(&["new OwnKeyValueStore", "later OwnKeyValueStore"]);
 
-    for (name, scope) in [("new", "cluster:new"), ("chosen", "cluster"), ("early", "")] {
+    for (name, scope) in [("new", "cluster:new"), ("chosen", "cluster"), ("later", "cluster:later")] {
         let deployment = format!("deployment/{name}");
         assert_eq!(cluster.field(&deployment, SCOPE), scope);
         cluster.kubectl(&["delete", &deployment, "--wait=false"]);

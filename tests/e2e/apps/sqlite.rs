@@ -22,8 +22,8 @@ use crate::{
 /// Adds a row, and responds with the number of rows before it.
 const COUNT: &str = "/sqlite/count";
 const LOCATION: &str = r".spec.template.metadata.annotations.coracle\.dev/sqlite";
-/// Without the annotations that this release's kubelet sets.
-pub const OLD_NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: old}, spec: {unschedulable: true}}";
+/// Without the annotations that Coracle's kubelet sets.
+pub const FOREIGN_NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: foreign}, spec: {unschedulable: true}}";
 
 /// Writes a Spin application around `probe-spin`, and returns its directory and the path of its schema file.
 fn project(parent: &Path) -> (PathBuf, String) {
@@ -45,6 +45,12 @@ fn count_on(cluster: &Cluster, pods: &BTreeSet<String>) -> Vec<String> {
     let count =
         |pod| cluster.kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/{pod}:8080/proxy{COUNT}")]);
     pods.iter().map(count).collect()
+}
+
+/// Makes an app look like one from a release that did not set the annotation.
+pub fn remove_pod_annotation(cluster: &Cluster, app: &str, key: &str) {
+    let patch = json!({"spec": {"template": {"metadata": {"annotations": {key: null}}}}});
+    cluster.kubectl(&["patch", "deployment", app, "--patch", &patch.to_string()]);
 }
 
 fn ephemeral_events(cluster: &Cluster) -> String {
@@ -112,20 +118,19 @@ fn schema_file_runs_before_traffic_and_neither_a_failure_nor_an_import_loses_dat
 }
 
 #[test]
-fn app_from_before_an_upgrade_keeps_its_scratch_database_and_is_warned_once() {
+fn only_an_app_from_before_an_upgrade_has_a_scratch_database_and_is_warned_once() {
     let cluster = Cluster::up();
     let dir = tempfile::tempdir().unwrap();
     let (project, schema) = project(dir.path());
     let arguments = ["--sqlite-schema", &schema];
 
-    cluster.apply(OLD_NODE);
-    let (_, stderr) = expect_exit(0, serve(&cluster, &project, &arguments).arg("--detach"));
-    assert!(stderr.contains("node old does not support replicated SQLite"), "{stderr}");
+    cluster.apply(FOREIGN_NODE);
+    expect_exit(0, &mut serve(&cluster, &project, &["--detach"]));
+    assert_eq!(cluster.field("deployment/app", LOCATION), "cluster");
 
-    cluster.kubectl(&["delete", "node", "old"]);
+    remove_pod_annotation(&cluster, "app", "coracle.dev/sqlite");
     let address = deploy(&cluster, &project, &arguments);
     assert_eq!(cluster.field("deployment/app", LOCATION), "");
-    assert_eq!(cluster.field("deployment/app", ".metadata.generation"), "1");
 
     assert_eq!([(); 3].map(|()| get(address, COUNT)), ["0", "1", "2"]);
     cluster.wait_for_events(&[r#"EphemeralDatabase: The SQLite database "default" is deleted when this container"#]);
@@ -178,7 +183,7 @@ fn job_opens_the_database_of_the_cron_job_that_owns_it() {
 }
 
 #[test]
-fn only_new_spin_apps_get_replicated_databases() {
+fn new_spin_apps_get_replicated_databases() {
     let cluster = Cluster::up();
     let dir = tempfile::tempdir().unwrap();
     let image = push(&cluster, &project(dir.path()).0);
@@ -195,14 +200,10 @@ fn only_new_spin_apps_get_replicated_databases() {
     assert_eq!(apply("new", 1, json!({})), "cluster");
     assert_eq!(apply("named", 1, json!({"coracle.dev/sqlite": "cluster:new"})), "cluster:new");
 
-    cluster.apply(OLD_NODE);
-    cluster.wait_for_events(&["old RegisteredNode"]);
-    assert_eq!(apply("early", 1, json!({})), "");
-    cluster.wait_for_events(&["early EphemeralDatabase: Node old does not support replicated SQLite"]);
+    cluster.apply(FOREIGN_NODE);
+    cluster.wait_for_events(&["foreign RegisteredNode"]);
+    assert_eq!(apply("later", 1, json!({})), "cluster");
     assert_eq!(apply("new", 2, json!({})), "cluster");
-
-    cluster.kubectl(&["delete", "node", "old"]);
-    assert_eq!(apply("early", 2, json!({})), "");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Marks a Node that accepts every [`Scope`]. One of an older release accepts only [`Scope::Namespace`].
+/// Set on each Node, because release 0.2.0 gives a new app its own store only if all Nodes have it.
 pub const NODE_ANNOTATION: &str = "coracle.dev/app-key-value";
 /// The store that the empty name refers to. wasmCloud's guests open `""`, and Spin's open `"default"`.
 pub const DEFAULT_STORE: &str = "default";

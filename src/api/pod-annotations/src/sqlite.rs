@@ -5,9 +5,9 @@
 pub const CLUSTER: &str = "cluster";
 /// The Job annotation with the `APP` that the Job controller adds to [`CLUSTER`] in the Job's Pods.
 pub const JOB_ANNOTATION: &str = "coracle.dev/sqlite-app";
-/// Marks a Node that accepts [`CLUSTER`]. One of an older release takes that value for an invalid path.
+/// Set on each Node, because release 0.2.0 selects [`CLUSTER`] for a new app only if all Nodes have it.
 pub const NODE_ANNOTATION: &str = "coracle.dev/replicated-sqlite";
-/// Marks a Node that applies migrations. One of an older release ignores [`SQLITE_MIGRATIONS`](crate::SQLITE_MIGRATIONS).
+/// Set on each Node, because release 0.2.0 deploys migrations only if all Nodes have it.
 pub const MIGRATIONS_NODE_ANNOTATION: &str = "coracle.dev/applies-sqlite-migrations";
 
 /// Returns whether a value of [`SQLITE`](crate::SQLITE) selects replicated databases, and not a directory.

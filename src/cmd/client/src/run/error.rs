@@ -58,9 +58,6 @@ pub enum RunError {
          name, so a renamed app starts without them"
     )]
     HostInUse { host: String, owner: String },
-    /// The node would run the app without applying its migrations.
-    #[error("node {0} does not support migrations; upgrade it first")]
-    MigrationsUnsupported(String),
     /// No node can run the image of the Linux target.
     #[error(
         "failed to deploy for the Linux target: no node of the cluster can run Linux containers, which need root on amd64 or \

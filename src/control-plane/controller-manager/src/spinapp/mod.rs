@@ -13,7 +13,7 @@ use std::{
     sync::Arc,
 };
 
-use k8s_openapi::api::{apps::v1::Deployment, core::v1::Node};
+use k8s_openapi::api::apps::v1::Deployment;
 use kube::{
     Api, Client, ResourceExt,
     api::{ApiResource, DynamicObject, GroupVersionKind, PostParams},
@@ -21,7 +21,7 @@ use kube::{
 use parking_lot::Mutex;
 
 use crate::{
-    framework::{Context, Informer, Key, Outcome, Queue, Recorder, SyncError, spawn_workers},
+    framework::{Context, Key, Outcome, Queue, Recorder, SyncError, spawn_workers},
     inventory::{Inventory, InventoryEvent},
 };
 
@@ -43,7 +43,6 @@ struct Controller {
     client: Client,
     recorder: Recorder,
     queue: Queue<Work>,
-    nodes: Informer<Node>,
     /// Every SpinApp, with the names of the objects in its namespace that its last sync has read.
     inputs: Mutex<BTreeMap<Key, BTreeSet<String>>>,
 }
@@ -53,8 +52,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
     let (client, recorder) = context.client_and_recorder(NAME);
     let queue = Queue::new(context.clock.clone());
     queue.add(Work::InstallCrds);
-    let nodes = context.informers.of::<Node>();
-    let controller = Arc::new(Controller { client, recorder, queue: queue.clone(), nodes, inputs: Mutex::default() });
+    let controller = Arc::new(Controller { client, recorder, queue: queue.clone(), inputs: Mutex::default() });
 
     let observer = controller.clone();
     inventory.on_change(move |event| observer.observe(event));

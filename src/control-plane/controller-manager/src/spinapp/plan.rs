@@ -72,11 +72,11 @@ pub fn deployment(
 
 /// Returns the location of the SQLite databases for an app that does not name one. `deployment` is the existing one, whose Pods must
 /// neither roll out nor change their databases. A directory is not kept, because its volume may have been removed with it.
-pub fn default_sqlite(deployment: Option<&Value>, is_replication_supported: impl FnOnce() -> bool) -> Option<&str> {
+pub fn default_sqlite(deployment: Option<&Value>) -> Option<&str> {
     match deployment.map(|it| it["spec"]["template"]["metadata"]["annotations"][SQLITE.key].as_str()) {
         Some(None) => None,
         Some(Some(location)) if sqlite::is_replicated(location) => Some(location),
-        Some(Some(_)) | None => is_replication_supported().then_some(sqlite::CLUSTER),
+        Some(Some(_)) | None => Some(sqlite::CLUSTER),
     }
 }
 
@@ -211,22 +211,21 @@ mod tests {
     }
 
     #[test]
-    fn new_app_gets_replicated_databases_if_all_nodes_support_them() {
-        assert_eq!(default_sqlite(None, || true), Some("cluster"));
-        assert_eq!(default_sqlite(None, || false), None);
+    fn new_app_gets_replicated_databases() {
+        assert_eq!(default_sqlite(None), Some("cluster"));
     }
 
     #[test]
     fn existing_app_keeps_its_databases() {
-        assert_eq!(default_sqlite(Some(&deployed(Value::Null)), || true), None);
+        assert_eq!(default_sqlite(Some(&deployed(Value::Null))), None);
         for location in ["cluster", "cluster:shared"] {
-            assert_eq!(default_sqlite(Some(&deployed(json!({SQLITE.key: location}))), || false), Some(location));
+            assert_eq!(default_sqlite(Some(&deployed(json!({SQLITE.key: location})))), Some(location));
         }
     }
 
     #[test]
     fn removed_directory_is_replaced_by_replicated_databases() {
-        assert_eq!(default_sqlite(Some(&deployed(json!({SQLITE.key: "/data"}))), || true), Some("cluster"));
+        assert_eq!(default_sqlite(Some(&deployed(json!({SQLITE.key: "/data"})))), Some("cluster"));
     }
 
     #[test]

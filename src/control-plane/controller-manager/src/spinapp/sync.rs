@@ -14,7 +14,6 @@ use kube::{
 use pod_annotations::{
     KEY_VALUE, SQLITE,
     key_value::{Scope, app_store},
-    sqlite,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -99,7 +98,7 @@ impl Reconciler<'_> {
         if executor.deployment_config.spin_image.is_none() {
             let existing = self.get(&deployments, name).await?.map(|deployment| deployment.data);
             if !spec.pod_annotations.contains_key(SQLITE.key)
-                && let Some(location) = plan::default_sqlite(existing.as_ref(), || self.check_sqlite_support())
+                && let Some(location) = plan::default_sqlite(existing.as_ref())
             {
                 spec.pod_annotations.insert(SQLITE.key.to_owned(), location.to_owned());
             }
@@ -118,21 +117,6 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Returns whether all nodes support replicated SQLite, and records a Warning if not. An older node would fail to start every
-    /// component that imports SQLite, as most SDKs do.
-    fn check_sqlite_support(&self) -> bool {
-        let Some(node) = self.outdated_node(sqlite::NODE_ANNOTATION) else { return true };
-
-        let message = format!(
-            "Node {node} does not support replicated SQLite, so the app's databases are deleted with its Pods. After the upgrade, \
-             add {}: {} to podAnnotations",
-            SQLITE.key,
-            sqlite::CLUSTER,
-        );
-        self.record_event(Severity::Warning, "EphemeralDatabase", message);
-        false
-    }
-
     /// Adds the key-value annotation to a spec that has none, and records the selected store on the SpinApp before any Pod uses it.
     async fn select_key_value(&self, spec: &mut AppSpec, deployment: Option<&Value>) -> Result<(), Error> {
         let given = spec.pod_annotations.get(KEY_VALUE.key);
@@ -141,7 +125,7 @@ impl Reconciler<'_> {
         let is_new = deployment.is_none() && self.app.data["status"]["deploymentName"].is_null();
         let selected = match given {
             Some(given) if Scope::parse(given).is_some() => Some(given.clone()),
-            _ if is_new => self.new_key_value(given.is_none()),
+            _ if is_new => Some(self.new_key_value(given.is_none())),
             _ => key_value::retained(deployment, recorded).map(str::to_owned),
         };
 
@@ -159,38 +143,19 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Returns the annotation for a new app's own store, if all nodes support it. An Event reports the result if the app will use it,
-    /// because an app that was deleted and created again may have its keys in the namespace's store.
-    fn new_key_value(&self, is_used: bool) -> Option<String> {
-        let annotation = KEY_VALUE.key;
-        let own = Scope::App(&self.key.name);
-        let outdated = self.outdated_node(pod_annotations::key_value::NODE_ANNOTATION);
-        match &outdated {
-            _ if !is_used => {}
-            Some(node) => {
-                let message = format!(
-                    "Node {node} does not support a key-value store for each app, so the app shares the namespace's store \
-                     default. After the upgrade, add {annotation}: {own} to podAnnotations"
-                );
-                self.record_event(Severity::Warning, "SharedKeyValueStore", message);
-            }
-            None => {
-                let message = format!(
-                    "The app has its own key-value store, {}. For the namespace's store default, add {annotation}: {} to \
-                     podAnnotations",
-                    app_store(&self.key.name),
-                    Scope::Namespace,
-                );
-                self.record_event(Severity::Normal, "OwnKeyValueStore", message);
-            }
+    /// Returns the annotation for a new app's own store. An Event reports it if the app will use it, because an app that was deleted
+    /// and created again may have its keys in the namespace's store.
+    fn new_key_value(&self, is_used: bool) -> String {
+        if is_used {
+            let message = format!(
+                "The app has its own key-value store, {}. For the namespace's store default, add {}: {} to podAnnotations",
+                app_store(&self.key.name),
+                KEY_VALUE.key,
+                Scope::Namespace,
+            );
+            self.record_event(Severity::Normal, "OwnKeyValueStore", message);
         }
-        outdated.is_none().then(|| own.to_string())
-    }
-
-    /// Returns a node that lacks the annotation of a feature.
-    fn outdated_node(&self, annotation: &str) -> Option<String> {
-        let nodes = self.controller.nodes.list();
-        nodes.iter().find(|node| !node.annotations().contains_key(annotation)).map(|node| node.name_any())
+        Scope::App(&self.key.name).to_string()
     }
 
     fn record_event(&self, severity: Severity, reason: &'static str, message: String) {

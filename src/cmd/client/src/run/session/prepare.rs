@@ -78,21 +78,15 @@ impl Session<'_> {
     ) -> Result<Workload, CliError> {
         let options = &build.options;
         let secret = self.objects().volume_sources.secret_name(&options.mounts.secret_data()).await?;
-        let data = DataDefaults {
-            client: &self.client,
-            template: deployed.template().filter(|template| !linux_pod::is_linux_target(template)),
-            is_cluster_new: self.node_ready_by.is_some(),
-        };
-        if options.has_migrations() {
-            data.check_migrations().await?;
-        }
+        let data =
+            DataDefaults { template: deployed.template().filter(|template| !linux_pod::is_linux_target(template)) };
 
         let mut defaults = Vec::new();
         if options.annotation(SQLITE.key).is_none() && !options.is_linux_target() {
-            defaults.push((SQLITE.key, data.sqlite().await?));
+            defaults.push((SQLITE.key, data.sqlite()));
         }
         if options.annotation(KEY_VALUE.key).is_none() && !options.is_linux_target() {
-            defaults.push((KEY_VALUE.key, data.key_value(&build.image, &self.target.name).await?));
+            defaults.push((KEY_VALUE.key, data.key_value(&build.image, &self.target.name)));
         }
 
         let defaults: Vec<_> = defaults.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
