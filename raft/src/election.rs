@@ -1,28 +1,22 @@
 //! Adapts elections to the cost of a sync and a round trip.
 //!
 //! openraft's timeouts are fixed, and short enough for a fast failover. But the candidate syncs its vote, then each
-//! voter does, and then the winner again, which takes seconds on an SD card. Two mechanisms let such an election finish:
+//! voter does, and then the winner again, which takes seconds on an SD card.
 //!
-//! - **Late votes count.** openraft abandons a vote request after the minimum election timeout. The request continues
-//!   here, and once a quorum has granted the vote, it is passed to openraft as committed.
-//! - **An election in progress is not interrupted.** A member neither requests nor grants pre-votes while it syncs a
-//!   vote, while a reachable voter has yet to respond to it, and for a grace period after the sync. That period is two
-//!   such syncs and a round trip, and doubles with each term that ends without a leader.
+//! So an election in progress is not interrupted. A member neither requests nor grants pre-votes while it syncs a vote,
+//! while a reachable voter has yet to respond to it, and for a grace period after the sync. That period is two such
+//! syncs and a round trip, and doubles with each term that ends without a leader.
 //!
 //! The election's own sync is the measurement, so a disk that has only just become slow is covered. On a fast disk the
 //! grace period ends long before the election timeout.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use component_base::Backoff;
-use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
-use crate::{
-    RaftStore, TypeConfig,
-    types::{LeaderId, Vote},
-};
+use crate::types::{LeaderId, Vote};
 
 /// Upper bound of the grace period.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(4);
@@ -33,7 +27,6 @@ const TRANSFER_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 #[derive(Debug, Default)]
 pub(crate) struct Elections {
     state: Mutex<State>,
-    late_grant: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -47,8 +40,6 @@ struct State {
     /// The number of live [`PendingStep`]s.
     pending_steps: usize,
     grace_period_end: Option<Instant>,
-    /// This member's latest vote request, and the peers that granted it.
-    campaign: Option<(VoteRequest<TypeConfig>, BTreeSet<u64>)>,
 }
 
 /// Marks an election as in progress until it is dropped.
@@ -105,46 +96,6 @@ impl Elections {
 
     pub(crate) fn record_round_trip(&self, round_trip: Duration) {
         self.state.lock().round_trip = round_trip;
-    }
-
-    /// Records that `voter` granted this member's `request`. With `is_late`, openraft has missed the response.
-    pub(crate) fn record_grant(&self, request: VoteRequest<TypeConfig>, voter: u64, is_late: bool) {
-        match &mut self.state.lock().campaign {
-            Some((latest, _)) if latest.vote.leader_id > request.vote.leader_id => return,
-            Some((latest, voters)) if latest.vote == request.vote => {
-                voters.insert(voter);
-            }
-            campaign => *campaign = Some((request, BTreeSet::from([voter]))),
-        }
-        if is_late {
-            self.late_grant.notify_one();
-        }
-    }
-}
-
-/// Makes this member the leader whenever late votes complete its quorum. Runs until Raft shuts down.
-pub(crate) async fn count_late_votes(store: RaftStore) {
-    let elections = &store.local.elections;
-    loop {
-        elections.late_grant.notified().await;
-        let _step = elections.begin_step();
-        let Some((request, mut granted)) = elections.state.lock().campaign.clone() else { continue };
-        // A candidate syncs its own vote before it requests others.
-        granted.insert(store.id());
-
-        let vote = request.vote;
-        let has_won = store.raft.with_raft_state(move |state| {
-            let configs = state.membership_state.effective().membership().get_joint_config();
-            let is_majority = |voters: &BTreeSet<u64>| 2 * voters.intersection(&granted).count() > voters.len();
-            *state.vote_ref() == vote && configs.iter().all(is_majority)
-        });
-        let Ok(has_won) = has_won.await else { return };
-
-        // openraft rejects this if the member has voted for a later candidate in the meantime.
-        let committed = VoteRequest { vote: Vote { committed: true, ..vote }, ..request };
-        if has_won && store.raft.vote(committed).await.is_err() {
-            return;
-        }
     }
 }
 

@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    fn entry(payload: EntryPayload<Command, u64, crate::Server>) -> Entry {
+    fn entry(payload: EntryPayload<Command, Membership<u64, crate::Server>>) -> Entry {
         Entry { log_id: LogId { leader_id: LeaderId { term: 3, node_id: 4 }, index: 5 }, payload }
     }
 

@@ -1,5 +1,5 @@
 //! Role-dependent background work. The leader expires leases, compacts history by age and length, and promotes
-//! learners. Every member with peers runs Raft's timers.
+//! learners. A leader with peers also runs Raft's heartbeat timer.
 //!
 //! Only the leader's monotonic clock measures lease TTLs. Expiry is a command in the log, so all members see it at the
 //! same point. A new leader resets every lease to its full TTL, so a lease may outlive its TTL but never expires early.
@@ -154,11 +154,13 @@ pub(crate) async fn run(
             let server = server.borrow_watched();
             let membership = server.membership_config.membership();
             leader_id = (server.state == ServerState::Leader).then_some(server.vote.leader_id);
-            learners = promotes_learners && membership.learner_ids().next().is_some();
+            learners = promotes_learners && membership.non_write_voter_ids().next().is_some();
             joint = membership.get_joint_config().len() > 1;
-            // Elections and heartbeats are needed only with peers, or by a sole voter that is not yet the leader.
-            let needs_election = leader_id.is_none() && membership.voter_ids().any(|voter| voter == store.id());
-            raft.runtime_config().tick(needs_election || membership.nodes().count() > 1);
+            // Each call wakes Raft, and a follower's metrics change with every append.
+            let has_peers = membership.nodes().count() > 1;
+            if raft.runtime_config().is_tick_enabled() != has_peers {
+                raft.runtime_config().tick(has_peers);
+            }
         }
 
         if leader_id != previous_leader_id {

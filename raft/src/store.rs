@@ -20,7 +20,6 @@ use crate::{
     Connect, GuardOptions, Member, PeerError, PeerStream, Server,
     availability::{self, Availability},
     disk::Disk,
-    election,
     error::Failure,
     fence::FencedStore,
     forward::ReadIndexQueues,
@@ -268,7 +267,6 @@ impl RaftStore {
         let server = store.raft.server_metrics();
         let data = store.raft.data_metrics();
         let leader_contact = store.local.leader_contact.subscribe();
-        store.raft.runtime_config().elect(store.local.service.out_of_service().is_none());
 
         let publisher = leader::publish(options.id, server, data, leader_contact, store.leadership.clone());
         let closing = store.local.closing.clone();
@@ -289,7 +287,6 @@ impl RaftStore {
 
         let duties = leader_tasks::run(store.clone(), lease_changes, lease_queue, limits, options.promotes_learners);
         store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposal_queue));
-        store.tasks.spawn("raft-votes", election::count_late_votes(store.clone()));
         store.tasks.spawn("raft-duties", duties);
         store.tasks.spawn("raft-reclaim", reclaim(store.clone()));
         store.tasks.spawn("raft-lazy", lazy::run(store.clone(), published.lazy));
@@ -467,8 +464,10 @@ fn config(limits: Limits) -> Config {
         enable_pre_vote: Some(true),
         // For learners, which lose lazy writes. The handshake rejects any other peer whose log has shrunk.
         allow_log_reversion: Some(true),
-        // `leader_tasks` enables ticks once there are peers.
+        // `leader_tasks` enables the heartbeat timer once there are peers.
         enable_tick: false,
+        // The guard enables elections once the store has started, unless this member is out of service.
+        enable_elect: false,
         ..Config::default()
     }
 }

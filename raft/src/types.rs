@@ -2,7 +2,7 @@
 
 use openraft::{
     metrics::{RaftDataMetrics, RaftServerMetrics},
-    raft::{AppendEntriesRequest, StreamAppendResult},
+    raft::AppendEntriesRequest,
     type_config::alias,
     vote::leader_id_adv,
 };
@@ -29,6 +29,6 @@ pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, crate::SnapshotData>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::StateMachine>;
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
-pub(crate) type AppendResult = StreamAppendResult<TypeConfig>;
+pub(crate) type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type ServerMetrics = alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 pub(crate) type DataMetrics = alias::WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>;

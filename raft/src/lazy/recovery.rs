@@ -9,6 +9,7 @@
 use std::iter::repeat_n;
 
 use futures::TryStreamExt;
+use openraft::raft::WriteOption;
 use storage::{Command, StoreError, Txn};
 
 use super::MAX_DEFERRED_ENTRIES;
@@ -49,7 +50,8 @@ impl RaftStore {
     async fn outrun_learners(&self) -> Result<(), StoreError> {
         let stopped = |error: &dyn std::error::Error| self.failure.or(error);
         let padding = repeat_n(Command::Txn(Txn::default()), MAX_DEFERRED_ENTRIES + 1);
-        let mut responses = self.raft.client_write_many(padding).await.map_err(|error| stopped(&error))?;
+        let responses = self.raft.client_write_many(padding, WriteOption::default()).await;
+        let mut responses = responses.map_err(|error| stopped(&error))?;
         let mut index = 0;
         while let Some(response) = responses.try_next().await.map_err(|error| stopped(&error))? {
             index = response.map_err(|error| stopped(&error))?.log_id.index;

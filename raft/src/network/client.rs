@@ -13,21 +13,15 @@ use openraft::{
     OptionalSend, RaftNetworkFactory, RaftNetworkV2,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
-    raft::{
-        AppendEntriesResponse, SnapshotResponse, StreamAppendError, TransferLeaderRequest, TransferLeaderResponse,
-        VoteRequest, VoteResponse,
-    },
+    raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Channel, Peer, PeerError, Peers, Response,
     connection::CallError,
-    message::{self, kind},
+    message::{self, VoteBody, kind},
     pipeline, snapshot,
 };
 use crate::{
@@ -78,48 +72,23 @@ fn network_error(error: &CallError) -> Error {
 }
 
 impl Client {
-    /// Makes a unary JSON call.
-    async fn call_json<T: DeserializeOwned>(&self, kind: u8, request: &impl Serialize) -> Result<T, Error> {
-        let connection = self.peer.connection(Channel::Control).await.map_err(|error| unreachable(&error))?;
-        match connection.call(kind, message::json(request)).await.map_err(|error| network_error(&error))? {
+    /// Makes a unary JSON call that fails after `limit`. openraft never cancels these calls.
+    async fn call_json<T: DeserializeOwned>(
+        &self,
+        kind: u8,
+        request: &impl Serialize,
+        limit: Duration,
+    ) -> Result<T, Error> {
+        let call = async {
+            let connection = self.peer.connection(Channel::Control).await.map_err(|error| unreachable(&error))?;
+            connection.call(kind, message::json(request)).await.map_err(|error| network_error(&error))
+        };
+        match timeout(limit, call).await.map_err(NetworkError::from_string)?? {
             Response::Done(body) => {
                 serde_json::from_slice(&body).map_err(|error| NetworkError::from_string(error).into())
             }
             other => Err(Unreachable::from_string(format!("unexpected response: {other:?}")).into()),
         }
-    }
-
-    /// Requests a vote, and records a grant even if `caller` has stopped waiting; see [`crate::election`].
-    async fn request_vote(
-        self,
-        request: VoteRequest<TypeConfig>,
-        mut caller: oneshot::Sender<Result<VoteResponse<TypeConfig>, Error>>,
-    ) {
-        let elections = &self.peer.local.elections;
-        let mut step = None;
-        let response: Result<VoteResponse<TypeConfig>, Error> = {
-            let mut call = pin!(self.call_json(kind::VOTE, &request));
-            // A voter that responds to a ping is waiting for its disk. A failed one must not delay the next election.
-            let is_syncing = async {
-                caller.closed().await;
-                let connection = self.peer.connection(Channel::Control).await.ok()?;
-                connection.ping().await.ok()
-            };
-            tokio::select! {
-                response = &mut call => response,
-                Some(()) = is_syncing => {
-                    step = Some(elections.begin_step());
-                    call.await
-                }
-            }
-        };
-
-        let is_granted = response.as_ref().is_ok_and(|response| response.vote_granted && response.vote == request.vote);
-        let is_late = caller.send(response).is_err();
-        if is_granted {
-            elections.record_grant(request, self.peer.id, is_late);
-        }
-        drop(step);
     }
 
     /// Fails during startup, and while this member is out of service, even before it has transferred leadership.
@@ -146,20 +115,9 @@ impl Client {
 impl RaftNetworkV2<TypeConfig> for Client {
     type SnapshotData = SnapshotData;
 
-    async fn append_entries(
-        &mut self,
-        append: Append,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
-        let last = pipeline::end_of(&append);
-        let mut replies = self.append(stream::iter([append])).await?;
-        let reply = replies.next().await;
-        Ok(match reply.ok_or_else(|| NetworkError::from_string("append stream ended without a response"))?? {
-            Ok(matching) if matching == last => AppendEntriesResponse::Success,
-            Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+    async fn append_entries(&mut self, append: Append, _option: RPCOption) -> Result<AppendResult, Error> {
+        let reply = self.append(stream::iter([append])).await?.next().await;
+        reply.ok_or_else(|| NetworkError::from_string("append stream ended without a response"))?
     }
 
     fn stream_append<'s, S>(
@@ -176,17 +134,30 @@ impl RaftNetworkV2<TypeConfig> for Client {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
-        let (caller, response) = oneshot::channel();
-        self.peer.local.runtime.spawn(timeout(VOTE_TIMEOUT, self.clone().request_vote(request, caller)));
-        response.await.map_err(NetworkError::from_string)?
+        let body = VoteBody::from(request);
+        let mut call = pin!(self.call_json(kind::VOTE, &body, VOTE_TIMEOUT));
+
+        // A late voter that responds to a ping is waiting for its disk. A failed one must not delay the next election.
+        let is_syncing = async {
+            sleep(option.hard_ttl()).await;
+            let connection = self.peer.connection(Channel::Control).await.ok()?;
+            connection.ping().await.ok()
+        };
+        tokio::select! {
+            response = &mut call => response,
+            Some(()) = is_syncing => {
+                let _step = self.peer.local.elections.begin_step();
+                call.await
+            }
+        }
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
         let elections = &self.peer.local.elections;
         if elections.is_in_progress() {
@@ -194,7 +165,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         }
 
         let started = Instant::now();
-        let response = self.call_json(kind::PRE_VOTE, &request).await?;
+        let response = self.call_json(kind::PRE_VOTE, &VoteBody::from(request), option.hard_ttl()).await?;
         elections.record_round_trip(started.elapsed());
         Ok(response)
     }
@@ -221,9 +192,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, Error> {
-        let response: TransferLeaderResponse<TypeConfig> = self.call_json(kind::TRANSFER, &request).await?;
+        let response: TransferLeaderResponse<TypeConfig> =
+            self.call_json(kind::TRANSFER, &request, option.hard_ttl()).await?;
         if response.is_ok() && *request.to_node_id() == self.peer.id {
             self.peer.local.elections.record_transfer(request.from_leader().leader_id);
         }

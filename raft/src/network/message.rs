@@ -6,11 +6,12 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
-use openraft::raft::StreamAppendError;
-use serde::{Serialize, de::DeserializeOwned};
+use openraft::raft::{AppendError, VoteRequest};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{PeerError, frame::FrameError};
 use crate::{
+    TypeConfig,
     entry::{self, EntryError},
     types::{Append, AppendResult, LeaderId, LogId, Vote},
 };
@@ -165,6 +166,31 @@ impl Response {
     }
 }
 
+/// The body of a `VOTE` or `PRE_VOTE` frame. It is separate from openraft's type, whose fields change between releases.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct VoteBody {
+    vote: Vote,
+    last_log_id: Option<LogId>,
+    /// Whether the leader has transferred leadership to the candidate.
+    #[serde(default)]
+    leadership_transfer: bool,
+}
+
+impl VoteBody {
+    /// Returns the request for a voter whose vote is `own`. A leadership transfer overrides the lease of whichever
+    /// leader the voter follows, which is safe because reads never rely on that lease.
+    pub(super) fn into_request(self, own: Vote) -> VoteRequest<TypeConfig> {
+        let Self { vote, last_log_id, leadership_transfer } = self;
+        VoteRequest { vote, last_log_id, leadership_transfer_from: leadership_transfer.then_some(own) }
+    }
+}
+
+impl From<VoteRequest<TypeConfig>> for VoteBody {
+    fn from(VoteRequest { vote, last_log_id, leadership_transfer_from }: VoteRequest<TypeConfig>) -> Self {
+        Self { vote, last_log_id, leadership_transfer: leadership_transfer_from.is_some() }
+    }
+}
+
 pub(crate) fn json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).expect("serializing to JSON cannot fail").into()
 }
@@ -219,11 +245,12 @@ pub(super) fn encode_appended(appended: &AppendResult) -> Vec<u8> {
             bytes.put_u8(appended_tag::MATCHED);
             put_log_id(&mut bytes, *matching);
         }
-        Err(StreamAppendError::Conflict(at)) => {
+        // Without the hint, the leader finds the last common entry by binary search.
+        Err(AppendError::Conflict { log_id, hint: _ }) => {
             bytes.put_u8(appended_tag::CONFLICT);
-            put_log_id(&mut bytes, Some(*at));
+            put_log_id(&mut bytes, Some(*log_id));
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             bytes.put_u8(appended_tag::HIGHER_VOTE);
             put_vote(&mut bytes, vote);
         }
@@ -236,9 +263,10 @@ pub(super) fn decode_appended(mut bytes: &[u8]) -> Result<AppendResult, MessageE
     let appended = match bytes.try_get_u8()? {
         appended_tag::MATCHED => Ok(take_log_id(&mut bytes)?),
         appended_tag::CONFLICT => {
-            Err(StreamAppendError::Conflict(take_log_id(&mut bytes)?.ok_or(MessageError::Tag(option_tag::NONE))?))
+            let log_id = take_log_id(&mut bytes)?.ok_or(MessageError::Tag(option_tag::NONE))?;
+            Err(AppendError::Conflict { log_id, hint: None })
         }
-        appended_tag::HIGHER_VOTE => Err(StreamAppendError::HigherVote(take_vote(&mut bytes)?)),
+        appended_tag::HIGHER_VOTE => Err(AppendError::HigherVote(take_vote(&mut bytes)?)),
         tag => return Err(MessageError::Tag(tag)),
     };
     ensure_consumed(bytes)?;
@@ -302,6 +330,17 @@ mod tests {
         (log_id(), any::<bool>()).prop_map(|(log_id, committed)| Vote { leader_id: log_id.leader_id, committed })
     }
 
+    /// Servers of two releases form one cluster during an upgrade.
+    #[test]
+    fn leadership_transfer_vote_keeps_its_wire_format() {
+        let wire = r#"{"vote":{"leader_id":{"term":4,"node_id":2},"committed":false},"last_log_id":null,"leadership_transfer":true}"#;
+        let leader = Vote::new_committed(3, 1);
+        let request = VoteRequest { vote: Vote::new(4, 2), last_log_id: None, leadership_transfer_from: Some(leader) };
+
+        assert_eq!(from_json::<VoteBody>(wire.as_bytes()).unwrap().into_request(leader), request);
+        assert_eq!(json(&VoteBody::from(request)), wire);
+    }
+
     proptest! {
         #[test]
         fn append_round_trips_and_truncated_append_fails(
@@ -323,7 +362,8 @@ mod tests {
 
         #[test]
         fn responses_round_trip(vote in vote(), id in log_id(), matching in proptest::option::of(log_id()), text: String) {
-            for appended in [Ok(matching), Err(StreamAppendError::Conflict(id)), Err(StreamAppendError::HigherVote(vote))] {
+            let conflict = AppendError::Conflict { log_id: id, hint: None };
+            for appended in [Ok(matching), Err(conflict), Err(AppendError::HigherVote(vote))] {
                 prop_assert_eq!(decode_appended(&encode_appended(&appended)).unwrap(), appended);
             }
 

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{StreamExt, future::join};
+use futures::{FutureExt, StreamExt, future::join};
 use serde::{Serialize, de::DeserializeOwned};
 use storage::Command;
 use tokio::{
@@ -18,7 +18,7 @@ use super::{
     Channel, PeerError, PeerStream, Response,
     frame::{self, Frame, MAX_FRAME_BYTES},
     heartbeat,
-    message::{self, kind},
+    message::{self, VoteBody, kind},
     snapshot_receiver::Transfer,
 };
 use crate::{RaftStore, types::Append};
@@ -156,15 +156,14 @@ impl InboundConnection<'_> {
             kind::PRE_VOTE if self.store.local.elections.is_in_progress() => {
                 self.reject(request_id, "an election is in progress").await;
             }
-            kind::VOTE => {
+            kind::VOTE | kind::PRE_VOTE => {
                 let raft = self.store.raft.clone();
-                let request = parse(&body)?;
-                self.spawn_request(request_id, async move { json_response(raft.vote(request).await) }).await;
-            }
-            kind::PRE_VOTE => {
-                let raft = self.store.raft.clone();
-                let request = parse(&body)?;
-                self.spawn_request(request_id, async move { json_response(raft.pre_vote(request).await) }).await;
+                let body: VoteBody = parse(&body)?;
+                let work = async move {
+                    let request = body.into_request(raft.with_raft_state(|state| *state.vote_ref()).await?);
+                    if kind == kind::VOTE { raft.vote(request).await } else { raft.pre_vote(request).await }
+                };
+                self.spawn_request(request_id, work.map(json_response)).await;
             }
             kind::TRANSFER => {
                 let raft = self.store.raft.clone();

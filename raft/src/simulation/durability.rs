@@ -140,6 +140,8 @@ fn learner_defers_lazy_writes_like_its_leader() {
     const SIZE: usize = 2000;
     run_scenario(2, |mut scenario| {
         scenario.form();
+        // The learner begins deferring, with one sync, at the first lazy write after it has applied the membership.
+        scenario.keys(1);
         scenario.put("lazy/lease", SIZE);
         scenario.wait(LAZY_DELAY_MS + 100);
         let before = [0, 1].map(|host| (scenario.hosts[host].disk.syncs(), scenario.hosts[host].disk.wal_bytes()));

@@ -11,16 +11,13 @@ pub(crate) enum Flaw {
     LostSync,
     /// The leader serves reads without confirming its leadership.
     UncheckedRead,
-    /// An old append response also acknowledges a later batch, as openraft does without the workaround in `pipeline`.
-    MismatchedAck,
 }
 
 impl Flaw {
-    /// The flaws that a few seeds detect. The remaining one takes thousands of seeds, so it has a scenario instead.
-    pub(super) const FREQUENT: [Self; 3] = [Self::AckOnSend, Self::LostSync, Self::UncheckedRead];
+    pub(super) const ALL: [Self; 3] = [Self::AckOnSend, Self::LostSync, Self::UncheckedRead];
 
     pub(super) fn from_name(name: &str) -> Option<Self> {
-        Self::FREQUENT.into_iter().chain([Self::MismatchedAck]).find(|flaw| format!("{flaw:?}") == name)
+        Self::ALL.into_iter().find(|flaw| format!("{flaw:?}") == name)
     }
 }
 

@@ -1,13 +1,12 @@
 //! Scripted interleavings that random seeds rarely hit.
 
-use std::{sync::Arc, thread, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, thread, time::Duration};
 
-use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{EntryPayload, Membership, async_runtime::watch::WatchReceiver};
 use storage::{Alarm, Op, Store, StoreError, Txn};
 use tokio::time::timeout;
 
 use super::{
-    flaw::{self, Flaw},
     host::{Host, STEP, Slot},
     net::Net,
     random,
@@ -153,16 +152,13 @@ fn member_id_is_not_reused_while_its_removal_is_unapplied() {
 fn abandoned_joint_configuration_is_finished_before_the_next_change() {
     run_scenario(3, |mut scenario| {
         scenario.form();
-        // Remove the leader, and cancel the request as soon as the joint configuration is in effect.
+        // Leave a joint configuration that removes the leader.
         let left = scenario.call(0, |store| async move {
-            let mut server = store.raft.server_metrics();
-            let joint = server.wait_until(|server| server.membership_config.membership().get_joint_config().len() > 1);
-            tokio::select! {
-                removed = store.remove(1) => removed.map(|()| false),
-                joint = joint => Ok(joint.is_ok()),
-            }
+            let nodes: BTreeMap<_, _> = store.members().into_iter().map(|member| (member.id, member.server)).collect();
+            let joint = Membership::new(vec![[1, 2, 3].into(), [2, 3].into()], nodes).expect("all voters are members");
+            Ok(store.raft.append_membership(joint, EntryPayload::Blank, []).await.map(drop))
         });
-        assert!(left.expect("no fault is injected"), "the removal skipped the joint configuration");
+        left.expect("the server runs").expect("no fault is injected");
 
         // This may fail: the next leader can reject a request from the removed server.
         let _ = scenario.call(0, |store| async move { store.remove(2).await });
@@ -262,11 +258,4 @@ fn stale_read_after_delayed_responses(mut scenario: Scenario) -> bool {
 #[test]
 fn delayed_append_response_does_not_confirm_leadership() {
     run_scenario(3, |scenario| assert!(!stale_read_after_delayed_responses(scenario)));
-    run_scenario(3, |scenario| {
-        flaw::inject(Some(Flaw::MismatchedAck));
-        assert!(
-            stale_read_after_delayed_responses(scenario),
-            "the scenario misses the race, or openraft no longer needs the workaround"
-        );
-    });
 }

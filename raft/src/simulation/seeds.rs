@@ -131,7 +131,7 @@ fn same_seed_gives_identical_run() {
 
 #[test]
 fn every_injected_flaw_is_detected() {
-    for flaw in Flaw::FREQUENT {
+    for flaw in Flaw::ALL {
         let found = first_failure(0..MAX_SEEDS_PER_FLAW, Some(flaw));
         let (seed, stderr) = found.unwrap_or_else(|| panic!("{flaw:?} is not found by {MAX_SEEDS_PER_FLAW} seeds"));
         // The run must fail a check, not merely crash.
