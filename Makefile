@@ -19,7 +19,7 @@
 # make lint     runs the quick checks: formatting, licences, duplicate dependencies, the docs' links and the linters of other languages
 # make verify   also builds all code and tests, and fails if clippy has a warning
 # make check-docs  runs rustdoc
-# make advisories  checks that wasmtime has no newer patch release, and the dependencies against the RustSec database, which it downloads
+# make advisories  checks that wasmtime and openraft have no newer patch release, and the dependencies against the RustSec database, which it downloads
 # make fix      applies rustfmt and clippy's fixes
 # make bench    runs the benchmarks in BENCHMARKS on the release build, or on BINARY, with the flags in BENCH_FLAGS
 # make profile  serves one component on loopback, from an optimised build that rebuilds quickly, with the flags in SERVE_FLAGS
@@ -114,7 +114,7 @@ test-windows: dev-toolchain guests windows-client
 	@$(DEV) scripts/test.sh full client_binary::windows_
 
 # The commits from which a test upgrades to this one.
-EARLIER_RELEASE ?= 764c8a91 df5f8ca9
+EARLIER_RELEASE ?= ca480b45 df5f8ca9 764c8a91
 test-full: dev-toolchain guests check-docs windows-client check-macos
 	@scripts/setup.sh test-full
 	@scripts/test-adapters.sh
@@ -175,7 +175,7 @@ check-docs: dev-toolchain
 	@$(DEV) RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --keep-going
 
 advisories:
-	@scripts/check-wasmtime.sh
+	@scripts/check-patch-releases.sh
 	@scripts/setup.sh advisories
 	@PATH="$(CARGO_TARGET_DIR)/cargo-deny/bin:$$PATH" cargo deny --locked check advisories
 
