@@ -21,6 +21,12 @@ spec:
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
 ";
 const WIDGET: &str = "{apiVersion: example.com/v1, kind: Widget, metadata: {name: w, namespace: shop}}";
+const CLAIM: &str = "
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data, namespace: shop}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+";
 
 /// Returns a YAML document with a ConfigMap in the namespace `shop`.
 fn config_map(name: &str, value: &str) -> String {
@@ -113,8 +119,25 @@ fn directory_is_applied_in_dependency_order_and_pruned() {
     servers.start_with_manifests(0, None);
     servers.wait_for_manifest_event("ManifestPruned", "configmaps shop/b");
     assert_eq!(servers.config_maps(), "a=two kept=one recreated=mine");
-    assert_eq!(servers.retry_kubectl(0, &["-n", "shop", "get", "widgets", "-o", "name"]), "");
     assert_eq!(uid(&servers), before);
+}
+
+#[test]
+fn objects_that_hold_data_are_not_pruned() {
+    let mut servers = Servers::form(0);
+    let manifests = format!("{NAMESPACE}\n---{CRD}---\n{WIDGET}\n---{CLAIM}{}", config_map("a", "one"));
+    servers.write_manifest(0, "shop.yaml", &manifests);
+    servers.start_with_manifests(0, None);
+    let objects = ["namespace/shop", "crd/widgets.example.com", "widget/w", "pvc/data"];
+    let template = "jsonpath={range .items[*]}{.metadata.uid} {.metadata.deletionTimestamp} {end}";
+    let state = || servers.retry_kubectl(0, &[&["-n", "shop", "get", "-o", template], &objects[..]].concat());
+    let before = state();
+    servers.wait_for_config_maps("a=one");
+
+    // The Event follows the whole pass.
+    servers.remove_manifest(0, "shop.yaml");
+    servers.wait_for_manifest_event("ManifestPruned", "configmaps shop/a");
+    assert_eq!(state(), before);
 }
 
 #[test]
@@ -206,12 +229,10 @@ fn servers_with_different_directories_neither_fight_nor_prune_each_others_object
     assert_eq!(servers.config_maps(), "first=one same=one second=two shared=one");
     assert_eq!(version(&servers, "shared"), before[1]);
 
-    // The second server takes over the shared objects, and they keep the first one's namespace alive.
+    // The second server takes over the shared objects.
     servers.remove_manifest(0, "app.yaml");
     servers.wait_for_config_maps("same=one second=two shared=two");
     assert_eq!(version(&servers, "same"), before[0]);
-    let phase = ["get", "namespace", "shop", "-o", "jsonpath={.status.phase}"];
-    assert_eq!(servers.retry_kubectl(0, &phase), "Active");
 
     // A removed server claims nothing, and its objects are left alone.
     servers.write_manifest(0, "app.yaml", &format!("{NAMESPACE}\n{}", config_map("same", "three")));

@@ -110,7 +110,8 @@ pub struct ServerOptions {
     pub snapshots: SnapshotOptions,
     #[command(flatten)]
     pub hub: Box<HubOptions>,
-    /// Directory of manifests to apply at start and on change. Objects that are removed from it are deleted
+    /// Directory of manifests to apply at start and on change. Objects that are removed from it are deleted,
+    /// unless they hold data
     #[arg(long, env = "CORACLE_MANIFESTS_DIR", value_name = "DIR", help_heading = None)]
     pub manifests_dir: Option<PathBuf>,
     /// Merge the admin kubeconfig into the user's kubeconfig and make it the current context

@@ -39,19 +39,6 @@ pub struct ObjectId {
     pub name: String,
 }
 
-impl ObjectId {
-    /// Whether deleting this object also deletes `other`.
-    fn contains(&self, other: &Self) -> bool {
-        match (self.group.as_str(), self.resource.as_str()) {
-            ("", "namespaces") => other.namespace == self.name,
-            ("apiextensions.k8s.io", "customresourcedefinitions") => {
-                self.name.split_once('.') == Some((&other.resource, &other.group))
-            }
-            _ => false,
-        }
-    }
-}
-
 impl fmt::Display for ObjectId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { group, resource, namespace, name } = self;
@@ -126,12 +113,6 @@ impl Claims {
     /// those that have the object.
     pub fn owner(&self, id: &ObjectId) -> Option<(u64, &str)> {
         self.0.iter().find_map(|(member, inventory)| Some((*member, inventory.digest(id)?)))
-    }
-
-    /// Whether `id` is a Namespace or CRD whose deletion would delete an object that a server still has.
-    pub fn is_in_use(&self, id: &ObjectId) -> bool {
-        let mut entries = self.0.values().flat_map(|inventory| &inventory.entries);
-        entries.any(|(other, entry)| entry.digest.is_some() && id.contains(other))
     }
 }
 
@@ -219,15 +200,5 @@ mod tests {
         let claims = Claims(digests.map(|(member, digest)| (member, inventory(&[(object, digest)]))).into());
         assert_eq!(claims.owner(&id(object)), Some((2, "x")));
         assert_eq!(claims.owner(&id("/configmaps/default/b")), None);
-    }
-
-    #[test]
-    fn namespace_and_crd_are_in_use_while_a_server_has_their_objects() {
-        let crd = |name: &str| id(&format!("apiextensions.k8s.io/customresourcedefinitions//{name}"));
-        let entries = [("example.com/widgets/shop/a", Some("x")), ("example.com/gadgets/old/b", None)];
-        let claims = Claims([(2, inventory(&entries))].into());
-
-        assert!(claims.is_in_use(&id("/namespaces//shop")) && claims.is_in_use(&crd("widgets.example.com")));
-        assert!(!claims.is_in_use(&id("/namespaces//old")) && !claims.is_in_use(&crd("gadgets.example.com")));
     }
 }

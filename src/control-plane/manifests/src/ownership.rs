@@ -17,19 +17,17 @@ pub struct Owner {
     pub manager: String,
     /// The channels whose fields it must not take.
     peers: Vec<String>,
-    /// Whether pruning keeps the objects that hold data.
-    pub keeps_data: bool,
 }
 
 impl Owner {
     pub fn directory() -> Self {
-        Self { manager: MANAGER.to_owned(), peers: Vec::new(), keeps_data: false }
+        Self { manager: MANAGER.to_owned(), peers: Vec::new() }
     }
 
     /// `channels` may include `name`.
     pub fn channel(name: &str, mut channels: Vec<String>) -> Self {
         channels.retain(|channel| channel != name);
-        Self { manager: channel_manager(name), peers: channels, keeps_data: true }
+        Self { manager: channel_manager(name), peers: channels }
     }
 
     pub fn has_peers(&self) -> bool {

@@ -286,7 +286,7 @@ impl Pass<'_> {
         Ok((id, Entry { version: version.to_owned(), digest: Some(digest(object)), file: Some(FileId::of(file)) }))
     }
 
-    async fn prune(&mut self, mut removed: Vec<ObjectId>) -> kube::Result<()> {
+    async fn prune(&mut self, removed: Vec<ObjectId>) -> kube::Result<()> {
         // Give up the claims first. Otherwise two servers that drop an object at once would both leave it to the other.
         let mut entries = self.own.entries.clone();
         for id in &removed {
@@ -294,8 +294,6 @@ impl Pass<'_> {
         }
         self.record(entries.clone()).await?;
 
-        removed.retain(|id| self.claims.owner(id).is_some() || !self.claims.is_in_use(id));
-        removed.sort_by_key(|id| matches!(&*id.resource, "namespaces" | "customresourcedefinitions"));
         for id in removed {
             let deleted = match self.claims.owner(&id) {
                 Some(_) => Ok(false),
@@ -378,20 +376,17 @@ fn is_established(crd: Option<&DynamicObject>) -> bool {
 }
 
 /// Deletes an object, and returns whether it did. It keeps one that someone else has created again, one that opts out,
-/// one that another channel has too, and the namespaces that can never be deleted.
+/// one that another channel has too, and one that holds data.
 async fn delete(api: Api<DynamicObject>, owner: &Owner, name: &str) -> kube::Result<bool> {
     let result = async {
         let object = api.get(name).await?;
-        let is_namespace = object.types.as_ref().is_some_and(|types| types.kind == "Namespace");
         if !owner.manages(&object) {
             return Ok(false);
         }
-        if owner.shares(&object) || (owner.keeps_data && holds_data(&object)) {
+        if owner.shares(&object) || holds_data(&object) {
             return owner.release(&api, object).await.map(|()| false);
         }
-        if object.annotations().get(PRUNE_ANNOTATION).is_some_and(|value| value == "false")
-            || (is_namespace && matches!(name, "default" | "kube-system" | "kube-public" | "kube-node-lease"))
-        {
+        if object.annotations().get(PRUNE_ANNOTATION).is_some_and(|value| value == "false") {
             return Ok(false);
         }
 
