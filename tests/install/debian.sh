@@ -109,6 +109,13 @@ follow() {
     tested_sections+=("$1")
 }
 
+# Uninstalls as documented, and then deletes the server's data, which must be all that is left.
+uninstall() {
+    follow "Uninstalling"
+    inside 'cd /var/lib/coracle/data; test -s server/encryption/keys; rm -r server; cd /; rmdir /var/lib/coracle/{data,}' ||
+        fail "uninstalling did not leave exactly the server's data"
+}
+
 host_state() {
     inside 'ip -o link; ip route show table all; ip rule; nft list ruleset; cut -d " " -f 5 /proc/1/mountinfo
         lsns --noheadings --output type --type net; pgrep --list-full "^(coracle|exe)" || true
@@ -153,7 +160,7 @@ test_readme() {
         runuser --login alice --command 'PATH=/opt/rust/bin:\$PATH ./readme.sh README.md'" || fail "the README"
 
     inside 'rm -r /home/alice /etc/sudoers.d/alice'
-    follow "Uninstalling"
+    uninstall
     expect_pristine "the README"
 }
 
@@ -177,7 +184,7 @@ test_package() {
     follow "Installing the Debian package"
     expect_response "$url"
 
-    follow "Uninstalling"
+    uninstall
     expect_pristine "the package"
 }
 
@@ -200,7 +207,7 @@ test_maintainer_scripts() {
     expect_response "$url"
     inside 'sed -i /^false/d /var/lib/dpkg/info/coracle.prerm'
 
-    follow "Uninstalling"
+    uninstall
     expect_pristine "a failed removal"
 }
 
@@ -228,7 +235,7 @@ test_rpm() {
     follow "Installing the RPM"
     expect_response "$url"
 
-    follow "Uninstalling"
+    uninstall
     expect_pristine "the RPM"
 }
 
@@ -244,7 +251,7 @@ test_tarball() {
     expect_reload "$pid"
     expect_response "$url"
 
-    follow "Uninstalling"
+    uninstall
     expect_pristine "the tarball"
 }
 
@@ -266,7 +273,7 @@ test_supervision() {
     expect_response "$url"
 
     inside 'rm -r /run/systemd/system/coracle@up.service.d'
-    follow "Uninstalling"
+    uninstall
     expect_pristine "a restart by the watchdog"
 }
 
@@ -309,7 +316,7 @@ test_earlier_release() {
     follow "Replacing a build from source with the package"
     expect_response http://127.0.0.1:30080/
 
-    follow "Uninstalling"
+    uninstall
     expect_pristine "the earlier release"
 }
 

@@ -67,7 +67,7 @@ test_signature_verification() {
     done
 
     inside 'rm /etc/coracle/release.pub'
-    follow "Uninstalling"
+    uninstall
     expect_pristine "a signed release"
 }
 
@@ -94,6 +94,6 @@ test_remote_upgrade() {
     expect_upgraded_binary "a restart"
     expect_response "$url"
 
-    follow "Uninstalling"
+    uninstall
     expect_pristine "coracle upgrade"
 }

@@ -345,7 +345,7 @@ def check_separate_roles(cluster: Cluster, report: Report) -> None:
         machine.run("systemctl disable --now coracle@up")
         expect_equal(machine.run("find /sys/fs/cgroup -path '*coracle*' -name cgroup.procs -exec cat {} +"), "")
 
-    machine.run("coracle uninstall --yes --delete-volumes --data-dir /var/lib/coracle/data; rm -r /srv/hooks")
+    machine.run("coracle uninstall --yes --delete-data --data-dir /var/lib/coracle/data; rm -r /srv/hooks")
     add_drop_in(cluster, "coracle@server", f"Environment=CORACLE_DATA_DIR={SERVER_DIR}")
     add_drop_in(cluster, "coracle@agent", f"Environment=CORACLE_DATA_DIR={AGENT_DIR}")
     machine.run("echo 'listen: 10.0.2.15:6443' >>/etc/coracle/config.yaml")

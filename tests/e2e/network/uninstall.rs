@@ -151,9 +151,18 @@ fn uninstall_restores_the_host_and_keeps_user_data() {
     assert!(host_dir.join("photos/cat").exists());
     in_agent_dir(&lab, "umount runtime/disk");
 
-    uninstall(&lab, 0, &lab.data(0), &["--yes"]);
+    lab.coracle(0, &["sql", "shop", "CREATE TABLE orders AS SELECT 'first order'"]);
+    let plan = uninstall(&lab, 0, &lab.data(0), &["--yes"]);
     assert_eq!(resources[0].list(&lab), "");
     assert_eq!(host_state(lab.node(0)), pristine[0]);
+
+    // There is no snapshot yet, and a new installation still has the databases.
+    lab.start_node(0);
+    assert!(lab.coracle(0, &["sql", "shop", "SELECT * FROM orders"]).contains("first order"));
+    assert!(plan.contains("/server (the cluster's objects"), "{plan}");
+
+    let plan = uninstall(&lab, 0, &lab.data(0), &["--yes", "--delete-data"]);
+    assert!(plan.contains("Delete the cluster's objects"), "{plan}");
     assert!(!lab.data(0).exists());
 }
 

@@ -95,7 +95,7 @@ enum Command {
     /// Push, import, list and remove images
     #[command(subcommand)]
     Image(image::Image),
-    /// Stop Coracle and its Pods, and remove its data and files from this host. Persistent volumes are kept
+    /// Stop Coracle and its Pods, and remove it from this host. Volumes, snapshots and the server's data are kept
     Uninstall(uninstall::Uninstall),
     #[command(flatten)]
     About(client::About),

@@ -55,7 +55,7 @@ const VOLUMES_ID_LENGTH: usize = 8;
 pub struct DataDir {
     /// The canonical path.
     path: PathBuf,
-    has_server: bool,
+    pub has_server: bool,
     /// The directory itself for `coracle agent`, and `agent` in it for `coracle up`.
     nodes: Vec<PathBuf>,
 }
@@ -131,28 +131,28 @@ impl DataDir {
     }
 
     /// Predicts what [`Self::delete`] does once the Pods' mounts have been removed.
-    pub fn deletion(&self, delete_volumes: bool) -> Result<Vec<Action>, UninstallError> {
+    pub fn deletion(&self, delete_data: bool) -> Result<Vec<Action>, UninstallError> {
         let pod_mount_dirs: Vec<_> = self.nodes.iter().flat_map(|node| pod_mount_dirs(node)).collect();
         let mut mount_points = deletion::mount_points()?;
         mount_points.retain(|path| !pod_mount_dirs.iter().any(|dir| is_below(path, dir)));
-        self.layout(delete_volumes, mount_points).plan(&self.path)
+        self.layout(delete_data, mount_points).plan(&self.path)
     }
 
     /// Deletes Coracle's files.
-    pub fn delete(&self, delete_volumes: bool) -> Result<(), UninstallError> {
+    pub fn delete(&self, delete_data: bool) -> Result<(), UninstallError> {
         // After a failure in the first pass, the directory is still recognized and locked.
         let markers = self.nodes.iter().flat_map(|node| NODE_MARKERS.map(|name| node.join(name)));
         let markers = markers.chain([self.path.join(SERVER_MARKER)]).chain(self.lock_files()).collect();
 
         for deferred in [markers, Vec::new()] {
-            let mut layout = self.layout(delete_volumes, deletion::mount_points()?);
+            let mut layout = self.layout(delete_data, deletion::mount_points()?);
             layout.kept.extend(deferred.into_iter().map(|path| (path, Reason::Deferred)));
             layout.plan(&self.path)?.iter().try_for_each(Action::apply)?;
         }
         Ok(())
     }
 
-    fn layout(&self, delete_volumes: bool, mount_points: Vec<PathBuf>) -> Layout {
+    fn layout(&self, delete_data: bool, mount_points: Vec<PathBuf>) -> Layout {
         let mut layout = Layout::default();
         let upgrades = upgrade::Slots::new(&self.path);
         layout.owned.extend(upgrades.has_state().then(|| upgrades.dir().to_owned()));
@@ -161,6 +161,8 @@ impl DataDir {
         if self.has_server {
             layout.dirs.extend(SERVER_DIRS.map(|name| self.path.join(name)));
             layout.owned.extend(SERVER_ENTRIES.map(|name| self.path.join(name)));
+            // A stopped server cannot save a last snapshot, and existing snapshots need its key.
+            layout.kept.extend((!delete_data).then(|| (self.path.join(data_dir::SERVER), Reason::Server)));
         }
 
         for node in &self.nodes {
@@ -170,10 +172,10 @@ impl DataDir {
             for id_dir in entries_named(&node.join(VOLUMES), |name| name.len() == VOLUMES_ID_LENGTH) {
                 let volumes = entries_named(&id_dir, |name| name.starts_with("pvc-"));
                 let markers = kubelet::VOLUME_MARKER_FILES.map(|name| id_dir.join(name));
-                if delete_volumes || volumes.is_empty() {
+                if delete_data || volumes.is_empty() {
                     layout.owned.extend(markers);
                 }
-                match delete_volumes {
+                match delete_data {
                     true => layout.owned.extend(volumes),
                     false => layout.kept.extend(volumes.into_iter().map(|volume| (volume, Reason::Volume))),
                 }
@@ -273,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_without_user_data_is_deleted_whole() {
+    fn directory_without_unknown_files_is_deleted_whole_on_request() {
         for files in [
             &UP[..],
             &[data_dir::AGENT_LOCK, RUNTIME_MARKER, "memory/answers"],
@@ -281,20 +283,21 @@ mod tests {
             &[SERVER_MARKER],
         ] {
             let dir = create(files);
-            find(&dir).delete(false).expect("delete");
+            find(&dir).delete(true).expect("delete");
             assert!(!dir.path().exists(), "{:?}", leaves(dir.path()));
         }
     }
 
     #[test]
-    fn volumes_are_deleted_only_on_request_and_unknown_files_never() {
+    fn data_is_deleted_only_on_request_and_unknown_files_never() {
         let unknown =
             ["agent/notes", "agent/volumes/lost+found/1", "agent/images/app.tar", "etcd/member/wal", "snapshots/1"];
-        for delete_volumes in [false, true] {
-            let dir = create(&[&UP[..], &unknown, &[VOLUME, "etcd/client.key"]].concat());
-            find(&dir).delete(delete_volumes).expect("delete");
+        let data = [VOLUME, SERVER_MARKER, "server/store/guest-db/CURRENT", "server/encryption/keys"];
+        for delete_data in [false, true] {
+            let dir = create(&[&UP[..], &unknown, &data, &["etcd/client.key"]].concat());
+            find(&dir).delete(delete_data).expect("delete");
 
-            let mut expected: Vec<_> = unknown.into_iter().chain((!delete_volumes).then_some(VOLUME)).collect();
+            let mut expected: Vec<_> = unknown.into_iter().chain(data.into_iter().filter(|_| !delete_data)).collect();
             expected.sort_unstable();
             assert_eq!(leaves(dir.path()), expected);
         }

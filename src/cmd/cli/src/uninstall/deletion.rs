@@ -10,10 +10,15 @@ use fs_utils::files::ignore_not_found;
 
 use super::{UninstallError, io_error};
 
+/// Describes the contents of a server's directory in a plan.
+pub const SERVER_DATA: &str =
+    "the cluster's objects, Secrets, databases, key-value data and CAs, and the key of its snapshots";
+
 /// The reason why a path is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
     Volume,
+    Server,
     MountPoint,
     Symlink,
     Unknown,
@@ -105,7 +110,8 @@ impl fmt::Display for Action {
             Self::Keep(path, reason) => (path, reason),
         };
         let reason = match reason {
-            Reason::Volume => "a persistent volume; --delete-volumes deletes it",
+            Reason::Volume => "a persistent volume; --delete-data deletes it",
+            Reason::Server => &format!("{SERVER_DATA}; --delete-data deletes them"),
             Reason::MountPoint => "a mount point",
             Reason::Symlink => "a symlink",
             Reason::Unknown => "user data",

@@ -35,11 +35,12 @@ pub struct Uninstall {
     /// Print the steps without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Also delete the contents of local PersistentVolumes
-    #[arg(long)]
-    delete_volumes: bool,
+    /// Also delete local PersistentVolumes and the server's data: the cluster's objects, its databases and the key of its
+    /// snapshots
+    #[arg(long, alias = "delete-volumes")]
+    delete_data: bool,
     /// Only stop Coracle and its Pods and restore the host's network. Delete nothing
-    #[arg(long, conflicts_with = "delete_volumes")]
+    #[arg(long, conflicts_with = "delete_data")]
     stop_only: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
@@ -137,7 +138,7 @@ impl Uninstall {
         }
 
         steps.extend(dirs.iter().flat_map(DataDir::log_steps));
-        steps.extend(dirs.into_iter().map(|dir| Step::Delete { dir, volumes: self.delete_volumes }));
+        steps.extend(dirs.into_iter().map(|dir| Step::Delete { dir, data: self.delete_data }));
         if self.data_dir.is_none() {
             steps.extend(installation::removal_steps()?);
         }

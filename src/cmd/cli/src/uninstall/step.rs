@@ -16,7 +16,7 @@ use rustix::process::Pid;
 use super::{
     UninstallError,
     data_dir::DataDir,
-    deletion::{self, Action},
+    deletion::{self, Action, SERVER_DATA},
     installation::run_command,
     io_error,
 };
@@ -38,8 +38,8 @@ pub enum Step {
     RestoreNetwork(Box<HostNetwork>),
     /// Deletes the logs that the kubelet with this root directory has outside the data directory.
     DeleteLogs(PathBuf),
-    /// Deletes Coracle's files in a data directory.
-    Delete { dir: DataDir, volumes: bool },
+    /// Deletes Coracle's files in a data directory, and with `data` also its volumes and the server's state.
+    Delete { dir: DataDir, data: bool },
     /// Purges the Debian package.
     PurgeDeb,
     /// Erases the RPM.
@@ -80,8 +80,9 @@ impl Step {
                     .map(|dir| format!("Delete the logs of the node's Pods in {}", dir.display()))
                     .collect());
             }
-            Self::Delete { dir, volumes } => {
-                return Ok(dir.deletion(*volumes)?.iter().map(Action::to_string).collect());
+            Self::Delete { dir, data } => {
+                let summary = (*data && dir.has_server).then(|| format!("Delete {SERVER_DATA}"));
+                return Ok(dir.deletion(*data)?.iter().map(Action::to_string).chain(summary).collect());
             }
             Self::PurgeDeb => "Purge the Debian package coracle".to_owned(),
             Self::EraseRpm => "Erase the RPM coracle".to_owned(),
@@ -126,7 +127,7 @@ impl Step {
             Self::DeleteLogs(root) => {
                 kubelet::remove_external_logs(root).map_err(io_error("delete the Pod logs of", root))
             }
-            Self::Delete { dir, volumes } => dir.delete(*volumes),
+            Self::Delete { dir, data } => dir.delete(*data),
             Self::PurgeDeb => run_command("dpkg", &["--purge", "coracle"]),
             Self::EraseRpm => run_command("rpm", &["--erase", "coracle"]),
             Self::DeleteListed { list, files } => files.iter().chain([list]).try_for_each(|file| delete_file(file)),

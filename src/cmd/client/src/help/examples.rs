@@ -293,7 +293,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ]),
     ("uninstall", &[
         ("Print what would be removed", "coracle uninstall --dry-run"),
-        ("Remove everything, including volumes, without confirmation", "coracle uninstall --delete-volumes --yes"),
+        ("Also delete volumes and databases, without confirmation", "coracle uninstall --delete-data --yes"),
     ]),
     ("version", &[
         ("Print the version as JSON", "coracle version -o json"),
