@@ -18,7 +18,7 @@ use crate::{
     },
     cluster::{Cluster, coracle},
     ports::free_cidrs,
-    process::try_run,
+    process::{startup_error, try_run},
 };
 
 const TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
@@ -45,6 +45,20 @@ fn signing_ca(data: &Path, name: &str) -> String {
     let mut keys = list["keys"].as_array().expect("a list").iter();
     let key = keys.find(|key| key["name"] == name && key["state"] == "signing").expect("the key exists");
     key["id"].as_str().expect("a string").to_owned()
+}
+
+/// Returns the certificate checks that `coracle doctor` fails.
+fn doctor_failures(data: &Path) -> String {
+    let output = coracle().args(["doctor", "-o", "json", "--data-dir"]).arg(data).output().expect("run doctor");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("valid JSON");
+    let findings = report["checks"].as_array().expect("a list").iter();
+    findings.filter(|it| it["check"] == "certificates" && it["status"] == "fail").map(Value::to_string).collect()
+}
+
+fn remove_keyring(data: &Path) {
+    for file in ["keyring.json", "keys.spare"] {
+        fs::remove_file(data.join("server/pki").join(file)).expect("remove keyring");
+    }
 }
 
 fn issuer(der: &[u8]) -> String {
@@ -74,14 +88,39 @@ fn accepts(data: &Path, token: &str) -> bool {
 }
 
 #[test]
+fn server_without_its_keyring_stops_until_a_peer_sends_it() {
+    let mut servers = Servers::form(1);
+    let keyring = |servers: &Servers, server| fs::read(servers.data(server).join("server/pki/keyring.json")).ok();
+    let original = keyring(&servers, 0);
+    servers.retry_kubectl(0, &["-n=kube-public", "get", "configmap/coracle-cluster"]);
+
+    // A server that loses the files while it runs still passes on all keys.
+    remove_keyring(&servers.data(0));
+    servers.add(Some(&servers.token("server")));
+    assert!(keyring(&servers, 1) == original);
+
+    servers.retry_kubectl(1, &["-n=kube-public", "get", "configmap/coracle-cluster"]);
+    servers.kill(1);
+    servers.kill(0);
+    remove_keyring(&servers.data(1));
+    let error = startup_error(servers.command(1, None));
+    assert!(error.contains("keyring.json") && error.contains("coracle snapshot restore"), "{error}");
+
+    servers.start(0, None);
+    servers.start(1, None);
+    assert!(keyring(&servers, 1) == original);
+}
+
+#[test]
 fn cluster_of_an_earlier_release_rotates_to_separate_cas_and_keeps_its_pod() {
-    // Earlier releases have the PEM files and no keyring.
+    // Earlier releases have the PEM files and no keyring, and have published no version of one.
     let mut cluster = Cluster::server();
+    let unversioned = r#"-p={"data": {"keyringVersion": null}}"#;
+    let admin = cluster.data().join("admin.kubeconfig");
+    cluster.poll(|| kubectl(&admin, &["-n=kube-public", "patch", "configmap/coracle-cluster", unversioned]));
     cluster.kill();
     let data = cluster.data().to_owned();
-    for file in ["keyring.json", "keys.spare"] {
-        fs::remove_file(data.join("server/pki").join(file)).expect("remove keyring");
-    }
+    remove_keyring(&data);
     cluster.start();
     let mut credentials = coracle();
     credentials
@@ -93,6 +132,7 @@ fn cluster_of_an_earlier_release_rotates_to_separate_cas_and_keeps_its_pod() {
     cluster.start_agent();
     cluster.wait_until_ready();
     assert_eq!(signing_ca(&data, "kubelet-serving"), signing_ca(&data, "cluster"));
+    assert!(doctor_failures(&data).contains("coracle certificate rotate --ca"));
 
     cluster.import("hello-http.wasm", "coracle.local/hello:v1");
     cluster.kubectl(&["run", "old", "--image=coracle.local/hello:v1"]);
@@ -110,11 +150,13 @@ fn cluster_of_an_earlier_release_rotates_to_separate_cas_and_keeps_its_pod() {
     certificate(&data, "rotate --ca --service-account-key").expect("start rotation");
     assert!(certificate(&data, "rotate --ca").expect_err("already started").contains("in progress"));
     assert!(certificate(&data, "list").expect("list certificates").contains("retiring"));
+    assert!(doctor_failures(&data).contains("coracle certificate rotate --finish"));
     kubectl(&old_admin, &["get", "pods"]).expect("the old kubeconfig works");
     cluster.poll(|| certificate(&data, "rotate --ca --finish"));
     assert!(accepts(&data, &old_token));
     assert!(kubectl(&old_admin, &["get", "--raw", "/api"]).expect_err("the CA is retired").contains("logged in"));
     check_separate_cas(&cluster);
+    assert_eq!(doctor_failures(&data), "");
 
     // The agent still has its original credentials, which must not replace the renewed ones.
     cluster.stop_agent();

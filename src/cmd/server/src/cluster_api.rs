@@ -9,7 +9,7 @@
 //! | `POST /coracle/v1/members/ID/promote` | promotes a learner; `?force=true` allows an even number of voters |
 //! | `POST /coracle/v1/members/ID/lead` | transfers leadership |
 
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 use api_client::node_liveness::{self, NameInUse};
 use apimachinery::{names, status::Status};
@@ -21,7 +21,7 @@ use axum::{
     extract::{Path, Query, State, rejection::JsonRejection},
     routing::{delete, get, post},
 };
-use cluster_pki::key_files;
+use cluster_pki::Pki;
 use component_base::SharedClock;
 use futures::future::join_all;
 use guest_store::GuestStore;
@@ -65,8 +65,8 @@ pub struct Cluster {
     pub guest_store: Arc<GuestStore>,
     /// The cluster ID.
     pub cluster: String,
-    /// The PKI directory, whose keys a joining server receives.
-    pub keys: PathBuf,
+    /// The keys that a joining server receives.
+    pub pki: Arc<Pki>,
     pub network: Network,
     /// This server's address, if it is a loopback address although other hosts can reach the API on the node IP.
     pub loopback_address: Option<String>,
@@ -111,8 +111,8 @@ async fn join_member(
         return Err(status_error(400, "BadRequest", &message));
     }
 
-    let keys =
-        key_files::read(&cluster.keys).map_err(|error| status_error(500, "InternalError", &error.to_string()))?;
+    let (_version, keys) =
+        cluster.pki.read_key_files().map_err(|error| status_error(500, "InternalError", &error.to_string()))?;
     let server = Server { name, peer_address: address.clone(), api_address: address, level };
 
     let api = cluster.api.borrow().clone();

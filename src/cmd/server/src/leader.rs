@@ -190,7 +190,7 @@ async fn publish_cluster_info(
     let mut published = None;
     loop {
         let mut data = cluster_info::data(&network, &changes.borrow_and_update());
-        data.insert("keyringVersion".to_owned(), pki.keyring().version().to_string());
+        data.insert(cluster_info::KEYRING_VERSION_KEY.to_owned(), pki.keyring().version().to_string());
         data.insert(api_client::node_liveness::METERED_LEASES_KEY.to_owned(), "true".to_owned());
         data.extend(virtual_ip.map(|ip| (cluster_info::VIRTUAL_IP_KEY.to_owned(), ip.to_string())));
         let mut failed = false;

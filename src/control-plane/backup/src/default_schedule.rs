@@ -2,7 +2,6 @@
 //!
 //! The disk was not sized for these snapshots, so they differ from a configured schedule:
 //!
-//! - They are taken only if the cluster has [`ANNOTATION`], which its first server sets. Older clusters lack it.
 //! - None is taken during start-up, or while nothing but heartbeats has changed.
 //! - They have a share of the disk, and leave more free space than any other writer.
 //! - All but the newest are deleted when other writers need that space. The newest stays, because a filling disk is a
@@ -29,11 +28,7 @@ use fs_utils::{
 use futures::{FutureExt, future::BoxFuture};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
-use kube::{
-    Api, Client, ResourceExt,
-    api::{Patch, PatchParams},
-};
-use serde_json::json;
+use kube::{Api, ResourceExt};
 use storage::{KeyRange, RangeRequest};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -45,8 +40,7 @@ use crate::{
 
 /// The interval of the default schedule.
 pub const DEFAULT_INTERVAL: Duration = Duration::from_hours(12);
-/// The annotation of [`NAMESPACE`] that enables the default schedule.
-const ANNOTATION: &str = "coracle.dev/default-snapshots";
+/// Its creation time is the cluster's.
 const NAMESPACE: &str = "kube-system";
 const FILE_PREFIX: &str = "default-";
 
@@ -72,19 +66,8 @@ const SAMPLE_INTERVAL_MAX: Duration = Duration::from_mins(5);
 const HEARTBEATS: [&str; 3] =
     ["/registry/coordination.k8s.io/leases/", "/registry/core/events/", "/registry/core/nodes/"];
 
-/// Marks a new cluster as one with the default schedule, and retries until that succeeds.
-pub async fn enable_default_schedule(client: Client) {
-    let namespaces = Api::<Namespace>::all(client);
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: "true"}}}));
-    let mut backoff = API_BACKOFF;
-    while let Err(error) = namespaces.patch(NAMESPACE, &PatchParams::default(), &patch).await {
-        tracing::warn!(%error, "failed to enable the default snapshots; retrying");
-        backoff.wait().await;
-    }
-}
-
 impl Schedule {
-    /// Like [`Self::run`], for the default schedule. It returns early in a cluster that was created without one.
+    /// Like [`Self::run`], for the default schedule.
     pub fn run_by_default(
         self,
         source: Arc<Source>,
@@ -96,7 +79,7 @@ impl Schedule {
         let files = Files { schedule: self, disk_budget, prefix: format!("{FILE_PREFIX}{server}-") };
         let started = source.clock.now();
         async move {
-            if stopping.run_until_cancelled(wait_for_start(&source, started)).await == Some(true) {
+            if stopping.run_until_cancelled(wait_for_start(&source, started)).await.is_some() {
                 files.run_by_default(&source, &events, &stopping).await;
             }
         }
@@ -104,8 +87,8 @@ impl Schedule {
     }
 }
 
-/// Waits until the first snapshot may be taken. Returns false if the cluster has no default schedule.
-async fn wait_for_start(source: &Source, started: Timestamp) -> bool {
+/// Waits until the first snapshot may be taken.
+async fn wait_for_start(source: &Source, started: Timestamp) {
     sleep_after(&source.clock, started, START_DELAY).await;
 
     let mut backoff = API_BACKOFF;
@@ -117,14 +100,10 @@ async fn wait_for_start(source: &Source, started: Timestamp) -> bool {
         }
         backoff.wait().await;
     };
-    if namespace.annotations().get(ANNOTATION).is_none_or(|value| value != "true") {
-        return false;
-    }
 
     // This counts from the cluster's creation, so a host that is never on for so long also takes snapshots.
     let created = namespace.creation_timestamp().map_or(started, |time| time.0);
     sleep_after(&source.clock, created, FIRST_DELAY).await;
-    true
 }
 
 /// Waits until `delay` after `start` on the wall clock, but no longer than `delay` if the clock is behind `start`.

@@ -55,7 +55,7 @@ pub use self::{
     api::{PATH, routes},
     bucket::{Bucket, Download, S3Settings},
     contents::{GuestData, Objects, SnapshotFile},
-    default_schedule::{DEFAULT_INTERVAL, enable_default_schedule},
+    default_schedule::DEFAULT_INTERVAL,
     directory::{DEFAULT_DIR, Entry, PartialFile, list, manual_name, verify, volume_warnings},
     format::Header,
     on_site::{ON_SITE_PATH, on_site_routes},

@@ -154,7 +154,12 @@ impl Pki {
     /// Fails if a key file cannot be read.
     pub fn read_key_files(&self) -> Result<(u64, BTreeMap<String, String>), key_files::KeyFilesError> {
         let _installations = self.leaves.lock();
-        Ok((self.keyring().version(), key_files::read(&self.dir)?))
+        let keyring = self.keyring();
+        // The file may have been lost since the start, and the other files alone would be taken for version 0.
+        if keyring.version() > 0 && !self.dir.join(auth::keyring::KEYRING_FILE).exists() {
+            keyring.save(&self.dir)?;
+        }
+        Ok((keyring.version(), key_files::read(&self.dir)?))
     }
 
     /// Returns a verifier that follows the CA's rotations. `ca` must be one of [`KeyName::CAS`].

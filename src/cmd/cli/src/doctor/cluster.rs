@@ -265,7 +265,20 @@ fn check_certificates(list: &CertificateList, now: Timestamp, report: &mut Repor
             .fix("coracle certificate rotate --ca");
     }
 
-    if list.keys.iter().any(|key| key.state != "signing") {
+    // Only a cluster that was created without a keyring has a CA with two purposes.
+    let shared =
+        list.keys.iter().find(|key| list.keys.iter().any(|other| other.name != key.name && other.id == key.id));
+    if let Some(shared) = shared {
+        let fix = match shared.state.as_str() {
+            "retiring" => {
+                "replace copied kubeconfigs and client certificates, then run `coracle certificate rotate --finish`"
+            }
+            _ => "coracle certificate rotate --ca",
+        };
+        let problem =
+            "the cluster CA is also trusted for kubelets and the front proxy, so a node can impersonate a server";
+        report.add(CHECK, Status::Fail, problem).fix(fix);
+    } else if list.keys.iter().any(|key| key.state != "signing") {
         report
             .add(CHECK, Status::Warn, "a key rotation is unfinished, so replaced keys are still trusted")
             .fix("coracle certificate rotate --finish");

@@ -14,8 +14,7 @@ use client::{CliError, heading, token};
 #[derive(Debug, Args, Clone)]
 #[command(next_help_heading = heading::SNAPSHOTS)]
 pub struct SnapshotOptions {
-    /// Time between scheduled snapshots, such as 12h or 7d. 0 turns them off. Defaults to 12h, or to 0 in a cluster
-    /// that was created without this default
+    /// Time between scheduled snapshots, such as 12h or 7d. 0 turns them off. Defaults to 12h
     #[arg(long, env = "CORACLE_SNAPSHOT_INTERVAL", value_name = "DURATION", value_parser = interval)]
     snapshot_interval: Option<Duration>,
     /// Number of scheduled snapshots to retain

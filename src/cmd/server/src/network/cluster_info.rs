@@ -14,7 +14,7 @@ use kube::{
 };
 use raft::Member;
 use serde_json::json;
-use storage::{KeyRange, RangeRequest, Store, StoreError};
+use storage::{KeyRange, Keyspace, RangeRequest, RangeResponse, Store, StoreError};
 
 use super::{Network, Serialized, defaults};
 use crate::loopback_client;
@@ -23,6 +23,8 @@ const NAMESPACE: &str = "kube-public";
 const NAME: &str = "coracle-cluster";
 /// The key of the virtual IP, which is present only if nodes serve on it.
 pub const VIRTUAL_IP_KEY: &str = "virtualIP";
+/// The key of the leader's keyring version.
+pub const KEYRING_VERSION_KEY: &str = "keyringVersion";
 
 /// The ConfigMap's data.
 pub type Data = BTreeMap<String, String>;
@@ -66,10 +68,21 @@ pub fn network(data: &Data) -> Option<Network> {
 
 /// Reads the data from the store, which works before the API server has started. It is empty in a new cluster.
 pub async fn read(store: &dyn Store) -> Result<Data, StoreError> {
-    let key = apiserver::keys::full("", "configmaps", NAMESPACE, NAME);
-    let response = store.range(RangeRequest::new(KeyRange::key(key))).await?;
+    store.range(request()).await.map(decode)
+}
+
+/// Like [`read`], from this server's replica. It needs no quorum, and may be stale.
+pub fn read_local(keyspace: &Keyspace) -> Result<Data, StoreError> {
+    keyspace.range(&request()).map(decode)
+}
+
+fn request() -> RangeRequest {
+    RangeRequest::new(KeyRange::key(apiserver::keys::full("", "configmaps", NAMESPACE, NAME)))
+}
+
+fn decode(response: RangeResponse) -> Data {
     let config_map = response.kvs.first().and_then(|kv| serde_json::from_slice::<ConfigMap>(&kv.value).ok());
-    Ok(config_map.and_then(|config_map| config_map.data).unwrap_or_default())
+    config_map.and_then(|config_map| config_map.data).unwrap_or_default()
 }
 
 /// Creates or updates the ConfigMap.

@@ -82,6 +82,13 @@ pub enum RebuildError {
         .0.display()
     )]
     OnlyKeys(PathBuf),
+    /// The keyring is missing, and its PEM copies lack the CAs of the kubelets and the front proxy.
+    #[error(
+        "failed to load the cluster's CAs: {} and its spare copy are missing. Start another server, which then sends them, or \
+        copy that file back from a backup, or stop this server and run `coracle snapshot restore FILE`",
+        .0.display()
+    )]
+    Keyring(PathBuf),
 }
 
 /// The persisted intent to replace member `id`.

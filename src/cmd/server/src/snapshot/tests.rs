@@ -6,9 +6,8 @@ use component_base::{Clock, OsEntropy, SharedClock, SystemClock, clock::ManualCl
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Namespace;
 use kube::{
-    Api, ResourceExt,
+    Api,
     api::{Patch, PatchParams},
-    runtime::wait::await_condition,
 };
 use storage::{Alarm, AlarmKind, Store};
 use tempfile::TempDir;
@@ -80,7 +79,7 @@ async fn schedule_follows_the_clock_and_key_rotations_and_deletes_only_its_own_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_cluster_has_default_snapshots_that_follow_its_changes() {
+async fn default_snapshots_need_no_setting_and_follow_the_clusters_changes() {
     let data = TempDir::new().unwrap();
     let manual = Arc::new(ManualClock::new(SystemClock.now()));
     let created = manual.now();
@@ -91,10 +90,6 @@ async fn new_cluster_has_default_snapshots_that_follow_its_changes() {
     let server = start(Config { snapshots, ..config(&data, manual.clone(), None) }).await.unwrap();
 
     let namespaces = Api::<Namespace>::all(loopback_client(&server.api));
-    let is_enabled = |namespace: Option<&Namespace>| {
-        namespace.is_some_and(|namespace| namespace.annotations().contains_key("coracle.dev/default-snapshots"))
-    };
-    await_condition(namespaces.clone(), "kube-system", is_enabled).await.unwrap();
     manual.set(created + HOUR);
     let first = wait_for_files(&dir, |files| files.len() == 1).await.remove(0);
     assert_eq!(first.created, created + HOUR, "none is taken at start-up");

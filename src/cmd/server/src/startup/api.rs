@@ -51,7 +51,7 @@ impl Startup {
             store: store.clone(),
             guest_store: self.guest_store.clone(),
             cluster: self.identity.cluster.clone(),
-            keys: self.dirs.pki.clone(),
+            pki: self.pki.clone(),
             network: network.clone(),
             loopback_address: Some(self.addresses.advertised.clone())
                 .filter(|advertised| node_address.is_some() && reachability::is_loopback(advertised)),

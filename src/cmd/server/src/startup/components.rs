@@ -120,11 +120,7 @@ impl Startup {
         format!("{}-{}", self.identity.short_cluster_id(), self.identity.id)
     }
 
-    pub(super) fn schedule_snapshots(&self, api: &ApiServer, source: Arc<backup::Source>, is_new_cluster: bool) {
-        if is_new_cluster {
-            self.tasks.spawn("default-snapshots", backup::enable_default_schedule(loopback_client(api)));
-        }
-
+    pub(super) fn schedule_snapshots(&self, api: &ApiServer, source: Arc<backup::Source>) {
         let server = self.snapshot_name();
         let budget = self.config.disk_budget;
         let events = || self.event_recorder(api, "snapshots");

@@ -26,7 +26,7 @@ use tokio::sync::{SetOnce, watch};
 
 use self::{
     listeners::{Addresses, bind},
-    store::{Directories, check_reachable, load_or_create_identity, open_or_rebuild_store},
+    store::{Directories, check_reachable, load_or_create_identity, open_or_rebuild_store, recover_keyring},
 };
 use crate::{
     Config, Network, NodeSetup, OnWaiting, Server, ServerError,
@@ -120,6 +120,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     let key_peers = peers.connector(ENCRYPTION_ALPN);
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
     let rotation = Rotation::new(pki.clone(), store.clone(), peers.connector(KEYRING_ALPN));
+    recover_keyring(&dirs, &pki, &store, rotation.clone()).await?;
     let tunnels = Arc::new(Tunnels::with_peers(peers.tunnel_dialer(identity.id)));
 
     let metrics = Metrics::new();
@@ -204,7 +205,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     startup.serve_etcd_api(network).await?;
     let kubeconfig = startup.write_admin_kubeconfig()?;
     startup.run_controllers_while_leader(api.clone(), network, node_address);
-    startup.schedule_snapshots(&api, snapshots, is_new_cluster);
+    startup.schedule_snapshots(&api, snapshots);
     startup.apply_manifests(&api)?;
     Ok(startup.into_server(api, kubeconfig, record.network, is_new_cluster))
 }

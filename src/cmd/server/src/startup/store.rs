@@ -2,9 +2,9 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use auth::keyring::Keyring;
-use cluster_pki::Pki;
-use fs_utils::{data_dir, files};
+use auth::keyring::{KEYRING_FILE, Keyring};
+use cluster_pki::{Pki, Rotation};
+use fs_utils::{data_dir, files, repairs};
 use raft::RaftStore;
 use storage::{DataDir, StoreError};
 use tokio_util::context::TokioContext;
@@ -15,7 +15,7 @@ use crate::{
     identity::Identity,
     join::{self, JoinNetworkOptions},
     kubeconfig,
-    network::record::Record,
+    network::{cluster_info, record::Record},
     peers::{Peers, REBUILD_ALPN},
     reachability,
     rebuild::{self, Rebuild, replace::Response, roster::Roster},
@@ -115,6 +115,33 @@ fn check_keys(dirs: &Directories, identity: &Identity) -> Result<(), RebuildErro
     } else {
         Err(RebuildError::OnlyKeys(dirs.pki.clone()))
     }
+}
+
+/// Fetches a lost keyring from a peer, or fails.
+///
+/// Without its keyring, a server opens the PEM copies as version 0, in which the cluster CA also signs for the kubelets and
+/// the front proxy. That is correct only if the cluster has never published a later version.
+pub(super) async fn recover_keyring(
+    dirs: &Directories,
+    pki: &Pki,
+    store: &RaftStore,
+    rotation: Arc<Rotation>,
+) -> Result<(), ServerError> {
+    if pki.keyring().version() > 0 {
+        return Ok(());
+    }
+    let info = cluster_info::read_local(store.keyspace())?;
+    if info.get(cluster_info::KEYRING_VERSION_KEY).is_none_or(|version| version == "0") {
+        return Ok(());
+    }
+
+    let path = dirs.pki.join(KEYRING_FILE);
+    rotation.catch_up().await;
+    if pki.keyring().version() == 0 {
+        return Err(RebuildError::Keyring(path).into());
+    }
+    repairs::record(&path, "it and its spare copy are missing", "copied it from another server");
+    Ok(())
 }
 
 /// Opens the cluster's store. If it is damaged, waits until the peers have replaced this member, and opens an empty one

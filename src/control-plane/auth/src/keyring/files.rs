@@ -1,7 +1,8 @@
 //! The keyring on disk.
 //!
 //! `keyring.json` is authoritative, so that each change is atomic. The signing keys are also copied to the PEM files of
-//! earlier releases, which clients and joining servers read. A directory with only those files opens as version 0.
+//! earlier releases, which clients and joining servers read. A directory with only those files opens as version 0,
+//! so a server must check that its cluster has never had a later version.
 
 use std::{collections::BTreeMap, fs, io, path::Path};
 
