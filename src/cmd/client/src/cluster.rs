@@ -211,6 +211,35 @@ impl ClusterOptions {
         quoted.chain(self.selector.local.then(|| " --local".to_owned())).collect()
     }
 
+    /// Returns options that select the same cluster in any directory and environment, whatever the current context becomes.
+    ///
+    /// # Errors
+    /// Fails like [`Self::select`].
+    pub fn pinned(&self) -> Result<Self, CliError> {
+        let selected = self.select()?;
+        let selector = ClusterSelector {
+            kubeconfig: Some(std::path::absolute(&selected.path).map_err(CliError::file(&selected.path))?),
+            context: selected.entry().map(|named| named.name),
+            local: false,
+        };
+        Ok(Self { selector, data_dir: None, site: self.site.clone() })
+    }
+
+    /// Like [`Self::flags`] of [`Self::pinned`], for kubectl. That reaches a site through a path of the hub's URL.
+    ///
+    /// # Errors
+    /// Fails like [`Self::select`].
+    pub fn kubectl_flags(&self) -> Result<String, CliError> {
+        let flags = Self { site: None, ..self.pinned()? }.flags();
+        let Some(site) = &self.site else { return Ok(flags) };
+
+        let selected = self.select()?;
+        let hub = selected.server().ok_or_else(|| invalid(&selected.path, "the context has no server"))?;
+        let url = format!("{}{PROXY_PATH}/{site}", hub.trim_end_matches('/'));
+        let url = shlex::try_quote(&url).map_err(|error| invalid(&selected.path, error))?;
+        Ok(format!("{flags} --server {url}"))
+    }
+
     /// Returns the local cluster if these options select it, whether or not it exists yet.
     ///
     /// # Errors
@@ -433,4 +462,26 @@ fn listed_kubeconfigs() -> Vec<PathBuf> {
 
 fn home_kubeconfig() -> Option<PathBuf> {
     Some(PathBuf::from(std::env::var_os(HOME_VARIABLE)?).join(HOME_KUBECONFIG))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pinned_flags_name_the_file_the_context_and_the_site() {
+        let file = tempfile::Builder::new().prefix("my config").tempfile().unwrap();
+        let kubeconfig = "current-context: a'; b
+contexts: [{name: \"a'; b\", context: {cluster: hub}}]
+clusters: [{name: hub, cluster: {server: 'https://hub:6443/'}}]";
+        std::fs::write(&file, kubeconfig).unwrap();
+        let selector = ClusterSelector { kubeconfig: Some(file.path().to_owned()), ..ClusterSelector::default() };
+        let options = ClusterOptions { selector, data_dir: None, site: Some("north".to_owned()) };
+
+        let hub = ["--kubeconfig", file.path().to_str().unwrap(), "--context", "a'; b"];
+        let url = format!("https://hub:6443{PROXY_PATH}/north");
+        let words = |flags: String| shlex::split(&flags).unwrap();
+        assert_eq!(words(options.pinned().unwrap().flags()), [&hub[..], &["--site", "north"]].concat());
+        assert_eq!(words(options.kubectl_flags().unwrap()), [&hub[..], &["--server", &url]].concat());
+    }
 }

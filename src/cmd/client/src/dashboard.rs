@@ -52,14 +52,20 @@ impl Dashboard {
         // An unreachable cluster or an expired credential is easier to act on in the terminal.
         client.apiserver_version().await?;
 
-        let namespace = self.cluster.default_namespace();
+        let cluster = self.cluster.pinned()?;
+        let session = ::dashboard::Session {
+            namespace: cluster.default_namespace(),
+            cluster: cluster.describe()?,
+            coracle_flags: cluster.flags(),
+            kubectl_flags: cluster.kubectl_flags()?,
+        };
         let config = ::dashboard::Config {
             port: self.port,
             dead_letters: query(&client, count_dead_letters),
             data: query(&client, describe_data),
             urls: query(&client, list_urls),
             client,
-            namespace,
+            session,
             entropy: Arc::new(OsEntropy),
         };
         let server = ::dashboard::Dashboard::bind(config).await?;

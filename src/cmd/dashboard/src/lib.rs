@@ -4,7 +4,7 @@
 //! | Route | Needs the token | Response |
 //! |---|---|---|
 //! | `/` and the page's files | no | Static, without cluster data |
-//! | `/session` | yes | The default namespace |
+//! | `/session` | yes | The [`Session`] |
 //! | `/dead-letters/NAMESPACE/WORKLOAD` | yes | Their count |
 //! | `/data/NAMESPACE/WORKLOAD` | yes | Its databases and key-value stores |
 //! | `/urls/NAMESPACE/WORKLOAD` | yes | Its URLs |
@@ -51,8 +51,8 @@ pub struct Config {
     pub port: u16,
     /// A client with the caller's credentials.
     pub client: kube::Client,
-    /// The namespace to start in if the caller cannot list Pods in all of them.
-    pub namespace: String,
+    /// The cluster that `client` connects to.
+    pub session: Session,
     /// The source of the counts of dead letters.
     pub dead_letters: WorkloadQuery,
     /// The source of the lists of databases and stores.
@@ -61,6 +61,18 @@ pub struct Config {
     pub urls: WorkloadQuery,
     /// The source of the token.
     pub entropy: SharedEntropy,
+}
+
+/// The page's description of its cluster.
+pub struct Session {
+    /// The namespace to start in if the caller cannot list Pods in all of them.
+    pub namespace: String,
+    /// The cluster's name for the user.
+    pub cluster: String,
+    /// The flags that select the cluster in a `coracle` command. Each follows a space, and is quoted for a shell.
+    pub coracle_flags: String,
+    /// The same for kubectl.
+    pub kubectl_flags: String,
 }
 
 /// The reason the dashboard cannot start.
@@ -145,8 +157,12 @@ impl Dashboard {
     }
 }
 
-fn router(Config { client, namespace, dead_letters, data, urls, .. }: Config, token: Token) -> Router {
-    let session = Json(json!({"namespace": namespace}));
+fn router(Config { client, session, dead_letters, data, urls, .. }: Config, token: Token) -> Router {
+    let session = Json(json!({
+        "namespace": session.namespace,
+        "cluster": session.cluster,
+        "flags": {"coracle": session.coracle_flags, "kubectl": session.kubectl_flags},
+    }));
     // Nesting strips the prefix from the URI and leaves its escapes as they are.
     Router::new()
         .route("/session", get(session))

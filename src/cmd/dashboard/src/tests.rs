@@ -45,7 +45,12 @@ fn config(port: u16) -> Config {
     Config {
         port,
         client: echo_client(),
-        namespace: "shop".to_owned(),
+        session: Session {
+            namespace: "shop".to_owned(),
+            cluster: "edge".to_owned(),
+            coracle_flags: " --site a".to_owned(),
+            kubectl_flags: " --context a".to_owned(),
+        },
         dead_letters: query(json!({"count": 3})),
         data: query(json!({"stores": []})),
         urls: query(json!({"urls": []})),
@@ -95,7 +100,9 @@ async fn cluster_routes_need_the_token() {
         }
     }
 
-    assert_eq!(send_with_token("GET", "/session", &[HOST], "").await.body(), r#"{"namespace":"shop"}"#);
+    let session = send_with_token("GET", "/session", &[HOST], "").await;
+    let flags = json!({"coracle": " --site a", "kubectl": " --context a"});
+    assert_eq!(*session.body(), json!({"namespace": "shop", "cluster": "edge", "flags": flags}).to_string());
 }
 
 #[tokio::test]

@@ -94,6 +94,12 @@ impl KubeContext {
         })
     }
 
+    /// Returns the URL of the context's cluster.
+    pub(super) fn server(&self) -> Option<String> {
+        let name = self.entry()?.context?.cluster;
+        Kubeconfig::read_from(&self.path).ok()?.clusters.into_iter().find(|named| named.name == name)?.cluster?.server
+    }
+
     /// Returns the context's entry, if the file is valid and has it.
     pub(super) fn entry(&self) -> Option<kube::config::NamedContext> {
         let kubeconfig = Kubeconfig::read_from(&self.path).ok()?;

@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { useEffect, useErrorBoundary, useLayoutEffect, useState } from "preact/hooks";
-import { outage } from "./cluster/api";
+import { outage, session } from "./cluster/api";
 import { useList } from "./cluster/hooks";
 import { useObservable } from "./cluster/observable";
 import { parseRoute, type Route, SECTIONS, sectionHref } from "./route";
@@ -22,7 +22,7 @@ export function App({ user, initialNamespace }: { user: string; initialNamespace
 
   useLayoutEffect(() => {
     document.documentElement.style.colorScheme = theme;
-    document.title = `${object?.name ?? section} · Coracle`;
+    document.title = `${object?.name ?? section} · ${session.cluster} · Coracle`;
   });
   useEffect(() => {
     addEventListener("keydown", handleShortcut);
@@ -35,6 +35,7 @@ export function App({ user, initialNamespace }: { user: string; initialNamespace
         <p class="brand">
           <img src="/icon.svg" alt="" /> Coracle
         </p>
+        <p class="cluster muted">Cluster: {session.cluster}</p>
         <nav aria-label="Sections">
           {SECTIONS.map((name, index) => (
             <a key={name} href={sectionHref(name)} aria-current={name === section && "page"}>

@@ -116,6 +116,8 @@ describe("dashboard", () => {
     await shows(region("Raft members"), /127\.0\.0\.1:\d+\s+Leader/);
     await shows(region("Memory"), /working set [\d.,]+ .iB/);
     assert.doesNotMatch(page.url(), /token/);
+    await shows(page.getByRole("complementary"), /Cluster: context .*admin\.kubeconfig/);
+    assert.match(await page.title(), /admin\.kubeconfig/);
     await screenshot(page, "overview");
   });
 
@@ -314,10 +316,26 @@ describe("dashboard", () => {
       assert.match(annotations, /restartedAt/);
 
       await button("Roll back").click();
-      assert.equal(await page.getByRole("dialog").locator("code").first().innerText(), rollBack);
+      const flags = `--kubeconfig ${fixture.ADMIN_KUBECONFIG} --context ${await kubectl("config current-context")}`;
+      assert.equal(await page.getByRole("dialog").locator("code").first().innerText(), `${rollBack} ${flags}`);
       await confirm("Close");
     });
   }
+
+  it("shows the commands that roll back a StatefulSet whose Pod cannot start", async () => {
+    await kubectl("rollout status statefulset/db");
+    const containers = [{ name: "app", image: "coracle.local/missing:v1", imagePullPolicy: "Never" }];
+    await apply(workload("StatefulSet", "db", { serviceName: "db" }, { containers }));
+    await hasField("pod/db-0", ".spec.containers[0].image", "coracle.local/missing:v1");
+
+    await visit("statefulsets/default/db");
+    await button("Roll back").click();
+    for (const text of ["rollout undo", "delete pod db-0"]) {
+      await fixture.paste(await page.getByRole("dialog").locator("code", { hasText: text }).innerText());
+    }
+    await confirm("Close");
+    await kubectl("rollout status statefulset/db");
+  });
 
   it("agrees with the CLI on whether an app is failing, and shows a rollback that ends it", async () => {
     const showsStatus = async (text: "Ready" | "Failing") => {
@@ -350,7 +368,7 @@ describe("dashboard", () => {
     const command = await page.getByRole("dialog").locator("code").first().innerText();
     await screenshot(page, "roll-back");
     await confirm("Close");
-    await fixture.coracle(command.replace("coracle ", ""));
+    await fixture.paste(command);
     await showsStatus("Ready");
     await hasField("deployment/shop", ".spec.template.spec.containers[0].env[0].value", "2");
     await kubectl("delete deployment shop --cascade=foreground");

@@ -37,6 +37,13 @@ export async function coracle(command: string): Promise<string> {
   return (await promisify(execFile)(setting("TEST_BINARY"), words, { timeout: TIMEOUT_MS })).stdout;
 }
 
+/** Runs a command line of the page in a shell whose environment selects another cluster. */
+export async function paste(line: string) {
+  const programs = 'coracle() { "$TEST_BINARY" "$@"; }; kubectl() { "$TEST_KUBECTL" "$@"; }';
+  const env = { ...process.env, HOME: setting("TEST_DATA_DIR"), KUBECONFIG: "/nonexistent" };
+  await promisify(execFile)("sh", ["-c", `${programs}; ${line}`], { env, timeout: TIMEOUT_MS });
+}
+
 export function apply(...items: object[]): Promise<string> {
   return kubectl("apply --validate=false -f -", { apiVersion: "v1", kind: "List", items });
 }

@@ -1,6 +1,7 @@
 /** Requests and streams through the dashboard's server. */
 
 import { Observable } from "./observable";
+import type { KubeObject } from "./types";
 
 /** A failed request. `code` is 0 if there was no response. */
 export class ApiError extends Error {
@@ -23,6 +24,9 @@ export class ApiError extends Error {
 
 export interface Session {
   namespace: string;
+  cluster: string;
+  /** The flags that select the cluster. Each follows a space, and is quoted for a shell. */
+  flags: { coracle: string; kubectl: string };
 }
 
 interface RequestOptions {
@@ -42,12 +46,20 @@ const BAD_GATEWAY = 502;
 const NO_CLOSE_FRAME = 1006;
 
 let token = "";
+/** Set before anything is rendered. */
+export let session: Session;
 
 /** Verifies `candidate`, and uses it for all further requests. */
 export async function openSession(candidate: string): Promise<Session> {
   if (!/^\w+$/.test(candidate)) throw new ApiError(401, WRONG_TOKEN);
   token = candidate;
-  return JSON.parse(await send("/session", {}));
+  session = JSON.parse(await send("/session", {}));
+  return session;
+}
+
+/** Returns a command line that acts on this page's cluster, whichever cluster the user's shell selects. */
+export function commandLine(program: keyof Session["flags"], words: string, { metadata }: KubeObject): string {
+  return `${program} ${words} -n ${metadata.namespace}${session.flags[program]}`;
 }
 
 /** Returns the body of the API server's response. */

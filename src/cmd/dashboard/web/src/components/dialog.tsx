@@ -1,6 +1,6 @@
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { ApiError } from "../cluster/api";
+import { ApiError, session } from "../cluster/api";
 
 interface Props {
   title: string;
@@ -37,6 +37,7 @@ export function ConfirmDialog({ title, confirmLabel, isDestructive, onConfirm, o
         }}
       >
         <h2>{title}</h2>
+        <p class="muted">Cluster: {session.cluster}</p>
         {children}
         {state.error && (
           <p class="notice bad" role="alert">

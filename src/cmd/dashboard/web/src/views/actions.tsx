@@ -2,9 +2,11 @@
 
 import type { ComponentType } from "preact";
 import { useState } from "preact/hooks";
-import { usePoll } from "../cluster/hooks";
-import { controllerOf, type DetailKind, type WorkloadKind } from "../cluster/kinds";
+import { commandLine } from "../cluster/api";
+import { useList, usePoll } from "../cluster/hooks";
+import { controllerOf, type DetailKind, formatSelector, isControlledBy, type WorkloadKind } from "../cluster/kinds";
 import { isAllowed, remove, restart, scale } from "../cluster/operations";
+import { isPodReady } from "../cluster/status";
 import type { KubeObject, Workload } from "../cluster/types";
 import { ConfirmDialog } from "../components/dialog";
 import { sectionHref, sectionOf } from "../route";
@@ -33,7 +35,8 @@ export function WorkloadActions({ kind, object }: { kind: WorkloadKind; object: 
   const hasRollouts = kind === "Deployment" || kind === "StatefulSet" || kind === "DaemonSet";
   const isScalable =
     kind === "Deployment" || kind === "StatefulSet" || (kind === "ReplicaSet" && !controllerOf(object));
-  const obstacle = object.spec.paused ? "The rollout is paused; run `kubectl rollout resume` first" : undefined;
+  const resume = commandLine("kubectl", `rollout resume deployment/${object.metadata.name}`, object);
+  const obstacle = object.spec.paused ? `The rollout is paused; first run: ${resume}` : undefined;
   return (
     <>
       {isScalable && <Action {...target} label="Scale" subresource="scale" Dialog={ScaleDialog} />}
@@ -109,19 +112,37 @@ function RestartDialog({ kind, object, onClose }: DialogProps) {
 
 /** The page does not patch the template, because `coracle rollback` also handles secrets, the schema and a failure. */
 function RollBackDialog({ kind, object, onClose }: DialogProps) {
-  const { name, namespace } = object.metadata;
-  const [list, rollBack] =
-    kind === "Deployment"
-      ? [`coracle history ${name}`, `coracle rollback ${name}`]
-      : ["history", "undo"].map((verb) => `kubectl rollout ${verb} ${kind.toLowerCase()}/${name}`);
+  const { name } = object.metadata;
+  const rollout = (verb: string) => commandLine("kubectl", `rollout ${verb} ${kind.toLowerCase()}/${name}`, object);
+  const isDeployment = kind === "Deployment";
 
   return (
     <ConfirmDialog title={`Roll back ${name}`} onClose={onClose}>
-      <p>To return to the previous revision, run:</p>
-      <code class="command">{`${rollBack} -n ${namespace}`}</code>
+      <p>
+        To return to the {isDeployment ? "last revision that has not failed" : "previous revision, even if that failed"}
+        , run this on the dashboard's host:
+      </p>
+      <code class="command">{isDeployment ? commandLine("coracle", `rollback ${name}`, object) : rollout("undo")}</code>
+      {kind === "StatefulSet" && <StuckPods set={object} />}
       <p>To list the revisions:</p>
-      <code class="command">{`${list} -n ${namespace}`}</code>
+      <code class="command">
+        {isDeployment ? commandLine("coracle", `history ${name}`, object) : rollout("history")}
+      </code>
     </ConfirmDialog>
+  );
+}
+
+/** As in Kubernetes, a StatefulSet waits for a Pod to become ready before it replaces the Pod, also in a rollback. */
+function StuckPods({ set }: { set: Workload }) {
+  const selection = { namespace: set.metadata.namespace, labelSelector: formatSelector(set.spec.selector) };
+  const stuck = useList("Pod", selection).items.filter((pod) => isControlledBy(pod, set) && !isPodReady(pod));
+  const names = stuck.map(({ metadata }) => metadata.name).join(" ");
+
+  return (
+    <>
+      <p>The rollback stays stuck on any Pod that is not ready, until you delete that Pod. Its volumes stay.</p>
+      {names && <code class="command">{commandLine("kubectl", `delete pod ${names}`, set)}</code>}
+    </>
   );
 }
 

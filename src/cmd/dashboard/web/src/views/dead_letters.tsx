@@ -1,6 +1,6 @@
 /** The number of a workload's messages whose handler has failed. */
 
-import { readSummary } from "../cluster/api";
+import { commandLine, readSummary } from "../cluster/api";
 import { usePoll } from "../cluster/hooks";
 import type { Workload } from "../cluster/types";
 import { ErrorNotice } from "../components/common";
@@ -11,7 +11,7 @@ const INTERVAL_MS = 5000;
 const KINDS = ["Deployment", "StatefulSet", "DaemonSet"];
 
 export function DeadLetters({ workload }: { workload: Workload }) {
-  const { namespace = "", name, uid } = workload.metadata;
+  const { name, uid } = workload.metadata;
   const key = KINDS.includes(workload.kind) ? uid : undefined;
   const { value, error } = usePoll(key, INTERVAL_MS, (it) => readSummary("dead-letters", workload.metadata, it));
   const count = value?.count;
@@ -20,7 +20,7 @@ export function DeadLetters({ workload }: { workload: Workload }) {
   return (
     <p class="notice bad" role="status">
       <strong>{`${formatCount(count)} dead ${count === 1 ? "letter" : "letters"}.`}</strong> See{" "}
-      <code>{`coracle dead-letters list ${name} -n ${namespace}`}</code>
+      <code>{commandLine("coracle", `dead-letters list ${name}`, workload)}</code>
     </p>
   );
 }
