@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{Process, address, cli, expect_exit, get, laptop_access::grant, run, traffic::Traffic};
 use crate::{
     cluster::{Cluster, guest},
-    linux,
+    http, linux,
     ports::{free_node_port, free_port},
 };
 
@@ -189,6 +189,29 @@ fn rollback_skips_restarts_and_failed_versions() {
     assert_eq!(shop.variable("VERSION"), "2");
     let (_, stderr) = expect_exit(1, &mut cli(&shop.cluster, &["rollback", "shop", "--to", "99"]));
     assert!(stderr.contains("shop has no revision 99"), "{stderr}");
+}
+
+#[test]
+fn rollback_skips_versions_that_trapped_or_were_rolled_back() {
+    let shop = Shop::new();
+    let fail_request = |version: &str, path, count: &str| {
+        let address = shop.deploy(version, &[]);
+        shop.cluster.poll(|| Some(get(address, "/env/VERSION")).filter(|it| it != version).map_or(Ok(()), Err));
+        assert!(http::get(address, path).expect("get response").code >= 500);
+        shop.cluster.wait_for_events(&[count]);
+    };
+    fail_request("1", "/status/503", "5xx responses: 1");
+    fail_request("2", "/trap", "traps: 1");
+    shop.deploy("3", &[]);
+    // Events expire.
+    shop.cluster.kubectl(&["delete", "events", "--field-selector=reason=RequestsFailed"]);
+    shop.succeed(&["restart", "shop"]);
+
+    shop.succeed(&["rollback", "shop"]);
+    assert_eq!(shop.variable("VERSION"), "1");
+    assert_eq!(shop.history(), ["2 failed", "3 failed", "4 failed", "5 current"]);
+    let (_, stderr) = expect_exit(1, &mut cli(&shop.cluster, &["rollback", "shop"]));
+    assert!(stderr.contains("the earlier revisions of shop have failed"), "{stderr}");
 }
 
 #[test]

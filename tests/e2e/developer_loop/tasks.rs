@@ -23,6 +23,7 @@ use crate::{
     cluster::{Cluster, guest, root},
     linux,
     ports::free_node_port,
+    process::{assert_fails, output_with, succeeded},
 };
 
 const PASSWORD: &str = "correct-horse-battery";
@@ -117,6 +118,32 @@ fn linux_release_command_runs_once_per_version_and_its_failure_replaces_nothing(
     let (_, stderr) = deploy(0, "2");
     assert!(stderr.contains("migrating 2\n"), "{stderr}");
     assert_eq!(get(address(&url), "/"), "2\n");
+}
+
+#[test]
+fn release_command_runs_before_any_pod_gets_another_database() {
+    require_root!();
+    let app = LinuxApp::new();
+    let migrate = "sh -c 'echo migrating $DATABASE_URL.; test $DATABASE_URL. != bad.'";
+    let deploy = || expect_exit(0, &mut app.deploy("1", &["--release-command", migrate])).1;
+    let set = |value: &str, flags: &[&str]| {
+        output_with(cli(&app.cluster, &["secret", "set", "DATABASE_URL", "--app", "shop"]).args(flags), value)
+    };
+    succeeded(set("first", &[]));
+    assert!(deploy().contains("migrating first."));
+
+    assert!(succeeded(set("second", &[])).1.contains("migrating second."));
+    assert!(!deploy().contains("migrating"));
+
+    let templates = || app.cluster.kubectl(&["get", "replicasets", "-o", "name"]);
+    let before = templates();
+    assert_fails(set("bad", &[]), "Restored the previous secrets");
+    assert_eq!(templates(), before);
+
+    // The next deployment notices a change that the release command has not seen.
+    assert!(deploy().contains("migrating second."));
+    assert!(!succeeded(set("third", &["--skip-release-command"])).1.contains("migrating"));
+    assert!(deploy().contains("migrating third."));
 }
 
 #[test]

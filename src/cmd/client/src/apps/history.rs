@@ -53,7 +53,8 @@ impl History {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let (namespace, name) = self.target.resolve()?;
         let client = self.target.scope.cluster.client()?;
-        let revisions = Revisions::read(&client, get_deployment(&client, &namespace, &name).await?).await?;
+        let mut revisions = Revisions::read(&client, get_deployment(&client, &namespace, &name).await?).await?;
+        revisions.read_traps(&client).await;
         let entries: Vec<_> = revisions.all.iter().map(|revision| Entry::new(&revisions, revision)).collect();
 
         if self.format.is_json() {
@@ -72,7 +73,7 @@ impl Entry {
         let status = match is_this(revisions.current()) {
             true if revisions.is_finished() => "current",
             _ if is_this(revisions.outgoing()) => "serving",
-            _ if revision.has_failed() => "failed",
+            _ if revision.has_failed() || revision.is_faulty() => "failed",
             true => "unfinished",
             false => "replaced",
         };

@@ -15,7 +15,7 @@ mod warnings;
 use clap::{Args, Subcommand};
 use kube::Client;
 
-pub use self::{app::App, urls::Routes};
+pub use self::{app::App, urls::Routes, warnings::REQUESTS_FAILED};
 use crate::{CliError, cluster::ClusterOptions, output::Format, project_file, values};
 
 /// Subcommands on apps.
@@ -86,6 +86,11 @@ pub enum AppError {
     /// The Deployment has one ReplicaSet.
     #[error("{0} has no earlier revision")]
     NoEarlierRevision(String),
+    /// The default target of a rollback would be one whose guest has trapped, or that was rolled back.
+    #[error(
+        "the earlier revisions of {0} have failed; to return to one anyway, pass --to with its number in `coracle history {0}`"
+    )]
+    FaultyRevisions(String),
     /// No ReplicaSet has or had the number.
     #[error("{name} has no revision {number}; see `coracle history {name}`")]
     NoRevision { name: String, number: u64 },

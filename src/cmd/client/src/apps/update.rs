@@ -47,7 +47,7 @@ pub struct Scale {
 /// Arguments of `coracle rollback`.
 #[derive(Debug, Args)]
 pub struct Rollback {
-    /// Revision from `coracle history`. Defaults to the last one that served and differs by more than a restart
+    /// Revision from `coracle history`. Defaults to the last one that has not failed and differs by more than a restart
     #[arg(long, value_name = "REVISION")]
     to: Option<u64>,
     #[command(flatten)]
@@ -65,7 +65,7 @@ struct Updater<'a> {
 impl Update {
     pub(super) async fn restart(self) -> Result<(), CliError> {
         let (namespace, name) = self.target.resolve()?;
-        roll(&self.target.scope.cluster.client()?, &namespace, &name, self.timeout, |_| {}, ready(())).await
+        roll(&self.target.scope.cluster.client()?, &namespace, &name, self.timeout, false, |_| {}, ready(())).await
     }
 }
 
@@ -97,14 +97,17 @@ impl Rollback {
         let client = target.scope.cluster.client()?;
 
         let roll_back = async {
-            let updater = Updater::start(&client, &namespace, &name, timeout).await?;
+            let mut updater = Updater::start(&client, &namespace, &name, timeout).await?;
+            updater.revisions.read_traps(&client).await;
             let revision = match self.to {
                 Some(number) => {
-                    updater.revisions.find(number).ok_or(AppError::NoRevision { name: name.clone(), number })
+                    updater.revisions.find(number).ok_or(AppError::NoRevision { name: name.clone(), number })?
                 }
-                None => previous(&updater.revisions, |_| true),
+                None => default_target(&updater.revisions)?,
             };
-            let request = updater.rollback_request(revision?).await?;
+
+            let request = updater.rollback_request(revision).await?;
+            updater.revisions.record_rollback(&client, revision).await;
             updater.replace_template(request, ready(())).await
         };
         until_interrupted(&client, &namespace, &name, roll_back).await
@@ -114,12 +117,14 @@ impl Rollback {
 /// Replaces the app's Pods with those of the changed template, and waits until they are ready.
 ///
 /// # Errors
-/// Fails with the error of the new Pods, after it has run `before_undo` and restored the template that serves.
+/// Fails with the error of the new Pods, after it has run `before_undo` and restored the template that serves. A failed release
+/// command changes nothing.
 pub(crate) async fn roll(
     client: &Client,
     namespace: &str,
     name: &str,
     timeout: u32,
+    runs_release_command: bool,
     change: impl FnOnce(&mut PodTemplateSpec),
     before_undo: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
@@ -133,6 +138,9 @@ pub(crate) async fn roll(
                 revisions::restart(template);
             })
             .await;
+        if let Some(template) = request.template.as_ref().filter(|_| runs_release_command) {
+            release::run(client, namespace, name, template, updater.goal).await?;
+        }
         updater.replace_template(request, before_undo).await
     };
     until_interrupted(client, namespace, name, roll).await
@@ -160,7 +168,8 @@ pub(crate) async fn roll_back_where(
         }
 
         // The caller restores the database, so the schemas are not compared.
-        let request = updater.rollback_request(previous(&updater.revisions, accept)?).await?;
+        let revision = previous(&updater.revisions, |revision| accept(&revision.template))?;
+        let request = updater.rollback_request(revision).await?;
         updater.apply(request, Schema::default(), ready(())).await
     };
     until_interrupted(client, namespace, name, roll_back).await
@@ -319,14 +328,26 @@ impl<'a> Updater<'a> {
     }
 }
 
+/// Selects the last revision that is not faulty, and names a newer one that it skips.
+fn default_target(revisions: &Revisions) -> Result<&Revision, AppError> {
+    let latest = previous(revisions, |_| true)?;
+    let target = previous(revisions, |revision| !revision.is_faulty())
+        .map_err(|_| AppError::FaultyRevisions(revisions.deployment.name_any()))?;
+
+    if latest.is_faulty() {
+        print_hint(&format!("Skipping revision {}, which has trapped or was rolled back", latest.number));
+    }
+    Ok(target)
+}
+
 /// Selects the revision that an unfinished rollout is replacing, or else the last one that served and differs by more
 /// than a restart or a change of secrets.
-fn previous(revisions: &Revisions, accept: impl Fn(&PodTemplateSpec) -> bool) -> Result<&Revision, AppError> {
+fn previous(revisions: &Revisions, accept: impl Fn(&Revision) -> bool) -> Result<&Revision, AppError> {
     let current = revisions.spec().template;
     let differs = |revision: &&Revision| !revisions.is_restart(&revision.template, &current);
 
     let mut candidates = revisions.outgoing().into_iter().chain(revisions.earlier().filter(differs));
-    let revision = candidates.find(|revision| accept(&revision.template));
+    let revision = candidates.find(|revision| accept(revision));
     revision.ok_or_else(|| AppError::NoEarlierRevision(revisions.deployment.name_any()))
 }
 

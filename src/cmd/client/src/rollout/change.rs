@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{
     Goal, Monitor, Provenance, Rollout,
-    revisions::{self, FAILED_REVISION, Revisions},
+    revisions::{self, FAILED_REVISION, FAULTY_REVISION, Revisions},
 };
 use crate::{
     CliError,
@@ -227,7 +227,8 @@ pub async fn patch(
         patch["spec"]["template"] = replacement(json!(request.template));
         // `kubectl rollout undo` copies a revision's annotations here, and the controller would copy them to the next one.
         let provenance = request.provenance.as_ref().map(Provenance::encode);
-        patch["metadata"]["annotations"] = json!({Provenance::ANNOTATION: provenance, FAILED_REVISION: null});
+        patch["metadata"]["annotations"] =
+            json!({Provenance::ANNOTATION: provenance, FAILED_REVISION: null, FAULTY_REVISION: null});
     }
 
     let parameters =

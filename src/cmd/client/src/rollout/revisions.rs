@@ -3,7 +3,7 @@
 use component_base::{Clock, SystemClock};
 use k8s_openapi::api::{
     apps::v1::{Deployment, DeploymentSpec, ReplicaSet},
-    core::v1::PodTemplateSpec,
+    core::v1::{Event, PodTemplateSpec},
 };
 use kube::{
     Api, Client, ResourceExt,
@@ -13,7 +13,7 @@ use kube::{
 use serde_json::json;
 
 use super::Provenance;
-use crate::{CliError, run::delete_object, secret};
+use crate::{CliError, apps::REQUESTS_FAILED, run::delete_object, secret};
 
 /// The template annotation whose change replaces the Pods, as with `kubectl rollout restart`.
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
@@ -22,6 +22,10 @@ pub const REVISION: &str = "deployment.kubernetes.io/revision";
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// The ReplicaSet annotation with the number under which it failed. A later attempt has another number.
 pub(super) const FAILED_REVISION: &str = "coracle.dev/failed-revision";
+/// The same for [`Revision::is_faulty`].
+pub(super) const FAULTY_REVISION: &str = "coracle.dev/faulty-revision";
+/// The label of the first count in an Event of failed requests. The others can be the fault of a dependency or of overload.
+const TRAP_COUNT: &str = "traps: ";
 
 /// A Deployment and its revisions.
 pub struct Revisions {
@@ -36,6 +40,8 @@ pub struct Revision {
     /// As it was in the Deployment.
     pub template: PodTemplateSpec,
     pub set: ReplicaSet,
+    /// Set by [`Revisions::read_traps`].
+    has_trapped: bool,
 }
 
 impl Revisions {
@@ -56,6 +62,21 @@ impl Revisions {
         let mut all: Vec<_> = sets.into_iter().filter_map(Revision::new).collect();
         all.sort_by_key(|revision| revision.number);
         Self { deployment, all }
+    }
+
+    /// Finds the revisions whose guest has trapped. Events outlive their Pods, so this includes revisions that another tool has
+    /// replaced. Errors are ignored, since a user need not have access to Events.
+    pub async fn read_traps(&mut self, client: &Client) {
+        let api = Api::<Event>::namespaced(client.clone(), &self.deployment.namespace().unwrap_or_default());
+        let events = api.list(&ListParams::default().fields(&format!("reason={REQUESTS_FAILED}"))).await;
+        let mut events = events.map(|list| list.items).unwrap_or_default();
+        events.retain(|event| event.message.as_ref().is_some_and(|message| message.contains(TRAP_COUNT)));
+
+        for revision in &mut self.all {
+            let prefix = format!("{}-", revision.set.name_any());
+            let mut pods = events.iter().filter_map(|event| event.involved_object.name.as_ref());
+            revision.has_trapped = pods.any(|pod| pod.starts_with(&prefix));
+        }
     }
 
     /// Returns a copy of the Deployment's spec.
@@ -166,8 +187,27 @@ impl Revisions {
         old
     }
 
-    /// Records whether the current revision has served. Call it before that revision is replaced.
-    pub async fn record_outcome(&self, client: &Client) {
+    /// Marks the current version as faulty, with all of its restarts, before a rollback replaces it with `target`.
+    pub async fn record_rollback(&self, client: &Client, target: &Revision) {
+        let current = self.spec().template;
+        // Undoing a rollback or cancelling a restart is no verdict on the current version.
+        if target.is_faulty() || self.is_restart(&target.template, &current) {
+            return;
+        }
+
+        for revision in self.all.iter().filter(|revision| self.is_restart(&revision.template, &current)) {
+            revision.mark(client, FAULTY_REVISION, true).await;
+        }
+    }
+
+    /// Records whether the current revision has served, and which revisions have trapped, before their Events expire. Call it before
+    /// the current revision is replaced.
+    pub async fn record_outcome(&mut self, client: &Client) {
+        self.read_traps(client).await;
+        for revision in self.all.iter().filter(|revision| revision.has_trapped) {
+            revision.mark(client, FAULTY_REVISION, true).await;
+        }
+
         let Some(current) = self.current() else { return };
         if self.is_finished() {
             current.set_failed(client, false).await;
@@ -179,12 +219,17 @@ impl Revisions {
 
 impl Revision {
     fn new(set: ReplicaSet) -> Option<Self> {
-        Some(Self { number: number(&set)?, template: original_template(&set)?, set })
+        Some(Self { number: number(&set)?, template: original_template(&set)?, set, has_trapped: false })
     }
 
     /// Whether its rollout failed or was abandoned.
     pub fn has_failed(&self) -> bool {
-        self.set.annotations().get(FAILED_REVISION) == Some(&self.number.to_string())
+        self.is_marked(FAILED_REVISION)
+    }
+
+    /// Whether its guest has trapped, or a user has rolled it back. Unlike a failed revision, it can still undo a failed change.
+    pub fn is_faulty(&self) -> bool {
+        self.has_trapped || self.is_marked(FAULTY_REVISION)
     }
 
     /// Returns the numbers that it had before rollbacks, oldest first.
@@ -196,13 +241,21 @@ impl Revision {
     /// Records a failure, or clears it. Errors are ignored: without the record, a rollback to the revision fails and is
     /// undone.
     pub async fn set_failed(&self, client: &Client, has_failed: bool) {
-        if has_failed == self.has_failed() {
+        self.mark(client, FAILED_REVISION, has_failed).await;
+    }
+
+    fn is_marked(&self, annotation: &str) -> bool {
+        self.set.annotations().get(annotation) == Some(&self.number.to_string())
+    }
+
+    async fn mark(&self, client: &Client, annotation: &str, is_marked: bool) {
+        if is_marked == self.is_marked(annotation) {
             return;
         }
 
         let api = Api::<ReplicaSet>::namespaced(client.clone(), &self.set.namespace().unwrap_or_default());
-        let number = has_failed.then(|| self.number.to_string());
-        let patch = Patch::Merge(json!({"metadata": {"annotations": {FAILED_REVISION: number}}}));
+        let number = is_marked.then(|| self.number.to_string());
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {annotation: number}}}));
         let _ = api.patch(&self.set.name_any(), &PatchParams::default(), &patch).await;
     }
 

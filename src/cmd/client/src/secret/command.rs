@@ -47,9 +47,8 @@ pub struct Set {
     /// Set the variables of a .env file, except for empty ones
     #[arg(long, value_name = "FILE", conflicts_with = "name")]
     env_file: Option<PathBuf>,
-    /// How long to wait for the app to become ready
-    #[arg(long, default_value_t = 300, value_name = "SECONDS")]
-    timeout: u32,
+    #[command(flatten)]
+    restart: Restart,
     #[command(flatten)]
     target: Target,
 }
@@ -69,11 +68,20 @@ pub struct Delete {
     /// Names of the secrets
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
+    #[command(flatten)]
+    restart: Restart,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, Args)]
+struct Restart {
     /// How long to wait for the app to become ready
     #[arg(long, default_value_t = 300, value_name = "SECONDS")]
     timeout: u32,
-    #[command(flatten)]
-    target: Target,
+    /// Do not run the app's release command with the new secrets. Only for a change that keeps its database
+    #[arg(long)]
+    skip_release_command: bool,
 }
 
 #[derive(Debug, Args)]
@@ -122,7 +130,7 @@ impl Set {
         let store = Store { client: &cluster.client()?, namespace: &namespace, app: &app };
         deployed_template(&store).await?;
         let write = store.write(&changes).await?;
-        roll_out(&store, &write, &changes, self.timeout).await?;
+        roll_out(&store, &write, &changes, &self.restart).await?;
 
         for name in changes.keys() {
             let outcome = if write.previous.contains_key(name) { "set" } else { "unchanged" };
@@ -178,7 +186,7 @@ impl Delete {
 
         let changes: Changes = self.names.iter().map(|name| (name.clone(), None)).collect();
         let write = store.write(&changes).await?;
-        roll_out(&store, &write, &changes, self.timeout).await?;
+        roll_out(&store, &write, &changes, &self.restart).await?;
 
         for name in changes.keys() {
             let outcome = if write.previous.contains_key(name) { "deleted" } else { "not set" };
@@ -217,8 +225,8 @@ async fn deployed_template(store: &Store<'_>) -> Result<Option<PodTemplateSpec>,
     Ok(Some(deployed))
 }
 
-/// Replaces the Pods unless they have the values of `write`. If that fails, it undoes the write.
-async fn roll_out(store: &Store<'_>, write: &Write, changes: &Changes, timeout: u32) -> Result<(), CliError> {
+/// Runs the release command and replaces the Pods, unless they have the values of `write`. If that fails, it undoes the write.
+async fn roll_out(store: &Store<'_>, write: &Write, changes: &Changes, restart: &Restart) -> Result<(), CliError> {
     let Store { client, namespace, app } = *store;
     // Read after the write, so that a Deployment that is not found here starts with the new values.
     let Some(deployed) = deployed_template(store).await? else {
@@ -236,6 +244,7 @@ async fn roll_out(store: &Store<'_>, write: &Write, changes: &Changes, timeout: 
         template::attach_to_template(new, app);
         template::remove_overrides(new, app, &write.names);
     };
+    let runs_release_command = !restart.skip_release_command;
     let mut is_undone = false;
     let error = loop {
         // Restoring the template may start Pods, which must get the previous values.
@@ -243,7 +252,8 @@ async fn roll_out(store: &Store<'_>, write: &Write, changes: &Changes, timeout: 
             undo(store, write, changes).await;
             is_undone = true;
         };
-        let result = update::roll(client, namespace, app, timeout, change, before_undo).await;
+        let result =
+            update::roll(client, namespace, app, restart.timeout, runs_release_command, change, before_undo).await;
         match result {
             Err(error) if is_undone => return Err(error),
             Ok(()) => {
@@ -256,6 +266,10 @@ async fn roll_out(store: &Store<'_>, write: &Write, changes: &Changes, timeout: 
             Err(error @ CliError::Exit(_)) => {
                 print_hint("The secrets have changed. Repeat the command to finish the restart");
                 return Err(error);
+            }
+            Err(error @ CliError::Run(RunError::ReleaseFailed { .. })) => {
+                print_hint("If the change keeps the app's database, you can pass --skip-release-command");
+                break error;
             }
             Err(error) => break error,
         }

@@ -10,7 +10,8 @@ use std::path::PathBuf;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::Client;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 pub use self::command::Command;
 pub(crate) use self::template::{DIR, VOLUME, attach, carry_over, is_requirement, required};
@@ -139,6 +140,20 @@ pub(crate) async fn remove_overrides(
         }
     }
     Ok(())
+}
+
+/// Returns a value that changes with the app's secrets. It is `None` without any, or for a user who may not read Secrets.
+///
+/// # Errors
+/// Fails if the request fails.
+pub(crate) async fn checksum(client: &Client, namespace: &str, app: &str) -> kube::Result<Option<String>> {
+    let store = Store { client, namespace, app };
+    let secret = match store.get().await {
+        Err(kube::Error::Api(status)) if status.code == 403 => None,
+        result => result?,
+    };
+    // The UID is a salt, so that a reader of the checksum cannot test guesses of the values.
+    Ok(secret.map(|secret| hex::encode(Sha256::digest(json!([secret.metadata.uid, secret.data]).to_string()))))
 }
 
 /// Returns the names of the app's secrets, or none for a user who may not read Secrets.

@@ -1,7 +1,7 @@
 //! The release command: a task that must succeed before its version gets traffic.
 //!
 //! An app has one such Job. Its name keeps two deployments from running their commands at once, and once it has succeeded, it is the record
-//! that its version needs no further run.
+//! that its version needs no further run with the same secrets. Other secrets may select another database.
 
 use k8s_openapi::api::{batch::v1::Job, core::v1::PodTemplateSpec};
 use kube::{Api, Client, ResourceExt, api::PostParams};
@@ -14,10 +14,13 @@ use crate::{
     output::{print_hint, printable},
     rollout::{Goal, Milestone, Monitor, Rollout, STATE_TIMEOUT, logs::Sink},
     run::{REVISION_LABEL, RunError, delete_object},
+    secret,
 };
 
 /// The annotation of a Pod template with its version's command line. Only the client reads it.
 pub const ANNOTATION: &str = "coracle.dev/release-command";
+/// The annotation of the Job with the [checksum](secret::checksum) of the secrets that it has run with.
+const SECRETS_ANNOTATION: &str = "coracle.dev/secrets-checksum";
 const SUFFIX: &str = "release-command";
 const SHELL_OPERATORS: [&str; 8] = ["&&", "||", ";", "|", "&", "<", ">", ">>"];
 
@@ -26,7 +29,7 @@ pub fn validate(line: &str) -> Result<String, String> {
     split(line).map(|_| line.trim().to_owned())
 }
 
-/// Runs the release command of `template`, if it has one that has not yet succeeded. Its output goes to stderr.
+/// Runs the release command of `template`, if it has one that has not yet succeeded with the current secrets. Its output goes to stderr.
 pub async fn run(
     client: &Client,
     namespace: &str,
@@ -40,12 +43,16 @@ pub async fn run(
     let api = Api::<Job>::namespaced(client.clone(), namespace);
     let mut monitor = job::monitor(client, namespace, &name, Some(Sink::Stderr)).await?;
 
+    let secrets = secret::checksum(client, namespace, app).await?;
+    let mut manifest = job::manifest(&name, app, template, &command);
+    manifest.annotations_mut().extend(secrets.clone().map(|checksum| (SECRETS_ANNOTATION.to_owned(), checksum)));
+
     let job = loop {
         let Some(earlier) = api.get_opt(&name).await? else {
             // The Pod of a deleted Job runs until its grace period has passed.
             let running = RunError::ReleaseRunning { namespace: namespace.to_owned(), job: name.clone() };
             timeout(goal.timeout, monitor.wait_until_stopped()).await.map_err(|_| running)?;
-            match api.create(&PostParams::default(), &job::manifest(&name, app, template, &command)).await {
+            match api.create(&PostParams::default(), &manifest).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => continue,
                 result => break result?,
             }
@@ -57,7 +64,8 @@ pub async fn run(
         }
 
         let is_same_version = earlier.spec.as_ref().is_some_and(|spec| version(&spec.template) == version(template));
-        if wait_for_earlier(&mut monitor, &earlier, goal).await? && is_same_version {
+        let has_same_secrets = earlier.annotations().get(SECRETS_ANNOTATION) == secrets.as_ref();
+        if wait_for_earlier(&mut monitor, &earlier, goal).await? && is_same_version && has_same_secrets {
             return Ok(());
         }
         delete_object(&api, &earlier).await?;
