@@ -64,8 +64,7 @@ export async function buildApp(request, toolchain) {
       "source.lines.json": JSON.stringify(source.table),
     }),
   ];
-  // Only static files could expose them.
-  const sources = project.assetsDirectory === undefined ? [] : await listSources(project, Object.keys(output.modules));
+  const sources = await listSources(project, Object.keys(output.modules));
   return { layers, sources, warnings: [...new Set(warnings)] };
 }
 

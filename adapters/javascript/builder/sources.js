@@ -1,4 +1,4 @@
-// Lists the files that a bundle was built from, which must not be published as static files.
+// Lists the files that a bundle was built from, which the client checks for credentials and keeps out of the static files.
 
 import { dirname, resolve } from "node:path";
 import { CONDITIONS } from "./bundle.js";
@@ -19,10 +19,13 @@ const NOT_SERVER_CODE = /^\s*\/\/(?!\/).*|<script\b[^`]*?<\/script>/gm;
  * @param {string[]} bundled The IDs of the bundle's modules.
  */
 export async function listSources(project, bundled) {
-  const modules = await withTypeImports(project, bundled);
   // esbuild's ID keeps the suffix of an import such as `./page.html?raw`.
   const paths = (/** @type {string[]} */ ids) =>
     ids.flatMap((id) => [id, id.replace(/[?#][^/]*$| with \{.*$/, "")]).map((id) => resolve(project.directory, id));
+  // The other files are not in the bundle, so only static files could expose them.
+  if (project.assetsDirectory === undefined) return paths(bundled);
+
+  const modules = await withTypeImports(project, bundled);
   const originals = paths(modules.filter(isSource)).flatMap((path) => originalsOf(project, path));
   // `tsc` writes its output beside the source.
   const compiled = paths(modules.filter(isSource)).flatMap((path) => [

@@ -26,6 +26,9 @@ pub enum CliError {
     /// A project failed to build.
     #[error(transparent)]
     Build(#[from] crate::run::BuildError),
+    /// A project's files cannot be shipped.
+    #[error(transparent)]
+    Filter(#[from] build_context::Error),
     /// `coracle run` failed.
     #[error(transparent)]
     Run(#[from] crate::run::RunError),

@@ -39,6 +39,7 @@ mod retry;
 mod rollout;
 mod run;
 pub mod secret;
+mod shipped;
 pub mod shutdown;
 pub mod site;
 pub mod sql;

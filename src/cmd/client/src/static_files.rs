@@ -1,11 +1,11 @@
 //! The static files of `coracle run` and `coracle image push`, which must give the same image.
 
 use std::{
-    collections::BTreeMap,
     io,
     path::{Path, PathBuf},
 };
 
+use build_context::{Filter, Pattern};
 use images::{
     ImageError,
     package::{Artifact, Assets, AssetsError, IGNORE_FILE, Omission, PackageError},
@@ -14,14 +14,17 @@ use images::{
 use crate::{
     CliError,
     init::wrangler::Wrangler,
-    output::{print_hint, printable},
-    project_file::{FILE_NAME, settings::Settings},
+    output::print_hint,
+    project_file::{
+        FILE_NAME,
+        settings::{Glob, Settings},
+    },
+    run::{marker_files, with_outputs},
+    shipped::{self, SHOWN_MAX},
 };
 
-/// The number of paths that a message names.
-const SHOWN_MAX: usize = 10;
-
 /// Describes the static files in `directory`. Without `handler_first`, the wrangler configuration of their project decides that.
+/// Without `include`, its project file does.
 ///
 /// # Errors
 /// Fails if that configuration or a project file above `directory` is invalid, or if it restricts the files in a way that cannot be enforced.
@@ -29,6 +32,7 @@ pub fn select(
     directory: &Path,
     fallback: Option<String>,
     handler_first: Option<Vec<String>>,
+    include: Option<Vec<Pattern>>,
 ) -> Result<Assets, CliError> {
     let project = Wrangler::of_assets(directory, None)?;
     let handler_first = match (handler_first, &project) {
@@ -39,16 +43,39 @@ pub fn select(
     let handler_first = handler_first.try_into().map_err(|error| CliError::Usage(format!("{error}")))?;
 
     // An entry module stays private even if only the static files, or another environment, are deployed.
-    let mut private = entry_modules(directory)?;
+    let mut private = Vec::new();
+    for (dir, top_level) in project_files(directory)? {
+        for settings in top_level.environments.values().chain([&top_level]) {
+            private.extend(settings.build.entry.iter().map(|entry| dir.join(&entry.0)));
+        }
+    }
     if let Some((dir, wrangler)) = &project {
         private.extend(wrangler.entry_modules().map(|path| dir.join(path)));
     }
-    Ok(Assets { directory: directory.to_owned(), fallback, handler_first, private })
+
+    let mut filter = enclosing_filter(directory)?;
+    filter.include = include.unwrap_or(filter.include);
+    Ok(Assets { directory: directory.to_owned(), fallback, handler_first, private, filter: with_outputs(&filter) })
 }
 
-/// Returns the `build.entry` of each environment in the project files above `directory`.
-fn entry_modules(directory: &Path) -> Result<Vec<PathBuf>, CliError> {
-    let mut entries = Vec::new();
+/// Returns the filter of the project that has `path`, without `build.exclude`.
+///
+/// # Errors
+/// Fails if a project file above `path` is invalid.
+pub fn enclosing_filter(path: &Path) -> Result<Filter, CliError> {
+    if let Some((dir, settings)) = project_files(path)?.first() {
+        return Ok(Filter { include: Glob::patterns(settings.build.include.as_deref()), ..Filter::new(dir) });
+    }
+
+    let path = dunce::canonicalize(path).unwrap_or_default();
+    let has_marker = |dir: &&Path| marker_files().iter().any(|name| dir.join(name).exists());
+    let mut dirs = path.ancestors().filter(|dir| dir.is_dir());
+    Ok(dirs.clone().find(has_marker).or(dirs.next()).map(Filter::new).unwrap_or_default())
+}
+
+/// Returns the project files above `directory` with their directories, from the closest.
+fn project_files(directory: &Path) -> Result<Vec<(PathBuf, Settings)>, CliError> {
+    let mut files = Vec::new();
     for dir in dunce::canonicalize(directory).unwrap_or_default().ancestors() {
         let path = dir.join(FILE_NAME);
         let unchecked = |cause: &str| {
@@ -61,13 +88,9 @@ fn entry_modules(directory: &Path) -> Result<Vec<PathBuf>, CliError> {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => continue,
             text => text.map_err(|error| unchecked(&error.to_string()))?,
         };
-
-        let top_level: Settings = toml::from_str(&text).map_err(|error| unchecked(error.message()))?;
-        for settings in top_level.environments.values().chain([&top_level]) {
-            entries.extend(settings.build.entry.iter().map(|entry| dir.join(&entry.0)));
-        }
+        files.push((dir.to_owned(), toml::from_str(&text).map_err(|error| unchecked(error.message()))?));
     }
-    Ok(entries)
+    Ok(files)
 }
 
 /// Whether `error` is about a framework's output without static files. Any other empty directory is probably a mistake.
@@ -85,22 +108,13 @@ pub fn print_omissions(artifact: &Artifact) {
         print_hint(&format!("warning: {} more lines do not apply", artifact.skipped_rules.len() - SHOWN_MAX));
     }
 
-    let mut paths = BTreeMap::<Omission, Vec<&str>>::new();
     // A framework writes the app's own handler there.
     let omitted =
         artifact.omitted.iter().filter(|(path, omission)| *path != "/_worker.js" || **omission != Omission::Source);
-    for (path, omission) in omitted {
-        paths.entry(*omission).or_default().push(path);
-    }
-
-    for (omission, paths) in paths {
-        let mut names = paths[..paths.len().min(SHOWN_MAX)].join(", ");
-        if paths.len() > SHOWN_MAX {
-            names += &format!(" and {} more", paths.len() - SHOWN_MAX);
-        }
-        let prefix = if omission == Omission::Ignored { "Not" } else { "warning: not" };
-        print_hint(&printable(&format!("{prefix} publishing {names}: {omission}")));
-    }
+    let (listed, unexpected): (Vec<_>, Vec<_>) =
+        omitted.partition(|(_, omission)| matches!(omission, Omission::Ignored | Omission::Filtered(_)));
+    shipped::print_omissions("Not publishing", listed);
+    shipped::print_omissions("warning: not publishing", unexpected);
 }
 
 #[cfg(test)]
@@ -114,7 +128,7 @@ mod tests {
         std::fs::create_dir(&assets).unwrap();
         std::fs::write(project.path().join(FILE_NAME), "typo = 1\n[build]\nentry = 'public/server.js'").unwrap();
 
-        let Err(error) = select(&assets, None, None) else { panic!("the entry module would be published") };
+        let Err(error) = select(&assets, None, None, None) else { panic!("the entry module would be published") };
 
         assert!(error.to_string().contains(FILE_NAME), "{error}");
     }

@@ -7,6 +7,7 @@ mod asset_dir;
 mod assets;
 mod contents;
 mod private_files;
+mod restrictions;
 #[cfg(all(test, unix))]
 mod source_properties;
 
@@ -98,6 +99,10 @@ pub struct Artifact {
     pub app: Option<App>,
     /// The host files that its code was built from or into. They never become static files.
     pub sources: Vec<PathBuf>,
+    /// The host files that the components of a Spin application mount.
+    pub mounted: Vec<PathBuf>,
+    /// The URL paths of the static files.
+    pub published: Vec<String>,
     /// The static files and directories that were left out and that a user may miss, by URL path.
     pub omitted: BTreeMap<String, Omission>,
     /// The lines of `_headers` and `_redirects` that do not apply, each as a sentence with the reason.
@@ -137,6 +142,8 @@ impl Artifact {
             interfaces,
             app: None,
             sources: Vec::new(),
+            mounted: Vec::new(),
+            published: Vec::new(),
             omitted: BTreeMap::new(),
             skipped_rules: Vec::new(),
         }
@@ -207,6 +214,7 @@ impl Artifact {
         let mut layers = Vec::new();
         let mut interfaces = BTreeMap::new();
         let mut sources = vec![manifest.to_owned()];
+        let mut mounted = Vec::new();
         for component in &mut app.components {
             let failed = |source| PackageError::Component { component: component.id.clone(), source: Box::new(source) };
             let dependencies = component.dependencies.values().map(|dependency| &dependency.source);
@@ -218,7 +226,9 @@ impl Artifact {
 
             let composed = spin::compose(component, |source| dir.binary(source, remote))?;
             let (binary, interface) = binary_layer(composed, WASM_CONTENT).map_err(failed)?;
-            let (files, bundle) = bundle(dir.files(component)?).map_err(failed)?;
+            let files = dir.files(component)?;
+            mounted.extend(files.values().cloned());
+            let (files, bundle) = bundle(files).map_err(failed)?;
 
             component.source = Source::Digest(binary.digest.to_string());
             component.files = files;
@@ -242,7 +252,7 @@ impl Artifact {
         let config = Blob::new(OCI_CONFIG, config.to_string());
         layers.push(locked);
         let manifest = manifest_blob(None, &config, layers.iter().map(Blob::descriptor).collect());
-        Ok(Self { app: Some(app), sources, ..Self::new(manifest, config, layers, interfaces) })
+        Ok(Self { app: Some(app), sources, mounted, ..Self::new(manifest, config, layers, interfaces) })
     }
 }
 

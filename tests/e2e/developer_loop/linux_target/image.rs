@@ -1,6 +1,12 @@
 //! The content of an image, which `--dry-run` leaves as an OCI layout.
 
-use std::{collections::BTreeMap, fs, io::Read, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, Read},
+    path::PathBuf,
+    process::Command,
+};
 
 use flate2::read::GzDecoder;
 use serde_json::Value;
@@ -10,13 +16,18 @@ use crate::developer_loop::expect_exit;
 
 const PROGRAM: &str = "package main\n\nfunc main() { println(\"shop\") }\n";
 
-struct Layout(PathBuf);
+pub struct Layout(pub PathBuf);
+
+/// Runs a `--dry-run`, and returns the file that it says to push.
+pub fn build_output(dry_run: &mut Command) -> PathBuf {
+    let (_, stderr) = expect_exit(0, dry_run);
+    let command = stderr.lines().find_map(|line| line.trim().strip_prefix("coracle image push "));
+    command.and_then(|line| line.split(' ').next()).expect("the command that pushes the image").into()
+}
 
 impl Layout {
     fn build(project: &Project) -> Self {
-        let (_, stderr) = expect_exit(0, &mut project.coracle(&["deploy", "--dry-run"]));
-        let command = stderr.lines().find_map(|line| line.trim().strip_prefix("coracle image push "));
-        Self(command.and_then(|line| line.split(' ').next()).expect("the command that pushes the image").into())
+        Self(build_output(&mut project.coracle(&["deploy", "--dry-run"])))
     }
 
     fn blob(&self, descriptor: &Value) -> Vec<u8> {
@@ -37,11 +48,13 @@ impl Layout {
         index["manifests"].as_array().expect("manifests").iter().map(describe).collect()
     }
 
-    fn files(&self, architecture: &str) -> BTreeMap<String, Vec<u8>> {
+    pub fn files(&self, architecture: &str) -> BTreeMap<String, Vec<u8>> {
         let mut files = BTreeMap::new();
         for layer in &self.layers()[architecture] {
-            let blob = self.blob(layer);
-            for entry in tar::Archive::new(GzDecoder::new(blob.as_slice())).entries().expect("read layer") {
+            let blob = io::Cursor::new(self.blob(layer));
+            let is_compressed = layer["mediaType"].as_str().is_some_and(|name| name.ends_with("gzip"));
+            let archive: Box<dyn Read> = if is_compressed { Box::new(GzDecoder::new(blob)) } else { Box::new(blob) };
+            for entry in tar::Archive::new(archive).entries().expect("read layer") {
                 let mut entry = entry.expect("read entry");
                 let content = files.entry(entry.path().expect("a path").display().to_string()).or_default();
                 entry.read_to_end(content).expect("read file");

@@ -3,6 +3,7 @@
 mod image;
 mod lifecycle;
 mod notes;
+mod shipped_files;
 
 use std::{
     fs,

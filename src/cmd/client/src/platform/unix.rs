@@ -1,6 +1,6 @@
 //! Linux and macOS.
 
-pub use std::os::unix::fs::FileExt;
+pub use std::os::unix::fs::{FileExt, symlink};
 use std::{env, io, process::Output};
 
 use futures::{Stream, stream};

@@ -1,5 +1,6 @@
 //! Windows.
 
+pub use std::os::windows::fs::symlink_file as symlink;
 use std::{
     fs::File,
     io::{self, Read, Seek, SeekFrom, Write},

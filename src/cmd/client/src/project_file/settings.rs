@@ -71,6 +71,8 @@ pub struct Build {
     pub entry: Option<FilePath>,
     /// The files that the app does not need.
     pub exclude: Option<Vec<Glob>>,
+    /// The files that are shipped although an ignore file lists them.
+    pub include: Option<Vec<Glob>>,
     pub base: Option<ImageReference>,
     pub dockerfile: Option<FilePath>,
     pub architectures: Option<Vec<Architecture>>,
@@ -147,6 +149,13 @@ impl Build {
     }
 }
 
+impl Glob {
+    /// Returns the patterns of an optional key.
+    pub fn patterns(globs: Option<&[Self]>) -> Vec<glob::Pattern> {
+        globs.unwrap_or_default().iter().map(|glob| glob.0.clone()).collect()
+    }
+}
+
 impl Settings {
     /// Returns the value of an entry of `annotations`.
     pub fn annotation(&self, name: &str) -> Option<&str> {
@@ -185,6 +194,7 @@ impl Settings {
                 output: new.build.output.or(build.output),
                 entry: new.build.entry.or(build.entry),
                 exclude: new.build.exclude.or(build.exclude),
+                include: new.build.include.or(build.include),
                 base: new.build.base.or(build.base),
                 dockerfile: new.build.dockerfile.or(build.dockerfile),
                 architectures: new.build.architectures.or(build.architectures),

@@ -22,7 +22,7 @@ use crate::{
     CliError,
     cluster::ClusterOptions,
     output::{print_hint, print_line},
-    static_files, values,
+    shipped, static_files, values,
 };
 
 /// Arguments of `coracle image push`.
@@ -52,6 +52,9 @@ impl Push {
         let name = self.name.clone().unwrap_or_else(|| default_name(&self.file));
         let location = parse_name(&name)?;
         let file = self.open()?;
+        if let ImageFile::Artifact(artifact) = &file {
+            shipped::check(&static_files::enclosing_filter(&self.file)?, artifact)?;
+        }
         let payload = file.payload(&name)?;
         let uploaded = RegistryClient(self.cluster.client()?).push(&payload, &location).await?;
 
@@ -61,7 +64,8 @@ impl Push {
     }
 
     fn open(&self) -> Result<ImageFile, CliError> {
-        let assets = |directory| static_files::select(directory, self.fallback.clone(), self.handler_first.clone());
+        let assets =
+            |directory| static_files::select(directory, self.fallback.clone(), self.handler_first.clone(), None);
         let artifact = match &self.assets {
             Some(directory) if *directory == self.file => Artifact::from_assets(&assets(directory)?)?,
             Some(directory) => Artifact::from_path(&self.file)?.with_assets(&assets(directory)?)?,

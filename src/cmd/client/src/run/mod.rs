@@ -32,6 +32,7 @@ mod volume_sources;
 
 use std::{io, path::PathBuf, pin::pin};
 
+use build_context::Filter;
 use clap::{Arg, Args};
 use futures::{Stream, StreamExt, stream};
 use images::package::{Artifact, Assets};
@@ -55,7 +56,7 @@ pub(crate) use self::{
     build::{
         check_wasm,
         linux::{default_base, download_image},
-        list_files,
+        list_files, with_outputs,
     },
     linux_pod::{ARCHITECTURES, is_linux_target},
     manifests::{APP_LABEL, DEFAULT_PORT, REVISION_LABEL, VARIABLE_PREFIX, escape, push_item},
@@ -73,7 +74,7 @@ use crate::{
     heading, init, local_cluster,
     output::{print_error, print_hint, print_line},
     push::{self, Payload},
-    rollout, secret, shutdown, static_files,
+    rollout, secret, shipped, shutdown, static_files,
     task::release,
     values,
 };
@@ -116,6 +117,9 @@ pub struct Run {
     /// Build and print the manifests, without contacting a cluster
     #[arg(long, conflicts_with_all = ["watch", "detach", "rm"])]
     dry_run: bool,
+    /// Build and list the project's files that a deployment would ship, without contacting a cluster
+    #[arg(long, conflicts_with_all = ["watch", "detach", "rm", "dry_run"])]
+    list_files: bool,
     /// Output format of --dry-run [default: yaml]
     #[arg(short, long, requires = "dry_run", value_parser = ["yaml", "json"])]
     output: Option<String>,
@@ -133,7 +137,7 @@ pub struct Deploy {
     #[command(flatten)]
     run: Run,
     /// Publish the app to a channel for the sites of this hub, instead of running it here. NAME defaults to the app's
-    #[arg(long, value_name = "[NAME:]TAG", conflicts_with = "dry_run", help_heading = heading::FLEET)]
+    #[arg(long, value_name = "[NAME:]TAG", conflicts_with_all = ["dry_run", "list_files"], help_heading = heading::FLEET)]
     channel: Option<String>,
     #[command(flatten)]
     publish: PublishOptions,
@@ -155,6 +159,7 @@ struct Build {
     commit: Option<String>,
     /// The flags, merged with the project file as it was read for this build.
     options: WorkloadOptions,
+    filter: Filter,
 }
 
 enum Image {
@@ -176,6 +181,17 @@ impl Build {
         defaults.extend(scope.as_deref().map(|scope| (KEY_VALUE.key, scope)));
 
         Ok(self.options.workload(self.kind, target, &image, secret, &defaults, existing).objects)
+    }
+
+    fn print_files(&self) {
+        match &self.image {
+            Image::Built { artifact, .. } => {
+                let files = shipped::own_files(&self.filter, artifact);
+                shipped::print_list(files.iter().map(|path| self.filter.name(path)), &artifact.published);
+            }
+            Image::Linux(image) => shipped::print_list(image.files.clone(), &[]),
+            Image::Reference(_) => shipped::print_list([], &[]),
+        }
     }
 }
 
@@ -231,8 +247,12 @@ impl Run {
         for warning in init::warnings(&project) {
             print_hint(&format!("warning: {warning}"));
         }
-        if self.dry_run {
+        if self.dry_run || self.list_files {
             let build = self.build(&origin, &target, None, None::<&mut SourceWatcher<fn() -> _>>).await?;
+            if self.list_files {
+                build.print_files();
+                return Ok(());
+            }
             return self.print_manifests(&target, &build);
         }
 
@@ -359,7 +379,7 @@ impl Run {
                 plan.options.architectures.clone_from(&self.default_architectures);
             }
             complete(&plan.project, &mut plan.options, client).await?;
-            build::build(&plan.project, &target.name, &plan.options).await
+            build::build(&plan.project, &target.name, &plan.options, &plan.filter).await
         };
         let (commit, built) = tokio::join!(commit, build);
 
@@ -367,7 +387,7 @@ impl Run {
             // Otherwise a build that generates assets would trigger itself.
             plan.options.packaged_dirs().try_for_each(|dir| watcher.skip_changes(&dir)).map_err(watch_failed)?;
         }
-        Ok(Build { commit, ..package(built?, plan.options)? })
+        Ok(Build { commit, ..package(built?, plan.options, plan.filter)? })
     }
 
     /// Starts the local cluster if it is selected and not running. Returns a client, and whether it was started.
@@ -406,7 +426,7 @@ impl Run {
             Image::Reference(_) => return Ok(()),
         };
         print_hint("Unless this version has run before, push its image first:");
-        let assets = assets_of(&build.options)?;
+        let assets = assets_of(&build.options, &build.filter)?;
         print_hint(&format!("  {}", push::command(&output, assets.as_ref(), &target.repository())));
         Ok(())
     }
@@ -421,16 +441,17 @@ async fn complete(project: &Project, options: &mut WorkloadOptions, client: Opti
     Ok(())
 }
 
-fn assets_of(options: &WorkloadOptions) -> Result<Option<Assets>, CliError> {
-    let select = |directory| static_files::select(directory, options.fallback.clone(), options.handler_first.clone());
-    options.assets.as_deref().map(select).transpose()
+fn assets_of(options: &WorkloadOptions, filter: &Filter) -> Result<Option<Assets>, CliError> {
+    let Some(directory) = &options.assets else { return Ok(None) };
+    let include = options.has_project_file.then(|| filter.include.clone());
+    static_files::select(directory, options.fallback.clone(), options.handler_first.clone(), include).map(Some)
 }
 
 /// Packages the output of a build, and checks that the options apply to it.
-fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError> {
+fn package(built: Built, mut options: WorkloadOptions, filter: Filter) -> Result<Build, CliError> {
     let finished = Instant::now();
     let unusable = |reason: &str| Err(CliError::Usage(reason.to_owned()));
-    let assets = assets_of(&options)?;
+    let assets = assets_of(&options, &filter)?;
     if let Built::Adapted(_, adapter) = built {
         options.add_adapter_defaults(adapter);
     }
@@ -469,6 +490,7 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
     };
 
     if let Image::Built { artifact, .. } = &image {
+        shipped::check(&filter, artifact)?;
         static_files::print_omissions(artifact);
     }
 
@@ -479,7 +501,7 @@ fn package(built: Built, mut options: WorkloadOptions) -> Result<Build, CliError
     options.may_be_linux = exports.is_none();
     options.check_health(kind)?;
     options.read_migrations()?;
-    Ok(Build { image, kind, finished, commit: None, options })
+    Ok(Build { image, kind, finished, commit: None, options, filter })
 }
 
 fn watch_failed(source: io::Error) -> CliError {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use build_context::Filter;
 use images::package::IGNORE_FILE;
 use pod_annotations::{KEY_VALUE, key_value};
 
@@ -14,7 +15,7 @@ use super::{
 use crate::{
     CliError,
     init::wrangler::{Wrangler, generated::Generated},
-    project_file::{self, FILE_NAME, ProjectFile},
+    project_file::{self, FILE_NAME, ProjectFile, settings::Glob},
 };
 
 /// The meaning of the path argument, which stays the same while `--watch` runs.
@@ -33,6 +34,8 @@ pub struct Plan {
     pub name: String,
     pub namespace: Option<String>,
     pub options: WorkloadOptions,
+    /// It lacks the build's outputs.
+    pub filter: Filter,
     /// The configuration from the last run of the project's build command, which the other fields follow.
     pub generated: Option<Generated>,
 }
@@ -79,6 +82,7 @@ impl Origin {
                     name: run.name.clone().map_or_else(|| project.default_name(), Ok)?,
                     namespace: run.namespace.clone(),
                     options: run.workload.clone(),
+                    filter: project.dir().or(project.main_file().map(parent)).map(Filter::new).unwrap_or_default(),
                     generated: None,
                 },
             },
@@ -154,16 +158,21 @@ impl Plan {
         if !options.bindings.is_empty() && adapter != Some(Adapter::JavaScript) && generated.is_none() {
             return Err(CliError::Usage(format!("`bindings` in {FILE_NAME} need a JavaScript handler")));
         }
+        let filter = Filter {
+            include: Glob::patterns(file.settings.build.include.as_deref()),
+            exclude: Glob::patterns(file.settings.build.exclude.as_deref()),
+            ..Filter::new(file.dir())
+        };
         if let Project::Linux(_) = project {
             options.add_linux_defaults()?;
-        } else if !options.exclude.is_empty() && !matches!(adapter, Some(Adapter::Python | Adapter::Go)) {
+        } else if !filter.exclude.is_empty() && !matches!(adapter, Some(Adapter::Python | Adapter::Go)) {
             return Err(CliError::Usage(format!(
                 "`build.exclude` in {FILE_NAME} needs a Python or Go app, or the Linux target"
             )));
         }
 
         let namespace = run.namespace.clone().or_else(|| Some(file.settings.namespace.clone()?.0));
-        Ok(Self { project, name, namespace, options, generated })
+        Ok(Self { project, name, namespace, options, filter, generated })
     }
 
     /// Applies the parts of a wrangler configuration that restrict access to the static files. They also hold if the project file

@@ -107,7 +107,7 @@ fn header_name(text: &str) -> Result<HeaderName, &'static str> {
     let name = HeaderName::try_from(text.trim()).map_err(|_| "the header's name is invalid")?;
     match name.as_str() {
         // As a header, it would publish the passwords.
-        "basic-auth" => Err("Netlify's Basic-Auth is not supported, so the files are public"),
+        "basic-auth" => Err("Netlify's Basic-Auth is not supported"),
         name if RESERVED_HEADERS.contains(&name) => Err("only the server sets this header"),
         _ => Ok(name),
     }

@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use build_context::Filter;
 use flate2::{Compression, bufread::GzEncoder};
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
     asset_dir::{self, Listing},
     binary_layer, manifest_blob,
     private_files::read_optional,
-    wrap_binary,
+    restrictions, wrap_binary,
 };
 use crate::{
     ImageError, Kind,
@@ -50,6 +51,8 @@ pub struct Assets {
     pub handler_first: RoutePatterns,
     /// Server code that is not published, although the artifact was not built from it.
     pub private: Vec<PathBuf>,
+    /// The filter of the directory's project.
+    pub filter: Filter,
 }
 
 /// The reason that a directory of static files cannot be packaged.
@@ -69,6 +72,20 @@ pub enum AssetsError {
     /// A line of the ignore file does not parse.
     #[error("invalid {IGNORE_FILE}: {0}")]
     IgnoreFile(#[from] ignore::Error),
+    /// The project's filter rejects the directory.
+    #[error(transparent)]
+    Filter(#[from] build_context::Error),
+    /// The rule of another server restricts access to files that would be public here.
+    #[error(
+        "line {line} of {file} restricts access in a way that Coracle cannot enforce; put those files behind a handler with \
+         `assets.handler_first`, or list them in {IGNORE_FILE}, and then delete the rule"
+    )]
+    Restriction {
+        /// The file with the rule.
+        file: String,
+        /// The rule's line number.
+        line: usize,
+    },
     /// The files that a handler should guard would be public.
     #[error(
         "some requests must go to a handler first, and this app is a static site; deploy the project with its handler"
@@ -89,7 +106,7 @@ pub enum AssetsError {
     #[error("path {0:?} is not UTF-8, has a backslash or control character, or is longer than {PATH_BYTES_MAX} bytes")]
     Name(PathBuf),
     /// There is nothing to serve.
-    #[error("the directory has no files to publish")]
+    #[error("the directory has no files to publish, other than ignored ones")]
     Empty,
     /// The limit on the number of files is exceeded.
     #[error("the directory has more than {FILES_MAX} files or subdirectories")]
@@ -143,8 +160,9 @@ impl Artifact {
         let packed = if serves_http { pack(assets, has_handler, &self.sources) } else { Err(AssetsError::NotHttp) };
         let failed =
             |source| ImageError::Package { file: assets.directory.clone(), source: PackageError::Assets(source) };
-        let Packed { layer, omitted, skipped_rules } = packed.map_err(failed)?;
+        let Packed { layer, published, omitted, skipped_rules } = packed.map_err(failed)?;
         self.layers.push(Blob::new(ASSETS_LAYER, layer));
+        self.published = published;
         self.omitted = omitted;
         self.skipped_rules = skipped_rules;
 
@@ -177,9 +195,10 @@ impl ContentWriter {
     }
 }
 
-/// A layer, and the parts of its directory that it lacks.
+/// A layer, and the parts of its directory that it has and lacks.
 struct Packed {
     layer: Vec<u8>,
+    published: Vec<String>,
     omitted: BTreeMap<String, Omission>,
     skipped_rules: Vec<String>,
 }
@@ -192,7 +211,7 @@ fn pack(assets: &Assets, has_handler: bool, code: &[PathBuf]) -> Result<Packed, 
     }
 
     let Listing { files: sources, omitted } =
-        asset_dir::list(&assets.directory, has_handler, &[code, &assets.private].concat())?;
+        asset_dir::list(&assets.directory, &assets.filter, has_handler, &[code, &assets.private].concat())?;
     let find_fallback = |name: &String| {
         let path = format!("/{}", name.replace('\\', "/").trim_start_matches("./").trim_start_matches('/'));
         if sources.contains_key(&path) { Ok(path) } else { Err(AssetsError::Fallback(name.clone())) }
@@ -214,6 +233,8 @@ fn pack(assets: &Assets, has_handler: bool, code: &[PathBuf]) -> Result<Packed, 
 
     let headers = read_optional(&assets.directory.join(HeaderRules::FILE_NAME))?;
     let redirects = read_optional(&assets.directory.join(Redirects::FILE_NAME))?;
+    restrictions::check(assets, &sources, &headers, &redirects)?;
+
     let mut skipped_rules = Vec::new();
     let mut skip = |file, line, fault| skipped_rules.push(format!("line {line} of {file} does not apply: {fault}"));
     HeaderRules::parse(&headers, |line, fault| skip(HeaderRules::FILE_NAME, line, fault));
@@ -224,7 +245,7 @@ fn pack(assets: &Assets, has_handler: bool, code: &[PathBuf]) -> Result<Packed, 
     layer.push(b'\n');
     layer.append(&mut writer.bytes);
     Index::read(layer.as_slice(), layer.len() as u64)?;
-    Ok(Packed { layer, omitted, skipped_rules })
+    Ok(Packed { layer, published: sources.into_keys().collect(), omitted, skipped_rules })
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, AssetsError> {

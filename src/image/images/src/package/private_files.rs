@@ -1,4 +1,4 @@
-//! The rules by which a file of an assets directory is not published.
+//! The rules by which a file that the [`Filter`] would ship is still not published.
 
 use std::{
     collections::BTreeSet,
@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use build_context::Filter;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::assets::AssetsError;
@@ -16,7 +17,8 @@ pub const IGNORE_FILE: &str = ".assetsignore";
 pub(super) const PROJECT_FILE: &str = "coracle.toml";
 /// These are skipped in a directory with a `coracle.toml`, `package.json` or `wrangler.*`.
 const PROJECT_ENTRIES: &str = "bun.lock bun.lockb coracle.toml dockerfile makefile migrations node_modules \
-    package-lock.json package.json pnpm-lock.yaml target tsconfig.json wrangler.json wrangler.jsonc wrangler.toml yarn.lock";
+    package-lock.json package.json pnpm-lock.yaml target tsconfig.json worker-configuration.d.ts \
+    wrangler.json wrangler.jsonc wrangler.toml yarn.lock";
 const PROJECT_MARKERS: [&str; 5] = [PROJECT_FILE, "package.json", "wrangler.json", "wrangler.jsonc", "wrangler.toml"];
 /// Frameworks write their server into the assets directory under one of these names, as a file or a directory.
 const WORKER_NAMES: [&str; 4] = ["_worker.bundle", "_worker.js", "_worker.mjs", "_worker.ts"];
@@ -38,6 +40,8 @@ pub enum Omission {
     Worker,
     /// It configures another platform.
     Configuration,
+    /// No image may have it.
+    Filtered(build_context::Omission),
 }
 
 impl fmt::Display for Omission {
@@ -51,6 +55,7 @@ impl fmt::Display for Omission {
             },
             Self::Worker => "server code, which does not run here, and so guards no other file",
             Self::Configuration => "rules for Cloudflare, which do not apply here",
+            Self::Filtered(omission) => return omission.fmt(formatter),
         })
     }
 }
@@ -66,13 +71,14 @@ pub(super) fn read_optional(path: &Path) -> Result<String, AssetsError> {
 /// The rules for one directory. All paths are canonical.
 pub(super) struct PrivateFiles<'a> {
     root: &'a Path,
+    filter: &'a Filter,
     ignored: Gitignore,
     sources: BTreeSet<PathBuf>,
 }
 
 impl<'a> PrivateFiles<'a> {
     /// Reads the ignore file of `root`. A line that does not parse is an error, because its files would be published.
-    pub fn read(root: &'a Path, sources: &[PathBuf]) -> Result<Self, AssetsError> {
+    pub fn read(root: &'a Path, filter: &'a Filter, sources: &[PathBuf]) -> Result<Self, AssetsError> {
         let text = read_optional(&root.join(IGNORE_FILE))?;
 
         // wrangler ignores case too.
@@ -82,15 +88,16 @@ impl<'a> PrivateFiles<'a> {
             builder.add_line(None, line)?;
         }
 
-        let sources = sources.iter().filter_map(|source| source.canonicalize().ok()).collect();
-        Ok(Self { root, ignored: builder.build()?, sources })
+        let sources = sources.iter().filter_map(|source| dunce::canonicalize(source).ok()).collect();
+        Ok(Self { root, filter, ignored: builder.build()?, sources })
     }
 
     /// Returns the rule that excludes the last component of `path`, if there is one.
     pub fn check(&self, path: &Path) -> Option<Omission> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Some(Omission::Tooling) };
         let name = name.to_string_lossy().to_ascii_lowercase();
-        if self.is_tooling(dir, &name) || (dir == self.root && RULE_FILES.contains(&name.as_str())) {
+        let is_tooling = self.is_tooling(dir, &name) && !self.filter.names(path);
+        if is_tooling || (dir == self.root && RULE_FILES.contains(&name.as_str())) {
             Some(Omission::Tooling)
         } else if dir == self.root && name == PAGES_ROUTES {
             Some(Omission::Configuration)
@@ -125,7 +132,7 @@ impl<'a> PrivateFiles<'a> {
         if name == "node_modules" && dir == self.root {
             return true;
         }
-        let is_project_entry = name.ends_with(".env") || PROJECT_ENTRIES.split(' ').any(|entry| entry == name);
+        let is_project_entry = PROJECT_ENTRIES.split(' ').any(|entry| entry == name);
         is_project_entry && PROJECT_MARKERS.iter().any(|marker| dir.join(marker).exists())
     }
 }

@@ -55,6 +55,11 @@ impl Cache {
         Ok(output)
     }
 
+    /// Returns the directory for the record of the files that the builds in `dir` have written. It need not exist.
+    pub fn outputs(&self, dir: &Path) -> PathBuf {
+        self.root.join("client/outputs").join(key([dir.as_os_str().as_encoded_bytes()]))
+    }
+
     /// Returns the directory that a language's builder fills.
     pub fn language(&self, name: &str) -> Result<PathBuf, CliError> {
         let dir = self.root.join(name);

@@ -3,6 +3,7 @@
 mod adapter;
 mod cache;
 pub mod linux;
+mod outputs;
 mod packages;
 mod project_files;
 mod rust;
@@ -14,9 +15,11 @@ use std::{
     process::ExitStatus,
 };
 
+use build_context::Filter;
 use serde::Deserialize;
 use spin_app::Source;
 
+pub use self::outputs::with_outputs;
 use self::{linux::LinuxImage, step::Step};
 use super::{
     manifests::WorkloadOptions,
@@ -114,20 +117,33 @@ pub enum Built {
 /// Fails if a tool is missing or fails.
 pub async fn run_command(project: &Project) -> Result<bool, CliError> {
     let Project::Command { dir, line, output } = project else { return Ok(false) };
-    if line.starts_with("npm ") || matches!(**output, Project::Adapted { adapter: Adapter::JavaScript, .. }) {
-        packages::install_npm(dir).await?;
-    }
-    run_shell(dir, line).await?;
+    run_build_line(dir, line, matches!(**output, Project::Adapted { adapter: Adapter::JavaScript, .. })).await?;
     Ok(true)
+}
+
+/// Runs a project's own build, after installing the npm packages that it needs.
+async fn run_build_line(dir: &Path, line: &str, is_javascript: bool) -> Result<(), CliError> {
+    let build = async {
+        if is_javascript || line.starts_with("npm ") {
+            packages::install_npm(dir).await?;
+        }
+        Ok(run_shell(dir, line).await?)
+    };
+    outputs::observe(dir, build).await
 }
 
 /// Builds `project` as the app `name`, after [`run_command`].
 ///
 /// # Errors
 /// Fails if a tool is missing or fails.
-pub async fn build(project: &Project, name: &str, options: &WorkloadOptions) -> Result<Built, CliError> {
+pub async fn build(
+    project: &Project,
+    name: &str,
+    options: &WorkloadOptions,
+    filter: &Filter,
+) -> Result<Built, CliError> {
     let file = match project {
-        Project::Command { output, .. } => return Box::pin(build(output, name, options)).await,
+        Project::Command { output, .. } => return Box::pin(build(output, name, options, filter)).await,
         Project::Adapted { adapter: Adapter::JavaScript, entry: None, .. } => {
             let cause = "the build has generated no wrangler configuration; in coracle.toml, set `build.entry` to the \
                          module that exports `fetch`, or `assets.directory` for a static site";
@@ -136,18 +152,22 @@ pub async fn build(project: &Project, name: &str, options: &WorkloadOptions) -> 
         // A Job is a command, even if it can also start a server.
         Project::Adapted { dir, adapter: Adapter::Go, entry: None } if options.job => Ok(build_go_command(dir).await?),
         Project::Adapted { dir, adapter, entry } => {
-            return match adapter::build(dir, *adapter, entry.as_deref(), name, options).await? {
+            return match adapter::build(dir, *adapter, entry.as_deref(), name, options, filter).await? {
                 Some(contents) => Ok(Built::Adapted(contents, *adapter)),
                 None => Ok(Built::File(build_go_command(dir).await?)),
             };
         }
-        Project::Linux(project) => return Ok(Built::Linux(Box::new(linux::build(project, name, options).await?))),
+        Project::Linux(project) => {
+            return Ok(Built::Linux(Box::new(linux::build(project, name, options, filter).await?)));
+        }
         Project::Site(_) => return Ok(Built::Site),
         Project::Image(reference) => return Ok(Built::Reference(reference.clone())),
         Project::Binary(file) | Project::PrebuiltSpin(file) => Ok(file.clone()),
-        Project::Spin(manifest) => build_spin(manifest).await.map(|()| manifest.clone()),
+        Project::Spin(manifest) => {
+            outputs::observe(parent(manifest), build_spin(manifest)).await.map(|()| manifest.clone())
+        }
         Project::Directory(dir, Language::Rust) => Ok(rust::build(dir).await?),
-        Project::Directory(dir, Language::JavaScript) => build_javascript(dir).await,
+        Project::Directory(dir, Language::JavaScript) => outputs::observe(dir, build_javascript(dir)).await,
         Project::Directory(dir, Language::Python) => build_python(dir).await,
     };
     file.map(Built::File)
@@ -170,7 +190,7 @@ pub async fn check_wasm(project: &Project, name: &str) -> Result<(), CliError> {
 /// # Errors
 /// Fails if a directory is unreadable, or the project is too large.
 pub fn list_files(dir: &Path) -> Result<Vec<String>, CliError> {
-    Ok(project_files::list(dir, None, &[])?.into_iter().map(|file| file.path).collect())
+    Ok(project_files::scan(&Filter::new(dir), None)?.files.into_keys().collect())
 }
 
 async fn build_spin(manifest: &Path) -> Result<(), CliError> {

@@ -75,8 +75,8 @@ impl LinuxProject {
             Err("`build.entry` names no file; to run the output of a build, set `start_command` instead")
         } else if settings.volumes.values().any(|volume| Path::new(APP_DIR).starts_with(&volume.path.0)) {
             Err("a volume at /app would hide the project's files; mount it at a directory below, or use `files`")
-        } else if is_dockerfile && (build.entry.is_some() || build.base.is_some() || build.exclude.is_some()) {
-            Err("`build.entry`, `build.base` and `build.exclude` cannot be used with a Dockerfile")
+        } else if is_dockerfile && (build.entry.is_some() || build.base.is_some()) {
+            Err("`build.entry` and `build.base` cannot be used with a Dockerfile")
         } else if project.start_command.is_some() && !matches!(project.stack, Stack::Python | Stack::Node) {
             Err("`start_command` needs a Python or Node.js app; pass arguments to any other with `args`")
         } else if project.start_command.is_some() && build.entry.is_some() {

@@ -274,6 +274,14 @@ impl Project {
         }
     }
 
+    /// Returns the binary or the Spin manifest, if the project is one.
+    pub fn main_file(&self) -> Option<&Path> {
+        match self {
+            Self::Binary(file) | Self::Spin(file) | Self::PrebuiltSpin(file) => Some(file),
+            _ => None,
+        }
+    }
+
     /// Returns the directory of a static site.
     pub fn site(&self) -> Option<&Path> {
         match self.innermost() {

@@ -47,7 +47,7 @@ impl Sources {
         let paths = Vec::from_iter(paths.map(str::to_owned));
         let is_source = |path: &&String| {
             path.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension))
-                && !path.split('/').any(|name| SKIPPED_DIRS.contains(&name))
+                && !path.split('/').any(|name| name.starts_with('.') || SKIPPED_DIRS.contains(&name))
                 && !["_test.", ".test.", ".spec.", "test_", "conftest"].iter().any(|part| path.contains(part))
         };
 

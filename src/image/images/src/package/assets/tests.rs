@@ -107,6 +107,41 @@ fn rule_files_enter_the_index_and_are_not_published() {
 }
 
 #[test]
+fn restriction_of_another_server_is_an_error() {
+    let with_rules = |file: &str, text: &str| {
+        let dir = site(&["index.html", "staff/pay.html"]);
+        fs::write(dir.path().join(file), text).expect("a file");
+        index(&assets(&dir, None))
+    };
+
+    for (file, text) in [
+        ("_headers", "/staff/*\n  Basic-Auth: a:b"),
+        ("_headers", "/*/*\n  basic-auth : a:b"),
+        ("_redirects", "\n/staff/* /404.html 404!"),
+        ("_redirects", "\n/staff/* 200! Role=admin"),
+        ("_redirects", "\n/staff/* /login 401"),
+        ("_redirects", "\n/Staff/:page /login 302!"),
+        ("netlify.toml", "[[redirects]]\nconditions = {Role = ['admin']}"),
+        ("staff/.htaccess", "\nAuthType Basic"),
+    ] {
+        assert!(matches!(with_rules(file, text), Err(AssetsError::Restriction { line: 2, .. })), "{text}");
+    }
+    for text in
+        ["/* /404.html 404", "/old /new 301!", "https://old.test/* https://new.test/:splat 301!", "# /a /b 404!"]
+    {
+        assert!(with_rules("_redirects", text).is_ok(), "{text}");
+    }
+}
+
+#[test]
+fn ignored_files_and_credentials_are_not_published() {
+    let dir = site(&["index.html", "prod.env", "dump.sql"]);
+    fs::write(dir.path().join(".gitignore"), "*.sql").expect("a file");
+    fs::write(dir.path().join("kubeconfig"), "clusters: []\nusers: [{user: {token: a}}]").expect("a file");
+    assert_eq!(published(&dir), ["/index.html"]);
+}
+
+#[test]
 fn files_that_need_a_handler_are_not_published_without_one() {
     let handler_first = vec!["/*".to_owned()].try_into().expect("a valid pattern");
     let dir = site(&["a"]);
@@ -116,7 +151,8 @@ fn files_that_need_a_handler_are_not_published_without_one() {
 #[test]
 fn project_with_a_handler_and_an_ignore_file_publishes_the_rest() {
     let dir = site(&["coracle.toml", ".assetsignore", "app.js", "app.js~", "app.js.gz", "app.json"]);
-    let listing = asset_dir::list(dir.path(), true, &[dir.path().join("app.js")]).expect("a valid site");
+    let listing =
+        asset_dir::list(dir.path(), &Filter::default(), true, &[dir.path().join("app.js")]).expect("a valid site");
     assert_eq!(Vec::from_iter(listing.files.into_keys()), ["/app.json"]);
 }
 
@@ -150,7 +186,7 @@ fn symlink_is_followed_only_to_a_published_file() {
 fn oversized_site_is_rejected_before_it_is_read() {
     let dir = site(&["a"]);
     File::create(dir.path().join("b")).and_then(|file| file.set_len(BYTES_MAX)).expect("a sparse file");
-    assert!(matches!(asset_dir::list(dir.path(), false, &[]), Err(AssetsError::TooLarge)));
+    assert!(matches!(asset_dir::list(dir.path(), &Filter::default(), false, &[]), Err(AssetsError::TooLarge)));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use build_context::Listing;
 use pod_annotations::key_value::DEFAULT_STORE;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -16,7 +17,7 @@ use crate::{
     platform::PYTHON,
     project_file::settings::Binding,
     run::{
-        build::{BuildError, INSTALL_GO, INSTALL_NODE, INSTALL_PYTHON, Step, cache::Cache, project_files::ProjectFile},
+        build::{BuildError, INSTALL_GO, INSTALL_NODE, INSTALL_PYTHON, Step, cache::Cache},
         manifests::{DEFAULT_PORT, WorkloadOptions},
         project::Adapter,
     },
@@ -53,7 +54,7 @@ impl Builder {
         entry: Option<&str>,
         name: &str,
         options: &WorkloadOptions,
-        files: &[ProjectFile],
+        listing: &Listing,
     ) -> Result<Self, CliError> {
         let cache = Cache::open()?;
         let output = cache.project(dir, name)?;
@@ -66,13 +67,15 @@ impl Builder {
         let assets = options.assets.as_deref().and_then(|assets| dunce::canonicalize(assets).ok());
         let assets_directory =
             assets.map(|assets| assets.strip_prefix(dir).unwrap_or(&assets).to_string_lossy().replace('\\', "/"));
+        // Dot directories have the scripts of tools, which are not the app.
+        let files = listing.files.keys().filter(|path| !path.starts_with('.') && !path.contains("/."));
         let request = json!({
             "project": dir.to_string_lossy(),
             "cache": cache.language(adapter.name())?.to_string_lossy(),
             "release_files": release_files().as_deref().map(Path::to_string_lossy),
             "output": output.to_string_lossy(),
             "entry": entry,
-            "files": Vec::from_iter(files.iter().map(|file| &file.path)),
+            "files": Vec::from_iter(files),
             "has_assets": options.assets.is_some(),
             "assets_directory": assets_directory,
             "volumes": Vec::from_iter(options.mounts.mount_paths()),

@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use build_context::{Filter, Listing};
 use images::package::Contents;
 use serde::Deserialize;
 use serde_json::json;
@@ -49,8 +50,8 @@ pub async fn check(dir: &Path, adapter: Adapter, entry: Option<&str>, name: &str
         needs_packages: bool,
     }
 
-    let files = project_files::list(dir, None, &[])?;
-    let builder = Builder::new(dir, adapter, entry, name, &WorkloadOptions::default(), &files)?;
+    let listing = project_files::scan(&Filter::new(dir), None)?;
+    let builder = Builder::new(dir, adapter, entry, name, &WorkloadOptions::default(), &listing)?;
     if builder.call::<Checked>(json!({"action": "check", "installed": false})).await?.needs_packages {
         packages::install_npm(dir).await?;
         builder.call::<Checked>(json!({"action": "check", "installed": true})).await?;
@@ -68,30 +69,35 @@ pub async fn build(
     entry: Option<&str>,
     name: &str,
     options: &WorkloadOptions,
+    filter: &Filter,
 ) -> Result<Option<PathBuf>, CliError> {
-    let list = || project_files::list(dir, options.assets.as_deref(), &options.exclude);
-    let files = match adapter {
+    let list = || project_files::scan(filter, options.assets.as_deref());
+    let listing = match adapter {
         // The bundler finds the sources.
         Adapter::JavaScript => {
             packages::install_npm(dir).await?;
-            Ok(Vec::new())
+            Ok(Listing::default())
         }
         Adapter::Python => Ok(list()?),
         // A command ships no files, so the error waits until the builder has classified the program.
         Adapter::Go => list(),
     };
 
-    let builder = Builder::new(dir, adapter, entry, name, options, files.as_deref().unwrap_or_default())?;
+    let builder = Builder::new(dir, adapter, entry, name, options, listing.as_ref().unwrap_or(&Listing::default()))?;
     let Response { component, mut layers, mut sources } = builder.call(json!({})).await?;
     let Some(mut component) = component else { return Ok(None) };
 
+    let mut listing = listing?;
     if adapter == Adapter::Go {
+        // The binary has the files of `go:embed`.
+        filter.check_file(super::OUTPUT, &component)?;
         component = embed_world(&component, &builder.adapters.join("wit"), &builder.output)?;
-        // The compiler also finds packages in the directory of the static files, which `files` lacks.
+        // The compiler also finds packages in the directory of the static files, which `listing` lacks.
         sources.extend(options.assets.iter().flat_map(|assets| init::files(assets, "**/*.go")));
+        listing.files.retain(|path, _| !is_go_source(path));
     }
-    let shipped = files?.into_iter().filter(|file| adapter != Adapter::Go || !is_go_source(&file.path));
-    layers.extend(project_files::layers(dir, shipped.collect()));
+    project_files::screen(filter, &mut listing)?;
+    layers.extend(project_files::layers(&listing.files));
 
     let path = builder.output.join(Contents::FILE_NAME);
     let text = serde_json::to_vec(&Contents { component, layers, sources }).map_err(std::io::Error::from);

@@ -1,13 +1,10 @@
 //! Builds a project's Dockerfile with Docker, Podman or Buildah.
+//!
+//! The engine gets a copy of the files that the filter selects, because engines differ in the ignore files that they read.
 
-use std::{
-    fs::{self, File},
-    io::{self, BufRead, BufReader, Read},
-    path::Path,
-    process::Stdio,
-};
+use std::{fs, io, path::Path, process::Stdio};
 
-use flate2::bufread::GzDecoder;
+use build_context::{Filter, Listing, Symlinks};
 use images::ExtractedArchive;
 use serde_json::Value;
 use tokio::process::Command;
@@ -16,33 +13,40 @@ use super::{
     APP_DIR, Context,
     image::Image,
     layer::{Entry, Tree},
+    layer_reader,
 };
 use crate::{
     CliError,
     output::print_hint,
+    platform,
     project_file::FILE_NAME,
-    run::{BuildError, build::Step, linux_pod::USER},
+    run::{
+        BuildError,
+        build::{Step, project_files, with_outputs},
+        linux_pod::USER,
+    },
 };
 
 const ENGINES: [&str; 3] = ["docker", "podman", "buildah"];
 const INSTALL_ENGINE: &str = "a Dockerfile needs one of them installed and running";
-/// These follow the project's own rules, and so override them.
-const IGNORED: &str = "\n**/.git\n**/.env\n**/.env.*\n**/*.env\n";
-const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+/// The engine would apply these again, also to the build's outputs and to `build.include`.
+const IGNORE_FILES: [&str; 2] = [".containerignore", ".dockerignore"];
 
 /// Returns the image of each architecture. Their blobs are in `scratch`.
-pub async fn build(context: &Context<'_>, file: &Path, scratch: &Path) -> Result<Vec<Image>, CliError> {
-    let Context { project, name, options, .. } = context;
-    let dir = &project.dir;
+pub async fn build(context: &mut Context<'_>, file: &Path, scratch: &Path) -> Result<Vec<Image>, CliError> {
+    let Context { name, options, .. } = *context;
     let engine = find_engine().await?;
 
-    // Each engine prefers the ignore file that is named after the Dockerfile.
+    let filter = Filter { dockerfile: Some(file.to_owned()), ..with_outputs(context.filter) };
+    let select = |entry: &build_context::Entry<'_>| Ok::<_, CliError>(!IGNORE_FILES.contains(&entry.path));
+    let mut listing = filter.walk(&filter.project, Symlinks::Keep, select)?;
+    project_files::screen(&filter, &mut listing)?;
+
+    let dir = &scratch.join("context");
+    copy_files(&listing, dir).map_err(CliError::file(dir))?;
+    context.shipped = listing.files.into_keys().collect();
     let copy = scratch.join("Dockerfile");
     fs::copy(file, &copy).map_err(CliError::file(file))?;
-    let own_files =
-        [file.with_added_extension("dockerignore"), dir.join(".containerignore"), dir.join(".dockerignore")];
-    let rules = own_files.iter().find_map(|path| fs_utils::text::read(path).ok()).unwrap_or_default();
-    fs::write(copy.with_added_extension("dockerignore"), rules + IGNORED).map_err(CliError::file(scratch))?;
 
     let mut images = Vec::new();
     for architecture in &options.architectures {
@@ -66,10 +70,30 @@ pub async fn build(context: &Context<'_>, file: &Path, scratch: &Path) -> Result
 
         let manifests = Vec::from_iter(manifests.into_iter().map(|(_, manifest)| manifest));
         let mut image = Image::read(&tag, &manifests, &layout, architecture)?;
+        image.layer_paths().try_for_each(|layer| layer_reader::check(&filter, layer))?;
         adapt(context, &mut image).await?;
         images.push(image);
     }
     Ok(images)
+}
+
+fn copy_files(listing: &Listing, dir: &Path) -> io::Result<()> {
+    let prepare = |path: &str| {
+        let copy = dir.join(path);
+        fs::create_dir_all(copy.parent().unwrap_or(dir)).map(|()| copy)
+    };
+
+    fs::create_dir(dir)?;
+    for path in &listing.empty_dirs {
+        fs::create_dir_all(dir.join(path))?;
+    }
+    for (path, file) in &listing.files {
+        fs::copy(&file.host, prepare(path)?)?;
+    }
+    for (path, target) in &listing.symlinks {
+        platform::symlink(target, prepare(path)?)?;
+    }
+    Ok(())
 }
 
 /// Returns the first engine that works. Docker's client is often installed without a daemon.
@@ -127,21 +151,7 @@ fn look_up_user(image: &Image, name: &str) -> Option<String> {
         return None;
     }
 
-    let passwd = image.layer_paths().rev().find_map(|layer| read_passwd(layer).ok()?)?;
+    let passwd = image.layer_paths().rev().find_map(|layer| layer_reader::read_passwd(layer).ok()?)?;
     let mut users = passwd.lines().map(|line| Vec::from_iter(line.split(':')));
     Some(users.find(|fields| fields[0] == name)?.get(2..4)?.join(":"))
-}
-
-fn read_passwd(layer: &Path) -> io::Result<Option<String>> {
-    let mut file = BufReader::new(File::open(layer)?);
-    let is_compressed = file.fill_buf()?.starts_with(GZIP_MAGIC);
-    let content: Box<dyn Read> = if is_compressed { Box::new(GzDecoder::new(file)) } else { Box::new(file) };
-
-    for entry in tar::Archive::new(content).entries()? {
-        let entry = entry?;
-        if Path::new("/").join(entry.path()?) == Path::new("/etc/passwd") {
-            return io::read_to_string(entry).map(Some);
-        }
-    }
-    Ok(None)
 }

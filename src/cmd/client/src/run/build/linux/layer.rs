@@ -58,6 +58,13 @@ struct Hashed<W> {
     hash: Sha256,
 }
 
+impl Entry {
+    /// Returns a symlink with the target of one on this host.
+    pub fn symlink(target: &Path) -> Self {
+        Self::Symlink(target.to_string_lossy().replace('\\', "/"))
+    }
+}
+
 impl Tree {
     /// Adds an entry and its parent directories. `path` is absolute.
     pub fn add(&mut self, path: &str, entry: Entry) {
@@ -84,7 +91,7 @@ impl Tree {
                 self.add_dir(&path, &host, select)?;
             } else if kind.is_symlink() {
                 let target = fs::read_link(&host).map_err(CliError::file(&host))?;
-                self.add(&path, Entry::Symlink(target.to_string_lossy().replace('\\', "/")));
+                self.add(&path, Entry::symlink(&target));
             } else if kind.is_file() {
                 self.add(&path, Entry::File(host));
             }

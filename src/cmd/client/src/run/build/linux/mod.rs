@@ -14,6 +14,7 @@ mod dockerfile;
 mod entrypoint;
 mod image;
 mod layer;
+mod layer_reader;
 mod node;
 mod node_modules;
 mod python;
@@ -23,6 +24,7 @@ mod sources;
 
 use std::{collections::BTreeMap, path::PathBuf};
 
+use build_context::{Filter, Listing};
 use images::ExtractedImage;
 use serde::Deserialize;
 use serde_json::json;
@@ -33,14 +35,7 @@ use self::{
     image::Image,
     layer::{Entry, Tree},
 };
-use super::{
-    BuildError,
-    adapter::Builder,
-    cache::Cache,
-    packages,
-    project_files::{self, Listing, ProjectFile},
-    run_shell,
-};
+use super::{BuildError, adapter::Builder, cache::Cache, project_files, run_build_line};
 use crate::{
     CliError,
     output::{print_hint, printable},
@@ -63,6 +58,8 @@ pub struct LinuxImage {
     pub content: ExtractedImage,
     /// The location in the sources of a hard-coded database on localhost.
     pub local_database: Option<String>,
+    /// The project's files that it has, or that its Dockerfile could copy.
+    pub files: Vec<String>,
     output: PathBuf,
     /// Holds the blobs that are not in the cache.
     _scratch: TempDir,
@@ -74,9 +71,10 @@ struct Context<'a> {
     name: &'a str,
     options: &'a WorkloadOptions,
     cache: Cache,
-    files: Vec<ProjectFile>,
-    empty_dirs: Vec<String>,
-    /// Set once the sources are packaged.
+    filter: &'a Filter,
+    listing: Listing,
+    /// Set once the sources are packaged, like `local_database`.
+    shipped: Vec<String>,
     local_database: Option<String>,
 }
 
@@ -98,8 +96,13 @@ struct Interpreter {
 ///
 /// # Errors
 /// Fails if a tool is missing or fails, or the base image is unavailable.
-pub async fn build(project: &LinuxProject, name: &str, options: &WorkloadOptions) -> Result<LinuxImage, CliError> {
-    let mut context = Context::new(project, name, options)?;
+pub async fn build(
+    project: &LinuxProject,
+    name: &str,
+    options: &WorkloadOptions,
+    filter: &Filter,
+) -> Result<LinuxImage, CliError> {
+    let mut context = Context::new(project, name, options, filter)?;
     let output = context.cache.project(&project.dir, name)?;
     let scratch = tempfile::tempdir_in(&output).map_err(CliError::file(&output))?;
 
@@ -107,18 +110,24 @@ pub async fn build(project: &LinuxProject, name: &str, options: &WorkloadOptions
     let images = match &project.stack {
         Stack::Dockerfile(file) => {
             context.run_build_command().await?;
-            dockerfile::build(&context, file, scratch.path()).await?
+            dockerfile::build(&mut context, file, scratch.path()).await?
         }
         _ => match context.assemble().await {
             Err(CliError::Build(BuildError::NeedsDockerfile(reason))) if default_file.is_file() => {
                 print_hint(&format!("Using the {DOCKERFILE}, because {reason}"));
-                dockerfile::build(&context, &default_file, scratch.path()).await?
+                dockerfile::build(&mut context, &default_file, scratch.path()).await?
             }
             images => images?,
         },
     };
     let content = image::index(images, scratch.path())?;
-    Ok(LinuxImage { content, local_database: context.local_database, output, _scratch: scratch })
+    Ok(LinuxImage {
+        content,
+        local_database: context.local_database,
+        files: context.shipped,
+        output,
+        _scratch: scratch,
+    })
 }
 
 /// Returns the base image that suits `project`, with its digest if the registry is reachable. A static binary needs none.
@@ -127,7 +136,8 @@ pub async fn build(project: &LinuxProject, name: &str, options: &WorkloadOptions
 /// Fails if the app has no start command.
 pub async fn default_base(project: &LinuxProject, name: &str) -> Result<Option<String>, CliError> {
     let options = WorkloadOptions::default();
-    let context = Context::new(project, name, &options)?;
+    let filter = Filter::new(&project.dir);
+    let context = Context::new(project, name, &options, &filter)?;
     let Some(Interpreter { base, .. }) = context.interpreter().await? else { return Ok(None) };
 
     Ok(Some(base::pin(&base, &context.cache).await.unwrap_or_else(|error| {
@@ -149,12 +159,18 @@ impl LinuxImage {
 }
 
 impl<'a> Context<'a> {
-    fn new(project: &'a LinuxProject, name: &'a str, options: &'a WorkloadOptions) -> Result<Self, CliError> {
-        let Listing { files, empty_dirs } = match project.stack {
+    fn new(
+        project: &'a LinuxProject,
+        name: &'a str,
+        options: &'a WorkloadOptions,
+        filter: &'a Filter,
+    ) -> Result<Self, CliError> {
+        let listing = match project.stack {
             Stack::Dockerfile(_) => Listing::default(),
-            _ => project_files::scan(&project.dir, None, &options.exclude)?,
+            _ => project_files::scan(filter, None)?,
         };
-        Ok(Self { project, name, options, cache: Cache::open()?, files, empty_dirs, local_database: None })
+        let cache = Cache::open()?;
+        Ok(Self { project, name, options, cache, filter, listing, shipped: Vec::new(), local_database: None })
     }
 
     async fn assemble(&mut self) -> Result<Vec<Image>, CliError> {
@@ -167,10 +183,11 @@ impl<'a> Context<'a> {
         }
         let mut images = self.bases(interpreter.as_ref()).await?;
         if self.run_build_command().await? {
-            *self = Self::new(self.project, self.name, self.options)?;
+            *self = Self::new(self.project, self.name, self.options, self.filter)?;
         }
         let sources = sources::package(self, interpreter.is_some()).await?;
         self.local_database = sources.local_database;
+        self.shipped = sources.files;
 
         for (image, architecture) in images.iter_mut().zip(&self.options.architectures) {
             match &interpreter {
@@ -234,10 +251,7 @@ impl<'a> Context<'a> {
             return Ok(false);
         };
 
-        if *stack == Stack::Node || line.starts_with("npm ") {
-            packages::install_npm(dir).await?;
-        }
-        let result = run_shell(dir, &line).await;
+        let result = run_build_line(dir, &line, *stack == Stack::Node).await;
         if result.is_err() && build_command.is_none() {
             print_hint(&format!("If the app runs without that script, set `build.command = \"\"` in {FILE_NAME}"));
         }
@@ -281,6 +295,8 @@ impl<'a> Context<'a> {
             rust::compile(self.project, architecture).await?
         };
 
+        self.filter.check_file(BINARY, &binary)?;
+
         let mut tree = Tree::default();
         tree.add(BINARY, Entry::File(binary));
         image.push(tree.into_layer(&self.cache).await?);
@@ -290,7 +306,7 @@ impl<'a> Context<'a> {
 
     fn builder(&self, adapter: Adapter) -> Result<Builder, CliError> {
         let LinuxProject { dir, entry, .. } = self.project;
-        Builder::new(dir, adapter, entry.as_deref(), self.name, self.options, &self.files)
+        Builder::new(dir, adapter, entry.as_deref(), self.name, self.options, &self.listing)
     }
 
     fn port(&self) -> u16 {

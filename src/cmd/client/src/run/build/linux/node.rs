@@ -2,15 +2,19 @@
 
 use std::{path::Path, process::Stdio};
 
+use build_context::{Filter, Listing, Symlinks};
 use serde_json::Value;
 
-use super::{APP_DIR, Interpreter, layer::Tree};
+use super::Interpreter;
 use crate::{
     CliError,
     project_file::FILE_NAME,
     run::{
         BuildError,
-        build::{INSTALL_NODE, Step},
+        build::{
+            INSTALL_NODE, Step,
+            project_files::{self, HIDDEN_OUTPUTS},
+        },
         project::{
             javascript::{depends_on, expand_scripts},
             linux::LinuxProject,
@@ -26,9 +30,7 @@ const BUILT_SERVERS: [(&str, &str); 3] = [
     ("@astrojs/node", "node dist/server/entry.mjs"),
 ];
 const ENTRIES: [&str; 6] = ["server.js", "index.js", "app.js", "src/server.js", "src/index.js", "src/app.js"];
-/// Build outputs, which the listing of a project skips as dot files.
-const HIDDEN_OUTPUTS: [&str; 2] = [".next", ".output"];
-/// The parts of those that a server does not read. `standalone` has a copy of `.env`.
+/// The parts of [`HIDDEN_OUTPUTS`] that a server does not read. `standalone` has a copy of `.env`.
 const UNUSED_OUTPUTS: [&str; 6] =
     [".next/cache", ".next/dev", ".next/diagnostics", ".next/standalone", ".next/trace", ".next/trace-build"];
 
@@ -64,20 +66,18 @@ pub fn build_command(dir: &Path) -> Option<String> {
     read_package(dir).ok()?["scripts"]["build"].is_string().then(|| "npm run build".to_owned())
 }
 
-/// Returns the outputs of the build that are in dot directories.
-pub fn hidden_outputs(dir: &Path) -> Result<Vec<Tree>, CliError> {
-    let select = |path: &str, host: &Path| {
-        !UNUSED_OUTPUTS.iter().any(|unused| path.ends_with(unused))
-            && !host.file_name().is_some_and(|name| name.to_string_lossy().starts_with(".env"))
-    };
-
-    let mut trees = Vec::new();
-    for name in HIDDEN_OUTPUTS.into_iter().filter(|name| dir.join(name).is_dir()) {
-        let mut tree = Tree::default();
-        tree.add_dir(&format!("{APP_DIR}/{name}"), &dir.join(name), &select)?;
-        trees.push(tree.into_sources());
+/// Lists the outputs of the build that are in dot directories, each with its name.
+pub fn hidden_outputs(filter: &Filter) -> Result<Vec<(&'static str, Listing)>, CliError> {
+    let mut listings = Vec::new();
+    for name in HIDDEN_OUTPUTS.into_iter().filter(|name| filter.project.join(name).is_dir()) {
+        let dir = filter.project.join(name);
+        let filter = Filter { outputs: [dir.clone()].into(), ..filter.clone() };
+        let is_used = |path: &str| !UNUSED_OUTPUTS.contains(&format!("{name}/{path}").as_str());
+        let mut listing = filter.walk(&dir, Symlinks::Keep, |entry| Ok::<_, CliError>(is_used(entry.path)))?;
+        project_files::screen(&filter, &mut listing)?;
+        listings.push((name, listing));
     }
-    Ok(trees)
+    Ok(listings)
 }
 
 /// Returns the major version of the host's Node.js.

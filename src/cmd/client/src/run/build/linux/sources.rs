@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use build_context::Listing;
 use pod_annotations::LOCALHOST_PORT;
 
 use super::{
@@ -15,48 +16,48 @@ use crate::{
     output::print_hint,
     project_file::FILE_NAME,
     run::{
-        build::project_files::{self, ProjectFile},
+        build::project_files,
         project::{Sources, data_paths, listener},
     },
 };
 
 const SEED_DIR: &str = "/opt/seed";
-/// Dot files that have no secrets, and that start commands and release commands read.
-const CONFIGURATION_FILES: [&str; 2] = [".babelrc", ".sequelizerc"];
-const KEY_EXTENSIONS: [&str; 5] = ["", "json", "key", "p8", "pem"];
-const KEY_BYTES_MAX: u64 = 32 << 10;
 
 pub struct Packaged {
     pub layers: Vec<Layer>,
     pub seeds: Vec<Seed>,
+    /// The paths in the project of the files in `layers`.
+    pub files: Vec<String>,
     /// The location of a hard-coded database on localhost.
     pub local_database: Option<String>,
 }
 
 /// Packages the files, and warns of data that is in no volume. Only an image with a shell can seed a volume.
 pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged, CliError> {
-    let Context { project, options, cache, .. } = context;
-    let sources = Sources::read(&project.dir, context.files.iter().map(|file| file.path.as_str()));
+    let Context { project, options, cache, filter, .. } = context;
+    let sources = Sources::read(&project.dir, context.listing.files.keys().map(String::as_str));
     print_warnings(context, &sources);
     let local_database = find_local_database(&sources).filter(|_| !options.host_network);
     if let Some(location) = &local_database {
         print_hint(&format!("warning: {location} {}; read the address from a secret", local_database::WARNING));
     }
 
+    let mut listing = context.listing.clone();
+    listing.files.retain(|path, _| is_read_by_app(context, path));
+    project_files::screen(filter, &mut listing)?;
+
     let mut extras = Tree::default();
     // Many apps exit if this file is missing.
     extras.add(&format!("{APP_DIR}/.env"), Entry::Content(Vec::new()));
-    for dir in &context.empty_dirs {
+    for dir in &listing.empty_dirs {
         extras.add(&format!("{APP_DIR}/{dir}"), Entry::Directory(0o755));
-    }
-    for name in CONFIGURATION_FILES.into_iter().filter(|name| project.dir.join(name).is_file()) {
-        extras.add(&format!("{APP_DIR}/{name}"), Entry::File(project.dir.join(name)));
     }
 
     let mut seeds: Vec<Seed> = Vec::new();
+    let mut files = Vec::new();
     for (file, destination) in options.mounts.linked_files() {
         extras.add(&format!("{APP_DIR}/{file}"), Entry::Symlink(destination.clone()));
-        if !context.files.iter().any(|listed| listed.path == file) {
+        if !listing.files.contains_key(file) {
             continue;
         }
 
@@ -69,14 +70,21 @@ pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged,
             let source = format!("{SEED_DIR}/{file}");
             extras.add(&source, Entry::File(project.dir.join(file)));
             seeds.push(Seed { source, destination });
+            files.push(file.to_owned());
         } else {
             print_hint(&format!("Your {file} is not deployed; the app has its own in a volume"));
         }
     }
 
-    let shipped = context.files.iter().filter(|file| is_shipped(context, file)).cloned().collect();
+    // SQLite's journals belong to the local database.
+    listing.files.retain(|path, _| {
+        let database = ["-wal", "-shm", "-journal"].iter().find_map(|suffix| path.strip_suffix(suffix));
+        !is_in_volume(context, database.unwrap_or(path))
+    });
+    files.extend(listing.files.keys().cloned());
+
     let mut trees = vec![extras];
-    for files in project_files::layers(&project.dir, shipped).into_iter().filter(|files| !files.is_empty()) {
+    for files in project_files::layers(&listing.files).into_iter().filter(|files| !files.is_empty()) {
         let mut tree = Tree::default();
         for (path, host) in files {
             tree.add(&path, Entry::File(host));
@@ -85,38 +93,38 @@ pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged,
         trees.push(if project.stack == Stack::Go { tree } else { tree.into_sources() });
     }
     if project.stack == Stack::Node {
-        trees.extend(node::hidden_outputs(&project.dir)?);
+        for (name, output) in node::hidden_outputs(filter)? {
+            files.extend(output.files.keys().map(|path| format!("{name}/{path}")));
+            trees.push(tree_of(&format!("{APP_DIR}/{name}"), output));
+        }
     }
 
     let mut layers = Vec::new();
     for tree in trees {
         layers.push(tree.into_layer(cache).await?);
     }
-    Ok(Packaged { layers, seeds, local_database })
+    Ok(Packaged { layers, seeds, files, local_database })
 }
 
-fn is_shipped(context: &Context<'_>, file: &ProjectFile) -> bool {
+fn tree_of(dir: &str, listing: Listing) -> Tree {
+    let mut tree = Tree::default();
+    for (path, file) in listing.files {
+        tree.add(&format!("{dir}/{path}"), Entry::Source(file.host));
+    }
+    for (path, target) in listing.symlinks {
+        tree.add(&format!("{dir}/{path}"), Entry::symlink(&target));
+    }
+    tree
+}
+
+fn is_read_by_app(context: &Context<'_>, path: &str) -> bool {
     let Context { project, options, .. } = context;
-    let path = file.path.as_str();
     let is_compiled = match project.stack {
         Stack::Go => project_files::is_go_source(path),
         Stack::Rust => path.ends_with(".rs") || path.ends_with("Cargo.toml") || path.ends_with("Cargo.lock"),
         _ => false,
     };
-    // SQLite's journals belong to the local database.
-    let database = ["-wal", "-shm", "-journal"].iter().find_map(|suffix| path.strip_suffix(suffix)).unwrap_or(path);
-    let host = project.dir.join(path);
-    if is_compiled || is_in_volume(context, database) || options.base_env_file.as_ref() == Some(&host) {
-        return false;
-    }
-
-    let may_be_key =
-        file.bytes <= KEY_BYTES_MAX && KEY_EXTENSIONS.iter().any(|it| host.extension().unwrap_or_default() == *it);
-    if may_be_key && fs_utils::text::read(&host).is_ok_and(|text| text.contains("PRIVATE KEY-----")) {
-        print_hint(&format!("warning: {path} has a private key, and is not deployed; see `coracle secret set --help`"));
-        return false;
-    }
-    true
+    !is_compiled && options.base_env_file != Some(project.dir.join(path))
 }
 
 fn is_in_volume(context: &Context<'_>, path: &str) -> bool {
