@@ -37,7 +37,6 @@ def build(request: Request) -> dict[str, object]:
     warnings += checks.check_imports(project, reachable, installed, built)
     if "django" in installed.owners:
         warnings += checks.check_django_version(installed)
-        warnings += django_settings.check_hosts_and_debug(project, reachable)
         warnings += django_settings.check_uploads(project, reachable, request["volumes"])
 
     config = {

@@ -5,7 +5,6 @@ import posixpath
 import re
 from dataclasses import dataclass
 
-from .coracle_django import LOCAL_HOSTS
 from .errors import BuildError
 from .project import Module, Project
 from .requirements import read_text
@@ -65,25 +64,6 @@ def check_database(project: Project, modules: list[Module]) -> None:
     code = "\n".join(read_text(project.root / file) for file in project.sources)
     if len(re.findall(r"(?m)^[^#\n]*(?:\bDATABASES\b|install_as_MySQLdb)", code)) == 1:
         raise BuildError(f"{problem}, which cannot run in WebAssembly", is_unsupported=True)
-
-
-def check_hosts_and_debug(project: Project, modules: list[Module]) -> list[str]:
-    hosts = find(project, modules, "ALLOWED_HOSTS")
-    if hosts is None:
-        return []
-
-    warnings = []
-    names = hosts.literal()
-    if isinstance(names, list | tuple) and "*" not in names and not LOCAL_HOSTS.issuperset(names):
-        warnings.append(
-            f"{hosts.location}: Django returns 400 for every host but {', '.join(map(str, names))}; add the host of "
-            "the app's URL to ALLOWED_HOSTS"
-        )
-
-    debug = find(project, modules, "DEBUG")
-    if debug and debug.literal() is True:
-        warnings.append(f"{debug.location}: DEBUG = True shows code and settings to every visitor who causes an error")
-    return warnings
 
 
 def check_uploads(project: Project, modules: list[Module], volumes: list[str]) -> list[str]:

@@ -4,7 +4,7 @@ import posixpath
 import re
 from pathlib import Path
 
-from .. import django_settings, entry, requirements
+from .. import entry, requirements
 from ..cache import Cache
 from ..entry import Entry
 from ..errors import BuildError
@@ -37,11 +37,11 @@ def describe(request: DescribeRequest) -> dict[str, object]:
         env = {**_DEFAULT_ENV, "PYTHONPATH": _python_path(["", *entry.source_roots(project)])}
         return {"version": python, "command": command, "env": env, "warnings": []}
 
-    warnings = django_settings.check_hosts_and_debug(project, modules)
+    warnings = []
     if not command:
         server = Server(project, app, modules, lambda: requirements.read(project.root, tools.parse_toml).lines)
         command = server.command(is_entry_fixed=request["entry"] is not None)
-        warnings += server.warnings
+        warnings = server.warnings
     project.save_summaries(output)
     return {"version": python, "command": command, "env": _environment(project, app, modules), "warnings": warnings}
 

@@ -37,6 +37,10 @@ pub const REVISION_LABEL: &str = "coracle.dev/revision";
 pub const ASSETS_LABEL: &str = "coracle.dev/assets";
 /// The environment variable that every Pod gets.
 pub const POD_NAME: &str = "POD_NAME";
+/// The environment variable with the host names of the app's Ingress, separated by commas. Django accepts them.
+pub const INGRESS_HOSTS: &str = "CORACLE_INGRESS_HOSTS";
+/// The same for the app's Service.
+pub const SERVICE_HOSTS: &str = "CORACLE_SERVICE_HOSTS";
 /// Turns the name of a Spin variable, in upper case, into that of an environment variable.
 pub const VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
 /// The container port of a server.
@@ -278,7 +282,7 @@ impl WorkloadOptions {
         let selector = json!({APP_LABEL: name});
         let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
         let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
-        let template = self.template(kind, name, image, secret, defaults, existing);
+        let template = self.template(kind, target, image, secret, defaults, existing);
         let replicas = self.scale(existing);
         let host_port = (self.host_network && kind.is_server()).then(|| self.port.unwrap_or(DEFAULT_PORT));
 
@@ -341,13 +345,14 @@ impl WorkloadOptions {
     fn template(
         &self,
         kind: Kind,
-        name: &str,
+        target: &Target,
         image: &str,
         secret: &str,
         defaults: &[(&str, &str)],
         existing: &Existing,
     ) -> Value {
-        let mut pod = self.pod_spec(kind, name, image, secret);
+        let name = &target.name;
+        let mut pod = self.pod_spec(kind, target, image, secret);
         if let Some(probe) = self.startup_probe(kind, existing) {
             pod["containers"][0]["startupProbe"] = probe;
         }
@@ -396,8 +401,8 @@ impl WorkloadOptions {
         annotations
     }
 
-    fn pod_spec(&self, kind: Kind, name: &str, image: &str, secret: &str) -> Value {
-        let mut container = json!({"name": name, "image": image, "env": self.env(secret)});
+    fn pod_spec(&self, kind: Kind, target: &Target, image: &str, secret: &str) -> Value {
+        let mut container = json!({"name": target.name, "image": image, "env": self.env(target, secret)});
         if !self.arguments.is_empty() {
             container["args"] = self.arguments.iter().map(|argument| escape(argument)).collect();
         }
@@ -437,7 +442,7 @@ impl WorkloadOptions {
     }
 
     /// The last value of a repeated name wins, because server-side apply rejects duplicates.
-    fn env(&self, secret: &str) -> Vec<Value> {
+    fn env(&self, target: &Target, secret: &str) -> Vec<Value> {
         let variables = self.variable.iter().map(|(name, value)| (variable_env(name), value));
         let given = self.base_env.iter().chain(&self.env).map(|(name, value)| (name.clone(), value)).chain(variables);
 
@@ -445,6 +450,12 @@ impl WorkloadOptions {
         let field = json!({"apiVersion": "v1", "fieldPath": "metadata.name"});
         let pod_name = json!({"name": POD_NAME, "valueFrom": {"fieldRef": field}});
         let mut env = BTreeMap::from([(POD_NAME.to_owned(), pod_name)]);
+        if self.adapter == Some(Adapter::Python) || self.is_linux_target() {
+            let hosts = [(INGRESS_HOSTS, self.hosts.join(",")), (SERVICE_HOSTS, service_hosts(target))];
+            for (name, value) in hosts.into_iter().filter(|(_, value)| !value.is_empty()) {
+                env.insert(name.to_owned(), json!({"name": name, "value": value}));
+            }
+        }
         env.extend(given.map(|(name, value)| (name.clone(), json!({"name": name, "value": escape(value)}))));
         for name in self.mounts.secret_names() {
             let source = json!({"secretKeyRef": {"name": secret, "key": name}});
@@ -486,6 +497,10 @@ fn variable(text: &str) -> Result<(String, String), String> {
         None => {}
     }
     Ok((name, value))
+}
+
+fn service_hosts(Target { namespace, name }: &Target) -> String {
+    format!("{name},{name}.{namespace},{name}.{namespace}.svc,{name}.{namespace}.svc.cluster.local")
 }
 
 fn ingress_spec(kind: Kind, service: &str, hosts: &[String]) -> Value {
@@ -567,6 +582,18 @@ mod tests {
             {"name": "SPIN_VARIABLE_API_KEY", "value": "k"},
         ]);
         assert_eq!(container(&workload(true, &arguments).unwrap())["env"], expected);
+    }
+
+    #[test]
+    fn python_app_gets_its_own_host_names() {
+        let mut options = parse_workload(&["--host", "a.example", "--host", "b.example"]);
+        options.adapter = Some(Adapter::Python);
+
+        let env = options.env(&Target { namespace: "shop".to_owned(), name: "cart".to_owned() }, "secret");
+
+        let service = "cart,cart.shop,cart.shop.svc,cart.shop.svc.cluster.local";
+        assert!(env.contains(&json!({"name": INGRESS_HOSTS, "value": "a.example,b.example"})), "{env:?}");
+        assert!(env.contains(&json!({"name": SERVICE_HOSTS, "value": service})), "{env:?}");
     }
 
     #[test]

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{
     Served, foreign_fields, linux_pod,
-    manifests::{ASSETS_LABEL, POD_NAME, VARIABLE_PREFIX, WorkloadOptions},
+    manifests::{ASSETS_LABEL, INGRESS_HOSTS, POD_NAME, SERVICE_HOSTS, VARIABLE_PREFIX, WorkloadOptions},
 };
 use crate::{
     apps::data::{Data, Location, annotations},
@@ -191,9 +191,11 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
     let mut settings = BTreeSet::new();
     // A secret of `coracle secret` stays set when it is no longer required.
     for variable in env(template).filter(|variable| !secret::is_requirement(variable, app)) {
+        let is_generated = [INGRESS_HOSTS, SERVICE_HOSTS].contains(&variable.name.as_str())
+            || (variable.name == POD_NAME && variable.value_from.is_some());
         if is_secret(variable) {
             settings.insert(secret_variable(&variable.name));
-        } else if variable.name != POD_NAME || variable.value_from.is_none() {
+        } else if !is_generated {
             settings.insert(plain_variable(&variable.name));
         }
     }
