@@ -7,10 +7,13 @@ use tempfile::TempDir;
 
 use super::{
     cli, expect_exit, get,
-    notes_api::curl,
+    notes_api::{curl, wait_until},
     projects::{build_and_deploy, build_caches, copy},
 };
-use crate::cluster::{Cluster, coracle, root};
+use crate::{
+    cluster::{Cluster, coracle, root},
+    http,
+};
 
 #[test]
 fn oldest_fastapi_runs_with_rust_extensions() {
@@ -56,6 +59,12 @@ fn django_works(requirement: &str) {
     assert!(get(address, "/admin/login/").contains("/static/admin/css/base.css"));
     assert!(get(address, "/static/admin/css/base.css").contains("--primary"));
     assert_eq!(get(address, "/epoch"), "1970-01-01 05:30:00 +0530 IST");
+
+    let status = |host| http::get_from_host(address, host, "/epoch").expect("get response").code;
+    assert_eq!(["app.default.svc", "evil.example"].map(status), [200, 400]);
+    let failure = http::get(address, "/fail").expect("get response");
+    assert!(failure.code == 500 && !failure.body.contains("ZeroDivisionError"), "{failure:?}");
+    wait_until(|| expect_exit(0, &mut cli(&cluster, &["logs", "app"])).0, |log| log.contains("ZeroDivisionError"));
 
     let script = "from mysite import queries; queries.print_differences()";
     let command = ["task", "app", "--", "python", "manage.py", "shell", "--no-imports", "-c", script];
