@@ -45,7 +45,8 @@ fn find_omitted(filter: &Filter, mounted: &[PathBuf]) -> Result<Option<(String, 
     let visited = BTreeSet::from_iter(mounted.iter().flat_map(|path| path.ancestors()));
     let select = |entry: &Entry<'_>| Ok::<_, CliError>(visited.contains(entry.host));
     let listing = with_outputs(filter).walk(&filter.project, Symlinks::Keep, select)?;
-    Ok(listing.omitted.into_iter().find(|(path, _)| filter.project.join(path).is_file()))
+    let matters = |path: &str| filter.project.join(path).is_file() && !path.ends_with(".DS_Store");
+    Ok(listing.omitted.into_iter().find(|(path, _)| matters(path)))
 }
 
 /// Returns the host files of the app's own code and data, without its packages and its adapter.

@@ -7,13 +7,19 @@ use std::{
     sync::LazyLock,
 };
 
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{
+    Engine,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use memchr::memmem;
 use regex::bytes::{Regex, RegexBuilder};
 
-use crate::{Error, Filter, Listing, Omission};
+use crate::{Error, Filter, Listing, Omission, rules::is_registry_setting};
 
 /// Only the start of a larger file is examined. A project without a Dockerfile is limited to the same size.
 const SCANNED_BYTES_MAX: u64 = 256 << 20;
+/// A binary could have the content of a smaller file by chance.
+const EMBEDDED_BYTES_MIN: u64 = 12;
 const UTF_16_BOM: &[u8] = b"\xff\xfe";
 
 /// The start of a format whose only purpose can be to hold a credential: PEM, DER, PuTTY, age, Coracle's tokens and key files, a
@@ -34,7 +40,6 @@ static SIGNATURES: LazyLock<Vec<Signature>> = LazyLock::new(|| {
     let pem = format!(
         r#"(?x) {pem_header} (\\[nr] | [\s"'`+,\\] | (Comment|DEK-Info|Proc-Type|Version):[^\n\\]*)* [A-Za-z0-9+/]{{60}}"#
     );
-    let base64_pem = r"LS0tLS1CRUdJTiB(QUklWQVRF|SU0EgUFJJVkFURS|FQyBQUklWQVRF|PUEVOU1NIIFBSSVZBVEUg)[A-Za-z0-9+/]{60}";
     // PKCS #8, PKCS #1, SEC 1 and PKCS #12.
     let der = r"(?s)\A\x30(\x82..|\x81.|.)\x02\x01(\x00\x30.\x06|\x00\x02\x82|\x01\x04|\x03\x30)";
     let kubeconfig = [r#"\busers"?:"#, r#"\bclusters"?:"#, r#"\b(client-key-data|password|token)"?:"#];
@@ -45,13 +50,25 @@ static SIGNATURES: LazyLock<Vec<Signature>> = LazyLock::new(|| {
         Signature::inconclusive(Credential::ClusterKeys, &[r"\Acoracle-(keys|snapshot) \d"]),
         Signature::inconclusive(Credential::PrivateKey, &[pem_header]),
         Signature::conclusive(Credential::PrivateKey, &[&pem]),
-        Signature::conclusive(Credential::PrivateKey, &[base64_pem]),
         Signature::conclusive(Credential::PrivateKey, &[der]),
         Signature::conclusive(Credential::PrivateKey, &[r#""kty" *:"#, r#""d" *: *"[\w-]{43,}""#]),
         Signature::conclusive(Credential::PrivateKey, &[r"\APuTTY-User-Key-File-"]),
         Signature::conclusive(Credential::PrivateKey, &["AGE-SECRET-KEY-1[0-9A-Z]{58}"]),
     ]
 });
+
+/// Base64 text that starts like a credential, as in a Secret or a variable of CI. One pattern for each is faster to search for.
+static BASE64: LazyLock<Vec<Regex>> = LazyLock::new(|| {
+    // Each has a multiple of three bytes, so that its encoding does not depend on what follows.
+    let starts = ["-----BEGI", "apiVersio", "clusters:", "coracl", "eyJ", "{\n ", "{\"a", "{\"k", "{\"t"];
+    Vec::from(
+        starts.map(|start| compile(&format!(r"{}[A-Za-z0-9+/]{{40}}(\r?\n *|[A-Za-z0-9+/])*", STANDARD.encode(start)))),
+    )
+});
+
+/// A literal token in the settings of a package manager.
+static REGISTRY_TOKEN: LazyLock<Regex> =
+    LazyLock::new(|| compile(r#"(?m)^[^#;\n]*(_auth|_authToken|_password|npmAuthToken)"? *[=:] *["']?[\w+/-]{8}"#));
 
 /// Captures the claims.
 static JWT: LazyLock<Regex> = LazyLock::new(|| compile(r"eyJ[\w-]+\.(eyJ[\w-]+)\.[\w-]{40}"));
@@ -69,6 +86,8 @@ pub enum Credential {
     ClusterKeys,
     /// A private key, such as the one that signs a channel.
     PrivateKey,
+    /// The token of a package registry. It counts only in a finished image, since a Dockerfile's earlier stages need it.
+    RegistryToken,
 }
 
 /// Patterns that together identify a credential.
@@ -114,10 +133,33 @@ impl Filter {
     /// # Errors
     /// Fails if it is unreadable, or has a credential.
     pub fn check(&self, name: &str, content: impl Read) -> Result<(), Error> {
-        match self.find(name, &read(content).map_err(Error::read(Path::new(name)))?) {
-            Some(Finding { credential, .. }) => Err(Error::Credential { path: name.to_owned(), credential }),
+        let path = Path::new(name);
+        let content = read(content).map_err(Error::read(path))?;
+        let has_token = is_registry_setting(path) && !self.names(path) && REGISTRY_TOKEN.is_match(&content);
+
+        let found = self.find(name, &content).map(|finding| finding.credential);
+        match found.or(has_token.then_some(Credential::RegistryToken)) {
+            Some(credential) => Err(Error::Credential { path: name.to_owned(), credential }),
             None => Ok(()),
         }
+    }
+
+    /// Checks a binary that was compiled from the project of `listing`. Compilers embed files regardless of this filter.
+    ///
+    /// # Errors
+    /// Fails like [`Self::check`], and if the binary has the content of an omitted file.
+    pub fn check_binary(&self, name: &str, host: &Path, listing: &Listing) -> Result<(), Error> {
+        let binary = fs::read(host).map_err(Error::read(host))?;
+        // `build.exclude` lists the files that the app does not read at run time, so it may well embed them.
+        for (path, &omission) in listing.omitted.iter().filter(|(_, omission)| **omission != Omission::Excluded) {
+            let file = listing.root.join(path);
+            let sizes = EMBEDDED_BYTES_MIN..binary.len() as u64;
+            let could_fit = file.metadata().is_ok_and(|metadata| metadata.is_file() && sizes.contains(&metadata.len()));
+            if could_fit && fs::read(file).is_ok_and(|content| memmem::find(&binary, &content).is_some()) {
+                return Err(Error::Embedded { path: path.clone(), omission });
+            }
+        }
+        self.check(name, binary.as_slice())
     }
 
     /// Checks a file of this host under `name`.
@@ -133,13 +175,14 @@ impl Filter {
         let text = content.starts_with(UTF_16_BOM).then(|| fs_utils::text::decode(content).ok()).flatten();
         let content = text.as_ref().map_or(content, String::as_bytes);
 
-        let is_whole_file = CREDENTIAL_FILE.is_match(content);
-        let applies = |signature: &&Signature| is_whole_file || signature.is_conclusive;
-        let matches = |signature: &&Signature| signature.patterns.iter().all(|pattern| pattern.is_match(content));
-        let matched = SIGNATURES.iter().filter(applies).filter(matches).map(|signature| signature.credential);
+        let mut is_whole_file = CREDENTIAL_FILE.is_match(content);
+        let mut credentials = Vec::from_iter(identify(content));
+        for encoded in BASE64.iter().flat_map(|pattern| pattern.find_iter(content)) {
+            is_whole_file |= encoded.start() == 0;
+            credentials.extend(identify(&decode_base64(encoded.as_bytes())));
+        }
 
-        let token = has_service_account_token(content).then_some(Credential::Token);
-        let credential = matched.chain(token).min()?;
+        let credential = credentials.into_iter().min()?;
         let is_allowed = credential == Credential::PrivateKey && self.names(Path::new(name));
         (!is_allowed).then_some(Finding { credential, is_whole_file })
     }
@@ -148,12 +191,13 @@ impl Filter {
 impl Credential {
     /// Returns the ways to fix the file at `path`.
     pub(crate) fn advice(self, path: &str) -> String {
-        let advice = "pass that with `coracle secret set`, or list the file in .dockerignore, or else in .gitignore";
+        let advice = "remove it, or leave the file out with an ignore file or Spin's `exclude_files`. An app can get it from \
+                      `coracle secret set`";
         match self {
-            Self::PrivateKey => {
-                format!("{advice}. If the key is not secret, add {path:?} to `build.include` of coracle.toml")
+            Self::PrivateKey | Self::RegistryToken => {
+                format!("{advice}. If it is not secret, add {path:?} to `build.include` of coracle.toml")
             }
-            _ => advice.to_owned(),
+            Self::Kubeconfig | Self::Token | Self::ClusterKeys => advice.to_owned(),
         }
     }
 }
@@ -165,6 +209,7 @@ impl fmt::Display for Credential {
             Self::Token => "a token for a cluster",
             Self::ClusterKeys => "a cluster's keys or snapshot",
             Self::PrivateKey => "a private key",
+            Self::RegistryToken => "the token of a package registry",
         })
     }
 }
@@ -177,6 +222,22 @@ impl Signature {
     fn inconclusive(credential: Credential, patterns: &[&str]) -> Self {
         Self { is_conclusive: false, ..Self::conclusive(credential, patterns) }
     }
+}
+
+/// Prefers a cluster's credential to a private key, which `build.include` could allow.
+fn identify(content: &[u8]) -> Option<Credential> {
+    let is_credential_file = CREDENTIAL_FILE.is_match(content);
+    let applies = |signature: &&Signature| is_credential_file || signature.is_conclusive;
+    let matches = |signature: &&Signature| signature.patterns.iter().all(|pattern| pattern.is_match(content));
+    let matched = SIGNATURES.iter().filter(applies).filter(matches).map(|signature| signature.credential);
+    matched.chain(has_service_account_token(content).then_some(Credential::Token)).min()
+}
+
+/// `text` has no padding, and may have line breaks.
+fn decode_base64(text: &[u8]) -> Vec<u8> {
+    let mut digits = Vec::from_iter(text.iter().copied().filter(|byte| !byte.is_ascii_whitespace()));
+    digits.resize(digits.len().next_multiple_of(4), b'A');
+    STANDARD.decode(digits).unwrap_or_default()
 }
 
 fn has_service_account_token(content: &[u8]) -> bool {

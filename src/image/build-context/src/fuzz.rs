@@ -11,15 +11,17 @@ fn ignore_file() {
     let project = tempfile::tempdir().unwrap();
     fs::create_dir_all(project.path().join("a/b.sql")).unwrap();
 
-    Fuzzer::new("ignore_file", ["*.sql\n!a/**\n/[a-c]/{d}\n**.log\\#"]).iterations(200).run_text(|rules| {
-        for path in [".gitignore", ".dockerignore"].map(|name| project.path().join(name)) {
-            fs::write(&path, rules).unwrap();
-            let listing = Filter::default().walk(project.path(), Symlinks::Follow, |_| Ok::<_, Error>(true));
-            fs::remove_file(path).unwrap();
-            listing.map_err(|error| error.to_string())?;
-        }
-        Ok(())
-    });
+    Fuzzer::new("ignore_file", ["*.sql\n!a/**\n/[a-c]/{d}\n**.log\\#"]).iterations(200).memory_limit_mib(64).run_text(
+        |rules| {
+            for path in [".gitignore", ".dockerignore"].map(|name| project.path().join(name)) {
+                fs::write(&path, rules).unwrap();
+                let listing = Filter::default().walk(project.path(), Symlinks::Follow, |_| Ok::<_, Error>(true));
+                fs::remove_file(path).unwrap();
+                listing.map_err(|error| error.to_string())?;
+            }
+            Ok(())
+        },
+    );
 }
 
 #[test]

@@ -2,13 +2,13 @@
 
 use std::{
     collections::HashMap,
-    io::ErrorKind,
+    io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
-use crate::{Error, Filter};
+use crate::{Error, Filter, rules::git};
 
 const GITIGNORE: &str = ".gitignore";
 /// In order of precedence. A Dockerfile's own `NAME.dockerignore` precedes them.
@@ -65,6 +65,11 @@ impl IgnoreFiles {
         })
     }
 
+    /// Whether `dir` is ignored, or has a pattern such as `dist/*`.
+    pub fn ignores_all_in(&mut self, dir: &Path) -> Result<bool, Error> {
+        Ok(self.find(&dir.join(ANY_FILE), false)?.is_some())
+    }
+
     /// Whether a rule can bring back a file of an ignored directory, which only Docker allows.
     pub fn has_exceptions(&self) -> bool {
         matches!(self, Self::Docker(rules) if rules.num_whitelists() > 0)
@@ -74,7 +79,10 @@ impl IgnoreFiles {
 impl GitIgnores {
     fn new(top: &Path) -> Result<Self, Error> {
         let (user, _invalid_lines) = GitignoreBuilder::new(top).build_global();
-        let excludes = vec![read_git(top, &top.join(".git/info/exclude"))?, user];
+        // In a worktree or a submodule, `.git` is a file that names the directory.
+        let linked = top.join(".git").is_file().then(|| git(top, &["rev-parse", "--git-path", "info/exclude"]));
+        let repository = linked.as_deref().map(str::trim_end).filter(|path| !path.is_empty());
+        let excludes = vec![read_git(top, &top.join(repository.unwrap_or(".git/info/exclude")))?, user];
         Ok(Self { top: top.to_owned(), excludes, files: HashMap::new(), ignored_dirs: HashMap::new() })
     }
 
@@ -109,7 +117,7 @@ impl GitIgnores {
 
 /// `path` need not exist.
 fn read_git(dir: &Path, path: &Path) -> Result<Gitignore, Error> {
-    let text = match fs_utils::text::read(path) {
+    let text = match read_text(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(Gitignore::empty());
         }
@@ -125,7 +133,7 @@ fn read_git(dir: &Path, path: &Path) -> Result<Gitignore, Error> {
 }
 
 fn read_docker(project: &Path, path: &Path) -> Result<Gitignore, Error> {
-    let text = fs_utils::text::read(path).map_err(Error::read(path))?;
+    let text = read_text(path).map_err(Error::read(path))?;
     let invalid = |source| Error::IgnoreFile { path: path.to_owned(), source };
 
     let mut builder = GitignoreBuilder::new(project);
@@ -146,6 +154,15 @@ fn read_docker(project: &Path, path: &Path) -> Result<Gitignore, Error> {
         }
     }
     builder.build().map_err(invalid)
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    let text = fs_utils::text::read(path)?;
+    // PowerShell's `>>` appends UTF-16 to any file, and such a rule would match nothing.
+    if text.contains('\0') {
+        return Err(io::Error::new(ErrorKind::InvalidData, "it mixes encodings; save the file as UTF-8"));
+    }
+    Ok(text)
 }
 
 /// Braces are alternatives for the `ignore` crate, but ordinary characters for Git and Docker.

@@ -47,6 +47,8 @@ pub struct Filter {
     pub exclude: Vec<Pattern>,
     /// The files and directories that the project's build has written.
     pub outputs: BTreeSet<PathBuf>,
+    /// Directories that are outputs if they are ignored as a whole, even if the build has found them up to date.
+    pub output_dirs: BTreeSet<PathBuf>,
     /// The Dockerfile that builds the project, which may have an ignore file of its own.
     pub dockerfile: Option<PathBuf>,
 }
@@ -95,6 +97,14 @@ pub enum Error {
         /// The kind of credential.
         credential: Credential,
     },
+    /// A compiler has embedded a file that is left out.
+    #[error("failed to package the program, because it embeds {path}: {omission}")]
+    Embedded {
+        /// The path in the project.
+        path: String,
+        /// The rule that excludes it.
+        omission: Omission,
+    },
 }
 
 impl Filter {
@@ -112,7 +122,7 @@ impl Filter {
     /// Whether `build.include` has this very path. A glob or a directory is no consent to ship a secret.
     pub fn names(&self, path: &Path) -> bool {
         let literal = Pattern::escape(&self.name(path));
-        self.include.iter().any(|pattern| pattern.as_str() == literal)
+        self.include.iter().any(|pattern| pattern.as_str().trim_start_matches('/') == literal.trim_start_matches('/'))
     }
 }
 

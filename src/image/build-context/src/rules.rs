@@ -49,8 +49,7 @@ impl<'a> Rules<'a> {
         if self.matches(&filter.exclude, path) {
             return Ok(Some(Omission::Excluded));
         }
-        let is_output = path.ancestors().any(|part| filter.outputs.contains(part));
-        if !path.starts_with(root) || is_output || self.matches(&filter.include, path) {
+        if !path.starts_with(root) || self.is_output(path)? || self.matches(&filter.include, path) {
             return Ok(None);
         }
 
@@ -66,12 +65,23 @@ impl<'a> Rules<'a> {
         Ok((is_untracked && !is_registry_setting(path)).then_some(Omission::Untracked))
     }
 
+    fn is_output(&mut self, path: &Path) -> Result<bool, Error> {
+        let filter = self.filter;
+        for dir in path.ancestors().filter(|dir| filter.output_dirs.contains(*dir)) {
+            if self.ignore_files.ignores_all_in(dir)? {
+                return Ok(true);
+            }
+        }
+        Ok(path.ancestors().any(|part| filter.outputs.contains(part)))
+    }
+
     /// Whether `build.include` may match a file below `dir`.
     fn may_include_below(&self, dir: &Path) -> bool {
         let dir = format!("{}/", self.filter.name(dir));
         self.filter.include.iter().any(|pattern| {
-            let literal = pattern.as_str().split(['*', '?', '[']).next().unwrap_or_default();
-            literal.starts_with(&dir) || (literal != pattern.as_str() && dir.starts_with(literal))
+            let pattern = pattern.as_str().trim_start_matches('/');
+            let literal = pattern.split(['*', '?', '[']).next().unwrap_or_default();
+            literal.starts_with(&dir) || (literal != pattern && dir.starts_with(literal))
         })
     }
 
@@ -89,7 +99,9 @@ impl<'a> Rules<'a> {
     fn matches(&self, patterns: &[Pattern], path: &Path) -> bool {
         let Ok(relative) = path.strip_prefix(&self.filter.project) else { return false };
         let parts = || relative.ancestors().filter(|part| !part.as_os_str().is_empty());
-        patterns.iter().any(|pattern| parts().any(|part| pattern.matches_path(part)))
+        // As in an ignore file, a leading slash stands for the project.
+        let spellings = || parts().flat_map(|part| [part.to_owned(), Path::new("/").join(part)]);
+        patterns.iter().any(|pattern| spellings().any(|part| pattern.matches_path(&part)))
     }
 }
 
@@ -106,7 +118,7 @@ fn own_parts<'a>(root: &'a Path, path: &'a Path) -> impl Iterator<Item = &'a Pat
     path.ancestors().take_while(move |part| !root.starts_with(part))
 }
 
-fn is_registry_setting(path: &Path) -> bool {
+pub fn is_registry_setting(path: &Path) -> bool {
     REGISTRY_SETTINGS.iter().any(|name| path.ends_with(name))
 }
 
@@ -136,8 +148,11 @@ fn tracked_files(dir: &Path) -> BTreeSet<PathBuf> {
         return BTreeSet::new();
     }
 
-    let mut git = Command::new("git");
-    git.args(["ls-files", "-z", "--recurse-submodules"]).current_dir(dir).stdin(Stdio::null());
-    let names = git.output().map(|output| output.stdout).unwrap_or_default();
-    String::from_utf8_lossy(&names).split_terminator('\0').map(|name| dir.join(name)).collect()
+    git(dir, &["ls-files", "-z", "--recurse-submodules"]).split_terminator('\0').map(|name| dir.join(name)).collect()
+}
+
+/// Returns Git's output, which is empty if Git fails or is not installed.
+pub fn git(dir: &Path, arguments: &[&str]) -> String {
+    let output = Command::new("git").args(arguments).current_dir(dir).stdin(Stdio::null()).output();
+    String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).into_owned()
 }

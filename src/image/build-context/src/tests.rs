@@ -123,6 +123,64 @@ fn project_in_an_ignored_directory_keeps_its_own_rules() {
 }
 
 #[test]
+fn output_directory_counts_only_if_it_is_ignored_as_a_whole() {
+    let mut project = Project::new("dist/app.js dist/app.log build/a build/secret.log");
+    project.write(".gitignore", "dist/*\n*.log");
+    project.filter.output_dirs = ["build", "dist"].map(|dir| project.path(dir)).into();
+    assert_eq!(project.shipped(""), "build/a dist/app.js dist/app.log");
+}
+
+#[test]
+fn exclusions_of_the_repository_apply_in_its_worktrees() {
+    let mut project = Project::new("a");
+    for command in ["init -q", "add a", "-c user.name=a -c user.email=a@b.test commit -qm a", "worktree add -q tree"] {
+        project.git(command);
+    }
+    project.write(".git/info/exclude", "local");
+    project.write("tree/local", "");
+    project.filter.project = project.path("tree");
+    assert_eq!(project.shipped(""), "a");
+}
+
+#[test]
+fn pattern_may_start_with_a_slash() {
+    let mut project = Project::new("private/a data/models/b");
+    project.write(".gitignore", "data");
+    project.include(&["/data/models"]);
+    project.filter.exclude = vec![Pattern::new("/private").unwrap()];
+    assert_eq!(project.shipped(""), "data/models/b");
+}
+
+#[test]
+fn ignore_file_with_mixed_encodings_is_an_error() {
+    let project = Project::new("b");
+    project.write(".gitignore", "first\nb\0\r\0\n\0");
+    assert!(matches!(project.list(""), Err(Error::Read { .. })));
+}
+
+#[test]
+fn finished_image_has_no_token_of_a_package_registry() {
+    let check = |line: &str| Filter::default().check("/app/.npmrc", line.as_bytes());
+    assert!(check("//registry.test/:_authToken=${NPM_TOKEN}").is_ok());
+    assert!(check("//registry.test/:_authToken=npm_0123456789").is_err());
+}
+
+#[test]
+fn binary_embeds_no_omitted_file() {
+    let project = Project::new("");
+    project.write("static/prod.env", "PASSWORD=correct-horse");
+    let check = |content: &str| {
+        project.write("app", content);
+        project.filter.check_binary("app", &project.path("app"), &project.list("").unwrap())
+    };
+
+    assert!(check("a program with only its own text").is_ok());
+    assert!(
+        matches!(check("[PASSWORD=correct-horse]"), Err(Error::Embedded { path, .. }) if path == "static/prod.env")
+    );
+}
+
+#[test]
 fn dot_files_are_shipped_if_git_tracks_them() {
     let project = Project::new(".babelrc .secrets public/.well-known/a .npmrc .env.production");
     project.git("init -q");
@@ -160,7 +218,10 @@ fn files_of_credentials_are_omitted_under_any_name() {
     let kubeconfig = "apiVersion: v1\nclusters: []\nusers:\n- user:\n    token: abc\n";
     let utf_16 = Vec::from_iter(format!("\u{feff}{kubeconfig}").encode_utf16().flat_map(u16::to_le_bytes));
     let secret = format!("kind: Secret\ndata:\n  tls.key: {}", STANDARD.encode(pem("EC PRIVATE KEY")));
-    let files: [(Vec<u8>, Credential); 10] = [
+    let wrapped = Vec::from_iter(STANDARD.encode(pem("PRIVATE KEY")).as_bytes().chunks(76)).join(&b'\n');
+    let files: [(Vec<u8>, Credential); 12] = [
+        (STANDARD.encode(kubeconfig).into(), Credential::Kubeconfig),
+        (wrapped, Credential::PrivateKey),
         (kubeconfig.into(), Credential::Kubeconfig),
         (utf_16, Credential::Kubeconfig),
         (r#"{"kind": "Config", "clusters": [], "users": [{"client-key-data": "a"}]}"#.into(), Credential::Kubeconfig),

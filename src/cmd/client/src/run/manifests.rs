@@ -133,8 +133,6 @@ pub struct WorkloadOptions {
     #[arg(skip)]
     pub(super) bindings: BTreeMap<String, Binding>,
     #[arg(skip)]
-    pub(super) exclude: Vec<glob::Pattern>,
-    #[arg(skip)]
     pub(super) service_links: Option<bool>,
     /// The adapter that the build has put the app into.
     #[arg(skip)]

@@ -24,6 +24,7 @@ const PROJECT_MARKERS: [&str; 5] = [PROJECT_FILE, "package.json", "wrangler.json
 const WORKER_NAMES: [&str; 4] = ["_worker.bundle", "_worker.js", "_worker.mjs", "_worker.ts"];
 /// At the top of the directory, these become a part of the index.
 const RULE_FILES: [&str; 2] = [HeaderRules::FILE_NAME, Redirects::FILE_NAME];
+pub(super) const NETLIFY_CONFIG: &str = "netlify.toml";
 /// Cloudflare Pages reads this at the top of the directory.
 const PAGES_ROUTES: &str = "_routes.json";
 
@@ -129,7 +130,7 @@ impl<'a> PrivateFiles<'a> {
         }
 
         // Some bundlers write a `node_modules` further down, which the site needs.
-        if name == "node_modules" && dir == self.root {
+        if ["node_modules", NETLIFY_CONFIG].contains(&name) && dir == self.root {
             return true;
         }
         let is_project_entry = PROJECT_ENTRIES.split(' ').any(|entry| entry == name);

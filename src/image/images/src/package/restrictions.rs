@@ -8,10 +8,12 @@ use std::{
 
 use regex::Regex;
 
-use super::{Assets, AssetsError, private_files::read_optional};
+use super::{
+    Assets, AssetsError,
+    private_files::{NETLIFY_CONFIG, read_optional},
+};
 use crate::assets::{HeaderRules, Redirects};
 
-const NETLIFY_CONFIG: &str = "netlify.toml";
 const APACHE_CONFIG: &str = ".htaccess";
 
 static BASIC_AUTH: LazyLock<Regex> = LazyLock::new(|| compile(r"(?i)^\s*basic-auth\s*:"));
@@ -21,6 +23,9 @@ static DENIAL: LazyLock<Regex> = LazyLock::new(|| compile(r"(?i)^[^#]*\s(role=|4
 static FORCED: LazyLock<Regex> = LazyLock::new(|| compile(r"^[^#]*\s\d{3}!"));
 static NETLIFY_DENIAL: LazyLock<Regex> =
     LazyLock::new(|| compile(r#"(?i)^[^#]*(\b(basic-auth|role)["']?\s*=|\bstatus\s*=\s*40[13]\b)"#));
+/// Captures the source of a redirect.
+static NETLIFY_SOURCE: LazyLock<Regex> = LazyLock::new(|| compile(r#"^\s*from\s*=\s*["']([^"']*)"#));
+static NETLIFY_FORCE: LazyLock<Regex> = LazyLock::new(|| compile(r"(?m)^\s*force\s*=\s*true"));
 /// An indented denial is in a block for dot files and backups, as in HTML5 Boilerplate.
 static APACHE_DENIAL: LazyLock<Regex> =
     LazyLock::new(|| compile(r"(?i)^(\s*AuthType\s|Deny\s+from\s|Require\s+(all\s+denied|ip|local))"));
@@ -43,12 +48,20 @@ pub(super) fn check(
         skipped.contains(&number) && (DENIAL.is_match(line) || hides_files(line))
     })?;
 
-    let netlify = [&assets.directory, &assets.filter.project].into_iter().filter(|dir| dir.is_dir());
-    let netlify = netlify.map(|dir| (dir.join(NETLIFY_CONFIG), &NETLIFY_DENIAL));
-    let dirs = BTreeSet::from_iter(files.keys().flat_map(|path| Path::new(&path[1..]).ancestors().skip(1)));
-    let apache = dirs.into_iter().map(|dir| (assets.directory.join(dir).join(APACHE_CONFIG), &APACHE_DENIAL));
-    for (path, denial) in netlify.chain(apache) {
-        reject(&assets.filter.name(&path), &read_optional(&path)?, |_, line| denial.is_match(line))?;
+    for dir in [&assets.directory, &assets.filter.project].into_iter().filter(|dir| dir.is_dir()) {
+        let text = read_optional(&dir.join(NETLIFY_CONFIG))?;
+        let forced =
+            Vec::from_iter(text.split("[[").filter(|table| NETLIFY_FORCE.is_match(table)).flat_map(str::lines));
+        let hides_files = |line: &str| {
+            forced.contains(&line) && NETLIFY_SOURCE.captures(line).is_some_and(|source| covers_any(&source[1], files))
+        };
+        reject(NETLIFY_CONFIG, &text, |_, line| NETLIFY_DENIAL.is_match(line) || hides_files(line))?;
+    }
+
+    for dir in BTreeSet::from_iter(files.keys().flat_map(|path| Path::new(&path[1..]).ancestors().skip(1))) {
+        let path = dir.join(APACHE_CONFIG);
+        let text = read_optional(&assets.directory.join(&path))?;
+        reject(&path.to_string_lossy(), &text, |_, line| APACHE_DENIAL.is_match(line))?;
     }
     Ok(())
 }

@@ -18,8 +18,8 @@ use super::{cache::Cache, project_files::is_tool_dir};
 use crate::CliError;
 
 const RECORD_FILE: &str = "outputs.json";
-/// These count as a whole once a build has run, because the first one here may have found them up to date.
-const USUAL_DIRS: [&str; 4] = ["build", "dist", "lib", "out"];
+/// The first build that is observed may find these up to date.
+const USUAL_DIRS: [&str; 2] = ["build", "dist"];
 const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
 /// The size and modification time of each file, by its path in the project.
@@ -59,8 +59,8 @@ pub fn with_outputs(filter: &Filter) -> Filter {
 
     let project = &filter.project;
     let unchanged = record.into_iter().filter(|(path, state)| state_of(&project.join(path)) == Some(*state));
-    let paths = unchanged.map(|(path, _)| path).chain(USUAL_DIRS.map(str::to_owned));
-    filter.outputs.extend(paths.map(|path| project.join(path)));
+    filter.outputs.extend(unchanged.map(|(path, _)| project.join(path)));
+    filter.output_dirs.extend(USUAL_DIRS.map(|dir| project.join(dir)));
     filter
 }
 

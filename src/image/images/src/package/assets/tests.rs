@@ -122,6 +122,7 @@ fn restriction_of_another_server_is_an_error() {
         ("_redirects", "\n/staff/* /login 401"),
         ("_redirects", "\n/Staff/:page /login 302!"),
         ("netlify.toml", "[[redirects]]\nconditions = {Role = ['admin']}"),
+        ("netlify.toml", "[[redirects]]\nfrom = '/staff/*'\nstatus = 404\nforce = true"),
         ("staff/.htaccess", "\nAuthType Basic"),
     ] {
         assert!(matches!(with_rules(file, text), Err(AssetsError::Restriction { line: 2, .. })), "{text}");

@@ -322,7 +322,7 @@ async fn packaging_is_reproducible_and_matches_import() {
     let second = project(&SPIN_FILES);
     let artifact = Artifact::from_path(first.path()).expect("a valid project");
     let other = Artifact::from_path(&second.path().join("spin.toml")).expect("a valid project");
-    assert_eq!(artifact, Artifact { sources: artifact.sources.clone(), ..other });
+    assert_eq!(artifact, Artifact { sources: artifact.sources.clone(), mounted: artifact.mounted.clone(), ..other });
 
     let node = Node::new();
     let image = node.import_path(first.path()).await.expect("import succeeds");

@@ -89,8 +89,7 @@ pub async fn build(
 
     let mut listing = listing?;
     if adapter == Adapter::Go {
-        // The binary has the files of `go:embed`.
-        filter.check_file(super::OUTPUT, &component)?;
+        filter.check_binary(super::OUTPUT, &component, &listing)?;
         component = embed_world(&component, &builder.adapters.join("wit"), &builder.output)?;
         // The compiler also finds packages in the directory of the static files, which `listing` lacks.
         sources.extend(options.assets.iter().flat_map(|assets| init::files(assets, "**/*.go")));

@@ -4,7 +4,7 @@
 
 use std::{fs, io, path::Path, process::Stdio};
 
-use build_context::{Filter, Listing, Symlinks};
+use build_context::{Filter, Listing, Omission, Symlinks};
 use images::ExtractedArchive;
 use serde_json::Value;
 use tokio::process::Command;
@@ -37,14 +37,14 @@ pub async fn build(context: &mut Context<'_>, file: &Path, scratch: &Path) -> Re
     let Context { name, options, .. } = *context;
     let engine = find_engine().await?;
 
-    let filter = Filter { dockerfile: Some(file.to_owned()), ..with_outputs(context.filter) };
+    let filter = Filter { dockerfile: Some(file.to_owned()), ..with_outputs(&context.filter) };
     let select = |entry: &build_context::Entry<'_>| Ok::<_, CliError>(!IGNORE_FILES.contains(&entry.path));
     let mut listing = filter.walk(&filter.project, Symlinks::Keep, select)?;
     project_files::screen(&filter, &mut listing)?;
 
     let dir = &scratch.join("context");
     copy_files(&listing, dir).map_err(CliError::file(dir))?;
-    context.shipped = listing.files.into_keys().collect();
+    context.shipped = listing.files.keys().cloned().collect();
     let copy = scratch.join("Dockerfile");
     fs::copy(file, &copy).map_err(CliError::file(file))?;
 
@@ -54,7 +54,11 @@ pub async fn build(context: &mut Context<'_>, file: &Path, scratch: &Path) -> Re
         let platform = format!("--platform=linux/{architecture}");
         let mut build = Step::new(dir, engine, &["build", &platform, "--tag", &tag], INSTALL_ENGINE);
         build.command.arg("--file").arg(&copy).arg(".").env("DOCKER_BUILDKIT", "1").env("BUILDAH_LAYERS", "true");
-        build.run().await?;
+        let result = build.run().await;
+        if result.is_err() && listing.omitted.values().any(|omission| matches!(omission, Omission::Ignored(_))) {
+            print_hint(&format!("If the Dockerfile copies an ignored file, list it in `build.include` of {FILE_NAME}"));
+        }
+        result?;
 
         // Buildah would split an absolute path of Windows at its colon.
         let save: &[&str] = match engine {

@@ -71,7 +71,7 @@ struct Context<'a> {
     name: &'a str,
     options: &'a WorkloadOptions,
     cache: Cache,
-    filter: &'a Filter,
+    filter: Filter,
     listing: Listing,
     /// Set once the sources are packaged, like `local_database`.
     shipped: Vec<String>,
@@ -102,7 +102,7 @@ pub async fn build(
     options: &WorkloadOptions,
     filter: &Filter,
 ) -> Result<LinuxImage, CliError> {
-    let mut context = Context::new(project, name, options, filter)?;
+    let mut context = Context::new(project, name, options, filter.clone())?;
     let output = context.cache.project(&project.dir, name)?;
     let scratch = tempfile::tempdir_in(&output).map_err(CliError::file(&output))?;
 
@@ -136,8 +136,7 @@ pub async fn build(
 /// Fails if the app has no start command.
 pub async fn default_base(project: &LinuxProject, name: &str) -> Result<Option<String>, CliError> {
     let options = WorkloadOptions::default();
-    let filter = Filter::new(&project.dir);
-    let context = Context::new(project, name, &options, &filter)?;
+    let context = Context::new(project, name, &options, Filter::new(&project.dir))?;
     let Some(Interpreter { base, .. }) = context.interpreter().await? else { return Ok(None) };
 
     Ok(Some(base::pin(&base, &context.cache).await.unwrap_or_else(|error| {
@@ -163,11 +162,11 @@ impl<'a> Context<'a> {
         project: &'a LinuxProject,
         name: &'a str,
         options: &'a WorkloadOptions,
-        filter: &'a Filter,
+        filter: Filter,
     ) -> Result<Self, CliError> {
         let listing = match project.stack {
             Stack::Dockerfile(_) => Listing::default(),
-            _ => project_files::scan(filter, None)?,
+            _ => project_files::scan(&filter, None)?,
         };
         let cache = Cache::open()?;
         Ok(Self { project, name, options, cache, filter, listing, shipped: Vec::new(), local_database: None })
@@ -182,8 +181,12 @@ impl<'a> Context<'a> {
             print_hint(&printable(&format!("The app starts with `{command}`; to change that, set `start_command`")));
         }
         let mut images = self.bases(interpreter.as_ref()).await?;
-        if self.run_build_command().await? {
-            *self = Self::new(self.project, self.name, self.options, self.filter)?;
+        let has_built = self.run_build_command().await?;
+        if let Some(interpreter) = interpreter.as_ref().filter(|_| self.project.stack == Stack::Node) {
+            self.filter.output_dirs.extend(node::script_dirs(&self.filter.project, &interpreter.command));
+        }
+        if has_built || !self.filter.output_dirs.is_empty() {
+            self.listing = project_files::scan(&self.filter, None)?;
         }
         let sources = sources::package(self, interpreter.is_some()).await?;
         self.local_database = sources.local_database;
@@ -295,7 +298,7 @@ impl<'a> Context<'a> {
             rust::compile(self.project, architecture).await?
         };
 
-        self.filter.check_file(BINARY, &binary)?;
+        self.filter.check_binary(BINARY, &binary, &self.listing)?;
 
         let mut tree = Tree::default();
         tree.add(BINARY, Entry::File(binary));

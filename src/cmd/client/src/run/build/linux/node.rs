@@ -1,6 +1,9 @@
 //! Derives the version, the build and the start command of a Node.js app.
 
-use std::{path::Path, process::Stdio};
+use std::{
+    path::{Path, PathBuf},
+    process::Stdio,
+};
 
 use build_context::{Filter, Listing, Symlinks};
 use serde_json::Value;
@@ -66,6 +69,27 @@ pub fn build_command(dir: &Path) -> Option<String> {
     read_package(dir).ok()?["scripts"]["build"].is_string().then(|| "npm run build".to_owned())
 }
 
+/// Returns the directories above the scripts that `command` runs. If one is ignored, a compiler has written it.
+pub fn script_dirs(project: &Path, command: &str) -> Vec<PathBuf> {
+    let spellings = |word: &str| ["", ".js", "/index.js"].map(|suffix| project.join(format!("{word}{suffix}")));
+    let is_script = |path: &PathBuf| {
+        path.extension().is_some_and(|extension| ["cjs", "js", "mjs"].iter().any(|it| extension == *it))
+            && path.is_file()
+    };
+
+    let mut dirs = Vec::new();
+    for script in command.split([' ', '"', '\'']).flat_map(spellings).filter(is_script) {
+        dirs.extend(
+            script
+                .ancestors()
+                .skip(1)
+                .take_while(|dir| *dir != project && dir.starts_with(project))
+                .map(Path::to_owned),
+        );
+    }
+    dirs
+}
+
 /// Lists the outputs of the build that are in dot directories, each with its name.
 pub fn hidden_outputs(filter: &Filter) -> Result<Vec<(&'static str, Listing)>, CliError> {
     let mut listings = Vec::new();
@@ -120,6 +144,18 @@ fn select_version(range: &str, host: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn directory_of_the_start_script_is_an_output_and_that_of_its_data_is_not() {
+        let project = tempfile::tempdir().unwrap();
+        for path in ["compiled/main.js", "data/dev.db"].map(|path| project.path().join(path)) {
+            std::fs::create_dir(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+        }
+
+        let dirs = script_dirs(project.path(), "node ./compiled/main --database data/dev.db");
+        assert_eq!(dirs, [project.path().join("compiled")]);
+    }
 
     #[test]
     fn version_is_the_hosts_unless_the_project_excludes_it() {
