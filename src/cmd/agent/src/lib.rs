@@ -64,6 +64,8 @@ pub struct Config {
     pub kubelet: kubelet::Options,
     /// The `coracle` binary, which is started again as the runtime.
     pub executable: PathBuf,
+    /// Whether this process is the trial of an upgrade, which must write nothing that the previous release cannot use.
+    pub is_trial: bool,
     /// Overrides the Node's `spec.podCIDR`.
     pub pod_cidr: Option<String>,
     /// The IP on which NodePorts listen.
@@ -343,6 +345,7 @@ impl Agent {
             node_ip: config.node_ip,
             node_ipv6: config.node_ipv6,
             root_dir: config.data_dir.path().join(data_dir::KUBELET),
+            is_trial: config.is_trial,
             volumes_dir: config.data_dir.path().join("volumes"),
             client,
             watches: network.watches.clone(),

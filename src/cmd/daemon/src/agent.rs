@@ -39,7 +39,7 @@ use crate::{
         images::ImageOptions,
         registration::RegistrationOptions,
     },
-    upgrade::{UpgradeOptions, agent_identity},
+    upgrade::{UpgradeOptions, agent_identity, trial},
 };
 
 /// How long start-up waits for the kubelet to correct the status of existing Pods.
@@ -470,6 +470,7 @@ async fn config(
         data_dir,
         identity,
         executable: current_executable()?,
+        is_trial: trial::is_running(),
         pod_cidr: None,
         node_ip,
         node_ipv6,

@@ -166,10 +166,11 @@ async fn set_up(
     let observer = manager.observer.clone();
     let root = manager.node.root_dir.clone();
     let uid = pod.uid().to_owned();
+    let is_trial = manager.is_trial;
     blocking::run(move || {
         for (volume, plugin, path, setup) in writes {
             let started_at = Instant::now();
-            let linked = tmpfs::link(&root, &uid, &path).map_err(SetupError::Tmpfs);
+            let linked = tmpfs::link(&root, &uid, &path, is_trial).map_err(SetupError::Tmpfs);
             let applied = linked.and_then(|()| setup.apply(&path, owners.group));
             observer.volume_set_up(plugin, applied.is_ok(), started_at.elapsed());
             applied.map_err(|source| VolumeError { volume, source })?;

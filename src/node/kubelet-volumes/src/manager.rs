@@ -29,6 +29,7 @@ pub struct VolumeManager {
     pub(crate) plugins: Arc<Plugins>,
     pub(crate) agent_socket: Option<PathBuf>,
     pub(crate) disk_budget: DiskBudget,
+    pub(crate) is_trial: bool,
     pub(crate) observer: Arc<dyn SetupObserver>,
     pub(crate) deferrals: Deferrals,
     pub(crate) directory_users: DirectoryUsers,
@@ -38,13 +39,14 @@ pub struct VolumeManager {
 
 impl VolumeManager {
     /// Creates a manager without mounts. The runtime requests deferred volumes on `agent_socket`; without one, all
-    /// volumes are written in advance.
+    /// volumes are written in advance. `is_trial` is set during the trial of an upgrade.
     pub fn new(
         node: NodeContext,
         plugins: Arc<Plugins>,
         local: LocalVolumes,
         agent_socket: Option<PathBuf>,
         disk_budget: DiskBudget,
+        is_trial: bool,
         observer: Arc<dyn SetupObserver>,
     ) -> Self {
         Self {
@@ -55,6 +57,7 @@ impl VolumeManager {
             plugins,
             agent_socket,
             disk_budget,
+            is_trial,
             observer,
             deferrals: Deferrals::default(),
             directory_users: DirectoryUsers::default(),

@@ -132,7 +132,7 @@ pub(super) fn remove_pod(pod_dir: &Path) -> io::Result<()> {
 }
 
 /// Makes the `volume` directory of the Pod `uid` resolve to the tmpfs, if it can hold secrets.
-pub(super) fn link(root: &Path, uid: &str, volume: &Path) -> io::Result<()> {
+pub(super) fn link(root: &Path, uid: &str, volume: &Path, is_trial: bool) -> io::Result<()> {
     let volumes = pod_directory(root, uid).join("volumes");
     let Some(name) = SENSITIVE_DIRS.into_iter().find(|name| volume.starts_with(volumes.join(name))) else {
         return Ok(());
@@ -140,6 +140,11 @@ pub(super) fn link(root: &Path, uid: &str, volume: &Path) -> io::Result<()> {
     let link = volumes.join(name);
     // Containers that an earlier release has started have a directory on disk mounted, and still need its updates.
     if link.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+        return Ok(());
+    }
+
+    // A failed trial returns to the previous release, whose workers may not be able to read the tmpfs.
+    if is_trial && !link.is_symlink() {
         return Ok(());
     }
 
@@ -155,4 +160,19 @@ pub(super) fn link(root: &Path, uid: &str, volume: &Path) -> io::Result<()> {
         symlink(Path::new("../../..").join(TMPFS_DIR).join("pods").join(target), link)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trial_of_an_upgrade_creates_no_symlink() {
+        let root = tempfile::tempdir().unwrap();
+        let secrets = pod_directory(root.path(), "uid").join("volumes/kubernetes.io~secret");
+
+        link(root.path(), "uid", &secrets.join("token"), true).unwrap();
+
+        assert!(!secrets.is_symlink());
+    }
 }

@@ -73,6 +73,8 @@ pub struct Config {
     pub node_ipv6: Option<Ipv6Addr>,
     /// The directory for Pod volumes and termination messages.
     pub root_dir: PathBuf,
+    /// Whether this process is the trial of an upgrade, which must write nothing that the previous release cannot use.
+    pub is_trial: bool,
     /// The directory for provisioned local volumes, which outlive their Pods.
     pub volumes_dir: PathBuf,
     /// An API client authenticated as `system:node:NAME`.

@@ -292,7 +292,15 @@ fn build_context(
     let plugins = Arc::new(Plugins::new(node.clone(), files.clone()));
     let agent_socket = config.agent_socket.as_ref().map(|socket| socket.path().to_owned());
     let disk_budget = config.options.eviction.disk_budget();
-    let volumes = VolumeManager::new(node, plugins.clone(), local_volumes, agent_socket, disk_budget, metrics.clone());
+    let volumes = VolumeManager::new(
+        node,
+        plugins.clone(),
+        local_volumes,
+        agent_socket,
+        disk_budget,
+        config.is_trial,
+        metrics.clone(),
+    );
 
     Ok(Context {
         extensions: Mutex::default(),
