@@ -23,7 +23,7 @@ pub const VARIABLE: &str = "CORACLE_RUNTIME_FINGERPRINT";
 /// restart the Pods under investigation.
 const INHERITED: [&str; 6] = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 
-/// Hashes the arguments, the inherited environment, the files that either names, and the limit on open files.
+/// Hashes the arguments, the inherited environment, the files that either names, the limit on open files, and the mount namespace.
 pub fn of(command: &RuntimeCommand) -> io::Result<String> {
     let mut command = command.clone();
     // The Pod CIDR is only a default until the kubelet sends the Node's, and `coracle up` passes it only on its first start.
@@ -38,6 +38,8 @@ pub fn of(command: &RuntimeCommand) -> io::Result<String> {
         settings.push(std::env::var_os(name).unwrap_or_default());
     }
     settings.push(format!("{:?}", getrlimit(Resource::Nofile).maximum).into());
+    // A runtime in another one would not see the agent's mounts, such as the tmpfs of Secret volumes.
+    settings.push(fs::read_link("/proc/self/ns/mnt").unwrap_or_default().into());
     Ok(hash(&settings))
 }
 
