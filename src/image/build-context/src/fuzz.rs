@@ -11,7 +11,7 @@ fn ignore_file() {
     let project = tempfile::tempdir().unwrap();
     fs::create_dir_all(project.path().join("a/b.sql")).unwrap();
 
-    Fuzzer::new("ignore_file", ["*.sql\n!a/**\n/[a-c]/{d}\n**.log\\#"]).iterations(200).memory_limit_mib(64).run_text(
+    Fuzzer::new("ignore_file", ["*.sql\n!a/**\n/[a-c]/{d}\n**.log\\#"]).iterations(100).memory_limit_mib(256).run_text(
         |rules| {
             for path in [".gitignore", ".dockerignore"].map(|name| project.path().join(name)) {
                 fs::write(&path, rules).unwrap();

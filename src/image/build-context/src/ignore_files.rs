@@ -13,6 +13,8 @@ use crate::{Error, Filter, rules::git};
 const GITIGNORE: &str = ".gitignore";
 /// In order of precedence. A Dockerfile's own `NAME.dockerignore` precedes them.
 const DOCKERIGNORE: [&str; 2] = [".containerignore", ".dockerignore"];
+/// Compiled patterns take up to 2,000 times the size of their text.
+const BYTES_MAX: usize = 128 << 10;
 /// A name that only a pattern for all files of a directory matches.
 const ANY_FILE: &str = "\u{1}";
 
@@ -158,6 +160,11 @@ fn read_docker(project: &Path, path: &Path) -> Result<Gitignore, Error> {
 
 fn read_text(path: &Path) -> io::Result<String> {
     let text = fs_utils::text::read(path)?;
+    if text.len() > BYTES_MAX {
+        let problem = format!("it exceeds {} KiB; list directories instead of their files", BYTES_MAX >> 10);
+        return Err(io::Error::new(ErrorKind::FileTooLarge, problem));
+    }
+
     // PowerShell's `>>` appends UTF-16 to any file, and such a rule would match nothing.
     if text.contains('\0') {
         return Err(io::Error::new(ErrorKind::InvalidData, "it mixes encodings; save the file as UTF-8"));

@@ -152,10 +152,12 @@ fn pattern_may_start_with_a_slash() {
 }
 
 #[test]
-fn ignore_file_with_mixed_encodings_is_an_error() {
+fn ignore_file_with_mixed_encodings_or_beyond_the_limit_is_an_error() {
     let project = Project::new("b");
-    project.write(".gitignore", "first\nb\0\r\0\n\0");
-    assert!(matches!(project.list(""), Err(Error::Read { .. })));
+    for rules in ["first\nb\0\r\0\n\0", &"*.a\n".repeat(40_000)] {
+        project.write(".gitignore", rules);
+        assert!(matches!(project.list(""), Err(Error::Read { .. })));
+    }
 }
 
 #[test]
