@@ -16,6 +16,11 @@ pub fn error_chain(error: &(dyn Error + 'static)) -> String {
     causes(error).map(ToString::to_string).reduce(join).unwrap_or_default()
 }
 
+/// Replaces control characters, so that text from a module or an API object cannot drive a terminal.
+pub fn printable(line: &str) -> String {
+    line.replace(char::is_control, "\u{fffd}")
+}
+
 /// Returns the valid name that is most similar to a misspelt one, for an error message.
 pub fn nearest<'a>(name: &str, valid: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let name = name.to_ascii_lowercase();
