@@ -1,4 +1,7 @@
 //! A client for core NATS, whose delivery is at most once.
+//!
+//! `async-nats` 0.53 accepts no stream or connector, and its codec is private. It resolves names and opens sockets itself, so
+//! its connections would have the worker's network and DNS instead of the Pod's, which [`Host::connect`] provides.
 
 use std::{
     fmt, io,

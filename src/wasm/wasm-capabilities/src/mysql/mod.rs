@@ -1,4 +1,8 @@
 //! Spin's MySQL interface, for MySQL and MariaDB. Connections are pooled per container, and reset between guests.
+//!
+//! `mysql_async` 0.37 accepts no stream or connector. It resolves names and opens sockets itself, so its connections would have
+//! the worker's network and DNS instead of the Pod's, which [`Host::connect`] provides. This module uses its codec,
+//! `mysql_common`, for packets, values and authentication, and frames the packets itself to charge them to the Pod's memory.
 
 mod adapters;
 mod channel;

@@ -1,4 +1,9 @@
 //! The packets that an MQTT 3.1.1 or 5 client sends and receives.
+//!
+//! [`Version::read`] returns a `PUBLISH` before its payload, so that the inbox can wait for capacity, charge the Pod's memory, or
+//! skip a message that is too large. The codecs of `rumqttc` 0.25, its fork `rumqttc-v4-next` 0.34 and `mqtt-proto` 0.4 return a
+//! `PUBLISH` only with its whole payload, which can have 256 MiB. The first two have a size limit, but it fails the connection
+//! before the packet ID is known, so a persistent session would receive the same message again after every reconnect.
 
 use bytes::{Buf, BufMut};
 use futures::FutureExt;
