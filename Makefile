@@ -160,7 +160,8 @@ lint:
 	@PATH="$(CARGO_TARGET_DIR)/cargo-deny/bin:$$PATH" cargo deny --locked --log-level error check licenses bans sources
 	@.tools/venv/bin/lychee --offline --include-fragments --no-progress '*.md' 'wasm-examples/*.md' 'wasm-examples/*/*.md' docs
 	@shellcheck -x .ci/run scripts/*.sh scripts/setup/*.sh scripts/toolchain/* packaging/*.sh packaging/*/*.sh packaging/debian/p* tests/*/*.sh tests/system/guest/*.sh
-	@if [ -x .tools/bin/actionlint ] || [ "$$CI" = true ]; then .tools/bin/actionlint; else echo "SKIPPED actionlint: not installed"; fi
+	@if [ -x .tools/bin/actionlint ] || [ "$$CI" = true ] || [ "$$REQUIRE_SETUP" = true ]; then .tools/bin/actionlint; \
+		else echo "SKIPPED actionlint: not installed"; fi
 	@.tools/venv/bin/ruff check --no-cache --quiet packaging tests/system
 	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 packaging tests/system
 	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict packaging tests/system

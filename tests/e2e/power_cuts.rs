@@ -15,9 +15,8 @@ const CHILD_TEST: &str = "power_cuts::power_cuts_in_namespaces";
 
 #[test]
 fn server_recovers_from_every_power_cut() {
-    if let Some(obstacle) = process::obstacle() {
-        test_support::skip!("{obstacle}");
-    }
+    let obstacle = process::obstacle();
+    test_support::require_kernel!(obstacle.is_none(), "{}", obstacle.unwrap_or_default());
     // Re-execute this test binary in namespaces where it can mount file systems.
     let arguments = ["--exact", CHILD_TEST, "--ignored", "--nocapture", "--test-threads=1"];
     let output =
@@ -39,9 +38,8 @@ fn power_cuts_in_namespaces() {
 #[test]
 fn replicated_sqlite_keeps_every_commit_when_its_servers_lose_power() {
     if !namespaces::inside() {
-        if let Some(obstacle) = process::obstacle() {
-            test_support::skip!("{obstacle}");
-        }
+        let obstacle = process::obstacle();
+        test_support::require_kernel!(obstacle.is_none(), "{}", obstacle.unwrap_or_default());
         let test = "power_cuts::replicated_sqlite_keeps_every_commit_when_its_servers_lose_power";
         let status = namespaces::run_inside(["--exact", test, "--nocapture"]).expect("run unshare");
         return assert!(status.success(), "the re-executed test failed, see its output above: {status}");

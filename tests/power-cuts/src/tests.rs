@@ -38,9 +38,8 @@ fn text(output: &Output) -> String {
 
 #[test]
 fn acknowledged_writes_survive_power_cuts() {
-    if let Some(obstacle) = process::obstacle() {
-        test_support::skip!("{obstacle}");
-    }
+    let obstacle = process::obstacle();
+    test_support::require_kernel!(obstacle.is_none(), "{}", obstacle.unwrap_or_default());
     let output = inside("tests::lives_with_fsync");
     assert!(output.status.success(), "{}", text(&output));
 }
@@ -58,9 +57,8 @@ fn lives_with_fsync() {
 
 #[test]
 fn detects_lost_writes_when_fsync_is_ignored() {
-    if let Some(obstacle) = process::obstacle() {
-        test_support::skip!("{obstacle}");
-    }
+    let obstacle = process::obstacle();
+    test_support::require_kernel!(obstacle.is_none(), "{}", obstacle.unwrap_or_default());
     let output = inside("tests::lives_without_fsync");
     assert!(output.status.success(), "{}", text(&output));
 }

@@ -1,6 +1,6 @@
 //! Utilities shared by the workspace's tests. Only the benchmarks have it as a regular dependency.
 //!
-//! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
+//! - [`require_root!`], [`require_kernel!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it in CI.
 //! - [`tool`] locates a program that `scripts/setup.sh` has fetched, and [`require_tool!`] skips a test without it.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
 //! - [`HostImage`] and [`base_images`] are stand-ins for public Linux images.
@@ -42,7 +42,7 @@ pub use recording_server::RecordingServer;
 pub use registry::FakeRegistry;
 pub use s3::S3Server;
 pub use shared_code::SharedCode;
-pub use skip::{check_precondition, check_root};
+pub use skip::{check_precondition, check_root, report_kernel_skip};
 pub use slot::Slot;
 pub use tools::{checkout, guest_file, has_tool, path_with_tools, tool};
 pub use vault::VaultServer;

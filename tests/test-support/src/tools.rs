@@ -5,7 +5,7 @@ use std::{env, ffi::OsString, path::PathBuf};
 /// Skips the rest of the test unless the [`tool`](crate::tool) is installed.
 ///
 /// # Panics
-/// Panics instead of skipping when `CI=true`.
+/// Panics instead of skipping when `CI=true` or `REQUIRE_SETUP=true`.
 #[macro_export]
 macro_rules! require_tool {
     ($name:literal) => {

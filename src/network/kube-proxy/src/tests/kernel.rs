@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Service;
 use proptest::{collection::vec, prelude::*, strategy::ValueTree, test_runner::TestRunner};
 use rustix::net::{AddressFamily, SocketType};
 use serde_json::{Value, json};
-use test_support::{require_root, skip_unless};
+use test_support::{require_kernel, require_root};
 use tokio::{io::AsyncReadExt, sync::watch, time::timeout};
 
 use super::{
@@ -225,7 +225,7 @@ async fn sctp_is_translated() {
     let _proxy =
         start(&lab, web(json!({"ports": [{"name": "SCTP", "protocol": "SCTP", "port": 80}]})), &[local(B)]).await;
     let has_conntrack = std::path::Path::new("/proc/sys/net/netfilter/nf_conntrack_sctp_timeout_closed").exists();
-    skip_unless!(has_conntrack, "the kernel lacks conntrack for SCTP");
+    require_kernel!(has_conntrack, "the kernel lacks conntrack for SCTP");
     shell("echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum");
 
     // Raw sockets need no SCTP stack.

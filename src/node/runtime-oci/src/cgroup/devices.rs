@@ -191,7 +191,7 @@ mod tests {
         test_support::require_root!();
         // This also works on a hybrid host, where the v2 hierarchy still runs device programs.
         let root = Cgroup::root().expect("cgroups are mounted");
-        test_support::skip_unless!(root.unified_dir().is_some(), "requires a cgroup v2 hierarchy");
+        test_support::require_kernel!(root.unified_dir().is_some(), "requires a cgroup v2 hierarchy");
         let group = root.child(format!("coracle-devices-{}", std::process::id()));
 
         // `test` runs the program too, and does not need the tun driver.

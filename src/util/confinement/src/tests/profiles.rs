@@ -146,7 +146,7 @@ async fn rootless_worker_is_limited_by_seccomp_and_landlock() {
     let (_listener, operations) = filtered_operations(&files, &other);
     assert_denied(&mut worker, &mut control, &operations);
 
-    test_support::skip_unless!(worker.greeting.contains("Landlock"), "requires Landlock");
+    test_support::require_kernel!(worker.greeting.contains("Landlock"), "requires Landlock");
     let operations = [
         ("read", files.path("secret")),
         ("read", files.path("volume/../secret")),
