@@ -18,5 +18,6 @@ pub mod resource_fit;
 pub mod resources;
 pub mod storage;
 pub mod taints;
+pub mod version_skew;
 pub mod wasm_isolation;
 pub mod wasm_only;

@@ -233,6 +233,7 @@ impl Agent {
     }
 
     async fn start(&self, addresses: AddressTracker, shutdown: Shutdown) -> Result<RunningAgent, DaemonError> {
+        crate::version_skew::check_runtime(&self.data_dir, &self.options).await?;
         let config = tokio::select! {
             () = shutdown.clone() => return Err(AgentError::Cancelled.into()),
             config = self.config(&addresses) => config?,

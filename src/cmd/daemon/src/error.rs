@@ -41,6 +41,9 @@ pub enum DaemonError {
         /// The other cluster's Service CIDR.
         services: ipnet::Ipv4Net,
     },
+    /// A running server or runtime is of a release that this one does not work with.
+    #[error(transparent)]
+    TooOld(#[from] component_helpers::version_skew::TooOld),
     /// A task has panicked, and the role does not restart.
     #[error(transparent)]
     Panic(component_base::Panic),

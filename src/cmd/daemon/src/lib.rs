@@ -19,6 +19,7 @@ mod runtime;
 mod server;
 mod up;
 mod upgrade;
+mod version_skew;
 
 pub use self::{
     agent::{Agent, AgentOptions},
@@ -31,4 +32,5 @@ pub use self::{
     server::{Server, ServerOptions},
     up::Up,
     upgrade::launcher::launch,
+    version_skew::check_running,
 };

@@ -72,9 +72,6 @@ pub struct Serve {
     /// Path of the CRI socket
     #[arg(long, value_name = "SOCKET")]
     socket: PathBuf,
-    /// Has no effect. The agent of an earlier release passes it, and proxies connections when it finds no socket there
-    #[arg(long = "handoff-socket", hide = true, value_name = "SOCKET")]
-    _handoff_socket: Option<PathBuf>,
     /// Path of the socket on which the agent relays pulls to the cluster registry
     #[arg(long, value_name = "SOCKET")]
     registry_socket: Option<PathBuf>,

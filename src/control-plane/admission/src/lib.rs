@@ -29,6 +29,7 @@ mod service_account;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod version_skew;
 mod wasm_isolation;
 
 use std::sync::Arc;
@@ -163,6 +164,7 @@ impl Chain {
         namespace_lifecycle::validate(request)?;
         limit_ranger::validate(request, &*self.reader)?;
         node_restriction::validate(request, &pods, &*self.reader)?;
+        version_skew::validate(request, &*self.reader)?;
         pod_security::validate(request, &pods, &*self.reader)?.into_iter().for_each(warn);
         service_account::validate(request, &pods, &*self.reader)?;
         image_access::validate(request, &pods, &*self.authorizer)?;

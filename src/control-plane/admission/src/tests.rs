@@ -174,6 +174,47 @@ fn node_updates_status_of_its_own_pods_without_changing_labels() {
     assert!(update("a", json!({"k": "v"})).unwrap_err().contains("cannot update labels"));
 }
 
+const OLD_AGENT: &str = "v1.36.0+coracle.1.0.1.0";
+
+fn node_of_version(version: &str) -> Value {
+    json!({"metadata": {"name": "a"}, "status": {"nodeInfo": {"kubeletVersion": version}}})
+}
+
+/// Validates a write of `object` by the user `name`, in a cluster in which the Node `a` has the version `stored`.
+fn write_as(name: &str, target: (&str, &str, &str), mut object: Value, stored: Option<&str>) -> Result<(), String> {
+    let user = UserInfo { name: name.into(), groups: vec!["system:nodes".into()], ..UserInfo::default() };
+    let node = stored.map(node_of_version);
+    let cluster = FakeCluster(node.iter().map(|node| ("nodes", node.clone())).collect());
+    let (group, resource, subresource) = target;
+    let request = Request { group, resource, subresource, name: "a", ..pod_request(&user, &mut object, node.as_ref()) };
+    version_skew::validate(&request, &cluster).map_err(|status| status.message)
+}
+
+#[test]
+fn agent_that_is_too_old_cannot_register_report_or_renew_its_lease() {
+    for (target, object, stored) in [
+        (("", "nodes", ""), node_of_version(OLD_AGENT), None),
+        (("", "nodes", "status"), node_of_version(OLD_AGENT), Some(apimachinery::VERSION)),
+        (("coordination.k8s.io", "leases", ""), json!({}), Some(OLD_AGENT)),
+    ] {
+        let message = write_as("system:node:a", target, object, stored).unwrap_err();
+        assert!(message.contains("node a is older than Coracle 0.2.0"), "{target:?}: {message}");
+    }
+}
+
+#[test]
+fn stored_version_does_not_block_an_upgraded_agent() {
+    let write = |target, version| write_as("system:node:a", target, node_of_version(version), Some(OLD_AGENT));
+
+    assert_eq!(write(("", "nodes", ""), OLD_AGENT), Ok(()));
+    assert_eq!(write(("", "nodes", "status"), apimachinery::VERSION), Ok(()));
+}
+
+#[test]
+fn users_write_nodes_of_any_version() {
+    assert_eq!(write_as("admin", ("", "nodes", ""), node_of_version(OLD_AGENT), None), Ok(()));
+}
+
 /// Builds a value with every struct, list and map of the schema present. Scalars are at their extremes, or all `null`.
 fn populate(schema: &Schema, with_scalars: bool) -> Value {
     match &schema.kind {

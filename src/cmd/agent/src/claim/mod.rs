@@ -9,7 +9,8 @@
 //! - A running agent that loses its claim to another host does the same. If it loses it to a host that looks like its own,
 //!   that is a clone, and it takes the claim back.
 //!
-//! An agent that reaches no server starts from its offline cache, and its requests wait at the [`gate`].
+//! An agent that reaches no server starts from its offline cache, and its requests wait at the [`gate`]. So does an agent whose
+//! servers are too old.
 
 mod gate;
 mod host;
@@ -24,8 +25,10 @@ use std::{
 
 use api_client::node_liveness::{NameInUse, wait_for_heartbeat};
 use component_base::{Backoff, Entropy};
+use component_helpers::version_skew;
 use fs_utils::{data_dir, state_files};
 use futures::StreamExt;
+use http::StatusCode;
 use k8s_openapi::api::core::v1::Node;
 use kube::{
     Api, Client,
@@ -45,6 +48,7 @@ use crate::{Identity, LocalServer};
 const INSTANCE_LENGTH: usize = 16;
 const ACQUIRE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+const OLD_SERVER_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Acquires the claim on a Node, and defends it.
 pub struct Claimant {
@@ -154,10 +158,19 @@ impl Claimant {
     }
 
     async fn try_acquire(&mut self) -> Result<Result<(), NameInUse>, kube::Error> {
-        // The claim of a host that has missed its heartbeat. The inner `None` is a host of an earlier release.
+        // The claim of a host that has missed its heartbeat. The inner `None` is a Node without a claim.
         let mut expired: Option<Option<Claim>> = None;
         loop {
-            let Some(node) = self.nodes().get_opt(&self.node_name).await? else {
+            let node = self.nodes().get_opt(&self.node_name).await?;
+            // After the read, because an old server that its peers reject serves its version but no Node.
+            let is_offline = *self.phase.borrow() == Phase::Offline;
+            if is_offline && let Err(error) = version_skew::check("the API server", &self.server_version().await?) {
+                tracing::error!("{error}; this node stays offline until then");
+                sleep(OLD_SERVER_RETRY_DELAY).await;
+                continue;
+            }
+
+            let Some(node) = node else {
                 // The kubelet creates the Node with the claim.
                 self.admit();
                 return Ok(Ok(()));
@@ -197,6 +210,14 @@ impl Claimant {
         self.candidate.has_held = true;
         self.admit();
         Ok(Ok(()))
+    }
+
+    /// The version is empty if the cluster's authorizers hide it.
+    async fn server_version(&self) -> Result<String, kube::Error> {
+        match self.client.apiserver_version().await {
+            Err(kube::Error::Api(status)) if status.code == StatusCode::FORBIDDEN.as_u16() => Ok(String::new()),
+            info => Ok(info?.git_version),
+        }
     }
 
     async fn write(&self, node: &Node, claim: &Claim) -> Result<(), kube::Error> {

@@ -38,6 +38,14 @@ enum Output {
 
 impl Show {
     pub(super) fn run(self, effective: &EffectiveOptions) -> Result<(), HostError> {
+        // This subcommand is also the check before a reload.
+        match &self.role {
+            Some(Target::Server(server)) => daemon::check_running(&server.options.data_dir, None)?,
+            Some(Target::Agent(agent)) => daemon::check_running(&agent.data_dir, Some(&agent.options))?,
+            Some(Target::Up(up)) => daemon::check_running(&up.server.data_dir, Some(&up.agent))?,
+            None => {}
+        }
+
         match self.output {
             Output::Yaml => print_line(yaml(effective)?.trim_end()),
             Output::Json => print_line(&json(effective).to_string()),

@@ -25,9 +25,11 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason that the certificates in a kubeconfig are unusable.
 #[derive(Debug, thiserror::Error)]
-enum CertificateError {
+pub enum CertificateError {
+    /// The client certificate or its key is invalid.
     #[error(transparent)]
     Client(#[from] IdentityError),
+    /// The CA is invalid.
     #[error("certificate-authority-data: {0}")]
     Ca(#[from] TrustError),
 }
@@ -149,7 +151,11 @@ impl ConnectionSettings {
         })
     }
 
-    fn client(self) -> Result<Client, CertificateError> {
+    /// Builds a client that fails over between the servers.
+    ///
+    /// # Errors
+    /// Fails if a certificate is invalid.
+    pub fn client(self) -> Result<Client, CertificateError> {
         let certificate = Arc::new(ClientCertificate::default());
         certificate.set(&self.certificate, &self.key)?;
         let cas = TrustBundle::from_pem(&self.ca_pem)?;

@@ -121,6 +121,7 @@ impl Up {
         let addresses = lifecycle.addresses.clone();
 
         // Validate before anything is started.
+        crate::version_skew::check_runtime(&self.server.data_dir, &self.agent).await?;
         self.check_default_ports()?;
         let (eviction, _) = self.agent.eviction.read()?;
         self.agent.wasm_pool(&capacity::host_limits())?;
