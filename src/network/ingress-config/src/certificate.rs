@@ -10,14 +10,12 @@ use rustls::{
     sign::{CertifiedKey, SigningKey},
 };
 use serde::{Deserialize, Serialize};
-use x509_parser::{public_key::PublicKey, x509::X509Version};
+use x509_parser::public_key::PublicKey;
 
 use crate::{ClientValidation, ClientValidationMode, p521_key::P521Key};
 
 /// The limit on the CA names that a handshake lists. TLS allows 64 KiB, and small clients accept less.
 const MAX_CA_NAMES_BYTES: usize = 8 * 1024;
-/// An uncompressed point has a tag and two coordinates.
-const P521_POINT_BYTES: usize = 1 + 2 * 66;
 
 /// A certificate chain and its private key, in PEM.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -93,23 +91,9 @@ impl Certificate {
         Ok(certified)
     }
 
-    /// Whether the key is on the curve P-521.
-    pub(crate) fn is_p521(&self) -> bool {
-        let Some(leaf) = self.leaf() else { return false };
-        x509_parser::parse_x509_certificate(&leaf).is_ok_and(|(_, leaf)| {
-            matches!(leaf.public_key().parsed(), Ok(PublicKey::EC(point)) if point.data().len() == P521_POINT_BYTES)
-        })
-    }
-
     /// Returns the first certificate of the chain.
     pub fn leaf(&self) -> Option<CertificateDer<'static>> {
         CertificateDer::from_pem_slice(self.chain.as_bytes()).ok()
-    }
-
-    /// Whether the first certificate is X.509 version 1.
-    pub(crate) fn is_version_1(&self) -> bool {
-        let Some(leaf) = self.leaf() else { return false };
-        x509_parser::parse_x509_certificate(&leaf).is_ok_and(|(_, leaf)| leaf.version() == X509Version::V1)
     }
 }
 
@@ -212,8 +196,16 @@ mod tests {
         // The Ed25519 key whose seed is all zeros.
         let key = pem("PRIVATE KEY", &format!("MC4CAQAwBQYDK2VwBCIEI{}", "A".repeat(43)));
 
-        assert_eq!(Certificate::from_pem(chain, key.as_bytes()).map(|one| one.is_version_1()), Ok(true));
+        assert_eq!(Certificate::from_pem(chain, key.as_bytes()).err(), None);
         assert_eq!(Certificate::from_pem(chain, &generate().1), Err(InvalidCertificate::KeyMismatch));
+    }
+
+    #[test]
+    fn p521_key_is_accepted() {
+        // The private key is the number 1.
+        let pem = include_bytes!("../samples/p521.pem");
+
+        assert_eq!(Certificate::from_pem(pem, pem).err(), None);
     }
 
     #[test]

@@ -15,7 +15,6 @@ mod access;
 mod address;
 mod backend;
 mod certificate;
-mod downgrade;
 mod filter;
 #[cfg(test)]
 mod fuzz;

@@ -74,10 +74,6 @@ impl Template {
         Ok(Self { start, parts })
     }
 
-    pub(crate) fn variables(&self) -> impl Iterator<Item = &Variable> {
-        self.parts.iter().map(|(variable, _)| variable)
-    }
-
     /// Returns the text, with each variable replaced by what `append` adds for it. Values are not expanded again.
     pub fn expand(&self, mut append: impl FnMut(&Variable, &mut Vec<u8>)) -> Vec<u8> {
         let mut output = self.start.clone().into_bytes();
