@@ -27,7 +27,6 @@ impl FencedStore {
         command.check()?;
         self.store.local.service.check()?;
         self.store.check_alarms(&command)?;
-        self.store.check_feature_level(&command)?;
 
         let leader = LeaderId { term: self.term, node_id: self.store.id() };
         match self.store.propose_local(command, Some(leader)).await {

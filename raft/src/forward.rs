@@ -52,7 +52,6 @@ impl RaftStore {
         command.check()?;
         self.local.service.check()?;
         self.check_alarms(&command)?;
-        self.check_feature_level(&command)?;
 
         let outcome = if self.is_sole_voter() {
             // With a single voter there is nowhere to forward to.
@@ -75,19 +74,6 @@ impl RaftStore {
             Outcome::Rejected(rejection) => Err(rejection.into()),
             outcome => Ok(outcome),
         }
-    }
-
-    /// Rejects a command that a member of an older version cannot decode, since that member could never apply the log
-    /// past it.
-    pub(crate) fn check_feature_level(&self, command: &Command) -> Result<(), StoreError> {
-        if matches!(command, Command::Alarm { .. })
-            && let Some(old) = self.members().into_iter().find(|member| member.server.level < 1)
-        {
-            let message =
-                format!("server {} runs an older version that does not support alarms: upgrade all servers", old.id);
-            return Err(StoreError::Unavailable(message));
-        }
-        Ok(())
     }
 
     /// Proposes a command on this member. If `leader` is set, the proposal is fenced to that leadership.

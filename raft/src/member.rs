@@ -14,14 +14,7 @@ use crate::{
 };
 
 /// The feature level of this build. It increases with every command or peer request that older versions do not support.
-/// Versions may be mixed during an upgrade; a new feature is used once all members support it.
-///
-/// | level | adds |
-/// |---|---|
-/// | 1 | alarms in the log; digest comparisons; resumable snapshot transfers |
-/// | 2 | encrypted Secrets |
-/// | 3 | the guest store |
-/// | 4 | revocable read leases in the guest store |
+/// Versions may be mixed during an upgrade; a new feature is used once all members support it. Release 0.2.0 has level 4.
 pub const LEVEL: u32 = 4;
 
 /// A server's metadata, as stored in the Raft membership.

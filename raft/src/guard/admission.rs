@@ -185,8 +185,7 @@ impl RaftStore {
                 }
             };
             match connection.call(kind::DIGEST, json(&DigestRequest::space(request))).await.ok()? {
-                // An older version takes this for a check that it is in service, and responds with an empty list.
-                Response::Done(body) => Some(serde_json::from_slice(&body).unwrap_or(SpaceReport::UNLIMITED)),
+                Response::Done(body) => serde_json::from_slice(&body).ok(),
                 _ => None,
             }
         };
@@ -284,10 +283,5 @@ mod tests {
         let AdmissionError::NoSpace(cause) = survey(&[Some(50), None, Some(3)], false).rejection() else { panic!() };
         assert_eq!(cause, "the write needs 10 MiB, but server 3 (s3) has 23 MiB free, of which it may use 3");
         assert!(matches!(survey(&[Some(50), None, None], false).rejection(), AdmissionError::Store(_)));
-    }
-
-    #[test]
-    fn response_of_an_older_version_is_not_a_report() {
-        assert!(serde_json::from_str::<SpaceReport>("[]").is_err());
     }
 }

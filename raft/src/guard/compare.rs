@@ -208,9 +208,6 @@ async fn request_digests(store: &RaftStore, member: &Member, indexes: &[u64], su
     let request = DigestRequest { indexes: indexes.to_vec(), suspect, disk: None, space: None };
     let pending = async {
         let connection = store.peers.get(member.id, &member.server).connection(Channel::Control).await.ok()?;
-        if member.server.level < 1 {
-            return None;
-        }
         match connection.call(kind::DIGEST, json(&request)).await.ok()? {
             Response::Done(body) => serde_json::from_slice(&body).ok(),
             _ => None,

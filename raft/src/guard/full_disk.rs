@@ -173,11 +173,7 @@ async fn query(store: &RaftStore, member: &Member, mode: DiskMode) -> PeerState 
         }
         Err(_) => return PeerState::Unreachable,
     };
-    if member.server.level < 1 {
-        return PeerState::HasSpace(Vec::new());
-    }
 
-    // An older version takes this for a check that it is in service, and responds with an empty list.
     match connection.call(kind::DIGEST, json(&DigestRequest::disk_survey(mode))).await {
         Ok(Response::Done(body)) => PeerState::HasSpace(serde_json::from_slice(&body).unwrap_or_default()),
         Ok(_) => PeerState::Full,

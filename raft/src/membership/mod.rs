@@ -305,8 +305,7 @@ impl RaftStore {
         }
     }
 
-    /// Keeps this member's addresses and feature level up to date in the membership, until the store closes. This must
-    /// run continuously, because a leader of an older version drops fields that it does not know.
+    /// Keeps this member's addresses and feature level up to date in the membership, until the store closes.
     pub(crate) async fn advertise(self, server: Server) {
         let mut leader = self.leadership.leader.subscribe();
         let mut members = self.leadership.members.subscribe();

@@ -17,6 +17,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> PeerStream for T {}
 pub trait Connect: Send + Sync + 'static {
     /// Connects to member `id` and authenticates it. The future must be cancellation-safe.
     async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>>;
+
+    /// Returns the reason to reject member `id` for its `release`, which servers up to 0.2.0 do not report.
+    async fn release_problem(&self, _id: u64, _release: Option<&str>) -> Option<String> {
+        None
+    }
 }
 
 /// A [`Connect`] that always fails, for single-server setups.

@@ -60,7 +60,7 @@ pub(crate) struct Identity {
 /// The reason why a member rejects a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RejectReason {
-    /// The protocol versions are incompatible.
+    /// The protocol versions or the releases are incompatible.
     Version,
     /// The two belong to different clusters.
     Cluster,
@@ -72,7 +72,7 @@ pub enum RejectReason {
     Wiped,
     /// The member's replica is corrupt, so it accepts nothing but a repair snapshot.
     OutOfService,
-    /// The member's disk is full. An older version cannot decode this, and treats the member as unreachable.
+    /// The member's disk is full.
     DiskFull,
 }
 
@@ -116,6 +116,8 @@ struct Hello {
     cluster: String,
     from: u64,
     to: u64,
+    /// The sender's release.
+    release: Option<String>,
     /// The index of the sender's last log entry.
     last: Option<u64>,
     /// Whether this connection only carries a repair snapshot for a member that is out of service.
@@ -232,7 +234,8 @@ impl LocalNode {
 
     fn hello(&self, to: u64, repair: bool) -> Hello {
         let Identity { cluster, id } = self.identity.clone();
-        Hello { cluster, from: id, to, last: self.log_end.last(), repair, control: false, acknowledged: None }
+        let release = Some(env!("CARGO_PKG_VERSION").to_owned());
+        Hello { cluster, from: id, to, release, last: self.log_end.last(), repair, control: false, acknowledged: None }
     }
 
     /// Records that peer `id` is out of service.
@@ -305,8 +308,7 @@ impl LocalNode {
         }
     }
 
-    /// Performs the server side of the handshake with member `from`, and returns the connection's channel. Older
-    /// versions report every connection as bulk.
+    /// Performs the server side of the handshake with member `from`, and returns the connection's channel.
     pub(super) async fn server_handshake(
         &self,
         from: u64,
@@ -386,6 +388,10 @@ impl LocalNode {
         }
 
         self.check_not_removed(id)?;
+        if let Some(message) = self.connect.release_problem(id, hello.release.as_deref()).await {
+            return reject(RejectReason::Version, message);
+        }
+
         let voter = match self.metrics().await {
             Ok((server, _)) => server.borrow_watched().membership_config.voter_ids().any(|voter| voter == id),
             Err(_) => false,

@@ -109,9 +109,7 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
     // Register only after connecting, so that no log is retained for an unreachable peer.
     let _transfer = peer.local.snapshot_cache.begin_transfer();
     let mut resume = ResumePoint::default();
-    if peer.server.level >= 1
-        && let Response::Done(body) = connection.call(kind::SNAPSHOT_HAVE, message::json(&meta)).await?
-    {
+    if let Response::Done(body) = connection.call(kind::SNAPSHOT_HAVE, message::json(&meta)).await? {
         resume = message::from_json(&body).map_err(PeerError::from)?;
     }
 

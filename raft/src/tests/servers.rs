@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
-use storage::{Alarm, AlarmKind, KeyRange, Store, StoreError, Txn, WatchRequest};
+use storage::{KeyRange, Store, StoreError, Txn, WatchRequest};
 use tokio::time::timeout;
 
 use super::{
@@ -162,9 +162,8 @@ async fn new_leader_never_reports_failed_leader_as_reachable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_commands_are_rejected_until_all_servers_are_upgraded() {
+async fn upgraded_server_advertises_its_feature_level() {
     let mut cluster = TestCluster::three().await;
-    let alarm = Alarm { member: 9, kind: AlarmKind::Corrupt };
     let leader = cluster.stores[&cluster.leader().await].clone();
     let id = leader.id() % 3 + 1;
 
@@ -174,12 +173,10 @@ async fn new_commands_are_rejected_until_all_servers_are_upgraded() {
     let mut members = leader.membership();
     let known = members.wait_for(|members| members.iter().any(|member| member.server.level == 0));
     timeout(DEADLINE, known).await.unwrap().unwrap();
-    let error = leader.set_alarm(alarm, true).await.unwrap_err();
-    assert!(error.to_string().contains(&format!("server {id} runs an older version")), "{error}");
 
     cluster.start(id).await;
-    eventually(|| leader.set_alarm(alarm, true)).await;
-    assert!(leader.members().iter().all(|member| member.server.level == crate::LEVEL));
+    let advertised = members.wait_for(|members| members.iter().all(|member| member.server.level == crate::LEVEL));
+    timeout(DEADLINE, advertised).await.unwrap().unwrap();
     cluster.close().await;
 }
 

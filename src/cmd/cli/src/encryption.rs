@@ -113,7 +113,6 @@ fn progress(status: &EncryptionStatus) -> String {
     let servers = servers.map(|member| format!("{} (ID {})", member.server.name, member.id)).collect::<Vec<_>>();
     match (phase, servers.join(", ")) {
         (_, servers) if servers.is_empty() => format!("{phase:?}"),
-        (RotationPhase::Generating, servers) => format!("{phase:?}, waiting for the upgrade of {servers}"),
         (_, servers) => format!("{phase:?}, waiting for {servers}"),
     }
 }

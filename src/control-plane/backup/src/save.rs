@@ -72,7 +72,7 @@ impl Source {
         let revision = keyspace.revision();
         let keys = self.encryption.keys_at(revision)?;
         let key = keys.keys().first().cloned().ok_or(SnapshotError::Unavailable(
-            "the cluster has no encryption key until all servers are upgraded; see `coracle encryption status`",
+            "the cluster has no encryption key yet; see `coracle encryption status`",
         ))?;
         // Second, so that it has all data that a migration has deleted from the first.
         let guest_keyspace = self.guest_store.pin(revision).await.map_err(SnapshotError::GuestStore)?;

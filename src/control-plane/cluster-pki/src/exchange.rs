@@ -32,7 +32,7 @@ type Response = Result<ServerState, String>;
 /// The reason that a server did not return its state.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExchangeError {
-    #[error("it is unreachable or runs an older version: {0}")]
+    #[error("it is unreachable: {0}")]
     Unreachable(#[source] io::Error),
     /// The peer has responded with this message.
     #[error("{0}")]

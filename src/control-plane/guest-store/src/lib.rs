@@ -6,7 +6,7 @@
 //! ```text
 //!  api          the key-value and SQLite endpoints
 //!  records      the keys in the cluster's store that create the group and hold its encryption key
-//!  activation   the cluster's leader writes those records. Until then it serves key-value writes from the cluster's store
+//!  activation   the cluster's leader writes those records
 //!  replica      opens this server's replica, and opens it again after a failure
 //!  migration    moves key-value data out of the cluster's store
 //!  membership   the group's leader mirrors the cluster's membership
@@ -33,7 +33,7 @@ use std::{io, sync::Arc, time::Duration};
 use apiserver::keys;
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
 use fs_utils::disk_budget::DiskBudget;
-use guest_data::{Containers, Disks, Namespaces, Replica};
+use guest_data::{Containers, Namespaces, Replica};
 use raft::{PeerError, PeerStream, RaftStore};
 use secret_encryption::Encryption;
 use serde::{Deserialize, Serialize};
@@ -85,8 +85,6 @@ pub struct GuestStore {
     state: watch::Sender<State>,
     /// Set once a request has needed the store.
     is_requested: watch::Sender<bool>,
-    /// The key-value service on the cluster's store.
-    unmigrated: Arc<keyvalue::Service>,
     /// The counters of the key-value service.
     keyvalue_metrics: keyvalue::ServiceMetrics,
     /// The counters of the page store.
@@ -142,26 +140,10 @@ pub struct Status {
 impl GuestStore {
     /// Starts following the cluster's store. Call [`Self::close`] before that store is closed.
     pub fn start(config: Config) -> Arc<Self> {
-        let keyvalue_metrics = keyvalue::ServiceMetrics::register(&config.metrics);
-        let unmigrated = keyvalue::Service::new(keyvalue::Parts {
-            store: Arc::new(config.cluster_store.clone()),
-            replica: config.cluster_replica(),
-            disks: Disks::default(),
-            store_quota: config.store_quota,
-            revision_offset: 0,
-            namespaces: config.namespaces(),
-            containers: config.containers(),
-            limits: config.keyvalue,
-            clock: config.clock.clone(),
-            entropy: config.entropy.clone(),
-            metrics: keyvalue_metrics.clone(),
-        });
-
         let this = Arc::new(Self {
             state: watch::Sender::new(State::Closed),
             is_requested: watch::Sender::new(false),
-            unmigrated,
-            keyvalue_metrics,
+            keyvalue_metrics: keyvalue::ServiceMetrics::register(&config.metrics),
             sqlite_metrics: sqlite_store::ServiceMetrics::register(&config.metrics),
             tasks: component_base::tasks::process().child(),
             config,
@@ -177,18 +159,7 @@ impl GuestStore {
         Ok(self.store().is_some() || records::exist(&self.config.cluster_store, None)?)
     }
 
-    /// Returns the key-value service on the cluster's store. Its results are valid only if the group does not exist
-    /// afterwards.
-    fn unmigrated_keyvalue(&self) -> &Arc<keyvalue::Service> {
-        &self.unmigrated
-    }
-
-    /// Returns the ID of a server that must be upgraded before the group can be created.
-    fn outdated_server(&self) -> Option<u64> {
-        activation::outdated_server(&self.config.cluster_store.members())
-    }
-
-    /// Has the group created as soon as this server is the cluster's leader and none is outdated.
+    /// Has the group created as soon as this server is the cluster's leader.
     fn request(&self) {
         self.is_requested.send_replace(true);
     }

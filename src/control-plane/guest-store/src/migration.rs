@@ -1,6 +1,6 @@
 //! Moves key-value data from the cluster's store into the guest store, and encrypts it.
 //!
-//! The source no longer changes once the guest store exists. The guest store's leader copies it and then writes a marker, without
+//! Only releases before 0.2.0 wrote the source. The guest store's leader copies it and then writes a marker, without
 //! which no replica serves requests. So any leader can start over. The source is deleted only after the marker has committed.
 
 use bytes::Bytes;

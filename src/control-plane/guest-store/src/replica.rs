@@ -16,8 +16,6 @@ use crate::{
     retry, while_leader,
 };
 
-/// The [`raft::LEVEL`] from which a new leader waits for the revocable read leases of its predecessor.
-const LEASES_LEVEL: u32 = 4;
 /// Disk space reserved for when the disk fills up.
 const BALLAST_BYTES: u64 = 32 << 20;
 /// The delay before a replica that has failed is opened again.
@@ -196,7 +194,6 @@ async fn serve(this: &GuestStore, store: &RaftStore) -> Result<(), StoreError> {
         store: Arc::new(store.clone()),
         replica: replica.clone(),
         disks: disks.clone(),
-        store_quota: 0,
         revision_offset: created,
         namespaces: config.namespaces(),
         containers: config.containers(),
@@ -233,7 +230,6 @@ async fn lead(config: &Config, services: &Services, replica: &Replica, term: u64
 
     let new_term = || {
         let store = services.store.clone();
-        let cluster_store = config.cluster_store.clone();
         let mut first_lease_id = [0; 8];
         config.entropy.fill(&mut first_lease_id);
         Term {
@@ -241,9 +237,6 @@ async fn lead(config: &Config, services: &Services, replica: &Replica, term: u64
             confirm: Box::new(move || {
                 let store = store.clone();
                 async move { store.confirm_leadership(term).await }.boxed()
-            }),
-            allows_leases: Box::new(move || {
-                cluster_store.members().iter().all(|member| member.server.level >= LEASES_LEVEL)
             }),
             inherited_leases,
             first_lease_id: u64::from_be_bytes(first_lease_id),

@@ -134,8 +134,7 @@ impl Encryption {
         let waiting_for = records.waiting_for(self.store.members());
         match state.phase {
             Phase::Complete => Ok(()),
-            // No key is created while a member runs a version that could not read encrypted Secrets.
-            Phase::Generating if is_leader && waiting_for.is_empty() => self.propose_key(&records).await,
+            Phase::Generating if is_leader => self.propose_key(&records).await,
             Phase::Generating => Ok(()),
             // Every member acknowledges the phase, including the leader.
             _ if !records.done.contains(&self.store.id()) => self.complete_locally(&records).await,

@@ -20,13 +20,11 @@ use storage::{Compare, CompareOp, KeyRange, KeyValue, Op, RangeRequest, RangeRes
 pub const PREFIX: &str = "/coracle/encryption/v1/";
 pub(crate) const STATE: &str = "/coracle/encryption/v1/state";
 const DONE: &str = "/coracle/encryption/v1/done/";
-/// The [`raft::LEVEL`] from which a server can read encrypted Secrets.
-const LEVEL: u32 = 2;
 
 /// The phases of a key rotation, in order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// The leader generates a key, once all servers support encryption.
+    /// The leader generates a key.
     #[default]
     Generating,
     /// Every server copies the new key to its disk.
@@ -112,9 +110,8 @@ impl Records {
     /// Returns the members that keep the leader from completing the phase.
     pub fn waiting_for(&self, mut members: Vec<Member>) -> Vec<Member> {
         members.retain(|member| match self.state.phase {
-            Phase::Generating => member.server.level < LEVEL,
             Phase::Distributing | Phase::Reencrypting | Phase::Erasing => !self.done.contains(&member.id),
-            Phase::Complete => false,
+            Phase::Generating | Phase::Complete => false,
         });
         members
     }

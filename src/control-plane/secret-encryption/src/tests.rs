@@ -16,11 +16,11 @@ use crate::{
     *,
 };
 
-async fn open_store(dir: &TempDir, level: u32) -> RaftStore {
+async fn open_store(dir: &TempDir) -> RaftStore {
     let options = raft::Options {
         id: 1,
         cluster: "test".to_owned(),
-        server: Server { level, ..Server::default() },
+        server: Server::default(),
         connect: Arc::new(NoPeers),
         bootstrap: true,
         promotes_learners: true,
@@ -60,7 +60,7 @@ fn prefix_is_that_of_the_api_servers_secrets() {
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_and_rotation_survive_a_restart_and_a_write_at_every_step() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_store(&dir, raft::LEVEL).await;
+    let store = open_store(&dir).await;
     // More than one page.
     let mut expected: Vec<_> = (100..140).map(|number| format!("value-{number}")).collect();
     for value in &expected {
@@ -94,22 +94,6 @@ async fn migration_and_rotation_survive_a_restart_and_a_write_at_every_step() {
     store.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn secrets_stay_plaintext_while_a_server_of_an_older_version_is_a_member() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = open_store(&dir, 1).await;
-    put(&store, "a", "old").await;
-
-    let encryption = restart(&dir, &store).await.unwrap();
-    encryption.reconcile().await.unwrap();
-    put(&*plaintext_view(&encryption), "b", "new").await;
-
-    let status = encryption.status().await.unwrap();
-    assert_eq!((status.phase, status.active_key, status.waiting_for.len()), (Phase::Generating, None, 1));
-    assert_eq!(values(&store).await, ["old", "new"]);
-    store.close().await;
-}
-
 #[test]
 fn phase_waits_for_learners_too() {
     let member = |id, voter| Member {
@@ -129,7 +113,7 @@ fn phase_waits_for_learners_too() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_replaces_a_proposed_key_that_no_server_has() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_store(&dir, raft::LEVEL).await;
+    let store = open_store(&dir).await;
     let encryption = restart(&dir, &store).await.unwrap();
     let records = Records::read(&store).await.unwrap();
     let lost = Key::generate(&OsEntropy).id();
@@ -145,7 +129,7 @@ async fn leader_replaces_a_proposed_key_that_no_server_has() {
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_races_with_a_key_change_never_commits_with_the_old_key() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_store(&dir, raft::LEVEL).await;
+    let store = open_store(&dir).await;
     let encryption = restart(&dir, &store).await.unwrap();
     let records = Records::read(&store).await.unwrap();
     let key = Key::generate(&OsEntropy);
@@ -165,7 +149,7 @@ async fn write_that_races_with_a_key_change_never_commits_with_the_old_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_decrypts_both_versions_and_a_moved_value_stays_encrypted() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_store(&dir, raft::LEVEL).await;
+    let store = open_store(&dir).await;
     let view = plaintext_view(&restart(&dir, &store).await.unwrap());
     put(&*view, "a", "first").await;
     put(&*view, "a", "second").await;
@@ -183,7 +167,7 @@ async fn watch_decrypts_both_versions_and_a_moved_value_stays_encrypted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_key_file_is_an_error_and_is_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_store(&dir, raft::LEVEL).await;
+    let store = open_store(&dir).await;
     restart(&dir, &store).await.unwrap();
     let path = dir.path().join(KEY_FILE);
     let foreign = Keyring::from_iter([Key::generate(&OsEntropy)]);

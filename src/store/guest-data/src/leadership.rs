@@ -28,8 +28,6 @@ pub struct Term {
     pub store: SharedStore,
     /// A read barrier that fails unless a quorum still accepts the term.
     pub confirm: Box<Confirm>,
-    /// Whether every possible successor waits for revocable read leases.
-    pub allows_leases: Box<dyn Fn() -> bool + Send + Sync>,
     /// How long the read leases of earlier leaders may still be in use.
     pub inherited_leases: Duration,
     /// A random number.
@@ -39,12 +37,11 @@ pub struct Term {
 type Confirm = dyn Fn() -> BoxFuture<'static, Result<(), StoreError>> + Send + Sync;
 
 impl Term {
-    /// Returns a term that neither confirms reads nor grants or inherits revocable leases.
+    /// Returns the term of a sole voter that has had no predecessor.
     pub fn standalone(store: SharedStore) -> Self {
         Self {
             store,
             confirm: Box::new(|| async { Ok(()) }.boxed()),
-            allows_leases: Box::new(|| false),
             inherited_leases: Duration::ZERO,
             first_lease_id: 0,
         }
@@ -118,10 +115,7 @@ impl Leadership {
     /// Acquires, renews or releases a revocable read lease.
     pub async fn lease(&self, resource: &str, call: LeaseCall) -> Grant {
         let confirm = async {
-            (self.term.allows_leases)()
-                && self.settle().await.is_ok()
-                && self.confirm().await.is_ok()
-                && *self.fence.0.read().await == self.epoch
+            self.settle().await.is_ok() && self.confirm().await.is_ok() && *self.fence.0.read().await == self.epoch
         };
         self.leases.serve(resource, call, confirm).await
     }

@@ -15,9 +15,6 @@
 //! - Quotas are exact, because one task plans all writes.
 //! - The leader deletes an entry soon after its `expiry`. Until then, and under a read lease, a read can still return it.
 //! - Data belongs to a namespace's UID, so a re-created namespace starts empty. The leader deletes the old data.
-//!
-//! Until all servers support the guest store, a second instance serves the same keys from the cluster's store. They are outside
-//! `/registry/`, so the watch cache does not hold them and API watches never see them.
 
 #![forbid(unsafe_code)]
 
@@ -70,8 +67,6 @@ pub struct Parts {
     pub replica: Replica,
     /// Admits the writes.
     pub disks: Disks,
-    /// The store's size limit in bytes, or 0. The last quarter is reserved for API objects.
-    pub store_quota: u64,
     /// Added to the store's revisions in sessions, so that they keep increasing when the data moves to another store.
     pub revision_offset: u64,
     /// The owners of the data.
@@ -96,7 +91,6 @@ pub struct Service {
     namespaces: Namespaces,
     containers: Containers,
     revision_offset: u64,
-    store_quota: u64,
     limits: Limits,
     clock: SharedClock,
     entropy: SharedEntropy,
@@ -114,19 +108,8 @@ type WriterHandle = (mpsc::UnboundedSender<Job>, Arc<Leadership>);
 impl Service {
     /// Creates the service. It accepts writes only while [`Service::lead`] runs.
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts {
-            store,
-            replica,
-            disks,
-            store_quota,
-            revision_offset,
-            namespaces,
-            containers,
-            limits,
-            clock,
-            entropy,
-            metrics,
-        } = parts;
+        let Parts { store, replica, disks, revision_offset, namespaces, containers, limits, clock, entropy, metrics } =
+            parts;
         Arc::new(Self {
             store,
             replica,
@@ -134,7 +117,6 @@ impl Service {
             namespaces,
             containers,
             revision_offset,
-            store_quota,
             limits,
             clock,
             entropy,
@@ -187,11 +169,6 @@ impl Service {
         let (sender, jobs) = mpsc::unbounded_channel();
         *self.writer.lock() = Some((sender, leadership.clone()));
         writer::run(self, leadership, jobs).await;
-    }
-
-    /// Like [`Self::lead`], for a store that never has read leases. See [`Term::store`] for `fenced`.
-    pub async fn run_writer(self: Arc<Self>, fenced: SharedStore) {
-        self.lead(Term::standalone(fenced)).await;
     }
 
     fn writer(&self) -> Option<WriterHandle> {

@@ -140,7 +140,7 @@ impl Planner {
 
     /// This must precede the requests, because the entries were read from the replica.
     fn delete_expired(&mut self, overlay: &mut Overlay<'_>, Expired { uid, entries }: Expired) {
-        let store_full = self.is_store_full();
+        let store_full = self.service.replica.is_full();
         let Some(Namespace { usage, .. }) = self.namespaces.get_mut(&uid).filter(|_| !entries.is_empty()) else {
             return;
         };
@@ -206,7 +206,7 @@ impl Planner {
             return Ok(throttled);
         }
 
-        let store_full = self.is_store_full();
+        let store_full = self.service.replica.is_full();
         let mut batch = Batch {
             overlay,
             uid,
@@ -251,13 +251,6 @@ impl Planner {
         self.service.entropy.fill(&mut id);
         let since = self.service.revision();
         Reply::NewSession(Session { id: u64::from_be_bytes(id), sequence: 1, since })
-    }
-
-    /// Whether the store has no space for guests. They stop early, so that they never raise the `NOSPACE` alarm.
-    fn is_store_full(&self) -> bool {
-        let replica = &self.service.replica;
-        let quota = self.service.store_quota;
-        exceeds(*replica.keyspace.size_changes().borrow(), quota - quota / 4) || replica.is_full()
     }
 }
 

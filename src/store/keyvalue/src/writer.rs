@@ -26,9 +26,6 @@ const ROUND_OPERATIONS_MAX: usize = 256;
 /// Delay after a store error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The message of a put that the cluster's store rejects, before the data has moved to the guest store.
-const CLUSTER_STORE_FULL: &str = "the cluster's store is nearly full; free disk space or raise --store-quota";
-
 /// A write batch that waits for its round.
 pub(crate) struct Job {
     pub request: Request,
@@ -162,7 +159,6 @@ impl Writer {
         self.planner = Some(planner);
         self.has_garbage = more_garbage;
 
-        let shortage = shortage.as_deref().or((self.service.store_quota > 0).then_some(CLUSTER_STORE_FULL));
         for reply in &mut replies {
             let Reply::Results(results) = reply else { continue };
             results.revision = self.service.revision();
@@ -170,7 +166,7 @@ impl Writer {
                 if let Some(Output::Failed(failure)) = &mut outcome.output
                     && failure.reason() == Reason::StoreFull
                 {
-                    failure.message = shortage.unwrap_or_default().to_owned();
+                    failure.message = shortage.clone().unwrap_or_default();
                 }
             }
         }

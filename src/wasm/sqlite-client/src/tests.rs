@@ -56,7 +56,7 @@ impl Cluster {
             disks: Default::default(),
             metrics: Default::default(),
         });
-        let term = Term { allows_leases: Box::new(|| true), ..Term::standalone(Arc::new(store.clone())) };
+        let term = Term::standalone(Arc::new(store.clone()));
         let leader = service.clone();
         runtime.spawn(async move { leader.lead(term).await });
         Self { store, service, runtime, _dir: dir }

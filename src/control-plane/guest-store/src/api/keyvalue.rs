@@ -2,10 +2,11 @@
 //! read leases go to the leader.
 
 use bytes::Bytes;
-use keyvalue_proto::{Reply, Request};
+use keyvalue_proto::{Action, Grant, KeyPage, Operation, Outcome, Output, Reply, Request, Results};
+use storage::Store;
 
 use super::endpoint::{self, Failure, Route};
-use crate::GuestStore;
+use crate::{GuestStore, migration};
 
 /// How long a node waits before it retries when the server has too many requests.
 const OVERLOAD_DELAY_MS: u64 = 20;
@@ -32,7 +33,7 @@ impl endpoint::Request for Request {
             return execute(self, route).await;
         }
 
-        // Afterwards the data is in another store, or the replica must be released.
+        // The replica must be released when it closes.
         let mut state = route.endpoint.guest_store.state.subscribe();
         tokio::select! {
             reply = execute(self, route) => reply,
@@ -69,7 +70,7 @@ impl endpoint::Request for Request {
 async fn execute(request: Request, route: Route<'_>) -> Result<Reply, Failure> {
     let guest_store = &route.endpoint.guest_store;
     if !guest_store.exists()?
-        && let Some(reply) = execute_unmigrated(&route, &request).await?
+        && let Some(reply) = request_guest_store(&route, &request).await?
     {
         return Ok(reply);
     }
@@ -83,21 +84,37 @@ async fn execute(request: Request, route: Route<'_>) -> Result<Reply, Failure> {
     Ok(services.keyvalue.execute(request).await)
 }
 
-/// Runs a batch on the cluster's store. Returns `None` if it has to run on the guest store after all.
-async fn execute_unmigrated(route: &Route<'_>, request: &Request) -> Result<Option<Reply>, Failure> {
+/// Has the guest store created, unless the batch only reads entries and there are none. Returns `None` if the request continues on
+/// this server.
+async fn request_guest_store(route: &Route<'_>, request: &Request) -> Result<Option<Reply>, Failure> {
+    let cluster_store = &route.endpoint.cluster_store;
     let guest_store = &route.endpoint.guest_store;
-    if !request.is_write() {
-        // The read barrier may reveal the guest store, and with it that the result is stale.
-        let reply = guest_store.unmigrated_keyvalue().execute(request.clone()).await;
-        return Ok((!guest_store.exists()?).then_some(reply));
+    request.validate().map_err(|error| Failure::Invalid(error.to_string()))?;
+
+    let outcomes: Option<Vec<_>> = request.operations.iter().map(outcome_without_entries).collect();
+    if let Some(outcomes) = outcomes.filter(|_| !request.is_watch()) {
+        cluster_store.current_revision().await?;
+        // In this order, because the data to migrate is deleted only once the guest store exists.
+        if !migration::has_source(&guest_store.config.cluster_replica()).await? && !guest_store.exists()? {
+            return Ok(Some(Reply::Results(Results { outcomes, revision: 0 })));
+        }
     }
 
-    if let Some(reply) = route.forward(&route.endpoint.cluster_store, request).await? {
-        return Ok(Some(reply));
+    let reply = route.forward(cluster_store, request).await?;
+    if reply.is_none() {
+        guest_store.request();
     }
-    if guest_store.outdated_server().is_some() {
-        return Ok(Some(guest_store.unmigrated_keyvalue().execute(request.clone()).await));
-    }
-    guest_store.request();
-    Ok(None)
+    Ok(reply)
+}
+
+/// Returns `None` if the operation needs the guest store.
+fn outcome_without_entries(operation: &Operation) -> Option<Outcome> {
+    let output = match operation.action.as_ref()? {
+        Action::Get(()) => Output::Empty(()),
+        Action::Exists(()) => Output::Boolean(false),
+        Action::List(_) => Output::Keys(KeyPage::default()),
+        Action::Lease(_) => Output::Lease(Grant::default()),
+        _ => return None,
+    };
+    Some(output.into())
 }

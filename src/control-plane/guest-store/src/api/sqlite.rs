@@ -68,11 +68,6 @@ async fn request_guest_store(route: &Route<'_>, request: &Request) -> Result<Opt
         cluster_store.current_revision().await?;
         return Ok((!guest_store.exists()?).then(|| Reply::Databases(Databases::default())));
     }
-    if let Some(id) = guest_store.outdated_server() {
-        let message =
-            format!("server {id} runs an older version that does not support replicated SQLite: upgrade all servers");
-        return Err(Failure::Invalid(message));
-    }
 
     let reply = route.forward(cluster_store, request).await?;
     if reply.is_none() {

@@ -10,8 +10,7 @@ use super::*;
 impl Fixture {
     /// Replaces the writer with one that grants leases.
     async fn allow_leases(&mut self, store: SharedStore) {
-        let term = Term { allows_leases: Box::new(|| true), ..Term::standalone(store) };
-        self.tasks.push(tokio::spawn(self.service.clone().lead(term)));
+        self.tasks.push(tokio::spawn(self.service.clone().lead(Term::standalone(store))));
         tokio::task::yield_now().await;
     }
 
@@ -52,7 +51,7 @@ async fn repeated_read_needs_no_round_trip_and_sees_every_write() {
 }
 
 #[tokio::test]
-async fn no_lease_is_granted_while_a_server_is_outdated() {
+async fn no_lease_is_granted_without_a_quorum() {
     assert!(!Fixture::start().await.is_leased().await);
 }
 

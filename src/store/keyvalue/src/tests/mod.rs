@@ -54,7 +54,7 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let store = faulty_store::open_single_member(dir.path(), store_quota).await;
         let metrics = Metrics::new();
-        let service = new_service(&store, limits, store_quota, Disks::default(), &metrics);
+        let service = new_service(&store, limits, Disks::default(), &metrics);
 
         let mut fixture = Self { store, service, metrics, tasks: Vec::new(), dir };
         fixture.create_namespace("a", "uid-a").await;
@@ -77,7 +77,7 @@ impl Fixture {
     }
 
     async fn restart_with_limits(&mut self, limits: Limits) {
-        self.service = new_service(&self.store, limits, 0, Disks::default(), &Metrics::new());
+        self.service = new_service(&self.store, limits, Disks::default(), &Metrics::new());
         self.restart().await;
     }
 
@@ -85,7 +85,10 @@ impl Fixture {
         self.stop().await;
         let service = self.service.clone();
         let relay = move |RelayKeyValue { request }| authorize_and_execute(service.clone(), request).map(Ok);
-        self.tasks.push(tokio::spawn(self.service.clone().run_writer(store)));
+        // Without a confirmation, the writer grants no read lease that could outlast it.
+        let unconfirmed = || async { Err(storage::StoreError::Unavailable("no quorum".to_owned())) }.boxed();
+        let term = Term { confirm: Box::new(unconfirmed), ..Term::standalone(store) };
+        self.tasks.push(tokio::spawn(self.service.clone().lead(term)));
         let (server, serving) = Server::bind(Peer::Agent, &self.socket()).unwrap();
         serve(&server, relay);
         self.tasks.push(tokio::spawn(serving));
@@ -138,12 +141,11 @@ impl Fixture {
     }
 }
 
-fn new_service(store: &RaftStore, limits: Limits, store_quota: u64, disks: Disks, metrics: &Metrics) -> Arc<Service> {
+fn new_service(store: &RaftStore, limits: Limits, disks: Disks, metrics: &Metrics) -> Arc<Service> {
     Service::new(Parts {
         store: Arc::new(store.clone()),
         replica: Replica { keyspace: store.keyspace().clone(), cipher: None },
         disks,
-        store_quota,
         revision_offset: 0,
         namespaces: Namespaces { store: Arc::new(store.clone()), prefix: NAMESPACES.to_owned() },
         containers: Containers {

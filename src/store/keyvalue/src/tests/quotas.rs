@@ -73,7 +73,7 @@ async fn low_disk_rejects_puts_with_its_cause_and_deletes_apply_once() {
     let guest = fixture.guest("a");
     guest.fill(0..2, "value").await;
     let disks = Disks::new(|_| async { Err(AdmissionError::NoSpace("server 2 is full".to_owned())) }.boxed());
-    fixture.service = new_service(&fixture.store, Limits::default(), 0, disks, &Metrics::new());
+    fixture.service = new_service(&fixture.store, Limits::default(), disks, &Metrics::new());
     fixture.restart().await;
 
     let set = || Operation::new(BUCKET, "0000", Action::Set("other".into()));
@@ -92,19 +92,6 @@ async fn low_disk_rejects_puts_with_its_cause_and_deletes_apply_once() {
     fixture.send(session, batch()).await;
     assert_eq!(guest.get("0000").await.unwrap(), "value");
     assert_eq!(guest.get("0001").await.unwrap(), "again");
-}
-
-#[tokio::test]
-async fn history_of_guest_writes_leaves_a_quarter_of_the_store_quota() {
-    let fixture = Fixture::with_limits(Limits::default(), 1 << 20).await;
-    let guest = fixture.guest("a");
-    let mut results = Vec::new();
-    for _ in 0..16 {
-        results.push(guest.set("same", vec![0; 100 << 10]).await);
-    }
-
-    assert_eq!(results, [[Ok(()); 8], [Err(Reason::StoreFull); 8]].concat());
-    guest.delete("same").await;
 }
 
 #[tokio::test]
