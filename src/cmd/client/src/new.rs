@@ -22,13 +22,10 @@ pub struct New {
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Template {
     /// axum app in Rust
-    #[value(alias = "axum")]
     Rust,
     /// Hono app in TypeScript
-    #[value(aliases = ["js", "typescript", "ts", "hono"])]
     Javascript,
     /// Flask app in Python
-    #[value(alias = "flask")]
     Python,
     /// net/http server in Go
     Go,
