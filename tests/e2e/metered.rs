@@ -61,25 +61,6 @@ fn starting_metered_agent_never_states_the_short_duration() {
 }
 
 #[test]
-fn metered_node_renews_at_the_usual_rate_under_a_leader_without_support() {
-    let cluster = Cluster::split_with(&["--metered"]);
-    wait_for_lease_duration(&cluster, 300);
-    cluster.kubectl(&["wait", "-n", "kube-public", "configmap/coracle-cluster", "--for=create", "--timeout=60s"]);
-
-    // A leader of an earlier release publishes the ConfigMap without this key.
-    let publish = |value: Option<&str>| {
-        let patch = json!({"data": {"meteredLeases": value}}).to_string();
-        cluster.kubectl(&["patch", "-n", "kube-public", "configmap/coracle-cluster", "--type=merge", "-p", &patch]);
-    };
-    publish(None);
-    wait_for_lease_duration(&cluster, 40);
-    cluster.wait_for_events(&["node MeteredUnsupported"]);
-
-    publish(Some("true"));
-    wait_for_lease_duration(&cluster, 300);
-}
-
-#[test]
 fn watches_of_a_metered_node_are_compressed() {
     const CHANGES: usize = 5;
     const PADDING_BYTES: usize = 100_000;

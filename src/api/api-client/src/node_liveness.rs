@@ -14,8 +14,7 @@ pub const FAST_FAILOVER_ANNOTATION: &str = "coracle.dev/fast-failover";
 pub const MOVED_ANNOTATION: &str = "coracle.dev/moved";
 /// The message of the `Ready` condition of a Node that is stopping its Pods, as upstream.
 pub const SHUTDOWN_MESSAGE: &str = "node is shutting down";
-/// The key of the ConfigMap `kube-public/coracle-cluster` that is present while the leader honours [`LeaseTiming::METERED`]. A leader
-/// of an earlier release removes it, because all leaders apply the ConfigMap as the same field manager.
+/// A key of the ConfigMap `kube-public/coracle-cluster`, without which a kubelet of 0.2.0 does not use [`LeaseTiming::METERED`].
 pub const METERED_LEASES_KEY: &str = "meteredLeases";
 /// How late a renewal may be. A kubelet retries every second.
 const RENEWAL_SLACK: Duration = Duration::from_secs(5);

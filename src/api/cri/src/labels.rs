@@ -36,8 +36,6 @@ pub const POD_IMAGES: &str = "coracle.dev/images";
 pub const POD_WORKLOAD: &str = "coracle.dev/workload";
 /// Sandbox annotation: the node's name, if the Pod belongs to a DaemonSet. Coracle extension.
 pub const POD_DAEMON_NODE: &str = "coracle.dev/daemon-node";
-/// `PullImage` annotation with which earlier releases imported a file. The runtime rejects it; see [`runtime_ipc::import`].
-pub const IMPORT_FILE: &str = "coracle.dev/import-file";
 /// Key in the verbose `ImageStatus` info during a pull or import: an encoded [`crate::PullProgress`]. Coracle extension.
 pub const PULL_PROGRESS: &str = "coracle.dev/pull-progress";
 /// Annotation in the `spec` of `ImageStatus`: the damage that a pull should repair. The image can be used meanwhile.

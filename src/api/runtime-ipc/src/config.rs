@@ -31,15 +31,12 @@ pub struct RuntimeConfig {
     /// Whether to never fall back to a registry for which `private_registry_file` lists mirrors.
     pub disable_default_registry_endpoint: bool,
     /// PEM files with the public keys of which one must have signed an image. If there are none, no signature is required.
-    /// An earlier release rejects the field, so it is omitted when empty.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub image_signature_key_files: Vec<PathBuf>,
     /// Maximum number of concurrent Wasm instances. `None` selects what the host allows.
     pub max_guests: Option<u32>,
     /// Maximum linear memory of a Wasm instance, in bytes. `None` selects what the address space allows.
     pub max_guest_memory: Option<u64>,
-    /// The soft `RLIMIT_NOFILE` of Linux containers. An earlier release rejects the field, so it is omitted for the default.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// The soft `RLIMIT_NOFILE` of Linux containers.
     pub container_open_files: Option<u32>,
     /// The free space that images and guests' files must leave.
     pub disk_budget: DiskBudget,

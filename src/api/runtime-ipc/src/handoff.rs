@@ -17,8 +17,8 @@ use crate::{
 /// runtime has its own descriptor, and the caller should close theirs.
 ///
 /// # Errors
-/// Fails if the runtime is unreachable, is of an earlier release, rejects the address or exits before it responds. The caller can then
-/// proxy the unread connection.
+/// Fails if the runtime is unreachable, rejects the address or exits before it responds. The caller can then proxy the unread
+/// connection.
 pub async fn hand_off(runtime: &SharedClient, pod: SocketAddr, connection: BorrowedFd<'_>) -> Result<(), CallError> {
     let connection = connection.try_clone_to_owned().map_err(|error| CallError::Connect(Peer::Runtime, error))?;
     runtime.call(Handoff { address: pod.to_string() }, vec![connection]).await

@@ -8,7 +8,6 @@ use std::{
     collections::{HashMap, HashSet},
     fs,
     net::{IpAddr, SocketAddr},
-    os::unix::fs::symlink,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -32,8 +31,6 @@ use crate::{
 /// It does not exist while all Pods are on this host or the kernel redirects their traffic. A guest's connection then
 /// costs one failed syscall, and never waits for the agent.
 const MARKER: &str = "mesh";
-/// The name of a symlink to the agent's socket, which a runtime of an earlier release uses instead of the marker.
-pub const SOCKET: &str = "mesh.sock";
 /// The agent keeps a listener open for at least this long after a request.
 pub const LISTENER_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -112,32 +109,25 @@ impl UdpRoutes {
 /// Serves requests on the agent's socket, and makes workers send them. The listener must be open when `open` returns.
 ///
 /// # Errors
-/// Fails if the marker or the symlink cannot be created.
+/// Fails if the marker cannot be created.
 pub fn serve(server: &Server, open: impl Fn(Protocol, SocketAddr) + Send + Sync + 'static) -> Result<(), SocketError> {
     server.handle(move |request: OpenMeshListener| {
         let opened = decode(&request).map(|(protocol, pod)| open(protocol, pod));
         std::future::ready(opened.ok_or_else(|| Fault::new(FaultCode::Invalid, "invalid listener address")))
     });
 
-    reset(server)?;
     let runtime_dir = runtime_dir(server);
     let marked = published::create(runtime_dir).and_then(|dir| fs::write(dir.join(MARKER), []));
-    marked.map_err(|source| SocketError::Io { action: "write to", path: published::dir(runtime_dir), source })?;
-
-    let path = runtime_dir.join(SOCKET);
-    let target = server.path().file_name().unwrap_or_default();
-    symlink(target, &path).map_err(|source| SocketError::Io { action: "link", path, source })
+    marked.map_err(|source| SocketError::Io { action: "write to", path: published::dir(runtime_dir), source })
 }
 
 /// Removes the marker of an earlier agent, so that workers send no requests until [`serve`] is called.
 ///
 /// # Errors
-/// Fails if a file exists and cannot be removed.
+/// Fails if the marker exists and cannot be removed.
 pub fn reset(server: &Server) -> Result<(), SocketError> {
-    let runtime_dir = runtime_dir(server);
-    [published::dir(runtime_dir).join(MARKER), runtime_dir.join(SOCKET)].into_iter().try_for_each(|path| {
-        ignore_not_found(fs::remove_file(&path)).map_err(|source| SocketError::Io { action: "remove", path, source })
-    })
+    let path = published::dir(runtime_dir(server)).join(MARKER);
+    ignore_not_found(fs::remove_file(&path)).map_err(|source| SocketError::Io { action: "remove", path, source })
 }
 
 fn runtime_dir(server: &Server) -> &Path {
@@ -179,14 +169,10 @@ mod tests {
     /// Runs `client` against a server, and returns the listeners that were opened by the time it finished.
     async fn opened_by(client: impl AsyncFnOnce(&Path)) -> Vec<(Protocol, SocketAddr)> {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let path = dir.path().join(SOCKET);
-        // Earlier releases leave a socket at the symlink's path.
-        std::os::unix::net::UnixListener::bind(&path).expect("a stale socket");
-
         let (server, serving) = Server::bind(Peer::Agent, &dir.path().join(AGENT_SOCKET)).expect("a socket");
         let opened = Arc::new(Mutex::new(Vec::new()));
         let log = opened.clone();
-        serve(&server, move |protocol, pod| log.lock().push((protocol, pod))).expect("a symlink");
+        serve(&server, move |protocol, pod| log.lock().push((protocol, pod))).expect("a marker");
         tokio::spawn(serving);
 
         client(dir.path()).await;
@@ -204,9 +190,9 @@ mod tests {
     async fn prepare_does_not_wait_for_a_stalled_agent_after_a_reset() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let (server, _stalled) = Server::bind(Peer::Agent, &dir.path().join(AGENT_SOCKET)).expect("a socket");
-        serve(&server, |_, _| {}).expect("a symlink");
+        serve(&server, |_, _| {}).expect("a marker");
 
-        reset(&server).expect("the symlink is removed");
+        reset(&server).expect("the marker is removed");
 
         timeout(REQUEST_TIMEOUT / 2, client(dir.path()).prepare("team", POD)).await.expect("no waiting");
     }
@@ -231,7 +217,10 @@ mod tests {
                 OpenMeshListener { ip: Vec::new(), ..valid.clone() },
                 OpenMeshListener { port: 1 << 16, ..valid.clone() },
             ] {
-                assert!(matches!(rpc::call(Peer::Agent, &path.join(SOCKET), &request).await, Err(CallError::Fault(_))));
+                assert!(matches!(
+                    rpc::call(Peer::Agent, &path.join(AGENT_SOCKET), &request).await,
+                    Err(CallError::Fault(_))
+                ));
             }
         });
 

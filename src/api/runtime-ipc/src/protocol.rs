@@ -88,7 +88,7 @@ pub enum FaultCode {
     Invalid = 1,
     /// The server has no handler for the call, or none yet.
     Unimplemented = 2,
-    /// The node cannot reach a server. A runtime of an older release takes it for [`Self::Failed`], and retries.
+    /// The node cannot reach a server.
     CutOff = 3,
     /// The call is outside the [`Scope`] of its connection.
     Forbidden = 4,

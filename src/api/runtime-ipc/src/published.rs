@@ -1,4 +1,5 @@
-//! The directory of files that the agent writes and every worker may read: [`ingress_ips`], and the marker of [`mesh`](crate::mesh).
+//! The directory of files that the agent writes and every worker may read: [`ingress_ips`](crate::ingress_ips), and the marker
+//! of [`mesh`](crate::mesh).
 //!
 //! A worker reads them without a call, also while the agent is down. The agent replaces them by renaming, so a worker needs the
 //! directory, and not the files.
@@ -7,8 +8,6 @@ use std::{
     io,
     path::{Path, PathBuf},
 };
-
-use crate::ingress_ips;
 
 /// Returns the path of the directory.
 pub fn dir(runtime_dir: &Path) -> PathBuf {
@@ -22,6 +21,5 @@ pub fn dir(runtime_dir: &Path) -> PathBuf {
 pub fn create(runtime_dir: &Path) -> io::Result<PathBuf> {
     let dir = dir(runtime_dir);
     fs_utils::files::create_private_dir(&dir)?;
-    ingress_ips::adopt_legacy_file(runtime_dir);
     Ok(dir)
 }

@@ -17,8 +17,7 @@
 //!
 //! The scope is a namespace even for the worker of one Pod, because any Pod may name any store or database of its namespace.
 //!
-//! The agent holds a restriction only as long as its connection, so after a restart of the agent a worker requests a new one. An agent
-//! of an earlier release rejects [`Restrict`]. Guests' calls then fail as if the agent were down, and are retried.
+//! The agent holds a restriction only as long as its connection, so after a restart of the agent a worker requests a new one.
 
 use std::{
     fmt, io,

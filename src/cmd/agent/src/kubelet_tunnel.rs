@@ -13,7 +13,7 @@ use tower::{BoxError, ServiceExt};
 
 use crate::claim::Gate;
 
-/// A server of an earlier release rejects every attempt. A new connection, as after its upgrade, ends the delay.
+/// A new connection to a server ends the delay.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(300));
 /// A tunnel that has lasted this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(10);

@@ -38,8 +38,6 @@ pub struct Config {
     pub kubelet_tls: Option<Arc<rustls::ClientConfig>>,
     /// The tunnels that nodes open, by user name.
     pub tunnels: Arc<reverse_tunnel::Tunnels>,
-    /// Whether kubelets without a tunnel can be reached through the relays of the TLS network backend.
-    pub has_kubelet_relays: bool,
     /// The nodes that may read the ingress proxies' Secrets. `None` selects all.
     pub ingress_nodes: Option<k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector>,
     /// The external authenticators, and the order of the authorizers.

@@ -110,7 +110,7 @@ impl ApiServer {
                 config.default_toleration_seconds,
             )),
             authorizers,
-            kubelets: KubeletClient::new(&config, &cacher),
+            kubelets: KubeletClient::new(&config),
             flow_control: FlowControl::new(config.seats, &metrics),
             metrics: ServerMetrics::new(metrics),
             extra_routes,

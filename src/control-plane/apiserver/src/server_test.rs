@@ -92,7 +92,6 @@ impl Cluster {
             kubelet_tls: None,
             ingress_nodes: None,
             tunnels: Arc::default(),
-            has_kubelet_relays: false,
             default_toleration_seconds: Default::default(),
             plugins: Arc::default(),
             front_proxy: None,

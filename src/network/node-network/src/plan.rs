@@ -86,9 +86,11 @@ pub fn changes(config: &Config, topology: Option<&Topology>, host: &Snapshot) ->
         .iter()
         .filter(|(key, route)| is_decided(route) && !desired.routes.contains_key(key))
         .map(|(_, route)| *route);
-    let legacy =
-        host.routes.iter().filter(|route| is_legacy(route) && route.destination == config.network.services.ipv4.into());
-    changes.extend(stale.chain(legacy).map(|route| Change::Delete(Entry::Route(*route))));
+    let local = host
+        .routes
+        .iter()
+        .filter(|route| is_of_userspace_datapath(route) && route.destination == config.network.services.ipv4.into());
+    changes.extend(stale.chain(local).map(|route| Change::Delete(Entry::Route(*route))));
 
     // Last, because the kernel deletes the routes that have a deleted address as their source.
     let links = [HOST_LINK, VXLAN_LINK].map(|name| host.link_named(name).map(|link| link.index));
@@ -277,11 +279,11 @@ fn added_service_cidrs(config: &Config) -> Vec<IpNet> {
 }
 
 fn foreign_routes(host: &Snapshot) -> Vec<&Route> {
-    host.foreign_routes().filter(|route| !route.is_default() && !is_legacy(route)).collect()
+    host.foreign_routes().filter(|route| !route.is_default() && !is_of_userspace_datapath(route)).collect()
 }
 
-/// Earlier releases made a whole CIDR local, for their userspace proxy.
-fn is_legacy(route: &Route) -> bool {
+/// The userspace datapath makes a whole CIDR local. Such a route is left after a migration without a reboot.
+fn is_of_userspace_datapath(route: &Route) -> bool {
     route.kind == RouteType::Local && route.protocol == RouteProtocol::Static
 }
 

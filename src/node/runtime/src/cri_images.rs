@@ -73,11 +73,7 @@ impl ImageService for CriImages {
     }
 
     async fn pull_image(&self, request: Request<v1::PullImageRequest>) -> RpcResult<v1::PullImageResponse> {
-        let v1::PullImageRequest { image: requested, auth, sandbox_config } = request.into_inner();
-        if requested.as_ref().is_some_and(|image| image.annotations.contains_key(labels::IMPORT_FILE)) {
-            return Err(reject_import(sandbox_config.is_some()));
-        }
-
+        let v1::PullImageRequest { image: requested, auth, .. } = request.into_inner();
         let credentials = auth.map(credentials).transpose()?.flatten();
         let pulled = self.pods.images.pull(&image_name(requested)?, credentials, &self.registries).await;
         Ok(Response::new(v1::PullImageResponse { image_ref: pulled.map_err(image_status_error)?.id.to_string() }))
@@ -101,18 +97,6 @@ impl ImageService for CriImages {
         };
         let measured = tokio::task::spawn_blocking(measure).await;
         measured.map(Response::new).map_err(|error| Status::internal(error.to_string()))
-    }
-}
-
-/// The error for a pull with [`labels::IMPORT_FILE`], which would otherwise fetch an unrelated image of the same name.
-fn reject_import(is_for_pod: bool) -> Status {
-    let key = labels::IMPORT_FILE;
-    if is_for_pod {
-        Status::permission_denied(format!("annotation {key} is not allowed on Pods: use coracle image import"))
-    } else {
-        Status::unimplemented(format!(
-            "annotation {key} is not supported: import with the runtime's release of coracle"
-        ))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Requests and decodes compressed watches. A server that does not know the coding ignores the request.
+//! Requests and decodes compressed watches.
 
 use std::{
     io::{self, Write},
@@ -11,19 +11,13 @@ use http::{HeaderMap, HeaderValue, Uri, header};
 
 /// The API server's content coding for watches: an unterminated raw DEFLATE stream with a sync flush after each event.
 const CONTENT_CODING: &str = "coracle-deflate";
-/// Older servers keep an encoder for each compressed watch, which is too much memory for all nodes. They ignore a list of codings.
-const CODING_LIST: &str = "coracle-deflate, identity";
 
 /// Returns the `Accept-Encoding` for a request, if its response is worth compressing.
 pub(super) fn accept_encoding(uri: &Uri, is_metered: bool) -> Option<HeaderValue> {
-    if is_metered {
-        return Some(HeaderValue::from_static(CONTENT_CODING));
-    }
-
-    let query = uri.query()?;
-    let has = |prefix| query.split('&').any(|parameter| parameter.starts_with(prefix));
+    let has = |prefix| uri.query().unwrap_or_default().split('&').any(|parameter| parameter.starts_with(prefix));
     // A node may watch thousands of single objects, which rarely change, and each decoder has a window of its own.
-    (has("watch=true") && !has("fieldSelector=metadata.name%3D")).then(|| HeaderValue::from_static(CODING_LIST))
+    let is_collection_watch = has("watch=true") && !has("fieldSelector=metadata.name%3D");
+    (is_metered || is_collection_watch).then(|| HeaderValue::from_static(CONTENT_CODING))
 }
 
 /// Decodes [`CONTENT_CODING`]. It allocates its window with the first chunk.
@@ -66,7 +60,7 @@ mod tests {
     #[test]
     fn ordinary_node_requests_compression_only_for_watches_of_collections() {
         for fields in ["", "spec.nodeName=a"] {
-            assert_eq!(accept_encoding(&watch_uri(fields), false).unwrap(), CODING_LIST);
+            assert_eq!(accept_encoding(&watch_uri(fields), false).unwrap(), CONTENT_CODING);
         }
 
         let list = Request::new("/api/v1/pods").list(&ListParams::default()).unwrap();
@@ -75,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn metered_node_requests_compression_for_every_watch_of_any_server() {
+    fn metered_node_requests_compression_for_every_watch() {
         assert_eq!(accept_encoding(&watch_uri("metadata.name=a"), true).unwrap(), CONTENT_CODING);
     }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use component_base::Backoff;
 use futures::future::BoxFuture;
 use keyvalue_proto::{
-    Action, BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
+    BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
 };
 use parking_lot::Mutex;
 use prost::Message;
@@ -69,8 +69,6 @@ pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, Dispatch)> + Se
 pub struct Client {
     reads: Arc<Queue>,
     writes: Arc<Queue>,
-    /// For [`Action::IsRunning`]. A server of 0.1 rejects its whole batch, which must not fail the reads of guests.
-    liveness_reads: Arc<Queue>,
     cache: Option<Cache>,
     poller: Poller,
 }
@@ -86,13 +84,7 @@ impl Client {
                 state: Mutex::default(),
             })
         };
-        Self {
-            reads: queue(),
-            writes: queue(),
-            liveness_reads: queue(),
-            cache: None,
-            poller: Poller::new(transport.clone(), namespace),
-        }
+        Self { reads: queue(), writes: queue(), cache: None, poller: Poller::new(transport.clone(), namespace) }
     }
 
     /// Serves repeated reads from memory, under [read leases](read_lease). It is for long-lived processes, because a lease
@@ -132,11 +124,7 @@ impl Client {
     }
 
     async fn send(&self, operation: Operation) -> Result<Output, Error> {
-        let queue = match operation.action {
-            Some(Action::IsRunning(())) => &self.liveness_reads,
-            _ if operation.is_write() => &self.writes,
-            _ => &self.reads,
-        };
+        let queue = if operation.is_write() { &self.writes } else { &self.reads };
         let deadline = Instant::now() + TIMEOUT;
 
         let size = u32::try_from(operation.encoded_len() + OPERATION_OVERHEAD).unwrap_or(QUEUE_BYTES);
@@ -344,6 +332,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use futures::{FutureExt, future::ready};
+    use keyvalue_proto::Action;
 
     use super::*;
 

@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 
 use super::RuntimeCommand;
 
-/// The environment variable with the hash. Earlier releases did not set it.
+/// The environment variable with the hash.
 pub const VARIABLE: &str = "CORACLE_RUNTIME_FINGERPRINT";
 /// The inherited variables that affect image pulls, in either case. The log settings are left out: turning on debug logs must not
 /// restart the Pods under investigation.

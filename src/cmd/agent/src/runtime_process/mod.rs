@@ -112,7 +112,7 @@ pub struct RuntimeProcess {
     process: AsyncFd<OwnedFd>,
     pid: i32,
     since: Instant,
-    /// The value of [`RESUME_KEY_VARIABLE`]. Releases without it do not support a handover either.
+    /// The value of [`RESUME_KEY_VARIABLE`].
     resume_key: Option<String>,
 }
 

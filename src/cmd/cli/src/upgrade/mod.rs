@@ -16,7 +16,7 @@ use client::{
     push,
 };
 use component_base::{Clock, Entropy, OsEntropy, SystemClock};
-use http::{Request, StatusCode};
+use http::Request;
 use images::package::Artifact;
 use server::snapshot::ON_SITE_PATH;
 use signature::PublicKeys;
@@ -178,12 +178,7 @@ impl Upgrade {
 /// Returns the snapshot's path on the server.
 async fn save_on_server(client: &kube::Client) -> Result<String, HostError> {
     let request = Request::post(ON_SITE_PATH).body(Vec::new()).map_err(CliError::from)?;
-    let saved = match client.request::<Result<String, String>>(request).await {
-        Err(kube::Error::Api(status)) if status.code == StatusCode::NOT_FOUND.as_u16() => {
-            Err("its release is too old; omit --snapshot-on-server".to_owned())
-        }
-        response => response?,
-    };
+    let saved = client.request::<Result<String, String>>(request).await?;
     Ok(saved.map_err(|cause| UpgradeError::Snapshot(printable(&cause)))?)
 }
 

@@ -4,7 +4,6 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use apiserver::{ApiServer, Parts};
 use auth::keyring::KeyName;
-use cluster_network::Backend;
 use cluster_pki::{RotatingCert, tls};
 use fs_utils::data_dir;
 use tokio::sync::watch;
@@ -70,7 +69,6 @@ impl Startup {
                 default_toleration_seconds: config.failover.default_toleration_seconds,
                 kubelet_tls: Some(tls::client(kubelet_client, pki.trust(KeyName::KubeletServing), &[], &config.clock)),
                 tunnels: self.tunnels.clone(),
-                has_kubelet_relays: network.cluster.backend == Backend::Tls,
                 ingress_nodes: config.ingress.node_selector.clone(),
                 plugins: self.plugins.clone(),
                 front_proxy: Some(front_proxy),

@@ -10,7 +10,7 @@
 //! `guard` protects servers on the node's 127.0.0.1, which `route_localnet` would expose to Pods. `outbound` hides the aliases.
 //!
 //! All runtimes on a host share the table, so none owns it: each creates it if it is incomplete and any such link exists, and
-//! deletes it if none does. Earlier releases created the same rules as `ip coracle`, which is used for as long as it is intact.
+//! deletes it if none does.
 
 use std::{fs, io};
 
@@ -19,28 +19,23 @@ use netlink::{Connection, Monitor, NETLINK_NETFILTER, Notification};
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
     nftables::{NfTablesMessage, RuleAttribute, RuleMessage, TableAttribute, TableMessage},
-    none::ControlMessage,
 };
 use nftables::{Chain, Field, Hook, Rule, Table, Verdict, priority};
-use nix::errno::Errno;
 
 use super::{ALIASES, PRIVATE_LOOPBACK, is_link_name};
 use crate::{NetworkError, error::failed};
 
 const TABLE: &str = "coracle";
 const RULE_COUNT: usize = 2;
-const FAMILIES: [NetfilterProtoFamily; 2] = [NetfilterProtoFamily::Inet, NetfilterProtoFamily::IPv4];
 const NFNLGRP_NFTABLES: u32 = 7;
-const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
 /// Creates the table if a Pod link exists, and deletes it otherwise.
 ///
 /// # Errors
 /// Fails without root or nftables.
 pub async fn sync_rules() -> Result<(), NetworkError> {
-    if !has_links()? {
-        let deleted = tokio::task::spawn_blocking(delete_tables).await.unwrap_or_else(|error| Err(error.into()));
-        deleted.map_err(failed("delete the nftables table coracle"))?;
+    if !has_links()? && exists() {
+        Table::new(TABLE).delete().await?;
     }
 
     // Checked again, because another runtime may have added a link while the table still existed.
@@ -110,35 +105,17 @@ fn has_links() -> Result<bool, NetworkError> {
 /// A query is much cheaper than a transaction, after which the kernel waits for an RCU grace period.
 fn is_installed() -> bool {
     let Ok(mut connection) = Connection::open(NETLINK_NETFILTER) else { return false };
-    FAMILIES.into_iter().any(|family| {
-        let rules = RuleMessage { attributes: vec![RuleAttribute::Table(TABLE.to_owned())] };
-        connection.dump(message(family, NfTablesMessage::GetRule(rules))).is_ok_and(|rules| rules.len() >= RULE_COUNT)
-    })
+    let rules = RuleMessage { attributes: vec![RuleAttribute::Table(TABLE.to_owned())] };
+    connection.dump(message(NfTablesMessage::GetRule(rules))).is_ok_and(|rules| rules.len() >= RULE_COUNT)
 }
 
-/// Does not use [`Table::delete`], which supports only `inet`, and notifies other runtimes even if the table does not exist.
-fn delete_tables() -> io::Result<()> {
-    let mut connection = Connection::open(NETLINK_NETFILTER)?;
-    let table = || TableMessage { attributes: vec![TableAttribute::Name(TABLE.to_owned())] };
-    let control = |message: ControlMessage| {
-        NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFNL_SUBSYS_NFTABLES), message)
-    };
-
-    for family in FAMILIES {
-        if connection.request([(message(family, NfTablesMessage::GetTable(table())), 0)]).is_err() {
-            continue;
-        }
-
-        let delete = message(family, NfTablesMessage::DeleteTable(table()));
-        let batch = [control(ControlMessage::BatchBegin), delete, control(ControlMessage::BatchEnd)];
-        match connection.request(batch.map(|message| (message, 0))) {
-            Err(error) if !error.is(Errno::ENOENT) => return Err(error.into()),
-            _deleted => {}
-        }
-    }
-    Ok(())
+/// [`Table::delete`] notifies other runtimes even if the table does not exist, and each would then repeat it.
+fn exists() -> bool {
+    let Ok(mut connection) = Connection::open(NETLINK_NETFILTER) else { return false };
+    let table = TableMessage { attributes: vec![TableAttribute::Name(TABLE.to_owned())] };
+    connection.request([(message(NfTablesMessage::GetTable(table)), 0)]).is_ok()
 }
 
-fn message(family: NetfilterProtoFamily, request: NfTablesMessage) -> NetfilterMessage {
-    NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), request)
+fn message(request: NfTablesMessage) -> NetfilterMessage {
+    NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0), request)
 }

@@ -1,12 +1,6 @@
 use super::*;
 use crate::testing::*;
 
-/// The table that earlier releases created.
-const OLD_TABLE: &str = r#"nft 'table ip coracle {
-    chain guard { type filter hook prerouting priority raw; iifname "coracle*" ip daddr 127.0.0.0/10 drop; }
-    chain outbound { type nat hook postrouting priority srcnat; ip saddr 240.0.0.0/4 oifname != "coracle*" masquerade; }
-}'"#;
-
 async fn pod(ip: &str) -> Namespace {
     let ip = parse(ip);
     let namespace = attach(ip, Ipv4Net::new_assert(ip, 18).trunc(), None).expect("attaching succeeds");
@@ -113,21 +107,6 @@ fn egress_is_masqueraded_and_survives_a_firewall_reload() {
             shell(node, flush);
             until("egress works again", || source_seen(&server, &pod, "192.0.2.9:80").is_some());
         }
-    });
-}
-
-#[test]
-fn table_of_an_earlier_release_is_used_and_deleted_with_the_last_link() {
-    test_support::require_root!();
-    on_node(async |node| {
-        shell(node, OLD_TABLE);
-
-        let _pod = pod("127.64.0.5").await;
-        assert_eq!(shell(node, "nft list tables"), "table ip coracle");
-
-        detach(parse("127.64.0.5")).expect("detaching succeeds");
-        sync_rules().await.expect("the rules are deleted");
-        assert_eq!(shell(node, "nft list tables"), "");
     });
 }
 

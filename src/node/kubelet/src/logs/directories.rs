@@ -1,13 +1,12 @@
 //! The location of Pods' logs, and their removal.
 //!
 //! A node that runs as root uses `/var/log/pods`, with [symlinks](cri::log::Link) in `/var/log/containers`. Otherwise
-//! logs are in `<root>/pods`, as they were in earlier releases. A sandbox keeps the directory that it was created with,
-//! so the logs of one Pod may be in several.
+//! logs are in `<root>/pods`. A sandbox keeps the directory that it was created with, so the logs of one Pod may be in several.
 
 use std::{
     collections::{BTreeSet, HashSet},
     fs, io,
-    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink},
+    os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
     str::FromStr,
     sync::Arc,
@@ -18,7 +17,7 @@ use fs_utils::{filesystem::Space, ignore_not_found, untrusted::remove_tree};
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::PodExt;
 use parking_lot::Mutex;
-use rustix::fs::{Access, CWD, RenameFlags};
+use rustix::fs::Access;
 
 use super::journal::Journal;
 use crate::{ConfigError, pod::observed_pod::ObservedContainer};
@@ -166,37 +165,8 @@ impl PodLogs {
 
     /// Makes the logs of a Pod that an earlier kubelet has started visible to collectors. `containers` are sorted
     /// newest first.
-    pub fn adopt(&self, pod: &Pod, containers: &[ObservedContainer]) {
-        if containers.is_empty() || self.dir == self.private_dir {
-            return;
-        }
-
-        if let Err(error) = self.move_from_private_dir(pod) {
-            tracing::info!(%error, pod = pod.display(), "failed to move logs, which stay in the data directory");
-        }
+    pub fn adopt(&self, containers: &[ObservedContainer]) {
         containers.iter().rev().for_each(|container| self.link(container));
-    }
-
-    /// Exchanges the directory for a symlink to its new path. The runtime keeps its open files, and the old path stays
-    /// valid.
-    fn move_from_private_dir(&self, pod: &Pod) -> io::Result<()> {
-        let old = self.private_dir.join(directory_name(pod));
-        if !is_real_dir(&old) || !self.is_on_node_fs(&self.dir) {
-            return Ok(());
-        }
-
-        let new = self.claim(pod);
-        fs::set_permissions(&old, fs::Permissions::from_mode(DIRECTORY_MODE))?;
-        // An interrupted attempt has left its symlink.
-        if new.is_symlink() {
-            fs::remove_file(&new)?;
-        }
-        symlink(&new, &new)?;
-        if let Err(errno) = rustix::fs::renameat_with(CWD, &old, CWD, &new, RenameFlags::EXCHANGE) {
-            fs::remove_file(&new)?;
-            return Err(errno.into());
-        }
-        Ok(())
     }
 
     /// Creates the symlink to the log of `container` if the log exists. Otherwise the runtime creates both with the

@@ -1,5 +1,3 @@
-use std::io::Write;
-
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -62,35 +60,12 @@ async fn restarted_node_removes_only_its_own_logs() {
     assert_eq!(restarted.claimed().expect("a journal"), [""; 0]);
 }
 
-#[tokio::test]
-async fn logs_of_an_earlier_release_move_while_they_are_written() {
-    let host = Host::new();
-    let running = run(&host.start("node", None), "1");
-    let append = || fs::OpenOptions::new().append(true).open(&running.log_path).expect("the log");
-    let mut held_open = append();
-
-    let upgraded = host.start("node", Some("log/pods"));
-    for _restart in 0..2 {
-        upgraded.adopt(&pod("1"), std::slice::from_ref(&running));
-    }
-    held_open.write_all(b"held ").expect("write succeeds");
-    append().write_all(b"reopened").expect("write succeeds");
-
-    let link = host.path("log/containers/web_team_app-id1.log");
-    assert_eq!(fs::read_link(&link).expect("a symlink"), Path::new("../pods/team_web_1/app/0.log"));
-    assert_eq!(fs::read_to_string(&link).expect("the log"), "held reopened");
-    assert_eq!(upgraded.existing(&pod("1")), [host.path("log/pods/team_web_1")]);
-
-    upgraded.remove(vec![directory_name(&pod("1"))]).await;
-    assert_eq!(["node/pods", "log/pods", "log/containers"].map(|dir| host.list(dir).len()), [0; 3]);
-}
-
 #[test]
 fn container_without_a_log_gets_no_link() {
     let host = Host::new();
     let logs = host.start("node", Some("log/pods"));
     let log_path = logs.claim(&pod("1")).join("app/0.log");
-    logs.adopt(&pod("1"), &[ObservedContainer { log_path, ..container("app", "s", 0, Phase::Running) }]);
+    logs.adopt(&[ObservedContainer { log_path, ..container("app", "s", 0, Phase::Running) }]);
     assert_eq!((host.list("log"), host.list("log/pods")), (vec!["pods".to_owned()], vec![]));
 }
 

@@ -3,36 +3,27 @@
 use std::{sync::Arc, time::Duration};
 
 use api_client::{
-    Reflector,
     failure_detection::PeerReport,
-    node_liveness::{LEASE_NAMESPACE, LeaseTiming, METERED_LEASES_KEY},
+    node_liveness::{LEASE_NAMESPACE, LeaseTiming},
 };
 use component_base::Backoff;
-use futures::{
-    StreamExt,
-    stream::{self, BoxStream},
-};
 use k8s_openapi::{
     api::{
         coordination::v1::{Lease, LeaseSpec},
-        core::v1::{ConfigMap, Node},
+        core::v1::Node,
     },
     apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference},
 };
 use kube::{
     Api,
     api::{Patch, PatchParams, PostParams},
-    runtime::watcher,
 };
-use kubelet_base::{events::Severity, retry::WATCH_BACKOFF};
 use serde_json::json;
 use tokio::{sync::watch, time::sleep};
 
 use super::manager::changed;
 use crate::{Config, context::Context};
 
-const METERED_UNSUPPORTED: &str =
-    "the leader's release does not support --metered, so the Lease is renewed every 10 s; upgrade the servers";
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 
 /// Returns the node's reports for fast failover, if it takes part. The silence of a metered node would count as a failure.
@@ -40,18 +31,13 @@ pub(super) fn peer_report(config: &Config) -> Option<watch::Receiver<PeerReport>
     config.peer_report.clone().filter(|_| !config.options.metered)
 }
 
-/// Renews the node's Lease periodically, and when its [`peer_report`] or its timing is updated, until the task is cancelled.
+/// Renews the node's Lease periodically, and when its [`peer_report`] is updated, until the task is cancelled.
 pub(super) async fn renew_forever(context: Arc<Context>) {
     let Config { client, clock, node_name, .. } = &context.config;
     let api = Api::<Lease>::namespaced(client.clone(), LEASE_NAMESPACE);
     let nodes = Api::<Node>::all(client.clone());
     let mut reports = peer_report(&context.config);
-    let mut timings = timing_updates(&context.config);
-    let mut timing = LeaseTiming::DEFAULT;
-    if context.config.options.metered {
-        // A clone that stated the short duration would not wait for the original's next renewal.
-        timing.duration_seconds = LeaseTiming::METERED.duration_seconds;
-    }
+    let timing = if context.config.options.metered { LeaseTiming::METERED } else { LeaseTiming::DEFAULT };
     let mut backoff = RETRY_BACKOFF;
     // The annotation in the Lease, once it is known.
     let mut published = None;
@@ -104,31 +90,8 @@ pub(super) async fn renew_forever(context: Arc<Context>) {
         tokio::select! {
             () = sleep(delay) => {}
             Some(()) = changed(reports.as_mut()) => {}
-            Some(allowed) = timings.next() => {
-                if allowed != LeaseTiming::METERED {
-                    tracing::warn!("{METERED_UNSUPPORTED}");
-                    context.recorder.node(None, Severity::Warning, "MeteredUnsupported", METERED_UNSUPPORTED);
-                }
-                timing = allowed;
-            }
         }
     }
-}
-
-/// Yields the timing that the leader honours, if the node is metered. It does so after every list too: a server that has crashed
-/// may have lost the renewal that stated the longer duration.
-fn timing_updates(config: &Config) -> BoxStream<'static, LeaseTiming> {
-    if !config.options.metered {
-        return stream::pending().boxed();
-    }
-
-    let api = Api::<ConfigMap>::namespaced(config.client.clone(), "kube-public");
-    let by_name = watcher::Config::default().fields("metadata.name=coracle-cluster");
-    let timing = |map: Arc<ConfigMap>| {
-        let is_honoured = map.data.as_ref().is_some_and(|data| data.contains_key(METERED_LEASES_KEY));
-        Some(if is_honoured { LeaseTiming::METERED } else { LeaseTiming::DEFAULT })
-    };
-    Reflector::new(api, by_name, timing).with_backoff(WATCH_BACKOFF).into_applied()
 }
 
 fn owner(node: &Node) -> Option<OwnerReference> {

@@ -1,47 +1,22 @@
 //! Decides with which Pods a Pod's Wasm containers may share a worker process of the runtime. See [`cri::isolation`].
 
 use component_helpers::wasm_isolation;
-use cri::{
-    isolation::{HANDLER, Isolation},
-    v1,
-};
+use cri::isolation::Isolation;
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::PodExt;
 use kubelet_plugins::requests_devices;
 use kubelet_volumes::{PodVolumes, has_host_volume};
-
-use crate::context::Context;
 
 /// Returns `None` while the result depends on PVs that are not in `volumes` yet. The runtime itself isolates a Pod for `hostNetwork`
 /// and for its RuntimeClass.
 pub(super) fn of(pod: &Pod, volumes: Option<&PodVolumes>) -> Option<Isolation> {
     if has_host_volume(pod, volumes)? || requests_devices(pod) {
         Some(Isolation::Pod)
-    } else if is_required(pod) {
+    } else if pod.pod_spec().is_some_and(wasm_isolation::is_required) {
         Some(Isolation::Namespace)
     } else {
         Some(Isolation::Shared)
     }
-}
-
-/// Fails if the Pod requires isolation, and the runtime is Coracle's from a release that would ignore that. A node with any other
-/// runtime admits the Pod only if its operator has set the label.
-pub(super) async fn check_runtime(context: &Context, pod: &Pod) -> Result<(), tonic::Status> {
-    if !is_required(pod) || **context.runtime_name.load() != cri::RUNTIME_NAME {
-        return Ok(());
-    }
-
-    let status = context.cri.runtime.clone().status(v1::StatusRequest { verbose: false }).await?.into_inner();
-    if status.runtime_handlers.iter().any(|handler| handler.name == HANDLER) {
-        return Ok(());
-    }
-    let message =
-        format!("failed to honour {}: the runtime has no separate workers; upgrade it", wasm_isolation::LABEL);
-    Err(tonic::Status::failed_precondition(message))
-}
-
-fn is_required(pod: &Pod) -> bool {
-    pod.pod_spec().is_some_and(wasm_isolation::is_required)
 }
 
 #[cfg(test)]

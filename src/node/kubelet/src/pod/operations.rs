@@ -25,7 +25,6 @@ use serde_json::Value;
 
 use super::{
     config::sandbox_config,
-    isolation,
     observed_pod::{ContainerId, ObservedContainer, ObservedPod, ObservedSandbox},
     security_modules,
     start::StartError,
@@ -153,7 +152,6 @@ pub async fn create_sandbox(
         )));
     }
 
-    isolation::check_runtime(context, pod).await?;
     level.annotate(&mut config);
 
     let is_builtin_runtime = **context.runtime_name.load() == cri::RUNTIME_NAME;

@@ -17,7 +17,7 @@ use std::{
     io::{self, Read},
     os::{
         fd::OwnedFd,
-        unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, symlink},
+        unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt},
     },
     path::{Component, Path, PathBuf},
     sync::Arc,
@@ -247,9 +247,6 @@ impl WasmContainer {
         }
 
         let dir = self.dir();
-        if self.has_landlock() {
-            self.link_sandbox_dir()?;
-        }
         fs::create_dir_all(&dir)?;
 
         let handle = open_dir(&dir)?;
@@ -267,20 +264,6 @@ impl WasmContainer {
         self.attach_path(files, &dir, Access::ReadWrite)?;
         files.has_dir = true;
         Ok(())
-    }
-
-    /// Makes [`Self::sandbox_dir`] a symlink to [`Self::dir`], so that the files survive an upgrade from an earlier release and a rollback.
-    fn link_sandbox_dir(&self) -> io::Result<()> {
-        let link = self.sandbox_dir();
-        match link.symlink_metadata() {
-            Ok(metadata) if metadata.is_symlink() => return Ok(()),
-            Ok(_) => fs::rename(&link, self.dir())?,
-            Err(_) => link.parent().map_or(Ok(()), fs::create_dir_all)?,
-        }
-
-        // The data directory can be moved.
-        let root = Path::new(if link.ends_with(GUEST_DIR) { "../../.." } else { "../.." });
-        symlink(root.join(GUESTS_DIR).join(&*self.record.id), link)
     }
 
     /// Makes the kubelet write the deferred volumes, and attaches them.
@@ -325,13 +308,9 @@ impl WasmContainer {
     /// Returns the directory that the worker can write to.
     pub(super) fn dir(&self) -> PathBuf {
         if self.has_landlock() {
-            self.worker.context.root().join(GUESTS_DIR).join(&*self.record.id)
-        } else {
-            self.sandbox_dir()
+            return self.worker.context.root().join(GUESTS_DIR).join(&*self.record.id);
         }
-    }
 
-    fn sandbox_dir(&self) -> PathBuf {
         let dir = self.worker.context.root().join(SANDBOXES_DIR).join(&*self.sandbox.id).join(&*self.record.id);
         if self.record.images.len() > 1 { dir.join(GUEST_DIR) } else { dir }
     }

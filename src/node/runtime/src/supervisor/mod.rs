@@ -250,7 +250,7 @@ impl Workers {
     }
 
     async fn key(&self, parts: &ContainerParts, has_fixed_paths: bool) -> Result<Key, Status> {
-        // Other kubelets and earlier releases do not request a worker for a Pod with devices or host paths.
+        // Other kubelets do not request a worker for a Pod with devices or host paths.
         let has_host_path = !parts.sandbox_config.annotations.contains_key(isolation::ANNOTATION)
             && parts
                 .config

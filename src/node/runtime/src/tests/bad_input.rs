@@ -110,29 +110,9 @@ async fn invalid_wasm_binaries_are_rejected_with_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn import_by_an_earlier_release_does_not_become_a_pull() {
-    let node = Node::start().await;
-    let annotations = HashMap::from([(labels::IMPORT_FILE.to_owned(), node.path("app.wasm").display().to_string())]);
-    let image = Some(v1::ImageSpec { image: "127.0.0.1:1/app:v1".to_owned(), annotations, ..Default::default() });
-
-    let pulled = node.cri.images.clone().pull_image(v1::PullImageRequest { image, ..Default::default() }).await;
-
-    assert_eq!(pulled.expect_err("must be rejected").code(), Code::Unimplemented);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn pods_cannot_import_files_and_used_images_are_not_removed() {
+async fn used_images_are_not_removed() {
     let node = Node::start().await;
     let image = node.image("probe").await;
-    let annotations = HashMap::from([(labels::IMPORT_FILE.to_owned(), "/etc/passwd".to_owned())]);
-    let request = v1::PullImageRequest {
-        image: Some(v1::ImageSpec { image: "test.local/x:v1".to_owned(), annotations, ..Default::default() }),
-        auth: None,
-        sandbox_config: Some(node.sandbox_config("evil")),
-    };
-    let error = node.cri.images.clone().pull_image(request).await.expect_err("must be rejected");
-    assert_eq!(error.code(), Code::PermissionDenied);
-
     let (sandbox, _) = node.sandbox("pod").await;
     let id = node.run(&sandbox, container("sleeps", &image, &["sleep", "60000"])).await;
     let spec = Some(v1::ImageSpec { image: image.clone(), ..Default::default() });

@@ -172,7 +172,7 @@ async fn image_config_cannot_mount_host_paths_or_set_labels() {
     fs::write(node.path("secret"), "the node's").expect("write succeeds");
     let outside = format!("{}{}", "/..".repeat(20), node.path("secret").display());
     let reserved_labels = |value: &str| {
-        let keys = [labels::POD_UID, labels::CONTAINER_NAME, labels::IMPORT_FILE, "io.containerd.image.pinned"];
+        let keys = [labels::POD_UID, labels::CONTAINER_NAME, "io.containerd.image.pinned"];
         HashMap::from(keys.map(|key| (key.to_owned(), value.to_owned())))
     };
 

@@ -40,8 +40,6 @@ pub(crate) struct Leases {
     observed: Mutex<BTreeMap<String, BTreeMap<String, Observation>>>,
     /// When [`Self::hold`] last wrote.
     held_at: Mutex<Option<Instant>>,
-    /// When a holder of 0.1 was last seen. It would let a bound lease expire.
-    outdated_seen_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +115,6 @@ impl Leases {
             clock,
             observed: Mutex::default(),
             held_at: Mutex::default(),
-            outdated_seen_at: Mutex::default(),
         }
     }
 
@@ -150,9 +147,7 @@ impl Leases {
     pub async fn hold<T: Serialize>(&self, lease: &Lease<T>) -> Result<bool, BackendError> {
         let record = Record { is_bound: true, ..self.record(lease) };
         let is_stored = lease.stored == serde_json::to_vec(&record).ok();
-        let is_recent = |time: Instant| time.elapsed() < RENEW_INTERVAL * MISSED_RENEWALS_MAX;
-        let has_outdated_peer = self.outdated_seen_at.lock().is_some_and(is_recent);
-        let can_expire = has_outdated_peer || !self.backend.is_running(&self.container).await?;
+        let can_expire = !self.backend.is_running(&self.container).await?;
 
         let now = Instant::now();
         let due = self.held_at.lock().map_or(now, |time| time + RENEW_INTERVAL);
@@ -231,9 +226,6 @@ impl Leases {
         } else if self.has_expired(store, key, renewed_at, is_bound) {
             Holder::Vacant
         } else {
-            if container.is_empty() {
-                *self.outdated_seen_at.lock() = Some(Instant::now());
-            }
             Holder::Other
         };
 

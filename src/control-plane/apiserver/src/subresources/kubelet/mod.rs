@@ -1,10 +1,7 @@
 //! Client for kubelets, and through them for Pods: HTTPS with a client certificate, one connection per request, and
 //! support for upgrades.
 //!
-//! A kubelet is dialled directly. One behind NAT is reached through its node's [reverse tunnel](reverse_tunnel), or if that is of an
-//! earlier release, through a [relay].
-
-mod relay;
+//! A kubelet is dialled directly. One behind NAT is reached through its node's [reverse tunnel](reverse_tunnel).
 
 use std::{
     io::{self, ErrorKind},
@@ -30,7 +27,6 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    cacher::Cacher,
     core::{Config, Core},
     fail, keys,
 };
@@ -47,8 +43,6 @@ type KubeletStream = TlsStream<Box<dyn Stream>>;
 pub struct KubeletClient {
     tls: Option<TlsConnector>,
     tunnels: Arc<Tunnels>,
-    /// The source of the Nodes that relay connections. `None` unless the cluster uses the TLS network backend.
-    relay_nodes: Option<Arc<Cacher>>,
 }
 
 impl std::fmt::Debug for KubeletClient {
@@ -93,12 +87,8 @@ impl Location {
 
 impl KubeletClient {
     /// Creates a client. Without [`Config::kubelet_tls`], every request fails with 503.
-    pub fn new(config: &Config, cacher: &Arc<Cacher>) -> Self {
-        Self {
-            tls: config.kubelet_tls.clone().map(TlsConnector::from),
-            tunnels: config.tunnels.clone(),
-            relay_nodes: config.has_kubelet_relays.then(|| cacher.clone()),
-        }
+    pub fn new(config: &Config) -> Self {
+        Self { tls: config.kubelet_tls.clone().map(TlsConnector::from), tunnels: config.tunnels.clone() }
     }
 
     /// Sends `request`, whose URI must be a path. If the kubelet accepts an upgrade, it is available in the response's
@@ -133,14 +123,10 @@ impl KubeletClient {
             let transport = self.tunnels.open(&location.user()).await?;
             timeout(CONNECT_TIMEOUT, handshake(tls, transport, location)).await?
         };
-        let relayed = async {
-            let nodes = self.relay_nodes.as_ref().ok_or(ErrorKind::NotConnected)?;
-            relay::connect(tls, nodes, location).await
-        };
 
-        let connected = with_fallback(connect_directly(tls, location), with_fallback(tunnelled, relayed)).await;
-        connected.map_err(|(direct, (tunnelled, relayed))| {
-            tracing::debug!(node = location.node, %direct, %tunnelled, %relayed, "failed to reach a kubelet");
+        let connected = with_fallback(connect_directly(tls, location), tunnelled).await;
+        connected.map_err(|(direct, tunnelled)| {
+            tracing::debug!(node = location.node, %direct, %tunnelled, "failed to reach a kubelet");
             direct
         })
     }
@@ -158,7 +144,7 @@ async fn connect_host(host: &str, port: u16) -> io::Result<Box<dyn Stream>> {
     Ok(Box::new(MonitoredStream::new(tcp)?))
 }
 
-/// Also checks the node's name. Nodes behind different NATs can have the same IP, and a relay could claim that of its target.
+/// Also checks the node's name. Nodes behind different NATs can have the same IP.
 async fn handshake(tls: &TlsConnector, transport: Box<dyn Stream>, location: &Location) -> io::Result<KubeletStream> {
     let stream = tls.connect(ServerName::try_from(location.host.clone()).map_err(io::Error::other)?, transport).await?;
     let common_name = || {

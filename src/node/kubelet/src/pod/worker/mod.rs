@@ -198,7 +198,7 @@ impl Worker {
         worker.adopt_devices();
         worker.watch_references();
         worker.restore_probe_results();
-        worker.context.pod_logs.adopt(&worker.pod, &worker.observed.containers);
+        worker.context.pod_logs.adopt(&worker.observed.containers);
         for container in worker.observed.alive() {
             worker.context.rotation.watch(container);
         }

@@ -107,9 +107,6 @@ impl Pods {
         default_cidr: Option<&str>,
         recovered: &[RecoveredSandbox],
     ) -> Result<HashSet<String>, PodsError> {
-        // Earlier releases kept a journal of allocations, which the sandbox records make redundant.
-        let _ = std::fs::remove_file(self.root.join("addresses"));
-
         if self.root.join(DISCARD_IPS_FILE).exists() {
             let _ = mirror::remove(&self.pod_cidr_path());
             self.datapath.route(&self.ips.ipam.lock())?;
