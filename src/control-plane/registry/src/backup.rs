@@ -11,11 +11,11 @@ use std::{
 };
 
 use axum::body::Body;
+use oci::Algorithm;
 
 use crate::{
     Registry,
     blobs::{BLOBS_DIR, BlobStore, Hold},
-    digest::Algorithm,
     repository::{Blob, Repository},
 };
 

@@ -23,15 +23,12 @@ use fs_utils::{
     disk_budget::{DiskBudget, Writer},
     filesystem::Space,
 };
+use oci::{Algorithm, Digest};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use self::writer::{BLOB_BYTES_MAX, BlobWriter};
-use crate::{
-    digest::{Algorithm, Digest},
-    error::Error,
-    repository::Blob,
-};
+use crate::{error::Error, repository::Blob};
 
 /// The subdirectory for complete files.
 pub const BLOBS_DIR: &str = "blobs";
@@ -184,7 +181,9 @@ impl State {
         let until = Instant::now() + REPLICA_GRACE;
         for entry in fs::read_dir(blobs_dir.join(algorithm.name()))? {
             let entry = entry?;
-            let Some(digest) = entry.file_name().to_str().and_then(|name| algorithm.parse_hex(name)) else { continue };
+            let Some(digest) = entry.file_name().to_str().and_then(|name| algorithm.parse_hex(name).ok()) else {
+                continue;
+            };
             let size = entry.metadata()?.len();
             self.files.insert(digest, size);
             self.used += charged_bytes(size);

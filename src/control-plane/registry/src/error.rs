@@ -7,10 +7,11 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use http::{HeaderValue, StatusCode, header};
+use oci::Digest;
 use serde_json::json;
 use storage::StoreError;
 
-use crate::{AccessError, digest::Digest};
+use crate::AccessError;
 
 /// The reason a request failed. Clients show the message to their users.
 #[derive(Debug, thiserror::Error)]
@@ -29,8 +30,8 @@ pub enum Error {
     InvalidName,
     #[error("invalid tag: expected at most 128 letters, digits, '_', '.' and '-', not starting with '.' or '-'")]
     InvalidTag,
-    #[error("invalid digest: expected sha256: followed by 64 lowercase hex digits, or sha512: followed by 128")]
-    InvalidDigest,
+    #[error(transparent)]
+    InvalidDigest(#[from] oci::InvalidDigest),
     #[error("invalid manifest: {0}")]
     InvalidManifest(String),
     #[error("the content has digest {actual}, expected {expected}")]
@@ -88,7 +89,7 @@ impl Error {
             Self::InvalidParameter(_) => (StatusCode::BAD_REQUEST, "UNSUPPORTED"),
             Self::InvalidName => (StatusCode::BAD_REQUEST, "NAME_INVALID"),
             Self::InvalidTag | Self::InvalidManifest(_) => (StatusCode::BAD_REQUEST, "MANIFEST_INVALID"),
-            Self::InvalidDigest | Self::WrongDigest { .. } => (StatusCode::BAD_REQUEST, "DIGEST_INVALID"),
+            Self::InvalidDigest(_) | Self::WrongDigest { .. } => (StatusCode::BAD_REQUEST, "DIGEST_INVALID"),
             Self::WrongSize { .. } => (StatusCode::BAD_REQUEST, "SIZE_INVALID"),
             Self::UnknownRepository => (StatusCode::NOT_FOUND, "NAME_UNKNOWN"),
             Self::UnknownManifest => (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN"),

@@ -26,7 +26,6 @@ mod access;
 mod api;
 mod backup;
 mod blobs;
-mod digest;
 mod error;
 mod maintenance;
 mod manifest;

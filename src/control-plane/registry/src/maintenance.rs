@@ -10,13 +10,13 @@ use std::{
 use component_base::Backoff;
 use futures::{FutureExt, StreamExt};
 use jiff::SignedDuration;
+use oci::Digest;
 use storage::{KeyRange, RangeRequest, WatchStream};
 use tokio::time::{Instant, sleep};
 
 use crate::{
     Registry,
     blobs::REPLICA_GRACE,
-    digest::Digest,
     error::Error,
     repository::{Blob, Cutoffs, Repository},
 };

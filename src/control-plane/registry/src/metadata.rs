@@ -13,13 +13,14 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
+use oci::Digest;
 use serde::Serialize;
 use storage::{
     Compare, CompareOp, KeyRange, KeyValue, Op, RangeRequest, RangeResponse, SharedStore, StoreError, Txn,
     WatchRequest, WatchStream,
 };
 
-use crate::{digest::Digest, error::Error, names::Name, repository::Repository};
+use crate::{error::Error, names::Name, repository::Repository};
 
 /// The prefix of the registry's keys in the store.
 pub const PREFIX: &str = "/coracle/registry/v1/";

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use oci::Digest;
 use serde::{Deserialize, Serialize};
 
-use crate::{digest::Digest, error::Error, names::Reference};
+use crate::{error::Error, names::Reference};
 
 /// Deleting a manifest deletes its tags in the same transaction, which the store limits to 4,096 operations.
 const TAGS_MAX: usize = 4000;
@@ -102,7 +103,7 @@ impl Repository {
     /// They include the entries of the index that clients maintain for a registry without the referrers API, because a
     /// record of an earlier release has no subject.
     pub fn referrer_candidates(&self, subject: Digest) -> BTreeMap<Digest, &ManifestRecord> {
-        let tag = referrers_tag(subject);
+        let tag = subject.referrers_tag();
         let listed = self.manifest(&Reference::Tag(tag)).map_or(&[][..], |(_, index)| &index.manifests);
         let is_listed = |digest: &Digest| listed.iter().any(|entry| entry.digest == *digest);
 
@@ -169,7 +170,7 @@ impl Repository {
     /// Leaves the attachments of a removed manifest to garbage collection, and returns the number of their tags. A tag whose
     /// subject was never in the repository stays, because cosign can keep signatures in a repository of their own.
     fn untag_attachments(&mut self, subject: Digest) -> usize {
-        let prefix = referrers_tag(subject);
+        let prefix = subject.referrers_tag();
         ATTACHMENT_SUFFIXES.iter().filter_map(|suffix| self.tags.remove(&format!("{prefix}{suffix}"))).count()
     }
 
@@ -236,11 +237,6 @@ impl Repository {
             }
         }
     }
-}
-
-/// Returns the tag of the index that lists the referrers of `subject` for clients of a registry without the referrers API.
-fn referrers_tag(subject: Digest) -> String {
-    format!("{}-{:.64}", subject.algorithm().name(), subject.hex())
 }
 
 #[cfg(test)]

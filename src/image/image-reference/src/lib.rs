@@ -125,11 +125,8 @@ fn split(text: &str) -> Option<Reference> {
         _ => path.to_owned(),
     };
 
-    let valid = is_host(registry)
-        && path.split('/').all(is_path_part)
-        && repository.len() <= REPOSITORY_BYTES_MAX
-        && tag.is_none_or(is_tag)
-        && digest.is_none_or(is_digest);
+    let valid =
+        is_host(registry) && is_repository(&repository) && tag.is_none_or(is_tag) && digest.is_none_or(is_digest);
     let tag = tag.or(digest.is_none().then_some(DEFAULT_TAG));
     valid.then(|| Reference {
         registry: registry.to_owned(),
@@ -152,6 +149,11 @@ fn is_host(host: &str) -> bool {
         && port.is_none_or(|port| !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
+/// Whether `name` is a valid path within a registry, such as `team/my-app`.
+pub fn is_repository(name: &str) -> bool {
+    name.len() <= REPOSITORY_BYTES_MAX && name.split('/').all(is_path_part)
+}
+
 /// Accepts lowercase letters and digits, separated by `.`, `_`, `__`, or any number of `-`.
 fn is_path_part(part: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
@@ -161,7 +163,8 @@ fn is_path_part(part: &str) -> bool {
         && separators.all(|between| matches!(between, "." | "_" | "__") || between.bytes().all(|byte| byte == b'-'))
 }
 
-fn is_tag(tag: &str) -> bool {
+/// Whether `tag` has at most 128 letters, digits, `_`, `.` and `-`, and starts with none of the last two.
+pub fn is_tag(tag: &str) -> bool {
     let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     tag.len() <= TAG_BYTES_MAX
         && tag.bytes().next().is_some_and(word)

@@ -7,13 +7,13 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use http::{Method, StatusCode, header};
+use oci::Digest;
 
 use super::{CONTENT_DIGEST, Context, METHOD_NOT_ALLOWED};
 use crate::{
     PATH,
     access::Verb,
     blobs::{BLOB_BYTES_MAX, Hold},
-    digest::Digest,
     error::Error,
     names::Name,
     repository::{Blob, Repository},

@@ -9,16 +9,16 @@ use axum::{
 use bytes::Bytes;
 use http::{HeaderName, StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use oci::{Digest, MANIFEST_BYTES_MAX};
 use storage::StoreError;
 
 use super::{CONTENT_DIGEST, Context, blobs};
 use crate::{
     PATH,
     access::Verb,
-    digest::Digest,
     error::Error,
     maintenance::{RELEASE_RETENTION, UPLOAD_RETENTION},
-    manifest::{self, MANIFEST_BYTES_MAX},
+    manifest,
     names::{Name, Reference},
     repository::{Blob, Repository},
 };

@@ -5,18 +5,12 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use http::{HeaderName, header};
+use oci::{Digest, MANIFEST_BYTES_MAX, media_type::OCI_INDEX};
 use serde_json::{Value, json};
 use url::form_urlencoded;
 
 use super::Context;
-use crate::{
-    PATH, Registry,
-    digest::Digest,
-    error::Error,
-    manifest::{MANIFEST_BYTES_MAX, OCI_INDEX},
-    names::Name,
-    repository::Blob,
-};
+use crate::{PATH, Registry, error::Error, names::Name, repository::Blob};
 
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
 const ARTIFACT_TYPE: &str = "artifactType";

@@ -1,8 +1,9 @@
 //! Parses request paths. Repository names contain slashes, so a path is matched from its end.
 
+use oci::Digest;
+
 use crate::{
     PATH,
-    digest::Digest,
     error::Error,
     names::{Name, Reference},
 };

@@ -9,17 +9,14 @@ use std::{
 use axum::body::Body;
 use bytes::Bytes;
 use fs_utils::repairs;
+use oci::{Digest, Hasher};
 use tokio::{
     fs::File,
     io::{AsyncReadExt, AsyncSeekExt},
 };
 
 use super::BlobStore;
-use crate::{
-    digest::{Digest, Hasher},
-    error::Error,
-    repository::Blob,
-};
+use crate::{error::Error, repository::Blob};
 
 const CHUNK_BYTES: u64 = 128 << 10;
 
@@ -62,7 +59,7 @@ impl Reader {
             hasher.update(&chunk);
         }
 
-        let actual = self.hasher.take_if(|_| self.remaining == 0).map(Hasher::finish);
+        let actual = self.hasher.take_if(|_| self.remaining == 0).map(|hasher| hasher.finish());
         if actual.is_some_and(|actual| actual != self.digest) {
             self.store.remove(&mut self.store.state.lock(), self.digest);
             repairs::record(&self.store.path(self.digest), "it does not match its digest", "deleted it");

@@ -2,7 +2,7 @@
 
 use std::{
     fs, io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -11,14 +11,11 @@ use axum::body::{Body, BodyDataStream};
 use component_base::blocking;
 use fs_utils::files::create_private_dir;
 use futures::StreamExt;
+use oci::{Algorithm, Digest, Hasher};
 use tokio::io::{AsyncWriteExt, BufWriter};
 
 use super::{BlobStore, charged_bytes};
-use crate::{
-    digest::{Algorithm, Digest, Hasher},
-    error::Error,
-    repository::Blob,
-};
+use crate::{error::Error, repository::Blob};
 
 /// The maximum size of one blob.
 pub const BLOB_BYTES_MAX: u64 = 4 << 30;
@@ -119,7 +116,7 @@ impl BlobWriter {
         let mut actual = hasher.finish();
         if actual.algorithm() != expected.algorithm() {
             let path = partial.path.clone();
-            let hash = move || hash_file(&path, expected.algorithm());
+            let hash = move || expected.algorithm().digest_file(&path);
             actual = blocking::run(hash).await.map_err(Error::io("read", &partial.path))?;
         }
         if actual != expected {
@@ -157,12 +154,6 @@ impl PartialFile {
         self.charged = self.store.state.lock().files.insert(blob.digest, blob.size).map_or(0, charged_bytes);
         Ok(())
     }
-}
-
-fn hash_file(path: &Path, algorithm: Algorithm) -> io::Result<Digest> {
-    let mut hasher = algorithm.hasher();
-    io::copy(&mut fs::File::open(path)?, &mut hasher)?;
-    Ok(hasher.finish())
 }
 
 /// Discards the rest of a body. Unread data resets the connection, and the client would see that instead of the

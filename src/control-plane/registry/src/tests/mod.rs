@@ -25,6 +25,7 @@ use futures::{
 };
 use http::{HeaderMap, Request, StatusCode, header, request::Parts};
 use jiff::{SignedDuration, Timestamp};
+use oci::Digest;
 use parking_lot::Mutex;
 use raft::RaftStore;
 use serde_json::{Value, json};
@@ -32,7 +33,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tower::ServiceExt;
 
-use crate::{AccessControl, AccessError, Config, Member, PeerStream, Peers, Registry, digest::Digest};
+use crate::{AccessControl, AccessError, Config, Member, PeerStream, Peers, Registry};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";

@@ -1,6 +1,7 @@
 //! The distribution API on one server.
 
 use futures::stream;
+use oci::{Algorithm, MANIFEST_BYTES_MAX};
 use oci_client::{
     Client, Reference,
     client::{ClientConfig, ClientProtocol, Config as ImageConfig, ImageLayer},
@@ -8,7 +9,7 @@ use oci_client::{
 };
 
 use super::*;
-use crate::{blobs::BLOB_BYTES_MAX, digest::Algorithm, manifest::MANIFEST_BYTES_MAX, uploads::UPLOADS_MAX};
+use crate::{blobs::BLOB_BYTES_MAX, uploads::UPLOADS_MAX};
 
 #[tokio::test]
 async fn oci_client_pushes_mounts_lists_and_pulls() {
