@@ -53,9 +53,8 @@ async fn follow(nodes: &Api<Node>, name: &str, dirs: &[PathBuf; 2]) -> io::Resul
 /// Retries until the Node exists and a server is reachable.
 async fn annotate(nodes: &Api<Node>, name: &str, repairs: &[repairs::Repair]) {
     let patch = Patch::Merge(json!({"metadata": {"annotations": {REPAIRS_ANNOTATION: json!(repairs).to_string()}}}));
-    let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
-    while let Err(error) = nodes.patch_metadata(name, &PatchParams::default(), &patch).await {
-        tracing::debug!(%error, "failed to report the host's repairs; retrying");
-        backoff.wait().await;
-    }
+    let params = PatchParams::default();
+    let on_error = |error| tracing::debug!(%error, "failed to report the host's repairs; retrying");
+    let backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
+    backoff.retry(|| nodes.patch_metadata(name, &params, &patch), on_error).await;
 }

@@ -91,15 +91,8 @@ impl Schedule {
 async fn wait_for_start(source: &Source, started: Timestamp) {
     sleep_after(&source.clock, started, START_DELAY).await;
 
-    let mut backoff = API_BACKOFF;
-    let namespace = loop {
-        if let Ok(client) = source.client()
-            && let Ok(namespace) = Api::<Namespace>::all(client).get(NAMESPACE).await
-        {
-            break namespace;
-        }
-        backoff.wait().await;
-    };
+    let get = || async { Api::<Namespace>::all(source.client().map_err(drop)?).get(NAMESPACE).await.map_err(drop) };
+    let namespace = API_BACKOFF.retry(get, drop).await;
 
     // This counts from the cluster's creation, so a host that is never on for so long also takes snapshots.
     let created = namespace.creation_timestamp().map_or(started, |time| time.0);

@@ -201,14 +201,7 @@ async fn publish(identity: &Identity, report: Option<&Report>) {
 }
 
 async fn retry<T, F: Future<Output = kube::Result<T>>>(request: impl Fn() -> F) -> T {
-    let mut backoff = RETRY_BACKOFF;
-    loop {
-        match request().await {
-            Ok(response) => return response,
-            Err(error) => tracing::debug!(%error, "a request for the upgrade failed; retrying"),
-        }
-        backoff.wait().await;
-    }
+    RETRY_BACKOFF.retry(request, |error| tracing::debug!(%error, "a request for the upgrade failed; retrying")).await
 }
 
 /// The objects that a host watches.

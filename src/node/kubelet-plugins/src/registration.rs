@@ -112,12 +112,11 @@ async fn supervise(plugins: Arc<Plugins>, socket: PathBuf) {
         plugins.registrations.send_if_modified(|all| all.get_mut(&socket).map(|known| *known = new).is_some());
     };
 
-    let mut backoff = OPERATION_BACKOFF;
-    while let Err(error) = panics::catch(TASK_NAME, follow(&plugins, &socket, &set)).await {
+    let on_error = |error| {
         tracing::error!(%error, socket = %socket.display(), "retrying plugin registration");
         set(Registration::NoDriver);
-        backoff.wait().await;
-    }
+    };
+    OPERATION_BACKOFF.retry(|| panics::catch(TASK_NAME, follow(&plugins, &socket, &set)), on_error).await;
 }
 
 async fn follow(plugins: &Arc<Plugins>, socket: &Path, set: &(dyn Fn(Registration) + Sync)) {
@@ -214,11 +213,6 @@ async fn query_csi_driver(info: &PluginInfo, endpoint: PathBuf) -> Result<Driver
 /// Returns the CSIDriver's `nodeAllocatableUpdatePeriodSeconds`, once a server is reachable.
 async fn allocatable_update_period(plugins: &Plugins, driver: &str) -> Option<Duration> {
     let api: Api<CSIDriver> = Api::all(plugins.node.client.clone());
-    let mut backoff = OPERATION_BACKOFF;
-    loop {
-        if let Ok(object) = api.get_opt(driver).await {
-            return object?.spec.node_allocatable_update_period_seconds?.try_into().ok().map(Duration::from_secs);
-        }
-        backoff.wait().await;
-    }
+    let object = OPERATION_BACKOFF.retry(|| api.get_opt(driver), drop).await?;
+    object.spec.node_allocatable_update_period_seconds?.try_into().ok().map(Duration::from_secs)
 }

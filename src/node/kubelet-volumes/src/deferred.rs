@@ -74,11 +74,8 @@ impl Deferral {
 
     /// Writes the volumes for a container that is about to start, retrying until that succeeds.
     pub async fn write_with_retries(&self, manager: &VolumeManager, pod: &Pod) {
-        let mut backoff = OPERATION_BACKOFF;
-        while let Err(error) = self.write(manager, pod).await {
-            manager.node.recorder.pod(pod, Severity::Warning, "FailedMount", error.to_string());
-            backoff.wait().await;
-        }
+        let report = |message| manager.node.recorder.pod(pod, Severity::Warning, "FailedMount", message);
+        OPERATION_BACKOFF.retry(|| self.write(manager, pod), |error| report(error.to_string())).await;
     }
 
     /// Describes the volumes of `container` that do not exist yet.

@@ -14,12 +14,10 @@ const JITTER: f64 = 0.25;
 ///
 /// ```no_run
 /// # use std::time::Duration;
-/// # async fn connect() -> Result<(), ()> { Ok(()) }
+/// # async fn connect() -> std::io::Result<()> { Ok(()) }
 /// # async fn example() {
-/// let mut backoff = component_base::Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
-/// while connect().await.is_err() {
-///     backoff.wait().await;
-/// }
+/// let backoff = component_base::Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+/// backoff.retry(connect, |error| tracing::warn!(%error, "failed to connect; retrying")).await;
 /// # }
 /// ```
 #[derive(Debug, Clone)]
@@ -41,6 +39,20 @@ impl Backoff {
     pub const fn without_jitter(mut self) -> Self {
         self.has_jitter = false;
         self
+    }
+
+    /// Repeats `attempt` until it succeeds, and passes each error to `on_error`.
+    pub async fn retry<T, E, F>(mut self, mut attempt: impl FnMut() -> F, mut on_error: impl FnMut(E)) -> T
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        loop {
+            match attempt().await {
+                Ok(output) => return output,
+                Err(error) => on_error(error),
+            }
+            self.wait().await;
+        }
     }
 
     /// Records a failure and sleeps until the next attempt is due.
@@ -103,6 +115,18 @@ mod tests {
         let mut backoff = Backoff::new(SECOND, 5 * SECOND).without_jitter();
         let steps = [(); 5].map(|()| (backoff.next_delay().as_secs(), backoff.is_at_max()));
         assert_eq!(steps, [(1, false), (2, false), (4, false), (5, true), (5, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_reports_each_error_and_waits_between_attempts() {
+        let started = tokio::time::Instant::now();
+        let mut results = [Err("a"), Err("b"), Ok(7)].into_iter();
+        let mut errors = Vec::new();
+
+        let backoff = Backoff::new(SECOND, 5 * SECOND).without_jitter();
+        let output = backoff.retry(|| std::future::ready(results.next().unwrap()), |error| errors.push(error)).await;
+
+        assert_eq!((output, errors, started.elapsed()), (7, vec!["a", "b"], 3 * SECOND));
     }
 
     #[test]

@@ -35,9 +35,7 @@ pub struct FailoverConfig {
 pub async fn set_fast_failover(client: Client, is_enabled: bool) {
     let namespaces = Api::<Namespace>::all(client);
     let patch = Patch::Merge(json!({"metadata": {"annotations": {FAST_FAILOVER_ANNOTATION: is_enabled.to_string()}}}));
-    let mut backoff = RETRY_BACKOFF;
-    while let Err(error) = namespaces.patch(LEASE_NAMESPACE, &PatchParams::default(), &patch).await {
-        tracing::warn!(%error, "failed to store the fast failover setting; retrying");
-        backoff.wait().await;
-    }
+    let params = PatchParams::default();
+    let on_error = |error| tracing::warn!(%error, "failed to store the fast failover setting; retrying");
+    RETRY_BACKOFF.retry(|| namespaces.patch(LEASE_NAMESPACE, &params, &patch), on_error).await;
 }

@@ -60,12 +60,7 @@ pub async fn delete_slices_of_missing_drivers(plugins: Arc<Plugins>) {
 
 /// Returns the drivers that have published slices for this node, once a server is reachable.
 async fn list_drivers(api: &Api<ResourceSlice>, on_node: &str) -> impl Iterator<Item = String> + use<> {
-    let mut backoff = OPERATION_BACKOFF;
-    loop {
-        match api.list(&ListParams::default().fields(on_node)).await {
-            Ok(slices) => return slices.into_iter().map(|slice| slice.spec.driver),
-            Err(error) => tracing::debug!(%error, "failed to list ResourceSlices"),
-        }
-        backoff.wait().await;
-    }
+    let params = ListParams::default().fields(on_node);
+    let on_error = |error| tracing::debug!(%error, "failed to list ResourceSlices");
+    OPERATION_BACKOFF.retry(|| api.list(&params), on_error).await.into_iter().map(|slice| slice.spec.driver)
 }

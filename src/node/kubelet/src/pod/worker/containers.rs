@@ -268,12 +268,10 @@ impl Worker {
 
         let context = self.context.clone();
         self.spawn(Operation::AbandonContainer(Box::new(container.clone())), async move {
-            let mut backoff = OPERATION_BACKOFF;
-            while let Err(status) = operations::remove_container(&context, &container).await {
-                let id = container.id.as_str();
-                tracing::warn!(%status, id, "failed to remove container after an interrupted start");
-                backoff.wait().await;
-            }
+            let id = container.id.as_str();
+            let on_error =
+                |status| tracing::warn!(%status, id, "failed to remove container after an interrupted start");
+            OPERATION_BACKOFF.retry(|| operations::remove_container(&context, &container), on_error).await;
             OperationResult::GarbageCollected
         });
     }
