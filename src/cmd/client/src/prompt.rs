@@ -3,17 +3,18 @@
 use std::{
     io::{self, IsTerminal, Write},
     ops::ControlFlow,
+    thread,
 };
 
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, BufReader, stdin};
+use tokio::sync::mpsc;
 
 use crate::{
     CliError,
     output::{print_error, print_hint},
 };
 
-/// A script in UTF-16 is decoded in memory.
-const UTF16_BYTES_MAX: u64 = 256 << 20;
+/// The number of lines that are read ahead of the interpreter.
+const QUEUED_LINES_MAX: usize = 64;
 
 /// The command language of a prompt.
 pub(crate) trait Interpreter {
@@ -39,22 +40,14 @@ pub(crate) async fn run<I: Interpreter>(interpreter: &mut I) -> Result<(), CliEr
         print_hint(I::GREETING);
     }
 
-    let read_error = |source| CliError::System { action: "read a command", source };
-    let mut input =
-        if is_interactive { Box::new(BufReader::new(stdin())) } else { script().await.map_err(read_error)? };
-    for number in 1_u64.. {
+    let mut lines = read_lines(is_interactive);
+    loop {
         if is_interactive {
             let _ = write!(io::stderr(), "{}", interpreter.prompt());
         }
 
-        let mut line = Vec::new();
-        if input.read_until(b'\n', &mut line).await.map_err(read_error)? == 0 {
-            break;
-        }
-        let line = String::from_utf8(line).map_err(|_| {
-            read_error(io::Error::other(format!("line {number} is not valid UTF-8; save the file as UTF-8")))
-        })?;
-
+        let Some(line) = lines.recv().await else { break };
+        let line = line.map_err(|source| CliError::System { action: "read a command", source })?;
         match interpreter.run_line(&line).await {
             Ok(ControlFlow::Continue(())) => {}
             Ok(ControlFlow::Break(())) => break,
@@ -65,18 +58,18 @@ pub(crate) async fn run<I: Interpreter>(interpreter: &mut I) -> Result<(), CliEr
     Ok(())
 }
 
-/// Returns standard input, converted to UTF-8 if it is UTF-16, as PowerShell writes it.
-async fn script() -> io::Result<Box<dyn AsyncBufRead + Send + Unpin>> {
-    let mut input = BufReader::new(stdin());
-    if !fs_utils::text::may_be_utf16(input.fill_buf().await?) {
-        return Ok(Box::new(input));
-    }
-
-    let mut bytes = Vec::new();
-    if input.take(UTF16_BYTES_MAX + 1).read_to_end(&mut bytes).await? as u64 > UTF16_BYTES_MAX {
-        return Err(io::Error::other(format!("UTF-16 input exceeds {} MiB; save it as UTF-8", UTF16_BYTES_MAX >> 20)));
-    }
-    Ok(Box::new(io::Cursor::new(fs_utils::text::decode(&bytes)?)))
+/// Reads standard input on a thread that the process does not wait for.
+fn read_lines(is_interactive: bool) -> mpsc::Receiver<io::Result<String>> {
+    let (sender, receiver) = mpsc::channel(QUEUED_LINES_MAX);
+    thread::spawn(move || {
+        // A terminal is not decoded, because the decoder waits for three bytes, which the first line may not have.
+        if is_interactive {
+            io::stdin().lines().try_for_each(|line| sender.blocking_send(line.map(|line| line + "\n")))
+        } else {
+            fs_utils::text::lines(io::stdin().lock()).try_for_each(|line| sender.blocking_send(line))
+        }
+    });
+    receiver
 }
 
 /// Prompts for a confirmation. Without a terminal, it returns false.

@@ -164,11 +164,6 @@ fn read_text(path: &Path) -> io::Result<String> {
         let problem = format!("it exceeds {} KiB; list directories instead of their files", BYTES_MAX >> 10);
         return Err(io::Error::new(ErrorKind::FileTooLarge, problem));
     }
-
-    // PowerShell's `>>` appends UTF-16 to any file, and such a rule would match nothing.
-    if text.contains('\0') {
-        return Err(io::Error::new(ErrorKind::InvalidData, "it mixes encodings; save the file as UTF-8"));
-    }
     Ok(text)
 }
 

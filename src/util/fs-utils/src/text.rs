@@ -5,9 +5,12 @@
 
 use std::{
     fs::File,
-    io::{self, Read},
+    io::{self, BufRead, BufReader, Read},
+    iter,
     path::Path,
 };
+
+use encoding_rs_io::DecodeReaderBytesBuilder;
 
 const BOM: char = '\u{feff}';
 /// Stops a mistaken path, such as a disk image or `/dev/zero`, from exhausting memory.
@@ -25,53 +28,46 @@ pub fn read(path: &Path) -> io::Result<String> {
     decode(&bytes)
 }
 
-/// Decodes UTF-8 or UTF-16, converts line endings to `\n`, and removes BOMs from the start of every line, since
-/// concatenated files have more than one.
-///
-/// As in YAML, UTF-16 is recognized by its BOM or by an ASCII first character.
+/// Decodes `bytes` as [`lines`] does, and converts line endings to `\n`.
 ///
 /// # Errors
-/// Fails with [`io::ErrorKind::InvalidData`] and the line number if the bytes are in another encoding.
+/// Also fails if a later line starts with a BOM, as in concatenated files. Parsers would silently skip a certificate or a rule there.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(invalid_encoding("", "UTF-8 or UTF-16")),
-        [0xff, 0xfe, ..] | [1..0x80, 0, ..] => decode_utf16(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..0x80, ..] => decode_utf16(bytes, u16::from_be_bytes),
-        _ => match bytes.utf8_chunks().next() {
-            Some(chunk) if chunk.invalid().is_empty() => Ok(normalize(chunk.valid())),
-            Some(chunk) => Err(invalid_encoding(chunk.valid(), "UTF-8")),
-            None => Ok(String::new()),
-        },
+    let text = lines(bytes).collect::<io::Result<String>>()?.replace("\r\n", "\n").replace('\r', "\n");
+    match (1..).zip(text.lines()).find(|(_, line)| line.starts_with(BOM)) {
+        Some((number, _)) => Err(invalid_line(number, "starts with a stray byte order mark; delete it")),
+        None => Ok(text),
     }
 }
 
-/// Whether a stream that starts with `prefix` has a UTF-16 BOM or half of an ASCII character. One byte is enough.
-pub fn may_be_utf16(prefix: &[u8]) -> bool {
-    prefix.iter().take(2).any(|byte| matches!(byte, 0 | 0xfe | 0xff))
+/// Returns the lines of a stream, each with its line ending. A BOM selects the encoding, and the default is UTF-8.
+///
+/// # Errors
+/// A line in another encoding is an [`io::ErrorKind::InvalidData`] with its number.
+pub fn lines(mut input: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
+    // The decoder replaces malformed UTF-16 with U+FFFD, which is an ordinary character in UTF-8.
+    let is_transcoded = matches!(input.fill_buf(), Ok([0xfe | 0xff, ..]));
+    let mut decoded = BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input));
+
+    let lines = iter::from_fn(move || {
+        let mut line = Vec::new();
+        decoded.read_until(b'\n', &mut line).map(|length| (length > 0).then_some(line)).transpose()
+    });
+    (1..).zip(lines).map(move |(number, line)| match String::from_utf8(line?) {
+        Err(_) => Err(invalid_line(number, "is not valid UTF-8; save the file as UTF-8")),
+        Ok(line) if is_transcoded && line.contains(char::REPLACEMENT_CHARACTER) => {
+            Err(invalid_line(number, "is not valid UTF-16; save the file as UTF-8"))
+        }
+        // UTF-32, and UTF-16 without a BOM, can be valid in the selected encoding.
+        Ok(line) if line.contains('\0') => {
+            Err(invalid_line(number, "contains a NUL character; save the file as UTF-8"))
+        }
+        Ok(line) => Ok(line),
+    })
 }
 
-fn decode_utf16(bytes: &[u8], code_unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let pairs = bytes.chunks_exact(2);
-    let truncated = !pairs.remainder().is_empty();
-
-    let mut text = String::with_capacity(pairs.len());
-    for character in char::decode_utf16(pairs.map(|pair| code_unit([pair[0], pair[1]]))) {
-        text.push(character.map_err(|_unpaired| invalid_encoding(&text, "UTF-16"))?);
-    }
-
-    if truncated { Err(invalid_encoding(&text, "UTF-16")) } else { Ok(normalize(&text)) }
-}
-
-fn normalize(text: &str) -> String {
-    // CR CR LF results from converting a file to CRLF twice.
-    let text = text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n");
-    text.split_inclusive('\n').map(|line| line.trim_start_matches(BOM)).collect()
-}
-
-/// `valid_prefix` is the text before the first invalid byte.
-fn invalid_encoding(valid_prefix: &str, encoding: &str) -> io::Error {
-    let line = normalize(valid_prefix).matches('\n').count() + 1;
-    io::Error::new(io::ErrorKind::InvalidData, format!("line {line} is not valid {encoding}; save the file as UTF-8"))
+fn invalid_line(number: u64, problem: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("line {number} {problem}"))
 }
 
 #[cfg(test)]
@@ -87,11 +83,10 @@ mod tests {
 
     #[test]
     fn every_encoding_and_line_ending_decodes_to_the_same_text() {
-        for bom in ["", "\u{feff}", "\u{feff}\u{feff}"] {
-            for line_ending in ["\n", "\r\n", "\r", "\r\r\n"] {
-                for bytes in encodings(&format!("{bom}{}", TEXT.replace('\n', line_ending))) {
-                    assert_eq!(decode(&bytes).unwrap(), TEXT, "{bytes:?}");
-                }
+        for line_ending in ["\n", "\r\n", "\r"] {
+            let text = TEXT.replace('\n', line_ending);
+            for bytes in encodings(&format!("{BOM}{text}")).into_iter().chain([text.into_bytes()]) {
+                assert_eq!(decode(&bytes).unwrap(), TEXT, "{bytes:?}");
             }
         }
     }
@@ -109,18 +104,23 @@ mod tests {
     }
 
     #[test]
-    fn boms_of_concatenated_files_are_removed() {
-        let text = decode("\u{feff}a: 1\r\n\u{feff}---\nb: \"\u{feff}\"".as_bytes()).unwrap();
-        assert_eq!(text, "a: 1\n---\nb: \"\u{feff}\"");
+    fn lines_of_utf8_are_unchanged() {
+        let expected = ["a\r\n", "\u{feff}\u{fffd}\r\u{e9}\n", "b"];
+        let lines: io::Result<Vec<_>> = lines(expected.concat().as_bytes()).collect();
+        assert_eq!(lines.unwrap(), expected);
     }
 
     #[test]
     fn other_encodings_are_rejected_with_the_line_number() {
-        let cases: [(&[u8], &str); 4] = [
+        let cases: [(&[u8], &str); 8] = [
             (b"a: 1\r\nb: caf\xe9\r\n", "line 2 is not valid UTF-8;"),
             (b"\xff\xfea\0\n\0b", "line 2 is not valid UTF-16;"),
             (b"\xff\xfe\x00\xd8a\0", "line 1 is not valid UTF-16;"),
-            (b"\xff\xfe\0\0a\0\0\0", "line 1 is not valid UTF-8 or UTF-16;"),
+            (b"\xff\xfe\0\0a\0\0\0", "line 1 contains a NUL character;"),
+            (b"\xef\xbb\xbfcaf\xe9", "line 1 is not valid UTF-8;"),
+            (b"a\0\n\0", "line 1 contains a NUL character;"),
+            (b"a\nb\0\r\0\n\0", "line 2 contains a NUL character;"),
+            (b"\xef\xbb\xbfa\n\xef\xbb\xbfb\n", "line 2 starts with a stray byte order mark;"),
         ];
         for (bytes, message) in cases {
             let error = decode(bytes).unwrap_err();

@@ -27,8 +27,7 @@ impl Interpreter for Store {
 }
 
 async fn run_operation(store: &Store, line: &str) -> Result<(), CliError> {
-    let words = shlex::split(line.trim_start_matches('\u{feff}'));
-    let words = words.ok_or_else(|| CliError::Usage("a quote is not closed".to_owned()))?;
+    let words = shlex::split(line).ok_or_else(|| CliError::Usage("a quote is not closed".to_owned()))?;
     if words.is_empty() {
         return Ok(());
     }

@@ -71,13 +71,10 @@ impl Shell {
         }
     }
 
-    async fn push_line(&mut self, mut line: &str) -> Result<ControlFlow<()>, SqlError> {
+    async fn push_line(&mut self, line: &str) -> Result<ControlFlow<()>, SqlError> {
         self.line_number += 1;
-        if self.splitter.is_idle() {
-            line = line.trim_start_matches('\u{feff}');
-            if line.trim_start().starts_with('.') {
-                return self.run_command(line.trim()).await.map_err(|error| self.in_script(error));
-            }
+        if self.splitter.is_idle() && line.trim_start().starts_with('.') {
+            return self.run_command(line.trim()).await.map_err(|error| self.in_script(error));
         }
 
         for statement in self.splitter.push(line) {
