@@ -9,6 +9,7 @@ mod faults;
 mod hardening;
 mod names;
 mod power_cut;
+mod proxies;
 mod text_files;
 
 use std::process::Output;

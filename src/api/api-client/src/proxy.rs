@@ -1,6 +1,6 @@
 //! HTTP proxies between a client and an API server.
 
-use std::{fmt, io, net::IpAddr};
+use std::{fmt, io};
 
 use component_base::errors::error_chain;
 use http::Uri;
@@ -8,6 +8,7 @@ use hyper_util::client::{
     legacy::connect::{HttpConnector, proxy::Tunnel},
     proxy::matcher::{Intercept, Matcher},
 };
+use net_utils::proxy::ProxyConfig;
 use tokio::net::TcpStream;
 use tower::ServiceExt;
 
@@ -21,10 +22,7 @@ impl Proxy {
     /// Use it as the fallback of a direct connection. Hosts often have a proxy for their downloads, and no `NO_PROXY` for the servers
     /// beside them.
     pub fn from_env(server: &Uri) -> Option<Self> {
-        let host = server.host()?;
-        let is_loopback =
-            host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        Matcher::from_env().intercept(server).filter(|_| !is_loopback).map(Self)
+        Self::parse(ProxyConfig::from_env().select(server)?)
     }
 
     /// Returns `None` if `url` is not that of a proxy.

@@ -11,7 +11,6 @@ pub mod cluster;
 mod command;
 mod dashboard;
 pub mod dead_letters;
-mod env_file;
 mod error;
 mod export_file;
 mod guest_api;

@@ -1,11 +1,11 @@
 //! The HTTP client for issuers and webhooks.
 
-use std::{error::Error, net::IpAddr};
+use std::error::Error;
 
 use bytes::Bytes;
 use component_base::errors::error_chain;
 use http_body_util::{BodyExt, Limited};
-use reqwest::{ClientBuilder, RequestBuilder, StatusCode, Url};
+use reqwest::{ClientBuilder, RequestBuilder, StatusCode};
 use rustls::ClientConfig;
 use serde::de::DeserializeOwned;
 
@@ -38,12 +38,9 @@ impl HttpError {
     }
 }
 
-/// Starts a client for `url`. As in Go, the proxy variables apply unless the host is local.
-pub fn client(url: &Url, tls: ClientConfig) -> ClientBuilder {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    let builder = ClientBuilder::new().tls_backend_preconfigured(tls).user_agent("kube-apiserver");
-    if is_local { builder.no_proxy() } else { builder }
+/// Starts a client to which the proxy variables apply.
+pub fn client(tls: ClientConfig) -> ClientBuilder {
+    net_utils::proxy::client_builder(tls).user_agent("kube-apiserver")
 }
 
 /// Sends a request and parses the JSON response.

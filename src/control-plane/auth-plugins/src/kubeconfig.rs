@@ -112,9 +112,9 @@ impl WebhookClient {
             tracing::warn!(host = url.host_str(), "ignoring the credentials of a webhook that does not use HTTPS");
         }
 
-        let mut builder = http::client(&url, tls_config(&cluster, &user, dir)?).redirect(redirect::Policy::none());
+        let mut builder = http::client(tls_config(&cluster, &user, dir)?).redirect(redirect::Policy::none());
         if let Some(proxy) = &cluster.proxy_url {
-            builder = builder.proxy(Proxy::all(proxy).map_err(|error| FieldError::new("proxy-url", error))?);
+            builder = builder.no_proxy().proxy(Proxy::all(proxy).map_err(|error| FieldError::new("proxy-url", error))?);
         }
         let http = builder.build().map_err(|error| FieldError::new("cluster", HttpError::transport(&error)))?;
 

@@ -1,6 +1,7 @@
 //! Snapshots in S3. Each is one object, with the name and content of its file.
 
 use std::{
+    collections::BTreeMap,
     env,
     error::Error,
     fs::{self, File},
@@ -14,7 +15,7 @@ use s3::{Client, Config, HostTransport, Location, Object};
 use tokio::runtime::Handle;
 
 use crate::{
-    Entry, Header, Inventory, SnapshotError, directory, env_file,
+    Entry, Header, Inventory, SnapshotError, directory,
     format::{HEAD_BYTES_MAX, Reader},
     retention,
 };
@@ -71,8 +72,7 @@ impl S3Settings {
     }
 
     fn client(&self, prefix: Location) -> Result<Client, Box<dyn Error + Send + Sync>> {
-        let text = self.env_file.as_deref().map(fs_utils::text::read).transpose()?;
-        let file = text.as_deref().map(env_file::parse).transpose()?;
+        let file = self.env_file.as_deref().map(fs_utils::env_file::read).transpose()?.map(BTreeMap::from_iter);
         let lookup = |name: &str| file.as_ref().map_or_else(|| env::var(name).ok(), |file| file.get(name).cloned());
 
         let ca_pem = match lookup("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) {
@@ -80,7 +80,7 @@ impl S3Settings {
             None => Vec::new(),
         };
         let config = Config::new(prefix, lookup)?;
-        let transport = HostTransport::new(&config, &ca_pem)?;
+        let transport = HostTransport::new(&ca_pem)?;
         Ok(Client::new(config, transport))
     }
 }

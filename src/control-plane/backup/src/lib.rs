@@ -26,7 +26,6 @@ mod bucket;
 mod contents;
 mod default_schedule;
 mod directory;
-mod env_file;
 mod format;
 mod on_site;
 mod probe;

@@ -222,7 +222,7 @@ mod tests {
     fn rejecting(server: &S3Server, method: Method, pattern: &'static str, code: &'static str) -> Client {
         let variables = BTreeMap::from(server.variables());
         let config = Config::new("s3://bucket/site".parse().unwrap(), |name| variables.get(name).cloned()).unwrap();
-        let server = HostTransport::new(&config, server.ca_pem.as_bytes()).unwrap();
+        let server = HostTransport::new(server.ca_pem.as_bytes()).unwrap();
         Client::new(config, Rejecting { server, method, pattern, code })
     }
 

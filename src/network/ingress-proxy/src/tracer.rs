@@ -28,7 +28,7 @@ fn try_from_env() -> Result<Option<Arc<Tracer>>, Box<dyn std::error::Error>> {
     }
 
     let tls = TrustBundle::system_and(&[])?.client_config().with_no_client_auth();
-    let client = reqwest::Client::builder().tls_backend_preconfigured(tls).build()?;
+    let client = net_utils::proxy::client_builder(tls).build()?;
     Ok(Some(Tracer::new(config, NodeTransport(client), Handle::current(), Arc::new(SystemClock), Arc::new(OsEntropy))))
 }
 

@@ -1,4 +1,4 @@
-//! Filesystem helpers: atomic private files, confined path resolution, PID files, text decoding and disk space.
+//! Filesystem helpers: atomic private files, confined path resolution, PID files, text decoding, `.env` files and disk space.
 
 // Some items serve only the Linux modules.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
@@ -8,6 +8,7 @@ pub mod confined_dir;
 pub mod data_dir;
 pub mod disk_budget;
 mod disk_usage;
+pub mod env_file;
 pub mod files;
 pub mod filesystem;
 pub mod mirror;

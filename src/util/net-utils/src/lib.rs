@@ -1,5 +1,5 @@
 //! Networking helpers shared by the servers and proxies: listeners, connection limits, TCP and UDP relays, TLS configuration,
-//! one-shot HTTP requests, detection of dead peers, and discovery of servers on the LAN.
+//! one-shot HTTP requests, HTTP proxies, detection of dead peers, and discovery of servers on the LAN.
 
 #[cfg(target_os = "linux")]
 mod accept;
@@ -18,6 +18,8 @@ pub mod keepalive;
 pub mod lan_discovery;
 #[cfg(target_os = "linux")]
 mod listen;
+pub mod negotiation;
+pub mod proxy;
 mod relay;
 pub mod retry_after;
 #[cfg(target_os = "linux")]

@@ -20,7 +20,7 @@ fn config(url: &str, variables: &[(&str, String)]) -> Result<Config, ConfigError
 
 fn connect(url: &str, variables: &[(&str, String)], ca_pem: &str) -> Client {
     let config = config(url, variables).unwrap();
-    let transport = HostTransport::new(&config, ca_pem.as_bytes()).unwrap();
+    let transport = HostTransport::new(ca_pem.as_bytes()).unwrap();
     Client::new(config, transport)
 }
 
@@ -179,7 +179,7 @@ impl Transport for Proxy {
 
 fn proxied(server: &S3Server, state: ProxyState) -> (Client, Arc<Mutex<ProxyState>>) {
     let config = config("s3://bucket", &server.variables()).unwrap();
-    let server = HostTransport::new(&config, server.ca_pem.as_bytes()).unwrap();
+    let server = HostTransport::new(server.ca_pem.as_bytes()).unwrap();
     let state = Arc::new(Mutex::new(state));
     (Client::new(config, Proxy { server, state: state.clone() }), state)
 }

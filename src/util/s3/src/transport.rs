@@ -8,9 +8,6 @@ use component_base::errors::error_chain;
 use http::{Request, Response};
 use net_utils::tls::TrustBundle;
 use reqwest::redirect::Policy;
-use url::Host;
-
-use crate::Config;
 
 /// Sends HTTP requests.
 #[async_trait]
@@ -27,18 +24,10 @@ impl HostTransport {
     ///
     /// # Errors
     /// Fails if `extra_ca_pem` is malformed.
-    pub fn new(config: &Config, extra_ca_pem: &[u8]) -> io::Result<Self> {
+    pub fn new(extra_ca_pem: &[u8]) -> io::Result<Self> {
         let tls =
             TrustBundle::system_and(extra_ca_pem).map_err(io::Error::other)?.client_config().with_no_client_auth();
-        let builder = reqwest::Client::builder().tls_backend_preconfigured(tls).redirect(Policy::none());
-
-        let is_local = match config.bucket.base_url().host() {
-            Some(Host::Ipv4(ip)) => ip.is_loopback(),
-            Some(Host::Ipv6(ip)) => ip.is_loopback(),
-            host => host == Some(Host::Domain("localhost")),
-        };
-        let builder = if is_local { builder.no_proxy() } else { builder };
-        builder.build().map(Self).map_err(redact)
+        net_utils::proxy::client_builder(tls).redirect(Policy::none()).build().map(Self).map_err(redact)
     }
 }
 

@@ -19,7 +19,7 @@ use spin_app::App;
 
 use self::wrangler::{Wrangler, generated};
 use crate::{
-    CliError, env_file,
+    CliError,
     migrations::Migrations,
     output::{print_hint, printable},
     project_file::{
@@ -278,7 +278,7 @@ fn release_key(command: &str) -> String {
 /// Returns a comment, since an example does not say which of its variables are secret or required.
 fn example_secrets(dir: &Path) -> String {
     let mut text = String::new();
-    let examples = env_file::read(&dir.join(".env.example")).unwrap_or_default();
+    let examples = fs_utils::env_file::read(&dir.join(".env.example")).unwrap_or_default();
     let names = Vec::from_iter(examples.into_iter().map(|(name, _)| name));
     if !names.is_empty() {
         text += "\n# From .env.example. List those without which a deployment must stop.\n";

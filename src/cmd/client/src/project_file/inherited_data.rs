@@ -3,7 +3,7 @@
 use pod_annotations::{BLOBSTORE, KEY_VALUE, SQLITE, key_value, sqlite};
 
 use super::{FILE_NAME, ProjectFile, settings::Settings};
-use crate::{CliError, env_file};
+use crate::CliError;
 
 /// The name by which [`ProjectFile::check_inherited_data`] refers to that key.
 pub const RUNTIME_CONFIG: &str = "runtime_config";
@@ -58,7 +58,7 @@ impl ProjectFile {
     /// Whether the top level gives the variable its value. A secret is the environment's own.
     fn inherits_variable(&self, environment: &Environment, variable: &str) -> bool {
         let sets = |settings: &Settings| {
-            let file = settings.env_file.as_ref().and_then(|path| env_file::read(&self.resolve(path)).ok());
+            let file = settings.env_file.as_ref().and_then(|path| fs_utils::env_file::read(&self.resolve(path)).ok());
             settings.env.keys().any(|name| name.0 == variable)
                 || file.iter().flatten().any(|(name, _)| name == variable)
         };

@@ -1,6 +1,10 @@
 //! Merges the flags of `coracle run` with the project file. Flags win, and maps merge by key.
 
-use std::{num::NonZeroU16, path::PathBuf, sync::Arc};
+use std::{
+    num::NonZeroU16,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use pod_annotations::{DISCONNECT_GRACE_SECONDS, REQUESTS_PER_INSTANCE, TRIGGERS};
 use serde_json::json;
@@ -13,7 +17,7 @@ use super::{
     },
 };
 use crate::{
-    CliError, env_file, init,
+    CliError, init,
     migrations::Migrations,
     project_file::{FILE_NAME, ProjectFile, settings::FilePath},
 };
@@ -180,10 +184,11 @@ impl WorkloadOptions {
     /// # Errors
     /// Fails if one is unreadable or invalid.
     pub(super) fn read_files(&mut self) -> Result<(), CliError> {
-        let mut env = self.base_env_file.as_deref().map(env_file::read).transpose()?.unwrap_or_default();
+        let read = |path: &Path| fs_utils::env_file::read(path).map_err(CliError::file(path));
+        let mut env = self.base_env_file.as_deref().map(read).transpose()?.unwrap_or_default();
         env.append(&mut self.base_env);
         for path in &self.env_file {
-            env.extend(env_file::read(path)?);
+            env.extend(read(path)?);
         }
 
         // A required secret's value must not end up in the Pod template because a `.env` file has it too.

@@ -9,7 +9,7 @@ use std::{
 use console::Term;
 
 use super::{SecretError, store::Changes};
-use crate::{CliError, env_file, local_database, output::print_hint, project_file::FILE_NAME, prompt, values};
+use crate::{CliError, local_database, output::print_hint, project_file::FILE_NAME, prompt, values};
 
 /// Linux limits an environment variable, including its name, to 128 KiB.
 pub(super) const VALUE_BYTES_MAX: usize = 127 << 10;
@@ -44,7 +44,7 @@ pub(super) fn from_stdin(name: &str) -> Result<Changes, CliError> {
 /// Reads the secrets of a `.env` file. The last value of a repeated name wins. A name without a value is skipped, because the
 /// placeholder of an example file must not erase a secret.
 pub(super) fn from_file(path: &Path) -> Result<Changes, CliError> {
-    let mut variables = env_file::read(path)?;
+    let mut variables = fs_utils::env_file::read(path).map_err(CliError::file(path))?;
     // The dotenv libraries allow a leading dot, and one such line must not block the others.
     for (name, _) in variables.extract_if(.., |(name, _)| name.starts_with('.')) {
         print_hint(&format!("warning: skipping {name}: {}", SecretError::InvalidName));
@@ -95,13 +95,9 @@ fn from_pipe(input: impl Read) -> io::Result<String> {
         return Err(io::Error::other(format!("it exceeds {} KiB", VALUE_BYTES_MAX >> 10)));
     }
 
-    // Without its BOM, UTF-16 cannot be told from binary data.
-    let text = if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
-        fs_utils::text::decode(&bytes).ok()
-    } else {
-        str::from_utf8(&bytes).ok().map(|text| text.trim_start_matches('\u{feff}').replace("\r\n", "\n"))
-    };
-    let text = text.ok_or_else(|| io::Error::other("it is not UTF-8; encode binary data, for example as base64"))?;
+    let text: io::Result<String> = fs_utils::text::lines(bytes.as_slice()).collect();
+    let text = text.map_err(|_| io::Error::other("it is not UTF-8 text; encode binary data, for example as base64"))?;
+    let text = text.replace("\r\n", "\n");
     Ok(text.strip_suffix('\n').unwrap_or(&text).to_owned())
 }
 
@@ -135,10 +131,12 @@ mod tests {
     #[test]
     fn values_that_cannot_be_environment_variables_are_rejected() {
         let check = |value: String| change("A".to_owned(), value);
-        assert!(matches!(check(from_pipe(&b"a\0bc"[..]).unwrap()), Err(SecretError::Nul(_))));
+        assert!(matches!(check("a\0bc".to_owned()), Err(SecretError::Nul(_))));
         assert!(matches!(check("a".repeat(VALUE_BYTES_MAX + 1)), Err(SecretError::TooLarge(_))));
         assert!(check("a".repeat(VALUE_BYTES_MAX)).is_ok());
-        assert!(from_pipe(&b"caf\xe9"[..]).is_err());
+        for binary in [&b"caf\xe9"[..], b"a\0bc", b"\xff\xfe\x00\xd8a\x01"] {
+            assert!(from_pipe(binary).is_err(), "{binary:?}");
+        }
         assert!(from_pipe(io::repeat(b'a')).is_err());
     }
 }

@@ -67,7 +67,7 @@ impl ClaimResolver {
         let ca_pem = issuer.certificate_authority.as_bytes();
 
         // A redirect could pass the access token on.
-        let client = https_client(&endpoint, ca_pem)?.redirect(redirect::Policy::none()).build();
+        let client = https_client(ca_pem)?.redirect(redirect::Policy::none()).build();
         let mut request = client.map_err(|error| HttpError::transport(&error))?.get(endpoint);
         if let Some(access_token) = source["access_token"].as_str() {
             request = request.bearer_auth(access_token);

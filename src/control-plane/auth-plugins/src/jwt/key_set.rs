@@ -55,7 +55,7 @@ pub struct RemoteKeySet {
 impl RemoteKeySet {
     /// Creates an empty set. Without `ca_pem`, the issuer is verified against the host's CAs.
     pub fn new(issuer: &str, discovery: Url, ca_pem: &[u8]) -> Result<Self, FieldError> {
-        let http = https_client(&discovery, ca_pem)?.build();
+        let http = https_client(ca_pem)?.build();
         let http = http.map_err(|error| FieldError::new("url", HttpError::transport(&error)))?;
         Ok(Self { issuer: issuer.to_owned(), discovery, http, keys: Mutex::default(), fetched_at: None.into() })
     }
@@ -110,9 +110,9 @@ impl RemoteKeySet {
     }
 }
 
-/// Starts a client for an issuer's `url`. Without `ca_pem`, it trusts the host's CAs.
-pub fn https_client(url: &Url, ca_pem: &[u8]) -> Result<ClientBuilder, FieldError> {
+/// Starts a client for an issuer. Without `ca_pem`, it trusts the host's CAs.
+pub fn https_client(ca_pem: &[u8]) -> Result<ClientBuilder, FieldError> {
     let trust = TrustBundle::from_pem_or_system(ca_pem);
     let trust = trust.map_err(|error| FieldError::new("certificateAuthority", error))?;
-    Ok(http::client(url, trust.client_config().with_no_client_auth()).https_only(true).timeout(REQUEST_TIMEOUT))
+    Ok(http::client(trust.client_config().with_no_client_auth()).https_only(true).timeout(REQUEST_TIMEOUT))
 }

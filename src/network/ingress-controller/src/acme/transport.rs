@@ -11,7 +11,7 @@ use instant_acme::{BodyWrapper, BytesResponse, HttpClient, Problem};
 use jiff::Timestamp;
 use net_utils::tls::{TrustBundle, TrustError};
 use reqwest::redirect::Policy;
-use url::{Host, Url};
+use url::Url;
 
 use super::order::describe;
 use crate::AcmeSettings;
@@ -50,12 +50,7 @@ impl Transport {
     pub fn new(settings: &AcmeSettings, clock: SharedClock) -> Result<Self, TransportError> {
         // instant-acme panics on a directory that is not a `Uri`.
         let directory = Url::parse(&settings.directory).ok().filter(|_| settings.directory.parse::<Uri>().is_ok());
-        let directory = directory.filter(|url| url.scheme() == "https").ok_or(TransportError::Directory)?;
-        let is_local = match directory.host() {
-            Some(Host::Ipv4(ip)) => ip.is_loopback(),
-            Some(Host::Ipv6(ip)) => ip.is_loopback(),
-            host => host == Some(Host::Domain("localhost")),
-        };
+        directory.filter(|url| url.scheme() == "https").ok_or(TransportError::Directory)?;
 
         let extra_ca = match &settings.ca_file {
             Some(path) => std::fs::read(path).map_err(|cause| TransportError::CaFile { path: path.clone(), cause })?,
@@ -63,12 +58,10 @@ impl Transport {
         };
         let trust = TrustBundle::system_and(&extra_ca).map_err(TransportError::Trust)?;
 
-        let builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(trust.client_config().with_no_client_auth())
+        let builder = net_utils::proxy::client_builder(trust.client_config().with_no_client_auth())
             .https_only(true)
             .redirect(Policy::none())
             .timeout(REQUEST_TIMEOUT);
-        let builder = if is_local { builder.no_proxy() } else { builder };
         builder.build().map(|client| Self { client, clock }).map_err(TransportError::Client)
     }
 }

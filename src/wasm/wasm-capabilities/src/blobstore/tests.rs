@@ -15,7 +15,7 @@ fn name(name: &str) -> Name {
 fn s3_client(server: &S3Server) -> s3::Client {
     let variables = HashMap::from(server.variables());
     let config = s3::Config::new("s3://bucket/app".parse().unwrap(), |name| variables.get(name).cloned()).unwrap();
-    let transport = s3::HostTransport::new(&config, server.ca_pem.as_bytes()).unwrap();
+    let transport = s3::HostTransport::new(server.ca_pem.as_bytes()).unwrap();
     s3::Client::new(config, transport)
 }
 

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::files;
-use crate::{CliError, env_file, output::printable, project_file::line_number, run::read_package};
+use crate::{CliError, output::printable, project_file::line_number, run::read_package};
 
 /// In wrangler's order of precedence.
 pub const FILE_NAMES: [&str; 3] = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
@@ -188,8 +188,8 @@ impl Wrangler {
             }
         }
 
-        let examples =
-            [".dev.vars", ".dev.vars.example"].map(|file| env_file::read(&dir.join(file)).unwrap_or_default());
+        let examples = [".dev.vars", ".dev.vars.example"]
+            .map(|file| fs_utils::env_file::read(&dir.join(file)).unwrap_or_default());
         let local = BTreeSet::from_iter(examples.iter().flatten().map(|(name, _)| name));
         if !self.secrets.required.is_empty() {
             text += &format!("\n# Set each with `coracle secret set`.\nsecrets = {}\n", json!(self.secrets.required));

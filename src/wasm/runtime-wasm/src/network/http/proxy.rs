@@ -11,50 +11,30 @@ use hyper_util::{
     },
     rt::TokioIo,
 };
+use net_utils::proxy::ProxyConfig;
 use tower::ServiceExt;
 use wasmtime_wasi_http::Error;
 
 use super::connection::{Origin, Stream};
 use crate::network::{address_policy::is_localhost, env_var};
 
-/// Replaces a malformed proxy URL. The matcher would skip it and send requests directly; with this scheme they fail instead.
-const UNSUPPORTED_PROXY: &str = "socks5://invalid";
-
-pub(super) struct Proxies(Option<Box<Matcher>>);
+pub(super) struct Proxies(ProxyConfig);
 
 impl Proxies {
-    /// An upper-case variable takes precedence over the lower-case one.
     pub fn from_env(env: &[(String, String)]) -> Self {
-        let var = |name: &str| env_var(env, name).or_else(|| env_var(env, &name.to_ascii_lowercase()));
-        let urls = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"].map(var);
-        let no_proxy = var("NO_PROXY").unwrap_or_default();
-        if urls == [None; 3] || no_proxy.trim() == "*" {
-            return Self(None);
-        }
-
-        let [http, https, all] =
-            urls.map(|url| url.map_or("", |url| if is_valid(url) { url } else { UNSUPPORTED_PROXY }));
-        Self(Some(Box::new(Matcher::builder().http(http).https(https).all(all).no(no_proxy).build_lossy())))
+        Self(ProxyConfig::new(|name| env_var(env, name).map(str::to_owned), is_localhost))
     }
 
-    /// Returns the proxy for `origin`. As in Go, requests to `localhost` are never proxied.
+    /// Returns the proxy for `origin`. A malformed proxy URL fails the request, which would otherwise bypass the proxy.
     pub fn select(&self, origin: &Origin) -> Result<Option<Intercept>, Error> {
-        let Some(matcher) = &self.0 else { return Ok(None) };
-        if origin.host == "localhost" || origin.host.trim_matches(['[', ']']).parse().is_ok_and(is_localhost) {
-            return Ok(None);
-        }
+        let target = origin.uri()?;
+        let Some(url) = self.0.select(&target) else { return Ok(None) };
 
-        match matcher.intercept(&origin.uri()?) {
-            Some(proxy) if !matches!(proxy.uri().scheme_str(), Some("http" | "https")) => {
-                Err(Error::ConfigurationError)
-            }
-            proxy => Ok(proxy),
+        match Matcher::builder().all(url).build_lossy().intercept(&target) {
+            Some(proxy) if matches!(proxy.uri().scheme_str(), Some("http" | "https")) => Ok(Some(proxy)),
+            _ => Err(Error::ConfigurationError),
         }
     }
-}
-
-fn is_valid(url: &str) -> bool {
-    Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("http://example/")).is_some()
 }
 
 /// Turns a connection to `proxy` into a CONNECT tunnel to `target`.

@@ -11,8 +11,6 @@
 
 use std::{io, path::Path};
 
-use crate::CliError;
-
 const BLANKS: [char; 2] = [' ', '\t'];
 /// Backticks are quotes in the files of Node.js and wrangler.
 const LITERAL_QUOTES: [char; 2] = ['\'', '`'];
@@ -34,17 +32,15 @@ enum Reason {
     UnclosedQuote,
     #[error("only a comment may follow the closing quote")]
     TextAfterQuote,
-    #[error("the value contains a NUL character")]
-    Nul,
 }
 
 /// Returns the variables of a file in their order, including repeated names.
 ///
 /// # Errors
-/// Fails if the file cannot be read, or with the number of the line on which an invalid entry starts.
-pub fn read(path: &Path) -> Result<Vec<(String, String)>, CliError> {
-    let text = fs_utils::text::read(path).map_err(CliError::file(path))?;
-    parse(&text).map_err(|error| CliError::file(path)(io::Error::new(io::ErrorKind::InvalidData, error)))
+/// Fails if the file cannot be read, or with the number of the line on which an invalid entry starts. The error does not
+/// contain the path.
+pub fn read(path: &Path) -> io::Result<Vec<(String, String)>> {
+    parse(&crate::text::read(path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 fn parse(text: &str) -> Result<Vec<(String, String)>, SyntaxError> {
@@ -75,7 +71,7 @@ fn entry(text: &str) -> Result<(&str, String, &str), Reason> {
     }
 
     let (value, rest) = value(&text[equals + 1..])?;
-    if value.contains('\0') { Err(Reason::Nul) } else { Ok((name, value, rest)) }
+    Ok((name, value, rest))
 }
 
 fn value(text: &str) -> Result<(String, &str), Reason> {
@@ -169,7 +165,6 @@ BACKTICKS=`it's "x"`
             ("B=\"hunter2\\\"\n", Reason::UnclosedQuote),
             ("B='hunter2", Reason::UnclosedQuote),
             ("B='hunter'2", Reason::TextAfterQuote),
-            ("B=hunter\x002", Reason::Nul),
         ];
         for (text, reason) in cases {
             assert_eq!(parse(&format!("A='1\n2'\n\n{text}")), Err(SyntaxError { line: 4, reason }));
