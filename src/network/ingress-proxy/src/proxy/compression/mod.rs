@@ -6,9 +6,10 @@ mod gzip;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version, header, request, response};
+use net_utils::negotiation::prefers_gzip;
 use tokio::sync::Semaphore;
 
-use super::headers::{has_token, tokens};
+use super::headers::has_token;
 pub use gzip::Gzip;
 
 /// A smaller body already fits in one packet.
@@ -51,7 +52,7 @@ impl Negotiation {
 
         // Without chunks, HTTP/1.0 could not report a truncated body.
         let allows_gzip = request.version != Version::HTTP_10
-            && accepts_gzip(headers)
+            && prefers_gzip(headers)
             && !has_token(headers, &header::CACHE_CONTROL, "no-transform")
             && !is_cross_site_with_credentials(headers);
         let revalidates_gzip = allows_gzip && etag::restore(headers, header::IF_NONE_MATCH);
@@ -95,30 +96,6 @@ impl Negotiation {
         etag::mark(headers);
         Some(Box::new(Gzip::new(permit)))
     }
-}
-
-/// Applies RFC 9110, 12.5.3. A request without `Accept-Encoding` gets no compression, as in nginx and Traefik.
-fn accepts_gzip(headers: &HeaderMap) -> bool {
-    let mut gzip = None;
-    let mut identity = None;
-    let mut others = 0.0;
-    for member in tokens(headers, &header::ACCEPT_ENCODING) {
-        let mut parts = str::from_utf8(member).unwrap_or_default().split(';').map(str::trim);
-        let coding = parts.next().unwrap_or_default();
-        let weight = parts.find_map(|part| part.strip_prefix(['q', 'Q'])?.strip_prefix('='));
-        let weight = weight.map_or(1.0, |weight| weight.parse::<f32>().unwrap_or(0.0));
-
-        if coding.eq_ignore_ascii_case("gzip") {
-            gzip = Some(weight);
-        } else if coding.eq_ignore_ascii_case("identity") {
-            identity = Some(weight);
-        } else if coding == "*" {
-            others = weight;
-        }
-    }
-
-    let gzip = gzip.unwrap_or(others);
-    gzip > 0.0 && gzip >= identity.unwrap_or(others)
 }
 
 /// BREACH recovers a secret from the compressed sizes of responses to requests that another site makes a logged-in browser send.
@@ -166,7 +143,7 @@ mod tests {
     #[test]
     fn weights_decide_whether_gzip_is_accepted() {
         let accepts =
-            |value| accepts_gzip(&HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(value))]));
+            |value| prefers_gzip(&HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(value))]));
 
         for value in ["gzip", "br, GZIP", "*", "gzip ; Q=0.001", "identity;q=0.5, gzip;q=0.5", "*;q=0, gzip"] {
             assert!(accepts(value), "{value}");

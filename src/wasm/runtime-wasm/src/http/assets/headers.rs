@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, header};
 use images::assets::{Content, File};
+use net_utils::negotiation::{members, prefers_gzip, weighted};
 
 /// The part of a representation that a `Range` header selects.
 #[derive(Debug, PartialEq, Eq)]
@@ -13,25 +14,6 @@ pub(super) enum Selection {
     /// The range is within the representation, and not empty.
     Part(Range<u64>),
     Unsatisfiable,
-}
-
-/// Returns the members of a comma-separated list, from all lines of the header.
-pub(super) fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    headers
-        .get_all(name)
-        .into_iter()
-        .filter_map(|line| line.to_str().ok())
-        .flat_map(|line| line.split(','))
-        .map(str::trim)
-}
-
-/// Splits a member of `Accept` or `Accept-Encoding` into its value and its q-value. A malformed q-value counts as 0.
-fn weighted(member: &str) -> (&str, f32) {
-    let mut parts = member.split(';').map(str::trim);
-    let value = parts.next().unwrap_or_default();
-    let weight = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
-    let parse = |weight: &str| weight.parse::<f32>().ok().filter(|weight| (0.0..=1.0).contains(weight)).unwrap_or(0.0);
-    (value, weight.map_or(1.0, parse))
 }
 
 /// Returns whether a browser is loading a page. Browsers send `Sec-Fetch-Mode` only over HTTPS and to localhost.
@@ -48,23 +30,10 @@ pub(super) fn is_navigation(headers: &HeaderMap) -> bool {
 
 /// Returns the representation that `Accept-Encoding` prefers, and its `Content-Encoding`.
 pub(super) fn negotiate<'a>(file: &'a File, headers: &HeaderMap) -> (&'a Content, Option<&'static str>) {
-    let Some(compressed) = &file.gzip else { return (&file.identity, None) };
-
-    let mut gzip = None;
-    let mut identity = None;
-    let mut others = 0.0;
-    for (coding, weight) in members(headers, header::ACCEPT_ENCODING).map(weighted) {
-        if coding.eq_ignore_ascii_case("gzip") {
-            gzip = Some(weight);
-        } else if coding.eq_ignore_ascii_case("identity") {
-            identity = Some(weight);
-        } else if coding == "*" {
-            others = weight;
-        }
+    match &file.gzip {
+        Some(compressed) if prefers_gzip(headers) => (compressed, Some("gzip")),
+        _ => (&file.identity, None),
     }
-
-    let gzip = gzip.unwrap_or(others);
-    if gzip > 0.0 && gzip >= identity.unwrap_or(others) { (compressed, Some("gzip")) } else { (&file.identity, None) }
 }
 
 /// Applies the value of a `Range` header to a representation of `length` bytes.
@@ -91,10 +60,10 @@ pub(super) fn select_range(value: &str, length: u64) -> Selection {
 
 #[cfg(test)]
 mod tests {
-    use http::HeaderValue;
+    use http::{HeaderName, HeaderValue};
     use proptest::{prelude::*, test_runner::RngSeed};
 
-    use super::{Content, File, HeaderMap, HeaderName, Selection, is_navigation, negotiate, select_range};
+    use super::{Content, File, HeaderMap, Selection, is_navigation, negotiate, select_range};
 
     fn headers(lines: &[(&'static str, &'static str)]) -> HeaderMap {
         lines.iter().map(|&(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()

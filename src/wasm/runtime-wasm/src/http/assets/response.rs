@@ -7,11 +7,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use images::assets::{Content, File};
+use net_utils::negotiation::members;
 use wasmtime_wasi_http::WasiBody;
 
 use super::{
     Site,
-    headers::{Selection, members, negotiate, select_range},
+    headers::{Selection, negotiate, select_range},
 };
 use crate::{
     http::{Request, Response, failure_response, full_body, text_response},
