@@ -1,7 +1,14 @@
 //! Formatting and parsing of durations: the ages that `kubectl get` prints, and Go's `time.Duration` syntax.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use serde_json::Value;
+
+/// A setting that [`parse`] rejects.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid duration {0:?}: expected a value such as 90s, 1m30s or 2h")]
+pub struct InvalidDuration(String);
 
 /// Formats an age with two or three significant figures, such as `5m3s`, `47h` or `3d4h` (upstream: `HumanDuration`).
 /// An age more than a second in the future is `<invalid>`.
@@ -84,6 +91,15 @@ pub fn format_go(nanos: i64) -> String {
     format!("{sign}{text}")
 }
 
+/// Parses a setting in Go's syntax, such as `90s`, `1m30s` or `0`.
+///
+/// # Errors
+/// Fails if the duration is malformed or negative.
+pub fn parse(text: &str) -> Result<Duration, InvalidDuration> {
+    let nanos = parse_go(text).and_then(|nanos| u64::try_from(nanos).ok());
+    nanos.map(Duration::from_nanos).ok_or_else(|| InvalidDuration(text.to_owned()))
+}
+
 /// Parses the syntax of Go's `time.ParseDuration` into nanoseconds. Returns `None` on a syntax error or overflow.
 pub fn parse_go(text: &str) -> Option<i64> {
     let (negative, mut rest) = match text.strip_prefix('-') {
@@ -128,6 +144,16 @@ pub fn parse_go(text: &str) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn settings_have_a_unit_and_are_not_negative() {
+        for (text, seconds) in [("5m0s", 300), ("90s", 90), ("1h30m", 5_400), ("0", 0), ("0s", 0)] {
+            assert_eq!(parse(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for text in ["5", "", "-1s"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn go_durations_are_exact_over_the_whole_range() {

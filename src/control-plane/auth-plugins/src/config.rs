@@ -4,7 +4,6 @@ use std::{
     fmt::Display,
     path::{Path, PathBuf},
     str::FromStr,
-    time::Duration,
 };
 
 use serde::{Deserialize, de::DeserializeOwned};
@@ -76,15 +75,6 @@ pub(crate) fn check_type(api_version: &str, kind: &str, expected_kind: &str) -> 
     let version = api_version.strip_prefix("apiserver.config.k8s.io/");
     ensure(matches!(version, Some("v1" | "v1beta1" | "v1alpha1")), "apiVersion", "must be apiserver.config.k8s.io/v1")?;
     ensure(kind == expected_kind, "kind", &format!("must be {expected_kind}"))
-}
-
-/// Parses a duration such as `1m30s`.
-///
-/// # Errors
-/// Fails if it is malformed or negative.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let parsed = if text == "0" { Some(jiff::SignedDuration::ZERO) } else { text.parse().ok() };
-    parsed.and_then(|duration| duration.try_into().ok()).ok_or_else(|| "expected a duration such as 30s or 5m".into())
 }
 
 /// The API version of the reviews that a webhook receives.

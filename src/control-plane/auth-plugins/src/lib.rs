@@ -24,7 +24,7 @@ use self::reload::Sources;
 pub use self::{
     authentication::{Authentication, TokenRejection},
     authorization::{Authorizer, AuthorizerChain, Mode, WebhookAuthorizer},
-    config::{ConfigError, ReviewVersion, parse_duration},
+    config::{ConfigError, ReviewVersion},
 };
 
 /// kube-apiserver's flags of the same names. `None` selects its default.

@@ -64,9 +64,10 @@ use net_utils::{ListenError, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub use apimachinery::duration::parse as parse_duration;
 pub use config::{Config, ConfigError, Options, TunnelHandler};
 pub use credentials::CredentialProviders;
-pub use eviction::{EvictionSettings, FileSystem, Signal, parse_duration};
+pub use eviction::{EvictionSettings, FileSystem, Signal};
 pub use image_gc::ImageGcPolicy;
 pub use kubelet_volumes::{MARKER_FILES as VOLUME_MARKER_FILES, prepare_tmpfs};
 pub use logs::{PodLogsDir, external_log_dirs, remove_external_logs};

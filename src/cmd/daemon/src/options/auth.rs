@@ -2,7 +2,8 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use auth_plugins::{Mode, Options, ReviewVersion, parse_duration};
+use apimachinery::duration;
+use auth_plugins::{Mode, Options, ReviewVersion};
 use clap::Args;
 use client::{heading, values};
 
@@ -24,7 +25,7 @@ pub struct AuthOptions {
     #[arg(long, env = "CORACLE_AUTHENTICATION_TOKEN_WEBHOOK_VERSION", value_name = "VERSION")]
     authentication_token_webhook_version: Option<ReviewVersion>,
     /// How long the token webhook's responses are cached. Defaults to 2m
-    #[arg(long, env = "CORACLE_AUTHENTICATION_TOKEN_WEBHOOK_CACHE_TTL", value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, env = "CORACLE_AUTHENTICATION_TOKEN_WEBHOOK_CACHE_TTL", value_name = "DURATION", value_parser = duration::parse)]
     authentication_token_webhook_cache_ttl: Option<Duration>,
     /// AuthorizationConfiguration with the chain of authorizers. Excludes the other --authorization flags
     #[arg(long, env = "CORACLE_AUTHORIZATION_CONFIG", value_name = "FILE")]
@@ -39,10 +40,10 @@ pub struct AuthOptions {
     #[arg(long, env = "CORACLE_AUTHORIZATION_WEBHOOK_VERSION", value_name = "VERSION")]
     authorization_webhook_version: Option<ReviewVersion>,
     /// How long the authorization webhook's approvals are cached. Defaults to 5m
-    #[arg(long, env = "CORACLE_AUTHORIZATION_WEBHOOK_CACHE_AUTHORIZED_TTL", value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, env = "CORACLE_AUTHORIZATION_WEBHOOK_CACHE_AUTHORIZED_TTL", value_name = "DURATION", value_parser = duration::parse)]
     authorization_webhook_cache_authorized_ttl: Option<Duration>,
     /// How long the authorization webhook's other responses are cached. Defaults to 30s
-    #[arg(long, env = "CORACLE_AUTHORIZATION_WEBHOOK_CACHE_UNAUTHORIZED_TTL", value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, env = "CORACLE_AUTHORIZATION_WEBHOOK_CACHE_UNAUTHORIZED_TTL", value_name = "DURATION", value_parser = duration::parse)]
     authorization_webhook_cache_unauthorized_ttl: Option<Duration>,
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{CliError, heading};
-use kubelet::{EvictionSettings, ImageGcPolicy, parse_duration};
+use kubelet::{EvictionSettings, ImageGcPolicy};
 
 /// Thresholds for Pod eviction and image garbage collection.
 #[derive(Debug, Args, Clone)]
@@ -31,7 +31,7 @@ pub struct EvictionOptions {
     #[arg(long, env = "CORACLE_EVICTION_MINIMUM_RECLAIM", value_name = "SIGNAL=QUANTITY", value_delimiter = ',')]
     pub eviction_minimum_reclaim: Vec<String>,
     /// How long the node keeps a pressure condition after the pressure has ended
-    #[arg(long, env = "CORACLE_EVICTION_PRESSURE_TRANSITION_PERIOD", default_value = "5m", value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, env = "CORACLE_EVICTION_PRESSURE_TRANSITION_PERIOD", default_value = "5m", value_name = "DURATION", value_parser = apimachinery::duration::parse)]
     pub eviction_pressure_transition_period: Duration,
     /// Disk usage, in percent, at which image garbage collection starts; 100 disables it
     #[arg(long, env = "CORACLE_IMAGE_GC_HIGH_THRESHOLD", default_value_t = 85, value_name = "PERCENT", help_heading = heading::IMAGE_GC)]
@@ -40,10 +40,10 @@ pub struct EvictionOptions {
     #[arg(long, env = "CORACLE_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80, value_name = "PERCENT", help_heading = heading::IMAGE_GC)]
     pub image_gc_low_threshold: u32,
     /// Minimum age of an image before it may be garbage collected
-    #[arg(long, env = "CORACLE_IMAGE_MINIMUM_GC_AGE", default_value = "2m", value_name = "DURATION", value_parser = parse_duration, help_heading = heading::IMAGE_GC)]
+    #[arg(long, env = "CORACLE_IMAGE_MINIMUM_GC_AGE", default_value = "2m", value_name = "DURATION", value_parser = apimachinery::duration::parse, help_heading = heading::IMAGE_GC)]
     pub image_minimum_gc_age: Duration,
     /// Remove images that have been unused for this long, regardless of disk usage; 0 disables this
-    #[arg(long, env = "CORACLE_IMAGE_MAXIMUM_GC_AGE", default_value = "0", value_name = "DURATION", value_parser = parse_duration, help_heading = heading::IMAGE_GC)]
+    #[arg(long, env = "CORACLE_IMAGE_MAXIMUM_GC_AGE", default_value = "0", value_name = "DURATION", value_parser = apimachinery::duration::parse, help_heading = heading::IMAGE_GC)]
     pub image_maximum_gc_age: Duration,
 }
 

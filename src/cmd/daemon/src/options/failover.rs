@@ -64,7 +64,7 @@ fn fast_failover_grace_period(text: &str) -> Result<Duration, String> {
 }
 
 fn grace_period(text: &str, min: Duration) -> Result<Duration, String> {
-    let period = kubelet::parse_duration(text).map_err(|error| error.to_string())?;
+    let period = apimachinery::duration::parse(text).map_err(|error| error.to_string())?;
     if !(min..=GRACE_PERIOD_MAX).contains(&period) {
         return Err(format!("expected at least {min:?} and at most a year"));
     }

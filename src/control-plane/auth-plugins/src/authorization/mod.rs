@@ -15,7 +15,6 @@ use crate::{
     config::{self, FieldError, ITEMS_MAX, each, ensure},
     expression::Expression,
     kubeconfig::WebhookClient,
-    parse_duration,
 };
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -203,7 +202,9 @@ fn webhook_from_flags(options: &Options) -> Result<WebhookAuthorizer, ConfigErro
 
 impl WebhookConfig {
     fn build(self, name: String) -> Result<WebhookAuthorizer, FieldError> {
-        let duration = |field: &str, text: &str| parse_duration(text).map_err(|error| FieldError::new(field, error));
+        let duration = |field: &str, text: &str| {
+            apimachinery::duration::parse(text).map_err(|error| FieldError::new(field, error))
+        };
         // As in Kubernetes, zero selects the default, and only the separate switch disables caching.
         let ttl = |field: &str, text: Option<String>, is_cached: Option<bool>, default: Duration| {
             let ttl = text.map(|text| duration(field, &text)).transpose()?.filter(|ttl| !ttl.is_zero());

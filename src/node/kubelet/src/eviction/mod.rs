@@ -29,7 +29,7 @@ pub use manager::Manager;
 pub use observer::{FileSystem, SignalObserver, memory};
 pub use persistent::{VolumeBaselines, writable_volumes};
 pub use pressure::{Pressure, Pressures};
-pub use thresholds::{EvictionSettings, Signal, parse_duration};
+pub use thresholds::{EvictionSettings, Signal};
 
 /// The `status.reason` of an evicted Pod.
 pub const EVICTED: &str = "Evicted";

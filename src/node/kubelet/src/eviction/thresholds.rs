@@ -153,7 +153,8 @@ impl EvictionSettings {
         reclaim: &[String],
         transition: Duration,
     ) -> Result<Self, ConfigError> {
-        let periods = pairs(soft_grace, '=')?.into_iter().map(|(signal, text)| Ok((signal, parse_duration(text)?)));
+        let parse_period = |text| apimachinery::duration::parse(text).map_err(|error| ConfigError(error.to_string()));
+        let periods = pairs(soft_grace, '=')?.into_iter().map(|(signal, text)| Ok((signal, parse_period(text)?)));
         let periods: BTreeMap<Signal, Duration> = periods.collect::<Result<_, ConfigError>>()?;
         let reclaimed = pairs(reclaim, '=')?.into_iter().map(|(signal, text)| Ok((signal, parse_min_reclaim(text)?)));
         let reclaimed: BTreeMap<Signal, Value> = reclaimed.collect::<Result<_, ConfigError>>()?;
@@ -235,19 +236,6 @@ fn parse_min_reclaim(text: &str) -> Result<Value, ConfigError> {
     }
 }
 
-/// Parses a duration in Go syntax, such as `90s`, `1m30s`, `5m0s` or `0`.
-///
-/// # Errors
-/// Fails if the duration is malformed or negative.
-pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let parsed: Option<jiff::SignedDuration> = text.parse().ok();
-    let parsed = parsed.and_then(|parsed| Duration::try_from(parsed).ok());
-    parsed.ok_or_else(|| ConfigError(format!("invalid duration {text:?}: expected a value such as 90s, 1m30s or 2h")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -306,13 +294,5 @@ mod tests {
             let message = parse(hard, soft, grace, reclaim).expect_err(expected).to_string();
             assert!(message.contains(expected), "{message}");
         }
-    }
-
-    #[test]
-    fn durations_parse_go_syntax() {
-        for (text, seconds) in [("5m0s", 300), ("90s", 90), ("1h30m", 5_400), ("0", 0), ("0s", 0)] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
-        }
-        assert!(parse_duration("5").is_err() && parse_duration("").is_err());
     }
 }

@@ -14,7 +14,7 @@ use super::{
     plugin::Plugin,
     service_account::{AttributesError, TokenAttributes},
 };
-use crate::{ConfigError, credentials::keyring::is_valid_pattern, parse_duration};
+use crate::{ConfigError, credentials::keyring::is_valid_pattern};
 
 /// The versions of the configuration and of the plugin protocol, which all have the same fields.
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
@@ -47,7 +47,7 @@ enum LoadError {
     #[error("matchImages has {0:?}, expected HOST[:PORT][/PATH]")]
     Pattern(String),
     #[error("defaultCacheDuration: {0}")]
-    CacheDuration(#[source] ConfigError),
+    CacheDuration(#[source] apimachinery::duration::InvalidDuration),
     #[error("{} is not an executable file", .0.display())]
     NotExecutable(PathBuf),
 }
@@ -157,7 +157,8 @@ impl RawProvider {
         if let Some(pattern) = self.match_images.iter().find(|pattern| !is_valid_pattern(pattern)) {
             return Err(LoadError::Pattern(pattern.clone()));
         }
-        let default_cache_duration = parse_duration(&self.default_cache_duration).map_err(LoadError::CacheDuration)?;
+        let default_cache_duration =
+            apimachinery::duration::parse(&self.default_cache_duration).map_err(LoadError::CacheDuration)?;
 
         let path = std::path::absolute(bin_dir.join(&self.name))?;
         if !fs::metadata(&path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0) {

@@ -28,7 +28,7 @@ use super::{
     Credential, CredentialId,
     keyring::{Keyring, matches},
 };
-use crate::{ConfigError, parse_duration, single_flight::SingleFlight};
+use crate::{ConfigError, single_flight::SingleFlight};
 
 /// How long a provider may run, as in the upstream kubelet.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -174,7 +174,9 @@ impl Provider {
             None => self.config.default_cache_duration,
             // Providers subtract a margin from the lifetime of their token.
             Some(negative) if negative.starts_with('-') => Duration::ZERO,
-            Some(duration) => parse_duration(duration).map_err(|_| self.config.plugin.invalid_response())?,
+            Some(duration) => {
+                apimachinery::duration::parse(duration).map_err(|_| self.config.plugin.invalid_response())?
+            }
         };
 
         let logins = response.auth.unwrap_or_default();
