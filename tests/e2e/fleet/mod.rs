@@ -2,6 +2,7 @@
 
 mod access;
 mod channels;
+mod directories;
 mod faults;
 mod link;
 mod rollouts;

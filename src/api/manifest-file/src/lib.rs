@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod convert;
+pub mod directory;
 #[cfg(test)]
 mod fuzz;
 

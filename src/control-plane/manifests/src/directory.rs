@@ -1,7 +1,7 @@
 //! Reads and watches the manifests directory.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Read},
     os::{fd::AsRawFd, unix::fs::OpenOptionsExt},
     path::{Path, PathBuf},
@@ -13,20 +13,13 @@ use sha2::{Digest, Sha256};
 
 use manifest_file::{Manifest, ParseError};
 
-const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
-/// As in k3s, the file `NAME.skip` disables the file `NAME`.
-const SKIP_EXTENSION: &str = "skip";
 const FILE_BYTES_MAX: u64 = 32 << 20;
-/// The maximum depth of subdirectories, which also ends a symlink loop.
-const DEPTH_MAX: usize = 8;
 /// Linux's `fcntl` command that selects the signal of a lease. `libc` does not define it.
 const F_SETSIG: libc::c_int = 10;
 
 /// The reason that a file or directory is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    #[error("it is more than {DEPTH_MAX} directories deep")]
-    TooDeep,
     #[error("failed to watch it: {0}")]
     Watch(#[source] io::Error),
     #[error(transparent)]
@@ -56,89 +49,48 @@ pub struct Scan {
 
 /// Reads all manifests under `dir`. Hidden files and directories are ignored.
 pub fn scan(dir: &Path, files: &FsWatch) -> Scan {
-    let mut scanner = Scanner { files, scan: Scan::default(), hasher: Sha256::new() };
+    let mut scan = Scan::default();
 
     // The directory may be created later, or be a symlink that is replaced. Its own watch reports a failure.
     let ancestor = dir.ancestors().skip(1).find(|ancestor| ancestor.is_dir());
-    scanner.scan.watches.extend(ancestor.and_then(|ancestor| files.watch_entries(ancestor).ok()));
-    scanner.visit_dir(dir, 0);
+    scan.watches.extend(ancestor.and_then(|ancestor| files.watch_entries(ancestor).ok()));
+    let listing = manifest_file::directory::list(dir, |dir| match files.watch_entries(dir) {
+        Ok(watch) => scan.watches.push(watch),
+        Err(error) => scan.errors.push((dir.to_owned(), ReadError::Watch(error))),
+    });
+    scan.skipped = listing.skipped;
+    scan.errors.extend(listing.errors.into_iter().map(|(path, error)| (path, error.into())));
 
-    let Scanner { scan, hasher, .. } = scanner;
-    let digest =
-        hasher.chain_update(format!("{:?}{:?}{}", scan.errors, scan.skipped, scan.is_incomplete)).finalize().into();
-    Scan { digest, ..scan }
-}
-
-struct Scanner<'a> {
-    files: &'a FsWatch,
-    scan: Scan,
-    hasher: Sha256,
-}
-
-impl Scanner<'_> {
-    fn visit_dir(&mut self, dir: &Path, depth: usize) {
-        if depth > DEPTH_MAX {
-            return self.fail(dir, ReadError::TooDeep);
-        }
-
-        let watch = self.files.watch_entries(dir);
-        let paths: io::Result<Vec<_>> = fs::read_dir(dir).and_then(|it| it.map(|entry| Ok(entry?.path())).collect());
-        let mut paths = match paths {
-            Ok(paths) => paths,
-            Err(error) => return self.fail(dir, error.into()),
-        };
-        match watch {
-            Ok(watch) => self.scan.watches.push(watch),
-            Err(error) => self.fail(dir, ReadError::Watch(error)),
-        }
-
-        paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
-        paths.sort();
-        let markers = paths.iter().filter(|path| path.extension().is_some_and(|it| it == SKIP_EXTENSION));
-        let skipped: Vec<PathBuf> = markers.map(|marker| marker.with_extension("")).collect();
-        for path in paths {
-            match fs::metadata(&path) {
-                Ok(metadata) if metadata.is_dir() => self.visit_dir(&path, depth + 1),
-                _ if skipped.contains(&path) => self.scan.skipped.push(path),
-                Ok(_) if is_manifest(&path) => self.visit_file(&path),
-                Ok(_) => {}
-                // A broken symlink may stand for a whole directory. A plain file has just been removed.
-                Err(error) if path.is_symlink() || error.kind() != io::ErrorKind::NotFound => {
-                    self.fail(&path, error.into());
-                }
-                Err(_) => self.scan.is_incomplete = true,
+    let mut hasher = Sha256::new();
+    for path in listing.files {
+        match scan.add_file(&path, &mut hasher) {
+            Ok(()) => {}
+            // The file is being written, or has just been removed.
+            Err(ReadError::Io(error))
+                if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) =>
+            {
+                scan.is_incomplete = true;
             }
+            Err(error) => scan.errors.push((path, error)),
         }
     }
 
-    fn visit_file(&mut self, path: &Path) {
-        let text = match read(path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                self.scan.is_incomplete = true;
-                return;
-            }
-            Err(error) => return self.fail(path, error.into()),
-        };
+    hasher.update(format!("{:?}{:?}{}", scan.errors, scan.skipped, scan.is_incomplete));
+    Scan { digest: hasher.finalize().into(), ..scan }
+}
 
-        self.hasher.update(format!("{path:?}{}:", text.len()));
-        self.hasher.update(&text);
+impl Scan {
+    fn add_file(&mut self, path: &Path, hasher: &mut Sha256) -> Result<(), ReadError> {
+        let text = read(path)?;
+        hasher.update(format!("{path:?}{}:", text.len()));
+        hasher.update(&text);
+
         if text.trim().is_empty() {
-            self.scan.empty.push(path.to_owned());
+            self.empty.push(path.to_owned());
         }
-        match manifest_file::parse(path, &text) {
-            Ok(manifests) => self.scan.manifests.extend(manifests),
-            Err(error) => self.fail(path, error.into()),
-        }
+        self.manifests.extend(manifest_file::parse(path, &text)?);
+        Ok(())
     }
-
-    fn fail(&mut self, path: &Path, reason: ReadError) {
-        self.scan.errors.push((path.to_owned(), reason));
-    }
-}
-
-fn is_manifest(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)))
 }
 
 /// Reads a text file. Fails with [`io::ErrorKind::WouldBlock`] if it is open for writing.
@@ -181,7 +133,7 @@ fn is_on_network(file: &File) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{io::Write, os::unix::fs::symlink};
+    use std::{fs, io::Write, os::unix::fs::symlink};
 
     use super::*;
 
@@ -214,14 +166,18 @@ mod tests {
             fs::write(path(file), text).unwrap();
         }
         symlink("unmounted", path("linked")).unwrap();
+        symlink("lock of an editor", path(".#b.yaml")).unwrap();
+        symlink("..", path("a/loop")).unwrap();
         nix::unistd::mkfifo(&path("pipe.yaml"), nix::sys::stat::Mode::S_IRWXU).unwrap();
 
         let scan = complete_scan(dir.path(), &files);
         assert_eq!(names(&scan), ["a", "b"]);
         assert_eq!((scan.empty, scan.skipped), (vec![path("empty.yaml")], vec![path("off.yaml")]));
         let failed: Vec<_> = scan.errors.into_iter().map(|(path, _)| path).collect();
-        assert_eq!(failed, ["linked", "pipe.yaml"].map(path));
-        assert_eq!(complete_scan(&path("missing"), &files).errors.len(), 1);
+        assert_eq!(failed, ["a/loop", "linked", "pipe.yaml"].map(path));
+        for root in ["missing", "b.yaml"] {
+            assert_eq!(complete_scan(&path(root), &files).errors.len(), 1, "{root}");
+        }
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@ use apimachinery::{
     json::{array_field, str_at, str_field},
     kinds::{Registry, split_api_version},
 };
+use manifest_file::directory::{has_extension, is_hidden};
 use regex::{Captures, Regex};
 use serde_json::{Map, Value, json};
 
@@ -21,7 +22,6 @@ use super::{
     site::{Object, Site, Skipped},
 };
 
-const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const SOPS_MARKER: &str = "ENC[AES256_GCM,";
 
 /// A variable of Flux or `envsubst`.
@@ -106,10 +106,8 @@ impl Walk {
 
         let entries = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
         for path in entries.collect::<io::Result<BTreeSet<_>>>()? {
-            let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-            let has_extension = path.extension().is_some_and(|found| EXTENSIONS.iter().any(|known| found == *known));
             // Opening a FIFO would block.
-            if !is_hidden && (path.is_dir() || has_extension && path.is_file()) {
+            if !is_hidden(&path) && (path.is_dir() || has_extension(&path) && path.is_file()) {
                 self.visit(&path, &scope, findings);
             }
         }

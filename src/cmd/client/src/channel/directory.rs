@@ -1,20 +1,23 @@
 //! Reads the manifests that `coracle channel publish` is given.
 
-use std::{collections::HashMap, fs, path::Path};
+use std::{
+    collections::HashMap,
+    path::{Path, PathBuf},
+};
 
 use fleet::{Manifest, artifact};
 use serde_json::Value;
 
 use super::ChannelError;
-use crate::CliError;
-
-/// This also ends a symlink loop.
-const DEPTH_MAX: usize = 8;
+use crate::{CliError, output::print_hint};
 
 /// Returns the objects of a file, or of the files in a directory in the order of their paths.
 pub fn read(path: &Path) -> Result<Vec<Value>, CliError> {
     let mut manifests = Vec::new();
-    add(path, 0, &mut manifests)?;
+    for file in files(path)? {
+        let text = fs_utils::text::read(&file).map_err(CliError::file(&file))?;
+        manifests.extend(artifact::parse_file(&file, &text).map_err(ChannelError::from)?);
+    }
     if manifests.is_empty() {
         return Err(CliError::Usage(format!("{} has no manifests", path.display())));
     }
@@ -38,24 +41,20 @@ fn reject_duplicates(manifests: &[Manifest]) -> Result<(), CliError> {
     Ok(())
 }
 
-fn add(path: &Path, depth: usize, manifests: &mut Vec<Manifest>) -> Result<(), CliError> {
+fn files(path: &Path) -> Result<Vec<PathBuf>, CliError> {
     if !path.is_dir() {
-        let text = fs_utils::text::read(path).map_err(CliError::file(path))?;
-        manifests.extend(artifact::parse_file(path, &text).map_err(ChannelError::from)?);
-        return Ok(());
-    }
-    if depth > DEPTH_MAX {
-        return Err(CliError::Usage(format!("{} is more than {DEPTH_MAX} directories deep", path.display())));
+        return Ok(vec![path.to_owned()]);
     }
 
-    let names = fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
-    let mut names: Vec<_> = names.map_err(CliError::file(path))?;
-    names.sort();
-    for name in names.iter().filter(|name| !name.as_encoded_bytes().starts_with(b".")) {
-        let child = path.join(name);
-        if child.is_dir() || artifact::is_manifest_file(name.as_ref()) {
-            add(&child, depth + 1, manifests)?;
-        }
+    let listing = manifest_file::directory::list(path, |_| {});
+    if let Some((path, error)) = listing.errors.into_iter().next() {
+        return Err(CliError::file(&path)(error));
     }
-    Ok(())
+    for file in listing.skipped {
+        let file = file.display();
+        print_hint(&format!(
+            "warning: skipping {file}, which has a .skip file; sites prune the objects that they have from it"
+        ));
+    }
+    Ok(listing.files)
 }

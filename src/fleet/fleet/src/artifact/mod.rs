@@ -11,7 +11,7 @@ use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use image_reference::Reference;
 use jiff::Timestamp;
 use k8s_openapi::Resource;
-use manifest_file::Manifest;
+use manifest_file::{Manifest, directory};
 use serde_json::{Value, json};
 use signature::{PrivateKey, PublicKeys, SigningError};
 
@@ -26,7 +26,6 @@ const RELEASE_KIND: &str = "Release";
 const CONFIG_TYPE: &str = "application/vnd.cncf.flux.config.v1+json";
 const CONTENT_TYPE: &str = "application/vnd.cncf.flux.content.v1.tar+gzip";
 const FILE_NAME: &str = "manifests.yaml";
-const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const CREATED: &str = "org.opencontainers.image.created";
 const SIGNATURE: &str = "dev.coracle.signature";
 /// The digests of the images, which a cluster registry keeps as long as the artifact.
@@ -197,18 +196,18 @@ pub fn unpack(content: &[u8]) -> Result<Vec<Manifest>, ArtifactError> {
     for entry in tar::Archive::new(tarball.as_slice()).entries()? {
         let entry = entry?;
         let path = entry.path()?.into_owned();
-        if entry.header().entry_type().is_dir() || !is_manifest_file(&path) {
+        let is_manifest = directory::has_extension(&path) && !path.ancestors().any(directory::is_hidden);
+        if entry.header().entry_type().is_dir() || !is_manifest {
             continue;
         }
 
         // The content is sliced, because a sparse entry would expand without limit.
         let start = usize::try_from(entry.raw_file_position()).ok().filter(|_| entry.header().entry_type().is_file());
         let bytes = start.and_then(|start| tarball.get(start..)?.get(..usize::try_from(entry.size()).ok()?));
-        let invalid = || ArtifactError::File {
-            path: path.display().to_string(),
-            problem: "it is not a whole text file".to_owned(),
-        };
-        objects.extend(parse_file(&path, bytes.and_then(|bytes| str::from_utf8(bytes).ok()).ok_or_else(invalid)?)?);
+        let invalid = |problem: String| ArtifactError::File { path: path.display().to_string(), problem };
+        let bytes = bytes.ok_or_else(|| invalid("it is not a whole text file".to_owned()))?;
+        let text = fs_utils::text::decode(bytes).map_err(|error| invalid(error.to_string()))?;
+        objects.extend(parse_file(&path, &text)?);
     }
 
     match objects.len() {
@@ -216,12 +215,6 @@ pub fn unpack(content: &[u8]) -> Result<Vec<Manifest>, ArtifactError> {
         2.. if objects.iter().any(|manifest| is_release(&manifest.object)) => Err(ArtifactError::Mixed),
         _ => Ok(objects),
     }
-}
-
-/// Whether the file at a relative path is read. Hidden files and directories are not.
-pub fn is_manifest_file(path: &Path) -> bool {
-    let is_hidden = path.iter().any(|name| name != "." && name.as_encoded_bytes().starts_with(b"."));
-    !is_hidden && path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
 }
 
 /// Parses one file.
@@ -233,7 +226,7 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Vec<Manifest>, ArtifactErro
     if text.trim().is_empty() {
         return Err(invalid("it is empty".to_owned()));
     }
-    manifest_file::parse(path, text.trim_start_matches('\u{feff}')).map_err(|error| invalid(error.to_string()))
+    manifest_file::parse(path, text).map_err(|error| invalid(error.to_string()))
 }
 
 /// Returns the distinct images of `objects`.
