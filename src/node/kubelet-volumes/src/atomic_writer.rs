@@ -94,21 +94,15 @@ fn sync_links(dir: &Path, prefix: &Path, files: &Payload, mount_points: &[PathBu
 
 /// Returns whether `dir` contains exactly `files`, with matching data and modes.
 fn matches_payload(dir: &Path, files: &Payload) -> bool {
-    fn count(dir: &Path) -> io::Result<usize> {
-        let mut sum = 0;
-        for entry in std::fs::read_dir(dir)? {
-            let entry = entry?;
-            sum += if entry.file_type()?.is_dir() { count(&entry.path())? } else { 1 };
-        }
-        Ok(sum)
-    }
+    let entries: walkdir::Result<Vec<_>> = walkdir::WalkDir::new(dir).min_depth(1).into_iter().collect();
+    let count = entries.map(|entries| entries.iter().filter(|entry| !entry.file_type().is_dir()).count());
 
     let same = |path: &str, file: &super::payload::File| {
         let path = dir.join(path);
         std::fs::read(&path).is_ok_and(|data| data == file.data)
             && std::fs::metadata(&path).is_ok_and(|metadata| metadata.permissions().mode() & 0o7777 == file.mode)
     };
-    count(dir).is_ok_and(|count| count == files.len()) && files.iter().all(|(path, file)| same(path, file))
+    count.is_ok_and(|count| count == files.len()) && files.iter().all(|(path, file)| same(path, file))
 }
 
 /// Returns an unused directory name. Only uniqueness matters, so it uses the mtime instead of a clock.

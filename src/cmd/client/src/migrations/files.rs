@@ -2,13 +2,15 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
+use manifest_file::directory::is_hidden;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use sqlite_client::migrations::{self, Migration};
+use walkdir::WalkDir;
 
 use super::{ANNOTATION, MigrationsError};
 use crate::{
@@ -98,34 +100,34 @@ fn is_valid_key(key: &str, name: &str) -> bool {
 /// Returns the SQL files below `root` that are not hidden, by their relative path with `/` as the separator.
 fn find_sql_files(root: &Path) -> Result<BTreeMap<String, PathBuf>, CliError> {
     let mut files = BTreeMap::new();
-    let mut dirs = vec![(String::new(), root.to_owned())];
-    let mut entries = 0;
-    while let Some((prefix, dir)) = dirs.pop() {
-        for item in fs::read_dir(&dir).map_err(CliError::file(&dir))? {
-            entries += 1;
-            if entries > ENTRIES_MAX {
-                return Err(invalid(root, format!("the directory has more than {ENTRIES_MAX} entries")));
+    // With the trailing separator, a file is an error instead of an empty tree.
+    let walk = WalkDir::new(root.join("")).min_depth(1).follow_links(true);
+    for (count, entry) in walk.into_iter().filter_entry(|entry| !is_hidden(entry.path())).enumerate() {
+        if count == ENTRIES_MAX {
+            return Err(invalid(root, format!("the directory has more than {ENTRIES_MAX} entries")));
+        }
+        let entry = match entry {
+            Ok(entry) if entry.file_type().is_dir() => continue,
+            Ok(entry) => entry,
+            // The lock files of editors are broken symlinks.
+            Err(error) if error.depth() > 0 && error.path().is_some_and(is_hidden) => continue,
+            Err(error) => {
+                let path = error.path().unwrap_or(root).to_owned();
+                let cause = error.into_io_error().unwrap_or_else(|| io::Error::other("it is a symlink loop"));
+                return Err(CliError::file(&path)(cause));
             }
+        };
 
-            let item = item.map_err(CliError::file(&dir))?;
-            let name = item.file_name().to_string_lossy().into_owned();
-            let path = item.path();
-            if name.starts_with('.') {
-                continue;
+        let relative = entry.path().strip_prefix(root).unwrap_or(entry.path());
+        let name = relative.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/");
+        if migrations::is_sql(&entry.file_name().to_string_lossy()) {
+            if !entry.file_type().is_file() {
+                return Err(invalid(root, format!("{name} is not a regular file")));
             }
-
-            let metadata = fs::metadata(&path).map_err(CliError::file(&path))?;
-            if metadata.is_dir() {
-                dirs.push((format!("{prefix}{name}/"), path));
-            } else if migrations::is_sql(&name) {
-                if !metadata.is_file() {
-                    return Err(invalid(root, format!("{prefix}{name} is not a regular file")));
-                }
-                files.insert(format!("{prefix}{name}"), path);
-            } else if is_program_migration(&format!("{prefix}{name}")) {
-                let reason = "would never run; rewrite it as SQL, or run the migrations with a `release_command`";
-                return Err(invalid(root, format!("{prefix}{name} {reason}")));
-            }
+            files.insert(name, entry.into_path());
+        } else if is_program_migration(&name) {
+            let reason = "would never run; rewrite it as SQL, or run the migrations with a `release_command`";
+            return Err(invalid(root, format!("{name} {reason}")));
         }
     }
     Ok(files)
@@ -172,6 +174,8 @@ pub fn name_prefix(app: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use rand::{SeedableRng, rngs::StdRng, seq::SliceRandom};
 
     use super::*;

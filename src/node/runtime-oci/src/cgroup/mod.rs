@@ -277,11 +277,9 @@ impl Cgroup {
     /// Returns the PIDs in the cgroup and its descendants.
     pub fn processes(&self) -> BTreeSet<i32> {
         let mut pids = BTreeSet::new();
-        for dir in self.dirs() {
-            visit(&dir, &mut |dir| {
-                let list = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-                pids.extend(list.lines().filter_map(|line| line.parse::<i32>().ok()));
-            });
+        for dir in self.subtree() {
+            let list = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+            pids.extend(list.lines().filter_map(|line| line.parse::<i32>().ok()));
         }
         pids
     }
@@ -295,14 +293,12 @@ impl Cgroup {
         loop {
             self.kill();
             let mut last_error = None;
-            for dir in self.dirs() {
-                visit(&dir, &mut |dir| {
-                    if let Err(error) = fs::remove_dir(dir)
-                        && error.kind() != io::ErrorKind::NotFound
-                    {
-                        last_error = Some(failed("remove", dir)(error));
-                    }
-                });
+            for dir in self.subtree() {
+                if let Err(error) = fs::remove_dir(&dir)
+                    && error.kind() != io::ErrorKind::NotFound
+                {
+                    last_error = Some(failed("remove", &dir)(error));
+                }
             }
 
             match last_error {
@@ -327,15 +323,12 @@ impl Cgroup {
         let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
         dirs.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
-}
 
-/// Calls `with` on `dir` and its descendants, children first.
-fn visit(dir: &Path, with: &mut dyn FnMut(&Path)) {
-    let Ok(entries) = fs::read_dir(dir) else { return };
-    for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-        visit(&entry.path(), with);
+    /// Returns the directories of the cgroup and its descendants, children first.
+    fn subtree(&self) -> impl Iterator<Item = PathBuf> {
+        let entries = self.dirs().flat_map(|dir| walkdir::WalkDir::new(dir).contents_first(true)).flatten();
+        entries.filter(|entry| entry.file_type().is_dir()).map(walkdir::DirEntry::into_path)
     }
-    with(dir);
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use cri::v1;
 use fs_utils::path::normalize;
 use rustix::fs::{major, minor};
 use serde_json::{Value, json};
+use walkdir::{DirEntry, WalkDir};
 
 use super::{SpecError, user::User};
 use crate::cdi::{DeviceNode, NodeType};
@@ -155,25 +156,23 @@ pub fn of_host(volumes: &[v1::Mount]) -> Result<Vec<Device>, SpecError> {
 }
 
 fn collect(host: &Path, destination: &Path, access: &str, found: &mut Vec<Device>) -> io::Result<()> {
-    let data = fs::metadata(host)?;
-    if data.is_dir() {
-        for entry in fs::read_dir(host)? {
-            let entry = entry?;
-            let name = entry.file_name();
-            let is_per_container = host == Path::new("/dev") && PER_CONTAINER.iter().any(|hidden| name == *hidden);
-            // Symlinks are aliases, and the walk finds their targets anyway.
-            if !is_per_container && !entry.file_type()?.is_symlink() {
-                match collect(&entry.path(), &destination.join(&name), access, found) {
-                    // The device may have been unplugged meanwhile.
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                    _ => {}
-                }
-            }
-        }
-    } else {
-        found.extend(Device::of_node(host, &data, destination, access));
-    }
+    let is_per_container = |entry: &DirEntry| {
+        entry.depth() > 0 && PER_CONTAINER.iter().any(|name| entry.path() == Path::new("/dev").join(name))
+    };
 
+    // Symlinks are aliases, and the walk finds their targets anyway.
+    for entry in WalkDir::new(host).into_iter().filter_entry(|entry| !is_per_container(entry)) {
+        match entry.and_then(|entry| Ok((entry.metadata()?, entry.into_path()))) {
+            Ok((data, path)) => {
+                let below_host = path.iter().skip(host.iter().count());
+                let destination: PathBuf = destination.iter().chain(below_host).collect();
+                found.extend(Device::of_node(&path, &data, &destination, access));
+            }
+            // The device may have been unplugged meanwhile.
+            Err(error) if error.io_error().is_some_and(|error| error.kind() == io::ErrorKind::NotFound) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
     Ok(())
 }
 

@@ -204,23 +204,17 @@ fn create_dirs(root: &Path, relative: &Path) -> Result<PathBuf, MountError> {
 
 /// Copies a tree into an empty directory, without following symlinks.
 fn copy_tree(from: &Path, to: &Path, quota: &DiskQuota) -> Result<(), MountError> {
-    let mut pending = vec![(from.to_owned(), to.to_owned())];
-    while let Some((from, to)) = pending.pop() {
-        for entry in fs::read_dir(&from).map_err(prepare_error("read", &from))? {
-            let entry = entry.map_err(prepare_error("read", &from))?;
-            let source = entry.path();
-            let target = to.join(entry.file_name());
-            let kind = entry.file_type().map_err(prepare_error("read", &source))?;
+    for entry in walkdir::WalkDir::new(from).min_depth(1) {
+        let entry = entry.map_err(|error| prepare_error("read", from)(error.into()))?;
+        let source = entry.path();
+        let target = to.join(source.strip_prefix(from).expect("a walk stays below its root"));
 
-            if kind.is_dir() {
-                fs::create_dir(&target).map_err(prepare_error("create", &target))?;
-                pending.push((source, target));
-            } else if kind.is_symlink() {
-                let copied = fs::read_link(&source).and_then(|link| symlink(link, &target));
-                copied.map_err(prepare_error("copy", &source))?;
-            } else if kind.is_file() {
-                copy_file(&source, &target, quota).map_err(prepare_error("copy", &source))?;
-            }
+        if entry.file_type().is_dir() {
+            fs::create_dir(&target).map_err(prepare_error("create", &target))?;
+        } else if entry.file_type().is_symlink() {
+            fs::read_link(source).and_then(|link| symlink(link, &target)).map_err(prepare_error("copy", source))?;
+        } else if entry.file_type().is_file() {
+            copy_file(source, &target, quota).map_err(prepare_error("copy", source))?;
         }
     }
     Ok(())

@@ -17,6 +17,7 @@ use std::{
 };
 
 use glob::{MatchOptions, Pattern};
+use walkdir::{DirEntry, WalkDir};
 
 use self::events::Events;
 
@@ -133,23 +134,16 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
                 self.events.watch(dir)?;
             }
 
-            let mut pending = vec![(root.to_owned(), root.is_dir())];
-            while let Some((path, is_dir)) = pending.pop() {
-                if !is_dir {
-                    checksums.extend(checksum(&path).map(|checksum| (path, checksum)));
-                    continue;
-                }
-
-                if !Events::IS_RECURSIVE {
-                    self.events.watch(&path)?;
-                }
-                for entry in fs::read_dir(&path).into_iter().flatten().flatten() {
-                    // Symlinks to directories are not followed, because they can form a cycle.
-                    let path = entry.path();
-                    let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-                    if source.includes(path.strip_prefix(root).unwrap_or(&path), is_dir) {
-                        pending.push((path, is_dir));
-                    }
+            let is_included = |entry: &DirEntry| {
+                let relative = entry.path().strip_prefix(root).unwrap_or(entry.path());
+                entry.depth() == 0 || source.includes(relative, entry.file_type().is_dir())
+            };
+            // An unsorted walk yields a directory before it reads the entries.
+            for entry in WalkDir::new(root).into_iter().filter_entry(is_included).flatten() {
+                if !entry.file_type().is_dir() {
+                    checksums.extend(checksum(entry.path()).map(|checksum| (entry.into_path(), checksum)));
+                } else if !Events::IS_RECURSIVE {
+                    self.events.watch(entry.path())?;
                 }
             }
         }

@@ -11,6 +11,7 @@ use flate2::{Compression, write::GzEncoder};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tar::{EntryType, Header};
+use walkdir::WalkDir;
 
 use super::APP_DIR;
 use crate::{
@@ -78,22 +79,18 @@ impl Tree {
     /// Adds the content of the host's directory `dir` at `path`, without following symlinks. `select` gets the path and the host
     /// path of each file and directory, and returns whether to add it.
     pub fn add_dir(&mut self, path: &str, dir: &Path, select: &dyn Fn(&str, &Path) -> bool) -> Result<(), CliError> {
-        for child in fs::read_dir(dir).map_err(CliError::file(dir))? {
-            let child = child.map_err(CliError::file(dir))?;
+        let target = |host: &Path| {
+            let relative = host.strip_prefix(dir).unwrap_or(host).to_string_lossy();
+            format!("{path}/{}", relative.replace(std::path::MAIN_SEPARATOR, "/"))
+        };
+        let walk = WalkDir::new(dir).min_depth(1).into_iter();
+        for child in walk.filter_entry(|child| select(&target(child.path()), child.path())) {
+            let child = child.map_err(|error| CliError::file(dir)(error.into()))?;
             let host = child.path();
-            let path = format!("{path}/{}", child.file_name().to_string_lossy());
-            if !select(&path, &host) {
-                continue;
-            }
-
-            let kind = child.file_type().map_err(CliError::file(&host))?;
-            if kind.is_dir() {
-                self.add_dir(&path, &host, select)?;
-            } else if kind.is_symlink() {
-                let target = fs::read_link(&host).map_err(CliError::file(&host))?;
-                self.add(&path, Entry::symlink(&target));
-            } else if kind.is_file() {
-                self.add(&path, Entry::File(host));
+            if child.file_type().is_symlink() {
+                self.add(&target(host), Entry::symlink(&fs::read_link(host).map_err(CliError::file(host))?));
+            } else if child.file_type().is_file() {
+                self.add(&target(host), Entry::File(host.to_owned()));
             }
         }
         Ok(())
