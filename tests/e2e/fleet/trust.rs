@@ -137,6 +137,10 @@ fn renewal_replaces_the_certificate_that_the_hub_accepts() {
     hub.publish(0, &[config_map("after")], &["--no-wait"]);
     hub.wait_for_state("Current");
     assert_eq!(send_as(&hub, &old, b"coracle-site/1", &[("GET", "/session/berlin", "")]), [401]);
+
+    let log = std::fs::read_to_string(hub.file("coracle.log")).expect("read the log");
+    let renewal = log.lines().find(|line| line.ends_with("a site has renewed its certificate"));
+    assert!(renewal.is_some_and(|line| line.contains(r#"site_connection{site="berlin"}"#)), "{log}");
 }
 
 #[test]

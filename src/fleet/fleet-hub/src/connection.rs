@@ -21,6 +21,7 @@ use reverse_tunnel::Stream;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span, field};
 
 use crate::{Hub, enrollment, session::Session, tunnel_name};
 
@@ -65,6 +66,8 @@ pub async fn serve(hub: Arc<Hub>, stream: Box<dyn Stream>, certificate_digest: S
     let _close_on_return = closed.clone().drop_guard();
     let peer = Arc::new(Peer { hub, certificate_digest, limits, session: OnceLock::new(), closed: closed.clone() });
 
+    // At this level, the span is also on the warnings of the default filter.
+    let span = tracing::error_span!("site_connection", site = field::Empty);
     let service = service_fn(|request: Request<Incoming>| {
         let peer = peer.clone();
         async move {
@@ -72,6 +75,7 @@ pub async fn serve(hub: Arc<Hub>, stream: Box<dyn Stream>, certificate_digest: S
             let response = Box::pin(peer.handle(request.map(Body::new))).await;
             Ok::<_, Infallible>(response.unwrap_or_else(|Rejection(status, message)| (status, message).into_response()))
         }
+        .instrument(span.clone())
     });
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -87,7 +91,7 @@ pub async fn serve(hub: Arc<Hub>, stream: Box<dyn Stream>, certificate_digest: S
         peer.session.get().is_none()
     };
     tokio::select! {
-        ended = connection => tracing::debug!(?ended, "the connection of a site ended"),
+        ended = connection => tracing::debug!(parent: &span, ?ended, "the connection of a site ended"),
         true = lacks_session => {}
         () = closed.cancelled() => {}
     }
@@ -122,7 +126,10 @@ impl Peer {
     async fn start_session(&self, name: &str) -> Result<Response, Rejection> {
         let (session, assignments) =
             Session::start(&self.hub, name, &self.certificate_digest, self.closed.clone()).await?;
-        if self.session.set(session).is_err() {
+        if self.session.set(session).is_ok() {
+            // Until now, the name was only the client's claim.
+            Span::current().record("site", name);
+        } else {
             self.closed.cancel();
         }
         self.limits.promote(Trust::Member);
@@ -152,7 +159,7 @@ impl Peer {
     async fn replace_certificate(&self, session: &Session, digest: String) -> Result<(), Rejection> {
         let patch = json!({"metadata": {"uid": session.uid}, "spec": {"certificateDigest": digest}});
         self.hub.api().patch(&session.name, &PatchParams::default(), &Patch::Merge(patch)).await?;
-        tracing::info!(site = session.name, "a site has renewed its certificate");
+        tracing::info!("a site has renewed its certificate");
         Ok(())
     }
 
@@ -160,12 +167,13 @@ impl Peer {
         let tunnels = self.hub.config.tunnels.clone();
         let name = tunnel_name(&session.name);
         let upgrade = hyper::upgrade::on(request);
-        self.hub.config.tasks.isolated().spawn("site-tunnel", async move {
+        let serve = async move {
             let registered = async { tunnels.register(&name, Box::new(TokioIo::new(upgrade.await?))).await };
             if let Err(error) = registered.await {
-                tracing::debug!(name, %error, "a reverse tunnel failed");
+                tracing::debug!(%error, "a reverse tunnel failed");
             }
-        });
+        };
+        self.hub.config.tasks.isolated().spawn("site-tunnel", serve.in_current_span());
     }
 }
 

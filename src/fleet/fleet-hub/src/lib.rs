@@ -111,6 +111,8 @@ impl Hub {
 
     fn start(self: &Arc<Self>) {
         self.started.call_once(|| {
+            // The task must not inherit the span of the site that happens to connect first.
+            let _root = tracing::info_span!(parent: None, "hub").entered();
             let hub = self.clone();
             self.config.tasks.spawn("hub", async move {
                 let versions = hub.versions.follow(&hub.config.store);

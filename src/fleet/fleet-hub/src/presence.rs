@@ -58,7 +58,7 @@ pub async fn end(hub: &Hub, session: &Session) {
     };
     let mark: kube::Result<()> = mark.await;
     if let Err(error) = mark {
-        tracing::warn!(site = session.name, %error, "failed to mark a site as disconnected");
+        tracing::warn!(%error, "failed to mark a site as disconnected");
     }
 }
 

@@ -9,6 +9,7 @@ use http::StatusCode;
 use tokio::{sync::watch, time::sleep};
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::{Hub, connection::Rejection, presence, sites::Entry};
 
@@ -57,7 +58,7 @@ impl Session {
 
         let (assignments, receiver) = watch::channel(Assignment::default());
         let run = session.clone().run(hub.clone(), certificate_digest.to_owned(), assignments, closed);
-        hub.config.tasks.isolated().spawn("site-session", run);
+        hub.config.tasks.isolated().spawn("site-session", run.in_current_span());
         let lines = WatchStream::from_changes(receiver)
             .map(|assignment| Ok::<_, Infallible>(format!("{}\n", serde_json::json!(assignment))));
         Ok((session, Body::from_stream(lines)))
@@ -105,7 +106,7 @@ impl Session {
                     assignments.send_if_modified(|current| std::mem::replace(current, next.clone()) != next);
                 }
                 Err(error) => {
-                    tracing::debug!(site = self.name, %error, "failed to resolve a site's channels; retrying");
+                    tracing::debug!(%error, "failed to resolve a site's channels; retrying");
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
@@ -139,7 +140,7 @@ impl Session {
             if let Some(report) = report {
                 paid_until = paid_until.max(tokio::time::Instant::now()) + REPORT_INTERVAL;
                 if let Err(error) = Box::pin(presence::store(hub, self, report)).await {
-                    tracing::debug!(site = self.name, %error, "failed to store a site's report; retrying");
+                    tracing::debug!(%error, "failed to store a site's report; retrying");
                     sleep(RETRY_DELAY).await;
                     continue;
                 }

@@ -26,6 +26,7 @@ use tokio_util::{
     io::StreamReader,
 };
 use tower::BoxError;
+use tracing::{Instrument, Span, field};
 
 use self::connection::{Connection, Sender, UplinkError};
 use crate::{Site, abbreviate, access, identity::Identity, records::set_connection_problem};
@@ -64,7 +65,9 @@ impl Uplink {
         let mut last_problem = String::new();
         loop {
             let started = Instant::now();
-            let result = self.connect(site).await;
+            // At this level, the span is also on the warnings of the default filter.
+            let span = tracing::error_span!("site_connection", site = field::Empty);
+            let result = self.connect(site).instrument(span.clone()).await;
             if self.sender.send_replace(None).is_some() {
                 last_problem.clear();
                 if started.elapsed() > STABLE_AFTER {
@@ -76,8 +79,8 @@ impl Uplink {
             let Err(error) = result else { continue };
             let problem = error_chain(&error);
             if std::mem::replace(&mut last_problem, problem.clone()) != problem {
-                tracing::warn!(problem, "not connected to the hub; retrying");
-                set_connection_problem(&site.client, &abbreviate(&problem)).await;
+                tracing::warn!(parent: &span, problem, "not connected to the hub; retrying");
+                set_connection_problem(&site.client, &abbreviate(&problem)).instrument(span).await;
             }
             match error {
                 UplinkError::Rejected(_) => rejected_backoff.wait().await,
@@ -91,6 +94,7 @@ impl Uplink {
         let mut identity = Identity::read(&site.client).await.map_err(UplinkError::failed)?;
         let token = read_token(site);
         let Some(name) = identity.name.clone() else { return enroll(site, identity, &token?).await };
+        Span::current().record("site", &name);
 
         let new_token = token.ok().filter(|token| token.id() != identity.token_id);
         let (connection, assignments, is_newest) = match (open_session(site, &identity, &name).await, &new_token) {
@@ -106,7 +110,7 @@ impl Uplink {
             identity.write(&site.client).await.map_err(UplinkError::failed)?;
         }
 
-        tracing::info!(site = name, "connected to the hub");
+        tracing::info!("connected to the hub");
         set_connection_problem(&site.client, "").await;
         self.sender.send_replace(Some(sender.clone()));
         tokio::select! {
