@@ -1,6 +1,8 @@
 //! Publishing, promoting, pruning and holds.
 
-use serde_json::json;
+use std::fs;
+
+use serde_json::{Value, json};
 use test_support::FakeRegistry;
 
 use super::{CHANNEL, Hub, assert_serves, config_map, object, shop, text};
@@ -33,6 +35,14 @@ fn site_applies_each_version_and_keeps_the_last_healthy_one() {
     let (table, _) = hub.coracle(1, &["channel", "status", CHANNEL]);
     assert!(table.contains("1 failed") && table.contains(&second["sha256:".len()..][..12]), "{table}");
     assert!(hub.cluster.kubectl(&["get", "sites"]).contains("shop:stable=Failed"));
+
+    let log = fs::read_to_string(site.data().join("coracle.log")).expect("read the log");
+    for (span, message) in [
+        (r#"site_connection{site="berlin"}"#, "connected to the hub"),
+        (&format!(r#"channel{{channel="shop" version="{second}"}}"#), "applied a version"),
+    ] {
+        assert!(log.lines().any(|line| line.contains(span) && line.ends_with(message)), "{span} {message}\n{log}");
+    }
 
     // The cause was the site's own.
     site.kubectl(&["create", "secret", "generic", "missing"]);
@@ -126,12 +136,30 @@ fn site_runs_an_image_from_the_repository_of_another_namespace() {
     hub.publish(0, &[object("batch/v1", "Job", "task", &json!({"template": template}))], &[]);
     assert_eq!(site.field("job/task", ".status.succeeded"), "1");
 
-    // A site that an earlier release has run has the version without its grant.
+    // 0.2.0 leaves the version without its grant, and without the field that records it.
     let grant = "clusterrolebinding/coracle:channel:shop:default:team:task";
+    let read_records = |site: &Cluster| {
+        let output = r"--output=jsonpath={.data.channels\.json}";
+        site.kubectl(&["get", "--namespace=kube-system", "configmap/coracle-site", output])
+    };
+    let mut stored: Value = serde_json::from_str(&read_records(&site)).expect("parse the records");
+    assert_eq!(stored["shop"].as_object_mut().expect("a record").remove("has_image_grants"), Some(true.into()));
+    let patch = json!({"data": {"channels.json": stored.to_string()}}).to_string();
+    site.kubectl(&["patch", "--namespace=kube-system", "configmap/coracle-site", "--patch", &patch]);
     site.kubectl(&["delete", grant]);
     site.stop();
     site.start();
     site.wait_for("create", grant);
+
+    // The migration runs once, so a deletion on site lasts until the next version.
+    site.poll(|| Some(read_records(&site)).filter(|records| !records.contains("has_image_grants")).map_or(Ok(()), Err));
+    site.kubectl(&["delete", grant]);
+    site.stop();
+    hub.coracle(0, &["site", "hold", "berlin"]);
+    let (held, _) = hub.publish(0, &[config_map("next")], &["--no-wait"]);
+    site.start();
+    hub.wait_for_site("berlin", &format!("{{.status.channels[0].target}}={held}"));
+    assert_eq!(site.kubectl(&["get", grant, "--ignore-not-found"]), "");
 }
 
 #[test]

@@ -13,6 +13,7 @@
 
 mod access;
 mod apply;
+mod deployments;
 mod download;
 mod follower;
 mod health;
@@ -84,7 +85,7 @@ struct Site {
 
 /// Follows the hub until the future is dropped. `api` must have the registry mounted.
 pub fn run(config: Config, api: ApiServer, store: RaftStore, tasks: Tasks) -> BoxFuture<'static, ()> {
-    client::output::redirect_hints(|line| tracing::info!("{line}"));
+    deployments::log_progress();
 
     let site = Arc::new(Site {
         config,

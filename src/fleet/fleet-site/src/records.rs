@@ -26,6 +26,9 @@ pub struct Record {
     pub pending: Option<Version>,
     /// The last version that did not become healthy.
     pub failure: Option<Failure>,
+    /// Whether `applied` has its [`fleet::image_grants`]. 0.2.0 applies a version without them, and then omits this field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_image_grants: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,0 +1,260 @@
+//! Follows one channel: performs the actions of its [`Machine`], and reports its status.
+
+mod machine;
+
+use std::{future::pending, time::Duration};
+
+use component_base::{Backoff, errors::error_chain};
+use fleet::{
+    ChannelState, ChannelStatus, Reader,
+    artifact::{self, Artifact},
+    image_grants,
+};
+use futures::{FutureExt, future::OptionFuture};
+use jiff::Timestamp;
+use kube::Client;
+use manifest_file::Manifest;
+use manifests::Bundle;
+use serde_json::Value;
+use tokio::{sync::watch, time::sleep};
+use tower::BoxError;
+use tracing::Instrument;
+
+use self::machine::{Action, DownloadFault, Event, Machine, Status, Step, Timer};
+use crate::{
+    Site,
+    apply::{self, Rollout},
+    download::{DownloadError, Downloader},
+    records::{Record, Records, Version},
+    release, replicas,
+    targets::Target,
+};
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(300));
+
+pub struct Follower<'a> {
+    site: &'a Site,
+    records: &'a Records,
+    downloader: Downloader<'a>,
+    name: String,
+    targets: watch::Receiver<Option<Target>>,
+}
+
+impl<'a> Follower<'a> {
+    pub fn new(
+        site: &'a Site,
+        records: &'a Records,
+        hub: Client,
+        name: String,
+        targets: watch::Receiver<Option<Target>>,
+    ) -> Self {
+        let downloader = Downloader::new(site, hub, &name);
+        Self { site, records, downloader, name, targets }
+    }
+
+    pub async fn run(mut self) {
+        if let Err(error) = Box::pin(self.migrate_image_grants()).await {
+            tracing::warn!(channel = self.name, %error, "failed to grant the applied version access to its images");
+        }
+
+        let mut machine = Machine::new(self.records.get(&self.name).await);
+        loop {
+            let target = self.targets.borrow_and_update().clone();
+            let pending = machine.record().pending.as_ref().map(|version| &version.digest);
+            let version = pending.or_else(|| target.as_ref()?.digest.as_ref());
+            // At this level, the span is also on the warnings of the default filter.
+            let span = tracing::error_span!("channel", channel = self.name, version);
+
+            let mut step = Some(machine.start(target));
+            while let Some(Step { status, action }) = step {
+                if let Some(status) = status {
+                    self.report(machine.record(), status);
+                }
+                let event = Box::pin(self.perform(machine.record(), action)).instrument(span.clone()).await;
+                step = machine.handle(event);
+            }
+        }
+    }
+
+    /// Creates the grants of a version that 0.2.0 has applied without them. After an error, the next leader tries again.
+    async fn migrate_image_grants(&self) -> Result<(), BoxError> {
+        let record = self.records.get(&self.name).await;
+        let Some(applied) = record.applied.as_ref().filter(|_| !record.has_image_grants) else { return Ok(()) };
+
+        let (_, objects) = self.read_local(applied).await?;
+        let bundle = self.bundle().await;
+        let _guard = self.site.bundle_lock.lock().await;
+        bundle.apply(image_grants::of(&self.name, &objects)).await?;
+        Ok(self.records.set(&self.name, Record { has_image_grants: true, ..record }).await?)
+    }
+
+    async fn perform(&self, record: &Record, action: Action) -> Event {
+        match action {
+            Action::CancelUpgrade => api_event(release::cancel(self.site, &self.name).await, Event::UpgradeCancelled),
+            Action::Download { digest, architectures, oldest } => {
+                self.until_target_changes(self.download(digest, &architectures, oldest)).await
+            }
+            Action::Install { version, release } => {
+                self.until_target_changes(self.install(record, version, &release)).await
+            }
+            Action::Apply { version, previous } => match self.prepare_rollout(&version, previous.as_ref()).await {
+                Ok(rollout) => {
+                    let result = Box::pin(rollout.run(self.superseded(&version).boxed())).await;
+                    apply_event(result, version, rollout.previous)
+                }
+                Err(error) => apply_event(Err(error), version, Vec::new()),
+            },
+            Action::Restore { previous, failure } => {
+                match apply::restore(self.site, &self.bundle().await, previous).await {
+                    Ok(()) => Event::Restored(failure),
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to restore the previous version");
+                        Event::RestoreFailed(failure, error.to_string())
+                    }
+                }
+            }
+            Action::Retain(version) => {
+                self.downloader.retain(&version.digest).await;
+                Event::Retained(version)
+            }
+            Action::Store(next) => api_event(self.records.set(&self.name, next.clone()).await, Event::Stored(next)),
+            Action::Wait(timer) => self.until_target_changes(wait(timer)).await,
+        }
+    }
+
+    /// Drops `work` once the target differs from that of the current pass.
+    async fn until_target_changes(&self, work: impl Future<Output = Event>) -> Event {
+        let mut targets = self.targets.clone();
+        tokio::select! {
+            event = work => event,
+            Ok(()) = targets.changed() => Event::TargetChanged,
+        }
+    }
+
+    async fn download(&self, digest: String, architectures: &[String], oldest: Option<Timestamp>) -> Event {
+        let error = match self.downloader.download(&digest, architectures, oldest).await {
+            Ok((artifact, objects)) => {
+                return Event::Downloaded { digest, created: artifact::created(&artifact.manifest), objects };
+            }
+            Err(error) => error,
+        };
+
+        let message = error_chain(&error);
+        tracing::warn!(error = message, "failed to download a version");
+        let fault = match error {
+            DownloadError::Rejected(_) => DownloadFault::Rejected,
+            error if error.is_transient() => DownloadFault::Transient,
+            _ => DownloadFault::Persistent,
+        };
+        Event::DownloadFailed(fault, message)
+    }
+
+    async fn install(&self, record: &Record, version: Version, release: &Value) -> Event {
+        let on_progress =
+            |message: &str| self.report(record, Status::new(Some(&version.digest), ChannelState::Applying, message));
+        let result = release::install(self.site, &self.name, &version, release, on_progress).await;
+        apply_event(result, version, Vec::new())
+    }
+
+    async fn prepare_rollout(&self, version: &Version, previous: Option<&Version>) -> Result<Rollout<'a>, BoxError> {
+        let (timeout, objects) = self.read_local(version).await?;
+        let previous = match OptionFuture::from(previous.map(|previous| self.read_local(previous))).await {
+            // The new version may change the scale.
+            Some(Ok((_, objects))) => replicas::keep(&self.site.client, objects).await?,
+            // Damage to one version must not block all later ones.
+            Some(Err(error)) => {
+                tracing::warn!(%error, "failed to read the previous version, which cannot be restored");
+                Vec::new()
+            }
+            None => Vec::new(),
+        };
+        Ok(Rollout { site: self.site, bundle: self.bundle().await, objects, previous, timeout })
+    }
+
+    async fn bundle(&self) -> Bundle {
+        let assigned = self
+            .site
+            .assignment
+            .borrow()
+            .as_ref()
+            .map(|assignment| assignment.channels.iter().map(|(channel, _)| channel.name.clone()).collect());
+        // Without the hub, its peers are all the channels that the site has ever followed.
+        let peers = match assigned {
+            Some(names) => names,
+            None => self.records.names().await,
+        };
+        Bundle::new(self.site.client.clone(), &self.name, peers)
+    }
+
+    /// Returns once a later version than `version` is ready to be applied.
+    async fn superseded(&self, version: &Version) {
+        let mut targets = self.targets.clone();
+        loop {
+            let target = targets.borrow_and_update().clone();
+            if let Some(Target { digest: Some(digest), hold: None, architectures, .. }) = &target
+                && *digest != version.digest
+                && self.downloader.download(digest, architectures, Some(version.created)).await.is_ok()
+            {
+                return;
+            }
+            if targets.changed().await.is_err() {
+                return pending().await;
+            }
+        }
+    }
+
+    async fn read_local(&self, version: &Version) -> Result<(Duration, Vec<Manifest>), BoxError> {
+        let mut registry = Reader::new(self.site.client.clone());
+        let artifact = Artifact::read(&mut registry, &self.downloader.repository, &version.digest).await?;
+        let mut objects = artifact::unpack(&artifact.content)?;
+        objects.retain(|manifest| !artifact::is_release(&manifest.object));
+        objects.extend(image_grants::of(&self.name, &objects));
+        Ok((artifact.timeout(), objects))
+    }
+
+    /// Sets the channel's entry of the report. A channel that the site does not follow has none.
+    fn report(&self, record: &Record, status: Status) {
+        let status = self.targets.borrow().as_ref().map(|assigned| ChannelStatus {
+            channel: assigned.channel.clone(),
+            applied: record.applied.as_ref().map(|applied| applied.digest.clone()),
+            target: status.digest,
+            retry: assigned.retry.clone(),
+            state: status.state,
+            message: status.message,
+        });
+        self.site.update_report(|report| {
+            report.channels.retain(|status| status.channel.name != self.name);
+            report.channels.extend(status);
+            report.channels.sort_by(|a, b| a.channel.cmp(&b.channel));
+        });
+    }
+}
+
+async fn wait(timer: Option<Timer>) -> Event {
+    let Some(timer) = timer else { return pending().await };
+    match timer {
+        Timer::Backoff(errors) => sleep(BACKOFF.delay_after(errors)).await,
+        Timer::Attempt(delay) => sleep(delay).await,
+    }
+    Event::Elapsed(timer)
+}
+
+fn api_event(result: kube::Result<()>, success: Event) -> Event {
+    let Err(error) = result else { return success };
+    tracing::warn!(%error, "failed to record the state of a channel; retrying");
+    Event::ApiFailed
+}
+
+fn apply_event(result: Result<(), BoxError>, version: Version, previous: Vec<Manifest>) -> Event {
+    match result {
+        Ok(()) => {
+            tracing::info!("applied a version");
+            Event::Applied(version)
+        }
+        Err(error) => {
+            let message = error_chain(&*error);
+            tracing::warn!(error = message, "failed to apply a version");
+            Event::Failed { version, message, previous }
+        }
+    }
+}
