@@ -138,7 +138,7 @@ pub struct AgentOptions {
     #[arg(long, env = "CORACLE_PEER_HEALTH", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NETWORKING)]
     pub peer_health: bool,
     /// Limit on the Pods' termination grace periods when `coracle up` stops or the host shuts down
-    #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", default_value = "30s", value_name = "DURATION", value_parser = kubelet::parse_duration, help_heading = heading::NODE)]
+    #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", default_value = "30s", value_name = "DURATION", value_parser = apimachinery::duration::parse, help_heading = heading::NODE)]
     pub shutdown_grace_period: Duration,
     /// Cache the API objects that this node's Pods need on disk, including Secrets, so that the node can restart its
     /// Pods when no server is reachable

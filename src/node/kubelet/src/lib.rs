@@ -64,7 +64,6 @@ use net_utils::{ListenError, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use apimachinery::duration::parse as parse_duration;
 pub use config::{Config, ConfigError, Options, TunnelHandler};
 pub use credentials::CredentialProviders;
 pub use eviction::{EvictionSettings, FileSystem, Signal};

@@ -48,17 +48,17 @@ pub struct Upgrade {
     #[arg(long, value_name = "COUNT")]
     batch_size: Option<NonZeroUsize>,
     /// Time after which a host that has not become healthy goes back to its previous binary
-    #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = kubelet::parse_duration)]
+    #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = apimachinery::duration::parse)]
     timeout: Duration,
     /// Time for which a host must stay healthy before it keeps the new binary
-    #[arg(long, default_value = "10s", value_name = "DURATION", value_parser = kubelet::parse_duration)]
+    #[arg(long, default_value = "10s", value_name = "DURATION", value_parser = apimachinery::duration::parse)]
     min_ready: Duration,
     /// Starts of the maintenance window, as a cron schedule such as `CRON_TZ=Europe/Berlin 0 2 * * SUN`. Defaults to
     /// always open
     #[arg(long, value_name = "SCHEDULE")]
     window: Option<String>,
     /// Length of the maintenance window
-    #[arg(long, default_value = "4h", value_name = "DURATION", value_parser = kubelet::parse_duration, requires = "window")]
+    #[arg(long, default_value = "4h", value_name = "DURATION", value_parser = apimachinery::duration::parse, requires = "window")]
     window_duration: Duration,
     /// Also change hosts that run a newer version
     #[arg(long)]
