@@ -360,12 +360,6 @@ async fn while_leader<F: Future<Output = ()>>(store: &RaftStore, work: impl Fn(u
 
 /// Repeats `attempt` until it succeeds. `action` completes "failed to".
 async fn retry<T, F: Future<Output = Result<T, StoreError>>>(action: &str, attempt: impl Fn() -> F) -> T {
-    let mut backoff = component_base::Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
-    loop {
-        match attempt().await {
-            Ok(output) => return output,
-            Err(error) => tracing::warn!(%error, "failed to {action}; retrying"),
-        }
-        backoff.wait().await;
-    }
+    let backoff = component_base::Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+    backoff.retry(attempt, |error| tracing::warn!(%error, "failed to {action}; retrying")).await
 }

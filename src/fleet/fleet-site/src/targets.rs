@@ -98,12 +98,6 @@ pub async fn follow(site: &Site, hub: Client) {
 }
 
 async fn read_records(site: &Site) -> Records {
-    let mut backoff = BACKOFF;
-    loop {
-        match Records::read(&site.client).await {
-            Ok(records) => return records,
-            Err(error) => tracing::warn!(%error, "failed to read the records of the site's channels; retrying"),
-        }
-        backoff.wait().await;
-    }
+    let on_error = |error| tracing::warn!(%error, "failed to read the records of the site's channels; retrying");
+    BACKOFF.retry(|| Records::read(&site.client), on_error).await
 }

@@ -466,18 +466,16 @@ fn expand_device(device: v1::Device, devices: &mut Vec<v1::Device>) -> Result<()
         return Ok(());
     }
 
-    let failed = |source| DeviceError::Source { host: host.clone(), source };
     let container = if device.container_path.is_empty() { &device.host_path } else { &device.container_path };
-    for entry in fs::read_dir(&host).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        let kind = entry.file_type().map_err(failed)?;
-        if kind.is_dir() || kind.is_char_device() || kind.is_block_device() {
-            let child = v1::Device {
+    for entry in walkdir::WalkDir::new(&host).min_depth(1) {
+        let entry = entry.map_err(|error| DeviceError::Source { host: host.clone(), source: error.into() })?;
+        if entry.file_type().is_char_device() || entry.file_type().is_block_device() {
+            let relative = entry.path().strip_prefix(&host).expect("a walk stays below its root");
+            devices.push(v1::Device {
                 host_path: entry.path().to_string_lossy().into_owned(),
-                container_path: Path::new(container).join(entry.file_name()).to_string_lossy().into_owned(),
+                container_path: Path::new(container).join(relative).to_string_lossy().into_owned(),
                 permissions: device.permissions.clone(),
-            };
-            expand_device(child, devices)?;
+            });
         }
     }
     Ok(())
