@@ -189,8 +189,8 @@ fn each_cron_tick_runs_on_one_replica() {
 }
 
 #[test]
-fn cron_of_a_daemon_set_runs_on_every_node_unless_it_is_of_an_earlier_release() {
-    let site = Site::start();
+fn cron_of_a_daemon_set_runs_in_every_pod_without_an_annotation() {
+    let mut site = Site::with(Cluster::split());
     let mut set = site.handler("app", 1, &json!([{"type": "cron", "cron_expression": "* * * * * *"}]));
     set["kind"] = "DaemonSet".into();
     set["spec"].as_object_mut().expect("a spec").retain(|key, _| key == "selector" || key == "template");
@@ -198,11 +198,11 @@ fn cron_of_a_daemon_set_runs_on_every_node_unless_it_is_of_an_earlier_release() 
     site.wait_for_lines(1);
 
     let pod = site.cluster.get(&["pods"])["items"][0].take();
-    assert_eq!(pod["metadata"]["annotations"]["coracle.dev/cron-on-every-replica"], "true");
+    assert_eq!(pod["metadata"]["annotations"].get("coracle.dev/cron-on-every-replica"), None);
 
-    site.cluster.kubectl(&["annotate", "controllerrevisions", "--all", "coracle.dev/cron-on-every-replica-"]);
-    site.cluster.kubectl(&["rollout", "restart", "daemonset/app"]);
-    site.cluster.wait_for_events(&["CronOnOneNode"]);
+    // A tick that runs on only one node is claimed in the store.
+    site.cluster.kill();
+    site.wait_for_lines(site.lines().len() + 3);
 }
 
 #[test]

@@ -9,6 +9,7 @@
 //!  listener          the port shared by API clients and Raft peers
 //!  identity          the persisted cluster ID and member ID
 //!  network           the cluster's CIDRs, and their migration
+//!  migrations        one-time rewrites of the objects of earlier releases
 //!  join              the joining server's side of a join
 //!  cluster_api       the join and membership routes; `single_use_token` enforces `coracle member add` tokens
 //!  alarms            the routes that list and disarm store alarms
@@ -44,6 +45,7 @@ mod kubeconfig;
 mod leader;
 mod listener;
 mod local_node;
+mod migrations;
 mod network;
 mod node_role;
 mod node_service;

@@ -32,7 +32,7 @@ use crate::{
     Config, Network, NodeSetup, OnWaiting, Server, ServerError,
     failover::holder::{self, Holder},
     identity::Identity,
-    image_registry, kubeconfig,
+    image_registry, kubeconfig, migrations,
     network::{cluster_info, migration, record::Record},
     peers::{ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, Peers},
     rebuild::{Rebuild, roster},
@@ -193,6 +193,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     startup.wait_for_leader().await;
     startup.tasks.spawn("keyring", startup.rotation.clone().catch_up());
     startup.start_encryption().await?;
+    startup.migrate_objects().await;
     let snapshots = startup.snapshot_source(network, registry.clone(), pending_api.clone());
     let api = startup.start_api_server(network, node_address, pending_api, snapshots.clone()).await?;
     migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
@@ -266,6 +267,14 @@ impl Startup {
             Record::from(cluster_info::network(&data).map_or_else(|| options.legacy(), |it| options.adopt(it))?);
         record.write_or_warn(&self.dirs.server);
         Ok(record)
+    }
+
+    /// Continues in the background after a failure, because the API is needed to repair a store that rejects writes.
+    async fn migrate_objects(&self) {
+        if let Err(error) = migrations::run(&self.store).await {
+            tracing::warn!(%error, "failed to migrate the stored objects; retrying");
+            self.tasks.spawn("migrations", migrations::retry(self.store.clone()));
+        }
     }
 
     fn node_setup(&self, network: &Network) -> NodeSetup {

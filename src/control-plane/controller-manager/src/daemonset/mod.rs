@@ -1,6 +1,5 @@
 //! The DaemonSet controller. Runs one Pod on each eligible node.
 
-mod cron;
 mod plan;
 mod template;
 
@@ -122,8 +121,7 @@ impl Controller {
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let candidates = self.pods.cache().claimable(&key.namespace, uid);
         let pods = self.pods.claim(&self.sets, &*set, &selector, candidates).await?;
-        let mut template = template::build(&set, &hash);
-        cron::annotate_template(&mut template, &current);
+        let template = template::build(&set, &hash);
         let nodes = self.nodes.list();
         let observed = |pods| ObservedState {
             set: &set,
@@ -158,7 +156,7 @@ impl Controller {
 
         create.truncate(BURST_REPLICAS);
         delete.truncate(BURST_REPLICAS);
-        let pods: Vec<Pod> = create.iter().map(|node| template::pod_for(set, observed.template, node)).collect();
+        let pods: Vec<Pod> = create.iter().map(|node| self.new_pod(set, observed, node)).collect();
         let (_, create_error) =
             slow_start(pods.len(), |index| pod_control::create(&self.pods, &self.recorder, set, &pods[index])).await;
         let (_, delete_error) =
@@ -168,6 +166,14 @@ impl Controller {
             Some(error) => Err(error.into()),
             None => Ok(()),
         }
+    }
+
+    fn new_pod(&self, set: &DaemonSet, observed: &ObservedState<'_>, node: &str) -> Pod {
+        let mut pod = template::pod_for(set, observed.template, node);
+        if let Some(node) = self.nodes.get(&Key::new("", node)) {
+            template::add_cron_default(&mut pod, &node);
+        }
+        pod
     }
 
     /// Returns whether to delete a finished Pod now. Failed Pods are subject to a per-node backoff.
@@ -221,12 +227,11 @@ impl Controller {
             return Ok(Arc::new(revisions::renumber(&self.revisions, current, number).await?));
         }
 
-        let owner = cron::annotate_revision(set, sorted.last().map(Arc::as_ref));
         let mut collisions = set.status.as_ref().and_then(|status| status.collision_count);
         loop {
             let hash = hash::of(&spec.template, collisions);
             let created =
-                revisions::create(&self.revisions, &owner, &spec.template, template::REVISION, &hash, number).await?;
+                revisions::create(&self.revisions, set, &spec.template, template::REVISION, &hash, number).await?;
             if let Some(created) = created {
                 if collisions != set.status.as_ref().and_then(|status| status.collision_count) {
                     let mut updated = set.clone();

@@ -7,6 +7,8 @@ use k8s_openapi::api::{
         PodTemplateSpec, Toleration,
     },
 };
+use kube::ResourceExt;
+use pod_annotations::CRON_ON_EVERY_REPLICA;
 
 use crate::{framework::controller_ref, nodes, pods};
 
@@ -67,6 +69,14 @@ pub fn pod_for(set: &DaemonSet, template: &PodTemplateSpec, node: &str) -> Pod {
     let mut pod = pods::from_template(template, name, controller_ref(set));
     pin_to_node(pod.spec.get_or_insert_default(), node);
     pod
+}
+
+/// Makes a Pod on a node of release 0.2.0 run every cron tick, unless its template decides. Later kubelets apply that default.
+pub fn add_cron_default(pod: &mut Pod, node: &Node) {
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    if info.is_some_and(|info| info.kubelet_version.ends_with("+coracle.1.0.2.0")) {
+        pod.annotations_mut().entry(CRON_ON_EVERY_REPLICA.key.to_owned()).or_insert_with(|| true.to_string());
+    }
 }
 
 /// Restricts the Pod to `node`. This replaces the template's required node affinity, which the node already satisfies.
@@ -136,5 +146,30 @@ pub fn eligibility(template: &PodTemplateSpec, node: &Node) -> Eligibility {
     Eligibility {
         should_run: should_continue_running && nodes::tolerates_taints(spec, node, &["NoSchedule"]),
         should_continue_running,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn cron_default_is_added_only_for_a_node_of_the_previous_release() {
+        for (version, own, expected) in [
+            (apimachinery::VERSION, None, None),
+            ("v1.36.0", None, None),
+            ("v1.36.0+coracle.1.0.2.0", None, Some("true")),
+            ("v1.36.0+coracle.1.0.2.0", Some("false"), Some("false")),
+        ] {
+            let node = from_value(json!({"status": {"nodeInfo": {"kubeletVersion": version}}})).expect("a Node");
+            let mut pod = Pod::default();
+            pod.annotations_mut()
+                .extend(own.map(|value: &str| (CRON_ON_EVERY_REPLICA.key.to_owned(), value.to_owned())));
+
+            add_cron_default(&mut pod, &node);
+            assert_eq!(pod.annotations().get(CRON_ON_EVERY_REPLICA.key).map(String::as_str), expected, "{version}");
+        }
     }
 }

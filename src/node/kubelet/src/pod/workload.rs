@@ -10,7 +10,7 @@
 use cri::labels::{POD_DAEMON_NODE, POD_WORKLOAD};
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::PodExt;
-use pod_annotations::{SQLITE, sqlite::CLUSTER};
+use pod_annotations::{CRON_ON_EVERY_REPLICA, SQLITE, sqlite::CLUSTER};
 
 const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 /// 2020-01-01, in minutes since the epoch. A date such as `20261229` is a smaller number.
@@ -23,7 +23,16 @@ pub(super) fn annotations(pod: &Pod) -> impl Iterator<Item = (String, String)> {
     let is_daemon = pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "DaemonSet");
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).filter(|_| is_daemon);
     let workload = (POD_WORKLOAD.to_owned(), name(pod).to_owned());
-    [Some(workload), node.map(|node| (POD_DAEMON_NODE.to_owned(), node)), sqlite_annotation(pod)].into_iter().flatten()
+    let node = node.map(|node| (POD_DAEMON_NODE.to_owned(), node));
+    let cron = cron_annotation(pod).filter(|_| is_daemon);
+    [Some(workload), node, cron, sqlite_annotation(pod)].into_iter().flatten()
+}
+
+/// Returns the default with which a DaemonSet runs each cron tick on every node, unless the Pod has its own value.
+fn cron_annotation(pod: &Pod) -> Option<(String, String)> {
+    let key = CRON_ON_EVERY_REPLICA.key;
+    let has_value = pod.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(key));
+    (!has_value).then(|| (key.to_owned(), true.to_string()))
 }
 
 /// Returns the annotation that replaces `coracle.dev/sqlite: cluster`.
@@ -109,6 +118,17 @@ mod tests {
     fn pod_without_a_controller_is_its_own_app() {
         let pod = pod(CLUSTER, json!([owner("ConfigMap", "other", false)]));
         assert_eq!(rewritten(&pod).as_deref(), Some("cluster:pod"));
+    }
+
+    #[test]
+    fn only_a_daemon_pod_without_a_value_runs_cron_on_every_replica() {
+        let added = |pod: &Pod| annotations(pod).find(|(key, _)| key == CRON_ON_EVERY_REPLICA.key).map(|(_, it)| it);
+        assert_eq!(added(&pod(CLUSTER, json!([owner("ReplicaSet", "web", true)]))), None);
+
+        let mut daemon = pod(CLUSTER, json!([owner("DaemonSet", "agent", true)]));
+        assert_eq!(added(&daemon).as_deref(), Some("true"));
+        daemon.metadata.annotations = Some([(CRON_ON_EVERY_REPLICA.key.to_owned(), "false".to_owned())].into());
+        assert_eq!(added(&daemon), None);
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::{error::Error, sync::Arc, time::Duration};
 
 use apimachinery::cron::time_zone;
-use cri::labels::POD_DAEMON_NODE;
 use futures::{StreamExt, stream};
 use jiff::tz::TimeZone;
 use pod_annotations::CRON_ON_EVERY_REPLICA;
@@ -58,13 +57,6 @@ impl Cron {
 
         let identity = format!("{}/{}/{}/{expression}", spec.pod.workload, spec.name, declared.component);
         let on_every_replica = CRON_ON_EVERY_REPLICA.get(&spec.pod.annotations)?;
-        if on_every_replica.is_none() && spec.pod.annotations.contains_key(POD_DAEMON_NODE) {
-            let message = format!(
-                "Each cron tick runs on only one node of this DaemonSet; set {CRON_ON_EVERY_REPLICA} to \"true\" in its Pod \
-                 template, or to \"false\" to keep that"
-            );
-            container.warn_at_start("CronOnOneNode", message);
-        }
         let claims = (on_every_replica != Some(true)).then(|| TickClaims::new(settings, &identity));
         Ok(Self { schedule, zone, target, claims, status })
     }
