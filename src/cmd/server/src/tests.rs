@@ -360,3 +360,27 @@ async fn feature_level_rises_only_once_its_limit_is_lifted() {
     members.wait_for(|members| members[0].server.level == raft::LEVEL).await.unwrap();
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pem_files_become_a_keyring_at_the_first_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let pki_dir = dir.path().join("server/pki");
+    let keyring_file = pki_dir.join(auth::keyring::KEYRING_FILE);
+    let original = auth::keyring::Keyring::open_or_create(&pki_dir, &SystemClock).unwrap();
+    original.export(&pki_dir).unwrap();
+    std::fs::remove_file(&keyring_file).unwrap();
+
+    start(config(&dir, Arc::new(SystemClock), None)).await.unwrap().stop().await;
+    assert!(keyring_file.exists());
+
+    // The PEM files are now only copies. The version is still that of the servers that have not upgraded.
+    let restarted = copy(&dir);
+    for name in ["ca.key", "keys.spare"] {
+        std::fs::remove_file(restarted.path().join("server/pki").join(name)).unwrap();
+    }
+    let server = start(config(&restarted, Arc::new(SystemClock), None)).await.unwrap();
+    assert_eq!(server.pki.keyring().version(), 0);
+    assert_eq!(server.pki.keyring().bundle(KeyName::Cluster), original.bundle(KeyName::Cluster));
+    assert!(restarted.path().join("server/pki/ca.key").exists());
+    server.stop().await;
+}

@@ -153,13 +153,24 @@ impl Pki {
     /// # Errors
     /// Fails if a key file cannot be read.
     pub fn read_key_files(&self) -> Result<(u64, BTreeMap<String, String>), key_files::KeyFilesError> {
+        // The file may have been lost since the start, and the other files alone would be imported as version 0.
+        self.save_if_missing()?;
         let _installations = self.leaves.lock();
-        let keyring = self.keyring();
-        // The file may have been lost since the start, and the other files alone would be taken for version 0.
-        if keyring.version() > 0 && !self.dir.join(auth::keyring::KEYRING_FILE).exists() {
+        Ok((self.keyring().version(), key_files::read(&self.dir)?))
+    }
+
+    /// Writes the keyring's file and its copies, unless that file exists.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn save_if_missing(&self) -> Result<(), PkiError> {
+        let _installations = self.leaves.lock();
+        if !self.dir.join(auth::keyring::KEYRING_FILE).exists() {
+            let keyring = self.keyring();
             keyring.save(&self.dir)?;
+            export(&keyring, &self.dir);
         }
-        Ok((keyring.version(), key_files::read(&self.dir)?))
+        Ok(())
     }
 
     /// Returns a verifier that follows the CA's rotations. `ca` must be one of [`KeyName::CAS`].

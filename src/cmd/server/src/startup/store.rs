@@ -117,9 +117,9 @@ fn check_keys(dirs: &Directories, identity: &Identity) -> Result<(), RebuildErro
     }
 }
 
-/// Fetches a lost keyring from a peer, or fails.
+/// Saves the keyring of a cluster that had only PEM files. Fetches a lost keyring from a peer, or fails.
 ///
-/// Without its keyring, a server opens the PEM copies as version 0, in which the cluster CA also signs for the kubelets and
+/// In both cases the server has imported the PEM files as version 0, in which the cluster CA also signs for the kubelets and
 /// the front proxy. That is correct only if the cluster has never published a later version.
 pub(super) async fn recover_keyring(
     dirs: &Directories,
@@ -132,6 +132,10 @@ pub(super) async fn recover_keyring(
     }
     let info = cluster_info::read_local(store.keyspace())?;
     if info.get(cluster_info::KEYRING_VERSION_KEY).is_none_or(|version| version == "0") {
+        // A server must start on a full disk. The next start imports the same keys.
+        if let Err(error) = pki.save_if_missing() {
+            tracing::warn!(%error, "failed to save the keyring");
+        }
         return Ok(());
     }
 

@@ -1,8 +1,8 @@
 //! The keyring on disk.
 //!
-//! `keyring.json` is authoritative, so that each change is atomic. The signing keys are also copied to the PEM files of
-//! earlier releases, which clients and joining servers read. A directory with only those files opens as version 0,
-//! so a server must check that its cluster has never had a later version.
+//! `keyring.json` is authoritative, so that each change is atomic. The signing keys are also copied to PEM files, which clients
+//! and joining servers read. The first release had only those files, and they are imported as version 0. A server saves that
+//! keyring after checking that its cluster has never had a later version.
 
 use std::{collections::BTreeMap, fs, io, path::Path};
 
@@ -86,11 +86,6 @@ impl Keyring {
     /// # Errors
     /// Fails on I/O errors.
     pub fn export(&self, dir: &Path) -> Result<(), PkiError> {
-        // Version 0 has no file of its own, so these are the originals.
-        if self.version == 0 {
-            return Ok(());
-        }
-
         let write = |path: &Path, text: &str| match fs::read_to_string(path) {
             Ok(existing) if existing == text => Ok(()),
             _ => pki::write_private(path, text.as_bytes()),
