@@ -1,10 +1,13 @@
 //! Selects a SpinApp's key-value store `default`. A new app gets its own, and an existing one keeps what it has.
+//!
+//! A Deployment without the annotation uses the namespace's store, as does one that spin-operator created. Adding an annotation to it
+//! would replace its Pods.
 
 use pod_annotations::{KEY_VALUE, key_value::Scope};
 use serde_json::Value;
 
 /// The SpinApp annotation that holds the app's last value of [`KEY_VALUE`] for the cluster backend. It outlasts a deleted Deployment, a
-/// period on another backend, and the controller of an older release, which removes the value from the Deployment.
+/// period on another backend, and spin-operator, which removes the value from the Deployment.
 pub const RECORD_ANNOTATION: &str = "coracle.dev/key-value-default";
 
 /// Returns the value of [`KEY_VALUE`] that an existing app keeps if its spec has none.
@@ -24,7 +27,7 @@ mod tests {
     }
 
     #[test]
-    fn app_of_an_older_release_keeps_sharing() {
+    fn app_without_a_value_keeps_sharing() {
         for deployment in [None, Some(deployed(None)), Some(deployed(Some("redis://valkey")))] {
             assert_eq!(retained(deployment.as_ref(), None), None);
         }
