@@ -23,6 +23,7 @@ use axum::{
 };
 use cluster_pki::Pki;
 use component_base::SharedClock;
+use component_helpers::version_skew::TooOld;
 use futures::future::join_all;
 use guest_store::GuestStore;
 use http::Response;
@@ -44,6 +45,8 @@ use crate::{
 
 /// Attempts to allocate a member ID when concurrent joins pick the same one.
 const ID_ATTEMPTS_MAX: usize = 8;
+/// The [`raft::LEVEL`] of the oldest supported release. The Raft handshake rejects an older one that has this level too.
+const LEVEL_MIN: u32 = 4;
 
 /// The response body of the member list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,8 +106,12 @@ async fn join_member(
     request: Result<Json<JoinRequest>, JsonRejection>,
 ) -> ApiResult {
     let Json(request) = request.map_err(|error| status_error(400, "BadRequest", &error.body_text()))?;
+    if request.level < LEVEL_MIN {
+        let error = TooOld { component: format!("server {}", request.name) };
+        return Err(status_error(409, "Conflict", &error.to_string()));
+    }
     check_network(cluster, &request).map_err(|error| status_error(409, "Conflict", &error.to_string()))?;
-    let JoinRequest { name, address, level, network_options, node_name, .. } = request;
+    let JoinRequest { name, address, level, node_name, .. } = request;
 
     if address.rsplit_once(':').is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {
         let message = format!("invalid server address {address:?}: expected HOST:PORT");
@@ -134,8 +141,7 @@ async fn join_member(
         token.spend(id, cluster.clock.now()).await.map_err(|error| token_error(&error))?;
     }
     tracing::info!(id, name = server.name, address = server.api_address, "added server as a learner");
-    let network = network_options.map(|_| cluster.network.clone());
-    Ok(json!(JoinResponse { cluster: cluster.cluster.clone(), id, keys, network }))
+    Ok(json!(JoinResponse { cluster: cluster.cluster.clone(), id, keys, network: cluster.network.clone() }))
 }
 
 /// Rejects a host that has the name of a running Node. Its own agent would do that too, but leave a dead member behind.
@@ -176,12 +182,10 @@ enum NetworkConflict {
 /// Rejects a server that would disagree with the cluster's network configuration, or that could not reach this one.
 fn check_network(cluster: &Cluster, request: &JoinRequest) -> Result<(), NetworkConflict> {
     let network = &cluster.network;
-    let options = request.network_options.as_ref();
-    let differs = request.network.as_ref().is_some_and(|theirs| theirs != network);
-    if differs || options.is_some_and(|options| !options.matches(network)) {
+    if !request.network_options.matches(network) {
         return Err(NetworkConflict::Configuration { flags: network.flags() });
     }
-    if let Some(reason) = options.and_then(|options| options.datapath_error(network)) {
+    if let Some(reason) = request.network_options.datapath_error(network) {
         return Err(NetworkConflict::KernelDatapath { reason: reason.to_owned() });
     }
 

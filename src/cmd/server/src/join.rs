@@ -20,14 +20,16 @@ use bytes::Bytes;
 use cluster_network::Datapath;
 use cluster_pki::key_files;
 use component_base::{Backoff, Clock};
+use component_helpers::version_skew::{self, TooOld};
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
+use k8s_openapi::apimachinery::pkg::version::Info;
 use net_utils::{
     http1,
     tls::{self, CaMismatch},
 };
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -85,11 +87,10 @@ pub struct JoinRequest {
     /// The protocol level that the server supports; see [`raft::LEVEL`].
     #[serde(default)]
     pub level: u32,
-    /// The network configuration of an older server, which cannot adopt the cluster's.
-    pub network: Option<Network>,
-    /// The conditions under which the server adopts the cluster's network configuration. Older versions omit it.
-    pub network_options: Option<JoinNetworkOptions>,
-    /// See [`Join::node_name`]. Older versions omit it.
+    /// The conditions under which the server adopts the cluster's network configuration.
+    #[serde(default)]
+    pub network_options: JoinNetworkOptions,
+    /// See [`Join::node_name`].
     pub node_name: Option<String>,
 }
 
@@ -146,9 +147,7 @@ pub struct JoinResponse {
     pub cluster: String,
     pub id: u64,
     pub keys: BTreeMap<String, String>,
-    /// Sent only in response to `network_options`, because older versions reject unknown fields.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub network: Option<Network>,
+    pub network: Network,
 }
 
 /// The reason a server failed to join.
@@ -192,6 +191,9 @@ pub enum JoinError {
         /// The expected and presented CA hashes.
         source: CaMismatch,
     },
+    /// A server of the cluster is too old.
+    #[error(transparent)]
+    TooOld(#[from] TooOld),
     /// The cluster rejected the request.
     #[error("{server} rejected the request: {reason}")]
     Rejected {
@@ -213,9 +215,7 @@ pub async fn join(join: &Join, request: &JoinRequest, dir: &Path, pki_dir: &Path
     reachability::check(&request.address, join.servers.iter().filter_map(|server| authority(server)))?;
     let response = retry_servers(&join.servers, |server| request_join(server, &token, request)).await?;
     key_files::write(&response.keys, pki_dir)?;
-    if let Some(network) = response.network {
-        Record::from(network).write(dir)?;
-    }
+    Record::from(response.network).write(dir)?;
 
     let identity = Identity { cluster: response.cluster, id: response.id, bootstrapped: false, store_opened: false };
     identity.write(dir)?;
@@ -260,14 +260,27 @@ fn authority(server: &str) -> Option<&str> {
 }
 
 async fn request_join(server: &str, token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
+    // First, because the join spends the token and adds a member.
+    let version: Info = call(server, token, Request::get("/version"), Vec::new()).await?;
+    version_skew::check(server, &version.git_version)?;
+
+    let body = serde_json::to_vec(request).expect("serializing to JSON cannot fail");
+    call(server, token, Request::post(PATH), body).await
+}
+
+async fn call<T: DeserializeOwned>(
+    server: &str,
+    token: &JoinToken,
+    request: http::request::Builder,
+    body: Vec<u8>,
+) -> Result<T, JoinError> {
     let unavailable = |source| JoinError::Unavailable { server: server.to_owned(), source };
     let Some(authority) = authority(server) else { return Err(JoinError::Address(server.to_owned())) };
-    let body = serde_json::to_vec(request);
-    let http_request = Request::post(PATH)
+    let http_request = request
         .header(header::HOST, authority)
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::AUTHORIZATION, format!("Bearer {token}"))
-        .body(Full::new(Bytes::from(body.map_err(|error| unavailable(error.into()))?)))
+        .body(Full::new(Bytes::from(body)))
         .map_err(|error| unavailable(io::Error::other(error)))?;
     let result = tokio::time::timeout(REQUEST_TIMEOUT, send(authority, token, http_request)).await;
     let (code, bytes) = result

@@ -20,12 +20,13 @@ use std::{
 use async_trait::async_trait;
 use auth::keyring::KeyName;
 use cluster_pki::{ClockTime, Pki, tls};
+use component_helpers::version_skew::{self, TooOld};
 use futures::FutureExt;
 use net_utils::tls::{ClientAuth, server_config_with_resolver};
 use parking_lot::Mutex;
 use raft::{Connect, Member, PeerStream, Server};
 use reverse_tunnel::PeerDialer;
-use rustls::{CertificateError, ClientConfig, ServerConfig, pki_types::ServerName};
+use rustls::{AlertDescription, CertificateError, ClientConfig, ServerConfig, pki_types::ServerName};
 use tokio::{
     net::TcpStream,
     sync::{Notify, watch},
@@ -126,6 +127,24 @@ impl Peers {
         member.map_or(fallback, |member| &member.server).peer_address.clone()
     }
 
+    /// Checks the `release` that member `id` has reported.
+    async fn check_release(&self, id: u64, release: Option<&str>) -> Result<(), TooOld> {
+        let component = format!("server {id}");
+        if let Some(release) = release {
+            return version_skew::check_release(&component, release);
+        }
+
+        // Release 0.2.0 reports none either, but is the first with this protocol. Any other failure says nothing about the release.
+        let client = with_protocol(self.client.config(), TUNNEL_ALPN);
+        let Err(error) = self.dial_address(&client, id, &self.address(id, &Server::default())).await else {
+            return Ok(());
+        };
+        match error.get_ref().and_then(|error| error.downcast_ref()) {
+            Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => Err(TooOld { component }),
+            _ => Ok(()),
+        }
+    }
+
     /// Rewrites a "certificate not valid yet" error from server `id` to explain the clock skew, and logs it once.
     fn explain_clock_skew(&self, id: u64, error: io::Error) -> io::Error {
         let Some(rustls::Error::InvalidCertificate(early @ CertificateError::NotValidYetContext { .. })) =
@@ -157,6 +176,10 @@ impl Connect for Peers {
     async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
         self.dial(&self.client, id, server).await
     }
+
+    async fn release_problem(&self, id: u64, release: Option<&str>) -> Option<String> {
+        self.check_release(id, release).await.err().map(|error| error.to_string())
+    }
 }
 
 /// Connects to peers with the ALPN protocol of one component.
@@ -169,6 +192,10 @@ struct ProtocolConnector {
 impl Connect for ProtocolConnector {
     async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
         self.peers.dial(&self.client, id, server).await
+    }
+
+    async fn release_problem(&self, id: u64, release: Option<&str>) -> Option<String> {
+        self.peers.release_problem(id, release).await
     }
 }
 

@@ -51,8 +51,6 @@ const ALARM_SPARE_BYTES: u64 = 2 << 20;
 pub struct Config {
     /// This server's replica of the cluster's store.
     pub cluster_store: RaftStore,
-    /// The size limit of that store in bytes, or 0.
-    pub store_quota: u64,
     /// Protects the data encryption key.
     pub encryption: Arc<Encryption>,
     /// The directory of both stores.

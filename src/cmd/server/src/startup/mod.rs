@@ -127,7 +127,6 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     store.register(&metrics);
     let guest_store = GuestStore::start(guest_store::Config {
         cluster_store: store.clone(),
-        store_quota: config.store_quota,
         encryption: encryption.clone(),
         data_dir: dirs.store.clone(),
         cluster: identity.cluster.clone(),

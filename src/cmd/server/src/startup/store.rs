@@ -75,12 +75,11 @@ pub(super) async fn load_or_create_identity(
                 name: config.name.clone(),
                 address: addresses.advertised.clone(),
                 level: raft::LEVEL,
-                network: None,
                 node_name: join.node_name.clone(),
-                network_options: Some(JoinNetworkOptions::new(
+                network_options: JoinNetworkOptions::new(
                     &config.network,
                     config.host.check_kernel_datapath().err().map(|error| error.to_string()),
-                )),
+                ),
             };
             join::join(join, &request, &dirs.server, &dirs.pki).await
         }
