@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use clap::{Args, Subcommand};
 use component_base::{Entropy, OsEntropy};
-use fleet::{Channel, LOCAL_HOLD, LOCAL_STATE, Reader, Site, SiteTemplate, protocol::PROXY_PATH};
+use fleet::{Channel, LOCAL_HOLD, LOCAL_STATE, Site, SiteTemplate, protocol::PROXY_PATH};
 use k8s_openapi::{
     api::core::v1::ConfigMap, apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
 };
@@ -14,12 +14,14 @@ use kube::{
     config::Kubeconfig,
     runtime::wait::{await_condition, conditions::is_crd_established},
 };
+use oci::Digest;
 use serde_json::{Value, json};
 
 use crate::{
     CliError,
     cluster::{ClusterOptions, invalid},
     output::{print_hint, print_line},
+    push::registry,
     values,
 };
 
@@ -88,7 +90,7 @@ impl Command {
                 let client = cluster.client()?;
                 sites.patch(&client, follow, &format!("follows {channel}")).await?;
 
-                if let Ok(None) = Reader::new(client).find(&channel.name, &channel.tag).await {
+                if let Ok(None) = registry(&client).repository(&channel.name).find(&channel.tag).await {
                     print_hint(&format!("warning: {channel} has no version yet"));
                 }
                 Ok(())
@@ -144,7 +146,7 @@ pub(crate) async fn prepare_hub(client: &Client, template: &SiteTemplate) -> Res
 
     install_crd(client).await?;
 
-    let site = template.manifest(&format!("dry-run-{}", OsEntropy.uuid()), &fleet::sha256(b""));
+    let site = template.manifest(&format!("dry-run-{}", OsEntropy.uuid()), &Digest::of(b"").to_string());
     let name = site["metadata"]["name"].as_str().unwrap_or_default();
     Api::<Site>::all(client.clone()).patch(name, &PatchParams::apply(MANAGER).dry_run(), &Patch::Apply(&site)).await?;
     Ok(())

@@ -101,7 +101,7 @@ impl Hub {
         certificate: &[u8],
         limits: Connection,
     ) -> BoxFuture<'static, ()> {
-        connection::serve(self, stream, fleet::sha256(certificate), limits).boxed()
+        connection::serve(self, stream, oci::Digest::of(certificate).to_string(), limits).boxed()
     }
 
     /// Returns the handler of [`fleet::protocol::PROXY_PATH`].

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::body::Body;
-use fleet::{Channel, RegistryError, Report, protocol::Assignment};
+use fleet::{Channel, Report, protocol::Assignment};
 use futures::StreamExt;
 use http::StatusCode;
 use tokio::{sync::watch, time::sleep};
@@ -121,7 +121,7 @@ impl Session {
         }
     }
 
-    async fn assignment(&self, hub: &Hub) -> Result<Assignment, RegistryError> {
+    async fn assignment(&self, hub: &Hub) -> Result<Assignment, oci::Error> {
         let spec = self.site.borrow().spec.clone();
         let mut channels = Vec::new();
         for channel in spec.channels {

@@ -9,16 +9,19 @@ use std::{
 };
 
 use fleet::{
-    Channel, Reader, RegistryError,
+    Channel,
     artifact::{self, Artifact},
-    images::Image,
+    images::{Image, stored_blobs},
 };
 use futures::StreamExt;
+use http::Request;
 use kube::Client;
+use oci::Error;
 use parking_lot::Mutex;
 use raft::RaftStore;
 use storage::{KeyRange, Store, WatchRequest};
 use tokio::sync::{OnceCell, watch};
+use tower::ServiceExt;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -45,12 +48,12 @@ impl Versions {
     }
 
     /// Returns `None` if the channel has no version.
-    pub async fn digest(&self, channel: &Channel) -> Result<Option<String>, RegistryError> {
+    pub async fn digest(&self, channel: &Channel) -> Result<Option<String>, Error> {
         self.digest_of(channel, &self.get(channel)).await
     }
 
     /// Whether `path` is a part of the channel's current version, or of its images.
-    pub async fn contains(&self, channel: &Channel, path: &str) -> Result<bool, RegistryError> {
+    pub async fn contains(&self, channel: &Channel, path: &str) -> Result<bool, Error> {
         let version = self.get(channel);
         let Some(digest) = self.digest_of(channel, &version).await? else { return Ok(false) };
         Ok(version.paths.get_or_try_init(|| self.read_paths(&channel.name, &digest)).await?.contains(path))
@@ -80,43 +83,49 @@ impl Versions {
         self.cache.lock().entry(channel.clone()).or_default().clone()
     }
 
-    async fn digest_of(&self, channel: &Channel, version: &Version) -> Result<Option<String>, RegistryError> {
+    async fn digest_of(&self, channel: &Channel, version: &Version) -> Result<Option<String>, Error> {
         let read = || async {
-            match Reader::new(self.client.clone()).find(&channel.name, &channel.tag).await {
+            let repository = oci::Client::new(api_client::service(&self.client)).repository(&channel.name);
+            match repository.find(&channel.tag).await {
                 // One broken channel must not keep a site from its others.
-                Err(error @ RegistryError::Unusable { .. }) => {
+                Err(error) if !error.is_transient() => {
                     tracing::warn!(%channel, %error, "a channel is unusable");
                     Ok(None)
                 }
-                result => Ok(result?.map(|manifest| manifest.digest())),
+                result => Ok(result?.map(|manifest| manifest.digest.to_string())),
             }
         };
         version.digest.get_or_try_init(read).await.cloned()
     }
 
     /// Sends the requests that a site would. One that fails is allowed too, so that the site gets the same error and reports it.
-    async fn read_paths(&self, name: &str, digest: &str) -> Result<HashSet<String>, RegistryError> {
-        let mut registry = Reader::new(self.client.clone());
-        let mut blobs = Vec::new();
-        let Some(artifact) = unless_broken(Artifact::read(&mut registry, name, digest).await)? else {
-            return Ok(registry.requested);
-        };
-        blobs.extend(artifact.manifest.blobs().map(|blob| format!("/v2/{name}/blobs/{}", blob.digest)));
+    async fn read_paths(&self, name: &str, digest: &str) -> Result<HashSet<String>, Error> {
+        let paths = Arc::new(Mutex::new(HashSet::new()));
+        let requested = paths.clone();
+        let registry = oci::Client::new(api_client::service(&self.client).map_request(move |request: Request<_>| {
+            requested.lock().insert(request.uri().path().to_owned());
+            request
+        }));
 
-        let images = artifact::unpack(&artifact.content).and_then(|objects| artifact::images_of(&objects));
-        for reference in images.unwrap_or_default() {
-            if let Some(image) = unless_broken(Image::read(&mut registry, &reference, None).await)? {
-                blobs.extend(image.blobs().map(|blob| format!("/v2/{}/blobs/{}", image.repository, blob.digest)));
+        let repository = registry.repository(name);
+        if let Some(artifact) = unless_broken(Artifact::read(&repository, digest).await)? {
+            paths.lock().extend(stored_blobs(&artifact.manifest).map(|blob| repository.blob_path(blob.digest)));
+
+            let images = artifact::unpack(&artifact.content).and_then(|objects| artifact::images_of(&objects));
+            for reference in images.unwrap_or_default() {
+                if let Some(image) = unless_broken(Image::read(&registry, &reference, None).await)? {
+                    paths.lock().extend(image.blobs().map(|blob| image.repository.blob_path(blob.digest)));
+                }
             }
         }
-        Ok(registry.requested.into_iter().chain(blobs).collect())
+        Ok(std::mem::take(&mut paths.lock()))
     }
 }
 
 /// Keeps only the errors that must not be cached.
-fn unless_broken<T>(result: Result<T, RegistryError>) -> Result<Option<T>, RegistryError> {
+fn unless_broken<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
-        Err(error @ RegistryError::Unavailable(_)) => Err(error),
+        Err(error) if error.is_transient() => Err(error),
         result => Ok(result.ok()),
     }
 }

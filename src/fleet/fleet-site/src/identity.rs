@@ -61,9 +61,10 @@ impl Identity {
     pub fn renew(&mut self) -> Result<(), rcgen::Error> {
         let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed([NAME.to_owned()])?;
         let pem = cert.pem() + &signing_key.serialize_pem();
+        let digest = oci::Digest::of(cert.der()).to_string();
 
         self.certificates.truncate(1);
-        self.certificates.insert(0, Certificate { pem, digest: fleet::sha256(cert.der()), created: SystemClock.now() });
+        self.certificates.insert(0, Certificate { pem, digest, created: SystemClock.now() });
         Ok(())
     }
 }

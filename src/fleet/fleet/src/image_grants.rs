@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use image_reference::{CLUSTER_REGISTRY, Reference};
+use component_helpers::cluster_registry::NamespacedRepository;
 use serde_json::{Value, json};
 
 use crate::{Manifest, images};
@@ -19,11 +19,8 @@ pub fn of(channel: &str, objects: &[Manifest]) -> Vec<Manifest> {
     for manifest in objects {
         let namespace = manifest.namespace.as_deref().unwrap_or("default");
         for image in images::references(&mut manifest.object.clone()) {
-            if let Ok(image) = image.parse::<Reference>()
-                && image.registry().eq_ignore_ascii_case(CLUSTER_REGISTRY)
-                && image.repository().split_once('/').is_some_and(|(owner, _)| owner != namespace)
-            {
-                uses.insert((namespace, image.repository().to_owned()), &manifest.file);
+            if let Some(repository) = NamespacedRepository::of(image).filter(|it| it.namespace != namespace) {
+                uses.insert((namespace, repository.name.to_owned()), &manifest.file);
             }
         }
     }

@@ -3,9 +3,10 @@
 //! A site downloads what [`Image::read`] returns, and its hub allows no other request.
 
 use image_reference::Reference;
+use oci::{Client, Descriptor, Document, Error, Repository, platform};
 use serde_json::Value;
 
-use crate::{Descriptor, OciManifest, Reader, RegistryError, artifact};
+use crate::artifact;
 
 /// Parts of the artifact types of signatures. Other referrers, such as SBOMs, can be large.
 const SIGNATURE_TYPES: [&str; 2] = ["cosign", "sigstore"];
@@ -13,12 +14,11 @@ const SIGNATURE_TYPES: [&str; 2] = ["cosign", "sigstore"];
 const MANIFESTS_MAX: usize = 256;
 
 /// The manifests of an image in a cluster registry.
-#[derive(Debug)]
 pub struct Image {
     /// Its repository, which for an image of another registry is the mirror.
-    pub repository: String,
+    pub repository: Repository,
     /// Each manifest with its tag or digest, in the order in which they must be pushed.
-    pub manifests: Vec<(String, OciManifest)>,
+    pub manifests: Vec<(String, Document)>,
 }
 
 /// Returns the image references in an object, wherever it has a Pod spec.
@@ -31,6 +31,11 @@ pub fn references(object: &mut Value) -> Vec<&mut String> {
         collect(object, &mut fields);
     }
     fields.into_iter().filter_map(|field| if let Value::String(text) = field { Some(text) } else { None }).collect()
+}
+
+/// Iterates over the config and the layers of a manifest, except those that clients fetch from elsewhere.
+pub fn stored_blobs(manifest: &Document) -> impl Iterator<Item = &Descriptor> {
+    manifest.blobs().filter(|blob| blob.urls.is_empty())
 }
 
 fn collect<'a>(value: &'a mut Value, fields: &mut Vec<&'a mut Value>) {
@@ -60,42 +65,39 @@ impl Image {
     /// # Errors
     /// Fails if the registry lacks the image, or has it for none of the architectures.
     pub async fn read(
-        registry: &mut Reader,
+        registry: &Client,
         reference: &Reference,
         architectures: Option<&[String]>,
-    ) -> Result<Self, RegistryError> {
-        let repository = reference.cluster_repository();
-        let unusable = |problem: String| RegistryError::Unusable { path: reference.to_string(), problem };
-        let is_wanted = |entry: &&Descriptor| match (&entry.platform, architectures) {
-            (Some(platform), Some(wanted)) => {
-                platform.architecture == "wasm" || wanted.contains(&platform.architecture)
-            }
-            _ => true,
-        };
+    ) -> Result<Self, Error> {
+        let repository = registry.repository(&reference.cluster_repository());
+        let is_wanted = |entry: &&Descriptor| architectures.is_none_or(|all| platform::may_run_on(entry, all));
 
-        let root = registry.manifest(&repository, reference.digest_or_tag()).await?;
+        let root = repository.manifest(reference.digest_or_tag()).await?;
         if !root.manifests.is_empty() && !root.manifests.iter().any(|entry| is_wanted(&entry)) {
-            return Err(unusable(format!("it is not built for {}", architectures.unwrap_or_default().join(" or "))));
+            let architectures = architectures.unwrap_or_default().join(" or ");
+            return Err(Error::Other(format!("{reference} is not built for {architectures}")));
         }
 
-        let digest = root.digest();
+        let digest = root.digest;
         let mut manifests = vec![(reference.digest_or_tag().to_owned(), root)];
-        let signature_tag = format!("{}.sig", digest.replace(':', "-"));
-        manifests.extend(registry.find(&repository, &signature_tag).await?.map(|found| (signature_tag, found)));
-        for referrer in registry.referrers(&repository, &digest).await?.into_iter().take(MANIFESTS_MAX) {
-            if SIGNATURE_TYPES.iter().any(|part| referrer.artifact_type.contains(part)) {
-                manifests.push((referrer.digest.clone(), registry.manifest(&repository, &referrer.digest).await?));
+        let signature_tag = digest.signature_tag();
+        manifests.extend(repository.find(&signature_tag).await?.map(|found| (signature_tag, found)));
+        // A hub passes on no query, so there is only the first page.
+        let (referrers, _) = repository.referrers(digest, "").await?;
+        for Descriptor { digest, artifact_type, .. } in referrers.into_iter().take(MANIFESTS_MAX) {
+            if artifact_type.is_some_and(|kind| SIGNATURE_TYPES.iter().any(|part| kind.contains(part))) {
+                manifests.push((digest.to_string(), repository.manifest(&digest.to_string()).await?));
             }
         }
 
         let mut next = 0;
         while let Some((_, manifest)) = manifests.get(next) {
-            let entries: Vec<_> = manifest.manifests.iter().filter(is_wanted).map(|it| it.digest.clone()).collect();
+            let entries = Vec::from_iter(manifest.manifests.iter().filter(is_wanted).map(|it| it.digest.to_string()));
             if manifests.len() + entries.len() > MANIFESTS_MAX {
-                return Err(unusable(format!("it has more than {MANIFESTS_MAX} manifests")));
+                return Err(Error::Other(format!("{reference} has more than {MANIFESTS_MAX} manifests")));
             }
             for entry in entries {
-                let manifest = registry.manifest(&repository, &entry).await?;
+                let manifest = repository.manifest(&entry).await?;
                 manifests.push((entry, manifest));
             }
             next += 1;
@@ -108,7 +110,7 @@ impl Image {
 
     /// Returns the configs and layers, possibly with duplicates.
     pub fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
-        self.manifests.iter().flat_map(|(_, manifest)| manifest.blobs())
+        self.manifests.iter().flat_map(|(_, manifest)| stored_blobs(manifest))
     }
 }
 
@@ -117,6 +119,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[tokio::test]
+    async fn copy_has_the_entries_that_the_site_runs_whatever_their_digest_algorithm() {
+        const MANIFEST: &str = r#"{"schemaVersion": 2}"#;
+        let sha512 = oci::Algorithm::Sha512.digest(MANIFEST.as_bytes());
+        let entry = |digest, os| json!({"digest": digest, "size": 1, "platform": {"os": os, "architecture": "amd64"}});
+        let entries = [entry(sha512, "linux"), entry(oci::Digest::of(b"not needed"), "windows")];
+        let index = json!({"schemaVersion": 2, "manifests": entries}).to_string();
+
+        let registry = Client::new(tower::service_fn(move |request: http::Request<_>| {
+            let path = request.uri().path();
+            let status = if path.ends_with(".sig") { 404 } else { 200 };
+            let body = if path.ends_with("/v1") { index.clone() } else { MANIFEST.to_owned() };
+            std::future::ready(http::Response::builder().status(status).body(body))
+        }));
+        let image = Image::read(&registry, &"app:v1".parse().unwrap(), Some(&["amd64".to_owned()])).await.unwrap();
+
+        let references = Vec::from_iter(image.manifests.into_iter().map(|(reference, _)| reference));
+        assert_eq!(references, [sha512.to_string(), "v1".to_owned()]);
+    }
 
     #[test]
     fn references_are_found_in_every_pod_spec_and_nowhere_else() {

@@ -18,14 +18,12 @@ mod fuzz;
 pub mod image_grants;
 pub mod images;
 pub mod protocol;
-mod registry;
 mod site;
 
 pub use manifest_file::Manifest;
 
 pub use self::{
     channel::{Channel, InvalidChannel},
-    registry::{Descriptor, OCI_MANIFEST, OciManifest, Reader, RegistryError, sha256},
     site::{
         CONNECTION_PROBLEM, ChannelState, ChannelStatus, LOCAL_HOLD, LOCAL_STATE, Report, Site, SiteSpec, SiteStatus,
         SiteTemplate,

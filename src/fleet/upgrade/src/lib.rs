@@ -35,7 +35,7 @@ mod window;
 pub use semver::Version;
 
 pub use self::{
-    download::{DownloadError, REPOSITORY, download},
+    download::REPOSITORY,
     fallback::{FAILED_STARTS_MAX, Fallback},
     health::wait_until_healthy,
     inventory::{Hold, Host, Inventory, InventoryWatch},

@@ -17,6 +17,7 @@ use std::{
 use fs_utils::ignore_not_found;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec};
 use serde_json::Value;
+use walkdir::WalkDir;
 
 use crate::{
     ImageError, LinuxImage, Store,
@@ -116,23 +117,23 @@ impl AnonymousVolume {
 fn copy_tree(from: &Path, to: &Path, data: Metadata) -> io::Result<()> {
     let mut hard_links: HashMap<_, PathBuf> = HashMap::new();
     let mut dirs = vec![(from.to_owned(), to.to_owned(), data)];
-    while let Some((from, to, data)) = dirs.pop() {
-        for entry in fs::read_dir(&from)? {
-            let entry = entry?;
-            let data = entry.metadata()?;
-            let target = to.join(entry.file_name());
-            let inode = (data.dev(), data.ino());
-            if data.is_dir() {
-                fs::create_dir(&target)?;
-                dirs.push((entry.path(), target, data));
-            } else if let Some(first) = hard_links.get(&inode) {
-                fs::hard_link(first, &target)?;
-            } else {
-                copy_file(&entry.path(), &target, &data)?;
-                hard_links.extend((data.nlink() > 1).then_some((inode, target)));
-            }
+    for entry in WalkDir::new(from).min_depth(1) {
+        let entry = entry?;
+        let data = entry.metadata()?;
+        let target = to.join(entry.path().strip_prefix(from).expect("the walk starts there"));
+        let inode = (data.dev(), data.ino());
+        if data.is_dir() {
+            fs::create_dir(&target)?;
+            dirs.push((entry.into_path(), target, data));
+        } else if let Some(first) = hard_links.get(&inode) {
+            fs::hard_link(first, &target)?;
+        } else {
+            copy_file(entry.path(), &target, &data)?;
+            hard_links.extend((data.nlink() > 1).then_some((inode, target)));
         }
+    }
 
+    for (from, to, data) in dirs.into_iter().rev() {
         // New entries would change the mtime, and inherit a default ACL.
         copy_metadata(File::open(&to)?, &from, &data)?;
         copy_mtime(&to, &data)?;

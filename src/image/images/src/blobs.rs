@@ -14,79 +14,13 @@ use fs_utils::{
     disk_budget::{BudgetedFile, DiskBudget, Writer},
     ignore_not_found,
 };
-use sha2::{Digest as _, Sha256};
+use oci::{Algorithm, Digest, Hasher};
 
 use crate::ImageError;
 
-/// A validated `sha256:…` digest.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Digest(String);
-
-impl Digest {
-    /// Computes the SHA-256 digest of `content`.
-    pub fn of(content: &[u8]) -> Self {
-        // ring is twice as fast as `sha2` on a CPU without SHA instructions.
-        Self(format!("sha256:{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, content))))
-    }
-
-    /// Computes the digest of a file, without holding it in memory.
-    pub(crate) fn of_file(path: &Path) -> io::Result<Self> {
-        let mut file = File::open(path)?;
-        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
-        let mut buffer = vec![0; 128 * 1024];
-        loop {
-            match file.read(&mut buffer)? {
-                0 => return Ok(Self(format!("sha256:{}", hex::encode(hash.finish())))),
-                count => hash.update(&buffer[..count]),
-            }
-        }
-    }
-
-    /// Finalizes a running hash.
-    pub(crate) fn from_hasher(hash: Sha256) -> Self {
-        Self(format!("sha256:{}", hex::encode(hash.finalize())))
-    }
-
-    /// Parses a digest string.
-    ///
-    /// # Errors
-    /// Fails unless `text` is `sha256:` followed by 64 lowercase hex digits.
-    pub fn parse(text: &str) -> Result<Self, ImageError> {
-        let hex = text.strip_prefix("sha256:").unwrap_or_default();
-        let valid = hex.len() == 64 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        if valid { Ok(Self(text.to_owned())) } else { Err(ImageError::UnsupportedDigest { digest: text.to_owned() }) }
-    }
-
-    /// Returns the digest with its `sha256:` prefix.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
-    /// Returns the hex digits without the prefix.
-    pub fn hex(&self) -> &str {
-        &self.0["sha256:".len()..]
-    }
-}
-
-impl TryFrom<String> for Digest {
-    type Error = ImageError;
-
-    fn try_from(text: String) -> Result<Self, ImageError> {
-        Self::parse(&text)
-    }
-}
-
-impl From<Digest> for String {
-    fn from(digest: Digest) -> Self {
-        digest.0
-    }
-}
-
-impl std::fmt::Display for Digest {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(&self.0)
-    }
+/// Rejects a digest under which [`Blobs`] cannot store content.
+pub(crate) fn require_sha256(digest: Digest) -> Result<Digest, ImageError> {
+    if digest.algorithm() == Algorithm::Sha256 { Ok(digest) } else { Err(ImageError::UnsupportedDigest(digest)) }
 }
 
 /// The blob directory of an image store.
@@ -142,7 +76,7 @@ impl Blobs {
 
     /// Reads a whole blob, and returns whether it matches its digest.
     pub(crate) fn is_intact(&self, digest: &Digest) -> io::Result<bool> {
-        Ok(Digest::of_file(&self.path(digest))? == *digest)
+        Ok(Algorithm::Sha256.digest_file(&self.path(digest))? == *digest)
     }
 
     /// Reads a blob and verifies it against its digest.
@@ -205,7 +139,7 @@ impl Blobs {
         let path = self.temporary_path();
         let file = File::create_new(&path).map_err(ImageError::io("create", &path))?;
         let out = BudgetedFile::new(file, self.budget, Writer::Image);
-        Ok(BlobWriter { dir: self.dir.clone(), out, path, hash: Sha256::new(), length: 0, limit })
+        Ok(BlobWriter { dir: self.dir.clone(), out, path, hash: Algorithm::Sha256.hasher(), length: 0, limit })
     }
 
     /// Returns a unique temporary path on the same file system as the blobs.
@@ -282,13 +216,12 @@ impl Drop for Scratch {
 }
 
 /// An incomplete blob. Dropping it before [`BlobWriter::finish`] removes the temporary file.
-#[derive(Debug)]
 pub struct BlobWriter {
     /// The directory of complete blobs.
     dir: PathBuf,
     out: BudgetedFile,
     path: PathBuf,
-    hash: Sha256,
+    hash: Hasher,
     length: u64,
     limit: u64,
 }
@@ -312,7 +245,7 @@ impl BlobWriter {
     /// # Errors
     /// Fails if the digest differs from `expected`, or on an I/O error.
     pub fn finish(self, expected: Option<&Digest>) -> Result<Digest, ImageError> {
-        let digest = Digest::from_hasher(self.hash.clone());
+        let digest = self.hash.finish();
         if let Some(expected) = expected
             && *expected != digest
         {
@@ -387,12 +320,5 @@ mod tests {
         drop(blobs);
         Blobs::open(dir.path()).expect("blobs");
         assert_eq!(fs::read_dir(dir.path().join("tmp")).expect("a directory").count(), 0);
-    }
-
-    #[test]
-    fn malformed_digests_are_rejected() {
-        for digest in ["", "sha256:", "sha256:../../etc/passwd", "sha512:00", &format!("sha256:{}", "A".repeat(64))] {
-            assert!(Digest::parse(digest).is_err(), "{digest}");
-        }
     }
 }

@@ -27,11 +27,8 @@ impl Location {
     /// # Errors
     /// Fails if `image` is not a valid reference.
     pub fn of(image: &str) -> Result<Self, ImageError> {
-        Ok(Self::of_parsed(&image.parse()?))
-    }
-
-    pub(crate) fn of_parsed(image: &Reference) -> Self {
-        Self { repository: image.cluster_repository(), reference: image.digest_or_tag().to_owned() }
+        let image: Reference = image.parse()?;
+        Ok(Self { repository: image.cluster_repository(), reference: image.digest_or_tag().to_owned() })
     }
 
     /// Whether the location is a digest instead of a tag.

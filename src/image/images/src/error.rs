@@ -82,12 +82,12 @@ pub enum ImageError {
         /// The limit, in bytes.
         limit: u64,
     },
-    /// A digest is malformed or uses an algorithm other than SHA-256.
-    #[error("{digest:?} is not a sha256 digest")]
-    UnsupportedDigest {
-        /// The digest as given.
-        digest: String,
-    },
+    /// A digest is malformed.
+    #[error(transparent)]
+    InvalidDigest(#[from] oci::InvalidDigest),
+    /// The store names content by SHA-256, and so cannot hold content that has another digest.
+    #[error("{0} is not a sha256 digest; nodes run only images whose digests are all SHA-256")]
+    UnsupportedDigest(oci::Digest),
     /// The image has an unknown layout, is for another platform, or is corrupt.
     #[error("image {image}: {problem}")]
     Layout {

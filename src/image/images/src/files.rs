@@ -9,6 +9,7 @@ use std::{
 };
 
 use flate2::bufread::MultiGzDecoder;
+use walkdir::WalkDir;
 
 /// Maximum size of a Wasm binary.
 pub const PROGRAM_BYTES_MAX: u64 = 512 << 20;
@@ -53,18 +54,11 @@ pub fn read_bounded(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
 /// Fsyncs the files and directories below `root`. Unlike `syncfs`, this does not wait for other writers on the disk.
 pub fn sync_tree(root: &Path) -> io::Result<()> {
     let mut paths = Vec::new();
-    let mut dirs = vec![root.to_owned()];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(&dir)? {
-            let entry = entry?;
-            let kind = entry.file_type()?;
-            if kind.is_dir() {
-                dirs.push(entry.path());
-            } else if kind.is_file() {
-                paths.push(entry.path());
-            }
+    for entry in WalkDir::new(root) {
+        let entry = entry?;
+        if entry.file_type().is_dir() || entry.file_type().is_file() {
+            paths.push(entry.into_path());
         }
-        paths.push(dir);
     }
 
     thread::scope(|scope| {

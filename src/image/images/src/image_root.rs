@@ -10,6 +10,7 @@ use std::{
 };
 
 use fs_utils::ignore_not_found;
+use walkdir::WalkDir;
 
 use crate::{
     entry_point::split_command,
@@ -67,18 +68,12 @@ pub fn locate(root: &Path, command: &str, working_dir: &str, path: Option<&str>)
 /// Lists the files that start with a Wasm header, as sorted absolute paths.
 pub fn find_binaries(root: &Path) -> io::Result<Vec<String>> {
     let mut binaries = Vec::new();
-    let mut dirs = vec![String::new()];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(host_path(root, &dir))? {
-            let entry = entry?;
-            // A command is UTF-8, so it cannot name any other file.
-            let Some(path) = entry.file_name().to_str().map(|name| format!("{dir}/{name}")) else { continue };
-            let kind = entry.file_type()?;
-            if kind.is_dir() {
-                dirs.push(path);
-            } else if kind.is_file() && read_format(&entry.path()).is_ok_and(|format| format.is_some()) {
-                binaries.push(path);
-            }
+    for entry in WalkDir::new(root) {
+        let entry = entry?;
+        // A command is UTF-8, so it cannot name any other file.
+        let Some(path) = entry.path().strip_prefix(root).ok().and_then(Path::to_str) else { continue };
+        if entry.file_type().is_file() && read_format(entry.path()).is_ok_and(|format| format.is_some()) {
+            binaries.push(format!("/{path}"));
         }
     }
 

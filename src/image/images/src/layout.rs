@@ -17,14 +17,18 @@
 //!
 //! This module does no I/O.
 
+use oci::{
+    Descriptor, Digest, Manifest, Platform,
+    media_type::{DOCKER_CONFIG, OCI_CONFIG},
+    platform,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     ImageError, Layout,
-    blobs::Digest,
     entry_point::split_command,
+    image_config::{ContainerDefaults, ImageConfig},
     linux::{self, LinuxPlan},
-    manifest::{ContainerDefaults, DOCKER_CONFIG, Descriptor, ImageConfig, Manifest, OCI_CONFIG},
     spin,
 };
 
@@ -130,7 +134,7 @@ pub fn plan(image: &str, manifest: &Manifest, config: &[u8]) -> Result<ImagePlan
     if let Some(locked) =
         manifest.layers.iter().chain(&manifest.config).find(|blob| blob.media_type == SPIN_APPLICATION)
     {
-        return plan_spin(manifest, locked).map(ImagePlan::Wasm);
+        return Ok(ImagePlan::Wasm(plan_spin(manifest, locked)));
     }
     if matches!(kind, OCI_CONFIG | DOCKER_CONFIG) {
         return plan_container_image(image, manifest, config);
@@ -152,6 +156,12 @@ pub fn plan(image: &str, manifest: &Manifest, config: &[u8]) -> Result<ImagePlan
     plan.map(ImagePlan::Wasm)
 }
 
+/// Returns the digest of the entry of an index that this node runs, or an error that lists the available platforms.
+pub(crate) fn select_entry(image: &str, entries: &[Descriptor]) -> Result<Digest, ImageError> {
+    let mismatch = || format!("built for {}, but this node is {}", platform::available(entries), Platform::host());
+    platform::for_host(entries).map(|entry| entry.digest).ok_or_else(|| problem(image, mismatch()))
+}
+
 fn problem(image: &str, problem: impl Into<String>) -> ImageError {
     ImageError::Layout { image: image.to_owned(), problem: problem.into() }
 }
@@ -164,12 +174,12 @@ fn is_archive(layer: &Descriptor) -> bool {
     layer.media_type.contains(".tar") || layer.media_type.ends_with("+gzip") || layer.media_type.ends_with("tar")
 }
 
-fn digests<'a>(layers: impl IntoIterator<Item = &'a Descriptor>) -> Result<Vec<Digest>, ImageError> {
-    layers.into_iter().map(|layer| Digest::parse(&layer.digest)).collect()
+fn digests<'a>(layers: impl IntoIterator<Item = &'a Descriptor>) -> Vec<Digest> {
+    layers.into_iter().map(|layer| layer.digest).collect()
 }
 
 fn plan_for_layer(layout: Layout, binary: Digest) -> WasmPlan {
-    new_plan(layout, vec![binary.clone()], Content::Binary(binary))
+    new_plan(layout, vec![binary], Content::Binary(binary))
 }
 
 fn new_plan(layout: Layout, layers: Vec<Digest>, content: Content) -> WasmPlan {
@@ -189,10 +199,10 @@ fn new_plan(layout: Layout, layers: Vec<Digest>, content: Content) -> WasmPlan {
 /// Types 1, 4 and 5: the only layer is the binary, apart from any of type [`FILES_LAYER`].
 fn plan_single_layer(image: &str, manifest: &Manifest, layout: Layout) -> Result<WasmPlan, ImageError> {
     match manifest.layers.as_slice() {
-        [layer] => Ok(plan_for_layer(layout, Digest::parse(&layer.digest)?)),
+        [layer] => Ok(plan_for_layer(layout, layer.digest)),
         [binary, files @ ..] if files.iter().all(|layer| layer.media_type == FILES_LAYER) => {
-            let content = Content::BinaryWithFiles(Digest::parse(&binary.digest)?, digests(files)?);
-            Ok(new_plan(layout, digests(&manifest.layers)?, content))
+            let content = Content::BinaryWithFiles(binary.digest, digests(files));
+            Ok(new_plan(layout, digests(&manifest.layers), content))
         }
         [] => Err(problem(image, "the artifact has no layer")),
         layers => Err(problem(image, format!("the artifact has {} layers, expected one", layers.len()))),
@@ -200,10 +210,10 @@ fn plan_single_layer(image: &str, manifest: &Manifest, layout: Layout) -> Result
 }
 
 /// Type 3. The locked application is parsed after the download, because it is usually a layer.
-fn plan_spin(manifest: &Manifest, locked: &Descriptor) -> Result<WasmPlan, ImageError> {
-    let bundles = digests(manifest.layers.iter().filter(|layer| layer.media_type == SPIN_BUNDLE))?;
-    let content = Content::Spin { application: Digest::parse(&locked.digest)?, bundles };
-    Ok(new_plan(Layout::SpinApplication, digests(&manifest.layers)?, content))
+fn plan_spin(manifest: &Manifest, locked: &Descriptor) -> WasmPlan {
+    let bundles = digests(manifest.layers.iter().filter(|layer| layer.media_type == SPIN_BUNDLE));
+    let content = Content::Spin { application: locked.digest, bundles };
+    new_plan(Layout::SpinApplication, digests(&manifest.layers), content)
 }
 
 /// Type 1 or 3, followed by a layer of static assets.
@@ -211,13 +221,13 @@ fn plan_with_assets(image: &str, manifest: &Manifest) -> Result<WasmPlan, ImageE
     let mut app = manifest.clone();
     let assets = app.layers.pop().filter(|layer| layer.media_type == ASSETS_LAYER);
     let assets = assets.ok_or_else(|| problem(image, format!("the last layer is not of type {ASSETS_LAYER}")))?;
-    let assets = Digest::parse(&assets.digest)?;
+    let assets = assets.digest;
 
     let mut plan = match app.layers.iter().find(|layer| layer.media_type == ASSETS_SPIN_APPLICATION) {
-        Some(locked) => plan_spin(&app, locked)?,
+        Some(locked) => plan_spin(&app, locked),
         None => plan_single_layer(image, &app, Layout::WasmArtifact)?,
     };
-    plan.layers.push(assets.clone());
+    plan.layers.push(assets);
     plan.assets = Some(assets);
     Ok(plan)
 }
@@ -225,7 +235,7 @@ fn plan_with_assets(image: &str, manifest: &Manifest) -> Result<WasmPlan, ImageE
 /// An artifact from `oras push`, which labels every file as a tar layer unless it is given a media type.
 fn plan_oras(image: &str, manifest: &Manifest) -> Result<WasmPlan, ImageError> {
     let file = |descriptor: &Descriptor| {
-        let layer = Digest::parse(&descriptor.digest)?;
+        let layer = descriptor.digest;
         match (descriptor.annotations.get(TITLE), descriptor.annotations.get(ORAS_UNPACK)) {
             (_, Some(unpack)) if unpack == "true" => Ok(FileLayer::Archive(layer)),
             (Some(path), _) => Ok(FileLayer::File { path: path.clone(), layer }),
@@ -234,8 +244,8 @@ fn plan_oras(image: &str, manifest: &Manifest) -> Result<WasmPlan, ImageError> {
     };
     let files = manifest.layers.iter().map(file).collect::<Result<Vec<_>, _>>()?;
     match files.as_slice() {
-        [FileLayer::File { layer, .. }] => Ok(plan_for_layer(Layout::WasmArtifact, layer.clone())),
-        _ => Ok(new_plan(Layout::Compat, digests(&manifest.layers)?, Content::Files(files))),
+        [FileLayer::File { layer, .. }] => Ok(plan_for_layer(Layout::WasmArtifact, *layer)),
+        _ => Ok(new_plan(Layout::Compat, digests(&manifest.layers), Content::Files(files))),
     }
 }
 
@@ -246,14 +256,13 @@ fn plan_container_image(image: &str, manifest: &Manifest, config: &[u8]) -> Resu
     let start = config.config.clone().unwrap_or_default();
     let wasm: Vec<&Descriptor> = manifest.layers.iter().filter(|layer| is_wasm(layer)).collect();
     let mut plan = match wasm.as_slice() {
-        [program] => plan_for_layer(Layout::WasiImage, Digest::parse(&program.digest)?),
+        [program] => plan_for_layer(Layout::WasiImage, program.digest),
         [] => {
-            let platform_is_wasm = config.architecture == "wasm" || config.os.starts_with("wasi");
-            if !(platform_is_wasm || starts_wasm(&config, &start) || has_compat_annotation(manifest, &start)) {
+            if !(config.platform.is_wasm() || starts_wasm(&config, &start) || has_compat_annotation(manifest, &start)) {
                 return linux::plan(image, manifest, config).map(ImagePlan::Linux);
             }
 
-            let layers = digests(manifest.layers.iter().filter(|layer| is_archive(layer)))?;
+            let layers = digests(manifest.layers.iter().filter(|layer| is_archive(layer)));
             let archives = layers.iter().cloned().map(FileLayer::Archive).collect();
             new_plan(Layout::Compat, layers, Content::Files(archives))
         }
@@ -313,11 +322,7 @@ mod tests {
     use super::*;
 
     fn manifest(config: &str, layers: &[(&str, &str)]) -> Manifest {
-        let descriptor = |kind: &str, content: &str| Descriptor {
-            media_type: kind.to_owned(),
-            digest: Digest::of(content.as_bytes()).to_string(),
-            ..Descriptor::default()
-        };
+        let descriptor = |kind: &str, content: &str| Descriptor::of(kind, content.as_bytes());
         Manifest {
             schema_version: 2,
             config: Some(descriptor(config, "config")),
@@ -333,9 +338,9 @@ mod tests {
         }
     }
 
-    fn program(plan: &WasmPlan) -> &str {
+    fn program(plan: &WasmPlan) -> Digest {
         match &plan.content {
-            Content::Binary(digest) => digest.as_str(),
+            Content::Binary(digest) => *digest,
             other => panic!("not a single binary: {other:?}"),
         }
     }
@@ -350,7 +355,7 @@ mod tests {
             ("application/vnd.oci.empty.v1+json", WASM_LAYER, Layout::WasmArtifact),
         ] {
             let plan = plan(&manifest(config, &[(layer, "app")]), b"{}").expect("a plan");
-            assert_eq!((program(&plan), plan.layout), (app.as_str(), layout));
+            assert_eq!((program(&plan), plan.layout), (app, layout));
         }
     }
 

@@ -35,22 +35,20 @@ pub mod compile;
 pub mod entry_point;
 mod error;
 mod files;
+mod image_config;
 mod image_root;
 mod inspect;
 #[cfg(target_os = "linux")]
 mod layers;
 pub mod layout;
 pub mod linux;
-mod manifest;
 #[cfg(target_os = "linux")]
 mod overlay;
 pub mod package;
-mod platform;
 #[cfg(target_os = "linux")]
 mod pull;
 mod record;
 pub mod registries;
-mod registry_client;
 #[cfg(target_os = "linux")]
 mod root;
 mod signatures;
@@ -60,18 +58,18 @@ mod store;
 mod tar_reader;
 #[cfg(test)]
 mod testing;
+mod transport;
 #[cfg(target_os = "linux")]
 mod wasm;
 #[cfg(target_os = "linux")]
 mod wasm_layers;
 
-pub use archive::{ArchiveError, ExtractedArchive, ExtractedImage, ExtractedSignature};
+pub use archive::{ArchiveError, ExtractedArchive};
 pub use base::RemoteImage;
 pub use error::ImageError;
 pub use inspect::{InspectError, Interface, Kind, inspect};
 pub use layout::Format;
 pub use linux::{LinuxConfig, LinuxImage, LinuxRecord};
-pub use manifest::{OCI_CONFIG, OCI_INDEX, OCI_MANIFEST};
 pub use record::{AssetsRecord, ImageRecord, Layout};
 pub use registries::{Credentials, InvalidAuth, Registries, Registry};
 pub use signatures::{Signature, SignatureError};

@@ -6,13 +6,16 @@
 use std::path::PathBuf;
 
 use fs_utils::DiskUsage;
+use oci::{
+    Descriptor, Digest, Manifest, Platform,
+    media_type::{self, DOCKER_FOREIGN_LAYER, DOCKER_LAYER, OCI_FOREIGN_LAYER, OCI_LAYER},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     ImageError, ImageRecord,
-    blobs::Digest,
-    manifest::{ContainerDefaults, Descriptor, ImageConfig, Manifest, Platform},
-    platform,
+    blobs::require_sha256,
+    image_config::{ContainerDefaults, ImageConfig},
 };
 
 /// Docker's limit. All layers must fit into the options of one mount syscall.
@@ -106,17 +109,11 @@ pub struct PlannedLayer {
 /// Fails if the image is for another platform, a layer has an unknown media type, or the config and manifest disagree.
 pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<LinuxPlan, ImageError> {
     let problem = |problem: String| ImageError::Layout { image: image.to_owned(), problem };
-    let image_platform = Platform { architecture: config.architecture, os: config.os, variant: config.variant };
 
     // Old images may omit the platform.
-    if !(image_platform.architecture.is_empty() && matches!(image_platform.os.as_str(), "" | "linux"))
-        && platform::rank(&image_platform).is_none()
-    {
-        return Err(problem(format!(
-            "built for {}, but this node is {}",
-            platform::display(&image_platform),
-            platform::host()
-        )));
+    let platform = config.platform;
+    if !(platform.architecture.is_empty() && platform.is_linux()) && platform.rank().is_none() {
+        return Err(problem(format!("built for {platform}, but this node is {}", Platform::host())));
     }
 
     if manifest.layers.len() > LAYERS_MAX {
@@ -137,10 +134,9 @@ pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<Lin
         if !is_layer(&packed.media_type) {
             return Err(problem(format!("layer {} has unknown media type {:?}", packed.digest, packed.media_type)));
         }
-        Digest::parse(&packed.digest)?;
-        let diff = Digest::parse(&diff)?;
+        let diff = require_sha256(Digest::parse(&diff)?)?;
         let chain = match layers.last() {
-            None => diff.clone(),
+            None => diff,
             Some(below) => Digest::of(format!("{} {diff}", below.chain).as_bytes()),
         };
         layers.push(PlannedLayer { packed: packed.clone(), diff, chain });
@@ -152,31 +148,17 @@ pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<Lin
 /// Returns whether `media_type` is a tar layer. The compression is detected from the magic bytes, which is more
 /// reliable.
 fn is_layer(media_type: &str) -> bool {
-    let kind = media_type.strip_suffix("+gzip").or_else(|| media_type.strip_suffix("+zstd")).unwrap_or(media_type);
-    matches!(
-        kind,
-        "application/vnd.oci.image.layer.v1.tar"
-            | "application/vnd.oci.image.layer.nondistributable.v1.tar"
-            | "application/vnd.docker.image.rootfs.diff.tar"
-            | "application/vnd.docker.image.rootfs.diff.tar.gzip"
-            | "application/vnd.docker.image.rootfs.diff.tar.zstd"
-            | "application/vnd.docker.image.rootfs.foreign.diff.tar"
-            | "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"
-    )
+    matches!(media_type::uncompressed(media_type), OCI_LAYER | OCI_FOREIGN_LAYER | DOCKER_LAYER | DOCKER_FOREIGN_LAYER)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
+    const LAYER: &str = media_type::OCI_LAYER_GZIP;
 
     fn manifest(layers: &[&str]) -> Manifest {
-        let layer = |kind: &&str| Descriptor {
-            media_type: (*kind).to_owned(),
-            digest: Digest::of(b"packed").to_string(),
-            ..Descriptor::default()
-        };
+        let layer = |kind: &&str| Descriptor::of(kind, b"packed");
         Manifest { schema_version: 2, layers: layers.iter().map(layer).collect(), ..Manifest::default() }
     }
 
@@ -204,7 +186,7 @@ mod tests {
     #[test]
     fn unsupported_images_are_rejected_with_reason() {
         let foreign = plan_error(&manifest(&[LAYER]), config("s390y", "linux", &["a"]));
-        assert!(foreign.contains("linux/s390y") && foreign.contains(&platform::host()), "{foreign}");
+        assert!(foreign.contains("linux/s390y") && foreign.contains(&Platform::host().to_string()), "{foreign}");
         assert!(plan_error(&manifest(&[LAYER]), config("amd64", "windows", &["a"])).contains("windows/amd64"));
         assert!(plan_error(&manifest(&[LAYER]), config("", "", &[])).contains("describes 0 layers"));
         assert!(plan_error(&manifest(&["application/x"]), config("", "", &["a"])).contains("application/x"));

@@ -19,6 +19,10 @@ use std::{
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
+use oci::{
+    Content, Descriptor, Digest, Document, Manifest, Payload,
+    media_type::{EMPTY_CONFIG, OCI_CONFIG, OCI_MANIFEST},
+};
 use spin_app::{App, FileMount, Source};
 
 pub use self::{
@@ -28,11 +32,9 @@ pub use self::{
 };
 use crate::{
     ImageError, InspectError, Interface,
-    blobs::Digest,
     files::{PROGRAM_BYTES_MAX, read_bounded},
     inspect,
     layout::{Format, SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONFIG, WASM_CONTENT, WASM_LAYER, detect_format},
-    manifest::{Descriptor, EMPTY_CONFIG, Manifest, OCI_CONFIG, OCI_MANIFEST},
     spin::{self, AppDir, RemoteSources, SpinError},
 };
 
@@ -127,9 +129,7 @@ impl Blob {
     }
 
     fn descriptor(&self) -> Descriptor {
-        let media_type = self.media_type.to_owned();
-        let size = self.content.len() as u64;
-        Descriptor { media_type, digest: self.digest.to_string(), size, ..Descriptor::default() }
+        Descriptor::new(self.media_type, self.digest, self.content.len() as u64)
     }
 }
 
@@ -189,7 +189,7 @@ impl Artifact {
     pub fn binary(&self, name: &str) -> Option<&Blob> {
         let Some(app) = &self.app else { return self.layers.first() };
         let digest = app.component(name)?.source.location();
-        self.layers.iter().find(|layer| layer.digest.as_str() == digest)
+        self.layers.iter().find(|layer| layer.digest.to_string() == digest)
     }
 
     fn from_binary(path: &Path) -> Result<Self, PackageError> {
@@ -253,6 +253,14 @@ impl Artifact {
         layers.push(locked);
         let manifest = manifest_blob(None, &config, layers.iter().map(Blob::descriptor).collect());
         Ok(Self { app: Some(app), sources, mounted, ..Self::new(manifest, config, layers, interfaces) })
+    }
+}
+
+impl From<&Artifact> for Payload {
+    fn from(artifact: &Artifact) -> Self {
+        let root = Document::parse(artifact.manifest.content.clone(), None).expect("it was serialized from a manifest");
+        let blobs = artifact.blobs().map(|blob| (blob.digest, Content::Memory(blob.content.clone())));
+        Self::new(root, Vec::new(), blobs.collect())
     }
 }
 

@@ -6,32 +6,26 @@
 //! A pull fails if the registry is unreachable or sends nothing within the idle timeout; the kubelet then decides when to
 //! retry.
 
-mod client;
 mod download;
 mod layer;
 mod progress;
+mod relay;
 mod signatures;
 mod source;
 mod spool;
 
 use std::{path::PathBuf, sync::Arc};
 
-use http::StatusCode;
 use image_reference::Reference;
+use oci::{Descriptor, Digest, Document, Error, INDEX_DEPTH_MAX, MANIFEST_BYTES_MAX, Repository};
 
-use self::{client::Client, download::Download};
+use self::download::Download;
 use crate::{
     ImageError, ImageRecord, Store,
-    blobs::Digest,
+    blobs::require_sha256,
     cluster,
     files::PROGRAM_BYTES_MAX,
     layout::{self, ImagePlan},
-    manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
-    registry_client::{
-        MANIFEST_BYTES_MAX,
-        failure::{RequestError, is_timeout},
-        retry::with_retries,
-    },
     store::{Lease, Names, NewImage},
 };
 
@@ -42,7 +36,9 @@ pub(crate) use progress::Progress;
 struct Pull<'a> {
     store: &'a Store,
     reference: &'a Reference,
-    client: Client,
+    /// The host of the registry or its mirror.
+    host: &'a str,
+    repository: Repository,
     progress: Arc<Progress>,
     spool_dir: PathBuf,
 }
@@ -50,18 +46,18 @@ struct Pull<'a> {
 impl Pull<'_> {
     async fn run(&self, lease: &mut Lease<'_>) -> Result<ImageRecord, ImageError> {
         let image = self.reference.to_string();
-        let (digest, mut bytes) = match self.resolve_to_stored(lease).await? {
+        if let Some(digest) = self.reference.digest() {
+            require_sha256(Digest::parse(digest)?)?;
+        }
+
+        let (digest, mut manifest) = match self.resolve_to_stored(lease).await? {
             Some(stored) => stored,
-            None => {
-                let bytes = self.manifest(self.reference.digest_or_tag()).await?;
-                (Digest::of(&bytes), bytes)
-            }
+            None => self.manifest(self.reference.digest_or_tag()).await.map(|manifest| (manifest.digest, manifest))?,
         };
-        let mut manifest = self.parse_manifest(&bytes)?;
         let mut names = Names::new(self.reference, &digest);
-        if let Client::Cluster(client) = &self.client {
+        if self.host == cluster::HOST {
             // This name records that a mirror served the image.
-            names.digests.insert(format!("{}/{}@{digest}", cluster::HOST, client.repository));
+            names.digests.insert(format!("{}/{}@{digest}", cluster::HOST, self.repository.name()));
         }
 
         let mut indexes = vec![digest];
@@ -69,13 +65,16 @@ impl Pull<'_> {
             if !manifest.is_index() {
                 break;
             }
-            let entry = manifest.select_digest(&image)?;
-            bytes = self.manifest(entry.as_str()).await?;
-            manifest = self.parse_manifest(&bytes)?;
+            let entry = require_sha256(layout::select_entry(&image, &manifest.manifests)?)?;
+            manifest = self.manifest(&entry.to_string()).await?;
             indexes.push(entry);
         }
 
-        let id = Digest::of(&bytes);
+        for blob in manifest.blobs() {
+            require_sha256(blob.digest)?;
+        }
+
+        let id = manifest.digest;
         indexes.retain(|digest| *digest != id);
         names.signatures = self.verify(&id, &indexes).await?;
 
@@ -87,16 +86,15 @@ impl Pull<'_> {
             None => Vec::new(),
         };
         let planned = layout::plan(&image, &manifest, &config)?;
-        let new_image = NewImage { image: &image, manifest: &manifest, bytes: &bytes, names };
+        let new_image = NewImage { image: &image, manifest: &manifest, bytes: &manifest.content, names };
         let plan = match planned {
             ImagePlan::Linux(plan) => return self.store.add_linux(new_image, plan, self, lease).await,
             ImagePlan::Wasm(plan) => plan,
         };
         plan.layers.iter().for_each(|layer| lease.add(layer));
 
-        let is_missing = |layer: &&Descriptor| {
-            plan.layers.iter().any(|needed| needed.as_str() == layer.digest && !self.store.has_blob(needed))
-        };
+        let is_missing =
+            |layer: &&Descriptor| plan.layers.contains(&layer.digest) && !self.store.has_blob(&layer.digest);
         let missing: Vec<&Descriptor> = manifest.layers.iter().filter(is_missing).collect();
         missing.iter().for_each(|layer| self.progress.expect(layer.size));
         for layer in missing {
@@ -109,46 +107,36 @@ impl Pull<'_> {
     ///
     /// Only images of the same repository count. Any registry could otherwise claim the digest of a private image, and so
     /// give a Pod access to it.
-    async fn resolve_to_stored(&self, lease: &mut Lease<'_>) -> Result<Option<(Digest, Vec<u8>)>, ImageError> {
-        let Client::Remote(client) = &self.client else { return Ok(None) };
+    async fn resolve_to_stored(&self, lease: &mut Lease<'_>) -> Result<Option<(Digest, Document)>, ImageError> {
         let prefix = format!("{}@", self.reference.name());
         let in_repository = |image: &ImageRecord| image.digests.iter().any(|name| name.starts_with(&prefix));
-        if !self.store.index.lock().images.values().any(in_repository) {
+        if self.host == cluster::HOST || !self.store.index.lock().images.values().any(in_repository) {
             return Ok(None);
         }
 
-        let digest = match self.with_retries(|| client.resolve(self.reference.digest_or_tag())).await {
+        let digest = match self.repository.resolve(self.reference.digest_or_tag()).await {
             Ok(digest) => digest,
             // Some registries do not implement `HEAD`, and only the response to a `GET` has a message.
-            Err(error @ RequestError::Status(_)) if !error.is_transient() => None,
+            Err(error) if error.response().is_some() && !error.is_transient() => None,
             Err(error) => return Err(self.image_error(error)),
         };
         Ok(digest.and_then(|digest| {
             let id = self.store.status(&format!("{prefix}{digest}"))?.id;
             lease.add(&id);
-            Some((digest, self.store.blobs.read(&id).ok()?))
+            Some((digest, Document::parse(self.store.blobs.read(&id).ok()?.into(), None).ok()?))
         }))
     }
 
     /// Fetches the manifest that has the tag or digest `reference`.
-    async fn manifest(&self, reference: &str) -> Result<Vec<u8>, ImageError> {
-        let bytes = self.with_retries(|| self.client.manifest(reference)).await;
-        let bytes = bytes.map_err(|error| self.image_error(error))?;
+    async fn manifest(&self, reference: &str) -> Result<Document, ImageError> {
         let subject = format!("manifest of {}", self.reference);
-        if bytes.len() > MANIFEST_BYTES_MAX {
-            return Err(ImageError::TooLarge { subject, limit: MANIFEST_BYTES_MAX as u64 });
-        }
-
-        let actual = Digest::of(&bytes);
-        let is_digest = reference.contains(':');
-        if is_digest && actual.as_str() != reference {
-            return Err(ImageError::WrongDigest { subject, expected: reference.to_owned(), actual: actual.into() });
-        }
-        Ok(bytes.into())
-    }
-
-    fn parse_manifest(&self, bytes: &[u8]) -> Result<Manifest, ImageError> {
-        serde_json::from_slice(bytes).map_err(|error| self.registry_error(format!("invalid manifest: {error}")))
+        self.repository.manifest(reference).await.map_err(|error| match error {
+            Error::TooLarge { limit } => ImageError::TooLarge { subject, limit },
+            Error::WrongDigest { expected, actual } => {
+                ImageError::WrongDigest { subject, expected: expected.to_string(), actual: actual.to_string() }
+            }
+            other => self.image_error(other),
+        })
     }
 
     /// Downloads a blob unless it is already stored.
@@ -159,7 +147,7 @@ impl Pull<'_> {
         progress: &Progress,
         lease: &mut Lease<'_>,
     ) -> Result<Digest, ImageError> {
-        let digest = Digest::parse(&descriptor.digest)?;
+        let digest = descriptor.digest;
         lease.add(&digest);
         if self.store.has_blob(&digest) {
             return Ok(digest);
@@ -180,37 +168,26 @@ impl Pull<'_> {
         })
     }
 
-    async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, RequestError>
-    where
-        F: Future<Output = Result<T, RequestError>>,
-    {
-        with_retries(self.reference, self.store.config.idle_timeout, request).await
-    }
-
     fn registry_error(&self, message: String) -> ImageError {
         ImageError::Registry { image: self.reference.to_string(), message }
     }
 
-    fn image_error(&self, error: RequestError) -> ImageError {
+    fn image_error(&self, error: Error) -> ImageError {
         let image = self.reference.to_string();
-        let is_denial = |error: &RequestError| match error {
-            RequestError::Status(response) => matches!(response.status.as_u16(), 401 | 403),
-            _ => false,
-        };
+        let is_denial = |error: &Error| error.response().is_some_and(|it| matches!(it.status.as_u16(), 401 | 403));
         let denied = "pull access denied: the repository does not exist or requires other credentials";
 
         let message = match &error {
-            RequestError::Transport(cause) if is_timeout(&**cause) => {
-                let registry = self.client.host().to_owned();
+            Error::Timeout => {
                 let waited = self.store.config.idle_timeout;
-                return ImageError::Stalled { image, registry, waited };
+                return ImageError::Stalled { image, registry: self.host.to_owned(), waited };
             }
-            RequestError::Status(response) if response.status == StatusCode::NOT_FOUND => {
-                return ImageError::Absent { image };
+            Error::NotFound { response, .. } if response.code != relay::LOST => return ImageError::Absent { image },
+            Error::Status(_) if is_denial(&error) => format!("{denied}: {error}"),
+            Error::Status(response) | Error::NotFound { response, .. } => {
+                format!("the registry responded with {response}")
             }
-            RequestError::Status(_) if is_denial(&error) => format!("{denied}: {error}"),
-            RequestError::Status(_) => format!("the registry responded with {error}"),
-            RequestError::TokenService { cause, .. } if is_denial(cause) => format!("pull access denied: {error}"),
+            Error::TokenService { cause, .. } if is_denial(cause) => format!("pull access denied: {error}"),
             _ => error.to_string(),
         };
         if error.is_transient() { ImageError::Connection { image, message } } else { self.registry_error(message) }

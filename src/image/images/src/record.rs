@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use oci::Digest;
 use serde::{Deserialize, Serialize};
 
-use crate::{Signature, blobs::Digest, linux::LinuxRecord};
+use crate::{Signature, linux::LinuxRecord};
 
 /// An image on this node. Its names can move to another image, but its content never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -30,11 +30,11 @@ use nix::{
     errno::Errno,
     mount::{MntFlags, umount2},
 };
+use oci::Digest;
 use rustix::fs::OFlags;
 
 use crate::{
     ImageError, LinuxImage, Store,
-    blobs::Digest,
     overlay::{is_mounted, mount_idmapped, mount_overlay, mount_read_only},
 };
 

@@ -40,6 +40,7 @@ use std::{
 
 use component_base::{KeyedLocks, SharedClock};
 use fs_utils::{DiskUsage, disk_budget::DiskBudget, mirror, repairs};
+use oci::{Digest, Manifest};
 use parking_lot::Mutex;
 use signature::PublicKeys;
 
@@ -52,11 +53,10 @@ pub(crate) use self::{
 };
 use crate::{
     Compiler, ImageError, ImageRecord, WasmImage,
-    blobs::{Blobs, Digest},
+    blobs::Blobs,
     compile::CodeCache,
     layers::Layers,
     linux::{LinuxConfig, LinuxImage},
-    manifest::Manifest,
     pull::Progress,
     root::Roots,
 };
@@ -341,8 +341,8 @@ impl Store {
     /// Removes unreferenced content and code compiled by other engine versions.
     fn remove_unreferenced(&self) -> Result<(), ImageError> {
         let index = self.index.lock();
-        let needed: BTreeSet<&str> = index.needed().into_iter().map(Digest::hex).collect();
-        let images: BTreeSet<&str> = index.images.keys().map(Digest::hex).collect();
+        let needed: BTreeSet<String> = index.needed().into_iter().map(Digest::hex).collect();
+        let images: BTreeSet<String> = index.images.keys().map(Digest::hex).collect();
         let root = &self.config.root;
         remove_others(&root.join("blobs/sha256"), |name| needed.contains(name))?;
         remove_others(&self.code.dir, |name| needed.contains(CodeCache::binary_of(name)))?;

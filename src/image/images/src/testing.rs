@@ -7,14 +7,13 @@ use std::{
     path::Path,
 };
 
+use oci::{
+    Digest,
+    media_type::{OCI_CONFIG, OCI_MANIFEST},
+};
 use tar::{EntryType, Header};
 
-use crate::{
-    Compiler,
-    blobs::Digest,
-    layers::LayerDigests,
-    manifest::{OCI_CONFIG, OCI_MANIFEST},
-};
+use crate::{Compiler, layers::LayerDigests};
 
 pub const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 

@@ -116,12 +116,17 @@ impl Digest {
         }
     }
 
+    /// Returns the hash.
+    pub fn as_bytes(&self) -> &[u8] {
+        match self {
+            Self::Sha256(bytes) => bytes,
+            Self::Sha512(bytes) => bytes,
+        }
+    }
+
     /// Returns the part after the colon.
     pub fn hex(&self) -> String {
-        match self {
-            Self::Sha256(bytes) => hex::encode(bytes),
-            Self::Sha512(bytes) => hex::encode(bytes),
-        }
+        hex::encode(self.as_bytes())
     }
 
     /// Returns the tag of the index that lists this manifest's referrers in a registry without the referrers API.

@@ -57,7 +57,13 @@ impl Platform {
         supported().iter().position(|target| self.is_linux() && *target == normalize(self))
     }
 
-    fn is_linux(&self) -> bool {
+    /// Whether it is a Wasm platform, under any of the names that tools use.
+    pub fn is_wasm(&self) -> bool {
+        self.architecture == "wasm" || self.os.starts_with("wasi")
+    }
+
+    /// Whether the OS is Linux, or is missing.
+    pub fn is_linux(&self) -> bool {
         matches!(self.os.as_str(), "" | "linux")
     }
 }
@@ -91,9 +97,10 @@ pub fn baseline<'a>(entries: &'a [Descriptor], architecture: &str) -> Option<&'a
     entries.iter().find(|entry| entry.platform.as_ref().is_some_and(is_wanted))
 }
 
-/// Whether `entry` is for some host of `architecture`: it is Wasm, is for any variant of Linux on it, or has no platform.
-pub fn may_run_on(entry: &Descriptor, architecture: &str) -> bool {
-    let is_native = |platform: &Platform| platform.is_linux() && normalize(platform).0 == architecture;
+/// Whether `entry` is for a host with one of `architectures`: it is Wasm, is Linux for any variant of one, or has no platform.
+pub fn may_run_on(entry: &Descriptor, architectures: &[String]) -> bool {
+    let is_native =
+        |platform: &Platform| platform.is_linux() && architectures.iter().any(|it| it == normalize(platform).0);
     is_wasm(entry) || entry.platform.as_ref().is_none_or(is_native)
 }
 
@@ -107,7 +114,7 @@ pub fn available(entries: &[Descriptor]) -> String {
 }
 
 fn is_wasm(entry: &Descriptor) -> bool {
-    entry.platform.as_ref().is_some_and(|platform| platform.architecture == "wasm" || platform.os.starts_with("wasi"))
+    entry.platform.as_ref().is_some_and(Platform::is_wasm)
         || entry.artifact_type.as_deref().is_some_and(|kind| kind.contains("wasm"))
 }
 
@@ -215,7 +222,7 @@ mod tests {
         let all = entries(&["windows/amd64", "linux/amd64/v3", "linux/x86_64", "linux/arm64", "wasip1/wasm32"]);
 
         assert_eq!(baseline(&all, "amd64").unwrap().media_type, "linux/x86_64");
-        assert!(all.iter().map(|entry| may_run_on(entry, "amd64")).eq([false, true, true, false, true]));
+        assert!(all.iter().map(|entry| may_run_on(entry, &["amd64".to_owned()])).eq([false, true, true, false, true]));
     }
 
     #[test]

@@ -2,17 +2,18 @@
 //!
 //! Its packages are the entries of an index, so a site downloads only those of its own architectures.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use client::{
     CliError,
     channel::{PublishOptions, Publisher},
     cluster::ClusterOptions,
-    push::{Payload, RegistryClient},
+    push::push_to,
 };
-use fleet::{Channel, OciManifest, artifact};
-use images::{OCI_INDEX, cluster::Location, package::Artifact};
+use fleet::{Channel, artifact};
+use images::{cluster::Location, package::Artifact};
+use oci::{Digest, Document, Payload, Platform};
 use serde_json::json;
 use upgrade::{REPOSITORY, Spec};
 
@@ -27,26 +28,22 @@ pub async fn publish(
     packages: Vec<Bytes>,
 ) -> Result<(), CliError> {
     let publisher = Publisher::new(cluster, channel, options)?;
-    let registry = RegistryClient(cluster.client()?);
-    let location = |digest: String| Location { repository: REPOSITORY.to_owned(), reference: digest };
+    let client = cluster.client()?;
+    let location = |digest: Digest| Location { repository: REPOSITORY.to_owned(), reference: digest.to_string() };
 
     let mut entries = Vec::new();
     for (name, package) in spec.release.packages.iter().zip(packages) {
-        let artifact = Artifact::from_files(ARTIFACT_TYPE, "application/gzip", vec![package]);
-        let payload = Payload::from(&artifact);
-        registry.push(&payload, &location(payload.digest().to_string())).await?;
+        let payload = Payload::from(&Artifact::from_files(ARTIFACT_TYPE, "application/gzip", vec![package]));
+        push_to(&client, &payload, &location(payload.root.digest)).await?;
 
         let architecture = name.trim_end_matches(".tar.gz").rsplit('-').next();
-        let mut entry = json!({"mediaType": artifact.manifest.media_type, "size": artifact.manifest.content.len()});
-        entry["digest"] = payload.digest().as_str().into();
-        entry["platform"] = json!({"os": "linux", "architecture": architecture});
-        entries.push(entry);
+        entries.push(payload.root.descriptor(architecture.map(Platform::linux)));
     }
 
-    let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries});
-    let index = OciManifest::parse(OCI_INDEX, index.to_string().into()).expect("it was just built");
-    registry.put_manifest(REPOSITORY, &index.digest(), &index).await?;
+    let index = Payload::new(Document::index(&entries, &BTreeMap::new()), Vec::new(), BTreeMap::new());
+    let image = location(index.root.digest);
+    push_to(&client, &index, &image).await?;
 
-    let release = artifact::release(&location(index.digest()).to_string(), &json!(spec));
+    let release = artifact::release(&image.to_string(), &json!(spec));
     publisher.publish(vec![release], &[], Duration::from_secs(spec.timeout_seconds)).await
 }

@@ -7,7 +7,7 @@ mod spread;
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use fleet::{Channel, RegistryError, artifact::ArtifactError};
+use fleet::{Channel, artifact::ArtifactError};
 use signature::{PrivateKey, SigningError};
 
 pub use self::publish::Publisher;
@@ -86,8 +86,8 @@ pub struct PublishOptions {
 pub enum ChannelError {
     #[error(transparent)]
     Artifact(#[from] ArtifactError),
-    #[error(transparent)]
-    Registry(#[from] RegistryError),
+    #[error("failed to access the hub's registry: {0}")]
+    Registry(#[from] oci::Error),
     #[error("failed to sign with --signing-key-file: {0}")]
     Signing(#[from] SigningError),
     #[error("the version needs a new signature, because it is older than that of {0}; pass --signing-key-file")]
@@ -150,7 +150,7 @@ pub(crate) fn parse(text: &str) -> Result<Channel, CliError> {
 /// Returns the name, and the tag or digest.
 fn parse_version(text: &str) -> Result<(&str, &str), CliError> {
     match text.split_once('@') {
-        Some((_, digest)) => images::blobs::Digest::parse(digest).map(drop)?,
+        Some((_, digest)) => oci::Digest::parse(digest).map(drop).map_err(images::ImageError::from)?,
         None => parse(text).map(drop)?,
     }
     Ok(text.split_once(['@', ':']).unwrap_or_default())

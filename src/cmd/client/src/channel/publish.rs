@@ -5,13 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use component_base::{Clock, SystemClock};
 use fleet::{
-    Channel, OciManifest, Reader, RegistryError,
+    Channel,
     artifact::{self, Artifact, ArtifactError, Stamp},
 };
 use image_reference::{CLUSTER_REGISTRY, Reference};
 use images::cluster::Location;
 use jiff::{SignedDuration, Timestamp};
 use kube::Client;
+use oci::{Document, Repository};
 use serde_json::Value;
 use signature::PrivateKey;
 
@@ -20,7 +21,7 @@ use crate::{
     CliError,
     cluster::ClusterOptions,
     output::{print_hint, print_line},
-    push::{Blob, Payload, RegistryClient},
+    push::{push_to, registry},
     run,
 };
 
@@ -72,8 +73,7 @@ impl Publisher {
 
     /// Moves the tag to the version that has the tag or digest `reference`.
     pub(super) async fn promote(&self, reference: &str) -> Result<(), CliError> {
-        let version =
-            Artifact::read(&mut self.reader(), &self.channel.name, reference).await.map_err(ChannelError::from)?;
+        let version = Artifact::read(&self.repository(), reference).await.map_err(ChannelError::from)?;
         let current = self.find(&self.channel.tag).await?;
 
         // Sites reject a version that is older than theirs, because a restored hub would offer one too.
@@ -91,18 +91,18 @@ impl Publisher {
 
     pub(super) async fn roll_back(&self) -> Result<(), CliError> {
         let previous = self.find(&self.previous_tag()).await?;
-        self.promote(&previous.ok_or_else(|| ChannelError::NoPrevious(self.channel.clone()))?.digest()).await
+        self.promote(&previous.ok_or_else(|| ChannelError::NoPrevious(self.channel.clone()))?.digest.to_string()).await
     }
 
     /// Returns a reference with a digest, which the hub's registry has.
     async fn pin(&self, image: &str, architectures: &[String]) -> Result<String, CliError> {
         let reference: Reference = image.parse().map_err(|error| ChannelError::from(ArtifactError::Image(error)))?;
-        match self.reader().manifest(&reference.cluster_repository(), reference.digest_or_tag()).await {
+        let repository = registry(&self.client).repository(&reference.cluster_repository());
+        match repository.manifest(reference.digest_or_tag()).await {
             Ok(_) if reference.digest().is_some() => return Ok(image.to_owned()),
-            Ok(manifest) => return Ok(format!("{image}@{}", manifest.digest())),
+            Ok(manifest) => return Ok(format!("{image}@{}", manifest.digest)),
             // Few users may read the mirrors.
-            Err(RegistryError::Missing(_) | RegistryError::Unusable { .. })
-                if reference.registry() != CLUSTER_REGISTRY => {}
+            Err(error) if !error.is_transient() && reference.registry() != CLUSTER_REGISTRY => {}
             Err(error) => return Err(ChannelError::from(error).into()),
         }
 
@@ -118,19 +118,14 @@ impl Publisher {
             architectures.push(apimachinery::architecture().to_owned());
         }
 
-        let payload = Payload::of_image(&run::download_image(image, &architectures).await?)?;
-        let location = Location { repository: self.channel.name.clone(), reference: payload.digest().to_string() };
-        RegistryClient(self.client.clone()).push(&payload, &location).await?;
+        let payload = run::download_image(image, &architectures).await?;
+        let location = Location { repository: self.channel.name.clone(), reference: payload.root.digest.to_string() };
+        push_to(&self.client, &payload, &location).await?;
         Ok(location.to_string())
     }
 
     /// Creates a version that is later than `current`, whatever the clock of its publisher was.
-    fn stamp(
-        &self,
-        content: Bytes,
-        timeout: Duration,
-        current: Option<&OciManifest>,
-    ) -> Result<Artifact, ChannelError> {
+    fn stamp(&self, content: Bytes, timeout: Duration, current: Option<&Document>) -> Result<Artifact, ChannelError> {
         let after_current =
             current.and_then(|it| artifact::created(it).checked_add(SignedDuration::from_millis(1)).ok());
         let created = SystemClock.now().max(after_current.unwrap_or(Timestamp::MIN));
@@ -140,33 +135,31 @@ impl Publisher {
         Ok(Artifact::new(content, &images, &stamp)?)
     }
 
-    async fn move_tag(&self, version: &Artifact, current: Option<OciManifest>) -> Result<(), CliError> {
+    async fn move_tag(&self, version: &Artifact, current: Option<Document>) -> Result<(), CliError> {
         let Channel { name, tag } = &self.channel;
-        let registry = RegistryClient(self.client.clone());
-        for blob in [version.content.clone(), artifact::CONFIG.into()] {
-            registry.put_blob(name, &Blob::in_memory(blob)).await?;
-        }
+        let repository = self.repository();
+        version.put_blobs(&repository).await.map_err(ChannelError::from)?;
 
-        let content = |manifest: &OciManifest| manifest.layers.first().map(|layer| layer.digest.clone());
+        let content = |manifest: &Document| manifest.layers.first().map(|layer| layer.digest);
         if let Some(current) = current.filter(|current| content(current) != content(&version.manifest)) {
-            registry.put_manifest(name, &self.previous_tag(), &current).await?;
+            repository.put_manifest(&self.previous_tag(), &current).await.map_err(ChannelError::from)?;
         }
-        registry.put_manifest(name, tag, &version.manifest).await?;
+        repository.put_manifest(tag, &version.manifest).await.map_err(ChannelError::from)?;
 
         print_hint(&format!("Published to {}", self.channel));
-        print_line(&format!("{name}@{}", version.manifest.digest()));
+        print_line(&format!("{name}@{}", version.manifest.digest));
         if self.waits { spread::follow(&self.client, &self.channel, version).await } else { Ok(()) }
     }
 
-    async fn find(&self, tag: &str) -> Result<Option<OciManifest>, ChannelError> {
-        Ok(self.reader().find(&self.channel.name, tag).await?)
+    async fn find(&self, tag: &str) -> Result<Option<Document>, ChannelError> {
+        Ok(self.repository().find(tag).await?)
     }
 
     fn previous_tag(&self) -> String {
         format!("{}{PREVIOUS_SUFFIX}", self.channel.tag)
     }
 
-    fn reader(&self) -> Reader {
-        Reader::new(self.client.clone())
+    fn repository(&self) -> Repository {
+        registry(&self.client).repository(&self.channel.name)
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use api_client::Reflector;
 use component_base::{Clock, SystemClock};
-use fleet::{Channel, ChannelState, ChannelStatus, Reader, Site, artifact::Artifact};
+use fleet::{Channel, ChannelState, ChannelStatus, Site, artifact::Artifact};
 use indicatif::{ProgressBar, ProgressFinish};
 use jiff::Timestamp;
 use kube::{Api, Client, ResourceExt, api::ListParams, runtime::watcher::Config};
@@ -18,6 +18,7 @@ use super::ChannelError;
 use crate::{
     CliError,
     output::{Format, print_hint, print_json, print_line, printable},
+    push::registry,
     table::print_table,
 };
 
@@ -74,11 +75,11 @@ impl Row {
 
 /// Prints the state of every site of the channel.
 pub async fn show(client: &Client, channel: &Channel, waits: bool, format: Format) -> Result<(), CliError> {
-    let version = match Artifact::read(&mut Reader::new(client.clone()), &channel.name, &channel.tag).await {
-        Err(fleet::RegistryError::Missing(_)) => Err(ChannelError::Empty(channel.clone())),
+    let version = match Artifact::read(&registry(client).repository(&channel.name), &channel.tag).await {
+        Err(oci::Error::NotFound { .. }) => Err(ChannelError::Empty(channel.clone())),
         result => result.map_err(ChannelError::from),
     }?;
-    let digest = version.manifest.digest();
+    let digest = version.manifest.digest.to_string();
     let mut rows = Vec::from_iter(list(client).await?.iter().filter_map(|site| Row::of(site, channel)));
     if waits && !rows.is_empty() {
         rows = wait(client, channel, &version).await?;
@@ -112,7 +113,7 @@ pub async fn follow(client: &Client, channel: &Channel, version: &Artifact) -> R
         return Ok(());
     }
 
-    let digest = version.manifest.digest();
+    let digest = version.manifest.digest.to_string();
     let rows = wait(client, channel, version).await?;
     for row in rows.iter().filter(|row| row.has_failed(&digest)).take(FAILURES_MAX) {
         print_hint(&printable(&format!("{}: {}", row.site, row.status.as_ref().map_or("", |status| &status.message))));
@@ -136,7 +137,7 @@ pub async fn architectures(client: &Client, channel: &Channel) -> Result<Vec<Str
 }
 
 async fn wait(client: &Client, channel: &Channel, version: &Artifact) -> Result<Vec<Row>, CliError> {
-    let digest = version.manifest.digest();
+    let digest = version.manifest.digest.to_string();
     let followed = channel.clone();
     let mut changes =
         Reflector::new(Api::<Site>::all(client.clone()), Config::default(), move |site| Row::of(&site, &followed));
@@ -158,8 +159,8 @@ async fn wait(client: &Client, channel: &Channel, version: &Artifact) -> Result<
             let known = targets.len();
             targets.extend(rows.values().filter_map(|row| row.status.as_ref()?.target.clone()));
             if targets.len() > known {
-                let current = Reader::new(client.clone()).manifest(&channel.name, &channel.tag).await?;
-                if current.digest() != digest {
+                let current = registry(client).repository(&channel.name).manifest(&channel.tag).await?;
+                if current.digest != version.manifest.digest {
                     return Err(ChannelError::Superseded(channel.clone()));
                 }
             }

@@ -11,12 +11,12 @@ use images::{
     cluster::{HOST, Location},
     package::{self, Artifact, Assets},
 };
+pub use oci::Payload;
 
-use self::payload::ImageFile;
-pub use self::publish::publish;
+use self::{client::failed, payload::ImageFile};
 pub use self::{
-    client::RegistryClient,
-    payload::{Blob, Payload},
+    client::{push_to, registry},
+    publish::publish,
 };
 use crate::{
     CliError,
@@ -56,7 +56,7 @@ impl Push {
             shipped::check(&static_files::enclosing_filter(&self.file)?, artifact)?;
         }
         let payload = file.payload(&name)?;
-        let uploaded = RegistryClient(self.cluster.client()?).push(&payload, &location).await?;
+        let uploaded = push_to(&self.cluster.client()?, &payload, &location).await?;
 
         print_hint(&format!("pushed {location} ({uploaded} of {} blobs uploaded)", payload.blobs.len()));
         print_line(&pinned(location, &payload));
@@ -95,7 +95,7 @@ fn is_site(path: &Path) -> bool {
 /// # Errors
 /// Fails if the name is invalid, or the registry is unreachable or rejects the push.
 pub async fn push(client: &kube::Client, payload: &Payload, name: &str) -> Result<(), CliError> {
-    RegistryClient(client.clone()).push(payload, &parse_name(name)?).await.map(drop)
+    push_to(client, payload, &parse_name(name)?).await.map(drop)
 }
 
 /// Returns the reference, pinned by digest, that `payload` has once it is pushed as `name`.
@@ -124,20 +124,21 @@ pub(crate) fn command(file: &Path, assets: Option<&Assets>, name: &str) -> Strin
 }
 
 fn pinned(location: Location, payload: &Payload) -> String {
-    Location { reference: payload.digest().to_string(), ..location }.to_string()
+    Location { reference: payload.root.digest.to_string(), ..location }.to_string()
 }
 
 /// Prints the tagged images of the cluster registry.
 pub async fn list(cluster: &ClusterOptions, json: bool) -> Result<(), CliError> {
-    let images = RegistryClient(cluster.client()?).list().await?;
+    let images = client::list(&registry(&cluster.client()?)).await.map_err(failed("list the cluster registry"))?;
     if json {
         let items = images.iter().map(|(location, id)| serde_json::json!({"id": id, "names": [location.to_string()]}));
         print_line(&items.collect::<serde_json::Value>().to_string());
         return Ok(());
     }
 
-    let rows =
-        images.into_iter().map(|(location, id)| (location.to_string(), id.unwrap_or_else(|| "<lost>".to_owned())));
+    let rows = images
+        .into_iter()
+        .map(|(location, id)| (location.to_string(), id.map_or_else(|| "<lost>".to_owned(), String::from)));
     let rows: Vec<(String, String)> = [("NAME".to_owned(), "ID".to_owned())].into_iter().chain(rows).collect();
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
     for (name, id) in rows {
@@ -149,7 +150,8 @@ pub async fn list(cluster: &ClusterOptions, json: bool) -> Result<(), CliError> 
 /// Deletes a tag, or a manifest with all its tags, by the reference that Pods use for it.
 pub async fn remove(cluster: &ClusterOptions, image: &str) -> Result<(), CliError> {
     let location = Location::of(image)?;
-    RegistryClient(cluster.client()?).delete(&location).await?;
+    let repository = registry(&cluster.client()?).repository(&location.repository);
+    repository.delete(&location.reference).await.map_err(failed(format!("remove {location}")))?;
     print_line(&format!("removed {location}"));
     Ok(())
 }

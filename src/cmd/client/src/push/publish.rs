@@ -16,7 +16,7 @@ use kube::{
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{client::RegistryClient, payload::ImageFile};
+use super::{failed, payload::ImageFile, push_to, registry};
 use crate::{
     CliError,
     cluster::{ClusterOptions, ClusterSelector, KubeContext, LocateError, local_kubeconfig, user_kubeconfig},
@@ -46,19 +46,20 @@ pub async fn publish(file: &Path, names: &[&str], cri_socket: &Path, selector: C
     }
 }
 
-async fn push(client: &RegistryClient, file: &ImageFile, name: &str) -> Result<(), CliError> {
-    client.push(&file.payload(name)?, &Location::of(name)?).await.map(drop)
+async fn push(client: &kube::Client, file: &ImageFile, name: &str) -> Result<(), CliError> {
+    push_to(client, &file.payload(name)?, &Location::of(name)?).await.map(drop)
 }
 
-async fn connect(cri_socket: &Path, selector: ClusterSelector) -> Result<RegistryClient, CliError> {
+async fn connect(cri_socket: &Path, selector: ClusterSelector) -> Result<kube::Client, CliError> {
     let context = if selector.names_a_context() {
         ClusterOptions::new(selector, None).select()?
     } else {
         KubeContext::current(find_kubeconfig(cri_socket).await.ok_or(LocateError::NoNodeKubeconfig)?)
     };
-    let client = RegistryClient(context.client()?);
-    let ping = tokio::time::timeout(PING_TIMEOUT, client.ping()).await;
-    ping.map_err(|elapsed| CliError::Unreachable(elapsed.into()))??;
+    let client = context.client()?;
+    let registry = registry(&client);
+    let ping = tokio::time::timeout(PING_TIMEOUT, registry.ping()).await;
+    ping.map_err(|elapsed| CliError::Unreachable(elapsed.into()))?.map_err(failed("access the cluster registry"))?;
     Ok(client)
 }
 

@@ -201,7 +201,7 @@ impl Image {
         match self {
             Self::Reference(reference) => Ok(reference.clone()),
             Self::Built { artifact, .. } => push::reference(&Payload::from(&**artifact), &target.repository()),
-            Self::Linux(image) => push::reference(&Payload::of_image(&image.content)?, &target.repository()),
+            Self::Linux(image) => push::reference(&image.content, &target.repository()),
         }
     }
 
@@ -209,10 +209,10 @@ impl Image {
     async fn push(&self, client: &Client, target: &Target) -> Result<(), CliError> {
         let payload = match self {
             Self::Reference(_) => return Ok(()),
-            Self::Built { artifact, .. } => Payload::from(&**artifact),
-            Self::Linux(image) => Payload::of_image(&image.content)?,
+            Self::Built { artifact, .. } => &Payload::from(&**artifact),
+            Self::Linux(image) => &image.content,
         };
-        push::push(client, &payload, &target.repository()).await
+        push::push(client, payload, &target.repository()).await
     }
 }
 

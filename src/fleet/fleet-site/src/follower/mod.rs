@@ -6,7 +6,7 @@ use std::{future::pending, time::Duration};
 
 use component_base::{Backoff, errors::error_chain};
 use fleet::{
-    ChannelState, ChannelStatus, Reader,
+    ChannelState, ChannelStatus,
     artifact::{self, Artifact},
     image_grants,
 };
@@ -204,8 +204,7 @@ impl<'a> Follower<'a> {
     }
 
     async fn read_local(&self, version: &Version) -> Result<(Duration, Vec<Manifest>), BoxError> {
-        let mut registry = Reader::new(self.site.client.clone());
-        let artifact = Artifact::read(&mut registry, &self.downloader.repository, &version.digest).await?;
+        let artifact = Artifact::read(&self.downloader.repository, &version.digest).await?;
         let mut objects = artifact::unpack(&artifact.content)?;
         objects.retain(|manifest| !artifact::is_release(&manifest.object));
         objects.extend(image_grants::of(&self.name, &objects));

@@ -3,7 +3,12 @@
 //! Versions are ordered by their creation time, and a site never applies an earlier one than it has. So a rollback is a new manifest
 //! with the old content and a later time. A signature covers the channel's name, the time and the content.
 
-use std::{collections::BTreeSet, io::Read, path::Path, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Read,
+    path::Path,
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -12,13 +17,14 @@ use image_reference::Reference;
 use jiff::Timestamp;
 use k8s_openapi::Resource;
 use manifest_file::{Manifest, directory};
+use oci::{ANNOTATION_CREATED, Content, Descriptor, Digest, Document, Repository};
 use serde_json::{Value, json};
 use signature::{PrivateKey, PublicKeys, SigningError};
 
-use crate::{OCI_MANIFEST, OciManifest, Reader, RegistryError, Site, images, sha256};
+use crate::{Site, images};
 
 /// The config of every artifact that this creates.
-pub const CONFIG: &[u8] = b"{}";
+const CONFIG: &[u8] = b"{}";
 /// The size limit of the tarball, with and without compression.
 pub const CONTENT_BYTES_MAX: usize = 32 << 20;
 /// The kind of an object that names a release of Coracle. It exists only in artifacts.
@@ -26,7 +32,6 @@ const RELEASE_KIND: &str = "Release";
 const CONFIG_TYPE: &str = "application/vnd.cncf.flux.config.v1+json";
 const CONTENT_TYPE: &str = "application/vnd.cncf.flux.content.v1.tar+gzip";
 const FILE_NAME: &str = "manifests.yaml";
-const CREATED: &str = "org.opencontainers.image.created";
 const SIGNATURE: &str = "dev.coracle.signature";
 /// The digests of the images, which a cluster registry keeps as long as the artifact.
 const KEEPS: &str = "dev.coracle.keeps";
@@ -66,7 +71,7 @@ pub enum ArtifactError {
 #[derive(Debug, Clone)]
 pub struct Artifact {
     /// Its digest identifies the version.
-    pub manifest: OciManifest,
+    pub manifest: Document,
     /// The tarball.
     pub content: Bytes,
 }
@@ -102,36 +107,35 @@ impl Artifact {
     /// Fails if it cannot be signed.
     pub fn new(content: Bytes, images: &[Reference], stamp: &Stamp<'_>) -> Result<Self, SigningError> {
         let digests: Vec<&str> = images.iter().filter_map(Reference::digest).collect();
-        let mut annotations = json!({
-            CREATED: stamp.created.to_string(),
-            KEEPS: digests.join(","),
-            TIMEOUT: stamp.timeout.as_secs().to_string(),
-        });
+        let mut annotations = BTreeMap::from([
+            (ANNOTATION_CREATED, stamp.created.to_string()),
+            (KEEPS, digests.join(",")),
+            (TIMEOUT, stamp.timeout.as_secs().to_string()),
+        ]);
         if let Some(key) = stamp.key {
-            annotations[SIGNATURE] = STANDARD.encode(key.sign(&statement(stamp.name, stamp.created, &content))?).into();
+            annotations.insert(SIGNATURE, STANDARD.encode(key.sign(&statement(stamp.name, stamp.created, &content))?));
         }
 
-        let descriptor =
-            |media_type, blob: &[u8]| json!({"mediaType": media_type, "digest": sha256(blob), "size": blob.len()});
-        let document = json!({
-            "schemaVersion": 2,
-            "mediaType": OCI_MANIFEST,
-            "config": descriptor(CONFIG_TYPE, CONFIG),
-            "layers": [descriptor(CONTENT_TYPE, &content)],
-            "annotations": annotations,
-        });
-        let manifest = OciManifest::parse(OCI_MANIFEST, document.to_string().into()).expect("it was just built");
-        Ok(Self { manifest, content })
+        let layer = Descriptor::of(CONTENT_TYPE, &content);
+        Ok(Self { manifest: Document::image(&Descriptor::of(CONFIG_TYPE, CONFIG), &[layer], &annotations), content })
     }
 
     /// Reads a version. As in Flux, the tarball is its first layer.
-    pub async fn read(registry: &mut Reader, name: &str, reference: &str) -> Result<Self, RegistryError> {
-        let manifest = registry.manifest(name, reference).await?;
+    pub async fn read(repository: &Repository, reference: &str) -> Result<Self, oci::Error> {
+        let manifest = repository.manifest(reference).await?;
         let content = match manifest.layers.first() {
-            Some(layer) => registry.blob(name, &layer.digest, CONTENT_BYTES_MAX).await?,
+            Some(layer) => repository.blob(layer.digest, CONTENT_BYTES_MAX).await?,
             None => Bytes::new(),
         };
         Ok(Self { manifest, content })
+    }
+
+    /// Uploads the tarball, and the config of [`Self::new`].
+    pub async fn put_blobs(&self, repository: &Repository) -> Result<(), oci::Error> {
+        for blob in [self.content.clone(), CONFIG.into()] {
+            repository.put_blob(Digest::of(&blob), &Content::Memory(blob)).await?;
+        }
+        Ok(())
     }
 
     /// See [`Stamp::timeout`].
@@ -177,8 +181,8 @@ impl Artifact {
 }
 
 /// Returns the time that orders a version. One without a time precedes all others.
-pub fn created(manifest: &OciManifest) -> Timestamp {
-    manifest.annotations.get(CREATED).and_then(|time| time.parse().ok()).unwrap_or(Timestamp::UNIX_EPOCH)
+pub fn created(manifest: &Document) -> Timestamp {
+    manifest.annotations.get(ANNOTATION_CREATED).and_then(|time| time.parse().ok()).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
 /// Parses the manifests in a tarball.
@@ -254,7 +258,7 @@ pub fn is_release(object: &Value) -> bool {
 
 /// Returns the message that is signed.
 fn statement(name: &str, created: Timestamp, content: &[u8]) -> Vec<u8> {
-    format!("coracle channel 1\n{name}\n{created}\n{}\n", sha256(content)).into_bytes()
+    format!("coracle channel 1\n{name}\n{created}\n{}\n", Digest::of(content)).into_bytes()
 }
 
 #[cfg(test)]

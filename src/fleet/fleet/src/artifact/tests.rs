@@ -21,7 +21,7 @@ fn version(image: &str, second: i64, key: Option<&PrivateKey>) -> Artifact {
 }
 
 fn pinned(name: &str) -> String {
-    format!("app@{}", sha256(name.as_bytes()))
+    format!("app@{}", Digest::of(name.as_bytes()))
 }
 
 pub(crate) fn tarball(files: &[(&str, &str)]) -> Vec<u8> {
@@ -56,8 +56,9 @@ fn site_with_keys_admits_only_what_one_of_them_has_signed_for_the_channel() {
 
         let altered = Artifact { content: version(&pinned("b"), 10, None).content, ..signed.clone() };
         assert!(matches!(admit(&altered), Err(ArtifactError::Untrusted)));
-        let mut postdated = signed;
-        postdated.manifest.annotations.insert(CREATED.to_owned(), time(30).to_string());
+        let text =
+            str::from_utf8(&signed.manifest.content).unwrap().replace(&time(10).to_string(), &time(30).to_string());
+        let postdated = Artifact { manifest: Document::parse(text.into(), None).unwrap(), ..signed.clone() };
         assert!(matches!(admit(&postdated), Err(ArtifactError::Untrusted)));
     }
 }

@@ -7,6 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use oci::{
+    Algorithm, Descriptor, Digest, Manifest,
+    media_type::{DOCKER_CONFIG, DOCKER_LAYER, OCI_MANIFEST},
+};
 use serde::Deserialize;
 
 use super::{
@@ -16,9 +20,8 @@ use super::{
 };
 use crate::{
     ImageError,
-    blobs::{Blobs, Digest},
+    blobs::Blobs,
     files::{LAYER_BYTES_MAX, open_maybe_compressed},
-    manifest::{DOCKER_CONFIG, Descriptor, Manifest, OCI_MANIFEST},
     tar_reader::{
         entries::{Entries, Kind},
         path::{from_bytes, sanitize_path},
@@ -27,8 +30,6 @@ use crate::{
 
 const INDEX_BYTES_MAX: u64 = 4 << 20;
 const FILES_MAX: usize = 100_000;
-/// Media type of a layer in a Docker archive. These layers are never compressed.
-const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar";
 
 /// An image in a Docker archive's `manifest.json`.
 #[derive(Debug, Deserialize)]
@@ -208,7 +209,7 @@ impl Contents {
         retain: &mut dyn FnMut(&Digest),
     ) -> Result<(), ImageError> {
         let expected = match path.strip_prefix("blobs/sha256") {
-            Ok(hex) => Some(Digest::parse(&format!("sha256:{}", hex.display()))?),
+            Ok(hex) => Some(Algorithm::Sha256.parse_hex(&hex.to_string_lossy())?),
             Err(_) if path.extension().is_some_and(|end| end == "tar" || end == "json") => None,
             Err(_) => return Ok(()),
         };
@@ -235,5 +236,5 @@ impl Contents {
 pub fn descriptor(blobs: &Blobs, media_type: &str, digest: &Digest) -> Result<Descriptor, ImageError> {
     let path = blobs.path(digest);
     let size = fs::metadata(&path).map_err(ImageError::io("read", &path))?.len();
-    Ok(Descriptor { media_type: media_type.to_owned(), digest: digest.to_string(), size, ..Descriptor::default() })
+    Ok(Descriptor::new(media_type, *digest, size))
 }

@@ -2,7 +2,9 @@
 
 use std::io;
 
-use crate::{ImageError, blobs::Digest};
+use oci::Digest;
+
+use crate::ImageError;
 
 /// The reason that an archive, or an image in it, cannot be imported. The caller adds the archive's path.
 #[derive(Debug, thiserror::Error)]

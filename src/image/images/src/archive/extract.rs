@@ -5,18 +5,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use oci::{Content, Digest, Document, INDEX_DEPTH_MAX, Payload, platform};
+
 use super::{
     ArchiveError,
     contents::{Contents, Listing},
     selection,
-    signatures::Attachment,
 };
-use crate::{
-    ImageError,
-    blobs::{Blobs, Digest},
-    manifest::{INDEX_DEPTH_MAX, Manifest, OCI_INDEX, OCI_MANIFEST},
-    signatures::signature_tag,
-};
+use crate::{ImageError, blobs::Blobs};
 
 /// Bounds the work for an archive whose indexes list each other many times.
 const MANIFESTS_MAX: usize = 1000;
@@ -29,24 +25,12 @@ pub struct ExtractedArchive {
     listing: Listing,
 }
 
-/// One image of an [`ExtractedArchive`].
-#[derive(Debug, Default)]
-pub struct ExtractedImage {
-    /// The files of the configs and layers.
-    pub blobs: BTreeMap<Digest, PathBuf>,
-    /// The manifests with their media types. An index follows its entries, so the last one is the image's root.
-    pub manifests: Vec<(String, Vec<u8>)>,
-    /// The cosign signatures of the manifests.
-    pub signatures: Vec<ExtractedSignature>,
-}
-
-/// A manifest with cosign signatures.
-#[derive(Debug)]
-pub struct ExtractedSignature {
-    /// The tag or digest under which to push it, so that clients find it.
-    pub reference: String,
-    /// Its media type and content.
-    pub manifest: (String, Vec<u8>),
+/// The content that has been collected from an archive.
+#[derive(Default)]
+struct Selection {
+    blobs: BTreeMap<Digest, Content>,
+    /// An index follows its entries.
+    manifests: Vec<Document>,
 }
 
 impl ExtractedArchive {
@@ -65,67 +49,59 @@ impl ExtractedArchive {
     ///
     /// # Errors
     /// Fails if the archive has no such image, or only a part of it.
-    pub fn image(&self, name: &str) -> Result<ExtractedImage, ImageError> {
+    pub fn image(&self, name: &str) -> Result<Payload, ImageError> {
         let entry = selection::named(&self.listing.entries, &name.parse()?).map_err(ImageError::archive(&self.file))?;
-        let root = Digest::parse(&entry.digest)?;
+        let mut image = self.extract(entry.digest, INDEX_DEPTH_MAX)?;
 
-        let mut image = ExtractedImage::default();
-        image.add(&self.blobs, &root, INDEX_DEPTH_MAX).map_err(ImageError::archive(&self.file))?;
-
-        let subjects: Vec<Digest> = image.manifests.iter().map(|(_, bytes)| Digest::of(bytes)).collect();
+        let subjects: Vec<Digest> = image.manifests().map(|manifest| manifest.digest).collect();
         for attachment in self.listing.attachments.iter().filter(|attachment| subjects.contains(&attachment.subject)) {
-            image.add_signature(&self.blobs, attachment).map_err(ImageError::archive(&self.file))?;
+            let Payload { root, blobs, .. } = self.extract(attachment.digest, 1)?;
+            let reference =
+                if attachment.is_referrer { root.digest.to_string() } else { attachment.subject.signature_tag() };
+            image.signatures.push((reference, root));
+            image.blobs.extend(blobs);
         }
         Ok(image)
     }
+
+    fn extract(&self, digest: Digest, depth: usize) -> Result<Payload, ImageError> {
+        let mut selection = Selection::default();
+        selection.add(&self.blobs, digest, depth).map_err(ImageError::archive(&self.file))?;
+        let root = selection.manifests.pop().expect("a manifest was added");
+        Ok(Payload::new(root, selection.manifests, selection.blobs))
+    }
 }
 
-impl ExtractedImage {
-    fn add_signature(&mut self, blobs: &Blobs, attachment: &Attachment) -> Result<(), ArchiveError> {
-        let Attachment { digest, subject, is_referrer } = attachment;
-        let mut extracted = Self::default();
-        extracted.add(blobs, digest, 1)?;
-
-        let reference = if *is_referrer { digest.to_string() } else { signature_tag(subject) };
-        self.signatures.extend(extracted.manifests.pop().map(|manifest| ExtractedSignature { reference, manifest }));
-        self.blobs.append(&mut extracted.blobs);
-        Ok(())
-    }
-
+impl Selection {
     /// Adds a manifest and everything that it refers to. Returns whether the last manifest is `digest` itself, and not
     /// one platform of it.
-    fn add(&mut self, blobs: &Blobs, digest: &Digest, depth: usize) -> Result<bool, ArchiveError> {
+    fn add(&mut self, blobs: &Blobs, digest: Digest, depth: usize) -> Result<bool, ArchiveError> {
         if depth == 0 || self.manifests.len() >= MANIFESTS_MAX {
             return Err(ArchiveError::TooManyManifests);
         }
-        let find = |digest: &str| {
-            let found = Digest::parse(digest).ok().filter(|digest| blobs.has(digest));
-            found.ok_or_else(|| ArchiveError::MissingBlob(digest.to_owned()))
+        let find = |digest: Digest| {
+            if blobs.has(&digest) { Ok(digest) } else { Err(ArchiveError::MissingBlob(digest.to_string())) }
         };
-        let bytes = blobs.read(&find(digest.as_str())?)?;
-        let mut manifest: Manifest = serde_json::from_slice(&bytes)
-            .map_err(|source| ArchiveError::Manifest { digest: digest.clone(), source })?;
+        let manifest = Document::parse(blobs.read(&find(digest)?)?.into(), None)
+            .map_err(|source| ArchiveError::Manifest { digest, source })?;
 
-        for descriptor in manifest.config.iter().chain(&manifest.layers) {
-            let digest = find(&descriptor.digest)?;
-            self.blobs.insert(digest.clone(), blobs.path(&digest));
+        for blob in manifest.blobs() {
+            self.blobs.insert(find(blob.digest)?, Content::File(blobs.path(&blob.digest)));
         }
 
-        let listed = manifest.manifests.len();
-        manifest.manifests.retain(|entry| find(&entry.digest).is_ok());
-        if manifest.manifests.len() < listed {
-            let entry = manifest.select().or(manifest.manifests.first());
-            let entry = entry.ok_or_else(|| ArchiveError::MissingPlatforms(digest.clone()))?;
-            return self.add(blobs, &find(&entry.digest)?, depth - 1).map(|_| false);
+        let present = Vec::from_iter(manifest.manifests.iter().filter(|entry| blobs.has(&entry.digest)).cloned());
+        if present.len() < manifest.manifests.len() {
+            let entry =
+                platform::for_host(&present).or(present.first()).ok_or(ArchiveError::MissingPlatforms(digest))?;
+            return self.add(blobs, entry.digest, depth - 1).map(|_| false);
         }
-        for entry in &manifest.manifests {
-            if !self.add(blobs, &find(&entry.digest)?, depth - 1)? {
+        for entry in present {
+            if !self.add(blobs, entry.digest, depth - 1)? {
                 return Ok(false);
             }
         }
 
-        let default_type = if manifest.is_index() { OCI_INDEX } else { OCI_MANIFEST };
-        self.manifests.push((manifest.media_type.unwrap_or_else(|| default_type.to_owned()), bytes));
+        self.manifests.push(manifest);
         Ok(true)
     }
 }
@@ -152,7 +128,7 @@ mod tests {
 
         let extract = || {
             let image = ExtractedArchive::open(layout.path(), tempfile::tempdir().unwrap().path())?.image("app")?;
-            let manifests = image.manifests.iter().map(|(_, bytes)| json!({"digest": Digest::of(bytes)}));
+            let manifests = image.manifests().map(|manifest| json!({"digest": manifest.digest}));
             Ok::<_, ImageError>((manifests.collect::<Vec<_>>(), image.blobs.len()))
         };
         assert_eq!(extract().unwrap(), (vec![first.clone(), second.clone(), index], 2));

@@ -8,6 +8,7 @@ use std::{
 
 use component_base::blocking;
 use image_reference::Reference;
+use oci::{Descriptor, Digest, INDEX_DEPTH_MAX, Manifest};
 
 use super::{
     ArchiveError,
@@ -16,10 +17,8 @@ use super::{
 };
 use crate::{
     ImageError, ImageRecord, RemoteSources, Store,
-    blobs::Digest,
     files::PROGRAM_BYTES_MAX,
     layout::{self, Format, ImagePlan, WASM_LAYER, detect_format},
-    manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
     package::{self, Artifact, Blob},
     store::{Lease, Names, NewImage},
 };
@@ -146,19 +145,18 @@ impl Store {
         listing: &Listing,
         lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
-        let entry_digest = Digest::parse(&entry.digest)?;
-        let mut names = Names { imported: true, ..Names::new(&name.parse()?, &entry_digest) };
-        let mut digest = entry_digest;
+        let mut names = Names { imported: true, ..Names::new(&name.parse()?, &entry.digest) };
+        let mut digest = entry.digest;
         let mut subjects = Vec::new();
         for _ in 0..INDEX_DEPTH_MAX {
-            subjects.push(digest.clone());
+            subjects.push(digest);
             let bytes = self.read_archived(name, &digest)?;
             let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|error| ImageError::Layout {
                 image: name.to_owned(),
                 problem: format!("manifest {digest}: {error}"),
             })?;
             if manifest.is_index() {
-                digest = manifest.select_digest(name)?;
+                digest = layout::select_entry(name, &manifest.manifests)?;
                 continue;
             }
 
@@ -167,7 +165,7 @@ impl Store {
             names.signatures = self.admit(&digest, found).map_err(|problem| problem.of(name))?;
 
             let config = match &manifest.config {
-                Some(config) => self.read_archived(name, &Digest::parse(&config.digest)?)?,
+                Some(config) => self.read_archived(name, &config.digest)?,
                 None => Vec::new(),
             };
             let new_image = NewImage { image: name, manifest: &manifest, bytes: &bytes, names };
@@ -185,7 +183,7 @@ impl Store {
         lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
         let image = new_image.image;
-        let missing = |layer: &str| ImageError::Layout {
+        let missing = |layer: &Digest| ImageError::Layout {
             image: image.to_owned(),
             problem: format!("layer {layer} is not in the archive"),
         };
@@ -193,7 +191,7 @@ impl Store {
         match layout::plan(image, new_image.manifest, config)? {
             ImagePlan::Linux(plan) => {
                 for layer in plan.layers.iter().filter(|layer| !self.has_layer(&layer.chain)) {
-                    if !self.blobs.has(&Digest::parse(&layer.packed.digest)?) {
+                    if !self.blobs.has(&layer.packed.digest) {
                         return Err(missing(&layer.packed.digest));
                     }
                 }
@@ -201,7 +199,7 @@ impl Store {
             }
             ImagePlan::Wasm(plan) => {
                 for layer in &plan.layers {
-                    let length = fs::metadata(self.blobs.path(layer)).map_err(|_| missing(layer.as_str()))?.len();
+                    let length = fs::metadata(self.blobs.path(layer)).map_err(|_| missing(layer))?.len();
                     if length > PROGRAM_BYTES_MAX {
                         let subject = format!("layer {layer} of {image}");
                         return Err(ImageError::TooLarge { subject, limit: PROGRAM_BYTES_MAX });

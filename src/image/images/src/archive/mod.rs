@@ -8,7 +8,4 @@ mod import;
 mod selection;
 mod signatures;
 
-pub use self::{
-    error::ArchiveError,
-    extract::{ExtractedArchive, ExtractedImage, ExtractedSignature},
-};
+pub use self::{error::ArchiveError, extract::ExtractedArchive};

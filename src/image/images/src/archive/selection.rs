@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_reference::{Reference, normalize};
+use oci::{ANNOTATION_REF_NAME, Descriptor, Digest};
 
 use super::ArchiveError;
-use crate::manifest::{Descriptor, Manifest};
+use crate::layout;
 
 /// The annotation in which containerd and Docker store an image's name.
 pub const IMAGE_NAME: &str = "io.containerd.image.name";
-/// The OCI annotation, which is a whole name for Podman and only a tag for most other tools.
-pub const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// Annotations of attestations and signatures, which an index lists beside the image that they describe.
 const SUBJECT: [&str; 2] = ["io.containerd.manifest.subject", "vnd.docker.reference.digest"];
 
@@ -26,14 +25,14 @@ pub fn named<'a>(entries: &'a [Descriptor], name: &Reference) -> Result<&'a Desc
 
     let wanted = name.normalized();
     let found = match name.digest() {
-        Some(digest) => matching(&|entry| entry.digest == digest),
+        Some(digest) => matching(&|entry| entry.digest.to_string() == digest),
         None => matching(&|entry| embedded_name(entry).as_ref() == Some(&wanted))
             .or_else(|| matching(&|entry| embedded_name(entry).is_none() && ref_name(entry) == name.tag()))
             .or_else(|| matching(&|_| true).filter(|all| is_one_image(all))),
     };
 
     let Some(found) = found else {
-        let digests: BTreeSet<&str> = images.iter().map(|entry| entry.digest.as_str()).collect();
+        let digests: BTreeSet<Digest> = images.iter().map(|entry| entry.digest).collect();
         let labels: Vec<String> = images.iter().map(|entry| label(entry)).collect();
         return Err(ArchiveError::NoSuchImage { name: wanted, count: digests.len(), labels });
     };
@@ -52,7 +51,7 @@ pub fn all(entries: &[Descriptor]) -> Result<Vec<NamedEntry<'_>>, ArchiveError> 
     for entry in images(entries) {
         match embedded_name(entry) {
             Some(name) => by_name.entry(name).or_default().push(entry),
-            None => tracing::warn!(digest = entry.digest, "skipping an archived image without a name"),
+            None => tracing::warn!(digest = %entry.digest, "skipping an archived image without a name"),
         }
     }
     if by_name.is_empty() {
@@ -73,13 +72,14 @@ fn embedded_name(entry: &Descriptor) -> Option<String> {
     normalize(name.or(ref_name(entry).filter(|name| name.contains(['/', ':'])))?).ok()
 }
 
+/// Returns a whole name for Podman, and only a tag for most other tools.
 fn ref_name(entry: &Descriptor) -> Option<&str> {
-    entry.annotations.get(REF_NAME).map(String::as_str)
+    entry.annotations.get(ANNOTATION_REF_NAME).map(String::as_str)
 }
 
 /// Returns the entry's name, or else its tag or digest.
 fn label(entry: &Descriptor) -> String {
-    embedded_name(entry).unwrap_or_else(|| ref_name(entry).unwrap_or(&entry.digest).to_owned())
+    embedded_name(entry).or(ref_name(entry).map(str::to_owned)).unwrap_or_else(|| entry.digest.to_string())
 }
 
 /// Returns whether the entries are one image under several names, or the platforms of one image.
@@ -87,9 +87,9 @@ fn is_one_image(entries: &[&Descriptor]) -> bool {
     let distinct = |key: fn(&Descriptor) -> Option<String>| {
         entries.iter().map(|entry| key(entry)).collect::<BTreeSet<Option<String>>>()
     };
-    let digests = distinct(|entry| Some(entry.digest.clone()));
+    let digests = distinct(|entry| Some(entry.digest.to_string()));
     let names = distinct(|entry| embedded_name(entry).or_else(|| ref_name(entry).map(str::to_owned)));
-    let platforms = distinct(|entry| entry.platform.as_ref().map(crate::platform::display));
+    let platforms = distinct(|entry| entry.platform.as_ref().map(ToString::to_string));
     digests.len() == 1 || (names.len() == 1 && platforms.len() == digests.len() && !platforms.contains(&None))
 }
 
@@ -102,9 +102,8 @@ fn for_this_node<'a>(name: &str, entries: &[&'a Descriptor]) -> Result<&'a Descr
         return Ok(first);
     }
 
-    let index = Manifest { manifests: entries.iter().copied().cloned().collect(), ..Manifest::default() };
-    let digest = index.select_digest(name)?;
-    Ok(entries.iter().find(|entry| entry.digest == digest.as_str()).expect("it was selected from them"))
+    let digest = layout::select_entry(name, &Vec::from_iter(entries.iter().copied().cloned()))?;
+    Ok(entries.iter().find(|entry| entry.digest == digest).expect("it was selected from them"))
 }
 
 #[cfg(test)]
@@ -112,7 +111,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::blobs::Digest;
 
     fn entry(content: &str, annotations: Value) -> Descriptor {
         serde_json::from_value(json!({"digest": Digest::of(content.as_bytes()), "annotations": annotations})).unwrap()
@@ -131,10 +129,10 @@ mod tests {
     #[test]
     fn name_selects_only_the_image_that_has_it() {
         let entries = [
-            entry("shop", json!({IMAGE_NAME: "a.test/shop:1", REF_NAME: "1"})),
-            entry("cache", json!({IMAGE_NAME: "a.test/cache:1", REF_NAME: "1"})),
-            entry("podman", json!({REF_NAME: "docker.io/library/db:1"})),
-            entry("oras", json!({REF_NAME: "v2"})),
+            entry("shop", json!({IMAGE_NAME: "a.test/shop:1", ANNOTATION_REF_NAME: "1"})),
+            entry("cache", json!({IMAGE_NAME: "a.test/cache:1", ANNOTATION_REF_NAME: "1"})),
+            entry("podman", json!({ANNOTATION_REF_NAME: "docker.io/library/db:1"})),
+            entry("oras", json!({ANNOTATION_REF_NAME: "v2"})),
             entry("unnamed", json!({})),
         ];
         let by_digest = format!("any@{}", Digest::of(b"unnamed"));

@@ -6,12 +6,10 @@
 
 use std::{collections::HashSet, fs};
 
-use serde::Deserialize;
+use oci::{ANNOTATION_REF_NAME, Algorithm, Descriptor, Digest, Manifest};
 
-use super::selection::REF_NAME;
 use crate::{
-    blobs::{Blobs, Digest},
-    manifest::{Descriptor, Manifest},
+    blobs::Blobs,
     signatures::{self, BLOB_BYTES_MAX, LAYERS_MAX, Signature},
 };
 
@@ -29,11 +27,6 @@ pub struct Attachment {
     pub is_referrer: bool,
 }
 
-#[derive(Deserialize)]
-struct Referrer {
-    subject: Descriptor,
-}
-
 /// Returns the attachments among a layout's `files`. Removes them from its index `entries`, because they are not images.
 pub fn take_attachments<'a>(
     entries: &mut Vec<Descriptor>,
@@ -45,16 +38,16 @@ pub fn take_attachments<'a>(
     let saved_image = entries.iter().find(|entry| IMAGE_KINDS.contains(&annotation(entry, KIND)));
     for entry in entries.iter() {
         let subject = match annotation(entry, KIND) {
-            SIGNATURES_KIND => saved_image.and_then(|image| Digest::parse(&image.digest).ok()),
-            _ => tagged_subject(annotation(entry, REF_NAME)),
+            SIGNATURES_KIND => saved_image.map(|image| image.digest),
+            _ => tagged_subject(annotation(entry, ANNOTATION_REF_NAME)),
         };
-        if let (Some(subject), Ok(digest)) = (subject, Digest::parse(&entry.digest)) {
-            attachments.push(Attachment { digest, subject, is_referrer: false });
+        if let Some(subject) = subject {
+            attachments.push(Attachment { digest: entry.digest, subject, is_referrer: false });
         }
     }
 
-    let attached: HashSet<&str> = attachments.iter().map(|it| it.digest.as_str()).collect();
-    entries.retain(|entry| !attached.contains(entry.digest.as_str()) && annotation(entry, KIND) != ATTESTATIONS_KIND);
+    let attached: HashSet<Digest> = attachments.iter().map(|it| it.digest).collect();
+    entries.retain(|entry| !attached.contains(&entry.digest) && annotation(entry, KIND) != ATTESTATIONS_KIND);
     attachments
 }
 
@@ -66,7 +59,7 @@ pub fn read(attachments: &[Attachment], subjects: &[Digest], blobs: &Blobs) -> V
         let manifest = read_small(digest, blobs).and_then(|bytes| serde_json::from_slice::<Manifest>(&bytes).ok());
         for layer in manifest.iter().flat_map(signatures::signature_layers).take(layers_left) {
             layers_left -= 1;
-            let content = Digest::parse(&layer.digest).ok().and_then(|layer| read_small(&layer, blobs));
+            let content = read_small(&layer.digest, blobs);
             found.extend(content.and_then(|content| Signature::parse(subject, layer, &content)));
         }
     }
@@ -74,16 +67,15 @@ pub fn read(attachments: &[Attachment], subjects: &[Digest], blobs: &Blobs) -> V
 }
 
 fn referrer(digest: &Digest, blobs: &Blobs) -> Option<Attachment> {
-    let bytes = read_small(digest, blobs)?;
-    let Referrer { subject } = serde_json::from_slice(&bytes).ok()?;
-    signatures::signature_layers(&serde_json::from_slice(&bytes).ok()?).next()?;
-    Some(Attachment { digest: digest.clone(), subject: Digest::parse(&subject.digest).ok()?, is_referrer: true })
+    let manifest: Manifest = serde_json::from_slice(&read_small(digest, blobs)?).ok()?;
+    signatures::signature_layers(&manifest).next()?;
+    Some(Attachment { digest: *digest, subject: manifest.subject?.digest, is_referrer: true })
 }
 
 /// Parses `sha256-HEX.sig`, which may follow a repository.
 fn tagged_subject(name: &str) -> Option<Digest> {
     let hex = name.rsplit(':').next()?.strip_prefix("sha256-")?.strip_suffix(".sig")?;
-    Digest::parse(&format!("sha256:{hex}")).ok()
+    Algorithm::Sha256.parse_hex(hex).ok()
 }
 
 fn annotation<'a>(entry: &'a Descriptor, key: &str) -> &'a str {

@@ -15,6 +15,7 @@ use std::{
 
 use component_base::blocking;
 use fs_utils::repairs;
+use oci::Digest;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -23,7 +24,7 @@ use super::{
     code_file::{self, Metadata, module_path, modules_dir},
     job::Job,
 };
-use crate::blobs::{Blobs, Digest, Scratch};
+use crate::blobs::{Blobs, Scratch};
 
 /// The code for one [`Target`].
 #[derive(Debug)]
@@ -113,7 +114,7 @@ impl CodeCache {
         }
 
         let Some((_, files)) = self.verify(&self.path(binary), binary) else { return false };
-        self.verified.lock().insert(binary.clone(), files);
+        self.verified.lock().insert(*binary, files);
         true
     }
 

@@ -17,11 +17,11 @@ use std::{
 };
 
 use bytes::Buf;
+use oci::Digest;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::split::import_name;
-use crate::blobs::Digest;
 
 pub(super) const MODULES_EXTENSION: &str = "modules";
 const CHECKSUM_BYTES: u64 = size_of::<u32>() as u64;

@@ -3,6 +3,7 @@
 use std::fs;
 
 use fuzzer::Fuzzer;
+use oci::Digest;
 
 use super::{
     code_file::{self, Metadata},
@@ -10,7 +11,7 @@ use super::{
     split::split,
     tests::{component, engine_module, padding},
 };
-use crate::{blobs::Digest, testing::COMPILER};
+use crate::testing::COMPILER;
 
 #[test]
 fn split_component() {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use component_base::blocking;
+use oci::Digest;
 
 use super::{
     CompileError, Compiler, Target,
@@ -16,7 +17,6 @@ use super::{
     split::SHARED_MODULES_MAX,
     task::{Step, Task},
 };
-use crate::blobs::Digest;
 
 #[derive(Debug)]
 pub(super) struct Job<'a> {
@@ -56,7 +56,7 @@ impl Job<'_> {
             }
 
             self.run_step(Step::Extract(index), self.input, &extracted).await?;
-            let digest = blocking::in_place(|| Digest::of_file(&extracted));
+            let digest = blocking::in_place(|| oci::Algorithm::Sha256.digest_file(&extracted));
             if digest.map_err(CompileError::io("read", &extracted))? != *module {
                 return Err(CompileError::Mismatch);
             }

@@ -21,14 +21,12 @@ use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper::body::{Body, Frame, Incoming};
 use net_utils::http1;
+use oci::Digest;
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
 
 use super::{CodeCache, CompileError, Target, cache::Staging, code_file, job::link_module};
-use crate::{
-    blobs::{Blobs, Digest},
-    cluster::HOST,
-};
+use crate::{blobs::Blobs, cluster::HOST};
 
 /// The path under which servers serve machine code. It is an extension of the OCI distribution API.
 pub const SERVICE_PATH: &str = "/v2/_coracle/code";
@@ -93,8 +91,7 @@ pub(crate) async fn fetch(socket: &Path, cache: &CodeCache, blobs: &Blobs, binar
 async fn try_fetch(socket: &Path, cache: &CodeCache, blobs: &Blobs, binary: &Digest) -> Result<(), BoxError> {
     // The agent keeps its connection to one server while any relay connection is open.
     let _keep_alive = UnixStream::connect(socket).await?;
-    let id =
-        CodeId { engine_key: cache.key.clone(), binary: binary.clone(), module: None, target: cache.target.clone() };
+    let id = CodeId { engine_key: cache.key.clone(), binary: *binary, module: None, target: cache.target.clone() };
     let get = async |id: CodeId| send(socket, id.request(Method::GET).body(Empty::<Bytes>::new())?).await;
 
     let mut response = get(id.clone()).await?;
@@ -110,7 +107,7 @@ async fn try_fetch(socket: &Path, cache: &CodeCache, blobs: &Blobs, binary: &Dig
     let (_, metadata) = cache.open_file(&staging.code, binary).ok_or(CompileError::Mismatch)?;
     for module in metadata.modules() {
         if !blocking::in_place(|| link_module(std::slice::from_ref(&cache.dir), &cache.key, module, &staging.code)) {
-            let response = get(CodeId { module: Some(module.clone()), ..id.clone() }).await?;
+            let response = get(CodeId { module: Some(*module), ..id.clone() }).await?;
             download(response, &staging, &code_file::module_path(&staging.code, module)).await?;
         }
     }

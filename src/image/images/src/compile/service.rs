@@ -19,6 +19,7 @@ use futures::TryStreamExt;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::{Body, Frame};
+use oci::Digest;
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 use tokio::sync::{Mutex, OnceCell, Semaphore};
 use tokio_util::io::ReaderStream;
@@ -28,10 +29,7 @@ use super::{
     cache::remove_entry,
     remote::{CHUNK_BYTES, CodeId, TIMEOUT},
 };
-use crate::{
-    ImageError,
-    blobs::{Blobs, Digest},
-};
+use crate::{ImageError, blobs::Blobs};
 
 /// Nodes compile larger binaries themselves.
 const BINARY_BYTES_MAX: u64 = 128 << 20;
@@ -153,7 +151,7 @@ impl CompileService {
             return Ok(find());
         }
 
-        let lock = self.binaries.get(binary.hex());
+        let lock = self.binaries.get(&binary.hex());
         let binary_guard = lock.lock().await;
         if let Some(code) = find() {
             drop(binary_guard);

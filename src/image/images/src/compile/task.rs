@@ -10,6 +10,7 @@ use std::{
     str::FromStr,
 };
 
+use oci::Digest;
 use wasm_binary::backend::Backend;
 
 use super::{
@@ -17,10 +18,7 @@ use super::{
     code_file::{self, Metadata, Split},
     split::split,
 };
-use crate::{
-    blobs::Digest,
-    layout::{Format, detect_format},
-};
+use crate::layout::{Format, detect_format};
 
 /// The output that the compiler produces from its input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

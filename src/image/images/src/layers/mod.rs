@@ -29,9 +29,11 @@ use std::{
 pub use stream::LayerDigests;
 pub use unpack::{UnpackedLayer, unpack};
 
+use oci::{Algorithm, Digest};
+
 use crate::{
     ImageError,
-    blobs::{Digest, Scratch, sync_dir},
+    blobs::{Scratch, sync_dir},
 };
 
 /// A failure to unpack a layer.
@@ -48,7 +50,7 @@ pub enum LayerError {
         /// The expected digest.
         expected: Digest,
         /// The computed digest.
-        actual: Digest,
+        actual: Box<Digest>,
     },
     /// A syscall failed.
     #[error("failed to unpack {}: {source}", path.display())]
@@ -178,7 +180,7 @@ impl Layers {
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
             let path = entry.path();
-            let chain = path.file_stem().and_then(|hex| Digest::parse(&format!("sha256:{}", hex.display())).ok());
+            let chain = path.file_stem().and_then(|hex| Algorithm::Sha256.parse_hex(hex.to_str()?).ok());
             let is_damaged = path.extension().is_some();
             if !chain.is_some_and(|chain| is_mounted(&chain) || (!is_damaged && is_needed(&chain))) {
                 let trash = scratch();

@@ -9,10 +9,10 @@
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
 
 use flate2::bufread::MultiGzDecoder;
-use sha2::{Digest as _, Sha256};
+use oci::{Algorithm, Digest, Hasher};
 
 use super::LayerError;
-use crate::{blobs::Digest, files::LAYER_BYTES_MAX, tar_reader::malformed};
+use crate::{files::LAYER_BYTES_MAX, tar_reader::malformed};
 
 /// Decompression bomb limits: beyond this size, the compression ratio may not exceed [`RATIO_MAX`]. Binaries compress
 /// about 5:1, and files of zeros about 1000:1.
@@ -34,7 +34,7 @@ pub struct LayerDigests {
 pub struct Stream<R: Read> {
     decoder: Decoder<Source<R>>,
     expected: LayerDigests,
-    hash: Sha256,
+    hash: Hasher,
     length: u64,
 }
 
@@ -50,7 +50,7 @@ enum Decoder<S: BufRead> {
 impl<R: Read> Stream<R> {
     /// Opens a layer, detecting its compression from the magic bytes.
     pub fn open(source: R, expected: LayerDigests) -> io::Result<Self> {
-        let mut packed = BlobReader { source, hash: Sha256::new(), length: 0, length_max: expected.size };
+        let mut packed = BlobReader { source, hash: Algorithm::Sha256.hasher(), length: 0, length_max: expected.size };
         let mut start = Vec::new();
         packed.by_ref().take(4).read_to_end(&mut start)?;
 
@@ -64,7 +64,7 @@ impl<R: Read> Stream<R> {
             }
             _plain => Decoder::Plain(source),
         };
-        Ok(Self { decoder, expected, hash: Sha256::new(), length: 0 })
+        Ok(Self { decoder, expected, hash: Algorithm::Sha256.hasher(), length: 0 })
     }
 
     /// Drains the layer and verifies its size, digest and diff ID.
@@ -79,15 +79,14 @@ impl<R: Read> Stream<R> {
         }
 
         self.verify_blob()?;
-        check_digest("the content of a layer", &self.expected.diff, &self.hash)
+        check_digest("the content of a layer", self.expected.diff, self.hash.finish())
     }
 
     /// Drains the blob without decompressing it, and verifies its digest.
     pub fn verify_blob(&mut self) -> Result<(), LayerError> {
         // A blob that is too long or unreadable fails the comparison.
         let _ = io::copy(self.packed(), &mut io::sink());
-        let hash = self.packed().hash.clone();
-        check_digest("a layer", &self.expected.packed, &hash)
+        check_digest("a layer", self.expected.packed, self.packed().hash.finish())
     }
 
     fn packed(&mut self) -> &mut BlobReader<R> {
@@ -100,9 +99,8 @@ impl<R: Read> Stream<R> {
     }
 }
 
-fn check_digest(what: &'static str, expected: &Digest, hash: &Sha256) -> Result<(), LayerError> {
-    let actual = Digest::from_hasher(hash.clone());
-    if actual == *expected { Ok(()) } else { Err(LayerError::WrongDigest { what, expected: expected.clone(), actual }) }
+fn check_digest(what: &'static str, expected: Digest, actual: Digest) -> Result<(), LayerError> {
+    if actual == expected { Ok(()) } else { Err(LayerError::WrongDigest { what, expected, actual: actual.into() }) }
 }
 
 impl<R: Read> Read for Stream<R> {
@@ -129,7 +127,7 @@ impl<R: Read> Read for Stream<R> {
 /// Counts and hashes the compressed blob.
 struct BlobReader<R> {
     source: R,
-    hash: Sha256,
+    hash: Hasher,
     length: u64,
     length_max: u64,
 }
@@ -203,8 +201,8 @@ mod tests {
         let right = expected(&packed, &content);
         let error = |packed: &[u8], expected| read(packed, expected).expect_err("must be rejected").to_string();
         let other = Digest::of(b"other");
-        assert!(error(&packed, LayerDigests { packed: other.clone(), ..right.clone() }).contains(other.as_str()));
-        assert!(error(&packed, LayerDigests { diff: other.clone(), ..right.clone() }).contains("content of a layer"));
+        assert!(error(&packed, LayerDigests { packed: other, ..right.clone() }).contains(&other.to_string()));
+        assert!(error(&packed, LayerDigests { diff: other, ..right.clone() }).contains("content of a layer"));
         assert!(error(&packed, LayerDigests { size: right.size + 1, ..right.clone() }).contains("ends after"));
         assert!(error(&packed, LayerDigests { size: right.size - 1, ..right.clone() }).contains("larger than"));
         assert!(!error(&packed[..packed.len() / 2], right.clone()).is_empty());

@@ -9,6 +9,7 @@ use std::{
 
 use build_context::Filter;
 use flate2::{Compression, bufread::GzEncoder};
+use oci::Digest;
 
 use super::{
     Artifact, Blob, IGNORE_FILE, Omission, PackageError,
@@ -20,7 +21,6 @@ use super::{
 use crate::{
     ImageError, Kind,
     assets::{self, Content, FILES_MAX, HeaderRules, Index, IndexError, PATH_BYTES_MAX, Redirects, RoutePatterns},
-    blobs::Digest,
     layout::{ASSETS_CONFIG, ASSETS_LAYER, ASSETS_SPIN_APPLICATION, Format, SPIN_APPLICATION, WASM_LAYER},
 };
 

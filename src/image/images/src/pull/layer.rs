@@ -3,12 +3,12 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use oci::Descriptor;
 use tokio::sync::mpsc;
 
 use super::{Pull, download::Download};
 use crate::{
     ImageError,
-    manifest::Descriptor,
     store::{LayerFeed, LayerSource},
 };
 

@@ -1,13 +1,10 @@
 //! Fetches an image's signatures from the repository that serves the image.
 
-use bytes::Bytes;
-use futures::TryStreamExt;
+use oci::{Descriptor, Digest, Document, Error};
 
-use super::{Pull, RequestError};
+use super::Pull;
 use crate::{
     ImageError,
-    blobs::Digest,
-    manifest::{Descriptor, Manifest},
     signatures::{self, BLOB_BYTES_MAX, LAYERS_MAX, Signature},
 };
 
@@ -44,15 +41,15 @@ struct Search<'a> {
     pull: &'a Pull<'a>,
     layers_left: usize,
     found: Vec<Signature>,
-    failure: Option<RequestError>,
+    failure: Option<Error>,
 }
 
 impl Search<'_> {
     async fn add_signatures_of(&mut self, subject: &Digest) {
         for referrer in self.referrers(subject).await {
-            self.add_manifest(subject, referrer.as_str()).await;
+            self.add_manifest(subject, &referrer.to_string()).await;
         }
-        self.add_manifest(subject, &signatures::signature_tag(subject)).await;
+        self.add_manifest(subject, &subject.signature_tag()).await;
     }
 
     /// Lists the referrers that may be signatures. The registry's filter is not used, since it takes only one type.
@@ -61,18 +58,18 @@ impl Search<'_> {
         let mut referrers = Vec::new();
         let mut query = String::new();
         for page_number in 0..REFERRER_PAGES_MAX {
-            let page = self.request(|| pull.client.referrers(subject, &query)).await;
-            let (index, next) = match page.and_then(|page| Some((parse(&page.index)?, page.next_query))) {
+            let (entries, next) = match self.request(pull.repository.referrers(*subject, &query)).await {
                 Some(page) => page,
                 // The registry lacks the referrers API.
-                None if page_number == 0 => {
-                    (self.manifest(&signatures::referrers_tag(subject)).await.unwrap_or_default(), None)
-                }
+                None if page_number == 0 => (
+                    self.manifest(&subject.referrers_tag()).await.map_or_else(Vec::new, |it| it.manifests.clone()),
+                    None,
+                ),
                 None => break,
             };
 
-            let candidates = index.manifests.iter().filter(|entry| signatures::may_be_signature(entry));
-            referrers.extend(candidates.filter_map(|entry| Digest::parse(&entry.digest).ok()));
+            let candidates = entries.iter().filter(|entry| signatures::may_be_signature(entry));
+            referrers.extend(candidates.map(|entry| entry.digest));
             referrers.truncate(REFERRERS_MAX);
             let Some(next) = next else { break };
             query = next;
@@ -87,48 +84,30 @@ impl Search<'_> {
         self.layers_left -= layers.len();
 
         for layer in layers {
-            let content = self.request(|| read_layer(pull, layer)).await;
+            let content = self.request(pull.repository.blob(layer.digest, BLOB_BYTES_MAX as usize)).await;
             self.found.extend(content.and_then(|content| Signature::parse(subject, layer, &content)));
         }
     }
 
-    async fn manifest(&mut self, reference: &str) -> Option<Manifest> {
+    async fn manifest(&mut self, reference: &str) -> Option<Document> {
         let pull = self.pull;
-        parse(&self.request(|| pull.client.manifest(reference)).await?)
+        self.request(pull.repository.manifest(reference)).await
     }
 
-    /// Returns `None` if the resource does not exist, or after recording a failure.
-    async fn request<T, F>(&mut self, request: impl Fn() -> F) -> Option<T>
-    where
-        F: Future<Output = Result<T, RequestError>>,
-    {
+    /// Returns `None` if the resource does not exist or is malformed, or after recording a failure.
+    async fn request<T>(&mut self, request: impl Future<Output = Result<T, Error>>) -> Option<T> {
         // Each further request to a registry that is unreachable or overloaded would wait for its own timeout.
-        if self.failure.as_ref().is_some_and(RequestError::is_transient) {
+        if self.failure.as_ref().is_some_and(Error::is_transient) {
             return None;
         }
 
-        match self.pull.with_retries(request).await {
+        match request.await {
             Ok(value) => return Some(value),
             // Registries also respond to unknown tags and endpoints with 400, 403 or 405.
-            Err(error @ RequestError::Status(_)) if !error.is_transient() => {}
+            Err(error) if error.response().is_some() && !error.is_transient() => {}
+            Err(Error::Manifest(_) | Error::TooLarge { .. } | Error::WrongDigest { .. }) => {}
             Err(error) => self.failure = Some(error),
         }
         None
     }
-}
-
-fn parse(manifest: &Bytes) -> Option<Manifest> {
-    serde_json::from_slice(manifest).ok()
-}
-
-/// Stops reading once the layer exceeds the size limit, which leaves content that does not parse.
-async fn read_layer(pull: &Pull<'_>, layer: &Descriptor) -> Result<Vec<u8>, RequestError> {
-    let (_, mut stream) = pull.client.blob(&layer.digest, 0).await?;
-    let mut content = Vec::new();
-    while content.len() as u64 <= BLOB_BYTES_MAX
-        && let Some(chunk) = stream.try_next().await?
-    {
-        content.extend_from_slice(&chunk);
-    }
-    Ok(content)
 }

@@ -1,24 +1,19 @@
 //! Selects the sources of an image, and tries them in order.
 
-use std::path::PathBuf;
-
 use image_reference::Reference;
+use oci::{Client, Digest, Repository};
 
 use super::{
     Pull,
-    client::{Client, ClusterClient},
+    relay::{self, look_up},
 };
 use crate::{
-    Credentials, ImageError, ImageRecord, Registries, SignatureError, Store,
-    blobs::Digest,
-    cluster::{HOST, Location},
-    registries::Endpoint,
-    registry_client::{CONNECT_TIMEOUT, failure::RequestError, remote::RemoteClient},
-    store::Lease,
+    Credentials, ImageError, ImageRecord, Registries, SignatureError, Store, cluster::HOST, registries::Endpoint,
+    store::Lease, transport,
 };
 
 enum Source {
-    Cluster(ClusterClient),
+    Cluster(Client),
     /// The registry that the image names, after its mirrors.
     Endpoints(Vec<Endpoint>),
     /// The image on this node must not be replaced.
@@ -48,7 +43,10 @@ impl Store {
         let mut lease = self.lease_for(pull_key(&name));
         let pulled = match source {
             Source::Local(record) => self.verify(&name, &record).map(|()| *record),
-            Source::Cluster(client) => self.pull_with(Client::Cluster(client), &image, &mut lease).await,
+            Source::Cluster(client) => {
+                let repository = client.with_retries(self.config.idle_timeout).repository(&image.cluster_repository());
+                self.pull_with(HOST, repository, &image, &mut lease).await
+            }
             Source::Endpoints(endpoints) => self.pull_from_any(endpoints, &image, &mut lease).await,
         };
         if pulled.as_ref().is_err_and(is_interruption) {
@@ -92,7 +90,7 @@ impl Store {
                 tracing::warn!(%image, %error, "the cluster registry is unavailable; using the image on this node");
                 return Ok(Source::Local(Box::new(record)));
             }
-            let client = ClusterClient::connect(socket, image).await.map_err(|error| failed(error.to_string()))?;
+            let client = relay::connect(socket).await.map_err(|error| failed(error.to_string()))?;
             return Ok(Source::Cluster(client));
         }
 
@@ -103,7 +101,7 @@ impl Store {
                 Err(error) => {
                     tracing::warn!(%image, %error, "failed to look the image up in the cluster registry");
                     // The name may be mirrored, and belong to a stranger in the public registry.
-                    let prefix = format!("{HOST}/{}@", Location::of_parsed(image).repository);
+                    let prefix = format!("{HOST}/{}@", image.cluster_repository());
                     let is_private = |record: &ImageRecord| {
                         record.imported_tags.contains(&name) || record.digests.iter().any(|it| it.starts_with(&prefix))
                     };
@@ -141,13 +139,12 @@ impl Store {
     ) -> Result<ImageRecord, ImageError> {
         let mut failures = Vec::new();
         for endpoint in endpoints {
-            let host = endpoint.host.clone();
-            let pulled = match self.connect(endpoint, image) {
-                Ok(client) => self.pull_with(client, image, lease).await,
+            let pulled = match transport::repository(&endpoint, self.config.idle_timeout) {
+                Ok(repository) => self.pull_with(&endpoint.host, repository, image, lease).await,
                 Err(error) => Err(error),
             };
             match pulled {
-                Err(error) if endpoint_cause(&error).is_some() => failures.push((host, error)),
+                Err(error) if endpoint_cause(&error).is_some() => failures.push((endpoint.host, error)),
                 Err(error) => return Err(error),
                 Ok(record) => {
                     for (host, error) in failures {
@@ -182,18 +179,10 @@ impl Store {
         })
     }
 
-    fn connect(&self, endpoint: Endpoint, image: &Reference) -> Result<Client, ImageError> {
-        let tls = endpoint.tls.client_config()?;
-        let client = RemoteClient::new(endpoint, tls, self.config.idle_timeout).map_err(|error| {
-            let message = format!("failed to create the registry client: {error}");
-            ImageError::Registry { image: image.to_string(), message }
-        })?;
-        Ok(Client::Remote(Box::new(client)))
-    }
-
     async fn pull_with(
         &self,
-        client: Client,
+        host: &str,
+        repository: Repository,
         image: &Reference,
         lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
@@ -203,7 +192,8 @@ impl Store {
         let pull = Pull {
             store: self,
             reference: image,
-            client,
+            host,
+            repository,
             progress: tracker.progress(),
             spool_dir: self.spool_dir(&key),
         };
@@ -224,12 +214,6 @@ impl Store {
     }
 }
 
-/// Returns a client for `image` if the cluster registry has a record of it.
-async fn look_up(socket: PathBuf, image: &Reference) -> Result<Option<ClusterClient>, RequestError> {
-    let lookup = tokio::time::timeout(CONNECT_TIMEOUT, ClusterClient::find_mirror(socket, image)).await;
-    lookup.map_err(RequestError::transport)?
-}
-
 /// Returns whether a retry is likely to need the content that has been downloaded.
 fn is_interruption(error: &ImageError) -> bool {
     matches!(error, ImageError::Stalled { .. } | ImageError::Connection { .. })
@@ -241,7 +225,7 @@ fn is_bad_content(error: &ImageError) -> bool {
 
 /// Identifies the pulls of a full image reference. Those of different images share no unverified content.
 fn pull_key(name: &str) -> String {
-    Digest::of(name.as_bytes()).hex().to_owned()
+    Digest::of(name.as_bytes()).hex()
 }
 
 /// Describes a failure that another endpoint may not have. Returns `None` for a fault of the image or of this node.

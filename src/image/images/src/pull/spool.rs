@@ -13,8 +13,7 @@ use fs_utils::{
     disk_budget::{BudgetedFile, DiskBudget, Writer},
     filesystem::Space,
 };
-
-use crate::{blobs::Digest, manifest::Descriptor};
+use oci::Descriptor;
 
 const CHUNK_BYTES: usize = 128 << 10;
 /// A blob gets no copy unless this multiple of its size is free, so that the copy does not displace the unpacked content.
@@ -25,7 +24,7 @@ pub(super) struct Spool(BudgetedFile);
 impl Spool {
     /// Opens or creates the copy of `blob` in `dir`. Fails if it is in use, as for a layer that an image has twice.
     pub fn open(dir: &Path, blob: &Descriptor, budget: DiskBudget) -> io::Result<Self> {
-        let path = dir.join(Digest::parse(&blob.digest).map_err(io::Error::other)?.hex());
+        let path = dir.join(blob.digest.hex());
         fs::create_dir_all(dir)?;
         if !path.exists() {
             budget.check(Writer::Image, Space::of(dir)?, blob.size.saturating_mul(SPACE_FACTOR))?;

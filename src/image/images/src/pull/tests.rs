@@ -11,13 +11,13 @@ use std::{
 };
 
 use component_base::SystemClock;
+use oci::media_type::{OCI_INDEX, OCI_MANIFEST};
 use test_support::FakeRegistry;
 
 use super::*;
 use crate::{
     Config, Credentials, Registries, Registry, ResolvedImage,
     layout::{WASM_CONFIG, WASM_LAYER},
-    manifest::{OCI_INDEX, OCI_MANIFEST},
     testing::{COMPILER, Image, TarEntry, image, layer},
 };
 
@@ -117,8 +117,26 @@ async fn layer_with_wrong_digest_is_rejected() {
     let host = registry.host();
     let error = store.pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect_err("must be rejected");
     let text = error.to_string();
-    assert!(text.contains(Digest::of(MODULE).as_str()), "{text}");
+    assert!(text.contains(&Digest::of(MODULE).to_string()), "{text}");
     assert!(store.list().is_empty());
+}
+
+#[tokio::test]
+async fn image_with_a_sha512_digest_is_rejected_before_its_download() {
+    let dir = dir();
+    let store = store(dir.path());
+    let registry = wasm_registry(MODULE);
+    let host = registry.host();
+    let sha512 = oci::Algorithm::Sha512.digest(MODULE).to_string();
+    let manifest = String::from_utf8(registry.get("/v2/app/manifests/v1")).expect("JSON");
+    let manifest = manifest.replace(&Digest::of(MODULE).to_string(), &sha512);
+    registry.put("/v2/app/manifests/v1", OCI_MANIFEST, manifest.into_bytes());
+
+    for name in [format!("{host}/app:v1"), format!("{host}/app@{sha512}")] {
+        let error = store.pull(&name, None, &plain(host)).await.expect_err("must be rejected");
+        assert!(matches!(error, ImageError::UnsupportedDigest(_)), "{error}");
+    }
+    assert_eq!(registry.take_requests(), ["/v2/app/manifests/v1"]);
 }
 
 #[tokio::test]
@@ -251,7 +269,7 @@ async fn failed_layer_aborts_pull_and_leaves_nothing() {
     put_blob(&registry, &digest, &large.layers[4]);
     let host = registry.host();
     let error = store.pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect_err("must be rejected");
-    assert!(matches!(&error, ImageError::WrongDigest { expected, .. } if expected == digest.as_str()), "{error}");
+    assert!(matches!(&error, ImageError::WrongDigest { expected, .. } if *expected == digest.to_string()), "{error}");
 
     for content in ["blobs/sha256", "layers", "partial", "tmp"] {
         assert_eq!(std::fs::read_dir(store.root().join(content)).expect("a directory").count(), 0, "{content}");
@@ -316,7 +334,7 @@ async fn shared_layer_is_usable_before_slower_pull_completes() {
     let small = image(std::slice::from_ref(&base), serde_json::json!({}));
     let registry = linux_registry(&image(&[base.clone(), slow.clone()], serde_json::json!({})));
     put_image(&registry, "small", &small);
-    registry.stall_on(Some(Digest::of(&slow).as_str()));
+    registry.stall_on(Some(&Digest::of(&slow).to_string()));
     let bytes = (base.len() + slow.len()) as u64;
     let host = registry.host();
 
@@ -366,7 +384,7 @@ async fn imported_latest_tag_satisfies_a_pull() {
     store.import(&file, &versioned).await.expect("import succeeds");
     let imported = store.import(&file, &untagged).await.expect("import succeeds");
     let pulled = store.pull(&format!("{untagged}:latest"), None, &plain(host)).await.expect("it is imported");
-    assert_eq!((pulled.id, registry.take_requests()), (imported.id.clone(), Vec::new()));
+    assert_eq!((pulled.id, registry.take_requests()), (imported.id, Vec::new()));
     store.pull(&versioned, None, &plain(host)).await.expect_err("`Always` was not a default for this tag");
 }
 

@@ -37,10 +37,6 @@ pub enum Scheme {
 }
 
 impl Endpoint {
-    pub fn is_loopback(&self) -> bool {
-        is_loopback(&self.host)
-    }
-
     /// Returns the credentials that belong to `host`, which is `HOST[:PORT]`.
     pub fn credentials_of(&self, host: &str) -> Option<&Credentials> {
         let host = canonical_host(host);

@@ -173,7 +173,7 @@ async fn image_volume_is_read_only_and_retains_layers() {
         let layers: Vec<_> = (0..count).map(|number| layer(&[TarEntry::File(&format!("f{number}"), "")])).collect();
         let (node, image) = Node::with_image(&layers).await;
         let dir = node.container("c/volumes/0");
-        let files = node.store.mount_files(image.record.id.as_str(), &dir, None).expect("mount succeeds");
+        let files = node.store.mount_files(&image.record.id.to_string(), &dir, None).expect("mount succeeds");
         assert_eq!(names(&files).len(), count);
         assert!(count == 0 || fs::write(files.join("f0"), "changed").is_err(), "the mount must be read-only");
         node.store.remove("a.b/c:v1", |_| None).expect("removal succeeds");

@@ -6,14 +6,10 @@
 //! | Sigstore bundle | An in-toto statement in the layer's DSSE envelope | A referrer |
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use oci::{Descriptor, Digest, Manifest, media_type::EMPTY_CONFIG};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use signature::PublicKeys;
-
-use crate::{
-    blobs::Digest,
-    manifest::{Descriptor, EMPTY_CONFIG, Manifest},
-};
 
 /// The size limit of a signature's layer. A bundle with a certificate and a log entry has about 10 kB.
 pub const BLOB_BYTES_MAX: u64 = 256 << 10;
@@ -66,7 +62,7 @@ impl Signature {
             return None;
         }
 
-        let parsed = Self { subject: subject.clone(), format, payload: String::from_utf8(payload).ok()?, signature };
+        let parsed = Self { subject: *subject, format, payload: String::from_utf8(payload).ok()?, signature };
         parsed.signed_digest().map(|_| parsed)
     }
 
@@ -102,16 +98,6 @@ pub(super) fn pre_authentication_encoding(payload: &str) -> String {
     format!("DSSEv1 {} {IN_TOTO} {} {payload}", IN_TOTO.len(), payload.len())
 }
 
-/// Returns the tag of the manifest with the simple-signing signatures of `subject`.
-pub fn signature_tag(subject: &Digest) -> String {
-    format!("{}.sig", referrers_tag(subject))
-}
-
-/// Returns the tag of the index that lists the referrers of `subject` in a registry without the referrers API.
-pub fn referrers_tag(subject: &Digest) -> String {
-    format!("sha256-{}", subject.hex())
-}
-
 /// Returns whether an entry in a list of referrers is worth fetching. Nothing in the entry is authenticated.
 pub fn may_be_signature(referrer: &Descriptor) -> bool {
     let artifact_type = referrer.artifact_type.as_deref().unwrap_or_default();
@@ -125,6 +111,6 @@ pub fn may_be_signature(referrer: &Descriptor) -> bool {
 pub fn signature_layers(manifest: &Manifest) -> impl Iterator<Item = &Descriptor> {
     manifest.layers.iter().rev().filter(|layer| {
         let has_type = layer.media_type == SIMPLE_SIGNING_LAYER || layer.media_type.starts_with(BUNDLE_PREFIX);
-        has_type && layer.size <= BLOB_BYTES_MAX && Digest::parse(&layer.digest).is_ok()
+        has_type && layer.size <= BLOB_BYTES_MAX
     })
 }

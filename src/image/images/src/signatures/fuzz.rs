@@ -1,9 +1,9 @@
 //! The fuzz target for signature manifests and their layers.
 
 use fuzzer::Fuzzer;
+use oci::{Digest, Manifest};
 
 use super::{Signature, find_trusted, signature_layers, testing::Signer};
-use crate::{blobs::Digest, manifest::Manifest};
 
 /// An input is a manifest, a newline and the content of its layers. No mutation may yield a signature of another image.
 #[test]

@@ -14,11 +14,12 @@ mod store;
 #[cfg(test)]
 pub(crate) mod testing;
 
+use oci::Digest;
 use signature::PublicKeys;
 
 pub use self::formats::Signature;
-pub(crate) use self::formats::{BLOB_BYTES_MAX, may_be_signature, referrers_tag, signature_layers, signature_tag};
-use crate::{ImageError, blobs::Digest};
+pub(crate) use self::formats::{BLOB_BYTES_MAX, may_be_signature, signature_layers};
+use crate::ImageError;
 
 /// The number of signature layers that one pull or import reads.
 pub(crate) const LAYERS_MAX: usize = 64;
@@ -37,7 +38,7 @@ pub enum SignatureError {
     #[error("was altered: its signature is for {signed}, and not for {actual}")]
     OtherDigest {
         /// The digest in the signed payload.
-        signed: Digest,
+        signed: Box<Digest>,
         /// The digest that the signature is attached to.
         actual: Digest,
     },
@@ -61,7 +62,7 @@ fn find_trusted(keys: &PublicKeys, signatures: &[Signature]) -> Result<usize, Si
     for (position, signature) in signatures.iter().enumerate() {
         let next = match signature.signed_digest().filter(|_| signature.is_by(keys)) {
             Some(signed) if signed == signature.subject => return Ok(position),
-            Some(signed) => SignatureError::OtherDigest { signed, actual: signature.subject.clone() },
+            Some(signed) => SignatureError::OtherDigest { signed: signed.into(), actual: signature.subject },
             None => SignatureError::Untrusted,
         };
         problem = problem.max(next);

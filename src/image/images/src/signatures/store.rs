@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use oci::Digest;
 use spin_app::{App, Source};
 
 use super::{Signature, SignatureError, find_trusted};
 use crate::{
     ImageError, ImageRecord, Store,
-    blobs::Digest,
     spin::{self, AppDir},
 };
 
@@ -52,7 +52,7 @@ impl Store {
     /// ones to store, starting with a trusted one.
     pub(crate) fn admit(&self, id: &Digest, found: Vec<Signature>) -> Result<Vec<Signature>, SignatureError> {
         let mut signatures = found;
-        for stored in self.status(id.as_str()).into_iter().flat_map(|record| record.signatures) {
+        for stored in self.status(&id.to_string()).into_iter().flat_map(|record| record.signatures) {
             if !signatures.contains(&stored) {
                 signatures.push(stored);
             }

@@ -1,12 +1,12 @@
 //! Builds signature artifacts in cosign's formats. `tests/e2e/images/signatures.rs` uses the real cosign.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use oci::{Digest, media_type::OCI_MANIFEST};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 use signature::PublicKeys;
 
 use super::formats::*;
-use crate::{blobs::Digest, manifest::OCI_MANIFEST};
 
 /// The DER of an Ed25519 SubjectPublicKeyInfo, up to the key.
 const SPKI_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";

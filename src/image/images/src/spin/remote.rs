@@ -7,26 +7,18 @@ use std::{fs, io, path::PathBuf, time::Duration};
 
 use http::StatusCode;
 use image_reference::Reference;
+use oci::{Digest, Repository};
 use semver::{Version, VersionReq};
 use serde_json::Value;
 use url::Url;
 
 use super::{ContentError, on_own_thread};
-use crate::{
-    ImageError, Registries,
-    blobs::Digest,
-    files::PROGRAM_BYTES_MAX,
-    manifest::Manifest,
-    registries::Scheme,
-    registry_client::{
-        failure::RequestError,
-        remote::{RemoteClient, check, client_builder, read_limited, read_message},
-    },
-};
+use crate::{ImageError, Registries, files::PROGRAM_BYTES_MAX, registries::Scheme, transport};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A slow server must not occupy a blocking thread without end.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
+const METADATA_BYTES_MAX: usize = 1 << 20;
 /// The registries of the namespaces that need no `registry` key.
 const DEFAULT_REGISTRIES: [(&str, &str); 2] = [("wasi", "wasi.dev"), ("ba", "bytecodealliance.org")];
 
@@ -61,12 +53,10 @@ pub enum DownloadError {
     NoVersion(VersionReq),
     #[error("the package does not consist of one layer")]
     NotAPackage,
-    #[error("the content has the digest {actual}, and not {expected}")]
-    WrongDigest { expected: Digest, actual: Digest },
-    #[error("invalid response: {0}")]
-    InvalidResponse(#[from] serde_json::Error),
     #[error(transparent)]
-    Request(#[from] RequestError),
+    InvalidDigest(#[from] oci::InvalidDigest),
+    #[error(transparent)]
+    Request(#[from] oci::Error),
     #[error(transparent)]
     Config(#[from] ImageError),
     #[error(transparent)]
@@ -101,10 +91,12 @@ impl RemoteSources {
                 return Err(DownloadError::PlainHttp(endpoint.host));
             }
 
-            let tls = endpoint.tls.client_config()?;
-            let client = client_builder(&endpoint, tls, IDLE_TIMEOUT).https_only(is_https_only).build();
-            let response = client.map_err(RequestError::from)?.get(url).send().await.map_err(RequestError::from)?;
-            self.receive(check(response).await?, digest).await
+            let client = transport::client_builder(&endpoint, IDLE_TIMEOUT)?.https_only(is_https_only).build();
+            let response = transport::send(client.map_err(transport::describe)?.get(url)).await?;
+            let content = transport::read(response, PROGRAM_BYTES_MAX as usize).await?;
+            oci::Error::check_digest(digest, digest.algorithm().digest(&content))?;
+            self.store(&digest.hex(), &content);
+            Ok(content.into())
         })
     }
 
@@ -130,9 +122,10 @@ impl RemoteSources {
 
             match self.pull(registry, &format!("{namespace}/{name}"), exact, &requirement).await {
                 Ok(content) => {
-                    self.store(&key, Digest::of(&content).as_str().as_bytes());
+                    self.store(&key, Digest::of(&content).to_string().as_bytes());
                     Ok(content)
                 }
+                Err(error @ DownloadError::Request(oci::Error::WrongDigest { .. })) => Err(error),
                 Err(error @ DownloadError::Request(_)) => previous().ok_or(error),
                 Err(error) => Err(error),
             }
@@ -151,8 +144,7 @@ impl RemoteSources {
 
         let mut result = Err(DownloadError::NoRegistry);
         for endpoint in self.registries.endpoints(&repository, None)? {
-            let tls = endpoint.tls.client_config()?;
-            let client = RemoteClient::new(endpoint, tls, IDLE_TIMEOUT)?;
+            let client = transport::client(&endpoint, IDLE_TIMEOUT)?.repository(&endpoint.repository);
             result = self.pull_from(&client, exact.clone(), requirement).await;
             if result.is_ok() {
                 break;
@@ -163,7 +155,7 @@ impl RemoteSources {
 
     async fn pull_from(
         &self,
-        client: &RemoteClient,
+        client: &Repository,
         exact: Option<Version>,
         requirement: &VersionReq,
     ) -> Result<Vec<u8>, DownloadError> {
@@ -171,29 +163,30 @@ impl RemoteSources {
         let version = match exact {
             Some(version) => version,
             None => {
-                let list: Value = serde_json::from_slice(&client.tags().await?)?;
-                let tags = list["tags"].as_array().into_iter().flatten().filter_map(Value::as_str);
-                let versions = tags.filter_map(|tag| Version::parse(&tag.replace('_', "+")).ok());
+                let tags = client.tags("?n=1000").await?;
+                let versions = tags.iter().filter_map(|tag| Version::parse(&tag.replace('_', "+")).ok());
                 let newest = versions.filter(|version| requirement.matches(version)).max();
                 newest.ok_or_else(|| DownloadError::NoVersion(requirement.clone()))?
             }
         };
 
-        let manifest: Manifest =
-            serde_json::from_slice(&client.manifest(&version.to_string().replace('+', "_")).await?)?;
+        let manifest = client.manifest(&version.to_string().replace('+', "_")).await?;
         let [layer] = manifest.layers.as_slice() else { return Err(DownloadError::NotAPackage) };
-        let digest = Digest::parse(&layer.digest)?;
-        match self.cached(&digest) {
-            Some(content) => Ok(content),
-            None => self.receive(client.blob(digest.as_str(), 0).await?, digest).await,
+        if let Some(content) = self.cached(&layer.digest) {
+            return Ok(content);
         }
+
+        let content = client.blob(layer.digest, PROGRAM_BYTES_MAX as usize).await?;
+        self.store(&layer.digest.hex(), &content);
+        Ok(content.into())
     }
 
     /// Returns the start of the OCI references of a registry's packages. A host without metadata is the OCI registry itself.
     async fn oci_prefix(&self, registry: &str) -> Result<String, DownloadError> {
-        let metadata = match self.client(registry)?.get_path("/.well-known/wasm-pkg/registry.json").await {
-            Ok(response) => serde_json::from_slice(&read_message(response).await?).unwrap_or_default(),
-            Err(RequestError::Status(response)) if response.status < StatusCode::INTERNAL_SERVER_ERROR => Value::Null,
+        let client = transport::client(&self.registries.host_endpoint(registry)?, IDLE_TIMEOUT)?;
+        let metadata = match client.get("/.well-known/wasm-pkg/registry.json", METADATA_BYTES_MAX).await {
+            Ok(metadata) => serde_json::from_slice(&metadata).unwrap_or_default(),
+            Err(oci::Error::Status(response)) if response.status < StatusCode::INTERNAL_SERVER_ERROR => Value::Null,
             Err(error) => return Err(error.into()),
         };
 
@@ -202,26 +195,10 @@ impl RemoteSources {
         Ok(format!("{host}/{}", field("namespacePrefix", "ociNamespacePrefix").unwrap_or_default()))
     }
 
-    fn client(&self, host: &str) -> Result<RemoteClient, DownloadError> {
-        let endpoint = self.registries.host_endpoint(host)?;
-        let tls = endpoint.tls.client_config()?;
-        Ok(RemoteClient::new(endpoint, tls, IDLE_TIMEOUT)?)
-    }
-
-    async fn receive(&self, response: reqwest::Response, expected: Digest) -> Result<Vec<u8>, DownloadError> {
-        let content = read_limited(response, PROGRAM_BYTES_MAX as usize).await?;
-        let actual = Digest::of(&content);
-        if actual != expected {
-            return Err(DownloadError::WrongDigest { expected, actual });
-        }
-
-        self.store(actual.hex(), &content);
-        Ok(content.into())
-    }
-
     fn cached(&self, digest: &Digest) -> Option<Vec<u8>> {
         let dirs = self.cache.iter().chain(&self.blobs);
-        dirs.filter_map(|dir| fs::read(dir.join(digest.hex())).ok()).find(|content| Digest::of(content) == *digest)
+        dirs.filter_map(|dir| fs::read(dir.join(digest.hex())).ok())
+            .find(|content| digest.algorithm().digest(content) == *digest)
     }
 
     /// A read-only home directory must not fail a deployment. A torn file fails its digest check.
@@ -237,7 +214,7 @@ fn run(
     location: &str,
     download: impl Future<Output = Result<Vec<u8>, DownloadError>> + Send,
 ) -> Result<Vec<u8>, ContentError> {
-    let limited = async { tokio::time::timeout(TOTAL_TIMEOUT, download).await.map_err(|_| RequestError::timeout())? };
+    let limited = async { tokio::time::timeout(TOTAL_TIMEOUT, download).await.map_err(|_| oci::Error::Timeout)? };
     let result = on_own_thread(limited).map_err(DownloadError::from).flatten();
     result.map_err(|error| ContentError::Download { location: location.to_owned(), source: Box::new(error) })
 }

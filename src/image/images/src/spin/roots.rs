@@ -8,12 +8,12 @@ use std::{
 };
 
 use fs_utils::ignore_not_found;
-use sha2::{Digest as _, Sha256};
+use oci::{Algorithm, Digest};
 use spin_app::{Component, FileMount, Source};
 
 use super::{ContentError, SpinError};
 use crate::{
-    blobs::{Blobs, Digest, Scratch},
+    blobs::{Blobs, Scratch},
     files::{FILES_BYTES_MAX, FILES_COUNT_MAX, open_maybe_compressed, strip_root},
     tar_reader::entries::{Entries, Kind},
 };
@@ -83,7 +83,7 @@ impl<'a> LayerContent<'a> {
 
     /// Returns the layer that is a Wasm binary.
     pub fn source(&self, source: &Source) -> Result<Digest, ContentError> {
-        let layer = self.layers.iter().find(|layer| layer.as_str() == source.location()).cloned();
+        let layer = self.layers.iter().find(|layer| layer.to_string() == source.location()).cloned();
         layer.ok_or_else(|| ContentError::SourceLayerMissing(source.location().to_owned()))
     }
 
@@ -120,9 +120,7 @@ fn extract_bundle(
         scratch.check_space(entry.size)?;
         let path = scratch.path().join(limits.count.to_string());
         io::copy(&mut entries, &mut File::create_new(&path)?)?;
-        let mut hash = Sha256::new();
-        io::copy(&mut File::open(&path)?, &mut hash)?;
-        paths.insert(Digest::from_hasher(hash).to_string(), path);
+        paths.insert(Algorithm::Sha256.digest_file(&path)?.to_string(), path);
     }
     Ok(())
 }

@@ -6,12 +6,12 @@ use std::{
 };
 
 use futures::future::join_all;
+use oci::Digest;
 use tokio::sync::Semaphore;
 
 use super::Store;
 use crate::{
     ImageError, Program,
-    blobs::Digest,
     compile::{CompileError, LARGE_BINARY_BYTES, remote},
     image_root,
     layout::Format,

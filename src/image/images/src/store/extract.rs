@@ -6,12 +6,13 @@ use std::{
     path::Path,
 };
 
+use oci::Digest;
 use spin_app::{App, Component, Source};
 
 use super::{Lease, Store};
 use crate::{
     ImageError,
-    blobs::{Digest, Scratch},
+    blobs::Scratch,
     entry_point::split_command,
     files::{self, PROGRAM_BYTES_MAX},
     image_root::{self, host_path},
@@ -98,11 +99,11 @@ impl Extractor<'_, '_> {
             self.lock_manifest(root, &mut extracted)?;
         } else if let Some(path) = named.or_else(|| only_binary(&binaries)) {
             let program = match extracted.modules.get(&path) {
-                Some(program) => program.clone(),
+                Some(program) => *program,
                 None => self.store_file(&host_path(root, &path))?,
             };
             extracted.program_name = path.rsplit('/').next().map(str::to_owned);
-            extracted.modules.insert(path, program.clone());
+            extracted.modules.insert(path, program);
             extracted.program = Some(program);
         } else if extracted.modules.is_empty() {
             let problem = format!("its files contain no Wasm binary and no /{}", spin::MANIFEST);
@@ -176,7 +177,7 @@ impl Extractor<'_, '_> {
             content.write_files(component, &roots.path().join(&component.id), &mut writer).map_err(invalid)?;
         }
 
-        let mut locked = application.clone();
+        let mut locked = *application;
         if app.components.iter().any(|component| !component.dependencies.is_empty()) {
             let read = |source: &Source| {
                 fs::read(blobs.path(&content.source(source)?)).map_err(ContentError::SourceUnreadable)

@@ -8,10 +8,11 @@ use std::{
 
 use fs_utils::mirror;
 use image_reference::{Reference, normalize};
+use oci::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::{integrity::trees, tree_checksum::TreeChecksum};
-use crate::{ImageError, ImageRecord, Signature, blobs::Digest};
+use crate::{ImageError, ImageRecord, Signature};
 
 /// All images, by manifest digest.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +82,7 @@ impl Index {
             .images
             .values()
             .rev()
-            .flat_map(|image| image.tags.iter().chain(&image.digests).map(|name| (name.clone(), image.id.clone())));
+            .flat_map(|image| image.tags.iter().chain(&image.digests).map(|name| (name.clone(), image.id)));
         self.by_name = names.collect();
     }
 
@@ -98,7 +99,7 @@ impl Index {
 
     /// Inserts `record`, moves `names` to it, and drops images that are left without a reference.
     pub fn insert(&mut self, record: ImageRecord, names: Names) -> ImageRecord {
-        let id = record.id.clone();
+        let id = record.id;
         for other in self.images.values_mut() {
             other.tags.retain(|tag| !names.tags.contains(tag));
             if other.tags.is_empty() && other.id != id {
@@ -123,9 +124,9 @@ impl Index {
 
     /// Removes a tag or digest reference, or all references if given an ID. An image without references is dropped.
     pub fn remove_reference(&mut self, reference: &str) {
-        let Some(id) = self.find(reference).map(|record| record.id.clone()) else { return };
+        let Some(id) = self.find(reference).map(|record| record.id) else { return };
         let record = self.images.get_mut(&id).expect("found above");
-        let by_id = reference == id.as_str() || reference == id.hex();
+        let by_id = reference == id.to_string() || reference == id.hex();
         if by_id {
             record.tags.clear();
             record.digests.clear();

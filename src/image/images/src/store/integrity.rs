@@ -14,10 +14,11 @@ use std::{
 
 use component_base::blocking;
 use fs_utils::{mirror::is_damage, repairs};
+use oci::Digest;
 use parking_lot::Mutex;
 
 use super::{Names, Store, tree_checksum::TreeChecksum};
-use crate::{ImageError, ImageRecord, blobs::Digest, compile::FileVersion, image_root};
+use crate::{ImageError, ImageRecord, compile::FileVersion, image_root};
 
 const REPAIR: &str = "requested its image again";
 
@@ -66,7 +67,7 @@ impl Store {
                 }
                 Condition::Missing => {
                     // The image may have been removed meanwhile.
-                    self.status(record.id.as_str())?;
+                    self.status(&record.id.to_string())?;
                     self.report(&path, "it is missing");
                     return None;
                 }
@@ -139,7 +140,7 @@ impl Store {
             (has_header && self.code.contains(binary)) || self.has_blob(binary)
         };
         let unusable_binary = || {
-            let entry_points = self.binaries(record.id.as_str(), record).unwrap_or_default();
+            let entry_points = self.binaries(&record.id.to_string(), record).unwrap_or_default();
             let modules = record.modules.iter().flat_map(|modules| modules.values());
             entry_points.values().chain(modules).find(|binary| !is_usable(binary)).cloned()
         };

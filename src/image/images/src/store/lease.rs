@@ -10,8 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use oci::Digest;
+
 use super::{Index, Store};
-use crate::blobs::{Digest, Scratch};
+use crate::blobs::Scratch;
 
 /// How long the content of an interrupted pull is retained. The kubelet retries at least every five minutes.
 pub(super) const PARTIAL_PULL_TTL: Duration = Duration::from_secs(30 * 60);
@@ -31,8 +33,8 @@ pub struct Lease<'a> {
 impl Lease<'_> {
     /// Adds `content` to the lease. To avoid a race, check whether it exists only after this call.
     pub fn add(&mut self, content: &Digest) {
-        if self.content.insert(content.clone()) {
-            *self.store.leased.lock().entry(content.clone()).or_default() += 1;
+        if self.content.insert(*content) {
+            *self.store.leased.lock().entry(*content).or_default() += 1;
         }
     }
 
@@ -131,7 +133,7 @@ impl Store {
         }
 
         let trash = self.roots.layers().and_then(|mounted| {
-            self.layers.remove_unused(in_use, |layer| mounted.contains(layer.hex()), || self.blobs.scratch())
+            self.layers.remove_unused(in_use, |layer| mounted.contains(&layer.hex()), || self.blobs.scratch())
         });
         trash.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to remove unused layers; retrying later");

@@ -4,12 +4,12 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fs::File,
     io::Read,
-    iter,
 };
 
 use component_base::blocking;
 use fs_utils::DiskUsage;
 use futures::future::{BoxFuture, join_all};
+use oci::{Descriptor, Digest, Platform};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -17,11 +17,9 @@ use tokio_util::sync::CancellationToken;
 use super::{Lease, NewImage, Store};
 use crate::{
     ImageError, ImageRecord, Layout,
-    blobs::{Blobs, Digest},
+    blobs::Blobs,
     layers::{LayerDigests, LayerError, Layers, UnpackedLayer, unpack},
     linux::{LayerRecord, LinuxPlan, LinuxRecord, PlannedLayer},
-    manifest::Descriptor,
-    platform,
 };
 
 /// containerd's default for concurrent downloads.
@@ -43,7 +41,7 @@ pub(crate) trait LayerSource: Sync {
 /// Reads layers that an import has copied into the blob store.
 impl LayerSource for Blobs {
     fn open_layer<'a>(&'a self, layer: &'a Descriptor) -> Result<LayerFeed<'a>, ImageError> {
-        let path = self.path(&Digest::parse(&layer.digest)?);
+        let path = self.path(&layer.digest);
         let file = File::open(&path).map_err(ImageError::io("open layer", path))?;
         Ok((Box::new(file), Box::pin(std::future::ready(Ok(())))))
     }
@@ -60,13 +58,12 @@ impl Store {
     ) -> Result<ImageRecord, ImageError> {
         let NewImage { image, manifest, bytes, names } = new_image;
         if !self.config.linux {
-            return Err(ImageError::NeedsLinux { image: image.to_owned(), platform: platform::host() });
+            return Err(ImageError::NeedsLinux { image: image.to_owned(), platform: Platform::host().to_string() });
         }
 
         let id = Digest::of(bytes);
-        let config = manifest.config.iter().map(|config| Digest::parse(&config.digest));
-        let blobs: BTreeSet<Digest> = config.chain(iter::once(Ok(id.clone()))).collect::<Result<_, _>>()?;
-        let chains: Vec<Digest> = plan.layers.iter().map(|layer| layer.chain.clone()).collect();
+        let blobs: BTreeSet<Digest> = manifest.config.iter().map(|config| config.digest).chain([id]).collect();
+        let chains: Vec<Digest> = plan.layers.iter().map(|layer| layer.chain).collect();
         chains.iter().chain(&blobs).for_each(|content| lease.add(content));
         self.blobs.put(bytes)?;
 
@@ -75,9 +72,9 @@ impl Store {
         let mut locks = HashMap::new();
         let mut missing = Vec::new();
         for layer in plan.layers.iter().filter(|layer| !self.has_layer(&layer.chain)) {
-            let lock = self.locks.get(layer.chain.as_str()).lock_owned().await;
+            let lock = self.locks.get(&layer.chain.to_string()).lock_owned().await;
             if !self.has_layer(&layer.chain) {
-                locks.insert(layer.chain.clone(), lock);
+                locks.insert(layer.chain, lock);
                 missing.push(layer);
             }
         }
@@ -87,7 +84,7 @@ impl Store {
         self.fetch_all(image, &missing, source, &queue).await?;
         let usages = queue.usages.into_inner();
         let usage = |chain: &Digest| usages.get(chain).copied().unwrap_or_else(|| self.layer_usage(chain));
-        let layers = chains.iter().map(|chain| LayerRecord { chain: chain.clone(), usage: usage(chain) });
+        let layers = chains.iter().map(|chain| LayerRecord { chain: *chain, usage: usage(chain) });
         let layers: Vec<LayerRecord> = layers.collect();
 
         let start = plan.start;
@@ -153,7 +150,7 @@ impl Store {
             let committed = match fetched {
                 Ok(unpacked) => {
                     self.remove_damaged_layer(&layer.chain);
-                    queue.commit(&self.layers, layer.chain.clone(), unpacked).await
+                    queue.commit(&self.layers, layer.chain, unpacked).await
                 }
                 Err(error) => Err(error),
             };
@@ -178,8 +175,7 @@ impl Store {
         source: &dyn LayerSource,
         stop: &CancellationToken,
     ) -> Result<UnpackedLayer, ImageError> {
-        let packed = Digest::parse(&layer.packed.digest)?;
-        let expected = LayerDigests { packed, size: layer.packed.size, diff: layer.diff.clone() };
+        let expected = LayerDigests { packed: layer.packed.digest, size: layer.packed.size, diff: layer.diff };
         let dir = self.blobs.scratch_dir()?;
         let (reader, feeding) = source.open_layer(&layer.packed)?;
         let unpacking = blocking::run(move || unpack(reader, expected, dir));
@@ -225,11 +221,11 @@ struct CommitQueue<'a> {
 
 impl CommitQueue<'_> {
     async fn commit(&self, layers: &Layers, chain: Digest, unpacked: UnpackedLayer) -> Result<(), ImageError> {
-        self.usages.lock().insert(chain.clone(), unpacked.usage);
+        self.usages.lock().insert(chain, unpacked.usage);
         self.fetched.lock().insert(chain, unpacked);
         let _committing = self.committing.lock().await;
         let (below, ready) = self.ready(layers);
-        let committed: Vec<Digest> = ready.iter().map(|(chain, _)| chain.clone()).collect();
+        let committed: Vec<Digest> = ready.iter().map(|(chain, _)| *chain).collect();
         let layers = layers.clone();
         blocking::run(move || layers.commit(&below, ready)).await?;
         let mut locks = self.locks.lock();

@@ -59,7 +59,7 @@ fn archive(dir: &Path, config_type: &str, config: &[u8], layers: &[(&str, Vec<u8
     let config = blob(config_type, config);
     let layers: Vec<_> = layers.iter().map(|(kind, content)| blob(kind, content)).collect();
     let manifest = serde_json::json!({"schemaVersion": 2, "config": config, "layers": layers});
-    let manifest = blob(crate::manifest::OCI_MANIFEST, manifest.to_string().as_bytes());
+    let manifest = blob(oci::media_type::OCI_MANIFEST, manifest.to_string().as_bytes());
     add("index.json", serde_json::json!({"schemaVersion": 2, "manifests": [manifest]}).to_string().as_bytes());
     builder.finish().expect("an archive");
     path
@@ -72,7 +72,8 @@ async fn wasm_binary_is_imported_found_and_removed() {
     let record = store.import(&file(dir.path(), MODULE), "hello:v1").await.expect("import succeeds");
     assert!(record.tags.contains("docker.io/library/hello:v1"));
 
-    for name in ["hello:v1", "docker.io/library/hello:v1", record.id.as_str(), record.digests.first().expect("one")] {
+    for name in ["hello:v1", "docker.io/library/hello:v1", &record.id.to_string(), record.digests.first().expect("one")]
+    {
         assert_eq!(store.status(name).expect(name).id, record.id);
     }
 
@@ -101,7 +102,7 @@ async fn removal_frees_only_unshared_content() {
     let layers = [(layout::WASM_LAYER, MODULE.to_vec())];
     let other = archive(dir.path(), layout::WASM_CONFIG, b"{}", &layers, false);
     store.import(&other, "x.y/two:v1").await.expect("import succeeds");
-    store.remove(record.id.as_str(), |_| None).expect("removal succeeds");
+    store.remove(&record.id.to_string(), |_| None).expect("removal succeeds");
     assert!(code.is_file(), "the other image needs it");
 
     store.remove("x.y/two:v1", |_| None).expect("removal succeeds");
@@ -176,7 +177,7 @@ async fn compat_image_provides_binary_and_files() {
 
     let layers = [("application/vnd.oci.image.layer.v1.tar", layer.into_inner().expect("an archive"))];
     let config = br#"{"os":"linux","architecture":"amd64","config":{"Entrypoint":["/app.wasm"],"Cmd":["x"]}}"#;
-    let path = archive(dir.path(), crate::manifest::OCI_CONFIG, config, &layers, false);
+    let path = archive(dir.path(), oci::media_type::OCI_CONFIG, config, &layers, false);
     store.import(&path, "files:v1").await.expect("import succeeds");
     let (record, _, files) = program(&store, "files:v1").await;
     assert_eq!(record.cmd, ["x"]);

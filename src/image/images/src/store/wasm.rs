@@ -9,13 +9,14 @@ use std::{
 
 use component_base::blocking;
 use image_reference::Reference;
+use oci::Digest;
 use spin_app::App;
 
 use super::{Lease, NewImage, Store, extract::Extractor, integrity::trees};
 use crate::{
     AssetsRecord, Entry, ImageError, ImageRecord, Interface, Modules, Program, SpinComponent, SpinImage, WasmImage,
     assets,
-    blobs::{Digest, Scratch, sync_dir},
+    blobs::{Scratch, sync_dir},
     compile::CODE_BYTES_PER_WASM_BYTE,
     files, image_root, inspect,
     layout::WasmPlan,
@@ -50,7 +51,7 @@ impl Store {
         self.blobs.put(bytes)?;
         let extracted = blocking::in_place(|| Extractor { store: self, image, lease: &mut *lease }.extract(&mut plan))?;
         let mut record = ImageRecord {
-            id: id.clone(),
+            id,
             tags: BTreeSet::new(),
             digests: BTreeSet::new(),
             size: 0,
@@ -61,7 +62,7 @@ impl Store {
             assets: None,
             modules: extracted.files.as_ref().map(|_| extracted.modules),
             linux: None,
-            blobs: plan.layers.into_iter().chain([id.clone()]).collect(),
+            blobs: plan.layers.into_iter().chain([id]).collect(),
             has_files: extracted.files.is_some(),
             entrypoint: plan.entrypoint,
             cmd: plan.cmd,
@@ -90,9 +91,7 @@ impl Store {
         let locked = record.locked_app().cloned();
         record.blobs.extend(binaries.into_values().chain(locked));
         record.blobs.extend(record.modules.iter().flat_map(BTreeMap::values).cloned());
-        if let Some(config) = &manifest.config {
-            record.blobs.insert(Digest::parse(&config.digest)?);
-        }
+        record.blobs.extend(manifest.config.as_ref().map(|config| config.digest));
 
         let sizes = record.blobs.iter().filter_map(|blob| fs::metadata(self.blobs.path(blob)).ok());
         record.size = sizes.map(|data| data.len()).sum();
@@ -131,7 +130,7 @@ impl Store {
     /// # Errors
     /// Fails if a binary cannot be read.
     pub fn interfaces(&self, record: &ImageRecord) -> Result<BTreeMap<String, Interface>, ImageError> {
-        let image = record.id.as_str();
+        let image = &record.id.to_string();
         let read = |(name, binary): (String, Digest)| {
             if !self.has_blob(&binary) {
                 return Err(ImageError::NotFound { reference: image.to_owned() });
@@ -150,7 +149,7 @@ impl Store {
     /// Returns the binaries that [`Self::interfaces`] describes.
     pub(super) fn binaries(&self, image: &str, record: &ImageRecord) -> Result<BTreeMap<String, Digest>, ImageError> {
         Ok(match (record.binary(), record.locked_app()) {
-            (Some(program), _) => BTreeMap::from([(record.program_name.clone(), program.clone())]),
+            (Some(program), _) => BTreeMap::from([(record.program_name.clone(), *program)]),
             (None, Some(locked)) => self.stored_app(image, locked)?.binaries,
             (None, None) => record.modules.clone().unwrap_or_default(),
         })
@@ -210,7 +209,7 @@ impl Store {
 
     /// Returns the image `id` if it is stored with all its content, so that pulling it again extracts nothing.
     fn lease_complete_image(&self, id: &Digest, lease: &mut Lease<'_>) -> Option<ImageRecord> {
-        let known = self.status(id.as_str())?;
+        let known = self.status(&id.to_string())?;
         known.blobs.iter().for_each(|blob| lease.add(blob));
 
         // Everything is checked, because the extraction replaces only what is missing.

@@ -78,6 +78,11 @@ impl Client {
         Ok(self.fetch(|| Request::get(path), limit).await?.into_body())
     }
 
+    /// Checks that the registry is reachable and accepts the credentials.
+    pub async fn ping(&self) -> Result<(), Error> {
+        self.get("/v2/", MESSAGE_BYTES_MAX).await.map(drop)
+    }
+
     /// Lists the repositories.
     pub async fn catalog(&self) -> Result<Vec<String>, Error> {
         self.list("/v2/_catalog", "repositories").await

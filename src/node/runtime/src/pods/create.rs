@@ -359,7 +359,9 @@ fn log_path(sandbox: &v1::PodSandboxConfig, path: &str) -> Option<PathBuf> {
 pub(crate) fn image_status_error(error: ImageError) -> Status {
     let message = error.to_string();
     match error {
-        ImageError::InvalidReference { .. } | ImageError::UnsupportedDigest { .. } => Status::invalid_argument(message),
+        ImageError::InvalidReference { .. } | ImageError::InvalidDigest(_) | ImageError::UnsupportedDigest(_) => {
+            Status::invalid_argument(message)
+        }
         ImageError::NotFound { .. } | ImageError::Absent { .. } => Status::not_found(message),
         ImageError::Stalled { .. } => Status::deadline_exceeded(message),
         ImageError::WrongDigest { .. } => Status::data_loss(message),

@@ -36,7 +36,7 @@ impl Pods {
     /// # Errors
     /// Fails if a container uses the image, or on an I/O error.
     pub fn remove_image(&self, name: &str) -> Result<(), ImageError> {
-        self.images.remove(name, |record| self.user_of_image(record.id.as_str()))
+        self.images.remove(name, |record| self.user_of_image(&record.id.to_string()))
     }
 
     /// Returns a container that has not exited and uses the image, as its root or as a volume.

@@ -20,6 +20,7 @@ mod module;
 
 use std::{cmp::Reverse, collections::BTreeMap, convert::Infallible};
 
+use oci::Digest;
 use wasm_encoder::{
     Component, ComponentAliasSection, ComponentImportSection, ComponentSectionId, ComponentTypeRef, CoreTypeSection,
     InstanceSection, ModuleArg, RawSection,
@@ -32,7 +33,6 @@ use wasmparser::{
 
 use self::module::{CoreModule, SNAPSHOT_IMPORT, SharedModule};
 use super::code_file::Split;
-use crate::blobs::Digest;
 
 /// A smaller module compiles in less than 0.3 s.
 const SHARED_CODE_BYTES_MIN: usize = 128 << 10;
@@ -82,7 +82,7 @@ pub(super) fn split(component: &[u8]) -> Option<SplitComponent> {
     let instantiated = outline.instantiated.iter().filter_map(|index| outline.modules.get(*index as usize));
     let memories = Vec::from_iter(instantiated.flat_map(|module| &module.memories).map(|memory| memory.initial));
     let split = Split {
-        modules: shared.values().map(|module| module.digest.clone()).collect(),
+        modules: shared.values().map(|module| module.digest).collect(),
         memories: u32::try_from(memories.len()).ok()?,
         initial_pages: memories.into_iter().max().unwrap_or(0),
     };

@@ -1,12 +1,11 @@
 //! Core modules: their types as a component imports them, and the separation of code from a memory snapshot.
 
+use oci::Digest;
 use wasm_encoder::{
     EntityType, ExportKind, ExportSection, ImportSection, MemorySection, Module, ModuleType, RawSection, SectionId,
     reencode::{Reencode, RoundtripReencoder},
 };
 use wasmparser::{ExternalKind, MemoryType, Parser, Payload};
-
-use crate::blobs::Digest;
 
 /// The module name under which code imports its memory.
 pub(super) const SNAPSHOT_IMPORT: &str = "coracle:snapshot";

@@ -7,6 +7,7 @@ mod sharing;
 use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
 use component_base::SystemClock;
+use oci::Digest;
 use tempfile::TempDir;
 use wasmtime::{
     Engine, Module,
@@ -14,7 +15,7 @@ use wasmtime::{
 };
 
 use super::*;
-use crate::{Config, Entry, Program, ResolvedImage, Store, blobs::Digest, testing::COMPILER};
+use crate::{Config, Entry, Program, ResolvedImage, Store, testing::COMPILER};
 
 /// Returns a function with enough code for its module to be shared.
 pub(super) fn padding() -> String {

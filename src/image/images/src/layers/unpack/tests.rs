@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeSet, process::Command};
 
+use oci::Digest;
 use proptest::prelude::*;
 use tar::EntryType;
 
 use super::*;
 use crate::{
-    blobs::{Blobs, Digest},
+    blobs::Blobs,
     layers::Layers,
     overlay::mount_overlay,
     testing::{TarEntry, expected, header, layer, listing},
@@ -36,7 +37,7 @@ impl Fixture {
         let chains: Vec<Digest> = (0..layers.len()).map(|number| Digest::of(number.to_string().as_bytes())).collect();
         let fresh = layers.iter().zip(&chains).map(|(layer, chain)| {
             let unpacked = self.unpack(layer).unwrap_or_else(|error| panic!("{error}"));
-            (chain.clone(), unpacked)
+            (*chain, unpacked)
         });
         self.layers.commit(&chains, fresh.collect()).expect("placed");
         self.layers.stack(chains.iter())

@@ -8,10 +8,7 @@ use test_support::require_root;
 use super::*;
 use crate::{
     ExtractedArchive, SignatureError,
-    signatures::{
-        referrers_tag, signature_tag,
-        testing::{Artifact, Signer},
-    },
+    signatures::testing::{Artifact, Signer},
     testing::COMPILER,
 };
 
@@ -41,14 +38,14 @@ fn put_artifact(registry: &FakeRegistry, reference: &str, artifact: &Artifact) {
 }
 
 fn sign(registry: &FakeRegistry, signer: Signer, subject: &Digest) {
-    put_artifact(registry, &signature_tag(subject), &signer.simple_signing(subject));
+    put_artifact(registry, &subject.signature_tag(), &signer.simple_signing(subject));
 }
 
 /// Serves `artifacts`, and returns an index of them.
 fn put_referrers(registry: &FakeRegistry, artifacts: &[Artifact]) -> Vec<u8> {
     let put = |artifact: &Artifact| {
         let digest = Digest::of(&artifact.manifest_bytes());
-        put_artifact(registry, digest.as_str(), artifact);
+        put_artifact(registry, &digest.to_string(), artifact);
         json!({"digest": digest})
     };
     json!({"schemaVersion": 2, "manifests": artifacts.iter().map(put).collect::<Value>()}).to_string().into()
@@ -74,7 +71,7 @@ async fn signature_is_found_in_every_location() {
         |registry, id| attach(registry, id, &[TRUSTED.simple_signing(id)]),
         |registry, id| {
             let index = put_referrers(registry, &[TRUSTED.bundle(id)]);
-            registry.put(format!("/v2/app/manifests/{}", referrers_tag(id)), OCI_INDEX, index);
+            registry.put(format!("/v2/app/manifests/{}", id.referrers_tag()), OCI_INDEX, index);
         },
         |registry, id| {
             let link = "link: </v2/app/referrers/x?last=1>; rel=\"next\"\r\n";
@@ -114,9 +111,12 @@ async fn rejection_names_its_cause_and_downloads_no_layer() {
 
     let signed = Digest::of(b"the original");
     attach(&registry, &id, &[TRUSTED.bundle(&signed)]);
-    assert_eq!(problem(pull(&store, &registry).await), SignatureError::OtherDigest { signed, actual: id });
+    assert_eq!(
+        problem(pull(&store, &registry).await),
+        SignatureError::OtherDigest { signed: signed.into(), actual: id }
+    );
 
-    assert!(!registry.take_requests().iter().any(|path| path.contains(Digest::of(MODULE).hex())));
+    assert!(!registry.take_requests().iter().any(|path| path.contains(&Digest::of(MODULE).hex())));
     assert!(store.list().is_empty());
 }
 
@@ -150,10 +150,10 @@ async fn either_the_index_or_the_platform_manifest_may_be_signed() {
         registry.put(format!("/v2/app/manifests/{id}"), OCI_MANIFEST, registry.get("/v2/app/manifests/v1"));
         let index = json!({"schemaVersion": 2, "manifests": [{"digest": id}]});
         registry.put("/v2/app/manifests/v1", OCI_INDEX, index.to_string().into());
-        sign(&registry, TRUSTED, &if signs_index { digest_of_v1(&registry) } else { id.clone() });
+        sign(&registry, TRUSTED, &if signs_index { digest_of_v1(&registry) } else { id });
 
         pull(&store_trusting(TRUSTED, dir.path()), &registry).await.expect("pull succeeds");
-        store_trusting(TRUSTED, dir.path()).resolve(id.as_str()).await.expect("the signature is stored");
+        store_trusting(TRUSTED, dir.path()).resolve(&id.to_string()).await.expect("the signature is stored");
     }
 }
 
@@ -261,7 +261,7 @@ fn write_layout(dir: &Path, registry: &FakeRegistry, artifact: &Artifact, annota
 async fn archive_brings_its_signatures_to_the_store_and_to_a_push() {
     let registry = wasm_registry(MODULE);
     let id = digest_of_v1(&registry);
-    let tag = signature_tag(&id);
+    let tag = id.signature_tag();
     let bundle = Digest::of(&TRUSTED.bundle(&id).manifest_bytes()).to_string();
 
     for (artifact, annotations, reference) in [
@@ -279,7 +279,7 @@ async fn archive_brings_its_signatures_to_the_store_and_to_a_push() {
         store_trusting(TRUSTED, dir.path()).resolve("app").await.expect("the signature is stored");
 
         let image = ExtractedArchive::open(&layout, &dir.path().join("push")).unwrap().image("app").unwrap();
-        assert_eq!(image.signatures.iter().map(|it| &it.reference).collect::<Vec<_>>(), [reference]);
+        assert_eq!(image.signatures.iter().map(|(reference, _)| reference).collect::<Vec<_>>(), [reference]);
         assert!(image.blobs.contains_key(&Digest::of(&artifact.layer)));
     }
 }

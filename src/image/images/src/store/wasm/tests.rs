@@ -3,13 +3,13 @@
 use std::{io::Write, path::PathBuf};
 
 use component_base::SystemClock;
+use oci::media_type::{OCI_CONFIG, OCI_MANIFEST};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     Config, Phase, ResolvedImage,
     layout::{ASSETS_CONFIG, ASSETS_LAYER, SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONTENT},
-    manifest::{OCI_CONFIG, OCI_MANIFEST},
     package::{Artifact, Assets, Contents},
     testing::{COMPILER, Image, LAYER, TarEntry, layer},
 };
@@ -355,7 +355,7 @@ async fn assets_survive_a_restart_and_are_removed_with_the_image() {
     assert!(fs::read(image.assets.as_ref().expect("a layer")).expect("readable").ends_with(b"\nhome"));
     assert_eq!(image.record.spin, None, "an earlier release would run it");
 
-    node.store.remove(image.record.id.as_str(), |_| None).expect("removal succeeds");
+    node.store.remove(&image.record.id.to_string(), |_| None).expect("removal succeeds");
     node.assert_empty();
 }
 
@@ -383,7 +383,7 @@ async fn versions_of_a_binary_with_files_differ_only_in_the_changed_layer() {
         ["flask", "two"]
     );
     assert_eq!(image.record.program, Some(digest(COMPONENT)));
-    node.store.remove(image.record.id.as_str(), |_| None).expect("removal succeeds");
+    node.store.remove(&image.record.id.to_string(), |_| None).expect("removal succeeds");
     node.assert_empty();
 }
 
@@ -416,7 +416,7 @@ async fn import_reports_a_compiling_phase() {
 fn store_of_earlier_release(layout: &str) -> Node {
     let id = digest("manifest");
     let binary = digest(MODULE);
-    let index = json!({"images": {id.as_str(): {
+    let index = json!({"images": {id.to_string(): {
         "id": id, "tags": ["docker.io/library/app:v1"], "digests": [], "size": 8, "layout": layout,
         "program": binary, "program_name": "a.wasm", "blobs": [id, binary], "has_files": true,
         "entrypoint": [], "cmd": [], "env": [], "working_dir": "", "user": "", "since": 1,

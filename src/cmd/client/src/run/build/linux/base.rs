@@ -6,6 +6,7 @@ use std::{
 };
 
 use images::{ImageError, Registries, RemoteImage};
+use oci::{ANNOTATION_BASE_IMAGE_DIGEST, ANNOTATION_BASE_IMAGE_NAME, Document};
 use pem::{EncodeConfig, LineEnding, Pem};
 
 use super::{
@@ -51,15 +52,15 @@ pub async fn download(pinned: &str, architecture: &str, cache: &Cache) -> Result
     let fill = async |dir: &Path| {
         print_hint(&format!("Downloading {name} for {architecture}"));
         let image = remote(pinned)?.download(architecture, dir).await;
-        let (_, manifest) = image.map_err(|error| BuildError::BaseImage(Box::new(error)))?.manifests.remove(0);
-        fs::write(dir.join(MANIFEST_FILE), manifest).map_err(CliError::file(dir))
+        let manifest = image.map_err(|error| BuildError::BaseImage(Box::new(error)))?.root;
+        fs::write(dir.join(MANIFEST_FILE), manifest.content).map_err(CliError::file(dir))
     };
     let dir = cache.entry("bases", &[digest.as_bytes(), architecture.as_bytes()], fill).await?;
 
-    let manifest = fs::read(dir.join(MANIFEST_FILE)).map_err(CliError::file(&dir))?;
-    let mut image = Image::read(name, &[manifest], &dir, architecture)?;
-    image.annotations.insert("org.opencontainers.image.base.name", name.to_owned());
-    image.annotations.insert("org.opencontainers.image.base.digest", digest.to_owned());
+    let manifest = fs::read(dir.join(MANIFEST_FILE)).and_then(|content| Ok(Document::parse(content.into(), None)?));
+    let mut image = Image::read(name, [&manifest.map_err(CliError::file(&dir))?], &dir, architecture)?;
+    image.annotations.insert(ANNOTATION_BASE_IMAGE_NAME, name.to_owned());
+    image.annotations.insert(ANNOTATION_BASE_IMAGE_DIGEST, digest.to_owned());
     Ok(image)
 }
 

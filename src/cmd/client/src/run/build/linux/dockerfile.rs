@@ -69,11 +69,10 @@ pub async fn build(context: &mut Context<'_>, file: &Path, scratch: &Path) -> Re
 
         let archive = scratch.join("image.tar");
         let layout = scratch.join(architecture);
-        let manifests = ExtractedArchive::open(&archive, &layout)?.image(&tag)?.manifests;
+        let built = ExtractedArchive::open(&archive, &layout)?.image(&tag)?;
         fs::remove_file(&archive).map_err(CliError::file(&archive))?;
 
-        let manifests = Vec::from_iter(manifests.into_iter().map(|(_, manifest)| manifest));
-        let mut image = Image::read(&tag, &manifests, &layout, architecture)?;
+        let mut image = Image::read(&tag, built.manifests(), &layout, architecture)?;
         image.layer_paths().try_for_each(|layer| layer_reader::check(&filter, layer))?;
         adapt(context, &mut image).await?;
         images.push(image);

@@ -6,17 +6,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use images::{ExtractedImage, OCI_CONFIG, OCI_INDEX, OCI_MANIFEST, blobs::Digest};
+use oci::{
+    Content, Descriptor, Digest, Document, Payload, Platform,
+    media_type::{DOCKER_LAYER, DOCKER_LAYER_GZIP, OCI_CONFIG, OCI_LAYER, OCI_LAYER_GZIP},
+};
 use serde_json::{Value, json};
 
-use super::layer::{self, Layer};
+use super::layer::Layer;
 use crate::{CliError, run::BuildError};
 
-/// Docker's media types of layers, and their OCI equivalents.
-const LAYER_TYPES: [(&str, &str); 2] = [
-    ("application/vnd.docker.image.rootfs.diff.tar.gzip", layer::MEDIA_TYPE),
-    ("application/vnd.docker.image.rootfs.diff.tar", "application/vnd.oci.image.layer.v1.tar"),
-];
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The image of one architecture.
@@ -37,37 +35,39 @@ impl Image {
     }
 
     /// Reads the one of `manifests` that is for `architecture`. Its blobs are in the OCI layout `dir`, and `name` is for errors.
-    pub fn read(name: &str, manifests: &[Vec<u8>], dir: &Path, architecture: &str) -> Result<Self, CliError> {
-        let image = manifests.iter().find_map(|manifest| Self::parse(manifest, dir, architecture));
+    pub fn read<'a>(
+        name: &str,
+        manifests: impl IntoIterator<Item = &'a Document>,
+        dir: &Path,
+        architecture: &str,
+    ) -> Result<Self, CliError> {
+        let image = manifests.into_iter().find_map(|manifest| Self::parse(manifest, dir, architecture));
         image.ok_or_else(|| BuildError::Settings(format!("{name} is not an image for linux/{architecture}")).into())
     }
 
-    fn parse(manifest: &[u8], dir: &Path, architecture: &str) -> Option<Self> {
-        let blob = |descriptor: &Value| Some(blob_path(dir, &Digest::parse(descriptor["digest"].as_str()?).ok()?));
-        let manifest: Value = serde_json::from_slice(manifest).ok()?;
-        let config: Value = serde_json::from_slice(&fs::read(blob(&manifest["config"])?).ok()?).ok()?;
+    fn parse(manifest: &Document, dir: &Path, architecture: &str) -> Option<Self> {
+        let config = fs::read(blob_path(dir, &manifest.config.as_ref()?.digest)).ok()?;
+        let config: Value = serde_json::from_slice(&config).ok()?;
         if config["os"] != "linux" || config["architecture"] != architecture {
             return None;
         }
 
         let mut image = Self::empty(architecture);
         image.config = config["config"].as_object().cloned().unwrap_or_default();
-        for (index, descriptor) in manifest["layers"].as_array()?.iter().enumerate() {
-            let media_type = descriptor["mediaType"].as_str()?;
-            let converted = LAYER_TYPES.into_iter().find(|(docker, _)| *docker == media_type);
-            let layer = Layer {
-                digest: descriptor["digest"].as_str()?.to_owned(),
-                diff_id: config["rootfs"]["diff_ids"][index].as_str()?.to_owned(),
-                size: descriptor["size"].as_u64()?,
-                path: blob(descriptor)?,
+        for (index, &Descriptor { ref media_type, digest, size, .. }) in manifest.layers.iter().enumerate() {
+            let media_type = match media_type.as_str() {
+                DOCKER_LAYER => OCI_LAYER,
+                DOCKER_LAYER_GZIP => OCI_LAYER_GZIP,
+                other => other,
             };
-            image.layers.push((converted.map_or(media_type, |(_, oci)| oci).to_owned(), layer));
+            let diff_id = Digest::parse(config["rootfs"]["diff_ids"][index].as_str()?).ok()?;
+            image.layers.push((media_type.to_owned(), Layer { digest, diff_id, size, path: blob_path(dir, &digest) }));
         }
         Some(image)
     }
 
     pub fn push(&mut self, layer: Layer) {
-        self.layers.push((layer::MEDIA_TYPE.to_owned(), layer));
+        self.layers.push((OCI_LAYER_GZIP.to_owned(), layer));
     }
 
     /// Lists the files of the layers, from the lowest.
@@ -102,67 +102,50 @@ impl Image {
     }
 }
 
-/// Combines images into an index. Their configs are written into `scratch`.
-pub fn index(images: Vec<Image>, scratch: &Path) -> Result<ExtractedImage, CliError> {
-    let mut result = ExtractedImage::default();
+/// Combines images into an index.
+pub fn index(images: Vec<Image>) -> Payload {
     let mut entries = Vec::new();
+    let mut manifests = Vec::new();
+    let mut blobs = BTreeMap::new();
     for Image { architecture, config, annotations, layers } in images {
-        let diff_ids = Vec::from_iter(layers.iter().map(|(_, layer)| &layer.diff_id));
+        let diff_ids = Vec::from_iter(layers.iter().map(|(_, layer)| layer.diff_id));
         let rootfs = json!({"type": "layers", "diff_ids": diff_ids});
-        let config =
+        let content =
             json!({"architecture": architecture, "os": "linux", "config": config, "rootfs": rootfs}).to_string();
-        let config_path = scratch.join(format!("{architecture}.json"));
-        fs::write(&config_path, &config).map_err(CliError::file(&config_path))?;
-        result.blobs.insert(Digest::of(config.as_bytes()), config_path);
+        let config = Descriptor::of(OCI_CONFIG, content.as_bytes());
+        blobs.insert(config.digest, Content::Memory(content.into()));
 
         let mut descriptors = Vec::new();
         for (media_type, Layer { digest, size, path, .. }) in layers {
-            result.blobs.insert(Digest::parse(&digest)?, path);
-            descriptors.push(json!({"mediaType": media_type, "digest": digest, "size": size}));
+            blobs.insert(digest, Content::File(path));
+            descriptors.push(Descriptor::new(&media_type, digest, size));
         }
 
-        let manifest = json!({
-            "schemaVersion": 2,
-            "mediaType": OCI_MANIFEST,
-            "config": descriptor(OCI_CONFIG, config.as_bytes()),
-            "layers": descriptors,
-            "annotations": annotations,
-        });
-        let manifest = manifest.to_string().into_bytes();
-        let mut entry = descriptor(OCI_MANIFEST, &manifest);
-        entry["platform"] = json!({"architecture": architecture, "os": "linux"});
-        entries.push(entry);
-        result.manifests.push((OCI_MANIFEST.to_owned(), manifest));
+        let manifest = Document::image(&config, &descriptors, &annotations);
+        entries.push(manifest.descriptor(Some(Platform::linux(&architecture))));
+        manifests.push(manifest);
     }
-
-    result.manifests.push((OCI_INDEX.to_owned(), index_of(&entries)));
-    Ok(result)
+    Payload::new(Document::index(&entries, &BTreeMap::new()), manifests, blobs)
 }
 
 /// Replaces `dir` with an OCI layout of `image`, which `coracle image push` and other tools read.
-pub fn write_layout(image: &ExtractedImage, dir: &Path) -> io::Result<()> {
+pub fn write_layout(image: &Payload, dir: &Path) -> io::Result<()> {
     fs_utils::ignore_not_found(fs::remove_dir_all(dir))?;
     fs::create_dir_all(dir.join("blobs/sha256"))?;
 
-    for (digest, source) in &image.blobs {
+    for (digest, content) in &image.blobs {
         let path = blob_path(dir, digest);
-        fs::hard_link(source, &path).or_else(|_| fs::copy(source, &path).map(drop))?;
+        match content {
+            Content::Memory(content) => fs::write(path, content)?,
+            Content::File(source) => fs::hard_link(source, &path).or_else(|_| fs::copy(source, &path).map(drop))?,
+        }
     }
-    for (_, manifest) in &image.manifests {
-        fs::write(blob_path(dir, &Digest::of(manifest)), manifest)?;
+    for manifest in image.manifests() {
+        fs::write(blob_path(dir, &manifest.digest), &manifest.content)?;
     }
 
-    let root = image.manifests.last().map(|(media_type, manifest)| descriptor(media_type, manifest));
     fs::write(dir.join("oci-layout"), json!({"imageLayoutVersion": "1.0.0"}).to_string())?;
-    fs::write(dir.join("index.json"), index_of(root.as_slice()))
-}
-
-fn index_of(entries: &[Value]) -> Vec<u8> {
-    json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries}).to_string().into_bytes()
-}
-
-fn descriptor(media_type: &str, content: &[u8]) -> Value {
-    json!({"mediaType": media_type, "digest": Digest::of(content), "size": content.len()})
+    fs::write(dir.join("index.json"), Document::index(&[image.root.descriptor(None)], &BTreeMap::new()).content)
 }
 
 fn blob_path(layout: &Path, digest: &Digest) -> PathBuf {

@@ -8,8 +8,8 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
+use oci::{Algorithm, Digest, Hasher};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use tar::{EntryType, Header};
 use walkdir::WalkDir;
 
@@ -19,7 +19,6 @@ use crate::{
     run::{BuildError, build::cache::Cache, linux_pod::USER},
 };
 
-pub const MEDIA_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 const BLOB_FILE: &str = "layer.tar.gz";
 const RECORD_FILE: &str = "layer.json";
 /// The start of 1990. ZIP archives reject times before 1980.
@@ -45,9 +44,9 @@ pub struct Tree(BTreeMap<String, Entry>);
 /// A compressed layer in the cache.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Layer {
-    pub digest: String,
+    pub digest: Digest,
     /// The digest before compression.
-    pub diff_id: String,
+    pub diff_id: Digest,
     pub size: u64,
     #[serde(skip)]
     pub path: PathBuf,
@@ -56,7 +55,7 @@ pub struct Layer {
 /// Computes the digest of the bytes that pass through it.
 struct Hashed<W> {
     inner: W,
-    hash: Sha256,
+    hash: Hasher,
 }
 
 impl Entry {
@@ -115,37 +114,37 @@ impl Tree {
 
     /// Returns the layer, which is compressed only if the cache has none with this content.
     pub async fn into_layer(self, cache: &Cache) -> Result<Layer, CliError> {
-        let diff_id = self.archive(io::sink())?.digest();
+        let diff_id = self.archive(io::sink())?.hash.finish();
         let fill = async |dir: &Path| {
             if self.write(dir).await? != diff_id {
                 return Err(BuildError::Settings("a file changed during the build; try again".to_owned()).into());
             }
             Ok(())
         };
-        Layer::read(&cache.entry("layers", &[diff_id.as_bytes()], fill).await?)
+        Layer::read(&cache.entry("layers", &[diff_id.to_string().as_bytes()], fill).await?)
     }
 
     /// Writes the layer into `dir` for [`Layer::read`], and returns its diff ID.
-    pub async fn write(self, dir: &Path) -> Result<String, CliError> {
+    pub async fn write(self, dir: &Path) -> Result<Digest, CliError> {
         let dir = dir.to_owned();
         // On a thread of its own, so that Ctrl-C is still handled.
         let task = tokio::task::spawn_blocking(move || self.compress(&dir));
         task.await.map_err(|error| CliError::System { action: "write a layer", source: error.into() })?
     }
 
-    fn compress(&self, dir: &Path) -> Result<String, CliError> {
+    fn compress(&self, dir: &Path) -> Result<Digest, CliError> {
         let path = dir.join(BLOB_FILE);
         let file = File::create(&path).map_err(CliError::file(&path))?;
         let archive = self.archive(GzEncoder::new(Hashed::new(BufWriter::new(file)), Compression::new(3)))?;
-        let diff_id = archive.digest();
+        let diff_id = archive.hash.finish();
 
         let finish = || {
             let blob = archive.inner.finish()?;
-            let digest = blob.digest();
+            let digest = blob.hash.finish();
             let file = blob.inner.into_inner()?;
             file.sync_all()?;
 
-            let layer = Layer { digest, diff_id: diff_id.clone(), size: file.metadata()?.len(), path: PathBuf::new() };
+            let layer = Layer { digest, diff_id, size: file.metadata()?.len(), path: PathBuf::new() };
             fs::write(dir.join(RECORD_FILE), serde_json::to_vec(&layer)?)
         };
         finish().map_err(CliError::file(&path))?;
@@ -220,19 +219,14 @@ fn append(archive: &mut tar::Builder<impl Write>, path: &str, entry: &Entry) -> 
 
 /// Returns a time in the 17 years after [`EARLIEST_TIME`].
 fn time_of_content(path: &Path) -> io::Result<u64> {
-    let mut content = Hashed::new(io::sink());
-    io::copy(&mut File::open(path)?, &mut content)?;
-    let hash = content.hash.finalize();
+    let digest = Algorithm::Sha256.digest_file(path)?;
+    let hash = digest.as_bytes();
     Ok(EARLIEST_TIME + u64::from(u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]) >> 3))
 }
 
 impl<W> Hashed<W> {
     fn new(inner: W) -> Self {
-        Self { inner, hash: Sha256::new() }
-    }
-
-    fn digest(&self) -> String {
-        format!("sha256:{}", hex::encode(self.hash.clone().finalize()))
+        Self { inner, hash: Algorithm::Sha256.hasher() }
     }
 }
 

@@ -25,7 +25,7 @@ mod sources;
 use std::{collections::BTreeMap, path::PathBuf};
 
 use build_context::{Filter, Listing};
-use images::ExtractedImage;
+use oci::Payload;
 use serde::Deserialize;
 use serde_json::json;
 use tempfile::TempDir;
@@ -55,7 +55,7 @@ const BINARY: &str = "/usr/local/bin/app";
 
 /// The image index of a build.
 pub struct LinuxImage {
-    pub content: ExtractedImage,
+    pub content: Payload,
     /// The location in the sources of a hard-coded database on localhost.
     pub local_database: Option<String>,
     /// The project's files that it has, or that its Dockerfile could copy.
@@ -120,7 +120,7 @@ pub async fn build(
             images => images?,
         },
     };
-    let content = image::index(images, scratch.path())?;
+    let content = image::index(images);
     Ok(LinuxImage {
         content,
         local_database: context.local_database,

@@ -1,38 +1,32 @@
 //! Downloads an image of another registry, for a hub whose sites cannot reach that.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
-use images::{ExtractedImage, OCI_INDEX, blobs::Digest};
-use serde_json::json;
+use oci::{ANNOTATION_REF_NAME, Document, Payload, Platform};
 
 use super::base;
 use crate::{CliError, output::print_hint, run::build::cache::Cache};
 
 /// Returns an index of the image's manifests for `architectures`, or its one manifest if it has no index.
-pub async fn download_image(reference: &str, architectures: &[String]) -> Result<ExtractedImage, CliError> {
+pub async fn download_image(reference: &str, architectures: &[String]) -> Result<Payload, CliError> {
     let remote = base::remote(reference)?;
     let resolved = remote.resolve().await?;
-    let dir = Cache::open()?.entry("images", &[resolved.as_str().as_bytes()], async |_: &Path| Ok(())).await?;
+    let dir = Cache::open()?.entry("images", &[resolved.to_string().as_bytes()], async |_: &Path| Ok(())).await?;
 
-    let mut image = ExtractedImage::default();
     let mut entries = Vec::new();
+    let mut manifests = Vec::new();
+    let mut blobs = BTreeMap::new();
     for architecture in architectures {
         print_hint(&format!("Downloading {reference} for {architecture}"));
         let single = remote.download(architecture, &dir).await?;
-        for (media_type, manifest) in &single.manifests {
-            let digest = Digest::of(manifest);
-            if digest == resolved {
-                return Ok(single);
-            }
-            let platform = json!({"os": "linux", "architecture": architecture});
-            entries.push(json!({"mediaType": media_type, "digest": digest.as_str(), "size": manifest.len(), "platform": platform}));
+        if single.root.digest == resolved {
+            return Ok(single);
         }
-        image.blobs.extend(single.blobs);
-        image.manifests.extend(single.manifests);
+        entries.push(single.root.descriptor(Some(Platform::linux(architecture))));
+        manifests.push(single.root);
+        blobs.extend(single.blobs);
     }
 
-    let annotations = json!({"org.opencontainers.image.ref.name": reference});
-    let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries, "annotations": annotations});
-    image.manifests.push((OCI_INDEX.to_owned(), index.to_string().into_bytes()));
-    Ok(image)
+    let index = Document::index(&entries, &BTreeMap::from([(ANNOTATION_REF_NAME, reference.to_owned())]));
+    Ok(Payload::new(index, manifests, blobs))
 }

@@ -1,10 +1,9 @@
 //! Redirects. The client follows them itself, so that it selects the credentials for each host.
 
 use http::{StatusCode, header};
+use oci::Error;
 use reqwest::Response;
 use url::Url;
-
-use super::failure::RequestError;
 
 /// As in containerd.
 const REDIRECTS_MAX: usize = 10;
@@ -15,7 +14,7 @@ pub struct Redirects(usize);
 
 impl Redirects {
     /// Returns the URL to request next, or `None` if `response` is not a redirect.
-    pub fn next(&mut self, response: &Response) -> Result<Option<Url>, RequestError> {
+    pub fn next(&mut self, response: &Response) -> Result<Option<Url>, Error> {
         let is_redirect = matches!(
             response.status(),
             StatusCode::MOVED_PERMANENTLY
@@ -28,9 +27,9 @@ impl Redirects {
 
         self.0 += 1;
         if self.0 > REDIRECTS_MAX {
-            return Err(RequestError::Other(format!("stopped after {REDIRECTS_MAX} redirects")));
+            return Err(Error::Other(format!("stopped after {REDIRECTS_MAX} redirects")));
         }
         let target = response.url().join(&String::from_utf8_lossy(location.as_bytes()));
-        target.map(Some).map_err(|error| RequestError::Other(format!("invalid redirect: {error}")))
+        target.map(Some).map_err(|error| Error::Other(format!("invalid redirect: {error}")))
     }
 }

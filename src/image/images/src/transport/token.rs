@@ -2,15 +2,14 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderValue, header};
+use oci::Error;
 use serde::Deserialize;
 use url::{Url, form_urlencoded};
 
-use super::{
-    failure::RequestError,
-    redirect::Redirects,
-    remote::{check, read_message},
-};
+use super::{read, redirect::Redirects, send};
 use crate::Credentials;
+
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// The parameters of a Bearer challenge.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,7 +32,7 @@ pub async fn authenticate(
     credentials: Option<&Credentials>,
     repository: &str,
     challenge: &str,
-) -> Result<Option<HeaderValue>, RequestError> {
+) -> Result<Option<HeaderValue>, Error> {
     let (basic, refresh_token) = match credentials {
         Some(Credentials::Bearer(_)) => return Ok(None),
         Some(Credentials::Basic { username, password }) => {
@@ -53,7 +52,7 @@ pub async fn authenticate(
     let service = service.as_deref().map(|service| ("service", service));
 
     let mut url = Url::parse(&realm)
-        .map_err(|error| RequestError::Other(format!("the registry names the token service {realm:?}: {error}")))?;
+        .map_err(|error| Error::Other(format!("the registry names the token service {realm:?}: {error}")))?;
     let form = if let Some(token) = refresh_token {
         let grant = [("grant_type", "refresh_token"), ("refresh_token", token), ("client_id", "coracle")];
         let mut form = form_urlencoded::Serializer::new(String::new());
@@ -63,7 +62,7 @@ pub async fn authenticate(
         None
     };
 
-    let failed = |cause| RequestError::TokenService { url: realm, cause: Box::new(cause) };
+    let failed = |cause| Error::TokenService { url: realm, cause: Box::new(cause) };
     fetch_token(http, url, basic, form).await.map(Some).map_err(failed)
 }
 
@@ -73,7 +72,7 @@ async fn fetch_token(
     mut url: Url,
     basic: Option<HeaderValue>,
     form: Option<String>,
-) -> Result<HeaderValue, RequestError> {
+) -> Result<HeaderValue, Error> {
     let service = url.origin();
     let mut redirects = Redirects::default();
     let response = loop {
@@ -86,19 +85,19 @@ async fn fetch_token(
             (None, None) => http.get(url),
         };
 
-        let response = request.send().await?;
+        let response = send(request).await?;
         match redirects.next(&response)? {
             Some(next) => url = next,
             None => break response,
         }
     };
-    let body = read_message(check(response).await?).await?;
+    let body = read(response, RESPONSE_BYTES_MAX).await?;
 
     // The parser's message could quote a token.
     let TokenResponse { token, access_token } = serde_json::from_slice(&body)
-        .map_err(|_| RequestError::Other("the response is not a JSON object with a token".to_owned()))?;
+        .map_err(|_| Error::Other("the response is not a JSON object with a token".to_owned()))?;
     let token = [token, access_token].into_iter().flatten().find(|token| !token.is_empty());
-    authorization("Bearer", &token.ok_or_else(|| RequestError::Other("the response has no token".to_owned()))?)
+    authorization("Bearer", &token.ok_or_else(|| Error::Other("the response has no token".to_owned()))?)
 }
 
 fn bearer_challenge(header: &str) -> Option<BearerChallenge> {
@@ -111,9 +110,9 @@ fn bearer_challenge(header: &str) -> Option<BearerChallenge> {
 }
 
 /// Builds an `Authorization` header that is never logged.
-pub fn authorization(scheme: &str, credentials: &str) -> Result<HeaderValue, RequestError> {
+pub fn authorization(scheme: &str, credentials: &str) -> Result<HeaderValue, Error> {
     let mut value = HeaderValue::try_from(format!("{scheme} {credentials}"))
-        .map_err(|_| RequestError::Other("the token is not a valid header value".to_owned()))?;
+        .map_err(|_| Error::Other("the token is not a valid header value".to_owned()))?;
     value.set_sensitive(true);
     Ok(value)
 }
