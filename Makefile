@@ -113,14 +113,15 @@ test-windows: dev-toolchain guests windows-client
 	@scripts/setup.sh test
 	@$(DEV) scripts/test.sh full client_binary::windows_
 
-# The commits from which a test upgrades to this one.
-EARLIER_RELEASE ?= ca480b45 df5f8ca9 764c8a91
+# The previous release, from which a test upgrades, and an older one, which must be rejected.
+EARLIER_RELEASE ?= ca480b45
+TOO_OLD_RELEASE ?= df5f8ca9
 test-full: dev-toolchain guests check-docs windows-client check-macos
 	@scripts/setup.sh test-full
 	@scripts/test-adapters.sh
 	@node adapters/javascript/tests/workerd/run.js
-	@set -e; for commit in $(EARLIER_RELEASE); do earlier=$${earlier:+$$earlier:}$$($(DEV) scripts/build-commit.sh $$commit); done; \
-		$(DEV) CORACLE_EARLIER_BINARY=$$earlier scripts/test.sh full
+	@set -e; earlier=$$($(DEV) scripts/build-commit.sh $(EARLIER_RELEASE)); too_old=$$($(DEV) scripts/build-commit.sh $(TOO_OLD_RELEASE)); \
+		$(DEV) CORACLE_EARLIER_BINARY=$$earlier CORACLE_TOO_OLD_BINARY=$$too_old scripts/test.sh full
 	@$(if $(ARCHS),$(MAKE) dist && $(MAKE) test-system)
 
 test-system: dev-toolchain guests

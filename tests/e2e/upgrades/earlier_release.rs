@@ -1,30 +1,16 @@
-//! Upgrades from the real binaries of earlier releases, whose updater and launcher carry them out.
+//! An upgrade from the real binary of the previous release, whose updater and launcher carry it out.
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::PathBuf};
 
-use super::{release, start_with, triggers::Triggers, under_traffic, under_writes, upgrade};
+use super::{binary_in, release, start_with, triggers::Triggers, under_traffic, under_writes, upgrade};
 use crate::{cluster::guest, network::lab::Lab};
 
-/// The environment variable with the paths of those binaries, separated by colons.
-const VARIABLE: &str = "CORACLE_EARLIER_BINARY";
 const SERVERS: usize = 3;
 
 #[test]
 fn three_servers_upgrade_without_a_failed_request_and_keep_their_data_and_triggers() {
-    let Some(binaries) = env::var_os(VARIABLE) else {
-        test_support::skip!("requires {VARIABLE}; see `scripts/build-commit.sh`");
-        return;
-    };
-    for earlier in env::split_paths(&binaries) {
-        upgrade_from(&fs::canonicalize(earlier).expect("the binary exists"));
-    }
-}
-
-fn upgrade_from(earlier: &Path) {
-    let Some(mut lab) = start_with(SERVERS, 0, |lab| lab.binary = earlier.to_owned()) else { return };
+    let Some(earlier) = binary_in("CORACLE_EARLIER_BINARY") else { return };
+    let Some(mut lab) = start_with(SERVERS, 0, |lab| lab.binary.clone_from(&earlier)) else { return };
     write_data(&lab);
     let triggers = Triggers::deploy(&lab, SERVERS);
     (0..SERVERS).for_each(|node| assert_eq!(runtime_binary(&lab, node), earlier));
@@ -54,7 +40,7 @@ fn runtime_binary(lab: &Lab, node: usize) -> PathBuf {
     fs::read_link(format!("/proc/{}/exe", pid.trim())).expect("read link")
 }
 
-fn write_data(lab: &Lab) {
+pub(super) fn write_data(lab: &Lab) {
     lab.kubectl(&["create", "configmap", "kept", "--from-literal=value=object"]);
     lab.kubectl(&["create", "secret", "generic", "kept", "--from-literal=value=secret"]);
     lab.coracle(0, &["kv", "set", "kept", "entry"]);
@@ -63,7 +49,7 @@ fn write_data(lab: &Lab) {
 }
 
 /// Reads the data of [`write_data`] through one server, and runs the image on its node.
-fn assert_data(lab: &Lab, node: usize) {
+pub(super) fn assert_data(lab: &Lab, node: usize) {
     let server = format!("--server=https://{}:6443", lab.node(node).ipv4);
     assert_eq!(lab.get(&["configmap/kept", &server])["data"]["value"], "object");
     assert_eq!(lab.get(&["secret/kept", &server])["data"]["value"], "c2VjcmV0");

@@ -6,6 +6,7 @@ mod earlier_release;
 mod failed_starts;
 mod one_host;
 mod several_hosts;
+mod too_old;
 mod triggers;
 
 use std::{
@@ -61,6 +62,16 @@ fn start_with(servers: usize, agents: usize, configure: impl FnOnce(&mut Lab)) -
         if is_ready { Ok(()) } else { Err(status + &members) }
     });
     Some(lab)
+}
+
+/// Returns the binary of another commit that the environment `variable` names, or skips the test.
+fn binary_in(variable: &str) -> Option<PathBuf> {
+    let path = std::env::var_os(variable);
+    test_support::check_precondition(
+        path.is_some(),
+        format_args!("requires {variable}; see `scripts/build-commit.sh`"),
+    );
+    Some(fs::canonicalize(path?).expect("the binary exists"))
 }
 
 /// Writes a release that `key` has signed, and returns its package. The hook sees `$step`: `preflight`, `trial`, `start` or `command`.
