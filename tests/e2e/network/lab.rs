@@ -64,6 +64,8 @@ pub struct Lab {
     pub servers: usize,
     /// A shell script that runs before every `coracle` command, in private mount and UTS namespaces.
     pub setup_script: Option<String>,
+    /// The path at which [`Self::setup_script`] mounts the data directory of `coracle up`.
+    pub mounted_data_dir: Option<PathBuf>,
     admin: Admin,
     nodes: Vec<Node>,
     server_flags: Vec<String>,
@@ -121,6 +123,7 @@ impl Lab {
             sets_node_name: true,
             servers: 1,
             setup_script: None,
+            mounted_data_dir: None,
             admin,
             nodes,
             server_flags: Vec::new(),
@@ -294,7 +297,8 @@ impl Lab {
 
     /// An agent uses the subdirectory in which `coracle up` keeps the state of its own agent, so that all nodes have one layout.
     pub fn data_dir_flag(&self, node: usize) -> PathBuf {
-        if node < self.servers { self.data(node) } else { self.data(node).join("agent") }
+        let data = self.mounted_data_dir.clone().unwrap_or_else(|| self.data(node));
+        if node < self.servers { data } else { data.join("agent") }
     }
 }
 
