@@ -66,12 +66,10 @@ fn start_with(servers: usize, agents: usize, configure: impl FnOnce(&mut Lab)) -
 
 /// Returns the binary of another commit that the environment `variable` names, or skips the test.
 fn binary_in(variable: &str) -> Option<PathBuf> {
-    let path = std::env::var_os(variable);
-    test_support::check_precondition(
-        path.is_some(),
-        format_args!("requires {variable}; see `scripts/build-commit.sh`"),
-    );
-    Some(fs::canonicalize(path?).expect("the binary exists"))
+    let path = std::env::var_os(variable).unwrap_or_default();
+    let reason = format!("requires {variable}; see `scripts/build-commit.sh`");
+    let is_set = test_support::check_precondition(!path.is_empty(), format_args!("{reason}"));
+    is_set.then(|| fs::canonicalize(path).expect("the binary exists"))
 }
 
 /// Writes a release that `key` has signed, and returns its package. The hook sees `$step`: `preflight`, `trial`, `start` or `command`.
