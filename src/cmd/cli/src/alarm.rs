@@ -1,7 +1,7 @@
 //! `coracle alarm`: lists and disarms store alarms.
 
 use clap::Subcommand;
-use client::{
+use cli_base::{
     CliError,
     cluster::ClusterOptions,
     output::{Output, print_line},

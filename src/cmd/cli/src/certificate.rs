@@ -1,7 +1,7 @@
 //! `coracle certificate`: lists and rotates the cluster's certificates and keys.
 
 use clap::Subcommand;
-use client::{
+use cli_base::{
     CliError,
     cluster::ClusterOptions,
     output::{Output, print_line},

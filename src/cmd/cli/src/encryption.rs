@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use client::{
+use cli_base::{
     CliError,
     cluster::ClusterOptions,
     output::{Output, print_hint, print_line},
-    token,
+    values::parse_ttl,
 };
 use http::{Method, Request};
 use jiff::SignedDuration;
@@ -38,7 +38,7 @@ pub enum Encryption {
     /// every server. If a rotation is already in progress, this waits for that one.
     Rotate {
         /// How long to wait for the rotation to complete; 0 only starts it
-        #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = token::parse_ttl)]
+        #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = parse_ttl)]
         timeout: SignedDuration,
         #[command(flatten)]
         cluster: ClusterOptions,

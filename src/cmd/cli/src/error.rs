@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use client::{CliError, cluster::LocateError};
+use cli_base::{CliError, cluster::LocateError};
+use client::ClientError;
 use daemon::DaemonError;
 
 /// The reason that a subcommand failed.
@@ -11,6 +12,9 @@ pub enum HostError {
     /// A failure that any subcommand can have.
     #[error(transparent)]
     Cli(#[from] CliError),
+    /// A subcommand failed that only needs a cluster's API.
+    #[error(transparent)]
+    Client(#[from] ClientError),
     /// A role failed, or its options are invalid.
     #[error(transparent)]
     Daemon(#[from] DaemonError),

@@ -7,12 +7,12 @@ mod progress;
 use std::{collections::HashMap, path::PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
-use client::{
+use cli_base::{
     cluster::{ClusterOptions, ClusterSelector},
     local_cluster::LocalCluster,
     output::print_line,
-    push,
 };
+use client::push;
 use cri::v1::{
     Image as RuntimeImage, ImageSpec, ImageStatusRequest, ListImagesRequest, RemoveImageRequest,
     image_service_client::ImageServiceClient,

@@ -9,12 +9,13 @@ use std::path::PathBuf;
 
 use apimachinery::SERVERS_EXTENSION;
 use clap::Args;
-use client::{
+use cli_base::{
     CliError,
     cluster::{ClusterOptions, HOME_KUBECONFIG, invalid, user_kubeconfig},
     kubeconfig::{OtherCluster, entry, merge_into},
-    output::{print_hint, print_line, printable},
+    output::{print_hint, print_line},
 };
+use component_base::errors::printable;
 use fs_utils::files;
 use server::Member;
 use yaml::{Mapping, Value};

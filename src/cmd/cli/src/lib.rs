@@ -25,7 +25,8 @@ mod upgrade;
 use std::{ffi::OsString, io::Write, ops::ControlFlow, path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use client::{CliError, Logging, local_cluster::LocalCluster, output::print_error};
+use cli_base::{CliError, Logging, local_cluster::LocalCluster, output::print_error};
+use client::ClientError;
 use component_base::logs;
 use daemon::{Role, block_on, oom_score, open_files};
 
@@ -122,7 +123,8 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
     };
 
     exit(match result {
-        Ok(code) | Err(HostError::Cli(CliError::Exit(code))) => code,
+        Ok(code)
+        | Err(HostError::Cli(CliError::Exit(code)) | HostError::Client(ClientError::Cli(CliError::Exit(code)))) => code,
         Err(error) => {
             print_error(&error);
             1
@@ -141,7 +143,7 @@ fn exit(code: u8) -> ! {
 
 fn run(arguments: impl IntoIterator<Item = OsString>) -> Result<u8, HostError> {
     let (arguments, effective) = parse(arguments)?;
-    client::cluster::set_configured_data_dirs(|| Ok(config::data_dirs(&[Role::Server, Role::Up])?));
+    cli_base::cluster::set_configured_data_dirs(|| Ok(config::data_dirs(&[Role::Server, Role::Up])?));
 
     let text = if daemon::has_journal() { logs::Format::Journal } else { logs::Format::Text };
     arguments.logging.init(text, arguments.command.is_daemon())?;

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use bootstrap_token::JoinRole;
 use clap::{Args, Subcommand};
-use client::{
+use cli_base::{
     CliError,
     cluster::{ClusterOptions, local_server_dir},
     output::{Output, print_hint, print_line},
-    token,
+    values::parse_ttl,
 };
+use client::token;
 use http::{Method, Request};
 use jiff::SignedDuration;
 use serde_json::json;
@@ -30,7 +31,7 @@ pub enum Member {
         /// Name of the new server
         name: String,
         /// Lifetime of the token, such as 30m, 24h or 7d; 0 never expires
-        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = token::parse_ttl)]
+        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = parse_ttl)]
         ttl: SignedDuration,
         #[command(flatten)]
         format: OutputOption,

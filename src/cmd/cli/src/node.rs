@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use client::{
+use cli_base::{
     CliError,
     cluster::{LocateError, admin_kubeconfig, local_server_dir},
     output::print_line,

@@ -3,9 +3,11 @@
 use std::sync::OnceLock;
 
 use clap::Subcommand;
+use cli_base::output::print_line;
+use rollout::database::Catalog;
 
 use crate::{
-    CliError, RestoreOptions,
+    ClientError, RestoreOptions,
     apps::{Apps, Scope},
     channel,
     dashboard::Dashboard,
@@ -15,7 +17,6 @@ use crate::{
     local_ca::LocalCa,
     migrations,
     new::New,
-    output::print_line,
     run::{Deploy, Run},
     secret, site, sql,
     task::Task,
@@ -73,10 +74,10 @@ impl Command {
     }
 
     /// Runs the subcommand. The caller implements `coracle kv restore` and `coracle sql restore`.
-    pub async fn run<E: From<CliError>>(
+    pub async fn run<E: From<ClientError>>(
         self,
         restore_store: impl AsyncFnOnce(&kv::Store, &Scope, &RestoreOptions) -> Result<(), E>,
-        restore_database: impl AsyncFnOnce(&sql::Catalog, &Scope, &str, &RestoreOptions) -> Result<(), E>,
+        restore_database: impl AsyncFnOnce(&Catalog, &Scope, &str, &RestoreOptions) -> Result<(), E>,
     ) -> Result<(), E> {
         match self {
             Self::New(command) => command.run()?,

@@ -7,25 +7,28 @@ use std::{
 };
 
 use clap::Args;
+use cli_base::{
+    cluster::ClusterOptions,
+    output::{print_hint, print_line},
+    platform::{self, BROWSER},
+    shutdown,
+};
 use component_base::OsEntropy;
 use futures::FutureExt;
 use guest_data_client::keyvalue;
 use http::StatusCode;
 use pod_annotations::key_value::{DEFAULT_STORE, app_store};
+use rollout::{
+    app::{App, Routes, data::Location},
+    database::Catalog,
+};
 use serde_json::json;
 use tempfile::TempPath;
 use tokio::process::Command;
 
 use crate::{
-    CliError,
-    apps::{App, AppError, Routes, data::Location},
-    cluster::ClusterOptions,
-    dead_letters,
+    ClientError, dead_letters,
     kv::{KvError, Store},
-    output::{print_hint, print_line},
-    platform::{self, BROWSER},
-    shutdown,
-    sql::Catalog,
 };
 
 /// The page polls the number of keys, and counting reads them all.
@@ -46,7 +49,7 @@ pub struct Dashboard {
 
 impl Dashboard {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         ::dashboard::check_available()?;
         let client = self.cluster.client()?;
         // An unreachable cluster or an expired credential is easier to act on in the terminal.
@@ -136,7 +139,7 @@ async fn describe_data(client: kube::Client, namespace: String, workload: String
 async fn list_urls(client: kube::Client, namespace: String, workload: String) -> ::dashboard::QueryResult {
     match tokio::try_join!(App::get(&client, &namespace, &workload), Routes::read(&client, Some(&namespace))) {
         Ok((app, routes)) => Ok(json!({"uid": app.uid, "urls": routes.urls(&app)})),
-        Err(CliError::App(AppError::NotFound { .. })) => Ok(json!({"urls": []})),
+        Err(rollout::Error::NotFound { .. }) => Ok(json!({"urls": []})),
         Err(error) => Err(unavailable(&error)),
     }
 }

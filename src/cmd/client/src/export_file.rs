@@ -6,9 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use cli_base::CliError;
 use tempfile::NamedTempFile;
-
-use crate::CliError;
 
 /// A hidden file beside the target, with mode 0600. Dropping it deletes the file.
 pub struct ExportFile {

@@ -4,6 +4,12 @@ use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use api_client::Reflector;
 use clap::Args;
+use cli_base::{
+    CliError,
+    cluster::ClusterOptions,
+    output::{print_hint, print_line},
+};
+use component_base::errors::printable;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::{
@@ -14,11 +20,7 @@ use kube::{
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::{
-    CliError,
-    cluster::ClusterOptions,
-    output::{print_hint, print_line, printable},
-};
+use crate::ClientError;
 
 /// The ConfigMap in which the ingress controller publishes the CA.
 const NAMESPACE: &str = "kube-public";
@@ -41,12 +43,12 @@ pub struct LocalCa {
 
 impl LocalCa {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         let data = read_or_request(self.cluster.client()?).await?;
         let problem = data.get(PROBLEM_KEY).map(|problem| printable(problem));
         let Some(certificate) = data.get(CERTIFICATE_KEY) else {
             let cause = problem.unwrap_or_else(|| format!("ConfigMap {NAMESPACE}/{NAME} has no {CERTIFICATE_KEY}"));
-            return Err(CliError::LocalCa(cause));
+            return Err(ClientError::LocalCa(cause));
         };
 
         if let Some(problem) = problem {
@@ -61,7 +63,7 @@ impl LocalCa {
 }
 
 /// Returns the data of the ConfigMap. Every user may read it, but only an administrator can request a CA that no host needs yet.
-async fn read_or_request(client: Client) -> Result<BTreeMap<String, String>, CliError> {
+async fn read_or_request(client: Client) -> Result<BTreeMap<String, String>, ClientError> {
     let config_maps = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
     if let Some(config_map) = config_maps.get_opt(NAME).await? {
         return Ok(config_map.data.unwrap_or_default());
@@ -72,7 +74,7 @@ async fn read_or_request(client: Client) -> Result<BTreeMap<String, String>, Cli
         Ok(_) => {}
         Err(kube::Error::Api(status)) if status.code == 403 => {
             let cause = "it does not exist yet; deploy an app with --host, or run this as an administrator";
-            return Err(CliError::LocalCa(cause.to_owned()));
+            return Err(ClientError::LocalCa(cause.to_owned()));
         }
         Err(error) => return Err(error.into()),
     }
@@ -80,6 +82,6 @@ async fn read_or_request(client: Client) -> Result<BTreeMap<String, String>, Cli
     let by_name = Config::default().fields(&format!("metadata.name={NAME}"));
     let mut created = Reflector::new(config_maps, by_name, |config_map| config_map.data.clone()).into_applied();
     timeout(CREATION_TIMEOUT, created.next()).await.ok().flatten().ok_or_else(|| {
-        CliError::LocalCa("no server has created it; check their version and --ingress-controller".to_owned())
+        ClientError::LocalCa("no server has created it; check their version and --ingress-controller".to_owned())
     })
 }

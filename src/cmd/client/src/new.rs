@@ -6,8 +6,10 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
+use cli_base::{CliError, output::print_hint};
+use project::values;
 
-use crate::{CliError, output::print_hint, values};
+use crate::ClientError;
 
 /// Arguments of `coracle new`.
 #[derive(Debug, Args)]
@@ -102,7 +104,7 @@ impl Template {
 
 impl New {
     /// Runs the subcommand.
-    pub fn run(self) -> Result<(), CliError> {
+    pub fn run(self) -> Result<(), ClientError> {
         create(&self.directory, self.template)?;
         let dir = self.directory.display();
         let commands = match self.template {
@@ -115,7 +117,7 @@ impl New {
     }
 }
 
-fn create(dir: &Path, template: Template) -> Result<(), CliError> {
+fn create(dir: &Path, template: Template) -> Result<(), ClientError> {
     let absolute = std::path::absolute(dir).map_err(CliError::file(dir))?;
     let name = absolute.file_name().unwrap_or_default().to_string_lossy();
     let name = values::app_name(&name.to_ascii_lowercase().replace('_', "-"))
@@ -139,7 +141,7 @@ fn rename(content: &str, from: &str, to: &str) -> String {
 }
 
 /// Accepts a directory that is missing or contains only a Git repository.
-fn ensure_empty(dir: &Path) -> Result<(), CliError> {
+fn ensure_empty(dir: &Path) -> Result<(), ClientError> {
     let mut entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(CliError::file(dir))?,
@@ -147,7 +149,7 @@ fn ensure_empty(dir: &Path) -> Result<(), CliError> {
     if entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == ".git")) {
         return Ok(());
     }
-    Err(CliError::ProjectDirNotEmpty(dir.to_owned()))
+    Err(ClientError::ProjectDirNotEmpty(dir.to_owned()))
 }
 
 #[cfg(test)]
@@ -172,7 +174,7 @@ mod tests {
             let project = dir.path().join("shop");
             create(&project, *template).unwrap();
 
-            let file = crate::project_file::ProjectFile::read(&project.join("coracle.toml"), None).unwrap();
+            let file = project::file::ProjectFile::read(&project.join("coracle.toml"), None).unwrap();
             assert_eq!(file.name.as_deref(), Some("shop"), "{template:?}");
             let is_adapted = matches!(template, Template::Javascript | Template::Python | Template::Go);
             assert!(file.settings.health.is_some() || is_adapted, "{template:?}");
@@ -186,7 +188,7 @@ mod tests {
             let project = dir.path().join("shop");
             create(&project, *template).unwrap();
 
-            let file = crate::project_file::ProjectFile::read(&project.join("coracle.toml"), None).unwrap();
+            let file = project::file::ProjectFile::read(&project.join("coracle.toml"), None).unwrap();
             assert_eq!(file.settings.service_links, Some(false), "{template:?}");
         }
     }

@@ -6,12 +6,13 @@ use std::{
     thread,
 };
 
-use tokio::sync::mpsc;
-
-use crate::{
+use cli_base::{
     CliError,
     output::{print_error, print_hint},
 };
+use tokio::sync::mpsc;
+
+use crate::ClientError;
 
 /// The number of lines that are read ahead of the interpreter.
 const QUEUED_LINES_MAX: usize = 64;
@@ -25,7 +26,7 @@ pub(crate) trait Interpreter {
     fn prompt(&self) -> String;
 
     /// Runs a line, which includes its terminator. `Break` ends the session.
-    async fn run_line(&mut self, line: &str) -> Result<ControlFlow<()>, CliError>;
+    async fn run_line(&mut self, line: &str) -> Result<ControlFlow<()>, ClientError>;
 }
 
 /// Whether standard input is a terminal instead of a script.
@@ -34,7 +35,7 @@ pub fn is_interactive() -> bool {
 }
 
 /// Runs the lines of standard input. A script stops at its first error, and a terminal continues.
-pub(crate) async fn run<I: Interpreter>(interpreter: &mut I) -> Result<(), CliError> {
+pub(crate) async fn run<I: Interpreter>(interpreter: &mut I) -> Result<(), ClientError> {
     let is_interactive = is_interactive();
     if is_interactive {
         print_hint(I::GREETING);

@@ -2,7 +2,14 @@
 
 use std::collections::HashSet;
 
+use api_client::RequestError;
 use clap::{Args, Subcommand};
+use cli_base::{
+    CliError,
+    cluster::{ClusterOptions, invalid},
+    output::{print_hint, print_line},
+    values,
+};
 use component_base::{Entropy, OsEntropy};
 use fleet::{Channel, LOCAL_HOLD, LOCAL_STATE, Site, SiteTemplate, protocol::PROXY_PATH};
 use k8s_openapi::{
@@ -17,13 +24,7 @@ use kube::{
 use oci::Digest;
 use serde_json::{Value, json};
 
-use crate::{
-    CliError,
-    cluster::{ClusterOptions, invalid},
-    output::{print_hint, print_line},
-    push::registry,
-    values,
-};
+use crate::{ClientError, push::registry};
 
 const MANAGER: &str = "coracle";
 const ESTABLISH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
@@ -80,7 +81,7 @@ pub struct Hold {
 
 impl Command {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         match self {
             Self::Follow { channel, sites, cluster } => {
                 let follow = |site: &Site| {
@@ -109,7 +110,7 @@ impl Command {
 
 impl Selection {
     /// Merges the result of `spec` into each site's. No site is changed if one of the names is unknown.
-    async fn patch(&self, client: &Client, spec: impl Fn(&Site) -> Value, result: &str) -> Result<(), CliError> {
+    async fn patch(&self, client: &Client, spec: impl Fn(&Site) -> Value, result: &str) -> Result<(), ClientError> {
         let api = Api::<Site>::all(client.clone());
         let mut sites = match &self.selector {
             Some(selector) => api.list(&ListParams::default().labels(selector)).await?.items,
@@ -119,7 +120,9 @@ impl Selection {
             sites.push(api.get(name).await?);
         }
         if sites.is_empty() {
-            return Err(CliError::Usage("no site is selected; name one, or pass a --selector that matches".to_owned()));
+            return Err(
+                CliError::Usage("no site is selected; name one, or pass a --selector that matches".to_owned()).into()
+            );
         }
 
         for mut site in sites {
@@ -138,10 +141,12 @@ impl Selection {
 }
 
 /// Makes the cluster a hub, and checks that it would accept the Sites of a token. A site enrolls unattended.
-pub(crate) async fn prepare_hub(client: &Client, template: &SiteTemplate) -> Result<(), CliError> {
+pub(crate) async fn prepare_hub(client: &Client, template: &SiteTemplate) -> Result<(), ClientError> {
     let mut names = HashSet::new();
     if let Some(second) = template.channels.iter().find(|channel| !names.insert(&channel.name)) {
-        return Err(CliError::Usage(format!("--channel names {} twice; a site follows one tag of it", second.name)));
+        return Err(
+            CliError::Usage(format!("--channel names {} twice; a site follows one tag of it", second.name)).into()
+        );
     }
 
     install_crd(client).await?;
@@ -152,22 +157,22 @@ pub(crate) async fn prepare_hub(client: &Client, template: &SiteTemplate) -> Res
     Ok(())
 }
 
-async fn install_crd(client: &Client) -> Result<(), CliError> {
+async fn install_crd(client: &Client) -> Result<(), ClientError> {
     let api = Api::<CustomResourceDefinition>::all(client.clone());
     let crd: Value = serde_json::from_str(Site::CRD).expect("the embedded CRD is JSON");
     api.patch(Site::CRD_NAME, &PatchParams::apply(MANAGER).force(), &Patch::Apply(crd)).await?;
 
     match tokio::time::timeout(ESTABLISH_TIMEOUT, await_condition(api, Site::CRD_NAME, is_crd_established())).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(CliError::Rejected(error.to_string())),
-        Err(_) => Err(CliError::Timeout(ESTABLISH_TIMEOUT)),
+        Ok(Err(error)) => Err(RequestError::Rejected(error.to_string()).into()),
+        Err(_) => Err(CliError::Timeout(ESTABLISH_TIMEOUT).into()),
     }
 }
 
-async fn hold_on_site(client: &Client, is_held: bool) -> Result<(), CliError> {
+async fn hold_on_site(client: &Client, is_held: bool) -> Result<(), ClientError> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), "kube-system");
     if api.get_opt(LOCAL_STATE).await?.is_none() {
-        return Err(CliError::Usage("this cluster is not a site; on a hub, name the sites instead".to_owned()));
+        return Err(CliError::Usage("this cluster is not a site; on a hub, name the sites instead".to_owned()).into());
     }
 
     if is_held {
@@ -180,7 +185,7 @@ async fn hold_on_site(client: &Client, is_held: bool) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn print_kubeconfig(cluster: &ClusterOptions, site: &str) -> Result<(), CliError> {
+async fn print_kubeconfig(cluster: &ClusterOptions, site: &str) -> Result<(), ClientError> {
     cluster.reject_site()?;
     match Api::<Site>::all(cluster.client()?).get(site).await {
         // A user may have access to a site without access to its object.

@@ -3,11 +3,11 @@
 use std::{env, panic, process::ExitCode, thread};
 
 use clap::{CommandFactory, Parser, Subcommand};
+use cli_base::{CliError, Logging, output::print_error};
 use component_base::logs;
+use rollout::database::Catalog;
 
-use crate::{
-    About, CliError, Logging, RestoreOptions, Scope, help, kv::Store, output::print_error, push, sql::Catalog,
-};
+use crate::{About, ClientError, RestoreOptions, Scope, help, kv::Store, push};
 
 /// The subcommands that only the full binary has.
 #[rustfmt::skip]
@@ -54,12 +54,12 @@ enum Image {
 pub fn main() -> ExitCode {
     let result = match thread::Builder::new().stack_size(STACK_BYTES).spawn(run) {
         Ok(thread) => thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload)),
-        Err(source) => Err(CliError::System { action: "start a thread", source }),
+        Err(source) => Err(CliError::System { action: "start a thread", source }.into()),
     };
 
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(CliError::Exit(code)) => code.into(),
+        Err(ClientError::Cli(CliError::Exit(code))) => code.into(),
         Err(error) => {
             print_error(&error);
             ExitCode::FAILURE
@@ -73,10 +73,10 @@ pub fn host_command(words: &[&str]) -> Option<&'static str> {
     HOST_COMMANDS.iter().copied().find(|command| words.starts_with(&Vec::from_iter(command.split(' '))))
 }
 
-fn run() -> Result<(), CliError> {
+fn run() -> Result<(), ClientError> {
     let words = Vec::from_iter(env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()));
     if let Some(command) = host_command(&Vec::from_iter(words.iter().map(String::as_str))) {
-        return Err(CliError::NeedsHost(command));
+        return Err(ClientError::NeedsHost(command));
     }
 
     let Arguments { logging, command } = Arguments::parse();
@@ -93,7 +93,7 @@ fn run() -> Result<(), CliError> {
 }
 
 impl Command {
-    async fn run(self) -> Result<(), CliError> {
+    async fn run(self) -> Result<(), ClientError> {
         match self {
             Self::Shared(command) => command.run(restore_store, restore_database).await,
             Self::Image(command) => {
@@ -108,12 +108,12 @@ impl Command {
     }
 }
 
-async fn restore_store(_: &Store, _: &Scope, _: &RestoreOptions) -> Result<(), CliError> {
-    Err(CliError::NeedsHost("kv restore"))
+async fn restore_store(_: &Store, _: &Scope, _: &RestoreOptions) -> Result<(), ClientError> {
+    Err(ClientError::NeedsHost("kv restore"))
 }
 
-async fn restore_database(_: &Catalog, _: &Scope, _: &str, _: &RestoreOptions) -> Result<(), CliError> {
-    Err(CliError::NeedsHost("sql restore"))
+async fn restore_database(_: &Catalog, _: &Scope, _: &str, _: &RestoreOptions) -> Result<(), ClientError> {
+    Err(ClientError::NeedsHost("sql restore"))
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use std::iter;
 
-use crate::output::{print_line, printable};
+use cli_base::output::print_line;
+use component_base::errors::printable;
 
 /// A longer cell shifts the rest of its own row, instead of padding all other rows.
 const WIDTH_MAX: usize = 256;

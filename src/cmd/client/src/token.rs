@@ -4,6 +4,13 @@ use std::collections::BTreeMap;
 
 use bootstrap_token::{JoinRole, JoinToken, TokenRecord};
 use clap::{Subcommand, ValueEnum};
+use cli_base::{
+    CliError,
+    cluster::ClusterOptions,
+    heading,
+    output::{Output, print_line},
+    values::{self, parse_ttl},
+};
 use component_base::{Clock, OsEntropy, SystemClock};
 use fleet::{Channel, SiteTemplate};
 use jiff::{SignedDuration, Timestamp};
@@ -14,13 +21,7 @@ use kube::{
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use crate::{
-    CliError,
-    cluster::ClusterOptions,
-    heading,
-    output::{Output, print_line},
-    site, values,
-};
+use crate::{ClientError, site};
 
 /// The ConfigMap in `kube-system` that contains the cluster CA.
 const CA_CONFIG_MAP: &str = "extension-apiserver-authentication";
@@ -93,7 +94,7 @@ pub enum Role {
 
 impl Token {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         match self {
             Self::Create { role, ttl, description, channel, label, cluster } => {
                 let client = cluster.client()?;
@@ -104,7 +105,7 @@ impl Token {
                         (JoinRole::Site, Some(&template))
                     }
                     _ if template != SiteTemplate::default() => {
-                        return Err(CliError::Usage("--channel and --label need --role site".to_owned()));
+                        return Err(CliError::Usage("--channel and --label need --role site".to_owned()).into());
                     }
                     Role::Server => (JoinRole::Server, None),
                     Role::Agent => (JoinRole::Agent, None),
@@ -134,7 +135,7 @@ pub async fn create(
     description: String,
     member: Option<String>,
     template: Option<&SiteTemplate>,
-) -> Result<JoinToken, CliError> {
+) -> Result<JoinToken, ClientError> {
     let ca_der = cluster_ca(client.clone()).await?;
     let token = JoinToken::generate(&OsEntropy, &ca_der);
     let mut record = TokenRecord::new(&token, role, expiration(SystemClock.now(), ttl)?, description, &OsEntropy);
@@ -157,7 +158,7 @@ pub async fn create(
 }
 
 /// Fetches the cluster CA certificate (DER).
-async fn cluster_ca(client: kube::Client) -> Result<Vec<u8>, CliError> {
+async fn cluster_ca(client: kube::Client) -> Result<Vec<u8>, ClientError> {
     let map = Api::<ConfigMap>::namespaced(client, "kube-system").get(CA_CONFIG_MAP).await?;
     let pem = map.data.as_ref().and_then(|data| data.get("client-ca-file"));
     let pem = pem.ok_or(TokenError::MissingCa)?;
@@ -165,7 +166,7 @@ async fn cluster_ca(client: kube::Client) -> Result<Vec<u8>, CliError> {
     Ok(der.to_vec())
 }
 
-async fn list(output: Output, cluster: &ClusterOptions) -> Result<(), CliError> {
+async fn list(output: Output, cluster: &ClusterOptions) -> Result<(), ClientError> {
     let params = ListParams::default().fields(&format!("type={}", bootstrap_token::SECRET_TYPE));
     let tokens = secrets(cluster.client()?).list(&params).await?;
     let now = SystemClock.now();
@@ -177,7 +178,7 @@ async fn list(output: Output, cluster: &ClusterOptions) -> Result<(), CliError> 
     Ok(())
 }
 
-async fn delete(id: &str, cluster: &ClusterOptions) -> Result<(), CliError> {
+async fn delete(id: &str, cluster: &ClusterOptions) -> Result<(), ClientError> {
     // Accept a whole token as well as its ID.
     let id = id.parse::<JoinToken>().map_or_else(|_| id.to_owned(), |token| token.id().to_owned());
     let name = format!("{}{id}", bootstrap_token::SECRET_PREFIX);
@@ -250,36 +251,13 @@ fn table(rows: &[Row]) -> Vec<String> {
     std::iter::once(head).chain(rows).collect()
 }
 
-/// Parses a TTL: a positive integer followed by `s`, `m`, `h` or `d`, or `0` for no expiry.
-///
-/// # Errors
-/// Fails on any other format, and on overflow.
-pub fn parse_ttl(text: &str) -> Result<SignedDuration, String> {
-    let error = || format!("invalid duration {text:?}: expected a value like 30m, 24h or 7d, or 0 for no expiry");
-    if text == "0" {
-        return Ok(SignedDuration::ZERO);
-    }
-
-    let unit = text.chars().next_back().ok_or_else(error)?;
-    let number: i64 =
-        text[..text.len() - unit.len_utf8()].parse().ok().filter(|number| *number > 0).ok_or_else(error)?;
-    let seconds = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 3600,
-        'd' => 86_400,
-        _ => return Err(error()),
-    };
-    number.checked_mul(seconds).map(SignedDuration::from_secs).ok_or_else(error)
-}
-
 /// Returns the expiry, in whole seconds, of a token created at `now`.
-fn expiration(now: Timestamp, ttl: SignedDuration) -> Result<Option<Timestamp>, CliError> {
+fn expiration(now: Timestamp, ttl: SignedDuration) -> Result<Option<Timestamp>, ClientError> {
     if ttl.is_zero() {
         return Ok(None);
     }
     let end = now.as_second().checked_add(ttl.as_secs()).and_then(|second| Timestamp::from_second(second).ok());
-    end.map(Some).ok_or_else(|| CliError::Usage("--ttl is too large; use 0 for no expiry".to_owned()))
+    end.map(Some).ok_or_else(|| CliError::Usage("--ttl is too large; use 0 for no expiry".to_owned()).into())
 }
 
 #[cfg(test)]

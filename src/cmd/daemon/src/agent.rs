@@ -8,12 +8,11 @@ use std::{
     time::Duration,
 };
 
-use ::agent::{AgentError, Credentials, DataDir, Identity, JoinConfig};
-use ::runtime::{HostLimits, PoolSize};
+use agent::{AgentError, Credentials, DataDir, Identity, JoinConfig};
 use api_client::pool::{Address, Servers};
 use bootstrap_token::JoinToken;
 use clap::{ArgAction, Args};
-use client::{
+use cli_base::{
     CliError, cluster::ConnectionSettings, heading, output::print_line, process::current_executable,
     shutdown::Shutdown, values,
 };
@@ -21,6 +20,7 @@ use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{OsEntropy, SystemClock};
 use fs_utils::{data_dir, disk_budget::DiskBudget};
 use futures::FutureExt;
+use runtime::{HostLimits, PoolSize};
 use runtime_ipc::{NetworkPlugins, RuntimeConfig};
 
 use crate::{

@@ -72,7 +72,7 @@ pub fn enable_huge_pages() {
 mod tests {
     use std::{fs, hint::black_box, os::unix::fs::FileExt};
 
-    use client::CliError;
+    use cli_base::CliError;
 
     use crate::executor::block_on;
 

@@ -1,6 +1,7 @@
 //! The error of a long-running subcommand.
 
-use client::{CliError, host_cluster::ACCESS_COMMAND};
+use api_client::ACCESS_COMMAND;
+use cli_base::CliError;
 
 /// The reason that a role or the runtime failed.
 #[derive(Debug, thiserror::Error)]

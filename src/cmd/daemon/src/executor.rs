@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use client::CliError;
+use cli_base::CliError;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Runs a subcommand's future on a new tokio runtime.

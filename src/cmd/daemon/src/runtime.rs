@@ -10,12 +10,12 @@ use std::{
     sync::Arc,
 };
 
-use ::runtime::{NetworkConfig, Plugins, PoolSize};
 use clap::{Args, Subcommand, ValueEnum};
-use client::{CliError, heading, output::print_error, shutdown};
+use cli_base::{CliError, heading, output::print_error, shutdown};
 use component_base::{OsEntropy, SystemClock, failpoint};
 use fs_utils::disk_budget::DiskBudget;
 use images::{Compiler, Registries};
+use runtime::{NetworkConfig, Plugins, PoolSize};
 use runtime_ipc::{NetworkPlugins, RuntimeConfig};
 use wasm_compiler::Cranelift;
 

@@ -6,14 +6,14 @@ use std::{
     sync::Arc,
 };
 
-use ::server::{Config, FailoverConfig, Join};
 use api_client::pool::{Address, DEFAULT_PORT, Servers};
 use clap::{ArgAction, Args};
-use client::{CliError, heading, output::print_line, shutdown::Shutdown, values};
+use cli_base::{CliError, heading, output::print_line, shutdown::Shutdown, values};
 use cluster_network::node::FALLBACK_NODE_IP;
 use component_base::{OsEntropy, SystemClock};
 use fs_utils::{data_dir, disk_budget::DiskBudget};
 use futures::FutureExt;
+use server::{Config, FailoverConfig, Join};
 
 use crate::{
     DaemonError,
@@ -256,7 +256,7 @@ impl Server {
         let config = self.options.config(Host { addresses, ..Host::default() })?;
         let server = ::server::Server::start(config, shutdown.boxed()).await?;
         if self.options.merge_kubeconfig {
-            client::kubeconfig::merge(server.admin_kubeconfig())?;
+            cli_base::kubeconfig::merge(server.admin_kubeconfig())?;
         }
         Ok(server)
     }

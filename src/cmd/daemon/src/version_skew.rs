@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use client::cluster::ConnectionSettings;
+use cli_base::cluster::ConnectionSettings;
 use component_helpers::version_skew::{self, TooOld};
 use cri::v1::VersionRequest;
 use fs_utils::data_dir;

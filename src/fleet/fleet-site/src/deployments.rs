@@ -2,21 +2,17 @@
 
 use std::time::Duration;
 
-use client::UnattendedRollout;
+use component_base::errors::printable;
 use futures::future::try_join_all;
 use k8s_openapi::api::apps::v1::Deployment;
 use manifest_file::Manifest;
+use rollout::{AppClient, Event, Reporter, UnattendedRollout};
 use tower::BoxError;
 
 use crate::Site;
 
 /// A Pod that cannot be scheduled this soon after the leader's start is no failure, because the nodes may be booting too.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Sends the progress of rollouts to the log.
-pub fn log_progress() {
-    client::output::redirect_hints(|line| tracing::info!("{line}"));
-}
 
 /// The Deployments of a version, whose release commands have succeeded.
 pub struct Deployments(Vec<UnattendedRollout>);
@@ -29,8 +25,15 @@ impl Deployments {
         for manifest in workloads.iter().filter(|it| it.kind == "Deployment" && it.api_version == "apps/v1") {
             // The API server rejects an invalid one, with a better message.
             let Some(mut deployment) = parse(manifest) else { continue };
-            deployment.metadata.namespace.get_or_insert_with(|| "default".to_owned());
-            rollouts.push(UnattendedRollout::prepare(&site.client, &deployment, timeout, node_ready_by).await?);
+            let namespace = deployment.metadata.namespace.get_or_insert_with(|| "default".to_owned());
+            let app = AppClient::new(site.client.clone(), namespace, &manifest.name, Reporter::new(log));
+            match UnattendedRollout::prepare(&app, &deployment, timeout, node_ready_by).await {
+                // The reader is at the hub, where the command would set the hub's own secret.
+                Err(missing @ rollout::Error::MissingSecrets { .. }) => {
+                    return Err(format!("{missing} at the site, or with --site").into());
+                }
+                rollout => rollouts.push(rollout?),
+            }
         }
         Ok(Self(rollouts))
     }
@@ -39,6 +42,15 @@ impl Deployments {
     pub async fn wait(self) -> Result<(), BoxError> {
         try_join_all(self.0.into_iter().map(UnattendedRollout::wait)).await?;
         Ok(())
+    }
+}
+
+/// The spans of the channel and of the rollout name the subject of each line.
+fn log(event: Event) {
+    match event {
+        Event::Progress(progress) => tracing::info!("{}", printable(&progress.to_string())),
+        Event::Warning(warning) => tracing::warn!("{}", printable(&warning.to_string())),
+        Event::Log(_, line) => tracing::info!("{}", printable(String::from_utf8_lossy(&line).trim_end())),
     }
 }
 

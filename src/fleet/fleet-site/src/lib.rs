@@ -85,8 +85,6 @@ struct Site {
 
 /// Follows the hub until the future is dropped. `api` must have the registry mounted.
 pub fn run(config: Config, api: ApiServer, store: RaftStore, tasks: Tasks) -> BoxFuture<'static, ()> {
-    deployments::log_progress();
-
     let site = Arc::new(Site {
         config,
         client: Client::new(api.client_for(administrator("coracle:site".to_owned())), "default"),

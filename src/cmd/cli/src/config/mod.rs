@@ -19,7 +19,7 @@ use clap::{
     error::{ContextKind, ErrorKind},
     parser::ValueSource,
 };
-use client::CliError;
+use cli_base::CliError;
 use daemon::{ConfigFile, DEFAULT_FILE, Role};
 
 pub use self::{file::ConfigError, options::OptionCatalog};

@@ -1,7 +1,7 @@
 //! `coracle config show`: prints the effective options of a subcommand.
 
 use clap::{Args, Subcommand, ValueEnum};
-use client::output::print_line;
+use cli_base::output::print_line;
 use daemon::{Agent, Role, Server, Up};
 use serde_json::{Value, json};
 

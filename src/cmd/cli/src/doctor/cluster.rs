@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use client::{
+use api_client::RequestError;
+use cli_base::{
     CliError,
     cluster::{ClusterOptions, LocateError},
     local_cluster::LocalCluster,
@@ -135,7 +136,7 @@ pub fn run<T>(
 ) {
     match response {
         Ok(response) => check(response, report),
-        Err(CliError::Cluster(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => {
+        Err(CliError::Request(RequestError::Other(kube::Error::Api(status)))) if matches!(status.code, 403 | 404) => {
             report.skip(name, status.message);
         }
         Err(error) => report.add(name, Status::Fail, error_chain(&error)).fix("see the servers' logs"),
@@ -145,7 +146,7 @@ pub fn run<T>(
 pub async fn with_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, CliError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         // The usual conversion drops the status code.
-        Ok(Err(error @ kube::Error::Api(_))) => Err(CliError::Cluster(error)),
+        Ok(Err(error @ kube::Error::Api(_))) => Err(RequestError::Other(error).into()),
         Ok(response) => Ok(response?),
         Err(_) => Err(CliError::Timeout(REQUEST_TIMEOUT)),
     }

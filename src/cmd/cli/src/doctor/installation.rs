@@ -6,7 +6,7 @@ use std::{
 };
 
 use agent::{DataDir, Identity};
-use client::{cluster::admin_kubeconfig, host_cluster::HostCluster, local_cluster::LocalCluster};
+use cli_base::{cluster::admin_kubeconfig, host_cluster::HostCluster, local_cluster::LocalCluster};
 use daemon::{AgentOptions, Role, ServerOptions};
 use fs_utils::data_dir;
 

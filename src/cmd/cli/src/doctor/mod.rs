@@ -18,7 +18,7 @@ mod sync_latency;
 use std::path::PathBuf;
 
 use clap::Args;
-use client::{
+use cli_base::{
     CliError,
     cluster::ClusterSelector,
     output::{Output, print_line},

@@ -5,8 +5,8 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
 };
 
-use api_client::pool::DEFAULT_PORT;
-use client::host_cluster::{ACCESS_COMMAND, HostCluster};
+use api_client::{ACCESS_COMMAND, pool::DEFAULT_PORT};
+use cli_base::host_cluster::HostCluster;
 use cluster_network::{ClusterNetwork, Datapath};
 use daemon::network::host::{Host, check_kernel_datapath};
 use fs_utils::data_dir;

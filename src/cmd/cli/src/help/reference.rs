@@ -1,10 +1,8 @@
 //! Generates `docs/reference/cli.md` from the clap definitions.
 
 use clap::{Arg, Args, Command, builder::StyledStr};
-use client::{
-    cluster::ClusterOptions,
-    help::{examples_of, join},
-};
+use cli_base::cluster::ClusterOptions;
+use client::help::{examples_of, join};
 use daemon::Role;
 
 use super::tests::visible_commands;

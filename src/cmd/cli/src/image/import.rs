@@ -8,12 +8,12 @@ use std::{
 };
 
 use clap::Args;
-use client::{
+use cli_base::{
     CliError,
     cluster::ClusterSelector,
     output::{print_hint, print_line},
-    push,
 };
+use client::push;
 use cri::v1::ImageFsInfoRequest;
 use images::blobs::Blobs;
 use runtime_ipc::{import::import_images, protocol::ImportedImage, rpc::CallError};

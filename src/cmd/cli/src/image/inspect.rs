@@ -3,11 +3,9 @@
 use std::{collections::BTreeMap, path::Path};
 
 use clap::Args;
-use client::{
-    CliError,
-    output::{print_line, printable},
-};
-use component_base::errors::error_chain;
+use cli_base::output::print_line;
+use client::ClientError;
+use component_base::errors::{error_chain, printable};
 use images::{Format, Interface, Kind, package::Artifact};
 use serde::Serialize;
 
@@ -55,7 +53,7 @@ impl Inspect {
         let target = &self.target;
         let path = Path::new(&self.target);
         if path.exists() || target.starts_with(['.', '/']) || target.ends_with(".wasm") || target.ends_with(".toml") {
-            return Ok(Report::of_artifact(&Artifact::from_path(path).map_err(CliError::from)?));
+            return Ok(Report::of_artifact(&Artifact::from_path(path).map_err(ClientError::from)?));
         }
 
         let reports = Report::of_image(&mut self.node.images().await?, target).await?;

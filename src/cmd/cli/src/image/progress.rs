@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use client::output::print_hint;
+use cli_base::output::print_hint;
 use cri::{PullProgress, labels};
 use indicatif::{ProgressBar, ProgressFinish};
 

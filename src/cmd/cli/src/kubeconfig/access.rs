@@ -6,7 +6,8 @@
 
 use std::fmt::Debug;
 
-use client::CliError;
+use api_client::RequestError;
+use cli_base::CliError;
 use jiff::SignedDuration;
 use k8s_openapi::api::{
     authentication::v1::TokenRequest,
@@ -119,7 +120,7 @@ impl Grant<'_> {
 
         let field = |name: &str| response["status"][name].as_str().map(str::to_owned);
         let issued = field("token").zip(field("expirationTimestamp"));
-        issued.ok_or_else(|| CliError::Rejected("it issued no token".to_owned()))
+        issued.ok_or_else(|| RequestError::Rejected("it issued no token".to_owned()).into())
     }
 
     /// Returns the names of the user's other grants.

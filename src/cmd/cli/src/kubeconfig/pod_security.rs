@@ -1,6 +1,7 @@
 //! Keeps the Pods of a granted namespace from controlling their nodes.
 
-use client::{CliError, output::print_hint};
+use api_client::RequestError;
+use cli_base::{CliError, output::print_hint};
 use http::{Request, header};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::{
@@ -54,7 +55,9 @@ async fn dry_run_warnings(client: &Client, namespace: &str, patch: &Value) -> Re
         .body(patch.to_string().into_bytes().into())?;
     let response = client.send(request).await?;
     if !response.status().is_success() {
-        return Err(CliError::Rejected(format!("labelling namespace {namespace} gives {}", response.status())));
+        return Err(
+            RequestError::Rejected(format!("labelling namespace {namespace} gives {}", response.status())).into()
+        );
     }
 
     let warnings = response.headers().get_all(header::WARNING).iter().filter_map(|value| value.to_str().ok());

@@ -3,11 +3,10 @@
 use std::{net::SocketAddr, ops::RangeInclusive};
 
 use clap::{ArgGroup, Args};
-use client::{
+use cli_base::{
     cluster::{ClusterOptions, invalid},
     output::{print_hint, print_line},
-    token::parse_ttl,
-    values,
+    values::{self, parse_ttl},
 };
 use http::Uri;
 use jiff::SignedDuration;

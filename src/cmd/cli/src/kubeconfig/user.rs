@@ -2,7 +2,7 @@
 
 use std::{ffi::CString, io};
 
-use client::host_cluster::ACCESS_COMMAND;
+use api_client::ACCESS_COMMAND;
 use nix::unistd::{User, geteuid, initgroups, setresgid, setresuid};
 
 /// The reason that a kubeconfig cannot be written for a user.

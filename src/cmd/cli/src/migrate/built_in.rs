@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use api_client::ObjectKey;
 use apimachinery::{cidr::IpNet, json::str_field};
-use client::CliError;
+use cli_base::CliError;
 use component_base::{Clock, SystemClock};
 use ingress_controller::{Preview, Settings};
 use serde_json::Value;
@@ -99,7 +99,7 @@ fn add_aliases(site: &Site, configuration: &mut Configuration) {
 
     let classes = site.all(GATEWAY_GROUP, "Gateway").map(|gateway| str_field(gateway.spec(), "gatewayClassName"));
     let classes: BTreeSet<&str> =
-        classes.filter(|name| *name != OWN_CLASS && client::values::name(name).is_ok()).collect();
+        classes.filter(|name| *name != OWN_CLASS && cli_base::values::name(name).is_ok()).collect();
     for class in classes {
         configuration.set("gateway-class-aliases", &[class]);
     }

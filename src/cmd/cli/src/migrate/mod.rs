@@ -32,11 +32,12 @@ use std::{
 };
 
 use clap::{Args, Subcommand, ValueEnum};
-use client::{
+use cli_base::{
     CliError,
     cluster::{ClusterOptions, ClusterSelector},
-    output::{Format, print_hint, print_json, print_line, printable},
+    output::{Format, print_hint, print_json, print_line},
 };
+use component_base::errors::printable;
 use serde::Serialize;
 
 use self::{

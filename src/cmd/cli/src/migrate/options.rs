@@ -7,7 +7,7 @@ use std::{
 
 use apimachinery::cidr::{self, IpNet};
 use clap::{FromArgMatches, error::ErrorKind};
-use client::CliError;
+use cli_base::CliError;
 use daemon::{ControllerOptions, Role};
 use serde_json::Value;
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use agent::{AgentError, DataDir, Identity};
 use clap::Args;
-use client::{CliError, cluster::LocateError, output::print_line, process::terminate};
+use cli_base::{CliError, cluster::LocateError, output::print_line, process::terminate};
 use daemon::{NetworkOptions, network::host::Host};
 use fs_utils::data_dir;
 

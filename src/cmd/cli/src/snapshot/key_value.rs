@@ -5,11 +5,14 @@
 
 use std::{collections::BTreeSet, pin::pin};
 
-use client::{
-    CliError, RestoreOptions, Scope,
-    kv::{KvError, Store, write_batches},
+use cli_base::{
+    CliError,
     output::print_hint,
     shutdown::{self, INTERRUPTED},
+};
+use client::{
+    ClientError, RestoreOptions, Scope,
+    kv::{KvError, Store, write_batches},
 };
 use futures::{TryStreamExt, future::ready};
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX};
@@ -25,12 +28,12 @@ pub async fn restore(store: &Store, scope: &Scope, options: &RestoreOptions) -> 
         let mut selection = Selection::find(options, scope.cluster.data_dir(), Part::GuestData).await?;
         let data = selection.guest_data(&scope.cluster.client()?, &scope.namespace()).await?;
         let keys = block_in_place(|| data.keys(&store.name))?;
-        if pin!(store.keys()).try_next().await.map_err(CliError::from)?.is_some() {
+        if pin!(store.keys()).try_next().await.map_err(ClientError::from)?.is_some() {
             selection.confirm(format!("key-value store {}", store.name)).await?;
         }
 
         has_started = true;
-        replace(store, &data, &keys).await.map_err(CliError::from)?;
+        replace(store, &data, &keys).await.map_err(ClientError::from)?;
         Ok::<_, HostError>(keys.len())
     };
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use client::output::{Output, print_hint, print_line, printable};
-use component_base::blocking;
+use cli_base::output::{Output, print_hint, print_line};
+use component_base::{blocking, errors::printable};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use server::snapshot::{self, Entry, Header, SnapshotError};

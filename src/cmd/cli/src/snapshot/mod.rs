@@ -11,7 +11,7 @@ mod volumes;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use client::{
+use cli_base::{
     CliError,
     cluster::{LocateError, local_server_dir},
     output::print_hint,

@@ -6,8 +6,8 @@ use std::{
 };
 
 use clap::Args;
-use client::output::{print_hint, print_line, printable};
-use component_base::{OsEntropy, SystemClock};
+use cli_base::output::{print_hint, print_line};
+use component_base::{OsEntropy, SystemClock, errors::printable};
 use fs_utils::disk_budget::DiskBudget;
 use server::snapshot::{self, PartialFile};
 

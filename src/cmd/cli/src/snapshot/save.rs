@@ -9,12 +9,13 @@ use std::{
 };
 
 use clap::Args;
-use client::{
+use cli_base::{
     CliError,
     cluster::{ClusterOptions, ClusterSelector},
-    output::{print_hint, print_line, printable},
+    output::{print_hint, print_line},
     shutdown,
 };
+use component_base::errors::printable;
 use fs_utils::disk_budget::DiskBudget;
 use futures::AsyncReadExt;
 use http::Request;

@@ -5,13 +5,9 @@ use std::{
     sync::Arc,
 };
 
-use client::{
-    CliError, RestoreOptions,
-    output::{print_hint, printable},
-    prompt::confirm,
-    temp_dir,
-};
-use component_base::{Clock, OsEntropy, SystemClock, blocking};
+use cli_base::{CliError, output::print_hint};
+use client::{RestoreOptions, prompt::confirm, temp_dir};
+use component_base::{Clock, OsEntropy, SystemClock, blocking, errors::printable};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::{Api, Client, ResourceExt};
 use server::snapshot::{self, Entry, GuestData, Header, Objects, PartialFile, SnapshotError, SnapshotFile};

@@ -1,12 +1,13 @@
 //! Replaces a database with its copy in a snapshot. The copy is exported to a file, and then imported like any other.
 
+use cli_base::output::print_hint;
 use client::{
-    CliError, RestoreOptions, Scope,
-    output::print_hint,
-    sql::{Catalog, SqlError, restore_file},
+    ClientError, RestoreOptions, Scope,
+    sql::{SqlError, database_size, restore_file},
 };
 use component_base::blocking;
 use indicatif::HumanBytes;
+use rollout::database::Catalog;
 
 use super::selection::{Part, Selection, scratch_dir};
 use crate::HostError;
@@ -25,10 +26,10 @@ pub async fn restore(catalog: &Catalog, scope: &Scope, name: &str, options: &Res
     exporting.await?;
     selection.discard_unpacked();
 
-    let exists = match catalog.size(name).await {
+    let exists = match database_size(catalog, name).await {
         Ok(_) => true,
         Err(SqlError::NotFound { .. }) => false,
-        Err(error) => return Err(CliError::from(error).into()),
+        Err(error) => return Err(ClientError::from(error).into()),
     };
     if exists {
         selection.confirm(format!("database {name}")).await?;

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use client::{
-    CliError, RestoreOptions,
+use cli_base::{
+    CliError,
     cluster::{ClusterOptions, ClusterSelector},
-    output::{print_hint, print_line, printable},
+    output::{print_hint, print_line},
     values,
 };
-use component_base::blocking;
+use client::RestoreOptions;
+use component_base::{blocking, errors::printable};
 use kube::{Client, ResourceExt};
 use server::snapshot::{
     SnapshotError,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use agent::HostNetwork;
-use client::process::LockHolder;
+use cli_base::process::LockHolder;
 use fs_utils::{data_dir, repairs};
 use rustix::process::Pid;
 

@@ -14,10 +14,8 @@ use std::{
 };
 
 use clap::Args;
-use client::{
-    output::{print_hint, print_line},
-    prompt::confirm,
-};
+use cli_base::output::{print_hint, print_line};
+use client::prompt::confirm;
 use daemon::Role;
 use fs_utils::data_dir::{AGENT_DEFAULT, SERVER_DEFAULT};
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use agent::HostNetwork;
-use client::{output::print_line, process::terminate};
+use cli_base::{output::print_line, process::terminate};
 use component_base::SystemClock;
 use fs_utils::files::ignore_not_found;
 use mount_utils::mounts;

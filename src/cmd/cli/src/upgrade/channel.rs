@@ -5,10 +5,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use cli_base::cluster::ClusterOptions;
 use client::{
-    CliError,
+    ClientError,
     channel::{PublishOptions, Publisher},
-    cluster::ClusterOptions,
     push::push_to,
 };
 use fleet::{Channel, artifact};
@@ -26,7 +26,7 @@ pub async fn publish(
     options: &PublishOptions,
     spec: &Spec,
     packages: Vec<Bytes>,
-) -> Result<(), CliError> {
+) -> Result<(), ClientError> {
     let publisher = Publisher::new(cluster, channel, options)?;
     let client = cluster.client()?;
     let location = |digest: Digest| Location { repository: REPOSITORY.to_owned(), reference: digest.to_string() };

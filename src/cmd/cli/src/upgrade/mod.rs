@@ -7,15 +7,14 @@ use std::{num::NonZeroUsize, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
-use client::{
+use cli_base::{
     CliError,
-    channel::PublishOptions,
     cluster::ClusterOptions,
     heading,
-    output::{print_hint, print_line, printable},
-    push,
+    output::{print_hint, print_line},
 };
-use component_base::{Clock, Entropy, OsEntropy, SystemClock};
+use client::{channel::PublishOptions, push};
+use component_base::{Clock, Entropy, OsEntropy, SystemClock, errors::printable};
 use http::Request;
 use images::package::Artifact;
 use server::snapshot::ON_SITE_PATH;

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use client::{
-    output::{print_line, printable},
-    table::print_table,
-};
+use cli_base::output::print_line;
+use client::table::print_table;
+use component_base::errors::printable;
 use server::Members;
 use upgrade::{HostState, Inventory, InventoryWatch, Outcome, Phase, Spec, host_state};
 

@@ -1,25 +1,33 @@
 //! `coracle delete`. It names everything that stays, and the commands that delete that.
 
+use cli_base::output::{print_hint, print_line};
+use component_base::errors::printable;
 use images::cluster::HOST;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::Client;
 use pod_annotations::key_value::app_store;
+use rollout::{
+    app::data::{Data, Location},
+    database::Catalog,
+    objects::Objects,
+    secret,
+};
 use serde::Deserialize;
 use sqlite_client::migrations::{DATABASE, is_copy_label};
 
-use super::{
-    AppError, Target,
-    data::{Data, Location},
-};
-use crate::{
-    CliError, dead_letters,
-    kv::Store,
-    output::{print_hint, print_line, printable},
-    prompt::confirm,
-    run::Objects,
-    secret,
-    sql::{self, Catalog},
-};
+use super::Target;
+use crate::{ClientError, dead_letters, events, kv::Store, prompt::confirm, sql};
+
+/// The reason that an app was not deleted.
+#[derive(Debug, thiserror::Error)]
+pub enum DeleteError {
+    /// The app's other objects are unknown.
+    #[error("{0} was not created by `coracle run`; delete it with the tool that created it")]
+    Foreign(String),
+    /// The user did not name the app, and did not confirm.
+    #[error("nothing was changed; pass --yes or the app's name to delete {0} without a prompt")]
+    NotConfirmed(String),
+}
 
 /// Something that outlives its app. Data under another name is shared, and gets no commands.
 struct Remainder {
@@ -27,18 +35,19 @@ struct Remainder {
     commands: Vec<String>,
 }
 
-pub(super) async fn run(target: &Target, is_confirmed: bool) -> Result<(), CliError> {
+pub(super) async fn run(target: &Target, is_confirmed: bool) -> Result<(), ClientError> {
     let (namespace, name) = target.resolve()?;
     if target.name.is_none() && !is_confirmed && !confirm(&format!("Delete app {name} in namespace {namespace}?")) {
-        return Err(AppError::NotConfirmed(name).into());
+        return Err(DeleteError::NotConfirmed(name).into());
     }
 
     let client = target.scope.cluster.client()?;
-    let objects = Objects::new(client.clone(), &namespace, &name);
+    let app = events::app_client(client.clone(), &namespace, &name);
+    let objects = Objects::new(&app);
     let template = objects.read().await?.template().and_then(|template| PodTemplateSpec::deserialize(template).ok());
     if !objects.delete().await? {
         target.get().await?;
-        return Err(AppError::Foreign(name).into());
+        return Err(DeleteError::Foreign(name).into());
     }
     print_line(&format!("deleted {name}"));
 
@@ -49,7 +58,7 @@ pub(super) async fn run(target: &Target, is_confirmed: bool) -> Result<(), CliEr
         remainders.push(Remainder::new(description, format!("coracle dead-letters purge {name} -n {namespace}")));
     }
 
-    let secrets = secret::names(&client, &namespace, &name).await.unwrap_or_default().join(" ");
+    let secrets = secret::names(&app).await.unwrap_or_default().join(" ");
     if !secrets.is_empty() {
         let description = format!("Secrets in the Secret {}", secret::object_name(&name));
         let command = format!("coracle secret delete {secrets} --app {name} -n {namespace}");

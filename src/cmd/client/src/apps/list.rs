@@ -1,16 +1,13 @@
 //! `coracle list`.
 
+use cli_base::output::{Format, print_hint, print_json};
 use kube::Client;
+use rollout::app::{App, Routes};
 use serde_json::{Value, json};
 
-use super::{app::App, urls::Routes};
-use crate::{
-    CliError,
-    output::{Format, print_hint, print_json},
-    table::print_table,
-};
+use crate::{ClientError, table::print_table};
 
-pub(super) async fn print(client: &Client, namespace: Option<&str>, format: Format) -> Result<(), CliError> {
+pub(super) async fn print(client: &Client, namespace: Option<&str>, format: Format) -> Result<(), ClientError> {
     let (apps, routes) = tokio::try_join!(App::list(client, namespace), Routes::read(client, namespace))?;
     if format.is_json() {
         let apps: Vec<_> = apps.iter().map(|app| to_json(app, &routes)).collect();

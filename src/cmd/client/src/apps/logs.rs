@@ -1,10 +1,11 @@
 //! `coracle logs`: the logs of every container of an app's Pods.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, ops::ControlFlow};
 
 use api_client::Reflector;
 use apimachinery::duration;
 use clap::Args;
+use cli_base::{CliError, output::print_hint};
 use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -13,9 +14,10 @@ use kube::{
     api::{ListParams, LogParams},
     runtime::watcher,
 };
+use rollout::logs::{self, Sink};
 
 use super::Target;
-use crate::{CliError, output::print_hint, rollout::logs::copy as copy_log};
+use crate::{ClientError, events::write_log};
 
 /// Arguments of `coracle logs`.
 #[derive(Debug, Args)]
@@ -50,7 +52,7 @@ struct Source {
 }
 
 impl Logs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
+    pub(super) async fn run(self) -> Result<(), ClientError> {
         let (client, app) = self.target.get().await?;
         let api = Api::<Pod>::namespaced(client, &app.namespace);
         let selector = app.selector()?;
@@ -72,7 +74,7 @@ impl Logs {
             for source in started {
                 is_complete &= source.print(api.clone(), parameters.clone()).await;
             }
-            return if is_complete { Ok(()) } else { Err(CliError::Exit(1)) };
+            return if is_complete { Ok(()) } else { Err(CliError::Exit(1).into()) };
         }
 
         let config = watcher::Config::default().labels_from(&selector);
@@ -103,7 +105,12 @@ impl Source {
     /// Returns whether it succeeded. One unreachable node must not hide the other replicas.
     async fn print(self, api: Api<Pod>, parameters: LogParams) -> bool {
         let parameters = LogParams { container: Some(self.container), ..parameters };
-        let copied = copy_log(&api, &self.pod, &parameters, &self.prefix).await;
+        // A closed pipe only means that the reader is done.
+        let write = |line: Vec<u8>| match write_log(Sink::Stdout, &line) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(_) => ControlFlow::Break(()),
+        };
+        let copied = logs::read(&api, &self.pod, &parameters, &self.prefix, write).await;
         copied
             .inspect_err(|error| print_hint(&format!("warning: failed to read the log of {}: {error}", self.pod)))
             .is_ok()

@@ -1,22 +1,20 @@
 //! The subcommands that operate apps. An app is a Deployment, StatefulSet, DaemonSet or Job, whichever tool created it.
 
-mod app;
-pub mod data;
 mod delete;
 mod history;
 mod list;
-pub(crate) mod locate;
 mod logs;
 mod status;
 pub(crate) mod update;
-mod urls;
-mod warnings;
 
 use clap::{Args, Subcommand};
+use cli_base::{CliError, cluster::ClusterOptions, output::Format, values};
 use kube::Client;
+use project::file;
+use rollout::{AppClient, app::App};
 
-pub use self::{app::App, urls::Routes, warnings::REQUESTS_FAILED};
-use crate::{CliError, cluster::ClusterOptions, output::Format, project_file, values};
+pub use self::delete::DeleteError;
+use crate::{ClientError, events};
 
 /// Subcommands on apps.
 #[derive(Debug, Subcommand)]
@@ -59,51 +57,6 @@ pub enum Apps {
     },
 }
 
-/// The reason that a command on an app failed.
-#[derive(Debug, thiserror::Error)]
-pub enum AppError {
-    /// No workload has the name.
-    #[error("no app {name:?} in namespace {namespace}; see `coracle list --all-namespaces`")]
-    NotFound { namespace: String, name: String },
-    /// The command needs a Deployment.
-    #[error("{0} is a Job, which has neither replicas nor revisions")]
-    IsJob(String),
-    /// The same, for a StatefulSet or DaemonSet.
-    #[error("{name} is a {kind}, and this command needs a Deployment; use kubectl")]
-    NotDeployment { name: String, kind: &'static str },
-    /// A controller would undo the change.
-    #[error("{name} is controlled by {owner}; change that instead")]
-    Controlled { name: String, owner: String },
-    /// The scale is outside the bounds of a HorizontalPodAutoscaler.
-    #[error("an autoscaler keeps {name} at {min} to {max} replicas; change its bounds ([autoscaling] in coracle.toml)")]
-    Autoscaled { name: String, min: i32, max: i32 },
-    /// The app's other objects are unknown.
-    #[error("{0} was not created by `coracle run`; delete it with the tool that created it")]
-    Foreign(String),
-    /// The user did not name the app, and did not confirm.
-    #[error("nothing was changed; pass --yes or the app's name to delete {0} without a prompt")]
-    NotConfirmed(String),
-    /// The Deployment has one ReplicaSet.
-    #[error("{0} has no earlier revision")]
-    NoEarlierRevision(String),
-    /// The default target of a rollback would be one whose guest has trapped, or that was rolled back.
-    #[error(
-        "the earlier revisions of {0} have failed; to return to one anyway, pass --to with its number in `coracle history {0}`"
-    )]
-    FaultyRevisions(String),
-    /// No ReplicaSet has or had the number.
-    #[error("{name} has no revision {number}; see `coracle history {name}`")]
-    NoRevision { name: String, number: u64 },
-    /// The revision would be unreachable.
-    #[error(
-        "revision {number} needs a Service, which {name} has lost with `host_network`; deploy that version instead"
-    )]
-    NoService { name: String, number: u64 },
-    /// A new template would not roll out.
-    #[error("the rollouts of {0} are paused; resume them with `kubectl rollout resume deployment/{0}`")]
-    Paused(String),
-}
-
 /// Options that select a namespace.
 #[derive(Debug, Args)]
 pub struct Scope {
@@ -130,7 +83,7 @@ pub struct Target {
 
 impl Apps {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         match self {
             Self::List { all_namespaces, format, mut scope } => {
                 if !all_namespaces && scope.namespace.is_none() && has_project_file() {
@@ -161,13 +114,17 @@ impl Scope {
 
     /// Returns the namespace and the name of an app. The name defaults to that of the current directory's app, whose
     /// namespace defaults to that of its project file.
-    pub(crate) fn resolve(&self, name: Option<&str>, environment: Option<&str>) -> Result<(String, String), CliError> {
+    pub(crate) fn resolve(
+        &self,
+        name: Option<&str>,
+        environment: Option<&str>,
+    ) -> Result<(String, String), ClientError> {
         let current = match (name, environment) {
             // An invalid project file is an error, because a guess could select an app of another namespace.
             (Some(name), None) if self.namespace.is_some() || !has_project_file() => {
                 return Ok((self.namespace(), name.to_owned()));
             }
-            _ => project_file::current_app(environment)?,
+            _ => file::current_app(environment)?,
         };
 
         match (name.filter(|name| *name != current.name), environment) {
@@ -175,7 +132,8 @@ impl Scope {
             (Some(other), Some(environment)) => Err(CliError::Usage(format!(
                 "environment {environment} is the app {}, not {other}; omit the name",
                 current.name
-            ))),
+            ))
+            .into()),
             (None, _) => {
                 let namespace = self.namespace.clone().or(current.namespace);
                 Ok((namespace.unwrap_or_else(|| self.cluster.default_namespace()), current.name))
@@ -184,7 +142,7 @@ impl Scope {
     }
 
     /// Like [`Self::resolve`], but returns only the name. [`Self::namespace`] then returns the app's namespace.
-    pub(crate) fn select(&mut self, name: Option<&str>, environment: Option<&str>) -> Result<String, CliError> {
+    pub(crate) fn select(&mut self, name: Option<&str>, environment: Option<&str>) -> Result<String, ClientError> {
         let (namespace, name) = self.resolve(name, environment)?;
         self.namespace = Some(namespace);
         Ok(name)
@@ -193,16 +151,22 @@ impl Scope {
 
 /// Whether the current directory belongs to a project that has a project file.
 pub(crate) fn has_project_file() -> bool {
-    project_file::current_project().is_ok_and(|dir| dir.join(project_file::FILE_NAME).exists())
+    file::current_project().is_ok_and(|dir| dir.join(file::FILE_NAME).exists())
 }
 
 impl Target {
     /// Returns the namespace and the name of the app.
-    pub(crate) fn resolve(&self) -> Result<(String, String), CliError> {
+    pub(crate) fn resolve(&self) -> Result<(String, String), ClientError> {
         self.scope.resolve(self.name.as_deref(), self.environment.as_deref())
     }
 
-    async fn get(&self) -> Result<(Client, App), CliError> {
+    /// Returns a handle to the app, which need not exist.
+    pub(crate) fn connect(&self) -> Result<AppClient, ClientError> {
+        let (namespace, name) = self.resolve()?;
+        Ok(events::app_client(self.scope.cluster.client()?, &namespace, &name))
+    }
+
+    async fn get(&self) -> Result<(Client, App), ClientError> {
         let (namespace, name) = self.resolve()?;
         let client = self.scope.cluster.client()?;
         let app = App::get(&client, &namespace, &name).await?;

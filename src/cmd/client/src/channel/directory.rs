@@ -5,21 +5,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use cli_base::{CliError, output::print_hint};
 use fleet::{Manifest, artifact};
 use serde_json::Value;
 
 use super::ChannelError;
-use crate::{CliError, output::print_hint};
+use crate::ClientError;
 
 /// Returns the objects of a file, or of the files in a directory in the order of their paths.
-pub fn read(path: &Path) -> Result<Vec<Value>, CliError> {
+pub fn read(path: &Path) -> Result<Vec<Value>, ClientError> {
     let mut manifests = Vec::new();
     for file in files(path)? {
         let text = fs_utils::text::read(&file).map_err(CliError::file(&file))?;
         manifests.extend(artifact::parse_file(&file, &text).map_err(ChannelError::from)?);
     }
     if manifests.is_empty() {
-        return Err(CliError::Usage(format!("{} has no manifests", path.display())));
+        return Err(CliError::Usage(format!("{} has no manifests", path.display())).into());
     }
 
     reject_duplicates(&manifests)?;
@@ -27,7 +28,7 @@ pub fn read(path: &Path) -> Result<Vec<Value>, CliError> {
 }
 
 /// Identical copies are harmless.
-fn reject_duplicates(manifests: &[Manifest]) -> Result<(), CliError> {
+fn reject_duplicates(manifests: &[Manifest]) -> Result<(), ClientError> {
     let mut seen = HashMap::new();
     for manifest in manifests {
         let Manifest { file, api_version, kind, namespace, name, object, .. } = manifest;
@@ -35,20 +36,20 @@ fn reject_duplicates(manifests: &[Manifest]) -> Result<(), CliError> {
             *seen.entry((api_version, kind, namespace.as_deref().unwrap_or("default"), name)).or_insert(manifest);
         if first.object != *object {
             let message = format!("{kind} {name} differs between {} and {}", first.file.display(), file.display());
-            return Err(CliError::Usage(message));
+            return Err(CliError::Usage(message).into());
         }
     }
     Ok(())
 }
 
-fn files(path: &Path) -> Result<Vec<PathBuf>, CliError> {
+fn files(path: &Path) -> Result<Vec<PathBuf>, ClientError> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
 
     let listing = manifest_file::directory::list(path, |_| {});
     if let Some((path, error)) = listing.errors.into_iter().next() {
-        return Err(CliError::file(&path)(error));
+        return Err(CliError::file(&path)(error).into());
     }
     for file in listing.skipped {
         let file = file.display();

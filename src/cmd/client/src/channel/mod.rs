@@ -7,12 +7,13 @@ mod spread;
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
+use cli_base::{CliError, cluster::ClusterOptions, heading, output::Format};
 use fleet::{Channel, artifact::ArtifactError};
 use signature::{PrivateKey, SigningError};
 
 pub use self::publish::Publisher;
 pub(crate) use self::spread::architectures;
-use crate::{CliError, cluster::ClusterOptions, heading, output::Format};
+use crate::ClientError;
 
 /// Subcommands of `coracle channel`.
 #[derive(Debug, Subcommand)]
@@ -106,7 +107,7 @@ pub enum ChannelError {
 
 impl Command {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         match self {
             Self::Publish { path, channel, architecture, timeout, options, cluster } => {
                 let objects = directory::read(&path)?;
@@ -135,7 +136,7 @@ impl PublishOptions {
         self.no_wait
     }
 
-    fn read_key(&self) -> Result<Option<PrivateKey>, CliError> {
+    fn read_key(&self) -> Result<Option<PrivateKey>, ClientError> {
         let Some(path) = &self.signing_key_file else { return Ok(None) };
         let text = fs_utils::text::read(path).map_err(CliError::file(path))?;
         Ok(Some(PrivateKey::from_pem(&text).map_err(ChannelError::from)?))
@@ -143,12 +144,12 @@ impl PublishOptions {
 }
 
 /// Parses `NAME:TAG`.
-pub(crate) fn parse(text: &str) -> Result<Channel, CliError> {
-    text.parse::<Channel>().map_err(|error| CliError::Usage(error.to_string()))
+pub(crate) fn parse(text: &str) -> Result<Channel, ClientError> {
+    text.parse::<Channel>().map_err(|error| CliError::Usage(error.to_string()).into())
 }
 
 /// Returns the name, and the tag or digest.
-fn parse_version(text: &str) -> Result<(&str, &str), CliError> {
+fn parse_version(text: &str) -> Result<(&str, &str), ClientError> {
     match text.split_once('@') {
         Some((_, digest)) => oci::Digest::parse(digest).map(drop).map_err(images::ImageError::from)?,
         None => parse(text).map(drop)?,

@@ -3,6 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use cli_base::{
+    cluster::ClusterOptions,
+    output::{print_hint, print_line},
+};
 use component_base::{Clock, SystemClock};
 use fleet::{
     Channel,
@@ -18,11 +22,8 @@ use signature::PrivateKey;
 
 use super::{ChannelError, PublishOptions, spread};
 use crate::{
-    CliError,
-    cluster::ClusterOptions,
-    output::{print_hint, print_line},
+    ClientError, events,
     push::{push_to, registry},
-    run,
 };
 
 /// The suffix of the tag that keeps a channel's previous version.
@@ -41,7 +42,7 @@ impl Publisher {
     ///
     /// # Errors
     /// Fails if the kubeconfig or the key is unusable.
-    pub fn new(cluster: &ClusterOptions, channel: Channel, options: &PublishOptions) -> Result<Self, CliError> {
+    pub fn new(cluster: &ClusterOptions, channel: Channel, options: &PublishOptions) -> Result<Self, ClientError> {
         cluster.reject_site()?;
         Ok(Self { key: options.read_key()?, client: cluster.client()?, channel, waits: !options.no_wait })
     }
@@ -56,7 +57,7 @@ impl Publisher {
         mut objects: Vec<Value>,
         architectures: &[String],
         timeout: Duration,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), ClientError> {
         let mut pinned = BTreeMap::new();
         for image in objects.iter_mut().flat_map(fleet::images::references) {
             if !pinned.contains_key(image) {
@@ -72,7 +73,7 @@ impl Publisher {
     }
 
     /// Moves the tag to the version that has the tag or digest `reference`.
-    pub(super) async fn promote(&self, reference: &str) -> Result<(), CliError> {
+    pub(super) async fn promote(&self, reference: &str) -> Result<(), ClientError> {
         let version = Artifact::read(&self.repository(), reference).await.map_err(ChannelError::from)?;
         let current = self.find(&self.channel.tag).await?;
 
@@ -89,13 +90,13 @@ impl Publisher {
         self.move_tag(&version, current).await
     }
 
-    pub(super) async fn roll_back(&self) -> Result<(), CliError> {
+    pub(super) async fn roll_back(&self) -> Result<(), ClientError> {
         let previous = self.find(&self.previous_tag()).await?;
         self.promote(&previous.ok_or_else(|| ChannelError::NoPrevious(self.channel.clone()))?.digest.to_string()).await
     }
 
     /// Returns a reference with a digest, which the hub's registry has.
-    async fn pin(&self, image: &str, architectures: &[String]) -> Result<String, CliError> {
+    async fn pin(&self, image: &str, architectures: &[String]) -> Result<String, ClientError> {
         let reference: Reference = image.parse().map_err(|error| ChannelError::from(ArtifactError::Image(error)))?;
         let repository = registry(&self.client).repository(&reference.cluster_repository());
         match repository.manifest(reference.digest_or_tag()).await {
@@ -118,7 +119,7 @@ impl Publisher {
             architectures.push(apimachinery::architecture().to_owned());
         }
 
-        let payload = run::download_image(image, &architectures).await?;
+        let payload = project::download_image(image, &architectures, &events::build_reporter()).await?;
         let location = Location { repository: self.channel.name.clone(), reference: payload.root.digest.to_string() };
         push_to(&self.client, &payload, &location).await?;
         Ok(location.to_string())
@@ -135,7 +136,7 @@ impl Publisher {
         Ok(Artifact::new(content, &images, &stamp)?)
     }
 
-    async fn move_tag(&self, version: &Artifact, current: Option<Document>) -> Result<(), CliError> {
+    async fn move_tag(&self, version: &Artifact, current: Option<Document>) -> Result<(), ClientError> {
         let Channel { name, tag } = &self.channel;
         let repository = self.repository();
         version.put_blobs(&repository).await.map_err(ChannelError::from)?;

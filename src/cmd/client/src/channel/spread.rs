@@ -5,8 +5,12 @@ use std::{
     time::Duration,
 };
 
-use api_client::Reflector;
-use component_base::{Clock, SystemClock};
+use api_client::{Reflector, RequestError};
+use cli_base::{
+    CliError,
+    output::{Format, print_hint, print_json, print_line},
+};
+use component_base::{Clock, SystemClock, errors::printable};
 use fleet::{Channel, ChannelState, ChannelStatus, Site, artifact::Artifact};
 use indicatif::{ProgressBar, ProgressFinish};
 use jiff::Timestamp;
@@ -15,12 +19,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::ChannelError;
-use crate::{
-    CliError,
-    output::{Format, print_hint, print_json, print_line, printable},
-    push::registry,
-    table::print_table,
-};
+use crate::{ClientError, push::registry, table::print_table};
 
 /// The time that a site gets for its download, besides that for its release command and its workloads.
 const DOWNLOAD_ALLOWANCE: Duration = Duration::from_secs(600);
@@ -74,7 +73,7 @@ impl Row {
 }
 
 /// Prints the state of every site of the channel.
-pub async fn show(client: &Client, channel: &Channel, waits: bool, format: Format) -> Result<(), CliError> {
+pub async fn show(client: &Client, channel: &Channel, waits: bool, format: Format) -> Result<(), ClientError> {
     let version = match Artifact::read(&registry(client).repository(&channel.name), &channel.tag).await {
         Err(oci::Error::NotFound { .. }) => Err(ChannelError::Empty(channel.clone())),
         result => result.map_err(ChannelError::from),
@@ -101,10 +100,10 @@ pub async fn show(client: &Client, channel: &Channel, waits: bool, format: Forma
 }
 
 /// Waits for the version that has just been published, and prints a summary.
-pub async fn follow(client: &Client, channel: &Channel, version: &Artifact) -> Result<(), CliError> {
+pub async fn follow(client: &Client, channel: &Channel, version: &Artifact) -> Result<(), ClientError> {
     let sites = list(client).await.map_err(|error| match error {
-        CliError::Rejected(reason) => {
-            CliError::Usage(format!("failed to wait for the sites: {reason}; pass --no-wait"))
+        ClientError::Cli(CliError::Request(RequestError::Rejected(reason))) => {
+            CliError::Usage(format!("failed to wait for the sites: {reason}; pass --no-wait")).into()
         }
         error => error,
     })?;
@@ -123,20 +122,20 @@ pub async fn follow(client: &Client, channel: &Channel, version: &Artifact) -> R
 }
 
 /// Returns the architectures of the sites that follow any tag of the channel, since its version may be promoted.
-pub async fn architectures(client: &Client, channel: &Channel) -> Result<Vec<String>, CliError> {
+pub async fn architectures(client: &Client, channel: &Channel) -> Result<Vec<String>, ClientError> {
     let mut sites = match list(client).await {
         // A publisher needs no access to Sites.
-        Err(CliError::Rejected(_)) => Vec::new(),
+        Err(ClientError::Cli(CliError::Request(RequestError::Rejected(_)))) => Vec::new(),
         result => result?,
     };
     sites.retain(|site| site.spec.channels.iter().any(|followed| followed.name == channel.name));
 
     let reported = BTreeSet::from_iter(sites.into_iter().flat_map(|site| site.status.report.architectures));
     // One site's report must not make every publisher fail.
-    Ok(reported.into_iter().filter(|it| crate::run::ARCHITECTURES.contains(&it.as_str())).collect())
+    Ok(reported.into_iter().filter(|it| rollout::linux_pod::ARCHITECTURES.contains(&it.as_str())).collect())
 }
 
-async fn wait(client: &Client, channel: &Channel, version: &Artifact) -> Result<Vec<Row>, CliError> {
+async fn wait(client: &Client, channel: &Channel, version: &Artifact) -> Result<Vec<Row>, ClientError> {
     let digest = version.manifest.digest.to_string();
     let followed = channel.clone();
     let mut changes =
@@ -173,7 +172,7 @@ async fn wait(client: &Client, channel: &Channel, version: &Artifact) -> Result<
     Ok(timeout(limit, settle).await.map_err(timed_out)??)
 }
 
-async fn list(client: &Client) -> Result<Vec<Site>, CliError> {
+async fn list(client: &Client) -> Result<Vec<Site>, ClientError> {
     match Api::<Site>::all(client.clone()).list(&ListParams::default()).await {
         // The cluster has had no site token yet.
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),

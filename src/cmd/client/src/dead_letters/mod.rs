@@ -9,21 +9,24 @@ mod retry;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use clap::{Args, Subcommand};
+use cli_base::{
+    output::{Output, print_hint, print_line},
+    values,
+};
+use component_base::errors::printable;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use guest_data_client::{
     dead_letters::{DeadLetters, LetterKey},
     keyvalue,
 };
 use keyvalue_proto::BATCH_OPERATIONS_MAX;
+use rollout::{app::App, guest_api::key_value_client};
 use tokio::time::timeout;
 
 use crate::{
-    CliError,
-    apps::{App, Scope, Target},
-    guest_api::key_value_client,
-    output::{Output, print_hint, print_line, printable},
+    ClientError,
+    apps::{Scope, Target},
     prompt::confirm,
-    values,
 };
 
 /// One batch fills while another is in flight.
@@ -109,7 +112,7 @@ pub enum DeadLetterError {
     Undelivered { remaining: usize, selected: usize, cause: String },
 }
 
-impl From<keyvalue::Error> for CliError {
+impl From<keyvalue::Error> for ClientError {
     fn from(error: keyvalue::Error) -> Self {
         DeadLetterError::Store(error).into()
     }
@@ -126,7 +129,7 @@ struct Selected {
 
 impl Command {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         match self {
             Self::List { app, output, scope } => {
                 let namespace = match &app {
@@ -154,7 +157,7 @@ impl Command {
 
 impl Selection {
     /// Fails if an ID or the app is unknown, so that a typo changes nothing and does not look like success.
-    async fn resolve(&self) -> Result<Selected, CliError> {
+    async fn resolve(&self) -> Result<Selected, ClientError> {
         let (namespace, app) = self.target.resolve()?;
         let client = self.target.scope.cluster.client()?;
         let store = open(client.clone(), &namespace);
@@ -173,7 +176,7 @@ impl Selection {
         Ok(Selected { client, store, namespace, app, keys })
     }
 
-    async fn purge(&self, is_confirmed: bool) -> Result<(), CliError> {
+    async fn purge(&self, is_confirmed: bool) -> Result<(), ClientError> {
         let Selected { store, app, keys, .. } = self.resolve().await?;
         let count = describe_count(keys.len());
         if !is_confirmed && !keys.is_empty() && !confirm(&format!("Delete {count} of {app}?")) {

@@ -8,13 +8,13 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
 use super::{DeadLetterError, Selected, concurrently, retry::replicas};
-use crate::CliError;
+use crate::ClientError;
 
 /// The label of a StatefulSet's or DaemonSet's Pods, each of which is a consumer of its own.
 const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 
 /// Moves the selected letters to the Pod `name`, and returns their new keys.
-pub(super) async fn reassign(selected: &Selected, name: &str) -> Result<Vec<LetterKey>, CliError> {
+pub(super) async fn reassign(selected: &Selected, name: &str) -> Result<Vec<LetterKey>, ClientError> {
     let Selected { client, store, namespace, app, keys } = selected;
     let pods = replicas(client, namespace, app).await?;
     let Some(pod) = pods.iter().find(|pod| pod.name_any() == name) else {
@@ -27,7 +27,7 @@ pub(super) async fn reassign(selected: &Selected, name: &str) -> Result<Vec<Lett
     Ok(moved.into_iter().collect())
 }
 
-async fn move_letter(store: &DeadLetters, key: &LetterKey, pod: &Pod) -> Result<(), CliError> {
+async fn move_letter(store: &DeadLetters, key: &LetterKey, pod: &Pod) -> Result<(), ClientError> {
     let new_key = key_in(pod, key)?;
     if new_key == *key {
         return Ok(());

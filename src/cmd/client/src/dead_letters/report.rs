@@ -1,18 +1,15 @@
 //! `coracle dead-letters list` and `show`. Topics, errors and payloads are untrusted text.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use component_base::{Clock, SystemClock};
+use cli_base::output::{Output, print_bytes, print_hint, print_json, print_line};
+use component_base::{Clock, SystemClock, errors::printable};
 use futures::TryStreamExt;
 use guest_data_client::dead_letters::{DeadLetters, Letter, LetterKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{DeadLetterError, concurrently};
-use crate::{
-    CliError,
-    output::{Output, print_bytes, print_hint, print_json, print_line, printable},
-    table::print_table,
-};
+use crate::{ClientError, table::print_table};
 
 /// Longer topics and errors are truncated in the table.
 const CELL_CHARS_MAX: usize = 100;
@@ -24,7 +21,7 @@ pub(super) async fn list(
     namespace: &str,
     app: Option<&str>,
     output: Output,
-) -> Result<(), CliError> {
+) -> Result<(), ClientError> {
     let keys = store.list(app).await?;
     let stored: Vec<Option<Letter>> = concurrently(&keys, |key| store.get(key)).try_collect().await?;
     let mut letters: Vec<_> = keys.iter().zip(stored).filter_map(|(key, letter)| Some((key, letter?))).collect();
@@ -46,7 +43,7 @@ pub(super) async fn list(
 }
 
 /// Without a format, it prints only the payload.
-pub(super) async fn show(store: &DeadLetters, app: &str, id: &str, format: Option<Output>) -> Result<(), CliError> {
+pub(super) async fn show(store: &DeadLetters, app: &str, id: &str, format: Option<Output>) -> Result<(), ClientError> {
     let not_found = || DeadLetterError::NotFound { app: app.to_owned(), id: id.to_owned() };
     let key = store.list(Some(app)).await?.into_iter().find(|key| key.id == id).ok_or_else(not_found)?;
     let letter = store.get(&key).await?.ok_or_else(not_found)?;

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use component_base::Backoff;
+use cli_base::output::{print_hint, print_line};
+use component_base::{Backoff, errors::printable};
 use futures::{TryStreamExt, future::ready};
 use guest_data_client::dead_letters::{DeadLetters, LetterKey};
 use k8s_openapi::api::core::v1::Pod;
@@ -10,16 +11,13 @@ use kube::{Api, Client, ResourceExt, api::ListParams};
 use tokio::time::{Instant, sleep};
 
 use super::{DeadLetterError, Selected, concurrently, describe_count, report::abbreviate};
-use crate::{
-    CliError,
-    output::{print_hint, print_line, printable},
-};
+use crate::ClientError;
 
 /// The delay between listings. The key-value service has no watch.
 const POLL: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Fails unless all selected letters are delivered, each within `timeout` of the previous one.
-pub(super) async fn retry(selected: &Selected, timeout: Duration) -> Result<(), CliError> {
+pub(super) async fn retry(selected: &Selected, timeout: Duration) -> Result<(), ClientError> {
     let Selected { store, app, keys, .. } = selected;
     if !keys.is_empty() {
         print_hint(&format!("Retrying {}", describe_count(keys.len())));
@@ -37,7 +35,7 @@ pub(super) async fn retry(selected: &Selected, timeout: Duration) -> Result<(), 
 }
 
 /// Lists the Pods of a workload that are running or about to.
-pub(super) async fn replicas(client: &Client, namespace: &str, workload: &str) -> Result<Vec<Pod>, CliError> {
+pub(super) async fn replicas(client: &Client, namespace: &str, workload: &str) -> Result<Vec<Pod>, ClientError> {
     let active = ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed");
     let mut pods = Api::<Pod>::namespaced(client.clone(), namespace).list(&active).await?.items;
     pods.retain(|pod| pod.metadata.deletion_timestamp.is_none() && belongs_to(pod, workload));
@@ -45,7 +43,7 @@ pub(super) async fn replicas(client: &Client, namespace: &str, workload: &str) -
 }
 
 /// Returns the letters that remain when no further delivery can be expected.
-async fn wait(selected: &Selected, timeout: Duration) -> Result<Vec<LetterKey>, CliError> {
+async fn wait(selected: &Selected, timeout: Duration) -> Result<Vec<LetterKey>, ClientError> {
     let Selected { client, store, namespace, app, keys } = selected;
     let mut remaining = keys.clone();
     if replicas(client, namespace, app).await?.is_empty() {
@@ -69,12 +67,12 @@ async fn wait(selected: &Selected, timeout: Duration) -> Result<Vec<LetterKey>, 
     Ok(remaining)
 }
 
-async fn are_stopped(store: &DeadLetters, keys: &[LetterKey]) -> Result<bool, CliError> {
+async fn are_stopped(store: &DeadLetters, keys: &[LetterKey]) -> Result<bool, ClientError> {
     let letters = concurrently(keys, |key| store.get(key));
     Ok(letters.try_all(|letter| ready(letter.is_some_and(|letter| letter.is_stopped))).await?)
 }
 
-async fn explain(selected: &Selected, remaining: &[LetterKey], timeout: Duration) -> Result<String, CliError> {
+async fn explain(selected: &Selected, remaining: &[LetterKey], timeout: Duration) -> Result<String, ClientError> {
     let Selected { client, store, namespace, app, .. } = selected;
     let pods = replicas(client, namespace, app).await?;
     if let Some(key) = remaining.iter().find(|key| !pods.iter().any(|pod| runs_consumer(pod, &key.consumer))) {

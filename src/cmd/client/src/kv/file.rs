@@ -8,7 +8,7 @@ use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, Operation, VALUE_BYTES_MAX};
 use rusqlite::{Connection, OpenFlags, Row};
 
 use super::{KvError, store::Store};
-use crate::{CliError, export_file::ExportFile};
+use crate::{ClientError, export_file::ExportFile};
 
 const SCHEMA: &str = "
     CREATE TABLE entries (store TEXT NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL, PRIMARY KEY (store, key));
@@ -17,7 +17,7 @@ const SCHEMA: &str = "
 const CONCURRENT_READS: usize = 32;
 
 /// Returns the number of entries. The file appears only when it is complete.
-pub async fn export(store: &Store, path: &Path) -> Result<usize, CliError> {
+pub async fn export(store: &Store, path: &Path) -> Result<usize, ClientError> {
     let out = ExportFile::create(path)?;
     let count = write_entries(store, out.path()).await?;
     out.persist()?;

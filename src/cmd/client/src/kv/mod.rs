@@ -7,16 +7,21 @@ mod store;
 use std::{collections::BTreeSet, ffi::OsString, path::PathBuf, pin::pin};
 
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
+use cli_base::{
+    CliError,
+    output::{Format, print_bytes, print_hint, print_json, print_line},
+};
+use component_base::errors::printable;
 use futures::TryStreamExt;
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX};
 use pod_annotations::key_value::{DEFAULT_STORE, app_store};
+use rollout::app::{App, data::Location, locate};
 use serde_json::json;
 
 pub use self::{file::write_batches, store::Store};
 use crate::{
-    CliError, RestoreOptions,
-    apps::{App, AppError, Scope, data::Location, has_project_file, locate},
-    output::{Format, print_bytes, print_hint, print_json, print_line, printable},
+    ClientError, RestoreOptions,
+    apps::{Scope, has_project_file},
     prompt::confirm,
 };
 
@@ -112,7 +117,7 @@ pub enum KvError {
 
 impl Kv {
     /// Runs the subcommand. `restore` implements `coracle kv restore`.
-    pub async fn run<E: From<CliError>>(
+    pub async fn run<E: From<ClientError>>(
         mut self,
         restore: impl AsyncFnOnce(&Store, &Scope, &RestoreOptions) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -124,7 +129,7 @@ impl Kv {
         }
     }
 
-    async fn open(&mut self) -> Result<Store, CliError> {
+    async fn open(&mut self) -> Result<Store, ClientError> {
         let is_in_project = self.environment.is_some() || has_project_file();
         let app = is_in_project.then(|| self.scope.select(None, self.environment.as_deref())).transpose()?;
         let client = self.scope.cluster.client()?;
@@ -143,7 +148,7 @@ impl Kv {
 }
 
 impl Operation {
-    async fn run(self, store: &Store) -> Result<(), CliError> {
+    async fn run(self, store: &Store) -> Result<(), ClientError> {
         match self {
             Self::List(format) if format.is_json() => {
                 let keys: Vec<String> = store.keys().try_collect().await?;
@@ -175,16 +180,16 @@ impl Operation {
 }
 
 /// Returns the store that `app` opens as `default`. It fails instead of selecting one that the app does not read.
-async fn default_store(client: &kube::Client, namespace: &str, app: &str) -> Result<String, CliError> {
+async fn default_store(client: &kube::Client, namespace: &str, app: &str) -> Result<String, ClientError> {
     let location = async { locate::default_store(client, &App::get(client, namespace, app).await?).await };
     let reason = match location.await {
         Ok(Location::NamespaceStore) => return Ok(DEFAULT_STORE.to_owned()),
         Ok(Location::AppStore(owner)) => return Ok(app_store(&owner)),
         Ok(location) => format!("uses {location}"),
-        Err(CliError::App(AppError::NotFound { .. })) => format!("is not deployed in namespace {namespace}"),
-        Err(error) => return Err(error),
+        Err(rollout::Error::NotFound { .. }) => format!("is not deployed in namespace {namespace}"),
+        Err(error) => return Err(error.into()),
     };
-    Err(CliError::Usage(printable(&format!("{app} {reason}; select a store with --store"))))
+    Err(CliError::Usage(printable(&format!("{app} {reason}; select a store with --store"))).into())
 }
 
 /// Names the stores that apps use instead of the namespace's `default`. The command does not depend on this, so errors

@@ -7,9 +7,9 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use guest_data_client::keyvalue::Client;
 use keyvalue_proto::{Action, List, Operation, Output};
 use pod_annotations::key_value::DEFAULT_STORE;
+use rollout::guest_api::key_value_client;
 
 use super::KvError;
-use crate::guest_api::key_value_client;
 
 /// A key-value store of a namespace.
 pub struct Store {

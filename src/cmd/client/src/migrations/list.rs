@@ -1,22 +1,17 @@
 //! `coracle migrations list`.
 
+use cli_base::output::{Format, print_hint, print_json, print_line};
+use component_base::errors::printable;
 use indicatif::HumanBytes;
+use project::{file::ProjectFile, migrations::Migrations};
+use rollout::migrations::deployed::{Deployed, read_files};
 use serde_json::{Value, json};
 use sqlite_client::migrations::{DATABASE, Migration, MigrationError, Record, Source, State, last_batch, states};
 
-use super::{
-    Migrations,
-    deployed::{Deployed, read_files},
-};
-use crate::{
-    CliError,
-    output::{Format, print_hint, print_json, print_line, printable},
-    project_file::ProjectFile,
-    table::print_table,
-};
+use crate::{ClientError, table::print_table};
 
 /// Compares the database with the project's files, or outside the app's project with those that are deployed.
-pub async fn run(app: &Deployed, environment: Option<&str>, format: Format) -> Result<(), CliError> {
+pub async fn run(app: &Deployed, environment: Option<&str>, format: Format) -> Result<(), ClientError> {
     let files = match project_files(&app.name, environment)? {
         Some(files) => files,
         None => read_files(&app.client, &app.namespace, &app.template).await?,
@@ -51,10 +46,10 @@ pub async fn run(app: &Deployed, environment: Option<&str>, format: Format) -> R
 }
 
 /// Returns the migrations of the current project, if it is that of `app` and has any.
-fn project_files(app: &str, environment: Option<&str>) -> Result<Option<Vec<Migration>>, CliError> {
+fn project_files(app: &str, environment: Option<&str>) -> Result<Option<Vec<Migration>>, ClientError> {
     let Some(file) = ProjectFile::of_app(app, environment)? else { return Ok(None) };
     let dir = file.settings.migrations.as_ref();
-    dir.map(|dir| Migrations::read(&file.resolve(dir)).map(|migrations| migrations.files)).transpose()
+    dir.map(|dir| Ok(Migrations::read(&file.resolve(dir))?.files)).transpose()
 }
 
 /// Returns the recorded migrations in the order in which they ran, and then the other files.

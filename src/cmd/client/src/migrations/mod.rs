@@ -1,28 +1,14 @@
-//! An app's SQLite migrations: their ConfigMap, and `coracle migrations`. The runtime applies them.
+//! `coracle migrations`.
 
-mod deployed;
-mod files;
 mod list;
 mod restore;
-mod schema;
 
 use clap::{Args, Subcommand};
-use pod_annotations::{SQLITE_MIGRATIONS, SQLITE_MIGRATIONS_COPY};
+use cli_base::{output::Format, values};
+use rollout::migrations::deployed::Deployed;
 
-use self::deployed::Deployed;
-pub(crate) use self::{
-    files::{Migrations, VOLUME, name_prefix},
-    schema::Schema,
-};
-use crate::{
-    CliError,
-    apps::Scope,
-    output::{Format, printable},
-    values,
-};
-
-/// The key and value of the Pod annotation for the volume of [`Migrations::attach`].
-pub(crate) const ANNOTATION: (&str, &str) = (SQLITE_MIGRATIONS.key, "/etc/sqlite-migrations");
+pub use self::restore::RestoreError;
+use crate::{ClientError, apps::Scope};
 
 /// Subcommands of `coracle migrations`.
 #[derive(Debug, Subcommand)]
@@ -61,49 +47,9 @@ pub struct Selection {
     scope: Scope,
 }
 
-/// The reason that migrations cannot be deployed, listed or restored.
-#[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages explain the variants")]
-pub enum MigrationsError {
-    #[error("invalid migrations in {}: {}", printable(.location), printable(.reason))]
-    Invalid { location: String, reason: String },
-    #[error(
-        "the database of {app} is in {}, which this command cannot reach\n\
-         `coracle logs {app}` shows the migrations that ran, and the table _coracle_migrations records them. To restore:\n  \
-         1. Run `coracle scale {app} 0`, and `coracle rollback {app}` to a revision without them.\n  \
-         2. From a Pod or host that mounts the volume, move default.db and any default.db-journal to another directory.\n  \
-         3. Rename default.before-migration-NUMBER.db to default.db, and scale the app up again",
-        printable(.location)
-    )]
-    OnVolume { app: String, location: String },
-    #[error(
-        "the database of {0} is on a libSQL server, which this command cannot reach and of which Coracle keeps no copy\n\
-         Its table _coracle_migrations has the time of each migration. To restore, run `coracle rollback {0}` to a \
-         revision without it, and then use the server's own backups"
-    )]
-    OnLibsql(String),
-    #[error("the database of {0} is deleted with its container, and every new container runs all migrations")]
-    Ephemeral(String),
-    #[error(
-        "{0} has no copy from before a migration: the database was empty or has been replaced since, or \
-         {SQLITE_MIGRATIONS_COPY} was false; `coracle sql restore` restores a snapshot"
-    )]
-    NoCopy(String),
-    #[error("nothing was changed; pass --yes to restore database {0} without a prompt")]
-    NotConfirmed(String),
-    #[error("database {0} was not restored, because its migrations changed meanwhile; see `coracle migrations list`")]
-    Changed(String),
-    #[error(
-        "{app} has started without applying the migrations {}; remove `migrations` (--migrations) if the app does not use SQLite, \
-         and otherwise repeat the command",
-        printable(&.names.join(", "))
-    )]
-    StillPending { app: String, names: Vec<String> },
-}
-
 impl Command {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         let (Self::List { app: selection, .. } | Self::Restore { app: selection, .. }) = &self;
         let environment = selection.environment.as_deref();
         let (namespace, name) = selection.scope.resolve(selection.name.as_deref(), environment)?;

@@ -3,31 +3,49 @@
 //! The app is rolled back first, because a Pod that has the migrations would apply them again. One commit then replaces
 //! the database. Every step before that commit can be repeated, and after it the record names no existing copy.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
+use cli_base::output::{print_hint, print_line};
+use component_base::errors::printable;
 use k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec};
 use kube::{Api, ResourceExt, api::ListParams};
-use pod_annotations::SQLITE_MIGRATIONS;
+use pod_annotations::{SQLITE_MIGRATIONS, SQLITE_MIGRATIONS_COPY};
+use rollout::{
+    app::data::{Data, Location, annotations},
+    database::LOCK_TIMEOUT,
+    migrations::{
+        deployed::{Deployed, config_map_name, files_of},
+        record,
+    },
+    task::release,
+    update,
+};
 use sqlite_client::migrations::{DATABASE, Migration, Record, State, current_copy, is_copy_label, last_batch, states};
 
-use super::{
-    MigrationsError,
-    deployed::{Deployed, config_map_name, files_of},
-};
 use crate::{
-    CliError,
-    apps::{
-        AppError,
-        data::{Data, Location, annotations},
-        update,
-    },
-    output::{print_hint, print_line, printable},
+    ClientError,
+    apps::update::print_result,
+    events,
     prompt::confirm,
-    sql::{LOCK_TIMEOUT, SqlError, interruptible, migration_record, replaced},
-    task::release,
+    sql::{SqlError, interruptible, replaced},
 };
 
-pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(), CliError> {
+/// The reason that a database was not restored.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum RestoreError {
+    #[error(
+        "{0} has no copy from before a migration: the database was empty or has been replaced since, or \
+         {SQLITE_MIGRATIONS_COPY} was false; `coracle sql restore` restores a snapshot"
+    )]
+    NoCopy(String),
+    #[error("nothing was changed; pass --yes to restore database {0} without a prompt")]
+    NotConfirmed(String),
+    #[error("database {0} was not restored, because its migrations changed meanwhile; see `coracle migrations list`")]
+    Changed(String),
+}
+
+pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(), ClientError> {
     let database = app.database(DATABASE);
     let records = app.records(DATABASE).await?;
     let labels: Vec<String> = app.catalog.labels(&app.owner).await?.into_keys().collect();
@@ -40,7 +58,7 @@ pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(),
         let later = labels.iter().rfind(|label| label.starts_with(&replaced::name(DATABASE, "")) && **label > replaced);
         let later = match later {
             Some(label) if is_restored(&records, &app.records(label).await?) => label,
-            _ => return Err(MigrationsError::NoCopy(app.name.clone()).into()),
+            _ => return Err(RestoreError::NoCopy(app.name.clone()).into()),
         };
         print_line(&format!("database {database} is already restored; the replaced state is {}", app.database(later)));
         return Ok(());
@@ -50,7 +68,7 @@ pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(),
     let undone = names.join(", ");
     print_hint(&printable(&format!("This undoes {undone}, and discards every write to {database} since {time}.")));
     if !is_confirmed && !confirm(&format!("Roll back {} and restore its database?", app.name)) {
-        return Err(MigrationsError::NotConfirmed(database).into());
+        return Err(RestoreError::NotConfirmed(database).into());
     }
 
     let earlier: Vec<Record> = records.iter().filter(|record| !batch.contains(record)).cloned().collect();
@@ -60,7 +78,7 @@ pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(),
         app.catalog.delete(&app.database(label)).await?;
         print_hint(&format!("deleted the unused copy {}", app.database(label)));
     }
-    release::reset(&app.client, &app.namespace, &app.name).await?;
+    release::reset(&events::app_client(app.client.clone(), &app.namespace, &app.name)).await?;
     interruptible(replace(app, &records, copy, &replaced)).await?;
 
     print_line(&printable(&format!("restored database {database} to {time}")));
@@ -76,10 +94,10 @@ fn is_restored(records: &[Record], replaced: &[Record]) -> bool {
 }
 
 /// Returns once the app has no Pod with a migration that is not in `records`.
-async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(), CliError> {
+async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(), ClientError> {
     let Some(deployment) = &app.deployment else {
         if app.kind != "Job" {
-            return Err(AppError::NotDeployment { name: app.name.clone(), kind: app.kind }.into());
+            return Err(rollout::Error::NotDeployment { name: app.name.clone(), kind: app.kind }.into());
         }
         print_hint("warning: a Job has no revisions, so its next run applies these migrations again");
         return Ok(());
@@ -106,10 +124,12 @@ async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(
         return Ok(());
     }
 
-    let result = update::roll_back_where(&app.client, &app.namespace, &app.name, timeout, accept).await;
+    let client = events::app_client(app.client.clone(), &app.namespace, &app.name);
+    let roll_back = update::roll_back_where(&client, Duration::from_secs(timeout.into()), accept);
+    let result = events::until_interrupted(&client, roll_back).await;
     let is_stopped =
         deployment.spec.as_ref().and_then(|spec| spec.replicas) == Some(0) && status.replicas.unwrap_or(0) == 0;
-    if is_stopped && matches!(result, Err(CliError::App(AppError::NoEarlierRevision(_)))) {
+    if is_stopped && matches!(result, Err(ClientError::Rollout(rollout::Error::NoEarlierRevision(_)))) {
         print_hint("warning: no revision lacks these migrations, so scaling up applies them again; deploy instead");
         return Ok(());
     }
@@ -120,11 +140,14 @@ async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(
             app.name, app.namespace
         ));
     }
-    result
+    if let Some(restored) = result? {
+        print_result(&app.client, &restored).await;
+    }
+    Ok(())
 }
 
 /// Saves the database as `replaced`, and replaces it with `copy`. Writers wait, so that each write is in one of the two.
-async fn replace(app: &Deployed, records: &[Record], copy: &str, replaced: &str) -> Result<(), CliError> {
+async fn replace(app: &Deployed, records: &[Record], copy: &str, replaced: &str) -> Result<(), ClientError> {
     let open = |label: &str| app.catalog.open(&app.database(label));
     let replacing = async {
         let database = open(DATABASE);
@@ -132,12 +155,12 @@ async fn replace(app: &Deployed, records: &[Record], copy: &str, replaced: &str)
 
         let mut lock = database.lock(LOCK_TIMEOUT).await?;
         let source = open(copy).snapshot().await?;
-        if source.size() == 0 || migration_record::read(lock.snapshot())? != records {
+        if source.size() == 0 || record::read(lock.snapshot())? != records {
             return Ok(false);
         }
         saved.replace(lock.snapshot()).await?;
         lock.replace(&source).await?;
         Ok::<bool, SqlError>(true)
     };
-    if replacing.await? { Ok(()) } else { Err(MigrationsError::Changed(app.database(DATABASE)).into()) }
+    if replacing.await? { Ok(()) } else { Err(RestoreError::Changed(app.database(DATABASE)).into()) }
 }

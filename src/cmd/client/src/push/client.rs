@@ -4,7 +4,7 @@ use images::cluster::Location;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use oci::{Digest, Payload};
 
-use crate::CliError;
+use crate::ClientError;
 
 /// Returns a client of the cluster registry.
 pub fn registry(client: &kube::Client) -> oci::Client {
@@ -15,7 +15,7 @@ pub fn registry(client: &kube::Client) -> oci::Client {
 ///
 /// # Errors
 /// Fails if the registry is unreachable or rejects the push.
-pub async fn push_to(client: &kube::Client, payload: &Payload, location: &Location) -> Result<usize, CliError> {
+pub async fn push_to(client: &kube::Client, payload: &Payload, location: &Location) -> Result<usize, ClientError> {
     let style = ProgressStyle::with_template("Pushing {wide_bar} {bytes}/{total_bytes}").expect("a valid template");
     let progress = ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear);
     let on_progress = |finished, total| {
@@ -44,7 +44,7 @@ pub async fn list(registry: &oci::Client) -> Result<Vec<(Location, Option<Digest
 }
 
 /// Returns a `map_err` closure for "failed to `action`". A failed connection is reported like that of any API request.
-pub fn failed(action: impl Into<String>) -> impl FnOnce(oci::Error) -> CliError {
+pub fn failed(action: impl Into<String>) -> impl FnOnce(oci::Error) -> ClientError {
     move |error| {
         let message = match error {
             oci::Error::Transport(cause) => match cause.downcast::<kube::Error>() {
@@ -53,6 +53,6 @@ pub fn failed(action: impl Into<String>) -> impl FnOnce(oci::Error) -> CliError 
             },
             other => other.to_string(),
         };
-        CliError::Registry { action: action.into(), message }
+        ClientError::Registry { action: action.into(), message }
     }
 }

@@ -7,23 +7,24 @@ mod publish;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cli_base::{
+    CliError,
+    cluster::ClusterOptions,
+    output::{print_hint, print_line},
+};
 use images::{
     cluster::{HOST, Location},
     package::{self, Artifact, Assets},
 };
 pub use oci::Payload;
+use project::{shipped, static_files, values};
 
 use self::{client::failed, payload::ImageFile};
 pub use self::{
     client::{push_to, registry},
     publish::publish,
 };
-use crate::{
-    CliError,
-    cluster::ClusterOptions,
-    output::{print_hint, print_line},
-    shipped, static_files, values,
-};
+use crate::{ClientError, events};
 
 /// Arguments of `coracle image push`.
 #[derive(Debug, Args)]
@@ -48,7 +49,7 @@ pub struct Push {
 
 impl Push {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         let name = self.name.clone().unwrap_or_else(|| default_name(&self.file));
         let location = parse_name(&name)?;
         let file = self.open()?;
@@ -63,7 +64,7 @@ impl Push {
         Ok(())
     }
 
-    fn open(&self) -> Result<ImageFile, CliError> {
+    fn open(&self) -> Result<ImageFile, ClientError> {
         let assets =
             |directory| static_files::select(directory, self.fallback.clone(), self.handler_first.clone(), None);
         let artifact = match &self.assets {
@@ -71,14 +72,16 @@ impl Push {
             Some(directory) => Artifact::from_path(&self.file)?.with_assets(&assets(directory)?)?,
             None if is_site(&self.file) => Artifact::from_assets(&assets(&self.file)?)?,
             None if self.fallback.is_some() => {
-                return Err(CliError::Usage("--fallback needs --assets, or a static site's directory".to_owned()));
+                return Err(
+                    CliError::Usage("--fallback needs --assets, or a static site's directory".to_owned()).into()
+                );
             }
             None if self.handler_first.is_some() => {
-                return Err(CliError::Usage("--handler-first needs --assets".to_owned()));
+                return Err(CliError::Usage("--handler-first needs --assets".to_owned()).into());
             }
             None => return ImageFile::open(&self.file),
         };
-        static_files::print_omissions(&artifact);
+        static_files::report_omissions(&artifact, &events::build_reporter());
         Ok(ImageFile::Artifact(Box::new(artifact)))
     }
 }
@@ -94,7 +97,7 @@ fn is_site(path: &Path) -> bool {
 ///
 /// # Errors
 /// Fails if the name is invalid, or the registry is unreachable or rejects the push.
-pub async fn push(client: &kube::Client, payload: &Payload, name: &str) -> Result<(), CliError> {
+pub async fn push(client: &kube::Client, payload: &Payload, name: &str) -> Result<(), ClientError> {
     push_to(client, payload, &parse_name(name)?).await.map(drop)
 }
 
@@ -102,7 +105,7 @@ pub async fn push(client: &kube::Client, payload: &Payload, name: &str) -> Resul
 ///
 /// # Errors
 /// Fails if the name is invalid.
-pub(crate) fn reference(payload: &Payload, name: &str) -> Result<String, CliError> {
+pub(crate) fn reference(payload: &Payload, name: &str) -> Result<String, ClientError> {
     Ok(pinned(parse_name(name)?, payload))
 }
 
@@ -128,7 +131,7 @@ fn pinned(location: Location, payload: &Payload) -> String {
 }
 
 /// Prints the tagged images of the cluster registry.
-pub async fn list(cluster: &ClusterOptions, json: bool) -> Result<(), CliError> {
+pub async fn list(cluster: &ClusterOptions, json: bool) -> Result<(), ClientError> {
     let images = client::list(&registry(&cluster.client()?)).await.map_err(failed("list the cluster registry"))?;
     if json {
         let items = images.iter().map(|(location, id)| serde_json::json!({"id": id, "names": [location.to_string()]}));
@@ -148,7 +151,7 @@ pub async fn list(cluster: &ClusterOptions, json: bool) -> Result<(), CliError> 
 }
 
 /// Deletes a tag, or a manifest with all its tags, by the reference that Pods use for it.
-pub async fn remove(cluster: &ClusterOptions, image: &str) -> Result<(), CliError> {
+pub async fn remove(cluster: &ClusterOptions, image: &str) -> Result<(), ClientError> {
     let location = Location::of(image)?;
     let repository = registry(&cluster.client()?).repository(&location.repository);
     repository.delete(&location.reference).await.map_err(failed(format!("remove {location}")))?;
@@ -157,7 +160,7 @@ pub async fn remove(cluster: &ClusterOptions, image: &str) -> Result<(), CliErro
 }
 
 /// Parses the name of a push. The registry's host may be left out, and no other host is accepted.
-fn parse_name(name: &str) -> Result<Location, CliError> {
+fn parse_name(name: &str) -> Result<Location, ClientError> {
     let is_host = |first: &str| first.contains(['.', ':']) || first == "localhost";
     let path = match name.split_once('/') {
         Some((HOST, path)) => path,
@@ -165,14 +168,15 @@ fn parse_name(name: &str) -> Result<Location, CliError> {
             return Err(CliError::Usage(format!(
                 "{name:?} names another registry; leave out {first:?}, or use `coracle image import` to make the image \
                  available under that name"
-            )));
+            ))
+            .into());
         }
         _ => name,
     };
 
     let location = Location::of(&format!("{HOST}/{path}")).ok().filter(|location| !location.is_digest());
     location.ok_or_else(|| {
-        CliError::Usage(format!("invalid image name {name:?}: expected [NAMESPACE/]NAME[:TAG] in lower case"))
+        CliError::Usage(format!("invalid image name {name:?}: expected [NAMESPACE/]NAME[:TAG] in lower case")).into()
     })
 }
 

@@ -6,6 +6,7 @@ use std::{
     path::Path,
 };
 
+use cli_base::CliError;
 use images::{
     ExtractedArchive,
     package::{self, Artifact},
@@ -13,7 +14,7 @@ use images::{
 use oci::Payload;
 use tempfile::TempDir;
 
-use crate::CliError;
+use crate::ClientError;
 
 /// A file with one or more images. It must outlive its payloads.
 pub enum ImageFile {
@@ -23,7 +24,7 @@ pub enum ImageFile {
 
 impl ImageFile {
     /// Packages a Wasm binary or Spin application, or extracts an archive.
-    pub fn open(file: &Path) -> Result<Self, CliError> {
+    pub fn open(file: &Path) -> Result<Self, ClientError> {
         if package::spin_manifest(file).is_some()
             || file.ends_with(package::Contents::FILE_NAME)
             || is_wasm(file).map_err(CliError::file(file))?
@@ -36,7 +37,7 @@ impl ImageFile {
     }
 
     /// Returns the image to push as `name`, which selects among an archive's images.
-    pub fn payload(&self, name: &str) -> Result<Payload, CliError> {
+    pub fn payload(&self, name: &str) -> Result<Payload, ClientError> {
         match self {
             Self::Artifact(artifact) => Ok(Payload::from(&**artifact)),
             Self::Archive { archive, .. } => Ok(archive.image(name)?),

@@ -8,6 +8,11 @@ use std::{
     time::Duration,
 };
 
+use api_client::RequestError;
+use cli_base::{
+    cluster::{ClusterOptions, ClusterSelector, KubeContext, LocateError, local_kubeconfig, user_kubeconfig},
+    output::print_hint,
+};
 use fs_utils::data_dir;
 use images::cluster::Location;
 use kube::{
@@ -17,11 +22,7 @@ use kube::{
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{failed, payload::ImageFile, push_to, registry};
-use crate::{
-    CliError,
-    cluster::{ClusterOptions, ClusterSelector, KubeContext, LocateError, local_kubeconfig, user_kubeconfig},
-    output::print_hint,
-};
+use crate::ClientError;
 
 /// How long an import on a node without a reachable server is delayed.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,7 +30,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Publishes the images `names` of `file` to the cluster of the node that serves `cri_socket`. A failure is only a
 /// warning, because the import has succeeded and the node may be offline.
 pub async fn publish(file: &Path, names: &[&str], cri_socket: &Path, selector: ClusterSelector) {
-    let warn = |name: &str, error: &CliError| {
+    let warn = |name: &str, error: &ClientError| {
         print_hint(&format!("warning: {name} is available on this node only: {error}"));
     };
     let (client, file) =
@@ -46,11 +47,11 @@ pub async fn publish(file: &Path, names: &[&str], cri_socket: &Path, selector: C
     }
 }
 
-async fn push(client: &kube::Client, file: &ImageFile, name: &str) -> Result<(), CliError> {
+async fn push(client: &kube::Client, file: &ImageFile, name: &str) -> Result<(), ClientError> {
     push_to(client, &file.payload(name)?, &Location::of(name)?).await.map(drop)
 }
 
-async fn connect(cri_socket: &Path, selector: ClusterSelector) -> Result<kube::Client, CliError> {
+async fn connect(cri_socket: &Path, selector: ClusterSelector) -> Result<kube::Client, ClientError> {
     let context = if selector.names_a_context() {
         ClusterOptions::new(selector, None).select()?
     } else {
@@ -59,7 +60,8 @@ async fn connect(cri_socket: &Path, selector: ClusterSelector) -> Result<kube::C
     let client = context.client()?;
     let registry = registry(&client);
     let ping = tokio::time::timeout(PING_TIMEOUT, registry.ping()).await;
-    ping.map_err(|elapsed| CliError::Unreachable(elapsed.into()))?.map_err(failed("access the cluster registry"))?;
+    ping.map_err(|elapsed| RequestError::Unreachable(elapsed.into()))?
+        .map_err(failed("access the cluster registry"))?;
     Ok(client)
 }
 

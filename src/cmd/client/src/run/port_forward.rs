@@ -6,11 +6,13 @@ use std::{
     time::Duration,
 };
 
+use cli_base::output::print_hint;
 use futures::{SinkExt, StreamExt};
 use http::{Request, StatusCode, header};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use kube::{Client, client::Body};
+use rollout::Backend;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -21,9 +23,6 @@ use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{self, Message, handshake::client::generate_key, protocol::Role},
 };
-
-use crate::output::print_hint;
-use crate::rollout::pods::Backend;
 
 /// Every message starts with its channel. The first two bytes on each channel are the port number.
 const PROTOCOL: &str = "v4.channel.k8s.io";

@@ -1,28 +1,24 @@
-//! `coracle secret`.
+//! The subcommands of `coracle secret`.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use component_base::errors::error_chain;
-use k8s_openapi::api::{apps::v1::Deployment, core::v1::PodTemplateSpec};
-use kube::Api;
+use cli_base::{
+    CliError, local_cluster,
+    output::{Format, print_hint, print_line},
+};
+use project::{file::ProjectFile, values};
+use rollout::{
+    AppClient,
+    secret::{
+        self,
+        store::{self, Changes, Store, Write},
+    },
+};
 use serde_json::{Value, json};
 
-use super::{
-    SecretError, input,
-    store::{self, Changes, Store, Write},
-    template,
-};
-use crate::{
-    CliError, Scope,
-    apps::update,
-    local_cluster,
-    output::{Format, print_hint, print_line, printable},
-    project_file::ProjectFile,
-    run::{APP_LABEL, RunError},
-    table::print_table,
-    values,
-};
+use super::{SecretError, input};
+use crate::{ClientError, Scope, apps::update::print_result, events, table::print_table};
 
 /// Subcommands of `coracle secret`.
 #[derive(Debug, Subcommand)]
@@ -98,7 +94,7 @@ struct Target {
 
 impl Command {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub async fn run(self) -> Result<(), ClientError> {
         match self {
             Self::Set(command) => command.run().await,
             Self::List(command) => command.run().await,
@@ -108,7 +104,7 @@ impl Command {
 }
 
 impl Set {
-    async fn run(self) -> Result<(), CliError> {
+    async fn run(self) -> Result<(), ClientError> {
         if !self.unexpected.is_empty() || self.name.as_ref().is_some_and(|name| name.contains('=')) {
             return Err(SecretError::ValueInArguments.into());
         }
@@ -127,10 +123,9 @@ impl Set {
             local_cluster::wait_for_node(&cluster.client()?).await?;
         }
 
-        let store = Store { client: &cluster.client()?, namespace: &namespace, app: &app };
-        deployed_template(&store).await?;
-        let write = store.write(&changes).await?;
-        roll_out(&store, &write, &changes, &self.restart).await?;
+        let client = events::app_client(cluster.client()?, &namespace, &app);
+        secret::deployed_template(&client).await?;
+        let write = apply(&client, &changes, &self.restart).await?;
 
         for name in changes.keys() {
             let outcome = if write.previous.contains_key(name) { "set" } else { "unchanged" };
@@ -141,10 +136,10 @@ impl Set {
 }
 
 impl List {
-    async fn run(self) -> Result<(), CliError> {
+    async fn run(self) -> Result<(), ClientError> {
         let (namespace, app) = self.target.resolve()?;
-        let store = Store { client: &self.target.scope.cluster.client()?, namespace: &namespace, app: &app };
-        let secret = store.get().await?.unwrap_or_default();
+        let client = events::app_client(self.target.scope.cluster.client()?, &namespace, &app);
+        let secret = Store(&client).get().await?.unwrap_or_default();
         let names = store::names(&secret);
 
         if self.format.is_json() {
@@ -162,12 +157,12 @@ impl List {
 }
 
 impl Delete {
-    async fn run(self) -> Result<(), CliError> {
+    async fn run(self) -> Result<(), ClientError> {
         self.names.iter().try_for_each(|name| input::check_name(name))?;
         let (namespace, app) = self.target.resolve()?;
-        let store = Store { client: &self.target.scope.cluster.client()?, namespace: &namespace, app: &app };
+        let client = events::app_client(self.target.scope.cluster.client()?, &namespace, &app);
 
-        let deployed = deployed_template(&store).await?.map(|deployed| template::required(&deployed, &app));
+        let deployed = secret::deployed_template(&client).await?.map(|deployed| secret::required(&deployed, &app));
         let declared = self.target.required_by_project(&app);
         for (user, required) in [("coracle.toml", declared), ("the deployed version", deployed.unwrap_or_default())] {
             if let Some(name) = required.into_iter().find(|name| self.names.contains(name)) {
@@ -176,7 +171,7 @@ impl Delete {
         }
 
         // After an interruption, the secrets are already absent.
-        let secret = store.get().await?.unwrap_or_default();
+        let secret = Store(&client).get().await?.unwrap_or_default();
         let present = store::names(&secret);
         if store::marker(&secret).is_none()
             && let Some(name) = self.names.iter().find(|name| !present.contains(name))
@@ -185,8 +180,7 @@ impl Delete {
         }
 
         let changes: Changes = self.names.iter().map(|name| (name.clone(), None)).collect();
-        let write = store.write(&changes).await?;
-        roll_out(&store, &write, &changes, &self.restart).await?;
+        let write = apply(&client, &changes, &self.restart).await?;
 
         for name in changes.keys() {
             let outcome = if write.previous.contains_key(name) { "deleted" } else { "not set" };
@@ -197,7 +191,7 @@ impl Delete {
 }
 
 impl Target {
-    fn resolve(&self) -> Result<(String, String), CliError> {
+    fn resolve(&self) -> Result<(String, String), ClientError> {
         self.scope.resolve(self.app.as_deref(), self.environment.as_deref())
     }
 
@@ -209,87 +203,24 @@ impl Target {
     }
 }
 
-/// Returns the Pod template of the app's Deployment.
-///
-/// # Errors
-/// Fails if another tool created the Deployment, and it does not read the Secret.
-async fn deployed_template(store: &Store<'_>) -> Result<Option<PodTemplateSpec>, CliError> {
-    let api = Api::<Deployment>::namespaced(store.client.clone(), store.namespace);
-    let Some(Deployment { metadata, spec, .. }) = api.get_opt(store.app).await? else { return Ok(None) };
-
-    let deployed = spec.unwrap_or_default().template;
-    let is_app = metadata.labels.is_some_and(|labels| labels.contains_key(APP_LABEL));
-    if !is_app && !template::is_attached(&deployed, store.app) {
-        return Err(SecretError::ForeignApp(store.app.to_owned()).into());
-    }
-    Ok(Some(deployed))
-}
-
-/// Runs the release command and replaces the Pods, unless they have the values of `write`. If that fails, it undoes the write.
-async fn roll_out(store: &Store<'_>, write: &Write, changes: &Changes, restart: &Restart) -> Result<(), CliError> {
-    let Store { client, namespace, app } = *store;
-    // Read after the write, so that a Deployment that is not found here starts with the new values.
-    let Some(deployed) = deployed_template(store).await? else {
-        print_hint(&format!("The next deployment of {app} in namespace {namespace} gets its secrets"));
-        return store.finish(write).await;
+/// Writes `changes`, and gives them to the app's Pods.
+async fn apply(app: &AppClient, changes: &Changes, restart: &Restart) -> Result<Write, ClientError> {
+    let restart = secret::Restart {
+        timeout: Duration::from_secs(restart.timeout.into()),
+        runs_release_command: !restart.skip_release_command,
     };
+    let write = Store(app).write(changes).await?;
 
-    let overrides = template::overrides(&deployed, app, &write.names);
-    if !write.is_pending() && overrides.is_empty() && template::is_attached(&deployed, app) {
-        return Ok(());
-    }
-
-    print_hint(&format!("Restarting {app}"));
-    let change = |new: &mut PodTemplateSpec| {
-        template::attach_to_template(new, app);
-        template::remove_overrides(new, app, &write.names);
-    };
-    let runs_release_command = !restart.skip_release_command;
-    let mut is_undone = false;
-    let error = loop {
-        // Restoring the template may start Pods, which must get the previous values.
-        let before_undo = async {
-            undo(store, write, changes).await;
-            is_undone = true;
-        };
-        let result =
-            update::roll(client, namespace, app, restart.timeout, runs_release_command, change, before_undo).await;
-        match result {
-            Err(error) if is_undone => return Err(error),
-            Ok(()) => {
-                overrides.iter().for_each(|name| warn_of_replacement(name));
-                return store.finish(write).await;
-            }
-            // The other command's Pods may have started before the write. The next attempt waits for them first.
-            Err(CliError::Run(RunError::Superseded(_))) => {}
-            // After Ctrl-C the rollout continues, so it needs the new values.
-            Err(error @ CliError::Exit(_)) => {
-                print_hint("The secrets have changed. Repeat the command to finish the restart");
-                return Err(error);
-            }
-            Err(error @ CliError::Run(RunError::ReleaseFailed { .. })) => {
-                print_hint("If the change keeps the app's database, you can pass --skip-release-command");
-                break error;
-            }
-            Err(error) => break error,
+    let result = events::until_interrupted(app, secret::roll_out(app, &write, changes, restart)).await;
+    match &result {
+        Ok(Some(restarted)) => print_result(&app.client, restarted).await,
+        Err(ClientError::Cli(CliError::Exit(_))) => {
+            print_hint("The secrets have changed. Repeat the command to finish the restart");
         }
-    };
-
-    undo(store, write, changes).await;
-    Err(error)
-}
-
-async fn undo(store: &Store<'_>, write: &Write, changes: &Changes) {
-    if write.previous.is_empty() {
-        print_hint("The stored secrets have not changed, but the Pods may have older values");
-    } else if let Err(error) = store.restore(write, changes).await {
-        print_hint(&format!("warning: failed to restore the previous secrets: {}", error_chain(&error)));
-    } else {
-        print_hint("Restored the previous secrets");
+        Err(ClientError::Rollout(rollout::Error::ReleaseFailed { .. })) => {
+            print_hint("If the change keeps the app's database, you can pass --skip-release-command");
+        }
+        Ok(None) | Err(_) => {}
     }
-}
-
-fn warn_of_replacement(variable: &str) {
-    let warning = format!("warning: a secret replaces the variable {variable}; remove it from flags and coracle.toml");
-    print_hint(&printable(&warning));
+    result.map(|_| write)
 }

@@ -6,10 +6,13 @@ use std::{
     path::Path,
 };
 
+use cli_base::{CliError, output::print_hint};
 use console::Term;
+use project::{file::FILE_NAME, local_database, values};
+use rollout::secret::store::Changes;
 
-use super::{SecretError, store::Changes};
-use crate::{CliError, local_database, output::print_hint, project_file::FILE_NAME, prompt, values};
+use super::SecretError;
+use crate::{ClientError, prompt};
 
 /// Linux limits an environment variable, including its name, to 128 KiB.
 pub(super) const VALUE_BYTES_MAX: usize = 127 << 10;
@@ -28,7 +31,7 @@ pub(super) fn check_name(name: &str) -> Result<(), SecretError> {
 }
 
 /// Reads one secret from a prompt without echo, or else from standard input.
-pub(super) fn from_stdin(name: &str) -> Result<Changes, CliError> {
+pub(super) fn from_stdin(name: &str) -> Result<Changes, ClientError> {
     check_name(name)?;
     let read_error = |source| CliError::System { action: "read the value", source };
     let value = if prompt::is_interactive() { from_terminal(name) } else { from_pipe(io::stdin()) };
@@ -43,7 +46,7 @@ pub(super) fn from_stdin(name: &str) -> Result<Changes, CliError> {
 
 /// Reads the secrets of a `.env` file. The last value of a repeated name wins. A name without a value is skipped, because the
 /// placeholder of an example file must not erase a secret.
-pub(super) fn from_file(path: &Path) -> Result<Changes, CliError> {
+pub(super) fn from_file(path: &Path) -> Result<Changes, ClientError> {
     let mut variables = fs_utils::env_file::read(path).map_err(CliError::file(path))?;
     // The dotenv libraries allow a leading dot, and one such line must not block the others.
     for (name, _) in variables.extract_if(.., |(name, _)| name.starts_with('.')) {

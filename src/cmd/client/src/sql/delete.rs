@@ -1,20 +1,21 @@
 //! `coracle sql delete`.
 
+use cli_base::output::print_hint;
+use component_base::errors::printable;
 use indicatif::HumanBytes;
 use pod_annotations::SQLITE_MIGRATIONS;
-use sqlite_client::migrations::{DATABASE, is_copy_label};
-
-use super::{Catalog, Dependents, LOCK_TIMEOUT, SqlError, schema_record};
-use crate::{
-    CliError,
-    output::{print_hint, printable},
-    prompt::confirm,
+use rollout::{
+    database::{Catalog, LOCK_TIMEOUT},
     task::release,
 };
+use sqlite_client::migrations::{DATABASE, is_copy_label};
+
+use super::{Dependents, SqlError, database_size, schema_record};
+use crate::{ClientError, prompt::confirm};
 
 /// Deletes the database `APP/LABEL`, and its copies from before migrations, which cannot be restored without it.
-pub(super) async fn run(catalog: &Catalog, name: String, is_confirmed: bool) -> Result<(), CliError> {
-    let size = catalog.size(&name).await?;
+pub(super) async fn run(catalog: &Catalog, name: String, is_confirmed: bool) -> Result<(), ClientError> {
+    let size = database_size(catalog, &name).await?;
     let (app, label) = name.split_once('/').unwrap_or_default();
     let labels = catalog.labels(app).await?.into_keys().filter(|other| other != label);
     let (copies, others): (Vec<String>, Vec<String>) = labels.partition(|other| is_copy_label(label, other));

@@ -1,20 +1,24 @@
 //! The apps that use a database which is replaced or deleted.
 
+use std::time::Duration;
+
+use cli_base::output::print_hint;
+use component_base::errors::printable;
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{Api, Client, ResourceExt, api::ListParams};
-
-use super::Catalog;
-use crate::{
-    CliError,
-    apps::{
+use rollout::{
+    app::{
         App,
         data::{Location, annotations},
-        locate, update,
+        locate,
     },
-    output::{print_hint, printable},
-    rollout::revisions,
+    database::Catalog,
+    revisions,
     task::release,
+    update,
 };
+
+use crate::{ClientError, events};
 
 /// The Deployments that use one database.
 pub struct Dependents {
@@ -25,7 +29,7 @@ pub struct Dependents {
 impl Dependents {
     /// Finds those of the database `APP/LABEL`, and makes their release commands due. Call it before the change, so that the next
     /// deployment finishes an interrupted one.
-    pub async fn prepare(catalog: &Catalog, database: &str) -> Result<Self, CliError> {
+    pub async fn prepare(catalog: &Catalog, database: &str) -> Result<Self, ClientError> {
         let client = catalog.client().clone();
         let namespace = catalog.namespace();
         let (owner, label) = database.split_once('/').unwrap_or_default();
@@ -52,7 +56,7 @@ impl Dependents {
 
         let dependents = Self { client, deployments };
         for name in dependents.with_annotation(release::ANNOTATION) {
-            release::reset(&dependents.client, namespace, &name).await?;
+            release::reset(&events::app_client(dependents.client.clone(), namespace, &name)).await?;
         }
         Ok(dependents)
     }
@@ -66,10 +70,12 @@ impl Dependents {
     }
 
     /// Gives the replaced database the schema of each app.
-    pub async fn migrate(&self, timeout: u32) -> Result<(), CliError> {
+    pub async fn migrate(&self, timeout: u32) -> Result<(), ClientError> {
         for deployment in &self.deployments {
-            if let Err(error) = update::migrate(&self.client, deployment, timeout).await {
-                let name = deployment.name_any();
+            let name = deployment.name_any();
+            let app = events::app_client(self.client.clone(), &deployment.namespace().unwrap_or_default(), &name);
+            let migrate = update::migrate(&app, Duration::from_secs(timeout.into()));
+            if let Err(error) = events::until_interrupted(&app, migrate).await {
                 print_hint(&printable(&format!("The database has been replaced, but may lack the schema of {name}")));
                 return Err(error);
             }

@@ -2,19 +2,21 @@
 
 use std::{path::Path, sync::Arc};
 
+use cli_base::{CliError, output::print_hint, platform::FileExt};
+use rollout::database::LOCK_TIMEOUT;
 use sqlite_client::{Database, Error, Snapshot};
 use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, page_count};
 
-use super::{LOCK_TIMEOUT, SqlError, progress_bar};
-use crate::{CliError, export_file::ExportFile, output::print_hint, platform::FileExt};
+use super::{SqlError, progress_bar};
+use crate::{ClientError, export_file::ExportFile};
 
 /// Returns the size of the file. Writers are not blocked, unless the servers compact a page that the export still
 /// needs.
-pub async fn run(database: &Arc<Database>, path: &Path) -> Result<u64, CliError> {
+pub async fn run(database: &Arc<Database>, path: &Path) -> Result<u64, ClientError> {
     let out = ExportFile::create(path)?;
     let size = write(database, &out).await.map_err(|error| match error {
-        SqlError::Io(error) => CliError::file(path)(error),
-        error => error.into(),
+        SqlError::Io(error) => CliError::file(path)(error).into(),
+        error => ClientError::from(error),
     })?;
 
     out.persist()?;

@@ -10,7 +10,9 @@ use std::{
     sync::Arc,
 };
 
-use component_base::{Clock, Entropy, OsEntropy, SystemClock};
+use cli_base::{CliError, output::print_hint, platform::FileExt};
+use component_base::{Clock, Entropy, OsEntropy, SystemClock, errors::printable};
+use rollout::database::{Catalog, LOCK_TIMEOUT};
 use rusqlite::{
     Connection, ErrorCode, OpenFlags,
     backup::{Backup, StepResult},
@@ -21,13 +23,8 @@ use sqlite_proto::{DATABASE_BYTES_MAX, PAGE_BYTES, Page, page_count};
 use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 
-use super::{Catalog, LOCK_TIMEOUT, SqlError, migration_record, progress_bar, replaced, schema_record};
-use crate::{
-    CliError,
-    export_file::journals,
-    output::{print_hint, printable},
-    platform::FileExt,
-};
+use super::{SqlError, database_size, migration_record, progress_bar, replaced, schema_record};
+use crate::{ClientError, export_file::journals};
 
 /// The offset of the header's write and read versions, and their values for a database that is not in WAL mode.
 const FORMAT_VERSIONS: (u64, [u8; 2]) = (18, [1, 1]);
@@ -35,9 +32,9 @@ const FORMAT_VERSIONS: (u64, [u8; 2]) = (18, [1, 1]);
 const SCHEMA_COOKIE: usize = 40;
 
 /// Like `coracle sql import`, but keeps a copy of an existing database. Returns the new size.
-pub async fn restore_file(catalog: &Catalog, name: &str, path: &Path, may_replace: bool) -> Result<u64, CliError> {
+pub async fn restore_file(catalog: &Catalog, name: &str, path: &Path, may_replace: bool) -> Result<u64, ClientError> {
     let copy = replaced::name(name, &format!("{:.3}", SystemClock.now()));
-    let saved = match catalog.size(name).await {
+    let saved = match database_size(catalog, name).await {
         Ok(_) if may_replace => Some(catalog.open(&copy)),
         Ok(_) | Err(SqlError::NotFound { .. }) => None,
         Err(error) => return Err(error.into()),
@@ -58,7 +55,7 @@ pub(super) async fn import_file(
     path: &Path,
     may_replace: bool,
     saved: Option<&Arc<Database>>,
-) -> Result<u64, CliError> {
+) -> Result<u64, ClientError> {
     let dir = crate::export_file::temp_dir();
     let copy = NamedTempFile::with_prefix_in("coracle-import-", &dir).map_err(CliError::file(&dir))?;
 

@@ -3,7 +3,6 @@
 //! SQL runs in this process, with the client that Wasm guests use. The servers only provide pages, locks and commits.
 
 mod authorizer;
-mod catalog;
 pub(crate) mod delete;
 mod dependents;
 mod dump;
@@ -18,24 +17,26 @@ mod script;
 mod session;
 mod shell;
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
-use sqlite_proto::DATABASE_BYTES_MAX;
-
-use self::{authorizer::Denial, dependents::Dependents, import::import_file, session::Session, shell::Shell};
-pub use self::{catalog::Catalog, import::restore_file};
-use crate::{
-    CliError, RestoreOptions,
-    apps::{Scope, has_project_file},
-    output::{Output, print_hint, printable},
-    prompt::confirm,
+use cli_base::{
+    CliError,
+    output::{Output, print_hint},
     shutdown::{self, INTERRUPTED},
 };
+use component_base::errors::printable;
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use rollout::database::{Catalog, DatabaseError};
+use sqlite_proto::DATABASE_BYTES_MAX;
 
-/// How long a command waits for the transactions of other connections.
-pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+pub use self::import::restore_file;
+use self::{authorizer::Denial, dependents::Dependents, import::import_file, session::Session, shell::Shell};
+use crate::{
+    ClientError, RestoreOptions,
+    apps::{Scope, has_project_file},
+    prompt::confirm,
+};
 
 /// Arguments of `coracle sql`.
 #[derive(Debug, Args)]
@@ -168,21 +169,42 @@ impl From<rusqlite::Error> for SqlError {
     }
 }
 
+impl From<DatabaseError> for SqlError {
+    fn from(error: DatabaseError) -> Self {
+        match error {
+            DatabaseError::Cluster(error) => Self::Cluster(error),
+            DatabaseError::Sqlite(error) => Self::Sqlite(error),
+        }
+    }
+}
+
+/// Returns the size of a database in bytes.
+///
+/// # Errors
+/// Fails with [`SqlError::NotFound`] if it does not exist.
+pub async fn database_size(catalog: &Catalog, name: &str) -> Result<u64, SqlError> {
+    let databases = catalog.list().await?;
+    let size = databases.iter().find(|database| database.name == name).map(|database| database.size);
+    size.ok_or_else(|| SqlError::NotFound {
+        name: name.to_owned(),
+        namespace: catalog.namespace().to_owned(),
+        existing: databases.into_iter().map(|database| database.name).collect(),
+    })
+}
+
 impl Sql {
     /// Runs the subcommand. `restore` implements `coracle sql restore`, and receives the name of the database.
-    pub async fn run<E: From<CliError>>(
+    pub async fn run<E: From<ClientError>>(
         mut self,
         restore: impl AsyncFnOnce(&Catalog, &Scope, &str, &RestoreOptions) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.app.is_some() && self.operation.is_some() {
-            return Err(CliError::Usage(
-                "the app must follow the subcommand: `coracle sql export APP FILE`".to_owned(),
-            )
-            .into());
+            let usage = "the app must follow the subcommand: `coracle sql export APP FILE`";
+            return Err(ClientError::from(CliError::Usage(usage.to_owned())).into());
         }
 
         let app = self.select_app()?;
-        let client = self.scope.cluster.client()?;
+        let client = self.scope.cluster.client().map_err(ClientError::from)?;
         let name = format!("{}/{}", self.find_owner(&client, app).await?, self.database);
         let catalog = Catalog::new(client, self.scope.namespace());
         let result = self.run_in(&catalog, name, restore).await;
@@ -191,7 +213,7 @@ impl Sql {
     }
 
     /// Selects the app's namespace, and returns the app's name, with [`owner::PREFIX`] if the argument has it. `list` needs no app.
-    fn select_app(&mut self) -> Result<String, CliError> {
+    fn select_app(&mut self) -> Result<String, ClientError> {
         // A single argument that cannot be a name is a statement, or a command such as `.tables`.
         if self.sql.is_none() {
             self.sql = self.app.take_if(|first| first.starts_with('.') || first.contains(char::is_whitespace));
@@ -225,7 +247,7 @@ impl Sql {
     }
 
     /// Returns the `APP` of the database's name.
-    async fn find_owner(&self, client: &kube::Client, app: String) -> Result<String, CliError> {
+    async fn find_owner(&self, client: &kube::Client, app: String) -> Result<String, ClientError> {
         if app.starts_with(owner::PREFIX) || matches!(self.operation, Some(Operation::List)) {
             return Ok(app.trim_start_matches(owner::PREFIX).to_owned());
         }
@@ -242,13 +264,15 @@ impl Sql {
         let notice = printable(&format!("{app} uses the databases of {owner}"));
         if matches!(self.operation, Some(Operation::Delete { .. })) {
             let choice = printable(&format!("{0}{owner} or {0}{app}", owner::PREFIX));
-            return Err(CliError::Usage(format!("nothing was changed, because {notice}; pass {choice} as the app")));
+            return Err(
+                CliError::Usage(format!("nothing was changed, because {notice}; pass {choice} as the app")).into()
+            );
         }
         print_hint(&notice);
         Ok(owner)
     }
 
-    async fn run_in<E: From<CliError>>(
+    async fn run_in<E: From<ClientError>>(
         &self,
         catalog: &Catalog,
         name: String,
@@ -257,15 +281,15 @@ impl Sql {
         match &self.operation {
             None => self.run_sql(catalog, name).await?,
             Some(Operation::List) => {
-                output::print_databases(&catalog.list().await.map_err(CliError::from)?, self.output)
+                output::print_databases(&catalog.list().await.map_err(ClientError::from)?, self.output)
             }
             Some(Operation::Export { file, .. }) => {
-                catalog.size(&name).await.map_err(CliError::from)?;
+                database_size(catalog, &name).await.map_err(ClientError::from)?;
                 let size = interruptible(export::run(&catalog.open(&name), file)).await?;
                 print_hint(&format!("exported {} from database {name}", HumanBytes(size)));
             }
             Some(Operation::Import { file, yes, timeout, .. }) => {
-                let may_replace = *yes || confirm_replacement(catalog, &name).await.map_err(CliError::from)?;
+                let may_replace = *yes || confirm_replacement(catalog, &name).await.map_err(ClientError::from)?;
                 let dependents = Dependents::prepare(catalog, &name).await?;
                 let size = interruptible(import_file(&catalog.open(&name), &name, file, may_replace, None)).await?;
                 print_hint(&format!("imported {} into database {name}", HumanBytes(size)));
@@ -281,8 +305,8 @@ impl Sql {
         Ok(())
     }
 
-    async fn run_sql(&self, catalog: &Catalog, name: String) -> Result<(), CliError> {
-        match catalog.size(&name).await {
+    async fn run_sql(&self, catalog: &Catalog, name: String) -> Result<(), ClientError> {
+        match database_size(catalog, &name).await {
             Ok(_) => {}
             Err(error @ SqlError::NotFound { .. }) => print_hint(&format!("warning: {error}; a write creates it")),
             Err(error) => return Err(error.into()),
@@ -298,7 +322,7 @@ impl Sql {
 
 /// Returns whether there is a database to replace. It fails if there is one and the user does not confirm.
 async fn confirm_replacement(catalog: &Catalog, name: &str) -> Result<bool, SqlError> {
-    match catalog.size(name).await {
+    match database_size(catalog, name).await {
         Ok(size) if confirm(&format!("Replace database {name} ({})?", HumanBytes(size))) => Ok(true),
         Ok(_) => Err(SqlError::NotConfirmed { action: "replace", name: name.to_owned() }),
         Err(SqlError::NotFound { .. }) => Ok(false),
@@ -307,11 +331,13 @@ async fn confirm_replacement(catalog: &Catalog, name: &str) -> Result<bool, SqlE
 }
 
 /// Drops `transfer` on SIGINT or SIGTERM, which deletes its temporary file and releases its lock.
-pub(crate) async fn interruptible<T, E: From<CliError>>(transfer: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-    let signal = shutdown::listen()?;
+pub(crate) async fn interruptible<T, E: From<ClientError>>(
+    transfer: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let signal = shutdown::listen().map_err(ClientError::from)?;
     tokio::select! {
         result = transfer => result,
-        () = signal => Err(CliError::Exit(INTERRUPTED).into()),
+        () = signal => Err(ClientError::from(CliError::Exit(INTERRUPTED)).into()),
     }
 }
 

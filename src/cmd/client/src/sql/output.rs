@@ -1,15 +1,13 @@
 //! Prints results as tables or as JSON. Neither form has control characters.
 
+use cli_base::output::{Output, print_json, print_line};
 use indicatif::HumanBytes;
 use rusqlite::types::Value;
 use serde_json::json;
 use sqlite_proto::DatabaseInfo;
 
 use super::session::ResultSet;
-use crate::{
-    output::{Output, print_json, print_line},
-    table::print_table,
-};
+use crate::table::print_table;
 
 /// Prints the result of a query. In JSON, each result is one line.
 pub fn print_result(result: &ResultSet, format: Output) {

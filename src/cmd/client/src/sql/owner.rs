@@ -1,14 +1,14 @@
 //! Selects the `APP` in the name `APP/LABEL` of the database that a command works on.
 
+use api_client::RequestError;
+use cli_base::{CliError, output::print_hint};
+use component_base::errors::printable;
 use kube::Client;
 use pod_annotations::{SQLITE, sqlite::CLUSTER};
+use project::file::ProjectFile;
+use rollout::app::{App, data::Location, locate};
 
-use crate::{
-    CliError,
-    apps::{App, AppError, data::Location, locate},
-    output::{print_hint, printable},
-    project_file::ProjectFile,
-};
+use crate::ClientError;
 
 /// The prefix of an argument that is the name of replicated databases, and not of an app. The annotation has the same form.
 pub const PREFIX: &str = "cluster:";
@@ -25,25 +25,27 @@ pub struct Selection<'a> {
 ///
 /// # Errors
 /// Fails if the app keeps that database elsewhere.
-pub async fn find(client: &Client, selection: &Selection<'_>) -> Result<String, CliError> {
+pub async fn find(client: &Client, selection: &Selection<'_>) -> Result<String, ClientError> {
     let Selection { namespace, app, environment, label } = *selection;
     let location = async { locate::database(client, &App::get(client, namespace, app).await?, label).await };
     let caveat = match location.await {
         Ok(Some(Location::Replicated(owner))) => return Ok(owner),
         Ok(Some(location)) => return Err(unreachable(app, &location)),
-        Err(CliError::App(AppError::NotFound { .. })) => return planned(app, environment),
+        Err(rollout::Error::NotFound { .. }) => return planned(app, environment),
         // Other workloads may have databases under its name.
         Ok(None) => format!("has no replicated databases without the annotation {}", SQLITE.key),
         // Access to a namespace's data needs no access to its objects.
-        Err(CliError::Rejected(reason)) => format!("may use other databases, since it cannot be read ({reason})"),
-        Err(error) => return Err(error),
+        Err(rollout::Error::Request(RequestError::Rejected(reason))) => {
+            format!("may use other databases, since it cannot be read ({reason})")
+        }
+        Err(error) => return Err(error.into()),
     };
     print_hint(&printable(&format!("warning: {app} {caveat}; using those under its name")));
     Ok(app.to_owned())
 }
 
 /// Follows the project file of an app that is not deployed, as for an import before the first deployment.
-fn planned(app: &str, environment: Option<&str>) -> Result<String, CliError> {
+fn planned(app: &str, environment: Option<&str>) -> Result<String, ClientError> {
     let Some(file) = ProjectFile::of_app(app, environment)? else { return Ok(app.to_owned()) };
     file.check_inherited_data(|key| key == SQLITE.key)?;
 
@@ -56,9 +58,9 @@ fn planned(app: &str, environment: Option<&str>) -> Result<String, CliError> {
     }
 }
 
-fn unreachable(app: &str, location: &Location) -> CliError {
+fn unreachable(app: &str, location: &Location) -> ClientError {
     CliError::Usage(printable(&format!(
         "the database of {app} is in {location}, which this command cannot reach; for the replicated databases under that \
          name, pass {PREFIX}{app} as the app"
-    )))
+    ))).into()
 }

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use cli_base::output::print_hint;
+use component_base::errors::printable;
+use rollout::database::{Catalog, LOCK_TIMEOUT};
 use sqlite_client::{Database, WriteLock};
 
-use super::{Catalog, LOCK_TIMEOUT, SqlError, owner};
-use crate::output::{print_hint, printable};
+use super::{SqlError, owner};
 
 /// Returns the name or label for the copy of `database`, from a time in RFC 3339 format. They sort by that time.
 pub fn name(database: &str, time: &str) -> String {

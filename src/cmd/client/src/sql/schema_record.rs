@@ -4,12 +4,12 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use cli_base::output::print_hint;
+use rollout::database::on_snapshot;
 use rusqlite::OpenFlags;
-use sqlite_client::{Access, Connection, Snapshot, schema_record};
-use tokio::{runtime::Handle, task::block_in_place};
+use sqlite_client::{Snapshot, schema_record};
 
 use super::{SqlError, import::open};
-use crate::output::print_hint;
 
 type Checksums = BTreeSet<Vec<u8>>;
 
@@ -50,18 +50,7 @@ pub fn exists(snapshot: &Snapshot) -> bool {
 }
 
 fn read_replicated(snapshot: &Snapshot) -> Result<Checksums, SqlError> {
-    on_snapshot(snapshot, read)
-}
-
-/// Runs queries on a version of a replicated database.
-pub fn on_snapshot<T>(
-    snapshot: &Snapshot,
-    read: fn(&rusqlite::Connection) -> rusqlite::Result<T>,
-) -> Result<T, SqlError> {
-    let connection = Connection::open()?;
-    connection.begin(Access::Read(snapshot.clone()), Handle::current());
-    block_in_place(|| read(&connection))
-        .map_err(|error| connection.take_error().map_or(error.into(), SqlError::Cluster))
+    Ok(on_snapshot(snapshot, read)?)
 }
 
 fn read(connection: &rusqlite::Connection) -> rusqlite::Result<Checksums> {

@@ -3,6 +3,8 @@
 //! The transaction begins with the first write, so a script that only reads takes no lock. Inside it, SQLite would reject or ignore
 //! `BEGIN`, `VACUUM` and several pragmas, so those are interpreted here.
 
+use cli_base::output::print_hint;
+use component_base::errors::printable;
 use rusqlite::{ErrorCode, types::Value};
 use sqlite_client::statement::{Pragma, is_commit, is_rollback, is_vacuum, starts_with};
 
@@ -10,7 +12,6 @@ use super::{
     SqlError,
     session::{ResultSet, Session},
 };
-use crate::output::{print_hint, printable};
 
 /// The state of a script between its statements.
 #[derive(Default)]

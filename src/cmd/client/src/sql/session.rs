@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use rollout::database::LOCK_TIMEOUT;
 use rusqlite::{
     Batch, ErrorCode, Statement,
     config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY,
@@ -14,7 +15,7 @@ use rusqlite::{
 use sqlite_client::{Access, Connection, Database, Error, statement::starts_with};
 use tokio::{runtime::Handle, task::block_in_place};
 
-use super::{LOCK_TIMEOUT, SqlError, authorizer, dump};
+use super::{SqlError, authorizer, dump};
 
 /// The result of a statement. It has no columns unless the statement is a query.
 ///

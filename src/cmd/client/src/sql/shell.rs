@@ -2,12 +2,12 @@
 
 use std::ops::ControlFlow;
 
+use cli_base::output::{Output, print_hint};
 use sqlite_client::splitter::Splitter;
 
 use super::{SqlError, output, script::Script, session::Session};
 use crate::{
-    CliError,
-    output::{Output, print_hint},
+    ClientError,
     prompt::{self, Interpreter},
 };
 
@@ -47,7 +47,7 @@ impl Shell {
         self.finish().await
     }
 
-    pub async fn run_stdin(mut self) -> Result<(), CliError> {
+    pub async fn run_stdin(mut self) -> Result<(), ClientError> {
         let is_interactive = prompt::is_interactive();
         self.script = (!is_interactive).then(Script::default);
         prompt::run(&mut self).await?;
@@ -133,7 +133,7 @@ impl Interpreter for Shell {
         format!("{name:>width$}{transaction}> ", width = self.name.len())
     }
 
-    async fn run_line(&mut self, line: &str) -> Result<ControlFlow<()>, CliError> {
+    async fn run_line(&mut self, line: &str) -> Result<ControlFlow<()>, ClientError> {
         Ok(self.push_line(line).await?)
     }
 }

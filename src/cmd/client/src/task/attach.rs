@@ -2,17 +2,17 @@
 
 use std::{convert::Infallible, future::pending, io, pin::pin};
 
+use cli_base::{
+    CliError,
+    platform::{self, RawTerminal},
+};
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use kube::Client;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, stderr, stdin, stdout};
 use tokio_tungstenite::tungstenite::{self, Message};
 
-use crate::{
-    CliError,
-    platform::{self, RawTerminal},
-    run::port_forward,
-};
+use crate::run::port_forward;
 
 /// Every message starts with its channel.
 const PROTOCOL: &str = "v5.channel.k8s.io";

@@ -2,26 +2,29 @@
 
 use std::{
     io::{self, IsTerminal},
+    ops::ControlFlow,
     time::Duration,
 };
 
 use clap::Args;
-use component_base::{Entropy, OsEntropy};
+use cli_base::{CliError, output::print_hint, shutdown};
+use component_base::{Entropy, OsEntropy, errors::printable};
 use k8s_openapi::api::{batch::v1::Job, core::v1::PodTemplateSpec};
 use kube::{
-    Api, Client, ResourceExt,
+    ResourceExt,
     api::{LogParams, PostParams},
+};
+use rollout::{
+    AppClient, Event, Exit, Goal, Milestone, Monitor, Rollout,
+    logs::{self, Sink},
+    revisions::Revisions,
+    task::job,
+    update::get_deployment,
 };
 use tokio::time::Instant;
 
-use super::{attach::attach, job};
-use crate::{
-    CliError,
-    apps::{Target, update::get_deployment},
-    output::{print_hint, printable},
-    rollout::{Goal, Milestone, Monitor, Rollout, logs, pods::Exit, revisions::Revisions},
-    shutdown,
-};
+use super::attach::attach;
+use crate::{ClientError, apps::Target};
 
 /// The Job of a client that was killed is stopped after this time.
 const DEADLINE_SECONDS: i64 = 24 * 60 * 60;
@@ -44,29 +47,29 @@ pub struct Task {
 
 impl Task {
     /// Runs the subcommand.
-    pub async fn run(self) -> Result<(), CliError> {
-        let (namespace, app) = self.target.resolve()?;
-        let client = self.target.scope.cluster.client()?;
-        let template = serving_template(&client, &namespace, &app).await?;
+    pub async fn run(self) -> Result<(), ClientError> {
+        let app = self.target.connect()?;
+        let template = serving_template(&app).await?;
         // A terminal merges stderr into stdout and changes line endings, which would corrupt redirected output.
         let tty = io::stdin().is_terminal() && io::stdout().is_terminal();
 
-        let api = Api::<Job>::namespaced(client.clone(), &namespace);
-        let name = job::name(&app, &format!("task-{}", OsEntropy.suffix(SUFFIX_LENGTH)));
-        let mut monitor = job::monitor(&client, &namespace, &name, None).await?;
+        let api = app.api::<Job>();
+        let name = job::name(&app.name, &format!("task-{}", OsEntropy.suffix(SUFFIX_LENGTH)));
+        let mut monitor = job::monitor(&app, &name, None).await?;
         let interrupted = shutdown::listen()?;
-        let job = api.create(&PostParams::default(), &manifest(&name, &app, &template, &self.command, tty)).await?;
+        let job =
+            api.create(&PostParams::default(), &manifest(&name, &app.name, &template, &self.command, tty)).await?;
         let result = tokio::select! {
             result = self.follow(&mut monitor, &job, tty) => result,
-            () = interrupted => Err(CliError::Exit(shutdown::INTERRUPTED)),
+            () = interrupted => Err(CliError::Exit(shutdown::INTERRUPTED).into()),
         };
 
         job::stop(&mut monitor, &job).await;
         exit_status(result?)
     }
 
-    async fn follow(&self, monitor: &mut Monitor, job: &Job, tty: bool) -> Result<Exit, CliError> {
-        let namespace = &monitor.namespace.clone();
+    async fn follow(&self, monitor: &mut Monitor, job: &Job, tty: bool) -> Result<Exit, ClientError> {
+        let namespace = &monitor.app.namespace.clone();
         let goal = Goal { timeout: Duration::from_secs(self.timeout.into()), ..Goal::default() };
         let mut rollout = Rollout::of_job(job.uid().unwrap_or_default(), goal, Instant::now());
         let milestone = monitor.next(&mut rollout).await?;
@@ -75,8 +78,11 @@ impl Task {
         // A CRI runtime of another project does not wait for the client. The monitor prints the log of a failure.
         if let Milestone::Exited(exit) = milestone {
             if exit.code == 0 {
-                let pods = Api::namespaced(monitor.client.clone(), namespace);
-                let copied = logs::copy(&pods, &pod, &LogParams::default(), "").await;
+                let report = |line| {
+                    monitor.app.report(Event::Log(Sink::Stdout, line));
+                    ControlFlow::Continue(())
+                };
+                let copied = logs::read(&monitor.app.api(), &pod, &LogParams::default(), "", report).await;
                 copied.map_err(|source| CliError::System { action: "read the task's log", source })?;
             }
             return Ok(exit);
@@ -85,14 +91,14 @@ impl Task {
         monitor.omit_logs();
         let direct_client = self.target.scope.cluster.direct_client()?;
         let attached = attach(&direct_client, namespace, &pod, tty);
-        let ((), exit) = tokio::try_join!(attached, wait_for_exit(monitor, &mut rollout))?;
+        let ((), exit) = tokio::try_join!(async { Ok(attached.await?) }, wait_for_exit(monitor, &mut rollout))?;
         Ok(exit)
     }
 }
 
 /// Returns the template of the revision that serves, which during a rollout is not the Deployment's.
-async fn serving_template(client: &Client, namespace: &str, app: &str) -> Result<PodTemplateSpec, CliError> {
-    let revisions = Revisions::read(client, get_deployment(client, namespace, app).await?).await?;
+async fn serving_template(app: &AppClient) -> Result<PodTemplateSpec, ClientError> {
+    let revisions = Revisions::read(&app.client, get_deployment(app).await?).await?;
     Ok(revisions.fallback().unwrap_or_else(|| revisions.spec()).template)
 }
 
@@ -111,7 +117,7 @@ fn manifest(name: &str, app: &str, template: &PodTemplateSpec, command: &[String
     job
 }
 
-async fn wait_for_exit(monitor: &mut Monitor, rollout: &mut Rollout) -> Result<Exit, CliError> {
+async fn wait_for_exit(monitor: &mut Monitor, rollout: &mut Rollout) -> Result<Exit, ClientError> {
     loop {
         if let Milestone::Exited(exit) = monitor.next(rollout).await? {
             return Ok(exit);
@@ -119,12 +125,12 @@ async fn wait_for_exit(monitor: &mut Monitor, rollout: &mut Rollout) -> Result<E
     }
 }
 
-fn exit_status(exit: Exit) -> Result<(), CliError> {
+fn exit_status(exit: Exit) -> Result<(), ClientError> {
     if exit.code == 0 {
         return Ok(());
     }
 
     // The description also has the cause of a trap or of an OOM kill.
     print_hint(&printable(&format!("error: the task {}", exit.description)));
-    Err(CliError::Exit(u8::try_from(exit.code).unwrap_or(u8::MAX)))
+    Err(CliError::Exit(u8::try_from(exit.code).unwrap_or(u8::MAX)).into())
 }

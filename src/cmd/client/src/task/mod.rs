@@ -1,8 +1,6 @@
-//! Tasks: commands that run once, with an app's image, secrets and data.
+//! `coracle task`.
 
 mod attach;
 mod command;
-pub mod job;
-pub mod release;
 
 pub use self::command::Task;

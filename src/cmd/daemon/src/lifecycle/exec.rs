@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use client::{CliError, process::current_executable};
+use cli_base::{CliError, process::current_executable};
 use net_utils::inherited;
 use nix::sys::signal::{SigHandler, Signal, signal};
 use rustix::io::{FdFlags, fcntl_getfd, fcntl_setfd};

@@ -32,9 +32,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use ::agent::AgentError;
-use ::server::ServerError;
-use client::shutdown::{self, Shutdown};
+use ::{agent::AgentError, server::ServerError};
+use cli_base::shutdown::{self, Shutdown};
 use component_base::Panic;
 use fs_utils::disk_budget::DiskBudget;
 use futures::FutureExt;

@@ -2,7 +2,7 @@
 
 use std::{fs::File, io, process::Stdio, time::Duration};
 
-use client::CliError;
+use cli_base::CliError;
 use net_utils::inherited;
 use tokio::{
     process::Command,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use api_client::pool::Servers;
-use client::CliError;
+use cli_base::CliError;
 use cluster_network::{ClusterNetwork, Datapath, node::FALLBACK_NODE_IP};
 use ipnet::{IpNet, Ipv4Net};
 use node_network::kernel_features::{self, FeatureError, Purpose};

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use ::server::{AuditConfig, AuditRotation};
 use clap::Args;
-use client::{CliError, heading};
+use cli_base::{CliError, heading};
+use server::{AuditConfig, AuditRotation};
 
 /// Options for audit logging.
 #[derive(Debug, Args, Clone)]

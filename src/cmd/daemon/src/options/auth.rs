@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use apimachinery::duration;
 use auth_plugins::{Mode, Options, ReviewVersion};
 use clap::Args;
-use client::{heading, values};
+use cli_base::{heading, values};
 
 /// Authentication and authorization options of a server.
 #[derive(Debug, Args, Clone)]

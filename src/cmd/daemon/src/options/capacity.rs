@@ -1,11 +1,11 @@
 //! The options of `agent` and `up` that set a node's capacity, and their defaults for this host.
 
-use ::runtime::{HostLimits, PoolSize};
 use apimachinery::quantity::Quantity;
 use clap::Args;
-use client::{CliError, heading};
+use cli_base::{CliError, heading};
 use images::MEMORY_RESERVATION_MAX;
 use kubelet::Reservation;
+use runtime::{HostLimits, PoolSize};
 
 use crate::DaemonError;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use client::{CliError, heading};
+use cli_base::{CliError, heading};
 use kubelet::{EvictionSettings, ImageGcPolicy};
 
 /// Thresholds for Pod eviction and image garbage collection.

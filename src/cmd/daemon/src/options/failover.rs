@@ -2,9 +2,9 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use ::server::{DefaultTolerationSeconds, FailoverConfig, NodeGracePeriods};
 use clap::{ArgAction, Args};
-use client::heading;
+use cli_base::heading;
+use server::{DefaultTolerationSeconds, FailoverConfig, NodeGracePeriods};
 
 /// A kubelet renews its Lease every 10 s.
 const MONITOR_GRACE_PERIOD_MIN: Duration = Duration::from_secs(15);

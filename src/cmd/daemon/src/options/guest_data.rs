@@ -1,8 +1,8 @@
 //! Options of the key-value and SQLite services for Wasm guests.
 
-use ::server::{KeyValueLimits, SqliteLimits};
 use clap::Args;
-use client::heading;
+use cli_base::heading;
+use server::{KeyValueLimits, SqliteLimits};
 
 /// Quotas and rate limits. The leader's values apply to writes.
 #[derive(Debug, Args, Clone)]

@@ -5,11 +5,11 @@ use std::{
     sync::Arc,
 };
 
-use ::server::{LeaderContext, LeaderTask};
 use api_client::pool::Address;
 use clap::{ArgAction, Args};
-use client::{CliError, heading, values};
+use cli_base::{CliError, heading, values};
 use fs_utils::data_dir;
+use server::{LeaderContext, LeaderTask};
 use signature::PublicKeys;
 
 use crate::node_name::host_name;

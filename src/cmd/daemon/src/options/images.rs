@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::{ArgAction, Args};
-use client::{CliError, heading, values};
+use cli_base::{CliError, heading, values};
 use component_base::errors::error_chain;
 use images::Registries;
 use kubelet::CredentialProviders;
@@ -67,7 +67,8 @@ impl ImageOptions {
 
         let private_registry_file = self.registries_file()?;
         if private_registry_file.is_some() {
-            Registries { file: private_registry_file.clone(), ..Registries::default() }.validate()?;
+            let registries = Registries { file: private_registry_file.clone(), ..Registries::default() };
+            registries.validate().map_err(|error| CliError::HostConfig(error.into()))?;
         }
 
         let key_files = self.image_signature_key_file.iter().map(|file| readable("--image-signature-key-file", file));

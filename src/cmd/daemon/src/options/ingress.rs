@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use ::agent::IngressConfig;
-use ::server::{AcmeSettings, IngressSettings};
 use api_client::ObjectKey;
 use clap::{ArgAction, Args};
-use client::{CliError, heading, values};
+use cli_base::{CliError, heading, values};
 use ingress_config::SourceRange;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use server::{AcmeSettings, IngressSettings};
 
 use crate::options::registration;
 
@@ -52,7 +52,7 @@ pub struct ControllerOptions {
     acme_private_names: bool,
     /// Domains to which the local CA is limited, with their subdomains. By default it certifies any host. Use the same
     /// value on all servers
-    #[arg(long, env = "CORACLE_LOCAL_CA_DOMAINS", value_name = "DOMAIN", value_delimiter = ',', value_parser = values::ingress_host)]
+    #[arg(long, env = "CORACLE_LOCAL_CA_DOMAINS", value_name = "DOMAIN", value_delimiter = ',', value_parser = values::domain)]
     local_ca_domains: Vec<String>,
     /// Redirect all HTTP requests to HTTPS, and give every Ingress host a certificate. Use the same value on all servers
     #[arg(long, env = "CORACLE_INGRESS_HTTPS_REDIRECT", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]

@@ -4,7 +4,7 @@ use clap::{
     Args,
     builder::{PossibleValuesParser, TypedValueParser},
 };
-use client::{heading, values};
+use cli_base::{heading, values};
 use cluster_network::{Backend, Datapath, DualStack};
 
 /// The options that are chosen when a cluster is created, and stored.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use apimachinery::names;
 use clap::{ArgAction, Args, ValueEnum};
-use client::{CliError, heading};
+use cli_base::{CliError, heading};
 use cluster_network::{Backend, ClusterNetwork, Datapath};
 use k8s_openapi::api::core::v1::Taint;
 use kubelet::Registration;

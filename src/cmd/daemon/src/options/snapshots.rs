@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use ::server::snapshot::{self, S3Settings, Schedule, Scheduling};
 use clap::Args;
-use client::{CliError, heading, token};
+use cli_base::{CliError, heading, values::parse_ttl};
+use server::snapshot::{self, S3Settings, Schedule, Scheduling};
 
 /// Options for scheduled snapshots.
 #[derive(Debug, Args, Clone)]
@@ -64,6 +64,6 @@ impl SnapshotOptions {
 }
 
 fn interval(text: &str) -> Result<Duration, String> {
-    let interval = token::parse_ttl(text).map_err(|_| "expected a duration such as 30m, 12h or 7d")?;
+    let interval = parse_ttl(text).map_err(|_| "expected a duration such as 30m, 12h or 7d")?;
     Ok(interval.unsigned_abs())
 }

@@ -14,7 +14,7 @@ use std::{
 
 use api_client::pool::DEFAULT_PORT;
 use clap::Args;
-use client::{
+use cli_base::{
     CliError, host_cluster::HostCluster, local_cluster::LocalCluster, output::print_line, process, shutdown::Shutdown,
 };
 use component_base::errors::causes;

@@ -5,8 +5,8 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use ::agent::{Agent, AgentError, Identity, LocalServer};
-use client::{local_cluster::READY_MESSAGE, output::print_line, shutdown::Shutdown};
+use agent::{Agent, AgentError, Identity, LocalServer};
+use cli_base::{local_cluster::READY_MESSAGE, output::print_line, shutdown::Shutdown};
 use fs_utils::disk_budget::DiskBudget;
 use futures::FutureExt;
 use tokio::sync::{oneshot, watch};

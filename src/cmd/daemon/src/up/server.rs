@@ -9,8 +9,7 @@ use std::{
 };
 
 use ::agent::Identity;
-use ::server::{Config, DataDirError, EncryptionError, LocalApi, NodeSetup, Server, ServerError};
-use client::{kubeconfig, local_cluster::SERVER_FAILED_MESSAGE, output::print_line, shutdown::Shutdown};
+use cli_base::{kubeconfig, local_cluster::SERVER_FAILED_MESSAGE, output::print_line, shutdown::Shutdown};
 use component_base::errors::error_chain;
 use fs_utils::{
     data_dir,
@@ -18,6 +17,7 @@ use fs_utils::{
     filesystem::Space,
 };
 use futures::FutureExt;
+use server::{Config, DataDirError, EncryptionError, LocalApi, NodeSetup, Server, ServerError};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},

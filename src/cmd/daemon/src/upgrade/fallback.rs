@@ -5,7 +5,7 @@
 
 use std::{ffi::OsString, fs, io, os::unix::process::CommandExt, path::Path, process::Command};
 
-use client::output::print_hint;
+use cli_base::output::print_hint;
 use component_base::errors::causes;
 use nix::unistd::alarm;
 use upgrade::{FAILED_STARTS_MAX, Fallback, Installed, Slots, State};

@@ -13,7 +13,7 @@ use std::{
     process::Command,
 };
 
-use client::{CliError, output::print_hint, process::current_executable};
+use cli_base::{CliError, output::print_hint, process::current_executable};
 use upgrade::{Slots, State, running_version};
 
 use super::{fallback, invocation::Invocation, trial};

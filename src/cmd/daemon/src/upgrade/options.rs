@@ -8,7 +8,7 @@ use std::{
 
 use ::server::LocalApi;
 use clap::Args;
-use client::{cluster::KubeContext, heading};
+use cli_base::{cluster::KubeContext, heading};
 use fs_utils::disk_budget::DiskBudget;
 use futures::{FutureExt, future::BoxFuture};
 use signature::PublicKeys;

@@ -6,7 +6,7 @@
 
 use std::{io, os::unix::process::CommandExt, process::Command, time::Duration};
 
-use client::{CliError, output::print_hint, shutdown};
+use cli_base::{CliError, output::print_hint, shutdown};
 use futures::FutureExt;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_parent_process_death_signal, wait};
 use upgrade::{Outcome, Slots, Trial};

@@ -1,0 +1,4 @@
+//! Tasks: commands that run once, with an app's image, secrets and data.
+
+pub mod job;
+pub mod release;

@@ -1,0 +1,63 @@
+//! Judges the rollout of a Deployment that the caller writes, with the steps of [`crate::deploy`]. Sites apply their channels with this.
+
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::Deployment;
+use tokio::time::Instant;
+use tracing::Instrument;
+
+use crate::{
+    AppClient, Error, Goal, Monitor, change::Change, deploy::prepare_data, migrations::Schema, objects::Objects,
+    revisions, secret,
+};
+
+/// A Deployment whose release command has succeeded, and that is about to be written.
+pub struct UnattendedRollout {
+    monitor: Monitor,
+    schema: Schema,
+    goal: Goal,
+}
+
+impl UnattendedRollout {
+    /// Runs the release command of `desired`, and starts watching. Until `node_ready_by`, an unschedulable Pod is no failure.
+    ///
+    /// # Errors
+    /// Fails if a required secret is not set, or the release command fails.
+    pub async fn prepare(
+        app: &AppClient,
+        desired: &Deployment,
+        timeout: Duration,
+        node_ready_by: Instant,
+    ) -> Result<Self, Error> {
+        let selector = revisions::selector(desired)?.to_string();
+        let template = revisions::template(desired).cloned().unwrap_or_default();
+        let goal = Goal { timeout, needs_brokers: true, node_ready_by: Some(node_ready_by), ..Goal::default() };
+
+        let prepare = async {
+            secret::check(app, &secret::required(&template, &app.name)).await?;
+            Objects::new(app).wait_for_service_account().await;
+            let current = app.api::<Deployment>().get_opt(&app.name).await?;
+            let schema = prepare_data(app, desired, current.as_ref().and_then(revisions::template), goal).await?;
+
+            // Their cause may have been fixed, and their backoff would hide that for minutes.
+            let mut monitor = Monitor::start(app.clone(), &selector, None).await?;
+            monitor.replace_pods(&monitor.failing_pods()).await?;
+            Ok(Self { monitor, schema, goal })
+        };
+        prepare.instrument(app.span()).await
+    }
+
+    /// Waits until the Deployment, as it has been written, is healthy and its database has its migrations.
+    ///
+    /// # Errors
+    /// Fails as soon as one of its Pods does. Nothing is undone.
+    pub async fn wait(self) -> Result<(), Error> {
+        let Self { mut monitor, schema, goal } = self;
+        let span = monitor.app.span();
+        let wait = async {
+            let applied = monitor.app.api::<Deployment>().get(&monitor.app.name).await?;
+            Change::adopt(&monitor, applied, None, schema, goal).verify(&mut monitor).await
+        };
+        wait.instrument(span).await
+    }
+}
