@@ -16,10 +16,12 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("image", &["util"]),
     ("store", &["util", "api"]),
     ("network", &["util", "api"]),
-    ("control-plane", &["util", "api", "store"]),
+    ("control-plane", &["util", "api", "image", "store"]),
     ("wasm", &["util", "api", "image", "network"]),
     ("node", &["util", "api", "image", "network", "wasm"]),
-    ("cmd", &["util", "api", "image", "store", "network", "control-plane", "wasm", "node"]),
+    ("apps", &["util", "api", "image", "wasm"]),
+    ("fleet", &["util", "api", "image", "store", "control-plane", "apps"]),
+    ("cmd", &["util", "api", "image", "store", "network", "control-plane", "wasm", "node", "apps", "fleet"]),
 ];
 
 /// Crates, with the crates that they must not reach, even through others, although their groups would allow it.
@@ -43,6 +45,10 @@ const FORBIDDEN: &[(&[&str], &[&str])] = &[
     (&["server"], &["agent", "kubelet"]),
     // The commands that only use a cluster's API must build without the cluster.
     (&["client"], &["daemon", "server", "agent", "runtime", "kubelet"]),
+    // A server rolls apps out, but has neither their subcommands nor their builds.
+    (&["daemon"], &["client", "project"]),
+    // The registry shares only the formats with the nodes' image store.
+    (&["registry", "apiserver"], &["images"]),
 ];
 
 /// Third-party libraries, with the only crates that may depend on them.
@@ -56,6 +62,11 @@ const BELONGS_TO: &[(&str, &[&str])] = &[
     ("yaml_serde", &["yaml"]),
     ("serde-saphyr", &[]),
 ];
+
+/// Libraries that parse a command line or draw on a terminal. Only `cmd` may depend on them.
+const TERMINAL_LIBRARIES: [&str; 3] = ["clap", "console", "indicatif"];
+/// The groups that report events instead of printing.
+const SILENT_GROUPS: [&str; 2] = ["apps", "fleet"];
 
 /// The crates of the workspace, by name.
 struct Workspace(BTreeMap<String, Crate>);
@@ -135,13 +146,13 @@ fn group_of(manifest: &Path) -> Option<String> {
     }
 }
 
-/// Returns whether the code below `dir` has the keyword `unsafe`. Other crates' directories are left out.
-fn has_unsafe(dir: &Path) -> bool {
-    let is_keyword = |line: &str| !line.trim_start().starts_with("//") && line.contains("unsafe ");
+/// Returns whether the code below `dir` has `code` outside a comment. Other crates' directories are left out.
+fn has_code(dir: &Path, code: &str) -> bool {
+    let is_match = |line: &str| !line.trim_start().starts_with("//") && line.contains(code);
     let mut paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
     paths.any(|path| match fs::read_to_string(&path) {
-        Ok(text) => text.lines().any(is_keyword),
-        Err(_) => path.is_dir() && !path.join("Cargo.toml").exists() && has_unsafe(&path),
+        Ok(text) => text.lines().any(is_match),
+        Err(_) => path.is_dir() && !path.join("Cargo.toml").exists() && has_code(&path, code),
     })
 }
 
@@ -149,7 +160,33 @@ fn has_unsafe(dir: &Path) -> bool {
 fn crates_without_unsafe_code_forbid_it() {
     for (name, package) in &Workspace::load().0 {
         let is_forbidden = fs::read_to_string(&package.root).unwrap().contains("#![forbid(unsafe_code)]");
-        assert!(is_forbidden || has_unsafe(package.root.parent().unwrap()), "{name} lacks #![forbid(unsafe_code)]");
+        let has_unsafe = has_code(package.root.parent().unwrap(), "unsafe ");
+        assert!(is_forbidden || has_unsafe, "{name} lacks #![forbid(unsafe_code)]");
+    }
+}
+
+#[test]
+fn only_cmd_has_a_command_line() {
+    for (name, package) in &Workspace::load().0 {
+        let may_have_one = name == "workspace-hack" || package.group.as_deref().is_none_or(|group| group == "cmd");
+        for library in TERMINAL_LIBRARIES {
+            assert!(may_have_one || !package.dependencies.contains(library), "{name} depends on {library}");
+        }
+    }
+}
+
+/// Clippy rejects the printing macros in all crates.
+#[test]
+fn builds_rollouts_and_fleets_print_nothing() {
+    let workspace = Workspace::load();
+    let writes = |package: &Crate| {
+        ["stdout()", "stderr()"].iter().any(|stream| has_code(package.root.parent().unwrap(), &format!("{stream}.")))
+    };
+    assert!(writes(&workspace.0["cli-base"]));
+
+    for (name, package) in &workspace.0 {
+        let is_silent = package.group.as_deref().is_some_and(|group| SILENT_GROUPS.contains(&group));
+        assert!(!is_silent || !writes(package), "{name} writes to a standard stream");
     }
 }
 
