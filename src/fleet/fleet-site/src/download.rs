@@ -103,7 +103,7 @@ impl<'a> Downloader<'a> {
     pub async fn retain(&self, digest: &str) {
         let tag = async { self.repository.put_manifest(APPLIED_TAG, &self.repository.manifest(digest).await?).await };
         if let Err(error) = tag.await {
-            tracing::warn!(channel = self.name, digest, %error, "failed to tag the applied version");
+            tracing::warn!(%error, "failed to tag the applied version");
         }
     }
 
