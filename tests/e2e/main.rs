@@ -86,6 +86,7 @@ mod request_isolation;
 mod restart_rules;
 mod restrictions;
 mod runtime_replacement;
+mod samples;
 mod secret_leaks;
 mod servers;
 mod signals;

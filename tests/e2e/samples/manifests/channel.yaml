@@ -1,0 +1,4 @@
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: from-channel, namespace: default}
+data: {version: first}
