@@ -33,7 +33,7 @@ pub fn read(path: &Path) -> io::Result<String> {
 /// # Errors
 /// Also fails if a later line starts with a BOM, as in concatenated files. Parsers would silently skip a certificate or a rule there.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    let text = lines(bytes).collect::<io::Result<String>>()?.replace("\r\n", "\n").replace('\r', "\n");
+    let text = with_line_feeds(&lines(bytes).collect::<io::Result<String>>()?);
     match (1..).zip(text.lines()).find(|(_, line)| line.starts_with(BOM)) {
         Some((number, _)) => Err(invalid_line(number, "starts with a stray byte order mark; delete it")),
         None => Ok(text),
@@ -41,6 +41,8 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
 }
 
 /// Returns the lines of a stream, each with its line ending. A BOM selects the encoding, and the default is UTF-8.
+///
+/// UTF-8 is unchanged, because a carriage return can be data. In UTF-16, as PowerShell writes it, line endings become `\n`.
 ///
 /// # Errors
 /// A line in another encoding is an [`io::ErrorKind::InvalidData`] with its number.
@@ -53,7 +55,7 @@ pub fn lines(mut input: impl BufRead) -> impl Iterator<Item = io::Result<String>
         let mut line = Vec::new();
         decoded.read_until(b'\n', &mut line).map(|length| (length > 0).then_some(line)).transpose()
     });
-    (1..).zip(lines).map(move |(number, line)| match String::from_utf8(line?) {
+    let lines = (1..).zip(lines).map(move |(number, line)| match String::from_utf8(line?) {
         Err(_) => Err(invalid_line(number, "is not valid UTF-8; save the file as UTF-8")),
         Ok(line) if is_transcoded && line.contains(char::REPLACEMENT_CHARACTER) => {
             Err(invalid_line(number, "is not valid UTF-16; save the file as UTF-8"))
@@ -63,7 +65,18 @@ pub fn lines(mut input: impl BufRead) -> impl Iterator<Item = io::Result<String>
             Err(invalid_line(number, "contains a NUL character; save the file as UTF-8"))
         }
         Ok(line) => Ok(line),
+    });
+
+    lines.flat_map(move |line| match line {
+        Ok(line) if is_transcoded => {
+            with_line_feeds(&line).split_inclusive('\n').map(|line| Ok(line.to_owned())).collect()
+        }
+        line => vec![line],
     })
+}
+
+fn with_line_feeds(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
 fn invalid_line(number: u64, problem: &str) -> io::Error {
@@ -108,6 +121,13 @@ mod tests {
         let expected = ["a\r\n", "\u{feff}\u{fffd}\r\u{e9}\n", "b"];
         let lines: io::Result<Vec<_>> = lines(expected.concat().as_bytes()).collect();
         assert_eq!(lines.unwrap(), expected);
+    }
+
+    #[test]
+    fn lines_of_utf16_end_in_line_feeds() {
+        for bytes in &encodings("\u{feff}a\r\nb\rc")[1..] {
+            assert_eq!(lines(bytes.as_slice()).collect::<io::Result<Vec<_>>>().unwrap(), ["a\n", "b\n", "c"]);
+        }
     }
 
     #[test]
