@@ -169,7 +169,7 @@ impl Objects {
         Ok(())
     }
 
-    /// Creates the Deployment. [`change::Change`] makes all later changes.
+    /// Creates the Deployment. `Change` makes all later changes.
     ///
     /// # Errors
     /// Fails if another command has deleted the Deployment that `desired` was to update.

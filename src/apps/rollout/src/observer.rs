@@ -30,7 +30,7 @@ use crate::{Error, health::is_probe_failure, machine::Observation, pods::backend
 const UNMATCHED_EVENTS_MAX: usize = 256;
 /// The API server truncates a longer `generateName`.
 const GENERATED_PREFIX_CHARS_MAX: usize = 58;
-/// Slower than the default, because each failure prints a warning.
+/// Slower than the default, because each failure is reported.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 type Watch<K> = BoxStream<'static, watcher::Result<watcher::Event<K>>>;
