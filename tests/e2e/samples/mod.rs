@@ -30,10 +30,11 @@ enum Feature {
     Channels,
 }
 
-const SAMPLES: [(&str, &[Feature]); 3] = [
+const SAMPLES: [(&str, &[Feature]); 4] = [
     ("ca480b45", &[ReplicatedSqlite, SpinApps, OwnStores, CronOnEveryNode, Channels]),
     ("df5f8ca9", &[ReplicatedSqlite, SpinApps, OwnStores]),
     ("764c8a91", &[ReplicatedSqlite, SpinApps]),
+    ("77a2f7b0", &[]),
 ];
 
 #[test]
