@@ -111,7 +111,7 @@ fn find_sql_files(root: &Path) -> Result<BTreeMap<String, PathBuf>, Error> {
             // The lock files of editors are broken symlinks.
             Err(error) if error.depth() > 0 && error.path().is_some_and(is_hidden) => continue,
             Err(error) => {
-                let path = error.path().unwrap_or(root).to_owned();
+                let path = error.path().filter(|_| error.depth() > 0).unwrap_or(root).to_owned();
                 let cause = error.into_io_error().unwrap_or_else(|| io::Error::other("it is a symlink loop"));
                 return Err(Error::file(&path)(cause));
             }
@@ -186,6 +186,12 @@ mod tests {
             fs::write(path, content).unwrap();
         }
         Ok(Migrations::read(dir.path())?.config_map("default", "app"))
+    }
+
+    #[test]
+    fn missing_directory_is_named_as_it_was_given() {
+        let error = Migrations::read(Path::new("missing")).unwrap_err().to_string();
+        assert!(error.starts_with("missing: "), "{error}");
     }
 
     #[test]
