@@ -337,6 +337,12 @@ async fn responses_match_etcd() {
             let step = step().new_tree(&mut runner).unwrap().current();
             let (expected, found) = tokio::join!(execute(&mut etcd, &step), execute(&mut coracle_clients, &step));
             assert_eq!(found, expected, "round {round}, step {number}: {step:#?}");
+
+            // Such a lease gets the minimum TTL. On a slow host, it would expire at a different step in each server.
+            if let Step::Grant(LeaseGrantRequest { id, ttl: 0 }) = step {
+                let revoke = Step::Revoke(LeaseRevokeRequest { id });
+                assert_eq!(execute(&mut coracle_clients, &revoke).await, execute(&mut etcd, &revoke).await);
+            }
         }
         let hash = Step::HashKv(HashKvRequest { revision: 0 });
         assert_eq!(execute(&mut coracle_clients, &hash).await, execute(&mut etcd, &hash).await);
