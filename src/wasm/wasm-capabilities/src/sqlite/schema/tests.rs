@@ -136,12 +136,18 @@ async fn file_is_applied_once_for_each_content() {
 }
 
 #[tokio::test]
+async fn file_with_a_nul_is_rejected() {
+    let container = with_schema("CREATE TABLE t (x);\nDELETE FROM t\0 WHERE false");
+    let error = open_error(&configure(&container), "default").await.to_string();
+    assert!(error.starts_with("failed to read /schema/default.sql: line 2 contains a NUL character"), "{error}");
+}
+
+#[tokio::test]
 async fn failed_file_is_reported_and_leaves_no_changes() {
     for (rest, cause) in [
         ("COMMIT;\nCREATE TABEL u (x)", "line 3: near \"TABEL\": syntax error"),
         ("BEGIN;\nCREATE TABLE u (x);", "line 2: BEGIN has no COMMIT"),
         ("ROLLBACK;", "line 2: ROLLBACK has no BEGIN"),
-        ("DELETE FROM t\0 WHERE false", "line 2: the SQL contains a NUL character"),
         ("PRAGMA writable_schema=ON;", "line 2: writable_schema is not allowed; load this dump with `coracle sql`"),
         (&format!("{TABLES} PRAGMA foreign_keys = ON; INSERT INTO orders VALUES (1, 9)"), "line 3: FOREIGN KEY"),
     ] {
