@@ -52,6 +52,8 @@ annotations! {
     CLIENT_CERTIFICATES: Text = "coracle.dev/client-certificates", "Comma-separated `[HOST=]/DIRECTORY`";
     /// Declares [triggers](../apps/triggers.md) for a component outside a Spin application
     TRIGGERS: Text = "coracle.dev/triggers", "YAML list";
+    /// Gives each replica [its own copy](../apps/triggers.md#replicas) of every message
+    MESSAGES_ON_EVERY_REPLICA: bool = "coracle.dev/messages-on-every-replica", "`true` or `false` (default)";
     /// Messages of one subscription that a replica [handles at once](../apps/triggers.md#delivery)
     MESSAGE_CONCURRENCY: NonZeroU16 = "coracle.dev/message-concurrency", "1 (default) to 65535";
     /// Failed calls after which a [dead letter](../apps/triggers.md#dead-letters) is no longer retried
