@@ -45,6 +45,8 @@ fn sqlite_file_survives_deployments_and_the_target_never_changes_unasked() {
     fs::remove_file(project.dir().join("coracle.toml")).expect("delete file");
     expect_exit(0, &mut project.coracle(&["init", "--target", "linux"]));
     assert!(project.read("coracle.toml").contains("-slim@sha256:"));
+    let volume = "[volumes.data]\npath = '/data'\nfiles = ['visits.db']\n";
+    project.write("coracle.toml", &(project.read("coracle.toml") + volume));
     let (_, stderr) = expect_exit(1, &mut project.deploy_command(&cluster));
     assert!(stderr.contains("switches to the Linux target") && stderr.contains("--yes"), "{stderr}");
 

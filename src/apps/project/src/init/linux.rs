@@ -6,21 +6,27 @@ use component_base::errors::printable;
 use pod_annotations::LOCALHOST_PORT;
 use serde_json::json;
 
-use super::{files, python};
+use super::{files, python, volumes};
 use crate::{
     Error, Reporter, Warning,
     build::{linux::default_base, list_files},
     detect::{
-        Sources, data_paths,
+        Sources, derive_name,
         javascript::{depends_on, expand_scripts},
-        linux::{APP_DIR, DOCKERFILE, LinuxProject, Stack},
+        linux::{DOCKERFILE, LinuxProject, Stack},
         listener, read_package,
     },
     manifests::DEFAULT_PORT,
 };
 
-/// The mount path of the volume with the SQLite files.
-const DATA_DIR: &str = "/data";
+/// The volume that makes all of the container's files durable.
+const ROOT_VOLUME: &str = "
+# The release command and the app share their files, such as a SQLite database. With a database server, delete this.
+[volumes.files]
+path = \"/\"
+";
+/// Files other than sources that may name the database's driver.
+const DEPENDENCY_FILES: [&str; 4] = ["alembic.ini", "package.json", "pyproject.toml", "requirements.txt"];
 const MIGRATION_SCRIPTS: [&str; 7] =
     ["migrate:deploy", "db:migrate", "db-migrate", "migrate", "migrate:up", "migrate:latest", "migration:run"];
 /// A script with one of these words writes migrations, deletes data or needs the developer's host.
@@ -46,16 +52,18 @@ pub async fn describe(project: &LinuxProject, name: &str, reporter: &Reporter) -
     if let Some(port) = port {
         text += &format!("\n# The app listens on this port, which it also gets as PORT.\nport = {port}\n");
     }
-    if let Some(command) = release_command(project) {
-        text += &super::release_key(&command);
+    let release_command = release_command(project);
+    if let Some(command) = &release_command {
+        text += &super::release_key(command);
     }
     text += &super::example_secrets(dir);
 
-    let volumes = volumes(&sources);
-    text +=
-        "\n# Each deployment and restart deletes the files that the app has written, unless they are in `volumes`.\n";
+    let mut volumes = volume_tables(&volumes::find(project, name, &paths));
+    if release_command.is_some() && uses_sqlite(dir, &sources) {
+        volumes += ROOT_VOLUME;
+    }
     if !volumes.is_empty() {
-        text += "# A volume is on one node, and its files are not made for several servers.\nreplicas = 1\n";
+        text += "\n# A volume is on one node, and its files are not made for several servers.\nreplicas = 1\n";
     }
 
     if let Some(location) = listener::find_loopback(&project.stack, &sources) {
@@ -130,25 +138,44 @@ async fn build_keys(project: &LinuxProject, name: &str, reporter: &Reporter) -> 
     text
 }
 
-fn volumes(sources: &Sources) -> String {
-    let (dirs, databases): (Vec<_>, Vec<_>) = data_paths::find(sources).into_iter().partition(|data| data.is_dir);
+/// Names each volume after its directory.
+fn volume_tables(paths: &BTreeSet<String>) -> String {
     let mut text = String::new();
-
-    let linked = BTreeSet::from_iter(databases.iter().flat_map(|database| &database.candidates));
-    if !linked.is_empty() {
-        text += "\n# These files of the project's directory are symlinks into the volume.\n";
-        text += &format!("[volumes.data]\npath = {}\nfiles = {}\n", json!(DATA_DIR), json!(linked));
-    }
-    for path in dirs.iter().map(|dir| &dir.candidates[0]) {
-        let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
-        text += &format!("\n[volumes.{name}]\npath = {}\n", json!(format!("{APP_DIR}/{path}")));
+    // `ROOT_VOLUME` has this name, also if `coracle files keep` adds it later.
+    let mut names = BTreeSet::from(["files".to_owned()]);
+    for path in paths {
+        let base = derive_name(Path::new(path).file_name().unwrap_or_default()).unwrap_or_else(|_| "data".to_owned());
+        let name = if names.contains(&base) { format!("{base}-{}", names.len()) } else { base };
+        text += &format!("\n[volumes.{name}]\npath = {}\n", json!(path));
+        names.insert(name);
     }
     text
+}
+
+fn uses_sqlite(dir: &Path, sources: &Sources) -> bool {
+    let names_driver = |file: &&str| fs_utils::text::read(&dir.join(file)).is_ok_and(|text| text.contains("sqlite"));
+    sources.contains("sqlite") || DEPENDENCY_FILES.iter().any(names_driver)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn release_command_shares_a_sqlite_database_with_the_app() {
+        let keys = |release: &str, driver: &str| {
+            let package = json!({"dependencies": {driver: "1"}}).to_string();
+            let (_, dir) = Sources::of(&[("package.json", &package), ("Procfile", release)]);
+            let project = LinuxProject::detect(dir.path()).unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let text = runtime.block_on(describe(&project, "shop", &Reporter::new(drop))).unwrap();
+            ["\nreplicas = 1\n", "\n[volumes.files]\npath = \"/\"\n"].map(|key| text.contains(key))
+        };
+
+        assert_eq!(keys("release: node migrate.js", "better-sqlite3"), [true; 2]);
+        assert_eq!(keys("release: node migrate.js", "pg"), [false; 2]);
+        assert_eq!(keys("", "better-sqlite3"), [false; 2]);
+    }
 
     #[test]
     fn release_command_is_the_script_that_only_applies_migrations() {

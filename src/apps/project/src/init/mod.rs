@@ -4,6 +4,7 @@ mod linux;
 pub(crate) mod python;
 mod site;
 mod target;
+mod volumes;
 pub(crate) mod wrangler;
 
 use std::{
@@ -350,13 +351,14 @@ mod tests {
     #[test]
     fn tokio_server_gets_the_linux_target_with_its_port_and_volumes() {
         let manifest = ("Cargo.toml", "dependencies.tokio.features = ['full']");
-        let source = "TcpListener::bind(\"0.0.0.0:3000\")\nconnect(\"sqlite:shop.db\")\ncreate_dir_all(\"uploads\")";
-        let settings = init_for(None, &[manifest, ("src/main.rs", source)]).unwrap();
+        let source = ("src/main.rs", "TcpListener::bind(\"0.0.0.0:3000\")");
+        let dockerfile = ("Dockerfile", "FROM rust\nWORKDIR /srv\nVOLUME /data /srv/data /srv/files");
+        let settings = init_for(None, &[manifest, source, dockerfile]).unwrap();
 
         assert_eq!(settings.target, Some(BuildTarget::Linux));
         assert_eq!([settings.port, settings.replicas].map(|value| value.unwrap().get()), [3000, 1]);
-        let volumes = settings.volumes.values().map(|volume| format!("{} {:?}", volume.path.0, volume.files));
-        assert_eq!(Vec::from_iter(volumes), [r#"/data [LinkedFile("shop.db")]"#, "/app/uploads []"]);
+        let volumes = settings.volumes.iter().map(|(name, volume)| format!("{} {}", name.0, volume.path.0));
+        assert_eq!(Vec::from_iter(volumes), ["data /app/data", "data-3 /data", "files-2 /app/files"]);
     }
 
     #[test]
