@@ -75,6 +75,8 @@ annotations! {
     /// Forwards this TCP port of the Pod's IPv4 address to a [Linux container](../apps/linux-containers.md#the-app) that listens only
     /// on 127.0.0.1
     LOCALHOST_PORT: NonZeroU16 = "coracle.dev/localhost-port", "1 to 65535";
+    /// Makes a `tcpSocket` startup probe also send `GET /`, which must return a status below 500
+    STARTUP_REQUEST: bool = "coracle.dev/startup-request", "`true` or `false` (default)";
 }
 
 #[cfg(test)]
