@@ -174,12 +174,11 @@ func TestWarningsNameTheirCause(t *testing.T) {
 import "os/exec"
 func upgrade() { w.Hijack() }
 func (w wrapper) Hijack() { net.Dial() }
-func initDatabase() { open("sqlite", func() { exec("DELETE FROM a") }).
-	Exec("DROP TABLE a") }`})
+func initDatabase() { open("sqlite") }`})
 	p := mustLoad(t, r)
 
 	warnings := append(p.warnings(module("os/exec.(*Cmd).Start")), r.databaseWarnings(p)...)
-	causes := []string{"os/exec (imported at more.go:2)", "more.go:3: Hijack", "more.go:6: main runs again", "old.db"}
+	causes := []string{"os/exec (imported at more.go:2)", "more.go:3: Hijack", "old.db"}
 	if !slices.EqualFunc(warnings, causes, strings.Contains) {
 		t.Errorf("got %q", warnings)
 	}

@@ -83,7 +83,7 @@ func (p *program) checkServer() error {
 	}
 
 	if findings := p.sharedState(); len(findings) > 0 {
-		return unsupported("%s, and instances share no memory", findings[0])
+		return unsupported("%s", findings[0].problem)
 	}
 	if _, at := p.firstUse(memoryDatabases...); at != nil && p.usesSQLite() {
 		return unsupported("%s opens an in-memory database, and instances share no memory", at)

@@ -51,6 +51,8 @@ var (
 // listenCalls succeed, but their network is in memory, so no client can connect.
 var listenCalls = []string{"net.Listen", "net.ListenTCP", "net.ListenPacket", "net.ListenUDP", "tls.Listen"}
 
+var fileWrites = []string{"os.WriteFile", "ioutil.WriteFile", "os.Create"}
+
 var memoryDatabases = []string{`":memory:"`, `"file::memory:"`, `"file::memory:?cache=shared"`}
 
 // callWarnings apply to the app's own code. A name without an operand matches any.
@@ -65,9 +67,9 @@ var callWarnings = []struct {
 	{[]string{".Hijack"}, noUpgrade + orContainer, "takes over connections"},
 	{[]string{".ListenAndServeTLS", ".ServeTLS", ".RunTLS"},
 		"still loads its certificate, but the app gets plain HTTP; for HTTPS, set `hosts` in coracle.toml", ""},
-	{[]string{"os.WriteFile", "ioutil.WriteFile", "os.Create", "os.OpenFile"},
-		"writes a file, which is lost at each restart unless it is on a volume, and which concurrent instances " +
-			`overwrite; keep data in sql.Open("sqlite", "default")`, "writes a file"},
+	{append([]string{"os.OpenFile"}, fileWrites...),
+		`writes a file, which instances share only within a Pod; keep data in sql.Open("sqlite", "default")`,
+		"writes a file"},
 }
 
 func isIn(importPath, module string) bool { return strings.HasPrefix(importPath+"/", module+"/") }
@@ -154,7 +156,6 @@ func (p *program) warnings(linked module) (warnings []string) {
 	if linked.has("os/exec.(*Cmd).Start") {
 		warnings = append(warnings, p.describe("os/exec")+" starts processes, which WASI lacks"+orContainer)
 	}
-	warn(schedulers, "runs its jobs only during requests, and in every instance; use OnCron and a cron trigger")
 
 	for _, rule := range callWarnings {
 		if name, at := p.firstUse(rule.names...); at != nil {
@@ -164,10 +165,6 @@ func (p *program) warnings(linked module) (warnings []string) {
 
 	if at := p.acceptsConnections(); at != nil {
 		warnings = append(warnings, fmt.Sprintf("%s: Accept %s%s", at, noSockets, orContainer))
-	}
-	for _, state := range p.sharedState() {
-		warnings = append(warnings, state+", but concurrent requests run in separate instances, which share no memory; "+
-			"use the database or a secret, or set `target = \"linux\"` in coracle.toml")
 	}
 
 	readsDotenv := p.find(dotenvModule) != nil || p.uses[`".env"`] != nil
@@ -186,14 +183,10 @@ func (p *program) acceptsConnections() *location {
 	return at
 }
 
-// databaseWarnings describes the ways in which the app can lose, repeat or miss rows.
+// databaseWarnings describes the data sources that do not open what they name.
 func (r request) databaseWarnings(p *program) (warnings []string) {
 	if !p.usesSQLite() {
 		return nil
-	}
-	if p.startupWrite != nil {
-		warnings = append(warnings, fmt.Sprintf("%s: main runs again in every new instance; "+
-			"if it runs this statement, rows are lost or repeated, so move it to a migration", p.startupWrite))
 	}
 	if _, at := p.firstUse(memoryDatabases...); at != nil {
 		warnings = append(warnings, fmt.Sprintf(`%s: an in-memory database fails to open, `+

@@ -22,6 +22,7 @@ type request struct {
 	Port         int      `json:"port"`
 	HasMessages  bool     `json:"has_messages"`
 	Crons        []string `json:"crons"`
+	CacheOnly    []string `json:"cache_only"`
 
 	// adapter is the directory of this module.
 	adapter string
@@ -126,6 +127,11 @@ func (r request) buildWasm(scratch string) (result, error) {
 	if !module.has(serveFunction) && !p.hasHandler() {
 		return r.command(p)
 	}
+	// A command has only one instance.
+	if err := r.checkState(p); err != nil {
+		return result{}, err
+	}
+
 	layers, err := r.dotenvLayers(p)
 	return result{Component: path, Layers: layers, Warnings: append(p.warnings(module), r.databaseWarnings(p)...)}, err
 }

@@ -7,15 +7,8 @@ import (
 	"go/parser"
 	"go/token"
 	"os"
-	"regexp"
 	"slices"
 	"strconv"
-)
-
-var (
-	startupFunction = regexp.MustCompile(`^(main$|(?i:init|seed|setup|migrate))`)
-	repeatedWrite   = regexp.MustCompile(`(?i)\b(drop\s+table|delete\s+from|insert\s+into)\b`)
-	guardedWrite    = regexp.MustCompile(`(?i)\b(on\s+conflict|where|trigger)\b`)
 )
 
 // sources describes the app's own packages. It rests on syntax alone, and has the first occurrence of each finding.
@@ -23,8 +16,6 @@ type sources struct {
 	syntaxError       error
 	onMessage, onCron *location
 	startsServer      *location
-	// startupWrite is an SQL statement that seems to run at startup, and is not idempotent.
-	startupWrite *location
 	// The keys of uses are "operand.Name", ".Name", and literals with their quotes.
 	imports, uses map[string]*location
 	functions     []*function
@@ -63,7 +54,7 @@ func (s *sources) scan(pkg *goPackage, path, name string) {
 		}
 	}
 
-	s.functions = append(s.functions, scanFunctions(file, at)...)
+	s.functions = append(s.functions, scanFunctions(file, findSQLFiles(source, path, name), at)...)
 	ast.Inspect(file, func(node ast.Node) bool {
 		switch node := node.(type) {
 		case *ast.ImportSpec:
@@ -76,9 +67,6 @@ func (s *sources) scan(pkg *goPackage, path, name string) {
 				s.onMessage = at(node)
 			} else if isExport && node.Name.Name == "OnCron" {
 				s.onCron = at(node)
-			}
-			if write := findStartupWrite(node); write != nil && s.startupWrite == nil {
-				s.startupWrite = at(write)
 			}
 			// Middleware forwards this method without needing it.
 			return node.Name.Name != "Hijack"
@@ -100,27 +88,4 @@ func (s *sources) scan(pkg *goPackage, path, name string) {
 func isServerStart(pkg *goPackage, operand, name string) bool {
 	isServe := slices.Contains([]string{"ListenAndServe", "ListenAndServeTLS", "Serve", "ServeTLS"}, name)
 	return isServe && operand != "cgi" && operand != "fasthttp" && slices.Contains(pkg.Imports, "net/http")
-}
-
-func findStartupWrite(function *ast.FuncDecl) (write ast.Node) {
-	if !startupFunction.MatchString(function.Name.Name) {
-		return nil
-	}
-	ast.Inspect(function, func(node ast.Node) bool {
-		switch node := node.(type) {
-		case *ast.FuncLit:
-			// This is usually a handler.
-			return false
-		case *ast.BasicLit:
-			if write == nil && repeatedWrite.MatchString(node.Value) && !guardedWrite.MatchString(node.Value) {
-				write = node
-			}
-		case *ast.SelectorExpr:
-			if write == nil && node.Sel.Name == "DropTable" {
-				write = node
-			}
-		}
-		return true
-	})
-	return write
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"go/ast"
 	"go/token"
@@ -16,6 +17,10 @@ var (
 	requestType = regexp.MustCompile(`^\*?(http\.(ResponseWriter|Request)|(gin|echo|iris|buffalo)\.Context|fiber\.Ctx)$`)
 	// randomCall matches the calls that generate keys.
 	randomCall = regexp.MustCompile(`^(rand\.(Read|Text)|securecookie\.GenerateRandomKey|\w+\.GenerateKey)$`)
+	// payloadMethod matches the methods that take a request, although their receiver belongs to that request.
+	payloadMethod = regexp.MustCompile(`^\.(?i:bind|decode|parse|render|validate)`)
+	// queryMethods let start-up code check whether its rows exist.
+	queryMethods = []string{".QueryRow", ".QueryRowContext", ".Query", ".QueryContext", ".Count", ".First"}
 	// memoryStores keep the sessions or other data of handlers.
 	memoryStores = []string{
 		"github.com/gin-contrib/sessions/memstore", "github.com/quasoft/memstore", "github.com/patrickmn/go-cache",
@@ -28,11 +33,13 @@ type function struct {
 	name      string
 	isHandler bool
 	calls     []string
-	// write is the first change to memory that outlives the call.
-	write *write
-	// concurrentWrite is the first call such as Store, which counts if the app has a sync.Map or an atomic value.
-	concurrentWrite *write
-	random          *location
+	// writes change memory that outlives the call.
+	writes []write
+	// concurrentWrites are calls such as Store, which count if the app has a sync.Map or an atomic value.
+	concurrentWrites []write
+	rowChanges       []rowChange
+	// random is the first call that generates a key, and fileWrite the first that replaces a file.
+	random, fileWrite *write
 }
 
 type write struct {
@@ -40,33 +47,83 @@ type write struct {
 	operand string
 }
 
-func (w write) String() string { return fmt.Sprintf("%s: handlers keep state in %s", w.at, w.operand) }
+// A finding is code that works only in a single process.
+type finding struct {
+	// name is the entry of build.cache_only that accepts it.
+	name, problem, fix string
+}
 
-// sharedState describes the state that works only if all requests run in one process.
-func (p *program) sharedState() (findings []string) {
-	inRequests := p.reachable(func(f *function) bool { return f.isHandler }, nil)
-	_, concurrentType := p.firstUse("sync.Map", "atomic.Int32", "atomic.Int64", "atomic.Uint32", "atomic.Uint64")
-	for _, f := range inRequests {
-		if f.write != nil {
-			findings = append(findings, f.write.String())
-			break
+// checkState rejects the findings that the project file does not declare to be caches.
+func (r request) checkState(p *program) error {
+	var problems []error
+	reported := slices.Clone(r.CacheOnly)
+	for _, found := range p.sharedState() {
+		if !slices.Contains(reported, found.name) {
+			reported = append(reported, found.name)
+			problems = append(problems, unsupported("%s; %s, or if this is only a cache, add %q to `build.cache_only` "+
+				"in coracle.toml", found.problem, found.fix, found.name))
 		}
-		if f.concurrentWrite != nil && concurrentType != nil {
-			findings = append(findings, f.concurrentWrite.String())
-			break
+	}
+	return errors.Join(problems...)
+}
+
+// sharedState describes the code that works only if all requests run in one process.
+func (p *program) sharedState() []finding {
+	inRequests := p.reachable(func(f *function) bool { return f.isHandler }, nil)
+	return slices.Concat(p.requestState(inRequests), p.startupState(inRequests))
+}
+
+func (p *program) requestState(inRequests []*function) (findings []finding) {
+	_, concurrentType := p.firstUse("sync.Map", "atomic.Int32", "atomic.Int64", "atomic.Uint32", "atomic.Uint64")
+	var writes []write
+	for _, f := range inRequests {
+		writes = append(writes, f.writes...)
+		if concurrentType != nil {
+			writes = append(writes, f.concurrentWrites...)
+		}
+		if w := f.fileWrite; w != nil && p.uses[".Lock"] != nil {
+			problem := fmt.Sprintf("%s: handlers write a file, but instances share no mutex", w.at)
+			findings = append(findings, finding{w.operand, problem, "use the database"})
 		}
 	}
 	for _, store := range memoryStores {
 		if at := p.imports[store]; at != nil {
-			findings = append(findings, write{at, store}.String())
+			writes = append(writes, write{at, store})
 		}
 	}
 
-	// A function that requests also call generates tokens or salts.
+	for _, w := range writes {
+		problem := fmt.Sprintf("%s: handlers keep state in %s, but instances share no memory", w.at, w.operand)
+		findings = append(findings, finding{w.operand, problem, "use the database"})
+	}
+	return findings
+}
+
+func (p *program) startupState(inRequests []*function) (findings []finding) {
 	isStart := func(f *function) bool { return f.name == "main.main" || path.Ext(f.name) == ".init" }
-	for _, f := range p.reachable(isStart, inRequests) {
-		if f.random != nil {
-			return append(findings, fmt.Sprintf("%s: a key is generated at start-up", f.random))
+	// Calls are matched by name, so a function that requests also call may not run at start-up.
+	onlyAtStart := p.reachable(isStart, inRequests)
+	isQuery := func(call string) bool { return slices.Contains(queryMethods, call) }
+	isGuarded := slices.ContainsFunc(onlyAtStart, func(f *function) bool { return slices.ContainsFunc(f.calls, isQuery) })
+
+	for _, f := range p.reachable(isStart, nil) {
+		isOnlyAtStart := slices.Contains(onlyAtStart, f)
+		for _, change := range f.rowChanges {
+			if change.effect == dropsTables || (isOnlyAtStart && (change.effect != insertsRows || !isGuarded)) {
+				problem := fmt.Sprintf("%s: start-up code %s, and runs again in every new instance", change.at, change.effect)
+				findings = append(findings, finding{path.Ext(f.name)[1:], problem, "move that to a migration"})
+			}
+		}
+		if f.random != nil && isOnlyAtStart {
+			problem := fmt.Sprintf("%s: a key is generated at start-up, so it differs in each instance", f.random.at)
+			findings = append(findings, finding{f.random.operand, problem, "use a secret"})
+		}
+	}
+
+	for _, scheduler := range p.dependenciesIn(schedulers) {
+		if at := p.imports[scheduler]; at != nil {
+			problem := fmt.Sprintf("%s: %s runs its jobs only during requests, and in every instance", at, scheduler)
+			findings = append(findings, finding{scheduler, problem, "use OnCron and a cron trigger"})
 		}
 	}
 	return findings
@@ -102,7 +159,7 @@ type functionScanner struct {
 	hasLock  bool
 }
 
-func scanFunctions(file *ast.File, at func(ast.Node) *location) (functions []*function) {
+func scanFunctions(file *ast.File, files sqlFiles, at func(ast.Node) *location) (functions []*function) {
 	for _, declaration := range file.Decls {
 		s := functionScanner{function: &function{}, pkg: file.Name.Name, at: at, scope: declaration}
 		s.name = s.pkg + ".init"
@@ -112,7 +169,9 @@ func scanFunctions(file *ast.File, at func(ast.Node) *location) (functions []*fu
 			if s.receiver != nil {
 				s.name = "." + node.Name.Name
 			}
-			s.isHandler = takesRequest(node.Type) || s.name == "main.OnMessage" || s.name == "main.OnCron"
+			isRoute := takesRequest(node.Type) && !payloadMethod.MatchString(s.name)
+			s.isHandler = isRoute || s.name == "main.OnMessage" || s.name == "main.OnCron"
+			s.rowChanges = findRowChanges(node, files, at)
 		}
 		functions = append(functions, s.scan()...)
 	}
@@ -155,7 +214,9 @@ func (s *functionScanner) recordCall(call *ast.CallExpr) {
 	s.calls = append(s.calls, name, s.pkg+"."+name)
 	switch {
 	case s.random == nil && randomCall.MatchString(name):
-		s.random = s.at(call)
+		s.random = &write{s.at(call), name}
+	case s.fileWrite == nil && slices.Contains(fileWrites, name):
+		s.fileWrite = &write{s.at(call), name}
 	case name == "delete" && len(call.Args) > 0:
 		s.recordWrite(call.Args[0], s.hasLock)
 	case strings.HasPrefix(name, "atomic.Add") && len(call.Args) > 0:
@@ -171,17 +232,15 @@ func (s *functionScanner) recordCall(call *ast.CallExpr) {
 
 	isStore := strings.HasSuffix(method.Sel.Name, "Store") && len(call.Args) == 2
 	isIncrement := method.Sel.Name == "Add" && len(call.Args) == 1 && types.ExprString(call.Args[0]) == "1"
-	if s.concurrentWrite == nil && (isStore || isIncrement) && s.isShared(method.X, true) {
-		s.concurrentWrite = &write{s.at(call), types.ExprString(method.X)}
+	if (isStore || isIncrement) && s.isShared(method.X, true) {
+		s.concurrentWrites = append(s.concurrentWrites, write{s.at(call), types.ExprString(method.X)})
 	}
 }
 
 func (s *functionScanner) recordWrite(operand ast.Expr, isSynchronized bool) {
-	if element, ok := operand.(*ast.IndexExpr); ok {
-		operand = element.X
-	}
-	if s.write == nil && s.isShared(operand, isSynchronized) {
-		s.write = &write{s.at(operand), strings.TrimPrefix(types.ExprString(operand), "&")}
+	if s.isShared(operand, isSynchronized) {
+		variable, _, _ := strings.Cut(strings.TrimLeft(types.ExprString(operand), "&*"), "[")
+		s.writes = append(s.writes, write{s.at(operand), variable})
 	}
 }
 

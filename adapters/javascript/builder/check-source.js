@@ -1,6 +1,6 @@
 // Reports the globals in the user's code that cannot work. It reads the bundle, which has no types or dead code.
 
-import { UnsupportedError } from "./errors.js";
+import { BuildError, UnsupportedError } from "./errors.js";
 import { isHandwritten, isSource } from "./project.js";
 import { DURABLE_OBJECTS, WEBSOCKETS } from "./substitutions.js";
 
@@ -68,18 +68,18 @@ export function checkSource(project, { lines }) {
 }
 
 /**
- * Returns warnings about the data and the settings that the app loads with.
+ * Throws if loading the app deletes data, and returns warnings about its settings.
  * @param {import("./project.js").Project} project
  * @param {import("./bundle.js").Bundle} bundle
  */
 export function checkStartup(project, { lines, modules }) {
-  const warnings = [];
   const drop = lines.find(({ module, text }) => isSource(module) && TOP_LEVEL_DELETION.test(text))?.origin;
-  if (drop) warnings.push(`${drop.file}:${drop.line + 1} deletes rows in every new instance: move it to a migration`);
-  if ("shim:dotenv" in modules && project.read(".env") !== "") {
-    warnings.push(".env is not deployed: put its values into [env] of coracle.toml, or use `coracle secret set`");
+  if (drop) {
+    throw new BuildError(`${drop.file}:${drop.line + 1} deletes rows in every new instance: move it to a migration`);
   }
-  return warnings;
+
+  if (!("shim:dotenv" in modules) || project.read(".env") === "") return [];
+  return [".env is not deployed: put its values into [env] of coracle.toml, or use `coracle secret set`"];
 }
 
 /**

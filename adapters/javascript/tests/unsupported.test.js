@@ -151,14 +151,14 @@ test("the output of a framework's build is checked like a package", async () => 
   assert.deepEqual(warnings, []);
 });
 
-test("dropping a table in top-level code is a warning", async () => {
-  const { warnings } = await build({
+test("dropping a table in top-level code fails the build", async () => {
+  const built = build({
     "index.ts": `import { env } from "cloudflare:workers";
       export const reset = () => env.DB.exec("DROP TABLE notes");
       await env.DB.exec("DROP TABLE IF EXISTS notes");`,
   });
 
-  assert.deepEqual(warnings, ["index.ts:3 deletes rows in every new instance: move it to a migration"]);
+  await assert.rejects(built, { message: "index.ts:3 deletes rows in every new instance: move it to a migration" });
 });
 
 test("a dependency's dynamic import of sockets is a warning", async () => {

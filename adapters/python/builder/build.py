@@ -3,7 +3,7 @@
 import json
 from pathlib import Path, PurePosixPath
 
-from . import checks, django_settings, engine, entry, extensions, packages
+from . import checks, django_settings, engine, entry, extensions, packages, state
 from .cache import Cache, write_atomically
 from .project import Project
 from .request import Request, trigger_handlers
@@ -26,6 +26,7 @@ def build(request: Request) -> dict[str, object]:
     project.save_summaries(output)
 
     # Extensions and engines are slow to build, so each step is preceded by the checks that can do without it.
+    state.check(project, app, reachable, request["cache_only"])
     warnings = checks.check_source(project, app, reachable)
     django_settings.check_database(project, reachable)
     installed = packages.install(project.root, cache, tools)
@@ -37,7 +38,6 @@ def build(request: Request) -> dict[str, object]:
     warnings += checks.check_imports(project, reachable, installed, built)
     if "django" in installed.owners:
         warnings += checks.check_django_version(installed)
-        warnings += django_settings.check_uploads(project, reachable, request["volumes"])
 
     config = {
         "file": _in_guest(app.file),

@@ -8,8 +8,8 @@ from .entry import Entry
 from .errors import BuildError
 from .packages import NATIVE_CODE, Installed
 from .project import Module, Project
-from .requirements import name_of, read_text
-from .source import DROP_TABLE, Certainty, Import
+from .requirements import name_of
+from .source import Certainty, Import
 from .tools import GUEST_PYTHON
 
 _OR_LINUX = '; if the app uses this, set `target = "linux"` in coracle.toml'
@@ -21,14 +21,15 @@ _OLD_DJANGO = re.compile(r"(?i)django ([1-4]\.|5\.[01]\b).*")
 
 
 def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
-    startup = startup_functions(entry, modules)
-    warnings = check_drops(project, startup, modules) + _check_secrets(startup, modules)
+    warnings = []
     for module in modules:
         for call in module.summary.unsupported:
-            message = f"{module.file}:{call.line}: {call.name} needs {call.feature}, which components do not have"
+            # `state` reports a Timer, which needs no thread here.
             if call.name == "threading.Timer":
-                message = f"{module.file}:{call.line}: a Timer fires only if its instance gets a later request"
-            elif min(module.certainty, call.certainty) is Certainty.CERTAIN:
+                continue
+
+            message = f"{module.file}:{call.line}: {call.name} needs {call.feature}, which components do not have"
+            if min(module.certainty, call.certainty) is Certainty.CERTAIN:
                 raise BuildError(message, is_unsupported=True)
             warnings.append(message + _OR_LINUX)
 
@@ -80,45 +81,6 @@ def check_django_version(installed: Installed) -> list[str]:
             'Django 5.2 or later, or set `target = "linux"` in coracle.toml'
         ]
     return []
-
-
-def startup_functions(entry: Entry, modules: list[Module]) -> set[str]:
-    """Returns the functions that run in every new instance."""
-    return with_callees({"", (entry.expression or "").partition("(")[0], "lifespan"}, modules)
-
-
-def with_callees(called: set[str], modules: list[Module]) -> set[str]:
-    """Follows calls by their last name only."""
-    found: set[str] = set()
-    while called:
-        found |= called
-        called = {name for module in modules for caller in called for name in module.summary.calls.get(caller, ())}
-        called -= found
-    return found
-
-
-def _check_secrets(startup: set[str], modules: list[Module]) -> list[str]:
-    return [
-        f"{module.file}:{line}: a random secret key differs in each instance, which ends users' sessions; run "
-        '`coracle secret set SECRET_KEY`, and use os.environ["SECRET_KEY"]'
-        for module in modules
-        for function, line in module.summary.random_secrets
-        if function in startup
-    ]
-
-
-def check_drops(project: Project, startup: set[str], modules: list[Module]) -> list[str]:
-    def drops_tables(text: str) -> bool:
-        files = (file for file in project.files if f"/{file}".endswith("/" + text.removeprefix("./")))
-        return not text.endswith(".sql") or any(DROP_TABLE.search(read_text(project.root / file)) for file in files)
-
-    return [
-        f"{module.file}:{line}: start-up code drops tables, and runs again in every new instance, which loses their "
-        "rows; create the tables with migrations instead"
-        for module in modules
-        for function, line, text in module.summary.drops
-        if function in startup and drops_tables(text)
-    ]
 
 
 def diagnose(project: Project, statement: Import, installed: Installed, engine: Engine | None) -> BuildError | None:

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from . import catalog, checks, django_settings, entry, extensions, packages, requirements
+from . import catalog, checks, django_settings, entry, extensions, packages, requirements, state
 from .cache import Cache
 from .errors import BuildError, ResolutionError
 from .packages import Installed
@@ -62,7 +62,7 @@ def source_problems(project: Project, app: entry.Entry, modules: list[Module]) -
     if server := django_settings.database_server(project, modules):
         yield server
 
-    startup = checks.startup_functions(app, modules)
+    yield from (finding.problem for finding in state.find(project, app, modules))
     for module in modules:
         for call in module.summary.unsupported:
             yield f"{module.file}:{call.line} needs {call.feature}"
@@ -71,9 +71,6 @@ def source_problems(project: Project, app: entry.Entry, modules: list[Module]) -
                 yield f"{module.file}:{statement.line} needs TLS sockets for smtplib"
             if statement.module.startswith(_NEEDS_GREENLET):
                 yield f"{module.file}:{statement.line} needs greenlet, which has native code"
-        for function, line in module.summary.random_secrets:
-            if function in startup:
-                yield f"{module.file}:{line} generates a secret key, which would differ in each instance"
 
     for name, line in project.summary(app.file).main_setup.items():
         yield f'{app.file}:{line} has {name} under `if __name__ == "__main__"`, which would not run'

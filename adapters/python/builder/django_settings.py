@@ -1,7 +1,6 @@
 """Reads the settings of a Django project without running them."""
 
 import ast
-import posixpath
 import re
 from dataclasses import dataclass
 
@@ -12,7 +11,6 @@ from .requirements import read_text
 _SERVER_BACKENDS = {"postgresql": "PostgreSQL", "postgresql_psycopg2": "PostgreSQL", "mysql": "MySQL"}
 # These change the database or its driver without an assignment to DATABASES.
 _DATABASE_OVERRIDES = {"django_heroku", "django_on_heroku", "dynaconf", "pymysql"}
-_FILE_FIELD = re.compile(r"(?m)^[^#\n]*\b(File|Image)Field\(")
 
 
 @dataclass(frozen=True)
@@ -64,34 +62,6 @@ def check_database(project: Project, modules: list[Module]) -> None:
     code = "\n".join(read_text(project.root / file) for file in project.sources)
     if len(re.findall(r"(?m)^[^#\n]*(?:\bDATABASES\b|install_as_MySQLdb)", code)) == 1:
         raise BuildError(f"{problem}, which cannot run in WebAssembly", is_unsupported=True)
-
-
-def check_uploads(project: Project, modules: list[Module], volumes: list[str]) -> list[str]:
-    """Warns if a model stores files, and no volume can contain `MEDIA_ROOT`."""
-    storages = find(project, modules, "STORAGES")
-    backend = _member(_member(storages.value, "default"), "BACKEND") if storages else None
-    if backend and "FileSystemStorage" not in ast.unparse(backend):
-        return []
-
-    root = find(project, modules, "MEDIA_ROOT")
-    directory = root.literal() if root else ""
-    if isinstance(directory, str):
-        path = posixpath.join("/app", directory, "")
-        volumes = [volume for volume in volumes if path.startswith(posixpath.join(volume, ""))]
-    elif root and re.match(r"(os\.path\.join\(|str\()?BASE_DIR\b", ast.unparse(root.value)):
-        volumes = [volume for volume in volumes if volume.startswith("/app/")]
-    if volumes:
-        return []
-
-    for file in project.sources:
-        text = read_text(project.root / file) if "models" in file.removesuffix(".py").split("/") else ""
-        if field := _FILE_FIELD.search(text):
-            line = text.count("\n", 0, field.start()) + 1
-            return [
-                f"{file}:{line}: uploaded files are lost at each deployment and restart; add a volume to coracle.toml, "
-                "and set MEDIA_ROOT to its path"
-            ]
-    return []
 
 
 def _member(node: ast.expr | None, name: str) -> ast.expr | None:

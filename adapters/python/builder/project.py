@@ -35,7 +35,7 @@ class Project:
         self.files = frozenset(files)
         self.sources = sorted((file for file in files if file.endswith(".py")), key=lambda file: file.count("/"))
         self._confirm_syntax_error = confirm_syntax_error
-        self._version = builder_digest("source") + sys.version
+        self._version = builder_digest("source", "mutations") + sys.version
         self._previous: dict[str, Summary] = {}
         self._summaries: dict[str, Summary] = {}
 

@@ -11,7 +11,7 @@ class Request(TypedDict):
     files: list[str]
     has_messages: bool
     crons: list[str]
-    volumes: list[str]
+    cache_only: list[str]
 
 
 class DescribeRequest(Request):

@@ -6,8 +6,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from . import mutations
+
 DROP_TABLE = re.compile(r"\bdrop\s+table\b", re.IGNORECASE)
 
+# Calls and statements that lose or repeat rows if each instance runs them.
+_ROW_CHANGES = {
+    "deletes": re.compile(r"(?i)(^|;)\s*delete\s+from\s+\S+\s*(;|$)"),
+    "inserts": re.compile(
+        r"(?i)(^|;)\s*insert\s+into\b(?![^;]*\b(on\s+conflict|where)\b)|session\.add(_all)?$|\.objects\.create$"
+    ),
+}
 _UNSUPPORTED_CALLS = {
     "threads": r"threading\.(Thread|Timer)|_thread\.start_new_thread|apscheduler\..*BackgroundScheduler",
     "subprocesses": r"subprocess\.(run|call|check_call|check_output|getoutput|Popen)|os\.(system|popen|fork)"
@@ -71,13 +80,17 @@ class Summary:
     calls: dict[str, set[str]] = field(default_factory=dict)
     # The function, line and text of each `drop_all`, DROP TABLE statement and name of an SQL file.
     drops: list[tuple[str, int, str]] = field(default_factory=list)
-    # The function and line of each secret key that gets a random value.
-    random_secrets: list[tuple[str, int]] = field(default_factory=list)
+    # The function, line and key in `_ROW_CHANGES` of each match.
+    row_changes: list[tuple[str, int, str]] = field(default_factory=list)
+    # The function, line and generator of each secret key that gets a random value.
+    random_secrets: list[tuple[str, int, str]] = field(default_factory=list)
+    state: mutations.Summary = field(default_factory=mutations.Summary)
 
 
 def summarize(tree: ast.Module) -> Summary:
     visitor = _Visitor()
     visitor.visit(tree)
+    visitor.summary.state = mutations.summarize(tree)
     return visitor.summary
 
 
@@ -101,6 +114,8 @@ class _Visitor(ast.NodeVisitor):
     def __init__(self) -> None:
         self.summary = Summary()
         self._aliases: dict[str, str] = {}
+        # The variables that have been assigned a string literal.
+        self._strings: dict[str, str] = {}
         self._certainty = Certainty.CERTAIN
         self._is_global = True
         self._function = ""
@@ -131,6 +146,7 @@ class _Visitor(ast.NodeVisitor):
     def visit_Assign(self, node: ast.Assign) -> None:
         if self._is_global and isinstance(node.value, ast.Call) and _APP_CLASS.fullmatch(self._name(node.value.func)):
             self.summary.apps += [target.id for target in node.targets if isinstance(target, ast.Name)]
+        self._strings[ast.unparse(node.targets[0])] = self._string(node.value)
         self._check_secret(ast.unparse(node.targets[0]), node.value)
         self.generic_visit(node)
 
@@ -149,10 +165,12 @@ class _Visitor(ast.NodeVisitor):
     def visit_Call(self, node: ast.Call) -> None:
         name = self._name(node.func)
         self._record_calls(name)
-        texts = [arg.value for arg in node.args if isinstance(arg, ast.Constant) and isinstance(arg.value, str)]
-        for text in (name, *texts):
+        for text in (name, *map(self._string, node.args)):
             if DROP_TABLE.search(text) or text.endswith((".drop_all", ".sql")):
                 self.summary.drops.append((self._function, node.lineno, text))
+            for verb, pattern in _ROW_CHANGES.items():
+                if pattern.search(text):
+                    self.summary.row_changes.append((self._function, node.lineno, verb))
 
         if (match := _UNSUPPORTED_CALL.fullmatch(name)) and match.lastgroup:
             self.summary.unsupported.append(UnsupportedCall(name, match.lastgroup, node.lineno, self._certainty))
@@ -195,6 +213,7 @@ class _Visitor(ast.NodeVisitor):
 
     def visit_Try(self, node: ast.Try) -> None:
         caught = " ".join(ast.unparse(handler.type) if handler.type else "Exception" for handler in node.handlers)
+        self._record_calls(*re.findall("IntegrityError", caught))
         is_guarded = re.search(r"\b(ImportError|ModuleNotFoundError|(Base)?Exception)\b", caught)
         self._visit_block(node.body, Certainty.OPTIONAL if is_guarded else Certainty.CERTAIN)
         self._visit_block(node.handlers, Certainty.OPTIONAL)
@@ -221,10 +240,16 @@ class _Visitor(ast.NodeVisitor):
 
     def _check_secret(self, name: str, value: ast.expr) -> None:
         nodes = list(ast.walk(value)) if _SECRET_NAME.search(name) else []
-        is_random = any(isinstance(node, ast.Call) and _RANDOM_CALL.fullmatch(self._name(node.func)) for node in nodes)
+        calls = (self._name(node.func) for node in nodes if isinstance(node, ast.Call))
+        generator = next(filter(_RANDOM_CALL.fullmatch, calls), None)
         # A lambda is the default of a model's column.
-        if is_random and not any(isinstance(node, ast.Lambda) for node in nodes):
-            self.summary.random_secrets.append((self._function, value.lineno))
+        if generator and not any(isinstance(node, ast.Lambda) for node in nodes):
+            self.summary.random_secrets.append((self._function, value.lineno, generator))
+
+    def _string(self, node: ast.expr) -> str:
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            return node.value
+        return self._strings.get(node.id, "") if isinstance(node, ast.Name) else ""
 
     def _define(self, name: str) -> None:
         if self._is_global:

@@ -127,52 +127,15 @@ class ChecksTest(ProjectTest):
         with self.assertRaisesRegex(BuildError, "app.py:4: threading.Thread needs threads"):
             self.check("from threading import Thread\nThread(target=print).start()")
 
-    def test_timer_is_a_warning(self) -> None:
-        [warning] = self.check("from threading import Timer\nTimer(1, print).start()")
-
-        self.assertIn("app.py:4: a Timer fires only", warning)
-
     def test_main_block_with_setup_is_a_warning(self) -> None:
         [warning] = self.check("if __name__ == '__main__':\n    db.create_all()\n    app.run(debug=True)")
 
         self.assertIn("move db.create_all() out of it", warning)
 
-    def test_dropping_tables_at_start_up_is_a_warning(self) -> None:
-        [warning] = self.check("def init():\n    db.drop_all()\ndef reset_view():\n    db.drop_all()\ninit()")
-
-        self.assertIn("app.py:4: start-up code drops tables", warning)
-
-    def test_dropping_tables_in_a_start_up_hook_is_a_warning(self) -> None:
-        hook = "def reset():\n    db.drop_all()\n"
-        decorators = ("@app.before_first_request\n", '@app.on_event("startup")\n')
-        for source in (*(decorator + hook for decorator in decorators), hook + "Starlette(on_startup=[reset])"):
-            with self.subTest(source):
-                [warning] = self.check(source)
-
-                self.assertIn("start-up code drops tables", warning)
-
     def test_main_block_with_a_setting_is_a_warning(self) -> None:
         [warning] = self.check("if __name__ == '__main__':\n    app.debug = True\n    app.secret_key = 'x'")
 
         self.assertIn("move app.secret_key out of it", warning)
-
-    def test_random_secret_key_is_a_warning(self) -> None:
-        for source in (
-            "app.secret_key = os.urandom(24).hex()",
-            "app.config['SECRET_KEY'] = os.getenv('KEY') or secrets.token_hex()",
-            "app.config.update({'JWT_SECRET': str(uuid.uuid4())})",
-            "app.add_middleware(Sessions, secret_key=secrets.token_urlsafe())",
-        ):
-            with self.subTest(source):
-                [warning] = self.check(source)
-
-                self.assertIn("app.py:3: a random secret key", warning)
-
-    def test_random_secret_of_a_user_is_accepted(self) -> None:
-        view = "def register():\n    user.secret = secrets.token_hex()\n"
-        model = "class User:\n    secret = Column(default=lambda: secrets.token_hex())"
-
-        self.assertEqual(self.check(view + model), [])
 
     def test_syntax_error_names_its_line(self) -> None:
         with self.assertRaisesRegex(BuildError, "views.py:2: syntax error"):

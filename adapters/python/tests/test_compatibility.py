@@ -80,26 +80,9 @@ class EarlyErrorTest(ProjectTest):
 
 
 class DjangoWarningTest(ProjectTest):
-    def uploads(self, settings: str, *volumes: str) -> list[str]:
-        project = self.project(django(settings) | {"shop/models.py": "# FileField()\nscan = models.FileField()"})
-        return django_settings.check_uploads(project, project.reachable("shop/wsgi.py", [""]), list(volumes))
-
     def test_unsupported_version_is_a_warning(self) -> None:
         for version, count in {"4.2.30": 1, "5.1.15": 1, "5.2": 0, "6.1.4": 0}.items():
             with self.subTest(version):
                 installed = Installed(owners={"django": f"django {version}"})
 
                 self.assertEqual(len(checks.check_django_version(installed)), count)
-
-    def test_uploads_outside_a_volume_are_a_warning(self) -> None:
-        for settings in ("", "MEDIA_ROOT = '/data2'", "MEDIA_ROOT = BASE_DIR / 'media'"):
-            with self.subTest(settings):
-                [warning] = self.uploads(settings, "/data")
-
-                self.assertIn("shop/models.py:2: uploaded files are lost", warning)
-
-    def test_uploads_on_a_volume_or_a_server_are_accepted(self) -> None:
-        self.assertEqual(self.uploads("MEDIA_ROOT = '/data/media'", "/data"), [])
-        self.assertEqual(self.uploads("MEDIA_ROOT = BASE_DIR / 'media'", "/app/media"), [])
-        self.assertEqual(self.uploads("MEDIA_ROOT = os.environ['MEDIA']", "/data"), [])
-        self.assertEqual(self.uploads("STORAGES = {'default': {'BACKEND': 'storages.backends.s3.S3Storage'}}"), [])

@@ -46,6 +46,28 @@ def app(environ, start_response):
 }
 
 #[test]
+fn state_in_a_global_is_rejected_unless_it_is_a_cache() {
+    let source = r#"package main
+
+import "net/http"
+
+var pages = map[string]bool{}
+
+func main() {
+	http.HandleFunc("/", func(_ http.ResponseWriter, r *http.Request) { pages[r.URL.Path] = true })
+	http.ListenAndServe(":8080", nil)
+}
+"#;
+    let go = [("go.mod", "module app\n\ngo 1.22\n"), ("main.go", source)];
+    assert_unsupported(&go, &["main.go:8", "pages", "build.cache_only"]);
+    let project = with_files(&[go[0], go[1], ("coracle.toml", "name = 'app'\nbuild.cache_only = ['pages']")]);
+    expect_exit(0, &mut dry_run(project.path()));
+
+    let source = "notes = []\n\ndef app(environ, start_response):\n    notes.append(1)\n";
+    assert_unsupported(&[("requirements.txt", ""), ("app.py", source)], &["app.py:4", "notes", "build.cache_only"]);
+}
+
+#[test]
 fn cgo_is_reported_with_its_file() {
     let source = r#"package main
 

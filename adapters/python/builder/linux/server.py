@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Callable
 from dataclasses import replace
 
-from .. import checks, django_settings, entry
+from .. import django_settings, entry, state
 from ..entry import Entry
 from ..errors import BuildError
 from ..project import Module, Project
@@ -89,9 +89,9 @@ class Server:
             return False
 
         # A restart must not delete data.
-        called = checks.with_callees({name.removesuffix("()").rpartition(".")[2] for name in setup}, self._modules)
+        called = state.with_callees({name.removesuffix("()").rpartition(".")[2] for name in setup}, self._modules)
         deletes = any(_DESTRUCTIVE_CALL.fullmatch(name) for name in called)
-        is_destructive = deletes or checks.check_drops(self._project, called, self._modules)
+        is_destructive = deletes or any(state.drops(self._project, called, self._modules))
         if not is_destructive and re.search(rf"\b{_DEVELOPMENT_SERVER}", self._source):
             return True
 

@@ -86,6 +86,8 @@ pub struct WorkloadOptions {
     pub(crate) base_env_file: Option<PathBuf>,
     pub(crate) triggers: Vec<EventSource>,
     pub(crate) bindings: BTreeMap<String, Binding>,
+    /// The names of the state that a Python or Go builder accepts.
+    pub(crate) cache_only: Vec<String>,
     pub(crate) service_links: Option<bool>,
     /// The adapter that the build has put the app into.
     pub(crate) adapter: Option<Adapter>,

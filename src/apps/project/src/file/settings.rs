@@ -72,6 +72,8 @@ pub struct Build {
     pub exclude: Option<Vec<Glob>>,
     /// The files that are shipped although an ignore file lists them.
     pub include: Option<Vec<Glob>>,
+    /// The state of a Python or Go app that instances need not share.
+    pub cache_only: Option<Vec<String>>,
     pub base: Option<ImageReference>,
     pub dockerfile: Option<FilePath>,
     pub architectures: Option<Vec<Architecture>>,
@@ -194,6 +196,7 @@ impl Settings {
                 entry: new.build.entry.or(build.entry),
                 exclude: new.build.exclude.or(build.exclude),
                 include: new.build.include.or(build.include),
+                cache_only: new.build.cache_only.or(build.cache_only),
                 base: new.build.base.or(build.base),
                 dockerfile: new.build.dockerfile.or(build.dockerfile),
                 architectures: new.build.architectures.or(build.architectures),

@@ -77,7 +77,7 @@ impl Builder {
             "files": Vec::from_iter(files),
             "has_assets": options.assets.is_some(),
             "assets_directory": assets_directory,
-            "volumes": Vec::from_iter(options.mounts.mount_paths()),
+            "cache_only": options.cache_only,
             "port": options.port.unwrap_or(DEFAULT_PORT),
             "has_messages": options.triggers.len() > crons.len(),
             "crons": crons,
