@@ -6,14 +6,18 @@ use std::fmt;
 pub const NODE_ANNOTATION: &str = "coracle.dev/app-key-value";
 /// The store that the empty name refers to. wasmCloud's guests open `""`, and Spin's open `"default"`.
 pub const DEFAULT_STORE: &str = "default";
+/// The annotation of a SpinApp or a Deployment with the value of [`KEY_VALUE`](crate::KEY_VALUE) that applies because its owner
+/// has set none.
+pub const DEFAULT_ANNOTATION: &str = "coracle.dev/key-value-default";
 
-/// A value for the cluster backend. It selects the owner of the store `default`; other stores always belong to the
-/// namespace.
+/// A value for the cluster backend. It selects the stores that belong to an app; the others belong to the namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope<'a> {
     /// `cluster`, which is the default.
     Namespace,
-    /// `cluster:APP`.
+    /// `app:APP`: all stores are the app's.
+    Private(&'a str),
+    /// `cluster:APP`: only the store `default` is the app's.
     App(&'a str),
     /// `spin:APP`, for an image whose content is unknown. It is `App` for a Spin application, and `Namespace` for any other guest.
     AppIfSpin(&'a str),
@@ -25,18 +29,20 @@ impl<'a> Scope<'a> {
         let value = value.trim();
         match value.split_once(':') {
             None if value == "cluster" => Some(Self::Namespace),
+            Some(("app", app)) => Some(Self::Private(app)),
             Some(("cluster", app)) => Some(Self::App(app)),
             Some(("spin", app)) => Some(Self::AppIfSpin(app)),
             _ => None,
         }
     }
 
-    /// Returns the app that owns the store `default` of a guest, or `None` if the namespace does.
-    pub fn owner(self, is_spin: bool) -> Option<&'a str> {
+    /// Returns the app that owns the store which a guest opens as `label`, or `None` if the namespace does.
+    pub fn owner(self, label: &str, is_spin: bool) -> Option<&'a str> {
         match self {
-            Self::App(app) => Some(app),
-            Self::AppIfSpin(app) if is_spin => Some(app),
-            Self::AppIfSpin(_) | Self::Namespace => None,
+            Self::Private(app) => Some(app),
+            Self::App(app) if label == DEFAULT_STORE => Some(app),
+            Self::AppIfSpin(app) if label == DEFAULT_STORE && is_spin => Some(app),
+            Self::App(_) | Self::AppIfSpin(_) | Self::Namespace => None,
         }
     }
 }
@@ -45,14 +51,15 @@ impl fmt::Display for Scope<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Namespace => formatter.write_str("cluster"),
+            Self::Private(app) => write!(formatter, "app:{app}"),
             Self::App(app) => write!(formatter, "cluster:{app}"),
             Self::AppIfSpin(app) => write!(formatter, "spin:{app}"),
         }
     }
 }
 
-/// Returns the name in the namespace of an app's own store `default`. A guest cannot open a name with a slash, so it collides with none
-/// of their stores.
-pub fn app_store(app: &str) -> String {
-    format!("{app}/{DEFAULT_STORE}")
+/// Returns the name in the namespace of an app's own store. A guest cannot open a name with a slash, so it collides with none of the
+/// namespace's stores.
+pub fn app_store(app: &str, label: &str) -> String {
+    format!("{app}/{label}")
 }

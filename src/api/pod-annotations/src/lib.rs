@@ -5,9 +5,11 @@
 #![forbid(unsafe_code)]
 
 pub mod key_value;
+pub mod placement;
 pub mod sqlite;
 mod table;
 mod unknown;
+pub mod written_files;
 
 use std::{
     collections::HashMap,

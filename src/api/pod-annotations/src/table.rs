@@ -34,14 +34,13 @@ annotations! {
     LOCAL_CALLS: bool = "coracle.dev/local-calls", "`true` (default) or `false`";
     /// Makes their files [config keys](../apps/config.md)
     CONFIG_DIRS: Text = "coracle.dev/config-dirs", "Comma-separated directories on volumes; default `/etc/config`";
-    /// Selects the [key-value backend](../apps/key-value.md), and the [owner of the store
-    /// `default`](../apps/key-value.md#an-apps-own-store)
+    /// Selects the [key-value backend](../apps/key-value.md), and the [owner of the stores](../apps/key-value.md#an-apps-own-stores)
     KEY_VALUE: Text = "coracle.dev/key-value",
-        "`cluster` (default), `cluster:APP`, `spin:APP`, `file:/DIRECTORY`, a `redis://` or `rediss://` URL, or `env:VARIABLE`";
-    /// Persists the [blobstore](../apps/blobstore.md) there
-    BLOBSTORE: Text = "coracle.dev/blobstore", "Directory on a writable volume, or `s3://BUCKET/PREFIX`";
-    /// Replicates the [SQLite databases](../apps/databases.md#sqlite), or stores them in the directory
-    SQLITE: Text = "coracle.dev/sqlite", "`cluster`, `cluster:APP`, or a directory on a writable volume";
+        "`cluster` (default), `app:APP`, `cluster:APP`, `spin:APP`, `file:/DIRECTORY`, a `redis://` or `rediss://` URL, or `env:VARIABLE`";
+    /// Selects the location of the [blobstore](../apps/blobstore.md)
+    BLOBSTORE: Text = "coracle.dev/blobstore", "`cluster` (default), `cluster:APP`, a directory on a writable volume, `s3://BUCKET/PREFIX`, or `temporary`";
+    /// Selects the location of the [SQLite databases](../apps/databases.md#sqlite)
+    SQLITE: Text = "coracle.dev/sqlite", "`cluster` (default), `cluster:APP`, a directory on a writable volume, or `temporary`";
     /// Applies its [migrations](../apps/databases.md#migrations) before the container is ready
     SQLITE_MIGRATIONS: Text = "coracle.dev/sqlite-migrations", "Directory on a volume";
     /// With `false`, migrations run without a copy of the database, and cannot be undone

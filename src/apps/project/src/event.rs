@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use component_base::errors::printable;
 use derive_more::{Display, From};
 use images::ImageError;
-use pod_annotations::{KEY_VALUE, LOCALHOST_PORT, key_value::Scope};
+use pod_annotations::LOCALHOST_PORT;
 use rollout::linux_pod::USER;
 
 use crate::{Error, detect::linux::DOCKERFILE, file::FILE_NAME, local_database};
@@ -51,12 +51,6 @@ pub enum Progress {
     NotPublished(Omitted),
     #[display("Your {_0} is not deployed; the app has its own in a volume")]
     FileInVolume(String),
-    /// `subject` is the app, with the condition under which it gets the store.
-    #[display(
-        "{subject} gets its own key-value store, {store}. For the namespace's store default, add --annotation {KEY_VALUE}={}",
-        Scope::Namespace
-    )]
-    OwnStore { subject: &'static str, store: String },
     #[display("To deploy the existing binaries, pass --no-build")]
     BinariesExist,
     #[display("If the app runs without that script, set `build.command = \"\"` in {FILE_NAME}")]

@@ -14,7 +14,6 @@
 mod architectures;
 mod autoscaler;
 mod build;
-mod data_defaults;
 mod detect;
 mod error;
 mod event;

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use build_context::Filter;
 use images::package::IGNORE_FILE;
-use pod_annotations::{KEY_VALUE, key_value};
 
 use crate::{
     Error,
@@ -165,10 +164,6 @@ impl Plan {
         })?;
 
         let mut options = given.workload.with_project_file(&file, &name)?;
-        if given.environment.is_some() && options.annotation(KEY_VALUE.key).is_none() {
-            // A component would otherwise share the namespace's store with the other environments.
-            options.annotation.push((KEY_VALUE.key.to_owned(), key_value::Scope::App(&name).to_string()));
-        }
 
         let project = Project::configured(&file, entry.unwrap_or(file.dir()), options.assets.is_some())?;
         let adapter = match project.innermost() {

@@ -1,30 +1,76 @@
 //! Turns a build into the objects of a version, for a cluster that has the app or for one that is unknown.
 
-use pod_annotations::{KEY_VALUE, SQLITE, sqlite::CLUSTER};
+use pod_annotations::{
+    KEY_VALUE, SQLITE,
+    key_value::{DEFAULT_ANNOTATION, Scope},
+    sqlite::{CLUSTER, is_replicated},
+};
 use rollout::{
     AppClient,
     guards::foreign_fields,
     linux_pod,
     objects::{Deployed, Objects},
     revisions::{self, RESTARTED_AT},
+    stores,
     workload::Workload,
 };
 use serde_json::{Value, json};
 
-use crate::{
-    Build, Error, Existing, Image, Reporter, Target,
-    data_defaults::{self, DataDefaults},
-};
+use crate::{Build, Error, Existing, Image, Target};
 
 impl Build {
     /// Returns the objects for a cluster that is not known, with the data locations of a new app. `image` is the image's reference,
     /// and `secret` the name of the Secret that the options may need.
     pub fn manifests(&self, target: &Target, image: &str, secret: &str, existing: &Existing) -> Vec<Value> {
-        let scope = data_defaults::new_scope(&self.image, &target.name).map(|scope| scope.to_string());
-        let mut defaults = Vec::from_iter((!self.options.is_linux_target()).then_some((SQLITE.key, CLUSTER)));
-        defaults.extend(scope.as_deref().map(|scope| (KEY_VALUE.key, scope)));
+        self.manifests_with_stores(target, image, secret, existing, Some(Scope::Private(&target.name)))
+    }
 
-        self.options.workload(self.kind, target, image, secret, &defaults, existing).objects
+    /// Returns the [`manifests`](Self::manifests) for the sites of a channel. Each site [selects](stores::select_in_manifest) the
+    /// key-value stores. A site of release 0.2.0 does not, so the Pod template names those that it has got from that release.
+    pub fn channel_manifests(
+        &self,
+        target: &Target,
+        image: &str,
+        secret: &str,
+        existing: &Existing,
+        is_environment: bool,
+    ) -> Vec<Value> {
+        let scope = match &self.image {
+            _ if is_environment => Some(Scope::App(&target.name)),
+            Image::Built { artifact, .. } if artifact.app.is_some() || artifact.has_files() => {
+                Some(Scope::App(&target.name))
+            }
+            Image::Reference(_) => Some(Scope::AppIfSpin(&target.name)),
+            Image::Built { .. } | Image::Linux(_) => None,
+        };
+        self.manifests_with_stores(target, image, secret, existing, scope)
+    }
+
+    fn manifests_with_stores(
+        &self,
+        target: &Target,
+        image: &str,
+        secret: &str,
+        existing: &Existing,
+        scope: Option<Scope<'_>>,
+    ) -> Vec<Value> {
+        let scope = scope.map(|scope| scope.to_string());
+        let mut defaults = Vec::new();
+        if !self.options.is_linux_target() {
+            defaults.push((SQLITE.key, CLUSTER));
+            defaults.extend(scope.as_deref().map(|scope| (KEY_VALUE.key, scope)));
+        }
+
+        let mut objects = self.options.workload(self.kind, target, image, secret, &defaults, existing).objects;
+        let deployment = objects.iter_mut().find(|object| object["kind"] == "Deployment");
+        if let Some(deployment) = deployment.filter(|_| self.has_default_stores()) {
+            deployment["metadata"]["annotations"][DEFAULT_ANNOTATION] = Scope::Private(&target.name).to_string().into();
+        }
+        objects
+    }
+
+    fn has_default_stores(&self) -> bool {
+        self.options.annotation(KEY_VALUE.key).is_none() && !self.options.is_linux_target()
     }
 
     /// Returns the objects that replace `deployed`, with the locations of the app's data that no option selects.
@@ -37,23 +83,19 @@ impl Build {
         image: &str,
         deployed: &Deployed,
         has_secrets: bool,
-        reporter: &Reporter,
     ) -> Result<Workload, Error> {
         let options = &self.options;
         let target = &Target { namespace: app.namespace.clone(), name: app.name.clone() };
         let secret = Objects::new(app).secret_name(&options.mounts.secret_data()).await?;
-        let data =
-            DataDefaults { template: deployed.template().filter(|template| !linux_pod::is_linux_target(template)) };
 
-        let mut defaults = Vec::new();
-        if options.annotation(SQLITE.key).is_none() && !options.is_linux_target() {
-            defaults.push((SQLITE.key, data.sqlite()));
-        }
-        if options.annotation(KEY_VALUE.key).is_none() && !options.is_linux_target() {
-            defaults.push((KEY_VALUE.key, data.key_value(&self.image, &app.name, reporter)));
+        let scope = if self.has_default_stores() { stores::select(app, deployed.template()).await? } else { None };
+        let mut defaults = Vec::from_iter(scope.as_deref().map(|scope| (KEY_VALUE.key, scope)));
+        if !options.is_linux_target() {
+            // A directory is removed with its option. A node of release 0.2.0 replicates nothing without the annotation.
+            let previous = deployed.template().and_then(|it| it["metadata"]["annotations"][SQLITE.key].as_str());
+            defaults.push((SQLITE.key, previous.filter(|value| is_replicated(value)).unwrap_or(CLUSTER)));
         }
 
-        let defaults: Vec<_> = defaults.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
         let spec = deployed.deployment().and_then(|deployment| deployment.spec);
         let replicas = spec.as_ref().and_then(|spec| u16::try_from(spec.replicas?).ok());
         let container = spec.as_ref().and_then(|spec| spec.template.spec.as_ref()?.containers.first());

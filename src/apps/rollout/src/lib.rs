@@ -42,6 +42,7 @@ mod pulls;
 mod reporter;
 pub mod revisions;
 pub mod secret;
+pub mod stores;
 pub mod task;
 mod unattended;
 pub mod update;

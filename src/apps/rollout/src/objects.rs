@@ -26,6 +26,7 @@ use crate::{
     AppClient, Error, Progress, Provenance,
     change::{self, Request},
     guards::removals::Snapshot,
+    stores,
     task::release,
     volume_sources::VolumeSources,
     workload::{APP_LABEL, Workload},
@@ -218,7 +219,12 @@ impl Objects {
     /// # Errors
     /// Fails if a request fails.
     pub async fn delete(&self) -> Result<bool, Error> {
-        let Deployed(slots) = self.read().await?;
+        let deployed = self.read().await?;
+        if let Some(template) = deployed.template() {
+            stores::record(&self.app, template).await?;
+        }
+
+        let Deployed(slots) = deployed;
         let existed = slots.iter().any(|slot| slot.existing.is_some() && !slot.is_foreign());
         for mut slot in slots.into_iter().rev() {
             slot.delete().await?;

@@ -108,8 +108,8 @@ async fn describe_data(client: kube::Client, namespace: String, workload: String
 
     let names = match &data.key_value {
         Location::NamespaceStore => vec![DEFAULT_STORE.to_owned()],
-        Location::AppStore(app) => vec![app_store(app)],
-        Location::SpinStore(app) => vec![app_store(app), DEFAULT_STORE.to_owned()],
+        Location::PrivateStores(app) | Location::AppStore(app) => vec![app_store(app, DEFAULT_STORE)],
+        Location::SpinStore(app) => vec![app_store(app, DEFAULT_STORE), DEFAULT_STORE.to_owned()],
         _ => Vec::new(),
     };
     let mut stores = Vec::new();

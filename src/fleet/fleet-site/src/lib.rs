@@ -21,6 +21,7 @@ mod identity;
 mod records;
 mod release;
 mod replicas;
+mod stores;
 mod targets;
 mod uplink;
 mod workloads;

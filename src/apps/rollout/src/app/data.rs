@@ -5,15 +5,17 @@ use std::{collections::BTreeMap, fmt, path::Path};
 use k8s_openapi::api::core::v1::{PodTemplateSpec, Volume, VolumeMount};
 use pod_annotations::{
     BLOBSTORE, KEY_VALUE, SQLITE,
-    key_value::{DEFAULT_STORE, Scope, app_store},
-    sqlite,
+    key_value::{DEFAULT_STORE, Scope},
+    placement::{BLOBS_LABEL, Placement},
 };
+
+use crate::linux_pod;
 
 /// The persistent data of an app.
 pub struct Data {
     /// `None` if the databases are deleted with their container.
     pub sqlite: Option<Location>,
-    /// The store `default`.
+    /// The key-value stores.
     pub key_value: Location,
     /// `None` if the blobs are deleted with their container.
     pub blobstore: Option<Location>,
@@ -37,9 +39,13 @@ pub struct Mount {
 pub enum Location {
     /// The replicated databases of this app.
     Replicated(String),
-    /// The store `default` of the namespace.
+    /// The replicated database with the blobs of this app.
+    ReplicatedBlobs(String),
+    /// The stores of the namespace.
     NamespaceStore,
-    /// The store `default` of this app.
+    /// The stores of this app.
+    PrivateStores(String),
+    /// The store `default` of this app, and the other stores of the namespace.
     AppStore(String),
     /// `AppStore` if the image is a Spin application, and otherwise `NamespaceStore`.
     SpinStore(String),
@@ -55,30 +61,30 @@ pub enum Location {
 }
 
 impl Data {
-    /// `workload` is the name of the databases for the value `cluster`.
+    /// `workload` owns the replicated databases and blobs, unless an annotation names another app.
     pub fn of(template: &PodTemplateSpec, workload: &str) -> Self {
         let annotation = |name| annotations(template).get(name).map(|value: &String| value.trim());
         let volumes = mounted_claims(template);
+        let labels = template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
+        let is_linux_target = labels.is_some_and(|labels| labels.contains_key(linux_pod::LABEL));
 
-        let sqlite = annotation(SQLITE.key).map(|value| match value.split_once(':') {
-            _ if !sqlite::is_replicated(value) => Location::directory(value, &volumes),
-            Some((_, app)) => Location::Replicated(app.to_owned()),
-            None => Location::Replicated(workload.to_owned()),
-        });
+        let locate = |key, replicated: fn(String) -> Location| match Placement::parse(annotation(key)) {
+            Placement::Replicated(_) if is_linux_target => None,
+            Placement::Replicated(app) => Some(replicated(app.unwrap_or(workload).to_owned())),
+            Placement::Temporary => None,
+            Placement::Other(url) if url.starts_with("s3://") => Some(Location::Server("an S3 bucket")),
+            Placement::Other(dir) => Some(Location::directory(dir, &volumes)),
+        };
+        let sqlite = locate(SQLITE.key, Location::Replicated);
+        let blobstore = locate(BLOBSTORE.key, Location::ReplicatedBlobs);
         let key_value = annotation(KEY_VALUE.key).map_or(Location::NamespaceStore, |value| {
             match (Scope::parse(value), value.strip_prefix("file:")) {
                 (Some(Scope::Namespace), _) => Location::NamespaceStore,
+                (Some(Scope::Private(app)), _) => Location::PrivateStores(app.to_owned()),
                 (Some(Scope::App(app)), _) => Location::AppStore(app.to_owned()),
                 (Some(Scope::AppIfSpin(app)), _) => Location::SpinStore(app.to_owned()),
                 (None, Some(dir)) => Location::directory(dir, &volumes),
                 (None, None) => Location::Server("a Redis server"),
-            }
-        });
-        let blobstore = annotation(BLOBSTORE.key).map(|value| {
-            if value.starts_with("s3://") {
-                Location::Server("an S3 bucket")
-            } else {
-                Location::directory(value, &volumes)
             }
         });
 
@@ -135,10 +141,10 @@ impl Kind {
 }
 
 impl Location {
-    /// Returns the app whose own key-value store this is.
+    /// Returns the app that owns the key-value store `default`.
     pub fn store_owner(&self) -> Option<&str> {
         match self {
-            Self::AppStore(app) | Self::SpinStore(app) => Some(app),
+            Self::PrivateStores(app) | Self::AppStore(app) | Self::SpinStore(app) => Some(app),
             _ => None,
         }
     }
@@ -160,10 +166,15 @@ impl fmt::Display for Location {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Replicated(app) => write!(formatter, "the replicated databases {app}/*"),
+            Self::ReplicatedBlobs(app) => write!(formatter, "the replicated database {app}/{BLOBS_LABEL}"),
+            Self::PrivateStores(app) => write!(formatter, "the stores {app}/*"),
             Self::NamespaceStore => write!(formatter, "the namespace's shared store {DEFAULT_STORE}"),
-            Self::AppStore(app) => write!(formatter, "the store {}", app_store(app)),
+            Self::AppStore(app) => write!(formatter, "the store {app}/{DEFAULT_STORE}"),
             Self::SpinStore(app) => {
-                write!(formatter, "the store {} (or {DEFAULT_STORE}, if it is not a Spin application)", app_store(app))
+                write!(
+                    formatter,
+                    "the store {app}/{DEFAULT_STORE} (or {DEFAULT_STORE}, if it is not a Spin application)"
+                )
             }
             Self::Claim { claim, dir } if dir.is_empty() => write!(formatter, "the volume {claim}"),
             Self::Claim { claim, dir } => write!(formatter, "the directory {dir} of the volume {claim}"),

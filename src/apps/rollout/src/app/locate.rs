@@ -2,21 +2,28 @@
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
-use pod_annotations::key_value::DEFAULT_STORE;
+use pod_annotations::{key_value::DEFAULT_STORE, placement::BLOBS_LABEL};
 
 use super::{App, data::Location};
 use crate::Error;
 
 /// Returns the location of the database `label`, or `None` if it is deleted with its container.
 pub async fn database(client: &Client, app: &App, label: &str) -> Result<Option<Location>, Error> {
+    if label == BLOBS_LABEL {
+        return Ok(app.data.blobstore.clone());
+    }
+
     let configured = configured(client, app, "sqlite_database", label, "a libSQL server").await?;
     Ok(configured.or_else(|| app.data.sqlite.clone()))
 }
 
-/// Returns the location of the store `default`.
-pub async fn default_store(client: &Client, app: &App) -> Result<Location, Error> {
-    let configured = configured(client, app, "key_value_store", DEFAULT_STORE, "a Redis server").await?;
-    Ok(configured.unwrap_or_else(|| app.data.key_value.clone()))
+/// Returns the location of the key-value store `label`.
+pub async fn store(client: &Client, app: &App, label: &str) -> Result<Location, Error> {
+    let configured = configured(client, app, "key_value_store", label, "a Redis server").await?;
+    Ok(configured.unwrap_or_else(|| match &app.data.key_value {
+        Location::AppStore(_) | Location::SpinStore(_) if label != DEFAULT_STORE => Location::NamespaceStore,
+        location => location.clone(),
+    }))
 }
 
 /// Returns the location in the table `KIND.LABEL` of the app's runtime configuration, which overrides the annotation. `server`

@@ -194,15 +194,11 @@ impl From<Job> for App {
     }
 }
 
-/// Returns the name of a Job's replicated databases. Without the Job controller's record, only a scheduled Job has its
-/// CronJob's.
+/// Returns the name of a Job's replicated databases, as the nodes derive it.
 fn job_workload(job: &Job) -> String {
     let name = job.name_any();
-    let scheduled_by =
-        name.rsplit_once('-').filter(|(_, minute)| minute.parse::<u64>().is_ok()).map(|(prefix, _)| prefix);
-    let cron_job =
-        job.owner_references().iter().map(|owner| &owner.name).find(|owner| scheduled_by == Some(owner.as_str()));
-    job.annotations().get(sqlite::JOB_ANNOTATION).or(cron_job).unwrap_or(&name).clone()
+    let inferred = job.creation_timestamp().and_then(|time| sqlite::cron_job_name(&name, time.0.as_second()));
+    job.annotations().get(sqlite::JOB_ANNOTATION).map(String::as_str).or(inferred).unwrap_or(&name).to_owned()
 }
 
 /// Lists objects of one namespace, or of all.

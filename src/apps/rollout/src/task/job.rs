@@ -7,7 +7,7 @@ use k8s_openapi::api::{
     core::v1::PodTemplateSpec,
 };
 use kube::{ResourceExt, api::ObjectMeta};
-use pod_annotations::{SQLITE, TASK, TRIGGERS, sqlite::CLUSTER};
+use pod_annotations::{TASK, TRIGGERS, placement};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
@@ -52,10 +52,7 @@ pub fn manifest(name: &str, app: &str, template: &PodTemplateSpec, command: &[St
     let annotations = metadata.annotations.get_or_insert_default();
     annotations.remove(TRIGGERS.key);
     annotations.insert(TASK.key.to_owned(), true.to_string());
-    // The plain value would select databases with the Job's name.
-    if let Some(value) = annotations.get_mut(SQLITE.key).filter(|value| value.trim() == CLUSTER) {
-        *value = format!("{CLUSTER}:{app}");
-    }
+    placement::set_owner(annotations, app);
 
     let spec = template.spec.get_or_insert_default();
     spec.restart_policy = Some("Never".to_owned());
@@ -100,6 +97,7 @@ pub async fn stop(monitor: &mut Monitor, job: &Job) {
 
 #[cfg(test)]
 mod tests {
+    use pod_annotations::{BLOBSTORE, SQLITE, sqlite::CLUSTER};
     use serde_json::{from_value, json};
 
     use super::*;
@@ -111,8 +109,9 @@ mod tests {
         let template = from_value(json!({"metadata": metadata, "spec": {"containers": [container]}})).unwrap();
 
         let job = manifest("seed", "shop", &template, &["echo".to_owned(), "$(A)".to_owned()]);
+        let annotations = json!({SQLITE.key: "cluster:shop", BLOBSTORE.key: "cluster:shop", TASK.key: "true"});
         let expected = json!({
-            "metadata": {"labels": {LABEL: "shop"}, "annotations": {SQLITE.key: "cluster:shop", TASK.key: "true"}},
+            "metadata": {"labels": {LABEL: "shop"}, "annotations": annotations},
             "spec": {
                 "restartPolicy": "Never",
                 "terminationGracePeriodSeconds": 5,

@@ -5,7 +5,10 @@ use component_base::errors::printable;
 use images::cluster::HOST;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::Client;
-use pod_annotations::key_value::app_store;
+use pod_annotations::{
+    key_value::{DEFAULT_STORE, app_store},
+    placement::BLOBS_LABEL,
+};
 use rollout::{
     app::data::{Data, Location},
     database::Catalog,
@@ -95,14 +98,22 @@ async fn remaining_data(client: &Client, data: &Data, namespace: &str, app: &str
             None | Some(Location::NamespaceStore) => continue,
             Some(Location::Replicated(owner)) => {
                 let labels = Catalog::new(client.clone(), namespace.to_owned()).labels(owner).await;
-                let labels = labels.map_or_else(|_| vec![DATABASE.to_owned()], |all| all.into_keys().collect());
+                let mut labels = labels.map_or_else(|_| vec![DATABASE.to_owned()], |all| all.into_keys().collect());
+                labels.retain(|label| label != BLOBS_LABEL);
                 if labels.is_empty() {
                     continue;
                 }
                 if owner == app { database_commands(&labels, namespace, app) } else { Vec::new() }
             }
-            Some(Location::AppStore(owner) | Location::SpinStore(owner)) => {
-                let store = Store::new(client.clone(), namespace, app_store(owner));
+            Some(Location::ReplicatedBlobs(owner)) => {
+                let labels = Catalog::new(client.clone(), namespace.to_owned()).labels(owner).await;
+                if !labels.is_ok_and(|labels| labels.contains_key(BLOBS_LABEL)) {
+                    continue;
+                }
+                Vec::from_iter((owner == app).then(|| sql::delete::command(app, BLOBS_LABEL, namespace)))
+            }
+            Some(Location::PrivateStores(owner) | Location::AppStore(owner) | Location::SpinStore(owner)) => {
+                let store = Store::new(client.clone(), namespace, app_store(owner, DEFAULT_STORE));
                 if store.count(1).await.is_ok_and(|keys| keys == 0) {
                     continue;
                 }

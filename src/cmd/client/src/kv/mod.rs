@@ -29,10 +29,13 @@ use crate::{
 #[derive(Debug, Args)]
 #[command(mut_args = |option: clap::Arg| option.global(true))]
 pub struct Kv {
-    /// Name of the store, as guests open it. The store `default` that an app has for itself is APP/default. Defaults to
-    /// `default`, or beside a coracle.toml to the store that its app opens by that name
-    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
-    store: Option<String>,
+    /// Name of the store. Beside a coracle.toml, it selects the store that the app opens by that name, and elsewhere the namespace's.
+    /// APP/NAME selects an app's own store
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_STORE, value_parser = NonEmptyStringValueParser::new())]
+    store: String,
+    /// Use the namespace's store also beside a coracle.toml
+    #[arg(long)]
+    shared: bool,
     /// Environment of coracle.toml that selects the app and its namespace
     #[arg(long, value_name = "NAME")]
     environment: Option<String>,
@@ -135,14 +138,14 @@ impl Kv {
         let client = self.scope.cluster.client()?;
         let namespace = self.scope.namespace();
 
-        let name = match (self.store.take(), app) {
-            (Some(name), _) => name,
-            (None, Some(app)) => default_store(&client, &namespace, &app).await?,
-            (None, None) => DEFAULT_STORE.to_owned(),
+        let name = match app {
+            _ if self.shared || self.store.contains('/') => self.store.clone(),
+            Some(app) => find_store(&client, &namespace, &app, &self.store).await?,
+            None => {
+                print_app_stores(&client, &namespace, &self.store).await;
+                self.store.clone()
+            }
         };
-        if name == DEFAULT_STORE {
-            print_app_stores(&client, &namespace).await;
-        }
         Ok(Store::new(client, &namespace, name))
     }
 }
@@ -179,28 +182,33 @@ impl Operation {
     }
 }
 
-/// Returns the store that `app` opens as `default`. It fails instead of selecting one that the app does not read.
-async fn default_store(client: &kube::Client, namespace: &str, app: &str) -> Result<String, ClientError> {
-    let location = async { locate::default_store(client, &App::get(client, namespace, app).await?).await };
+/// Returns the store that `app` opens as `label`. It fails instead of selecting one that the app does not read.
+async fn find_store(client: &kube::Client, namespace: &str, app: &str, label: &str) -> Result<String, ClientError> {
+    let location = async { locate::store(client, &App::get(client, namespace, app).await?, label).await };
     let reason = match location.await {
-        Ok(Location::NamespaceStore) => return Ok(DEFAULT_STORE.to_owned()),
-        Ok(Location::AppStore(owner)) => return Ok(app_store(&owner)),
+        Ok(Location::NamespaceStore) => return Ok(label.to_owned()),
+        Ok(Location::PrivateStores(owner) | Location::AppStore(owner)) => return Ok(app_store(&owner, label)),
         Ok(location) => format!("uses {location}"),
         Err(rollout::Error::NotFound { .. }) => format!("is not deployed in namespace {namespace}"),
         Err(error) => return Err(error.into()),
     };
-    Err(CliError::Usage(printable(&format!("{app} {reason}; select a store with --store"))).into())
+    let message =
+        format!("{app} {reason}; select a store with --store {app}/{label}, or the namespace's with --shared");
+    Err(CliError::Usage(printable(&message)).into())
 }
 
-/// Names the stores that apps use instead of the namespace's `default`. The command does not depend on this, so errors
+/// Names the stores that apps use instead of the namespace's store `label`. The command does not depend on this, so errors
 /// are ignored.
-async fn print_app_stores(client: &kube::Client, namespace: &str) {
+async fn print_app_stores(client: &kube::Client, namespace: &str, label: &str) {
     let apps = App::list(client, Some(namespace)).await.unwrap_or_default();
-    let stores: BTreeSet<_> = apps.iter().filter_map(|app| app.data.key_value.store_owner()).map(app_store).collect();
+    let locations = apps.iter().map(|app| &app.data.key_value);
+    let locations =
+        locations.filter(|location| label == DEFAULT_STORE || matches!(location, Location::PrivateStores(_)));
+    let stores: BTreeSet<_> = locations.filter_map(Location::store_owner).map(|app| app_store(app, label)).collect();
     if !stores.is_empty() {
         let stores = Vec::from_iter(stores).join(", ");
         print_hint(&printable(&format!(
-            "Using the namespace's store default. For an app's own, pass --store: {stores}"
+            "Using the namespace's store {label}. For an app's own, pass --store: {stores}"
         )));
     }
 }

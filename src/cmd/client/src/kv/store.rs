@@ -6,7 +6,6 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use guest_data_client::keyvalue::Client;
 use keyvalue_proto::{Action, List, Operation, Output};
-use pod_annotations::key_value::DEFAULT_STORE;
 use rollout::guest_api::key_value_client;
 
 use super::KvError;
@@ -23,12 +22,9 @@ impl Store {
         Self { client: key_value_client(api, namespace), name }
     }
 
-    /// Returns the name under which guests open the store, and files list it. That of `APP/default` is `default`.
+    /// Returns the name under which guests open the store, and files list it. That of `APP/LABEL` is `LABEL`.
     pub fn label(&self) -> &str {
-        match self.name.split_once('/') {
-            Some((_, DEFAULT_STORE)) => DEFAULT_STORE,
-            _ => &self.name,
-        }
+        self.name.split_once('/').map_or(&self.name, |(_, label)| label)
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>, KvError> {

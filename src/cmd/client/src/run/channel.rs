@@ -39,7 +39,9 @@ pub async fn publish(run: &Run, channel: &str, options: &PublishOptions) -> Resu
     // Each site has its own secrets.
     let existing = Existing { has_secrets: true, ..Existing::default() };
     let secret = format!("{}-{}", target.name, OsEntropy.suffix(SECRET_SUFFIX_LENGTH));
-    let mut objects = build.manifests(target, &image::reference(&build.image, target)?, &secret, &existing);
+    let image = image::reference(&build.image, target)?;
+    let is_environment = run.overrides().environment.is_some();
+    let mut objects = build.channel_manifests(target, &image, &secret, &existing, is_environment);
     objects.insert(0, json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": target.namespace}}));
 
     image::push(&build.image, &client, target).await?;

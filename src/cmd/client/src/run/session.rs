@@ -24,7 +24,7 @@ use rollout::{
 use tokio::task::spawn_blocking;
 
 use super::{Run, image, port_forward::PortForward};
-use crate::{ClientError, events, prompt};
+use crate::{ClientError, prompt};
 
 /// The connection to the cluster, and the state that outlives one rollout.
 pub struct Session<'a> {
@@ -92,7 +92,7 @@ impl<'a> Session<'a> {
             build.reject_local_database()?;
         }
 
-        let workload = build.workload(app, &image, &deployed, has_secrets, &events::build_reporter()).await?;
+        let workload = build.workload(app, &image, &deployed, has_secrets).await?;
         let review = guards::review(app, &deployed, &workload).await?;
         // A new project file lacks the flags of earlier runs, and a script must not switch to empty storage unasked.
         self.confirm(&review.removals, build.options.has_project_file && review.leaves_data).await?;

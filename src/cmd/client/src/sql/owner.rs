@@ -1,10 +1,12 @@
 //! Selects the `APP` in the name `APP/LABEL` of the database that a command works on.
 
+use std::fmt::Display;
+
 use api_client::RequestError;
 use cli_base::{CliError, output::print_hint};
 use component_base::errors::printable;
 use kube::Client;
-use pod_annotations::{SQLITE, sqlite::CLUSTER};
+use pod_annotations::{SQLITE, placement::Placement};
 use project::file::ProjectFile;
 use rollout::app::{App, data::Location, locate};
 
@@ -29,11 +31,11 @@ pub async fn find(client: &Client, selection: &Selection<'_>) -> Result<String, 
     let Selection { namespace, app, environment, label } = *selection;
     let location = async { locate::database(client, &App::get(client, namespace, app).await?, label).await };
     let caveat = match location.await {
-        Ok(Some(Location::Replicated(owner))) => return Ok(owner),
-        Ok(Some(location)) => return Err(unreachable(app, &location)),
+        Ok(Some(Location::Replicated(owner) | Location::ReplicatedBlobs(owner))) => return Ok(owner),
+        Ok(Some(location)) => return Err(unreachable(app, location)),
         Err(rollout::Error::NotFound { .. }) => return planned(app, environment),
         // Other workloads may have databases under its name.
-        Ok(None) => format!("has no replicated databases without the annotation {}", SQLITE.key),
+        Ok(None) => "uses no replicated databases".to_owned(),
         // Access to a namespace's data needs no access to its objects.
         Err(rollout::Error::Request(RequestError::Rejected(reason))) => {
             format!("may use other databases, since it cannot be read ({reason})")
@@ -49,16 +51,14 @@ fn planned(app: &str, environment: Option<&str>) -> Result<String, ClientError> 
     let Some(file) = ProjectFile::of_app(app, environment)? else { return Ok(app.to_owned()) };
     file.check_inherited_data(|key| key == SQLITE.key)?;
 
-    match file.settings.annotation(SQLITE.key).map(str::trim) {
-        None | Some(CLUSTER) => Ok(app.to_owned()),
-        Some(value) => match value.strip_prefix(PREFIX) {
-            Some(owner) => Ok(owner.to_owned()),
-            None => Err(unreachable(app, &Location::Directory(value.to_owned()))),
-        },
+    match Placement::parse(file.settings.annotation(SQLITE.key)) {
+        Placement::Replicated(owner) => Ok(owner.unwrap_or(app).to_owned()),
+        Placement::Temporary => Err(unreachable(app, "its container")),
+        Placement::Other(dir) => Err(unreachable(app, Location::Directory(dir.to_owned()))),
     }
 }
 
-fn unreachable(app: &str, location: &Location) -> ClientError {
+fn unreachable(app: &str, location: impl Display) -> ClientError {
     CliError::Usage(printable(&format!(
         "the database of {app} is in {location}, which this command cannot reach; for the replicated databases under that \
          name, pass {PREFIX}{app} as the app"

@@ -1,16 +1,15 @@
-//! Selects a SpinApp's key-value store `default`. A new app gets its own, and an existing one keeps what it has.
+//! Selects a SpinApp's key-value stores. A new app gets its own, and an existing one keeps what it has.
 //!
-//! A Deployment without the annotation uses the namespace's store, as does one that spin-operator created. Adding an annotation to it
+//! A Deployment without the annotation uses the namespace's stores, as does one that spin-operator created. Adding an annotation to it
 //! would replace its Pods.
 
 use pod_annotations::{KEY_VALUE, key_value::Scope};
 use serde_json::Value;
 
-/// The SpinApp annotation that holds the app's last value of [`KEY_VALUE`] for the cluster backend. It outlasts a deleted Deployment, a
-/// period on another backend, and spin-operator, which removes the value from the Deployment.
-pub const RECORD_ANNOTATION: &str = "coracle.dev/key-value-default";
-
 /// Returns the value of [`KEY_VALUE`] that an existing app keeps if its spec has none.
+///
+/// The SpinApp has `recorded` its last value for the cluster backend. That outlasts a deleted Deployment, a period on another backend, and
+/// spin-operator, which removes the value from the Deployment.
 pub fn retained<'a>(deployment: Option<&'a Value>, recorded: Option<&'a str>) -> Option<&'a str> {
     let deployed = deployment.and_then(|it| it["spec"]["template"]["metadata"]["annotations"][KEY_VALUE.key].as_str());
     deployed.filter(|value| Scope::parse(value).is_some()).or(recorded)

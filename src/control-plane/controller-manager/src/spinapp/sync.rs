@@ -13,14 +13,13 @@ use kube::{
 };
 use pod_annotations::{
     KEY_VALUE, SQLITE,
-    key_value::{Scope, app_store},
+    key_value::{DEFAULT_ANNOTATION, Scope},
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Controller, EXECUTOR_KIND, GROUP, KIND, OPERATOR,
-    key_value::{self, RECORD_ANNOTATION},
+    Controller, EXECUTOR_KIND, GROUP, KIND, OPERATOR, key_value,
     plan::{self, GeneratedSecret, InvalidSpec, RUNTIME_CONFIG_KEY},
     types::{AppSpec, ExecutorSpec, RuntimeConfig},
 };
@@ -120,7 +119,7 @@ impl Reconciler<'_> {
     /// Adds the key-value annotation to a spec that has none, and records the selected store on the SpinApp before any Pod uses it.
     async fn select_key_value(&self, spec: &mut AppSpec, deployment: Option<&Value>) -> Result<(), Error> {
         let given = spec.pod_annotations.get(KEY_VALUE.key);
-        let recorded = self.app.annotations().get(RECORD_ANNOTATION).map(String::as_str);
+        let recorded = self.app.annotations().get(DEFAULT_ANNOTATION).map(String::as_str);
         // The status outlasts a deleted Deployment. A record without either may have been copied from another app's manifest.
         let is_new = deployment.is_none() && self.app.data["status"]["deploymentName"].is_null();
         let selected = match given {
@@ -130,7 +129,7 @@ impl Reconciler<'_> {
         };
 
         if selected.as_deref() != recorded {
-            let metadata = json!({"uid": self.app.metadata.uid, "annotations": {RECORD_ANNOTATION: selected}});
+            let metadata = json!({"uid": self.app.metadata.uid, "annotations": {DEFAULT_ANNOTATION: selected}});
             let patch = Patch::Merge(json!({"metadata": metadata}));
             self.controller
                 .api(self.key, &resource(KIND))
@@ -143,19 +142,18 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Returns the annotation for a new app's own store. An Event reports it if the app will use it, because an app that was deleted
-    /// and created again may have its keys in the namespace's store.
+    /// Returns the annotation for a new app's own stores. An Event reports them if the app will use them, because an app that was
+    /// deleted and created again may have its keys in the namespace's stores.
     fn new_key_value(&self, is_used: bool) -> String {
+        let name = &self.key.name;
         if is_used {
             let message = format!(
-                "The app has its own key-value store, {}. For the namespace's store default, add {}: {} to podAnnotations",
-                app_store(&self.key.name),
-                KEY_VALUE.key,
+                "The app has its own key-value stores, {name}/*. For the namespace's, add {KEY_VALUE}: {} to podAnnotations",
                 Scope::Namespace,
             );
             self.record_event(Severity::Normal, "OwnKeyValueStore", message);
         }
-        Scope::App(&self.key.name).to_string()
+        Scope::Private(name).to_string()
     }
 
     fn record_event(&self, severity: Severity, reason: &'static str, message: String) {

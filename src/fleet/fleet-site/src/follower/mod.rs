@@ -26,7 +26,7 @@ use crate::{
     apply::{self, Rollout},
     download::{DownloadError, Downloader},
     records::{Record, Records, Version},
-    release, replicas,
+    release, replicas, stores,
     targets::Target,
 };
 
@@ -157,8 +157,8 @@ impl<'a> Follower<'a> {
     }
 
     async fn prepare_rollout(&self, version: &Version, previous: Option<&Version>) -> Result<Rollout<'a>, BoxError> {
-        let (timeout, objects) = self.read_local(version).await?;
-        let previous = match OptionFuture::from(previous.map(|previous| self.read_local(previous))).await {
+        let (timeout, mut objects) = self.read_local(version).await?;
+        let mut previous = match OptionFuture::from(previous.map(|previous| self.read_local(previous))).await {
             // The new version may change the scale.
             Some(Ok((_, objects))) => replicas::keep(&self.site.client, objects).await?,
             // Damage to one version must not block all later ones.
@@ -168,6 +168,9 @@ impl<'a> Follower<'a> {
             }
             None => Vec::new(),
         };
+
+        stores::select(&self.site.client, &mut objects).await?;
+        stores::select(&self.site.client, &mut previous).await?;
         Ok(Rollout { site: self.site, bundle: self.bundle().await, objects, previous, timeout })
     }
 

@@ -1,22 +1,20 @@
-//! Derives the name of a Pod's workload, under which its replicated SQLite databases, MQTT sessions and dead letters
+//! Derives the name of a Pod's workload, under which its replicated SQLite databases, blobs, MQTT sessions and dead letters
 //! are stored.
 //!
 //! A node may not read ReplicaSets or Jobs, so the owner of the Pod's controller is inferred from the controller's
 //! name. The result selects persistent data: a change to these rules would give existing apps empty databases.
 //!
-//! The Job controller names the workload in the Pods that it creates, so the rule for Jobs applies only to those that
-//! an older release started.
+//! If these rules would misname the workload of a Job, the Job controller names the owner of the data in the Job's Pods.
 
 use cri::labels::{POD_DAEMON_NODE, POD_WORKLOAD};
 use k8s_openapi::api::core::v1::Pod;
 use kubelet_base::pod::PodExt;
-use pod_annotations::{CRON_ON_EVERY_REPLICA, SQLITE, sqlite::CLUSTER};
+use pod_annotations::{
+    CRON_ON_EVERY_REPLICA, SQLITE,
+    sqlite::{CLUSTER, cron_job_name},
+};
 
 const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
-/// 2020-01-01, in minutes since the epoch. A date such as `20261229` is a smaller number.
-const SCHEDULED_MINUTE_MIN: i64 = 26_297_280;
-/// Allows for a CronJob controller whose clock is ahead of the API server's.
-const CLOCK_SKEW_MINUTES: i64 = 24 * 60;
 
 /// Returns the annotations that describe the workload to the runtime, which knows nothing of a Pod's owners.
 pub(super) fn annotations(pod: &Pod) -> impl Iterator<Item = (String, String)> {
@@ -35,7 +33,7 @@ fn cron_annotation(pod: &Pod) -> Option<(String, String)> {
     (!has_value).then(|| (key.to_owned(), true.to_string()))
 }
 
-/// Returns the annotation that replaces `coracle.dev/sqlite: cluster`.
+/// Returns the annotation that replaces `coracle.dev/sqlite: cluster`, which the runtime of 0.2.0 rejects.
 fn sqlite_annotation(pod: &Pod) -> Option<(String, String)> {
     let value = pod.metadata.annotations.as_ref()?.get(SQLITE.key)?;
     (value == CLUSTER).then(|| (SQLITE.key.to_owned(), format!("{CLUSTER}:{}", name(pod))))
@@ -47,7 +45,11 @@ fn name(pod: &Pod) -> &str {
 
     let parent = match controller.kind.as_str() {
         "ReplicaSet" => deployment_name(pod, &controller.name),
-        "Job" => cron_job_name(pod, &controller.name),
+        "Job" => pod
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .and_then(|time| cron_job_name(&controller.name, time.0.as_second())),
         _ => None,
     };
     parent.unwrap_or(&controller.name)
@@ -57,14 +59,6 @@ fn name(pod: &Pod) -> &str {
 fn deployment_name<'a>(pod: &Pod, replica_set: &'a str) -> Option<&'a str> {
     let hash = pod.metadata.labels.as_ref()?.get(TEMPLATE_HASH_LABEL)?;
     replica_set.strip_suffix(hash.as_str())?.strip_suffix('-')
-}
-
-/// A CronJob names its Jobs `NAME-MINUTE`, after their scheduled time.
-fn cron_job_name<'a>(pod: &Pod, job: &'a str) -> Option<&'a str> {
-    let (name, minute) = job.rsplit_once('-')?;
-    let minute: i64 = minute.parse().ok()?;
-    let created = pod.metadata.creation_timestamp.as_ref()?.0.as_second() / 60;
-    (SCHEDULED_MINUTE_MIN..=created + CLOCK_SKEW_MINUTES).contains(&minute).then_some(name)
 }
 
 #[cfg(test)]

@@ -59,12 +59,16 @@ mod bindings {
 /// The longest name of an app whose own store has a valid name.
 const APP_BYTES_MAX: usize = STORE_NAME_BYTES_MAX - "/".len() - DEFAULT_STORE.len();
 
+/// The runtime's own stores that have the form of an app's.
+const RESERVED_STORES: [&str; 4] =
+    ["dead-letters/messages", "dead-letters/payloads", "dead-letters/counters", "mqtt/namespace"];
+
 /// The key-value capability of one component.
 pub(crate) struct KeyValue {
     host: Arc<dyn Host>,
     backend: Arc<dyn Backend>,
-    /// The name in `backend` of the store that the guest opens as `default`.
-    default_store: String,
+    /// The value of [`KEY_VALUE`], which may give stores to an app.
+    scope: String,
     /// The stores to which a Spin runtime configuration gives their own backends.
     configured_stores: BTreeMap<String, Arc<dyn Backend>>,
     /// A Spin component's `key_value_stores`. Other components may open any store.
@@ -94,7 +98,7 @@ impl Capability for KeyValue {
         Ok(Self {
             host: host.clone(),
             backend: select_backend(context, host.clone())?,
-            default_store: default_store(context)?,
+            scope: scope(context)?,
             configured_stores: configured_stores(context, host)?,
             allowed_stores: context.spin.map(|spin| spin.key_value_stores.clone()),
         })
@@ -111,12 +115,22 @@ impl KeyValue {
         if !is_valid_name(name, STORE_NAME_BYTES_MAX) {
             return Err(Error::InvalidStoreName);
         }
-        let (name, backend) = match self.configured_stores.get(name) {
-            Some(backend) => (name, backend),
-            None if name == DEFAULT_STORE => (self.default_store.as_str(), &self.backend),
-            None => (name, &self.backend),
-        };
-        Ok(Store::new(name, backend.clone(), self.host.clone()))
+        if let Some(backend) = self.configured_stores.get(name) {
+            return Ok(Store::new(name, backend.clone(), self.host.clone()));
+        }
+        Ok(Store::new(&self.name_in_backend(name)?, self.backend.clone(), self.host.clone()))
+    }
+
+    /// Returns the name of the store that the guest opens as `label`.
+    fn name_in_backend(&self, label: &str) -> Result<String, Error> {
+        let is_spin = self.allowed_stores.is_some();
+        let owner = Scope::parse(&self.scope).and_then(|scope| scope.owner(label, is_spin));
+        let name = owner.map_or_else(|| label.to_owned(), |app| app_store(app, label));
+
+        if name.len() > STORE_NAME_BYTES_MAX || RESERVED_STORES.contains(&name.as_str()) {
+            return Err(Error::UnavailableStoreName(name));
+        }
+        Ok(name)
     }
 }
 
@@ -131,7 +145,7 @@ impl CapabilitiesCtxView<'_> {
 enum AnnotationError {
     #[error("the environment variable {0} is not set")]
     VariableNotSet(String),
-    #[error("expected cluster, cluster:APP, spin:APP, file:/DIRECTORY, redis://HOST or env:VARIABLE")]
+    #[error("expected cluster, app:APP, cluster:APP, spin:APP, file:/DIRECTORY, redis://HOST or env:VARIABLE")]
     UnknownBackend,
     #[error("expected an app name of 1 to {APP_BYTES_MAX} ASCII letters, digits, '-', '_' and '.'")]
     InvalidApp,
@@ -142,13 +156,14 @@ fn is_valid_name(name: &str, bytes_max: usize) -> bool {
     (1..=bytes_max).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-fn default_store(context: &ContainerContext<'_>) -> Result<String, ConfigError> {
-    let scope = context.annotations.get(KEY_VALUE.key).and_then(|value| Scope::parse(value));
-    match scope.and_then(|scope| scope.owner(context.spin.is_some())) {
-        Some(app) if is_valid_name(app, APP_BYTES_MAX) => Ok(app_store(app)),
-        Some(_) => Err(ConfigError::annotation(KEY_VALUE.key, AnnotationError::InvalidApp)),
-        None => Ok(DEFAULT_STORE.to_owned()),
+/// Returns the value of [`KEY_VALUE`], unless it names an invalid app.
+fn scope(context: &ContainerContext<'_>) -> Result<String, ConfigError> {
+    let value = context.annotations.get(KEY_VALUE.key).cloned().unwrap_or_default();
+    let owner = Scope::parse(&value).and_then(|scope| scope.owner(DEFAULT_STORE, context.spin.is_some()));
+    if owner.is_some_and(|app| !is_valid_name(app, APP_BYTES_MAX)) {
+        return Err(ConfigError::annotation(KEY_VALUE.key, AnnotationError::InvalidApp));
     }
+    Ok(value)
 }
 
 fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result<Arc<dyn Backend>, ConfigError> {

@@ -21,6 +21,10 @@ pub(super) enum Error {
     AccessDenied,
     #[error("invalid store name: expected at most {STORE_NAME_BYTES_MAX} ASCII letters, digits, '-', '_' and '.'")]
     InvalidStoreName,
+    #[error(
+        "the store {0} is reserved, or its name has more than {STORE_NAME_BYTES_MAX} bytes; open it by another name"
+    )]
+    UnavailableStoreName(String),
     #[error("invalid key: expected 1 to {KEY_BYTES_MAX} bytes, got {0}")]
     InvalidKey(usize),
     #[error("a value of {0} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes")]

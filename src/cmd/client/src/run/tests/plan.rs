@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use pod_annotations::KEY_VALUE;
 use project::{
     Error, Existing, Origin, Plan, Project, Target,
     file::{FILE_NAME, ProjectFile},
@@ -92,12 +91,6 @@ fn volume_belongs_to_one_environment_and_does_not_hold_sqlite() {
 
     assert_eq!(claim["metadata"]["name"], "shop-staging-data");
     assert_eq!(plan(file, "").unwrap().options.annotation(pod_annotations::SQLITE.key), None);
-}
-
-#[test]
-fn environment_has_its_own_key_value_store() {
-    let template = template("environments.staging = {}", "--environment staging");
-    assert_eq!(template["metadata"]["annotations"][KEY_VALUE.key], "cluster:shop-staging");
 }
 
 #[test]

@@ -113,15 +113,27 @@ fn invalid_annotation_is_rejected() {
 }
 
 #[test]
-fn annotation_selects_the_owner_of_the_default_store() {
-    for (annotation, of_component, of_spin_app) in [
-        ("cluster", "default", "default"),
-        ("cluster:shop", "shop/default", "shop/default"),
-        ("spin:shop", "default", "shop/default"),
+fn annotation_selects_the_owner_of_each_store() {
+    for (annotation, label, of_component, of_spin_app) in [
+        ("cluster", "default", "default", "default"),
+        ("app:shop", "default", "shop/default", "shop/default"),
+        ("app:shop", "sessions", "shop/sessions", "shop/sessions"),
+        ("cluster:shop", "default", "shop/default", "shop/default"),
+        ("cluster:shop", "sessions", "sessions", "sessions"),
+        ("spin:shop", "default", "default", "shop/default"),
+        ("spin:shop", "sessions", "sessions", "sessions"),
     ] {
-        let store = |container| configure(&container).expect("valid config").default_store;
+        let store = |container| configure(&container).expect("valid config").name_in_backend(label).expect(label);
         assert_eq!(store(with_backend(annotation)), of_component);
         assert_eq!(store(with_backend(annotation).spin(SpinContext::default())), of_spin_app);
+    }
+}
+
+#[test]
+fn own_store_with_a_reserved_or_long_name_is_rejected() {
+    let key_value = configure(&with_backend("app:dead-letters")).expect("valid config");
+    for label in ["messages", &"a".repeat(STORE_NAME_BYTES_MAX)] {
+        assert!(matches!(key_value.open(label), Err(Error::UnavailableStoreName(_))), "{label}");
     }
 }
 
