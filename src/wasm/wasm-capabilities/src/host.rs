@@ -22,6 +22,8 @@ pub struct ContainerContext<'a> {
     pub namespace: &'a str,
     /// The Pod's name.
     pub pod_name: &'a str,
+    /// The name of the Pod's top-level controller, or else of the Pod. Only Coracle's kubelet reports it.
+    pub workload: Option<&'a str>,
     /// The Pod's annotations.
     pub annotations: &'a HashMap<String, String>,
     /// The container's environment variables.
@@ -125,9 +127,6 @@ pub trait Host: Send + Sync + 'static {
     /// Writes a line to the container's log.
     fn log(&self, line: &str);
 
-    /// Returns a recorder of Warning Events on the Pod. Call this during configuration, so that the runtime watches for them.
-    fn warning_recorder(&self) -> WarningRecorder;
-
     /// Charges the CPU time of the calling thread to the container until the meter is dropped. This is for blocking threads,
     /// since the time of async host calls is already charged.
     fn meter_thread(&self) -> Box<dyn ThreadMeter>;
@@ -144,9 +143,6 @@ pub trait ThreadMeter: Send {
     /// Blocks while the container is over its CPU share or quota. Long work calls this many times per millisecond.
     fn checkpoint(&mut self, is_cancelled: &dyn Fn() -> bool);
 }
-
-/// Records a Warning Event with a reason and a message, and logs the message.
-pub type WarningRecorder = Box<dyn Fn(&str, String) + Send + Sync>;
 
 /// Host memory that counts against a container's limit until this is dropped.
 pub type Reservation = Box<dyn Send + Sync>;

@@ -51,7 +51,7 @@ pub use self::{
     database::{ExplainedStream, explain_tls_error},
     error::ConfigError,
     guest_data::GuestData,
-    host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume, WarningRecorder},
+    host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume},
     keyvalue::TickClaims,
     sqlite::{SchemaError, SchemaFiles, blocks_other_instances},
 };

@@ -22,13 +22,14 @@ use tokio::net::TcpStream;
 
 use crate::{
     Capabilities, ConfigError, ContainerContext, GuestData, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter,
-    Volume, WarningRecorder,
+    Volume,
 };
 
 /// Builds a [`ContainerContext`] and its [`TestHost`].
 pub(crate) struct TestContainer {
     pub(crate) host: Arc<TestHost>,
     pub(crate) namespace: String,
+    pub(crate) workload: Option<&'static str>,
     pub(crate) annotations: HashMap<String, String>,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) service_env: runtime_ipc::service_env::ServiceEnv,
@@ -43,6 +44,7 @@ impl TestContainer {
         let dir = tempfile::tempdir().expect("create temp dir");
         Self {
             namespace: "default".to_owned(),
+            workload: Some("app"),
             annotations: HashMap::new(),
             env: Vec::new(),
             service_env: Default::default(),
@@ -58,7 +60,6 @@ impl TestContainer {
                 responses: Mutex::default(),
                 requests: Mutex::default(),
                 server: Mutex::default(),
-                warnings: Arc::default(),
                 roots: Mutex::new(rustls::RootCertStore::empty()),
                 memory_limit: AtomicUsize::new(usize::MAX),
                 reserved: Arc::default(),
@@ -106,6 +107,7 @@ impl TestContainer {
         ContainerContext {
             namespace: &self.namespace,
             pod_name: "pod",
+            workload: self.workload,
             annotations: &self.annotations,
             env: &self.env,
             service_env: &self.service_env,
@@ -144,8 +146,6 @@ pub(crate) struct TestHost {
     pub(crate) requests: Mutex<Vec<http::Request<Bytes>>>,
     /// Responds to [`Host::fetch`] instead of `responses`.
     pub(crate) server: Mutex<Option<Arc<HttpServer>>>,
-    /// The Warning Events, as `REASON: MESSAGE`.
-    pub(crate) warnings: Arc<Mutex<Vec<String>>>,
     /// The trusted CAs.
     pub(crate) roots: Mutex<rustls::RootCertStore>,
     memory_limit: AtomicUsize,
@@ -232,11 +232,6 @@ impl Host for TestHost {
 
     fn log(&self, line: &str) {
         self.log.lock().push(line.to_owned());
-    }
-
-    fn warning_recorder(&self) -> WarningRecorder {
-        let warnings = self.warnings.clone();
-        Box::new(move |reason, message| warnings.lock().push(format!("{reason}: {message}")))
     }
 
     fn meter_thread(&self) -> Box<dyn ThreadMeter> {

@@ -51,7 +51,7 @@ async fn guest_can_call_every_interface_version() {
         fs::create_dir(node.path(dir)).expect("create volume");
     }
 
-    let pod = ProbePod::new(&node, &image, "defaults", &[]).await;
+    let pod = ProbePod::new(&node, &image, "defaults", &[("coracle.dev/blobstore", "temporary")]).await;
     config_comes_from_env_and_volumes(&pod).await;
     mounted_config_updates_live(&pod).await;
     assert_eq!(pod.run(&["log", "one\ntwo"]).await, [r"WARN draft: one\ntwo", r"CRITICAL one\ntwo"]);

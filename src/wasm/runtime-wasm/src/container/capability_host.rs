@@ -8,7 +8,7 @@ use cri::log::Stream;
 use disk_quota::DiskQuota;
 use spin_app::AllowedHosts;
 use tokio::net::TcpStream;
-use wasm_capabilities::{Host, OutOfMemory, Reservation, ThreadMeter, WarningRecorder};
+use wasm_capabilities::{Host, OutOfMemory, Reservation, ThreadMeter};
 
 use super::environment::ContainerResources;
 use crate::{cpu::blocking::BlockingMeter, filesystem::Filesystem};
@@ -72,11 +72,6 @@ impl Host for CapabilityHost {
 
     fn log(&self, line: &str) {
         self.container.log.write(Stream::Stderr, format!("{line}\n").as_bytes());
-    }
-
-    fn warning_recorder(&self) -> WarningRecorder {
-        let container = self.container.clone();
-        Box::new(move |reason, message| container.warn(reason, message))
     }
 
     fn meter_thread(&self) -> Box<dyn ThreadMeter> {

@@ -7,6 +7,7 @@ use std::{
 
 use cri::{
     health::Health,
+    labels::POD_WORKLOAD,
     log::{CriLog, Stream},
     start_events::StartEvent,
 };
@@ -346,6 +347,7 @@ pub(crate) fn with_context<T>(
     configure(&ContainerContext {
         namespace: &spec.pod.namespace,
         pod_name: &spec.pod.name,
+        workload: spec.pod.annotations.get(POD_WORKLOAD).map(String::as_str),
         annotations: &spec.pod.annotations,
         env: &spec.env,
         service_env: &spec.service_env,

@@ -5,7 +5,12 @@ use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
 use async_trait::async_trait;
 use tokio::task::spawn_blocking;
 
-use super::{CHUNK_BYTES, Error, files::UploadFile, names::Name};
+use super::{
+    CHUNK_BYTES, Error,
+    database::{DatabaseBackend, STORED_CHUNK_BYTES},
+    files::UploadFile,
+    names::Name,
+};
 use crate::charge::Charge;
 
 /// Each chunk from S3 costs a round trip.
@@ -61,9 +66,13 @@ pub(super) struct ObjectInfo {
     pub(super) written_at: u64,
 }
 
-/// One version of an object. If the object is replaced, a file stays readable, and reads from S3 fail.
+/// One version of an object. If the object is replaced, a file stays readable, and reads of chunks or from S3 fail.
 pub(super) enum Content {
     File(Arc<File>),
+    /// Up to [`CHUNK_BYTES`].
+    Bytes(Vec<u8>),
+    /// The object with this ID in the database.
+    Chunks(DatabaseBackend, i64),
     S3(s3::Client, s3::Object),
 }
 
@@ -71,7 +80,8 @@ impl Content {
     /// The unit in which a stream reads.
     pub(super) fn chunk_bytes(&self) -> usize {
         match self {
-            Self::File(_) => CHUNK_BYTES,
+            Self::File(_) | Self::Bytes(_) => CHUNK_BYTES,
+            Self::Chunks(..) => STORED_CHUNK_BYTES as usize,
             Self::S3(_, object) => object.size.min(S3_CHUNK_BYTES as u64) as usize,
         }
     }
@@ -88,6 +98,11 @@ impl Content {
                 });
                 reading.await.map_err(io::Error::from)?
             }
+            Self::Bytes(bytes) => {
+                let range = bytes.get(offset as usize..).and_then(|rest| rest.get(..length));
+                Ok(range.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?.to_vec())
+            }
+            Self::Chunks(backend, id) => backend.read(*id, offset, length).await,
             Self::S3(client, object) => Ok(client.read(object, offset, length).await?.into()),
         }
     }

@@ -1,4 +1,4 @@
-//! The default backend, which runs the operations of [`Files`] on blocking threads.
+//! The backend for a directory, which runs the operations of [`Files`] on blocking threads.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! `wasi:blobstore` and `wasmcloud:blobstore` on a directory or in S3.
+//! `wasi:blobstore` and `wasmcloud:blobstore` in a replicated database, on a directory or in S3.
 
 mod backend;
 mod bucket;
+mod database;
 mod directory;
 mod files;
 mod incoming;
@@ -14,7 +15,10 @@ mod wasmcloud;
 
 use std::{io, sync::Arc};
 
-use pod_annotations::BLOBSTORE;
+use pod_annotations::{
+    BLOBSTORE,
+    placement::{BLOBS_LABEL, Placement},
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::component::Linker;
 
@@ -22,6 +26,7 @@ use self::{
     backend::Backend,
     bindings::{wasi::blobstore as wit, wasmcloud::blobstore as async_wit},
     bucket::{BucketBackend, PodTransport},
+    database::DatabaseBackend,
     directory::DirectoryBackend,
     files::Files,
     names::FILE_NAME_BYTES_MAX,
@@ -30,6 +35,7 @@ use crate::{
     CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::{Charge, ChargeError},
     data_dir::DataDir,
+    sqlite::{self, InternalDatabase},
 };
 
 mod bindings {
@@ -64,6 +70,8 @@ enum Error {
     ContainerExists(String),
     #[error("object {0:?} does not exist")]
     NoSuchObject(String),
+    #[error("the object was replaced or deleted during the read")]
+    Replaced,
     #[error("invalid range: start {first} is after end {last}")]
     InvalidRange { first: u64, last: u64 },
     #[error("the outgoing value was already written to an object")]
@@ -76,6 +84,8 @@ enum Error {
     Memory(#[from] ChargeError),
     #[error("failed to access the blobstore's directory: {0}")]
     Io(#[from] io::Error),
+    #[error("failed to access the blobstore's database: {0}")]
+    Database(#[from] sqlite::Error),
     #[error(transparent)]
     S3(#[from] s3::Error),
 }
@@ -97,7 +107,7 @@ impl From<Error> for String {
 pub(crate) struct Blobstore {
     host: Arc<dyn Host>,
     backend: Arc<dyn Backend>,
-    /// Holds the uploads of either backend until they are committed.
+    /// Holds the uploads of every backend until they are committed.
     files: Arc<Files>,
     transfers: Arc<Semaphore>,
 }
@@ -131,16 +141,20 @@ impl Capability for Blobstore {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        let annotation = context.annotations.get(BLOBSTORE.key);
-        let location = annotation.and_then(|value| s3::Location::parse_if_url(value.trim()));
-        let dir = match annotation.filter(|_| location.is_none()) {
-            Some(path) => DataDir::on_volume(context, BLOBSTORE.key, path)?,
-            None => DataDir::scratch(context, "blobstore"),
+        let placement = Placement::parse(context.annotations.get(BLOBSTORE.key).map(String::as_str));
+        let location = if let Placement::Other(value) = placement { s3::Location::parse_if_url(value) } else { None };
+        let dir = match placement {
+            Placement::Other(path) if location.is_none() => DataDir::on_volume(context, BLOBSTORE.key, path)?,
+            _ => DataDir::scratch(context, "blobstore"),
         };
         let files = Arc::new(Files::new(dir, host.clone()));
 
-        let backend: Arc<dyn Backend> = match location {
-            Some(location) => {
+        let backend: Arc<dyn Backend> = match (placement, location) {
+            (Placement::Replicated(app), _) => {
+                let database = InternalDatabase::replicated(context, host, BLOBSTORE.key, app, BLOBS_LABEL)?;
+                Arc::new(DatabaseBackend { database, host: host.clone() })
+            }
+            (_, Some(location)) => {
                 let config = location
                     .and_then(|location| s3::Config::new(location, |name| context.env_var(name).map(str::to_owned)))
                     .map_err(|error| ConfigError::annotation(BLOBSTORE.key, error))?;
@@ -149,7 +163,7 @@ impl Capability for Blobstore {
                     host: host.clone(),
                 })
             }
-            None => Arc::new(DirectoryBackend(files.clone())),
+            (_, None) => Arc::new(DirectoryBackend(files.clone())),
         };
         Ok(Self { host: host.clone(), backend, files, transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)) })
     }

@@ -8,6 +8,12 @@ use wasmtime_wasi::p2::{DynOutputStream, StreamError};
 use super::{incoming::IncomingValue, names::Name, outgoing::OutgoingValue, *};
 use crate::testing::TestContainer;
 
+const DATABASE: &str = "/data/blobs.db";
+
+fn with_volume() -> TestContainer {
+    TestContainer::new().volume("/data", false)
+}
+
 fn name(name: &str) -> Name {
     Name::new(name.to_owned()).expect("valid name")
 }
@@ -40,6 +46,25 @@ impl Fixture {
         fixture.blobstore.backend = Arc::new(BucketBackend { client: s3_client(server), host });
         fixture.blobstore.backend.create_container(name("c")).await.expect("create container");
         fixture
+    }
+
+    /// Uses the database backend on the file [`DATABASE`], with the container `c`.
+    async fn in_database(container: TestContainer) -> Self {
+        let host = container.dyn_host();
+        let dir = DataDir::on_volume(&container.context(), BLOBSTORE.key, "/data").expect("a volume");
+        let database = InternalDatabase::file(&container.context(), &host, dir, "blobs");
+        let blobstore =
+            Blobstore { backend: Arc::new(DatabaseBackend { database, host }), ..Self::replica(&container) };
+        blobstore.backend.create_container(name("c")).await.expect("create container");
+        Self { container, blobstore }
+    }
+
+    async fn names(&self) -> Vec<String> {
+        self.blobstore.backend.list(name("c")).await.expect("list").0
+    }
+
+    fn database_size(&self) -> u64 {
+        fs::metadata(self.container.host.path(DATABASE)).expect("find database").len()
     }
 
     fn replica(container: &TestContainer) -> Blobstore {
@@ -251,4 +276,87 @@ fn s3_without_credentials_fails_the_configuration() {
     let container = TestContainer::new().annotation(BLOBSTORE.key, "s3://bucket");
     let error = Blobstore::configure(&container.context(), &container.dyn_host()).err().expect("an error");
     assert_eq!(error.to_string(), "invalid annotation coracle.dev/blobstore: AWS_ACCESS_KEY_ID is not set");
+}
+
+#[tokio::test]
+async fn default_backend_stores_nothing_in_the_container() {
+    let mut container = TestContainer::new();
+    container.workload = None;
+
+    let result = Fixture::replica(&container).backend.create_container(name("c")).await;
+    assert!(matches!(result, Err(Error::Database(sqlite::Error::NoWorkload(_)))));
+}
+
+#[tokio::test]
+async fn database_object_larger_than_the_memory_limit_is_transferred_in_chunks() {
+    let fixture = Fixture::in_database(with_volume()).await;
+    fixture.container.host.set_memory_limit(6_000_000);
+    let content = b"0123456".repeat(1_000_000);
+    fixture.put("large", &content).await;
+    fixture.blobstore.backend.copy_object((name("c"), name("large")), (name("c"), name("copy"))).await.expect("copy");
+
+    let chunks = fixture.open("copy", 3, u64::MAX).await.expect("open object").into_chunks();
+    assert!(chunks.try_concat().await.expect("read") == content[3..]);
+}
+
+#[tokio::test]
+async fn database_releases_the_space_of_replaced_and_deleted_objects() {
+    let fixture = Fixture::in_database(with_volume()).await;
+    let backend = &fixture.blobstore.backend;
+    let large = vec![1; 3 << 20];
+
+    fixture.put("a", &large).await;
+    fixture.put("a", b"").await;
+    assert_eq!(fixture.get("a").await.expect("read"), b"");
+    assert!(fixture.database_size() < 2 << 20);
+
+    fixture.put("b", &large).await;
+    backend.move_object((name("c"), name("a")), (name("c"), name("b"))).await.expect("move");
+    assert_eq!(fixture.names().await, ["b"]);
+    assert!(fixture.database_size() < 2 << 20);
+
+    fixture.put("b", &large).await;
+    backend.delete_container(name("c")).await.expect("delete container");
+    assert!(matches!(fixture.get("b").await, Err(Error::NoSuchContainer(_))));
+    assert!(fixture.database_size() < 2 << 20);
+}
+
+#[tokio::test]
+async fn database_keeps_the_old_object_and_no_chunk_of_a_failed_write() {
+    let fixture = Fixture::in_database(with_volume().size_limit(4 << 20)).await;
+    fixture.put("object", b"old").await;
+
+    let (value, _body) = fixture.start("object", &vec![1; 8 << 20]).await;
+    assert!(matches!(value.finish().await, Err(Error::Database(_))));
+    assert_eq!(fixture.get("object").await.expect("read"), b"old");
+    assert!(fixture.database_size() < 2 << 20);
+}
+
+#[tokio::test]
+async fn database_never_mixes_two_versions_of_an_object() {
+    let fixture = Fixture::in_database(with_volume()).await;
+    fixture.put("small", b"old").await;
+    fixture.put("large", &[1; 2 * CHUNK_BYTES]).await;
+    let small = fixture.open("small", 0, u64::MAX).await.expect("open object");
+    let large = fixture.open("large", 0, u64::MAX).await.expect("open object");
+
+    fixture.put("small", b"new").await;
+    fixture.put("large", &[2; 2 * CHUNK_BYTES]).await;
+    assert_eq!(small.read_all(&fixture.blobstore).await.expect("read"), b"old");
+    assert!(matches!(large.read_all(&fixture.blobstore).await, Err(Error::Replaced)));
+}
+
+#[tokio::test]
+async fn database_of_format_version_1_opens_and_loses_only_its_stale_upload() {
+    sqlite_client::initialize();
+    let container = with_volume();
+    let sample = rusqlite::Connection::open(container.host.path(DATABASE)).expect("create database");
+    sample.execute_batch(include_str!("../../testdata/blobs-v1.sql")).expect("load sample");
+    let fixture = Fixture::in_database(container).await;
+
+    fixture.put("new", b"").await;
+    assert_eq!(fixture.names().await, ["dir/large", "greeting", "new"]);
+    assert_eq!(fixture.get("greeting").await.expect("read"), b"hello");
+    assert!(fixture.get("dir/large").await.expect("read").ends_with(b"\0\0end"));
+    assert_eq!(sample.query_one("SELECT count(*) FROM chunks WHERE object = 9", [], |row| row.get(0)), Ok(0));
 }

@@ -4,7 +4,7 @@ use futures::{future, stream};
 use rusqlite::ErrorCode;
 use wasmtime::component::{Accessor, FutureReader, Resource, ResourceTable, StreamReader};
 
-pub(super) use self::generated::{
+pub(crate) use self::generated::{
     Imports,
     fermyon::spin2_0_0::sqlite::{RowResult, Value},
 };

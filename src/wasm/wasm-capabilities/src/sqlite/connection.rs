@@ -52,7 +52,7 @@ impl Connection {
         Self::connect(sqlite, name.to_owned(), false).await
     }
 
-    async fn connect(sqlite: Arc<Sqlite>, name: String, is_for_guest: bool) -> Result<Self, Error> {
+    pub(super) async fn connect(sqlite: Arc<Sqlite>, name: String, is_for_guest: bool) -> Result<Self, Error> {
         let permit = timeout(ACQUIRE_TIMEOUT, sqlite.shared.connections.clone().acquire_owned()).await;
         let Ok(Ok(permit)) = permit else { return Err(TooManyConnections.into()) };
 
@@ -110,7 +110,7 @@ impl Connection {
     }
 
     /// Runs one statement to completion.
-    pub(super) async fn execute(&self, sql: String, parameters: Vec<Value>) -> Result<Output, Error> {
+    pub(crate) async fn execute(&self, sql: String, parameters: Vec<Value>) -> Result<Output, Error> {
         let query = Arc::new(Query::new(&self.host, sql, parameters)?);
         let execute = async {
             match &self.backend {

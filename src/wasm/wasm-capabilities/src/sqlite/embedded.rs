@@ -70,7 +70,7 @@ struct SessionSlot {
 struct Source {
     sqlite: Arc<Sqlite>,
     name: Arc<str>,
-    /// Only the guest's connections are pooled, and only their writes count as a use of an ephemeral database.
+    /// Only the guest's connections are pooled.
     is_for_guest: bool,
     _permit: Arc<OwnedSemaphorePermit>,
 }
@@ -154,12 +154,7 @@ impl Connection {
             let attempt;
             (slot, attempt) = run(slot, execute).await?;
             match attempt {
-                Attempt::Done(output) => {
-                    if source.is_for_guest && slot.database()?.session.has_written {
-                        source.sqlite.report_write(&source.name);
-                    }
-                    return Ok(output);
-                }
+                Attempt::Done(output) => return Ok(output),
                 Attempt::NeedsLock => slot.database()?.lock_for_writing().await?,
                 // This is the request's first statement, so the guest has no state to lose.
                 Attempt::Stale => {
@@ -193,14 +188,16 @@ impl Connection {
 enum Target<'a> {
     File(&'a DataDir, String),
     Replicated(&'a Cluster),
+    Unnamed(&'static str),
 }
 
 impl Source {
     fn target(&self) -> Target<'_> {
         match (self.sqlite.files.get(&*self.name), &self.sqlite.location) {
             (Some((dir, file)), _) => Target::File(dir, file.clone()),
-            (None, Location::Scratch(dir, _) | Location::Dir(dir)) => Target::File(dir, format!("{}.db", self.name)),
+            (None, Location::Scratch(dir) | Location::Dir(dir)) => Target::File(dir, format!("{}.db", self.name)),
             (None, Location::Cluster(cluster)) => Target::Replicated(cluster),
+            (None, Location::Unnamed(annotation)) => Target::Unnamed(annotation),
         }
     }
 
@@ -233,6 +230,7 @@ impl Source {
                 let session = Session::open_replicated(&self.sqlite.host, self.is_for_guest)?;
                 Ok(OpenDatabase { session, shared: SharedDatabase::Replicated(cluster.database(&self.name)) })
             }
+            Target::Unnamed(annotation) => Err(Error::NoWorkload(annotation)),
         }
     }
 

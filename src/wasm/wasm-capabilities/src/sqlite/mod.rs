@@ -14,6 +14,7 @@ mod handle;
 mod heap;
 mod hooks;
 mod inline;
+mod internal;
 mod libsql;
 mod pool;
 #[cfg(test)]
@@ -28,24 +29,29 @@ use std::{
     collections::{BTreeMap, HashSet},
     io,
     path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use parking_lot::Mutex;
-use pod_annotations::{SQLITE, SQLITE_MIGRATIONS_COPY, SQLITE_SCHEMA, sqlite::CLUSTER};
+use pod_annotations::{
+    SQLITE, SQLITE_MIGRATIONS_COPY, SQLITE_SCHEMA,
+    placement::{Placement, TEMPORARY},
+};
 use rusqlite::ErrorCode;
 use spin_app::SqliteDatabase;
 use sqlite_client::migrations::MigrationError;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 use wasmtime::component::Linker;
 
-pub(crate) use self::cluster::OpenDatabases;
 pub use self::{
     bindings::blocks_other_instances,
     schema::{SchemaError, SchemaFiles},
+};
+pub(crate) use self::{
+    bindings::{RowResult, Value},
+    cluster::OpenDatabases,
+    connection::Connection,
+    internal::InternalDatabase,
 };
 use self::{
     cluster::Cluster,
@@ -53,7 +59,7 @@ use self::{
     schema::{Migrations, ScriptError},
 };
 use crate::{
-    CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, WarningRecorder,
+    CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::ChargeError,
     data_dir::DataDir,
     database::{MAX_CONNECTIONS, Registry, TooManyConnections},
@@ -86,9 +92,23 @@ pub(crate) struct Sqlite {
 /// The default location of a component's databases.
 enum Location {
     /// A directory that is deleted with the container.
-    Scratch(DataDir, WarningRecorder),
+    Scratch(DataDir),
     Dir(DataDir),
     Cluster(Cluster),
+    /// Neither this annotation nor the kubelet names an app. Only `open` fails, because many guests never use what they import.
+    Unnamed(&'static str),
+}
+
+impl Location {
+    /// Returns the replicated databases of the `app` that `annotation` names, or else of the Pod's workload.
+    fn replicated(
+        context: &ContainerContext<'_>,
+        annotation: &'static str,
+        app: Option<&str>,
+    ) -> Result<Self, ConfigError> {
+        let Some(app) = app.or(context.workload) else { return Ok(Self::Unnamed(annotation)) };
+        Cluster::new(context, app).map(Self::Cluster).map_err(|error| ConfigError::annotation(annotation, error))
+    }
 }
 
 /// The state that all components of a container share.
@@ -99,7 +119,6 @@ struct Shared {
     /// The databases whose schema file was applied since the container started.
     initialized: Mutex<HashSet<String>>,
     is_migrated: AtomicBool,
-    has_reported_scratch_write: AtomicBool,
 }
 
 impl Default for Shared {
@@ -110,17 +129,20 @@ impl Default for Shared {
             reader_threads: Arc::new(Semaphore::new(MAX_READER_THREADS)),
             initialized: Mutex::default(),
             is_migrated: AtomicBool::new(false),
-            has_reported_scratch_write: AtomicBool::new(false),
         }
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Error {
+pub(crate) enum Error {
     #[error("the database is not in the component's sqlite_databases")]
     AccessDenied,
     #[error("invalid database name")]
     InvalidName,
+    #[error(
+        "the kubelet has not named the Pod's workload; set the Pod annotation {0} to cluster:APP, a directory or {TEMPORARY}"
+    )]
+    NoWorkload(&'static str),
     #[error("failed to open the database directory: {0}")]
     OpenDir(io::Error),
     #[error("failed to open the database: it must be a regular file in a writable directory, and not in WAL mode")]
@@ -223,14 +245,10 @@ impl Capability for Sqlite {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        let location = match context.annotations.get(SQLITE.key) {
-            Some(value) => match value.split_once(':').unwrap_or((value, "")) {
-                (CLUSTER, app) => Location::Cluster(
-                    Cluster::new(context, app).map_err(|error| ConfigError::annotation(SQLITE.key, error))?,
-                ),
-                _ => Location::Dir(DataDir::on_volume(context, SQLITE.key, value)?),
-            },
-            None => Location::Scratch(DataDir::scratch(context, "sqlite"), host.warning_recorder()),
+        let location = match Placement::parse(context.annotations.get(SQLITE.key).map(String::as_str)) {
+            Placement::Replicated(app) => Location::replicated(context, SQLITE.key, app)?,
+            Placement::Temporary => Location::Scratch(DataDir::scratch(context, "sqlite")),
+            Placement::Other(dir) => Location::Dir(DataDir::on_volume(context, SQLITE.key, dir)?),
         };
 
         let mut files = BTreeMap::new();
@@ -277,20 +295,6 @@ impl Sqlite {
             work(&*host)
         };
         spawn_blocking(metered).await.map_err(|_| Error::Closed)?
-    }
-
-    /// Warns of the container's first write to a database that is deleted with it.
-    fn report_write(&self, name: &str) {
-        if let Location::Scratch(_, warn) = &self.location
-            && !self.files.contains_key(name)
-            && !self.shared.has_reported_scratch_write.swap(true, Ordering::Relaxed)
-        {
-            let message = format!(
-                "The SQLite database {name:?} is deleted when this container restarts or is removed. To persist databases, set \
-                 the Pod annotation {SQLITE} to {CLUSTER:?} or to a directory on a volume"
-            );
-            warn("EphemeralDatabase", message);
-        }
     }
 
     /// Checks that the component may open `name`, and that it is safe as the stem of a file name.

@@ -64,9 +64,9 @@ impl Query {
     }
 }
 
-pub(super) struct Output {
+pub(crate) struct Output {
     pub(super) columns: Vec<String>,
-    pub(super) batch: Batch<RowResult>,
+    pub(crate) batch: Batch<RowResult>,
 }
 
 impl Output {
@@ -87,8 +87,6 @@ pub(super) enum Attempt {
 /// An open database.
 pub(super) struct Session {
     pub(super) handle: Handle,
-    /// Whether the last statement of the guest was a write.
-    pub(super) has_written: bool,
     /// Whether no statement has failed or left state that [`Self::reset`] cannot clear.
     is_reusable: bool,
     /// The schema cookie before the session's first statement.
@@ -125,7 +123,6 @@ impl Session {
 
         Ok(Self {
             handle: Handle::new(backend),
-            has_written: false,
             is_reusable,
             schema_version: None,
             must_check_schema: is_reusable,
@@ -202,7 +199,6 @@ impl Session {
 
         self.handle.finish_statement();
         self.must_check_schema = false;
-        self.has_written = false;
         Some(output)
     }
 
@@ -255,7 +251,6 @@ impl Session {
             }
             Ok(Attempt::Done(output))
         });
-        self.has_written = is_write;
         self.must_check_schema = must_check_schema;
         self.schema_version = schema_version;
         self.is_reusable &= !is_write && matches!(result, Ok(Attempt::Done(_) | Attempt::NeedsLock));

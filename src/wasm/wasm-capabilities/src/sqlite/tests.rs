@@ -15,6 +15,10 @@ pub(super) fn on_volume() -> TestContainer {
     TestContainer::new().volume("/data", false).annotation(SQLITE.key, "/data")
 }
 
+pub(super) fn temporary() -> TestContainer {
+    TestContainer::new().annotation(SQLITE.key, TEMPORARY)
+}
+
 pub(super) fn configure(container: &TestContainer) -> Arc<Sqlite> {
     Arc::new(Sqlite::configure(&container.context(), &container.dyn_host()).expect("valid configuration"))
 }
@@ -58,41 +62,22 @@ async fn values_persist_on_the_volume() {
     assert!(container.host.path("/data/default.db").is_file());
 }
 
-#[tokio::test]
-async fn first_write_to_a_scratch_database_warns_once_per_container() {
-    let container = TestContainer::new();
-    let first = open(&configure(&container)).await;
-    for sql in ["BEGIN", "SELECT * FROM sqlite_schema", "COMMIT"] {
-        run(&first, sql).await;
-    }
-    assert!(container.host.warnings.lock().is_empty());
-
-    run(&first, "CREATE TABLE t (x)").await;
-    let other_component = open(&configure(&container)).await;
-    run(&other_component, "INSERT INTO t VALUES (1)").await;
-
-    let warnings = container.host.warnings.lock();
-    assert_eq!(warnings.len(), 1);
-    assert!(warnings[0].starts_with(r#"EphemeralDatabase: The SQLite database "default""#), "{warnings:?}");
-    assert!(warnings[0].contains(r#"coracle.dev/sqlite to "cluster""#), "{warnings:?}");
+#[test]
+fn databases_are_replicated_without_an_annotation() {
+    assert!(matches!(configure(&TestContainer::new()).location, Location::Cluster(_)));
 }
 
 #[tokio::test]
-async fn write_to_a_volume_does_not_warn() {
-    let mut spin = SpinContext { sqlite_databases: vec!["default".to_owned()], ..SpinContext::default() };
-    let file = SqliteDatabase::Spin { path: Some("/data/a.db".to_owned()) };
-    spin.runtime_config.sqlite_databases.insert("default".to_owned(), file);
-
-    for container in [on_volume(), TestContainer::new().volume("/data", false).spin(spin)] {
-        run(&open(&configure(&container)).await, "CREATE TABLE t (x)").await;
-        assert!(container.host.warnings.lock().is_empty());
-    }
+async fn open_fails_if_the_workload_is_unknown() {
+    let mut container = TestContainer::new();
+    container.workload = None;
+    assert!(matches!(open_error(&configure(&container), "default").await, Error::NoWorkload(_)));
 }
 
 #[tokio::test]
 async fn spin_component_opens_only_its_databases() {
     let sqlite_databases = vec!["default".to_owned(), "../up".to_owned()];
-    let container = TestContainer::new().spin(SpinContext { sqlite_databases, ..SpinContext::default() });
+    let container = temporary().spin(SpinContext { sqlite_databases, ..SpinContext::default() });
     let sqlite = configure(&container);
 
     open(&sqlite).await;
@@ -102,8 +87,8 @@ async fn spin_component_opens_only_its_databases() {
 
 #[tokio::test]
 async fn invalid_names_are_rejected() {
-    let container = TestContainer::new();
-    for name in ["", "..", "a/b", ":memory:", "file:a?vfs=unix", "a\0", &"a".repeat(129)] {
+    let container = temporary();
+    for name in ["", "..", ".blobs", "a/b", ":memory:", "file:a?vfs=unix", "a\0", &"a".repeat(129)] {
         assert!(matches!(open_error(&configure(&container), name).await, Error::InvalidName), "{name}");
     }
 }
@@ -190,7 +175,7 @@ async fn database_in_wal_mode_is_rejected_and_left_unchanged() {
 
 #[tokio::test]
 async fn long_error_message_is_truncated() {
-    let container = TestContainer::new();
+    let container = temporary();
     let connection = open(&configure(&container)).await;
     let error = error(&connection, &format!("SELECT * FROM x{}", "é".repeat(1000))).await;
     assert!(error.starts_with("no such table: xé") && error.len() <= MAX_MESSAGE_BYTES, "{error}");
@@ -198,7 +183,7 @@ async fn long_error_message_is_truncated() {
 
 #[tokio::test]
 async fn only_the_first_statement_of_a_call_runs() {
-    let container = TestContainer::new();
+    let container = temporary();
     let connection = open(&configure(&container)).await;
     assert!(matches!(try_run(&connection, "").await, Err(Error::NoStatement)));
 
@@ -211,7 +196,7 @@ async fn only_the_first_statement_of_a_call_runs() {
 
 #[tokio::test]
 async fn oversized_statements_and_values_are_rejected() {
-    let container = TestContainer::new();
+    let container = temporary();
     let connection = open(&configure(&container)).await;
     assert!(error(&connection, "SELECT zeroblob(40000000)").await.contains("too big"));
 
@@ -221,7 +206,7 @@ async fn oversized_statements_and_values_are_rejected() {
 
 #[tokio::test]
 async fn memory_limit_fails_only_the_statement() {
-    let container = TestContainer::new();
+    let container = temporary();
     container.host.set_memory_limit(4 << 20);
     let connection = open(&configure(&container)).await;
 
@@ -241,7 +226,7 @@ async fn memory_limit_fails_only_the_statement() {
 async fn connection_exceeds_128_mib_only_within_a_memory_limit() {
     // A temporary table is in SQLite's heap, like the changed pages of a replicated database.
     let create = format!("CREATE TEMP TABLE t AS {ENDLESS} SELECT zeroblob(1 << 20) FROM n LIMIT 140");
-    let container = TestContainer::new();
+    let container = temporary();
     let sqlite = configure(&container);
 
     let message = error(&open(&sqlite).await, &create).await;
@@ -320,7 +305,7 @@ async fn open_transaction_blocks_only_writers_and_rolls_back_on_drop() {
 
 #[tokio::test]
 async fn instance_cannot_idle_with_a_transaction_or_one_of_the_last_connections() {
-    let container = TestContainer::new();
+    let container = temporary();
     let sqlite = configure(&container);
     let connection = open(&sqlite).await;
     let mut table = wasmtime::component::ResourceTable::new();
@@ -338,7 +323,7 @@ async fn instance_cannot_idle_with_a_transaction_or_one_of_the_last_connections(
 
 #[tokio::test(start_paused = true)]
 async fn connections_are_bounded_across_components() {
-    let container = TestContainer::new();
+    let container = temporary();
     let mut connections = Vec::new();
     for _ in 0..MAX_CONNECTIONS {
         connections.push(open(&configure(&container)).await);
@@ -371,7 +356,7 @@ async fn open_connection_sees_the_columns_that_another_adds_and_drops() {
 
 #[tokio::test]
 async fn math_functions_are_available() {
-    let container = TestContainer::new();
+    let container = temporary();
     let connection = open(&configure(&container)).await;
     run(&connection, "CREATE TABLE t (x, root AS (sqrt(x)))").await;
     assert_eq!(run(&connection, "INSERT INTO t VALUES (9) RETURNING root, floor(2.5)").await, "Real(3.0) Real(2.0)");
@@ -400,7 +385,7 @@ async fn full_database_allows_deletes_and_then_accepts_rows_again() {
 
 #[tokio::test]
 async fn statement_is_metered_while_it_runs() {
-    let container = TestContainer::new();
+    let container = temporary();
     let connection = open(&configure(&container)).await;
 
     run(&connection, &format!("{ENDLESS} SELECT i FROM n LIMIT 1 OFFSET 10000")).await;

@@ -38,7 +38,7 @@ use crate::{
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
+pub(crate) enum Error {
     #[error("failed to query the libSQL server {server}: {source}")]
     Fetch { server: String, source: io::Error },
     #[error("the libSQL server rejected the token ({status}: {message}); check it in the runtime configuration")]

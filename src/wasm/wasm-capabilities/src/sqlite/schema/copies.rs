@@ -48,7 +48,7 @@ impl<'a> Copies<'a> {
             }
             (None, Location::Dir(dir)) => Some(Self::Files { sqlite, dir, stem: DATABASE }),
             (None, Location::Cluster(cluster)) => Some(Self::Replicated(cluster)),
-            (None, Location::Scratch(..)) => None,
+            (None, Location::Scratch(_) | Location::Unnamed(_)) => None,
         }
     }
 

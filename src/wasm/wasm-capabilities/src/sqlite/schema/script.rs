@@ -9,7 +9,7 @@ use sqlite_client::{
 };
 
 #[derive(Debug, thiserror::Error)]
-pub(in crate::sqlite) enum ScriptError {
+pub(crate) enum ScriptError {
     /// `sqlite3` would roll back without an error.
     #[error("line {0}: BEGIN has no COMMIT")]
     OpenTransaction(usize),
