@@ -35,7 +35,7 @@ impl Pipeline {
     ) -> Result<(Self, Plan), Error> {
         let origin = Origin::locate(&overrides)?;
         let plan = origin.plan(&overrides)?;
-        for warning in init::warnings(&plan.project) {
+        for warning in init::warnings(&plan.project, &plan.options)? {
             reporter.report(Warning::Unsupported(warning));
         }
 

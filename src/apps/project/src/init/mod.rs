@@ -27,6 +27,7 @@ use crate::{
         FILE_NAME,
         settings::{BuildTarget, Settings},
     },
+    manifests::WorkloadOptions,
     migrations::Migrations,
     overrides::variable_env,
 };
@@ -126,19 +127,26 @@ pub(crate) fn parse_derived(dir: &Path, text: &str) -> Result<Settings, Error> {
 }
 
 /// Lists the parts of a project that its deployment leaves out.
-pub(crate) fn warnings(project: &Project) -> Vec<String> {
+///
+/// # Errors
+/// Fails if a Worker would give other results with `options` than at Cloudflare.
+pub(crate) fn warnings(project: &Project, options: &WorkloadOptions) -> Result<Vec<String>, Error> {
     let (Project::Site(dir) | Project::Adapted { dir, adapter: Adapter::JavaScript, .. }) = project.innermost() else {
-        return Vec::new();
+        return Ok(Vec::new());
     };
 
-    let mut warnings = Wrangler::read(dir).ok().flatten().map(|wrangler| wrangler.warnings(dir)).unwrap_or_default();
+    let mut warnings = Vec::new();
+    if let Ok(Some(wrangler)) = Wrangler::read(dir) {
+        wrangler.check(dir, options)?;
+        warnings = wrangler.warnings(dir);
+    }
     let handler = read_package(dir).ok().and_then(|package| javascript::find_handler(dir, &package, false));
     if let Some(handler) = handler.filter(|_| project.site().is_some()) {
         warnings.push(format!(
             "only the static files are deployed; to run {handler} too, set `build.entry` in {FILE_NAME}"
         ));
     }
-    warnings
+    Ok(warnings)
 }
 
 /// Returns all keys but `name`. Strings are quoted as JSON, whose escapes are valid in TOML.

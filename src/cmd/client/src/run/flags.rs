@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use cli_base::{heading, output::print_hint, values};
+use cli_base::{heading, values};
 use project::{MountOptions, WorkloadOptions};
 use rollout::task::release;
 
@@ -134,15 +134,14 @@ impl From<MountFlags> for MountOptions {
     }
 }
 
-/// Reads `@FILE` as `spin up` does. Any other value that starts with `@` is text.
+/// Reads `@FILE`. A missing file is an error, because its name would become a value that anybody can guess.
 fn variable(text: &str) -> Result<(String, String), String> {
     let (name, value) = values::assignment(text)?;
     match value.strip_prefix('@') {
-        Some(path) if Path::new(path).exists() => return Ok((name, file_content(path)?)),
-        Some(path) => print_hint(&format!("warning: there is no file {path:?}, so the variable {name} is {value:?}")),
-        None => {}
+        Some(path) if Path::new(path).exists() => Ok((name, file_content(path)?)),
+        Some(path) => Err(format!("there is no file {path:?}; put a value that starts with @ into a file")),
+        None => Ok((name, value)),
     }
-    Ok((name, value))
 }
 
 fn file_content(path: &str) -> Result<String, String> {
@@ -175,6 +174,6 @@ mod tests {
         std::fs::write(&file, "[1]").unwrap();
 
         assert_eq!(variable(&format!("rules=@{}", file.path().display())).unwrap().1, "[1]");
-        assert_eq!(variable("owner=@alice").unwrap().1, "@alice");
+        assert!(variable("token=@absent.txt").unwrap_err().contains("there is no file"));
     }
 }

@@ -1,5 +1,6 @@
 //! Translates the configuration of a Cloudflare Worker into the keys of a project file.
 
+mod conflicts;
 pub mod generated;
 mod restrictions;
 mod warnings;

@@ -5,7 +5,7 @@ use std::path::Path;
 use component_base::errors::printable;
 use serde_json::Value;
 
-use super::{Binding, Unread, Wrangler, crontab, generated::Generated};
+use super::{Unread, Wrangler, crontab, generated::Generated};
 use crate::{Progress, Reporter, Warning};
 
 /// The keys of bindings and triggers that have no counterpart.
@@ -22,11 +22,6 @@ impl Wrangler {
     /// Lists the settings that have no effect, or another one.
     pub fn warnings(&self, dir: &Path) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.unread_keys().iter().map(|key| describe_unread(key)));
-        for (key, bindings) in [("d1_databases", &self.d1_databases), ("kv_namespaces", &self.kv_namespaces)] {
-            warnings.extend(aliases(bindings).map(|(first, second)| {
-                format!("{first} and {second} in `{key}` have one ID, but get separate data; give them one name in `[bindings]`")
-            }));
-        }
         for database in self.d1_databases.iter().skip(1).filter(|database| database.migrations_dir.is_some()) {
             warnings.push(format!(
                 "the migrations of {} do not run, because it is not the first database",
@@ -90,15 +85,6 @@ fn describe_unread(key: &str) -> String {
     }
 }
 
-/// Returns the names of the bindings that refer to the same data at Cloudflare.
-fn aliases(bindings: &[Binding]) -> impl Iterator<Item = (&str, &str)> {
-    bindings.iter().enumerate().filter_map(|(index, second)| {
-        let id = second.id.as_ref().filter(|id| !id.is_empty())?;
-        let first = bindings[..index].iter().find(|first| first.id.as_ref() == Some(id))?;
-        Some((first.binding.as_str(), second.binding.as_str()))
-    })
-}
-
 fn lists(keys: &str, key: &str) -> bool {
     keys.split_whitespace().any(|listed| listed == key)
 }
@@ -135,10 +121,9 @@ mod tests {
     }
 
     #[test]
-    fn second_database_with_the_same_id_or_with_migrations_is_reported() {
-        let text = "d1_databases = [{ binding = 'A', database_id = '1' }, { binding = 'B', database_id = '1', migrations_dir = 'b' }]";
+    fn second_database_with_migrations_is_reported() {
+        let text = "d1_databases = [{ binding = 'A' }, { binding = 'B', migrations_dir = 'b' }]";
         let warnings = warnings(text);
-        assert!(warnings[0].starts_with("A and B in `d1_databases` have one ID"), "{warnings:?}");
-        assert!(warnings[1].starts_with("the migrations of B do not run"), "{warnings:?}");
+        assert!(warnings[0].starts_with("the migrations of B do not run"), "{warnings:?}");
     }
 }
