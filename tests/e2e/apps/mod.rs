@@ -5,6 +5,7 @@ mod client_tls;
 mod commands;
 mod dead_letters;
 mod manifests;
+mod message_replicas;
 mod mqtt_sessions;
 mod old_abis;
 mod own_stores;

@@ -103,7 +103,9 @@ fn messages_wait_in_order_while_the_workload_has_no_pod(broker: &Broker) {
 
 fn every_replica_receives_a_plain_topic_and_only_one_session_remains(broker: &Broker) {
     let site = Site::start();
-    roll_out(&site.cluster, &site.handler("app", 3, &mqtt(&broker.url(), "in")));
+    let mut handler = site.handler("app", 3, &mqtt(&broker.url(), "in"));
+    handler["spec"]["template"]["metadata"]["annotations"]["coracle.dev/messages-on-every-replica"] = "true".into();
+    roll_out(&site.cluster, &handler);
     broker.publish("in", "all\n");
     site.wait_for_lines(3);
 
@@ -237,6 +239,7 @@ fn idle_triggers_send_no_request_to_the_store() {
     let broker = MqttBroker::start();
     roll_out(&site.cluster, &site.handler("shared", 2, &mqtt(&broker.url(), "$share/group/in")));
     roll_out(&site.cluster, &site.handler("standby", 2, &mqtt(&format!("{}?client_id=app", broker.url()), "in")));
+    roll_out(&site.cluster, &site.handler("plain", 2, &mqtt(&broker.url(), "in")));
 
     let requests = || {
         let metrics = site.cluster.kubectl(&["get", "--raw", "/metrics"]);

@@ -114,6 +114,16 @@ impl EventSource {
         }
     }
 
+    /// Returns the topic, subject or channel, or `None` if the events are not messages.
+    pub fn filter(&self) -> Option<&str> {
+        match self {
+            Self::Mqtt(MqttSource { topic: filter, .. })
+            | Self::Nats { subject: filter, .. }
+            | Self::Redis { channel: filter, .. } => Some(filter),
+            Self::Command {} | Self::Cron { .. } => None,
+        }
+    }
+
     /// Returns the source with each template replaced by the result of `resolve`.
     ///
     /// # Errors

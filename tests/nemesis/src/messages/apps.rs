@@ -52,11 +52,6 @@ impl App {
         format!("sensors/{self}")
     }
 
-    /// The number of replicas that receive each message.
-    pub fn receivers(self) -> u64 {
-        if self.is_shared { 1 } else { self.replicas }
-    }
-
     pub fn manifest(self) -> Value {
         let name = self.to_string();
         let topic = if self.is_shared { format!("$share/store/{}", self.topic()) } else { self.topic() };

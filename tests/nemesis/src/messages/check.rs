@@ -1,6 +1,6 @@
 //! Compares the messages that the broker has accepted with the rows that an app has stored.
 //!
-//! Duplicates are only counted. On a plain topic, one row per replica is not a duplicate, so that count is a lower bound.
+//! Duplicates are only counted.
 //!
 //! Mosquitto 2.0.11 does not persist shared subscriptions. After a restart, it acknowledges their messages with "no matching
 //! subscribers" and discards them until a replica subscribes again. Those are counted separately. At any other time, such a message is lost.
@@ -69,15 +69,13 @@ impl Published {
     }
 
     pub fn tally(&self, stored: &Stored) -> Tally {
-        let receivers = self.app.receivers();
         Tally {
             app: self.app,
             accepted: self.accepted.len(),
             discarded: self.discarded,
             missing: self.accepted.iter().copied().filter(|number| !stored.contains_key(number)).collect(),
             never_sent: stored.keys().copied().filter(|number| !(1..=self.sent).contains(number)).collect(),
-            replica_copies: stored.values().map(|rows| (*rows).min(receivers).saturating_sub(1)).sum(),
-            duplicates: stored.values().map(|rows| rows.saturating_sub(receivers)).sum(),
+            duplicates: stored.values().map(|rows| rows.saturating_sub(1)).sum(),
         }
     }
 }
@@ -91,9 +89,7 @@ pub struct Tally {
     discarded: u64,
     pub missing: Vec<u64>,
     never_sent: Vec<u64>,
-    /// Rows after a message's first, up to one for each replica that receives it.
-    replica_copies: u64,
-    /// Rows beyond those.
+    /// Rows after a message's first.
     duplicates: u64,
 }
 
@@ -118,12 +114,9 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { app, accepted, discarded, replica_copies, duplicates, .. } = self;
+        let Self { app, accepted, discarded, duplicates, .. } = self;
         let stored = accepted - self.missing.len();
         write!(f, "{app}: {stored} of {accepted} accepted messages are stored, with {duplicates} duplicates")?;
-        if app.receivers() > 1 {
-            write!(f, " and {replica_copies} copies by further replicas")?;
-        }
         if *discarded > 0 {
             write!(f, "; a restarted broker discarded {discarded} more before the app subscribed again")?;
         }
@@ -177,14 +170,10 @@ mod tests {
     }
 
     #[test]
-    fn copies_by_replicas_are_duplicates_only_on_a_shared_topic() {
-        let stored = Stored::from([(1, 1), (2, 3), (3, 4)]);
-        let plain = accepted(PLAIN, 3).tally(&stored);
-        assert_eq!((plain.replica_copies, plain.duplicates), (4, 1));
-
-        let shared = accepted(SHARED, 3).tally(&stored);
-        assert_eq!((shared.replica_copies, shared.duplicates), (0, 5));
-        assert!(shared.violations().is_empty());
+    fn duplicates_are_only_counted() {
+        let tally = accepted(PLAIN, 3).tally(&Stored::from([(1, 1), (2, 3), (3, 4)]));
+        assert_eq!(tally.duplicates, 5);
+        assert!(tally.violations().is_empty());
     }
 
     #[test]

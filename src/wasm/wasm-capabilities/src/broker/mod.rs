@@ -10,9 +10,13 @@
 //! The protocols are implemented here, because the published clients open their own sockets, buffer without bound, or fail the
 //! connection on an oversized message, which the broker then sends again.
 //!
+//! A workload receives each message once. On MQTT and Redis, one replica has a lease (`sessions`) and the others stand by. On NATS, the
+//! replicas form a queue group.
+//!
 //! A new broker needs a client here, and a variant of `EventSource` in `spin-app`. If guests receive its messages through a new export, add
 //! that to `Handler` and `EXPORTS` in `handlers.rs`, and to `inspect.rs` in `images`. List an interface that holds only types in `TYPE_INTERFACES`.
 
+mod client_ids;
 mod dead_letters;
 mod heartbeat;
 mod inbox;
@@ -20,7 +24,11 @@ pub(crate) mod mqtt;
 pub(crate) mod nats;
 #[cfg(test)]
 mod pubsub_tests;
+mod queue_group;
 mod redis;
+mod sessions;
+mod slots;
+mod standby;
 mod subscription;
 #[cfg(test)]
 mod tests;

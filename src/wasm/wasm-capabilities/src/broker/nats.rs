@@ -20,6 +20,7 @@ use tokio::{
     io::{AsyncBufRead, AsyncReadExt, BufReader},
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     BrokerError, Inbox, MESSAGE_BYTES_MAX, Message,
@@ -258,21 +259,32 @@ impl Subscription {
     }
 
     pub async fn run(&self, inbox: &Inbox) -> Result<(), BrokerError> {
-        match inbox.stop.run_until_cancelled(self.servers.connect(&*inbox.host)).await {
-            Some(client) => self.consume(client?.socket, inbox).await,
+        self.run_in(&self.queue_group, inbox, &inbox.stop).await
+    }
+
+    /// Delivers messages until `stop`, as a member of `group` unless that is empty.
+    pub async fn run_in(&self, group: &str, inbox: &Inbox, stop: &CancellationToken) -> Result<(), BrokerError> {
+        match stop.run_until_cancelled(self.servers.connect(&*inbox.host)).await {
+            Some(client) => self.consume(client?.socket, group, inbox, stop).await,
             None => Ok(()),
         }
     }
 
     /// Subscribes on an authenticated connection, and delivers its messages.
-    pub async fn consume(&self, socket: impl Stream, inbox: &Inbox) -> Result<(), BrokerError> {
+    pub async fn consume(
+        &self,
+        socket: impl Stream,
+        group: &str,
+        inbox: &Inbox,
+        stop: &CancellationToken,
+    ) -> Result<(), BrokerError> {
         let (reader, writer) = tokio::io::split(socket);
         let outbox = Outbox::default();
-        outbox.send(format!("SUB {} {} 1\r\n{PING}", self.subject, self.queue_group));
+        outbox.send(format!("SUB {} {group} 1\r\n{PING}", self.subject));
 
         let total_pings = OnceLock::new();
         let unsubscribe = async {
-            let heartbeats = heartbeat::send_until(&inbox.stop, &outbox, PING.as_bytes()).await;
+            let heartbeats = heartbeat::send_until(stop, &outbox, PING.as_bytes()).await;
             outbox.send(format!("UNSUB 1\r\n{PING}"));
             // `SUB` and `UNSUB` each have one too.
             total_pings.get_or_init(|| heartbeats + 2);

@@ -67,17 +67,18 @@ async fn assert_unresponsive(connection: impl Future<Output = Result<(), BrokerE
 async fn frozen_server_fails_the_subscription() {
     let (inbox, _deliveries) = inbox();
     for greeting in ["", "PONG\r\n", "PONG\r\nMSG s 1 9\r\nhalf"] {
-        assert_unresponsive(nats_subscription().consume(server(greeting, &[]), &inbox)).await;
+        assert_unresponsive(nats_subscription().consume(server(greeting, &[]), "", &inbox, &inbox.stop)).await;
     }
     for greeting in ["", "*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$9\r\nhalf"] {
-        assert_unresponsive(redis_subscription().consume(server(greeting, &[]), &inbox)).await;
+        assert_unresponsive(redis_subscription().consume(server(greeting, &[]), &inbox, &inbox.stop)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_nats_subscription_fails() {
     let (inbox, _deliveries) = inbox();
-    assert_unresponsive(nats_subscription().consume(server("", &[("PING", "INFO {}\r\n")]), &inbox)).await;
+    assert_unresponsive(nats_subscription().consume(server("", &[("PING", "INFO {}\r\n")]), "", &inbox, &inbox.stop))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,8 +100,12 @@ async fn idle_subscriptions_last_until_they_are_stopped() {
 
     let nats = nats_subscription();
     let redis = redis_subscription();
-    tokio::try_join!(nats.consume(nats_server, &inbox), redis.consume(redis_server, &inbox), stop)
-        .expect("a clean end");
+    tokio::try_join!(
+        nats.consume(nats_server, "", &inbox, &inbox.stop),
+        redis.consume(redis_server, &inbox, &inbox.stop),
+        stop
+    )
+    .expect("a clean end");
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,7 +128,7 @@ async fn nats_subscription_sends_pongs_behind_a_full_inbox() {
 
     let subscription = nats_subscription();
     tokio::select! {
-        result = subscription.consume(client, &inbox) => panic!("the subscription ended: {result:?}"),
+        result = subscription.consume(client, "", &inbox, &inbox.stop) => panic!("the subscription ended: {result:?}"),
         () = expect_pongs => {}
     }
 }

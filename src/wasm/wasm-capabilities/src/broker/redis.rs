@@ -6,6 +6,7 @@ use tokio::{
     io::{AsyncBufRead, BufReader},
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     BrokerError, Inbox, Message,
@@ -36,37 +37,51 @@ impl Subscription {
     }
 
     pub async fn run(&self, inbox: &Inbox) -> Result<(), BrokerError> {
-        let Some(socket) = inbox.stop.run_until_cancelled(timeout(CONNECT_TIMEOUT, self.connect(inbox))).await else {
-            return Ok(());
-        };
-        self.consume(socket.map_err(|_| BrokerError::Unresponsive(CONNECT_TIMEOUT))??, inbox).await
+        let Some(socket) = self.subscribe(inbox).await? else { return Ok(()) };
+        self.consume(socket, inbox, &inbox.stop).await
     }
 
-    /// Delivers the messages of a subscribed connection.
-    pub async fn consume(&self, socket: impl Stream, inbox: &Inbox) -> Result<(), BrokerError> {
+    /// Returns a subscribed connection, or `None` if the inbox is stopped first.
+    pub async fn subscribe(&self, inbox: &Inbox) -> Result<Option<wire::Socket>, BrokerError> {
+        let socket = inbox.stop.run_until_cancelled(timeout(CONNECT_TIMEOUT, self.connect(inbox))).await;
+        socket.transpose().map_err(|_| BrokerError::Unresponsive(CONNECT_TIMEOUT))?.transpose()
+    }
+
+    /// Delivers the messages of a subscribed connection that were published before `stop`.
+    pub async fn consume(
+        &self,
+        socket: impl Stream,
+        inbox: &Inbox,
+        stop: &CancellationToken,
+    ) -> Result<(), BrokerError> {
         let (reader, writer) = tokio::io::split(socket);
         let outbox = Outbox::default();
         inbox.observer.subscribed();
 
         let unsubscribe = async {
             // Subscribing again changes nothing. Unlike `PING`, it needs no further permission in an ACL.
-            heartbeat::send_until(&inbox.stop, &outbox, &self.subscribe_command()).await;
+            heartbeat::send_until(stop, &outbox, &self.subscribe_command()).await;
             outbox.send(redis::cmd("UNSUBSCRIBE").get_packed_command());
             std::future::pending().await
         };
         let result = tokio::select! {
-            result = self.receive(BufReader::new(ReadTimeout::new(reader)), inbox) => result,
+            result = self.receive(BufReader::new(ReadTimeout::new(reader)), inbox, stop) => result,
             error = outbox.write_to(writer) => Err(error),
             never = unsubscribe => never,
         };
         result.map_err(heartbeat::explain_timeout)
     }
 
-    async fn receive(&self, mut reader: impl AsyncBufRead + Unpin, inbox: &Inbox) -> Result<(), BrokerError> {
+    async fn receive(
+        &self,
+        mut reader: impl AsyncBufRead + Unpin,
+        inbox: &Inbox,
+        stop: &CancellationToken,
+    ) -> Result<(), BrokerError> {
         loop {
             match read_push(&mut reader).await? {
                 Push::Subscribed => {}
-                Push::Unsubscribed if inbox.stop.is_cancelled() => return Ok(()),
+                Push::Unsubscribed if stop.is_cancelled() => return Ok(()),
                 Push::Unsubscribed => return Err(BrokerError::Protocol),
                 Push::Message(payload_bytes) => {
                     let message = Message { topic: self.channel.clone(), ..Message::default() };

@@ -3,10 +3,24 @@
 use spin_app::EventSource;
 
 use super::*;
+use crate::testing::TestContainer;
+
+pub(super) fn replica() -> Replica {
+    Replica {
+        workload: "app".into(),
+        container: "app".into(),
+        revision: String::new(),
+        node: None,
+        stable_name: None,
+        has_own_copy: false,
+        clock: std::sync::Arc::new(component_base::SystemClock),
+    }
+}
 
 fn error(yaml: &str) -> String {
     let source = EventSource::parse_list("triggers", &format!("[{{{yaml}}}]")).expect("valid keys").remove(0);
-    Subscriptions::default().add(&source, "").expect_err("an invalid value").to_string()
+    let container = TestContainer::new();
+    Subscriptions::new(&replica(), &container.context()).add(&source, "").expect_err("an invalid value").to_string()
 }
 
 #[test]

@@ -19,7 +19,9 @@ use std::{error::Error, sync::Arc};
 use async_trait::async_trait;
 use cri::labels::{POD_DAEMON_NODE, POD_WORKLOAD};
 use futures::FutureExt;
-use pod_annotations::{DEAD_LETTER_QUOTA, MESSAGE_ATTEMPTS, MESSAGE_CONCURRENCY, Size, TRIGGERS};
+use pod_annotations::{
+    DEAD_LETTER_QUOTA, MESSAGE_ATTEMPTS, MESSAGE_CONCURRENCY, MESSAGES_ON_EVERY_REPLICA, Size, TRIGGERS,
+};
 use spin_app::EventSource;
 use tokio::task::JoinSet;
 use wasm_capabilities::{
@@ -85,8 +87,8 @@ impl Trigger for EventTriggers {
             crons: Vec::new(),
         };
         with_context(container, context.spec, spin, |settings| {
-            let replica = triggers.replica(context.spec);
-            let mut subscriptions = Subscriptions::default();
+            let replica = triggers.replica(context.spec)?;
+            let mut subscriptions = Subscriptions::new(&replica, settings);
             for trigger in &declared {
                 let host = CapabilityHost::new(container.clone(), environment.filesystem.clone(), None);
                 let host = Arc::new(host.with_component(trigger.guest.environment.component.clone()));
@@ -95,7 +97,7 @@ impl Trigger for EventTriggers {
                     .map_err(|source| RuntimeError::Trigger { kind: trigger.source.type_name(), source })?;
             }
 
-            for (subscription, members) in subscriptions.finish(&replica, settings) {
+            for (subscription, members) in subscriptions.finish() {
                 let consumers = members.into_iter().map(|index| triggers.consumers[index].clone()).collect();
                 let subscriber = Subscriber::new(subscription, consumers, context.invoker(), triggers.status.clone());
                 triggers.subscribers.push(Arc::new(subscriber));
@@ -116,7 +118,7 @@ impl EventTriggers {
         spec: &ContainerSpec,
         settings: &ContainerContext<'_>,
         host: Arc<dyn Host>,
-        subscriptions: &mut Subscriptions,
+        subscriptions: &mut Subscriptions<'_>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let source = declared.source.resolve(|template| resolve_template(template, settings, host.clone()))?;
         let target = Target::new(self.invoker.clone(), declared)?;
@@ -126,7 +128,7 @@ impl EventTriggers {
             let dead_letters = match self.consumers.first() {
                 Some(first) => first.dead_letters.clone(),
                 None => {
-                    Arc::new(DeadLetterQueue::new(settings, &self.replica(spec), host.clone(), retry_policy(spec)?))
+                    Arc::new(DeadLetterQueue::new(settings, &self.replica(spec)?, host.clone(), retry_policy(spec)?))
                 }
             };
             let component = declared.component.to_owned();
@@ -138,19 +140,20 @@ impl EventTriggers {
         Ok(())
     }
 
-    fn replica(&self, spec: &ContainerSpec) -> Replica {
+    fn replica(&self, spec: &ContainerSpec) -> Result<Replica, RuntimeError> {
         let pod = &spec.pod;
         // A sandbox that an earlier release created lacks the annotations, so its name stands in for its node's.
         let workload = pod.annotations.get(POD_WORKLOAD);
         let stable_name = pod.is_unique.then(|| pod.name.clone());
-        Replica {
+        Ok(Replica {
             workload: workload.unwrap_or(&pod.workload).clone(),
             container: spec.name.clone(),
             revision: pod.revision.clone(),
             node: if workload.is_some() { pod.annotations.get(POD_DAEMON_NODE).cloned() } else { stable_name.clone() },
             stable_name,
+            has_own_copy: MESSAGES_ON_EVERY_REPLICA.get(&pod.annotations)? == Some(true),
             clock: self.invoker.container.runtime.config.clock.clone(),
-        }
+        })
     }
 
     async fn run(self: Arc<Self>) -> ExitStatus {

@@ -1,6 +1,5 @@
 //! A client for MQTT 5, which falls back to 3.1.1 if the broker lacks that.
 
-mod client_ids;
 mod connection;
 mod drain;
 mod filter;
@@ -9,8 +8,6 @@ mod offline;
 pub(super) mod packet;
 mod publisher;
 mod recovery;
-mod sessions;
-mod slots;
 mod subscription;
 #[cfg(test)]
 mod tests;
@@ -19,7 +16,6 @@ mod uplink;
 
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use tokio::{io::BufReader, time::timeout};
 
 use self::packet::{Accepted, FAILURE, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, Version, WRONG_VERSION};
@@ -157,11 +153,6 @@ impl Client {
             _ => Err(BrokerError::Protocol),
         }
     }
-}
-
-/// Derives an ID from `name`. Every broker accepts 23 letters and digits.
-fn client_id(name: &str) -> String {
-    format!("coracle{}", hex::encode(&Sha256::digest(name)[..8]))
 }
 
 fn parse_seconds(key: &str, value: &str) -> Result<u16, BrokerError> {

@@ -9,14 +9,12 @@ use std::{convert::Infallible, future::pending, time::Duration};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{
-    recovery::{Drained, Recovery},
-    slots::Session,
+use super::recovery::{Drained, Recovery};
+use crate::{
+    broker::{sessions::OUTAGE_DELAY, slots::Session},
+    keyvalue::Lease,
 };
-use crate::keyvalue::Lease;
 
-/// The length of an outage before the first attempt. It covers a failover and a restart of the server.
-const OUTAGE_DELAY: Duration = Duration::from_secs(15);
 /// The additional delay for each slot, so that only the lowest live replica starts.
 const SLOT_DELAY: Duration = Duration::from_secs(1);
 /// The time between two attempts on a session that may have a holder.

@@ -34,7 +34,7 @@ const FLAG_DUPLICATE: u8 = 0x08;
 const FLAG_CLEAN_START: u8 = 0x02;
 const FLAG_PASSWORD: u8 = 0x40;
 const FLAG_USERNAME: u8 = 0x80;
-/// Retained messages are sent for a new subscription, and not when a session resumes.
+/// Retained messages are sent for a new subscription, and not when a session resumes. With QoS 0, which has no queue, they always are.
 const RETAIN_IF_NEW: u8 = 0x10;
 
 const SUBSCRIPTION_IDENTIFIER: u8 = 0x0b;
@@ -169,7 +169,7 @@ impl Version {
         let mut body = id.to_be_bytes().to_vec();
         self.put_properties(&mut body, &properties);
         put_string(&mut body, filter);
-        body.put_u8(if self == Self::V5 { qos | RETAIN_IF_NEW } else { qos });
+        body.put_u8(if self == Self::V5 && qos > 0 { qos | RETAIN_IF_NEW } else { qos });
         frame(SUBSCRIBE, &body)
     }
 

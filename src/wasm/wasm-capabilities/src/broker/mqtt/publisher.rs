@@ -4,10 +4,10 @@ use std::{path::PathBuf, sync::Arc};
 
 use tokio::{sync::OnceCell, time::timeout};
 
-use super::{Client, Options, PUBLISH_TIMEOUT, check_message, client_id, uplink::Uplink};
+use super::{Client, Options, PUBLISH_TIMEOUT, check_message, uplink::Uplink};
 use crate::{
     ContainerContext, Host,
-    broker::{BrokerError, Message},
+    broker::{BrokerError, Message, client_ids::client_id},
     database::{Client as _, Exclusive, Lease, Pool, Registry},
 };
 

@@ -19,12 +19,14 @@ use super::{
     connection::{Connection, Ending},
     filter::Filter,
     ledger::{Ledger, Ownership},
-    sessions::{Assignment, Sessions},
-    slots::Session,
     subscription::{SESSION_SECONDS, end_session},
 };
 use crate::{
-    broker::{BrokerError, Inbox},
+    broker::{
+        BrokerError, Inbox,
+        sessions::{Assignment, Sessions},
+        slots::Session,
+    },
     keyvalue::{Backend, BackendError, Holder, Lease, RENEW_INTERVAL},
 };
 
@@ -36,14 +38,15 @@ const ABSENT_DELAY: Duration = Duration::from_secs(24 * 3600);
 const VACANCY_DELAY: Duration = Duration::from_secs(2);
 /// Every replica reads every lease, so the time between two searches grows with their number, up to [`RENEW_INTERVAL`].
 const SEARCH_INTERVAL_PER_LEASE: Duration = Duration::from_millis(50);
+const PROVISIONAL_SLOT: u16 = u16::MAX;
 
-/// The state of recovery during one connection.
+/// The state of recovery during one connection, or while the replica stands by.
 pub(super) struct Recovery<'a> {
     pub sessions: &'a Sessions,
     options: &'a Options,
     filters: &'a [Filter],
     inboxes: &'a [Inbox],
-    /// `None` for a subscription without sessions.
+    /// `None` for a subscription without sessions, and for a replica that stands by.
     pub own: Option<&'a Assignment>,
     /// The sessions that the search skips, by client ID.
     skipped: Mutex<BTreeMap<String, Skip>>,
@@ -112,7 +115,8 @@ impl<'a> Recovery<'a> {
         // holds no memory for them.
         let mut drains = FuturesUnordered::<BoxFuture<'_, ()>>::new();
         let ids = &self.sessions.ids;
-        let mut has_provisional = ids.fixed.is_none() && self.own.is_some_and(|own| own.client_id != ids.provisional);
+        let is_provisional_free = self.own.map_or(self.sessions.is_exclusive(), |own| own.client_id != ids.provisional);
+        let mut has_provisional = ids.fixed.is_none() && is_provisional_free;
         loop {
             let changed = self.sessions.leases.watch.changed();
             let count = match alongside(&mut drains, self.search()).await {
@@ -154,7 +158,7 @@ impl<'a> Recovery<'a> {
             return;
         }
 
-        let lease = Lease::absent(store, &ids.provisional, Session { slot: u16::MAX, ..template.clone() });
+        let lease = Lease::absent(store, &ids.provisional, Session { slot: PROVISIONAL_SLOT, ..template.clone() });
         let delay = self.empty(&lease).await.map(Drained::delay).unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to drain a provisional MQTT session");
             RENEW_INTERVAL
@@ -270,6 +274,9 @@ impl<'a> Recovery<'a> {
             if !is_resumed {
                 return Ok(Ending::Emptied);
             }
+            if self.is_copy(&lease.data) {
+                return Ok(connection.discard(&lease.data.filters).await);
+            }
             tokio::select! {
                 never = self.hold(lease) => match never {},
                 ending = connection.drain(&lease.data.filters) => Ok(ending),
@@ -287,6 +294,12 @@ impl<'a> Recovery<'a> {
         }
         self.sessions.delete(&lease.store, &lease.key).await;
         Ok(Drained::Deleted)
+    }
+
+    /// Whether `session` remains from when every replica had one. While it is subscribed, each message is handled twice.
+    fn is_copy(&self, session: &Session) -> bool {
+        let is_numbered = (1..PROVISIONAL_SLOT).contains(&session.slot);
+        self.sessions.is_exclusive() && session.name == self.sessions.template.name && is_numbered
     }
 
     /// Renews the lease on a session that this replica empties. It is unbound, so that it expires if the drain is cancelled.

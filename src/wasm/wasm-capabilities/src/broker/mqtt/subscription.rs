@@ -1,7 +1,7 @@
 //! An MQTT subscription that loses no message of QoS 1 or 2.
 //!
-//! The broker keeps unacknowledged messages in a persistent session, which belongs to the workload. A replica holds one session
-//! (`sessions`), and empties those that have no holder (`recovery`).
+//! The broker keeps unacknowledged messages in a persistent session, which belongs to the workload. A replica holds one session or
+//! stands by (`sessions`), and empties those that have no holder (`recovery`).
 
 use std::{
     convert::Infallible,
@@ -19,19 +19,22 @@ use spin_app::MqttSource;
 use tokio::time::Instant;
 
 use super::{
-    Client, Options, client_id,
+    Client, Options,
     connection::{Connection, Ending},
     filter::Filter,
     ledger::{Ledger, Ownership},
     packet::Version,
     recovery::Recovery,
-    sessions::{Acquired, Assignment, Sessions, Settings},
-    slots::Session,
     uplink::Uplink,
 };
 use crate::{
     ContainerContext,
-    broker::{BrokerError, Inbox, Replica},
+    broker::{
+        BrokerError, Inbox, Replica,
+        client_ids::client_id,
+        sessions::{Acquired, Assignment, Sessions, Settings},
+        slots::{Session, Sharing},
+    },
     keyvalue::RENEW_INTERVAL,
 };
 
@@ -52,13 +55,14 @@ pub(in crate::broker) struct Triggers {
     index: usize,
     /// Stays the same when other triggers are added or removed.
     name: String,
+    sharing: Sharing,
 }
 
 pub(in crate::broker) struct Subscription {
     options: Options,
     filters: Vec<Filter>,
     sessions: Sessions,
-    /// Whether the connection needs a lease, because it has a persistent session or a fixed client ID.
+    /// Whether the connection needs a lease, because it has a persistent session or is the only one.
     is_leased: bool,
     /// Set if the client ID is fixed.
     uplink: Option<Arc<Uplink>>,
@@ -70,14 +74,32 @@ pub(in crate::broker) struct Subscription {
 
 impl Triggers {
     /// Adds a trigger to `all`, and returns the index of its connection. `index` is its position among the container's subscriptions.
-    pub fn add(all: &mut Vec<Self>, source: &MqttSource, component: &str, index: usize) -> Result<usize, BrokerError> {
+    pub fn add(
+        all: &mut Vec<Self>,
+        source: &MqttSource,
+        component: &str,
+        index: usize,
+        replica: &Replica,
+    ) -> Result<usize, BrokerError> {
         let MqttSource { address, username, password, keep_alive_interval, topic, qos } = source;
         let filter = Filter::new(topic, qos)?;
         let mut options = Options::new(address, username, password)?;
         if !keep_alive_interval.is_empty() {
             options.keep_alive_seconds = super::parse_seconds("keep_alive_interval", keep_alive_interval)?;
         }
-        if filter.qos > 0 && options.url.parameter("clean_session") != Some("true") {
+
+        let is_fixed = options.fixed_id().is_some();
+        let is_clean = options.url.parameter("clean_session") == Some("true");
+        let sharing = if !is_fixed && (filter.is_shared() || replica.has_own_copy) {
+            Sharing::SessionPerReplica
+        } else if is_fixed || is_clean || filter.qos == 0 {
+            // A handover needs a queue at the broker, and a second client ID with which the next holder checks its settings.
+            Sharing::Takeover
+        } else {
+            Sharing::Handover
+        };
+        // With QoS 0, the session keeps the subscription in place during a takeover.
+        if !is_clean && (filter.qos > 0 || sharing == Sharing::Takeover && !is_fixed) {
             options.session_seconds = SESSION_SECONDS;
         }
 
@@ -92,17 +114,24 @@ impl Triggers {
         }
 
         let twins = all.iter().filter(|other| other.component == component && other.filters[0].text == *topic).count();
-        let name = options.fixed_id().map_or_else(|| format!("{component} {twins} {topic}"), str::to_owned);
-        all.push(Self { options, filters: vec![filter], component: component.to_owned(), index, name });
+        // A clean connection must not discard the session that the trigger had before.
+        let prefix = if is_clean { "clean " } else { "" };
+        let name = options.fixed_id().map_or_else(|| format!("{prefix}{component} {twins} {topic}"), str::to_owned);
+        all.push(Self { options, filters: vec![filter], component: component.to_owned(), index, name, sharing });
         Ok(all.len() - 1)
     }
 
+    fn is_leased(&self) -> bool {
+        self.options.session_seconds > 0 || self.sharing != Sharing::SessionPerReplica
+    }
+
     pub fn into_subscriptions(all: Vec<Self>, replica: &Replica, context: &ContainerContext<'_>) -> Vec<Subscription> {
-        let has_slots =
-            |triggers: &&Self| triggers.options.session_seconds > 0 && triggers.options.fixed_id().is_none();
+        let has_slots = |triggers: &&Self| triggers.is_leased() && triggers.options.fixed_id().is_none();
         let siblings: Vec<_> = all.iter().filter(has_slots).map(|triggers| triggers.name.clone()).collect();
 
-        let subscription = |Self { options, filters, component, index, name }: Self| {
+        let subscription = |triggers: Self| {
+            let is_leased = triggers.is_leased();
+            let Self { options, filters, component, index, name, sharing } = triggers;
             let first = &filters[0];
             let pod = format!("{}/{}/{}", context.namespace, context.pod_name, replica.container);
             let session = Session {
@@ -121,10 +150,11 @@ impl Triggers {
                 // Earlier releases used this ID for every session, so an upgrade finds their queues.
                 provisional_id: client_id(&format!("{pod}/{index} {}", first.text)),
                 group: (filters.len() == 1 && first.is_shared()).then_some(first.text.as_str()),
+                sharing,
             };
             Subscription {
                 sessions: Sessions::new(context, settings),
-                is_leased: options.session_seconds > 0 || options.fixed_id().is_some(),
+                is_leased,
                 uplink: Uplink::register(context.scratch_dir, &options),
                 options,
                 filters,
@@ -140,10 +170,11 @@ impl Subscription {
     /// `inboxes` has one entry for each trigger.
     pub async fn run(&self, inboxes: &[Inbox]) -> Result<(), BrokerError> {
         let Inbox { stop, observer, .. } = &inboxes[0];
-        while let Some(own) = stop.run_until_cancelled(self.acquire(&inboxes[0])).await {
+        while let Some(own) = stop.run_until_cancelled(self.acquire(inboxes)).await.transpose()? {
             let ledger = self.ledger(&own.client_id);
             let started_at = Instant::now();
             let Err(error) = self.serve(&own, &ledger, inboxes).await else { continue };
+            let is_evicted = !own.is_confirmed && error.is_takeover() && started_at.elapsed() < CONTESTED_WITHIN;
 
             // A broker closes a connection when another has the same client ID, and then sends that one the waiting messages.
             ledger.set_ownership(Ownership::InDoubt);
@@ -158,7 +189,6 @@ impl Subscription {
                 }
             }
 
-            let is_evicted = !own.is_confirmed && error.is_takeover() && started_at.elapsed() < CONTESTED_WITHIN;
             let evictions = if is_evicted { self.evictions.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
             self.evictions.store(evictions, Ordering::Relaxed);
             let is_revoked = observer.has_successor() || evictions >= EVICTIONS_MAX;
@@ -179,31 +209,46 @@ impl Subscription {
     }
 
     /// Waits until this replica has a session.
-    async fn acquire(&self, inbox: &Inbox) -> Assignment {
+    async fn acquire(&self, inboxes: &[Inbox]) -> Result<Assignment, BrokerError> {
+        let sessions = &self.sessions;
         if !self.is_leased {
-            let client_id = self.sessions.ids.provisional.clone();
-            return Assignment { client_id, slot: 0, stale_filters: Vec::new(), is_confirmed: true };
+            let client_id = sessions.ids.provisional.clone();
+            return Ok(Assignment { client_id, slot: 0, stale_filters: Vec::new(), is_confirmed: true });
         }
 
         let is_contested = self.evictions.load(Ordering::Relaxed) >= EVICTIONS_MAX;
-        let mut yield_until = Instant::now() + if is_contested { YIELD_DURATION } else { Duration::ZERO };
-        let mut is_reported = false;
-        let watch = &self.sessions.leases.watch;
-        loop {
-            let changed = watch.changed();
-            match self.sessions.acquire().await {
-                Acquired::Session(own) if own.is_confirmed || Instant::now() >= yield_until => return own,
-                Acquired::Session(_) => watch.invalidate_at(yield_until),
-                Acquired::StandBy { is_covered } => {
-                    // If the store becomes unavailable, the holder probably still has the connection.
-                    yield_until = Instant::now() + YIELD_DURATION;
-                    if is_covered && !std::mem::replace(&mut is_reported, true) {
-                        inbox.observer.standing_by();
-                    }
-                }
+        match sessions.acquire().await {
+            Acquired::Session(own) if own.is_confirmed || !is_contested => return Ok(own),
+            // Boxed, because the only replica of a workload would hold its memory too.
+            Acquired::StandBy { .. } if sessions.sharing == Sharing::Handover => {
+                Box::pin(self.check(&inboxes[0])).await?
             }
-            changed.await;
+            Acquired::Session(_) | Acquired::StandBy { .. } => {}
         }
+
+        // The Pod may have sessions from an earlier revision, which no other replica can see.
+        let recover = async {
+            Box::pin(Recovery::new(sessions, &self.options, &self.filters, inboxes, None).run()).await;
+            pending().await
+        };
+        let yield_until = is_contested.then(|| Instant::now() + YIELD_DURATION);
+        tokio::select! {
+            own = sessions.stand_by(&*inboxes[0].observer, yield_until) => Ok(own),
+            never = recover, if sessions.is_exclusive() => never,
+        }
+    }
+
+    /// Subscribes in a clean session and discards its messages, so that a revision which the broker rejects does not become ready.
+    async fn check(&self, inbox: &Inbox) -> Result<(), BrokerError> {
+        let client_id = client_id(&uuid::Uuid::new_v4().to_string());
+        let client =
+            Client::connect(&*inbox.host, &Options { client_id, session_seconds: 0, ..self.options.clone() }).await?;
+
+        let sink = [Inbox::new(inbox.host.clone(), inbox.observer.clone(), inbox.stop.clone()).0];
+        let ledger = Ledger::new();
+        let connection = Connection::new(&client, &self.filters, &sink, &ledger);
+        let subscribe = async { connection.subscribe().await.map(|_| Ending::Emptied) };
+        connection.run(client.socket, subscribe).await.map(drop)
     }
 
     /// Returns the ledger of a session, and revokes that of any other.
@@ -258,17 +303,8 @@ impl Subscription {
     ) -> Result<Ending, BrokerError> {
         let Inbox { stop, observer, .. } = &inboxes[0];
         let receive = async {
-            // The SUBACK follows a resumed session's backlog, which can take minutes. Those messages prove the
-            // subscription, unless they may be those of another filter.
-            let report_backlog = async {
-                connection.backlogged().await;
-                self.sessions.has_subscribed.store(true, Ordering::Relaxed);
-                observer.subscribed();
-                pending::<Infallible>().await
-            };
             let limits = tokio::select! {
-                never = self.sessions.hold(own, false, RENEW_INTERVAL), if self.is_leased => match never {},
-                never = report_backlog, if self.filters.len() == 1 && own.stale_filters.is_empty() => match never {},
+                never = self.hold_until_suback(connection, own) => match never {},
                 limits = connection.subscribe() => limits?,
             };
             self.sessions.has_subscribed.store(true, Ordering::Relaxed);
@@ -294,9 +330,27 @@ impl Subscription {
         }
 
         ledger.set_ownership(Ownership::Revoked);
+        // The release follows the disconnect, or a standby would receive the messages whose handlers are running.
+        if self.sessions.is_exclusive() {
+            return Ok(connection.leave().await);
+        }
         // The release comes first, so that a replacement which starts now finds the session free.
         let (ending, ()) = tokio::join!(connection.leave(), self.release(!is_last));
         Ok(ending)
+    }
+
+    /// The SUBACK follows a resumed session's backlog, which can take minutes. Those messages prove the subscription, unless they may
+    /// be those of another filter.
+    async fn hold_until_suback(&self, connection: &Connection<'_>, own: &Assignment) -> Infallible {
+        tokio::select! {
+            never = self.sessions.hold(own, false, RENEW_INTERVAL), if self.is_leased => match never {},
+            () = connection.backlogged(), if self.filters.len() == 1 && own.stale_filters.is_empty() => {}
+            else => pending().await,
+        }
+
+        self.sessions.has_subscribed.store(true, Ordering::Relaxed);
+        connection.inboxes[0].observer.subscribed();
+        if self.is_leased { self.sessions.hold(own, true, Duration::ZERO).await } else { pending().await }
     }
 
     /// Holds the lease, and ends the subscriptions of an earlier revision once their queue has been handled.

@@ -24,7 +24,7 @@ use super::{
     subscription::Subscription,
 };
 use crate::{
-    broker::{BrokerError, Inbox, Message, Observer, Replica},
+    broker::{BrokerError, Inbox, Message, Observer, tests::replica},
     testing::TestContainer,
 };
 
@@ -105,15 +105,8 @@ async fn instances_with_one_client_id_do_not_evict_each_other() {
 fn subscription(container: &TestContainer, address: &str) -> Subscription {
     let source: MqttSource = serde_json::from_value(serde_json::json!({"address": address, "topic": "in"})).unwrap();
     let mut triggers = Vec::new();
-    Triggers::add(&mut triggers, &source, "", 0).unwrap();
-    let replica = Replica {
-        workload: "app".into(),
-        container: "app".into(),
-        revision: String::new(),
-        node: None,
-        stable_name: None,
-        clock: Arc::new(component_base::SystemClock),
-    };
+    let replica = replica();
+    Triggers::add(&mut triggers, &source, "", 0, &replica).unwrap();
     Triggers::into_subscriptions(triggers, &replica, &container.context()).remove(0)
 }
 

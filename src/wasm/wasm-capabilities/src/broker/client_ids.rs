@@ -12,8 +12,8 @@ use std::{fs, path::PathBuf};
 use fs_utils::{files, state_files};
 use parking_lot::Mutex;
 use runtime_ipc::restricted::mqtt_dir;
+use sha2::{Digest, Sha256};
 
-use super::client_id;
 use crate::{
     ContainerContext,
     keyvalue::{Backend, BackendError},
@@ -102,4 +102,9 @@ impl ClientIds {
         };
         let _ = tokio::task::spawn_blocking(write).await;
     }
+}
+
+/// Derives an ID from `name`. Every broker accepts 23 letters and digits.
+pub(super) fn client_id(name: &str) -> String {
+    format!("coracle{}", hex::encode(&Sha256::digest(name)[..8]))
 }

@@ -24,15 +24,17 @@ use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
+    Observer, Replica,
     client_ids::ClientIds,
-    slots::{self, Candidate, Session},
+    slots::{self, Candidate, Session, Sharing},
 };
 use crate::{
     ContainerContext,
-    broker::Replica,
     keyvalue::{Backend, BackendError, Holder, Lease, Leases, RELEASE_TIMEOUT, RENEW_INTERVAL},
 };
 
+/// How long the store is unavailable before a replica uses another's session. It covers a failover and a restart of the server.
+pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(15);
 /// How long a replica that knows its client ID waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,6 +50,7 @@ pub(super) struct Settings<'a> {
     pub provisional_id: String,
     /// The filter, if it is that of a shared subscription.
     pub group: Option<&'a str>,
+    pub sharing: Sharing,
 }
 
 pub(super) struct Sessions {
@@ -60,6 +63,7 @@ pub(super) struct Sessions {
     pub group_store: Option<String>,
     pub template: Session,
     pub siblings: Vec<String>,
+    pub sharing: Sharing,
     /// The names of the container's sessions when this replica first listed them.
     pub inherited: OnceLock<BTreeSet<String>>,
     pub has_subscribed: AtomicBool,
@@ -88,24 +92,35 @@ pub(super) enum Acquired {
 
 impl Sessions {
     pub fn new(context: &ContainerContext<'_>, settings: Settings<'_>) -> Self {
-        let Settings { replica, session, siblings, fixed_id, provisional_id, group } = settings;
-        let workload_store = store_name("sessions", &[&replica.workload, &replica.consumer()]);
+        let Settings { replica, session, siblings, fixed_id, provisional_id, group, sharing } = settings;
+        let store_of = |replica: &Replica| store_name("sessions", &[&replica.workload, &replica.consumer()]);
+        let workload_store = store_of(replica);
+        // Each Pod of a StatefulSet has its own store. A session that they take in turn is that of the first Pod.
+        let owner = match sharing {
+            Sharing::SessionPerReplica => workload_store.clone(),
+            Sharing::Takeover | Sharing::Handover => store_of(&replica.first()),
+        };
         // The Pods of a DaemonSet may each have their own broker, at one address.
         let node = replica.node.as_deref().unwrap_or_default();
         let holder = format!("{}/{}/{}", context.pod_name, replica.container, session.name);
         Self {
             leases: Leases::new(context, holder, &replica.container, replica.clock.clone()),
-            ids: ClientIds::new(context, format!("{workload_store} {}", session.name), fixed_id, provisional_id),
-            store: fixed_id
-                .map_or_else(|| workload_store.clone(), |id| store_name("sessions", &[&session.broker, id, node])),
+            ids: ClientIds::new(context, format!("{owner} {}", session.name), fixed_id, provisional_id),
+            store: fixed_id.map_or(owner, |id| store_name("sessions", &[&session.broker, id, node])),
             workload_store,
             group_store: group.map(|filter| store_name("groups", &[&session.broker, filter])),
             template: session,
             siblings,
+            sharing,
             inherited: OnceLock::new(),
             has_subscribed: AtomicBool::new(false),
             evicted_offline_at: Mutex::default(),
         }
+    }
+
+    /// Whether session 0 is the only one.
+    pub fn is_exclusive(&self) -> bool {
+        self.sharing != Sharing::SessionPerReplica
     }
 
     /// Chooses a session. This also works without the store.
@@ -117,9 +132,36 @@ impl Sessions {
             return acquired;
         }
 
-        let slot = self.ids.recorded_slot(&self.leases.holder);
+        let slot = if self.is_exclusive() { 0 } else { self.ids.recorded_slot(&self.leases.holder) };
         let client_id = self.ids.of_slot(slot).unwrap_or_else(|| self.ids.provisional.clone());
         Acquired::Session(Assignment { client_id, slot, stale_filters: Vec::new(), is_confirmed: false })
+    }
+
+    /// Waits until this replica has a session. Without the store, it takes one at `yield_until`, or else after [`OUTAGE_DELAY`],
+    /// because the holder may be dead.
+    pub async fn stand_by(&self, observer: &dyn Observer, mut yield_until: Option<Instant>) -> Assignment {
+        let mut is_reported = false;
+        loop {
+            let changed = self.leases.watch.changed();
+            let started_at = Instant::now();
+            match self.acquire().await {
+                Acquired::Session(own) => {
+                    let deadline = *yield_until.get_or_insert(started_at + OUTAGE_DELAY);
+                    if own.is_confirmed || Instant::now() >= deadline {
+                        return own;
+                    }
+                    self.leases.watch.invalidate_at(deadline);
+                }
+                Acquired::StandBy { is_covered } => {
+                    yield_until = None;
+                    if is_covered && !std::mem::replace(&mut is_reported, true) {
+                        self.has_subscribed.store(true, Ordering::Relaxed);
+                        observer.standing_by();
+                    }
+                }
+            }
+            changed.await;
+        }
     }
 
     /// Sets the session that [`Self::acquire`] returns without the store.
@@ -139,10 +181,12 @@ impl Sessions {
             }
 
             leases.retain(|lease| Some(&lease.key) == self.ids.of_slot(lease.data.slot).as_ref());
+            leases.retain(|lease| lease.data.slot == 0 || !self.is_exclusive());
             let candidate = Candidate {
                 revision: &self.template.revision,
+                broker: &self.template.broker,
                 has_subscribed: self.has_subscribed.load(Ordering::Relaxed),
-                is_exclusive: self.ids.fixed.is_some(),
+                sharing: self.sharing,
             };
             let choice = slots::choose(candidate, &leases).and_then(|slot| Some((slot, self.ids.of_slot(slot)?)));
             let Some((slot, client_id)) = choice else {
@@ -170,6 +214,17 @@ impl Sessions {
         matches!(lease, Ok(Ok(lease)) if lease.holder == Holder::Other)
     }
 
+    /// Waits until another replica has acquired the session.
+    pub async fn taken(&self, own: &Assignment) {
+        loop {
+            let changed = self.leases.watch.changed();
+            if self.is_taken(own).await {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// Holds the lease on a session to which this replica is connected, starting after `delay`.
     pub async fn hold(&self, own: &Assignment, is_subscribed: bool, delay: Duration) -> Infallible {
         sleep(delay).await;
@@ -177,7 +232,7 @@ impl Sessions {
         loop {
             let changed = self.leases.watch.changed();
             if let Err(error) = self.renew(own, is_subscribed, &mut reclaim_at).await {
-                tracing::debug!(%error, "failed to renew the lease on an MQTT session");
+                tracing::debug!(%error, "failed to renew the lease on a session");
             }
             changed.await;
         }

@@ -1,9 +1,10 @@
 //! The rules by which replicas choose among their workload's sessions.
 //!
-//! A subscription has numbered sessions, one for each replica. Session 0 outlasts its replica, so it collects messages
-//! while no Pod runs. Any other is emptied and deleted: on a plain topic by its replica when that stops, and otherwise by another.
+//! Most subscriptions have only session 0, and all replicas but its holder stand by. It outlasts its replica, so it collects messages
+//! while no Pod runs. A shared subscription, or one that every replica is to receive, has a numbered session for each replica. Those
+//! above 0 are emptied and deleted: on a plain topic by their replica when that stops, and otherwise by another.
 //!
-//! A Pod of a new revision takes the session of an old one, which then stands by. So a rolling update neither leaves a gap nor receives
+//! A Pod of a new revision gets the session of an old one, as [`Sharing`] describes. So a rolling update neither leaves a gap nor receives
 //! each message twice. The old Pod keeps its connection until the broker closes it, so a revision that cannot connect disturbs nothing.
 
 use serde::{Deserialize, Serialize};
@@ -29,14 +30,27 @@ pub(super) struct Session {
     pub is_subscribed: bool,
 }
 
+/// How the replicas divide a subscription.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sharing {
+    /// Each has a session, which a Pod of a new revision takes when it starts.
+    SessionPerReplica,
+    /// There is only session 0, which a Pod of a new revision takes when it starts. That leaves no gap, but the broker repeats
+    /// the messages whose handlers are running.
+    Takeover,
+    /// There is only session 0, which a subscribed holder keeps until it stops. That repeats nothing, but leaves a gap for which
+    /// the broker must queue.
+    Handover,
+}
+
 /// A replica that needs a session.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate<'a> {
     pub revision: &'a str,
-    /// Whether it has had a session before. It then takes none from another Pod, so that two revisions do not alternate.
+    pub broker: &'a str,
+    /// Whether it has had a session, or stood by for one. It then takes none from another Pod, so that two revisions do not alternate.
     pub has_subscribed: bool,
-    /// Whether the user has set the client ID, so that session 0 is the only one.
-    pub is_exclusive: bool,
+    pub sharing: Sharing,
 }
 
 /// Returns the slot that `candidate` is to use, or `None` if it stands by. `leases` are those of one subscription.
@@ -55,9 +69,12 @@ pub(super) fn choose(candidate: Candidate<'_>, leases: &[Lease<Session>]) -> Opt
         return available;
     }
 
-    match lowest(&|lease| lease.data.revision != candidate.revision) {
+    let is_kept = |session: &Session| {
+        candidate.sharing == Sharing::Handover && session.is_subscribed && session.broker == candidate.broker
+    };
+    match lowest(&|lease| lease.data.revision != candidate.revision && !is_kept(&lease.data)) {
         Some(slot) => (!candidate.has_subscribed).then_some(slot),
-        None => unused.filter(|_| !candidate.is_exclusive),
+        None => unused.filter(|_| candidate.sharing == Sharing::SessionPerReplica),
     }
 }
 
@@ -65,9 +82,10 @@ pub(super) fn choose(candidate: Candidate<'_>, leases: &[Lease<Session>]) -> Opt
 mod tests {
     use super::*;
 
-    const STARTING: Candidate<'_> = Candidate { revision: "new", has_subscribed: false, is_exclusive: false };
+    const STARTING: Candidate<'_> =
+        Candidate { revision: "new", broker: "", has_subscribed: false, sharing: Sharing::SessionPerReplica };
     const DISPLACED: Candidate<'_> = Candidate { has_subscribed: true, ..STARTING };
-    const EXCLUSIVE: Candidate<'_> = Candidate { is_exclusive: true, ..STARTING };
+    const EXCLUSIVE: Candidate<'_> = Candidate { sharing: Sharing::Takeover, ..STARTING };
 
     fn choice(candidate: Candidate<'_>, sessions: &[(u16, Holder, &str)]) -> Option<u16> {
         let lease = |&(slot, holder, revision): &(u16, Holder, &str)| {
@@ -99,6 +117,21 @@ mod tests {
     fn fixed_client_id_has_one_session() {
         assert_eq!(choice(EXCLUSIVE, &[(0, Holder::Other, "new")]), None);
         assert_eq!(choice(EXCLUSIVE, &[(0, Holder::Other, "old")]), Some(0));
+    }
+
+    #[test]
+    fn session_is_handed_over_only_if_its_holder_is_subscribed_on_the_same_broker() {
+        let choice = |broker: &str, is_subscribed| {
+            let session =
+                Session { revision: "old".into(), broker: broker.into(), is_subscribed, ..Session::default() };
+            let mut lease = Lease::absent("", "", session);
+            lease.holder = Holder::Other;
+            choose(Candidate { sharing: Sharing::Handover, ..STARTING }, &[lease])
+        };
+
+        assert_eq!(choice("", true), None);
+        assert_eq!(choice("", false), Some(0));
+        assert_eq!(choice("another", true), Some(0));
     }
 
     #[test]
