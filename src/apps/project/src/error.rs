@@ -77,10 +77,16 @@ pub enum Error {
     #[error("{path} has no environment {name:?}; it defines {}", if .known.is_empty() { "none".to_owned() } else { .known.join(", ") })]
     UnknownEnvironment { path: PathBuf, name: String, known: Vec<String> },
     #[error(
-        "environment {environment} would inherit `{key}`, and so change another app's data; set that key in \
-         [environments.{environment}] of {FILE_NAME}, to a location of its own or, to share the data, to the same one"
+        "environment {environment} would inherit `{}`, and so use another app's messages or data; set each again in \
+         [environments.{environment}] of {FILE_NAME}, to a value of its own or, to share, to the same one",
+        .keys.join("`, `")
     )]
-    InheritedData { environment: String, key: String },
+    InheritedData { environment: String, keys: Vec<String> },
+    #[error(
+        "environment {environment} would inherit a trigger of the Spin component {component}, and so use another app's messages; \
+         take the trigger's topic or server from a variable, and set that in [environments.{environment}.variables] of {FILE_NAME}"
+    )]
+    InheritedSpinTrigger { environment: String, component: String },
 
     // Its options.
     /// An option needs another option, or another kind of app. The text names both.

@@ -158,14 +158,11 @@ impl Plan {
     fn from_file(given: &Overrides, mut file: ProjectFile, entry: Option<&Path>) -> Result<Self, Error> {
         let generated = file.add_generated()?;
         let name = given.name.clone().map_or_else(|| file.app_name(), Ok)?;
-        file.check_inherited_data(|key| match key {
-            file::RUNTIME_CONFIG => !given.workload.mounts.has_runtime_config_flag(),
-            annotation => given.workload.annotation(annotation).is_none(),
-        })?;
-
         let mut options = given.workload.with_project_file(&file, &name)?;
 
         let project = Project::configured(&file, entry.unwrap_or(file.dir()), options.assets.is_some())?;
+        file.check_inherited_data(&project, &given.workload)?;
+
         let adapter = match project.innermost() {
             Project::Adapted { adapter, .. } => Some(*adapter),
             _ => None,

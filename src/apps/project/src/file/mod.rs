@@ -1,5 +1,6 @@
 //! Reads `coracle.toml`, the shorthand for an app's objects. The cluster never sees the file.
 
+mod address;
 mod inherited_data;
 #[expect(missing_docs, reason = "docs/reference/project-file.md describes the keys")]
 pub mod settings;
@@ -16,7 +17,6 @@ use component_base::errors::printable;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-pub use self::inherited_data::RUNTIME_CONFIG;
 use self::{
     inherited_data::Environment,
     settings::{Build, BuildTarget, FilePath, Settings},

@@ -49,7 +49,7 @@ pub async fn find(client: &Client, selection: &Selection<'_>) -> Result<String, 
 /// Follows the project file of an app that is not deployed, as for an import before the first deployment.
 fn planned(app: &str, environment: Option<&str>) -> Result<String, ClientError> {
     let Some(file) = ProjectFile::of_app(app, environment)? else { return Ok(app.to_owned()) };
-    file.check_inherited_data(|key| key == SQLITE.key)?;
+    file.check_inherited_database()?;
 
     match Placement::parse(file.settings.annotation(SQLITE.key)) {
         Placement::Replicated(owner) => Ok(owner.unwrap_or(app).to_owned()),
