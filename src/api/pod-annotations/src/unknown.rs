@@ -13,13 +13,17 @@ const INTERNAL: &[&str] = &[
     "daemon-node",
     "images",
     "key-value-default",
+    "linked-files",
+    "namespace-uid",
     "prune",
     "release-command",
     "runtime-config-version",
     "source",
     "sqlite-app",
+    "temporary-files",
     "wasm-worker",
     "workload",
+    "written-files",
 ];
 
 /// Returns the message of a Warning Event, if any key is unknown.

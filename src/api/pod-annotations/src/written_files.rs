@@ -1,5 +1,9 @@
-//! The names with which nodes keep the files that an app writes outside its volumes. See [`crate::WRITTEN_FILES`].
+//! The names with which nodes keep the files that an app writes outside its volumes.
 
+/// The Pod annotation with the name of the app, and of its container, whose files are kept.
+pub const WRITTEN_FILES: &str = "coracle.dev/written-files";
+/// The Pod annotation with the app's own temporary files. It has the syntax of a `.gitignore` in the container's root.
+pub const TEMPORARY_FILES: &str = "coracle.dev/temporary-files";
 /// The Pod annotation with the UID of its Namespace, which admission adds. A later Namespace with the same name must not get the files.
 pub const NAMESPACE_UID: &str = "coracle.dev/namespace-uid";
 /// The mount path of the volume that holds the container's writable layer.
@@ -11,5 +15,5 @@ pub const SUBRESOURCE: &str = "files";
 pub const KUBELET_PATH: &str = "/writtenFiles";
 /// The query parameter that selects one Pod's layer.
 pub const POD_PARAMETER: &str = "pod";
-/// The query parameter with the value of [`crate::TEMPORARY_FILES`].
+/// The query parameter with the value of [`TEMPORARY_FILES`].
 pub const TEMPORARY_PARAMETER: &str = "temporary";

@@ -30,6 +30,7 @@ pub mod service_env;
 pub mod storage_limits;
 pub mod transport;
 pub mod watchdog;
+pub mod written_files;
 
 pub use config::{NetworkPlugins, RuntimeConfig};
 

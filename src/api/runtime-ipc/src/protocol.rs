@@ -57,6 +57,8 @@ pub enum Method {
     Revoke = 9,
     /// [`Handoff`].
     Handoff = 10,
+    /// [`WrittenFiles`](crate::written_files::WrittenFiles).
+    WrittenFiles = 11,
 }
 
 /// The error that a server returns instead of a response.

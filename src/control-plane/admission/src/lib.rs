@@ -31,6 +31,7 @@ mod storage;
 mod tests;
 mod version_skew;
 mod wasm_isolation;
+mod written_files;
 
 use std::sync::Arc;
 
@@ -151,6 +152,7 @@ impl Chain {
         storage::admit(request, &*self.reader);
         runtime_class::admit(request, &pods, &*self.reader)?;
         wasm_isolation::admit(request, &*self.reader);
+        written_files::admit(request, &*self.reader);
         ingress_class::admit(request, &*self.reader);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Queries the kubelets for the metrics APIs.
+//! Queries the kubelets for the metrics APIs, and for the files that apps have written.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -23,6 +23,13 @@ pub struct ScrapeError {
     source: QueryError,
 }
 
+impl ScrapeError {
+    /// Whether the kubelet lacks the route.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self.source, QueryError::Status { code: StatusCode::NOT_FOUND, .. })
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 enum QueryError {
     #[error(transparent)]
@@ -39,18 +46,26 @@ enum QueryError {
 
 /// Sends a GET for each node and path, and returns the results in the same order.
 pub async fn scrape<T: DeserializeOwned>(core: &Core, requests: Vec<(String, String)>) -> Vec<Result<T, ScrapeError>> {
-    let scrapes = requests.into_iter().map(|(node, path)| async move {
-        let result = tokio::time::timeout(SCRAPE_TIMEOUT, get(core, &node, &path)).await;
-        let body = result.unwrap_or(Err(QueryError::Timeout));
-        let stats = body.and_then(|body| serde_json::from_slice(&body).map_err(QueryError::Json));
+    let results = send_all(core, &Method::GET, requests).await;
+    for error in results.iter().filter_map(|result| result.as_ref().err()) {
+        tracing::warn!(%error, "metrics are incomplete");
+    }
+    results
+}
 
-        let stats = stats.map_err(|source| ScrapeError { node, source });
-        if let Err(error) = &stats {
-            tracing::warn!(%error, "metrics are incomplete");
-        }
-        stats
+/// Like [`scrape`], with any method. It logs nothing.
+pub async fn send_all<T: DeserializeOwned>(
+    core: &Core,
+    method: &Method,
+    requests: Vec<(String, String)>,
+) -> Vec<Result<T, ScrapeError>> {
+    let responses = requests.into_iter().map(|(node, path)| async move {
+        let result = tokio::time::timeout(SCRAPE_TIMEOUT, send(core, method.clone(), &node, &path)).await;
+        let body = result.unwrap_or(Err(QueryError::Timeout));
+        let response = body.and_then(|body| serde_json::from_slice(&body).map_err(QueryError::Json));
+        response.map_err(|source| ScrapeError { node, source })
     });
-    stream::iter(scrapes).buffered(SCRAPE_CONCURRENCY).collect().await
+    stream::iter(responses).buffered(SCRAPE_CONCURRENCY).collect().await
 }
 
 /// Returns `path`, limited to the Pods with these UIDs unless they are too many. Other kubelets ignore the limit.
@@ -75,9 +90,9 @@ pub fn decode<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
     serde_json::from_slice(entry.encoded.stored()).ok()
 }
 
-async fn get(core: &Core, node: &str, path: &str) -> Result<bytes::Bytes, QueryError> {
+async fn send(core: &Core, method: Method, node: &str, path: &str) -> Result<bytes::Bytes, QueryError> {
     let location = subresources::locate(core, node)?;
-    let request = subresources::request(Method::GET, path)?;
+    let request = subresources::request(method, path)?;
     let response = core.kubelets.send(&location, request).await?;
 
     let code = response.status();

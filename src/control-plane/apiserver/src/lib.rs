@@ -58,6 +58,7 @@ pub mod subresources;
 mod tunnel_endpoint;
 pub mod version;
 mod webhooks;
+mod written_files;
 
 pub use self::{
     core::Config,

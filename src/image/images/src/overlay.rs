@@ -18,16 +18,36 @@ use nix::{
 };
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxAttributes, StatxFlags};
 
+/// Whether an upper directory outlives its mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Durability {
+    /// `fsync` has no effect.
+    Volatile,
+    /// It survives a power loss, and can be mounted above other layers later.
+    Durable,
+}
+
 /// Mounts an overlay of `layers` (lowest first) at `target`, with the given upper and work directories.
 ///
 /// Directories are passed as `/proc/self/fd` paths, so long paths do not limit the number of layers and separators in a
 /// path need no escaping.
-pub fn mount_overlay(layers: &[&Path], [upper, work]: [&Path; 2], target: &Path) -> io::Result<()> {
+pub fn mount_overlay(
+    layers: &[&Path],
+    [upper, work]: [&Path; 2],
+    durability: Durability,
+    target: &Path,
+) -> io::Result<()> {
     let lower = open_all(layers)?;
     let upper = open(upper)?;
     let work = open(work)?;
     // `index=off` allows remounting the upper directory while a lazily unmounted overlay is still in use.
     let options = format!("{},index=off,upperdir={},workdir={}", lowerdir(&lower), fd_path(&upper), fd_path(&work));
+    if durability == Durability::Durable {
+        // These features would make the upper directory refer to the content of the layers.
+        let options = format!("{options},metacopy=off,redirect_dir=off");
+        return mount_private(target, MsFlags::empty(), &options).map_err(explain_mount_error);
+    }
+
     // `volatile`: a container's files need not survive a reboot, and syncing them would stall other users of the disk.
     match mount_private(target, MsFlags::empty(), &format!("{options},volatile")) {
         // `volatile` requires Linux 5.10.

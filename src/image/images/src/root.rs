@@ -10,7 +10,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, DirBuilder, Permissions},
+    fs::{self, Permissions},
     io,
     os::{
         fd::BorrowedFd,
@@ -28,16 +28,18 @@ use fs_utils::{
 };
 use nix::{
     errno::Errno,
-    mount::{MntFlags, umount2},
+    mount::{MntFlags, MsFlags, mount, umount2},
 };
 use oci::Digest;
 use rustix::fs::OFlags;
 
 use crate::{
     ImageError, LinuxImage, Store,
-    overlay::{is_mounted, mount_idmapped, mount_overlay, mount_read_only},
+    overlay::{Durability, is_mounted, mount_idmapped, mount_overlay, mount_read_only},
 };
 
+/// The mount point in a container's directory.
+const ROOTFS: &str = "rootfs";
 /// The file in a container's directory that lists its layers.
 const LAYER_LIST: &str = "layers";
 /// `PATH_MAX`.
@@ -72,7 +74,7 @@ impl Store {
         dir: &Path,
         owners: Option<IdMapping<'_>>,
     ) -> Result<PathBuf, ImageError> {
-        let [path, upper, work] = ["rootfs", "upper", "work"].map(|name| dir.join(name));
+        let [path, upper, work] = [ROOTFS, "upper", "work"].map(|name| dir.join(name));
         if is_mounted(&path).map_err(ImageError::io("stat", &path))? {
             return Ok(path);
         }
@@ -81,14 +83,65 @@ impl Store {
         // A `volatile` mount leaves a marker in the work directory that blocks the next mount.
         ignore_not_found(fs::remove_dir_all(&work)).map_err(ImageError::io("remove", &work))?;
 
-        let create_dir =
-            |path: &Path| DirBuilder::new().recursive(true).create(path).map_err(ImageError::io("create", path));
-        [dir, &path, &upper, &work].into_iter().try_for_each(create_dir)?;
+        [&upper, &work].into_iter().try_for_each(|path| create_dir(path))?;
+        self.mount_layers(image, dir, [&upper, &work], Durability::Volatile, owners)
+    }
+
+    /// Like [`Self::mount_root`], with a writable layer that outlives the container. Its `upper` and `work` directories must exist, and no
+    /// other mount may use them.
+    ///
+    /// # Errors
+    /// Fails if a layer is missing or the mount fails.
+    pub fn mount_durable_root(
+        &self,
+        image: &LinuxImage,
+        dir: &Path,
+        [upper, work]: [&Path; 2],
+        owners: Option<IdMapping<'_>>,
+    ) -> Result<PathBuf, ImageError> {
+        self.mount_layers(image, dir, [upper, work], Durability::Durable, owners)
+    }
+
+    /// Like [`Self::mount_root`], with the root file system that the container in `other_dir` has mounted from the same image.
+    ///
+    /// Two overlays with one upper directory would not see each other's file locks.
+    ///
+    /// # Errors
+    /// Fails if the other container has released its root.
+    pub fn share_root(&self, image: &LinuxImage, dir: &Path, other_dir: &Path) -> Result<PathBuf, ImageError> {
+        let path = dir.join(ROOTFS);
+        create_dir(&path)?;
+        self.retain_layers(image, dir)?;
+
+        let bind = || {
+            mount(Some(&other_dir.join(ROOTFS)), &path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+            if is_mounted(&path)? { Ok(()) } else { Err(io::Error::other("the other container has exited")) }
+        };
+        bind().map_err(ImageError::io("mount", &path))?;
+        Ok(path)
+    }
+
+    /// Returns the unpacked layers of a Linux image, lowest first. There are none if the image is missing.
+    pub fn layer_dirs(&self, reference: &str) -> Vec<PathBuf> {
+        let image = self.status(reference).and_then(|record| self.linux_image(&record));
+        image.map(|image| image.layers).unwrap_or_default()
+    }
+
+    fn mount_layers(
+        &self,
+        image: &LinuxImage,
+        dir: &Path,
+        [upper, work]: [&Path; 2],
+        durability: Durability,
+        owners: Option<IdMapping<'_>>,
+    ) -> Result<PathBuf, ImageError> {
+        let path = dir.join(ROOTFS);
+        create_dir(&path)?;
 
         // The container's `/` takes its mode from the upper directory.
-        fs::set_permissions(&upper, Permissions::from_mode(0o755)).map_err(ImageError::io("chmod", &upper))?;
+        fs::set_permissions(upper, Permissions::from_mode(0o755)).map_err(ImageError::io("chmod", upper))?;
         if let Some(IdMapping { root, .. }) = owners {
-            chown(&upper, Some(root), Some(root)).map_err(ImageError::io("chown", &upper))?;
+            chown(upper, Some(root), Some(root)).map_err(ImageError::io("chown", upper))?;
         }
 
         // Overlayfs requires at least one lower layer.
@@ -100,7 +153,7 @@ impl Store {
         };
 
         self.retain_layers(image, dir)?;
-        let mount = || mount_overlay(&layers, [&upper, &work], &path);
+        let mount = || mount_overlay(&layers, [upper, work], durability, &path);
         let mounted = owners.map_or_else(mount, |owners| mount_idmapped(&layers, owners.users, &path, mount));
         mounted.map_err(|error| {
             // Report the mount error, not a cleanup error.
@@ -133,7 +186,7 @@ impl Store {
             return if record.has_files { Ok(self.files_dir(&record.id)) } else { Err(no_files) };
         };
 
-        let path = dir.join("rootfs");
+        let path = dir.join(ROOTFS);
         let empty = self.config.root.join("empty");
         for path in [&path, &empty] {
             fs::create_dir_all(path).map_err(ImageError::io("create", path))?;
@@ -158,7 +211,7 @@ impl Store {
     /// # Errors
     /// Fails if the unmount fails.
     pub fn unmount_root(dir: &Path) -> Result<(), ImageError> {
-        let path = dir.join("rootfs");
+        let path = dir.join(ROOTFS);
         // Loop in case mounts are stacked.
         loop {
             let unmounted = match umount2(&path, MntFlags::UMOUNT_NOFOLLOW) {
@@ -201,6 +254,10 @@ impl Store {
         }
         self.roots.register(dir, &image.layers)
     }
+}
+
+fn create_dir(path: &Path) -> Result<(), ImageError> {
+    fs::create_dir_all(path).map_err(ImageError::io("create", path))
 }
 
 /// Returns the symlink that points to the layer list in `dir`. The list is untrusted, because the worker of a Wasm container can write

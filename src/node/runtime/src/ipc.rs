@@ -9,6 +9,7 @@ use runtime_ipc::{
     handoff, probe,
     protocol::{Fault, FaultCode, ImportImages, ImportedImage, ImportedImages, Ping},
     rpc::{self, Peer, Server},
+    written_files::WrittenFiles,
 };
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
@@ -33,6 +34,12 @@ pub fn bind(cri_socket: &Path, pods: &Arc<Pods>, imports: TaskTracker) -> Result
     server.handle(move |_: Ping| {
         pinged.ping();
         std::future::ready(Ok(()))
+    });
+
+    let owner = pods.clone();
+    server.handle(move |request: WrittenFiles| {
+        let pods = owner.clone();
+        async move { pods.written_files(request).await.map_err(|error| Fault::new(FaultCode::Failed, error)) }
     });
 
     let probed = pods.clone();

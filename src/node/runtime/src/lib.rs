@@ -40,6 +40,7 @@ mod tests;
 mod validation;
 mod worker;
 mod workload;
+mod writable_layers;
 
 pub use cni::plugins::Plugins;
 pub use handover::take_over;

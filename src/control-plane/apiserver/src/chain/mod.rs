@@ -319,7 +319,8 @@ pub fn attributes(info: &RequestInfo, user: &UserInfo) -> Attributes {
         api_group: info.group.clone(),
         api_version: info.version.clone(),
         resource: info.resource.clone(),
-        subresource: info.subresource.clone(),
+        // Whoever may deploy an app needs no further role for the guard of its files.
+        subresource: if crate::written_files::is_requested(info) { String::new() } else { info.subresource.clone() },
         name: info.name.clone(),
         namespace: info.namespace.clone(),
         field_selector: info.field_selector.clone(),

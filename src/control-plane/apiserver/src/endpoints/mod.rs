@@ -47,7 +47,7 @@ use crate::{
     registry::strategy,
     resource_metrics,
     resources::{Resource, Table},
-    respond, reviews, subresources,
+    respond, reviews, subresources, written_files,
 };
 
 /// An API error, sent to the client as a `Status`.
@@ -167,6 +167,9 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
 
     if !is_scope_valid(&resource, info) {
         return Err(Status::no_resource().into());
+    }
+    if written_files::is_requested(info) {
+        return Box::pin(written_files::handle(core, &context)).await;
     }
     if !info.subresource.is_empty() {
         return Box::pin(subresources::route(core, &context, &resource, request)).await;

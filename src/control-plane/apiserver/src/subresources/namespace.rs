@@ -1,6 +1,6 @@
 //! `namespaces/finalize`, through which the namespace controller releases an emptied Namespace.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::body::Body;
 use http::{Request, StatusCode};
@@ -11,6 +11,7 @@ use crate::{
     endpoints::{Context, Failure, HandlerResult, Renderer, UpdatedObject, body, options::WriteOptions, update_object},
     registry::meta,
     resources::Resource,
+    written_files,
 };
 
 /// Replaces `spec.finalizers`. The rest of the body is ignored, except for `resourceVersion`.
@@ -25,6 +26,7 @@ pub async fn finalize(
     let bytes = body::read(request).await?;
     let target = body::Target::for_resource(resource);
     let provided = body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
+    let emptied_uid = OnceLock::new();
     let transform = |namespace: &Value| -> Result<Value, Failure> {
         let mut namespace = namespace.clone();
         let version = meta::str_field(&provided, "resourceVersion").to_owned();
@@ -36,6 +38,9 @@ pub async fn finalize(
             if let Some(spec) = namespace.get_mut("spec").and_then(Value::as_object_mut) {
                 spec.remove("finalizers");
             }
+            if !meta::str_field(&namespace, "deletionTimestamp").is_empty() {
+                emptied_uid.get_or_init(|| meta::str_field(&namespace, "uid").to_owned());
+            }
         } else {
             namespace["spec"]["finalizers"] = finalizers;
         }
@@ -43,5 +48,8 @@ pub async fn finalize(
     };
     let updated =
         update_object(core, context, resource, Some("finalize"), UpdatedObject::Computed(&transform), &options).await?;
+    if let Some(uid) = emptied_uid.get().filter(|_| !options.dry_run) {
+        written_files::remove_namespace(core, &context.info.name, uid);
+    }
     updated.render(&renderer, StatusCode::OK)
 }

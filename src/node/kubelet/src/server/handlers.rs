@@ -28,7 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     access, health_metrics, local_volumes, node_logs, pod_filter::PodFilter, resource_metrics, runtime_metrics, stats,
-    streams, tls::Caller, traffic,
+    streams, tls::Caller, traffic, written_files,
 };
 use crate::{
     context::Context,
@@ -77,6 +77,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/run/{*rest}", any(run_not_implemented))
         .merge(local_volumes::routes())
         .merge(node_logs::routes())
+        .merge(written_files::routes())
         .layer(middleware::from_fn_with_state(api.clone(), access::check))
         // Health checks need no authentication, so they are added after the layer.
         .route("/healthz", get(healthz))

@@ -17,6 +17,7 @@ mod streams;
 mod summary;
 mod tls;
 mod traffic;
+mod written_files;
 
 use std::{convert::Infallible, future::pending, pin::pin, sync::Arc, time::Duration};
 

@@ -27,6 +27,7 @@ use super::{
     containers::{failed, running},
     network::{forward_localhost_port, user_range},
     reserved,
+    writable_layers::Assignment,
 };
 use crate::{
     cdi, deferred_files, nvidia,
@@ -104,6 +105,7 @@ impl Pods {
             }
         }
 
+        let layer = self.assign_layer(&sandbox, &mut config, &image).await.map_err(layer_status)?;
         let deferred = deferred_files::take(&mut config, sandbox.uid(), matches!(image, ResolvedImage::Linux(_)))?;
         if matches!(image, ResolvedImage::Linux(_)) && !self.linux_pod(&sandbox).limits_logs() {
             // Without the annotation, the kubelet rotates the log.
@@ -136,16 +138,26 @@ impl Pods {
         let pods = self.clone();
         let create = async move {
             let _image_guard = image_guard;
+            // The next container of the app must find this one in the table.
+            let layer = layer.map(Arc::new);
             let workload = match image {
                 ResolvedImage::Linux(image) => {
                     config.envs = with_service_env(std::mem::take(&mut config.envs), &service_env);
                     let pods = pods.clone();
                     let sandbox = sandbox.clone();
                     let id = id.clone();
+                    let layer = layer.clone();
                     blocking::run(move || {
                         forward_localhost_port(&sandbox, network.as_deref())?;
                         pods.mount_image_volumes(&sandbox, &id, &mut config, network.as_deref())?;
-                        pods.create_linux(&sandbox, &id, (config, &edits), &image, network, log_path)
+                        pods.create_linux(
+                            &sandbox,
+                            &id,
+                            (config, &edits),
+                            (&image, layer.as_deref()),
+                            network,
+                            log_path,
+                        )
                     })
                     .await
                 }
@@ -242,7 +254,7 @@ impl Pods {
         sandbox: &Sandbox,
         id: &str,
         (mut config, edits): (v1::ContainerConfig, &ContainerEdits),
-        image: &LinuxImage,
+        (image, layer): (&LinuxImage, Option<&Assignment>),
         network: Option<Arc<Namespace>>,
         log_path: Option<PathBuf>,
     ) -> Result<Workload, Status> {
@@ -252,6 +264,8 @@ impl Pods {
             pod.set_network(network.clone(), sandbox.record.ip);
         }
 
+        // The last mount is the layer, which becomes a part of the root.
+        config.mounts.pop_if(|_| layer.is_some());
         // Validate before mounting anything.
         pod.check(&config).map_err(linux_status)?;
         let log_limits = deferred_files::log_limits(&config.annotations)
@@ -259,10 +273,15 @@ impl Pods {
         let dir = self.records.container_dir(sandbox.id(), id);
         let user_namespace = open_user_namespace(&sandbox.record.config(), network.as_deref())?;
         let owners = user_namespace.as_ref().map(PodUserNamespace::id_mapping);
-        let root = self.images.mount_root(image, &dir, owners).map_err(image_status_error)?;
-
         let mounts: Vec<_> = config.mounts.iter().map(|mount| Path::new(&mount.container_path)).collect();
-        let volumes = self.images.anonymous_volumes(image, &root, &dir, &mounts).map_err(image_status_error)?;
+        let (root, volumes) = if let Some(layer) = layer {
+            // An anonymous volume would take files out of the layer.
+            (layer.mount(&self.images, image, &dir, &mounts, owners).map_err(layer_status)?, Vec::new())
+        } else {
+            let root = self.images.mount_root(image, &dir, owners).map_err(image_status_error)?;
+            let volumes = self.images.anonymous_volumes(image, &root, &dir, &mounts).map_err(image_status_error)?;
+            (root, volumes)
+        };
         config.mounts.extend(volumes.iter().map(|volume| v1::Mount {
             container_path: volume.container_path.clone(),
             host_path: volume.host_path.to_string_lossy().into_owned(),
@@ -348,6 +367,10 @@ fn open_user_namespace(
         .user_namespace()
         .map_err(|error| Status::internal(format!("failed to open the Pod's user namespace: {error}")))?;
     Ok(Some(PodUserNamespace { users, root: range.start }))
+}
+
+fn layer_status(error: std::io::Error) -> Status {
+    Status::failed_precondition(format!("failed to set up the app's files: {error}"))
 }
 
 fn log_path(sandbox: &v1::PodSandboxConfig, path: &str) -> Option<PathBuf> {

@@ -23,6 +23,7 @@ mod table;
 mod teardown;
 mod views;
 mod worker_events;
+mod writable_layers;
 
 pub(crate) use capacity::exhausted_open_files;
 pub(crate) use compact::{CompactContainer, CompactSandbox};
@@ -41,7 +42,7 @@ use std::{
     },
 };
 
-use component_base::{SharedClock, SharedEntropy, rate::RateWindow};
+use component_base::{KeyedLocks, SharedClock, SharedEntropy, rate::RateWindow};
 use cri::v1;
 use network::{Datapath, HostPortListeners, IpAllocator, NetworkMode};
 use parking_lot::Mutex;
@@ -103,6 +104,8 @@ pub struct Pods {
     table: Mutex<Table>,
     /// The image IDs of containers that are being created and are not in the table yet.
     creating: Mutex<HashMap<String, Vec<String>>>,
+    /// Held while the writable layers of an app are assigned or changed.
+    layer_locks: KeyedLocks,
     service_envs: service_env::Versions,
     sealed_configs: SealedConfigs,
     /// The recovered containers that wait for [`Self::resume_containers`].
@@ -258,6 +261,7 @@ impl Pods {
             ips: IpAllocator::default(),
             table: Mutex::default(),
             creating: Mutex::default(),
+            layer_locks: KeyedLocks::default(),
             service_envs: Default::default(),
             events: Events::default(),
             shortage_reason: watch::Sender::default(),

@@ -27,7 +27,11 @@ impl Pods {
         self.run_detached(async move { pods.create_sandbox(config, runtime_handler).await }).await
     }
 
-    async fn create_sandbox(&self, config: v1::PodSandboxConfig, runtime_handler: String) -> Result<String, Status> {
+    async fn create_sandbox(
+        self: &Arc<Self>,
+        config: v1::PodSandboxConfig,
+        runtime_handler: String,
+    ) -> Result<String, Status> {
         let Some(metadata) = &config.metadata else {
             return Err(Status::invalid_argument("the sandbox has no metadata"));
         };
@@ -118,12 +122,13 @@ impl Pods {
         self.run_detached(remove).await
     }
 
-    pub(super) async fn stop(&self, sandbox: &Arc<Sandbox>) -> Result<(), Status> {
+    pub(super) async fn stop(self: &Arc<Self>, sandbox: &Arc<Sandbox>) -> Result<(), Status> {
         // No container can start from here on.
         let first = self.close(sandbox);
         self.close_host_ports(sandbox).await;
         self.kill_containers_in(sandbox).await;
         self.shut_down_linux_pod(sandbox).await?;
+        self.release_layers(sandbox).await;
         self.records.mark_stopped(sandbox.id());
         self.release_network(sandbox.id()).await?;
         if first {

@@ -8,7 +8,7 @@ use fs_utils::DiskUsage;
 use runtime_wasm::Stats;
 use tonic::Status;
 
-use super::{Container, Pods, Sandbox, containers::running, table::labels_match};
+use super::{Container, Pods, Sandbox, containers::running, table::labels_match, writable_layers::own_layer_dir};
 use crate::{
     cri_images::filesystem,
     supervisor,
@@ -111,7 +111,7 @@ impl Pods {
         let dir = self.records.container_dir(container.sandbox.id(), container.id());
         let guest_dir = self.records.guest_dir(container.id());
         let walk = move || {
-            let dir = if guest_dir.exists() { guest_dir } else { dir };
+            let dir = own_layer_dir(&container).unwrap_or_else(|| if guest_dir.exists() { guest_dir } else { dir });
             filesystem(self.dir(), DiskUsage::measure(&dir), self.now())
         };
         let measured = tokio::task::spawn_blocking(walk).await;

@@ -336,7 +336,7 @@ impl WasmContainer {
 }
 
 /// Returns whether `mount` is neither an image, nor in the kubelet's directory of the Pod `uid`, nor a provisioned volume.
-pub(super) fn is_host_access(root: &Path, uid: &str, mount: &v1::Mount) -> bool {
+pub fn is_host_access(root: &Path, uid: &str, mount: &v1::Mount) -> bool {
     let volume = volume_of(Path::new(&mount.host_path));
     let pod_dir = volume.ancestors().find(|dir| dir.ends_with(Path::new("pods").join(uid)));
     // Other kubelets bind the subPaths of all volumes there, including those of a hostPath.

@@ -46,6 +46,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Status;
 
+pub use self::files::is_host_access;
 use self::{connection::Worker, files::Grant, process::Process};
 pub use self::{
     container::{WasmContainer, report},

@@ -117,8 +117,9 @@ fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
 fn mount_file(filesystem: &Filesystem, mount: &Mount) -> Result<(), MountError> {
     let (preopen, relative) = filesystem.preopen_of(Path::new(&mount.container));
     if !preopen.private {
-        // The resolver reads this file from its source, so the guest does not need it.
-        if mount.container == HOSTS || has_copy(preopen, relative, mount).unwrap_or(false) {
+        // The host reads these files from their sources, so the guest does not need them.
+        let is_for_host = [HOSTS, spin_app::RUNTIME_CONFIG_PATH].contains(&mount.container.as_str());
+        if is_for_host || has_copy(preopen, relative, mount).unwrap_or(false) {
             return Ok(());
         }
         let container = mount.container.clone();

@@ -380,7 +380,7 @@ fn stacked_layers_match_oci_model() {
         let [empty, upper, work, target] = dirs;
         stack.insert(0, empty);
         let paths: Vec<&Path> = stack.iter().map(PathBuf::as_path).collect();
-        mount_overlay(&paths, [&upper, &work], &target).expect("mount succeeds");
+        mount_overlay(&paths, [&upper, &work], crate::overlay::Durability::Volatile, &target).expect("mount succeeds");
 
         let seen: Files = listing(&target)
             .into_keys()

@@ -1,0 +1,70 @@
+//! Tells an app's data from its temporary files and logs, by their paths.
+
+use std::{io, path::Path, sync::LazyLock};
+
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+
+/// The limit on an app's own patterns, which are compiled in the runtime.
+const BYTES_MAX: usize = 4096;
+
+/// A stale copy of one of these could hide a new version's code, or keep a server from starting.
+const TEMPORARY: &str = "\
+/dev
+/etc/hostname
+/etc/hosts
+/etc/resolv.conf
+/run
+/tmp
+/var/cache
+/var/run
+/var/tmp
+*.pid
+*.pyc
+.cache
+.coracle-copy
+.next
+.npm
+__pycache__";
+
+/// These are never deleted from a layer with data, because LevelDB and RocksDB also name their journals `*.log`.
+const LOGS: &str = "\
+/var/log/**
+*.log
+*.log.[0-9]*
+.*_history";
+
+static DEFAULT_TEMPORARY: LazyLock<Gitignore> = LazyLock::new(|| compile(TEMPORARY).expect("valid patterns"));
+static DEFAULT_LOGS: LazyLock<Gitignore> = LazyLock::new(|| compile(LOGS).expect("valid patterns"));
+
+/// The value of [`pod_annotations::written_files::TEMPORARY_FILES`], which takes precedence over the defaults.
+pub struct Patterns(Gitignore);
+
+impl Patterns {
+    /// # Errors
+    /// Fails if a pattern is invalid, or they are too long.
+    pub fn new(temporary: &str) -> io::Result<Self> {
+        let invalid = |cause: String| io::Error::new(io::ErrorKind::InvalidInput, format!("temporary files: {cause}"));
+        if temporary.len() > BYTES_MAX {
+            return Err(invalid(format!("the patterns exceed {BYTES_MAX} bytes")));
+        }
+        compile(temporary).map(Self).map_err(|error| invalid(error.to_string()))
+    }
+
+    /// Whether a file, or a whole directory, is deleted when a container starts. `path` is relative to the container's root.
+    pub(super) fn is_temporary(&self, path: &Path, is_dir: bool) -> bool {
+        self.0.matched(path, is_dir).or(DEFAULT_TEMPORARY.matched(path, is_dir)).is_ignore()
+    }
+
+    /// Whether a file is no reason to keep its layer.
+    pub(super) fn is_log(&self, path: &Path) -> bool {
+        self.0.matched(path, false).or(DEFAULT_LOGS.matched(path, false)).is_ignore()
+    }
+}
+
+fn compile(lines: &str) -> Result<Gitignore, ignore::Error> {
+    let mut builder = GitignoreBuilder::new(".");
+    for line in lines.lines() {
+        builder.add_line(None, line)?;
+    }
+    builder.build()
+}
