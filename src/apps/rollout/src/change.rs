@@ -145,10 +145,15 @@ impl Change {
                 Err(source) => monitor.app.report(Warning::NotRestored { name: monitor.app.name.clone(), source }),
             }
         }
-        if let Some(kept) = self.schema.kept_after_failure(previous).await {
+        if let Some(kept) = self.kept_migrations(previous).await {
             monitor.app.report(kept);
         }
         is_restored
+    }
+
+    /// After a failure, names the migrations that the database now has and that the `previous` template lacks.
+    pub async fn kept_migrations(&self, previous: Option<&PodTemplateSpec>) -> Option<Progress> {
+        self.schema.kept_after_failure(previous).await
     }
 
     async fn restore(

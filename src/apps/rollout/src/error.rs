@@ -46,6 +46,9 @@ pub enum Error {
     /// No ReplicaSet has or had the number.
     #[error("{name} has no revision {number}; see `coracle history {name}`")]
     NoRevision { name: String, number: u64 },
+    /// The user has not accepted the risks of a rollback.
+    #[error("nothing was changed; to roll back anyway, pass --yes")]
+    RollbackDeclined,
     /// The revision would be unreachable.
     #[error(
         "revision {number} needs a Service, which {name} has lost with `host_network`; deploy that version instead"
@@ -115,6 +118,13 @@ pub enum Error {
         list = .0.join(", ")
     )]
     SecretsOverridden(Vec<String>),
+}
+
+impl Error {
+    /// Whether a ConfigMap with migrations is missing, forbidden or invalid.
+    pub(crate) fn is_unreadable_migration(&self) -> bool {
+        matches!(self, Self::Request(RequestError::Rejected(_)) | Self::Migrations(_))
+    }
 }
 
 impl From<kube::Error> for Error {

@@ -100,14 +100,6 @@ pub enum Warning {
     /// The text is a verb phrase.
     #[display("this rollback {_0}")]
     RollbackRemoves(String),
-    #[display("the migrations of later release commands stay, so the queries of this revision may fail")]
-    ReleaseMigrationsStay,
-    #[display(
-        "this version lacks the applied migrations {}, so its queries may fail; `coracle migrations restore` returns the code and \
-         the database together",
-        _0.join(", ")
-    )]
-    MigrationsMissing(Vec<String>),
     #[display("failed to compare the migrations with the database: {_0}")]
     MigrationsUnchecked(Error),
     #[display("the autoscaling of {_0} is suspended until it has a replica again")]

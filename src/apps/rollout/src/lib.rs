@@ -60,4 +60,5 @@ pub use self::{
     provenance::{Provenance, describe_commit},
     reporter::Reporter,
     unattended::UnattendedRollout,
+    volume_sources::mounted_by,
 };

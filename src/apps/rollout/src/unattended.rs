@@ -1,14 +1,14 @@
 //! Judges the rollout of a Deployment that the caller writes, with the steps of [`crate::deploy`]. Sites apply their channels with this.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
-use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::{apps::v1::Deployment, core::v1::PodTemplateSpec};
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::{
-    AppClient, Error, Goal, Monitor, change::Change, deploy::prepare_data, migrations::Schema, objects::Objects,
-    revisions, secret,
+    AppClient, Error, Goal, Monitor, Progress, change::Change, deploy::prepare_data, migrations::Schema,
+    objects::Objects, revisions, secret,
 };
 
 /// A Deployment whose release command has succeeded, and that is about to be written.
@@ -16,9 +16,23 @@ pub struct UnattendedRollout {
     monitor: Monitor,
     schema: Schema,
     goal: Goal,
+    /// The template that the Deployment has had so far.
+    previous: Option<PodTemplateSpec>,
+    /// Set once the Deployment has been written.
+    change: Option<Change>,
 }
 
 impl UnattendedRollout {
+    /// Adapts a Deployment to the state that only this cluster has: its secrets replace variables. The caller must review, prepare and
+    /// write the result, also when it restores an earlier version.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub async fn amend(app: &AppClient, desired: &mut Deployment) -> Result<(), Error> {
+        let Some(spec) = &mut desired.spec else { return Ok(()) };
+        secret::remove_overrides(app, &mut spec.template).await
+    }
+
     /// Runs the release command of `desired`, and starts watching. Until `node_ready_by`, an unschedulable Pod is no failure.
     ///
     /// # Errors
@@ -37,12 +51,13 @@ impl UnattendedRollout {
             secret::check(app, &secret::required(&template, &app.name)).await?;
             Objects::new(app).wait_for_service_account().await;
             let current = app.api::<Deployment>().get_opt(&app.name).await?;
-            let schema = prepare_data(app, desired, current.as_ref().and_then(revisions::template), goal).await?;
+            let previous = current.as_ref().and_then(revisions::template).cloned();
+            let schema = prepare_data(app, desired, previous.as_ref(), goal).await?;
 
             // Their cause may have been fixed, and their backoff would hide that for minutes.
             let mut monitor = Monitor::start(app.clone(), &selector, None).await?;
             monitor.replace_pods(&monitor.failing_pods()).await?;
-            Ok(Self { monitor, schema, goal })
+            Ok(Self { monitor, schema, goal, previous, change: None })
         };
         prepare.instrument(app.span()).await
     }
@@ -51,13 +66,18 @@ impl UnattendedRollout {
     ///
     /// # Errors
     /// Fails as soon as one of its Pods does. Nothing is undone.
-    pub async fn wait(self) -> Result<(), Error> {
-        let Self { mut monitor, schema, goal } = self;
+    pub async fn wait(&mut self) -> Result<(), Error> {
+        let Self { monitor, schema, goal, change, .. } = self;
         let span = monitor.app.span();
         let wait = async {
             let applied = monitor.app.api::<Deployment>().get(&monitor.app.name).await?;
-            Change::adopt(&monitor, applied, None, schema, goal).verify(&mut monitor).await
+            change.insert(Change::adopt(monitor, applied, None, mem::take(schema), *goal)).verify(monitor).await
         };
         wait.instrument(span).await
+    }
+
+    /// After a failure of the version, names the migrations that stay in the database, and the way to undo them.
+    pub async fn kept_migrations(&mut self) -> Option<Progress> {
+        self.change.as_ref()?.kept_migrations(self.previous.as_ref()).await
     }
 }

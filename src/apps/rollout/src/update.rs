@@ -1,9 +1,10 @@
 //! Scales, restarts and rolls back a Deployment. A change that fails is undone.
 
-use std::{future::ready, time::Duration};
+use std::{collections::BTreeSet, future::ready, time::Duration};
 
 use k8s_openapi::api::{apps::v1::Deployment, autoscaling::v2::HorizontalPodAutoscaler, core::v1::PodTemplateSpec};
 use kube::{ResourceExt, api::ListParams};
+use serde_json::json;
 use tracing::Instrument;
 
 use crate::{
@@ -11,7 +12,10 @@ use crate::{
     app::{App, data::annotations},
     change::{Change, Request},
     deploy::prepare_data,
-    guards::removals,
+    guards::{
+        self,
+        removals::{self, Snapshot},
+    },
     migrations::Schema,
     objects::is_managed,
     revisions::{self, Revision, Revisions, without_restart},
@@ -48,11 +52,17 @@ pub async fn scale(app: &AppClient, timeout: Duration, replicas: i32) -> Result<
     updater.apply(request, Schema::default(), ready(())).await
 }
 
-/// Returns to the revision `number`, or else to the last one that has not failed and differs by more than a restart.
+/// Returns to the revision `number`, or else to the last one that has not failed and differs by more than a restart. If that
+/// puts the app's data at risk, it reports why, and awaits `confirm`.
 ///
 /// # Errors
-/// Fails if there is no such revision, and otherwise like [`restart`].
-pub async fn roll_back(app: &AppClient, timeout: Duration, number: Option<u64>) -> Result<App, Error> {
+/// Fails if there is no such revision or `confirm` returns `false`, and otherwise like [`restart`].
+pub async fn roll_back(
+    app: &AppClient,
+    timeout: Duration,
+    number: Option<u64>,
+    confirm: impl Future<Output = bool>,
+) -> Result<App, Error> {
     let mut updater = Updater::start(app, timeout).await?;
     updater.revisions.read_traps(&app.client).await;
     let revision = match number {
@@ -61,6 +71,9 @@ pub async fn roll_back(app: &AppClient, timeout: Duration, number: Option<u64>) 
     };
 
     let request = updater.rollback_request(revision).await?;
+    if updater.review_rollback(revision, &request).await? && !confirm.await {
+        return Err(Error::RollbackDeclined);
+    }
     updater.revisions.record_rollback(&app.client, revision).await;
     updater.replace_template(request, ready(())).await
 }
@@ -217,13 +230,38 @@ impl<'a> Updater<'a> {
         Ok(self.request(&revision.template, |template| *template = restored).await)
     }
 
+    /// Reports the risks of a rollback to the app's data, and returns whether it has any.
+    async fn review_rollback(&self, revision: &Revision, request: &Request) -> Result<bool, Error> {
+        let current = self.revisions.spec().template;
+        let before = Snapshot(vec![json!(self.revisions.deployment)]);
+        let after = Snapshot(vec![json!(self.desired(request))]);
+
+        let mut risks = BTreeSet::from_iter(guards::review(self.app, &before, &after).await?);
+        risks.extend(guards::data::missing_migrations(self.app, &current, &revision.template).await?);
+        // A revision that still serves has shown that it works with those changes.
+        if has_later_release(&self.revisions, revision) && !self.revisions.has_pods(&revision.template) {
+            risks.insert("keeps the changes of later release commands, so the revision's queries may fail".to_owned());
+        }
+
+        // `prepare_rollback` has reported the removals.
+        let removals = removals::between_templates(&current, &revision.template, &self.app.name);
+        for risk in risks.iter().filter(|risk| !removals.contains(risk)) {
+            self.app.report(Warning::RollbackRemoves(risk.clone()));
+        }
+        Ok(!risks.is_empty())
+    }
+
+    /// Returns the Deployment with the template of `request`.
+    fn desired(&self, request: &Request) -> Deployment {
+        let mut desired = self.revisions.deployment.clone();
+        desired.spec.get_or_insert_default().template = request.template.clone().unwrap_or_default();
+        desired
+    }
+
     /// Like [`Self::apply`], and compares the new template with the database.
     async fn replace_template(self, request: Request, before_undo: impl Future<Output = ()>) -> Result<App, Error> {
-        let current = &self.revisions.deployment;
-        let mut desired = current.clone();
-        desired.spec.get_or_insert_default().template = request.template.clone().unwrap_or_default();
-
-        let schema = Schema::compare(self.app, &desired, revisions::template(current)).await?;
+        let current = revisions::template(&self.revisions.deployment);
+        let schema = Schema::compare(self.app, &self.desired(&request), current).await?;
         self.apply(request, schema, before_undo).await
     }
 
@@ -270,6 +308,13 @@ fn previous(revisions: &Revisions, accept: impl Fn(&Revision) -> bool) -> Result
     revision.ok_or_else(|| Error::NoEarlierRevision(revisions.deployment.name_any()))
 }
 
+/// Whether another version has run a release command since `target` served.
+fn has_later_release(revisions: &Revisions, target: &Revision) -> bool {
+    let later = revisions.all.iter().filter(|revision| revision.number > target.number);
+    let mut others = later.filter(|revision| !revisions.is_restart(&target.template, &revision.template));
+    others.any(|revision| annotations(&revision.template).contains_key(release::ANNOTATION))
+}
+
 fn has_ports(template: &PodTemplateSpec) -> bool {
     template.spec.iter().flat_map(|spec| &spec.containers).any(|container| container.ports.is_some())
 }
@@ -288,9 +333,6 @@ fn prepare_rollback(app: &AppClient, revisions: &Revisions, revision: &Revision)
     }
     if let Some(current) = revisions.current().filter(|_| !removals.is_empty()) {
         app.report(Progress::RollbackReversible(current.number));
-    }
-    if annotations(&current).contains_key(release::ANNOTATION) {
-        app.report(Warning::ReleaseMigrationsStay);
     }
     template
 }

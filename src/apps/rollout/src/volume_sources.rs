@@ -87,12 +87,7 @@ impl VolumeSources {
         }
 
         let replica_sets = self.replica_sets.list(&self.selector()).await?;
-        for volume in replica_sets.into_iter().filter_map(|set| set.spec?.template?.spec?.volumes).flatten() {
-            used.extend(volume.secret.and_then(|source| source.secret_name));
-            used.extend(volume.config_map.map(|source| source.name));
-            let projections = volume.projected.and_then(|source| source.sources).unwrap_or_default();
-            used.extend(projections.into_iter().filter_map(|projection| Some(projection.secret?.name)));
-        }
+        used.extend(replica_sets.into_iter().flat_map(mounted_by).map(|(_, name)| name));
 
         secrets.retain(|secret| !used.contains(&secret.name_any()));
         config_maps.retain(|config_map| !used.contains(&config_map.name_any()));
@@ -130,6 +125,18 @@ impl VolumeSources {
     fn selector(&self) -> ListParams {
         ListParams::default().labels(&format!("{APP_LABEL}={}", self.app))
     }
+}
+
+/// Returns the resource and the name of each Secret and ConfigMap in the volumes of a revision.
+pub fn mounted_by(set: ReplicaSet) -> Vec<(&'static str, String)> {
+    let mut mounted = Vec::new();
+    for volume in set.spec.and_then(|spec| spec.template?.spec?.volumes).unwrap_or_default() {
+        mounted.extend(volume.secret.and_then(|source| Some(("secrets", source.secret_name?))));
+        mounted.extend(volume.config_map.map(|source| ("configmaps", source.name)));
+        let projections = volume.projected.and_then(|source| source.sources).unwrap_or_default();
+        mounted.extend(projections.into_iter().filter_map(|projection| Some(("secrets", projection.secret?.name))));
+    }
+    mounted
 }
 
 fn is_old(object: &impl ResourceExt) -> bool {

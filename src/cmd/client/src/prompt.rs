@@ -10,7 +10,7 @@ use cli_base::{
     CliError,
     output::{print_error, print_hint},
 };
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, task::spawn_blocking};
 
 use crate::ClientError;
 
@@ -32,6 +32,11 @@ pub(crate) trait Interpreter {
 /// Whether standard input is a terminal instead of a script.
 pub fn is_interactive() -> bool {
     io::stdin().is_terminal()
+}
+
+/// Whether the user also sees a prompt, which a redirected stderr would hide.
+pub(crate) fn is_at_terminal() -> bool {
+    is_interactive() && io::stderr().is_terminal()
 }
 
 /// Runs the lines of standard input. A script stops at its first error, and a terminal continues.
@@ -82,4 +87,9 @@ pub fn confirm(question: &str) -> bool {
     print_hint(&format!("{question} [y/N]"));
     let mut reply = String::new();
     io::stdin().read_line(&mut reply).is_ok() && matches!(reply.trim().to_ascii_lowercase().as_str(), "y" | "yes")
+}
+
+/// Like [`confirm`], if the user [sees the prompt](is_at_terminal). It reads on a thread of its own, so that Ctrl-C is still handled.
+pub(crate) async fn confirm_at_terminal(question: String) -> bool {
+    is_at_terminal() && spawn_blocking(move || confirm(&question)).await.unwrap_or(false)
 }

@@ -1,10 +1,18 @@
 //! Applies manifests that are in memory, by the same rules as those of the directory.
 
-use kube::Client;
+use kube::{
+    Api, Client,
+    api::{DynamicObject, PatchParams},
+};
 use manifest_file::Manifest;
 use sha2::{Digest, Sha256};
 
-use crate::{directory::Scan, inventory::Inventories, ownership::Owner, sync};
+use crate::{
+    directory::Scan,
+    inventory::{Inventories, ObjectId},
+    ownership::Owner,
+    sync,
+};
 
 /// A named set of objects in the cluster, with its own inventory. Pruning keeps the objects that hold data.
 pub struct Bundle {
@@ -30,19 +38,31 @@ impl Bundle {
     /// # Errors
     /// Fails if an object is rejected. The others are applied nevertheless.
     pub async fn apply(&self, manifests: Vec<Manifest>) -> Result<(), BundleError> {
-        self.sync(manifests, false).await
+        self.sync(Scan { manifests, ..Scan::default() }, false).await
     }
 
-    /// Like [`Self::apply`], and then prunes the bundle's other objects.
+    /// Like [`Self::apply`], and then prunes the bundle's other objects. Those `in_use` stay until a later call.
     ///
     /// # Errors
     /// Fails if an object is rejected or cannot be deleted.
-    pub async fn replace(&self, manifests: Vec<Manifest>) -> Result<(), BundleError> {
-        self.sync(manifests, true).await
+    pub async fn replace(&self, manifests: Vec<Manifest>, in_use: Vec<ObjectId>) -> Result<(), BundleError> {
+        self.sync(Scan { manifests, in_use, ..Scan::default() }, true).await
     }
 
-    async fn sync(&self, manifests: Vec<Manifest>, may_prune: bool) -> Result<(), BundleError> {
-        let scan = Scan { manifests, ..Scan::default() };
+    /// Returns the object that applying `manifest` would leave, which keeps the fields of other managers.
+    ///
+    /// # Errors
+    /// Fails if the API server would reject it.
+    pub async fn preview(&self, api: &Api<DynamicObject>, manifest: &Manifest) -> kube::Result<DynamicObject> {
+        sync::patch(api, &PatchParams::apply(&self.owner.manager).force().dry_run(), manifest).await
+    }
+
+    /// Whether [`Self::replace`] would delete `object` if the manifests lacked it, and its kind held no data.
+    pub fn would_prune(&self, object: &DynamicObject) -> bool {
+        self.owner.manages(object) && !self.owner.shares(object) && !sync::opts_out(object)
+    }
+
+    async fn sync(&self, scan: Scan, may_prune: bool) -> Result<(), BundleError> {
         let report = sync::run(&self.client, &self.inventories, &self.owner, &[], scan, may_prune).await;
         for object in report.pruned {
             tracing::info!(object, "pruned an object");

@@ -13,6 +13,8 @@ use sha2::{Digest, Sha256};
 
 use manifest_file::{Manifest, ParseError};
 
+use crate::inventory::ObjectId;
+
 const FILE_BYTES_MAX: u64 = 32 << 20;
 /// Linux's `fcntl` command that selects the signal of a lease. `libc` does not define it.
 const F_SETSIG: libc::c_int = 10;
@@ -45,6 +47,8 @@ pub struct Scan {
     pub digest: [u8; 32],
     /// Fire on any change since the scan began.
     pub watches: Vec<Watch>,
+    /// The objects that must not be pruned yet. Only a bundle has any.
+    pub in_use: Vec<ObjectId>,
 }
 
 /// Reads all manifests under `dir`. Hidden files and directories are ignored.

@@ -31,6 +31,7 @@ const DATA_KEY: &str = "inventory.json";
 
 /// Identifies an object, whatever its API version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "those are the parts of its URL")]
 pub struct ObjectId {
     pub group: String,
     pub resource: String,

@@ -43,7 +43,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-pub use self::bundle::{Bundle, BundleError};
+pub use self::{
+    bundle::{Bundle, BundleError},
+    inventory::ObjectId,
+};
 use self::{
     directory::Scan,
     inventory::Inventories,

@@ -135,7 +135,7 @@ pub async fn run(
         pass.retention.add_file(file);
     }
 
-    if let Err(error) = pass.run(scan.manifests, may_prune).await {
+    if let Err(error) = pass.run(scan.manifests, &scan.in_use, may_prune).await {
         pass.report.fail("ManifestFailed", format!("failed to update the inventory: {}", describe(&error)));
     }
 
@@ -167,7 +167,7 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    async fn run(&mut self, mut manifests: Vec<Manifest>, may_prune: bool) -> kube::Result<()> {
+    async fn run(&mut self, mut manifests: Vec<Manifest>, in_use: &[ObjectId], may_prune: bool) -> kube::Result<()> {
         self.claims = self.inventories.read(self.members).await?;
         self.own = self.claims.of(self.inventories.member);
 
@@ -176,7 +176,7 @@ impl Pass<'_> {
         self.apply_stage(first).await?;
         self.apply_stage(second).await?;
 
-        let missing = self.own.entries.iter().filter(|(id, _)| !self.files.contains_key(id));
+        let missing = self.own.entries.iter().filter(|(id, _)| !self.files.contains_key(id) && !in_use.contains(id));
         let removed = missing.filter(|(id, entry)| !self.retention.retains(id, entry));
         let removed: Vec<_> = removed.map(|(id, _)| id.clone()).collect();
         if may_prune && self.is_complete {
@@ -354,7 +354,11 @@ async fn apply(api: Api<DynamicObject>, owner: &Owner, manifest: &Manifest) -> R
     Ok(())
 }
 
-async fn patch(api: &Api<DynamicObject>, parameters: &PatchParams, manifest: &Manifest) -> kube::Result<DynamicObject> {
+pub async fn patch(
+    api: &Api<DynamicObject>,
+    parameters: &PatchParams,
+    manifest: &Manifest,
+) -> kube::Result<DynamicObject> {
     let result = api.patch(&manifest.name, parameters, &Patch::Apply(&manifest.object)).await;
     match &manifest.fallback {
         Some(fallback) if result.as_ref().is_err_and(is_invalid) => {
@@ -386,7 +390,7 @@ async fn delete(api: Api<DynamicObject>, owner: &Owner, name: &str) -> kube::Res
         if owner.shares(&object) || holds_data(&object) {
             return owner.release(&api, object).await.map(|()| false);
         }
-        if object.annotations().get(PRUNE_ANNOTATION).is_some_and(|value| value == "false") {
+        if opts_out(&object) {
             return Ok(false);
         }
 
@@ -398,6 +402,11 @@ async fn delete(api: Api<DynamicObject>, owner: &Owner, name: &str) -> kube::Res
         Err(error) if code(&error) == Some(404) => Ok(false),
         result => result,
     }
+}
+
+/// Whether the object has an annotation that prevents its pruning.
+pub fn opts_out(object: &DynamicObject) -> bool {
+    object.annotations().get(PRUNE_ANNOTATION).is_some_and(|value| value == "false")
 }
 
 /// The digest ignores the order of fields.

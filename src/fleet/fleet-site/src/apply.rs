@@ -13,7 +13,11 @@ use manifest_file::Manifest;
 use manifests::Bundle;
 use tower::BoxError;
 
-use crate::{Site, deployments::Deployments, replicas, workloads};
+use crate::{
+    Site,
+    deployments::{self, Deployments},
+    replicas, workloads,
+};
 
 const WORKLOADS: [&str; 7] = ["Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job", "CronJob", "Pod"];
 /// The kinds that direct traffic or scale. Changing one may break the version that serves.
@@ -30,12 +34,14 @@ pub struct Rollout<'a> {
     pub previous: Vec<Manifest>,
     /// How long each workload may take.
     pub timeout: Duration,
+    /// Whether the publisher has passed `--yes`.
+    pub is_confirmed: bool,
 }
 
 impl Rollout<'_> {
     /// Once `superseded` is ready, it no longer waits for the workloads, and fails.
     pub async fn run(&self, superseded: BoxFuture<'_, ()>) -> Result<(), BoxError> {
-        let Self { site, bundle, objects, previous, timeout } = self;
+        let Self { site, bundle, objects, previous, timeout, .. } = self;
         let is_kind = |manifest: &Manifest, kinds: &[&str]| kinds.contains(&manifest.kind.as_str());
         let is_new = |manifest: &Manifest| {
             !previous.iter().any(|old| {
@@ -47,15 +53,19 @@ impl Rollout<'_> {
         additions.retain(|it| !is_kind(it, &LATE) && (!is_kind(it, &ROUTES) || is_new(it)));
         self.apply(additions).await?;
 
-        let deployments = Deployments::prepare(site, &workloads, *timeout).await?;
+        let mut deployments = Deployments::prepare(site, &workloads, *timeout).await?;
         self.apply(replicas::keep_running(&site.client, workloads.clone(), objects).await?).await?;
         let others = try_join_all(workloads.iter().map(|it| workloads::wait(&site.client, it, *timeout)));
-        tokio::select! {
-            result = try_join(deployments.wait(), others) => result?,
-            () = superseded => return Err("a newer version has replaced it".into()),
+        let finish = async {
+            tokio::select! {
+                result = try_join(deployments.wait(), others) => result?,
+                () = superseded => return Err("a newer version has replaced it".into()),
+            };
+            replace(site, bundle, replicas::keep(&site.client, objects.clone()).await?).await
         };
 
-        replace(site, bundle, replicas::keep(&site.client, objects.clone()).await?).await
+        let Err(error) = finish.await else { return Ok(()) };
+        Err(deployments.explain(error).await)
     }
 
     async fn apply(&self, manifests: Vec<Manifest>) -> Result<(), BoxError> {
@@ -73,5 +83,6 @@ pub async fn restore(site: &Site, bundle: &Bundle, previous: Vec<Manifest>) -> R
 
 async fn replace(site: &Site, bundle: &Bundle, manifests: Vec<Manifest>) -> Result<(), BoxError> {
     let _guard = site.bundle_lock.lock().await;
-    Ok(bundle.replace(manifests).await?)
+    let in_use = deployments::volume_sources(site, &manifests).await?;
+    Ok(bundle.replace(manifests, in_use).await?)
 }

@@ -16,6 +16,7 @@ mod apply;
 mod deployments;
 mod download;
 mod follower;
+mod guards;
 mod health;
 mod identity;
 mod records;
@@ -45,6 +46,8 @@ use tokio::{
 
 /// The namespace of the site's own objects.
 const NAMESPACE: &str = "kube-system";
+/// The length of one message in the report.
+const MESSAGE_CHARS_MAX: usize = 800;
 
 /// The settings of a site.
 #[derive(Clone)]
@@ -130,6 +133,5 @@ fn administrator(name: String) -> UserInfo {
 
 /// Truncates a message for the report, whose size is limited.
 fn abbreviate(text: &str) -> String {
-    const CHARS_MAX: usize = 400;
-    format!("{text:.CHARS_MAX$}")
+    format!("{text:.MESSAGE_CHARS_MAX$}")
 }

@@ -77,7 +77,12 @@ async fn wait_for<K: Object<Scope = NamespaceResourceScope>, T: Send + 'static>(
 }
 
 pub fn api<K: Object<Scope = NamespaceResourceScope>>(client: &Client, manifest: &Manifest) -> Api<K> {
-    Api::namespaced(client.clone(), manifest.namespace.as_deref().unwrap_or("default"))
+    Api::namespaced(client.clone(), namespace(manifest))
+}
+
+/// Returns the namespace of a namespaced object.
+pub fn namespace(manifest: &Manifest) -> &str {
+    manifest.namespace.as_deref().unwrap_or("default")
 }
 
 fn stateful_set_is_ready(set: &StatefulSet) -> bool {

@@ -12,14 +12,15 @@ use k8s_openapi::{
     NamespaceResourceScope,
     api::{
         apps::v1::{DaemonSet, Deployment, StatefulSet},
-        batch::v1::Job,
+        batch::v1::{CronJob, Job},
         core::v1::{PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume},
     },
     apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta},
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::Selector};
 use pod_annotations::sqlite;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::Value;
 
 pub use self::routes::Routes;
 pub(crate) use self::warnings::REQUESTS_FAILED;
@@ -105,6 +106,21 @@ impl App {
         );
         let stateful = unless_forbidden(stateful)?.into_iter().map(Self::from);
         Ok(stateful.chain(unless_forbidden(daemons)?.into_iter().map(Self::from)).collect())
+    }
+
+    /// Returns `None` unless `object` is a valid workload or CronJob.
+    pub fn from_object(object: &Value) -> Option<Self> {
+        match object["kind"].as_str()? {
+            "Deployment" => Deployment::deserialize(object).ok().map(Self::from),
+            "StatefulSet" => StatefulSet::deserialize(object).ok().map(Self::from),
+            "DaemonSet" => DaemonSet::deserialize(object).ok().map(Self::from),
+            "Job" => Job::deserialize(object).ok().map(Self::from),
+            "CronJob" => {
+                let CronJob { metadata, spec, .. } = CronJob::deserialize(object).ok()?;
+                Some(Self::new("CronJob", metadata, LabelSelector::default(), spec.job_template.spec?.template))
+            }
+            _ => None,
+        }
     }
 
     /// Returns the selector of the app's Pods and ReplicaSets.

@@ -15,6 +15,7 @@ use kube::{
 };
 use tokio::time::sleep;
 
+use super::removals::Snapshot;
 use crate::{AppClient, Error, ingress::Served, objects::delete_object};
 
 const SHARE_ANNOTATION: &str = "coracle.dev/share-hosts-with";
@@ -25,15 +26,33 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Fails if the app would not get the requests for one of `hosts`, or would take them from another app.
 pub async fn check(app: &AppClient, hosts: &[String]) -> Result<(), Error> {
+    check_without(app, hosts, &Snapshot::default()).await
+}
+
+/// Like [`check`], for the hosts whose path `/` the app's Ingress in `after` has. The other Ingresses of `before` give up theirs.
+pub async fn check_change(app: &AppClient, before: &Snapshot, after: &Snapshot) -> Result<(), Error> {
+    let ingress = after.find::<Ingress>("Ingress", &app.namespace, &app.name);
+    let rules = ingress.and_then(|ingress| ingress.spec?.rules).unwrap_or_default();
+    let hosts = Vec::from_iter(rules.into_iter().filter(has_root).filter_map(|rule| rule.host));
+    check_without(app, &hosts, before).await
+}
+
+async fn check_without(app: &AppClient, hosts: &[String], replaced: &Snapshot) -> Result<(), Error> {
     if hosts.is_empty() {
         return Ok(());
     }
 
     let all = ListParams::default();
-    let (ingresses, is_complete) = match Api::<Ingress>::all(app.client.clone()).list(&all).await {
+    let (mut ingresses, is_complete) = match Api::<Ingress>::all(app.client.clone()).list(&all).await {
         Err(kube::Error::Api(status)) if status.code == 403 => (app.api().list(&all).await?, false),
         result => (result?, true),
     };
+    ingresses.items.retain(|ingress| {
+        let namespace = ingress.namespace().unwrap_or_default();
+        let name = ingress.name_any();
+        (namespace == app.namespace && name == app.name)
+            || replaced.find::<Ingress>("Ingress", &namespace, &name).is_none()
+    });
 
     for host in hosts {
         if let Some(other) = find_owner(&ingresses.items, &app.namespace, &app.name, host) {

@@ -15,7 +15,10 @@ use serde_json::{Value, json};
 
 use super::foreign_fields;
 use crate::{
-    app::data::{Data, Location, annotations},
+    app::{
+        App,
+        data::{Data, Location, Mount, annotations},
+    },
     ingress::Served,
     linux_pod, migrations,
     revisions::RESTARTED_AT,
@@ -26,8 +29,10 @@ use crate::{
 
 /// The record of `kubectl apply`, which is no setting.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+const RUNTIME_CONFIG_SETTING: &str =
+    "the runtime configuration, with the stores and databases that it selects (--runtime-config)";
 
-/// The objects of an app, as JSON.
+/// The objects of an app, or of all apps of a channel, as JSON. Each has its namespace.
 #[derive(Default)]
 pub struct Snapshot(pub Vec<Value>);
 
@@ -85,11 +90,32 @@ pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &st
     let required = env(new).filter(|variable| secret::is_requirement(variable, name));
     remaining.extend(required.map(|variable| secret_variable(&variable.name)));
     let mut removals: Vec<_> = removed(&settings(old, &old_data, name), &remaining).collect();
+    removals.extend(moved_data(old, new, name));
+    removals
+}
 
-    if let Some(switch) = target_switch(old, new) {
-        removals.push(switch.to_owned());
-        return removals;
+/// Describes those removals between two Pod templates after which the app `name` no longer reaches some of its data.
+pub fn data_left(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &str) -> Vec<String> {
+    let old_data = Data::of(old, name);
+    let new_data = Data::of(new, name);
+    let is_unmounted = |old: &&Mount| new_data.volumes.iter().all(|new| new.claim != old.claim);
+
+    let mut settings = Vec::from_iter(old_data.volumes.iter().filter(is_unmounted).map(mount_setting));
+    if old_data.runtime_config.is_some() && new_data.runtime_config.is_none() {
+        settings.push(RUNTIME_CONFIG_SETTING.to_owned());
     }
+    settings.iter().map(|setting| format!("removes {setting}")).chain(moved_data(old, new, name)).collect()
+}
+
+/// Describes each kind of data that gets another location.
+fn moved_data(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &str) -> Vec<String> {
+    if let Some(switch) = target_switch(old, new) {
+        return vec![switch.to_owned()];
+    }
+
+    let old_data = Data::of(old, name);
+    let new_data = Data::of(new, name);
+    let mut removals = Vec::new();
     for ((kind, from), (_, to)) in old_data.locations().into_iter().zip(new_data.locations()) {
         let Some(from) = from.filter(|from| Some(*from) != to) else { continue };
         let to = to.map_or_else(|| "the container, which loses it on restart".to_owned(), Location::to_string);
@@ -110,22 +136,6 @@ pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &st
     removals
 }
 
-/// Whether the app `name` would leave any of its data behind.
-pub fn leaves_data(before: &Snapshot, after: &Snapshot, name: &str) -> bool {
-    let Some((old, new)) = before.template().zip(after.template()) else { return false };
-    if target_switch(&old, &new).is_some() {
-        return true;
-    }
-
-    let old = Data::of(&old, name);
-    let new = Data::of(&new, name);
-    let is_unmounted = |claim: &String| new.volumes.iter().all(|mount| mount.claim != *claim);
-
-    old.locations().into_iter().zip(new.locations()).any(|((_, from), (_, to))| from.is_some() && from != to)
-        || old.volumes.iter().any(|mount| is_unmounted(&mount.claim))
-        || (old.runtime_config.is_some() && new.runtime_config.is_none())
-}
-
 /// Describes a change between the Linux target and any other image.
 fn target_switch(old: &PodTemplateSpec, new: &PodTemplateSpec) -> Option<&'static str> {
     match [old, new].map(|template| linux_pod::is_linux_target(&json!(template))) {
@@ -141,6 +151,20 @@ impl Snapshot {
     /// Returns a field of the object of a kind.
     pub fn get<T: DeserializeOwned>(&self, kind: &str, pointer: &str) -> Option<T> {
         T::deserialize(self.0.iter().find(|object| object["kind"] == kind)?.pointer(pointer)?).ok()
+    }
+
+    /// Returns one object.
+    pub fn find<T: DeserializeOwned>(&self, kind: &str, namespace: &str, name: &str) -> Option<T> {
+        let mut objects = self.in_namespace(namespace);
+        T::deserialize(objects.find(|object| object["kind"] == kind && object["metadata"]["name"] == name)?).ok()
+    }
+
+    pub(super) fn apps(&self, namespace: &str) -> impl Iterator<Item = App> {
+        self.in_namespace(namespace).filter_map(App::from_object)
+    }
+
+    fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &Value> {
+        self.0.iter().filter(move |object| object["metadata"]["namespace"] == namespace)
     }
 
     fn has_autoscaler(&self) -> bool {
@@ -213,7 +237,7 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
         key if key == SQLITE_SCHEMA.key => "the schema file (--sqlite-schema)".to_owned(),
         _ => format!("the annotation {name} (--annotation)"),
     }));
-    settings.extend(data.volumes.iter().map(|mount| format!("the mount {}:{} (--volume)", mount.claim, mount.path)));
+    settings.extend(data.volumes.iter().map(mount_setting));
 
     let spec = template.spec.as_ref();
     let container = spec.and_then(|spec| spec.containers.first());
@@ -228,14 +252,15 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
         (limits.is_some_and(|limits| limits.contains_key("memory")), "the memory limit (--memory)"),
         (limits.is_some_and(|limits| limits.contains_key("cpu")), "the CPU limit (--cpu)"),
         (labels.is_some_and(|labels| labels.contains_key(ASSETS_LABEL)), "the static files (--assets)"),
-        (
-            data.runtime_config.is_some(),
-            "the runtime configuration, with the stores and databases that it selects (--runtime-config)",
-        ),
+        (data.runtime_config.is_some(), RUNTIME_CONFIG_SETTING),
         (spec.is_some_and(|spec| spec.host_network == Some(true)), "access to the node's network (--host-network)"),
     ];
     settings.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, setting)| setting.to_owned()));
     settings
+}
+
+fn mount_setting(mount: &Mount) -> String {
+    format!("the mount {}:{} (--volume)", mount.claim, mount.path)
 }
 
 fn is_secret(variable: &EnvVar) -> bool {

@@ -1,8 +1,7 @@
 //! Compares a version's migrations with its database, before and after its rollout.
 
-use api_client::RequestError;
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::PodTemplateSpec};
-use sqlite_client::migrations::{DATABASE, Migration, Record, Source, State, current_copy, last_batch, states};
+use sqlite_client::migrations::{DATABASE, Migration, Record, State, current_copy, last_batch, states};
 
 use super::{
     MigrationsError,
@@ -20,8 +19,8 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// Compares the template of `desired` with its database, and warns if it predates an applied migration. A database that is out of
-    /// reach is taken to have the migrations of the `current` template.
+    /// Compares the template of `desired` with its database. A database that is out of reach is taken to have the migrations of
+    /// the `current` template.
     pub async fn compare(
         app: &AppClient,
         desired: &Deployment,
@@ -29,13 +28,13 @@ impl Schema {
     ) -> Result<Self, Error> {
         let AppClient { client, namespace, .. } = app;
         let template = revisions::template(desired).cloned().unwrap_or_default();
-        if config_map_name(&template).or(current.and_then(config_map_name)).is_none() {
+        if config_map_name(&template).is_none() {
             return Ok(Self::default());
         }
         let files = match read_files(client, namespace, &template).await {
             Ok(files) => files,
             // If the files are missing or invalid, the new Pods fail. The user may also just lack access to them.
-            Err(error @ (Error::Request(RequestError::Rejected(_)) | Error::Migrations(_))) => {
+            Err(error) if error.is_unreadable_migration() => {
                 app.report(Warning::MigrationsUnchecked(error));
                 return Ok(Self::default());
             }
@@ -46,27 +45,18 @@ impl Schema {
             let deployed = Deployed::of_deployment(client, desired.clone()).await?;
             Ok::<_, Error>((deployed.records(DATABASE).await?, deployed))
         };
-        let (deployed, pending, applied): (_, _, Vec<String>) = match database.await {
-            Ok((records, deployed)) => {
-                let own = records.iter().filter(|record| record.source == Source::Coracle);
-                (Some(deployed), pending(&files, &records), own.map(|record| record.name.clone()).collect())
-            }
+        let (deployed, pending) = match database.await {
+            Ok((records, deployed)) => (Some(deployed), pending(&files, &records)),
             Err(Error::Migrations(MigrationsError::Ephemeral(_))) => return Ok(Self::default()),
             Err(error) => {
                 if !matches!(error, Error::Migrations(_)) {
                     app.report(Warning::MigrationsUnchecked(error));
                 }
                 let earlier = read_files(client, namespace, current.unwrap_or(&template)).await.unwrap_or_default();
-                let applied: Vec<_> = earlier.into_iter().map(|file| file.name).collect();
                 let names = files.iter().map(|file| file.name.clone());
-                (None, names.filter(|name| !applied.contains(name)).collect(), applied)
+                (None, names.filter(|name| earlier.iter().all(|file| file.name != *name)).collect())
             }
         };
-
-        let later = later_migrations(&files, &applied);
-        if !later.is_empty() {
-            app.report(Warning::MigrationsMissing(later.into_iter().map(str::to_owned).collect()));
-        }
         Ok(Self { deployed, files, pending })
     }
 
@@ -126,25 +116,4 @@ fn pending(files: &[Migration], records: &[Record]) -> Vec<String> {
     let states = files.iter().zip(states(files, records));
     let pending = states.filter(|(_, state)| !matches!(state, Ok(State::Applied | State::Adoptable)));
     pending.map(|(file, _)| file.name.clone()).collect()
-}
-
-/// Returns the applied migrations that have no file, except for the oldest ones, which a project may delete.
-fn later_migrations<'a>(files: &[Migration], applied: &'a [String]) -> Vec<&'a str> {
-    let has_file = |name: &String| files.iter().any(|file| file.name == *name);
-    let first = applied.iter().position(has_file).unwrap_or(0);
-    applied[first..].iter().filter(|name| !has_file(name)).map(String::as_str).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn deleted_old_files_are_not_later_migrations() {
-        let files = ["2_b.sql", "4_d.sql"].map(|path| Migration::new(path, "").unwrap().unwrap());
-        let applied = ["1_a", "2_b", "3_c", "4_d", "5_e"].map(str::to_owned);
-
-        assert_eq!(later_migrations(&files, &applied), ["3_c", "5_e"]);
-        assert_eq!(later_migrations(&[], &applied[..1]), ["1_a"]);
-    }
 }

@@ -5,8 +5,7 @@ mod template;
 mod update;
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use self::store::Store;
@@ -42,25 +41,26 @@ pub async fn check(app: &AppClient, required: &[String]) -> Result<bool, Error> 
     Ok(secret.is_some_and(|secret| store.owns(&secret)))
 }
 
-/// Checks that no variable in the Pod template of `manifests` hides one of the app's secrets.
+/// Checks that no variable of the Pod template hides one of the app's secrets.
 ///
 /// # Errors
 /// Fails if one does.
-pub(crate) async fn check_overrides(app: &AppClient, manifests: &[Value]) -> Result<(), Error> {
-    let new = manifests.iter().find_map(|object| PodTemplateSpec::deserialize(object.pointer("/spec/template")?).ok());
-    let Some(new) = new.filter(|new| template::is_attached(new, &app.name)) else { return Ok(()) };
+pub(crate) async fn check_overrides(app: &AppClient, new: &PodTemplateSpec) -> Result<(), Error> {
+    if !template::is_attached(new, &app.name) {
+        return Ok(());
+    }
 
-    let overrides = template::overrides(&new, &app.name, &names(app).await?);
+    let overrides = template::overrides(new, &app.name, &names(app).await?);
     if overrides.is_empty() { Ok(()) } else { Err(Error::SecretsOverridden(overrides)) }
 }
 
-/// Removes the variables of an earlier template that would hide one of the app's current secrets.
+/// Removes the variables of a template that would hide one of the app's current secrets.
 ///
 /// # Errors
 /// Fails if the request fails.
-pub(crate) async fn remove_overrides(app: &AppClient, earlier: &mut PodTemplateSpec) -> Result<(), Error> {
-    if template::is_attached(earlier, &app.name) {
-        for name in template::remove_overrides(earlier, &app.name, &names(app).await?) {
+pub(crate) async fn remove_overrides(app: &AppClient, new: &mut PodTemplateSpec) -> Result<(), Error> {
+    if template::is_attached(new, &app.name) {
+        for name in template::remove_overrides(new, &app.name, &names(app).await?) {
             app.report(Progress::RevisionVariableReplaced(name));
         }
     }

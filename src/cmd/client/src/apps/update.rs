@@ -15,7 +15,7 @@ use rollout::{
 };
 
 use super::Target;
-use crate::{ClientError, events::until_interrupted};
+use crate::{ClientError, events::until_interrupted, prompt::confirm_at_terminal};
 
 /// Arguments of a command that changes a Deployment.
 #[derive(Debug, Args)]
@@ -42,6 +42,9 @@ pub struct Rollback {
     /// Revision from `coracle history`. Defaults to the last one that has not failed and differs by more than a restart
     #[arg(long, value_name = "REVISION")]
     to: Option<u64>,
+    /// Roll back without confirmation, even past a migration or a release command, or if that leaves data behind
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     update: Update,
 }
@@ -75,7 +78,9 @@ impl Scale {
 impl Rollback {
     pub(super) async fn run(self) -> Result<(), ClientError> {
         let app = self.update.target.connect()?;
-        let restored = until_interrupted(&app, update::roll_back(&app, self.update.timeout(), self.to)).await?;
+        let confirm = async { self.yes || confirm_at_terminal(format!("Roll {} back anyway?", app.name)).await };
+        let restored =
+            until_interrupted(&app, update::roll_back(&app, self.update.timeout(), self.to, confirm)).await?;
         print_result(&app.client, &restored).await;
         Ok(())
     }

@@ -5,17 +5,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cli_base::{CliError, output::print_hint};
+use cli_base::CliError;
 use fleet::{Manifest, artifact};
 use serde_json::Value;
 
 use super::ChannelError;
 use crate::ClientError;
 
-/// Returns the objects of a file, or of the files in a directory in the order of their paths.
-pub fn read(path: &Path) -> Result<Vec<Value>, ClientError> {
+/// Returns the objects of a file, or of the files in a directory in the order of their paths. Unless `may_skip`, a file with a
+/// `.skip` file is an error.
+pub fn read(path: &Path, may_skip: bool) -> Result<Vec<Value>, ClientError> {
     let mut manifests = Vec::new();
-    for file in files(path)? {
+    for file in files(path, may_skip)? {
         let text = fs_utils::text::read(&file).map_err(CliError::file(&file))?;
         manifests.extend(artifact::parse_file(&file, &text).map_err(ChannelError::from)?);
     }
@@ -42,7 +43,7 @@ fn reject_duplicates(manifests: &[Manifest]) -> Result<(), ClientError> {
     Ok(())
 }
 
-fn files(path: &Path) -> Result<Vec<PathBuf>, ClientError> {
+fn files(path: &Path, may_skip: bool) -> Result<Vec<PathBuf>, ClientError> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
@@ -51,11 +52,8 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, ClientError> {
     if let Some((path, error)) = listing.errors.into_iter().next() {
         return Err(CliError::file(&path)(error).into());
     }
-    for file in listing.skipped {
-        let file = file.display();
-        print_hint(&format!(
-            "warning: skipping {file}, which has a .skip file; sites prune the objects that they have from it"
-        ));
+    if let Some(file) = listing.skipped.into_iter().next().filter(|_| !may_skip) {
+        return Err(ChannelError::Skipped(file).into());
     }
     Ok(listing.files)
 }

@@ -32,6 +32,8 @@ pub enum Command {
         #[arg(long, default_value_t = 300, value_name = "SECONDS")]
         timeout: u32,
         #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
         options: PublishOptions,
         #[command(flatten)]
         cluster: ClusterOptions,
@@ -43,6 +45,8 @@ pub enum Command {
         /// Tag to move, such as stable
         tag: String,
         #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
         options: PublishOptions,
         #[command(flatten)]
         cluster: ClusterOptions,
@@ -51,6 +55,8 @@ pub enum Command {
     Rollback {
         /// Channel, as NAME:TAG
         channel: Channel,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         options: PublishOptions,
         #[command(flatten)]
@@ -81,6 +87,15 @@ pub struct PublishOptions {
     no_wait: bool,
 }
 
+/// The option that overrides the guards of the publisher and of the sites.
+#[derive(Debug, Args)]
+pub struct Confirmation {
+    /// Have the sites apply the version even if it leaves data behind, predates a migration or a release command, or takes the
+    /// name or host of another app
+    #[arg(short, long)]
+    yes: bool,
+}
+
 /// The reason that a channel was not changed, or that its sites do not run its version.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the variants")]
@@ -91,8 +106,20 @@ pub enum ChannelError {
     Registry(#[from] oci::Error),
     #[error("failed to sign with --signing-key-file: {0}")]
     Signing(#[from] SigningError),
-    #[error("the version needs a new signature, because it is older than that of {0}; pass --signing-key-file")]
+    #[error(
+        "the version needs a new signature for --yes, or because it is older than that of {0}; pass --signing-key-file"
+    )]
     NeedsKey(Channel),
+    #[error(
+        "the sites keep the changes of the release command of {0}, so the queries of an earlier version may fail; to return to it \
+         anyway, pass --yes"
+    )]
+    PastReleaseCommand(String),
+    #[error(
+        "{} has a .skip file, so the sites would prune its objects; delete the .skip file to publish them, or pass --yes",
+        .0.display()
+    )]
+    Skipped(PathBuf),
     #[error("{0} has no previous version; promote one with `coracle channel promote`")]
     NoPrevious(Channel),
     #[error("{0} has no version; publish one with `coracle deploy --channel` or `coracle channel publish`")]
@@ -109,18 +136,18 @@ impl Command {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), ClientError> {
         match self {
-            Self::Publish { path, channel, architecture, timeout, options, cluster } => {
-                let objects = directory::read(&path)?;
-                let publisher = Publisher::new(&cluster, channel, &options)?;
+            Self::Publish { path, channel, architecture, timeout, confirmation, options, cluster } => {
+                let objects = directory::read(&path, confirmation.yes)?;
+                let publisher = Publisher::new(&cluster, channel, &options)?.confirmed(confirmation.yes);
                 publisher.publish(objects, &architecture, Duration::from_secs(timeout.into())).await
             }
-            Self::Promote { version, tag, options, cluster } => {
+            Self::Promote { version, tag, confirmation, options, cluster } => {
                 let (name, reference) = parse_version(&version)?;
                 let channel = parse(&format!("{name}:{}", tag.strip_prefix(&format!("{name}:")).unwrap_or(&tag)))?;
-                Publisher::new(&cluster, channel, &options)?.promote(reference).await
+                Publisher::new(&cluster, channel, &options)?.confirmed(confirmation.yes).promote(reference).await
             }
-            Self::Rollback { channel, options, cluster } => {
-                Publisher::new(&cluster, channel, &options)?.roll_back().await
+            Self::Rollback { channel, confirmation, options, cluster } => {
+                Publisher::new(&cluster, channel, &options)?.confirmed(confirmation.yes).roll_back().await
             }
             Self::Status { channel, wait, format, cluster } => {
                 cluster.reject_site()?;

@@ -17,6 +17,10 @@ use images::cluster::Location;
 use jiff::{SignedDuration, Timestamp};
 use kube::Client;
 use oci::{Document, Repository};
+use rollout::{
+    app::{App, data::annotations},
+    task::release,
+};
 use serde_json::Value;
 use signature::PrivateKey;
 
@@ -35,6 +39,7 @@ pub struct Publisher {
     channel: Channel,
     key: Option<PrivateKey>,
     waits: bool,
+    is_confirmed: bool,
 }
 
 impl Publisher {
@@ -44,7 +49,18 @@ impl Publisher {
     /// Fails if the kubeconfig or the key is unusable.
     pub fn new(cluster: &ClusterOptions, channel: Channel, options: &PublishOptions) -> Result<Self, ClientError> {
         cluster.reject_site()?;
-        Ok(Self { key: options.read_key()?, client: cluster.client()?, channel, waits: !options.no_wait })
+        Ok(Self {
+            key: options.read_key()?,
+            client: cluster.client()?,
+            channel,
+            waits: !options.no_wait,
+            is_confirmed: false,
+        })
+    }
+
+    /// Sets whether the user has passed `--yes`. See [`Stamp::is_confirmed`].
+    pub(crate) fn confirmed(self, is_confirmed: bool) -> Self {
+        Self { is_confirmed, ..self }
     }
 
     /// Publishes `objects`, with their images pinned by digest. An image that the hub lacks is copied from its registry, for
@@ -80,10 +96,15 @@ impl Publisher {
         // Sites reject a version that is older than theirs, because a restored hub would offer one too.
         let is_older =
             current.as_ref().is_some_and(|current| artifact::created(current) > artifact::created(&version.manifest));
-        if is_older && version.is_signed() && self.key.is_none() {
+        let needs_stamp = is_older || (self.is_confirmed && !version.is_confirmed());
+        if needs_stamp && version.is_signed() && self.key.is_none() {
             return Err(ChannelError::NeedsKey(self.channel.clone()).into());
         }
-        if is_older || (self.key.is_some() && !version.is_signed()) {
+        if is_older && !self.is_confirmed {
+            self.check_release_commands(&version).await?;
+        }
+
+        if needs_stamp || (self.key.is_some() && !version.is_signed()) {
             let stamped = self.stamp(version.content.clone(), version.timeout(), current.as_ref())?;
             return self.move_tag(&stamped, current).await;
         }
@@ -93,6 +114,27 @@ impl Publisher {
     pub(super) async fn roll_back(&self) -> Result<(), ClientError> {
         let previous = self.find(&self.previous_tag()).await?;
         self.promote(&previous.ok_or_else(|| ChannelError::NoPrevious(self.channel.clone()))?.digest.to_string()).await
+    }
+
+    /// Returns the objects of the channel's version, if it has a readable one.
+    pub(crate) async fn current_objects(&self) -> Result<Vec<Value>, ChannelError> {
+        let current = match Artifact::read(&self.repository(), &self.channel.tag).await {
+            Err(oci::Error::NotFound { .. }) => return Ok(Vec::new()),
+            result => result?,
+        };
+        Ok(artifact::unpack(&current.content).into_iter().flatten().map(|manifest| manifest.object).collect())
+    }
+
+    /// Fails if a return to `earlier` replaces a workload that has a release command. A site cannot tell that from a new version.
+    async fn check_release_commands(&self, earlier: &Artifact) -> Result<(), ChannelError> {
+        let earlier = artifact::unpack(&earlier.content)?;
+        for app in self.current_objects().await?.iter().filter_map(App::from_object) {
+            let mut templates = earlier.iter().filter_map(|it| App::from_object(&it.object)).map(|it| it.template);
+            if annotations(&app.template).contains_key(release::ANNOTATION) && templates.all(|it| it != app.template) {
+                return Err(ChannelError::PastReleaseCommand(app.name));
+            }
+        }
+        Ok(())
     }
 
     /// Returns a reference with a digest, which the hub's registry has.
@@ -132,7 +174,13 @@ impl Publisher {
         let created = SystemClock.now().max(after_current.unwrap_or(Timestamp::MIN));
 
         let images = artifact::images_of(&artifact::unpack(&content)?)?;
-        let stamp = Stamp { name: &self.channel.name, created, timeout, key: self.key.as_ref() };
+        let stamp = Stamp {
+            name: &self.channel.name,
+            created,
+            timeout,
+            is_confirmed: self.is_confirmed,
+            key: self.key.as_ref(),
+        };
         Ok(Artifact::new(content, &images, &stamp)?)
     }
 

@@ -25,7 +25,7 @@ pub async fn publish(run: &Run, channel: &str, options: &PublishOptions) -> Resu
     let channel =
         channel::parse(&if channel.contains(':') { channel.to_owned() } else { format!("{name}:{channel}") })?;
 
-    let publisher = Publisher::new(&run.cluster, channel.clone(), options)?;
+    let publisher = Publisher::new(&run.cluster, channel.clone(), options)?.confirmed(run.yes);
     let client = run.cluster.client()?;
     pipeline.default_architectures = channel::architectures(&client, &channel).await?;
     let build = pipeline.build().await?;

@@ -1,11 +1,6 @@
 //! Deploys each build, and stays attached to the app in between.
 
-use std::{
-    future::pending,
-    io::{self, IsTerminal},
-    net::SocketAddr,
-    time::Duration,
-};
+use std::{future::pending, net::SocketAddr, time::Duration};
 
 use cli_base::{
     CliError,
@@ -17,11 +12,10 @@ use project::{Build, Target};
 use rollout::{
     AppClient,
     deploy::{Deployer, Outcome, Version},
-    guards,
+    guards::Review,
     objects::Objects,
     secret,
 };
-use tokio::task::spawn_blocking;
 
 use super::{Run, image, port_forward::PortForward};
 use crate::{ClientError, prompt};
@@ -93,9 +87,8 @@ impl<'a> Session<'a> {
         }
 
         let workload = build.workload(app, &image, &deployed, has_secrets).await?;
-        let review = guards::review(app, &deployed, &workload).await?;
-        // A new project file lacks the flags of earlier runs, and a script must not switch to empty storage unasked.
-        self.confirm(&review.removals, build.options.has_project_file && review.leaves_data).await?;
+        let review = Review::of(app, &deployed, &workload).await?;
+        self.confirm(&review).await?;
 
         *self.connected = Some(app.clone());
         if is_new {
@@ -106,26 +99,20 @@ impl<'a> Session<'a> {
         Ok(Version { image, workload, review, commit: build.commit.clone(), built_at: build.finished })
     }
 
-    /// Prints the removals. Before the session's first change, a user at a terminal must confirm them. With
-    /// `needs_consent`, any other user must pass `--yes`.
-    async fn confirm(&self, removals: &[String], needs_consent: bool) -> Result<(), ClientError> {
-        for removal in removals {
+    /// Prints the removals and the risks. A risk needs `--yes` or a confirmation. So does any removal at a terminal, before the
+    /// session's first change.
+    async fn confirm(&self, Review { removals, risks, .. }: &Review) -> Result<(), ClientError> {
+        for removal in removals.iter().chain(risks.iter().filter(|risk| !removals.contains(risk))) {
             print_hint(&printable(&format!("warning: this run {removal}")));
         }
 
-        // A prompt on a redirected stderr would be invisible.
-        let is_at_terminal = prompt::is_interactive() && io::stderr().is_terminal();
-        if removals.is_empty() || self.options.yes || self.connected.is_some() {
+        let confirms_removals = !removals.is_empty() && self.connected.is_none() && prompt::is_at_terminal();
+        if self.options.yes || (risks.is_empty() && !confirms_removals) {
             return Ok(());
         }
-        if !is_at_terminal {
-            return if needs_consent { Err(ClientError::Declined) } else { Ok(()) };
-        }
 
-        // On a thread of its own, so that Ctrl-C is still handled.
         let question = format!("Deploy {} with these changes?", self.target.name);
-        let is_confirmed = spawn_blocking(move || prompt::confirm(&question)).await.unwrap_or(false);
-        if is_confirmed { Ok(()) } else { Err(ClientError::Declined) }
+        if prompt::confirm_at_terminal(question).await { Ok(()) } else { Err(ClientError::Declined) }
     }
 
     /// Deploys a version. It returns only when the command is done.

@@ -24,7 +24,9 @@ use self::machine::{Action, DownloadFault, Event, Machine, Status, Step, Timer};
 use crate::{
     Site,
     apply::{self, Rollout},
+    deployments,
     download::{DownloadError, Downloader},
+    guards,
     records::{Record, Records, Version},
     release, replicas, stores,
     targets::Target,
@@ -97,13 +99,15 @@ impl<'a> Follower<'a> {
             Action::Install { version, release } => {
                 self.until_target_changes(self.install(record, version, &release)).await
             }
-            Action::Apply { version, previous } => match self.prepare_rollout(&version, previous.as_ref()).await {
-                Ok(rollout) => {
-                    let result = Box::pin(rollout.run(self.superseded(&version).boxed())).await;
-                    apply_event(result, version, rollout.previous)
+            Action::Apply { version, previous } => {
+                match self.prepare_rollout(&version, previous.as_ref()).boxed().await {
+                    Ok(rollout) => {
+                        let result = Box::pin(rollout.run(self.superseded(&version).boxed())).await;
+                        apply_event(result, version, rollout.previous)
+                    }
+                    Err(error) => apply_event(Err(error), version, Vec::new()),
                 }
-                Err(error) => apply_event(Err(error), version, Vec::new()),
-            },
+            }
             Action::Restore { previous, failure } => {
                 match apply::restore(self.site, &self.bundle().await, previous).await {
                     Ok(()) => Event::Restored(failure),
@@ -156,8 +160,9 @@ impl<'a> Follower<'a> {
         apply_event(result, version, Vec::new())
     }
 
+    /// Changes no workload, so a version that it rejects needs no restore.
     async fn prepare_rollout(&self, version: &Version, previous: Option<&Version>) -> Result<Rollout<'a>, BoxError> {
-        let (timeout, mut objects) = self.read_local(version).await?;
+        let (artifact, mut objects) = self.read_local(version).await?;
         let mut previous = match OptionFuture::from(previous.map(|previous| self.read_local(previous))).await {
             // The new version may change the scale.
             Some(Ok((_, objects))) => replicas::keep(&self.site.client, objects).await?,
@@ -169,9 +174,17 @@ impl<'a> Follower<'a> {
             None => Vec::new(),
         };
 
-        stores::select(&self.site.client, &mut objects).await?;
-        stores::select(&self.site.client, &mut previous).await?;
-        Ok(Rollout { site: self.site, bundle: self.bundle().await, objects, previous, timeout })
+        for manifests in [&mut objects, &mut previous] {
+            stores::select(&self.site.client, manifests).await?;
+            deployments::amend(self.site, manifests).await?;
+        }
+
+        let timeout = artifact.timeout();
+        let is_confirmed = artifact.is_confirmed();
+        let rollout =
+            Rollout { site: self.site, bundle: self.bundle().await, objects, previous, timeout, is_confirmed };
+        guards::check(&rollout).await?;
+        Ok(rollout)
     }
 
     async fn bundle(&self) -> Bundle {
@@ -206,12 +219,12 @@ impl<'a> Follower<'a> {
         }
     }
 
-    async fn read_local(&self, version: &Version) -> Result<(Duration, Vec<Manifest>), BoxError> {
+    async fn read_local(&self, version: &Version) -> Result<(Artifact, Vec<Manifest>), BoxError> {
         let artifact = Artifact::read(&self.downloader.repository, &version.digest).await?;
         let mut objects = artifact::unpack(&artifact.content)?;
         objects.retain(|manifest| !artifact::is_release(&manifest.object));
         objects.extend(image_grants::of(&self.name, &objects));
-        Ok((artifact.timeout(), objects))
+        Ok((artifact, objects))
     }
 
     /// Sets the channel's entry of the report. A channel that the site does not follow has none.

@@ -33,6 +33,8 @@ const CONFIG_TYPE: &str = "application/vnd.cncf.flux.config.v1+json";
 const CONTENT_TYPE: &str = "application/vnd.cncf.flux.content.v1.tar+gzip";
 const FILE_NAME: &str = "manifests.yaml";
 const SIGNATURE: &str = "dev.coracle.signature";
+/// Present if the publisher has passed `--yes`. In a signed version, its value is a second signature.
+const CONFIRMATION: &str = "dev.coracle.confirmation";
 /// The digests of the images, which a cluster registry keeps as long as the artifact.
 const KEEPS: &str = "dev.coracle.keeps";
 const TIMEOUT: &str = "dev.coracle.timeout-seconds";
@@ -84,6 +86,8 @@ pub struct Stamp<'a> {
     pub created: Timestamp,
     /// How long each of its workloads may take to become healthy.
     pub timeout: Duration,
+    /// Whether sites are to apply it even if it puts data at risk, or takes an app or a host from another.
+    pub is_confirmed: bool,
     /// Signs the version.
     pub key: Option<&'a PrivateKey>,
 }
@@ -112,8 +116,11 @@ impl Artifact {
             (KEEPS, digests.join(",")),
             (TIMEOUT, stamp.timeout.as_secs().to_string()),
         ]);
-        if let Some(key) = stamp.key {
-            annotations.insert(SIGNATURE, STANDARD.encode(key.sign(&statement(stamp.name, stamp.created, &content))?));
+        let statement = statement(stamp.name, stamp.created, &content);
+        let sign = |message: &[u8]| stamp.key.map(|key| key.sign(message).map(|it| STANDARD.encode(it))).transpose();
+        annotations.extend(sign(&statement)?.map(|signature| (SIGNATURE, signature)));
+        if stamp.is_confirmed {
+            annotations.insert(CONFIRMATION, sign(&confirmation(&statement))?.unwrap_or_default());
         }
 
         let layer = Descriptor::of(CONTENT_TYPE, &content);
@@ -144,6 +151,11 @@ impl Artifact {
         seconds.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
     }
 
+    /// See [`Stamp::is_confirmed`]. [`Self::admit`] checks that the signer has confirmed it.
+    pub fn is_confirmed(&self) -> bool {
+        self.manifest.annotations.contains_key(CONFIRMATION)
+    }
+
     /// Whether it has a signature, which may be invalid.
     pub fn is_signed(&self) -> bool {
         self.manifest.annotations.contains_key(SIGNATURE)
@@ -164,7 +176,10 @@ impl Artifact {
         if let Some(keys) = keys {
             let signature = self.manifest.annotations.get(SIGNATURE).ok_or(ArtifactError::Unsigned)?;
             let statement = statement(name, created, &self.content);
-            if !STANDARD.decode(signature).is_ok_and(|signature| keys.verify(&statement, &signature)) {
+            let is_valid = |message: &[u8], text| STANDARD.decode(text).is_ok_and(|it| keys.verify(message, &it));
+            let confirmed = self.manifest.annotations.get(CONFIRMATION);
+            if !is_valid(&statement, signature) || confirmed.is_some_and(|it| !is_valid(&confirmation(&statement), it))
+            {
                 return Err(ArtifactError::Untrusted);
             }
         }
@@ -259,6 +274,11 @@ pub fn is_release(object: &Value) -> bool {
 /// Returns the message that is signed.
 fn statement(name: &str, created: Timestamp, content: &[u8]) -> Vec<u8> {
     format!("coracle channel 1\n{name}\n{created}\n{}\n", Digest::of(content)).into_bytes()
+}
+
+/// Returns the message that is signed to confirm the version of `statement`.
+fn confirmation(statement: &[u8]) -> Vec<u8> {
+    [statement, b"confirmed\n"].concat()
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ fn pod(image: &str) -> Value {
 }
 
 fn version(image: &str, second: i64, key: Option<&PrivateKey>) -> Artifact {
-    let stamp = Stamp { name: "shop", created: time(second), timeout: DEFAULT_TIMEOUT, key };
+    let stamp = Stamp { name: "shop", created: time(second), timeout: DEFAULT_TIMEOUT, is_confirmed: false, key };
     Artifact::new(Artifact::pack(&[pod(image)]).unwrap(), &[], &stamp).unwrap()
 }
 
@@ -98,5 +98,28 @@ fn empty_partial_or_unreadable_tarball_is_rejected() {
     ] {
         let error = unpack(&content).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn only_the_signer_can_confirm_a_signed_version() {
+    let (key, keys) = key_pair(&PKCS_ED25519);
+    let stamp =
+        Stamp { name: "shop", created: time(10), timeout: DEFAULT_TIMEOUT, is_confirmed: true, key: Some(&key) };
+    let confirmed = Artifact::new(Artifact::pack(&[pod(&pinned("a"))]).unwrap(), &[], &stamp).unwrap();
+    assert!(confirmed.is_confirmed());
+    confirmed.admit("shop", Some(&keys), None).unwrap();
+
+    let signed = version(&pinned("a"), 10, Some(&key));
+    assert!(!signed.is_confirmed());
+    for value in ["", &signed.manifest.annotations[SIGNATURE]] {
+        let annotations = [
+            (ANNOTATION_CREATED, time(10).to_string()),
+            (SIGNATURE, signed.manifest.annotations[SIGNATURE].clone()),
+            ("dev.coracle.confirmation", value.to_owned()),
+        ];
+        let manifest = Document::image(&Descriptor::of(CONFIG_TYPE, CONFIG), &[], &annotations.into());
+        let forged = Artifact { manifest, ..signed.clone() };
+        assert!(matches!(forged.admit("shop", Some(&keys), None), Err(ArtifactError::Untrusted)));
     }
 }

@@ -3,7 +3,7 @@
 use pod_annotations::{SQLITE, sqlite::CLUSTER};
 use project::{Existing, Target};
 use rollout::{
-    guards::removals::{Snapshot, between, leaves_data},
+    guards::removals::{Snapshot, between, data_left},
     workload::Explicit,
 };
 
@@ -88,7 +88,8 @@ fn databases_follow_the_claim_and_not_its_mount_path() {
 
 #[test]
 fn only_a_change_of_storage_leaves_data() {
-    let leaves = |before, after| leaves_data(&plan(before).1, &plan(after).1, "cart");
+    let template = |arguments| plan(arguments).1.get("Deployment", "/spec/template").unwrap();
+    let leaves = |before, after| !data_left(&template(before), &template(after), "cart").is_empty();
 
     assert!(leaves("-v a:/a", "-v a:/a --annotation coracle.dev/sqlite=cluster"));
     assert!(leaves("-v a:/a -v b:/b", "-v a:/a"));
