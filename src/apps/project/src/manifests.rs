@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use cluster_network::exposed_ports::HOST_FIREWALL_ANNOTATION;
+use pod_annotations::STARTUP_REQUEST;
 use rollout::{
     health, linux_pod, migrations, secret,
     task::release,
@@ -307,7 +308,9 @@ impl WorkloadOptions {
         if self.has_project_file || existing.has_secrets {
             secret::attach(&mut pod, name, &self.required_secrets);
         }
-        let annotations: BTreeMap<_, _> = defaults.iter().copied().chain(self.annotations()).collect();
+        let root_request = (self.is_linux_target() && self.health.is_none()).then_some((STARTUP_REQUEST.key, "true"));
+        let annotations: BTreeMap<_, _> =
+            defaults.iter().copied().chain(root_request).chain(self.annotations()).collect();
 
         let mut hash = Sha256::new_with_prefix(pod.to_string());
         annotations.iter().for_each(|entry| hash.update(json!(entry).to_string()));

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
-    AppClient, Error, Goal, Monitor, Progress, Provenance, Rollout, Warning, linux_pod,
+    AppClient, Error, Goal, Monitor, Progress, Provenance, Rollout, Warning,
     migrations::Schema,
     revisions::{self, FAILED_REVISION, FAULTY_REVISION, Revisions},
 };
@@ -42,6 +42,8 @@ pub struct Change {
     /// The spec that served before. It is `None` if no revision has ever served.
     fallback: Option<DeploymentSpec>,
     schema: Schema,
+    /// Set by [`Self::wait`].
+    has_new_process: bool,
 }
 
 impl Change {
@@ -54,7 +56,7 @@ impl Change {
         goal: Goal,
     ) -> Self {
         let rollout = Rollout::of_deployment(applied.clone(), goal, &monitor.observation(), Instant::now());
-        Self { applied, rollout, fallback, schema }
+        Self { applied, rollout, fallback, schema, has_new_process: false }
     }
 
     /// Writes `request`.
@@ -101,19 +103,19 @@ impl Change {
     /// Waits until the change has rolled out, and the database has the version's migrations.
     pub async fn wait(&mut self, monitor: &mut Monitor) -> Result<(), Error> {
         monitor.next(&mut self.rollout).await?;
+        self.has_new_process = self.rollout.has_new_process(&monitor.observation());
         self.schema.verify(&monitor.app, revisions::replicas(&self.applied) > 0).await
     }
 
-    /// Like [`Self::wait`], for a new version. One whose probe only connects must also answer a request.
-    pub async fn verify(&mut self, monitor: &mut Monitor) -> Result<(), Error> {
-        self.wait(monitor).await?;
-
-        let template = json!(revisions::template(&self.applied));
-        let only_connects = template.pointer("/spec/containers/0/startupProbe/tcpSocket").is_some();
-        if only_connects && linux_pod::is_linux_target(&template) {
-            monitor.check_response(&self.rollout).await?;
+    /// Follows [`Self::wait`], and fails if a process that the change has started crashes within `duration`.
+    pub async fn watch_for_crashes(&mut self, monitor: &mut Monitor, duration: Duration) -> Result<(), Error> {
+        if !self.has_new_process || duration.is_zero() {
+            return Ok(());
         }
-        Ok(())
+
+        monitor.app.report(Progress::TrialStarted { name: monitor.app.name.clone(), duration });
+        self.rollout.start_trial(&monitor.observation(), Instant::now() + duration);
+        monitor.next(&mut self.rollout).await.map(drop)
     }
 
     /// Sets the replicas as a part of this change, and waits for the result.

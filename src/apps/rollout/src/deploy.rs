@@ -24,6 +24,8 @@ use crate::{
     workload::{APP_LABEL, Workload},
 };
 
+/// The default time for which a new version must not crash once it is ready.
+pub const MIN_READY_SECONDS: u32 = 10;
 /// The node of a cluster that has just started can be tainted for this long, although its stored status is Ready.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -66,8 +68,8 @@ pub struct Deployer {
     stale_pods: Vec<Arc<Pod>>,
     /// Later versions do not wait for a firewall again.
     is_node_port_unreachable: bool,
-    /// The Deployment's latest rollout, whose logs are followed.
-    current: Option<Rollout>,
+    /// The Deployment's latest change, whose logs are followed, and the routes that undoing it restores.
+    current: Option<(Change, Deployed)>,
 }
 
 impl Deployer {
@@ -110,13 +112,28 @@ impl Deployer {
         Box::pin(self.roll_out(version)).instrument(span).await
     }
 
+    /// Follows a successful [`Self::deploy`], and waits for `duration` if that has started a process.
+    ///
+    /// # Errors
+    /// Fails if the process crashes, after restoring the version that served before.
+    pub async fn watch_for_crashes(&mut self, duration: Duration) -> Result<(), Error> {
+        let Some((mut change, deployed)) = self.current.take() else { return Ok(()) };
+        let span = self.app.span();
+        let watch = async {
+            let result = change.watch_for_crashes(&mut self.monitor, duration).await;
+            self.conclude(change, deployed, result.is_err()).await;
+            result
+        };
+        Box::pin(watch).instrument(span).await
+    }
+
     /// Reports the logs and warnings of the last version until the future is dropped.
     ///
     /// # Errors
     /// Fails if another command replaces the version.
     pub async fn follow(&mut self) -> Result<(), Error> {
-        if let Some(rollout) = &mut self.current {
-            self.monitor.next(rollout).await?;
+        if let Some((change, _)) = &mut self.current {
+            self.monitor.next(&mut change.rollout).await?;
         }
         pending().await
     }
@@ -141,12 +158,17 @@ impl Deployer {
         let mut deployed = objects.read().await?;
         let mut change = self.apply(version, desired, &mut deployed, schema, goal).await?;
         let result = self.complete(version, &mut change, &mut deployed).await;
-        if result.is_err() && change.undo(&mut self.monitor).await {
-            self.revert(&mut deployed).await;
-        }
-        self.current = Some(change.rollout);
+        self.conclude(change, deployed, result.is_err()).await;
         self.prune(version).await;
         result
+    }
+
+    /// Undoes a change that has failed, and makes it the one to follow.
+    async fn conclude(&mut self, mut change: Change, mut deployed: Deployed, has_failed: bool) {
+        if has_failed && change.undo(&mut self.monitor).await {
+            self.revert(&mut deployed).await;
+        }
+        self.current = Some((change, deployed));
     }
 
     /// Writes the Deployment, and those other objects that take nothing from a version that serves.
@@ -199,7 +221,7 @@ impl Deployer {
     ) -> Result<Outcome, Error> {
         let workload = &version.workload;
         self.announce(version).await?;
-        change.verify(&mut self.monitor).await?;
+        change.wait(&mut self.monitor).await?;
 
         self.objects().apply(deployed, workload, Stage::All).await?;
         // Another app may have claimed a host at the same time.

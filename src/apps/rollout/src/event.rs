@@ -39,6 +39,8 @@ pub enum Progress {
     Pulling { message: String, elapsed: Duration },
     #[display("{name} is ready after {} ms", elapsed.as_millis())]
     Ready { name: String, elapsed: Duration },
+    #[display("Watching {name} for crashes for {} s", duration.as_secs())]
+    TrialStarted { name: String, duration: Duration },
     #[display("{hosts} must resolve to {}", addresses.join(" or "))]
     IngressServed { hosts: String, addresses: Vec<String> },
     #[display("Waiting for a certificate for {_0}")]
@@ -88,8 +90,6 @@ pub enum Warning {
     WatchBroken(Error),
     #[display("failed to follow the log of {pod}: {source}")]
     LogLost { pod: String, source: std::io::Error },
-    #[display("the app listens, but its responses are unchecked; set `health` (--health)")]
-    ResponsesUnchecked,
     /// The text is the cause.
     #[display("{_0}")]
     NoCertificate(String),

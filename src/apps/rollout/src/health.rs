@@ -9,12 +9,10 @@ use api_client::retry::NoRetry;
 use bytes::Bytes;
 use component_base::errors::printable;
 use component_helpers::event_annotations::HTTP_STATUS;
-use http::{
-    Request, Response, StatusCode,
-    header::{LOCATION, USER_AGENT},
-};
+use http::{Request, Response, StatusCode, header::USER_AGENT};
 use k8s_openapi::api::core::v1::{Event, Pod, Probe};
 use kube::{Client, ResourceExt, client::Body};
+use pod_annotations::STARTUP_REQUEST;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -29,28 +27,19 @@ const FAILURE_THRESHOLD: i32 = 3600;
 const TIMEOUT_SECONDS: u64 = 5;
 /// The number of failures of one Pod that fails a rollout.
 const FAILURES_MAX: i32 = 5;
-const REDIRECTS_MAX: usize = 3;
 const BODY_CHARS_MAX: usize = 300;
 
 /// A Pod that keeps failing its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthFailure {
-    path: String,
+    /// `None` for the default check, `GET /`.
+    path: Option<String>,
     /// The path through the API server's proxy.
     proxy_path: String,
     /// `None` if the latest probe got no response.
     status: Option<u16>,
     /// The kubelet's latest message.
     cause: String,
-}
-
-/// The result of [`request_root`].
-pub(super) enum RootResponse {
-    Healthy,
-    /// The description is a verb phrase.
-    Failed(String),
-    /// The server has closed the connection, the API server has no route to the Pod, or the user may not use its proxy.
-    Missing,
 }
 
 /// Returns the `startupProbe` for a health path. Without a path, it only connects.
@@ -76,11 +65,19 @@ pub(super) fn describe_pending(pod: &Pod) -> Option<String> {
         Some(path) => {
             format!("it has not answered GET {path} on port {port}; check `port` (--port), or raise --timeout")
         }
+        None if requests_root(pod) => format!(
+            "it has not answered GET / on port {port} with a status below 500; set `port` (--port), or `health` (--health) to \
+             another path, or to \"{NONE}\" for an app that is no HTTP server"
+        ),
         None => format!(
             "it does not listen on 0.0.0.0:{port}; set `port` (--port), or for an app that is no server, `health = \"{NONE}\"` \
              (--health {NONE})"
         ),
     })
+}
+
+fn requests_root(pod: &Pod) -> bool {
+    pod.annotations().get(STARTUP_REQUEST.key).is_some_and(|value| value == "true")
 }
 
 /// Returns the startup probe and the port of a container that runs but has not started.
@@ -107,7 +104,10 @@ impl HealthFailure {
     /// `events` are the [failures of probes](is_probe_failure).
     pub(super) fn of(pod: &Pod, events: &[Arc<Event>]) -> Option<Self> {
         let (probe, port) = pending_probe(pod)?;
-        let path = probe.http_get.as_ref()?.path.clone()?;
+        let path = probe.http_get.as_ref().and_then(|get| get.path.clone());
+        if path.is_none() && !requests_root(pod) {
+            return None;
+        }
         let started_at = &container(pod)?.state.as_ref()?.running.as_ref()?.started_at;
 
         let counts = |event: &&Arc<Event>| {
@@ -122,7 +122,7 @@ impl HealthFailure {
         }
 
         let latest = events().max_by_key(|event| event.last_timestamp.clone())?;
-        let proxy_path = proxy_path(pod, port, &path)?;
+        let proxy_path = proxy_path(pod, port, path.as_deref().unwrap_or("/"))?;
         Some(Self { path, proxy_path, status: http_status(latest), cause: latest.message.clone().unwrap_or_default() })
     }
 
@@ -135,9 +135,11 @@ impl HealthFailure {
         };
         let hint = match self.status {
             Some(401 | 403 | 404 | 405) => "; set `health` in coracle.toml (--health) to a path that returns 200",
+            _ if self.path.is_none() => "; to check another path, set `health` in coracle.toml (--health)",
             _ => "",
         };
-        printable(&format!("failed its health check: GET {} {outcome}{hint}", self.path))
+        let path = self.path.as_deref().unwrap_or("/");
+        printable(&format!("failed its health check: GET {path} {outcome}{hint}"))
     }
 
     /// Like [`Self::describe`]. Events lack the body, so this repeats the request.
@@ -152,44 +154,6 @@ impl HealthFailure {
         }
         self.describe(&body)
     }
-}
-
-/// Requests `/` of a ready Pod. Any status below 500 may be intended.
-pub(super) async fn request_root(client: &Client, pod: &Pod, limit: Duration) -> RootResponse {
-    let request = async {
-        let port = pod.spec.as_ref()?.containers.first()?.ports.as_ref()?.first()?.container_port;
-        let root = proxy_path(pod, port, "")?;
-        let mut response = get(client, &format!("{root}/")).await?;
-        // Many apps only redirect to their login page.
-        for _ in 0..REDIRECTS_MAX {
-            let Some(path) = redirect_path(&response, &root) else { break };
-            response = get(client, &path).await?;
-        }
-        Some(response)
-    };
-    // The API server reports its own failures as a Status.
-    let is_status = |body: &[u8]| serde_json::from_slice::<Value>(body).is_ok_and(|body| body["kind"] == "Status");
-
-    let outcome = match timeout(limit, request).await {
-        Err(_) => format!("has not answered GET / after {} s", limit.as_secs()),
-        Ok(None) => return RootResponse::Missing,
-        Ok(Some(response)) if is_status(response.body()) => return RootResponse::Missing,
-        Ok(Some(response)) if !response.status().is_server_error() => return RootResponse::Healthy,
-        Ok(Some(response)) => format!("GET / returned {}: {}", response.status().as_u16(), excerpt(response.body())),
-    };
-    let fix = "to check another path, set `health` in coracle.toml (--health)";
-    RootResponse::Failed(printable(&format!("listens, but {outcome}; {fix}")))
-}
-
-/// Returns the target of a redirect, if it is a path of the Pod whose proxy path is `root`.
-fn redirect_path(response: &Response<Bytes>, root: &str) -> Option<String> {
-    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?.to_str().ok()?;
-    // The API server may have rewritten it. A target with `..` could otherwise reach the API with the user's credentials.
-    let path = location.split_once(root).map_or(location, |(_, path)| path);
-    let is_own = path.starts_with('/')
-        && !path.starts_with("//")
-        && !path.to_ascii_lowercase().replace("%2e", ".").contains("..");
-    is_own.then(|| format!("{root}{path}"))
 }
 
 fn proxy_path(pod: &Pod, port: i32, path: &str) -> Option<String> {
@@ -216,20 +180,6 @@ mod tests {
     use super::*;
 
     const NOW: &str = "2030-01-01T00:01:00Z";
-
-    #[test]
-    fn only_redirects_within_the_pod_are_followed() {
-        let follow = |location| {
-            let response = Response::builder().status(302).header(LOCATION, location).body(Bytes::new()).unwrap();
-            redirect_path(&response, "/pods/a/proxy")
-        };
-        for location in ["/login?next=/", "https://server/pods/a/proxy/login?next=/"] {
-            assert_eq!(follow(location).as_deref(), Some("/pods/a/proxy/login?next=/"));
-        }
-        for location in ["https://example.com/", "//example.com", "/../../secrets", "/%2E%2e/b"] {
-            assert_eq!(follow(location), None);
-        }
-    }
 
     fn pod(probe: Value, is_started: bool) -> Arc<Pod> {
         let container = json!({"name": "shop", "ports": [{"containerPort": 8080}], "startupProbe": probe});

@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::{
     AppClient, Error, Warning, brokers,
-    health::{self, HealthFailure, RootResponse},
+    health::{self, HealthFailure},
     logs::{Logs, Sink},
     machine::{Failure, Observation, Rollout, State, creation_failure},
     objects::delete_object,
@@ -24,8 +24,6 @@ use crate::{
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for the end of a log that is not followed. Its request ends unless the node is unreachable.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the exit of a server that has closed a connection may take to reach its Pod's status.
-const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Follows the rollouts of one Deployment or Job.
 pub struct Monitor {
@@ -112,42 +110,6 @@ impl Monitor {
         }
     }
 
-    /// Checks that a rollout whose Pods only had to listen also responds. A server may listen before it has loaded the app, or
-    /// fail every request without its database.
-    ///
-    /// # Errors
-    /// Fails like [`Self::next`].
-    pub async fn check_response(&mut self, rollout: &Rollout) -> Result<(), Error> {
-        let pods = rollout.pods(&self.observation());
-        let Some(pod) = pods.first() else { return Ok(()) };
-
-        let description = match health::request_root(&self.app.client, pod, rollout.goal.timeout).await {
-            RootResponse::Healthy => return Ok(()),
-            RootResponse::Failed(description) => description,
-            RootResponse::Missing => {
-                let Ok(exit) = timeout(EXIT_REPORT_TIMEOUT, self.next_exit(rollout)).await else {
-                    self.app.report(Warning::ResponsesUnchecked);
-                    return Ok(());
-                };
-                exit.description
-            }
-        };
-
-        if let Some(pod) = rollout.pods(&self.observation()).first().filter(|_| self.sink.is_none()) {
-            let _ = timeout(TAIL_TIMEOUT, self.logs.report_tail_of(pod)).await;
-        }
-        Err(Error::RolloutFailed { name: self.app.name.clone(), description })
-    }
-
-    async fn next_exit(&mut self, rollout: &Rollout) -> Exit {
-        loop {
-            if let Some(exit) = rollout.pods(&self.observation()).iter().find_map(|pod| pods::exit(pod)) {
-                return exit;
-            }
-            self.changed().await;
-        }
-    }
-
     async fn changed(&mut self) {
         if let Err(error) = self.observer.changed().await {
             self.app.report(Warning::WatchBroken(error));
@@ -168,7 +130,7 @@ impl Monitor {
             self.report(rollout, &pods, &events, now);
 
             match rollout.step(&seen, &events, now) {
-                None | Some(State::Progressing) => {}
+                None | Some(State::Progressing | State::Trial { .. }) => {}
                 Some(State::Ready) => return Ok(Milestone::Ready),
                 Some(State::Exited(exit)) => {
                     if exit.code != 0 || self.sink.is_some() {

@@ -7,7 +7,7 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 
-use crate::{brokers, health};
+use crate::{brokers, health, workload::Kind};
 
 /// The exit of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,6 +84,26 @@ fn has_failed(pod: &Pod) -> bool {
 pub(super) fn exit(pod: &Pod) -> Option<Exit> {
     let exit = container(pod)?.state.as_ref()?.terminated.as_ref()?;
     Some(Exit { code: exit.exit_code, description: describe_exit(exit) })
+}
+
+/// Returns how often the Pod's containers have been restarted.
+pub(super) fn restarts(pod: &Pod) -> i32 {
+    let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    containers.map(|container| container.restart_count).fold(0, i32::saturating_add)
+}
+
+/// Describes the exit of a server, also if it has been restarted after its first `known_restarts`.
+pub(super) fn crash(pod: &Pod, known_restarts: i32) -> Option<String> {
+    let mut containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    let last_exit = containers.find_map(|container| container.last_state.as_ref()?.terminated.as_ref());
+    let restart = last_exit.filter(|_| restarts(pod) > known_restarts).map(describe_exit);
+    exit(pod).map(|exit| exit.description).or_else(|| start_failure(pod)).or(restart)
+}
+
+/// Whether the Pod runs a process that can exit. The runtime gives a Wasm handler a new instance instead.
+pub(super) fn has_process(pod: &Pod) -> bool {
+    let mut ports = pod.spec.iter().flat_map(|spec| &spec.containers).flat_map(|it| it.ports.iter().flatten());
+    is_linux(pod) || ports.any(|port| port.name.as_deref() == Some(Kind::TcpServer.scheme()))
 }
 
 pub(super) fn eviction(pod: &Pod) -> Option<String> {

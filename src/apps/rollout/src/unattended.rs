@@ -7,8 +7,12 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::{
-    AppClient, Error, Goal, Monitor, Progress, change::Change, deploy::prepare_data, migrations::Schema,
-    objects::Objects, revisions, secret,
+    AppClient, Error, Goal, Monitor, Progress,
+    change::Change,
+    deploy::{MIN_READY_SECONDS, prepare_data},
+    migrations::Schema,
+    objects::Objects,
+    revisions, secret,
 };
 
 /// A Deployment whose release command has succeeded, and that is about to be written.
@@ -62,7 +66,8 @@ impl UnattendedRollout {
         prepare.instrument(app.span()).await
     }
 
-    /// Waits until the Deployment, as it has been written, is healthy and its database has its migrations.
+    /// Waits until the Deployment, as it has been written, is healthy, its database has its migrations, and its new
+    /// processes have run for [`MIN_READY_SECONDS`].
     ///
     /// # Errors
     /// Fails as soon as one of its Pods does. Nothing is undone.
@@ -71,7 +76,9 @@ impl UnattendedRollout {
         let span = monitor.app.span();
         let wait = async {
             let applied = monitor.app.api::<Deployment>().get(&monitor.app.name).await?;
-            change.insert(Change::adopt(monitor, applied, None, mem::take(schema), *goal)).verify(monitor).await
+            let change = change.insert(Change::adopt(monitor, applied, None, mem::take(schema), *goal));
+            change.wait(monitor).await?;
+            change.watch_for_crashes(monitor, Duration::from_secs(MIN_READY_SECONDS.into())).await
         };
         wait.instrument(span).await
     }

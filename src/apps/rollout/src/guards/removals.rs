@@ -9,7 +9,7 @@ use k8s_openapi::api::{
     networking::v1::Ingress,
 };
 use kube::ResourceExt;
-use pod_annotations::{SQLITE_SCHEMA, TRIGGERS};
+use pod_annotations::{SQLITE_SCHEMA, STARTUP_REQUEST, TRIGGERS};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -229,7 +229,9 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
     }
 
     let is_location = |name: &str| data.locations().iter().any(|(kind, _)| kind.annotation == name);
-    let names = annotations(template).keys().filter(|name| !is_location(name) && *name != RESTARTED_AT);
+    let names = annotations(template)
+        .keys()
+        .filter(|name| !is_location(name) && ![RESTARTED_AT, STARTUP_REQUEST.key].contains(&name.as_str()));
     settings.extend(names.map(|name| match name.as_str() {
         key if key == migrations::ANNOTATION.0 => "the migrations (--migrations)".to_owned(),
         release::ANNOTATION => "the release command (--release-command)".to_owned(),

@@ -2,13 +2,18 @@
 //!
 //! ```text
 //!   Progressing ─► Ready ─► Exited or Failed (a Job)
+//!        │           └─► Trial ─► Ready or Failed (a new version of a Deployment)
 //!        └─► Exited, Failed or Superseded
 //! ```
 
 #[cfg(test)]
 mod tests;
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use cluster_network::HOST_PORT_CONFLICT;
 use k8s_openapi::api::{
@@ -61,6 +66,12 @@ pub enum State {
     Progressing,
     /// All desired Pods serve and no others do, or the Job's container runs.
     Ready,
+    /// The Pods serve, and a crash before `until` is a failure.
+    Trial {
+        until: Instant,
+        /// The earlier restarts of each Pod, by name.
+        restarts: HashMap<String, i32>,
+    },
     /// The Job's container has exited.
     Exited(Exit),
     Failed(Failure),
@@ -125,6 +136,17 @@ impl Rollout {
         }
     }
 
+    /// Whether the rollout has started a process, which may still crash.
+    pub fn has_new_process(&self, seen: &Observation) -> bool {
+        self.pods(seen).iter().any(|pod| pods::has_process(pod) && !self.earlier_pods.contains(&pod.metadata.uid))
+    }
+
+    /// Continues to judge a Deployment that is ready.
+    pub fn start_trial(&mut self, seen: &Observation, until: Instant) {
+        let restarts = self.pods(seen).iter().map(|pod| (pod.name_any(), pods::restarts(pod))).collect();
+        self.state = State::Trial { until, restarts };
+    }
+
     /// Returns the new state if it has changed. `events` are the new Events of this rollout's objects.
     pub fn step(&mut self, seen: &Observation, events: &[Arc<Event>], now: Instant) -> Option<State> {
         for event in events {
@@ -148,6 +170,14 @@ impl Rollout {
                 self.was_seen |= !pods.is_empty();
                 self.judge_job(pods.first().map(Arc::as_ref), now)
             }
+            (State::Trial { until, restarts }, _) => {
+                let crash = |pod: &Arc<Pod>| pods::crash(pod, restarts.get(&pod.name_any()).copied().unwrap_or(0));
+                match pods.iter().find_map(crash) {
+                    Some(cause) => State::Failed(Failure::Pod(cause)),
+                    None if now >= *until => State::Ready,
+                    None => return None,
+                }
+            }
             // Kubernetes restarts a server that has worked, and all other states are final.
             _ => return None,
         };
@@ -169,6 +199,10 @@ impl Rollout {
 
     /// Returns the time at which [`Self::step`] is due even if nothing changes.
     pub fn wake_at(&self, now: Instant) -> Option<Instant> {
+        if let State::Trial { until, .. } = self.state {
+            return Some(until);
+        }
+
         let grace = self.goal.node_ready_by.filter(|time| *time > now);
         (self.state == State::Progressing).then(|| grace.map_or(self.deadline, |grace| grace.min(self.deadline)))
     }

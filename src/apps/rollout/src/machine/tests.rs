@@ -143,6 +143,42 @@ fn earlier_pod_fails_only_when_it_backs_off() {
 }
 
 #[test]
+fn trial_fails_only_by_a_new_crash() {
+    let restarted = |count: i32| {
+        let mut status = running();
+        status["containerStatuses"][0]["restartCount"] = count.into();
+        with_pod(status)
+    };
+    let now = Instant::now();
+    let until = now + Duration::from_secs(10);
+    let judge = |seen: &Observation, time| {
+        let mut rollout = start(goal(), &Observation::default(), now);
+        rollout.start_trial(&restarted(1), until);
+        assert_eq!(rollout.wake_at(now), Some(until));
+        rollout.step(seen, &[], time)
+    };
+
+    assert_eq!(judge(&restarted(1), now), None);
+    assert_eq!(judge(&restarted(1), until), Some(State::Ready));
+    assert_eq!(judge(&restarted(2), until), Some(failed("exited with code 3")));
+    assert_eq!(judge(&with_pod(crashed()), now), Some(failed("exited with code 1")));
+}
+
+#[test]
+fn only_a_new_linux_container_or_command_needs_a_trial() {
+    let mut status = running();
+    status["containerStatuses"][0]["user"] = json!({"linux": {"uid": 0, "gid": 0}});
+    let linux = with_pod(status);
+    let has_new_process = |before, seen| start(goal(), before, Instant::now()).has_new_process(seen);
+    let none = Observation::default();
+    let handlers = finished();
+
+    assert!(has_new_process(&none, &linux));
+    assert!(!has_new_process(&linux, &linux));
+    assert!(!has_new_process(&none, &handlers));
+}
+
+#[test]
 fn linux_container_fails_with_an_option_for_wasm() {
     let mut status = running();
     status["containerStatuses"][0]["user"] = json!({"linux": {"uid": 0, "gid": 0}});

@@ -22,7 +22,7 @@ use cli_base::{
 };
 use futures::{StreamExt, stream};
 use project::{Build, Existing, Image, Overrides, Pipeline, Plan, Project, Target};
-use rollout::{AppClient, objects::Objects, secret, task::release};
+use rollout::{AppClient, deploy::MIN_READY_SECONDS, objects::Objects, secret, task::release};
 use serde_json::json;
 
 use self::{flags::WorkloadFlags, session::Session};
@@ -63,6 +63,10 @@ pub struct Run {
     /// How long to wait for the app to become ready
     #[arg(long, default_value_t = 300, value_name = "SECONDS")]
     timeout: u32,
+    /// How long a Linux app or a Wasm command must keep running once it is ready. A crash in that time undoes the deployment.
+    /// The sites of a channel always use the default
+    #[arg(long, env = "CORACLE_MIN_READY", default_value_t = MIN_READY_SECONDS, value_name = "SECONDS")]
+    min_ready: u32,
     /// Build and print the manifests, without contacting a cluster
     #[arg(long, conflicts_with_all = ["watch", "detach", "rm"])]
     dry_run: bool,

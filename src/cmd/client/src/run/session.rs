@@ -128,7 +128,7 @@ impl<'a> Session<'a> {
         Ok(self.deployer.follow().await?)
     }
 
-    /// Prints the URL, unless it is that of the previous version. Returns whether the app still runs.
+    /// Prints the URL, unless it is that of the previous version, and then watches for crashes. Returns whether the app still runs.
     async fn deploy(&mut self, version: &Version, local_port: u16) -> Result<bool, ClientError> {
         let url = match self.deployer.deploy(version).await? {
             Outcome::Served(url) => Some(url),
@@ -145,6 +145,8 @@ impl<'a> Session<'a> {
             print_line(url);
         }
         self.url = url;
+
+        self.deployer.watch_for_crashes(Duration::from_secs(self.options.min_ready.into())).await?;
         Ok(true)
     }
 

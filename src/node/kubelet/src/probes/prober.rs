@@ -21,7 +21,7 @@ use super::{
     ProbeError, ProbeFailure,
     error::DialError,
     grpc,
-    http::{self, ProbeWarning},
+    http::{self, HttpError, ProbeWarning},
 };
 
 /// The granularity of probe periods.
@@ -109,8 +109,7 @@ impl Prober {
     }
 
     pub(super) async fn probe(&self, probe: &Probe, container: &Container, target: &mut Target) -> ProbeResult {
-        let limit = probe.timeout_seconds.and_then(|value| u64::try_from(value).ok()).unwrap_or(1).max(1);
-        let limit = Duration::from_secs(limit);
+        let limit = timeout_of(probe);
 
         // The less common handlers are boxed, because their futures are large.
         if let Some(action) = &probe.http_get {
@@ -127,6 +126,16 @@ impl Prober {
             Ok(Box::pin(check).await.map(|()| None).map_err(Into::into))
         } else {
             Err(ProbeError::NoHandler)
+        }
+    }
+
+    /// Runs a probe with [`pod_annotations::STARTUP_REQUEST`]. Any status below 500 may be intended.
+    pub(super) async fn request_root(&self, probe: &Probe, container: &Container, target: &mut Target) -> ProbeResult {
+        let Some(tcp) = &probe.tcp_socket else { return self.probe(probe, container, target).await };
+        let action = HTTPGetAction { host: tcp.host.clone(), port: tcp.port.clone(), ..HTTPGetAction::default() };
+        match self.http_get(&action, container, target, timeout_of(probe)).await {
+            Ok(Ok(_) | Err(ProbeFailure::Http(HttpError::Status(..500)))) => Ok(Ok(None)),
+            result => result,
         }
     }
 
@@ -219,6 +228,10 @@ pub fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, Pr
         }
     };
     u16::try_from(number).ok().filter(|number| *number > 0).ok_or(ProbeError::InvalidPort(number))
+}
+
+fn timeout_of(probe: &Probe) -> Duration {
+    Duration::from_secs(probe.timeout_seconds.and_then(|value| u64::try_from(value).ok()).unwrap_or(1).max(1))
 }
 
 #[cfg(test)]

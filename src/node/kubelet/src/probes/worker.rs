@@ -13,6 +13,7 @@ use component_base::{Backoff, failpoint, panics};
 use component_helpers::event_annotations::HTTP_STATUS;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use kubelet_base::{events::Severity, pod::PodExt, retry::OPERATION_BACKOFF};
+use pod_annotations::STARTUP_REQUEST;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -201,6 +202,11 @@ impl ProbeWorker {
         let container = find_container(&pod, &self.container);
         let spec = container.and_then(|container| Some((container, self.kind.spec(container)?)));
         let (container, probe) = spec.ok_or_else(|| ProbeError::NoContainer(self.container.clone()))?;
+
+        let request = pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(STARTUP_REQUEST.key));
+        if self.kind == ProbeKind::Startup && request.is_some_and(|value| value == "true") {
+            return Box::pin(self.context.prober.request_root(probe, container, &mut self.target)).await;
+        }
         self.context.prober.probe(probe, container, &mut self.target).await
     }
 
