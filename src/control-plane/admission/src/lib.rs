@@ -14,6 +14,7 @@
 mod certificates;
 mod image_access;
 mod ingress_class;
+mod key_value_stores;
 mod limit_ranger;
 mod namespace_lifecycle;
 mod node_restriction;
@@ -174,6 +175,7 @@ impl Chain {
         storage::validate(request, &*self.reader)?;
         runtime_class::validate(request, &pods, &*self.reader)?;
         wasm_isolation::validate(request, &*self.reader)?;
+        key_value_stores::validate(request)?;
         certificates::validate(request, &*self.authorizer)?;
         pod_resize::validate(request, &*self.reader)
     }
