@@ -53,7 +53,8 @@ fn endless_wasm_writers_get_an_error_and_leave_space_for_others() {
     ]);
     apply_pod(&cluster, "probe", volumes, json!({}), json!({}));
     let volumes = json!([{"name": "empty", "emptyDir": {}}]);
-    apply_pod(&cluster, "probe-disk", volumes, json!({"coracle.dev/key-value": "file:/empty"}), json!({}));
+    let local = json!({"coracle.dev/key-value": "file:/empty", "coracle.dev/sqlite": "temporary", "coracle.dev/blobstore": "temporary"});
+    apply_pod(&cluster, "probe-disk", volumes, local, json!({}));
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     cluster.kubectl(&["run", "bystander", "--image=coracle.local/probe-http:v1"]);
     for pod in ["pod/probe", "pod/probe-disk", "pod/bystander"] {

@@ -1,6 +1,7 @@
-//! The key-value store `default` of Spin applications: their own, or the namespace's.
+//! The key-value stores of apps: their own, or the namespace's.
 
 use std::{
+    fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -13,7 +14,7 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, guest},
-    developer_loop::{deploy, expect_exit, get},
+    developer_loop::{deploy, expect_exit, get, run},
     http,
 };
 
@@ -48,7 +49,7 @@ fn new_app_of_run_has_its_own_store_and_an_existing_one_keeps_sharing() {
     assert_eq!(note(Path::new(&push(&cluster, &project)), "published"), "none");
     assert_eq!(note(&project, "shop"), "none");
     let (status, _) = expect_exit(0, &mut cli(&cluster, &["status", "shop"]));
-    assert!(status.contains("key-value in the store shop/default\n"), "{status}");
+    assert!(status.contains("key-value in the stores shop/*\n"), "{status}");
 
     let export = dir.path().join("shared.db");
     let (_, stderr) = expect_exit(0, kv(&cluster, "default", &["export"]).arg(&export));
@@ -67,6 +68,42 @@ fn new_app_of_run_has_its_own_store_and_an_existing_one_keeps_sharing() {
     expect_exit(0, &mut kv(&cluster, "shop/default", &["clear", "--yes"]));
     assert_eq!(http::get(address, NOTE).unwrap().body, "none");
     assert_eq!(expect_exit(0, &mut kv(&cluster, "default", &["get", "notes:a"])).0, "changed");
+}
+
+#[test]
+fn new_components_share_no_store_and_an_existing_one_keeps_its_keys_after_its_deletion() {
+    let cluster = Cluster::up();
+    let component = guest("probe-keyvalue.wasm");
+    let deploy = |name| deploy(&cluster, &component, &["--name", name]);
+
+    get(deploy("shop"), "/set/session/alice");
+    assert_eq!(get(deploy("blog"), "/get/session"), "missing");
+
+    remove_pod_annotation(&cluster, "blog", "coracle.dev/key-value");
+    expect_exit(0, &mut kv(&cluster, "default", &["set", "session", "bob"]));
+    let (manifests, _) = expect_exit(0, &mut run(&cluster, &component, &["--name=blog", "--dry-run"]));
+    let rejection = String::from_utf8(cluster.try_kubectl_with(&["apply", "-f", "-"], &manifests).stderr).unwrap();
+    assert!(rejection.contains("coracle.dev/key-value=cluster,"), "{rejection}");
+
+    expect_exit(0, &mut cli(&cluster, &["delete", "blog"]));
+    assert_eq!(get(deploy("blog"), "/get/session"), "bob");
+}
+
+#[test]
+fn kv_opens_the_named_store_of_the_projects_app() {
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
+    fs::copy(guest("probe-keyvalue.wasm"), dir.path().join("app.wasm")).unwrap();
+    fs::write(dir.path().join("coracle.toml"), "name = 'shop'\nbuild.output = 'app.wasm'\n[environments.staging]")
+        .unwrap();
+    let in_project = |arguments: &[&str]| expect_exit(0, kv(&cluster, "carts", arguments).current_dir(&dir)).0;
+    deploy(&cluster, dir.path(), &[]);
+    deploy(&cluster, dir.path(), &["--environment=staging"]);
+
+    in_project(&["set", "cart", "milk"]);
+    assert_eq!(expect_exit(0, &mut kv(&cluster, "shop/carts", &["get", "cart"])).0, "milk");
+    assert_eq!(in_project(&["list", "--environment=staging"]), "");
+    assert_eq!(in_project(&["list", "--shared"]), "");
 }
 
 #[test]
@@ -90,7 +127,7 @@ fn spin_app_keeps_its_store_when_its_deployment_is_deleted() {
     create("later", json!({}));
     cluster.wait_for_events(&["new OwnKeyValueStore", "later OwnKeyValueStore"]);
 
-    for (name, scope) in [("new", "cluster:new"), ("chosen", "cluster"), ("later", "cluster:later")] {
+    for (name, scope) in [("new", "app:new"), ("chosen", "cluster"), ("later", "app:later")] {
         let deployment = format!("deployment/{name}");
         assert_eq!(cluster.field(&deployment, SCOPE), scope);
         cluster.kubectl(&["delete", &deployment, "--wait=false"]);

@@ -8,7 +8,7 @@ use test_support::{MariaDbServer, MqttBroker, NatsServer, RecordingServer, Redis
 use super::{deployment, roll_out, triggers::Site};
 use crate::{
     cluster::{Cluster, guest},
-    developer_loop::{cli, deploy, expect_exit, get},
+    developer_loop::{cli, deploy, expect_exit, get, run},
     ports::free_port,
 };
 
@@ -116,6 +116,30 @@ fn guest_streams_objects_through_the_async_blobstore() {
     let address = deploy(&cluster, &guest("probe-services.wasm"), &[]);
 
     assert_eq!(get(address, "/blobstore"), BLOBSTORE_OUTPUT);
+}
+
+#[test]
+fn blobs_outlive_their_app_and_belong_to_no_other() {
+    let cluster = Cluster::up();
+    let objects = |app: &str| {
+        let query = [
+            "sql",
+            app,
+            "--database=.blobs",
+            "SELECT container, name, CAST(data AS TEXT) FROM objects, chunks WHERE object = id",
+        ];
+        expect_exit(0, &mut cli(&cluster, &query)).0
+    };
+    let arguments = ["--name=photos", "--", "blobstore"];
+    assert_eq!(expect_exit(0, &mut run(&cluster, &guest("probe-capabilities.wasm"), &arguments)).0.trim(), "ok");
+
+    let (_, stderr) = expect_exit(0, &mut cli(&cluster, &["delete", "photos"]));
+    assert!(stderr.contains("coracle sql delete photos --database .blobs"), "{stderr}");
+    let rows = objects("photos");
+    assert!(rows.contains("dir/note") && rows.contains("hello") && !rows.contains("work"), "{rows}");
+
+    get(deploy(&cluster, &guest("probe-services.wasm"), &["--name=other"]), "/blobstore");
+    assert!(!objects("other").contains("dir/note"));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{cli, http_component, push, spin_project};
 use crate::{
     cluster::{Cluster, guest},
-    developer_loop::{deploy, expect_exit, get, run, serve},
+    developer_loop::{deploy, expect_exit, get, run},
     http,
     ports::{free_node_port, free_port},
 };
@@ -53,10 +53,6 @@ pub fn remove_pod_annotation(cluster: &Cluster, app: &str, key: &str) {
     cluster.kubectl(&["patch", "deployment", app, "--patch", &patch.to_string()]);
 }
 
-fn ephemeral_events(cluster: &Cluster) -> String {
-    cluster.kubectl(&["get", "events", "--field-selector=reason=EphemeralDatabase", "-o", "jsonpath={.items[*].count}"])
-}
-
 #[test]
 fn replicas_share_a_database_that_survives_a_redeploy_and_deletion() {
     let cluster = Cluster::up();
@@ -80,7 +76,6 @@ fn replicas_share_a_database_that_survives_a_redeploy_and_deletion() {
 
     expect_exit(0, &mut cli(&cluster, &["delete", "app"]));
     assert_eq!(get(deploy(&[]), COUNT), "6");
-    assert_eq!(ephemeral_events(&cluster), "");
 }
 
 #[test]
@@ -118,24 +113,32 @@ fn schema_file_runs_before_traffic_and_neither_a_failure_nor_an_import_loses_dat
 }
 
 #[test]
-fn only_an_app_from_before_an_upgrade_has_a_scratch_database_and_is_warned_once() {
+fn database_without_an_annotation_survives_a_restart_and_a_temporary_one_starts_with_its_schema() {
     let cluster = Cluster::up();
     let dir = tempfile::tempdir().unwrap();
     let (project, schema) = project(dir.path());
-    let arguments = ["--sqlite-schema", &schema];
+    let count = |app: &str| count_on(&cluster, &pods(&cluster, &format!("coracle.dev/app={app}")));
+    let wait = |app: &str| cluster.kubectl(&["rollout", "status", &format!("deployment/{app}")]);
 
-    cluster.apply(FOREIGN_NODE);
-    expect_exit(0, &mut serve(&cluster, &project, &["--detach"]));
-    assert_eq!(cluster.field("deployment/app", LOCATION), "cluster");
-
+    let arguments = ["-p", "8080", "--sqlite-schema", &schema];
+    deploy(&cluster, &project, &arguments);
     remove_pod_annotation(&cluster, "app", "coracle.dev/sqlite");
-    let address = deploy(&cluster, &project, &arguments);
-    assert_eq!(cluster.field("deployment/app", LOCATION), "");
+    deploy(
+        &cluster,
+        &project,
+        &[&arguments[..], &["--name=cache", "--annotation=coracle.dev/sqlite=temporary"]].concat(),
+    );
 
-    assert_eq!([(); 3].map(|()| get(address, COUNT)), ["0", "1", "2"]);
-    cluster.wait_for_events(&[r#"EphemeralDatabase: The SQLite database "default" is deleted when this container"#]);
-    assert_eq!(ephemeral_events(&cluster), "1");
-    assert_eq!(cluster.kubectl(&["logs", "deployment/app"]).matches("coracle.dev/sqlite").count(), 1);
+    for (app, rows) in [("app", "1"), ("cache", "0")] {
+        wait(app);
+        assert_eq!(count(app), ["0"], "{app}");
+        cluster.kubectl(&["rollout", "restart", &format!("deployment/{app}")]);
+        wait(app);
+        assert_eq!(count(app), [rows], "{app}");
+
+        let (status, _) = expect_exit(0, &mut cli(&cluster, &["status", app]));
+        assert_eq!(status.contains("SQLite in the replicated databases"), app == "app", "{status}");
+    }
 }
 
 #[test]
@@ -165,7 +168,7 @@ fn job_opens_the_database_of_the_cron_job_that_owns_it() {
 
     let container = json!({"name": "app", "image": image, "ports": [{"containerPort": 8080}]});
     let pod = json!({"restartPolicy": "Never", "containers": [container]});
-    let job = json!({"template": {"metadata": {"annotations": {"coracle.dev/sqlite": "cluster"}}, "spec": pod}});
+    let job = json!({"template": {"spec": pod}});
     let cron_job = json!({"schedule": "0 0 1 1 *", "suspend": true, "jobTemplate": {"spec": job}});
     for (kind, name, spec) in [("CronJob", "report", cron_job), ("Job", "report-29000000", job)] {
         cluster.apply(

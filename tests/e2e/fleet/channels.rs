@@ -186,6 +186,27 @@ fn release_command_of_a_linux_app_runs_at_the_site_and_its_failure_replaces_noth
 }
 
 #[test]
+fn app_gets_its_own_stores_unless_the_site_already_runs_it() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    let component = guest("probe-keyvalue.wasm");
+    let deploy = |version: &str| {
+        hub.coracle(0, &["deploy", text(&component), "--name=shop", "--channel=stable", "--env", version]);
+        site.field("deployment/shop", r".spec.template.metadata.annotations.coracle\.dev/key-value")
+    };
+    assert_eq!(deploy("VERSION=1"), "app:shop");
+    assert_eq!(deploy("VERSION=2"), "app:shop");
+
+    // An earlier release has set no annotation.
+    let patch = json!({"spec": {"template": {"metadata": {"annotations": {"coracle.dev/key-value": null}}}}});
+    site.kubectl(&["patch", "deployment/shop", "--patch", &patch.to_string()]);
+    assert_eq!(deploy("VERSION=3"), "");
+
+    site.kubectl(&["delete", "deployment/shop"]);
+    assert_eq!(deploy("VERSION=4"), "cluster");
+}
+
+#[test]
 fn sites_with_one_host_name_get_a_name_each() {
     let hub = Hub::start();
     let flags = ["--hub".to_owned(), hub.cluster.url(), format!("--hub-token-file={}", hub.file("token").display())];
