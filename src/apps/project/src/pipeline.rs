@@ -4,10 +4,15 @@ use std::{io, path::Path};
 
 use futures::{Stream, StreamExt, stream};
 use kube::Client;
+use rollout::Owner;
 
 use crate::{
-    Build, Error, Origin, Overrides, Plan, Project, Reporter, Target, Warning, architectures, build, init,
-    package::package, sources::SourceWatcher,
+    Build, Error, Origin, Overrides, Plan, Project, Reporter, Target, Warning, architectures, build,
+    detect::{marker_files, parent},
+    file::FILE_NAME,
+    init,
+    package::package,
+    sources::SourceWatcher,
 };
 
 /// The builds of one app. Each reads the project file again.
@@ -42,6 +47,22 @@ impl Pipeline {
         let target =
             Target { namespace: plan.namespace.clone().unwrap_or_else(default_namespace), name: plan.name.clone() };
         Ok((Self { target, cluster: None, default_architectures: Vec::new(), origin, overrides, reporter }, plan))
+    }
+
+    /// Identifies the project. That of a binary is the nearest directory with a project's manifest, or else the binary's own. An image
+    /// reference has none, nor has a binary for which the user has named the app.
+    pub async fn owner(&self) -> Option<Owner> {
+        let dir = match &self.origin {
+            Origin::Detected(Project::Binary(_)) if self.overrides.name.is_some() => return None,
+            Origin::Detected(project) if let Some(file) = project.main_file() => {
+                let file = dunce::canonicalize(file).ok()?;
+                let markers = [marker_files(), vec![FILE_NAME]].concat();
+                let has_manifest = |dir: &&Path| markers.iter().any(|marker| dir.join(marker).exists());
+                file.ancestors().find(has_manifest).unwrap_or(parent(&file)).to_owned()
+            }
+            origin => origin.dir()?.to_owned(),
+        };
+        Some(Owner::of(&dir).await)
     }
 
     /// Builds and packages the project.

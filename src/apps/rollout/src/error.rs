@@ -62,6 +62,13 @@ pub enum Error {
         "{kind} {namespace}/{name} exists and was not created by `coracle run`; choose another --name or --namespace"
     )]
     ForeignObject { kind: String, namespace: String, name: String },
+    /// The app's [owner](crate::Owner) is not the project that is about to change it.
+    #[error(
+        "the app {name} belongs to another project, {}; set another `name` in coracle.toml. If the project has moved, or is to \
+         take over the app with its data and secrets, run `coracle deploy --yes`",
+        component_base::errors::printable(.owner)
+    )]
+    OtherProject { name: String, owner: String },
     /// A Pod cannot start, or a server exited. `description` is a verb phrase.
     #[error("{name} {description}")]
     RolloutFailed { name: String, description: String },

@@ -36,6 +36,7 @@ mod monitor;
 mod node_port;
 pub mod objects;
 mod observer;
+mod owner;
 mod pods;
 mod provenance;
 mod pulls;
@@ -56,6 +57,7 @@ pub use self::{
     interruption::Interruption,
     machine::{Goal, Rollout},
     monitor::{Milestone, Monitor},
+    owner::Owner,
     pods::{Backend, Exit},
     provenance::{Provenance, describe_commit},
     reporter::Reporter,

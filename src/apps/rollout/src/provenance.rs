@@ -59,18 +59,21 @@ impl Provenance {
 
 /// Returns the short hash and the subject of the commit that is checked out in `dir`. The hash ends in `-dirty` if tracked files differ.
 pub async fn describe_commit(dir: &Path) -> Option<String> {
-    let git = async |arguments: &[&str]| {
-        let output = Command::new("git").args(arguments).current_dir(dir).stdin(Stdio::null()).output().await.ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
-    };
-    // On macOS, `git` may only be a prompt to install it.
-    std::path::absolute(dir).ok()?.ancestors().find(|dir| dir.join(".git").exists())?;
-
-    let commit = git(&["log", "-1", "--no-show-signature", "--format=%h %s"]).await?;
-    let changes = git(&["--no-optional-locks", "status", "--porcelain", "--untracked-files=no", "."]).await?;
+    let commit = git(dir, &["log", "-1", "--no-show-signature", "--format=%h %s"]).await?;
+    let changes = git(dir, &["--no-optional-locks", "status", "--porcelain", "--untracked-files=no", "."]).await?;
     let (hash, subject) = commit.split_once(' ')?;
     let subject: String = subject.trim_end().chars().take(SUBJECT_CHARS_MAX).collect();
     Some(format!("{hash}{} {subject}", if changes.is_empty() { "" } else { "-dirty" }))
+}
+
+/// Returns the output of a Git command, if `dir` is in a repository and the command succeeds.
+pub(crate) async fn git(dir: &Path, arguments: &[&str]) -> Option<String> {
+    // On macOS, `git` may only be a prompt to install it. A bare repository has no `.git`.
+    let is_repository = |dir: &Path| dir.join(".git").exists() || dir.join("HEAD").is_file();
+    dir.canonicalize().ok()?.ancestors().find(|dir| is_repository(dir))?;
+
+    let output = Command::new("git").args(arguments).current_dir(dir).stdin(Stdio::null()).output().await.ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

@@ -12,13 +12,17 @@ use kube::{
     api::{ApiResource, DynamicObject, ListParams, TypeMeta},
 };
 use manifest_file::Manifest;
-use rollout::guards::{self, removals::Snapshot};
+use rollout::{
+    Owner,
+    guards::{self, removals::Snapshot},
+};
 use serde_json::{Value, json};
 use tower::BoxError;
 
 use crate::{apply::Rollout, deployments::app_client, workloads::namespace};
 
-/// Fails if the version puts an app's data at risk or takes another app's host, unless its publisher has confirmed it.
+/// Fails if the version puts an app's data at risk or takes the app of another project or the host of another app, unless its
+/// publisher has confirmed it.
 pub async fn check(rollout: &Rollout<'_>) -> Result<(), BoxError> {
     let (before, after) = compare(rollout).await?;
     let mut names = BTreeSet::new();
@@ -27,6 +31,11 @@ pub async fn check(rollout: &Rollout<'_>) -> Result<(), BoxError> {
     }
 
     let mut risks = Vec::new();
+    for manifest in &rollout.objects {
+        let Some((name, owner)) = Owner::from_record(&manifest.object) else { continue };
+        let recorded = Owner::read(&app_client(rollout.site, namespace(manifest), name)).await?;
+        risks.extend(owner.check(name, recorded).err().map(|conflict| conflict.to_string()));
+    }
     for (namespace, name) in names {
         match guards::review(&app_client(rollout.site, namespace, name), &before, &after).await {
             Ok(found) => risks.extend(found.iter().map(|risk| format!("{name} {risk}"))),

@@ -39,7 +39,7 @@ struct Remainder {
 }
 
 pub(super) async fn run(target: &Target, is_confirmed: bool) -> Result<(), ClientError> {
-    let (namespace, name) = target.resolve()?;
+    let (namespace, name) = target.resolve().await?;
     if target.name.is_none() && !is_confirmed && !confirm(&format!("Delete app {name} in namespace {namespace}?")) {
         return Err(DeleteError::NotConfirmed(name).into());
     }

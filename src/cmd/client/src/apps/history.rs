@@ -23,7 +23,7 @@ pub struct History {
 
 impl History {
     pub(super) async fn run(self) -> Result<(), ClientError> {
-        let entries = history::read(&self.target.connect()?).await?;
+        let entries = history::read(&self.target.connect().await?).await?;
 
         if self.format.is_json() {
             print_json(&json!(entries));

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use cli_base::{CliError, cluster::ClusterOptions, output::Format, values};
 use kube::Client;
 use project::file;
-use rollout::{AppClient, app::App};
+use rollout::{AppClient, Owner, app::App};
 
 pub use self::delete::DeleteError;
 use crate::{ClientError, events};
@@ -87,7 +87,7 @@ impl Apps {
         match self {
             Self::List { all_namespaces, format, mut scope } => {
                 if !all_namespaces && scope.namespace.is_none() && has_project_file() {
-                    scope.select(None, None)?;
+                    scope.namespace = Some(scope.locate(None, None)?.0);
                 }
                 let namespace = (!all_namespaces).then(|| scope.namespace());
                 list::print(&scope.cluster.client()?, namespace.as_deref(), format).await
@@ -112,9 +112,23 @@ impl Scope {
         self.namespace.clone().unwrap_or_else(|| self.cluster.default_namespace())
     }
 
+    /// Like [`Self::locate`], and fails if the current directory's project has the app's name but does not own the app.
+    pub(crate) async fn resolve(
+        &self,
+        name: Option<&str>,
+        environment: Option<&str>,
+    ) -> Result<(String, String), ClientError> {
+        let (namespace, name) = self.locate(name, environment)?;
+        if let Some(project) = current_owner(&name, environment).await {
+            let app = events::app_client(self.cluster.client()?, &namespace, &name);
+            project.check(&name, Owner::read(&app).await?)?;
+        }
+        Ok((namespace, name))
+    }
+
     /// Returns the namespace and the name of an app. The name defaults to that of the current directory's app, whose
     /// namespace defaults to that of its project file.
-    pub(crate) fn resolve(
+    pub(crate) fn locate(
         &self,
         name: Option<&str>,
         environment: Option<&str>,
@@ -142,11 +156,21 @@ impl Scope {
     }
 
     /// Like [`Self::resolve`], but returns only the name. [`Self::namespace`] then returns the app's namespace.
-    pub(crate) fn select(&mut self, name: Option<&str>, environment: Option<&str>) -> Result<String, ClientError> {
-        let (namespace, name) = self.resolve(name, environment)?;
+    pub(crate) async fn select(
+        &mut self,
+        name: Option<&str>,
+        environment: Option<&str>,
+    ) -> Result<String, ClientError> {
+        let (namespace, name) = self.resolve(name, environment).await?;
         self.namespace = Some(namespace);
         Ok(name)
     }
+}
+
+/// Identifies the current directory's project, if its app has the name `app`.
+pub(crate) async fn current_owner(app: &str, environment: Option<&str>) -> Option<Owner> {
+    file::current_app(environment).ok().filter(|current| current.name == app)?;
+    Some(Owner::of(&file::current_project().ok()?).await)
 }
 
 /// Whether the current directory belongs to a project that has a project file.
@@ -156,18 +180,18 @@ pub(crate) fn has_project_file() -> bool {
 
 impl Target {
     /// Returns the namespace and the name of the app.
-    pub(crate) fn resolve(&self) -> Result<(String, String), ClientError> {
-        self.scope.resolve(self.name.as_deref(), self.environment.as_deref())
+    pub(crate) async fn resolve(&self) -> Result<(String, String), ClientError> {
+        self.scope.resolve(self.name.as_deref(), self.environment.as_deref()).await
     }
 
     /// Returns a handle to the app, which need not exist.
-    pub(crate) fn connect(&self) -> Result<AppClient, ClientError> {
-        let (namespace, name) = self.resolve()?;
+    pub(crate) async fn connect(&self) -> Result<AppClient, ClientError> {
+        let (namespace, name) = self.resolve().await?;
         Ok(events::app_client(self.scope.cluster.client()?, &namespace, &name))
     }
 
     async fn get(&self) -> Result<(Client, App), ClientError> {
-        let (namespace, name) = self.resolve()?;
+        let (namespace, name) = self.resolve().await?;
         let client = self.scope.cluster.client()?;
         let app = App::get(&client, &namespace, &name).await?;
         Ok((client, app))

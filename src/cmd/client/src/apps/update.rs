@@ -51,7 +51,7 @@ pub struct Rollback {
 
 impl Update {
     pub(super) async fn restart(self) -> Result<(), ClientError> {
-        let app = self.target.connect()?;
+        let app = self.target.connect().await?;
         let restarted = until_interrupted(&app, update::restart(&app, self.timeout())).await?;
         print_result(&app.client, &restarted).await;
         Ok(())
@@ -68,7 +68,7 @@ impl Scale {
         let usage = || CliError::Usage("the number of Pods is missing, as in `coracle scale APP 3`".to_owned());
         let replicas = i32::from(replicas.ok_or_else(usage)?);
 
-        let app = self.update.target.connect()?;
+        let app = self.update.target.connect().await?;
         let scaled = until_interrupted(&app, update::scale(&app, self.update.timeout(), replicas)).await?;
         print_result(&app.client, &scaled).await;
         Ok(())
@@ -77,7 +77,7 @@ impl Scale {
 
 impl Rollback {
     pub(super) async fn run(self) -> Result<(), ClientError> {
-        let app = self.update.target.connect()?;
+        let app = self.update.target.connect().await?;
         let confirm = async { self.yes || confirm_at_terminal(format!("Roll {} back anyway?", app.name)).await };
         let restored =
             until_interrupted(&app, update::roll_back(&app, self.update.timeout(), self.to, confirm)).await?;

@@ -133,13 +133,13 @@ impl Command {
         match self {
             Self::List { app, output, scope } => {
                 let namespace = match &app {
-                    Some(app) => scope.resolve(Some(app), None)?.0,
+                    Some(app) => scope.resolve(Some(app), None).await?.0,
                     None => scope.namespace(),
                 };
                 report::list(&open(scope.cluster.client()?, &namespace), &namespace, app.as_deref(), output).await
             }
             Self::Show { target, id, payload, output } => {
-                let (namespace, app) = target.resolve()?;
+                let (namespace, app) = target.resolve().await?;
                 let store = open(target.scope.cluster.client()?, &namespace);
                 report::show(&store, &app, &id, (!payload).then_some(output)).await
             }
@@ -158,7 +158,7 @@ impl Command {
 impl Selection {
     /// Fails if an ID or the app is unknown, so that a typo changes nothing and does not look like success.
     async fn resolve(&self) -> Result<Selected, ClientError> {
-        let (namespace, app) = self.target.resolve()?;
+        let (namespace, app) = self.target.resolve().await?;
         let client = self.target.scope.cluster.client()?;
         let store = open(client.clone(), &namespace);
         let mut keys = store.list(Some(&app)).await?;

@@ -134,7 +134,7 @@ impl Kv {
 
     async fn open(&mut self) -> Result<Store, ClientError> {
         let is_in_project = self.environment.is_some() || has_project_file();
-        let app = is_in_project.then(|| self.scope.select(None, self.environment.as_deref())).transpose()?;
+        let app = if is_in_project { Some(self.scope.select(None, self.environment.as_deref()).await?) } else { None };
         let client = self.scope.cluster.client()?;
         let namespace = self.scope.namespace();
 

@@ -52,7 +52,7 @@ impl Command {
     pub async fn run(self) -> Result<(), ClientError> {
         let (Self::List { app: selection, .. } | Self::Restore { app: selection, .. }) = &self;
         let environment = selection.environment.as_deref();
-        let (namespace, name) = selection.scope.resolve(selection.name.as_deref(), environment)?;
+        let (namespace, name) = selection.scope.resolve(selection.name.as_deref(), environment).await?;
         let app = Deployed::get(&selection.scope.cluster.client()?, &namespace, &name).await?;
 
         let result = match &self {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cli_base::CliError;
 use component_base::{Entropy, OsEntropy};
 use project::{Existing, Pipeline};
-use rollout::workload::Kind;
+use rollout::{Owner, workload::Kind};
 use serde_json::json;
 
 use super::{Run, image};
@@ -27,6 +27,14 @@ pub async fn publish(run: &Run, channel: &str, options: &PublishOptions) -> Resu
 
     let publisher = Publisher::new(&run.cluster, channel.clone(), options)?.confirmed(run.yes);
     let client = run.cluster.client()?;
+    let owner = pipeline.owner().await;
+    if let Some(owner) = owner.as_ref().filter(|_| !run.yes) {
+        let current = publisher.current_objects().await?;
+        for (app, recorded) in current.iter().filter_map(Owner::from_record).filter(|(app, _)| app == name) {
+            owner.check(app, Some(recorded))?;
+        }
+    }
+
     pipeline.default_architectures = channel::architectures(&client, &channel).await?;
     let build = pipeline.build().await?;
     if build.kind == Kind::Job {
@@ -43,6 +51,7 @@ pub async fn publish(run: &Run, channel: &str, options: &PublishOptions) -> Resu
     let is_environment = run.overrides().environment.is_some();
     let mut objects = build.channel_manifests(target, &image, &secret, &existing, is_environment);
     objects.insert(0, json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": target.namespace}}));
+    objects.extend(owner.map(|owner| owner.record(&target.namespace, &target.name)));
 
     image::push(&build.image, &client, target).await?;
     publisher.publish(objects, &[], Duration::from_secs(run.timeout.into())).await

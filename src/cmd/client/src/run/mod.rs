@@ -22,7 +22,7 @@ use cli_base::{
 };
 use futures::{StreamExt, stream};
 use project::{Build, Existing, Image, Overrides, Pipeline, Plan, Project, Target};
-use rollout::{AppClient, deploy::MIN_READY_SECONDS, objects::Objects, secret, task::release};
+use rollout::{AppClient, Owner, deploy::MIN_READY_SECONDS, objects::Objects, secret, task::release};
 use serde_json::json;
 
 use self::{flags::WorkloadFlags, session::Session};
@@ -57,7 +57,8 @@ pub struct Run {
     /// Delete the app's objects on exit
     #[arg(long)]
     rm: bool,
-    /// Deploy without confirmation, even if that removes the settings of omitted options
+    /// Deploy without confirmation, even if that removes the settings of omitted options, leaves data behind, or takes over
+    /// the app of another project
     #[arg(short, long)]
     yes: bool,
     /// How long to wait for the app to become ready
@@ -163,11 +164,13 @@ impl Run {
         plan: &Plan,
         connected: &mut Option<AppClient>,
     ) -> Result<(), ClientError> {
+        let owner = pipeline.owner().await;
+
         // A missing secret is reported before the build, even if the local cluster has to start for that. A Linux image
         // depends on the nodes.
         let mut connection = None;
         if !plan.options.required_secrets.is_empty() || matches!(plan.project, Project::Linux(_)) {
-            let (app, started) = self.connect(&pipeline.target).await?;
+            let (app, started) = self.connect(&pipeline.target, owner.as_ref()).await?;
             secret::check(&app, &plan.options.required_secrets).await?;
             pipeline.cluster = Some(app.client.clone());
             connection = Some((app, started));
@@ -187,9 +190,9 @@ impl Run {
 
         let (app, started) = match connection {
             Some(connection) => connection,
-            None => self.connect(&pipeline.target).await?,
+            None => self.connect(&pipeline.target, owner.as_ref()).await?,
         };
-        Session::start(self, &pipeline.target, app, started, connected).await?.run(first, builds).await
+        Session::start(self, &pipeline.target, owner, app, started, connected).await?.run(first, builds).await
     }
 
     async fn print_interruption(&self, app: &AppClient) {
@@ -209,8 +212,9 @@ impl Run {
         }
     }
 
-    /// Starts the local cluster if it is selected and not running. Returns a client, and whether it was started.
-    async fn connect(&self, target: &Target) -> Result<(AppClient, bool), ClientError> {
+    /// Starts the local cluster if it is selected and not running, and checks that no other project than `owner` has the app.
+    /// Returns a client, and whether the cluster was started.
+    async fn connect(&self, target: &Target, owner: Option<&Owner>) -> Result<(AppClient, bool), ClientError> {
         let started = match self.cluster.local_cluster()? {
             Some(local) => local.start().await?,
             None => false,
@@ -221,7 +225,12 @@ impl Run {
         if started {
             local_cluster::wait_for_node(&client).await?;
         }
-        Ok((events::app_client(client, &target.namespace, &target.name), started))
+
+        let app = events::app_client(client, &target.namespace, &target.name);
+        if let Some(owner) = owner.filter(|_| !self.yes) {
+            owner.check(&app.name, Owner::read(&app).await?)?;
+        }
+        Ok((app, started))
     }
 
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), ClientError> {

@@ -10,7 +10,7 @@ use component_base::errors::printable;
 use futures::{Stream, StreamExt};
 use project::{Build, Target};
 use rollout::{
-    AppClient,
+    AppClient, Owner,
     deploy::{Deployer, Outcome, Version},
     guards::Review,
     objects::Objects,
@@ -24,6 +24,8 @@ use crate::{ClientError, prompt};
 pub struct Session<'a> {
     options: &'a Run,
     target: &'a Target,
+    /// Recorded with the first change.
+    owner: Option<Owner>,
     app: AppClient,
     /// Set before the first change of the app. Until then, `--rm` must not delete it.
     connected: &'a mut Option<AppClient>,
@@ -41,6 +43,7 @@ impl<'a> Session<'a> {
     pub async fn start(
         options: &'a Run,
         target: &'a Target,
+        owner: Option<Owner>,
         app: AppClient,
         is_cluster_starting: bool,
         connected: &'a mut Option<AppClient>,
@@ -49,7 +52,7 @@ impl<'a> Session<'a> {
         if is_cluster_starting {
             deployer.expect_cluster_start_up();
         }
-        Ok(Self { options, target, app, connected, deployer, port_forward: None, url: None })
+        Ok(Self { options, target, owner, app, connected, deployer, port_forward: None, url: None })
     }
 
     /// Deploys `build` and then each of `builds`, until the Job has exited, `--detach` is satisfied or something fails.
@@ -94,6 +97,10 @@ impl<'a> Session<'a> {
         if is_new {
             objects.create_namespace().await?;
             objects.wait_for_service_account().await;
+        }
+        if let Some(owner) = &self.owner {
+            owner.claim(app).await?;
+            self.owner = None;
         }
         image::push(&build.image, &app.client, self.target).await?;
         Ok(Version { image, workload, review, commit: build.commit.clone(), built_at: build.finished })

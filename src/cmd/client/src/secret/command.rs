@@ -9,7 +9,8 @@ use cli_base::{
 };
 use project::{file::ProjectFile, values};
 use rollout::{
-    AppClient,
+    AppClient, Owner,
+    objects::Objects,
     secret::{
         self,
         store::{self, Changes, Store, Write},
@@ -18,7 +19,12 @@ use rollout::{
 use serde_json::{Value, json};
 
 use super::{SecretError, input};
-use crate::{ClientError, Scope, apps::update::print_result, events, table::print_table};
+use crate::{
+    ClientError, Scope,
+    apps::{current_owner, update::print_result},
+    events,
+    table::print_table,
+};
 
 /// Subcommands of `coracle secret`.
 #[derive(Debug, Subcommand)]
@@ -108,7 +114,8 @@ impl Set {
         if !self.unexpected.is_empty() || self.name.as_ref().is_some_and(|name| name.contains('=')) {
             return Err(SecretError::ValueInArguments.into());
         }
-        let (namespace, app) = self.target.resolve()?;
+        let environment = self.target.environment.as_deref();
+        let (namespace, app) = self.target.scope.locate(self.target.app.as_deref(), environment)?;
         let cluster = &self.target.scope.cluster;
         let local = cluster.local_cluster()?;
         let changes = match &self.env_file {
@@ -124,7 +131,15 @@ impl Set {
         }
 
         let client = events::app_client(cluster.client()?, &namespace, &app);
-        secret::deployed_template(&client).await?;
+        let is_deployed = secret::deployed_template(&client).await?.is_some();
+        if let Some(project) = current_owner(&app, environment).await {
+            project.check(&app, Owner::read(&client).await?)?;
+            // A deployed app that has no owner yet may be that of another project.
+            if !is_deployed {
+                Objects::new(&client).create_namespace().await?;
+                project.claim(&client).await?;
+            }
+        }
         let write = apply(&client, &changes, &self.restart).await?;
 
         for name in changes.keys() {
@@ -137,7 +152,7 @@ impl Set {
 
 impl List {
     async fn run(self) -> Result<(), ClientError> {
-        let (namespace, app) = self.target.resolve()?;
+        let (namespace, app) = self.target.resolve().await?;
         let client = events::app_client(self.target.scope.cluster.client()?, &namespace, &app);
         let secret = Store(&client).get().await?.unwrap_or_default();
         let names = store::names(&secret);
@@ -159,7 +174,7 @@ impl List {
 impl Delete {
     async fn run(self) -> Result<(), ClientError> {
         self.names.iter().try_for_each(|name| input::check_name(name))?;
-        let (namespace, app) = self.target.resolve()?;
+        let (namespace, app) = self.target.resolve().await?;
         let client = events::app_client(self.target.scope.cluster.client()?, &namespace, &app);
 
         let deployed = secret::deployed_template(&client).await?.map(|deployed| secret::required(&deployed, &app));
@@ -191,8 +206,8 @@ impl Delete {
 }
 
 impl Target {
-    fn resolve(&self) -> Result<(String, String), ClientError> {
-        self.scope.resolve(self.app.as_deref(), self.environment.as_deref())
+    async fn resolve(&self) -> Result<(String, String), ClientError> {
+        self.scope.resolve(self.app.as_deref(), self.environment.as_deref()).await
     }
 
     /// Returns the secrets that the current directory's project file requires, if it describes this app.

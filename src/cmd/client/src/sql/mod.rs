@@ -203,7 +203,7 @@ impl Sql {
             return Err(ClientError::from(CliError::Usage(usage.to_owned())).into());
         }
 
-        let app = self.select_app()?;
+        let app = self.select_app().await?;
         let client = self.scope.cluster.client().map_err(ClientError::from)?;
         let name = format!("{}/{}", self.find_owner(&client, app).await?, self.database);
         let catalog = Catalog::new(client, self.scope.namespace());
@@ -213,7 +213,7 @@ impl Sql {
     }
 
     /// Selects the app's namespace, and returns the app's name, with [`owner::PREFIX`] if the argument has it. `list` needs no app.
-    fn select_app(&mut self) -> Result<String, ClientError> {
+    async fn select_app(&mut self) -> Result<String, ClientError> {
         // A single argument that cannot be a name is a statement, or a command such as `.tables`.
         if self.sql.is_none() {
             self.sql = self.app.take_if(|first| first.starts_with('.') || first.contains(char::is_whitespace));
@@ -238,11 +238,11 @@ impl Sql {
             // A project still selects its namespace.
             Some(owner) if owner.starts_with(owner::PREFIX) => {
                 if environment.is_some() || has_project_file() {
-                    self.scope.select(None, environment)?;
+                    self.scope.select(None, environment).await?;
                 }
                 Ok(owner)
             }
-            app => self.scope.select(app.as_deref(), environment),
+            app => self.scope.select(app.as_deref(), environment).await,
         }
     }
 

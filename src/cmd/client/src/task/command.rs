@@ -48,7 +48,7 @@ pub struct Task {
 impl Task {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), ClientError> {
-        let app = self.target.connect()?;
+        let app = self.target.connect().await?;
         let template = serving_template(&app).await?;
         // A terminal merges stderr into stdout and changes line endings, which would corrupt redirected output.
         let tty = io::stdin().is_terminal() && io::stdout().is_terminal();
