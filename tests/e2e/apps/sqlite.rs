@@ -142,18 +142,19 @@ fn database_without_an_annotation_survives_a_restart_and_a_temporary_one_starts_
 }
 
 #[test]
-fn adding_a_volume_moves_the_databases_with_a_warning() {
+fn adding_or_removing_a_volume_moves_the_databases_only_with_consent() {
     let cluster = Cluster::up();
     let command = |more: &[&str]| run(&cluster, &guest("probe.wasm"), &[more, &["--", "exit", "0"]].concat());
 
     expect_exit(0, &mut command(&[]));
     assert_eq!(cluster.field("job/probe", LOCATION), "cluster");
 
-    let (_, stderr) = expect_exit(0, &mut command(&["--volume", "data:/data"]));
+    let (_, stderr) = expect_exit(1, &mut command(&["--volume", "data:/data"]));
     assert!(stderr.contains("add --annotation coracle.dev/sqlite=cluster"), "{stderr}");
+    expect_exit(0, &mut command(&["--volume", "data:/data", "--yes"]));
     assert_eq!(cluster.field("job/probe", LOCATION), "/data");
 
-    let (_, stderr) = expect_exit(0, &mut command(&[]));
+    let (_, stderr) = expect_exit(0, &mut command(&["--yes"]));
     assert!(stderr.contains("leaves the SQLite data in the volume data"), "{stderr}");
     assert_eq!(cluster.field("job/probe", LOCATION), "cluster");
 }

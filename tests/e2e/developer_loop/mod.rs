@@ -17,6 +17,7 @@ mod migrations;
 mod model;
 mod notes;
 mod notes_api;
+mod ownership;
 mod project_file;
 mod projects;
 mod python_frameworks;

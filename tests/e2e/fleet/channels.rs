@@ -169,13 +169,14 @@ fn release_command_of_a_linux_app_runs_at_the_site_and_its_failure_replaces_noth
     let site = hub.add_site("berlin", &[]);
     let registry = Registry::start();
     let deploy = |code, version: &str| {
-        let server = "trap exit TERM; mkdir /www; echo $VERSION >/www/index.html; httpd -f -p 8080 -h /www & wait";
+        let server = "trap exit TERM; mkdir -p /tmp/www; echo $VERSION >/tmp/www/index.html; httpd -f -p 8080 -h /tmp/www & \
+                      test $VERSION = crashing && sleep 4 && exit 7; wait";
         let migrate = "--release-command=sh -c 'echo migrating $VERSION; test $VERSION != bad'";
         let flags = [format!("--env=VERSION={version}"), format!("--node-port={}", free_node_port())];
         let app = ["deploy", &registry.image(), "--name=shop", "--namespace=team", "--channel=stable", migrate];
         hub.coracle(code, &[&app[..], &[&flags[0], &flags[1], "--", "sh", "-c", server]].concat()).1
     };
-    let serving = || site.kubectl(&["exec", "--namespace=team", "deployment/shop", "--", "cat", "/www/index.html"]);
+    let serving = || site.kubectl(&["exec", "--namespace=team", "deployment/shop", "--", "cat", "/tmp/www/index.html"]);
 
     deploy(0, "1");
     assert_eq!(site.kubectl(&["logs", "--namespace=team", "job/shop-release-command"]).trim(), "migrating 1");
@@ -183,6 +184,13 @@ fn release_command_of_a_linux_app_runs_at_the_site_and_its_failure_replaces_noth
     let stderr = deploy(1, "bad");
     assert!(stderr.contains("berlin: the release command of shop exited with code 1"), "{stderr}");
     assert_eq!(serving().trim(), "1");
+
+    let stderr = deploy(1, "crashing");
+    assert!(stderr.contains("berlin: shop exited with code 7"), "{stderr}");
+    assert!(!site.kubectl(&["get", "--namespace=team", "deployment/shop", "-o=yaml"]).contains("value: crashing"));
+
+    let (_, stderr) = hub.coracle(1, &["channel", "rollback", CHANNEL]);
+    assert!(stderr.contains("keep the changes of the release command of shop"), "{stderr}");
 }
 
 #[test]

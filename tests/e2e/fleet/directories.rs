@@ -15,9 +15,10 @@ fn publishing_selects_the_same_files_as_the_manifests_directory() {
     }
     fs::write(dir.path().join("off.yaml.skip"), "").expect("write marker");
 
-    let (_, stderr) = hub.coracle(0, &["channel", "publish", text(dir.path()), CHANNEL]);
+    let (_, stderr) = hub.coracle(1, &["channel", "publish", text(dir.path()), CHANNEL]);
+    assert!(stderr.contains("off.yaml has a .skip file"), "{stderr}");
+    hub.coracle(0, &["channel", "publish", text(dir.path()), CHANNEL, "--yes"]);
 
     let names = site.kubectl(&["get", "configmaps", "--field-selector=metadata.name!=kube-root-ca.crt", "-o", "name"]);
     assert_eq!(Vec::from_iter(names.lines()), ["configmap/nested", "configmap/upper"]);
-    assert!(stderr.contains("off.yaml, which has a .skip file"), "{stderr}");
 }

@@ -4,6 +4,7 @@ mod access;
 mod channels;
 mod directories;
 mod faults;
+mod guards;
 mod link;
 mod rollouts;
 mod trust;

@@ -1,6 +1,6 @@
 //! The data, the checks and the target of a deployed Linux app.
 
-use std::{env, fs, process::Command, sync::mpsc, thread};
+use std::{env, fs, process::Command, sync::mpsc, thread, time::Duration};
 
 use test_support::{base_images, require_root};
 
@@ -102,6 +102,53 @@ fn deployment_fails_no_request_of_a_server_that_exits_on_sigterm() {
         drop(bodies);
         client.join().expect("no request fails");
     });
+}
+
+/// Has no start page, unless `MODE` makes it fail.
+const FLAWED_SERVER: &str = r#"package main
+
+import (
+	"net/http"
+	"os"
+	"time"
+)
+
+func main() {
+	mode := os.Getenv("MODE")
+	if mode == "crashing" {
+		time.AfterFunc(4*time.Second, func() { os.Exit(7) })
+	}
+	if mode == "failing" {
+		http.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(500) })
+	}
+	http.HandleFunc("/mode", func(w http.ResponseWriter, _ *http.Request) { w.Write([]byte(mode)) })
+	panic(http.ListenAndServe(":"+os.Getenv("PORT"), nil))
+}
+"#;
+
+#[test]
+fn version_that_fails_its_check_gets_no_request_and_one_that_crashes_is_undone() {
+    require_root!();
+    let cluster = Cluster::up();
+    let project = Project::new(&[("go.mod", "module shop\n\ngo 1.22\n"), ("main.go", FLAWED_SERVER)]);
+    expect_exit(0, &mut project.coracle(&["init", "--target", "linux"]));
+    let address = project.deploy(&cluster);
+    wait_until(|| get(address, "/mode"), String::is_empty);
+
+    thread::scope(|scope| {
+        let deployment = scope.spawn(|| expect_exit(1, project.deploy_command(&cluster).arg("--env=MODE=failing")).1);
+        while !deployment.is_finished() {
+            assert_eq!(get(address, "/mode"), "");
+            thread::sleep(Duration::from_millis(20));
+        }
+        let stderr = deployment.join().expect("the deployment fails");
+        assert!(stderr.contains("GET / returned 500") && stderr.contains("set `health`"), "{stderr}");
+    });
+
+    let mut command = project.deploy_command(&cluster);
+    let (_, stderr) = expect_exit(1, command.arg("--env=MODE=crashing").env_remove("CORACLE_MIN_READY"));
+    assert!(stderr.contains("error: shop exited with code 7") && stderr.contains("Restored the previous"), "{stderr}");
+    assert!(!cluster.field("deployment/shop", ".spec.template").contains("crashing"));
 }
 
 /// Opens a log in a directory without files, and listens only on localhost.

@@ -64,12 +64,13 @@ impl Project {
         self.write(path, &text.replacen(from, to, 1));
     }
 
-    /// Returns a subcommand that runs in the project, and pulls only from the mirror.
+    /// Returns a subcommand that runs in the project, pulls only from the mirror, and does not wait for crashes.
     fn coracle(&self, arguments: &[&str]) -> Command {
         let mut command = coracle();
         command.args(arguments).current_dir(self.dir()).env("PATH", path_with_go()).envs(build_caches());
         command.env("CORACLE_PRIVATE_REGISTRY", self.root.path().join("registries.yaml"));
         command.env("CORACLE_DISABLE_DEFAULT_REGISTRY_ENDPOINT", "true");
+        command.env("CORACLE_MIN_READY", "0");
         command
     }
 

@@ -74,7 +74,13 @@ fn exercise(cluster: &Cluster, project: &Project, name: &str, source: &str) {
     assert!(stderr.lines().any(|line| line.contains("QUOTE_URL") && !line.starts_with("warning")), "{stderr}");
     assert_eq!(create(address, "after a failure")["id"], 3);
 
-    expect_exit(0, &mut project.in_cluster(cluster, &["rollback"]));
+    let mut rollback = project.in_cluster(cluster, &["rollback"]);
+    if project.read("coracle.toml").lines().any(|line| line.starts_with("release_command")) {
+        let (_, stderr) = expect_exit(1, &mut rollback);
+        assert!(stderr.contains("keeps the changes of later release commands"), "{stderr}");
+        rollback.arg("--yes");
+    }
+    expect_exit(0, &mut rollback);
     wait_until(|| get(address, "/api/version"), |version| version == "first");
     assert_eq!(notes(address)[2]["text"], "after a failure");
 }
