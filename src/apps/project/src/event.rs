@@ -49,8 +49,6 @@ pub enum Progress {
     NotDeployed(Omitted),
     #[display("Not publishing {_0}")]
     NotPublished(Omitted),
-    #[display("Your {_0} is not deployed; the app has its own in a volume")]
-    FileInVolume(String),
     #[display("To deploy the existing binaries, pass --no-build")]
     BinariesExist,
     #[display("If the app runs without that script, set `build.command = \"\"` in {FILE_NAME}")]
@@ -93,8 +91,6 @@ pub enum Warning {
         "{_0} is deployed, and a new volume starts with a copy; to keep it on your host, list it in `build.exclude` of {FILE_NAME}"
     )]
     VolumeSeeded(String),
-    #[display("{location}: {path} is lost at each restart and deployment; add it to `volumes` in {FILE_NAME}")]
-    DataOutsideVolume { location: String, path: String },
     #[display("{_0} {}; read the address from a secret", local_database::WARNING)]
     LocalDatabase(String),
     #[display(

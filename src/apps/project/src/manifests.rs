@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use cluster_network::exposed_ports::HOST_FIREWALL_ANNOTATION;
 use pod_annotations::STARTUP_REQUEST;
+use pod_annotations::written_files::{ROOT, TEMPORARY_FILES, WRITTEN_FILES};
 use rollout::{
     health, linux_pod, migrations, secret,
     task::release,
@@ -11,6 +12,7 @@ use rollout::{
         APP_LABEL, ASSETS_LABEL, Explicit, INGRESS_HOSTS, Kind, POD_NAME, REVISION_LABEL, SERVICE_HOSTS, Workload,
         escape,
     },
+    written_files::links,
 };
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -19,6 +21,7 @@ use spin_app::EventSource;
 use crate::{
     Error, Reporter, Warning, autoscaler,
     detect::Adapter,
+    detect::linux::APP_DIR,
     file::settings::{Autoscaling, Binding},
     migrations::Migrations,
     mounts::MountOptions,
@@ -85,6 +88,8 @@ pub struct WorkloadOptions {
     /// The environment variables below `env` and `variable`. Once read, it includes those of all files.
     pub(crate) base_env: Vec<(String, String)>,
     pub(crate) base_env_file: Option<PathBuf>,
+    /// The patterns of the files that the app may lose.
+    pub(crate) temporary: Vec<String>,
     pub(crate) triggers: Vec<EventSource>,
     pub(crate) bindings: BTreeMap<String, Binding>,
     /// The names of the state that a Python or Go builder accepts.
@@ -209,7 +214,7 @@ impl WorkloadOptions {
         let replicas = self.scale(existing);
         let host_port = (self.host_network && kind.is_server()).then(|| self.port.unwrap_or(DEFAULT_PORT));
 
-        let mut objects: Vec<Value> = self.mounts.claims(namespace).collect();
+        let mut objects: Vec<Value> = self.mounts.claims(target).collect();
         let data = self.mounts.secret_data();
         if !data.is_empty() {
             let metadata = json!({"name": secret, "namespace": namespace, "labels": selector});
@@ -309,8 +314,10 @@ impl WorkloadOptions {
             secret::attach(&mut pod, name, &self.required_secrets);
         }
         let root_request = (self.is_linux_target() && self.health.is_none()).then_some((STARTUP_REQUEST.key, "true"));
+        let files = self.file_annotations(kind, name);
+        let files = files.iter().map(|(key, value)| (*key, value.as_str()));
         let annotations: BTreeMap<_, _> =
-            defaults.iter().copied().chain(root_request).chain(self.annotations()).collect();
+            defaults.iter().copied().chain(root_request).chain(files).chain(self.annotations()).collect();
 
         let mut hash = Sha256::new_with_prefix(pod.to_string());
         annotations.iter().for_each(|entry| hash.update(json!(entry).to_string()));
@@ -328,6 +335,25 @@ impl WorkloadOptions {
             metadata["annotations"] = json!(annotations);
         }
         json!({"metadata": metadata, "spec": pod})
+    }
+
+    /// Returns the annotations with which the nodes keep the files of a project's app.
+    fn file_annotations(&self, kind: Kind, name: &str) -> Vec<(&'static str, String)> {
+        let has_root_volume = self.mounts.mount_paths().any(|path| path == ROOT);
+        if !self.has_project_file || (kind == Kind::Job && !has_root_volume) {
+            return Vec::new();
+        }
+
+        let mut annotations = vec![(WRITTEN_FILES, name.to_owned())];
+        if !self.temporary.is_empty() {
+            annotations.push((TEMPORARY_FILES, self.temporary.join("\n")));
+        }
+        let links =
+            BTreeMap::from_iter(self.mounts.linked_files().map(|(file, target)| (format!("{APP_DIR}/{file}"), target)));
+        if !links.is_empty() {
+            annotations.push((links::ANNOTATION, json!(links).to_string()));
+        }
+        annotations
     }
 
     fn annotations(&self) -> BTreeMap<&str, &str> {

@@ -6,11 +6,14 @@ use std::{
 };
 
 use k8s_openapi::ByteString;
-use pod_annotations::{SQLITE, SQLITE_SCHEMA};
+use pod_annotations::{
+    SQLITE, SQLITE_SCHEMA,
+    written_files::{ROOT, WRITTEN_FILES},
+};
 use rollout::{secret, workload::VOLUME_PREFIX};
 use serde_json::{Value, json};
 
-use crate::{Error, file::ProjectFile};
+use crate::{Error, Target, file::ProjectFile};
 
 const SCHEMA_DIR: &str = "/etc/sqlite-schema";
 /// Keys of the app's Secret. The dot separates them from the names of `--secret`.
@@ -116,12 +119,15 @@ impl MountOptions {
         self.volumes().map(|(_, dir, _)| dir)
     }
 
-    /// Returns each file of the project that is a symlink into a volume, with its destination there.
+    /// Returns each file of the project that is a symlink into a volume, with its destination there. Files with the same name keep their
+    /// directories.
     pub fn linked_files(&self) -> impl Iterator<Item = (&str, String)> {
-        self.project_volumes.iter().flat_map(|volume| {
-            volume.files.iter().map(|file| {
-                let name = file.rsplit('/').next().unwrap_or(file);
-                (file.as_str(), format!("{}/{name}", volume.dir.trim_end_matches('/')))
+        let name = |file| Path::new(file).file_name();
+        self.project_volumes.iter().filter(|volume| volume.dir != ROOT).flat_map(move |volume| {
+            volume.files.iter().map(move |file| {
+                let is_unique = volume.files.iter().all(|other| other == file || name(other) != name(file));
+                let path = file.rsplit('/').next().filter(|_| is_unique).unwrap_or(file);
+                (file.as_str(), format!("{}/{path}", volume.dir.trim_end_matches('/')))
             })
         })
     }
@@ -140,10 +146,13 @@ impl MountOptions {
     }
 
     /// Returns the manifests of the claims.
-    pub fn claims(&self, namespace: &str) -> impl Iterator<Item = Value> {
-        self.volumes().map(move |(claim, _, size)| {
+    pub fn claims(&self, Target { namespace, name }: &Target) -> impl Iterator<Item = Value> {
+        self.volumes().map(move |(claim, dir, size)| {
             let size = self.volume_size.as_deref().or(size).unwrap_or(DEFAULT_VOLUME_SIZE);
-            let metadata = json!({"name": claim, "namespace": namespace});
+            let mut metadata = json!({"name": claim, "namespace": namespace});
+            if dir == ROOT {
+                metadata["labels"] = json!({WRITTEN_FILES: name});
+            }
             let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
             json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec})
         })

@@ -72,6 +72,8 @@ impl WorkloadOptions {
             options.handler_first = self.handler_first.clone().or(patterns);
         }
 
+        options.temporary = settings.temporary.iter().flatten().map(|path| path.0.clone()).collect();
+
         // The last entry of a name wins.
         let annotations = settings.annotations.iter().map(|(name, value)| (name.0.clone(), value.0.clone()));
         options.triggers = settings.triggers.iter().flatten().map(|trigger| trigger.0.clone()).collect();

@@ -64,7 +64,7 @@ impl Change {
     /// # Errors
     /// Fails without a change if the Deployment is paused, or no longer has the template of `revisions`.
     pub async fn apply(
-        monitor: &Monitor,
+        monitor: &mut Monitor,
         mut revisions: Revisions,
         mut request: Request,
         schema: Schema,

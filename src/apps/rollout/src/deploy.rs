@@ -22,6 +22,7 @@ use crate::{
     revisions::{self, Revisions},
     task::release,
     workload::{APP_LABEL, Workload},
+    written_files,
 };
 
 /// The default time for which a new version must not crash once it is ready.
@@ -152,6 +153,10 @@ impl Deployer {
         self.monitor.reset_warnings();
         let Some(desired) = &review.deployment else { return self.run_job(version, goal).await };
 
+        // The app may have got its volume since the review.
+        let desired = &mut desired.clone();
+        written_files::attach(&self.app, desired, self.timeout).await?;
+        written_files::check(&self.app, desired, self.timeout).await?;
         let schema = prepare_data(&self.app, desired, review.previous.as_ref(), goal).await?;
 
         // The prompt, the push and the release command may have taken minutes.
@@ -204,7 +209,7 @@ impl Deployer {
             replicas: if is_serving { new.replicas.max(old.replicas) } else { new.replicas },
             provenance: Some(provenance),
         };
-        let change = Change::apply(&self.monitor, revisions, request, schema, goal).await;
+        let change = Change::apply(&mut self.monitor, revisions, request, schema, goal).await;
         // A simultaneous deployment may need the additions too.
         if !matches!(change, Ok(_) | Err(Error::Superseded(_))) {
             self.revert(deployed).await;

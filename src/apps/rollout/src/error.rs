@@ -17,6 +17,9 @@ pub enum Error {
     /// The app's migrations are invalid, out of reach or still pending.
     #[error(transparent)]
     Migrations(#[from] MigrationsError),
+    /// The app's files stop a change, or were not moved.
+    #[error(transparent)]
+    Files(#[from] crate::written_files::FilesError),
     /// A workload's label selector is invalid.
     #[error("invalid selector: {0}")]
     InvalidSelector(#[from] kube::core::ParseExpressionError),

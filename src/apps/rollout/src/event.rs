@@ -21,6 +21,8 @@ pub enum Event {
 #[derive(Debug, Display)]
 #[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum Progress {
+    #[display("Moving the files of {name} into the volume {claim}")]
+    KeepingFiles { name: String, claim: String },
     #[display("Created namespace {_0}")]
     NamespaceCreated(String),
     #[display("Keeping what another tool has added to the Pods: {}", _0.join(", "))]
@@ -83,6 +85,8 @@ pub enum Progress {
 #[derive(Debug, Display)]
 #[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum Warning {
+    #[display("{_0}; any files of the app stay on that node")]
+    FilesUnknown(String),
     /// A Warning Event, a condition or the exit of a Pod. The text may have several lines.
     #[display("{_0}")]
     Pod(String),

@@ -49,6 +49,7 @@ mod unattended;
 pub mod update;
 mod volume_sources;
 pub mod workload;
+pub mod written_files;
 
 pub use self::{
     app_client::AppClient,

@@ -12,7 +12,7 @@ use kube::{
 };
 use serde_json::json;
 
-use crate::{Error, Provenance, app::REQUESTS_FAILED, objects::delete_object, secret};
+use crate::{Error, Provenance, app::REQUESTS_FAILED, objects::delete_object, secret, written_files};
 
 /// The template annotation whose change replaces the Pods, as with `kubectl rollout restart`.
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
@@ -136,7 +136,13 @@ impl Revisions {
     /// Returns the spec to restore if a change fails, unless no revision has ever served.
     pub fn fallback(&self) -> Option<DeploymentSpec> {
         if let Some(revision) = self.outgoing() {
-            return Some(DeploymentSpec { template: revision.template.clone(), ..self.spec() });
+            let mut spec = self.spec();
+            let current = std::mem::replace(&mut spec.template, revision.template.clone());
+            // The app's files may have moved into the volume.
+            if written_files::claim_of(&current).is_some() {
+                written_files::carry_over(&current, &mut spec.template);
+            }
+            return Some(spec);
         }
         (self.is_finished() || self.current().is_some_and(|current| current.available() > 0)).then(|| self.spec())
     }
@@ -146,10 +152,11 @@ impl Revisions {
         self.all.iter().any(|revision| revision.template == *template && revision.available() > 0)
     }
 
-    /// Whether `later` differs from `earlier` by no more than a restart or a change of secrets.
+    /// Whether `later` differs from `earlier` by no more than a restart, a change of secrets or the place of its files.
     pub fn is_restart(&self, earlier: &PodTemplateSpec, later: &PodTemplateSpec) -> bool {
         let mut earlier = earlier.clone();
         secret::carry_over(later, &mut earlier, &self.deployment.name_any());
+        written_files::carry_over(later, &mut earlier);
         without_restart(&earlier) == without_restart(later)
     }
 

@@ -12,7 +12,7 @@ use crate::{
     deploy::{MIN_READY_SECONDS, prepare_data},
     migrations::Schema,
     objects::Objects,
-    revisions, secret,
+    revisions, secret, written_files,
 };
 
 /// A Deployment whose release command has succeeded, and that is about to be written.
@@ -27,12 +27,13 @@ pub struct UnattendedRollout {
 }
 
 impl UnattendedRollout {
-    /// Adapts a Deployment to the state that only this cluster has: its secrets replace variables. The caller must review, prepare and
+    /// Adapts a Deployment to the state that only this cluster has: its secrets replace variables, and it mounts the volume with its files. The caller must review, prepare and
     /// write the result, also when it restores an earlier version.
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn amend(app: &AppClient, desired: &mut Deployment) -> Result<(), Error> {
+    pub async fn amend(app: &AppClient, desired: &mut Deployment, timeout: Duration) -> Result<(), Error> {
+        written_files::attach(app, desired, timeout).await?;
         let Some(spec) = &mut desired.spec else { return Ok(()) };
         secret::remove_overrides(app, &mut spec.template).await
     }
@@ -40,7 +41,7 @@ impl UnattendedRollout {
     /// Runs the release command of `desired`, and starts watching. Until `node_ready_by`, an unschedulable Pod is no failure.
     ///
     /// # Errors
-    /// Fails if a required secret is not set, or the release command fails.
+    /// Fails if a required secret is not set, the app has files outside its volumes, or the release command fails.
     pub async fn prepare(
         app: &AppClient,
         desired: &Deployment,
@@ -54,6 +55,7 @@ impl UnattendedRollout {
         let prepare = async {
             secret::check(app, &secret::required(&template, &app.name)).await?;
             Objects::new(app).wait_for_service_account().await;
+            written_files::check(app, desired, timeout).await?;
             let current = app.api::<Deployment>().get_opt(&app.name).await?;
             let previous = current.as_ref().and_then(revisions::template).cloned();
             let schema = prepare_data(app, desired, previous.as_ref(), goal).await?;

@@ -21,6 +21,7 @@ use crate::{
     revisions::{self, Revision, Revisions, without_restart},
     secret,
     task::release,
+    written_files,
 };
 
 /// A Deployment that is about to change.
@@ -63,6 +64,7 @@ pub async fn roll_back(
     number: Option<u64>,
     confirm: impl Future<Output = bool>,
 ) -> Result<App, Error> {
+    written_files::check_deployed(app, timeout).await?;
     let mut updater = Updater::start(app, timeout).await?;
     updater.revisions.read_traps(&app.client).await;
     let revision = match number {
@@ -90,19 +92,29 @@ pub(crate) async fn roll(
     change: impl FnOnce(&mut PodTemplateSpec),
     before_undo: impl Future<Output = ()>,
 ) -> Result<App, Error> {
+    written_files::check_deployed(app, timeout).await?;
     let mut updater = Updater::start(app, timeout).await?;
     updater.finish_rollout().await?;
 
-    let request = updater
-        .request(&updater.revisions.spec().template, |template| {
-            change(template);
-            revisions::restart(template);
-        })
-        .await;
+    let request = request(app, &updater.revisions, &updater.revisions.spec().template, |template| {
+        change(template);
+        revisions::restart(template);
+    })
+    .await;
     if let Some(template) = request.template.as_ref().filter(|_| runs_release_command) {
         release::run(app, template, updater.goal).await?;
     }
     updater.replace_template(request, before_undo).await
+}
+
+/// Gives the app the template and the strategy of `desired`, and waits until its Pods are ready. A failure stays.
+pub(crate) async fn replace_without_undo(app: &AppClient, desired: Deployment, timeout: Duration) -> Result<(), Error> {
+    let Updater { mut monitor, revisions, goal, .. } = Updater::start(app, timeout).await?;
+    let spec = desired.spec.unwrap_or_default();
+    let request = request(app, &revisions, &revisions.spec().template, |template| *template = spec.template).await;
+
+    let request = Request { strategy: spec.strategy, ..request };
+    Change::apply(&mut monitor, revisions, request, Schema::default(), goal).await?.wait(&mut monitor).await
 }
 
 /// Rolls back to the last revision that served and that `accept` accepts. If it accepts the current one, this only
@@ -142,7 +154,7 @@ pub async fn migrate(app: &AppClient, timeout: Duration) -> Result<(), Error> {
     }
 
     app.report(Progress::Migrating(app.name.clone()));
-    let request = updater.request(&updater.revisions.spec().template, revisions::restart).await;
+    let request = request(app, &updater.revisions, &updater.revisions.spec().template, revisions::restart).await;
     updater.apply(request, schema, ready(())).await.map(drop)
 }
 
@@ -204,15 +216,6 @@ impl<'a> Updater<'a> {
         Ok(())
     }
 
-    /// Requests a changed copy of a revision's template. It has the same commit.
-    async fn request(&self, base: &PodTemplateSpec, change: impl FnOnce(&mut PodTemplateSpec)) -> Request {
-        let commit = self.revisions.provenance(base).and_then(|provenance| provenance.commit);
-        let provenance = Provenance::new(&self.app.client, commit).await;
-        let mut template = base.clone();
-        change(&mut template);
-        Request { template: Some(template), provenance: Some(provenance), ..Request::default() }
-    }
-
     async fn rollback_request(&self, revision: &Revision) -> Result<Request, Error> {
         // A version in the node's network has no Service, and a rollback does not restore routes.
         let uses_host_network = |template: &PodTemplateSpec| template.spec.as_ref().and_then(|spec| spec.host_network);
@@ -227,7 +230,7 @@ impl<'a> Updater<'a> {
 
         let mut restored = prepare_rollback(self.app, &self.revisions, revision);
         secret::remove_overrides(self.app, &mut restored).await?;
-        Ok(self.request(&revision.template, |template| *template = restored).await)
+        Ok(request(self.app, &self.revisions, &revision.template, |template| *template = restored).await)
     }
 
     /// Reports the risks of a rollback to the app's data, and returns whether it has any.
@@ -273,7 +276,7 @@ impl<'a> Updater<'a> {
         before_undo: impl Future<Output = ()>,
     ) -> Result<App, Error> {
         let Self { app, revisions, mut monitor, goal } = self;
-        let mut change = Change::apply(&monitor, revisions, request, schema, goal).await?;
+        let mut change = Change::apply(&mut monitor, revisions, request, schema, goal).await?;
         if let Err(error) = change.wait(&mut monitor).instrument(app.span()).await {
             if !matches!(error, Error::Superseded(_)) {
                 before_undo.await;
@@ -283,6 +286,20 @@ impl<'a> Updater<'a> {
         }
         Ok(App::from(monitor.observation().deployment.as_deref().cloned().unwrap_or(change.applied)))
     }
+}
+
+/// Requests a changed copy of a revision's template. It has the same commit.
+async fn request(
+    app: &AppClient,
+    revisions: &Revisions,
+    base: &PodTemplateSpec,
+    change: impl FnOnce(&mut PodTemplateSpec),
+) -> Request {
+    let commit = revisions.provenance(base).and_then(|provenance| provenance.commit);
+    let provenance = Provenance::new(&app.client, commit).await;
+    let mut template = base.clone();
+    change(&mut template);
+    Request { template: Some(template), provenance: Some(provenance), ..Request::default() }
 }
 
 /// Selects the last revision that is not faulty, and names a newer one that it skips.
@@ -319,12 +336,13 @@ fn has_ports(template: &PodTemplateSpec) -> bool {
     template.spec.iter().flat_map(|spec| &spec.containers).any(|container| container.ports.is_some())
 }
 
-/// Returns the template of `revision` with the current secrets, and reports what it lacks.
+/// Returns the template of `revision` with the current secrets and files, and reports what it lacks.
 fn prepare_rollback(app: &AppClient, revisions: &Revisions, revision: &Revision) -> PodTemplateSpec {
     let name = revisions.deployment.name_any();
     let current = revisions.spec().template;
     let mut template = revision.template.clone();
     secret::carry_over(&current, &mut template, &name);
+    written_files::carry_over(&current, &mut template);
 
     app.report(Progress::RollingBack { name: name.clone(), number: revision.number });
     let removals = removals::between_templates(&without_restart(&current), &template, &name);

@@ -11,7 +11,7 @@ use crate::{
     apps::{Apps, Scope},
     channel,
     dashboard::Dashboard,
-    dead_letters,
+    dead_letters, files,
     init::Init,
     kv,
     local_ca::LocalCa,
@@ -42,6 +42,9 @@ pub enum Command {
     /// Set, list and delete an app's secrets
     #[command(subcommand)]
     Secret(secret::Command),
+    /// List, keep or delete the files that an app has written outside its volumes
+    #[command(subcommand)]
+    Files(files::Command),
     /// Read, write, export and import a key-value store. Without a subcommand, opens a prompt
     Kv(kv::Kv),
     /// Query, export and import a replicated SQLite database. Without SQL, opens a prompt
@@ -87,6 +90,7 @@ impl Command {
             Self::Apps(command) => Box::pin(command.run()).await?,
             Self::Task(command) => Box::pin(command.run()).await?,
             Self::Secret(command) => Box::pin(command.run()).await?,
+            Self::Files(command) => Box::pin(command.run()).await?,
             Self::Kv(command) => Box::pin(command.run(restore_store)).await?,
             Self::Sql(command) => Box::pin(command.run(restore_database)).await?,
             Self::Migrations(command) => Box::pin(command.run()).await?,

@@ -12,6 +12,7 @@ pub mod dead_letters;
 mod error;
 mod events;
 mod export_file;
+mod files;
 pub mod help;
 mod init;
 pub mod kv;

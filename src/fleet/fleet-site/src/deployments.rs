@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use kube::{Api, ResourceExt, api::ListParams};
 use manifest_file::Manifest;
 use manifests::ObjectId;
-use rollout::{AppClient, Event, Reporter, UnattendedRollout};
+use rollout::{AppClient, Event, Reporter, UnattendedRollout, written_files::FilesError};
 use serde_json::json;
 use tower::BoxError;
 
@@ -16,6 +16,8 @@ use crate::{MESSAGE_CHARS_MAX, Site, workloads::namespace};
 
 /// A Pod that cannot be scheduled this soon after the leader's start is no failure, because the nodes may be booting too.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an app may take to restart after its files have moved into a volume.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The Deployments of a version, whose release commands have succeeded.
 pub struct Deployments(Vec<UnattendedRollout>);
@@ -33,6 +35,12 @@ impl Deployments {
                 // The reader is at the hub, where the command would set the hub's own secret.
                 Err(missing @ rollout::Error::MissingSecrets { .. }) => {
                     return Err(format!("{missing} at the site, or with --site").into());
+                }
+                Err(rollout::Error::Files(FilesError::Unkept { namespace, name, files })) => {
+                    let fix = format!("run `coracle files keep {name} -n {namespace}` at the site, or with --site");
+                    return Err(
+                        format!("{fix}, because {name} has written files that are in no volume: {files}").into()
+                    );
                 }
                 rollout => rollouts.push(rollout?),
             }
@@ -67,7 +75,8 @@ pub async fn amend(site: &Site, manifests: &mut [Manifest]) -> Result<(), BoxErr
     for manifest in manifests {
         let Some(published) = parse(manifest) else { continue };
         let mut amended = published.clone();
-        UnattendedRollout::amend(&app_client(site, namespace(manifest), &manifest.name), &mut amended).await?;
+        UnattendedRollout::amend(&app_client(site, namespace(manifest), &manifest.name), &mut amended, RESTART_TIMEOUT)
+            .await?;
 
         // Any other manifest keeps its unknown fields, which the API server rejects.
         if amended != published {

@@ -4,6 +4,7 @@ mod image;
 mod lifecycle;
 mod notes;
 mod shipped_files;
+mod written_files;
 
 use std::{
     fs,

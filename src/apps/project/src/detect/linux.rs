@@ -73,8 +73,10 @@ impl LinuxProject {
             Err("`build.dockerfile` names no file")
         } else if project.stack == Stack::Node && project.entry.as_ref().is_some_and(is_missing) {
             Err("`build.entry` names no file; to run the output of a build, set `start_command` instead")
-        } else if settings.volumes.values().any(|volume| Path::new(APP_DIR).starts_with(&volume.path.0)) {
-            Err("a volume at /app would hide the project's files; mount it at a directory below, or use `files`")
+        } else if settings.volumes.values().any(|volume| Path::new(&volume.path.0) == Path::new(APP_DIR)) {
+            Err(
+                "a volume at /app would hide the project's files; mount it at a directory below, or at / to keep all changes",
+            )
         } else if is_dockerfile && (build.entry.is_some() || build.base.is_some()) {
             Err("`build.entry` and `build.base` cannot be used with a Dockerfile")
         } else if project.start_command.is_some() && !matches!(project.stack, Stack::Python | Stack::Node) {

@@ -1,6 +1,5 @@
 //! Detects what a path contains, and which files it is built from.
 
-pub mod data_paths;
 pub mod javascript;
 pub mod linux;
 pub mod listener;

@@ -1,6 +1,6 @@
 //! The text of a project's source files, in which heuristics search.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const EXTENSIONS: [&str; 9] = ["cjs", "go", "js", "mjs", "mts", "prisma", "py", "rs", "ts"];
 /// Tests, build outputs and the code of browsers say nothing about the server.
@@ -18,16 +18,13 @@ const SKIPPED_DIRS: [&str; 12] = [
     "tests",
     "vendor",
 ];
-/// The deployed app usually gets the same port and database path as secrets.
+/// The deployed app usually gets the same settings as secrets.
 const ENV_FILES: [&str; 2] = [".env", ".env.example"];
 /// Longer lines are minified code or data.
 const LINE_BYTES_MAX: usize = 400;
 
 /// The source files of a project.
 pub struct Sources {
-    pub dir: PathBuf,
-    /// All files, relative to `dir`.
-    pub paths: Vec<String>,
     /// The paths and texts of the `.env` files, and then of the source files, shallowest first.
     files: Vec<(String, String)>,
 }
@@ -36,8 +33,6 @@ pub struct Sources {
 pub struct Line<'a> {
     pub file: &'a str,
     pub text: &'a str,
-    /// The text of the whole file.
-    pub source: &'a str,
     number: usize,
 }
 
@@ -55,7 +50,7 @@ impl Sources {
         let env_files = ENV_FILES.map(str::to_owned);
         let mut files = Vec::from_iter(env_files.iter().chain(paths.iter().filter(is_source)).filter_map(read));
         files.sort_by_key(|(path, _)| path.matches('/').count());
-        Self { dir: dir.to_owned(), paths, files }
+        Self { files }
     }
 
     /// Whether any source file contains `text`.
@@ -65,7 +60,7 @@ impl Sources {
 
     pub fn lines(&self) -> impl Iterator<Item = Line<'_>> {
         let lines = self.files.iter().flat_map(|(file, source)| {
-            source.lines().zip(1..).map(move |(text, number)| Line { file, text: text.trim(), source, number })
+            source.lines().zip(1..).map(move |(text, number)| Line { file, text: text.trim(), number })
         });
         lines.filter(|line| {
             line.text.len() <= LINE_BYTES_MAX && !["#", "//", "*"].iter().any(|it| line.text.starts_with(it))

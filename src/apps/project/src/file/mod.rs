@@ -2,6 +2,7 @@
 
 mod address;
 mod inherited_data;
+pub mod root_volume;
 #[expect(missing_docs, reason = "docs/reference/project-file.md describes the keys")]
 pub mod settings;
 #[cfg(test)]

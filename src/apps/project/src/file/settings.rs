@@ -6,11 +6,12 @@ use std::{
 };
 
 use apimachinery::names;
+use pod_annotations::written_files::ROOT;
 use serde::{Deserialize, Deserializer, de::Error};
 use spin_app::{CronSchedule, DayMatch, EventSource};
 use toml::{Spanned, Value};
 
-use crate::values;
+use crate::{detect::linux::APP_DIR, values};
 
 /// The top level of the file, or one environment. `docs/reference/project-file.md` describes the keys.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -45,6 +46,7 @@ pub struct Settings {
     pub sqlite_schema: Option<FilePath>,
     pub assets: Option<Assets>,
     pub volumes: BTreeMap<VolumeName, Volume>,
+    pub temporary: Option<Vec<TemporaryPath>>,
     pub triggers: Option<Vec<Trigger>>,
     pub bindings: BTreeMap<String, Binding>,
     pub environments: BTreeMap<Spanned<String>, Settings>,
@@ -230,6 +232,7 @@ impl Settings {
             sqlite_schema: new.sqlite_schema.or(self.sqlite_schema),
             assets: new.assets.map(keep_restriction).or(self.assets),
             volumes: volumes.chain(new.volumes).collect(),
+            temporary: new.temporary.or(self.temporary),
             triggers: new.triggers.or(self.triggers),
             bindings: self.bindings.into_iter().chain(new.bindings).collect(),
             environments: BTreeMap::new(),
@@ -311,6 +314,7 @@ validated_strings! {
     MountPath: "mount path", String::deserialize, mount_path;
     FilePath: "path", String::deserialize, file_path;
     LinkedFile: "file", String::deserialize, linked_file;
+    TemporaryPath: "temporary path", String::deserialize, temporary_path;
     Architecture: "architecture", String::deserialize, architecture;
     ImageReference: "image", String::deserialize, image_reference;
     EnvName: "environment variable name", String::deserialize, env_name;
@@ -361,12 +365,24 @@ fn linked_file(text: &str) -> Result<String, String> {
     require(path, is_inside, "expected a file below the project's directory; mount a volume for a directory")
 }
 
+/// Returns the line of [`pod_annotations::written_files::TEMPORARY_FILES`].
+fn temporary_path(text: &str) -> Result<String, String> {
+    let (negation, path) = text.split_at(usize::from(text.starts_with('!')));
+    let path = file_path(path)?;
+    let path = if path.starts_with('/') { path } else { format!("{APP_DIR}/{}", path.trim_start_matches("./")) };
+    ignore::gitignore::GitignoreBuilder::new("/").add_line(None, &path).map_err(|error| error.to_string())?;
+
+    let is_normal = path.trim_end_matches('/').split('/').skip(1).all(|name| !matches!(name, "" | "." | ".."));
+    require(&format!("{negation}{path}"), is_normal, "it has `.`, `..` or `//`")
+}
+
 fn architecture(text: &str) -> Result<String, String> {
     require(text, rollout::linux_pod::ARCHITECTURES.contains(&text), "expected amd64 or arm64")
 }
 
 fn mount_path(text: &str) -> Result<String, String> {
-    require(text, text.starts_with('/'), "expected an absolute path, such as /data")
+    let path = if text.split('/').all(|name| matches!(name, "" | ".")) { ROOT } else { text };
+    require(path, text.starts_with('/'), "expected an absolute path, such as /data")
 }
 
 fn image_reference(text: &str) -> Result<String, String> {

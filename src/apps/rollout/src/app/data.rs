@@ -7,6 +7,7 @@ use pod_annotations::{
     BLOBSTORE, KEY_VALUE, SQLITE,
     key_value::{DEFAULT_STORE, Scope},
     placement::{BLOBS_LABEL, Placement},
+    written_files::WRITTEN_FILES,
 };
 
 use crate::linux_pod;
@@ -21,6 +22,8 @@ pub struct Data {
     pub blobstore: Option<Location>,
     /// The claims that its containers mount.
     pub volumes: Vec<Mount>,
+    /// Whether the nodes keep the files that it writes elsewhere.
+    pub keeps_files: bool,
     /// The mount of a Spin runtime configuration, which can override the locations of stores and databases.
     pub runtime_config: Option<Box<(VolumeMount, Volume)>>,
 }
@@ -90,7 +93,8 @@ impl Data {
 
         let runtime_config = mounted_at(template, spin_app::RUNTIME_CONFIG_PATH);
         let runtime_config = runtime_config.map(|(mount, volume)| Box::new((mount.clone(), volume.clone())));
-        Self { sqlite, key_value, blobstore, volumes, runtime_config }
+        let keeps_files = annotation(WRITTEN_FILES).is_some();
+        Self { sqlite, key_value, blobstore, volumes, keeps_files, runtime_config }
     }
 
     /// Returns each kind of data with its location, if it has one.
@@ -105,6 +109,9 @@ impl Data {
     /// Returns a line for each location and volume. A Linux container has no access to the databases and stores of Wasm guests.
     pub fn describe(&self, is_linux: bool) -> Vec<String> {
         let volumes = self.volumes.iter().map(Mount::to_string);
+        if is_linux && self.keeps_files {
+            return volumes.collect();
+        }
         if is_linux {
             let files = if self.volumes.is_empty() { "no volume, so all files" } else { "all other files" };
             return volumes.chain([format!("{files} are deleted with their container")]).collect();

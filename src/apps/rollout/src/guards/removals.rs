@@ -9,7 +9,10 @@ use k8s_openapi::api::{
     networking::v1::Ingress,
 };
 use kube::ResourceExt;
-use pod_annotations::{SQLITE_SCHEMA, STARTUP_REQUEST, TRIGGERS};
+use pod_annotations::{
+    SQLITE_SCHEMA, STARTUP_REQUEST, TRIGGERS,
+    written_files::{TEMPORARY_FILES, WRITTEN_FILES},
+};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -25,10 +28,13 @@ use crate::{
     secret,
     task::release,
     workload::{ASSETS_LABEL, Explicit, INGRESS_HOSTS, POD_NAME, SERVICE_HOSTS, VARIABLE_PREFIX},
+    written_files::links,
 };
 
 /// The record of `kubectl apply`, which is no setting.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// Losing one of these loses no setting, or is reported otherwise.
+const GENERATED_ANNOTATIONS: [&str; 4] = [RESTARTED_AT, STARTUP_REQUEST.key, TEMPORARY_FILES, links::ANNOTATION];
 const RUNTIME_CONFIG_SETTING: &str =
     "the runtime configuration, with the stores and databases that it selects (--runtime-config)";
 
@@ -115,7 +121,7 @@ fn moved_data(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &str) -> Vec<S
 
     let old_data = Data::of(old, name);
     let new_data = Data::of(new, name);
-    let mut removals = Vec::new();
+    let mut removals = links::left_behind(old, new, name);
     for ((kind, from), (_, to)) in old_data.locations().into_iter().zip(new_data.locations()) {
         let Some(from) = from.filter(|from| Some(*from) != to) else { continue };
         let to = to.map_or_else(|| "the container, which loses it on restart".to_owned(), Location::to_string);
@@ -231,9 +237,10 @@ fn settings(template: &PodTemplateSpec, data: &Data, app: &str) -> BTreeSet<Stri
     let is_location = |name: &str| data.locations().iter().any(|(kind, _)| kind.annotation == name);
     let names = annotations(template)
         .keys()
-        .filter(|name| !is_location(name) && ![RESTARTED_AT, STARTUP_REQUEST.key].contains(&name.as_str()));
+        .filter(|name| !is_location(name) && !GENERATED_ANNOTATIONS.contains(&name.as_str()));
     settings.extend(names.map(|name| match name.as_str() {
         key if key == migrations::ANNOTATION.0 => "the migrations (--migrations)".to_owned(),
+        WRITTEN_FILES => "the protection of the files that the app writes (coracle.toml)".to_owned(),
         release::ANNOTATION => "the release command (--release-command)".to_owned(),
         key if key == TRIGGERS.key => format!("the annotation {name} (--annotation, or `triggers` in coracle.toml)"),
         key if key == SQLITE_SCHEMA.key => "the schema file (--sqlite-schema)".to_owned(),

@@ -11,16 +11,21 @@ use rollout::app::{
 use serde_json::json;
 
 use super::list;
-use crate::{ClientError, dead_letters, table::print_table};
+use crate::{ClientError, dead_letters, events, files, table::print_table};
 
 pub(super) async fn print(client: &Client, app: &App, format: Format) -> Result<(), ClientError> {
-    let Status { routes, rollout, pods, warnings, data } = status::read(client, app).await?;
+    let app_client = events::app_client(client.clone(), &app.namespace, &app.name);
+    let layers = async { if app.data.keeps_files { files::list(&app_client).await } else { Ok(Vec::new()) } };
+    let (status, layers) = tokio::join!(status::read(client, app), layers);
+    let Status { routes, rollout, pods, warnings, data } = status?;
+    let layers = layers?;
     if format.is_json() {
         let mut status = list::to_json(app, &routes);
         status["revision"] = json!(rollout.newest);
         status["revisionFailing"] = json!(rollout.is_failing);
         status["earlierServingRevision"] = json!(rollout.earlier);
         status["data"] = json!(data);
+        status["files"] = json!(layers);
         status["pods"] = json!(pods);
         status["warnings"] = json!(warnings);
         status["deadLetters"] = json!(dead_letters::count(client.clone(), &app.namespace, &app.name).await.ok());
@@ -33,7 +38,9 @@ pub(super) async fn print(client: &Client, app: &App, format: Format) -> Result<
         let logs = format!("coracle logs {} -n {}", app.name, app.namespace);
         print_line(&format!("Revision {newest} is failing, and revision {earlier} still serves; see `{logs}`"));
     }
-    for (label, values) in [("Image:", &app.images), ("URL:", &routes.urls(app)), ("Data:", &data)] {
+    let files = files::describe(&app_client, &layers);
+    for (label, values) in [("Image:", &app.images), ("URL:", &routes.urls(app)), ("Data:", &data), ("Files:", &files)]
+    {
         values.iter().for_each(|value| print_line(&printable(&format!("{label:<7}{value}"))));
     }
     if !pods.is_empty() {

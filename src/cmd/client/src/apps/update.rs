@@ -15,7 +15,7 @@ use rollout::{
 };
 
 use super::Target;
-use crate::{ClientError, events::until_interrupted, prompt::confirm_at_terminal};
+use crate::{ClientError, events::until_interrupted, files, prompt::confirm_at_terminal};
 
 /// Arguments of a command that changes a Deployment.
 #[derive(Debug, Args)]
@@ -52,7 +52,8 @@ pub struct Rollback {
 impl Update {
     pub(super) async fn restart(self) -> Result<(), ClientError> {
         let app = self.target.connect().await?;
-        let restarted = until_interrupted(&app, update::restart(&app, self.timeout())).await?;
+        let restart = async || until_interrupted(&app, update::restart(&app, self.timeout())).await;
+        let restarted = files::with_offer(&app, self.timeout(), restart).await?;
         print_result(&app.client, &restarted).await;
         Ok(())
     }
@@ -78,9 +79,12 @@ impl Scale {
 impl Rollback {
     pub(super) async fn run(self) -> Result<(), ClientError> {
         let app = self.update.target.connect().await?;
-        let confirm = async { self.yes || confirm_at_terminal(format!("Roll {} back anyway?", app.name)).await };
-        let restored =
-            until_interrupted(&app, update::roll_back(&app, self.update.timeout(), self.to, confirm)).await?;
+        let timeout = self.update.timeout();
+        let roll_back = async || {
+            let confirm = async { self.yes || confirm_at_terminal(format!("Roll {} back anyway?", app.name)).await };
+            until_interrupted(&app, update::roll_back(&app, timeout, self.to, confirm)).await
+        };
+        let restored = files::with_offer(&app, timeout, roll_back).await?;
         print_result(&app.client, &restored).await;
         Ok(())
     }

@@ -14,11 +14,11 @@ use rollout::{
     deploy::{Deployer, Outcome, Version},
     guards::Review,
     objects::Objects,
-    secret,
+    secret, written_files,
 };
 
 use super::{Run, image, port_forward::PortForward};
-use crate::{ClientError, prompt};
+use crate::{ClientError, files, prompt};
 
 /// The connection to the cluster, and the state that outlives one rollout.
 pub struct Session<'a> {
@@ -77,7 +77,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Checks a build, confirms its removals and pushes its image. The app does not change.
+    /// Checks a build, confirms its removals and pushes its image. The app keeps its version.
     async fn prepare(&mut self, build: &Build) -> Result<Version, ClientError> {
         let app = &self.app;
         let image = image::reference(&build.image, self.target)?;
@@ -89,7 +89,8 @@ impl<'a> Session<'a> {
             build.reject_local_database()?;
         }
 
-        let workload = build.workload(app, &image, &deployed, has_secrets).await?;
+        let mut workload = build.workload(app, &image, &deployed, has_secrets).await?;
+        written_files::attach_to_workload(app, &mut workload, self.timeout()).await?;
         let review = Review::of(app, &deployed, &workload).await?;
         self.confirm(&review).await?;
 
@@ -137,7 +138,9 @@ impl<'a> Session<'a> {
 
     /// Prints the URL, unless it is that of the previous version, and then watches for crashes. Returns whether the app still runs.
     async fn deploy(&mut self, version: &Version, local_port: u16) -> Result<bool, ClientError> {
-        let url = match self.deployer.deploy(version).await? {
+        let timeout = self.timeout();
+        let deploy = async || Ok(self.deployer.deploy(version).await?);
+        let url = match files::with_offer(&self.app, timeout, deploy).await? {
             Outcome::Served(url) => Some(url),
             Outcome::Unreachable => self.forward(local_port).await?.map(|address| version.workload.kind.url(address)),
             Outcome::Ready => None,
@@ -155,6 +158,10 @@ impl<'a> Session<'a> {
 
         self.deployer.watch_for_crashes(Duration::from_secs(self.options.min_ready.into())).await?;
         Ok(true)
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(self.options.timeout.into())
     }
 
     /// Returns the address of a forwarded port, unless the command is about to exit.

@@ -22,7 +22,7 @@ use super::{SecretError, input};
 use crate::{
     ClientError, Scope,
     apps::{current_owner, update::print_result},
-    events,
+    events, files,
     table::print_table,
 };
 
@@ -224,6 +224,10 @@ async fn apply(app: &AppClient, changes: &Changes, restart: &Restart) -> Result<
         timeout: Duration::from_secs(restart.timeout.into()),
         runs_release_command: !restart.skip_release_command,
     };
+    files::with_offer(app, restart.timeout, async || apply_once(app, changes, restart).await).await
+}
+
+async fn apply_once(app: &AppClient, changes: &Changes, restart: secret::Restart) -> Result<Write, ClientError> {
     let write = Store(app).write(changes).await?;
 
     let result = events::until_interrupted(app, secret::roll_out(app, &write, changes, restart)).await;

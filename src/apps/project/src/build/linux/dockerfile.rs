@@ -10,12 +10,7 @@ use rollout::linux_pod::USER;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{
-    APP_DIR, Context,
-    image::Image,
-    layer::{Entry, Tree},
-    layer_reader,
-};
+use super::{APP_DIR, Context, image::Image, layer::Tree, layer_reader};
 use crate::{
     Error, Progress, Warning,
     build::{BuildError, Step, project_files, with_outputs},
@@ -123,7 +118,7 @@ async fn adapt(context: &Context<'_>, image: &mut Image) -> Result<(), Error> {
 
     let mut links = Tree::default();
     for (file, destination) in mounts.linked_files() {
-        links.add(&format!("{APP_DIR}/{file}"), Entry::Symlink(destination));
+        super::sources::add_link(&mut links, file, &destination);
     }
     if mounts.linked_files().next().is_some() {
         image.push(links.into_layer(&context.cache).await?);

@@ -1,26 +1,8 @@
 //! The entrypoint of an interpreted app.
 
-/// A file of the image that a volume starts with.
-pub struct Seed {
-    pub source: String,
-    pub destination: String,
-}
-
-/// Returns the entrypoint that copies the missing `seeds`, and then runs a line of the shell.
-pub fn of_line(line: &str, seeds: &[Seed], has_arguments: bool) -> Vec<String> {
-    let quote = |path: &str| format!("'{}'", path.replace('\'', r"'\''"));
-    let mut script = String::new();
-    for Seed { source, destination } in seeds {
-        let source = quote(source);
-        let destination = quote(destination);
-        // A link is atomic, and fails if another Pod was faster.
-        script += &format!(
-            "[ -e {destination} ] || {{ copy=$(mktemp {destination}.XXXXXX) && cat {source} >\"$copy\" || exit; \
-             ln \"$copy\" {destination}; rm \"$copy\"; }}\n"
-        );
-    }
-
-    script += &with_exec(line.trim());
+/// Returns the entrypoint that runs a line of the shell.
+pub fn of_line(line: &str, has_arguments: bool) -> Vec<String> {
+    let mut script = with_exec(line.trim());
     if has_arguments {
         script += r#" "$@""#;
     }
@@ -45,7 +27,7 @@ fn with_exec(line: &str) -> String {
 
 #[cfg(all(test, unix))]
 mod tests {
-    use std::{fs, process::Command};
+    use std::process::Command;
 
     use super::*;
 
@@ -70,19 +52,6 @@ mod tests {
 
     #[test]
     fn arguments_follow_the_command() {
-        assert_eq!(run(&of_line("printf %s,", &[], true), &["a b", "$c"]), "a b,$c,");
-    }
-
-    #[test]
-    fn seed_is_copied_only_once() {
-        let dir = tempfile::tempdir().unwrap();
-        let [source, destination] = ["it's a seed", "$db"].map(|name| dir.path().join(name).display().to_string());
-        let entrypoint = of_line("cat", &[Seed { source: source.clone(), destination: destination.clone() }], true);
-
-        fs::write(&source, "first").unwrap();
-        assert_eq!(run(&entrypoint, &[&destination]), "first");
-        fs::write(&source, "second").unwrap();
-        assert_eq!(run(&entrypoint, &[&destination]), "first");
-        assert_eq!(dir.path().read_dir().unwrap().count(), 2);
+        assert_eq!(run(&of_line("printf %s,", true), &["a b", "$c"]), "a b,$c,");
     }
 }

@@ -188,7 +188,7 @@ impl<'a> Context<'a> {
         if has_built || !self.filter.output_dirs.is_empty() {
             self.listing = project_files::scan(&self.filter, None)?;
         }
-        let sources = sources::package(self, interpreter.is_some()).await?;
+        let sources = sources::package(self).await?;
         self.local_database = sources.local_database;
         self.shipped = sources.files;
 
@@ -203,7 +203,7 @@ impl<'a> Context<'a> {
 
             let entrypoint = interpreter.as_ref().map_or_else(
                 || vec![BINARY.to_owned()],
-                |it| entrypoint::of_line(&it.command, &sources.seeds, !self.options.arguments.is_empty()),
+                |it| entrypoint::of_line(&it.command, !self.options.arguments.is_empty()),
             );
             image.config.remove("Cmd");
             image.set("Entrypoint", entrypoint);

@@ -1,36 +1,30 @@
 //! The layers with a project's own files, and the symlinks that keep its data in volumes.
 
-use std::path::Path;
-
 use build_context::Listing;
 use pod_annotations::LOCALHOST_PORT;
 
 use super::{
     APP_DIR, Context, Stack,
-    entrypoint::Seed,
     layer::{Entry, Layer, Tree},
     node,
 };
 use crate::{
-    Error, Progress, Warning,
+    Error, Warning,
     build::project_files,
-    detect::{Sources, data_paths, listener},
+    detect::{Sources, listener},
     local_database,
 };
 
-const SEED_DIR: &str = "/opt/seed";
-
 pub struct Packaged {
     pub layers: Vec<Layer>,
-    pub seeds: Vec<Seed>,
     /// The paths in the project of the files in `layers`.
     pub files: Vec<String>,
     /// The location of a hard-coded database on localhost.
     pub local_database: Option<String>,
 }
 
-/// Packages the files, and warns of data that is in no volume. Only an image with a shell can seed a volume.
-pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged, Error> {
+/// Packages the files. Those at a volume's path are its first content.
+pub async fn package(context: &Context<'_>) -> Result<Packaged, Error> {
     let Context { project, options, reporter, cache, filter, .. } = context;
     let sources = Sources::read(&project.dir, context.listing.files.keys().map(String::as_str));
     report_warnings(context, &sources);
@@ -50,31 +44,20 @@ pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged,
         extras.add(&format!("{APP_DIR}/{dir}"), Entry::Directory(0o755));
     }
 
-    let mut seeds: Vec<Seed> = Vec::new();
     let mut files = Vec::new();
     for (file, destination) in options.mounts.linked_files() {
-        extras.add(&format!("{APP_DIR}/{file}"), Entry::Symlink(destination.clone()));
-        if !listing.files.contains_key(file) {
-            continue;
+        add_link(&mut extras, file, &destination);
+        if let Some(seed) = listing.files.remove(file) {
+            reporter.report(Warning::VolumeSeeded(file.to_owned()));
+            extras.add(&destination, Entry::File(seed.host));
+            files.push(file.to_owned());
         }
 
-        // A release command creates the database before the app could copy it.
-        if has_shell && options.release_command().is_none() {
-            reporter.report(Warning::VolumeSeeded(file.to_owned()));
-            let source = format!("{SEED_DIR}/{file}");
-            extras.add(&source, Entry::File(project.dir.join(file)));
-            seeds.push(Seed { source, destination });
-            files.push(file.to_owned());
-        } else {
-            reporter.report(Progress::FileInVolume(file.to_owned()));
+        // SQLite's journals belong to the local database.
+        for suffix in ["-wal", "-shm", "-journal"] {
+            listing.files.remove(&format!("{file}{suffix}"));
         }
     }
-
-    // SQLite's journals belong to the local database.
-    listing.files.retain(|path, _| {
-        let database = ["-wal", "-shm", "-journal"].iter().find_map(|suffix| path.strip_suffix(suffix));
-        !is_in_volume(context, database.unwrap_or(path))
-    });
     files.extend(listing.files.keys().cloned());
 
     let mut trees = vec![extras];
@@ -97,7 +80,15 @@ pub async fn package(context: &Context<'_>, has_shell: bool) -> Result<Packaged,
     for tree in trees {
         layers.push(tree.into_layer(cache).await?);
     }
-    Ok(Packaged { layers, seeds, files, local_database })
+    Ok(Packaged { layers, files, local_database })
+}
+
+/// Adds the symlink for an entry of a volume's `files`, and the directory of its destination, which a new volume then gets.
+pub fn add_link(tree: &mut Tree, file: &str, destination: &str) {
+    tree.add(&format!("{APP_DIR}/{file}"), Entry::Symlink(destination.to_owned()));
+    if let Some((dir, _)) = destination.rsplit_once('/') {
+        tree.add(dir, Entry::Directory(0o755));
+    }
 }
 
 fn tree_of(dir: &str, listing: Listing) -> Tree {
@@ -121,29 +112,12 @@ fn is_read_by_app(context: &Context<'_>, path: &str) -> bool {
     !is_compiled && options.base_env_file != Some(project.dir.join(path))
 }
 
-fn is_in_volume(context: &Context<'_>, path: &str) -> bool {
-    let mounts = &context.options.mounts;
-    mounts.linked_files().any(|(file, _)| file == path)
-        || mounts.mount_paths().any(|dir| Path::new(APP_DIR).join(path).starts_with(dir))
-}
-
 fn find_local_database(sources: &Sources) -> Option<String> {
     let mut code = sources.lines().filter(|line| !line.file.starts_with(".env"));
     code.find(|line| local_database::is_hard_coded(line.text)).map(|line| line.location())
 }
 
 fn report_warnings(context: &Context<'_>, sources: &Sources) {
-    let has_volume_at = |dir: &Path| context.options.mounts.mount_paths().any(|path| dir.starts_with(path));
-    for data in data_paths::find(sources) {
-        // The source may have an absolute path.
-        let is_kept = |path: &String| is_in_volume(context, path) || has_volume_at(&Path::new("/").join(path));
-        if !data.candidates.iter().any(is_kept) {
-            context
-                .reporter
-                .report(Warning::DataOutsideVolume { location: data.location, path: data.candidates[0].clone() });
-        }
-    }
-
     if context.options.annotation(LOCALHOST_PORT.key).is_none()
         && let Some(location) = listener::find_loopback(&context.project.stack, sources)
     {
