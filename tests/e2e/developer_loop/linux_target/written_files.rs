@@ -105,7 +105,7 @@ fn written_file_stops_every_change_until_it_is_kept() {
     write(address, "/app/uploads/cat", "pixels");
     replace_container(&cluster, address, || assert!(http::get(address, "/exit").is_err()));
     assert_eq!([read(address, "/app/uploads/cat"), read(address, "/tmp/session")], ["pixels", ""]);
-    replace_container(&cluster, address, || drop(cluster.ok(&["delete", "pod", &pod_name(&cluster)])));
+    replace_container(&cluster, address, || drop(cluster.kubectl(&["delete", "pod", &pod_name(&cluster)])));
     assert_eq!(read(address, "/app/uploads/cat"), "pixels");
     assert!(run(0, &["status"]).0.contains("/app/uploads/cat"));
 
@@ -196,6 +196,6 @@ fn files_of_a_wasm_app_outlive_it_until_they_are_dropped_or_their_namespace_is_d
     assert_eq!(get(address, "/dump"), "files/notes/b=write-2");
 
     assert!(has_files());
-    cluster.ok(&["delete", "namespace", "team"]);
+    cluster.kubectl(&["delete", "namespace", "team"]);
     cluster.poll(|| if has_files() { Err("the node has the namespace's files".to_owned()) } else { Ok(()) });
 }

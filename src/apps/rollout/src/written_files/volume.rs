@@ -72,8 +72,7 @@ pub(super) async fn create(
 
     let api = app.api::<PersistentVolumeClaim>();
     let existing = api.get_opt(&name).await?;
-    let mut claim =
-        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"labels": {LABEL: app.name}}});
+    let mut claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "labels": {LABEL: app.name}}});
     if existing.as_ref().is_none_or(|claim| !claim.annotations().contains_key(SELECTED_NODE) && !is_bound(claim)) {
         claim["metadata"]["annotations"] = json!({SELECTED_NODE: node});
     }
