@@ -57,3 +57,4 @@ pub use state_dir::discard_pod_ips;
 pub use validation::RUNTIME_HANDLERS;
 pub use wasm_linker::check_types;
 pub use worker::{WorkerError, run_worker};
+pub use writable_layers::WRITTEN_FILES_DIR;

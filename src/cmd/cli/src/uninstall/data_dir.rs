@@ -181,6 +181,16 @@ impl DataDir {
                 }
                 layout.dirs.push(id_dir);
             }
+
+            let written_files = node.join(VOLUMES).join(runtime::WRITTEN_FILES_DIR);
+            let children = |dir: PathBuf| entries_named(&dir, |_| true);
+            let has_layers =
+                children(written_files.clone()).into_iter().flat_map(children).any(|app| !children(app).is_empty());
+            if has_layers && !delete_data {
+                layout.kept.insert(written_files, Reason::Volume);
+            } else {
+                layout.owned.extend(written_files.exists().then_some(written_files));
+            }
         }
 
         let inside = mount_points.into_iter().filter(|path| path.starts_with(&self.path));

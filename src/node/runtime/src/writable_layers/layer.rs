@@ -11,7 +11,7 @@ use fs_utils::{
     confined_dir::{ConfinedDir, Symlinks, proc_fd_path},
     files::write_private,
     ignore_not_found,
-    untrusted::{self, remove_tree},
+    untrusted::remove_tree,
 };
 use images::{IdMapping, LinuxImage, Store};
 use rustix::{fs::OFlags, io::Errno};
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Patterns,
-    tree::{Copy, DEPTH_MAX, Dir, Entry},
+    tree::{Copy, DEPTH_MAX, Dir, Entry, open_file},
 };
 
 /// The subdirectory of a layer with the container's files.
@@ -30,6 +30,8 @@ const IMAGE_FILE_BYTES_MAX: u64 = 1 << 20;
 const PREFERRED_FILE: &str = "preferred";
 /// Overlayfs sets this attribute on a file that it has copied up.
 const ORIGIN_XATTR: &str = "trusted.overlay.origin";
+const SQLITE_HEADER: &[u8; 16] = b"SQLite format 3\0";
+const SQLITE_JOURNALS: [&str; 3] = ["-journal", "-shm", "-wal"];
 /// The files that a summary names.
 const PATHS_MAX: usize = 1000;
 
@@ -203,6 +205,7 @@ impl Layer {
             let is_too_deep = metadata.is_dir() && path.components().count() >= DEPTH_MAX;
 
             if classifier.patterns.is_temporary(path, metadata.is_dir())
+                || (classifier.patterns.is_scratch(path, metadata.is_dir()) && !has_database(entry)?)
                 || (is_file && record.is_unchanged(entry, &image_layers))
             {
                 visit(entry, Class::Replaceable)?;
@@ -217,7 +220,7 @@ impl Layer {
 
     /// Without a valid record, every file counts as data.
     fn read_record(&self) -> ImageRecord {
-        let file = untrusted::open_regular_file(&self.dir.join(IMAGE_FILE)).ok();
+        let file = open_file(&self.dir.join(IMAGE_FILE)).ok();
         let reader = file.map(|file| io::BufReader::new(file.take(IMAGE_FILE_BYTES_MAX)));
         reader.and_then(|reader| serde_json::from_reader(reader).ok()).unwrap_or_default()
     }
@@ -240,6 +243,29 @@ impl ImageRecord {
         };
         is_wasm_copy || is_mount_point || is_copied_up()
     }
+}
+
+/// Whether an entry is a SQLite database or one of its journals, or may be a directory with a database.
+fn has_database(entry: &Entry) -> io::Result<bool> {
+    if !entry.metadata.is_dir() {
+        let host = entry.host.to_string_lossy();
+        let database = SQLITE_JOURNALS.iter().find_map(|suffix| host.strip_suffix(suffix));
+        return Ok(is_database(&entry.host) || database.is_some_and(|path| is_database(Path::new(path))));
+    }
+
+    let mut is_found = entry.path.components().count() >= DEPTH_MAX;
+    if !is_found {
+        Dir::open(&entry.host)?.walk(&entry.path, &mut |child| {
+            is_found |= child.path.components().count() >= DEPTH_MAX || is_database(&child.host);
+            Ok(!is_found)
+        })?;
+    }
+    Ok(is_found)
+}
+
+fn is_database(host: &Path) -> bool {
+    let mut header = [0; SQLITE_HEADER.len()];
+    open_file(host).and_then(|mut file| file.read_exact(&mut header)).is_ok() && header == *SQLITE_HEADER
 }
 
 fn is_copy(one: &Metadata, other: &Metadata) -> bool {

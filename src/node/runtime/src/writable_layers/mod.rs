@@ -34,6 +34,9 @@ pub use self::{
     patterns::Patterns,
 };
 
+/// The directory with the files that apps have written, beside the local volumes. Each layer is three levels below it.
+pub const WRITTEN_FILES_DIR: &str = "written-files";
+
 /// The layers that the Pods of one app have, or have left, on this node.
 #[derive(Debug, Clone)]
 pub struct AppLayers {
@@ -77,7 +80,7 @@ pub fn remove_namespace(root: &Path, namespace: &str, uid: &str) -> io::Result<(
 
 /// The directory is beside the local volumes, so that a layer moves into one without a copy.
 fn namespace_dir(root: &Path, namespace: &str, uid: &str) -> io::Result<PathBuf> {
-    child(&root.with_file_name("volumes").join("written-files"), &format!("{namespace}_{uid}"))
+    child(&root.with_file_name("volumes").join(WRITTEN_FILES_DIR), &format!("{namespace}_{uid}"))
 }
 
 /// CRI does not restrict the characters of names and annotations.

@@ -14,17 +14,20 @@ const TEMPORARY: &str = "\
 /etc/hosts
 /etc/resolv.conf
 /run
-/tmp
 /var/cache
 /var/run
-/var/tmp
 *.pid
 *.pyc
 .cache
 .coracle-copy
 .next
 .npm
-__pycache__";
+__pycache__
+nextjs-nodejs
+update-notifier-*.json";
+
+/// Everything in these is temporary, except for SQLite databases. Some apps put theirs here by default.
+const SCRATCH_DIRS: [&str; 2] = ["tmp", "var/tmp"];
 
 /// These are never deleted from a layer with data, because LevelDB and RocksDB also name their journals `*.log`.
 const LOGS: &str = "\
@@ -53,6 +56,12 @@ impl Patterns {
     /// Whether a file, or a whole directory, is deleted when a container starts. `path` is relative to the container's root.
     pub(super) fn is_temporary(&self, path: &Path, is_dir: bool) -> bool {
         self.0.matched(path, is_dir).or(DEFAULT_TEMPORARY.matched(path, is_dir)).is_ignore()
+    }
+
+    /// Whether a path is temporary unless it has a database.
+    pub(super) fn is_scratch(&self, path: &Path, is_dir: bool) -> bool {
+        SCRATCH_DIRS.iter().any(|dir| path.starts_with(dir))
+            && !self.0.matched_path_or_any_parents(path, is_dir).is_whitelist()
     }
 
     /// Whether a file is no reason to keep its layer.

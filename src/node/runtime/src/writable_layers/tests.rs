@@ -48,6 +48,17 @@ fn temporary_files_and_logs_are_no_data() {
 }
 
 #[test]
+fn database_in_tmp_is_data_unless_it_is_declared_temporary() {
+    let dir = tempfile::tempdir().unwrap();
+    let layer = layer(dir.path().to_owned(), &["tmp/a/db-wal", "tmp/a/other", "tmp/b/other-wal"]);
+    write(&layer.dir().join(FILES_DIR), "tmp/a/db", "SQLite format 3\0");
+
+    assert_eq!(data(&layer, "/tmp"), [""; 0]);
+    assert!(with_classifier("", |classifier| layer.prune(classifier)));
+    assert_eq!(Vec::from_iter(content(&layer.dir().join(FILES_DIR)).into_keys()), ["tmp/a/db", "tmp/a/db-wal"]);
+}
+
+#[test]
 fn layer_is_released_with_its_logs_only_if_it_has_no_data() {
     let dir = tempfile::tempdir().unwrap();
     let idle = layer(dir.path().join("idle"), &["tmp/a", "app/out.log"]);

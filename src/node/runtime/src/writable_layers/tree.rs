@@ -157,6 +157,15 @@ impl From<OwnedFd> for Dir {
     }
 }
 
+/// Opens a regular file for reading. Its type is checked first, because opening a device can have effects.
+pub fn open_file(path: &Path) -> io::Result<File> {
+    let handle = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+    if !fs::metadata(proc_fd_path(&handle))?.is_file() {
+        return Err(io::Error::other("not a regular file"));
+    }
+    File::open(proc_fd_path(&handle))
+}
+
 fn copy_file(entry: &Entry, target: &Path, copy: Copy) -> io::Result<()> {
     let metadata = &entry.metadata;
     ignore_not_found(fs::remove_file(target))?;
@@ -164,12 +173,7 @@ fn copy_file(entry: &Entry, target: &Path, copy: Copy) -> io::Result<()> {
         symlink(fs::read_link(&entry.host)?, target)?;
         lchown(target, Some(metadata.uid()), Some(metadata.gid()))?;
     } else {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let mut source = File::from(rustix::fs::open(&entry.host, flags, Mode::empty())?);
-        if !source.metadata()?.is_file() {
-            return Err(io::Error::other("a file was replaced during its copy"));
-        }
-
+        let mut source = open_file(&entry.host)?;
         let mut file = File::create_new(target)?;
         io::copy(&mut source, &mut file)?;
         copy_access(&file, metadata, copy)?;

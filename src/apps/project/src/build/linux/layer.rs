@@ -175,8 +175,9 @@ impl Layer {
 }
 
 fn append(archive: &mut tar::Builder<impl Write>, path: &str, entry: &Entry) -> io::Result<()> {
-    // The app may write into its own directory, as it does on a developer's host.
-    let owner = if Path::new("/").join(path).starts_with(APP_DIR) { USER.into() } else { 0 };
+    // The app may write into its own directories, as it does on a developer's host.
+    let is_own = [APP_DIR, super::HOME_DIR].iter().any(|dir| Path::new("/").join(path).starts_with(dir));
+    let owner = if is_own { USER.into() } else { 0 };
     let mut header = Header::new_gnu();
     header.set_uid(owner);
     header.set_gid(owner);

@@ -46,6 +46,8 @@ use crate::{
     manifests::{DEFAULT_PORT, WorkloadOptions},
 };
 
+/// The home directory of the app's user. It is not temporary, because many apps keep their data there.
+const HOME_DIR: &str = "/home/app";
 /// The program of a Go or Rust app.
 const BINARY: &str = "/usr/local/bin/app";
 
@@ -209,7 +211,7 @@ impl<'a> Context<'a> {
             image.set("Entrypoint", entrypoint);
             image.set("WorkingDir", APP_DIR);
             image.set("User", format!("{USER}:{USER}"));
-            image.set_env("HOME", "/tmp");
+            image.set_env("HOME", HOME_DIR);
             image.set_env("PORT", &self.port().to_string());
         }
         Ok(images)

@@ -4,7 +4,7 @@ use build_context::Listing;
 use pod_annotations::LOCALHOST_PORT;
 
 use super::{
-    APP_DIR, Context, Stack,
+    APP_DIR, Context, HOME_DIR, Stack,
     layer::{Entry, Layer, Tree},
     node,
 };
@@ -40,6 +40,7 @@ pub async fn package(context: &Context<'_>) -> Result<Packaged, Error> {
     let mut extras = Tree::default();
     // Many apps exit if this file is missing.
     extras.add(&format!("{APP_DIR}/.env"), Entry::Content(Vec::new()));
+    extras.add(HOME_DIR, Entry::Directory(0o755));
     for dir in &listing.empty_dirs {
         extras.add(&format!("{APP_DIR}/{dir}"), Entry::Directory(0o755));
     }
