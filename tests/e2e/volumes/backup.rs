@@ -145,9 +145,10 @@ fn stopped_node_costs_a_snapshot_only_its_volumes() {
     let complete = save(&cluster);
     cluster.kill_agent();
 
-    let (incomplete, hints) = succeeded(snapshot(&cluster, &["save", "--volumes"]));
+    let output = snapshot(&cluster, &["save", "--volumes"]);
+    let incomplete = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let warning = "volume default/data: failed to back it up from node node";
-    assert!(hints.contains(warning), "{hints}");
+    assert_fails(output, warning);
     let (pv, dir) = volume(&cluster);
     remove_disk_of(&dir);
     cluster.start_agent();

@@ -69,6 +69,9 @@ pub enum HostError {
     /// `coracle snapshot save` would overwrite a file.
     #[error("{0} already exists; choose another name, or a directory")]
     SnapshotExists(PathBuf),
+    /// A saved snapshot lacks a consistent copy of these volumes.
+    #[error("the snapshot is saved, but incomplete: {0}")]
+    SnapshotIncomplete(String),
     /// `coracle snapshot list --verify` found damaged snapshots.
     #[error("{failed} of {total} failed verification")]
     SnapshotVerification { failed: usize, total: usize },

@@ -76,10 +76,6 @@ impl Save {
         ));
         warn_about_missing_blobs(&header);
 
-        if self.volumes {
-            warn_about_volumes(&header, Volume::list(&self.client()?).await?);
-        }
-
         if (bucket.is_some() || self.off_host)
             && let Err(error) = BackupRecord::write(&self.client()?, location, &header).await
         {
@@ -87,6 +83,10 @@ impl Save {
                 "warning: failed to record the backup for `coracle doctor`: {}",
                 CliError::from(error)
             ));
+        }
+
+        if self.volumes {
+            check_volumes(&header, &Volume::list(&self.client()?).await?)?;
         }
         Ok(())
     }
@@ -164,13 +164,16 @@ fn split_target(path: &Path) -> Result<(PathBuf, Option<PathBuf>), HostError> {
     Ok((dir.to_owned(), Some(path.to_owned())))
 }
 
-fn warn_about_volumes(header: &Header, volumes: Vec<Volume>) {
+/// Fails unless the snapshot has a consistent copy of each volume that is not excluded.
+fn check_volumes(header: &Header, volumes: &[Volume]) -> Result<(), HostError> {
+    let describe = |volume: &Volume| Some(format!("volume {}: {}", volume.claim, volume.warning.as_ref()?));
+    let problems = Vec::from_iter(volumes.iter().filter_map(describe));
+    if !problems.is_empty() {
+        return Err(HostError::SnapshotIncomplete(printable(&problems.join("; "))));
+    }
+
     if header.volumes == 0 && !volumes.is_empty() {
-        print_hint("warning: the snapshot has no volumes: all PVCs are excluded, or the server needs an upgrade");
+        print_hint("warning: the snapshot has no volumes, because all PVCs are excluded");
     }
-    for Volume { claim, warning, .. } in volumes {
-        if let Some(warning) = warning {
-            print_hint(&printable(&format!("warning: volume {claim}: {warning}")));
-        }
-    }
+    Ok(())
 }

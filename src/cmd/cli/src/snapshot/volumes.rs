@@ -60,10 +60,10 @@ async fn restore_claim(client: Client, selection: &mut Selection, claim: &str) -
     let file = selection.file.clone();
     blocking::run(move || restore.run(&file)).await?;
     print_line(&format!("{claim}: {}", describe(&VolumeResult::Restored { is_consistent })));
-    Ok(())
+    if is_consistent { Ok(()) } else { Err(CliError::Exit(1).into()) }
 }
 
-/// Restores the volumes without data, and fails if one of the snapshot's volumes still has none.
+/// Restores the volumes without data, and fails if one of the snapshot's volumes still has none, or may be inconsistent.
 async fn restore_missing(client: Client, selection: &mut Selection) -> Result<(), HostError> {
     let file = selection.file.clone();
     let api = client.clone();
@@ -84,7 +84,9 @@ async fn restore_missing(client: Client, selection: &mut Selection) -> Result<()
         report_deleted(&client, selection, &deleted).await?;
     }
 
-    let has_failed = results.iter().any(|result| matches!(result, VolumeResult::Failed(_)));
+    let has_failed = results
+        .iter()
+        .any(|result| matches!(result, VolumeResult::Failed(_) | VolumeResult::Restored { is_consistent: false }));
     if has_failed || !deleted.is_empty() { Err(CliError::Exit(1).into()) } else { Ok(()) }
 }
 
