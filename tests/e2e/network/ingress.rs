@@ -74,7 +74,11 @@ fn run_with_host_creates_and_removes_an_ingress() {
     cluster.kubectl(&["annotate", "ingresses", "--all", "nginx.ingress.kubernetes.io/ssl-redirect=false"]);
     assert_eq!(cluster.poll(|| request((Ipv4Addr::LOCALHOST, port), "GET /", "app.localhost")), "probe\n");
 
-    run(&["--node-port", &crate::ports::free_node_port().to_string()]);
+    let node_port = crate::ports::free_node_port().to_string();
+    let arguments = ["--detach", "--node-port", &node_port];
+    let output = crate::developer_loop::run(&cluster, &guest("probe-http.wasm"), &arguments).output();
+    crate::process::assert_fails(output.expect("run coracle"), "removes the Ingress annotation");
+    run(&["--node-port", &node_port, "--yes"]);
     assert_eq!(cluster.kubectl(&["get", "ingresses", "-o", "name"]), "");
 }
 

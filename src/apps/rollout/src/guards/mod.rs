@@ -19,7 +19,7 @@ use crate::{
 pub struct Review {
     /// The settings that the version takes from the app, as verb phrases.
     pub removals: Vec<String>,
-    /// The result of [`review`].
+    /// The results of [`review`] and [`removals::exposures`].
     pub risks: Vec<String>,
     /// `None` for a Job. An update has the API server's defaults, so that its template compares equal to a stored one.
     pub(crate) deployment: Option<Deployment>,
@@ -63,8 +63,11 @@ impl Review {
         let mut after = Objects::new(app).preview(deployed, workload).await?;
         after.0.extend(workload.objects.iter().filter(|object| object["kind"] == "ConfigMap").cloned());
 
+        let mut risks = review(app, &before, &after).await?;
+        risks.extend(removals::exposures(&before, &after, workload.explicit));
+
         Ok(Self {
-            risks: review(app, &before, &after).await?,
+            risks,
             removals: removals::between(&before, &after, &app.name, workload.explicit),
             deployment: after.get("Deployment", ""),
             previous: before.get("Deployment", "/spec/template"),

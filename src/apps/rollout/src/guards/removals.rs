@@ -85,6 +85,20 @@ pub fn between(before: &Snapshot, after: &Snapshot, name: &str, explicit: Explic
     removals
 }
 
+/// Describes those removals after which the app is reachable on the nodes without its earlier restrictions. An Ingress may have
+/// had authentication and TLS, and a Service without a node port was private.
+pub fn exposures(before: &Snapshot, after: &Snapshot, explicit: Explicit) -> Vec<String> {
+    let has_node_port = after.service_type().as_deref() == Some("NodePort");
+    let mut exposures = Vec::new();
+    if (has_node_port || after.uses_host_network()) && after.ingress_settings().is_empty() {
+        exposures.extend(removed(&before.ingress_settings(), &BTreeSet::new()));
+    }
+    if has_node_port && before.service_type().as_deref() == Some("ClusterIP") {
+        exposures.extend(between_services(before, after, explicit));
+    }
+    exposures
+}
+
 /// Describes the removals between two Pod templates of the app `name`.
 pub fn between_templates(old: &PodTemplateSpec, new: &PodTemplateSpec, name: &str) -> Vec<String> {
     let old_data = Data::of(old, name);
@@ -181,6 +195,14 @@ impl Snapshot {
         ["Deployment", "Job"].into_iter().find_map(|kind| self.get(kind, "/spec/template"))
     }
 
+    fn service_type(&self) -> Option<String> {
+        Some(self.get::<ServiceSpec>("Service", "/spec")?.type_.unwrap_or_default())
+    }
+
+    fn uses_host_network(&self) -> bool {
+        self.template().and_then(|template| template.spec?.host_network) == Some(true)
+    }
+
     /// Includes what other tools have added to the Ingress, because it is deleted as a whole.
     fn ingress_settings(&self) -> BTreeSet<String> {
         let Some(ingress) = self.get::<Ingress>("Ingress", "") else { return BTreeSet::new() };
@@ -202,11 +224,8 @@ impl Snapshot {
 }
 
 fn between_services(before: &Snapshot, after: &Snapshot, explicit: Explicit) -> Option<String> {
-    let service_type =
-        |snapshot: &Snapshot| Some(snapshot.get::<ServiceSpec>("Service", "/spec")?.type_.unwrap_or_default());
-    let uses_host_network = after.template().and_then(|template| template.spec?.host_network) == Some(true);
-    let removal = match (service_type(before).as_deref(), service_type(after).as_deref()) {
-        (Some(_), None) if !uses_host_network => "removes the Service",
+    let removal = match (before.service_type().as_deref(), after.service_type().as_deref()) {
+        (Some(_), None) if !after.uses_host_network() => "removes the Service",
         (Some("LoadBalancer"), new) if new != Some("LoadBalancer") => "removes the Service's load balancer",
         (None | Some("ClusterIP"), Some("NodePort")) if !explicit.node_port => {
             "opens a node port to everyone who can reach a node (--host or --port-forward avoids that)"

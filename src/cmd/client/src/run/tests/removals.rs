@@ -3,7 +3,7 @@
 use pod_annotations::{SQLITE, sqlite::CLUSTER};
 use project::{Existing, Target};
 use rollout::{
-    guards::removals::{Snapshot, between, data_left},
+    guards::removals::{Snapshot, between, data_left, exposures},
     workload::Explicit,
 };
 
@@ -95,6 +95,24 @@ fn only_a_change_of_storage_leaves_data() {
     assert!(leaves("-v a:/a -v b:/b", "-v a:/a"));
     assert!(leaves("--runtime-config Cargo.toml", ""));
     assert!(!leaves("-v a:/a --env A=1", "-v a:/other -v b:/b"));
+}
+
+#[test]
+fn only_leaving_an_ingress_or_a_private_service_for_the_nodes_is_an_exposure() {
+    let exposes = |before, after| {
+        let (explicit, after) = plan(after);
+        !exposures(&plan(before).1, &after, explicit).is_empty()
+    };
+
+    assert!(exposes("--port-forward", ""));
+    assert!(exposes("--host a.example", ""));
+    assert!(exposes("--host a.example", "--node-port 30080"));
+    assert!(exposes("--host a.example", "--host-network"));
+    assert!(!exposes("--host a.example", "--host b.example"));
+    assert!(!exposes("--host a.example", "--port-forward"));
+    assert!(!exposes("--port-forward", "--node-port 30080"));
+    assert!(!exposes("--job", ""));
+    assert!(!exposes("--env A=1", ""));
 }
 
 #[test]
