@@ -139,6 +139,9 @@ fn database_without_an_annotation_survives_a_restart_and_a_temporary_one_starts_
         let (status, _) = expect_exit(0, &mut cli(&cluster, &["status", app]));
         assert_eq!(status.contains("SQLite in the replicated databases"), app == "app", "{status}");
     }
+
+    let (_, stderr) = expect_exit(1, &mut cli(&cluster, &["sql", "cache", "CREATE TABLE unread (x)"]));
+    assert!(stderr.contains("is in its container") && stderr.contains("cluster:cache"), "{stderr}");
 }
 
 #[test]

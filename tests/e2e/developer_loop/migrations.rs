@@ -248,7 +248,7 @@ fn stopped_app_without_an_earlier_revision_is_restored() {
 
     assert!(app.coracle(1, &["migrations", "restore", "--yes"]).1.contains("coracle scale app 0"));
     app.coracle(0, &["scale", "app", "0"]);
-    app.coracle(0, &["migrations", "restore", "--yes"]);
+    assert!(app.coracle(1, &["migrations", "restore", "--yes"]).1.contains("its next Pod applies them again"));
     assert_eq!(app.count("default", "runs"), 1);
 
     // A new database is not the restored one.

@@ -43,6 +43,11 @@ pub enum RestoreError {
     NotConfirmed(String),
     #[error("database {0} was not restored, because its migrations changed meanwhile; see `coracle migrations list`")]
     Changed(String),
+    #[error(
+        "the database is restored, but {0} has no revision without these migrations, and its next Pod applies them again; \
+         deploy a corrected version instead of scaling up or repeating the Job"
+    )]
+    NotRolledBack(String),
 }
 
 pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(), ClientError> {
@@ -72,7 +77,7 @@ pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(),
     }
 
     let earlier: Vec<Record> = records.iter().filter(|record| !batch.contains(record)).cloned().collect();
-    roll_back(app, &earlier, timeout).await?;
+    let is_rolled_back = roll_back(app, &earlier, timeout).await?;
     // With an older copy left, a repeated command would go back further.
     for label in labels.iter().filter(|label| is_copy_label(DATABASE, label) && label.as_str() != copy) {
         app.catalog.delete(&app.database(label)).await?;
@@ -83,7 +88,8 @@ pub async fn run(app: &Deployed, is_confirmed: bool, timeout: u32) -> Result<(),
 
     print_line(&printable(&format!("restored database {database} to {time}")));
     replaced::print_location(&app.catalog, &app.database(&replaced));
-    Ok(app.catalog.delete(&app.database(copy)).await?)
+    app.catalog.delete(&app.database(copy)).await?;
+    if is_rolled_back { Ok(()) } else { Err(RestoreError::NotRolledBack(app.name.clone()).into()) }
 }
 
 /// Whether `records` are those of `replaced` before its last batch, and not those of an import or a new database.
@@ -93,14 +99,13 @@ fn is_restored(records: &[Record], replaced: &[Record]) -> bool {
     replaced.iter().filter(|record| !undone.contains(record)).filter(has_run).eq(records.iter().filter(has_run))
 }
 
-/// Returns once the app has no Pod with a migration that is not in `records`.
-async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(), ClientError> {
+/// Returns once the app has no Pod with a migration that is not in `records`. The result is whether its template has none either.
+async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<bool, ClientError> {
     let Some(deployment) = &app.deployment else {
         if app.kind != "Job" {
             return Err(rollout::Error::NotDeployment { name: app.name.clone(), kind: app.kind }.into());
         }
-        print_hint("warning: a Job has no revisions, so its next run applies these migrations again");
-        return Ok(());
+        return Ok(false);
     };
 
     let api = Api::<ConfigMap>::namespaced(app.client.clone(), &app.namespace);
@@ -121,7 +126,7 @@ async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(
         || status.updated_replicas.unwrap_or(0) < status.replicas.unwrap_or(0);
     // The Pods need not be ready, because the migrations may be what breaks them.
     if accept(&app.template) && !has_other_pods {
-        return Ok(());
+        return Ok(true);
     }
 
     let client = events::app_client(app.client.clone(), &app.namespace, &app.name);
@@ -130,8 +135,7 @@ async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(
     let is_stopped =
         deployment.spec.as_ref().and_then(|spec| spec.replicas) == Some(0) && status.replicas.unwrap_or(0) == 0;
     if is_stopped && matches!(result, Err(ClientError::Rollout(rollout::Error::NoEarlierRevision(_)))) {
-        print_hint("warning: no revision lacks these migrations, so scaling up applies them again; deploy instead");
-        return Ok(());
+        return Ok(false);
     }
     if result.is_err() {
         print_hint(&format!(
@@ -143,7 +147,7 @@ async fn roll_back(app: &Deployed, records: &[Record], timeout: u32) -> Result<(
     if let Some(restored) = result? {
         print_result(&app.client, &restored).await;
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Saves the database as `replaced`, and replaces it with `copy`. Writers wait, so that each write is in one of the two.

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use api_client::RequestError;
-use cli_base::{CliError, output::print_hint};
+use cli_base::CliError;
 use component_base::errors::printable;
 use kube::Client;
 use pod_annotations::{SQLITE, placement::Placement};
@@ -26,24 +26,22 @@ pub struct Selection<'a> {
 /// Returns the name under which the app has, or will have, its replicated database.
 ///
 /// # Errors
-/// Fails if the app keeps that database elsewhere.
+/// Fails if the app keeps that database elsewhere, or cannot be read.
 pub async fn find(client: &Client, selection: &Selection<'_>) -> Result<String, ClientError> {
     let Selection { namespace, app, environment, label } = *selection;
     let location = async { locate::database(client, &App::get(client, namespace, app).await?, label).await };
-    let caveat = match location.await {
-        Ok(Some(Location::Replicated(owner) | Location::ReplicatedBlobs(owner))) => return Ok(owner),
-        Ok(Some(location)) => return Err(unreachable(app, location)),
-        Err(rollout::Error::NotFound { .. }) => return planned(app, environment),
-        // Other workloads may have databases under its name.
-        Ok(None) => "uses no replicated databases".to_owned(),
+    match location.await {
+        Ok(Some(Location::Replicated(owner) | Location::ReplicatedBlobs(owner))) => Ok(owner),
+        Ok(Some(location)) => Err(unreachable(app, location)),
+        Ok(None) => Err(unreachable(app, "its container")),
+        Err(rollout::Error::NotFound { .. }) => planned(app, environment),
         // Access to a namespace's data needs no access to its objects.
         Err(rollout::Error::Request(RequestError::Rejected(reason))) => {
-            format!("may use other databases, since it cannot be read ({reason})")
+            let fix = format!("for the replicated databases under that name, pass {PREFIX}{app} as the app");
+            Err(CliError::Usage(printable(&format!("failed to find the database of {app}: {reason}; {fix}"))).into())
         }
-        Err(error) => return Err(error.into()),
-    };
-    print_hint(&printable(&format!("warning: {app} {caveat}; using those under its name")));
-    Ok(app.to_owned())
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Follows the project file of an app that is not deployed, as for an import before the first deployment.
