@@ -128,6 +128,13 @@ func TestDatabaseServerIsUnsupported(t *testing.T) {
 	expectError(t, r, true, "github.com/lib/pq (imported at main.go:3) needs sockets")
 }
 
+func TestClientCertificatesAreUnsupported(t *testing.T) {
+	const source = "package main\n\nimport \"crypto/tls\"\n\n" +
+		"var config = tls.Config{ClientAuth: tls.RequireAndVerifyClientCert}\n"
+	r := project(t, files{"go.mod": goMod, "main.go": server, "tls.go": source})
+	expectError(t, r, true, "tls.go:5 requires client certificates")
+}
+
 func TestSQLiteDriverIsReplaced(t *testing.T) {
 	const driver = "github.com/mattn/go-sqlite3"
 	source := withImport(server, driver)

@@ -88,5 +88,5 @@ func (p *program) checkServer() error {
 	if _, at := p.firstUse(memoryDatabases...); at != nil && p.usesSQLite() {
 		return unsupported("%s opens an in-memory database, and instances share no memory", at)
 	}
-	return nil
+	return p.checkClientCertificates()
 }

@@ -103,6 +103,14 @@ func (p *program) checkDependencies() error {
 				"`//go:build !wasip1`", p.describe(path), noSockets)
 		}
 	}
+	return p.checkClientCertificates()
+}
+
+// checkClientCertificates rejects a server that would serve the clients that its TLS configuration rejects.
+func (p *program) checkClientCertificates() error {
+	if _, at := p.firstUse(".RequireAndVerifyClientCert", ".RequireAnyClientCert"); at != nil {
+		return unsupported("%s requires client certificates, and a component gets only plain HTTP", at)
+	}
 	return nil
 }
 

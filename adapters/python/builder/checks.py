@@ -13,8 +13,7 @@ from .source import Certainty, Import
 from .tools import GUEST_PYTHON
 
 _OR_LINUX = '; if the app uses this, set `target = "linux"` in coracle.toml'
-_SQLITE_SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")
-_SQLITE_MAGIC = b"SQLite format 3\0"
+_ACCESS_CONTROL = re.compile(r"(?i)auth(?!or(?!i[sz]))|login|csrf|secur|talisman|middleware|wsgi_app|before_request")
 _PYDANTIC_USERS = ("fastapi", "ninja", "pydantic_settings", "sqlmodel")
 # Before 5.2, Django fails to copy a template's context on the guest's Python.
 _OLD_DJANGO = re.compile(r"(?i)django ([1-4]\.|5\.[01]\b).*")
@@ -34,23 +33,20 @@ def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[
             warnings.append(message + _OR_LINUX)
 
     if setup := project.summary(entry.file).main_setup:
-        warnings.append(
-            f'{entry.file}:{min(setup.values())}: the block under `if __name__ == "__main__"` does not run; move '
-            f"{', '.join(setup)} out of it if the app needs that"
-        )
+        warnings.append(check_skipped_main(entry.file, setup))
 
     imported = {statement.module for module in modules for statement in module.external}
     if imported & {"dotenv", "decouple", "environ", "starlette.config"} and (project.root / ".env").is_file():
         warnings.append(".env is not deployed; set its variables in coracle.toml, or with `coracle secret set`")
-
-    for name in sorted(name for name in project.files if name.endswith(_SQLITE_SUFFIXES)):
-        with (project.root / name).open("rb") as file:
-            if file.read(len(_SQLITE_MAGIC)) == _SQLITE_MAGIC:
-                warnings.append(
-                    f"{name} is deployed, and its rows seed the database if that is empty; to keep them on your host, "
-                    "list it in build.exclude of coracle.toml"
-                )
     return warnings
+
+
+def check_skipped_main(file: str, setup: dict[str, int]) -> str:
+    """Returns the warning for the setup of a `__main__` block that does not run. Access control is an error."""
+    problem = f'{file}:{min(setup.values())}: the block under `if __name__ == "__main__"` does not run'
+    if name := next(filter(_ACCESS_CONTROL.search, setup), None):
+        raise BuildError(f"{problem}, and {name} may restrict access; move it out of that block")
+    return f"{problem}; move {', '.join(setup)} out of it if the app needs that at every start"
 
 
 def check_imports(project: Project, modules: list[Module], installed: Installed, engine: Engine | None) -> list[str]:

@@ -137,6 +137,13 @@ class ChecksTest(ProjectTest):
 
         self.assertIn("move app.secret_key out of it", warning)
 
+    def test_main_block_with_access_control_is_an_error(self) -> None:
+        for setup in ("init_auth(app)", "app.wsgi_app = Guard(app.wsgi_app)", "app.before_request(check)"):
+            with self.subTest(setup), self.assertRaisesRegex(BuildError, "may restrict access"):
+                self.check(f"if __name__ == '__main__':\n    {setup}\n    app.run()")
+
+        self.assertEqual(len(self.check("if __name__ == '__main__':\n    load_authors()")), 1)
+
     def test_syntax_error_names_its_line(self) -> None:
         with self.assertRaisesRegex(BuildError, "views.py:2: syntax error"):
             self.check("import views", views="\ndef broken(:")

@@ -90,6 +90,10 @@ class DescribeTest(ProjectTest):
         self.assertNotIn("CORACLE_RUN_MAIN", result["command"])
         self.assertIn("db.drop_all()", result["warnings"][0])
 
+    def test_skipped_main_block_with_access_control_is_an_error(self) -> None:
+        with self.assertRaisesRegex(BuildError, "may restrict access"):
+            self.describe({"app.py": APP + MAIN + " db.drop_all()\n BasicAuth(app)\n app.run()"})
+
     def test_main_block_that_calls_a_script_with_drop_table_does_not_run(self) -> None:
         source = APP + "def init_db(): open('schema.sql')\n" + MAIN + " init_db()\n app.run()"
 

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Callable
 from dataclasses import replace
 
-from .. import django_settings, entry, state
+from .. import checks, django_settings, entry, state
 from ..entry import Entry
 from ..errors import BuildError
 from ..project import Module, Project
@@ -95,10 +95,7 @@ class Server:
         if not is_destructive and re.search(rf"\b{_DEVELOPMENT_SERVER}", self._source):
             return True
 
-        self.warnings.append(
-            f'{self._app.file}:{min(setup.values())}: the block under `if __name__ == "__main__"` does not run; move '
-            f"{', '.join(setup)} out of it if the app needs that at every start"
-        )
+        self.warnings.append(checks.check_skipped_main(self._app.file, setup))
         return False
 
     def _working_directory(self) -> list[str]:

@@ -106,6 +106,15 @@ impl<'a> Rules<'a> {
 }
 
 impl Filter {
+    /// Whether the project declares a file as its own: Git tracks it, `build.include` matches it, or it is a build's output.
+    ///
+    /// # Errors
+    /// Fails if an ignore file is unreadable or invalid.
+    pub fn declares(&self, path: &Path) -> Result<bool, Error> {
+        let mut rules = Rules::read(self, &self.project)?;
+        Ok(rules.tracked.contains(path) || rules.matches(&self.include, path) || rules.is_output(path)?)
+    }
+
     /// Whether `path`, or a directory between it and `root`, has the name of a credential store that `build.include` lacks.
     pub fn is_private(&self, root: &Path, path: &Path) -> bool {
         let is_store = |part: &Path| has_private_name(part) || (is_registry_setting(part) && self.dockerfile.is_none());

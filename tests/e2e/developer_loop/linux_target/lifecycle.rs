@@ -39,6 +39,7 @@ fn sqlite_file_survives_deployments_and_the_target_never_changes_unasked() {
     let seed =
         "import sqlite3; sqlite3.connect('visits.db').executescript('CREATE TABLE visits AS SELECT 40 AS count')";
     expect_exit(0, Command::new("python3").args(["-c", seed]).current_dir(project.dir()));
+    expect_exit(0, Command::new("git").arg("init").current_dir(project.dir()));
 
     project.write("coracle.toml", &format!("build.output = {:?}", guest("hello-http.wasm")));
     project.deploy(&cluster);
@@ -47,6 +48,10 @@ fn sqlite_file_survives_deployments_and_the_target_never_changes_unasked() {
     assert!(project.read("coracle.toml").contains("-slim@sha256:"));
     let volume = "[volumes.data]\npath = '/data'\nfiles = ['visits.db']\n";
     project.write("coracle.toml", &(project.read("coracle.toml") + volume));
+    let (_, stderr) = expect_exit(1, project.deploy_command(&cluster).arg("--yes"));
+    assert!(stderr.contains("the local database visits.db would seed"), "{stderr}");
+
+    expect_exit(0, Command::new("git").args(["add", "visits.db"]).current_dir(project.dir()));
     let (_, stderr) = expect_exit(1, &mut project.deploy_command(&cluster));
     assert!(stderr.contains("switches to the Linux target") && stderr.contains("--yes"), "{stderr}");
 

@@ -25,6 +25,7 @@ const SKIPPED_NAMES: [&str; 4] = [FILE_NAME, super::OUTPUT, HIDDEN_OUTPUTS[0], H
 pub const HIDDEN_OUTPUTS: [&str; 2] = [".next", ".output"];
 /// The magic numbers of ELF, Mach-O and PE.
 const EXECUTABLE_HEADERS: [&[u8; 4]; 3] = [b"\x7fELF", b"\xcf\xfa\xed\xfe", b"MZ\x90\0"];
+const SQLITE_HEADER: &[u8; 16] = b"SQLite format 3\0";
 
 /// Lists the content of the project, without `assets` and the files of tools. Symlinks are followed. [`screen`] must follow
 /// before the files are shipped.
@@ -73,6 +74,20 @@ pub fn screen(filter: &Filter, listing: &mut Listing, reporter: &Reporter) -> Re
     Ok(())
 }
 
+/// Checks a shipped file that would become the first content of the app's database.
+///
+/// # Errors
+/// Fails if it is an SQLite database that the project does not declare. Such a file has a developer's rows and users.
+pub fn check_seed(filter: &Filter, path: &str) -> Result<(), Error> {
+    let host = filter.project.join(path);
+    if header(&host).as_ref() != Some(SQLITE_HEADER) || filter.declares(&host)? {
+        return Ok(());
+    }
+
+    let fix = format!("list it in `build.exclude` of {FILE_NAME}, or in `build.include` if the app needs its rows");
+    Err(BuildError::Settings(format!("the local database {path} would seed the app's database; {fix}")).into())
+}
+
 /// Assigns each file to a layer by a hash of its path, so that an edit changes one small layer.
 pub fn layers(files: &BTreeMap<String, build_context::File>) -> Vec<BTreeMap<String, PathBuf>> {
     let (large, small): (Vec<_>, Vec<_>) = files.iter().partition(|(_, file)| file.bytes > LAYER_BYTES);
@@ -101,8 +116,13 @@ pub fn is_tool_dir(dir: &Path) -> bool {
 
 /// Whether a file is a native binary, such as the output of `go build`.
 fn is_executable(path: &Path) -> bool {
-    let mut header = [0; 4];
-    File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && EXECUTABLE_HEADERS.contains(&&header)
+    header(path).is_some_and(|header| EXECUTABLE_HEADERS.contains(&&header))
+}
+
+fn header<const BYTES: usize>(path: &Path) -> Option<[u8; BYTES]> {
+    let mut header = [0; BYTES];
+    File::open(path).ok()?.read_exact(&mut header).ok()?;
+    Some(header)
 }
 
 #[cfg(test)]
@@ -134,6 +154,25 @@ mod tests {
         let filter = Filter { exclude: exclude.into(), ..Filter::new(&dir) };
         let listing = scan(&filter, Some(&dir.join("public"))).unwrap();
         assert_eq!(Vec::from_iter(listing.files.keys()), ["app.py", "templates/é a.html"]);
+    }
+
+    #[test]
+    fn database_is_a_seed_only_if_it_is_tracked_or_included() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().canonicalize().unwrap();
+        for path in ["local.db", "tracked.db", "included.db"] {
+            write(&dir, path, SQLITE_HEADER);
+        }
+        write(&dir, "other.db", b"another format than SQLite");
+        for arguments in [&["init", "--quiet"][..], &["add", "tracked.db"]] {
+            assert!(std::process::Command::new("git").args(arguments).current_dir(&dir).status().unwrap().success());
+        }
+
+        let filter = Filter { include: vec![Pattern::new("included.db").unwrap()], ..Filter::new(&dir) };
+        assert!(check_seed(&filter, "local.db").is_err());
+        for path in ["tracked.db", "included.db", "other.db"] {
+            check_seed(&filter, path).unwrap();
+        }
     }
 
     #[test]

@@ -86,6 +86,14 @@ pub enum AssetsError {
         /// The rule's line number.
         line: usize,
     },
+    /// Responses would lack a security header.
+    #[error("failed to apply the security header in line {line} of {}: {fault}", HeaderRules::FILE_NAME)]
+    SecurityHeader {
+        /// The header's line number.
+        line: usize,
+        /// The reason that the line does not apply.
+        fault: &'static str,
+    },
     /// The files that a handler should guard would be public.
     #[error(
         "some requests must go to a handler first, and this app is a static site; deploy the project with its handler"

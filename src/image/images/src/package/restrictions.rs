@@ -17,6 +17,9 @@ use crate::assets::{HeaderRules, Redirects};
 const APACHE_CONFIG: &str = ".htaccess";
 
 static BASIC_AUTH: LazyLock<Regex> = LazyLock::new(|| compile(r"(?i)^\s*basic-auth\s*:"));
+/// The name of a header that restricts browsers, or a directive of a CSP that continues on another line.
+static SECURITY_HEADER: LazyLock<Regex> =
+    LazyLock::new(|| compile(r"(?i)security|-policy|x-frame-options|x-content-type-options|\w-src\s|frame-ancestors"));
 /// A role, a status that denies access, or a forced status that hides an existing file.
 static DENIAL: LazyLock<Regex> = LazyLock::new(|| compile(r"(?i)^[^#]*\s(role=|40[13](\s|$)|4\d\d!)"));
 /// A rule that Netlify applies even if the file exists.
@@ -38,6 +41,16 @@ pub(super) fn check(
     redirects: &str,
 ) -> Result<(), AssetsError> {
     reject(HeaderRules::FILE_NAME, headers, |_, line| BASIC_AUTH.is_match(line))?;
+
+    let mut faults = BTreeMap::new();
+    HeaderRules::parse(headers, |number, fault| {
+        faults.insert(number, fault);
+    });
+    for (line, _) in (1..).zip(headers.lines()).filter(|(_, text)| SECURITY_HEADER.is_match(text)) {
+        if let Some(fault) = faults.get(&line) {
+            return Err(AssetsError::SecurityHeader { line, fault });
+        }
+    }
 
     let mut skipped = BTreeSet::new();
     Redirects::parse(redirects, |number, _| {

@@ -101,6 +101,10 @@ pub async fn build(
         listing.files.retain(|path, _| !is_go_source(path));
     }
     project_files::screen(filter, &mut listing, reporter)?;
+    // Python's `sqlite3.connect` copies the file that it names into an empty database.
+    if adapter == Adapter::Python {
+        listing.files.keys().try_for_each(|path| project_files::check_seed(filter, path))?;
+    }
     layers.extend(project_files::layers(&listing.files));
 
     let path = builder.output.join(Contents::FILE_NAME);

@@ -49,6 +49,7 @@ pub async fn package(context: &Context<'_>) -> Result<Packaged, Error> {
     for (file, destination) in options.mounts.linked_files() {
         add_link(&mut extras, file, &destination);
         if let Some(seed) = listing.files.remove(file) {
+            project_files::check_seed(filter, file)?;
             reporter.report(Warning::VolumeSeeded(file.to_owned()));
             extras.add(&destination, Entry::File(seed.host));
             files.push(file.to_owned());

@@ -135,6 +135,24 @@ fn restriction_of_another_server_is_an_error() {
 }
 
 #[test]
+fn security_header_that_does_not_apply_is_an_error() {
+    let with_headers = |text: &str| {
+        let dir = site(&["index.html"]);
+        fs::write(dir.path().join("_headers"), text).expect("a file");
+        index(&assets(&dir, None))
+    };
+
+    for text in [
+        "\n/*\n  Content-Security-Policy default-src 'self'",
+        "/*\n  Content-Security-Policy:\n    script-src 'self' https://cdn.test",
+        "\n/*/*\n  X-Frame-Options: DENY",
+    ] {
+        assert!(matches!(with_headers(text), Err(AssetsError::SecurityHeader { line: 3, .. })), "{text}");
+    }
+    assert!(with_headers("/*\n  X-Frame-Options: DENY\n  Cache-Control immutable").is_ok());
+}
+
+#[test]
 fn ignored_files_and_credentials_are_not_published() {
     let dir = site(&["index.html", "prod.env", "dump.sql"]);
     fs::write(dir.path().join(".gitignore"), "*.sql").expect("a file");
