@@ -25,7 +25,7 @@ fn app_stays_with_its_project_until_another_takes_it_over() {
     succeed(shop.path(), "secret set --env-file keys.env");
     assert_rejected(blog.path(), "deploy");
     succeed(shop.path(), "deploy");
-    for line in ["secret set --env-file keys.env --app backend", "restart", "sql VACUUM", "kv list", "delete --yes"] {
+    for line in ["secret set --env-file keys.env --app backend", "restart", "sql backend", "kv list", "delete --yes"] {
         assert_rejected(blog.path(), line);
     }
 

@@ -9,12 +9,13 @@ use super::{CHANNEL, Hub, object, shop, text};
 use crate::{
     cluster::{Cluster, guest},
     developer_loop::{cli, expect_exit},
+    ports::free_port,
 };
 
 /// Returns a project of the app `shop`, which has no node port and uses SQLite.
 fn project() -> TempDir {
     let dir = tempfile::tempdir().expect("create directory");
-    let settings = format!("name = 'shop'\nhosts = ['shop.test']\nbuild.output = {:?}", guest("sql-http.wasm"));
+    let settings = format!("name = 'shop'\nhosts = ['shop.test']\nbuild.output = {:?}", guest("probe-spin.wasm"));
     fs::write(dir.path().join("coracle.toml"), settings).expect("write project file");
     dir
 }
@@ -68,9 +69,10 @@ fn workload_is_pruned_unasked_only_without_data() {
 #[test]
 fn version_takes_neither_the_host_nor_the_app_of_another_project() {
     let hub = Hub::start();
-    let site = hub.add_site("berlin", &[]);
+    let site = hub.add_site("berlin", &["--ingress-http-port", &free_port().to_string(), "--ingress-https-port", "0"]);
     let own = project();
     site.kubectl(&["create", "ingress", "blog", "--rule=shop.test/*=blog:80"]);
+    site.wait_for("jsonpath={.status.loadBalancer.ingress[0]}", "ingress/blog");
     let stderr = deploy(&hub, 1, &own, &[]);
     assert!(stderr.contains("host shop.test is served by blog"), "{stderr}");
 
