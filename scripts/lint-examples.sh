@@ -28,7 +28,8 @@ MYPYPATH=$examples/bindings "${mypy[@]}" ../adapters/python/{builder,guest,tests
 (cd hello-go && GOOS=wasip1 GOARCH=wasm go vet)
 (cd testing/notes-go && GOOS=wasip1 GOARCH=wasm go vet)
 (cd testing/notes-linux/go && go vet)
+(cd testing/probe-writes/linux && go vet)
 rustfmt --check --edition 2024 testing/notes-linux/axum/src/main.rs
 (cd ../adapters/go && go vet ./builder && GOOS=wasip1 GOARCH=wasm go vet ./guest/... ./shims/...)
-unformatted=$(gofmt -d ../adapters/go hello-go testing/notes-go testing/notes-linux/go)
+unformatted=$(gofmt -d ../adapters/go hello-go testing/notes-go testing/notes-linux/go testing/probe-writes/linux)
 [ -z "$unformatted" ] || { echo "$unformatted"; exit 1; }

@@ -42,9 +42,14 @@ pub struct Cluster {
     environment: Vec<(String, String)>,
 }
 
+/// Returns the path of the binary under test. `CORACLE_TEST_BINARY` selects another than this build's.
+fn binary() -> PathBuf {
+    env::var_os("CORACLE_TEST_BINARY").map_or_else(|| env!("CARGO_BIN_EXE_coracle").into(), PathBuf::from)
+}
+
 /// Returns a command for the binary under test that ignores the host's config file.
 pub fn coracle() -> Command {
-    in_shared_namespace(Command::new(env!("CARGO_BIN_EXE_coracle")))
+    in_shared_namespace(Command::new(binary()))
 }
 
 /// Selects the userspace datapath, because the kernel datapath would change the host's links, routes and firewall.
@@ -74,7 +79,7 @@ pub fn coracle_after_script(script: &str) -> Command {
         script.insert_str(0, "mount --make-rshared /; ");
     }
 
-    command.args(["-c", &script, env!("CARGO_BIN_EXE_coracle")]);
+    command.args(["-c", &script]).arg(binary());
     in_shared_namespace(command)
 }
 
@@ -87,7 +92,7 @@ pub fn guest(name: &str) -> PathBuf {
 
 /// Restores the machine code of a guest on the node whose `agent` directory is in `data`.
 pub fn shared_code(guest_file: &str, data: &Path) -> SharedCode {
-    SharedCode::restore(env!("CARGO_BIN_EXE_coracle").as_ref(), &guest(guest_file), &data.join("agent/runtime/images"))
+    SharedCode::restore(&binary(), &guest(guest_file), &data.join("agent/runtime/images"))
 }
 
 /// Returns the repository root. It is resolved at run time so that a cached test binary works in any clone.

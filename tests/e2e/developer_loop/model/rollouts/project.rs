@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs};
 
 use tempfile::TempDir;
 
-use crate::cluster::guest;
+use crate::{cluster::guest, developer_loop::model::repository::Repository};
 
 /// The reason that a version can never serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,9 +33,9 @@ pub fn table(migration: u32) -> String {
 }
 
 impl Version {
-    /// Writes a checkout. `node_ports` are those of the top level and of the environment `staging`.
-    pub fn check_out(&self, node_ports: [u16; 2]) -> TempDir {
-        let dir = tempfile::tempdir().expect("create directory");
+    /// Writes a new clone of `repository`. `node_ports` are those of the top level and of the environment `staging`.
+    pub fn check_out(&self, repository: &Repository, node_ports: [u16; 2]) -> TempDir {
+        let dir = repository.check_out();
         let migrations = dir.path().join("migrations");
         fs::create_dir(&migrations).expect("create directory");
         let write = |name: String, sql: String| fs::write(migrations.join(name), sql).expect("write migration");
