@@ -97,9 +97,9 @@ fn each_workload_gets_one_copy_unless_every_replica_is_to_have_one() {
 
 #[test]
 fn rolling_update_neither_loses_nor_repeats_a_message() {
-    // The handlers are busy for most of the time.
-    const BATCH: usize = 100;
-    const BUSY: [&str; 3] = ["mqtt5", "mqtt3", "nats"];
+    const BATCH: usize = 50;
+    // The MQTT broker of NATS repeats the messages of a backlog that is older than 30 s, also within one connection.
+    const BUSY: [&str; 2] = ["mqtt5", "nats"];
     let site = Site::start();
     let brokers = Brokers::start();
     let mut handler = site.handler("app", 2, &brokers.triggers());
@@ -115,6 +115,8 @@ fn rolling_update_neither_loses_nor_repeats_a_message() {
         while !update.is_finished() {
             BUSY.iter().for_each(|topic| brokers.publish(topic, rounds * BATCH..(rounds + 1) * BATCH));
             brokers.publish("redis", rounds..rounds + 1);
+            // The handlers stay busy, but no more than two batches behind.
+            wait_for_copies(&site, &BUSY, 0..rounds * BATCH, 1);
             rounds += 1;
         }
     });
