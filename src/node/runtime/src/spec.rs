@@ -11,6 +11,7 @@ use std::{
 use cri::{log::Storage, v1};
 use disk_quota::SizeLimit;
 use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage, entry_point::split_command};
+use pod_annotations::written_files::{ROOT, WRITTEN_FILES};
 use runtime_ipc::{
     deferred_files::DeferredFiles,
     service_env::ServiceEnv,
@@ -81,7 +82,7 @@ pub struct SandboxContext<'a> {
 /// Fails if an annotation of the container or Pod or a device is invalid, or the command is not in the image.
 pub fn wasm_spec(
     id: &str,
-    config: v1::ContainerConfig,
+    mut config: v1::ContainerConfig,
     image: WasmImage,
     context: SandboxContext<'_>,
 ) -> Result<ContainerSpec, SpecError> {
@@ -92,6 +93,9 @@ pub fn wasm_spec(
     let log_limits = log_limits(&config.annotations)?;
     let storage = StorageLimits::parse(&config.annotations)?;
     let size_limits = size_limits(storage, &context.dir, context.log_path.as_deref());
+    let name = config.metadata.as_ref().map(|metadata| &metadata.name);
+    let has_layer = name.is_some() && context.sandbox.annotations.get(WRITTEN_FILES) == name;
+    let layer = config.mounts.pop_if(|mount| has_layer && mount.container_path == ROOT);
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
 
@@ -144,6 +148,7 @@ pub fn wasm_spec(
             .get(cri::labels::CONTAINER_TERMINATION_MESSAGE_PATH)
             .cloned()
             .unwrap_or_default(),
+        durable_root: layer.map(|mount| mount.host_path.into()),
         read_only_root: security.is_some_and(|security| security.readonly_rootfs),
         limits,
         size_limits,

@@ -67,6 +67,7 @@ pub fn spec(dir: &Path, code: PathBuf) -> ContainerSpec {
         devices: Vec::new(),
         mounts: Vec::new(),
         termination_message_path: String::new(),
+        durable_root: None,
         read_only_root: false,
         limits: Limits::default(),
         size_limits: Vec::new(),

@@ -183,6 +183,7 @@ fn files_of_a_wasm_app_outlive_it_until_they_are_dropped_or_their_namespace_is_d
 
     let address = project.deploy(&cluster);
     get(address, "/write/write-1/files/notes/a");
+    cluster.kubectl(&["exec", "-n", "team", "deployment/shop", "--", "ls", "/dev/null", "/etc/hosts", "/notes/a"]);
     run(1, &["files", "drop"]);
     assert!(run(1, &["restart"]).1.contains("/notes/a"));
     run(0, &["files", "drop", "--yes"]);

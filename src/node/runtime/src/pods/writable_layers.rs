@@ -120,7 +120,7 @@ impl Pods {
             layer,
             _lock: lock,
         };
-        let mount_points = Vec::from_iter(config.mounts.iter().map(|mount| PathBuf::from(&mount.container_path)));
+        let mounts = config.mounts.clone();
 
         // Another Pod can mount the volume elsewhere, and replace the directory with a symlink.
         let dir = assignment.layer.dir();
@@ -131,10 +131,8 @@ impl Pods {
         let ResolvedImage::Wasm(image) = image else { return Ok(Some(assignment)) };
         let image_files = image.files.clone();
         let now = self.clock.now().as_second();
-        blocking::run(move || {
-            assignment.populate(image_files.as_deref(), &mount_points, now).map(|()| Some(assignment))
-        })
-        .await
+        blocking::run(move || assignment.populate(image_files.as_deref(), &mounts, now).map(|()| Some(assignment)))
+            .await
     }
 
     /// Deletes the unused layers of a stopped sandbox's app that have no data.
@@ -318,16 +316,15 @@ impl Assignment {
         Ok(root)
     }
 
-    fn populate(&self, image_files: Option<&Path>, mount_points: &[PathBuf], now_seconds: i64) -> io::Result<()> {
+    fn populate(&self, image_files: Option<&Path>, mounts: &[v1::Mount], now_seconds: i64) -> io::Result<()> {
         if self.shared_with.is_some() {
             return Ok(());
         }
 
-        let root = self.layer.populate(image_files, now_seconds)?;
-        self.seed_volumes(&root.path())?;
-        let parents = mount_points.iter().filter_map(|path| path.parent());
-        let volumes = self.volumes.iter().filter(|mount| Path::new(&mount.host_path).is_dir());
-        root.create_mount_points(parents.chain(volumes.map(|mount| Path::new(&mount.container_path))))
+        let is_file = |mount: &&v1::Mount| Path::new(&mount.host_path).is_file();
+        let file_mounts =
+            Vec::from_iter(mounts.iter().filter(is_file).map(|mount| PathBuf::from(&mount.container_path)));
+        self.seed_volumes(&self.layer.populate(image_files, &file_mounts, now_seconds)?.path())
     }
 
     fn seed_volumes(&self, root: &Path) -> io::Result<()> {

@@ -1,9 +1,9 @@
 //! One writable layer: its data, and its preparation for a container.
 
 use std::{
-    fs::{self, Metadata, Permissions},
+    fs::{self, Metadata},
     io::{self, Read},
-    os::unix::fs::{MetadataExt, PermissionsExt},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -55,7 +55,7 @@ pub struct Classifier<'a> {
 struct ImageRecord {
     /// The ID of a Linux image.
     id: String,
-    /// The mount paths of a Linux container. The mount point of a file is an empty file in the layer.
+    /// The mount paths. For a mounted file, a Linux container leaves an empty file in the layer, and a Wasm container a copy.
     mounts: Vec<PathBuf>,
     /// The mtime of the files that are copies of a Wasm image's, in Unix seconds.
     copied_at: Option<i64>,
@@ -163,19 +163,23 @@ impl Layer {
         images.mount_durable_root(image, container_dir, [&upper, &work], owners).map_err(io::Error::other)
     }
 
-    /// Completes a pruned layer to the root of a Wasm container, with the image's files and `/tmp`.
-    pub fn populate(&self, image_files: Option<&Path>, now_seconds: i64) -> io::Result<Dir> {
+    /// Completes a pruned layer to the root of a Wasm container. Its worker adds copies of the mounted files, `file_mounts`.
+    pub fn populate(&self, image_files: Option<&Path>, file_mounts: &[PathBuf], now_seconds: i64) -> io::Result<Dir> {
         fs::create_dir_all(&self.dir)?;
         let root = Dir::create(&self.dir.join(FILES_DIR))?;
+
+        // No write can give a file this time, also where times have a resolution of two seconds.
+        let copied_at = (now_seconds - 2) & !1;
+        if image_files.is_some() || !file_mounts.is_empty() {
+            self.write_record(&ImageRecord {
+                id: String::new(),
+                mounts: file_mounts.to_vec(),
+                copied_at: Some(copied_at),
+            })?;
+        }
         if let Some(image_files) = image_files {
-            // No write can give a file this time, also where times have a resolution of two seconds.
-            let copied_at = (now_seconds - 2) & !1;
-            self.write_record(&ImageRecord { copied_at: Some(copied_at), ..ImageRecord::default() })?;
             Dir::open(image_files)?.copy_to(&root, Path::new(""), Copy::Image(copied_at))?;
         }
-
-        let tmp = Dir::create(&root.path().join("tmp"))?;
-        fs::set_permissions(tmp.path(), Permissions::from_mode(0o1777))?;
         Ok(root)
     }
 
@@ -211,7 +215,7 @@ impl Layer {
                 visit(entry, Class::Replaceable)?;
                 return Ok(false);
             }
-            if is_too_deep || (is_file && !classifier.patterns.is_log(path)) {
+            if is_too_deep || (is_file && !classifier.patterns.is_incidental(path)) {
                 visit(entry, Class::Data)?;
             }
             Ok(!is_too_deep)
@@ -235,7 +239,8 @@ impl ImageRecord {
     fn is_unchanged(&self, entry: &Entry, image_layers: &[PathBuf]) -> bool {
         let Entry { host, path, metadata } = entry;
         let is_wasm_copy = self.copied_at == Some(metadata.mtime()) && metadata.mtime_nsec() == 0;
-        let is_mount_point = metadata.len() == 0 && self.mounts.contains(&Path::new("/").join(path));
+        let is_mount_point =
+            (metadata.len() == 0 || self.copied_at.is_some()) && self.mounts.contains(&Path::new("/").join(path));
         let is_copied_up = || {
             let original = || image_layers.iter().rev().find_map(|layer| layer.join(path).symlink_metadata().ok());
             rustix::fs::lgetxattr(host, ORIGIN_XATTR, &mut [0; 0]).is_ok()

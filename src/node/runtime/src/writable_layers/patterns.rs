@@ -7,37 +7,42 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 /// The limit on an app's own patterns, which are compiled in the runtime.
 const BYTES_MAX: usize = 4096;
 
-/// A stale copy of one of these could hide a new version's code, or keep a server from starting.
+/// These are deleted. A stale cache could hide a new version's code. The patterns must not match the files that an app's users upload.
 const TEMPORARY: &str = "\
+/app/.next
+/app/node_modules/.cache
 /dev
 /etc/hostname
 /etc/hosts
 /etc/resolv.conf
+/home/app/.cache
+/home/app/.npm
 /run
 /var/cache
 /var/run
-*.pid
-*.pyc
-.cache
-.coracle-copy
-.next
-.npm
-__pycache__
-nextjs-nodejs
-update-notifier-*.json";
+**/__pycache__/*.pyc
+.coracle-copy";
 
 /// Everything in these is temporary, except for SQLite databases. Some apps put theirs here by default.
 const SCRATCH_DIRS: [&str; 2] = ["tmp", "var/tmp"];
 
-/// These are never deleted from a layer with data, because LevelDB and RocksDB also name their journals `*.log`.
-const LOGS: &str = "\
+/// Logs and caches that are no reason to keep a layer. They stay in one that has data, of which they may be a part.
+const INCIDENTAL: &str = "\
+/app/*.log
+/app/*.log.[0-9]*
+/app/*.pid
+/app/tmp/pids/*
 /var/log/**
-*.log
-*.log.[0-9]*
+**/.cache/**
+**/.config/configstore/update-notifier-*
+**/.config/nextjs-nodejs/*
+**/.npm/**
+**/log/**/*.log*
+**/logs/**/*.log*
 .*_history";
 
 static DEFAULT_TEMPORARY: LazyLock<Gitignore> = LazyLock::new(|| compile(TEMPORARY).expect("valid patterns"));
-static DEFAULT_LOGS: LazyLock<Gitignore> = LazyLock::new(|| compile(LOGS).expect("valid patterns"));
+static DEFAULT_INCIDENTAL: LazyLock<Gitignore> = LazyLock::new(|| compile(INCIDENTAL).expect("valid patterns"));
 
 /// The value of [`pod_annotations::written_files::TEMPORARY_FILES`], which takes precedence over the defaults.
 pub struct Patterns(Gitignore);
@@ -65,8 +70,8 @@ impl Patterns {
     }
 
     /// Whether a file is no reason to keep its layer.
-    pub(super) fn is_log(&self, path: &Path) -> bool {
-        self.0.matched(path, false).or(DEFAULT_LOGS.matched(path, false)).is_ignore()
+    pub(super) fn is_incidental(&self, path: &Path) -> bool {
+        self.0.matched(path, false).or(DEFAULT_INCIDENTAL.matched(path, false)).is_ignore()
     }
 }
 

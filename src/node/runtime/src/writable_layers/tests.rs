@@ -40,11 +40,23 @@ fn content(dir: &Path) -> BTreeMap<String, String> {
 #[test]
 fn temporary_files_and_logs_are_no_data() {
     let dir = tempfile::tempdir().unwrap();
-    let paths = ["tmp/a", "app/tmp/a", "app/__pycache__/a", "app/out.log", "app/.cache/a", "app/thumbs/a", "app/db"];
+    let paths =
+        ["tmp/a", "app/tmp/a", "app/__pycache__/a.pyc", "app/out.log", "app/.cache/a", "app/thumbs/a", "app/db"];
     let layer = layer(dir.path().to_owned(), &paths);
 
     assert_eq!(data(&layer, ""), ["/app/db", "/app/thumbs/a", "/app/tmp/a"]);
-    assert_eq!(data(&layer, "/app/t*\n!.cache\n!*.log"), ["/app/.cache/a", "/app/db", "/app/out.log"]);
+    assert_eq!(data(&layer, "/app/t*\n!**/.cache/*\n!*.log"), ["/app/.cache/a", "/app/db", "/app/out.log"]);
+}
+
+#[test]
+fn uploads_with_the_names_of_temporary_files_are_never_pruned() {
+    let dir = tempfile::tempdir().unwrap();
+    let paths = [".cache/a", ".next/a", "a.log", "a.pid", "a.pyc"].map(|name| format!("app/uploads/{name}"));
+    let layer = layer(dir.path().to_owned(), &paths.each_ref().map(String::as_str));
+
+    assert_eq!(data(&layer, "").len(), 4);
+    assert!(with_classifier("", |classifier| layer.prune(classifier)));
+    assert_eq!(Vec::from_iter(content(&layer.dir().join(FILES_DIR)).into_keys()), paths);
 }
 
 #[test]
@@ -62,13 +74,16 @@ fn database_in_tmp_is_data_unless_it_is_declared_temporary() {
 fn layer_is_released_with_its_logs_only_if_it_has_no_data() {
     let dir = tempfile::tempdir().unwrap();
     let idle = layer(dir.path().join("idle"), &["tmp/a", "app/out.log"]);
-    let database = layer(dir.path().join("database"), &["tmp/a", "db/000003.log", "db/MANIFEST"]);
+    let database = layer(dir.path().join("database"), &["tmp/a", "logs/000003.log", "logs/MANIFEST"]);
 
     assert!(!with_classifier("", |classifier| idle.release(classifier)));
     assert!(with_classifier("", |classifier| database.release(classifier)));
 
     assert!(!idle.dir().exists());
-    assert_eq!(Vec::from_iter(content(&database.dir().join(FILES_DIR)).into_keys()), ["db/000003.log", "db/MANIFEST"]);
+    assert_eq!(
+        Vec::from_iter(content(&database.dir().join(FILES_DIR)).into_keys()),
+        ["logs/000003.log", "logs/MANIFEST"]
+    );
 }
 
 #[test]
@@ -82,11 +97,11 @@ fn new_wasm_image_replaces_only_the_unchanged_files() {
     let layer = Layer::new(dir.path().join("layer"));
     let files = layer.dir().join(FILES_DIR);
 
-    layer.populate(Some(&old), NOW).unwrap();
+    layer.populate(Some(&old), &[], NOW).unwrap();
     assert_eq!(data(&layer, ""), [""; 0]);
     write(&files, "app/db", "row");
     assert!(with_classifier("", |classifier| layer.prune(classifier)));
-    layer.populate(Some(&new), NOW + 60).unwrap();
+    layer.populate(Some(&new), &[], NOW + 60).unwrap();
 
     let expected = [("app/code", "new"), ("app/db", "row"), ("app/new", "new")];
     assert_eq!(content(&files), expected.map(|(path, text)| (path.to_owned(), text.to_owned())).into());
@@ -127,8 +142,8 @@ fn symlinks_of_a_container_never_lead_to_the_host() {
     symlink(&host, redirected.dir().join(FILES_DIR)).unwrap();
 
     with_classifier("", |classifier| volume.prune(classifier).and_then(|_| volume.adopt(&left, classifier)));
-    volume.populate(Some(&dir.path().join("image")), NOW).unwrap();
-    assert!(redirected.populate(Some(&dir.path().join("image")), NOW).is_err());
+    volume.populate(Some(&dir.path().join("image")), &[], NOW).unwrap();
+    assert!(redirected.populate(Some(&dir.path().join("image")), &[], NOW).is_err());
 
     assert_eq!(content(&host), [("__pycache__/file".to_owned(), "host".to_owned())].into());
     assert_eq!(data(&left, ""), ["/app/db"]);

@@ -10,10 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::{
-    confined_dir::{ConfinedDir, Symlinks, proc_fd_path},
-    ignore_not_found,
-};
+use fs_utils::{confined_dir::proc_fd_path, ignore_not_found};
 use rustix::{
     fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, Timespec, Timestamps, renameat_with, utimensat},
     io::Errno,
@@ -71,15 +68,6 @@ impl Dir {
     /// Syncs the whole file system.
     pub fn sync_filesystem(&self) -> io::Result<()> {
         Ok(rustix::fs::syncfs(&self.0)?)
-    }
-
-    /// Creates directories, which make a Wasm container's mounts appear in the listings of their parents. The mounts work without them.
-    pub fn create_mount_points<'a>(&self, paths: impl Iterator<Item = &'a Path>) -> io::Result<()> {
-        let root = ConfinedDir::open(&self.path(), Symlinks::Reject)?;
-        for path in paths {
-            let _ = root.create_dir_all(path.strip_prefix("/").unwrap_or(path), 0o755);
-        }
-        Ok(())
     }
 
     /// Calls `visit` for each entry, and enters the directories for which it returns `true`. Deleted entries are skipped.

@@ -79,7 +79,8 @@ pub struct Container {
 impl Container {
     pub(crate) fn new(runtime: Arc<RuntimeState>, mut spec: ContainerSpec) -> Result<Self, RuntimeError> {
         devices::resolve(&mut spec)?;
-        let termination_log = TerminationLog::take(&mut spec.mounts, &spec.termination_message_path);
+        let termination_log =
+            TerminationLog::take(&mut spec.mounts, &spec.termination_message_path, spec.durable_root.is_some());
         let kill = CancellationToken::new();
         let guests = Guests::load(runtime, &spec)?;
         let triggers = Triggers::configure(&spec, &guests, &kill)?;

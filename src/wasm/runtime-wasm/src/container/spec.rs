@@ -53,6 +53,8 @@ pub struct ContainerSpec {
     pub devices: Vec<Device>,
     /// The container path of the mount that receives the termination message.
     pub termination_message_path: String,
+    /// A root that outlives the container, and already has the image's files. It can be a subPath, and other containers may use it.
+    pub durable_root: Option<PathBuf>,
     /// Whether only mounts are writable.
     pub read_only_root: bool,
     /// The initial resource limits.

@@ -108,6 +108,8 @@ pub(crate) struct FilesystemSpec<'a> {
     pub supervisor: &'a Arc<dyn Supervisor>,
     pub quota: &'a Arc<DiskQuota>,
     pub image_files: Option<&'a Path>,
+    /// See [`ContainerSpec::durable_root`](crate::ContainerSpec::durable_root).
+    pub durable_root: Option<&'a Path>,
     pub read_only_root: bool,
     pub mounts: &'a [Mount],
     pub devices: &'a [Device],
@@ -131,6 +133,7 @@ pub(crate) struct Filesystem {
     deferred: Arc<DeferredFiles>,
     working_dir: PathBuf,
     eager: bool,
+    has_durable_root: bool,
     /// Whether the private directories have been created and populated.
     prepared: Mutex<bool>,
 }
@@ -153,16 +156,22 @@ impl Filesystem {
             mount: Mount { host: spec.dir.join(name), container: container.to_owned(), read_only },
             private: true,
         };
+        let mut root = private("root", "/", spec.read_only_root);
+        if let Some(dir) = spec.durable_root {
+            dir.clone_into(&mut root.mount.host);
+        }
+
         let mut filesystem = Self {
             supervisor: spec.supervisor.clone(),
             quota: spec.quota.clone(),
             image_files: spec.image_files.map(Path::to_owned),
-            preopens: vec![private("root", "/", spec.read_only_root)],
+            preopens: vec![root],
             file_mounts: Vec::with_capacity(spec.deferred.files.len()),
             devices: spec.devices.into(),
             deferred: spec.deferred.clone(),
             working_dir: normalize("/", spec.working_dir),
             eager: spec.eager,
+            has_durable_root: spec.durable_root.is_some(),
             prepared: Mutex::new(false),
         };
 
@@ -213,6 +222,7 @@ impl Filesystem {
             deferred: self.deferred.clone(),
             working_dir: working_dir.to_owned(),
             eager: true,
+            has_durable_root: self.has_durable_root,
             prepared: Mutex::new(true),
         })
     }
@@ -237,7 +247,7 @@ impl Filesystem {
         };
 
         for Preopen { mount, private } in &self.preopens {
-            if let Some(dir) = empty_dir.as_ref().filter(|_| *private) {
+            if let Some(dir) = empty_dir.as_ref().filter(|_| *private && !self.has_durable_root) {
                 builder.preopened_dir(proc_fd_path(dir), &mount.container, permissions(true))?;
                 continue;
             }

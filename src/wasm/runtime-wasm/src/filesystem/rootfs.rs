@@ -1,8 +1,10 @@
 //! Populates a container's private directories with the image's files, mount points, mounted files and devices.
 //!
-//! This happens before any guest has access to them, so the only untrusted symlinks are those of the image.
+//! The image is copied before any guest has access. A durable root has its files already, and other containers can change it at any time,
+//! so the remaining steps follow no symlink.
 
 use std::{
+    ffi::OsStr,
     fs, io,
     os::{
         fd::OwnedFd,
@@ -33,7 +35,9 @@ pub(super) fn populate_once(filesystem: &Filesystem) -> Result<(), MountError> {
     if let Some(preopen) = private {
         filesystem.supervisor.create_dir().map_err(prepare_error("create", &preopen.mount.host))?;
     }
-    let Some(marker) = private.map(|preopen| preopen.mount.host.with_file_name(POPULATED)) else {
+    let Some(marker) =
+        private.filter(|_| !filesystem.has_durable_root).map(|preopen| preopen.mount.host.with_file_name(POPULATED))
+    else {
         return populate(filesystem);
     };
     if marker.exists() {
@@ -56,16 +60,8 @@ pub(super) fn empty_dir() -> io::Result<OwnedFd> {
 }
 
 fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
-    for preopen in filesystem.preopens.iter().filter(|preopen| preopen.private) {
-        let dir = &preopen.mount.host;
-        // An earlier attempt may have failed halfway.
-        ignore_not_found(fs::remove_dir_all(dir)).map_err(prepare_error("remove", dir))?;
-        fs::create_dir_all(dir).map_err(prepare_error("create", dir))?;
-    }
-
-    let root = &filesystem.preopens[0];
-    if let Some(image) = filesystem.image_files.as_deref().filter(|_| root.private) {
-        copy_tree(image, &root.mount.host, &filesystem.quota)?;
+    if !filesystem.has_durable_root {
+        copy_image(filesystem)?;
     }
 
     // A mount point makes the mount appear in a listing of its parent.
@@ -74,24 +70,25 @@ fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
         if let (preopen, relative) = filesystem.preopen_of(parent)
             && preopen.private
         {
-            create_dirs(&preopen.mount.host, &relative.join(name))?;
+            create_dirs(preopen, &relative.join(name))?;
         }
     }
 
     if let (preopen, relative) = filesystem.preopen_of(Path::new(TMP))
         && preopen.private
     {
-        let tmp = create_dirs(&preopen.mount.host, relative)?;
-        fs::set_permissions(&tmp, fs::Permissions::from_mode(0o1777)).map_err(prepare_error("chmod", &tmp))?;
+        let tmp = create_dirs(preopen, relative)?;
+        let shared = fs::Permissions::from_mode(0o1777);
+        fs::set_permissions(proc_fd_path(&tmp), shared).map_err(prepare_error("chmod", Path::new(TMP)))?;
     }
 
     if let (preopen, relative) = filesystem.preopen_of(Path::new(DEV))
         && preopen.private
     {
-        let dev = create_dirs(&preopen.mount.host, relative)?;
+        let dev = create_dirs(preopen, relative)?;
         for name in standard::DEVICES {
             // The image may have the entry already, and the device opens without one.
-            let _ = create_socket_node(&dev.join(name));
+            let _ = create_socket_node(&proc_fd_path(&dev).join(name));
         }
     }
 
@@ -114,12 +111,26 @@ fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
     Ok(())
 }
 
+fn copy_image(filesystem: &Filesystem) -> Result<(), MountError> {
+    for preopen in filesystem.preopens.iter().filter(|preopen| preopen.private) {
+        let dir = &preopen.mount.host;
+        // An earlier attempt may have failed halfway.
+        ignore_not_found(fs::remove_dir_all(dir)).map_err(prepare_error("remove", dir))?;
+        fs::create_dir_all(dir).map_err(prepare_error("create", dir))?;
+    }
+
+    let root = &filesystem.preopens[0];
+    match filesystem.image_files.as_deref().filter(|_| root.private) {
+        Some(image) => copy_tree(image, &root.mount.host, &filesystem.quota),
+        None => Ok(()),
+    }
+}
+
 fn mount_file(filesystem: &Filesystem, mount: &Mount) -> Result<(), MountError> {
     let (preopen, relative) = filesystem.preopen_of(Path::new(&mount.container));
     if !preopen.private {
-        // The host reads these files from their sources, so the guest does not need them.
-        let is_for_host = [HOSTS, spin_app::RUNTIME_CONFIG_PATH].contains(&mount.container.as_str());
-        if is_for_host || has_copy(preopen, relative, mount).unwrap_or(false) {
+        // The resolver reads this file from its source, so the guest does not need it.
+        if mount.container == HOSTS || has_copy(preopen, relative, mount).unwrap_or(false) {
             return Ok(());
         }
         let container = mount.container.clone();
@@ -132,12 +143,21 @@ fn mount_file(filesystem: &Filesystem, mount: &Mount) -> Result<(), MountError> 
         let container = mount.container.clone();
         return Err(MountError::Source { host, container, source: io::ErrorKind::NotADirectory.into() });
     };
-    let target = create_dirs(&preopen.mount.host, parent)?.join(name);
-    ignore_not_found(fs::remove_file(&target))
-        .and_then(|()| {
-            with_source(&mount.host, |source| link_or_copy(source, &target, mount.read_only, &filesystem.quota))
-        })
-        .map_err(prepare_error("mount a file at", &target))
+    let create = |target: &Path| {
+        with_source(&mount.host, |source| link_or_copy(source, target, mount.read_only, &filesystem.quota))
+    };
+    replace(&create_dirs(preopen, parent)?, name, create)
+        .map_err(prepare_error("mount a file at", Path::new(&mount.container)))
+}
+
+/// Another container with the same root may create the entry first.
+fn replace(dir: &OwnedFd, name: &OsStr, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    let target = proc_fd_path(dir).join(name);
+    ignore_not_found(fs::remove_file(&target))?;
+    match create(&target) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created,
+    }
 }
 
 /// Returns whether a read-only volume has the content of a read-only file mount at its mount point. The kubelet puts it
@@ -164,11 +184,9 @@ fn create_placeholder(filesystem: &Filesystem, device: &Device) -> Result<(), Mo
         return Err(MountError::FileInMount { container, parent });
     }
 
-    let parent = create_dirs(&preopen.mount.host, relative.parent().unwrap_or(relative))?;
-    let target = parent.join(relative.file_name().unwrap_or_default());
-    ignore_not_found(fs::remove_file(&target))
-        .and_then(|()| create_socket_node(&target))
-        .map_err(prepare_error("add a device at", &target))
+    let parent = create_dirs(preopen, relative.parent().unwrap_or(relative))?;
+    replace(&parent, relative.file_name().unwrap_or_default(), create_socket_node)
+        .map_err(prepare_error("add a device at", Path::new(&device.container)))
 }
 
 fn create_socket_node(path: &Path) -> io::Result<()> {
@@ -189,18 +207,23 @@ fn link_or_copy(source: &Path, target: &Path, read_only: bool, quota: &DiskQuota
     Ok(())
 }
 
-/// Creates `relative` below `root`. Symlinks on the way are replaced, since they could lead to the host's files.
-fn create_dirs(root: &Path, relative: &Path) -> Result<PathBuf, MountError> {
-    let mut dir = root.to_owned();
-    for name in relative {
-        dir.push(name);
-        if fs::symlink_metadata(&dir).is_ok_and(|metadata| !metadata.is_dir()) {
-            fs::remove_file(&dir).map_err(prepare_error("replace", &dir))?;
+/// Creates and opens `relative` in a preopen. Symlinks on the way are replaced, since they could lead to the host's files.
+fn create_dirs(preopen: &Preopen, relative: &Path) -> Result<OwnedFd, MountError> {
+    let create = || {
+        let root = preopen.open(Symlinks::Reject)?;
+        let mut dir = root.create_dir_all(Path::new(""), 0o755)?;
+        let mut path = PathBuf::new();
+        for name in relative {
+            let entry = proc_fd_path(&dir).join(name);
+            if fs::symlink_metadata(&entry).is_ok_and(|metadata| !metadata.is_dir()) {
+                fs::remove_file(&entry)?;
+            }
+            path.push(name);
+            dir = root.create_dir_all(&path, 0o755)?;
         }
-    }
-
-    fs::create_dir_all(&dir).map_err(prepare_error("create", &dir))?;
-    Ok(dir)
+        Ok(dir)
+    };
+    create().map_err(prepare_error("create", &preopen.mount.host.join(relative)))
 }
 
 /// Copies a tree into an empty directory, without following symlinks.
@@ -222,9 +245,14 @@ fn copy_tree(from: &Path, to: &Path, quota: &DiskQuota) -> Result<(), MountError
 }
 
 fn copy_file(source: &Path, target: &Path, quota: &DiskQuota) -> io::Result<()> {
-    let length = usize::try_from(fs::metadata(source)?.len()).unwrap_or(usize::MAX);
-    let _reservation = quota.reserve_write(fs::File::create(target)?, Position::End, length, Purpose::Essential)?;
-    fs::copy(source, target).map(drop)
+    let mut source = fs::File::open(source)?;
+    let metadata = source.metadata()?;
+    let mut target = fs::File::create_new(target)?;
+
+    let length = usize::try_from(metadata.len()).unwrap_or(usize::MAX);
+    let _reservation = quota.reserve_write(&target, Position::End, length, Purpose::Essential)?;
+    io::copy(&mut source, &mut target)?;
+    target.set_permissions(metadata.permissions())
 }
 
 fn prepare_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> MountError {

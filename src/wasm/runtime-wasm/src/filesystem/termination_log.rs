@@ -15,11 +15,11 @@ const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 pub(crate) struct TerminationLog(Mount);
 
 impl TerminationLog {
-    /// Removes the mount at `path` from `mounts` if a volume covers it.
-    pub fn take(mounts: &mut Vec<Mount>, path: &str) -> Option<Self> {
+    /// Removes the mount at `path` from `mounts` if a volume or a durable root covers it.
+    pub fn take(mounts: &mut Vec<Mount>, path: &str, has_durable_root: bool) -> Option<Self> {
         let covers = |volume: &Mount| Path::new(path).parent().is_some_and(|dir| dir.starts_with(&volume.container));
         let index = mounts.iter().position(|mount| mount.container == path)?;
-        mounts.iter().any(covers).then(|| Self(mounts.remove(index)))
+        (has_durable_root || mounts.iter().any(covers)).then(|| Self(mounts.remove(index)))
     }
 
     /// Copies the message, if the guest wrote one.

@@ -45,6 +45,7 @@ impl Host {
             supervisor: &Unconfined::shared(),
             quota: &unlimited(),
             image_files,
+            durable_root: None,
             read_only_root,
             mounts,
             devices: &[],
@@ -138,6 +139,35 @@ fn volume_at_the_root_keeps_the_termination_log_and_hosts_file() {
 }
 
 #[test]
+fn durable_root_keeps_its_files_and_gets_devices_and_mounts_without_following_its_symlinks() {
+    let host = Host::new();
+    host.file("volume/files/notes", "milk");
+    host.file("image/code", "");
+    symlink(host.dir("outside"), host.path("volume/files/etc")).expect("a symlink");
+    let root = subpath_host_path(&host.path("volume"), Path::new("files"));
+
+    let filesystem = Filesystem::new(FilesystemSpec {
+        dir: &host.path("container"),
+        supervisor: &Unconfined::shared(),
+        quota: &unlimited(),
+        image_files: Some(&host.path("image")),
+        durable_root: Some(&root),
+        read_only_root: false,
+        mounts: &[read_only(host.file("hosts", "names"), HOSTS)],
+        devices: &[],
+        deferred: &Arc::default(),
+        working_dir: "",
+        eager: true,
+    })
+    .expect("a file system");
+
+    assert_eq!(preopens(&filesystem), ["/"]);
+    assert_eq!([host.content("volume/files/notes"), host.content("volume/files/etc/hosts")], ["milk", "names"]);
+    assert!(filesystem.device_dir(&fs::File::open(&root).expect("the root"), "dev/null").is_some());
+    assert!(!host.path("outside/hosts").exists() && !host.path("volume/files/code").exists());
+}
+
+#[test]
 fn read_only_root_covers_tmp_but_not_the_termination_log() {
     let host = Host::new();
     let mounts = [writable(host.file("message", ""), "/dev/termination-log")];
@@ -219,6 +249,7 @@ fn host_reads_of_deferred_files_create_nothing_and_need_no_kubelet() {
         supervisor: &Unconfined::shared(),
         quota: &unlimited(),
         image_files: None,
+        durable_root: None,
         read_only_root: false,
         mounts,
         devices: &[],

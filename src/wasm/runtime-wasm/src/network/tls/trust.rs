@@ -224,6 +224,7 @@ mod tests {
             supervisor: &Unconfined::shared(),
             quota: &disk_quota::NodeDisks::new(Default::default(), Vec::new()).quota(Vec::new()),
             image_files: None,
+            durable_root: None,
             read_only_root: false,
             mounts: &[Mount { host: volume.clone(), container: "/cas".to_owned(), read_only: true }],
             devices: &[],
