@@ -94,7 +94,7 @@ impl List {
             print_hint(&format!("{} has no files outside its volumes", app.name));
         }
         for layer in &layers {
-            print_line(&printable(&format!("{}, in {}:", origin(layer), layer.host_path)));
+            print_line(&printable(&format!("Files {}, in {}:", origin(layer), layer.host_path)));
             layer.paths.iter().for_each(|path| print_line(&format!("  {}", path.escape_debug())));
             if layer.files > layer.paths.len() as u64 {
                 print_line(&format!("  and {} more", layer.files - layer.paths.len() as u64));
@@ -169,7 +169,7 @@ async fn keep(app: &AppClient, pod: Option<&str>, timeout: Duration) -> Result<(
     // Without a Pod, the files move when the next one starts.
     if current_template(app).await?.is_some() {
         for layer in list(app).await? {
-            print_hint(&format!("The files of {} are not in the volume; see `coracle files list`", origin(&layer)));
+            print_hint(&format!("The files {} are not in the volume; see `coracle files list`", origin(&layer)));
         }
     }
     Ok(())
@@ -177,5 +177,5 @@ async fn keep(app: &AppClient, pod: Option<&str>, timeout: Duration) -> Result<(
 
 fn origin(layer: &Layer) -> String {
     let state = if layer.is_in_use { "" } else { ", unused" };
-    format!("Pod {} on {}{state}", layer.pod, layer.node)
+    format!("from Pod {} on {}{state}", layer.pod, layer.node)
 }

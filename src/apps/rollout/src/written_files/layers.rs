@@ -1,6 +1,9 @@
 //! The writable layers with data, as the nodes report them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use http::{Method, Request};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -11,8 +14,10 @@ use serde::{Deserialize, Serialize};
 use super::FilesError;
 use crate::{AppClient, Error, Warning, app::data::annotations};
 
-/// The files that a [`summary`] names.
-const NAMED_FILES_MAX: usize = 8;
+/// The files and directories that a [`summary`] names.
+const NAMES_MAX: usize = 6;
+/// It would say nothing with only `/app`.
+const DEPTH_MIN: usize = 2;
 
 /// The data in one writable layer.
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
@@ -70,21 +75,29 @@ pub async fn drop_layers(app: &AppClient, template: Option<&PodTemplateSpec>, po
     }
 }
 
-/// Names the first files, one per directory before any second one.
+/// Names the files. If they are many, it names their directories instead, as deep as the length allows.
 pub fn summary(layers: &[Layer]) -> String {
-    let mut counts = BTreeMap::<&str, usize>::new();
-    let mut ranked = Vec::new();
-    for path in BTreeSet::from_iter(layers.iter().flat_map(|layer| &layer.paths)) {
-        let count = counts.entry(path.rsplit_once('/').map_or("", |(dir, _)| dir)).or_default();
-        *count += 1;
-        ranked.push((*count, path.as_str()));
-    }
-    ranked.sort_unstable();
+    let paths = BTreeSet::from_iter(layers.iter().flat_map(|layer| &layer.paths).map(Path::new));
+    let group = |depth| {
+        let mut counts = BTreeMap::<String, u64>::new();
+        for path in &paths {
+            *counts
+                .entry(path.iter().skip(1).take(depth).map(|name| format!("/{}", name.display())).collect())
+                .or_default() += 1;
+        }
+        counts
+    };
+    let deepest = paths.iter().map(|path| path.iter().count()).max().unwrap_or(0);
+    let groups = (DEPTH_MIN..deepest).rev().map(group).find(|groups| groups.len() <= NAMES_MAX);
+    let groups = groups.unwrap_or_else(|| group(DEPTH_MIN));
 
-    let named = BTreeSet::from_iter(ranked.iter().take(NAMED_FILES_MAX).map(|(_, path)| *path));
+    let describe = |(path, count): (&String, &u64)| match count {
+        1 => path.escape_debug().to_string(),
+        _ => format!("{} ({count} files)", path.escape_debug()),
+    };
+    let list = Vec::from_iter(groups.iter().take(NAMES_MAX).map(describe)).join(", ");
     let unlisted = layers.iter().map(|layer| layer.files.saturating_sub(layer.paths.len() as u64));
-    let others = unlisted.fold((ranked.len() - named.len()) as u64, u64::saturating_add);
-    let list = Vec::from_iter(named.iter().map(|path| path.escape_debug().to_string())).join(", ");
+    let others = unlisted.chain(groups.values().skip(NAMES_MAX).copied()).fold(0, u64::saturating_add);
     if others == 0 { list } else { format!("{list} and {others} more") }
 }
 
@@ -150,12 +163,9 @@ mod tests {
 
     #[test]
     fn large_directory_does_not_hide_other_files_from_the_summary() {
-        let uploads = Vec::from_iter((10..30).map(|number| format!("/a/{number}")));
-        let paths = Vec::from_iter(uploads.iter().map(String::as_str).chain(["/z/db"]));
+        let uploads = Vec::from_iter((10..30).map(|number| format!("/app/a/{number}")));
+        let paths = Vec::from_iter(uploads.iter().map(String::as_str).chain(["/app/db"]));
 
-        assert_eq!(
-            summary(&[layer("a", &paths, 100)]),
-            "/a/10, /a/11, /a/12, /a/13, /a/14, /a/15, /a/16, /z/db and 92 more"
-        );
+        assert_eq!(summary(&[layer("a", &paths, 100)]), "/app/a (20 files), /app/db and 79 more");
     }
 }

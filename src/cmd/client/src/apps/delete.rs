@@ -13,7 +13,7 @@ use rollout::{
     app::data::{Data, Location},
     database::Catalog,
     objects::Objects,
-    secret,
+    secret, written_files,
 };
 use serde::Deserialize;
 use sqlite_client::migrations::{DATABASE, is_copy_label};
@@ -59,6 +59,12 @@ pub(super) async fn run(target: &Target, is_confirmed: bool) -> Result<(), Clien
     if let Some(letters) = dead_letters::summary(&client, &namespace, &name).await {
         let description = format!("{letters}, which a new app of the same name would get");
         remainders.push(Remainder::new(description, format!("coracle dead-letters purge {name} -n {namespace}")));
+    }
+
+    let layers = written_files::list(&app, Some(&template)).await.unwrap_or_default();
+    if !layers.is_empty() {
+        let description = format!("The files {}", written_files::summary(&layers));
+        remainders.push(Remainder::new(description, format!("coracle files drop {name} -n {namespace} --yes")));
     }
 
     let secrets = secret::names(&app).await.unwrap_or_default().join(" ");
