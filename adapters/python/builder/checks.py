@@ -13,7 +13,9 @@ from .source import Certainty, Import
 from .tools import GUEST_PYTHON
 
 _OR_LINUX = '; if the app uses this, set `target = "linux"` in coracle.toml'
-_ACCESS_CONTROL = re.compile(r"(?i)auth(?!or(?!i[sz]))|login|csrf|secur|talisman|middleware|wsgi_app|before_request")
+_ACCESS_CONTROL = re.compile(
+    r"(?i)auth(?!or(?!i[sz]))|login|csrf|secur|secret|talisman|middleware|wsgi_app|before_request"
+)
 _PYDANTIC_USERS = ("fastapi", "ninja", "pydantic_settings", "sqlmodel")
 # Before 5.2, Django fails to copy a template's context on the guest's Python.
 _OLD_DJANGO = re.compile(r"(?i)django ([1-4]\.|5\.[01]\b).*")

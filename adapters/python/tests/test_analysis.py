@@ -133,12 +133,12 @@ class ChecksTest(ProjectTest):
         self.assertIn("move db.create_all() out of it", warning)
 
     def test_main_block_with_a_setting_is_a_warning(self) -> None:
-        [warning] = self.check("if __name__ == '__main__':\n    app.debug = True\n    app.secret_key = 'x'")
+        [warning] = self.check("if __name__ == '__main__':\n    app.debug = True\n    app.name = 'x'")
 
-        self.assertIn("move app.secret_key out of it", warning)
+        self.assertIn("move app.name out of it", warning)
 
     def test_main_block_with_access_control_is_an_error(self) -> None:
-        for setup in ("init_auth(app)", "app.wsgi_app = Guard(app.wsgi_app)", "app.before_request(check)"):
+        for setup in ("init_auth(app)", "app.wsgi_app = Guard(app)", "app.before_request(f)", "app.secret_key = 1"):
             with self.subTest(setup), self.assertRaisesRegex(BuildError, "may restrict access"):
                 self.check(f"if __name__ == '__main__':\n    {setup}\n    app.run()")
 

@@ -20,6 +20,7 @@ mod event;
 pub mod file;
 pub mod init;
 pub mod local_database;
+mod local_secrets;
 mod manifests;
 pub mod migrations;
 mod mounts;

@@ -337,10 +337,11 @@ impl WorkloadOptions {
         json!({"metadata": metadata, "spec": pod})
     }
 
-    /// Returns the annotations with which the nodes keep the files of a project's app.
+    /// Returns the annotations with which the nodes keep the files of a project's app, or of a server that was not written for Wasm.
     fn file_annotations(&self, kind: Kind, name: &str) -> Vec<(&'static str, String)> {
         let has_root_volume = self.mounts.mount_paths().any(|path| path == ROOT);
-        if !self.has_project_file || (kind == Kind::Job && !has_root_volume) {
+        let is_ordinary_server = matches!(self.adapter, Some(Adapter::Python | Adapter::Go));
+        if !(self.has_project_file || is_ordinary_server) || (kind == Kind::Job && !has_root_volume) {
             return Vec::new();
         }
 

@@ -16,7 +16,7 @@ use rollout::{
 };
 use serde_json::{Value, json};
 
-use crate::{Build, Error, Existing, Image, Target};
+use crate::{Build, Error, Existing, Image, Target, local_secrets};
 
 impl Build {
     /// Returns the objects for a cluster that is not known, with the data locations of a new app. `image` is the image's reference,
@@ -130,6 +130,17 @@ impl Build {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Fails for an app without secrets that reads some from `.env`. It would run with its fallback keys, or without a login.
+    pub fn reject_local_secrets(&self) -> Result<(), Error> {
+        if self.options.adapter.is_none() && !self.options.is_linux_target() {
+            return Ok(());
+        }
+
+        let mut names = local_secrets::names(&self.filter)?;
+        names.retain(|name| self.options.base_env.iter().chain(&self.options.env).all(|(set, _)| set != name));
+        if names.is_empty() { Ok(()) } else { Err(Error::LocalSecrets(names)) }
     }
 }
 

@@ -51,13 +51,15 @@ pub async fn handle(core: &Core, context: &Context) -> HandlerResult {
     }
 
     let mut layers = BTreeMap::new();
-    let mut errors = Vec::new();
+    let mut errors = BTreeMap::new();
     for (node, result) in send_to_nodes(core, &method, &path).await {
         match result {
             Ok(found) => layers.extend((!found.is_empty()).then_some((node, found))),
             // A node of the previous release, or of another distribution, keeps no files.
             Err(error) if error.is_not_found() => {}
-            Err(error) => errors.push(error.to_string()),
+            Err(error) => {
+                errors.insert(node, error.to_string());
+            }
         }
     }
     Ok(respond::json(StatusCode::OK, &json!({"layers": layers, "errors": errors})))

@@ -206,6 +206,26 @@ fn new_app_whose_only_database_is_on_localhost_needs_consent() {
 }
 
 #[test]
+fn new_app_whose_key_is_only_in_the_env_file_needs_a_secret() {
+    require_root!();
+    let cluster = Cluster::up();
+    let project = Project::new(&[
+        ("go.mod", "module shop\n\ngo 1.22\n"),
+        ("main.go", LOCAL_SERVER),
+        ("logs/.gitkeep", ""),
+        ("key.go", "package main\n\nconst keyVariable = \"SESSION_KEY\"\n"),
+        (".env", "SESSION_KEY=real\n"),
+    ]);
+    expect_exit(0, &mut project.coracle(&["init", "--target", "linux"]));
+
+    let (_, stderr) = expect_exit(1, &mut project.deploy_command(&cluster));
+    assert!(stderr.contains("the app would run without SESSION_KEY"), "{stderr}");
+
+    expect_exit(0, &mut project.in_cluster(&cluster, &["secret", "set", "--env-file", ".env"]));
+    project.deploy(&cluster);
+}
+
+#[test]
 fn cluster_without_root_is_reported_before_the_build() {
     let home = Home::new(without_root(), env::temp_dir());
     let project = Project::new(&[("coracle.toml", "target = 'linux'\nbuild.command = 'touch built'"), ("go.mod", "")]);

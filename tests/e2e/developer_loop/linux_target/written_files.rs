@@ -200,3 +200,15 @@ fn files_of_a_wasm_app_outlive_it_until_they_are_dropped_or_their_namespace_is_d
     cluster.kubectl(&["delete", "namespace", "team"]);
     cluster.poll(|| if has_files() { Err("the node has the namespace's files".to_owned()) } else { Ok(()) });
 }
+
+#[test]
+fn node_that_does_not_report_the_files_of_its_pod_stops_a_restart() {
+    let mut cluster = Cluster::split();
+    let project = Project::new(&[("coracle.toml", &format!("build.output = {:?}", guest("probe-writes.wasm")))]);
+    project.deploy(&cluster);
+    cluster.kill_agent();
+
+    let (_, stderr) = expect_exit(1, &mut project.in_cluster(&cluster, &["restart"]));
+
+    assert!(stderr.contains("failed to check the files of shop"), "{stderr}");
+}

@@ -5,7 +5,7 @@ mod cache;
 pub mod linux;
 mod outputs;
 mod packages;
-mod project_files;
+pub(crate) mod project_files;
 mod rust;
 mod step;
 

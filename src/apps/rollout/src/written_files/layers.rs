@@ -6,13 +6,14 @@ use std::{
 };
 
 use http::{Method, Request};
-use k8s_openapi::api::core::v1::PodTemplateSpec;
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use kube::api::ListParams;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use pod_annotations::written_files::{POD_PARAMETER, SUBRESOURCE, TEMPORARY_FILES, TEMPORARY_PARAMETER, WRITTEN_FILES};
 use serde::{Deserialize, Serialize};
 
 use super::FilesError;
-use crate::{AppClient, Error, Warning, app::data::annotations};
+use crate::{AppClient, Error, Warning, app::data::annotations, pods, workload::APP_LABEL};
 
 /// The files and directories that a [`summary`] names.
 const NAMES_MAX: usize = 6;
@@ -39,11 +40,25 @@ pub struct Layer {
     pub bytes: u64,
 }
 
+/// The keys are the names of nodes.
 #[derive(Default, Deserialize)]
 struct Response {
-    /// By node.
     layers: BTreeMap<String, Vec<Layer>>,
-    errors: Vec<String>,
+    errors: BTreeMap<String, String>,
+}
+
+impl Response {
+    /// Reports the errors as warnings.
+    fn into_layers(self, app: &AppClient) -> Vec<Layer> {
+        for error in self.errors.into_values() {
+            app.report(Warning::FilesUnknown(error));
+        }
+
+        let of_node = |(node, layers): (String, Vec<Layer>)| {
+            layers.into_iter().map(move |layer| Layer { node: node.clone(), ..layer })
+        };
+        self.layers.into_iter().flat_map(of_node).collect()
+    }
 }
 
 /// Lists the app's layers that have data and are in no volume. The temporary files of `template` do not count.
@@ -53,15 +68,21 @@ struct Response {
 /// # Errors
 /// Fails if the request does.
 pub async fn list(app: &AppClient, template: Option<&PodTemplateSpec>) -> Result<Vec<Layer>, Error> {
-    let Response { layers, errors } = send(app, Method::GET, template, None).await?;
-    for error in errors {
-        app.report(Warning::FilesUnknown(error));
-    }
+    Ok(send(app, Method::GET, template, None).await?.into_layers(app))
+}
 
-    let of_node = |(node, layers): (String, Vec<Layer>)| {
-        layers.into_iter().map(move |layer| Layer { node: node.clone(), ..layer })
-    };
-    Ok(layers.into_iter().flat_map(of_node).collect())
+/// Like [`list`], but fails if a node that is up, and has one of the app's Pods, does not respond.
+pub(super) async fn list_all_in_use(app: &AppClient, template: Option<&PodTemplateSpec>) -> Result<Vec<Layer>, Error> {
+    let response = send(app, Method::GET, template, None).await?;
+    if !response.errors.is_empty() {
+        let of_app = ListParams::default().labels(&format!("{APP_LABEL}={}", app.name));
+        let pods = app.api::<Pod>().list(&of_app).await?;
+        let mut nodes = pods.into_iter().filter(pods::is_active).filter_map(|pod| pod.spec?.node_name);
+        if let Some(cause) = nodes.find_map(|node| response.errors.get(&node)) {
+            return Err(FilesError::Unknown { name: app.name.clone(), cause: cause.clone() }.into());
+        }
+    }
+    Ok(response.into_layers(app))
 }
 
 /// Deletes the layers that [`list`] returns, or only that of `pod`. The containers that use them are killed, and restart.
@@ -69,8 +90,8 @@ pub async fn list(app: &AppClient, template: Option<&PodTemplateSpec>) -> Result
 /// # Errors
 /// Fails if a node does not confirm that.
 pub async fn drop_layers(app: &AppClient, template: Option<&PodTemplateSpec>, pod: Option<&str>) -> Result<(), Error> {
-    match send(app, Method::DELETE, template, pod).await?.errors.pop() {
-        Some(error) => Err(FilesError::Node(error).into()),
+    match send(app, Method::DELETE, template, pod).await?.errors.pop_first() {
+        Some((_, error)) => Err(FilesError::Node(error).into()),
         None => Ok(()),
     }
 }

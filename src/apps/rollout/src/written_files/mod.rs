@@ -34,6 +34,11 @@ pub enum FilesError {
          {namespace}`, and select one with `coracle files keep {name} -n {namespace} --pod POD`"
     )]
     Ambiguous { namespace: String, name: String },
+    /// A node with one of the app's Pods is up, but has not responded.
+    #[error(
+        "failed to check the files of {name}: {cause}\nRepeat this command when that node responds, or when its status is Unknown"
+    )]
+    Unknown { name: String, cause: String },
     /// The selected Pod has no layer with data.
     #[error("Pod {0} has no files; see `coracle files list`")]
     UnknownPod(String),
@@ -98,7 +103,8 @@ pub(crate) async fn check(app: &AppClient, desired: &Deployment, timeout: Durati
         return Ok(());
     }
 
-    let layers = list(app, desired.filter(|desired| layers::is_observed(desired)).or(current.as_ref())).await?;
+    let template = desired.filter(|desired| layers::is_observed(desired)).or(current.as_ref());
+    let layers = layers::list_all_in_use(app, template).await?;
     if layers.is_empty() {
         return Ok(());
     }

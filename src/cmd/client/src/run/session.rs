@@ -87,6 +87,7 @@ impl<'a> Session<'a> {
         let is_new = deployed.template().is_none();
         if is_new && !has_secrets && !self.options.yes {
             build.reject_local_database()?;
+            build.reject_local_secrets()?;
         }
 
         let mut workload = build.workload(app, &image, &deployed, has_secrets).await?;
