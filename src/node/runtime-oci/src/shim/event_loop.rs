@@ -21,7 +21,7 @@ use nix::{
 };
 use rustix::process::{WaitOptions, wait};
 
-use super::{container::Container, report::Report};
+use super::{container::Container, pause::PauseProcess, report::Report};
 use crate::{
     cgroup::Cgroup,
     message::{ExitStatus, Hello, RequestEnvelope, Settings, ShimFailure, ShimMessage, decode, encode},
@@ -38,6 +38,7 @@ pub struct EventLoop {
     clock: SharedClock,
     listener: OwnedFd,
     signals: SignalFd,
+    pause: Option<PauseProcess>,
     runtime: Option<Runtime>,
     containers: Vec<Container>,
     pending_starts: Vec<PendingStart>,
@@ -88,7 +89,13 @@ enum Source {
 
 impl EventLoop {
     /// Creates an event loop with no containers.
-    pub fn new(settings: Settings, clock: SharedClock, listener: OwnedFd, signals: SignalFd) -> Self {
+    pub fn new(
+        settings: Settings,
+        clock: SharedClock,
+        listener: OwnedFd,
+        signals: SignalFd,
+        pause: Option<PauseProcess>,
+    ) -> Self {
         Self {
             dir: settings.dir,
             cgroup: settings.cgroup,
@@ -96,6 +103,7 @@ impl EventLoop {
             clock,
             listener,
             signals,
+            pause,
             runtime: None,
             containers: Vec::new(),
             pending_starts: Vec::new(),
@@ -268,7 +276,10 @@ impl EventLoop {
             (0..self.pending_starts.len()).for_each(|number| self.read_report(number));
 
             let now = self.now();
-            if let Some(start) = self.pending_starts.iter_mut().find(|start| start.child == Some(process)) {
+            if self.pause.take_if(|pause| pause.pid == process).is_some() {
+                // No container can join its PID namespace any more. The next shim creates a new one.
+                self.shut_down();
+            } else if let Some(start) = self.pending_starts.iter_mut().find(|start| start.child == Some(process)) {
                 start.child = None;
             } else if let Some(container) =
                 self.containers.iter_mut().find(|container| container.process == Some(process))

@@ -106,12 +106,12 @@ fn run_shim(
     let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
     namespaces::enter(&settings).map_err(failed("create the Pod's namespaces"))?;
     let pause = settings.shared_processes.then(|| PauseProcess::spawn(&settings));
-    let _pause = pause.transpose().map_err(failed("start the pause process"))?;
+    let pause = pause.transpose().map_err(failed("start the pause process"))?;
     let mask = SigSet::all();
     mask.thread_block().map_err(failed("block signals"))?;
     let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
     let signals = SignalFd::with_flags(&mask, flags).map_err(failed("create a signalfd"))?;
-    EventLoop::new(settings, clock, listener, signals).serve().map_err(failed("poll"))
+    EventLoop::new(settings, clock, listener, signals, pause).serve().map_err(failed("poll"))
 }
 
 /// Runs `work` in a forked child, reports its failure, and exits without returning to the parent's code.

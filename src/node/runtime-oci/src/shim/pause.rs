@@ -37,8 +37,11 @@ const EMPTY_ROOT: &str = "/proc";
 /// The UID and GID of the unprivileged user `nobody`.
 const NOBODY: u32 = 65534;
 
-/// A pidfd of the pause process. Dropping it kills the process.
-pub struct PauseProcess(OwnedFd);
+/// The pause process. Dropping this kills it.
+pub struct PauseProcess {
+    pub pid: i32,
+    pidfd: OwnedFd,
+}
 
 impl PauseProcess {
     /// Starts the Pod's pause process. The calling process must be single-threaded.
@@ -64,21 +67,21 @@ impl PauseProcess {
 
         drop(ready);
         let process = Pid::from_raw(child).ok_or(io::ErrorKind::NotFound)?;
-        let pause_pid = Self(pidfd_open(process, PidfdFlags::empty())?);
+        let pause = Self { pid: child, pidfd: pidfd_open(process, PidfdFlags::empty())? };
         ready_reader.read_exact(&mut [0])?;
         let link = settings.dir.join(PID_NAMESPACE_LINK);
         // An earlier shim may have left the link.
         let _ = fs::remove_file(&link);
         symlink(format!("/proc/{child}/ns/pid"), link)?;
-        Ok(pause_pid)
+        Ok(pause)
     }
 }
 
 impl Drop for PauseProcess {
     fn drop(&mut self) {
         // The process may have exited and been reaped already.
-        let _ = pidfd_send_signal(&self.0, rustix::process::Signal::KILL);
-        let _ = waitid(WaitId::PidFd(self.0.as_fd()), WaitIdOptions::EXITED);
+        let _ = pidfd_send_signal(&self.pidfd, rustix::process::Signal::KILL);
+        let _ = waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED);
     }
 }
 

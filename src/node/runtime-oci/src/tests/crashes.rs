@@ -77,6 +77,26 @@ async fn shim_death_kills_containers_and_next_start_succeeds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pause_process_death_kills_containers_and_next_start_succeeds() {
+    test_support::require_root!();
+    let options = v1::NamespaceOption { pid: v1::NamespaceMode::Pod as i32, ..namespaces() };
+    let node = Node::with(shared_resources::pod(options.clone(), None));
+    let security = v1::LinuxContainerSecurityContext { namespace_options: Some(options), ..Default::default() };
+    let shared = |script| with_security(shell(script), security.clone());
+    let container = node.start("first", &shared("sleep 1000")).await;
+
+    let is_pause = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "pause\n");
+    let pause = node.cgroup().processes().into_iter().find(is_pause).and_then(rustix::process::Pid::from_raw);
+    rustix::process::kill_process(pause.expect("a pause process"), rustix::process::Signal::KILL)
+        .expect("kill succeeds");
+
+    assert_eq!(wait_for_exit(&container).await.code, 137);
+    until("the shim has exited", || (node.leftovers().0 == 0).then_some(())).await;
+    assert_eq!(node.run("next", &shared("cat /proc/1/comm")).await.1, "pause");
+    node.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn shims_survive_zygote_death_and_zygote_restarts() {
     test_support::require_root!();
     let node = Node::new();

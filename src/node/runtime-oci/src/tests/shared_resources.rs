@@ -5,7 +5,10 @@ use cri::v1::NamespaceMode;
 use super::*;
 use crate::cgroup::pod::SHIM_MEMORY_BYTES;
 
-fn pod(options: v1::NamespaceOption, resources: Option<v1::LinuxContainerResources>) -> v1::PodSandboxConfig {
+pub(super) fn pod(
+    options: v1::NamespaceOption,
+    resources: Option<v1::LinuxContainerResources>,
+) -> v1::PodSandboxConfig {
     let security = v1::LinuxSandboxSecurityContext { namespace_options: Some(options), ..Default::default() };
     let linux = v1::LinuxPodSandboxConfig { security_context: Some(security), resources, ..Default::default() };
     v1::PodSandboxConfig { linux: Some(linux), ..Default::default() }

@@ -103,7 +103,7 @@ impl EventLoop {
     }
 
     /// Kills all containers. The event loop continues until it has reported their exits or the deadline has passed.
-    fn shut_down(&mut self) {
+    pub(super) fn shut_down(&mut self) {
         self.shutdown_deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
         self.pending_starts.iter().filter_map(|start| start.child).for_each(kill);
         for container in &mut self.containers {
