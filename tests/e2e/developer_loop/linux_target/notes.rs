@@ -64,6 +64,12 @@ fn exercise(cluster: &Cluster, project: &Project, name: &str, source: &str) {
     let before = notes(address);
 
     project.edit(source, "\"first\"", "\"second\"");
+    // The other apps keep their notes in files.
+    if name != "fastapi" {
+        let (_, stderr) = expect_exit(1, &mut project.deploy_command(cluster));
+        assert!(stderr.contains("in no volume: /app/uploads/1, /app/uploads/2"), "{stderr}");
+        expect_exit(0, &mut project.in_cluster(cluster, &["files", "keep"]));
+    }
     project.deploy(cluster);
     // The node's proxy may not have left the old Pod yet.
     wait_until(|| get(address, "/api/version"), |version| version == "second");

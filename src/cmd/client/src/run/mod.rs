@@ -67,6 +67,7 @@ pub struct Run {
     /// How long a Linux app or a Wasm command must keep running once it is ready. A crash in that time undoes the deployment.
     /// The sites of a channel always use the default
     #[arg(long, env = "CORACLE_MIN_READY", default_value_t = MIN_READY_SECONDS, value_name = "SECONDS")]
+    #[arg(help_heading = heading::WORKLOAD)]
     min_ready: u32,
     /// Build and print the manifests, without contacting a cluster
     #[arg(long, conflicts_with_all = ["watch", "detach", "rm"])]
