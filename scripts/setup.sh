@@ -58,7 +58,7 @@ add_tier() {
         test-full)
             add_tier test
             packages+=(fontconfig fonts-dejavu-core libnss3-tools:certutil)
-            steps+=("once chromium_browser" dashboard_libraries workerd_reference framework_node)
+            steps+=("once chromium_browser" dashboard_libraries workerd_reference)
             ;;
         lint)
             add_tier build

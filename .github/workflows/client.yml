@@ -46,7 +46,7 @@ jobs:
       - if: matrix.container
         uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       # The binary embeds the templates of `coracle new`, whose line endings must not depend on the runner.
       - run: git config --global core.autocrlf false
       - uses: actions/checkout@v5

@@ -147,10 +147,6 @@ dashboard_libraries() { npm_libraries src/cmd/dashboard/web "the dashboard's lib
 # For the JavaScript adapter's unit tests and type check. The client installs its own copy.
 adapter_libraries() { npm_libraries adapters/javascript "the JavaScript adapter's libraries"; }
 
-# workerd with Miniflare's D1 and KV, on which the JavaScript guest's tests also run. Later versions need Node.js 22.
+# workerd with Miniflare's D1 and KV, on which the JavaScript guest's tests also run.
+# Later versions differ from the guest in the default of `statusText`, and in the error for an incomplete JWK.
 workerd_reference() { npm_libraries adapters/javascript/tests/workerd "Miniflare and workerd"; }
-
-# The frameworks of the JavaScript tests need a newer Node.js than the adapter does.
-framework_node() {
-    [ -x .tools/node24/bin/node ] || conda_create .tools/node24 nodejs=24
-}

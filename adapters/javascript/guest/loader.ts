@@ -169,7 +169,7 @@ function locate(bundleLine: number): string | undefined {
 /** Returns the last run that starts at or before a line. Minified code has a run for each line of the bundle. */
 function findRun(runs: LineTable["runs"], line: number): LineTable["runs"][number] | undefined {
   let low = 0;
-  for (let high = runs.length; low < high; ) {
+  for (let high = runs.length; low < high;) {
     const middle = (low + high) >> 1;
     if ((runs[middle]?.[0] ?? 0) <= line) low = middle + 1;
     else high = middle;

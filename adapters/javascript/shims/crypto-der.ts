@@ -95,7 +95,7 @@ function readSequence(der: Buffer): Element[] {
 
 function readElements(der: Buffer): Element[] {
   const elements: Element[] = [];
-  for (let offset = 0; offset < der.length; ) {
+  for (let offset = 0; offset < der.length;) {
     const element = readElement(der.subarray(offset));
     if (!element) return [];
     elements.push(element);

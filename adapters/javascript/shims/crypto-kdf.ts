@@ -5,9 +5,9 @@ import { passwordHashes } from "coracle:crypto-host";
 import { type KeyObject, readSecret } from "coracle:crypto-keys";
 import { Buffer } from "node:buffer";
 import type { ScryptOptions } from "node:crypto";
-import { hkdf as deriveHkdf } from "@noble/hashes/hkdf";
-import { sha1 } from "@noble/hashes/legacy";
-import { sha256, sha384, sha512 } from "@noble/hashes/sha2";
+import { hkdf as deriveHkdf } from "@noble/hashes/hkdf.js";
+import { sha1 } from "@noble/hashes/legacy.js";
+import { sha256, sha384, sha512 } from "@noble/hashes/sha2.js";
 
 type Done = Callback<Buffer>;
 type HkdfArguments = [digest: string, key: Data | KeyObject, salt: Data, info: Data, length: number];

@@ -5,10 +5,10 @@ import { hkdf, hkdfSync, pbkdf2, pbkdf2Sync, scrypt, scryptSync } from "coracle:
 import { createPrivateKey, createPublicKey, createSecretKey, KeyObject, readSecret } from "coracle:crypto-keys";
 import { createSign, createVerify, sign, verify } from "coracle:crypto-signatures";
 import { Buffer } from "node:buffer";
-import { hmac } from "@noble/hashes/hmac";
-import { md5, sha1 } from "@noble/hashes/legacy";
-import { sha224, sha256, sha384, sha512 } from "@noble/hashes/sha2";
-import type { CHash } from "@noble/hashes/utils";
+import { hmac } from "@noble/hashes/hmac.js";
+import { md5, sha1 } from "@noble/hashes/legacy.js";
+import { sha224, sha256, sha384, sha512 } from "@noble/hashes/sha2.js";
+import type { CHash } from "@noble/hashes/utils.js";
 import * as constants from "unenv/node/internal/crypto/constants";
 
 export {

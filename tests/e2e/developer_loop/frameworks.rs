@@ -6,7 +6,7 @@ use super::{
     address,
     engines::first_deployment,
     expect_exit, get,
-    projects::{build_caches, copy, path_with_go},
+    projects::{build_caches, copy},
     serve,
 };
 use crate::{
@@ -20,9 +20,6 @@ const QUERY: &str = "SELECT text, created FROM notes";
 /// Asserts that a fixture renders its page from the database, and publishes no file with the server's code.
 #[track_caller]
 fn assert_renders_from_the_database(framework: &str, major: u32) {
-    let node = root().join(".tools/node24/bin");
-    assert!(node.exists(), "{} is missing: `scripts/setup.sh test-full` fetches it", node.display());
-
     let project = tempfile::tempdir().expect("create directory");
     for part in ["common", framework, &format!("{framework}-{major}")] {
         copy(&root().join("tests/e2e/developer_loop/fixtures/frameworks").join(part), project.path());
@@ -30,7 +27,7 @@ fn assert_renders_from_the_database(framework: &str, major: u32) {
 
     let cluster = Cluster::up();
     let mut command = serve(&cluster, project.path(), &["--name", "app", "--detach"]);
-    command.env("PATH", format!("{}:{}", node.display(), path_with_go())).envs(build_caches());
+    command.envs(build_caches());
     command.env("ASTRO_TELEMETRY_DISABLED", "1").env("WRANGLER_SEND_METRICS", "false");
     let address = address(&first_deployment(project.path(), cluster.data(), || expect_exit(0, &mut command)).0);
 

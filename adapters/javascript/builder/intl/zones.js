@@ -39,7 +39,7 @@ export function sampleZone(timeZone, locales) {
 function findChanges(stateAt) {
   const changes = [START];
   let state = stateAt(START);
-  for (let low = START; low < END; ) {
+  for (let low = START; low < END;) {
     let high = low + STEP;
     if (stateAt(high) !== state) {
       while (high - low > SECOND) {

@@ -16,7 +16,7 @@ export function readFile(path: string): string {
     file = root.openAt({ symlinkFollow: true }, path.slice(1), {}, { read: true });
 
     const chunks: Uint8Array[] = [];
-    for (let offset = 0; ; ) {
+    for (let offset = 0; ;) {
       const [bytes] = file.read(READ_SIZE, BigInt(offset));
       if (bytes.length === 0) return decodeUtf8(concat(chunks));
       chunks.push(bytes);

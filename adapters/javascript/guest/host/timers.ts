@@ -84,7 +84,7 @@ function schedule(timer: Timer, delay: number): void {
   timer.deadline = now() + delay;
 
   let low = 0;
-  for (let high = queue.length; low < high; ) {
+  for (let high = queue.length; low < high;) {
     const middle = (low + high) >> 1;
     if ((queue[middle] as Timer).deadline <= timer.deadline) low = middle + 1;
     else high = middle;

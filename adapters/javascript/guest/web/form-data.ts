@@ -34,7 +34,7 @@ export function parseFormData(bytes: Bytes, contentType: string): FormData {
   const first = text.indexOf(`--${boundary}`);
   if (first < 0) throw invalid("the body lacks its boundary");
 
-  for (let start = first + delimiter.length - 2; !text.startsWith("--", start); ) {
+  for (let start = first + delimiter.length - 2; !text.startsWith("--", start);) {
     const headersEnd = text.indexOf("\r\n\r\n", start);
     const end = text.indexOf(delimiter, start);
     if (headersEnd < 0 || end < headersEnd) throw invalid("a part is incomplete");

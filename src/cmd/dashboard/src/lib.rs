@@ -80,7 +80,7 @@ pub struct Session {
 pub enum Error {
     /// The build script could not bundle the page, for this reason.
     #[error(
-        "this binary was built without the dashboard ({0}); install a release package, or install Node.js 18 or later \
+        "this binary was built without the dashboard ({0}); install a release package, or install Node.js 26 or later \
          with npm and build again (`cargo install --force` or `make release`)"
     )]
     PageMissing(&'static str),

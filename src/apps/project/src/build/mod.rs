@@ -34,7 +34,7 @@ const OUTPUT: &str = "app.wasm";
 const COMMAND_NOT_FOUND: i32 = 127;
 
 const INSTALL_RUST: &str = "install Rust with rustup, then run `rustup target add wasm32-wasip2`";
-const INSTALL_NODE: &str = "install Node.js 20 or later, with npm";
+const INSTALL_NODE: &str = "install Node.js 26 or later, with npm";
 const INSTALL_PYTHON: &str = "install Python 3.10 or later, with its venv module (python3-venv on Debian and Ubuntu)";
 const INSTALL_GO: &str = "install Go 1.24 or later";
 
