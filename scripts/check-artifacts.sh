@@ -21,15 +21,12 @@ is_fresh() {
 
 # A crate from the registry can have the name of a workspace package. Its dep-info file has only absolute paths.
 is_external() {
-    local name=${1##*/}
-    local crate=${name%-*}
-    local dep_info=${1%/.fingerprint/*}/deps/${crate//-/_}-${name##*-}.d rule
-    [ -f "$dep_info" ] && read -r rule <"$dep_info" && [[ $rule != *\ [!/]* ]]
+    local dep_infos=("${1%/fingerprint}"/out/*.d) rule
+    [ ${#dep_infos[@]} -gt 0 ] && read -r rule <"${dep_infos[0]}" && [[ $rule != *\ [!/]* ]]
 }
 
-hash=$(printf '[0-9a-f]%.0s' {1..16})
 for package in $(cargo tree --locked --workspace --depth 0 --prefix none | cut -d' ' -f1); do
-    for fingerprint in "$target_dir"/{,*/}{debug,release}/.fingerprint/"$package"-$hash; do
+    for fingerprint in "$target_dir"/{,*/}{debug,release}/build/"$package"/*/fingerprint; do
         ! is_external "$fingerprint" || continue
         # Cargo rebuilds an artifact if this file is missing or older than a source.
         for dep_file in "$fingerprint"/dep-*; do

@@ -15,16 +15,8 @@ done
 
 "$@"
 
-# Libraries and tests go to PROFILE/deps, build scripts to PROFILE/build/PACKAGE-HASH.
-profile_dir=${out_dir%/*}
-fingerprint=${profile_dir%/build}/.fingerprint/$CARGO_PKG_NAME$suffix
-if [ -z "$suffix" ]; then
-    # All variants of a cdylib overwrite one file without a hash. Cargo has just stamped the one that it is building.
-    for variant in "$fingerprint"-????????????????; do
-        rm -f "$variant/sources.sha256"
-        [ ! "$variant/invoked.timestamp" -nt "$fingerprint/invoked.timestamp" ] || fingerprint=$variant
-    done
-fi
+# Each unit has the directory PROFILE/build/PACKAGE/HASH.
+fingerprint=${out_dir%/out}/fingerprint
 dep_info=$out_dir/$CARGO_CRATE_NAME$suffix.d
 [[ -f $dep_info && -d $fingerprint ]] || exit 0
 

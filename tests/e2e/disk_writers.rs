@@ -2,7 +2,7 @@
 
 use std::{fs, net::SocketAddr, path::Path, process::Output};
 
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
     cluster::{Cluster, coracle},

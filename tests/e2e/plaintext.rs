@@ -22,7 +22,8 @@ impl Plaintext {
     pub fn new(value: &str) -> Self {
         let mut forms = vec![value.to_owned(), STANDARD.encode(STANDARD.encode(value))];
         forms.extend((0..3).map(|offset| STANDARD.encode(&value[offset..])));
-        let fragments = forms.iter().flat_map(|form| form.as_bytes().chunks_exact(FRAGMENT_BYTES));
+        let fragments =
+            forms.iter().flat_map(|form| form.as_bytes().as_chunks::<FRAGMENT_BYTES>().0).map(|chunk| chunk.as_slice());
 
         let mut fragments: Vec<Vec<u8>> = fragments.map(<[u8]>::to_vec).collect();
         for form in [value.to_owned(), STANDARD.encode(value)] {

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 use storage::{Compare, CompareOp, KeyRange, Op, RangeRequest, RangeResponse, Store, StoreError, Txn, TxnResponse};
 
 use super::host::{Host, Slot};

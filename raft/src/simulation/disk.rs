@@ -13,7 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use storage::{SimulatedDisk, StoreError};
 use tokio::{sync::watch, time::sleep};
 

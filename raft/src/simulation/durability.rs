@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
 use openraft::async_runtime::watch::WatchReceiver;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use storage::{KeyRange, Op, RangeRequest, Store, StoreError, Txn, WatchRequest};
 
 use super::scenarios::{LAZY_DELAY_MS, LIMITS, Scenario, run_scenario, run_seeded_scenario};

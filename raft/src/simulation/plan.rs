@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use crate::store::Limits;
 
@@ -122,7 +122,7 @@ impl Plan {
             limits,
             fault_duration: random.random_range(4_000..12_000),
             fault_interval: *[150, 400, 800, 2000].choose(&mut random).unwrap_or(&400),
-            faults: Fault::ALL.choose_multiple(&mut random, kinds).copied().collect(),
+            faults: Fault::ALL.sample(&mut random, kinds).copied().collect(),
         };
         if seed.is_multiple_of(3) {
             plan.faults.extend(Fault::HARDWARE);

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use storage::{KeyRange, RangeRequest, Store, StoreError, Txn};
 use tempfile::TempDir;
 

@@ -31,7 +31,7 @@ fn writer() {
             tokio::spawn(async move {
                 // Keys are unique across runs, because they include the revision at startup.
                 let start = store.revision();
-                for n in 0.. {
+                for n in 0..u64::MAX {
                     let key = format!("{writer}/{start}/{n}");
                     let revision = put(&store, key.clone(), value(&key)).await.unwrap().revision;
                     // Print each line with one write, so that a kill cannot truncate it.

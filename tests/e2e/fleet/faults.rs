@@ -2,7 +2,7 @@
 
 use std::{fs, thread, time::Duration};
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 
 use super::{Hub, assert_serves, link::Link, shop, shop_address, text};

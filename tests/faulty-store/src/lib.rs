@@ -7,7 +7,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use raft::RaftStore;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use storage::{
     Alarm, Lease, RangeRequest, RangeResponse, Store, StoreError, Txn, TxnResponse, WatchRequest, WatchStream,
 };

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
 use crate::Outcome;
 

@@ -14,7 +14,7 @@ use std::{
 #[cfg(feature = "libfuzzer")]
 use libfuzzer_sys as _;
 use nix::libc;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::{
     corpus::Corpus,

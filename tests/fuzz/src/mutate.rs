@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use rand::{
-    Rng,
+    RngExt,
     rngs::StdRng,
     seq::{IndexedRandom, IteratorRandom},
 };

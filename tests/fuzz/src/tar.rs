@@ -39,7 +39,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 /// Corrects the checksum of every block that looks like a header, so that mutations get past it.
 pub fn with_checksums(archive: &[u8]) -> Vec<u8> {
     let mut archive = archive.to_vec();
-    for header in archive.chunks_exact_mut(BLOCK).filter(|block| block[MAGIC] == b'u') {
+    for header in archive.as_chunks_mut::<BLOCK>().0.iter_mut().filter(|block| block[MAGIC] == b'u') {
         header[CHECKSUM].fill(b' ');
         let sum: u32 = header.iter().copied().map(u32::from).sum();
         put(header, CHECKSUM.start, &format!("{sum:06o}\0"));

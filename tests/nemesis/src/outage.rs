@@ -14,7 +14,7 @@ use std::{
 };
 
 use clap::ValueEnum;
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::sleep;
 
 use crate::{

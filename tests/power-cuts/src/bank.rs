@@ -17,7 +17,7 @@ use nemesis::{
     machines::namespaces::Network,
     recovery::heal,
 };
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 use tokio::{runtime::Runtime, sync::mpsc, time::timeout};
 
 use crate::{

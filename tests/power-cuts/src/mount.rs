@@ -13,15 +13,15 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     thread,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, KernelConfig, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, KernelConfig, LockOwner, Mode, MountOption, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    SecurityContext, SetAttr, WriteFlags,
 };
-use nix::fcntl::FallocateFlags;
 use parking_lot::Mutex;
 
 use crate::{
@@ -192,9 +192,9 @@ impl FuseDisk {
         })
     }
 
-    fn create_inode(&self, parent: INodeNo, name: &OsStr, mode: u32, kind: Kind) -> Result<FileAttr, Errno> {
+    fn create_inode(&self, parent: INodeNo, name: &OsStr, mode: Mode, kind: Kind) -> Result<FileAttr, Errno> {
         self.change(|disk| {
-            let number = disk.create(parent.0, name, mode, kind)?;
+            let number = disk.create(parent.0, name, mode.bits().into(), kind)?;
             Self::attributes(disk, number)
         })
     }
@@ -230,29 +230,12 @@ impl Filesystem for FuseDisk {
         }
     }
 
-    fn setattr(
-        &self,
-        _: &Request,
-        ino: INodeNo,
-        mode: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
-        reply: ReplyAttr,
-    ) {
+    fn setattr(&self, _: &Request, ino: INodeNo, changes: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
         let result = self.change(|disk| {
-            if let Some(mode) = mode {
-                disk.set_mode(ino.0, mode)?;
+            if let Some(mode) = changes.mode {
+                disk.set_mode(ino.0, mode.bits().into())?;
             }
-            if let Some(size) = size {
+            if let Some(size) = changes.size {
                 disk.set_length(ino.0, size)?;
             }
             Self::attributes(disk, ino.0)
@@ -263,8 +246,18 @@ impl Filesystem for FuseDisk {
         }
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        entry(reply, self.create_inode(parent, name, mode & !umask, Kind::Directory(Directory::default())));
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        entry(reply, self.create_inode(parent, name, mode.difference(umask), Kind::Directory(Directory::default())));
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -283,6 +276,7 @@ impl Filesystem for FuseDisk {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         if !flags.is_empty() {
@@ -291,15 +285,27 @@ impl Filesystem for FuseDisk {
         empty(reply, self.change(|disk| disk.rename((parent.0, name), (newparent.0, newname))));
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         match self.inspect(|_| Ok(())) {
             Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(error) => reply.error(error),
         }
     }
 
-    fn create(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _: i32, reply: ReplyCreate) {
-        match self.create_inode(parent, name, mode & !umask, Kind::File(File::default())) {
+    fn create(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyCreate,
+    ) {
+        match self.create_inode(parent, name, mode.difference(umask), Kind::File(File::default())) {
             Ok(attributes) => {
                 reply.created(&CACHE_TTL, &attributes, GENERATION, FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
             }
@@ -398,10 +404,9 @@ impl Filesystem for FuseDisk {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let mode = FallocateFlags::from_bits_retain(mode);
         let result = if mode.is_empty() {
             self.change(|disk| disk.allocate(ino.0, offset.saturating_add(length)))
         } else if mode.contains(FallocateFlags::FALLOC_FL_KEEP_SIZE) {

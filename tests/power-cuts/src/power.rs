@@ -1,6 +1,6 @@
 //! Chooses the file system call at which the power is cut.
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 
 /// Counts the mutating calls and cuts the power at the chosen one.
 #[derive(Debug, Default)]

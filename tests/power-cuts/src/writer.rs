@@ -11,7 +11,7 @@ use std::{
 };
 
 use raft::{GuardOptions, Limits, NoPeers, Options, RaftStore, Server};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use storage::{DataDir, KeyRange, KeyValue, Op as StoreOp, RangeRequest, Store, StoreError, Txn};
 
 use crate::protocol::{KeyState, Message, Op, WriterConfig, digest, lease_of, value, writer_of_key, writer_of_lease};

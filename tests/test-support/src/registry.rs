@@ -237,7 +237,7 @@ impl State {
 
         let mut headers = format!("content-type: {media_type}\r\n");
         if request.path.contains("/manifests/") {
-            headers += &format!("docker-content-digest: sha256:{:x}\r\n", Sha256::digest(content));
+            headers += &format!("docker-content-digest: sha256:{}\r\n", hex::encode(Sha256::digest(content)));
         }
         match request.range_start.filter(|_| !self.ignores_ranges).and_then(|start| content.get(start..)) {
             Some(rest) => response("206 Partial Content", headers, rest),

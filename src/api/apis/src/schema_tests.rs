@@ -13,7 +13,7 @@ use std::{
 };
 
 use apimachinery::schema::{Kind, Schema, builtin};
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use regex::Regex;
 use serde_json::{Map, Value, json};
 

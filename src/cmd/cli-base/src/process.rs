@@ -45,7 +45,7 @@ impl LockHolder {
         let pid = fs::read_to_string(pid_file)?.trim().parse().ok().filter(|pid| *pid > 0).and_then(Pid::from_raw);
         let holder = match pid.map(|pid| (pid, pidfd_open(pid, PidfdFlags::empty()))) {
             None | Some((_, Err(Errno::SRCH))) => None,
-            Some((pid, pidfd)) => Some(Self { pid, pidfd: pidfd? }).filter(|_| may_have_open(pid, pid_file)),
+            Some((pid, pidfd)) => may_have_open(pid, pid_file).then_some(Self { pid, pidfd: pidfd? }),
         };
 
         // The holder may have exited in the meantime.

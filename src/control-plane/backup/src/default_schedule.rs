@@ -192,7 +192,7 @@ impl Files {
             match blocking::run(move || files.reclaim(false)).await {
                 Ok(Some(limits)) => sleep(limits.sample_interval()).await,
                 // The next snapshot reports an unusable directory.
-                Ok(None) | Err(_) => return std::future::pending().await,
+                Ok(None) | Err(_) => std::future::pending::<!>().await,
             }
         }
     }

@@ -26,6 +26,7 @@ use std::{
 };
 
 use component_base::Entropy;
+use digest_io::IoWrapper;
 use encryption::{Key, KeyId, Keyring};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use jiff::{SignedDuration, Timestamp};
@@ -181,11 +182,11 @@ impl<R: Read + Seek> Reader<R> {
 
     /// Reads the whole file and compares its checksum.
     pub fn verify(&mut self) -> Result<(), SnapshotError> {
-        let mut actual = Sha256::new_with_prefix(&self.head);
+        let mut actual = IoWrapper(Sha256::new_with_prefix(&self.head));
         let mut expected = [0; CHECKSUM_BYTES];
         io::copy(&mut self.input.by_ref().take(self.body_bytes), &mut actual)?;
         self.input.read_exact(&mut expected)?;
-        if *actual.finalize() != expected {
+        if *actual.0.finalize() != expected {
             return Err(SnapshotError::Corrupt("checksum mismatch".to_owned()));
         }
 

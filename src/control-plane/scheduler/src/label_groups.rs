@@ -108,7 +108,7 @@ impl GroupCounts {
 mod tests {
     use std::sync::Arc;
 
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
     use serde_json::{from_value, json};
 
     use super::*;

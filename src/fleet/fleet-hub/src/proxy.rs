@@ -115,7 +115,7 @@ async fn forward(hub: &Hub, request: Request<Body>) -> Result<Response, Failure>
 fn split(head: &Parts) -> Option<(String, http::Uri)> {
     let rest = head.uri.path_and_query()?.as_str().strip_prefix(PROXY_PATH)?.strip_prefix('/')?;
     let (site, target) = rest.split_at(rest.find('/')?);
-    Some((site.to_owned(), target.parse().ok()?)).filter(|_| !site.is_empty() && !site.contains(['?', '%']))
+    (!site.is_empty() && !site.contains(['?', '%'])).then_some((site.to_owned(), target.parse().ok()?))
 }
 
 fn verb(head: &Parts) -> &'static str {

@@ -101,7 +101,7 @@ impl Release {
         for (path, name) in paths.iter().zip(&release.packages) {
             let expected = release.package(name)?.sha256;
             let content = read_limited(path, PACKAGE_BYTES_MAX)?;
-            if format!("{:x}", Sha256::digest(&content)) != expected {
+            if hex::encode(Sha256::digest(&content)) != expected {
                 return Err(ReleaseError::Corrupt(name.clone()));
             }
             crate::archive::extract_binary(&content[..], &mut io::sink())
@@ -218,7 +218,7 @@ mod tests {
 
         let package = release.package_for("arm64").expect("the package");
         assert_eq!(package.version.to_string(), "1.2.0-rc.1");
-        assert_eq!(package.sha256, format!("{:x}", Sha256::digest(&contents[0])));
+        assert_eq!(package.sha256, hex::encode(Sha256::digest(&contents[0])));
         assert_eq!(release.package_for("amd64"), None);
     }
 

@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt};
 use guest_data::{AdmissionError, Cipher, Demand};
 use prost::Message;
 use raft::RaftStore;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use sqlite_proto::{
     Begin, DATABASE_BYTES_MAX, Head, PAGE_BYTES, PART_PAGES_MAX, Page, Read, TransactionId, Write, page_count,
 };
@@ -379,7 +379,7 @@ async fn reserves_are_only_for_small_rewrites_and_transactions_that_free_more_th
 async fn suspend_commit() -> (Fixture, Call, Arc<AtomicU64>) {
     let admissions = Arc::new(AtomicU64::new(1 + 4 + 2));
     let left = admissions.clone();
-    let take = move |_| left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+    let take = move |_| left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
     let mut fixture = Fixture::with_space(take).await;
     fixture.replace("a", 1, 1, 1).await;
 

@@ -3,7 +3,7 @@
 use std::{fmt::Debug, sync::Arc};
 
 use parking_lot::Mutex;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 
 /// The alphabet of Kubernetes' generated name suffixes. It omits vowels, to avoid forming words, and the easily misread
 /// digits 0, 1 and 3.

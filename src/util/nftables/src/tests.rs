@@ -7,7 +7,7 @@ use std::{
 };
 
 use nix::sched::{CloneFlags, unshare};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_support::require_root;
 
 use super::*;

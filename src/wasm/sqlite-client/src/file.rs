@@ -234,7 +234,7 @@ fn spans(offset: u64, length: usize) -> impl Iterator<Item = (u32, Range<usize>,
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
 

@@ -16,7 +16,7 @@ use guest_data_client::Dispatch;
 use parking_lot::Mutex;
 use prost::Message;
 use raft::RaftStore;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use rusqlite::{ErrorCode, types::Value};
 use sqlite_proto::{Call, Reply, Request};
 use sqlite_store::{Limits, Parts, Service, Term};

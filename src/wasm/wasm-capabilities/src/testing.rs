@@ -242,7 +242,7 @@ impl Host for TestHost {
     fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory> {
         let limit = self.memory_limit.load(Ordering::Relaxed);
         let add = |used: usize| used.checked_add(bytes).filter(|&total| total <= limit);
-        match self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
+        match self.reserved.try_update(Ordering::Relaxed, Ordering::Relaxed, add) {
             Ok(_) => Ok(Box::new(Reserved { bytes, total: self.reserved.clone() })),
             Err(used) => Err(OutOfMemory::Limit { used: used as u64, requested: bytes as u64, limit: limit as u64 }),
         }

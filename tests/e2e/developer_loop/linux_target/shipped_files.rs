@@ -9,7 +9,7 @@ use std::{
     process::Command,
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::Value;
 
 use super::{
@@ -83,10 +83,10 @@ impl Case {
         }
 
         for file in [".gitignore", "data/.gitignore"] {
-            let patterns = Vec::from_iter(GIT_PATTERNS.choose_multiple(&mut random, 2).copied());
+            let patterns = Vec::from_iter(GIT_PATTERNS.sample(&mut random, 2).copied());
             project.write(file, &format!("{}\ngenerated/", patterns.join("\r\n")));
         }
-        let docker = random.random_bool(0.5).then(|| Vec::from_iter(DOCKER_PATTERNS.choose_multiple(&mut random, 3)));
+        let docker = random.random_bool(0.5).then(|| Vec::from_iter(DOCKER_PATTERNS.sample(&mut random, 3)));
         if let Some(patterns) = &docker {
             let lines = Vec::from_iter(patterns.iter().map(|(line, _)| *line));
             project.write(".dockerignore", &format!("{}\ngenerated", lines.join("\n")));

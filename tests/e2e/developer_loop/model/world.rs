@@ -1,6 +1,6 @@
 //! The clusters and all models. It draws each step, and checks every app after it.
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::{
     data::{self, Data},

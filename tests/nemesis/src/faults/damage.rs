@@ -2,7 +2,7 @@
 
 use std::{fs, io, path::Path};
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 
 use super::Nemesis;
 use crate::cluster::{Host, Server};

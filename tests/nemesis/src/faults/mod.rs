@@ -14,7 +14,7 @@ use std::{
 
 use futures::{FutureExt, future::try_join_all};
 use nix::sys::signal::Signal;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 
 pub use self::kind::{Fault, names, weighted};

@@ -24,7 +24,7 @@ use nix::{
         sockopt,
     },
 };
-use rand::Rng;
+use rand::RngExt;
 
 use super::rules::Rules;
 

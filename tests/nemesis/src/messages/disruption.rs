@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use http::Method;
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 use serde_json::json;
 use tokio::time::sleep;
 

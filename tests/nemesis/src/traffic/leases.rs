@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use etcd::pb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, lease_client::LeaseClient};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::{Round, api::Api, api::PREFIX};
 use crate::history::{Call, Consistency, Key, Listing, Operation, Outcome, Resource, Revision};

@@ -3,7 +3,7 @@ use std::{collections::BTreeMap, convert::Infallible};
 use apimachinery::{kinds::Registry, schema::decode as api};
 use k8s_openapi::api::core::v1::Service;
 use kube::client::Body;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde::Deserialize;
 use serde_json::{Map, json};
 

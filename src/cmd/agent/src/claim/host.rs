@@ -59,7 +59,7 @@ impl HostId {
 }
 
 fn hash(text: &str) -> String {
-    format!("{:x}", Sha256::digest(text))[..HASH_DIGITS].to_owned()
+    hex::encode(Sha256::digest(text))[..HASH_DIGITS].to_owned()
 }
 
 #[cfg(test)]

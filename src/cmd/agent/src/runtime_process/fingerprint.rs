@@ -59,7 +59,7 @@ fn hash(settings: &[OsString]) -> String {
         hasher.update(Sha256::digest(setting.as_bytes()));
         hasher.update(Sha256::digest(content.unwrap_or_default()));
     }
-    format!("{:x}", hasher.finalize())
+    hex::encode(hasher.finalize())
 }
 
 /// Returns how the runtime `pid` differs from `command`, if it does.

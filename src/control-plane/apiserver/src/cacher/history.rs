@@ -49,7 +49,7 @@ impl Change {
 
     /// Iterates over the new state (omitted for a delete), then the previous state.
     pub fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
-        Some(&self.entry).filter(|_| !self.deleted).into_iter().chain(&self.before)
+        (!self.deleted).then_some(&self.entry).into_iter().chain(&self.before)
     }
 
     /// Returns this change with its entries replaced, consuming `entries` in the order of [`Self::entries`].

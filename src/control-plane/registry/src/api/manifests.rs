@@ -95,7 +95,7 @@ pub async fn delete(context: &Context<'_>, name: &Name, reference: &Reference) -
 
     // The blobs become uploads that are about to expire, unless space is short.
     let released = context.now() - (UPLOAD_RETENTION - RELEASE_RETENTION).as_secs();
-    match delete(Some(released).filter(|_| !registry.is_half_full())).await {
+    match delete((!registry.is_half_full()).then_some(released)).await {
         Err(Error::Full(_) | Error::Store(StoreError::NoSpace)) => delete(None).await?,
         result => result?,
     }

@@ -4,7 +4,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use ingress_config::{HashScheme, PasswordHash};
 use md5::{Digest, Md5};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
-use sha_crypt::{Sha256Params, Sha512Params, sha256_crypt_b64, sha512_crypt_b64};
+use sha_crypt::Params;
 use subtle::ConstantTimeEq;
 
 const CRYPT_ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
@@ -25,12 +25,8 @@ pub fn matches(hash: &PasswordHash, password: &[u8]) -> bool {
         HashScheme::Plain => return digests_match(password, hash.digest.as_bytes()),
         HashScheme::Sha1 => Some(BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password))),
         HashScheme::Md5Crypt(prefix) => Some(md5_crypt(prefix, password, salt)),
-        HashScheme::Sha256Crypt(rounds) => {
-            Sha256Params::new(rounds).and_then(|params| sha256_crypt_b64(password, salt, &params)).ok()
-        }
-        HashScheme::Sha512Crypt(rounds) => {
-            Sha512Params::new(rounds).and_then(|params| sha512_crypt_b64(password, salt, &params)).ok()
-        }
+        HashScheme::Sha256Crypt(rounds) => sha_params(rounds).map(|params| sha256_crypt(password, salt, params)),
+        HashScheme::Sha512Crypt(rounds) => sha_params(rounds).map(|params| sha512_crypt(password, salt, params)),
     };
     computed.is_some_and(|computed| digests_match(computed.as_bytes(), hash.digest.as_bytes()))
 }
@@ -64,9 +60,38 @@ fn md5_crypt(prefix: &str, password: &[u8], salt: &[u8]) -> String {
         state = hasher.chain_update(last).finalize();
     }
 
+    encode(&state, MD5_CRYPT_GROUPS)
+}
+
+fn sha_params(rounds: usize) -> Option<Params> {
+    Params::new(rounds.try_into().ok()?).ok()
+}
+
+/// The crate's own verifier rejects some of the salts that crypt(3) accepts.
+fn sha256_crypt(password: &[u8], salt: &[u8], params: Params) -> String {
+    let groups = (0..10).map(|index| {
+        let mut group = vec![index, index + 10, index + 20];
+        group.rotate_right(index % 3);
+        group
+    });
+    encode(&sha_crypt::sha256_crypt(password, salt, params), groups.chain([vec![31, 30]]))
+}
+
+fn sha512_crypt(password: &[u8], salt: &[u8], params: Params) -> String {
+    let groups = (0..21).map(|index| {
+        let mut group = vec![index, index + 21, index + 42];
+        group.rotate_left(index % 3);
+        group
+    });
+    encode(&sha_crypt::sha512_crypt(password, salt, params), groups.chain([vec![63]]))
+}
+
+/// Encodes the bytes of a digest in the base64 of crypt(3), by groups of their indices.
+fn encode(digest: &[u8], groups: impl IntoIterator<Item = impl AsRef<[usize]>>) -> String {
     let mut encoded = String::new();
-    for group in MD5_CRYPT_GROUPS {
-        let bits = group.iter().fold(0, |bits, index| bits << 8 | usize::from(state[*index]));
+    for group in groups {
+        let group = group.as_ref();
+        let bits = group.iter().fold(0, |bits, index| bits << 8 | usize::from(digest[*index]));
         encoded.extend((0..=group.len()).map(|digit| char::from(CRYPT_ALPHABET[bits >> (6 * digit) & 63])));
     }
     encoded

@@ -61,7 +61,7 @@ fn open_fixed(key: &ListenerKey, address: SocketAddr, shares_port: bool) -> io::
 fn open_free(key: &ListenerKey, ip: IpAddr) -> io::Result<OwnedFd> {
     let digest = Sha256::digest(key.to_string());
     let count = GATEWAY_PORTS.end() - GATEWAY_PORTS.start() + 1;
-    for bytes in digest.chunks_exact(2).take(PREFERRED_PORTS) {
+    for bytes in digest.as_chunks::<2>().0.iter().take(PREFERRED_PORTS) {
         let port = GATEWAY_PORTS.start() + u16::from_be_bytes([bytes[0], bytes[1]]) % count;
         match bind(key, SocketAddr::new(ip, port), false) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}

@@ -1,5 +1,5 @@
 use cluster_network::DualStack;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::{snapshot::Link, tests::config};

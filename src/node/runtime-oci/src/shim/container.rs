@@ -194,7 +194,7 @@ impl Container {
 
     /// Records the PID of the init process.
     pub fn set_init_pid(&mut self, process: i32) {
-        self.process = Some(process).filter(|_| self.exit_status.is_none());
+        self.process = self.exit_status.is_none().then_some(process);
     }
 
     /// Records the exit of the init process and kills the container's remaining processes.

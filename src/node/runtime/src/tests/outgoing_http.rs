@@ -43,7 +43,7 @@ impl Server {
 
         let requests = server.requests.clone();
         tokio::spawn(async move {
-            for number in 1_usize.. {
+            for number in 1..usize::MAX {
                 let (stream, _) = listener.accept().await.expect("a connection");
                 match &tls {
                     None => serve(stream, number, requests.clone()),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use keyvalue_proto::{BATCH_OPERATIONS_MAX, Failure, KEY_BYTES_MAX, List, Swap, VALUE_BYTES_MAX};
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::*;
 use crate::layout::Usage;

@@ -106,8 +106,8 @@ mod tests {
             WITH_SHA512.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
         };
         for (key, signature) in [
-            (p256_key.verifying_key().to_encoded_point(false).as_bytes(), p256_signature.to_der().as_bytes()),
-            (p384_key.verifying_key().to_encoded_point(false).as_bytes(), p384_signature.to_der().as_bytes()),
+            (p256_key.verifying_key().to_sec1_point(false).as_bytes(), p256_signature.to_der().as_bytes()),
+            (p384_key.verifying_key().to_sec1_point(false).as_bytes(), p384_signature.to_der().as_bytes()),
         ] {
             assert!(verifies(key, b"handshake", signature));
             assert!(!verifies(key, b"another", signature));

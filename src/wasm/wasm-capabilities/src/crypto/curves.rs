@@ -2,7 +2,7 @@
 
 use p521::{
     ecdsa::signature::hazmat::{PrehashSigner, PrehashVerifier},
-    elliptic_curve::rand_core::{OsRng, RngCore},
+    elliptic_curve::Generate,
 };
 use ring::{
     digest,
@@ -36,12 +36,8 @@ macro_rules! by_curve {
 
 pub(super) fn generate(curve: Curve) -> Result<CurveKey, Error> {
     let secret = by_curve!(curve,
-        nist => nist::SecretKey::random(&mut OsRng).to_bytes().to_vec(),
-        Ed25519 => {
-            let mut seed = vec![0; ED25519_SEED_BYTES];
-            OsRng.fill_bytes(&mut seed);
-            seed
-        },
+        nist => nist::SecretKey::generate().to_bytes().to_vec(),
+        Ed25519 => <[u8; ED25519_SEED_BYTES]>::generate().to_vec(),
     );
     from_secret(curve, &secret)
 }
@@ -51,7 +47,7 @@ pub(super) fn from_secret(curve: Curve, secret: &[u8]) -> Result<CurveKey, Error
     by_curve!(curve,
         nist => {
             let key = nist::ecdsa::SigningKey::from_slice(secret).map_err(|_| invalid_secret())?;
-            let point = nist::ecdsa::VerifyingKey::from(&key).to_encoded_point(false).as_bytes().to_vec();
+            let point = nist::ecdsa::VerifyingKey::from(&key).to_sec1_point(false).as_bytes().to_vec();
             Ok(CurveKey { curve, point, secret: Some(key.to_bytes().to_vec()) })
         },
         Ed25519 => {
@@ -66,7 +62,7 @@ pub(super) fn from_point(curve: Curve, point: &[u8]) -> Result<CurveKey, Error> 
     let point = by_curve!(curve,
         nist => {
             let key = nist::ecdsa::VerifyingKey::from_sec1_bytes(point).map_err(|_| invalid_point())?;
-            key.to_encoded_point(false).as_bytes().to_vec()
+            key.to_sec1_point(false).as_bytes().to_vec()
         },
         Ed25519 => {
             if point.len() != ED25519_PUBLIC_KEY_LEN {

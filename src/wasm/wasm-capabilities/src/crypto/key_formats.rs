@@ -1,8 +1,8 @@
 //! Keys in DER: SubjectPublicKeyInfo (RFC 5280) and PKCS #8 (RFC 5958).
 
-use pkcs1::{RsaPrivateKey, RsaPublicKey, UintRef};
+use pkcs1::{RsaPrivateKeyRef, RsaPublicKeyRef, UintRef};
 use pkcs8::{
-    AlgorithmIdentifierRef, ObjectIdentifier, PrivateKeyInfo, SubjectPublicKeyInfoRef,
+    AlgorithmIdentifierRef, ObjectIdentifier, PrivateKeyInfoRef, SubjectPublicKeyInfoRef,
     der::{
         self, AnyRef, Decode, Encode,
         asn1::{BitStringRef, OctetStringRef},
@@ -34,7 +34,7 @@ impl From<der::Error> for Error {
 pub(super) fn decode(format: KeyFormat, der: &[u8]) -> Result<Key, Error> {
     let key = match format {
         KeyFormat::Spki => decode_public(&SubjectPublicKeyInfoRef::from_der(der)?)?,
-        KeyFormat::Pkcs8 => decode_private(&PrivateKeyInfo::from_der(der)?)?,
+        KeyFormat::Pkcs8 => decode_private(&PrivateKeyInfoRef::from_der(der)?)?,
     };
     if let Key::Rsa(key) = &key {
         rsa::validate(key)?;
@@ -55,7 +55,7 @@ pub(super) fn encode(format: KeyFormat, key: &Key) -> Result<Vec<u8>, Error> {
         KeyFormat::Spki => {
             SubjectPublicKeyInfoRef { algorithm, subject_public_key: BitStringRef::from_bytes(&bytes)? }.to_der()?
         }
-        KeyFormat::Pkcs8 => PrivateKeyInfo::new(algorithm, &bytes).to_der()?,
+        KeyFormat::Pkcs8 => PrivateKeyInfoRef::new(algorithm, OctetStringRef::new(&bytes)?).to_der()?,
     })
 }
 
@@ -65,21 +65,21 @@ fn decode_public(info: &SubjectPublicKeyInfoRef<'_>) -> Result<Key, Error> {
         return curves::from_point(curve_of(&info.algorithm)?, bytes).map(Key::Curve);
     }
 
-    let key = RsaPublicKey::from_der(bytes)?;
+    let key = RsaPublicKeyRef::from_der(bytes)?;
     Ok(Key::Rsa(RsaKey { n: to_vec(key.modulus), e: to_vec(key.public_exponent), secret: None }))
 }
 
-fn decode_private(info: &PrivateKeyInfo<'_>) -> Result<Key, Error> {
+fn decode_private(info: &PrivateKeyInfoRef<'_>) -> Result<Key, Error> {
     if info.algorithm.oid != RSA {
         let curve = curve_of(&info.algorithm)?;
         let secret = match curve {
-            Curve::Ed25519 => OctetStringRef::from_der(info.private_key)?.as_bytes(),
-            _ => EcPrivateKey::from_der(info.private_key)?.private_key,
+            Curve::Ed25519 => <&OctetStringRef>::from_der(info.private_key.as_bytes())?.as_bytes(),
+            _ => EcPrivateKey::from_der(info.private_key.as_bytes())?.private_key,
         };
         return curves::from_secret(curve, secret).map(Key::Curve);
     }
 
-    let key = RsaPrivateKey::from_der(info.private_key)?;
+    let key = RsaPrivateKeyRef::from_der(info.private_key.as_bytes())?;
     let secret = RsaSecret {
         d: to_vec(key.private_exponent),
         p: to_vec(key.prime1),
@@ -95,11 +95,11 @@ fn encode_rsa(format: KeyFormat, key: &RsaKey) -> Result<Vec<u8>, Error> {
     let modulus = UintRef::new(&key.n)?;
     let public_exponent = UintRef::new(&key.e)?;
     if format == KeyFormat::Spki {
-        return Ok(RsaPublicKey { modulus, public_exponent }.to_der()?);
+        return Ok(RsaPublicKeyRef { modulus, public_exponent }.to_der()?);
     }
 
     let secret = key.secret.as_ref().ok_or_else(Error::not_private)?;
-    let key = RsaPrivateKey {
+    let key = RsaPrivateKeyRef {
         modulus,
         public_exponent,
         private_exponent: UintRef::new(&secret.d)?,

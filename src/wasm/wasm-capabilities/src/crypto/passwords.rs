@@ -57,7 +57,7 @@ impl Scrypt {
         check_limit("scrypt's N * r * p", n.saturating_mul(blocks), SCRYPT_WORK_MAX)?;
 
         // The length is only for the crate's own hash format.
-        let params = scrypt::Params::new(n.ilog2() as u8, r, p, scrypt::Params::RECOMMENDED_LEN);
+        let params = scrypt::Params::new(n.ilog2() as u8, r, p);
         params.map(Self).map_err(|_| invalid("scrypt's r and p must be positive, and N less than 2^(16 * r)"))
     }
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 
 use super::{
     Mistake,

@@ -2,7 +2,7 @@
 //!
 //! All apps draw from the same few names, so they overwrite their own values, and would overwrite each other's in shared storage.
 
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
 /// The mount path of a declared volume.
 pub const VOLUME_PATH: &str = "/volume";
@@ -37,7 +37,7 @@ impl Storage {
             Self::Volume => format!("files{VOLUME_PATH}/{name}"),
             Self::Files => {
                 let depth = random.random_range(0..=DEPTH_MAX);
-                let dirs: String = DIRECTORIES.choose_multiple(random, depth).flat_map(|dir| [dir, "/"]).collect();
+                let dirs: String = DIRECTORIES.sample(random, depth).flat_map(|dir| [dir, "/"]).collect();
                 format!("files{files_root}/{dirs}{name}")
             }
         }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 use rustix::process::Signal;
 use tempfile::TempDir;
 

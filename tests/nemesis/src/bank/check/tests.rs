@@ -1,6 +1,6 @@
 //! Each test damages a valid history in one way.
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::bank::history::ACCOUNTS;

@@ -178,7 +178,7 @@ pub fn is_generated_for(claim: &ResourceClaim, pod: &PodInfo) -> bool {
 #[cfg(test)]
 mod tests {
     use component_helpers::resources::Requests;
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
     use serde_json::{Value, from_value, json};
 
     use super::*;

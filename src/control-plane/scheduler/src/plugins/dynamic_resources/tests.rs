@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use component_base::entropy::SeededEntropy;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::{Value, from_value, json};
 
 use super::*;

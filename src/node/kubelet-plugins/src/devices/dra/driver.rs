@@ -181,7 +181,7 @@ impl Registration<'_> {
             self.update(|instance| !std::mem::take(&mut instance.health).is_empty());
             if result.is_err_and(|status| status.code() == tonic::Code::Unimplemented) {
                 // The service is optional.
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             backoff.wait().await;
         }

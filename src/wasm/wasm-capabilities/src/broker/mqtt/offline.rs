@@ -26,7 +26,7 @@ impl Recovery<'_> {
     /// Runs during one connection.
     pub async fn cover_outages(&self) -> Infallible {
         let is_shared = self.sessions.group_store.is_some() && self.sessions.ids.fixed.is_none();
-        let Some(own) = self.own.filter(|own| is_shared && own.slot < SLOTS) else { return pending().await };
+        let Some(own) = self.own.filter(|own| is_shared && own.slot < SLOTS) else { pending::<!>().await };
 
         let mut unanswered_since = self.sessions.leases.watch.unanswered_since();
         loop {
