@@ -26,10 +26,10 @@ impl Certificates {
     pub fn new() -> Result<Self, BenchError> {
         let mut params = CertificateParams::new(Vec::new()).map_err(tls_error)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().map_err(tls_error)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(tls_error)?;
         let ca = params.self_signed(&key).map_err(tls_error)?.pem();
         let issuer = Issuer::new(params, key);
-        let key = KeyPair::generate().map_err(tls_error)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(tls_error)?;
         let params = CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]).map_err(tls_error)?;
         let certificate = params.signed_by(&key, &issuer).map_err(tls_error)?.pem();
         Ok(Self { ca, certificate, key: key.serialize_pem() })

@@ -34,11 +34,11 @@ pub async fn measure(
     outside: &Network,
     report: &mut Report,
 ) -> Result<(), BenchError> {
-    let certificate = rcgen::generate_simple_self_signed([NODE_IP.to_string()]);
-    let certificate =
-        certificate.map_err(|error| BenchError::Other(format!("failed to create a certificate: {error}")))?;
-    let chain = certificate.cert.pem();
-    let key = certificate.signing_key.serialize_pem();
+    let failed = |error| BenchError::Other(format!("failed to create a certificate: {error}"));
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+    let certificate = rcgen::CertificateParams::new([NODE_IP.to_string()]).and_then(|params| params.self_signed(&key));
+    let chain = certificate.map_err(failed)?.pem();
+    let key = key.serialize_pem();
     let secret = json!({"metadata": {"name": APP}, "type": "kubernetes.io/tls", "stringData": {"tls.crt": chain, "tls.key": key}});
     cluster.create(&core_path("secrets"), &secret).await?;
     create_ingress(cluster).await?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use jiff::Timestamp;
 use parking_lot::RwLock;
-use rcgen::{KeyPair, PublicKeyData};
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
 use ring::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, UnparsedPublicKey},
@@ -131,7 +131,7 @@ pub enum TokenError {
 /// # Errors
 /// Fails if the system's random number generator does.
 pub fn generate_key() -> Result<String, PkiError> {
-    Ok(KeyPair::generate()?.serialize_pem())
+    Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?.serialize_pem())
 }
 
 /// Returns the `kid` of a signing key.

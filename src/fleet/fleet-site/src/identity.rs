@@ -59,7 +59,8 @@ impl Identity {
 
     /// Adds a certificate with a new key. The hub must have accepted the newest one, if there is one.
     pub fn renew(&mut self) -> Result<(), rcgen::Error> {
-        let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed([NAME.to_owned()])?;
+        let signing_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let cert = rcgen::CertificateParams::new([NAME.to_owned()])?.self_signed(&signing_key)?;
         let pem = cert.pem() + &signing_key.serialize_pem();
         let digest = oci::Digest::of(cert.der()).to_string();
 

@@ -118,7 +118,7 @@ pub fn parse_header_name(name: &str) -> Result<HeaderName, InvalidRoute> {
 /// # Errors
 /// Fails if the value contains a control character.
 pub fn parse_header_value(value: &str) -> Result<HeaderValue, InvalidRoute> {
-    value.parse().map_err(|_| invalid("header value", value))
+    HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid("header value", value))
 }
 
 pub(crate) fn invalid(field: &'static str, value: &str) -> InvalidRoute {

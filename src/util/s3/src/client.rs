@@ -120,7 +120,7 @@ impl Client {
 fn sign<'a, A: S3Action<'a>>(action: &mut A, body: Bytes) -> Result<Request<Bytes>, Error> {
     let mut request = Request::builder().method(A::METHOD.to_str()).uri(action.sign(SIGNATURE_LIFETIME).as_str());
     for (name, value) in action.headers_mut().iter() {
-        request = request.header(name, value);
+        request = request.header(name, value.as_bytes());
     }
 
     // S3 requires the length even of an empty body.

@@ -146,7 +146,9 @@ impl Variables<'_> {
         let headers = self.parse(&variable("HEADERS"), "a list of NAME=VALUE", |list| {
             let mut headers = HeaderMap::new();
             for (name, value) in key_values(list)? {
-                headers.try_append(HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?).ok()?;
+                headers
+                    .try_append(HeaderName::try_from(name).ok()?, HeaderValue::from_bytes(value.as_bytes()).ok()?)
+                    .ok()?;
             }
             Some(headers)
         })?;

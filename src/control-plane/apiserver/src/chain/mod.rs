@@ -82,7 +82,7 @@ async fn serve(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     }
 
     for warning in warnings.take() {
-        if let Ok(value) = HeaderValue::from_str(&format!("299 - {}", quoted(&warning))) {
+        if let Ok(value) = HeaderValue::try_from(format!("299 - {}", quoted(&warning)).into_bytes()) {
             response.headers_mut().append(header::WARNING, value);
         }
     }

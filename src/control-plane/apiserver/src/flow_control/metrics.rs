@@ -75,8 +75,8 @@ impl Collector for FlowCollector {
             for schema in &used {
                 for (_, _, extra, select) in series {
                     let mut labels =
-                        vec![("flow_schema", escape(&schema.name)), ("priority_level", escape(&schema.level.name))];
-                    labels.extend(extra.map(|(key, value)| (key, value.to_owned())));
+                        vec![("flow_schema", schema.name.as_str()), ("priority_level", &schema.level.name)];
+                    labels.extend(extra);
                     select(&schema.stats).encode(family.encode_family(&labels)?)?;
                 }
             }
@@ -85,7 +85,7 @@ impl Collector for FlowCollector {
         let mut limit = |name, help, seats: &dyn Fn(&Level) -> u32| {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             config.levels.iter().try_for_each(|level| {
-                family.encode_family(&[("priority_level", escape(&level.name))])?.encode_gauge(&i64::from(seats(level)))
+                family.encode_family(&[("priority_level", level.name.as_str())])?.encode_gauge(&i64::from(seats(level)))
             })
         };
         limit("nominal_limit_seats", "Seats that a level can always use.", &|level| level.limits.nominal)?;
@@ -100,9 +100,4 @@ impl Collector for FlowCollector {
 
 fn is_used(stats: &FlowStats) -> bool {
     stats.queued.get() > 0 || stats.rejected.iter().chain([&stats.dispatched]).any(|counter| counter.get() > 0)
-}
-
-/// prometheus-client does not escape label values.
-fn escape(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }

@@ -40,7 +40,7 @@ impl RequestLabels {
         let dry_run = if uri.query().is_some_and(|query| query.contains("dryRun=All")) { "All" } else { "" };
 
         let resource = [&*info.group, &info.version, &info.resource, &info.subresource];
-        // prometheus-client does not escape label values.
+        // The client chooses these, and a comma separates the labels.
         let is_plain = |name: &&str| {
             name.len() < 256 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
         };

@@ -17,7 +17,7 @@ use fs_utils::files;
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SubjectPublicKeyInfo,
 };
 use ring::digest::{SHA256, digest};
 use x509_parser::{
@@ -97,7 +97,7 @@ impl ClusterCa {
 
     /// Generates a CA for `purpose`, cross-signed by `previous`. Its name is unique, so that verifiers tell them apart.
     pub(crate) fn generate(purpose: &str, previous: Option<&Self>, now: Timestamp) -> Result<Key, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let suffix: String =
             digest(&SHA256, key.public_key_raw()).as_ref()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
 
@@ -248,7 +248,7 @@ impl ClusterCa {
         now: Timestamp,
     ) -> Result<CertKeyPair, PkiError> {
         set_validity(&mut params, now, LEAF_VALIDITY_DAYS);
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         Ok(CertKeyPair { certificate: self.sign(&params, subject, &key)?, key: key.serialize_pem() })
     }
 

@@ -32,7 +32,10 @@ fn assets_rules() {
 
         HeaderRules::parse(rules, |_, _| {}).apply("host", uri.path(), &mut http::HeaderMap::new());
         if let Some(Redirect::To(_, location)) = Redirects::parse(rules, |_, _| {}).find(&uri) {
-            assert!(!location.starts_with("//") && http::HeaderValue::try_from(&location).is_ok(), "{location}");
+            assert!(
+                !location.starts_with("//") && http::HeaderValue::from_bytes(location.as_bytes()).is_ok(),
+                "{location}"
+            );
         }
         Ok(())
     });

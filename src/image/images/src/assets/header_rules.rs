@@ -70,7 +70,7 @@ impl HeaderRules {
                 added.remove(name);
             }
             for (name, template) in &rule.added {
-                if let Ok(value) = HeaderValue::try_from(placeholders.substitute(template)) {
+                if let Ok(value) = HeaderValue::try_from(placeholders.substitute(template).into_bytes()) {
                     added.append(name, value);
                 }
             }
@@ -97,7 +97,7 @@ impl Rule {
 
         let (name, value) = line.split_once(':').ok_or("a header is `NAME: VALUE` or `! NAME`")?;
         let value = value.trim();
-        HeaderValue::try_from(value).map_err(|_| "the header's value is invalid")?;
+        HeaderValue::from_bytes(value.as_bytes()).map_err(|_| "the header's value is invalid")?;
         self.added.push((header_name(name)?, value.to_owned()));
         Ok(())
     }

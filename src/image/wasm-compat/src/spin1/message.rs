@@ -37,7 +37,7 @@ pub(super) fn header_map(list: Vec<(String, String)>) -> Result<HeaderMap, http:
     for (name, value) in list {
         let name = HeaderName::try_from(name)?;
         if name != CONTENT_LENGTH && !DEFAULT_FORBIDDEN_HEADERS.contains(&name) {
-            headers.try_append(name, HeaderValue::try_from(value)?)?;
+            headers.try_append(name, HeaderValue::from_bytes(value.as_bytes())?)?;
         }
     }
     Ok(headers)

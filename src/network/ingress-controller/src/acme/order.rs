@@ -10,7 +10,7 @@ use instant_acme::{
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, Secret};
 use kube::{Api, ResourceExt, api::PostParams};
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::{
     sync::watch,
     task::JoinError,
@@ -197,7 +197,7 @@ impl Attempt<'_> {
             }
         }
 
-        let private_key = KeyPair::generate()?.serialize_pem();
+        let private_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?.serialize_pem();
         let order = account.new_order(&NewOrder::new(&[Identifier::Dns(self.host.to_owned())])).await?;
         let pending = PendingOrder { url: order.url().to_owned(), private_key, challenge: None };
         self.save_order(&pending).await?;

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, date_time_ymd,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use sha2::{Digest, Sha256};
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
@@ -60,7 +60,7 @@ pub struct Ca {
 impl Ca {
     /// Returns the data of a new CA's Secret.
     pub fn generate(domains: &[String], now: Timestamp) -> Result<SecretData, CaError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let suffix = hex::encode(&Sha256::digest(key.public_key_raw())[..4]);
 
         let mut params = CertificateParams::default();
@@ -133,7 +133,7 @@ impl Ca {
         params.use_authority_key_identifier_extension = true;
         set_validity(&mut params, now, LEAF_VALIDITY_DAYS);
 
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let chain = params.signed_by(&key, &self.issuer)?.pem();
         let certificate = Certificate::from_pem(chain.as_bytes(), key.serialize_pem().as_bytes()).ok();
         certificate.as_ref().and_then(Leaf::of).ok_or(CaError::Damaged)

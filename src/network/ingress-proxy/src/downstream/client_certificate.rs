@@ -83,7 +83,9 @@ impl ClientValidator {
 
         let leaf = chain.first();
         let parsed = leaf.and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok()).map(|(_, parsed)| parsed);
-        let header = |text: Option<String>| text.map(HeaderValue::try_from).transpose().map_err(io::Error::other);
+        let header = |text: Option<String>| {
+            text.map(|text| HeaderValue::try_from(text.into_bytes())).transpose().map_err(io::Error::other)
+        };
         Ok(ClientCertificate {
             settings: self.settings,
             verify: HeaderValue::from_static(verify),

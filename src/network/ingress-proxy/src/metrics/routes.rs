@@ -48,9 +48,7 @@ struct Series {
 impl Observer {
     /// Records nothing unless `owner` is `KIND/NAMESPACE/NAME`. An older controller publishes no owner.
     pub fn new(shared: &Shared, owner: &str) -> Self {
-        // prometheus-client does not escape label values.
-        let is_plain = owner.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"\\".contains(&byte));
-        Self((is_plain && owner.split('/').count() == 3).then(|| shared.metrics.routes.series(owner)))
+        Self((owner.split('/').count() == 3).then(|| shared.metrics.routes.series(owner)))
     }
 
     pub fn owner(&self) -> Option<&str> {
@@ -126,7 +124,7 @@ impl Collector for RouteCollector {
             encoder.encode_descriptor("route_request_duration_seconds", help, None, MetricType::Histogram)?;
         for series in &all {
             let seconds =
-                |millis| if millis == u64::MAX { f64::MAX } else { Duration::from_millis(millis).as_secs_f64() };
+                |millis| if millis == u64::MAX { f64::INFINITY } else { Duration::from_millis(millis).as_secs_f64() };
             let counts = series.buckets.iter().map(|count| count.load(Relaxed));
             let buckets: Vec<_> = BUCKET_MILLIS.into_iter().map(seconds).zip(counts).collect();
             let count = buckets.iter().map(|(_, count)| count).sum();

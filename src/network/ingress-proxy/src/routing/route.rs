@@ -99,7 +99,10 @@ impl Route {
         let response = match self.local.as_deref().ok_or(ProxyError::InvalidBackend)? {
             LocalResponse::Redirect(redirect) => {
                 let location = filters::location(redirect, &self.matcher, origin, uri)?;
-                Response::builder().status(redirect.status_code).header(header::LOCATION, location).body(Bytes::new())
+                Response::builder()
+                    .status(redirect.status_code)
+                    .header(header::LOCATION, location.as_bytes())
+                    .body(Bytes::new())
             }
             LocalResponse::Direct { status, body } => {
                 Response::builder().status(*status).header(header::CONTENT_TYPE, "text/plain").body(body.clone())

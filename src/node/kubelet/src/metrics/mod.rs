@@ -125,7 +125,7 @@ impl KubeletMetrics {
 
     /// Records the exit of a container. `container_type` is `container`, `init_container` or `ephemeral_container`.
     pub fn container_terminated(&self, container_type: &str, exit_code: i32, reason: &str) {
-        // The encoder does not escape label values, and the reason comes from the runtime.
+        // The reason comes from the runtime.
         let reason = reason.chars().filter(char::is_ascii_alphanumeric).collect();
         let labels =
             [("container_type", container_type.to_owned()), ("exit_code", exit_code.to_string()), ("reason", reason)];

@@ -184,8 +184,9 @@ async fn exchange<S>(get: &Get<'_>, stream: S) -> Result<Response, TransportErro
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let request =
-        get.all_headers().fold(Request::get(get.target()), |request, (name, value)| request.header(name, value));
+    let request = get
+        .all_headers()
+        .fold(Request::get(get.target()), |request, (name, value)| request.header(name, value.as_bytes()));
     let response = match http1::send(stream, request.body(Empty::<Bytes>::new())?).await {
         Ok(response) => response,
         Err(error) if error.is_incomplete_message() => return Err(TransportError::Eof),

@@ -9,7 +9,7 @@ use kube::{
     api::{ObjectMeta, PostParams},
     runtime::watcher,
 };
-use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 
 use super::{
     key_pair::{CertificateError, CertifiedKeyPair},
@@ -87,7 +87,7 @@ pub async fn certificate(
     node: &str,
     wanted: &CertificateKind,
 ) -> Result<CertifiedKeyPair, RequestError> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let csr = request(node, wanted, &key)?;
     let api = Api::<CertificateSigningRequest>::all(client);
     let name = api.create(&PostParams::default(), &csr).await?.name_any();

@@ -20,10 +20,8 @@ async fn module_and_component_commands_run() {
         let status = run("err", &["err", "oops"]).await;
         assert_eq!(node.log(&status), ["stderr oops"]);
 
-        // A component's exit status is only success or failure.
-        let code = if guest == "probe-p1" { 3 } else { 1 };
         let status = run("exit", &["exit", "3"]).await;
-        assert_eq!((status.exit_code, status.reason.as_str()), (code, "Error"), "{guest}");
+        assert_eq!((status.exit_code, status.reason.as_str()), (3, "Error"), "{guest}");
         let status = run("trap", &["trap"]).await;
         assert_eq!((status.exit_code, status.reason.as_str()), (134, "Error"), "{guest}");
         assert!(status.message.contains("unreachable"), "{}", status.message);

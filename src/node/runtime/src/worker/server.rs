@@ -302,7 +302,7 @@ async fn probe(container: &Opaque<Arc<Container>>, request: Probe) -> ProbeRespo
         return if container.is_serving() { ProbeOutcome::Completed } else { ProbeOutcome::Refused }.into();
     };
     let headers = request.headers.into_iter();
-    let get = headers.fold(http::Request::get(path), |get, header| get.header(header.name, header.value));
+    let get = headers.fold(http::Request::get(path), |get, header| get.header(header.name, header.value.as_bytes()));
     // The kubelet's own HTTP client reports an invalid path or header.
     let Ok(get) = get.body(()) else { return ProbeOutcome::Unsupported.into() };
 

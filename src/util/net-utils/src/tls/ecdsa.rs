@@ -48,14 +48,8 @@ impl Curve {
                 .verify_prehash(digest, &p256::ecdsa::Signature::from_der(signature)?),
             Self::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?
                 .verify_prehash(digest, &p384::ecdsa::Signature::from_der(signature)?),
-            Self::P521 => {
-                // The crate rejects a digest of less than half the field's size. Leading zeros do not change its value.
-                let mut padded = p521::FieldBytes::default();
-                let start = padded.len() - digest.len();
-                padded[start..].copy_from_slice(digest);
-                p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
-                    .verify_prehash(&padded, &p521::ecdsa::Signature::from_der(signature)?)
-            }
+            Self::P521 => p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
+                .verify_prehash(digest, &p521::ecdsa::Signature::from_der(signature)?),
         }
     }
 }

@@ -172,7 +172,7 @@ fn static_response(status: u16, headers: &[(String, String)], body: &str) -> Res
 /// Replaces existing values, so that a client cannot forge the `spin-*` headers.
 fn set_headers(map: &mut http::HeaderMap, headers: &[(String, String)]) {
     for (name, value) in headers {
-        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {
             // This fails only if a client has filled the map with 24,576 names.
             let _ = map.try_insert(name, value);
         }

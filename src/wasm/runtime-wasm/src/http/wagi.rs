@@ -147,7 +147,7 @@ fn parse_response(output: &bytes::Bytes) -> Result<Response, &'static str> {
             status = Some(value.split_whitespace().next().and_then(|code| code.parse().ok()).ok_or(INVALID)?);
         } else {
             let name = HeaderName::try_from(name);
-            let value = HeaderValue::try_from(value.trim());
+            let value = HeaderValue::from_bytes(value.trim().as_bytes());
             response
                 .headers_mut()
                 .try_append(name.map_err(|_| INVALID)?, value.map_err(|_| INVALID)?)

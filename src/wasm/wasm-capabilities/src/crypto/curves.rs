@@ -90,9 +90,9 @@ pub(super) fn sign(scheme: Scheme, key: &CurveKey, message: &[u8]) -> Result<Vec
     let secret = key.secret.as_deref().ok_or_else(Error::not_private)?;
     by_curve!(key.curve,
         nist => {
-            let digest = prehash(scheme, message, size_of::<nist::FieldBytes>())?;
+            let digest = prehash(scheme, message)?;
             let key = nist::ecdsa::SigningKey::from_slice(secret).map_err(|_| invalid_secret())?;
-            let signature: nist::ecdsa::Signature = key.sign_prehash(&digest).map_err(|_| invalid_secret())?;
+            let signature: nist::ecdsa::Signature = key.sign_prehash(digest.as_ref()).map_err(|_| invalid_secret())?;
             Ok(signature.to_bytes().to_vec())
         },
         Ed25519 => {
@@ -105,10 +105,10 @@ pub(super) fn sign(scheme: Scheme, key: &CurveKey, message: &[u8]) -> Result<Vec
 pub(super) fn verify(scheme: Scheme, key: &CurveKey, message: &[u8], signature: &[u8]) -> Result<bool, Error> {
     by_curve!(key.curve,
         nist => {
-            let digest = prehash(scheme, message, size_of::<nist::FieldBytes>())?;
+            let digest = prehash(scheme, message)?;
             let key = nist::ecdsa::VerifyingKey::from_sec1_bytes(&key.point).map_err(|_| invalid_point())?;
             let signature = nist::ecdsa::Signature::from_slice(signature);
-            Ok(signature.and_then(|signature| key.verify_prehash(&digest, &signature)).is_ok())
+            Ok(signature.and_then(|signature| key.verify_prehash(digest.as_ref(), &signature)).is_ok())
         },
         Ed25519 => {
             require_ed25519(scheme)?;
@@ -117,8 +117,8 @@ pub(super) fn verify(scheme: Scheme, key: &CurveKey, message: &[u8], signature: 
     )
 }
 
-/// Hashes a message for ECDSA. The crates reject a digest of less than half the field's size, so a short one gets leading zeros.
-fn prehash(scheme: Scheme, message: &[u8], field_bytes: usize) -> Result<Vec<u8>, Error> {
+/// Hashes a message for ECDSA.
+fn prehash(scheme: Scheme, message: &[u8]) -> Result<digest::Digest, Error> {
     let algorithm = match scheme {
         Scheme::Ecdsa(Hash::Sha1) => &digest::SHA1_FOR_LEGACY_USE_ONLY,
         Scheme::Ecdsa(Hash::Sha256) => &digest::SHA256,
@@ -126,10 +126,7 @@ fn prehash(scheme: Scheme, message: &[u8], field_bytes: usize) -> Result<Vec<u8>
         Scheme::Ecdsa(Hash::Sha512) => &digest::SHA512,
         _ => return Err(Error::wrong_scheme()),
     };
-
-    let mut padded = vec![0; field_bytes.saturating_sub(algorithm.output_len())];
-    padded.extend_from_slice(digest::digest(algorithm, message).as_ref());
-    Ok(padded)
+    Ok(digest::digest(algorithm, message))
 }
 
 fn require_ed25519(scheme: Scheme) -> Result<(), Error> {

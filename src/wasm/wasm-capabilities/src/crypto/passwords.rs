@@ -56,9 +56,10 @@ impl Scrypt {
         check_limit("scrypt's r * p", blocks, SCRYPT_BLOCKS_MAX)?;
         check_limit("scrypt's N * r * p", n.saturating_mul(blocks), SCRYPT_WORK_MAX)?;
 
-        // The length is only for the crate's own hash format.
-        let params = scrypt::Params::new(n.ilog2() as u8, r, p);
-        params.map(Self).map_err(|_| invalid("scrypt's r and p must be positive, and N less than 2^(16 * r)"))
+        // Node.js enforces this bound of RFC 7914, and the crate does not.
+        let is_bounded = u64::from(n.ilog2()) < 16 * u64::from(r);
+        let params = scrypt::Params::new(n.ilog2() as u8, r, p).ok().filter(|_| is_bounded);
+        params.map(Self).ok_or_else(|| invalid("scrypt's r and p must be positive, and N less than 2^(16 * r)"))
     }
 
     /// Returns the memory that [`Self::derive`] allocates.

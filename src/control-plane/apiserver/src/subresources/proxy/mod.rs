@@ -103,7 +103,8 @@ pub async fn proxy(
 
     let path = format!("/{}", path.strip_prefix('/').unwrap_or(&path));
     let uri = Uri::from(PathAndQuery::try_from(format!("{path}{query}")).map_err(invalid_path)?);
-    request.headers_mut().insert(FORWARDED_URI, format!("{prefix}{path}").parse().map_err(invalid_path)?);
+    let forwarded_uri = HeaderValue::try_from(format!("{prefix}{path}").into_bytes()).map_err(invalid_path)?;
+    request.headers_mut().insert(FORWARDED_URI, forwarded_uri);
     let (response, authority) = match &destination {
         Destination::Kubelet(location) => {
             let response = forward(request, uri, |outgoing| core.kubelets.send(location, outgoing)).await?;
@@ -133,7 +134,9 @@ async fn admit(core: &Core, context: &Context, resource: &Resource, path: &str) 
 fn redirect(location: &str) -> HandlerResult {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
-    response.headers_mut().insert(header::LOCATION, HeaderValue::try_from(location).map_err(invalid_path)?);
+    response
+        .headers_mut()
+        .insert(header::LOCATION, HeaderValue::from_bytes(location.as_bytes()).map_err(invalid_path)?);
     Ok(response)
 }
 

@@ -149,7 +149,7 @@ fn describe(headers: &mut HeaderMap, file: &File, coding: Option<&'static str>) 
 
 /// All values come from a validated index or URI.
 fn insert(headers: &mut HeaderMap, name: HeaderName, value: String) {
-    if let Ok(value) = HeaderValue::try_from(value) {
+    if let Ok(value) = HeaderValue::try_from(value.into_bytes()) {
         headers.insert(name, value);
     }
 }
