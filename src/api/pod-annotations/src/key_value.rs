@@ -6,9 +6,10 @@ use std::fmt;
 pub const NODE_ANNOTATION: &str = "coracle.dev/app-key-value";
 /// The store that the empty name refers to. wasmCloud's guests open `""`, and Spin's open `"default"`.
 pub const DEFAULT_STORE: &str = "default";
-/// The annotation of a SpinApp or a Deployment with the value of [`KEY_VALUE`](crate::KEY_VALUE) that applies because its owner
-/// has set none.
+/// The annotation of a SpinApp with the value of [`KEY_VALUE`](crate::KEY_VALUE) that applies because its owner has set none.
 pub const DEFAULT_ANNOTATION: &str = "coracle.dev/key-value-default";
+/// The label of a generated Deployment whose owner has not selected its stores. An annotation would change its generation.
+pub const DEFAULT_LABEL: &str = DEFAULT_ANNOTATION;
 
 /// A value for the cluster backend. It selects the stores that belong to an app; the others belong to the namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use pod_annotations::{
     KEY_VALUE, SQLITE,
-    key_value::{DEFAULT_ANNOTATION, Scope},
+    key_value::{DEFAULT_LABEL, Scope},
     sqlite::{CLUSTER, is_replicated},
 };
 use rollout::{
@@ -62,8 +62,9 @@ impl Build {
         }
 
         let mut objects = self.options.workload(self.kind, target, image, secret, &defaults, existing).objects;
-        if self.has_default_stores() {
-            mark_default_stores(&mut objects, &target.name);
+        let deployment = objects.iter_mut().find(|object| object["kind"] == "Deployment");
+        if let Some(deployment) = deployment.filter(|_| self.has_default_stores()) {
+            deployment["metadata"]["labels"][DEFAULT_LABEL] = "true".into();
         }
         objects
     }
@@ -103,9 +104,6 @@ impl Build {
         });
         let existing = Existing { has_secrets, replicas, is_unchecked };
         let mut workload = options.workload(self.kind, target, image, &secret, &defaults, &existing);
-        if scope.as_deref().and_then(Scope::parse) == Some(Scope::Private(&app.name)) {
-            mark_default_stores(&mut workload.objects, &app.name);
-        }
 
         let deployment = workload.objects.iter_mut().find(|object| object["kind"] == "Deployment");
         let Some((old, deployment)) = spec.zip(deployment) else { return Ok(workload) };
@@ -143,12 +141,6 @@ impl Build {
         let mut names = local_secrets::names(&self.filter)?;
         names.retain(|name| self.options.base_env.iter().chain(&self.options.env).all(|(set, _)| set != name));
         if names.is_empty() { Ok(()) } else { Err(Error::LocalSecrets(names)) }
-    }
-}
-
-fn mark_default_stores(objects: &mut [Value], app: &str) {
-    if let Some(deployment) = objects.iter_mut().find(|object| object["kind"] == "Deployment") {
-        deployment["metadata"]["annotations"][DEFAULT_ANNOTATION] = Scope::Private(app).to_string().into();
     }
 }
 

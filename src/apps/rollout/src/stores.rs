@@ -6,7 +6,7 @@ use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
 use kube::api::{Patch, PatchParams};
 use pod_annotations::{
     KEY_VALUE,
-    key_value::{DEFAULT_ANNOTATION, Scope},
+    key_value::{DEFAULT_LABEL, Scope},
 };
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ pub async fn select(app: &AppClient, deployed: Option<&Value>) -> kube::Result<O
 /// # Errors
 /// Fails if a request fails.
 pub async fn select_in_manifest(app: &AppClient, manifest: &mut Value) -> kube::Result<()> {
-    if manifest["metadata"]["annotations"][DEFAULT_ANNOTATION].is_null() {
+    if manifest["metadata"]["labels"][DEFAULT_LABEL].is_null() {
         return Ok(());
     }
     let Some(Value::Object(annotations)) = manifest.pointer_mut("/spec/template/metadata/annotations") else {

@@ -4,7 +4,7 @@
 use apimachinery::status::Status;
 use pod_annotations::{
     KEY_VALUE,
-    key_value::{DEFAULT_ANNOTATION, Scope},
+    key_value::{DEFAULT_LABEL, Scope},
 };
 use serde_json::Value;
 
@@ -17,13 +17,16 @@ const LINUX_LABEL: &str = "coracle.dev/linux";
 pub fn validate(request: &Request<'_>) -> Result<(), Status> {
     let Some((old, new)) = request.old.zip(request.object.as_deref()) else { return Ok(()) };
     let is_linux = old["spec"]["template"]["metadata"]["labels"][LINUX_LABEL].is_string();
-    if request.group != "apps" || request.resource != "deployments" || is_linux || default(old).is_some() {
+    if request.group != "apps" || request.resource != "deployments" || is_linux || has_default(old) {
         return Ok(());
     }
-    let Some(selected) = default(new).filter(|default| value(new) == Some(default)) else { return Ok(()) };
+    let selected = Scope::Private(request.name);
+    if !has_default(new) || value(new).and_then(Scope::parse) != Some(selected) {
+        return Ok(());
+    }
 
     match value(old).map_or(Some(Scope::Namespace), Scope::parse) {
-        Some(current) if Some(current) != Scope::parse(selected) => Err(request.forbidden(&format!(
+        Some(current) if current != selected => Err(request.forbidden(&format!(
             "the app would leave its key-value data behind; to keep it, generate the manifests with the annotation \
              {KEY_VALUE}={current}, or for new stores with {KEY_VALUE}={selected}"
         ))),
@@ -31,8 +34,8 @@ pub fn validate(request: &Request<'_>) -> Result<(), Status> {
     }
 }
 
-fn default(deployment: &Value) -> Option<&str> {
-    deployment["metadata"]["annotations"][DEFAULT_ANNOTATION].as_str()
+fn has_default(deployment: &Value) -> bool {
+    deployment["metadata"]["labels"][DEFAULT_LABEL].is_string()
 }
 
 fn value(deployment: &Value) -> Option<&str> {

@@ -1,4 +1,4 @@
-//! Escaping for request URLs. `kube::core::Request` does none, and the name of a Role may contain `?`, `#` or spaces.
+//! Escaping for the request URLs that kube does not build.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 

@@ -24,7 +24,7 @@ use self::{
 };
 use crate::{
     framework::{
-        Context, Outcome, Queue, Recorder, Severity, SyncError, escape, ignore_not_found, is_conflict, is_not_found,
+        Context, Outcome, Queue, Recorder, Severity, SyncError, ignore_not_found, is_conflict, is_not_found,
         spawn_workers,
     },
     inventory::{Inventory, InventoryEvent, Meta, Owner, PartialObject, Resource},
@@ -228,7 +228,7 @@ impl Collector {
     }
 
     async fn get(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Meta>, SyncError> {
-        let request = Request::new(resource.path(namespace)).get_metadata(&escape(name), &Default::default());
+        let request = Request::new(resource.path(namespace)).get_metadata(name, &Default::default());
         match api_client::request::<PartialObject>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
             Ok(object) => Ok(Some(object.metadata)),
             Err(error) if is_not_found(&error) => Ok(None),
@@ -238,7 +238,7 @@ impl Collector {
 
     async fn patch(&self, node: &Node, patch: &Value) -> Result<(), SyncError> {
         let request = Request::new(node.resource.path(&node.namespace));
-        let request = request.patch_metadata(&escape(&node.name), &PatchParams::default(), &Patch::Merge(patch));
+        let request = request.patch_metadata(&node.name, &PatchParams::default(), &Patch::Merge(patch));
         Ok(ignore_not_found(
             api_client::request::<PartialObject>(&self.client, request.map_err(kube::Error::BuildRequest)?).await,
         )?)
@@ -276,8 +276,7 @@ impl Collector {
         field: &str,
         change: impl Fn(&mut Vec<Value>),
     ) -> Result<(), SyncError> {
-        let request =
-            Request::new(node.resource.path(&node.namespace)).get_metadata(&escape(&node.name), &Default::default());
+        let request = Request::new(node.resource.path(&node.namespace)).get_metadata(&node.name, &Default::default());
         let object: Value = match self.client.request(request.map_err(kube::Error::BuildRequest)?).await {
             Err(error) if is_not_found(&error) => return Ok(()),
             response => response?,
@@ -300,7 +299,7 @@ impl Collector {
             Preconditions { uid: Some(latest.uid.clone()), resource_version: Some(latest.resource_version.clone()) };
         let params =
             DeleteParams { propagation_policy: Some(policy), ..DeleteParams::default() }.preconditions(preconditions);
-        let request = Request::new(node.resource.path(&node.namespace)).delete(&escape(&node.name), &params);
+        let request = Request::new(node.resource.path(&node.namespace)).delete(&node.name, &params);
         match self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await {
             Err(error) if is_not_found(&error) => Ok(()),
             // The object has changed, so retry with its new state.

@@ -10,10 +10,7 @@ use kube::{
 };
 use serde::Deserialize;
 
-use crate::{
-    framework::{escape, ignore_not_found},
-    inventory::PartialObject,
-};
+use crate::{framework::ignore_not_found, inventory::PartialObject};
 
 const PAGE_SIZE: u32 = 500;
 /// Concurrent deletions share a sync of the store.
@@ -51,7 +48,7 @@ pub async fn delete_all(client: &Client, collection: &Request) -> kube::Result<C
 }
 
 async fn delete(client: &Client, collection: &Request, name: String) -> kube::Result<()> {
-    let request = collection.delete(&escape(&name), &DeleteParams::background()).map_err(kube::Error::BuildRequest)?;
+    let request = collection.delete(&name, &DeleteParams::background()).map_err(kube::Error::BuildRequest)?;
     ignore_not_found(client.request_text(request).await)
 }
 

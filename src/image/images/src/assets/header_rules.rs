@@ -144,6 +144,16 @@ https://:branch.example.com/private/:name
     }
 
     #[test]
+    fn value_may_have_non_ascii_text() {
+        let rules = HeaderRules::parse("/*\n  X-Author: Zoë", |line, fault| panic!("line {line}: {fault}"));
+        let mut headers = HeaderMap::new();
+
+        rules.apply("host", "/", &mut headers);
+
+        assert_eq!(headers["x-author"].as_bytes(), "Zoë".as_bytes());
+    }
+
+    #[test]
     fn all_matching_rules_apply_in_order() {
         let rules = HeaderRules::parse(RULES, |line, fault| panic!("line {line}: {fault}"));
 
