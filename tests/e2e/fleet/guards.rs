@@ -79,8 +79,10 @@ fn version_takes_neither_the_host_nor_the_app_of_another_project() {
     site.kubectl(&["delete", "ingress/blog"]);
     deploy(&hub, 0, &own, &[]);
     let other = project();
-    let stderr = deploy(&hub, 1, &other, &[]);
-    assert!(stderr.contains("error: the app shop belongs to another project"), "{stderr}");
+    for name in ["--name=shop", "--name=store"] {
+        let stderr = deploy(&hub, 1, &other, &[name]);
+        assert!(stderr.contains("error: the app shop belongs to another project"), "{stderr}");
+    }
 
     // The publisher compares only with the tag that it moves.
     hub.coracle(0, &["deploy", text(other.path()), "--channel=canary"]);

@@ -30,7 +30,8 @@ pub async fn publish(run: &Run, channel: &str, options: &PublishOptions) -> Resu
     let owner = pipeline.owner().await;
     if let Some(owner) = owner.as_ref().filter(|_| !run.yes) {
         let current = publisher.current_objects().await?;
-        for (app, recorded) in current.iter().filter_map(Owner::from_record).filter(|(app, _)| app == name) {
+        // The new version replaces all of them, also an app that its project has renamed.
+        for (app, recorded) in current.iter().filter_map(Owner::from_record) {
             owner.check(app, Some(recorded))?;
         }
     }
