@@ -80,23 +80,25 @@ impl Rotation {
         Arc::new(Self { pki, store, peers })
     }
 
-    /// Adopts a newer keyring from any peer, as after a restore from a backup or a join during a rotation.
-    pub fn catch_up(self: Arc<Self>) -> BoxFuture<'static, ()> {
+    /// Adopts a newer keyring from any peer, as after a restore from a backup or a join during a rotation. Returns whether
+    /// any peer has responded.
+    pub fn catch_up(self: Arc<Self>) -> BoxFuture<'static, bool> {
         self.adopt_newest().boxed()
     }
 
-    async fn adopt_newest(self: Arc<Self>) {
+    async fn adopt_newest(self: Arc<Self>) -> bool {
         let members = self.store.members();
         let (own, peers): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.id == self.store.id());
         let states = self.states(&peers).await.into_iter().flatten();
-        let newest = states.map(|state| state.keyring).max_by_key(Keyring::version);
+        let Some(newest) = states.map(|state| state.keyring).max_by_key(Keyring::version) else { return false };
 
-        if let Some(newer) = newest.filter(|newest| newest.version() > self.pki.keyring().version())
+        if newest.version() > self.pki.keyring().version()
             && let Some(own) = own.first()
-            && let Err(error) = self.exchange(own, Some(&newer)).await
+            && let Err(error) = self.exchange(own, Some(&newest)).await
         {
             tracing::error!(%error, "failed to install the cluster's current keys");
         }
+        true
     }
 
     pub(crate) async fn states(&self, members: &[Member]) -> Vec<Result<ServerState, ExchangeError>> {

@@ -120,7 +120,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     let key_peers = peers.connector(ENCRYPTION_ALPN);
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
     let rotation = Rotation::new(pki.clone(), store.clone(), peers.connector(KEYRING_ALPN));
-    recover_keyring(&dirs, &pki, &store, rotation.clone()).await?;
+    recover_keyring(&dirs, &identity, &pki, &store, rotation.clone()).await?;
     let tunnels = Arc::new(Tunnels::with_peers(peers.tunnel_dialer(identity.id)));
 
     let metrics = Metrics::new();
@@ -190,7 +190,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     }
 
     startup.wait_for_leader().await;
-    startup.tasks.spawn("keyring", startup.rotation.clone().catch_up());
+    startup.tasks.spawn("keyring", startup.rotation.clone().catch_up().map(drop));
     startup.start_encryption().await?;
     startup.migrate_objects().await;
     let snapshots = startup.snapshot_source(network, registry.clone(), pending_api.clone());

@@ -122,6 +122,7 @@ fn check_keys(dirs: &Directories, identity: &Identity) -> Result<(), RebuildErro
 /// the front proxy. That is correct only if the cluster has never published a later version.
 pub(super) async fn recover_keyring(
     dirs: &Directories,
+    identity: &Identity,
     pki: &Pki,
     store: &RaftStore,
     rotation: Arc<Rotation>,
@@ -129,21 +130,29 @@ pub(super) async fn recover_keyring(
     if pki.keyring().version() > 0 {
         return Ok(());
     }
+
     let info = cluster_info::read_local(store.keyspace())?;
-    if info.get(cluster_info::KEYRING_VERSION_KEY).is_none_or(|version| version == "0") {
-        // A server must start on a full disk. The next start imports the same keys.
-        if let Err(error) = pki.save_if_missing() {
-            tracing::warn!(%error, "failed to save the keyring");
+    let has_later_version = info.get(cluster_info::KEYRING_VERSION_KEY).is_some_and(|version| version != "0");
+    // A crash soon after a join loses the applied entries, which the server applies again only once it has a leader.
+    let is_unknown = info.is_empty() && !identity.bootstrapped;
+    if has_later_version || is_unknown {
+        let path = dirs.pki.join(KEYRING_FILE);
+        let has_peer_responded = rotation.catch_up().await;
+        if pki.keyring().version() > 0 {
+            repairs::record(&path, "it and its spare copy are missing", "copied it from another server");
+            return Ok(());
         }
-        return Ok(());
+
+        let is_missing = !path.exists();
+        if has_later_version || (is_missing && !has_peer_responded) {
+            return Err(RebuildError::Keyring(path).into());
+        }
     }
 
-    let path = dirs.pki.join(KEYRING_FILE);
-    rotation.catch_up().await;
-    if pki.keyring().version() == 0 {
-        return Err(RebuildError::Keyring(path).into());
+    // A server must start on a full disk. The next start imports the same keys.
+    if let Err(error) = pki.save_if_missing() {
+        tracing::warn!(%error, "failed to save the keyring");
     }
-    repairs::record(&path, "it and its spare copy are missing", "copied it from another server");
     Ok(())
 }
 
