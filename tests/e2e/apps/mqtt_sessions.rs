@@ -339,13 +339,22 @@ fn has_logged(dir: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn broker_that_gives_less_than_requested_is_reported() {
+fn broker_that_may_lack_shared_subscriptions_is_reported() {
+    let site = Site::start();
+    let nats = NatsServer::start();
+    let url = format!("mqtt://app:secret@127.0.0.1:{}", nats.mqtt_port);
+
+    roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&url, "$share/app/in")));
+    site.cluster.wait_for_events(&["does not define shared subscriptions"]);
+}
+
+#[test]
+fn broker_that_would_lose_messages_keeps_the_pod_unready() {
     let site = Site::start();
     let limited = MqttBroker::start_with_listener("max_qos 0");
-    let nats = NatsServer::start();
+    let url = format!("mqtt://app:secret@127.0.0.1:{}", limited.tls_port);
 
-    for (name, port, filter) in [("qos", limited.tls_port, "in"), ("share", nats.mqtt_port, "$share/app/in")] {
-        roll_out(&site.cluster, &site.handler(name, 1, &mqtt(&format!("mqtt://app:secret@127.0.0.1:{port}"), filter)));
-    }
-    site.cluster.wait_for_events(&["it granted QoS 0 instead of 1", "does not define shared subscriptions"]);
+    site.cluster.apply(&site.handler("app", 1, &mqtt(&url, "in")).to_string());
+    site.cluster.wait_for_events(&["it grants only QoS 0"]);
+    wait_for_pods(&site.cluster, 1, 0);
 }

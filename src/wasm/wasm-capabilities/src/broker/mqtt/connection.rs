@@ -114,9 +114,13 @@ impl<'a> Connection<'a> {
             }
 
             let granted = self.subscribe_to(filter, qos).await?;
+            if granted == 0 && qos > 0 {
+                let reason =
+                    "it grants only QoS 0, which loses messages; to accept that, set the trigger's qos to 0".to_owned();
+                return Err(BrokerError::Rejected { operation: "the requested QoS", reason });
+            }
             if granted < qos {
-                let effect = if granted == 0 { "lost" } else { "repeated" };
-                limits.push(format!("it granted QoS {granted} instead of {qos}, so messages can be {effect}"));
+                limits.push(format!("it granted QoS {granted} instead of {qos}, so messages can be repeated"));
             }
             if filter.is_shared() && self.version == Version::V311 {
                 let advice = "if no messages arrive, remove the prefix $share/GROUP/";
