@@ -110,6 +110,10 @@ fn schema_file_runs_before_traffic_and_neither_a_failure_nor_an_import_loses_dat
 
     let (_, stderr) = sql(&["delete", "app", "--yes"]);
     assert!(stderr.contains("schema file runs again"), "{stderr}");
+    sql(&["app", rows]);
+    let (_, stderr) = deploy(1, reset, "VERSION=4");
+    assert!(stderr.contains("line 1 would delete the rows of table \"t\""), "{stderr}");
+    assert_eq!(get(address, COUNT), "3");
 }
 
 #[test]

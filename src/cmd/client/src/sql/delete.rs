@@ -37,9 +37,7 @@ pub(super) async fn run(catalog: &Catalog, name: String, is_confirmed: bool) -> 
     }
 
     if had_schema_file {
-        print_hint(
-            "warning: the app's schema file runs again when its next Pod starts; restart the app before you load or import data",
-        );
+        print_hint("warning: the app has no tables until it restarts, and its schema file runs again");
     }
     if let Some(dependents) = dependents {
         let namespace = catalog.namespace();

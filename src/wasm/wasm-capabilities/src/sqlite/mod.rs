@@ -157,6 +157,11 @@ pub(crate) enum Error {
     Statement { line: usize, source: Box<Error> },
     #[error("{0} (a changed schema file runs again from its first line)")]
     Rerun(Box<Error>),
+    #[error(
+        "line {line} would delete the rows of table {table:?}; remove it and use CREATE TABLE IF NOT EXISTS, or delete the \
+         rows first with `coracle sql`"
+    )]
+    Reset { line: usize, table: String },
     #[error(transparent)]
     Migration(#[from] MigrationError),
     #[error(

@@ -7,6 +7,7 @@ mod copies;
 mod migrate;
 #[cfg(test)]
 pub(super) mod migrate_tests;
+mod reset;
 mod script;
 #[cfg(test)]
 pub(super) mod tests;
@@ -158,6 +159,7 @@ impl SchemaFile {
             return Ok(());
         }
 
+        reset::check(connection, &script.statements).await?;
         match connection.run_script(script.statements).await {
             Err(error) if !earlier.is_empty() && !error.is_transient() => return Err(Error::Rerun(Box::new(error))),
             result => result?,

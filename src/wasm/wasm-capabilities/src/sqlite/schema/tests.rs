@@ -136,6 +136,28 @@ async fn file_is_applied_once_for_each_content() {
 }
 
 #[tokio::test]
+async fn file_that_would_reset_a_table_with_rows_is_rejected() {
+    for name in ["orders", "ORDERS", "main.orders", "\"orders\"", "[orders]"] {
+        let mut container = deploy(&[TABLES, ROWS]).await;
+        container.scratch_dir.push("next");
+        write_schema(&container, format!("-- Reset\nDROP TABLE IF EXISTS {name};\nCREATE TABLE {name} (id);"));
+
+        let error = open_error(&configure(&container), "default").await.to_string();
+        assert!(error.contains("line 2 would delete the rows of table \"orders\""), "{name}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn file_may_reset_an_empty_table_and_rebuild_or_remove_any() {
+    assert_same_as_sqlite3(&[TABLES, &format!("DROP TABLE IF EXISTS orders; DROP TABLE IF EXISTS users; {TABLES}")])
+        .await;
+
+    let rebuild = "CREATE TABLE old AS SELECT * FROM users; DROP TABLE IF EXISTS users; CREATE TABLE users (id, name);
+        INSERT INTO users SELECT * FROM old";
+    assert_same_as_sqlite3(&[TABLES, ROWS, rebuild, "DROP TABLE IF EXISTS old"]).await;
+}
+
+#[tokio::test]
 async fn file_with_a_nul_is_rejected() {
     let container = with_schema("CREATE TABLE t (x);\nDELETE FROM t\0 WHERE false");
     let error = open_error(&configure(&container), "default").await.to_string();
