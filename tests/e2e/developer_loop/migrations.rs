@@ -192,8 +192,11 @@ fn record_follows_an_export_an_import_and_a_deletion() {
     assert_eq!(app.count("default", "runs"), 2);
 
     rusqlite::Connection::open(app.dir.path().join("plain.db")).unwrap().execute_batch(TABLES).unwrap();
-    let (_, stderr) = app.coracle(0, &["sql", "import", "app", "plain.db", "--yes"]);
-    assert!(stderr.contains("up to 2_second count as applied"), "{stderr}");
+    let (_, stderr) = app.coracle(1, &["sql", "import", "app", "plain.db", "--yes"]);
+    assert!(stderr.contains("pass --migrated-to") && stderr.contains("none, 1_tables, 2_second"), "{stderr}");
+    let (_, stderr) = app.coracle(0, &["sql", "import", "app", "plain.db", "--yes", "--migrated-to=1_tables"]);
+    assert!(stderr.contains("Applied the migrations 2_second"), "{stderr}");
+    app.coracle(0, &["sql", "import", "app", "plain.db", "--yes", "--migrated-to=2_second"]);
     assert_eq!(app.statuses(), json!(["applied", "applied"]));
     assert!(app.coracle(1, &["migrations", "restore", "--yes"]).1.contains("has no copy"));
 

@@ -40,7 +40,9 @@ pub async fn restore_file(catalog: &Catalog, name: &str, path: &Path, may_replac
         Err(error) => return Err(error.into()),
     };
 
-    let size = import_file(&catalog.open(name), name, path, may_replace, saved.as_ref()).await?;
+    // A snapshot's database lacks a record only if no migration had run on it.
+    let migrated_to = Some(migration_record::NO_MIGRATION);
+    let size = import_file(&catalog.open(name), name, path, may_replace, migrated_to, saved.as_ref()).await?;
     if saved.is_some() {
         replaced::print_location(catalog, &copy);
     }
@@ -54,6 +56,7 @@ pub(super) async fn import_file(
     name: &str,
     path: &Path,
     may_replace: bool,
+    migrated_to: Option<&str>,
     saved: Option<&Arc<Database>>,
 ) -> Result<u64, ClientError> {
     let dir = crate::export_file::temp_dir();
@@ -72,7 +75,7 @@ pub(super) async fn import_file(
             return Err(SqlError::NotConfirmed { action: "replace", name: name.to_owned() });
         }
         schema_record::carry_over(lock.snapshot(), copy.path())?;
-        migration_record::carry_over(lock.snapshot(), copy.path())?;
+        migration_record::carry_over(lock.snapshot(), copy.path(), migrated_to)?;
 
         // This unlinks the file, so that not even SIGKILL leaves it behind.
         let copy = copy.into_file();

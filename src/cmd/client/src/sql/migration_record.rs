@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-use cli_base::output::print_hint;
-use component_base::errors::printable;
 use rollout::{database::DatabaseError, migrations::record};
 use rusqlite::OpenFlags;
 use sqlite_client::{
@@ -13,10 +11,14 @@ use sqlite_client::{
 
 use super::{SqlError, import::open};
 
+/// The value of `--migrated-to` for data on which no migration has run.
+pub const NO_MIGRATION: &str = "none";
+
 /// Prepares the database file `path` for replacing `replaced`.
 ///
-/// A file with a record keeps it. Any other gets that of `replaced`, or else every migration would run on its data.
-pub(super) fn carry_over(replaced: &Snapshot, path: &Path) -> Result<(), SqlError> {
+/// A file with a record keeps it. Any other gets that of `replaced` up to `migrated_to`, which only the user knows: a migration that
+/// runs again can delete data, and one that is skipped can leave it wrong.
+pub(super) fn carry_over(replaced: &Snapshot, path: &Path, migrated_to: Option<&str>) -> Result<(), SqlError> {
     let mut applied = match record::read(replaced) {
         // A corrupt database must stay replaceable.
         Err(DatabaseError::Sqlite(_)) => Vec::new(),
@@ -34,15 +36,16 @@ pub(super) fn carry_over(replaced: &Snapshot, path: &Path) -> Result<(), SqlErro
     if imported.iter().any(|record| !record.copy.is_empty()) {
         file.execute(migrations::CLEAR_COPY, [])?;
     }
-    let Some(last) = applied.last() else { return Ok(()) };
+    if !imported.is_empty() || migrated_to == Some(NO_MIGRATION) || (applied.is_empty() && migrated_to.is_none()) {
+        return Ok(());
+    }
 
-    if imported.is_empty() {
-        file.execute(migrations::CREATE, [])?;
-        for record in &applied {
-            file.execute(migrations::INSERT, [record.name.as_str(), record.checksum.as_str(), "", ""])?;
-        }
-        let last = printable(&last.name);
-        print_hint(&format!("warning: the file records no migrations, so those up to {last} count as applied to it"));
+    let Some(last) = applied.iter().position(|record| Some(record.name.as_str()) == migrated_to) else {
+        return Err(SqlError::UnknownMigrations(applied.into_iter().map(|record| record.name).collect()));
+    };
+    file.execute(migrations::CREATE, [])?;
+    for record in &applied[..=last] {
+        file.execute(migrations::INSERT, [record.name.as_str(), record.checksum.as_str(), "", ""])?;
     }
     Ok(())
 }

@@ -82,6 +82,9 @@ enum Operation {
         app: App,
         /// Any SQLite database, also in WAL mode or in use
         file: PathBuf,
+        /// The last of the app's applied migrations that the file has too, or none. Required if the file records no migrations
+        #[arg(long, value_name = "MIGRATION")]
+        migrated_to: Option<String>,
         /// Replace an existing database without confirmation
         #[arg(short, long)]
         yes: bool,
@@ -152,6 +155,12 @@ pub enum SqlError {
         "failed to keep a copy of the database: {0}; to restore without one, run `coracle sql export` and `delete` first"
     )]
     NotSaved(Box<SqlError>),
+    /// The names are those of the replaced database's migrations.
+    #[error(
+        "the file records no migrations; pass --migrated-to with the last one that its data has, so that only later ones run: {}",
+        printable(&[&[migration_record::NO_MIGRATION.to_owned()], &.0[..]].concat().join(", "))
+    )]
+    UnknownMigrations(Vec<String>),
     #[error("the file is empty; to remove a database, run `coracle sql delete`")]
     EmptyFile,
     #[error("the database has {}, and the limit is {}", HumanBytes(*.0), HumanBytes(DATABASE_BYTES_MAX))]
@@ -288,10 +297,13 @@ impl Sql {
                 let size = interruptible(export::run(&catalog.open(&name), file)).await?;
                 print_hint(&format!("exported {} from database {name}", HumanBytes(size)));
             }
-            Some(Operation::Import { file, yes, timeout, .. }) => {
+            Some(Operation::Import { file, migrated_to, yes, timeout, .. }) => {
                 let may_replace = *yes || confirm_replacement(catalog, &name).await.map_err(ClientError::from)?;
                 let dependents = Dependents::prepare(catalog, &name).await?;
-                let size = interruptible(import_file(&catalog.open(&name), &name, file, may_replace, None)).await?;
+                let database = catalog.open(&name);
+                let size =
+                    interruptible(import_file(&database, &name, file, may_replace, migrated_to.as_deref(), None))
+                        .await?;
                 print_hint(&format!("imported {} into database {name}", HumanBytes(size)));
                 dependents.migrate(*timeout).await?;
             }
