@@ -103,7 +103,7 @@ impl Bucket {
     /// Copies the newest snapshot to `out`.
     ///
     /// # Errors
-    /// Also fails if the newest is archived, or if it is unclear which that is, as when a later release wrote one of
+    /// Also fails if the newest is archived or unreadable, or if it is unclear which that is, as when a later release wrote one of
     /// them.
     pub async fn download_newest(&self, out: &mut (dyn Write + Send)) -> Result<Download, SnapshotError> {
         let mut snapshots = self.headers("").await?;
@@ -114,10 +114,8 @@ impl Bucket {
             out.write_all(&self.client.read(&object, offset, RANGE_BYTES).await?)?;
         }
 
-        // Only a generated name proves that an unreadable snapshot is older.
         let url = self.url(&object.name);
-        let is_older = |name| directory::parse_file_name(name).is_some_and(|(revision, _)| revision < header.revision);
-        let unknown = snapshots.iter().filter(|(other, _)| !is_older(&other.name));
+        let unknown = snapshots.iter().filter(|(other, _)| !header.follows(&other.name));
         let mut warnings: Vec<_> = unknown
             .filter_map(|(other, header)| {
                 Some(format!("skipped {}: {}", self.url(&other.name), header.as_ref().err()?))
@@ -165,11 +163,14 @@ impl Bucket {
             }
             None => other.modified > object.modified,
         };
-        match snapshots
-            .iter()
-            .rfind(|(other, header)| matches!(header, Err(SnapshotError::Archived)) && is_newer(other))
-        {
-            Some((archived, _)) => Err(SnapshotError::NewestArchived(self.url(&archived.name))),
+        let mut unreadable = snapshots.iter().filter_map(|(other, header)| Some((other, header.as_ref().err()?)));
+        match unreadable.rfind(|(other, _)| is_newer(other)) {
+            Some((other, SnapshotError::Archived)) => Err(SnapshotError::NewestArchived(self.url(&other.name))),
+            Some((other, cause)) => Err(SnapshotError::NewestUnreadable {
+                unreadable: self.url(&other.name),
+                cause: cause.to_string(),
+                readable: self.url(&object.name),
+            }),
             None => Ok(index),
         }
     }

@@ -82,6 +82,11 @@ impl Header {
         (self.revision, self.pki_version, self.created)
     }
 
+    /// Whether the snapshot in the file `name` is certainly older than this one. Only a generated name proves that.
+    pub fn follows(&self, name: &str) -> bool {
+        crate::directory::parse_file_name(name).is_some_and(|(revision, _)| revision < self.revision)
+    }
+
     /// Whether this snapshot is older than `time` by more than the clocks of a cluster's servers may differ. The order
     /// can contradict that: a restore raises the revision, so the snapshots of a rehearsal sort after all later ones.
     pub fn predates(&self, time: Timestamp) -> bool {

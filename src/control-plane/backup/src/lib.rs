@@ -137,6 +137,18 @@ pub enum SnapshotError {
         "the newest snapshot, {0}, is archived; restore the object in S3 first, or pass the URL of an older snapshot"
     )]
     NewestArchived(String),
+    /// A restore from the newest readable snapshot could lose the changes in an unreadable one.
+    #[error(
+        "failed to read {unreadable}, which may be the newest snapshot: {cause}; to restore the previous one, pass {readable}"
+    )]
+    NewestUnreadable {
+        /// The path or URL of the unreadable snapshot.
+        unreadable: String,
+        /// The error of reading its header.
+        cause: String,
+        /// The path or URL of the newest readable snapshot.
+        readable: String,
+    },
     /// Two clusters have used one prefix, or a clock was wrong.
     #[error("{by_revision} has the highest revision, but {by_time} was saved later; pass the URL of one snapshot")]
     Ambiguous {

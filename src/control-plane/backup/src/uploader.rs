@@ -265,6 +265,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn damaged_snapshot_is_skipped_unless_it_is_the_newest() {
+        let server = s3_server!();
+        let (_, bucket) = uploader(&server, &TempDir::new().unwrap());
+        bucket.client.put(&name_of("own-", 9), snapshot(9, 100).0.into()).await.unwrap();
+
+        bucket.client.put(&name_of("own-", 8), "damaged".into()).await.unwrap();
+        assert_eq!(bucket.download_newest(&mut Vec::new()).await.unwrap().url, bucket.url(&name_of("own-", 9)));
+
+        bucket.client.put(&name_of("own-", 10), "damaged".into()).await.unwrap();
+        let error = bucket.download_newest(&mut Vec::new()).await.unwrap_err();
+        assert!(
+            matches!(&error, SnapshotError::NewestUnreadable { readable, .. } if readable.contains("Z-9")),
+            "{error}"
+        );
+    }
+
+    #[tokio::test]
     async fn last_consistent_copy_is_retained_and_named_even_if_archived() {
         for archived in ["nothing", "own-"] {
             let server = s3_server!();

@@ -152,11 +152,12 @@ pub fn scratch_dir() -> Result<TempDir, CliError> {
 fn find_newest(location: &Path, entries: Vec<Entry>, part: Part) -> Result<(PathBuf, Header), HostError> {
     let has_readable = entries.iter().any(|entry| entry.header.is_ok());
     let mut snapshots = Vec::new();
+    let mut unreadable = Vec::new();
     for Entry { path, header, .. } in entries {
         match header {
             Ok(header) => snapshots.push((path, header)),
             Err(error) if !has_readable || matches!(error, SnapshotError::TooNew) => return Err(error.into()),
-            Err(error) => print_hint(&printable(&format!("warning: skipped {}: {error}", path.display()))),
+            Err(error) => unreadable.push((path, error)),
         }
     }
 
@@ -164,6 +165,13 @@ fn find_newest(location: &Path, entries: Vec<Entry>, part: Part) -> Result<(Path
         snapshots.retain(|(_, header)| header.volumes > 0);
     }
     let (path, newest) = snapshots.pop().ok_or_else(|| RestoreError::NoSnapshot(location.to_owned()))?;
+
+    let may_be_newer =
+        |(other, _): &(PathBuf, _)| !newest.follows(&other.file_name().unwrap_or_default().to_string_lossy());
+    if let Some((other, cause)) = unreadable.into_iter().find(may_be_newer) {
+        let [unreadable, readable] = [other, path].map(|path| path.display().to_string());
+        return Err(SnapshotError::NewestUnreadable { unreadable, cause: cause.to_string(), readable }.into());
+    }
 
     match snapshots.iter().rfind(|(_, other)| newest.predates(other.created)) {
         Some((later, _)) => {
