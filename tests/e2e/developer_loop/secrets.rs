@@ -54,7 +54,9 @@ fn secret_survives_deployments_and_rollbacks() {
     assert_eq!(get(address, "/cat/etc/secrets/TOKEN"), "hunter2 $(POD_NAME)");
     assert_eq!(get(address, "/cat/etc/secrets/FLAG"), "flag");
 
-    let address = deploy_app(&cluster, &[]);
+    let (_, stderr) = expect_exit(1, &mut serve(&cluster, &guest("probe-http.wasm"), &["--name", "app", "--detach"]));
+    assert!(stderr.contains("removes the secret FLAG"), "{stderr}");
+    let address = deploy_app(&cluster, &["--yes"]);
     assert_eq!(get(address, "/env/TOKEN"), "hunter2 $(POD_NAME)");
 
     set(&cluster, "TOKEN", "rotated");

@@ -50,6 +50,20 @@ fn version_that_leaves_data_behind_needs_consent() {
 }
 
 #[test]
+fn version_that_exposes_an_app_needs_consent() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    let project = project();
+    deploy(&hub, 0, &project, &["--host=shop.test", "--secret=KEY=abc"]);
+
+    let stderr = deploy(&hub, 1, &project, &["--host=shop.test"]);
+    assert!(stderr.contains("needs --yes, because shop removes the secret KEY"), "{stderr}");
+    let stderr = deploy(&hub, 1, &project, &["--secret=KEY=abc"]);
+    assert!(stderr.contains("needs --yes, because shop removes the host name shop.test"), "{stderr}");
+    assert_eq!(site.kubectl(&["get", "service/shop", "-o", "jsonpath={.spec.type}"]), "ClusterIP");
+}
+
+#[test]
 fn workload_is_pruned_unasked_only_without_data() {
     let hub = Hub::start();
     let site = hub.add_site("berlin", &[]);

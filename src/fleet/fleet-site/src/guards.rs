@@ -14,19 +14,28 @@ use kube::{
 use manifest_file::Manifest;
 use rollout::{
     Owner,
-    guards::{self, removals::Snapshot},
+    guards::{
+        self,
+        removals::{self, Snapshot},
+    },
+    workload::Explicit,
 };
 use serde_json::{Value, json};
 use tower::BoxError;
 
 use crate::{apply::Rollout, deployments::app_client, workloads::namespace};
 
-/// Fails if the version puts an app's data at risk or takes the app of another project or the host of another app, unless its
-/// publisher has confirmed it.
+/// The guards read a version's objects of these kinds, and do not compare them with the site's.
+const CONTEXT_KINDS: [&str; 2] = ["ConfigMap", "Service"];
+
+/// Fails if the version puts an app's data at risk, exposes an app, or takes the app of another project or the host of another
+/// app, unless its publisher has confirmed it.
 pub async fn check(rollout: &Rollout<'_>) -> Result<(), BoxError> {
     let (before, after) = compare(rollout).await?;
     let mut names = BTreeSet::new();
-    for object in before.0.iter().chain(&after.0).filter(|object| object["kind"] != "ConfigMap") {
+    for object in
+        before.0.iter().chain(&after.0).filter(|object| !CONTEXT_KINDS.iter().any(|kind| object["kind"] == *kind))
+    {
         names.extend(object["metadata"]["namespace"].as_str().zip(object["metadata"]["name"].as_str()));
     }
 
@@ -37,6 +46,10 @@ pub async fn check(rollout: &Rollout<'_>) -> Result<(), BoxError> {
         risks.extend(owner.check(name, recorded).err().map(|conflict| conflict.to_string()));
     }
     for (namespace, name) in names {
+        let [old, new] = [&before, &after].map(|snapshot| snapshot.of_app(namespace, name));
+        let exposures = removals::exposures(&old, &new, name, Explicit::default());
+        risks.extend(exposures.iter().map(|exposure| format!("{name} {exposure}")));
+
         match guards::review(&app_client(rollout.site, namespace, name), &before, &after).await {
             Ok(found) => risks.extend(found.iter().map(|risk| format!("{name} {risk}"))),
             Err(conflict @ rollout::Error::HostInUse { .. }) => risks.push(conflict.to_string()),
@@ -51,7 +64,7 @@ pub async fn check(rollout: &Rollout<'_>) -> Result<(), BoxError> {
     Err(format!("the version needs --yes, because {}", risks.join("; ")).into())
 }
 
-/// Returns the workloads and Ingresses that the version replaces or prunes, and its own with its ConfigMaps. Jobs are left out,
+/// Returns the workloads and Ingresses that the version replaces or prunes, and its own with the [`CONTEXT_KINDS`]. Jobs are left out,
 /// because a changed Job needs a new name.
 async fn compare(Rollout { site, bundle, objects, .. }: &Rollout<'_>) -> kube::Result<(Snapshot, Snapshot)> {
     let resources = [
@@ -62,7 +75,8 @@ async fn compare(Rollout { site, bundle, objects, .. }: &Rollout<'_>) -> kube::R
         ApiResource::erase::<Ingress>(&()),
     ];
     let mut before = Vec::new();
-    let mut after = Vec::from_iter(objects.iter().filter(|it| it.kind == "ConfigMap").map(with_namespace));
+    let mut after =
+        Vec::from_iter(objects.iter().filter(|it| CONTEXT_KINDS.contains(&it.kind.as_str())).map(with_namespace));
 
     for resource in resources {
         let types = TypeMeta { api_version: resource.api_version.clone(), kind: resource.kind.clone() };

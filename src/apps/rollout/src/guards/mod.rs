@@ -64,7 +64,7 @@ impl Review {
         after.0.extend(workload.objects.iter().filter(|object| object["kind"] == "ConfigMap").cloned());
 
         let mut risks = review(app, &before, &after).await?;
-        risks.extend(removals::exposures(&before, &after, workload.explicit));
+        risks.extend(removals::exposures(&before, &after, &app.name, workload.explicit));
 
         Ok(Self {
             risks,

@@ -85,9 +85,9 @@ pub fn between(before: &Snapshot, after: &Snapshot, name: &str, explicit: Explic
     removals
 }
 
-/// Describes those removals after which the app is reachable on the nodes without its earlier restrictions. An Ingress may have
-/// had authentication and TLS, and a Service without a node port was private.
-pub fn exposures(before: &Snapshot, after: &Snapshot, explicit: Explicit) -> Vec<String> {
+/// Describes those removals after which the app is reachable without its earlier restrictions. An Ingress may have had
+/// authentication and TLS, a Service without a node port was private, and an app that lacks a secret may use a well-known default.
+pub fn exposures(before: &Snapshot, after: &Snapshot, name: &str, explicit: Explicit) -> Vec<String> {
     let has_node_port = after.service_type().as_deref() == Some("NodePort");
     let mut exposures = Vec::new();
     if (has_node_port || after.uses_host_network()) && after.ingress_settings().is_empty() {
@@ -95,6 +95,12 @@ pub fn exposures(before: &Snapshot, after: &Snapshot, explicit: Explicit) -> Vec
     }
     if has_node_port && before.service_type().as_deref() == Some("ClusterIP") {
         exposures.extend(between_services(before, after, explicit));
+    }
+
+    if let Some((old, new)) = before.template().zip(after.template()) {
+        let secrets = env(&old).filter(|variable| is_secret(variable) && !secret::is_requirement(variable, name));
+        let lost = secrets.filter(|secret| env(&new).all(|variable| variable.name != secret.name));
+        exposures.extend(lost.map(|secret| format!("removes {}", secret_variable(&secret.name))));
     }
     exposures
 }
@@ -177,6 +183,11 @@ impl Snapshot {
     pub fn find<T: DeserializeOwned>(&self, kind: &str, namespace: &str, name: &str) -> Option<T> {
         let mut objects = self.in_namespace(namespace);
         T::deserialize(objects.find(|object| object["kind"] == kind && object["metadata"]["name"] == name)?).ok()
+    }
+
+    /// Returns the objects of one app, which have its name.
+    pub fn of_app(&self, namespace: &str, name: &str) -> Self {
+        Self(self.in_namespace(namespace).filter(|object| object["metadata"]["name"] == name).cloned().collect())
     }
 
     pub(super) fn apps(&self, namespace: &str) -> impl Iterator<Item = App> {

@@ -98,12 +98,14 @@ fn only_a_change_of_storage_leaves_data() {
 }
 
 #[test]
-fn only_leaving_an_ingress_or_a_private_service_for_the_nodes_is_an_exposure() {
+fn only_losing_a_secret_an_ingress_or_a_private_service_is_an_exposure() {
     let exposes = |before, after| {
         let (explicit, after) = plan(after);
-        !exposures(&plan(before).1, &after, explicit).is_empty()
+        !exposures(&plan(before).1, &after, "cart", explicit).is_empty()
     };
 
+    assert!(exposes("--secret KEY=a", ""));
+    assert!(!exposes("--secret KEY=a --env MODE=a", "--secret KEY=b"));
     assert!(exposes("--port-forward", ""));
     assert!(exposes("--host a.example", ""));
     assert!(exposes("--host a.example", "--node-port 30080"));
