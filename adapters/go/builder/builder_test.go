@@ -177,17 +177,31 @@ func TestDriverIsRegisteredBeforeEveryPackage(t *testing.T) {
 }
 
 func TestWarningsNameTheirCause(t *testing.T) {
-	r := project(t, files{"go.mod": goMod, "main.go": server, "old.db": sqliteHeader, "more.go": `package main
+	r := project(t, files{"go.mod": goMod, "main.go": server, "more.go": `package main
 import "os/exec"
 func upgrade() { w.Hijack() }
-func (w wrapper) Hijack() { net.Dial() }
-func initDatabase() { open("sqlite") }`})
+func (w wrapper) Hijack() { net.Dial() }`})
 	p := mustLoad(t, r)
 
-	warnings := append(p.warnings(module("os/exec.(*Cmd).Start")), r.databaseWarnings(p)...)
-	causes := []string{"os/exec (imported at more.go:2)", "more.go:3: Hijack", "old.db"}
+	warnings := p.warnings(module("os/exec.(*Cmd).Start"))
+	causes := []string{"os/exec (imported at more.go:2)", "more.go:3: Hijack"}
 	if !slices.EqualFunc(warnings, causes, strings.Contains) {
 		t.Errorf("got %q", warnings)
+	}
+}
+
+func TestUnusedDatabaseAndTLSWithoutHostsAreSkipped(t *testing.T) {
+	source := "package main\nfunc f() { open(`a`, \"sqlite\"); http.ListenAndServeTLS() }"
+	r := project(t, files{"go.mod": goMod, "main.go": server, "old.db": sqliteHeader, "more.go": source})
+	p := mustLoad(t, r)
+	hasName := func(part skippedPart, name string) bool { return part.Name == name }
+
+	if parts := r.skipped(p); !slices.EqualFunc(parts, []string{"ListenAndServeTLS", "old.db"}, hasName) {
+		t.Errorf("got %q", parts)
+	}
+	r.HasHosts = true
+	if parts := r.skipped(p); !slices.EqualFunc(parts, []string{"old.db"}, hasName) {
+		t.Errorf("with hosts, got %q", parts)
 	}
 }
 
@@ -208,7 +222,7 @@ func TestCallsThatLoseDataOrClientsAreReported(t *testing.T) {
 			r := project(t, files{"go.mod": goMod, "main.go": server, "more.go": source})
 			p := mustLoad(t, r)
 
-			warnings := append(p.warnings(nil), r.databaseWarnings(p)...)
+			warnings := p.warnings(nil)
 			if !slices.EqualFunc(warnings, causes, strings.Contains) {
 				t.Errorf("got %q", warnings)
 			}
@@ -227,9 +241,6 @@ func TestGodotenvGetsAnEmptyFile(t *testing.T) {
 	}
 	if content, err := os.ReadFile(layers[0]["app/.env"]); err != nil || len(content) > 0 {
 		t.Errorf("got %q, %v", content, err)
-	}
-	if warnings := p.warnings(nil); !slices.EqualFunc(warnings, []string{"--env-file .env"}, strings.Contains) {
-		t.Errorf("got %q", warnings)
 	}
 }
 

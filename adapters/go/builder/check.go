@@ -74,9 +74,12 @@ func (p *program) checkPackages() error {
 
 func (p *program) checkServer() error {
 	for _, rule := range callWarnings {
-		if _, at := p.firstUse(rule.names...); at != nil && rule.reason != "" {
+		if _, at := p.firstUse(rule.names...); at != nil {
 			return unsupported("%s %s", at, rule.reason)
 		}
+	}
+	if _, at := p.firstUse(tlsServers...); at != nil {
+		return unsupported("%s serves TLS", at)
 	}
 	if at := p.acceptsConnections(); at != nil {
 		return unsupported("%s needs sockets", at)

@@ -55,18 +55,18 @@ var fileWrites = []string{"os.WriteFile", "ioutil.WriteFile", "os.Create"}
 
 var memoryDatabases = []string{`":memory:"`, `"file::memory:"`, `"file::memory:?cache=shared"`}
 
+var tlsServers = []string{".ListenAndServeTLS", ".ServeTLS", ".RunTLS"}
+
 // callWarnings apply to the app's own code. A name without an operand matches any.
 var callWarnings = []struct {
 	names   []string
 	problem string
-	// reason is why check rejects the call. It is empty if the app works nevertheless.
+	// reason is why check rejects the call.
 	reason string
 }{
 	{[]string{"net.Dial", "net.DialTimeout", "net.DialTCP", "net.DialUDP", "net.ListenPacket", "net.ListenUDP",
 		"net.LookupHost", "net.LookupIP", "tls.Dial", "tls.DialWithDialer"}, noSockets + orContainer, "needs sockets"},
 	{[]string{".Hijack"}, noUpgrade + orContainer, "takes over connections"},
-	{[]string{".ListenAndServeTLS", ".ServeTLS", ".RunTLS"},
-		"still loads its certificate, but the app gets plain HTTP; for HTTPS, set `hosts` in coracle.toml", ""},
 	{append([]string{"os.OpenFile"}, fileWrites...),
 		`writes a file, which instances share only within a Pod; keep data in sql.Open("sqlite", "default")`,
 		"writes a file"},
@@ -174,10 +174,9 @@ func (p *program) warnings(linked module) (warnings []string) {
 	if at := p.acceptsConnections(); at != nil {
 		warnings = append(warnings, fmt.Sprintf("%s: Accept %s%s", at, noSockets, orContainer))
 	}
-
-	readsDotenv := p.find(dotenvModule) != nil || p.uses[`".env"`] != nil
-	if readsDotenv && exists(filepath.Join(p.project, ".env")) {
-		warnings = append(warnings, ".env is not deployed; set its variables with `coracle secret set --env-file .env`")
+	if _, at := p.firstUse(memoryDatabases...); at != nil && p.usesSQLite() {
+		warnings = append(warnings, fmt.Sprintf(`%s: an in-memory database fails to open, `+
+			`because instances share no memory; open "default"`, at))
 	}
 	return warnings
 }
@@ -191,22 +190,25 @@ func (p *program) acceptsConnections() *location {
 	return at
 }
 
-// databaseWarnings describes the data sources that do not open what they name.
-func (r request) databaseWarnings(p *program) (warnings []string) {
-	if !p.usesSQLite() {
-		return nil
+// skipped describes the code and the files that have no effect, although nothing fails.
+func (r request) skipped(p *program) (parts []skippedPart) {
+	// The ingress terminates TLS for the app's hosts.
+	if name, at := p.firstUse(tlsServers...); at != nil && !r.HasHosts {
+		name = strings.TrimPrefix(name, ".")
+		parts = append(parts, skippedPart{name, fmt.Sprintf("%s: %s serves plain HTTP in a component; "+
+			"for HTTPS, set `hosts` in coracle.toml", at, name)})
 	}
-	if _, at := p.firstUse(memoryDatabases...); at != nil {
-		warnings = append(warnings, fmt.Sprintf(`%s: an in-memory database fails to open, `+
-			`because instances share no memory; open "default"`, at))
+
+	if !p.usesSQLite() {
+		return parts
 	}
 	for _, name := range r.Files {
 		if isSQLiteFile(filepath.Join(r.Project, name)) {
-			warnings = append(warnings, fmt.Sprintf("sql.Open connects to the app's database instead of %[1]s; "+
-				"copy its rows once with `coracle sql import APP %[1]s`, and add it to build.exclude", name))
+			parts = append(parts, skippedPart{name, fmt.Sprintf("sql.Open connects to the app's database instead of %[1]s; "+
+				"copy its rows once with `coracle sql import APP %[1]s`, and add it to build.exclude", name)})
 		}
 	}
-	return warnings
+	return parts
 }
 
 func isSQLiteFile(path string) bool {

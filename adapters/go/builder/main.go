@@ -20,6 +20,7 @@ type request struct {
 	Entry        string   `json:"entry"`
 	Files        []string `json:"files"`
 	Port         int      `json:"port"`
+	HasHosts     bool     `json:"has_hosts"`
 	HasMessages  bool     `json:"has_messages"`
 	Crons        []string `json:"crons"`
 	CacheOnly    []string `json:"cache_only"`
@@ -29,13 +30,20 @@ type request struct {
 }
 
 type result struct {
-	Binary      string   `json:"binary,omitempty"`
-	Component   string   `json:"component,omitempty"`
-	Layers      []layer  `json:"layers,omitempty"`
-	Command     bool     `json:"command,omitempty"`
-	Warnings    []string `json:"warnings,omitempty"`
-	Error       string   `json:"error,omitempty"`
-	Unsupported bool     `json:"unsupported,omitempty"`
+	Binary      string        `json:"binary,omitempty"`
+	Component   string        `json:"component,omitempty"`
+	Layers      []layer       `json:"layers,omitempty"`
+	Command     bool          `json:"command,omitempty"`
+	Warnings    []string      `json:"warnings,omitempty"`
+	Skipped     []skippedPart `json:"skipped,omitempty"`
+	Error       string        `json:"error,omitempty"`
+	Unsupported bool          `json:"unsupported,omitempty"`
+}
+
+// A skippedPart fails the build unless build.skip has its name.
+type skippedPart struct {
+	Name    string `json:"name"`
+	Problem string `json:"problem"`
 }
 
 // A layer maps paths in the image to files on this host.
@@ -133,7 +141,7 @@ func (r request) buildWasm(scratch string) (result, error) {
 	}
 
 	layers, err := r.dotenvLayers(p)
-	return result{Component: path, Layers: layers, Warnings: append(p.warnings(module), r.databaseWarnings(p)...)}, err
+	return result{Component: path, Layers: layers, Warnings: p.warnings(module), Skipped: r.skipped(p)}, err
 }
 
 // dotenvLayers adds an empty .env, because many apps exit if godotenv.Load fails. The project's file has secrets, so it

@@ -23,6 +23,7 @@ import { unicodeTable } from "./unicode.js";
  * @property {string | null} [assets_directory] Relative to the project.
  * @property {boolean} has_messages
  * @property {string[]} crons
+ * @property {Record<string, string>} cron_labels
  * @property {import("../guest/app-layout.ts").Settings["bindings"]} bindings
  */
 
@@ -33,15 +34,20 @@ import { unicodeTable } from "./unicode.js";
 export async function buildApp(request, toolchain) {
   const project = new Project(request, toolchain);
   const output = await bundle(project);
-  const warnings = [
-    ...output.warnings,
-    ...[checkImports, checkSource, checkStartup].flatMap((check) => check(project, output)),
-  ];
+  const importWarnings = checkImports(project, output);
+  const { warnings: sourceWarnings, skipped } = checkSource(project, output);
+  const warnings = [...output.warnings, ...importWarnings, ...sourceWarnings];
+  checkStartup(output);
 
   const { dependencies, source, chunks } = cutBundle(output.lines);
   /** @type {import("../guest/app-layout.ts").Manifest} */
   const manifest = {
-    settings: { bindings: request.bindings, crons: request.crons, hasMessages: request.has_messages },
+    settings: {
+      bindings: request.bindings,
+      crons: request.crons,
+      cronLabels: request.cron_labels,
+      hasMessages: request.has_messages,
+    },
     chunks,
     importsServe: output.included.has("shim:serve"),
   };
@@ -65,7 +71,7 @@ export async function buildApp(request, toolchain) {
     }),
   ];
   const sources = await listSources(project, Object.keys(output.modules));
-  return { layers, sources, warnings: [...new Set(warnings)] };
+  return { layers, sources, skipped, warnings: [...new Set(warnings)] };
 }
 
 /**

@@ -119,10 +119,15 @@ function definitions(project) {
   const dirname = posix.dirname(filename);
   const url = Object.assign(pathToFileURL("/"), { pathname: filename }).href;
   const env = { MODE: "production", PROD: true, DEV: false, SSR: true };
+  const constants = Object.entries(env).map(([name, value]) => [`import.meta.env.${name}`, JSON.stringify(value)]);
 
   return {
     "process.env.NODE_ENV": '"production"',
     "import.meta": JSON.stringify({ url, filename, dirname, env, main: false }),
+    // The constants remove dead code. The other variables are those of the container, as in Bun.
+    ...Object.fromEntries(constants),
+    "import.meta.env": "__importMetaEnv",
+    __buildEnv: JSON.stringify(env),
     __filename: JSON.stringify(filename),
     __dirname: JSON.stringify(dirname),
     __assets: JSON.stringify({ binding: project.assetsBinding, directory: project.assetsDirectory }),

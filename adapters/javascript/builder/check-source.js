@@ -22,19 +22,22 @@ const UNAVAILABLE = [
   ],
   [/\bWebAssembly\.\w/, "uses WebAssembly, which the engine does not have"],
   [/\b(?:Bun|Deno)\.\w/, "uses an API of Bun or Deno, of which only Bun.serve and Bun.env are available"],
+];
+
+/** @type {[string, RegExp, string][]} These do not fail, and give another result. Each starts with its entry in `build.skip`. */
+const SKIPPED = [
   [
-    // This is esbuild's name for the value of `import.meta`.
-    /\bdefine_import_meta_default\.env\??\.(?!(?:MODE|PROD|DEV|SSR)\b)/,
-    "reads a variable of import.meta.env, which is undefined: use process.env",
+    "getConnInfo",
+    /\bgetConnInfo\d*\(/,
+    "calls getConnInfo, which has no address: read X-Forwarded-For behind an ingress",
   ],
-  [/\bgetConnInfo\d*\(/, "calls getConnInfo, which has no address: read X-Forwarded-For behind an ingress"],
 ];
 
 /** esbuild indents everything but top-level statements. */
 const TOP_LEVEL_DELETION = /^(?:await )?[\w.]+\.(?:exec|prepare)\(["'`]\s*(?:DROP TABLE|DELETE FROM \w+\s*[;"'`])/i;
 
 /**
- * Throws for a feature that cannot work, and returns warnings.
+ * Throws for a feature that cannot work, and returns warnings and the skipped parts.
  * @param {import("./project.js").Project} project
  * @param {import("./bundle.js").Bundle} bundle
  */
@@ -61,25 +64,26 @@ export function checkSource(project, { lines }) {
     if (site) throw new UnsupportedError(`${site} needs ${need}`);
   }
 
-  return UNAVAILABLE.flatMap(([pattern, warning]) => {
+  const warnings = UNAVAILABLE.flatMap(([pattern, warning]) => {
     const site = firstUse(pattern, isHandwritten);
     return site ? `${site} ${warning}` : [];
   });
+  const skipped = SKIPPED.flatMap(([name, pattern, problem]) => {
+    const site = firstUse(pattern, isHandwritten);
+    return site ? { name, problem: `${site} ${problem}` } : [];
+  });
+  return { warnings, skipped };
 }
 
 /**
- * Throws if loading the app deletes data, and returns warnings about its settings.
- * @param {import("./project.js").Project} project
+ * Throws if loading the app deletes data.
  * @param {import("./bundle.js").Bundle} bundle
  */
-export function checkStartup(project, { lines, modules }) {
+export function checkStartup({ lines }) {
   const drop = lines.find(({ module, text }) => isSource(module) && TOP_LEVEL_DELETION.test(text))?.origin;
   if (drop) {
     throw new BuildError(`${drop.file}:${drop.line + 1} deletes rows in every new instance: move it to a migration`);
   }
-
-  if (!("shim:dotenv" in modules) || project.read(".env") === "") return [];
-  return [".env is not deployed: put its values into [env] of coracle.toml, or use `coracle secret set`"];
 }
 
 /**

@@ -54,7 +54,9 @@ export async function checkBundle(request, toolchain) {
   const project = new Project(request, toolchain);
   try {
     const output = await bundle(project);
-    const [problem] = [...checkImports(project, output), ...checkSource(project, output), ...serverState(output)];
+    const imports = checkImports(project, output);
+    const { warnings, skipped } = checkSource(project, output);
+    const [problem] = [...imports, ...warnings, ...skipped.map(({ problem }) => problem), ...serverState(output)];
     if (problem) throw new UnsupportedError(problem);
   } catch (error) {
     // The rest of the message has further causes, and remedies for a Wasm build.

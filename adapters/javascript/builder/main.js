@@ -36,8 +36,8 @@ async function check(request) {
 async function build(request) {
   const toolchain = await cachedToolchain(request.cache);
   // The app comes first, so that its errors do not wait for the engine.
-  const { layers, sources, warnings } = await buildApp(request, toolchain);
-  return { component: await cachedEngine(request.cache, request.release_files), layers, sources, warnings };
+  const app = await buildApp(request, toolchain);
+  return { component: await cachedEngine(request.cache, request.release_files), ...app };
 }
 
 try {

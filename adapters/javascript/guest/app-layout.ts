@@ -9,6 +9,8 @@ export type Binding =
 export interface Settings {
   bindings: Record<string, Binding>;
   crons: string[];
+  /** The value of `controller.cron` for each expression that wrangler's configuration spells differently. */
+  cronLabels: Record<string, string>;
   hasMessages: boolean;
 }
 

@@ -15,12 +15,15 @@ export async function handleMessage({ subject, body }: { subject: string; body: 
 
 export async function handleCronEvent({ timestamp }: { timestamp: bigint }): Promise<void> {
   const scheduledTime = Number(timestamp) * 1000;
-  const { failure } = await run("scheduled", (app) => ({
-    cron: String(app.env.CORACLE_CRON_EXPRESSION ?? ""),
-    scheduledTime,
-    // A failed tick is never repeated.
-    noRetry() {},
-  }));
+  const { failure } = await run("scheduled", ({ env, settings }) => {
+    const expression = String(env.CORACLE_CRON_EXPRESSION ?? "");
+    return {
+      cron: settings.cronLabels[expression] ?? expression,
+      scheduledTime,
+      // A failed tick is never repeated.
+      noRetry() {},
+    };
+  });
   if (failure !== undefined) throw { payload: { tag: "other", val: failure } };
 }
 

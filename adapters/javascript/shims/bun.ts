@@ -1,4 +1,4 @@
-// `Bun.serve` and `Bun.env`.
+// `Bun.serve`, `Bun.env` and `import.meta.env`.
 
 import { type Fetch, startServer } from "coracle:serve";
 
@@ -11,6 +11,7 @@ interface Options {
 }
 
 export const env = /* @__PURE__ */ (() => globalThis.process.env)();
+export const importMetaEnv = /* @__PURE__ */ (() => ({ ...env, ...__buildEnv }))();
 
 export function serve(options: Options) {
   // A Hono app has an array of this name, which Bun ignores too.

@@ -54,7 +54,7 @@ export function writeProject(files, options) {
     writeFileSync(join(project, path), contents);
   }
 
-  const defaults = { entry: "index.ts", has_messages: false, crons: [], bindings: {} };
+  const defaults = { entry: "index.ts", has_messages: false, crons: [], cron_labels: {}, bindings: {} };
   return { project, cache: "", output: temporaryDirectory(), ...defaults, ...options };
 }
 
@@ -65,10 +65,10 @@ export function writeProject(files, options) {
  */
 export async function build(files, options) {
   const request = writeProject(files, options);
-  const { layers, sources, warnings } = await buildApp(request, ADAPTER);
+  const { layers, sources, ...findings } = await buildApp(request, ADAPTER);
   const read = (/** @type {Record<string, string>} */ layer) =>
     Object.fromEntries(Object.entries(layer).map(([path, file]) => [`/${path}`, readFileSync(file, "utf8")]));
-  return { layers: layers.map(read), sources: sources.map((path) => relative(request.project, path)), warnings };
+  return { layers: layers.map(read), sources: sources.map((path) => relative(request.project, path)), ...findings };
 }
 
 /** @type {string | undefined} */

@@ -180,12 +180,25 @@ test("a style sheet is imported as a string, also with ?raw", async () => {
   assert.match(warnings.join(), /^index.ts:1: ignoring this import because "a.css"/);
 });
 
-test("a variable in import.meta.env is a warning", async () => {
-  const { warnings } = await build({
-    "index.ts": "export const mode = import.meta.env.MODE;\nexport const token = import.meta.env.TOKEN;",
+test("import.meta.env has the container's variables and Vite's constants", async () => {
+  const source = `const { PROD, LOGIN } = import.meta.env;
+    export default [import.meta.env.MODE, import.meta.env.TOKEN, import.meta.env?.TOKEN, PROD, LOGIN].join();`;
+
+  const { app, warnings } = await load({ "index.ts": source }, {}, { TOKEN: "secret", LOGIN: "on", MODE: "other" });
+
+  assert.equal(app.default, "production,secret,secret,true,on");
+  assert.deepEqual(warnings, []);
+});
+
+test("getConnInfo is skipped", async () => {
+  const { skipped } = await build({
+    "index.ts": 'import { getConnInfo } from "hono/bun";\nexport default (c) => getConnInfo(c).remote.address;',
   });
 
-  assert.deepEqual(warnings, ["index.ts:2 reads a variable of import.meta.env, which is undefined: use process.env"]);
+  assert.deepEqual(
+    skipped.map(({ name, problem }) => [name, problem.split(",")[0]]),
+    [["getConnInfo", "index.ts:2 calls getConnInfo"]],
+  );
 });
 
 test("an import that needs Vite or wrangler's rules fails the build", async () => {

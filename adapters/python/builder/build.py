@@ -27,7 +27,7 @@ def build(request: Request) -> dict[str, object]:
 
     # Extensions and engines are slow to build, so each step is preceded by the checks that can do without it.
     state.check(project, app, reachable, request["cache_only"])
-    warnings = checks.check_source(project, app, reachable)
+    warnings = checks.check_source(reachable)
     django_settings.check_database(project, reachable)
     installed = packages.install(project.root, cache, tools)
     checks.check_imports(project, reachable, installed, None)
@@ -52,6 +52,7 @@ def build(request: Request) -> dict[str, object]:
         "component": str(built.component),
         "layers": [{_CONFIG_NAME: str(output / _CONFIG_NAME)}],
         "warnings": installed.warnings + warnings,
+        "skipped": checks.skipped_main(project, app),
     }
 
 

@@ -13,15 +13,12 @@ from .source import Certainty, Import
 from .tools import GUEST_PYTHON
 
 _OR_LINUX = '; if the app uses this, set `target = "linux"` in coracle.toml'
-_ACCESS_CONTROL = re.compile(
-    r"(?i)auth(?!or(?!i[sz]))|login|csrf|secur|secret|talisman|middleware|wsgi_app|before_request"
-)
 _PYDANTIC_USERS = ("fastapi", "ninja", "pydantic_settings", "sqlmodel")
 # Before 5.2, Django fails to copy a template's context on the guest's Python.
 _OLD_DJANGO = re.compile(r"(?i)django ([1-4]\.|5\.[01]\b).*")
 
 
-def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[str]:
+def check_source(modules: list[Module]) -> list[str]:
     warnings = []
     for module in modules:
         for call in module.summary.unsupported:
@@ -33,22 +30,20 @@ def check_source(project: Project, entry: Entry, modules: list[Module]) -> list[
             if min(module.certainty, call.certainty) is Certainty.CERTAIN:
                 raise BuildError(message, is_unsupported=True)
             warnings.append(message + _OR_LINUX)
-
-    if setup := project.summary(entry.file).main_setup:
-        warnings.append(check_skipped_main(entry.file, setup))
-
-    imported = {statement.module for module in modules for statement in module.external}
-    if imported & {"dotenv", "decouple", "environ", "starlette.config"} and (project.root / ".env").is_file():
-        warnings.append(".env is not deployed; set its variables in coracle.toml, or with `coracle secret set`")
     return warnings
 
 
-def check_skipped_main(file: str, setup: dict[str, int]) -> str:
-    """Returns the warning for the setup of a `__main__` block that does not run. Access control is an error."""
-    problem = f'{file}:{min(setup.values())}: the block under `if __name__ == "__main__"` does not run'
-    if name := next(filter(_ACCESS_CONTROL.search, setup), None):
-        raise BuildError(f"{problem}, and {name} may restrict access; move it out of that block")
-    return f"{problem}; move {', '.join(setup)} out of it if the app needs that at every start"
+def skipped_main(project: Project, entry: Entry) -> list[dict[str, str]]:
+    """Describes the setup in a `__main__` block that does not run. It may restrict access, or select the app's data."""
+    setup = project.summary(entry.file).main_setup
+    if not setup:
+        return []
+
+    problem = (
+        f'{entry.file}:{min(setup.values())}: the block under `if __name__ == "__main__"` does not run; '
+        f"move {', '.join(setup)} out of it if the app needs that at every start"
+    )
+    return [{"name": "__main__", "problem": problem}]
 
 
 def check_imports(project: Project, modules: list[Module], installed: Installed, engine: Engine | None) -> list[str]:

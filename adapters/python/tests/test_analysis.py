@@ -94,7 +94,7 @@ class ChecksTest(ProjectTest):
         modules = project.reachable(app.file, app.search_path())
         installed = fastapi_without_core()
         engine = Engine(Path(), frozenset({"flask", "fastapi", "threading"}), failures or {})
-        return checks.check_source(project, app, modules) + checks.check_imports(project, modules, installed, engine)
+        return checks.check_source(modules) + checks.check_imports(project, modules, installed, engine)
 
     def test_native_import_in_an_imported_module_is_unsupported(self) -> None:
         with self.assertRaisesRegex(BuildError, "images.py:1: pillow has native code") as caught:
@@ -127,22 +127,17 @@ class ChecksTest(ProjectTest):
         with self.assertRaisesRegex(BuildError, "app.py:4: threading.Thread needs threads"):
             self.check("from threading import Thread\nThread(target=print).start()")
 
-    def test_main_block_with_setup_is_a_warning(self) -> None:
-        [warning] = self.check("if __name__ == '__main__':\n    db.create_all()\n    app.run(debug=True)")
+    def test_setup_in_a_main_block_is_skipped(self) -> None:
+        for setup, names in {
+            "db.create_all()": ["db.create_all()"],
+            "app.debug = True; app.wsgi_app = guard": ["app.wsgi_app"],
+            "port = int(os.getenv('PORT'))": [],
+        }.items():
+            project = self.project({"app.py": f"{APP}if __name__ == '__main__':\n    {setup}\n    app.run()"})
 
-        self.assertIn("move db.create_all() out of it", warning)
+            skipped = checks.skipped_main(project, entry.find(project, None, []))
 
-    def test_main_block_with_a_setting_is_a_warning(self) -> None:
-        [warning] = self.check("if __name__ == '__main__':\n    app.debug = True\n    app.name = 'x'")
-
-        self.assertIn("move app.name out of it", warning)
-
-    def test_main_block_with_access_control_is_an_error(self) -> None:
-        for setup in ("init_auth(app)", "app.wsgi_app = Guard(app)", "app.before_request(f)", "app.secret_key = 1"):
-            with self.subTest(setup), self.assertRaisesRegex(BuildError, "may restrict access"):
-                self.check(f"if __name__ == '__main__':\n    {setup}\n    app.run()")
-
-        self.assertEqual(len(self.check("if __name__ == '__main__':\n    load_authors()")), 1)
+            self.assertEqual([part["problem"].split("; move ")[1].split()[0] for part in skipped], names)
 
     def test_syntax_error_names_its_line(self) -> None:
         with self.assertRaisesRegex(BuildError, "views.py:2: syntax error"):

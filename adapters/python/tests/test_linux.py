@@ -84,15 +84,16 @@ class DescribeTest(ProjectTest):
 
         self.assertIn("CORACLE_APP=app:app CORACLE_RUN_MAIN=1 gunicorn coracle_app:app", result["command"])
 
-    def test_main_block_that_drops_tables_is_a_warning(self) -> None:
+    def test_main_block_that_drops_tables_is_skipped(self) -> None:
         result = self.describe({"app.py": APP + MAIN + " db.drop_all()\n app.run()"})
 
         self.assertNotIn("CORACLE_RUN_MAIN", result["command"])
-        self.assertIn("db.drop_all()", result["warnings"][0])
+        self.assertIn("db.drop_all()", result["skipped"][0]["problem"])
 
-    def test_skipped_main_block_with_access_control_is_an_error(self) -> None:
-        with self.assertRaisesRegex(BuildError, "may restrict access"):
-            self.describe({"app.py": APP + MAIN + " db.drop_all()\n BasicAuth(app)\n app.run()"})
+    def test_main_block_of_another_framework_is_skipped(self) -> None:
+        source = "from bottle import Bottle\napp = Bottle()\n" + MAIN + " app.install(login)\n app.run()"
+
+        self.assertIn("app.install()", self.describe({"app.py": source})["skipped"][0]["problem"])
 
     def test_main_block_that_calls_a_script_with_drop_table_does_not_run(self) -> None:
         source = APP + "def init_db(): open('schema.sql')\n" + MAIN + " init_db()\n app.run()"

@@ -35,15 +35,15 @@ def describe(request: DescribeRequest) -> dict[str, object]:
         if not command:
             raise
         env = {**_DEFAULT_ENV, "PYTHONPATH": _python_path(["", *entry.source_roots(project)])}
-        return {"version": python, "command": command, "env": env, "warnings": []}
+        return {"version": python, "command": command, "env": env}
 
-    warnings = []
+    skipped = []
     if not command:
         server = Server(project, app, modules, lambda: requirements.read(project.root, tools.parse_toml).lines)
         command = server.command(is_entry_fixed=request["entry"] is not None)
-        warnings = server.warnings
+        skipped = server.skipped
     project.save_summaries(output)
-    return {"version": python, "command": command, "env": _environment(project, app, modules), "warnings": warnings}
+    return {"version": python, "command": command, "env": _environment(project, app, modules), "skipped": skipped}
 
 
 def _environment(project: Project, app: Entry, modules: list[Module]) -> dict[str, str]:

@@ -35,7 +35,7 @@ class Server:
         self._dependencies = dependencies
         self._source = read_text(project.root / app.file)
         self._imported = {statement.module.partition(".")[0] for module in modules for statement in module.external}
-        self.warnings: list[str] = []
+        self.skipped: list[dict[str, str]] = []
 
     def command(self, *, is_entry_fixed: bool) -> str:
         """Returns one simple command, which can follow `exec`."""
@@ -85,17 +85,18 @@ class Server:
     def _runs_main(self) -> bool:
         """Returns whether the `__main__` block prepares the app, and then starts a server that can be intercepted."""
         setup = self._project.summary(self._app.file).main_setup
-        if not setup or not self._imported & {"flask", "fastapi", "starlette"}:
+        if not setup:
             return False
 
         # A restart must not delete data.
         called = state.with_callees({name.removesuffix("()").rpartition(".")[2] for name in setup}, self._modules)
         deletes = any(_DESTRUCTIVE_CALL.fullmatch(name) for name in called)
         is_destructive = deletes or any(state.drops(self._project, called, self._modules))
-        if not is_destructive and re.search(rf"\b{_DEVELOPMENT_SERVER}", self._source):
+        is_interceptable = self._imported & {"flask", "fastapi", "starlette"}
+        if is_interceptable and not is_destructive and re.search(rf"\b{_DEVELOPMENT_SERVER}", self._source):
             return True
 
-        self.warnings.append(checks.check_skipped_main(self._app.file, setup))
+        self.skipped = checks.skipped_main(self._project, self._app)
         return False
 
     def _working_directory(self) -> list[str]:

@@ -9,7 +9,7 @@ use component_base::errors::printable;
 use images::package::IGNORE_FILE;
 
 use crate::{
-    BuildError,
+    BuildError, Unaccepted,
     build::CACHE_DIR_VARIABLE,
     detect::{self, linux::LinuxProject},
     file::FILE_NAME,
@@ -137,13 +137,8 @@ pub enum Error {
         warning = local_database::WARNING
     )]
     LocalDatabase(String),
-    /// A new app without secrets reads these from `.env`.
-    #[error(
-        ".env is not deployed, so the app would run without {}; set them with `coracle secret set --env-file .env`, or pass --yes if \
-         the app is safe without them",
-        .0.join(", ")
-    )]
-    LocalSecrets(Vec<String>),
+    #[error("{0}")]
+    Skipped(Unaccepted),
     #[error(
         "failed to deploy for the Linux target: no node of the cluster can run Linux containers, which need root on amd64 or \
          arm64. Start a cluster with `sudo coracle up`, or install Coracle as a service, and select it with --context"

@@ -20,7 +20,7 @@ mod event;
 pub mod file;
 pub mod init;
 pub mod local_database;
-mod local_secrets;
+mod local_variables;
 mod manifests;
 pub mod migrations;
 mod mounts;
@@ -30,6 +30,7 @@ mod pipeline;
 mod plan;
 mod platform;
 pub mod shipped;
+mod skipped;
 mod sources;
 pub mod static_files;
 pub mod values;
@@ -48,4 +49,5 @@ pub use self::{
     package::{Build, Image, Target},
     pipeline::Pipeline,
     plan::{Origin, Overrides, Plan},
+    skipped::Unaccepted,
 };

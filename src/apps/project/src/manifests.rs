@@ -94,6 +94,8 @@ pub struct WorkloadOptions {
     pub(crate) bindings: BTreeMap<String, Binding>,
     /// The names of the state that a Python or Go builder accepts.
     pub(crate) cache_only: Vec<String>,
+    /// The names of the parts of the project that may be [left out](crate::skipped).
+    pub(crate) skip: Vec<String>,
     pub(crate) service_links: Option<bool>,
     /// The adapter that the build has put the app into.
     pub(crate) adapter: Option<Adapter>,

@@ -50,6 +50,7 @@ impl WorkloadOptions {
         options.service_links = settings.service_links;
         options.bindings = settings.bindings.clone();
         options.cache_only = settings.build.cache_only.clone().unwrap_or_default();
+        options.skip = settings.build.skip.clone().unwrap_or_default();
         options.architectures = settings.build.architectures.iter().flatten().map(|name| name.0.clone()).collect();
         options.memory = self.memory.clone().or_else(|| Some(settings.resources.memory.clone()?.0));
         options.cpu = self.cpu.clone().or_else(|| Some(settings.resources.cpu.clone()?.0));

@@ -7,7 +7,7 @@ use images::package::{Artifact, Assets};
 use rollout::workload::Kind;
 use tokio::time::Instant;
 
-use crate::{Error, LinuxImage, Reporter, WorkloadOptions, build::Built, shipped, static_files};
+use crate::{Error, LinuxImage, Reporter, WorkloadOptions, build::Built, shipped, skipped, static_files};
 
 /// The namespace and name of an app's objects.
 pub struct Target {
@@ -115,6 +115,7 @@ pub(crate) fn package(
         (Built::Site, None) => return unusable("a static site needs --assets"),
         (Built::Site, Some(assets)) => {
             let artifact = Box::new(Artifact::from_assets(&assets)?);
+            skipped::check(static_files::skipped_worker(&assets, &artifact), &options.skip)?;
             (Image::Built { output: assets.directory, artifact }, Some(images::Kind::Http))
         }
         (Built::File(output) | Built::Adapted(output, _), assets) => {

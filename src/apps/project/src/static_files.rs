@@ -22,6 +22,7 @@ use crate::{
     },
     init::wrangler::Wrangler,
     shipped,
+    skipped::Skipped,
 };
 
 /// Describes the static files in `directory`. Without `handler_first`, the wrangler configuration of their project decides that.
@@ -101,6 +102,23 @@ pub(crate) fn is_only_configuration(assets: &Assets, error: &ImageError) -> bool
         && [IGNORE_FILE, "_worker.js"].iter().any(|name| assets.directory.join(name).exists())
 }
 
+/// Describes the server in the files of a site without a handler. Cloudflare Pages sends it every request, so it may guard them.
+pub(crate) fn skipped_worker(assets: &Assets, artifact: &Artifact) -> Option<Skipped> {
+    let is_worker = |path: &str| path.rfind('/') == Some(0) && !path.ends_with(".map");
+    let (path, _) =
+        artifact.omitted.iter().find(|(path, omission)| **omission == Omission::Worker && is_worker(path))?;
+    let name = path.trim_start_matches('/');
+
+    // Only Workers read the ignore file, and they run no server from the static files.
+    let (ignored, _) = ignore::gitignore::Gitignore::new(assets.directory.join(IGNORE_FILE));
+    if ignored.matched(name, assets.directory.join(name).is_dir()).is_ignore() {
+        return None;
+    }
+    let problem =
+        format!("{name} does not run, so all static files are public; to run it, set `build.entry` to its module");
+    Some(Skipped { name: name.to_owned(), problem })
+}
+
 /// Names the files and the rules that `artifact` lacks.
 pub fn report_omissions(artifact: &Artifact, reporter: &Reporter) {
     for rule in artifact.skipped_rules.iter().take(SHOWN_MAX) {
@@ -122,6 +140,19 @@ pub fn report_omissions(artifact: &Artifact, reporter: &Reporter) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn worker_of_a_static_site_is_skipped_unless_the_ignore_file_lists_it() {
+        let skipped = |ignored: &str| {
+            let files = [("index.html", ""), ("_worker.js/index.js", ""), (IGNORE_FILE, ignored)];
+            let (_, dir) = crate::detect::Sources::of(&files);
+            let assets = select(dir.path(), None, None, None).unwrap();
+            skipped_worker(&assets, &Artifact::from_assets(&assets).unwrap()).map(|part| part.name)
+        };
+
+        assert_eq!(skipped("drafts").as_deref(), Some("_worker.js"));
+        assert_eq!(skipped("_worker.js"), None);
+    }
 
     #[test]
     fn invalid_project_file_above_the_assets_is_an_error() {

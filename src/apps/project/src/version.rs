@@ -16,7 +16,7 @@ use rollout::{
 };
 use serde_json::{Value, json};
 
-use crate::{Build, Error, Existing, Image, Target, local_secrets};
+use crate::{Build, Error, Existing, Image, Target, local_variables, skipped};
 
 impl Build {
     /// Returns the objects for a cluster that is not known, with the data locations of a new app. `image` is the image's reference,
@@ -132,15 +132,21 @@ impl Build {
         }
     }
 
-    /// Fails for an app without secrets that reads some from `.env`. It would run with its fallback keys, or without a login.
-    pub fn reject_local_secrets(&self) -> Result<(), Error> {
-        if self.options.adapter.is_none() && !self.options.is_linux_target() {
+    /// Fails if the app reads a variable of `.env` that neither its options nor `secrets` have. It would run with its fallback key,
+    /// or without a login.
+    pub fn reject_local_variables(&self, secrets: &[String]) -> Result<(), Error> {
+        let options = &self.options;
+        if options.adapter.is_none() && !options.is_linux_target() {
             return Ok(());
         }
 
-        let mut names = local_secrets::names(&self.filter)?;
-        names.retain(|name| self.options.base_env.iter().chain(&self.options.env).all(|(set, _)| set != name));
-        if names.is_empty() { Ok(()) } else { Err(Error::LocalSecrets(names)) }
+        let variables = options.base_env.iter().chain(&options.env).map(|(name, _)| name.as_str());
+        let secrets =
+            secrets.iter().chain(&options.required_secrets).map(String::as_str).chain(options.mounts.secret_names());
+        skipped::check(
+            local_variables::skipped(&self.filter, &Vec::from_iter(variables.chain(secrets)))?,
+            &options.skip,
+        )
     }
 }
 

@@ -206,14 +206,14 @@ fn new_app_whose_only_database_is_on_localhost_needs_consent() {
 }
 
 #[test]
-fn new_app_whose_key_is_only_in_the_env_file_needs_a_secret() {
+fn variable_that_is_only_in_the_env_file_stops_each_deployment() {
     require_root!();
     let cluster = Cluster::up();
     let project = Project::new(&[
         ("go.mod", "module shop\n\ngo 1.22\n"),
         ("main.go", LOCAL_SERVER),
         ("logs/.gitkeep", ""),
-        ("key.go", "package main\n\nconst keyVariable = \"SESSION_KEY\"\n"),
+        ("key.go", "package main\n\nconst key, login = \"SESSION_KEY\", \"LOGIN\"\n"),
         (".env", "SESSION_KEY=real\n"),
     ]);
     expect_exit(0, &mut project.coracle(&["init", "--target", "linux"]));
@@ -223,6 +223,13 @@ fn new_app_whose_key_is_only_in_the_env_file_needs_a_secret() {
 
     expect_exit(0, &mut project.in_cluster(&cluster, &["secret", "set", "--env-file", ".env"]));
     project.deploy(&cluster);
+
+    project.write(".env", "SESSION_KEY=real\nLOGIN=required\n");
+    let (_, stderr) = expect_exit(1, &mut project.deploy_command(&cluster));
+    assert!(
+        stderr.contains("would run without LOGIN;") && stderr.contains("add \"LOGIN\" to `build.skip`"),
+        "{stderr}"
+    );
 }
 
 #[test]

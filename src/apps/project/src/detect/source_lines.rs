@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-const EXTENSIONS: [&str; 9] = ["cjs", "go", "js", "mjs", "mts", "prisma", "py", "rs", "ts"];
+const EXTENSIONS: [&str; 11] = ["cjs", "go", "js", "jsx", "mjs", "mts", "prisma", "py", "rs", "ts", "tsx"];
 /// Tests, build outputs and the code of browsers say nothing about the server.
 const SKIPPED_DIRS: [&str; 12] = [
     "__tests__",

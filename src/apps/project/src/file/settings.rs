@@ -76,6 +76,8 @@ pub struct Build {
     pub include: Option<Vec<Glob>>,
     /// The state of a Python or Go app that instances need not share.
     pub cache_only: Option<Vec<String>>,
+    /// The parts of the project that a deployment may leave out.
+    pub skip: Option<Vec<String>>,
     pub base: Option<ImageReference>,
     pub dockerfile: Option<FilePath>,
     pub architectures: Option<Vec<Architecture>>,
@@ -199,6 +201,7 @@ impl Settings {
                 exclude: new.build.exclude.or(build.exclude),
                 include: new.build.include.or(build.include),
                 cache_only: new.build.cache_only.or(build.cache_only),
+                skip: new.build.skip.or(build.skip),
                 base: new.build.base.or(build.base),
                 dockerfile: new.build.dockerfile.or(build.dockerfile),
                 architectures: new.build.architectures.or(build.architectures),

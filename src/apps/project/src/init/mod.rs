@@ -138,7 +138,7 @@ pub(crate) fn warnings(project: &Project, options: &WorkloadOptions) -> Result<V
     let mut warnings = Vec::new();
     if let Ok(Some(wrangler)) = Wrangler::read(dir) {
         wrangler.check(dir, options)?;
-        warnings = wrangler.warnings(dir);
+        warnings = wrangler.warnings();
     }
     let handler = read_package(dir).ok().and_then(|package| javascript::find_handler(dir, &package, false));
     if let Some(handler) = handler.filter(|_| project.site().is_some()) {
@@ -152,7 +152,8 @@ pub(crate) fn warnings(project: &Project, options: &WorkloadOptions) -> Result<V
 /// Returns all keys but `name`. Strings are quoted as JSON, whose escapes are valid in TOML.
 fn describe(dir: &Path, project: Project, reporter: &Reporter) -> Result<String, Error> {
     if let Some(wrangler) = wrangler_of(dir, &project, false)? {
-        for warning in wrangler.warnings(dir) {
+        let skipped = wrangler.skipped(dir).into_iter().map(|part| printable(&part.problem));
+        for warning in wrangler.warnings().into_iter().chain(skipped) {
             reporter.report(Warning::Unsupported(warning));
         }
         return Ok(if wrangler.main.is_some() { ADAPTER_KEYS } else { "" }.to_owned() + &wrangler.describe(dir));

@@ -21,11 +21,11 @@ pub fn object_name(app: &str) -> String {
     format!("{app}-secrets")
 }
 
-/// Returns whether `coracle secret` has created the app's Secret. That of another tool only satisfies `required`.
+/// Returns the names in the app's Secret, if `coracle secret` has created it. That of another tool only satisfies `required`.
 ///
 /// # Errors
 /// Fails if a required secret is not set.
-pub async fn check(app: &AppClient, required: &[String]) -> Result<bool, Error> {
+pub async fn check(app: &AppClient, required: &[String]) -> Result<Option<Vec<String>>, Error> {
     let store = Store(app);
     let secret = match store.get().await {
         // An app without secrets needs no access to Secrets.
@@ -38,7 +38,7 @@ pub async fn check(app: &AppClient, required: &[String]) -> Result<bool, Error> 
     if !names.is_empty() {
         return Err(Error::MissingSecrets { namespace: app.namespace.clone(), app: app.name.clone(), names });
     }
-    Ok(secret.is_some_and(|secret| store.owns(&secret)))
+    Ok(secret.is_some_and(|secret| store.owns(&secret)).then_some(present))
 }
 
 /// Checks that no variable of the Pod template hides one of the app's secrets.

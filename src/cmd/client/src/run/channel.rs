@@ -38,6 +38,7 @@ pub async fn publish(run: &Run, channel: &str, options: &PublishOptions) -> Resu
 
     pipeline.default_architectures = channel::architectures(&client, &channel).await?;
     let build = pipeline.build().await?;
+    build.reject_local_variables(&[])?;
     if build.kind == Kind::Job {
         return Err(
             CliError::Usage("--channel needs an app that keeps running, and this is a command".to_owned()).into()

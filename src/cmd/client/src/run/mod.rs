@@ -235,6 +235,7 @@ impl Run {
     }
 
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), ClientError> {
+        build.reject_local_variables(&[])?;
         let objects =
             build.manifests(target, &image::reference(&build.image, target)?, &target.name, &Existing::default());
         if self.output.as_deref() == Some("json") {

@@ -82,13 +82,14 @@ impl<'a> Session<'a> {
         let app = &self.app;
         let image = image::reference(&build.image, self.target)?;
         let objects = Objects::new(app);
-        let (deployed, has_secrets) =
+        let (deployed, secrets) =
             tokio::try_join!(async { Ok(objects.read().await?) }, secret::check(app, &build.options.required_secrets))?;
+        let has_secrets = secrets.is_some();
         let is_new = deployed.template().is_none();
         if is_new && !has_secrets && !self.options.yes {
             build.reject_local_database()?;
-            build.reject_local_secrets()?;
         }
+        build.reject_local_variables(&secrets.unwrap_or_default())?;
 
         let mut workload = build.workload(app, &image, &deployed, has_secrets).await?;
         written_files::attach_to_workload(app, &mut workload, self.timeout()).await?;

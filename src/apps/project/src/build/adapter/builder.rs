@@ -16,8 +16,10 @@ use crate::{
     build::{BuildError, INSTALL_GO, INSTALL_NODE, INSTALL_PYTHON, Step, cache::Cache},
     detect::Adapter,
     file::settings::Binding,
+    init::wrangler,
     manifests::{DEFAULT_PORT, WorkloadOptions},
     platform::PYTHON,
+    skipped::{self, Skipped},
 };
 
 /// The builder of one project.
@@ -30,6 +32,8 @@ pub struct Builder {
     pub output: PathBuf,
     /// The fields that all requests have.
     request: Value,
+    /// The value of `build.skip`.
+    accepted: Vec<String>,
     reporter: Reporter,
 }
 
@@ -38,6 +42,8 @@ pub struct Builder {
 struct Outcome {
     #[serde(default)]
     warnings: Vec<String>,
+    #[serde(default)]
+    skipped: Vec<Skipped>,
     error: Option<String>,
     #[serde(default)]
     unsupported: bool,
@@ -76,11 +82,13 @@ impl Builder {
             "entry": entry,
             "files": Vec::from_iter(files),
             "has_assets": options.assets.is_some(),
+            "has_hosts": !options.hosts.is_empty(),
             "assets_directory": assets_directory,
             "cache_only": options.cache_only,
             "port": options.port.unwrap_or(DEFAULT_PORT),
             "has_messages": options.triggers.len() > crons.len(),
             "crons": crons,
+            "cron_labels": wrangler::cron_labels(dir),
             "bindings": bindings(options),
         });
         Ok(Self {
@@ -89,6 +97,7 @@ impl Builder {
             adapters: cache.adapters()?,
             output,
             request,
+            accepted: options.skip.clone(),
             reporter: reporter.clone(),
         })
     }
@@ -107,11 +116,12 @@ impl Builder {
 
         let invalid =
             |error| BuildError::Settings(format!("the {} builder's output is invalid: {error}", self.adapter.name()));
-        let Outcome { warnings, error, unsupported, suggested_version } =
+        let Outcome { warnings, skipped, error, unsupported, suggested_version } =
             serde_json::from_slice(&stdout).map_err(invalid)?;
         for warning in warnings {
             self.reporter.report(Warning::Builder(warning));
         }
+        skipped::check(skipped, &self.accepted)?;
         match error {
             Some(reason) if let Some(version) = suggested_version => {
                 Err(BuildError::PythonVersion { reason, version }.into())

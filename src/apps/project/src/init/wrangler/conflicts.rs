@@ -2,10 +2,8 @@
 
 use std::path::Path;
 
-use spin_app::EventSource;
-
-use super::{Binding, Wrangler, crontab};
-use crate::{Error, file::FILE_NAME, manifests::WorkloadOptions};
+use super::{Binding, Wrangler};
+use crate::{Error, file::FILE_NAME, manifests::WorkloadOptions, skipped};
 
 /// Cloudflare's IDs have at least this many hexadecimal digits. Templates repeat a placeholder instead.
 const ID_DIGITS: usize = 32;
@@ -14,7 +12,7 @@ impl Wrangler {
     /// Compares the configuration in `dir` with the `options` that the app runs with.
     ///
     /// # Errors
-    /// Fails if bindings that share data at Cloudflare would not, or if the Worker expects Cloudflare's weekdays.
+    /// Fails if bindings that share data at Cloudflare would not, or if a part has no effect and `build.skip` lacks it.
     pub fn check(&self, dir: &Path, options: &WorkloadOptions) -> Result<(), Error> {
         for (first, second) in aliases(&self.d1_databases).chain(aliases(&self.kv_namespaces)) {
             if options.bindings.get(first).zip(options.bindings.get(second)).is_some_and(|(one, other)| one != other) {
@@ -26,21 +24,7 @@ impl Wrangler {
             }
         }
 
-        let Some(main) = self.main.as_ref().map(|main| dir.join(main)) else { return Ok(()) };
-        let source = fs_utils::text::read(&main).unwrap_or_default().replace(['\'', '`'], "\"");
-        let mentions = |cron: &str| source.contains(&format!("\"{cron}\""));
-        for cron in &self.triggers.crons {
-            let renumbered = crontab(cron);
-            let is_used = options.triggers.contains(&EventSource::Cron { cron_expression: renumbered.clone() });
-            if is_used && mentions(cron) && !mentions(&renumbered) {
-                let reason = format!(
-                    "`controller.cron` is never {cron:?}, because Sunday is 0 in a crontab; compare it with {renumbered:?} too, or \
-                     name the weekdays, as in MON"
-                );
-                return Err(Error::configuration(&main, reason));
-            }
-        }
-        Ok(())
+        skipped::check(self.skipped(dir), &options.skip)
     }
 }
 
@@ -58,10 +42,10 @@ fn aliases(bindings: &[Binding]) -> impl Iterator<Item = (&str, &str)> {
 mod tests {
     use crate::{Overrides, Pipeline, Reporter, detect::Sources};
 
-    fn plan(config: &str, project_file: &str, source: &str) -> Result<(), String> {
+    fn plan(config: &str, project_file: &str) -> Result<(), String> {
         let config = format!("main = 'a.js'\n{config}");
         let project_file = format!("name = 'shop'\n{project_file}");
-        let (_, dir) = Sources::of(&[("wrangler.toml", &config), ("coracle.toml", &project_file), ("a.js", source)]);
+        let (_, dir) = Sources::of(&[("wrangler.toml", &config), ("coracle.toml", &project_file), ("a.js", "")]);
         let overrides = Overrides { path: Some(dir.path().into()), ..Overrides::default() };
         Pipeline::new(overrides, String::new, Reporter::new(drop)).map(drop).map_err(|error| error.to_string())
     }
@@ -72,16 +56,17 @@ mod tests {
             |id| format!("kv_namespaces = [{{ binding = 'A', id = '{id}' }}, {{ binding = 'B', id = '{id}' }}]");
         let shared = config("0f2ac74b498b48028cb68387c421e279");
 
-        assert!(plan(&shared, "", "").unwrap_err().contains("A and B have one ID"));
-        assert_eq!(plan(&shared, "bindings.B.key_value = 'default'", ""), Ok(()));
-        assert_eq!(plan(&config("<YOUR_ID>"), "", ""), Ok(()));
+        assert!(plan(&shared, "").unwrap_err().contains("A and B have one ID"));
+        assert_eq!(plan(&shared, "bindings.B.key_value = 'default'"), Ok(()));
+        assert_eq!(plan(&config("<YOUR_ID>"), ""), Ok(()));
     }
 
     #[test]
-    fn worker_must_not_expect_cloudflares_weekdays() {
-        let config = "triggers.crons = ['0 3 * * 2', '0 4 * * *']";
+    fn setting_without_an_effect_needs_an_entry_in_skip() {
+        let config = "routes = ['shop.example/api/*']\ndefine.STRICT = 'true'\nenv.production.vars.LOGIN = 'on'";
 
-        assert!(plan(config, "", "case '0 3 * * 2':").unwrap_err().contains(r#"compare it with "0 3 * * 1""#));
-        assert_eq!(plan(config, "", "case '0 3 * * 2': case '0 3 * * 1': case '0 4 * * *':"), Ok(()));
+        let error = plan(config, "build.skip = ['define']").unwrap_err();
+        assert!(error.contains(r#"add "env", "routes" to `build.skip`"#), "{error}");
+        assert_eq!(plan(config, "build.skip = ['define', 'env', 'routes']"), Ok(()));
     }
 }

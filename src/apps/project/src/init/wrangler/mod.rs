@@ -3,7 +3,7 @@
 mod conflicts;
 pub mod generated;
 mod restrictions;
-mod warnings;
+mod unread;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -225,6 +225,14 @@ fn is_output(module: &str) -> bool {
     ["build", "dist", "out"].contains(&top) || (top.starts_with('.') && top != "..")
 }
 
+/// Maps the triggers' expressions to those that the Worker in `dir` expects in `controller.cron`.
+pub fn cron_labels(dir: &Path) -> BTreeMap<String, String> {
+    // The plan has reported an invalid configuration, if it uses that.
+    let generated = generated::Generated::read(dir).ok().flatten().map(|generated| generated.wrangler);
+    let configurations = Wrangler::read(dir).ok().flatten().into_iter().chain(generated);
+    configurations.flat_map(|wrangler| wrangler.triggers.crons).map(|cron| (crontab(&cron), cron)).collect()
+}
+
 /// Renumbers the weekdays of an expression. Cloudflare counts from Sunday as 1, and a crontab from 0.
 fn crontab(expression: &str) -> String {
     let Some((head, weekdays)) = expression.trim_end().rsplit_once(' ') else { return expression.to_owned() };
@@ -270,5 +278,12 @@ mod tests {
         assert_eq!(crontab("*/5 * * * 2-6/2"), "*/5 * * * 1-5/2");
         assert_eq!(crontab("0 0 * * 6#3"), "0 0 * * 5#3");
         assert_eq!(crontab("0 0 1 * MON"), "0 0 1 * MON");
+    }
+
+    #[test]
+    fn renumbered_expression_keeps_its_label() {
+        let (_, dir) = crate::detect::Sources::of(&[("wrangler.toml", "triggers.crons = ['0 3 * * 2']")]);
+
+        assert_eq!(cron_labels(dir.path()), BTreeMap::from([("0 3 * * 1".to_owned(), "0 3 * * 2".to_owned())]));
     }
 }
