@@ -54,10 +54,14 @@ fn version_that_exposes_an_app_needs_consent() {
     let hub = Hub::start();
     let site = hub.add_site("berlin", &[]);
     let project = project();
-    deploy(&hub, 0, &project, &["--host=shop.test", "--secret=KEY=abc"]);
+    deploy(&hub, 0, &project, &["--secret=KEY=abc"]);
 
-    let stderr = deploy(&hub, 1, &project, &["--host=shop.test"]);
+    let stderr = deploy(&hub, 1, &project, &[]);
     assert!(stderr.contains("needs --yes, because shop removes the secret KEY"), "{stderr}");
+
+    let file = project.path().join("coracle.toml");
+    let without_host = fs::read_to_string(&file).expect("read project file").replace("hosts = ['shop.test']", "");
+    fs::write(file, without_host).expect("write project file");
     let stderr = deploy(&hub, 1, &project, &["--secret=KEY=abc"]);
     assert!(stderr.contains("needs --yes, because shop removes the host name shop.test"), "{stderr}");
     assert_eq!(site.kubectl(&["get", "service/shop", "-o", "jsonpath={.spec.type}"]), "ClusterIP");

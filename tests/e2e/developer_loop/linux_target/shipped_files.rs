@@ -92,8 +92,10 @@ impl Case {
             project.write(".dockerignore", &format!("{}\ngenerated", lines.join("\n")));
         }
         let included = if random.random_bool(0.3) { "data" } else { "nothing" };
-        project
-            .write("coracle.toml", &format!("{settings}\nbuild.command = '{BUILD}'\nbuild.include = ['{included}']"));
+        project.write(
+            "coracle.toml",
+            &format!("{settings}\nbuild.command = '{BUILD}'\nbuild.include = ['{included}']\nbuild.skip = ['.env']"),
+        );
 
         // Git is the oracle for its own files.
         git(&project, &["init", "--quiet"]);
