@@ -4,7 +4,15 @@ use std::{collections::HashSet, fmt};
 
 use serde_json::Value;
 
-use crate::gotext;
+use crate::{
+    budget::{MESSAGES_MAX, Size, abbreviate},
+    gotext,
+};
+
+/// Maximum length of a name or key in a path.
+const SEGMENT_BYTES_MAX: usize = 512;
+/// Maximum length of the value and of the detail in an error.
+const QUOTED_BYTES_MAX: usize = 16 << 10;
 
 /// The path to a field, such as `spec.containers[0].ports[http]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -24,7 +32,8 @@ impl Path {
     /// Appends `.name`.
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
-        if self.0.is_empty() { Self(name.to_owned()) } else { Self([&self.0, ".", name].concat()) }
+        let name = abbreviate(name, SEGMENT_BYTES_MAX);
+        if self.0.is_empty() { Self(name.into_owned()) } else { Self([&self.0, ".", &name].concat()) }
     }
 
     /// Appends the list index `[index]`.
@@ -36,7 +45,7 @@ impl Path {
     /// Appends the map key `[key]`.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        Self([&self.0, "[", key, "]"].concat())
+        Self([&self.0, "[", &abbreviate(key, SEGMENT_BYTES_MAX), "]"].concat())
     }
 
     /// Returns the path as a string. Unlike with `Display`, the root is empty.
@@ -133,8 +142,18 @@ pub struct FieldError {
 
 impl FieldError {
     /// Creates an error of any kind. Prefer the specific constructors.
+    ///
+    /// A long string is abbreviated, and a large list or object is omitted.
     pub fn new(kind: ErrorKind, path: &Path, value: Option<Value>, detail: impl Into<String>) -> Self {
-        Self { kind, field: path.to_string(), value, detail: detail.into() }
+        let value = value.and_then(|value| match value {
+            Value::String(text) => Some(abbreviate(&text, QUOTED_BYTES_MAX).into()),
+            value => {
+                let size = Size::of(&value);
+                (size.values + size.text_bytes <= QUOTED_BYTES_MAX).then_some(value)
+            }
+        });
+        let detail = abbreviate(&detail.into(), QUOTED_BYTES_MAX).into_owned();
+        Self { kind, field: path.to_string(), value, detail }
     }
 
     /// `Required value: …`
@@ -217,46 +236,58 @@ impl fmt::Display for FieldError {
 
 impl std::error::Error for FieldError {}
 
-/// Validation errors, in the order in which they were found.
+/// Validation errors, in the order in which they were found. Those after the first [`MESSAGES_MAX`] are only counted.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ErrorList(Vec<FieldError>);
+pub struct ErrorList {
+    kept: Vec<FieldError>,
+    omitted: usize,
+}
 
 impl ErrorList {
     /// Creates an empty list.
     pub const fn new() -> Self {
-        Self(Vec::new())
+        Self { kept: Vec::new(), omitted: 0 }
     }
 
     /// Appends an error, without deduplicating.
     pub fn push(&mut self, error: FieldError) {
-        self.0.push(error);
+        if self.is_full() {
+            self.omitted += 1;
+        } else {
+            self.kept.push(error);
+        }
     }
 
     /// Appends several errors, without deduplicating.
     pub fn extend(&mut self, errors: impl IntoIterator<Item = FieldError>) {
-        self.0.extend(errors);
+        errors.into_iter().for_each(|error| self.push(error));
+    }
+
+    /// Returns whether further errors are omitted, so that a costly search for them can stop.
+    pub fn is_full(&self) -> bool {
+        self.kept.len() >= MESSAGES_MAX
     }
 
     /// Returns whether validation passed.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.kept.is_empty()
     }
 
-    /// Returns the number of errors, including duplicates.
+    /// Returns the number of errors, including duplicates and omitted ones.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.kept.len() + self.omitted
     }
 
     /// Iterates over the errors in insertion order.
     pub fn iter(&self) -> std::slice::Iter<'_, FieldError> {
-        self.0.iter()
+        self.kept.iter()
     }
 
     /// Deduplicates the messages and joins them with [`aggregate`].
     pub fn aggregate(&self) -> Option<String> {
         let mut seen = HashSet::new();
         let messages: Vec<String> =
-            self.0.iter().map(ToString::to_string).filter(|text| seen.insert(text.clone())).collect();
+            self.kept.iter().map(ToString::to_string).filter(|text| seen.insert(text.clone())).collect();
         aggregate(&messages)
     }
 }
@@ -273,25 +304,27 @@ pub fn aggregate(messages: &[String]) -> Option<String> {
 
 impl From<Vec<FieldError>> for ErrorList {
     fn from(errors: Vec<FieldError>) -> Self {
-        Self(errors)
+        errors.into_iter().collect()
     }
 }
 
 impl From<FieldError> for ErrorList {
     fn from(error: FieldError) -> Self {
-        Self(vec![error])
+        Self { kept: vec![error], omitted: 0 }
     }
 }
 
 impl FromIterator<FieldError> for ErrorList {
     fn from_iter<I: IntoIterator<Item = FieldError>>(errors: I) -> Self {
-        Self(errors.into_iter().collect())
+        let mut list = Self::new();
+        list.extend(errors);
+        list
     }
 }
 
 impl Extend<FieldError> for ErrorList {
     fn extend<I: IntoIterator<Item = FieldError>>(&mut self, errors: I) {
-        self.0.extend(errors);
+        Self::extend(self, errors);
     }
 }
 
@@ -300,7 +333,7 @@ impl IntoIterator for ErrorList {
     type IntoIter = std::vec::IntoIter<FieldError>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.0.into_iter()
+        self.kept.into_iter()
     }
 }
 
@@ -309,7 +342,7 @@ impl<'a> IntoIterator for &'a ErrorList {
     type IntoIter = std::slice::Iter<'a, FieldError>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.0.iter()
+        self.kept.iter()
     }
 }
 
@@ -352,6 +385,19 @@ mod tests {
         assert_eq!(message(&FieldError::too_long(&path, 63)), "f: Too long: may not be more than 63 bytes");
         assert_eq!(message(&FieldError::too_many(&path, 5, 1)), "f: Too many: 5: must have at most 1 item");
         assert_eq!(message(&FieldError::forbidden(&path, "not now")), "f: Forbidden: not now");
+    }
+
+    #[test]
+    fn list_has_a_bounded_size_whatever_is_reported() {
+        let long = "x".repeat(1 << 20);
+        let path = Path::new("f").key(&long).child(&long);
+        let errors: ErrorList = (0..150).map(|_| FieldError::invalid(&path, long.as_str(), &long)).collect();
+        assert_eq!(errors.len(), 150);
+        assert_eq!(errors.iter().count(), 100);
+        assert!(errors.iter().all(|error| message(error).len() < 35_000));
+
+        let large = FieldError::invalid(&Path::new("f"), vec![0; 20_000], "no");
+        assert_eq!(message(&large), "f: Invalid value: no");
     }
 
     #[test]

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+pub mod budget;
 pub mod cidr;
 pub mod cron;
 pub mod duration;

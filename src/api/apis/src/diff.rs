@@ -4,6 +4,8 @@ use std::{collections::HashMap, fmt::Write as _, ops::Range};
 
 /// Lines of context around each change.
 const CONTEXT: usize = 3;
+/// Maximum number of lines to compare. The time grows with their cube.
+const LINES_MAX: usize = 400;
 
 /// Diffs two compact JSON strings, whose fields are in Go order. Returns an empty string if they are equal.
 pub(crate) fn diff_json(old: &str, new: &str) -> String {
@@ -76,6 +78,10 @@ struct Run {
 fn unified(old: &str, new: &str) -> String {
     let old: Vec<&str> = old.split('\n').collect();
     let new: Vec<&str> = new.split('\n').collect();
+    if old.len().max(new.len()) > LINES_MAX {
+        return "(too large to compare)".into();
+    }
+
     let mut out = String::new();
     for hunk in hunks(diff_runs(&old, &new)) {
         let (Some(first), Some(last)) = (hunk.first(), hunk.last()) else { continue };

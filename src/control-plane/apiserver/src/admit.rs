@@ -2,6 +2,7 @@
 
 use admission::{Charge, Operation};
 use apimachinery::{
+    budget::{self, OBJECT_VALUES_MAX, Size},
     field::ErrorList,
     status::{GroupKind, Status},
 };
@@ -12,8 +13,8 @@ use crate::{
     audit, convert,
     core::Core,
     encoding,
-    endpoints::{Context, Failure},
-    keys, policies,
+    endpoints::{Context, Failure, costly},
+    fail, keys, policies,
     registry::{commit::Mutation, meta, services},
     resources::Resource,
     webhooks,
@@ -53,8 +54,11 @@ impl<'a> Admission<'a> {
     /// Runs mutating admission on the object.
     ///
     /// # Errors
-    /// Returns the rejection of a plugin, policy or webhook.
+    /// Returns the rejection of a plugin, policy or webhook, or 413 if the object is too large.
     pub async fn mutate(&self, operation: Operation, object: &mut Value, old: Option<&Value>) -> Result<(), Failure> {
+        self.check_size(object, old)?;
+        costly::checkpoint().await;
+
         let name = self.object_name(Some(object));
         let options = json!({});
         let mut request = self.request(operation, &name, Some(object), old, &options);
@@ -74,6 +78,8 @@ impl<'a> Admission<'a> {
         internal: Option<&mut Value>,
         old: Option<&Value>,
     ) -> Result<(), Failure> {
+        costly::checkpoint().await;
+
         let mut converted = internal.as_deref().and_then(|internal| convert::from_internal(self.resource, internal));
         let mut object = converted.as_mut().or(internal);
         let name = self.object_name(object.as_deref());
@@ -123,6 +129,25 @@ impl<'a> Admission<'a> {
             annotations.iter().for_each(|(key, value)| audit::admission_annotation(key, value));
         }
         Ok(self.core.admission.validate(&request, |warning| self.context.warnings.add(warning))?)
+    }
+
+    /// Rejects an object that grows beyond the limit. One that an earlier release stored can still be changed.
+    fn check_size(&self, object: &Value, old: Option<&Value>) -> Result<(), Failure> {
+        let size = Size::of(object);
+        let exceeds = |limit: usize, measure: fn(Size) -> usize| {
+            // A status always has room.
+            let limit = if self.subresource.is_empty() { limit } else { limit + limit / 5 };
+            measure(size) > limit && old.is_none_or(|old| measure(size) > measure(Size::of(old)))
+        };
+
+        if exceeds(OBJECT_VALUES_MAX, |size| size.values) {
+            return Err(fail::too_many(OBJECT_VALUES_MAX, "values").into());
+        }
+        let items_max = budget::items_max(&self.resource.kind);
+        if self.resource.custom.is_none() && exceeds(items_max, |size| size.items) {
+            return Err(fail::too_many(items_max, "list items").into());
+        }
+        Ok(())
     }
 
     fn writes_unenforced_network_policy(&self, operation: Operation) -> bool {

@@ -17,8 +17,8 @@ use rustls::client::ResolvesClientCert;
 use storage::SharedStore;
 
 use crate::{
-    cacher::Cacher, chain::authorize::Authorizers, flow_control::FlowControl, metrics::ServerMetrics, resources::Table,
-    subresources::KubeletClient,
+    cacher::Cacher, chain::authorize::Authorizers, endpoints::costly, flow_control::FlowControl,
+    metrics::ServerMetrics, resources::Table, subresources::KubeletClient,
 };
 
 /// API server configuration.
@@ -93,6 +93,8 @@ pub struct Core {
     pub webhooks: Arc<crate::webhooks::WebhookCache>,
     /// Signs ServiceAccount tokens.
     pub tokens: Arc<auth::TokenSigner>,
+    /// The limits on concurrent writes of large objects.
+    pub(crate) costly_writes: Arc<costly::Limits>,
     /// API Priority and Fairness.
     pub(crate) flow_control: Arc<FlowControl>,
     /// Client for the kubelet API.

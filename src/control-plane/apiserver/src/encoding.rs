@@ -66,21 +66,22 @@ impl EncodedObject {
 
     /// Like [`Self::object`], but appends to `out`.
     pub fn write_object(&self, out: &mut Vec<u8>, api_version: &str, kind: &str, revision: u64) {
+        Self::write_type_meta(out, api_version, kind);
+        self.write_head(out, revision);
+        out.extend_from_slice(&self.value[self.tail..]);
+    }
+
+    /// Appends the start of an object, up to `metadata`.
+    pub fn write_type_meta(out: &mut Vec<u8>, api_version: &str, kind: &str) {
         out.extend_from_slice(b"{\"kind\":\"");
         out.extend_from_slice(kind.as_bytes());
         out.extend_from_slice(b"\",\"apiVersion\":\"");
         out.extend_from_slice(api_version.as_bytes());
         out.extend_from_slice(b"\",");
-        self.write_tail(out, revision);
     }
 
-    /// Appends the object as an item of a typed list, without `kind` and `apiVersion`.
-    pub fn write_item(&self, out: &mut Vec<u8>, revision: u64) {
-        out.push(b'{');
-        self.write_tail(out, revision);
-    }
-
-    fn write_tail(&self, out: &mut Vec<u8>, revision: u64) {
+    /// Appends the start of `metadata`, up to [`Self::tail`].
+    pub fn write_head(&self, out: &mut Vec<u8>, revision: u64) {
         out.extend_from_slice(METADATA);
         out.extend_from_slice(b"\"resourceVersion\":\"");
         out.extend_from_slice(revision.to_string().as_bytes());
@@ -88,7 +89,11 @@ impl EncodedObject {
         if self.value.get(self.tail) != Some(&b'}') {
             out.push(b',');
         }
-        out.extend_from_slice(&self.value[self.tail..]);
+    }
+
+    /// Returns the tail, which shares the stored bytes.
+    pub fn tail(&self) -> Bytes {
+        self.value.slice(self.tail..)
     }
 
     /// Decodes the object and sets its `resourceVersion` to `revision`.
@@ -182,8 +187,9 @@ mod tests {
         assert_eq!(serde_json::from_slice::<Value>(&encoded.object("v1", "Pod", 9)).unwrap(), want);
         assert_eq!(encoded.decode(9).unwrap(), want);
         assert_eq!(encoded.api_version(), "v1");
-        let mut item = Vec::new();
-        encoded.write_item(&mut item, 9);
+        let mut item = b"{".to_vec();
+        encoded.write_head(&mut item, 9);
+        item.extend(encoded.tail());
         want.as_object_mut().unwrap().retain(|name, _| name != "kind" && name != "apiVersion");
         assert_eq!(serde_json::from_slice::<Value>(&item).unwrap(), want);
     }

@@ -109,6 +109,12 @@ pub fn too_large(limit: usize) -> Status {
     Status::request_entity_too_large(format!("limit is {limit}"))
 }
 
+/// 413 for an object with more than `limit` of `what`, such as values.
+pub fn too_many(limit: usize, what: &str) -> Status {
+    let message = format!("Request entity too large: the object has more than {limit} {what}");
+    status(413, "RequestEntityTooLarge", message, None)
+}
+
 /// 410 `Expired` for a watch that is behind the history.
 pub fn too_old(requested: u64, oldest: u64) -> Status {
     Status::expired(format!("too old resource version: {requested} ({oldest})"))

@@ -19,10 +19,19 @@ pub fn text(code: StatusCode, text: impl Into<String>) -> Response<Body> {
 
 /// Builds a response from already encoded JSON.
 pub fn json_bytes(code: StatusCode, bytes: impl Into<Body>) -> Response<Body> {
-    let mut response = Response::new(bytes.into());
-    *response.status_mut() = code;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let mut response = with_type(code, "application/json", bytes);
     response.extensions_mut().insert(pretty::Json);
+    response
+}
+
+/// The media type of YAML responses.
+pub const YAML: &str = "application/yaml";
+
+/// Builds a response of the given media type.
+pub fn with_type(code: StatusCode, media_type: &'static str, body: impl Into<Body>) -> Response<Body> {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = code;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
     response
 }
 

@@ -68,8 +68,8 @@ pub fn canonicalize_stored(target: &Target, object: &mut Value) -> Result<(), St
 fn decode_into(schema: &Schema, is_custom: bool, tree: Tree, object: &mut Value) -> Result<Vec<String>, String> {
     let decoded = if is_custom { custom::decode(schema, tree) } else { decode::decode(schema, tree) };
     let mut decoded = decoded.map_err(|error| error.to_string())?;
-    if is_custom {
-        custom::fill_defaults(schema, &mut decoded.value);
+    if is_custom && !custom::fill_defaults(schema, &mut decoded.value) {
+        return Err("the object is too large with the defaults of its CustomResourceDefinition".into());
     }
     replace_except_type_meta(object, decoded.value);
     Ok(decoded.problems)

@@ -118,6 +118,7 @@ impl ApiServer {
             webhooks: Arc::default(),
             crds: Arc::default(),
             deflate_cache: Arc::default(),
+            costly_writes: Arc::default(),
             bootstrapped: Arc::new(AtomicBool::new(false)),
             config,
             clock,

@@ -3,6 +3,7 @@
 mod access;
 mod aggregation;
 mod allocations;
+mod budgets;
 mod claims;
 mod conversion;
 mod crds;
@@ -253,7 +254,7 @@ async fn invalid_bodies_are_rejected_without_side_effects() {
         ("application/json", b"{\"kind\":\"ConfigMap\",".to_vec(), 400),
         ("application/json", b"[]".to_vec(), 400),
         ("application/json", deep, 400),
-        ("application/json", vec![b' '; crate::endpoints::body::LIMIT + 1], 413),
+        ("application/json", vec![b' '; apimachinery::budget::BODY_BYTES_MAX + 1], 413),
         ("application/yaml", b"a: [b".to_vec(), 400),
         ("text/csv", b"a,b".to_vec(), 415),
         ("application/vnd.kubernetes.protobuf", b"k8s\0".to_vec(), 415),

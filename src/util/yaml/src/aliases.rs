@@ -7,8 +7,8 @@ use serde::de::{DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, Seq
 
 /// Go's message for the same limit.
 pub const EXCESSIVE_ALIASING: &str = "document contains excessive aliasing";
-/// The size of a node apart from its text.
-const NODE_BYTES: usize = 3;
+/// The size of a node apart from its text. It takes less in JSON, and more in memory.
+const NODE_BYTES: usize = 12;
 
 /// Checks, without expanding them, that aliases do not make the first document larger than about `max_bytes` of JSON.
 ///

@@ -26,6 +26,19 @@ pub fn to_string<T: Serialize + ?Sized>(value: &T) -> Result<String, Error> {
     Ok(text.replace(FORCE_QUOTES, "").replace(LITERAL_ESCAPE, ESCAPE))
 }
 
+/// Like [`to_string`], for a mapping or sequence that further entries follow.
+///
+/// # Errors
+/// See [`to_string`].
+pub fn to_fragment<T: Serialize + ?Sized>(value: &T) -> Result<String, Error> {
+    let mut text = to_string(value)?;
+    // A document whose last scalar keeps several line breaks has an explicit end.
+    if text.ends_with("\n...\n") {
+        text.truncate(text.len() - "...\n".len());
+    }
+    Ok(text)
+}
+
 /// Adds [`FORCE_QUOTES`] to the keys and values that need it.
 fn mark(value: Value) -> Value {
     match value {

@@ -22,7 +22,7 @@ pub use yaml_serde::{Deserializer, Error, Mapping, Value};
 
 pub use self::{
     aliases::check_aliases,
-    emit::to_string,
+    emit::{to_fragment, to_string},
     errors::{go_message, without_value},
     parse::{deserializer, from_slice, from_str},
     scalars::yaml_1_1_bool,

@@ -94,7 +94,7 @@ fn parsing_limits_the_expansion_of_aliases() {
 fn aliases_count_with_their_expanded_size() {
     for anchored in ["{b: TEXT}", "{TEXT: b}", "!tag [TEXT]"] {
         let text = format!("a: &a {}\nc: [*a, *a]", anchored.replace("TEXT", &"x".repeat(100)));
-        assert!(check_aliases(&text, 400).is_ok(), "{anchored}");
+        assert!(check_aliases(&text, 500).is_ok(), "{anchored}");
 
         let error = check_aliases(&text, 300).unwrap_err();
         assert!(error.location().is_some(), "{error}");
@@ -122,4 +122,11 @@ fn syntax_errors_are_formatted_as_in_go() {
 fn error_without_its_value_keeps_the_path_and_position() {
     let error = from_str::<Vec<u8>>("- 1\n- secret").unwrap_err();
     assert_eq!(without_value(&error), ".[1]: expected u8 at line 2 column 3");
+}
+
+#[test]
+fn fragments_concatenate_to_one_document() {
+    let items = ["ends with\n\n", "...\n", "last"];
+    let text: String = items.iter().map(|item| crate::to_fragment(&[item]).unwrap()).collect();
+    assert_eq!(crate::from_str::<Vec<String>>(&text).unwrap(), items);
 }

@@ -11,10 +11,13 @@ use base64::{
 use serde_json::{Map, Number, Value};
 
 use super::{Field, Kind, Schema, Struct, Tree, Union, UnmarshalError, builtin, time};
-use crate::quantity::Quantity;
+use crate::{
+    budget::{MESSAGES_MAX, abbreviate},
+    quantity::Quantity,
+};
 
-/// The maximum number of unknown and duplicate fields to report.
-const MAX_STRICT_ERRORS: usize = 100;
+/// Maximum length of the path in a strict decoding error.
+const PATH_BYTES_MAX: usize = 1024;
 
 /// A decoded object and its strict decoding errors.
 #[derive(Debug, Clone, PartialEq)]
@@ -90,6 +93,18 @@ pub fn duplicates(tree: &Tree) -> Vec<String> {
     let mut decoder = Decoder::default();
     walk(&mut decoder, tree);
     decoder.problems
+}
+
+/// Adds the strict decoding error for an unknown or duplicate field, unless there are enough.
+pub(super) fn report_path(what: &str, path: &str, problems: &mut Vec<String>) {
+    if problems.len() >= MESSAGES_MAX {
+        return;
+    }
+
+    let message = format!("{what} field {}", crate::gotext::quote(&abbreviate(path, PATH_BYTES_MAX)));
+    if !problems.contains(&message) {
+        problems.push(message);
+    }
 }
 
 /// Returns the JSON of the schema's Go zero value. Go serializes non-pointer fields without `omitempty` even when they
@@ -372,11 +387,9 @@ impl Decoder {
     }
 
     fn report_field(&mut self, what: &str, name: &str) {
-        let path = if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) };
-        let message = format!("{what} field {}", crate::gotext::quote(&path));
-        if self.problems.len() < MAX_STRICT_ERRORS && !self.problems.contains(&message) {
-            self.problems.push(message);
-        }
+        let length = self.enter(name);
+        report_path(what, &self.path, &mut self.problems);
+        self.path.truncate(length);
     }
 
     fn save_type_error(&mut self, actual: &str, expected: &str) -> Option<Value> {

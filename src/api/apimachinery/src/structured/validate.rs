@@ -9,6 +9,7 @@ use super::{
     shape::{Shape, key_element, shape, value_element},
 };
 use crate::{
+    budget::MESSAGES_MAX,
     gotext,
     schema::{Kind, Schema},
 };
@@ -30,7 +31,9 @@ pub fn validate(schema: &Schema, object: &Value) -> Result<(), String> {
 }
 
 fn report(errors: &mut Vec<String>, path: &str, message: &str) {
-    errors.push(if path.is_empty() { message.to_owned() } else { format!("{path}: {message}") });
+    if errors.len() < MESSAGES_MAX {
+        errors.push(if path.is_empty() { message.to_owned() } else { format!("{path}: {message}") });
+    }
 }
 
 fn walk(schema: Option<&Schema>, value: &Value, path: String, errors: &mut Vec<String>) {

@@ -16,6 +16,9 @@ use crate::{
 
 const CONDITIONS_MAX: usize = 64;
 
+/// Each variable of a policy is compiled in an environment of all earlier ones.
+pub(super) const VARIABLES_MAX: usize = 128;
+
 /// Builds the CEL environment of an admission webhook or policy. Policies also get `namespaceObject`, and `params` if
 /// they have a `paramKind`.
 pub fn environment(is_policy: bool, has_params: bool) -> Environment {
@@ -79,7 +82,7 @@ pub fn with_variables(env: &Environment, variables: &[Value]) -> Environment {
         let ty = Struct { name: "kubernetes.variables".into(), fields: fields.clone(), open: false };
         env.clone().with("variables", Type::Struct(Arc::new(ty)))
     };
-    for variable in variables {
+    for variable in variables.iter().take(VARIABLES_MAX) {
         let ty = Program::compile(text(variable, "expression").trim(), &with_fields(&fields))
             .map_or(Type::Dyn, |program| program.result_type().clone());
         fields.insert(text(variable, "name").to_owned(), ty);

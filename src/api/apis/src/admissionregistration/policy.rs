@@ -185,6 +185,10 @@ fn check_expression(
 }
 
 fn check_variables(variables: &[Value], env: &Environment, path: &Path, errors: &mut ErrorList) {
+    if variables.len() > expressions::VARIABLES_MAX {
+        return errors.push(FieldError::too_many(path, variables.len(), expressions::VARIABLES_MAX));
+    }
+
     for (index, variable) in variables.iter().enumerate() {
         let env = &expressions::with_variables(env, &variables[..index]);
         let path = path.index(index);

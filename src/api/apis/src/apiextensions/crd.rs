@@ -1,13 +1,19 @@
 //! Defaulting and validation for CustomResourceDefinition.
 
+use std::collections::HashSet;
+
 use apimachinery::{
+    budget::MESSAGES_MAX,
     field::{ErrorList, FieldError, Path},
     json::is_condition_true,
     meta, names,
 };
 use serde_json::{Value, json};
 
-use super::{approval, schema, versions};
+use super::{
+    approval, schema,
+    versions::{self, VERSIONS_MAX},
+};
 use crate::{
     checks,
     json::{default, default_string, field, flag, has, list, text, with_field},
@@ -31,7 +37,7 @@ impl Kind for CustomResourceDefinition {
     }
 
     fn initial_status(&self, object: &Value) -> Value {
-        let versions = list(field(object, "spec"), "versions").iter();
+        let versions = list(field(object, "spec"), "versions").iter().take(VERSIONS_MAX);
         let mut stored: Vec<&str> = Vec::new();
         for name in versions.filter(|version| flag(version, "storage")).map(|version| text(version, "name")) {
             if !stored.contains(&name) {
@@ -62,6 +68,7 @@ impl Kind for CustomResourceDefinition {
             // Record the storage version in `status.storedVersions`.
             let storage: Vec<String> = list(field(new, "spec"), "versions")
                 .iter()
+                .take(VERSIONS_MAX)
                 .filter(|version| flag(version, "storage"))
                 .map(|version| text(version, "name").to_owned())
                 .collect();
@@ -130,7 +137,7 @@ impl Kind for CustomResourceDefinition {
             unknown.into_iter().map(schema::unknown_format_warning).collect::<Vec<_>>()
         };
         let old_warnings = old.map(formats).unwrap_or_default();
-        for warning in formats(object) {
+        for warning in formats(object).into_iter().take(MESSAGES_MAX) {
             if !old_warnings.contains(&warning) && !warnings.contains(&warning) {
                 warnings.push(warning);
             }
@@ -271,10 +278,11 @@ fn check_review_versions(versions: &[Value], path: &Path, errors: &mut ErrorList
         return;
     }
 
+    let mut seen = HashSet::new();
     for (index, version) in versions.iter().enumerate() {
         let path = path.index(index);
         let text = version.as_str().unwrap_or_default();
-        if versions[..index].contains(version) {
+        if !seen.insert(version) {
             errors.push(FieldError::invalid(&path, text, "duplicate version"));
             continue;
         }
@@ -297,7 +305,7 @@ fn check_stored_versions(object: &Value, errors: &mut ErrorList) {
 
     let mut unmatched: Vec<(usize, &str)> =
         stored.iter().enumerate().map(|(index, name)| (index, name.as_str().unwrap_or_default())).collect();
-    for version in list(field(object, "spec"), "versions") {
+    for version in list(field(object, "spec"), "versions").iter().take(VERSIONS_MAX) {
         let name = text(version, "name");
         let known = unmatched.iter().any(|(_, stored)| *stored == name);
         if flag(version, "storage") && !known {

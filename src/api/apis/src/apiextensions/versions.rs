@@ -37,6 +37,9 @@ static VERSION: Struct = Struct(&[
 ]);
 static VERSIONS: Struct = Struct(&[("v", "versions", Shape::List(&VERSION))]);
 
+/// Each version is compared with all others, and is served as a resource of its own.
+pub(super) const VERSIONS_MAX: usize = 100;
+
 /// Returns the field `name` if it is identical in all versions.
 fn shared<'a>(versions: &'a [Value], name: &str) -> Option<&'a Value> {
     let (first, rest) = versions.split_first()?;
@@ -48,6 +51,10 @@ fn shared<'a>(versions: &'a [Value], name: &str) -> Option<&'a Value> {
 pub(super) fn check(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let versions = list(spec, "versions");
     let field_path = path.child("versions");
+    if versions.len() > VERSIONS_MAX {
+        return errors.push(FieldError::too_many(&field_path, versions.len(), VERSIONS_MAX));
+    }
+
     let has_schema = |version: &Value| has(field(version, "schema"), "openAPIV3Schema");
     for (index, _) in versions.iter().enumerate().filter(|(_, version)| !has_schema(version)) {
         let path = field_path.index(index).child("schema").child("openAPIV3Schema");

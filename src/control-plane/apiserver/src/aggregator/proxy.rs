@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::{json::str_field, status::Status};
+use apimachinery::{budget::BODY_BYTES_MAX, json::str_field, status::Status};
 use auth::UserInfo;
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::ApiService;
 use crate::{
     core::Core,
-    endpoints::{Context, Failure, HandlerResult, body::LIMIT},
+    endpoints::{Context, Failure, HandlerResult},
     keys, query,
     subresources::{self, Backend},
     webhooks::{self, CaBundleError},
@@ -91,7 +91,7 @@ async fn get_json(core: &Core, service: &ApiService, path: &str) -> Result<Value
 
     let response = send(core, service, request).await?;
     let code = response.status();
-    let body = Limited::new(response.into_body(), LIMIT).collect().await.map_err(DiscoveryError::Body)?;
+    let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await.map_err(DiscoveryError::Body)?;
     if !code.is_success() {
         return Err(DiscoveryError::Status(code));
     }

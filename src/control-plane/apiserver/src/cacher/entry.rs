@@ -52,6 +52,8 @@ pub struct Entry {
     pub encoded: EncodedObject,
     /// Whether this is the output of a conversion webhook rather than the stored version.
     pub is_converted: bool,
+    /// The length of the object as an item of a protobuf list, once it has been listed.
+    pub protobuf_len: OnceLock<u32>,
     decoded: Decoded,
     conversions: Mutex<Vec<Conversion>>,
 }
@@ -78,6 +80,7 @@ impl Entry {
             key,
             revision,
             is_converted: false,
+            protobuf_len: OnceLock::new(),
             decoded: Decoded::Owned(OnceLock::new()),
             conversions: Mutex::default(),
         })
@@ -98,6 +101,7 @@ impl Entry {
             fields: self.fields.clone(),
             encoded: self.encoded.clone(),
             is_converted: self.is_converted,
+            protobuf_len: OnceLock::new(),
             decoded: self.decoded.empty(),
             conversions: Mutex::default(),
         }

@@ -2,8 +2,13 @@
 
 use std::sync::Arc;
 
-use apimachinery::{json::str_field, schema::parse_unique, status::Status};
-use axum::body::Body;
+use apimachinery::{
+    budget::{self, BODY_BYTES_MAX, BODY_VALUES_MAX},
+    json::str_field,
+    schema::parse_unique,
+    status::Status,
+};
+use axum::{BoxError, body::Body};
 use bytes::Bytes;
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -18,8 +23,8 @@ use super::{
 };
 use crate::{audit, core::Core, custom::CrdVersion, fail, resources::Resource, schemas};
 
-/// Maximum size of a request body in bytes.
-pub const LIMIT: usize = 3 * 1024 * 1024;
+/// Maximum number of lines and separators in YAML. Most of those that do not begin a value are in block scalars.
+const YAML_SEPARATORS_MAX: usize = 4 * BODY_VALUES_MAX;
 /// Number of body bytes quoted in an error message.
 const SUMMARY_LEN: usize = 30;
 
@@ -56,17 +61,27 @@ impl Target {
 /// Reads the whole request body.
 ///
 /// # Errors
-/// Returns 413 if it exceeds [`LIMIT`], and 400 on a read error.
+/// Returns 413 if it has too many bytes or JSON values, and 400 on a read error.
 pub async fn read(request: Request<Body>) -> Result<Bytes, Failure> {
-    match Limited::new(request.into_body(), LIMIT).collect().await {
-        Ok(collected) => {
-            let bytes = collected.to_bytes();
-            audit::request_body(&bytes);
-            Ok(bytes)
-        }
-        Err(error) if error.downcast_ref::<LengthLimitError>().is_some() => Err(fail::too_large(LIMIT).into()),
-        Err(error) => Err(Status::bad_request(format!("failed to read request body: {error}")).into()),
+    let bytes = Limited::new(request.into_body(), BODY_BYTES_MAX).collect().await.map_err(read_failure)?.to_bytes();
+    if matches!(bytes.trim_ascii_start().first(), Some(b'{' | b'[')) && has_too_many_values(&bytes) {
+        return Err(fail::too_many(BODY_VALUES_MAX, "values").into());
     }
+
+    audit::request_body(&bytes);
+    Ok(bytes)
+}
+
+/// Converts the error of a [`Limited`] body.
+pub(super) fn read_failure(error: BoxError) -> Failure {
+    match error.downcast::<LengthLimitError>() {
+        Ok(_) => fail::too_large(BODY_BYTES_MAX).into(),
+        Err(error) => Status::bad_request(format!("failed to read request body: {error}")).into(),
+    }
+}
+
+fn has_too_many_values(json: &[u8]) -> bool {
+    json.len() > BODY_VALUES_MAX && budget::count_values(json) > BODY_VALUES_MAX
 }
 
 /// Decodes a body as `target` and applies defaults.
@@ -142,6 +157,7 @@ pub fn decode_options(headers: &HeaderMap, bytes: &Bytes) -> Result<Option<Value
 fn from_protobuf(target: &Target, bytes: &Bytes) -> Result<Bytes, Failure> {
     match protobuf::decode(bytes) {
         Ok(object) => Ok(Bytes::from(object.to_string())),
+        Err(ProtobufError::TooManyValues) => Err(fail::too_many(BODY_VALUES_MAX, "values").into()),
         Err(error @ ProtobufError::Unknown { .. }) => Err(Status::unsupported_media_type(error.to_string()).into()),
         Err(error) => Err(unrecognized(target, &error.to_string(), bytes).into()),
     }
@@ -152,10 +168,17 @@ fn from_protobuf(target: &Target, bytes: &Bytes) -> Result<Bytes, Failure> {
 /// # Errors
 /// Returns the parse error in the format of Go's YAML decoder.
 pub fn to_json(bytes: &Bytes) -> Result<Bytes, String> {
+    let too_large = || fail::too_many(BODY_VALUES_MAX, "values").message;
+    // The parser holds the whole document in memory before the first value can be counted.
+    if bytes.iter().filter(|byte| b"\n\r,[{".contains(byte)).count() > YAML_SEPARATORS_MAX {
+        return Err(too_large());
+    }
+
     let text = std::str::from_utf8(bytes).map_err(|error| format!("yaml: {error}"))?;
     let value: Value =
         yaml::from_str(text).map_err(|error| format!("error converting YAML to JSON: {}", yaml::go_message(&error)))?;
-    Ok(Bytes::from(value.to_string()))
+    let json = Bytes::from(value.to_string());
+    if has_too_many_values(&json) { Err(too_large()) } else { Ok(json) }
 }
 
 /// Parses and canonicalizes an object of a built-in kind, unless there may be something to report.
@@ -342,8 +365,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn values_are_limited_in_json_and_yaml() {
+        let list = |values: usize| Bytes::from(format!("[{}0]", "0,".repeat(values - 2)));
+        let read = async |values| read(Request::new(Body::from(list(values)))).await.map_err(|status| status.code());
+        assert!(read(BODY_VALUES_MAX).await.is_ok());
+        assert_eq!(read(BODY_VALUES_MAX + 1).await, Err(413));
+
+        assert!(to_json(&list(BODY_VALUES_MAX)).is_ok());
+        for values in [BODY_VALUES_MAX + 1, 1_500_000] {
+            assert!(to_json(&list(values)).unwrap_err().contains("more than 120000 values"));
+        }
+    }
+
+    #[tokio::test]
     async fn oversized_body_is_rejected() {
-        let request = Request::new(Body::from(vec![b' '; LIMIT + 1]));
+        let request = Request::new(Body::from(vec![b' '; BODY_BYTES_MAX + 1]));
         let failure = read(request).await.unwrap_err();
         assert_eq!(failure.code(), 413);
     }

@@ -241,5 +241,5 @@ pub async fn collection(
     };
     stream::iter(0..page.entries.len()).map(Ok).try_for_each_concurrent(COLLECTION_WORKERS, delete).await?;
 
-    renderer.list(&page)
+    renderer.list(page)
 }

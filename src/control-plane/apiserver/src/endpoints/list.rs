@@ -37,7 +37,7 @@ pub async fn list(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>)
     let options = ListOptions::parse(&context.uri, false)?;
     let scope = resource.scope_of(&context.info);
     let page = page(core, resource, &scope, &options).await?;
-    renderer.list(&page)
+    renderer.list(page)
 }
 
 /// Reads one page, with its entries converted as by [`convert_entries`].

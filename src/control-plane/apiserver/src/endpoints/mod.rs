@@ -2,6 +2,7 @@
 
 pub mod apply;
 pub mod body;
+pub(crate) mod costly;
 mod create;
 pub(crate) mod deflate;
 mod delete;
@@ -10,6 +11,7 @@ mod fuzz;
 pub mod gojson;
 pub(crate) mod json_patch;
 mod list;
+mod list_body;
 pub mod negotiate;
 pub mod options;
 pub mod patch;
@@ -23,9 +25,12 @@ mod watch;
 mod written;
 mod yaml_duplicates;
 
-use std::{collections::HashSet, sync::Arc};
+use std::sync::Arc;
 
-use apimachinery::status::Status;
+use apimachinery::{
+    budget::{MESSAGES_MAX, abbreviate},
+    status::Status,
+};
 use auth::UserInfo;
 use axum::body::Body;
 use http::{HeaderMap, Request, Response, StatusCode, Uri, header};
@@ -50,6 +55,9 @@ use crate::{
     respond, reviews, subresources, written_files,
 };
 
+/// Maximum length of a warning. Clients limit the total size of the headers.
+const WARNING_BYTES_MAX: usize = 1024;
+
 /// An API error, sent to the client as a `Status`.
 pub type Failure = Box<Status>;
 
@@ -58,27 +66,21 @@ pub type HandlerResult = Result<Response<Body>, Failure>;
 
 /// Collects the `Warning` headers of a response. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub struct Warnings(Arc<Mutex<WarningList>>);
-
-#[derive(Debug, Default)]
-struct WarningList {
-    ordered: Vec<String>,
-    seen: HashSet<String>,
-}
+pub struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
-    /// Adds a warning, ignoring duplicates.
+    /// Adds a warning, unless it is a duplicate or there are enough.
     pub fn add(&self, warning: impl Into<String>) {
-        let warning = warning.into();
+        let warning = abbreviate(&warning.into(), WARNING_BYTES_MAX).into_owned();
         let mut warnings = self.0.lock();
-        if warnings.seen.insert(warning.clone()) {
-            warnings.ordered.push(warning);
+        if warnings.len() < MESSAGES_MAX && !warnings.contains(&warning) {
+            warnings.push(warning);
         }
     }
 
     /// Removes and returns all warnings.
     pub fn take(&self) -> Vec<String> {
-        std::mem::take(&mut *self.0.lock()).ordered
+        std::mem::take(&mut *self.0.lock())
     }
 }
 
@@ -171,28 +173,42 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
     if written_files::is_requested(info) {
         return Box::pin(written_files::handle(core, &context)).await;
     }
-    if !info.subresource.is_empty() {
-        return Box::pin(subresources::route(core, &context, &resource, request)).await;
+    if costly::is_costly(core, &context, &resource, &request) {
+        let handler = |request| route_resource(core, &context, &resource, request);
+        return Box::pin(costly::run(core, &context, &resource, request, handler)).await;
     }
-    if !is_verb_allowed(&resource, info) {
+    route_resource(core, &context, &resource, request).await
+}
+
+async fn route_resource(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+    request: Request<Body>,
+) -> HandlerResult {
+    let info = &context.info;
+    if !info.subresource.is_empty() {
+        return Box::pin(subresources::route(core, context, resource, request)).await;
+    }
+    if !is_verb_allowed(resource, info) {
         return Err(Status::method_not_allowed().into());
     }
-    if resource_metrics::is_metrics_resource(&resource) {
-        return Box::pin(resource_metrics::handle(core, &context, &resource)).await;
+    if resource_metrics::is_metrics_resource(resource) {
+        return Box::pin(resource_metrics::handle(core, context, resource)).await;
     }
     if !resource.is_stored() {
-        return Box::pin(reviews::route(core, &context, &resource, request)).await;
+        return Box::pin(reviews::route(core, context, resource, request)).await;
     }
 
     match info.verb.as_str() {
-        "get" => read::get(core, &context, &resource).await,
-        "list" => Box::pin(list::list(core, &context, &resource)).await,
-        "watch" => Box::pin(watch::watch(core, &context, &resource, request)).await,
-        "create" => Box::pin(create::create(core, &context, &resource, request)).await,
-        "update" => Box::pin(update::update(core, &context, &resource, None, request)).await,
-        "patch" => Box::pin(patch::patch(core, &context, &resource, None, request)).await,
-        "delete" => Box::pin(delete::delete(core, &context, &resource, request)).await,
-        "deletecollection" => Box::pin(delete::collection(core, &context, &resource, request)).await,
+        "get" => read::get(core, context, resource).await,
+        "list" => Box::pin(list::list(core, context, resource)).await,
+        "watch" => Box::pin(watch::watch(core, context, resource, request)).await,
+        "create" => Box::pin(create::create(core, context, resource, request)).await,
+        "update" => Box::pin(update::update(core, context, resource, None, request)).await,
+        "patch" => Box::pin(patch::patch(core, context, resource, None, request)).await,
+        "delete" => Box::pin(delete::delete(core, context, resource, request)).await,
+        "deletecollection" => Box::pin(delete::collection(core, context, resource, request)).await,
         _ => Err(Status::method_not_allowed().into()),
     }
 }

@@ -135,6 +135,7 @@ impl ListOptions {
         let integer = |name: &str| query.integer(name).map_err(|msg| Box::new(Status::bad_request(msg)));
         let limit = integer("limit")?.unwrap_or(0);
         let timeout_seconds = integer("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok());
+        let timeout_seconds = timeout_seconds.map(|seconds| seconds.min(u32::MAX.into()));
         let mut causes = Vec::new();
         let resource_version = query.text("resourceVersion").map(str::to_owned);
         let forbid = |field: &str, msg: String| cause(field, "FieldValueForbidden", format!("Forbidden: {msg}"));

@@ -1,13 +1,14 @@
 //! Renders objects in the negotiated response format.
 //!
-//! JSON in the storage version only copies bytes, also for partial metadata. A table decodes one object at a time. YAML
-//! and other versions are decoded, transformed and re-encoded. Protobuf is transcoded from the finished JSON.
+//! JSON in the storage version only copies bytes, also for partial metadata. Tables and other versions decode one object
+//! at a time. YAML and protobuf are transcoded from the finished JSON.
 
 use std::sync::Arc;
 
 use apimachinery::{status::Status, tables};
 use axum::body::Body;
-use http::{HeaderValue, Response, StatusCode, header};
+use bytes::Bytes;
+use http::{Response, StatusCode};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json, value::RawValue};
@@ -15,6 +16,7 @@ use serde_json::{Value, json, value::RawValue};
 use super::{
     Context, Failure, HandlerResult,
     list::Page,
+    list_body,
     negotiate::{self, Encoding, Representation, ResponseFormat},
     protobuf,
 };
@@ -22,7 +24,7 @@ use crate::{
     cacher::Entry, convert, core::Core, encoding::EncodedObject, fail, query::Query, resources::Resource, respond,
 };
 
-/// Approximate size of an object's encoding beyond its stored bytes, in a list or a watch event.
+/// Approximate size of an object's encoding beyond its stored bytes, in a watch event.
 const ENVELOPE_BYTES: usize = 96;
 /// The API version of tables and partial metadata.
 const META_VERSION: &str = "meta.k8s.io/v1";
@@ -150,10 +152,7 @@ impl Renderer {
         }
 
         let text = yaml::to_string(value).map_err(|error| Box::new(Status::internal(error)))?;
-        let mut response = Response::new(Body::from(text));
-        *response.status_mut() = code;
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/yaml"));
-        Ok(response)
+        Ok(respond::with_type(code, respond::YAML, text))
     }
 
     /// Renders a list of objects that are not stored, such as metrics.
@@ -176,85 +175,67 @@ impl Renderer {
     ///
     /// # Errors
     /// See [`Self::write`].
-    pub fn list(&self, page: &Page) -> HandlerResult {
+    pub fn list(&self, page: Page) -> HandlerResult {
         let mut metadata = json!({"resourceVersion": page.revision.to_string()});
-        // As upstream, custom resource items keep their `kind`, and their lists always have a `continue` field.
-        let is_custom = self.resource.custom.is_some()
-            && matches!(self.format.representation, Representation::Object | Representation::Discovery);
-        if !page.continue_token.is_empty() || is_custom {
-            metadata["continue"] = page.continue_token.clone().into();
+        // As upstream, a list of custom resources always has a `continue` field.
+        if !page.continue_token.is_empty() || (self.resource.custom.is_some() && self.has_whole_objects()) {
+            metadata["continue"] = page.continue_token.into();
         }
         if let Some(remaining) = page.remaining {
             metadata["remainingItemCount"] = remaining.into();
         }
 
-        let is_custom_table = self.format.representation == Representation::Table && self.resource.custom.is_some();
-        let needs_trees = self.format.encoding == Encoding::Yaml || is_custom_table;
-        if !needs_trees && page.entries.iter().all(|entry| convert::is_served_as_stored(&self.resource, entry)) {
-            let list = self.list_from_bytes(&page.entries, &metadata);
-            return Ok(self.respond(StatusCode::OK, list));
-        }
-
-        match self.format.representation {
-            Representation::Table => {
-                let objects = page.entries.iter().map(|entry| self.decode(entry)).collect();
-                self.write(StatusCode::OK, &self.table(objects, metadata, true))
-            }
+        let (kind, api_version) = match self.format.representation {
+            Representation::Table => ("Table".into(), META_VERSION.into()),
             Representation::Metadata | Representation::MetadataList => {
-                let objects = page.entries.iter().map(|entry| self.decode(entry)).collect();
-                self.write(StatusCode::OK, &metadata_list(objects, metadata))
+                ("PartialObjectMetadataList".into(), META_VERSION.into())
             }
             Representation::Object | Representation::Discovery => {
-                let item = |entry: &Arc<Entry>| {
-                    let object = self.decode(entry);
-                    if is_custom { object } else { without_kind(object) }
-                };
-                let items: Vec<Value> = page.entries.iter().map(item).collect();
-                let list = json!({
-                    "kind": self.resource.list_kind(), "apiVersion": self.resource.api_version(), "metadata": metadata,
-                    "items": items,
-                });
-                self.write(StatusCode::OK, &list)
+                (self.resource.list_kind(), self.resource.api_version())
             }
-        }
+        };
+        let is_table = self.format.representation == Representation::Table;
+        let column_definitions =
+            is_table.then(|| self.table(Vec::new(), Value::Null, true)["columnDefinitions"].take());
+        let head = list_body::Head { kind, api_version, metadata, column_definitions };
+        list_body::respond(self.clone(), self.format.encoding, &head, page.entries)
     }
 
-    /// Encodes a JSON list of entries that are in the resource's version.
-    fn list_from_bytes(&self, entries: &[Arc<Entry>], metadata: &Value) -> Vec<u8> {
-        let resource = &self.resource;
-        let api_version = self.resource.api_version();
-        let head = |kind: &str, api_version: &str, rest: &str| {
-            format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","metadata":{metadata},{rest}:["#).into_bytes()
-        };
-        let mut out = match self.format.representation {
-            Representation::Table => {
-                let columns = tables::columns(&resource.group, &resource.version, &resource.name);
-                head("Table", META_VERSION, &format!(r#""columnDefinitions":{columns},"rows""#))
-            }
-            Representation::Metadata | Representation::MetadataList => {
-                head("PartialObjectMetadataList", META_VERSION, r#""items""#)
-            }
-            Representation::Object | Representation::Discovery => {
-                let mut out = head(&resource.list_kind(), &api_version, r#""items""#);
-                out.reserve_exact(entries.iter().map(|entry| entry.encoded.stored().len() + ENVELOPE_BYTES).sum());
-                out
-            }
-        };
+    fn has_whole_objects(&self) -> bool {
+        matches!(self.format.representation, Representation::Object | Representation::Discovery)
+    }
 
-        for (index, entry) in entries.iter().enumerate() {
-            if index > 0 {
-                out.push(b',');
+    /// Returns whether a list item consists of the entry's stored bytes, and is therefore the same for every client.
+    pub(super) fn lists_as_stored(&self, entry: &Entry) -> bool {
+        self.has_whole_objects() && convert::is_served_as_stored(&self.resource, entry)
+    }
+
+    /// Appends the start of a list item in JSON, and returns the rest, which it shares with the watch cache.
+    pub(super) fn write_item(&self, out: &mut Vec<u8>, entry: &Entry) -> Bytes {
+        // As upstream, only the items of custom resources keep their `kind`.
+        let is_custom = self.resource.custom.is_some();
+        match (self.format.representation, convert::is_served_as_stored(&self.resource, entry)) {
+            (Representation::Table, true) if !is_custom => self.write_row(out, entry),
+            (Representation::Table, _) => {
+                write_value(out, &self.table(vec![self.decode(entry)], Value::Null, false)["rows"][0]);
             }
-            match self.format.representation {
-                Representation::Table => self.write_row(&mut out, entry),
-                Representation::Metadata | Representation::MetadataList => write_partial_metadata(&mut out, entry),
-                _ if resource.custom.is_some() => self.write_object(&mut out, entry),
-                _ => entry.encoded.write_item(&mut out, entry.revision),
+            (Representation::Metadata | Representation::MetadataList, true) => write_partial_metadata(out, entry),
+            (Representation::Metadata | Representation::MetadataList, false) => {
+                write_value(out, &partial_metadata(self.decode(entry)));
+            }
+            (_, false) if is_custom => write_value(out, &self.decode(entry)),
+            (_, false) => write_value(out, &without_kind(self.decode(entry))),
+            (_, true) => {
+                if is_custom {
+                    EncodedObject::write_type_meta(out, &self.resource.api_version(), &self.resource.kind);
+                } else {
+                    out.push(b'{');
+                }
+                entry.encoded.write_head(out, entry.revision);
+                return entry.encoded.tail();
             }
         }
-
-        out.extend_from_slice(b"]}\n");
-        out
+        Bytes::new()
     }
 
     fn write_object(&self, out: &mut Vec<u8>, entry: &Entry) {

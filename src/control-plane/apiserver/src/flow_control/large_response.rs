@@ -1,7 +1,8 @@
 //! Keeps the seats of a request until its large response has been sent.
 //!
-//! A list is encoded in memory. If its seats were freed with the response headers, clients that read slowly could accumulate any
-//! number of lists. The response is sent in chunks, so its connection also counts as active until the end.
+//! A list is encoded while it is sent, and keeps its objects in memory even after they have changed. If its seats were freed with the
+//! response headers, clients that read slowly could accumulate any number of lists. The response is sent in chunks, so its connection
+//! also counts as active until the end.
 
 use std::{
     io,
@@ -13,6 +14,7 @@ use std::{
 
 use axum::body::Body;
 use bytes::{Buf, Bytes};
+use http::Response;
 use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
@@ -25,12 +27,22 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// After this time the seats are freed. The response is aborted once the client has read nothing for as long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns a body that holds `permit` if `body` is large and in memory. Otherwise drops `permit`.
-pub fn hold(body: Body, permit: Permit) -> Body {
-    let Some(remaining) = body.size_hint().exact().filter(|length| *length > LARGE_BYTES) else { return body };
-    let unsent = Arc::new(Mutex::new(Some(Unsent { body, frame: Bytes::new(), has_progressed: false })));
-    let watchdog = AbortOnDropHandle::new(tokio::spawn(discard_if_stalled(unsent.clone(), permit)));
-    Body::new(LargeBody { unsent, remaining, _watchdog: watchdog })
+/// Response extension that marks a body that is finite, but of unknown length.
+#[derive(Debug, Clone, Copy)]
+pub struct Streamed;
+
+/// Makes the body hold `permit` if it is large and finite. Otherwise drops `permit`.
+pub fn hold(response: Response<Body>, permit: Permit) -> Response<Body> {
+    let remaining = response.body().size_hint().exact();
+    if remaining.is_none_or(|length| length <= LARGE_BYTES) && response.extensions().get::<Streamed>().is_none() {
+        return response;
+    }
+
+    response.map(|body| {
+        let unsent = Arc::new(Mutex::new(Some(Unsent { body, frame: Bytes::new(), has_progressed: false })));
+        let watchdog = AbortOnDropHandle::new(tokio::spawn(discard_if_stalled(unsent.clone(), permit)));
+        Body::new(LargeBody { unsent, remaining, _watchdog: watchdog })
+    })
 }
 
 struct Unsent {
@@ -57,7 +69,7 @@ async fn discard_if_stalled(unsent: Arc<Mutex<Option<Unsent>>>, permit: Permit) 
 struct LargeBody {
     /// `None` once the response has been aborted.
     unsent: Arc<Mutex<Option<Unsent>>>,
-    remaining: u64,
+    remaining: Option<u64>,
     _watchdog: AbortOnDropHandle<()>,
 }
 
@@ -83,15 +95,15 @@ impl http_body::Body for LargeBody {
         let chunk = Bytes::copy_from_slice(&frame[..frame.len().min(CHUNK_BYTES)]);
         frame.advance(chunk.len());
         *has_progressed = true;
-        *remaining = remaining.saturating_sub(chunk.len() as u64);
+        *remaining = remaining.map(|remaining| remaining.saturating_sub(chunk.len() as u64));
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.remaining == 0
+        self.remaining == Some(0)
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.remaining)
+        self.remaining.map(SizeHint::with_exact).unwrap_or_default()
     }
 }

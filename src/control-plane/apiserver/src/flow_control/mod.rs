@@ -33,6 +33,7 @@ use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use serde_json::Value;
 use tokio::{sync::oneshot, time::Instant};
 
+pub use self::large_response::Streamed;
 use self::{
     config::{Config, Schema},
     dispatcher::{Dispatcher, Rejection},
@@ -201,7 +202,7 @@ impl Permit {
         if self.seats == 0 {
             return response;
         }
-        response.map(|body| large_response::hold(body, self))
+        large_response::hold(response, self)
     }
 
     fn start(mut self, waited: Duration) -> Self {

@@ -2,6 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use apimachinery::budget::BODY_BYTES_MAX;
 use axum::body::Body;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{Request, StatusCode, header, uri::InvalidUri};
@@ -19,7 +20,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::{
     core::Core,
-    endpoints::{Failure, body::LIMIT},
+    endpoints::Failure,
     lenient,
     metrics::ExcludedTime,
     subresources::{Backend, DialError, backend, dial},
@@ -181,7 +182,7 @@ async fn post(
         .header(header::ACCEPT, "application/json")
         .header(header::USER_AGENT, "kube-apiserver-admission")
         .body(Body::from(review.to_string()))?;
-    let response = http1::fetch(stream, request, LIMIT).await.map_err(|error| match error {
+    let response = http1::fetch(stream, request, BODY_BYTES_MAX).await.map_err(|error| match error {
         FetchError::TooLarge(_) => PostError::ResponseTooLarge,
         other => PostError::Fetch(other),
     })?;

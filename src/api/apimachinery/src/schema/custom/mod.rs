@@ -16,6 +16,7 @@ use super::{
     Kind, Schema, Tree, UnmarshalError,
     decode::{self, DecodeOutput},
 };
+use crate::budget::Size;
 
 /// The OpenAPI constraints and default of one node in a CRD schema.
 #[derive(Debug, Clone, Default)]
@@ -143,7 +144,7 @@ fn prune_at(schema: &Schema, value: &mut Value, path: &mut String, problems: &mu
                 match known {
                     Some(child) => prune_at(child, value, path, problems),
                     None if preserves => {}
-                    None => problems.push(format!("unknown field {}", crate::gotext::quote(path))),
+                    None => decode::report_path("unknown", path, problems),
                 }
 
                 path.truncate(length);
@@ -155,14 +156,17 @@ fn prune_at(schema: &Schema, value: &mut Value, path: &mut String, problems: &mu
 }
 
 /// Applies defaults to absent fields and to non-nullable fields that are `null`.
-pub fn fill_defaults(schema: &Schema, value: &mut Value) {
+///
+/// Returns `false`, having stopped early, if the defaults alone exceed the size limit of an object.
+pub fn fill_defaults(schema: &Schema, value: &mut Value) -> bool {
+    fill(schema, value, &mut Size::default()).is_some()
+}
+
+fn fill(schema: &Schema, value: &mut Value, added: &mut Size) -> Option<()> {
     match (&schema.kind, value) {
-        (Kind::List(items), Value::Array(list)) => list.iter_mut().for_each(|item| fill_defaults(items, item)),
+        (Kind::List(items), Value::Array(list)) => list.iter_mut().try_for_each(|item| fill(items, item, added)),
         (Kind::Map(values), Value::Object(fields)) => {
-            for value in fields.values_mut() {
-                replace_null(values, value);
-                fill_defaults(values, value);
-            }
+            fields.values_mut().try_for_each(|value| fill_field(values, value, added))
         }
         (Kind::Struct(structure), Value::Object(fields)) => {
             for field in &structure.fields {
@@ -170,29 +174,31 @@ pub fn fill_defaults(schema: &Schema, value: &mut Value) {
                     continue;
                 };
                 if !fields.contains_key(&*field.name) {
-                    fields.insert(field.name.to_string(), default.clone());
+                    added.text_bytes += field.name.len();
+                    fields.insert(field.name.to_string(), copy_default(default, added)?);
                 }
             }
 
-            for (name, value) in fields {
-                if let Some(child) = schema.field(name) {
-                    replace_null(child, value);
-                    fill_defaults(child, value);
-                }
-            }
+            let mut declared = fields.iter_mut().filter_map(|(name, value)| Some((schema.field(name)?, value)));
+            declared.try_for_each(|(child, value)| fill_field(child, value, added))
         }
-        _ => {}
+        _ => Some(()),
     }
 }
 
-fn replace_null(schema: &Schema, value: &mut Value) {
-    let Some(rules) = &schema.rules else { return };
+fn fill_field(schema: &Schema, value: &mut Value, added: &mut Size) -> Option<()> {
     if value.is_null()
-        && !rules.nullable
+        && let Some(rules) = schema.rules.as_ref().filter(|rules| !rules.nullable)
         && let Some(default) = &rules.default
     {
-        *value = default.clone();
+        *value = copy_default(default, added)?;
     }
+    fill(schema, value, added)
+}
+
+fn copy_default(default: &Value, added: &mut Size) -> Option<Value> {
+    added.add(default);
+    added.fits_object().then(|| default.clone())
 }
 
 #[cfg(test)]
@@ -200,6 +206,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn defaulting_stops_at_the_size_limit_of_an_object() {
+        let item =
+            json!({"type": "object", "properties": {"text": {"type": "string", "default": "x".repeat(100_000)}}});
+        let schema = compile_subschema(&json!({"type": "array", "items": item}), false);
+        assert!(fill_defaults(&schema, &mut json!(vec![json!({}); 30])));
+
+        let mut large = json!(vec![json!({}); 30_000]);
+        assert!(!fill_defaults(&schema, &mut large));
+        assert!(Size::of(&large).text_bytes < 4 << 20);
+    }
 
     fn widget() -> Schema {
         compile(

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use apimachinery::{field::Path, gotext, names};
+use apimachinery::{budget::MESSAGES_MAX, field::Path, gotext, names};
 use serde_json::Value;
 
 use super::{
@@ -329,6 +329,10 @@ fn port_warnings(containers: &[(Path, &Value)], warnings: &mut Vec<String>) {
     let mut seen: HashMap<(i64, &str), Vec<(Path, &Value)>> = HashMap::new();
     for (path, container) in containers {
         for (index, port) in list(container, "ports").iter().enumerate() {
+            if warnings.len() >= MESSAGES_MAX {
+                return;
+            }
+
             let path = path.child("ports").index(index);
             let number = |port, name| int(port, name).unwrap_or_default();
             let [container_port, host] = ["containerPort", "hostPort"].map(|name| number(port, name));
@@ -341,7 +345,7 @@ fn port_warnings(containers: &[(Path, &Value)], warnings: &mut Vec<String>) {
             }
 
             let others = seen.entry((container_port, protocol)).or_default();
-            for (other_path, other) in others.iter() {
+            for (other_path, other) in others.iter().take(MESSAGES_MAX) {
                 let other_host = number(other, "hostPort");
                 let other_address = text(other, "hostIP");
                 let conflict = if address == other_address && host == other_host {

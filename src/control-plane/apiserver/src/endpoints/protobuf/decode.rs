@@ -1,5 +1,8 @@
 //! Transcodes protobuf request bodies to JSON.
 
+use std::cell::Cell;
+
+use apimachinery::budget::{BODY_VALUES_MAX, count_values};
 use base64::Engine;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -21,6 +24,9 @@ pub enum ProtobufError {
     /// The data is truncated or invalid.
     #[error("proto: {0}")]
     Malformed(&'static str),
+    /// The object has more than [`BODY_VALUES_MAX`] values.
+    #[error("proto: too many values")]
+    TooManyValues,
     /// The field table has no message for this kind.
     #[error("protobuf is not supported for kind {kind:?} in version {api_version:?}; send JSON")]
     Unknown {
@@ -32,6 +38,24 @@ pub enum ProtobufError {
 }
 
 type DecodeResult<T> = Result<T, ProtobufError>;
+
+/// What decoding has used of its limits.
+#[derive(Clone, Copy)]
+struct Usage<'a> {
+    depth: usize,
+    values: &'a Cell<usize>,
+}
+
+impl Usage<'_> {
+    fn nested(self) -> Self {
+        Self { depth: self.depth + 1, ..self }
+    }
+
+    fn count(self, values: usize) -> DecodeResult<()> {
+        self.values.update(|counted| counted + values);
+        if self.values.get() > BODY_VALUES_MAX { Err(ProtobufError::TooManyValues) } else { Ok(()) }
+    }
+}
 
 /// Decodes a protobuf envelope to the equivalent JSON object.
 ///
@@ -61,14 +85,15 @@ pub fn decode(body: &[u8]) -> DecodeResult<Value> {
         Ok(())
     })?;
 
+    let usage = Usage { depth: 0, values: &Cell::new(0) };
     if content_type == "application/json" {
-        return serde_json::from_slice(raw).map_err(|_| ProtobufError::Malformed("malformed embedded JSON"));
+        return embedded_json(raw, usage);
     }
 
     let name = message_name(&api_version, &kind)
         .ok_or_else(|| ProtobufError::Unknown { api_version: api_version.clone(), kind: kind.clone() })?;
     let mut object = Map::new();
-    message(name, raw, &mut object, 0)?;
+    message(name, raw, &mut object, usage)?;
     object.insert("apiVersion".into(), api_version.into());
     object.insert("kind".into(), kind.into());
     Ok(Value::Object(object))
@@ -154,8 +179,8 @@ fn text(wire: Wire<'_>) -> DecodeResult<String> {
     Ok(text.to_owned())
 }
 
-fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usize) -> DecodeResult<()> {
-    if depth > DEPTH_MAX {
+fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, usage: Usage<'_>) -> DecodeResult<()> {
+    if usage.depth > DEPTH_MAX {
         return Err(ProtobufError::Malformed("exceeded max nesting depth"));
     }
 
@@ -164,14 +189,14 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
         let Some(field) = fields.iter().find(|field| field.number == number) else { return Ok(()) };
         if field.name.is_empty() {
             if let Type::Message(inner) = field.kind {
-                message(inner, wire.bytes()?, object, depth + 1)?;
+                message(inner, wire.bytes()?, object, usage.nested())?;
             }
             return Ok(());
         }
 
         match field.cardinality {
             Cardinality::Single => {
-                let value = value(field.kind, wire, depth)?;
+                let value = value(field.kind, wire, usage)?;
                 // Protobuf allows a message to be split and merged, but Kubernetes clients never do that.
                 object.insert(field.name.to_owned(), value);
             }
@@ -182,10 +207,10 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
                     // Numbers may be packed.
                     (Type::Signed | Type::Bool, Wire::Bytes(mut packed)) => {
                         while !packed.is_empty() {
-                            list.push(value(field.kind, Wire::Varint(varint(&mut packed)?), depth)?);
+                            list.push(value(field.kind, Wire::Varint(varint(&mut packed)?), usage)?);
                         }
                     }
-                    _ => list.push(value(field.kind, wire, depth)?),
+                    _ => list.push(value(field.kind, wire, usage)?),
                 }
             }
             Cardinality::Map => {
@@ -199,7 +224,7 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
                     }
                     Ok(())
                 })?;
-                let inner = value(field.kind, inner.unwrap_or(Wire::Bytes(&[])), depth)?;
+                let inner = value(field.kind, inner.unwrap_or(Wire::Bytes(&[])), usage)?;
                 object.entry(field.name).or_insert_with(|| json!({}))[key] = inner;
             }
         }
@@ -208,7 +233,8 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
     })
 }
 
-fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
+fn value(kind: Type, wire: Wire<'_>, usage: Usage<'_>) -> DecodeResult<Value> {
+    usage.count(1)?;
     Ok(match kind {
         Type::Text => text(wire)?.into(),
         Type::Bytes => base64::engine::general_purpose::STANDARD.encode(wire.bytes()?).into(),
@@ -217,7 +243,7 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
         Type::Double => f64::from_bits(wire.number()?).into(),
         Type::Message(name) => {
             let mut object = Map::new();
-            message(name, wire.bytes()?, &mut object, depth + 1)?;
+            message(name, wire.bytes()?, &mut object, usage.nested())?;
             Value::Object(object)
         }
         Type::Time | Type::MicroTime => time(wire.bytes()?, kind == Type::MicroTime)?,
@@ -250,8 +276,7 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
             let mut raw = Value::Null;
             for_each_field(wire.bytes()?, |number, wire| {
                 if number == 1 {
-                    let malformed = |_| ProtobufError::Malformed("malformed embedded JSON");
-                    raw = serde_json::from_slice(wire.bytes()?).map_err(malformed)?;
+                    raw = embedded_json(wire.bytes()?, usage)?;
                 }
                 Ok(())
             })?;
@@ -261,26 +286,31 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
             let mut items = Vec::new();
             for_each_field(wire.bytes()?, |number, wire| {
                 if number == 1 {
-                    items.push(Value::from(text(wire)?));
+                    items.push(value(Type::Text, wire, usage)?);
                 }
                 Ok(())
             })?;
             items.into()
         }
-        Type::SchemaOrBool | Type::SchemaOrSchemas | Type::SchemaOrStrings => schema_or(kind, wire.bytes()?, depth)?,
+        Type::SchemaOrBool | Type::SchemaOrSchemas | Type::SchemaOrStrings => schema_or(kind, wire.bytes()?, usage)?,
     })
 }
 
-fn schema_or(kind: Type, bytes: &[u8], depth: usize) -> DecodeResult<Value> {
+fn embedded_json(json: &[u8], usage: Usage<'_>) -> DecodeResult<Value> {
+    usage.count(count_values(json))?;
+    serde_json::from_slice(json).map_err(|_| ProtobufError::Malformed("malformed embedded JSON"))
+}
+
+fn schema_or(kind: Type, bytes: &[u8], usage: Usage<'_>) -> DecodeResult<Value> {
     let mut allows = false;
     let mut schema = None;
     let mut items = Vec::new();
     for_each_field(bytes, |number, wire| {
         match (kind, number) {
             (Type::SchemaOrBool, 1) => allows = wire.number()? != 0,
-            (Type::SchemaOrBool, 2) | (_, 1) => schema = Some(value(JSON_SCHEMA, wire, depth)?),
-            (Type::SchemaOrSchemas, 2) => items.push(value(JSON_SCHEMA, wire, depth)?),
-            (Type::SchemaOrStrings, 2) => items.push(text(wire)?.into()),
+            (Type::SchemaOrBool, 2) | (_, 1) => schema = Some(value(JSON_SCHEMA, wire, usage)?),
+            (Type::SchemaOrSchemas, 2) => items.push(value(JSON_SCHEMA, wire, usage)?),
+            (Type::SchemaOrStrings, 2) => items.push(value(Type::Text, wire, usage)?),
             _ => {}
         }
         Ok(())
@@ -360,6 +390,14 @@ mod tests {
         let volume = [field(1, b"v"), field(2, &field(1, &field(1, b"/x")))].concat();
         let decoded = decode(&body("v1", "Pod", &field(2, &field(1, &volume)))).unwrap();
         assert_eq!(decoded["spec"]["volumes"], json!([{"name": "v", "hostPath": {"path": "/x"}}]));
+    }
+
+    #[test]
+    fn rejects_too_many_values() {
+        let length = [0x80, 0x80, 0x40];
+        let subjects = field(2, b"").repeat(1 << 19);
+        let binding = [&body("rbac.authorization.k8s.io/v1", "RoleBinding", b"")[..], &[0x12], &length, &subjects];
+        assert_eq!(decode(&binding.concat()), Err(ProtobufError::TooManyValues));
     }
 
     #[test]

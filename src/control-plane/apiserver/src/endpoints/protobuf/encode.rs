@@ -2,6 +2,7 @@
 //!
 //! Absent and `null` fields are omitted. Go also writes the zero values of non-pointer fields, which decode the same.
 
+use apimachinery::json::{array_at, str_field};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -25,18 +26,6 @@ pub enum EncodeError {
 
 type EncodeResult = Result<(), EncodeError>;
 
-/// The top level of an object or a list. A list's items are parsed one at a time.
-#[derive(Deserialize)]
-struct Document<'a> {
-    #[serde(default, rename = "apiVersion")]
-    api_version: &'a str,
-    kind: &'a str,
-    #[serde(borrow)]
-    metadata: Option<&'a RawValue>,
-    #[serde(borrow)]
-    items: Option<Vec<&'a RawValue>>,
-}
-
 /// Encodes an object or a list in its envelope.
 ///
 /// # Errors
@@ -45,6 +34,53 @@ pub fn encode(json: &[u8]) -> Result<Vec<u8>, EncodeError> {
     let mut out = Writer(Vec::with_capacity(json.len()));
     out.envelope(json)?;
     Ok(out.0)
+}
+
+/// Encodes a list in parts. All lists have the same two fields.
+pub struct ListEncoder {
+    /// The envelope up to the list.
+    type_meta: Vec<u8>,
+    item_message: &'static str,
+}
+
+impl ListEncoder {
+    /// Creates the encoder for a list kind, such as `PodList`.
+    ///
+    /// # Errors
+    /// Fails if the items have no message.
+    pub fn new(api_version: &str, kind: &str) -> Result<Self, EncodeError> {
+        let item_message = kind.strip_suffix("List").and_then(|kind| message_name(api_version, kind));
+        let item_message = item_message.ok_or_else(|| EncodeError::UnknownKind(kind.to_owned()))?;
+
+        let mut out = Writer(Vec::new());
+        out.type_meta(api_version, kind)?;
+        Ok(Self { type_meta: out.0, item_message })
+    }
+
+    /// Encodes everything that precedes the items, which must have a total length of `items_len`.
+    ///
+    /// # Errors
+    /// Fails if `metadata` is not a `ListMeta`.
+    pub fn head(&self, metadata: &Value, items_len: usize) -> Result<Vec<u8>, EncodeError> {
+        let mut list = Writer(Vec::new());
+        list.nested(1, |out| out.message("meta/v1.ListMeta", metadata))?;
+
+        let mut out = Writer(self.type_meta.clone());
+        out.varint(2 << 3 | 2);
+        out.varint((list.0.len() + items_len) as u64);
+        out.0.extend(list.0);
+        Ok(out.0)
+    }
+
+    /// Encodes an item.
+    ///
+    /// # Errors
+    /// Fails if it does not match its message.
+    pub fn item(&self, item: &Value) -> Result<Vec<u8>, EncodeError> {
+        let mut out = Writer(Vec::new());
+        out.nested(2, |out| out.message(self.item_message, item))?;
+        Ok(out.0)
+    }
 }
 
 /// Encodes a JSON watch event as a `WatchEvent`, which has no envelope of its own.
@@ -70,27 +106,28 @@ struct Writer(Vec<u8>);
 
 impl Writer {
     fn envelope(&mut self, json: &[u8]) -> EncodeResult {
-        let Document { api_version, kind, metadata, items } = serde_json::from_slice(json)?;
+        let object: Value = serde_json::from_slice(json)?;
+        let api_version = str_field(&object, "apiVersion");
+        let kind = str_field(&object, "kind");
+        if let Some(name) = message_name(api_version, kind) {
+            self.type_meta(api_version, kind)?;
+            return self.nested(2, |out| out.message(name, &object));
+        }
+
+        let list = ListEncoder::new(api_version, kind)?;
+        let items = array_at(&object, "/items").iter().map(|item| list.item(item));
+        let items = items.collect::<Result<Vec<_>, _>>()?.concat();
+        self.0.extend(list.head(&object["metadata"], items.len())?);
+        self.0.extend(items);
+        Ok(())
+    }
+
+    fn type_meta(&mut self, api_version: &str, kind: &str) -> EncodeResult {
         self.0.extend_from_slice(MAGIC);
         self.nested(1, |out| {
             out.bytes(1, api_version.as_bytes());
             out.bytes(2, kind.as_bytes());
             Ok(())
-        })?;
-
-        if let Some(name) = message_name(api_version, kind) {
-            return self.nested(2, |out| out.message(name, &serde_json::from_slice(json)?));
-        }
-
-        // All lists have the same two fields.
-        let item = kind.strip_suffix("List").and_then(|kind| message_name(api_version, kind));
-        let item = item.ok_or_else(|| EncodeError::UnknownKind(kind.to_owned()))?;
-        let metadata = metadata.map(|metadata| (1, "meta/v1.ListMeta", metadata));
-        let mut parts = metadata.into_iter().chain(items.into_iter().flatten().map(|json| (2, item, json)));
-        self.nested(2, |out| {
-            parts.try_for_each(|(number, name, json)| {
-                out.nested(number, |out| out.message(name, &serde_json::from_str(json.get())?))
-            })
         })
     }
 

@@ -12,6 +12,7 @@ mod tests;
 
 pub use self::{
     decode::{ProtobufError, decode},
+    encode::ListEncoder,
     messages::has_message,
     response::{frame_events, transcode, transcode_error, transcode_events},
 };

@@ -14,13 +14,10 @@ use crate::{pretty, respond};
 
 /// Builds a protobuf response from a JSON object or list. The response is a 500 if it cannot be encoded.
 pub fn transcode(code: StatusCode, json: &[u8]) -> Response<Body> {
-    let mut response = match encode(json) {
-        Ok(bytes) => Response::new(Body::from(bytes)),
-        Err(error) => return respond::status(&Status::internal(error)),
-    };
-    *response.status_mut() = code;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
-    response
+    match encode(json) {
+        Ok(bytes) => respond::with_type(code, MEDIA_TYPE, bytes),
+        Err(error) => respond::status(&Status::internal(error)),
+    }
 }
 
 /// Transcodes the response if it is a failure `Status` from this server.
