@@ -114,6 +114,10 @@ pub struct ServerOptions {
     /// unless they hold data
     #[arg(long, env = "CORACLE_MANIFESTS_DIR", value_name = "DIR", help_heading = None)]
     pub manifests_dir: Option<PathBuf>,
+    /// Start only the API, without controllers and the node, so that an object that stops the server can be changed or
+    /// deleted
+    #[arg(long, env = "CORACLE_API_ONLY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::API_SERVER)]
+    pub api_only: bool,
     /// Merge the admin kubeconfig into the user's kubeconfig and make it the current context
     #[arg(long, env = "CORACLE_MERGE_KUBECONFIG", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = None)]
     pub merge_kubeconfig: bool,
@@ -173,6 +177,8 @@ impl ServerOptions {
             tls_sans: self.tls_san.clone(),
             network: (&self.network).into(),
             runs_node: host.runs_node,
+            memory_bytes: kubelet::memory_capacity(),
+            api_only: self.api_only,
             failover,
             host: Arc::new(Host { has_listen_address, lan_discovery: self.lan_discovery, ..host }),
             clock: Arc::new(SystemClock),

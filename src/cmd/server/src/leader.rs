@@ -256,6 +256,7 @@ async fn start_controllers(
         signer: Some(Arc::new(Signer(pki.clone()))),
         node_grace_periods: config.failover.node_grace_periods,
         virtual_ip: virtual_ip.map(|ip| SocketAddr::new(ip, config.listen.port())),
+        memory_bytes: config.memory_bytes,
     };
     controller_manager::run(controllers, tasks).await;
     scheduler::run(

@@ -146,6 +146,10 @@ pub struct Config {
     pub host: Arc<dyn HostNetwork>,
     /// Whether a node runs in this process.
     pub runs_node: bool,
+    /// The host's memory, if it is known.
+    pub memory_bytes: Option<u64>,
+    /// Whether to run no controllers and apply no manifests.
+    pub api_only: bool,
     /// The virtual IP, and the response to failed nodes.
     pub failover: FailoverConfig,
     /// Whether to run the ingress controller while this server is the leader.

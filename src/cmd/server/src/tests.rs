@@ -50,6 +50,8 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         network: network::tests::options("pods=127.80.0.0/16 services=127.112.0.0/16"),
         host: Arc::new(network::tests::TestHost::default()),
         runs_node: false,
+        memory_bytes: None,
+        api_only: false,
         failover: FailoverConfig::default(),
         ingress_controller: true,
         ingress: crate::IngressSettings::default(),

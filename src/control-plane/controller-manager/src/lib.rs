@@ -95,11 +95,13 @@ pub struct Config {
     pub node_grace_periods: NodeGracePeriods,
     /// The virtual IP for LoadBalancer Services, with the port that the API occupies on it.
     pub virtual_ip: Option<SocketAddr>,
+    /// The memory of this server's host, if it is known.
+    pub memory_bytes: Option<u64>,
 }
 
 /// Starts all controllers. They run until `tasks` is stopped.
 pub async fn run(config: Config, tasks: &Tasks) {
-    let Config { network, pod_range, node_grace_periods, virtual_ip, .. } = config;
+    let Config { network, pod_range, node_grace_periods, virtual_ip, memory_bytes, .. } = config;
     let signer = config.signer.clone();
     let context = Context::new(config, tasks);
     let rebalancer = replicaset::start(&context);
@@ -132,7 +134,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
     clusterroleaggregation::start(&context);
     ttl::start(&context);
     resourcequota::start(&context, &inventory);
-    podgc::start(&context);
+    podgc::start(&context, memory_bytes);
     ttlafterfinished::start(&context);
     disruption::start(&context, &inventory);
     podautoscaler::start(&context, &inventory);

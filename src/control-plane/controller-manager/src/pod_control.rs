@@ -2,10 +2,28 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use kube::Resource;
 
-use crate::framework::{CachedApi, Recorder, error_message, is_terminating_namespace};
+use crate::{
+    framework::{CachedApi, Recorder, error_message, is_terminating_namespace},
+    pods,
+};
+
+/// Maximum number of Pending Pods that a workload has.
+const PENDING_PODS_MAX: usize = 1000;
+/// Maximum total size of those, as JSON.
+const PENDING_BYTES_MAX: usize = 4 << 20;
+
+/// Returns how many Pods a workload may create besides `owned`.
+///
+/// The nodes limit the Pods that run. Without this limit on those that wait, a mistyped number of replicas would fill the memory.
+pub fn allowance(template: &PodTemplateSpec, owned: &[Arc<Pod>]) -> usize {
+    let template_bytes = serde_json::to_vec(template).map_or(1, |json| json.len());
+    let limit = (PENDING_BYTES_MAX / template_bytes).clamp(1, PENDING_PODS_MAX);
+    let pending = owned.iter().filter(|pod| matches!(pods::phase(pod), "" | "Pending") && !pods::is_deleting(pod));
+    limit.saturating_sub(pending.count())
+}
 
 /// Creates `pod` in the namespace of `owner`. No Event is recorded if that namespace is terminating.
 pub async fn create<O>(pods: &CachedApi<Pod>, recorder: &Recorder, owner: &O, pod: &Pod) -> kube::Result<Arc<Pod>>

@@ -23,6 +23,7 @@
 //! [`launcher`](crate::upgrade::launcher), [`fallback`](crate::upgrade::fallback) and [`trial`], and the exit code
 //! [`trial::PASSED`].
 
+mod crashes;
 pub mod exec;
 pub mod reload;
 pub mod systemd;
@@ -39,7 +40,7 @@ use fs_utils::disk_budget::DiskBudget;
 use futures::FutureExt;
 use tokio::time::timeout;
 
-use self::exec::Handover;
+use self::{crashes::UnfinishedStart, exec::Handover};
 use crate::{
     DaemonError,
     executor::block_on,
@@ -143,7 +144,13 @@ pub fn run(
         let reloads = reload::Requests::listen(is_trial)?;
         let exit = match upgrades.open(data_dir, is_trial) {
             Ok(upgrades) => {
-                role(Lifecycle { shutdown, addresses: AddressTracker::open(data_dir), reloads, upgrades }).await
+                let start = UnfinishedStart::record(data_dir);
+                let lifecycle = Lifecycle { shutdown, addresses: AddressTracker::open(data_dir), reloads, upgrades };
+                let exit = start.finish_when_stable(Box::pin(role(lifecycle))).await;
+                if !matches!(exit, Exit::Panicked(_)) {
+                    start.finish();
+                }
+                exit
             }
             Err(error) => Exit::Failed(error),
         };

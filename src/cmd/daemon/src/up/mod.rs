@@ -20,7 +20,7 @@ use cli_base::{
 use component_base::errors::causes;
 use fs_utils::{data_dir, pid_file::PidFile};
 use futures::{
-    FutureExt,
+    FutureExt, TryFutureExt,
     future::{Either, LocalBoxFuture, select},
 };
 use tokio::sync::{oneshot, watch};
@@ -148,6 +148,11 @@ impl Up {
         tokio::select! {
             () = shutdown.clone() => return Ok(Exit::Shutdown),
             checked = ::agent::check_copied_data_dir(&agent_dir, default_join_config()) => checked?,
+        }
+
+        if config.api_only {
+            let start = ::server::Server::start(config, shutdown.boxed()).err_into();
+            return Ok(lifecycle.supervise(start).await);
         }
 
         let progress = Progress::new();

@@ -204,9 +204,13 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
 
     startup.serve_etcd_api(network).await?;
     let kubeconfig = startup.write_admin_kubeconfig()?;
-    startup.run_controllers_while_leader(api.clone(), network, node_address);
+    if startup.config.api_only {
+        tracing::warn!("running only the API; no workload is started, replaced or scaled until --api-only is removed");
+    } else {
+        startup.run_controllers_while_leader(api.clone(), network, node_address);
+        startup.apply_manifests(&api)?;
+    }
     startup.schedule_snapshots(&api, snapshots);
-    startup.apply_manifests(&api)?;
     Ok(startup.into_server(api, kubeconfig, record.network, is_new_cluster))
 }
 

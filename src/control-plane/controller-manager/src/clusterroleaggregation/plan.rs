@@ -1,8 +1,9 @@
 //! Computes the rules of an aggregated ClusterRole.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
+use serde_json::json;
 
 use crate::framework::{SyncError, labels_of, parse_selector};
 
@@ -17,14 +18,12 @@ pub fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Result<Option<Vec<P
         all.iter().map(|other| &**other).filter(|other| other.metadata.name != role.metadata.name).collect();
     by_name.sort_by_key(|role| role.metadata.name.clone());
 
+    let mut seen = HashSet::new();
     for selector in aggregation.cluster_role_selectors.iter().flatten() {
         let selector = parse_selector(Some(selector))?;
-        for other in by_name.iter().filter(|other| selector.matches(labels_of(**other))) {
-            for rule in other.rules.iter().flatten() {
-                if !rules.contains(rule) {
-                    rules.push(rule.clone());
-                }
-            }
+        for other in by_name.extract_if(.., |other| selector.matches(labels_of(*other))) {
+            let is_new = |rule: &&PolicyRule| seen.insert(json!(rule));
+            rules.extend(other.rules.iter().flatten().filter(is_new).cloned());
         }
     }
 

@@ -1,6 +1,6 @@
 //! Sets of completion indexes in the Job status format, such as `1,3-5,7`.
 
-use std::fmt;
+use std::{fmt, iter::once};
 
 /// A set of indexes, stored as sorted closed intervals that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,7 +54,9 @@ impl Indexes {
 
     /// Returns the indexes below `completions` that are not in the set, in ascending order.
     pub fn missing(&self, completions: i32) -> impl Iterator<Item = i32> + '_ {
-        (0..completions).filter(|index| !self.contains(*index))
+        let starts = once(0).chain(self.0.iter().map(|(_, last)| last.saturating_add(1)));
+        let ends = self.0.iter().map(move |(first, _)| completions.min(*first)).chain(once(completions));
+        starts.zip(ends).flat_map(|(start, end)| start..end)
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
     pod, policy,
     policy::FailureAction,
 };
-use crate::pods;
+use crate::{pod_control, pods};
 
 /// Maximum number of Pods created or removed in one reconcile.
 const MAX_PODS_PER_SYNC: usize = 500;
@@ -263,6 +263,8 @@ impl<'a> JobState<'a> {
             }
         }
 
+        let allowance = self.job.spec.as_ref().map_or(0, |spec| pod_control::allowance(&spec.template, &self.active));
+        let missing = missing.min(allowance);
         if pod::is_indexed(self.job) {
             self.create_indexed_pods(missing, plan);
         } else {

@@ -38,10 +38,12 @@ struct Collector {
     pods: CachedApi<Pod>,
     clock: SharedClock,
     missing: MissingNodes,
+    terminated_threshold: usize,
 }
 
 /// Starts the Pod garbage collector.
-pub fn start(context: &Context) {
+pub fn start(context: &Context, memory_bytes: Option<u64>) {
+    let terminated_threshold = plan::terminated_threshold(memory_bytes);
     let (client, _) = context.client_and_recorder(NAME);
     let nodes = context.informers.of::<Node>();
     let pods = context.informers.of::<Pod>();
@@ -66,7 +68,7 @@ pub fn start(context: &Context) {
         if old.as_ref().is_none_or(|old| relevant_state(old) != relevant_state(pod)) {
             pod_queue.add(Work::Pod(Key::of(&**pod)));
         }
-        if pods::is_finished(pod) && pod_cache.len() > plan::TERMINATED_POD_THRESHOLD {
+        if pods::is_finished(pod) && pod_cache.len() > terminated_threshold {
             pod_queue.add(Work::Terminated);
         }
     });
@@ -77,6 +79,7 @@ pub fn start(context: &Context) {
         nodes,
         pods: CachedApi::new(client, pods, context.clock.clone()),
         clock: context.clock.clone(),
+        terminated_threshold,
     });
 
     spawn_workers(context, NAME, 1, &queue, move |work| {
@@ -115,7 +118,7 @@ impl Collector {
     }
 
     async fn delete_excess_terminated(&self) -> Result<Outcome, SyncError> {
-        for pod in plan::excess_terminated(self.pods.cache().list(), plan::TERMINATED_POD_THRESHOLD) {
+        for pod in plan::excess_terminated(self.pods.cache().list(), self.terminated_threshold) {
             self.remove(&pod, None).await?;
         }
         Ok(Outcome::Done)

@@ -7,8 +7,16 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::{nodelifecycle, pods};
 
-/// Number of terminated Pods to keep, as with the default `--terminated-pod-gc-threshold`.
-pub const TERMINATED_POD_THRESHOLD: usize = 12_500;
+/// Maximum number of terminated Pods to keep, as with the default `--terminated-pod-gc-threshold`.
+const TERMINATED_PODS_MAX: u64 = 12_500;
+/// A server keeps one terminated Pod for each such share of its memory. The Pod takes less than a tenth of it.
+const MEMORY_PER_TERMINATED_POD: u64 = 512 << 10;
+
+/// Returns the number of terminated Pods that a server with this much memory keeps.
+pub fn terminated_threshold(memory_bytes: Option<u64>) -> usize {
+    memory_bytes.map_or(TERMINATED_PODS_MAX, |bytes| (bytes / MEMORY_PER_TERMINATED_POD).min(TERMINATED_PODS_MAX))
+        as usize
+}
 
 /// The state of a Pod's node.
 #[derive(Debug, Clone, Copy)]

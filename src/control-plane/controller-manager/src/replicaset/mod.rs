@@ -144,7 +144,8 @@ impl<O: ReplicaOwner> Controller<O> {
         match scale {
             Scale::Nothing => (active, terminating, None),
             Scale::Create(count) => {
-                let (created, failure) = self.create(owner, count.min(BURST_REPLICAS)).await;
+                let allowance = owner.template().map_or(0, |template| pod_control::allowance(template, &active));
+                let (created, failure) = self.create(owner, count.min(allowance).min(BURST_REPLICAS)).await;
                 active.extend(created);
                 (active, terminating, failure.map(|error| ("FailedCreate", error)))
             }

@@ -1,6 +1,6 @@
 //! Decides which of a StatefulSet's Pods to create, update and delete, in which order, and computes its status.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use apimachinery::intstr::IntOrString;
 use jiff::Timestamp;
@@ -13,7 +13,7 @@ use k8s_openapi::{
 };
 
 use super::identity;
-use crate::{history, pods};
+use crate::{history, pod_control, pods};
 
 /// How to obtain the ControllerRevision of the current template.
 #[derive(Debug)]
@@ -79,6 +79,9 @@ pub fn steps(observed: &ObservedState<'_>) -> Vec<Step> {
     plan.steps
 }
 
+/// Pods by their ordinals.
+type Numbered = BTreeMap<i32, Arc<Pod>>;
+
 struct Planner<'a> {
     observed: &'a ObservedState<'a>,
     steps: Vec<Step>,
@@ -93,20 +96,27 @@ impl Planner<'_> {
 
         let ordinals = identity::ordinals(set);
         let numbered = self.observed.pods.iter().filter_map(|pod| Some((identity::ordinal(set, pod)?, pod.clone())));
-        let (replicas, mut condemned): (Vec<_>, Vec<_>) = numbered.partition(|(ordinal, _)| ordinals.contains(ordinal));
-        let slots: Vec<(i32, Option<Arc<Pod>>)> = ordinals
-            .map(|ordinal| (ordinal, replicas.iter().find(|(other, _)| *other == ordinal).map(|(_, pod)| pod.clone())))
-            .collect();
-        condemned.sort_by_key(|(ordinal, _)| std::cmp::Reverse(*ordinal));
+        let (replicas, condemned): (Numbered, Numbered) = numbered.partition(|(ordinal, _)| ordinals.contains(ordinal));
+        let first_unhealthy = self.first_unhealthy(&replicas, &condemned);
 
-        let first_unhealthy = self.first_unhealthy(&slots, &condemned);
-        let must_wait = slots.iter().any(|(ordinal, pod)| self.plan_replica(*ordinal, pod.as_ref()) == Flow::Wait)
+        // `spec.replicas` may be in the billions, so only the Pods that exist and those that can be created now are visited.
+        let mut slots: BTreeMap<_, _> = replicas.iter().map(|(ordinal, pod)| (*ordinal, Some(pod))).collect();
+        let missing = ordinals.filter(|ordinal| !replicas.contains_key(ordinal));
+        slots.extend(missing.take(self.creations_max()).map(|ordinal| (ordinal, None)));
+
+        let must_wait = slots.into_iter().any(|(ordinal, pod)| self.plan_replica(ordinal, pod) == Flow::Wait)
             || condemned
                 .iter()
+                .rev()
                 .any(|(ordinal, pod)| self.plan_condemned(*ordinal, pod, first_unhealthy.as_ref()) == Flow::Wait);
         if !must_wait && !self.is_on_delete() {
-            self.plan_rolling_update(&slots);
+            self.plan_rolling_update(&replicas);
         }
+    }
+
+    fn creations_max(&self) -> usize {
+        let ObservedState { update, pods, .. } = self.observed;
+        if self.is_monotonic() { 1 } else { pod_control::allowance(&update.template, pods) }
     }
 
     fn is_monotonic(&self) -> bool {
@@ -129,11 +139,12 @@ impl Planner<'_> {
 
     /// Returns the first unhealthy Pod, or `None` if a missing replica comes before it. It is the only unavailable Pod
     /// that an ordered scale-down may delete.
-    fn first_unhealthy(&self, slots: &[(i32, Option<Arc<Pod>>)], condemned: &[(i32, Arc<Pod>)]) -> Option<Arc<Pod>> {
+    fn first_unhealthy(&self, replicas: &Numbered, condemned: &Numbered) -> Option<Arc<Pod>> {
         let healthy = |pod: &Pod| is_running_and_ready(pod) && !pods::is_deleting(pod);
-        match slots.iter().find(|(_, pod)| pod.as_ref().is_none_or(|pod| !healthy(pod))) {
-            Some((_, pod)) => pod.clone(),
-            None => condemned.iter().rev().find(|(_, pod)| !healthy(pod)).map(|(_, pod)| pod.clone()),
+        let mut slots = identity::ordinals(self.observed.set).map(|ordinal| replicas.get(&ordinal));
+        match slots.find(|pod| pod.is_none_or(|pod| !healthy(pod))) {
+            Some(pod) => pod.cloned(),
+            None => condemned.values().find(|pod| !healthy(pod)).cloned(),
         }
     }
 
@@ -204,17 +215,17 @@ impl Planner<'_> {
     }
 
     /// Deletes outdated Pods from the highest ordinal down, within the `maxUnavailable` budget.
-    fn plan_rolling_update(&mut self, slots: &[(i32, Option<Arc<Pod>>)]) {
+    fn plan_rolling_update(&mut self, replicas: &Numbered) {
         let desired = identity::replicas(self.observed.set);
         let partition = self.rolling().and_then(|rolling| rolling.partition).unwrap_or_default();
         let budget = max_unavailable(self.rolling(), desired);
-        let available =
-            |pod: &Option<Arc<Pod>>| pod.as_ref().is_some_and(|pod| self.is_available(pod) && !pods::is_deleting(pod));
-        let mut unavailable = slots.iter().filter(|(_, pod)| !available(pod)).count();
+        let ordinals = identity::ordinals(self.observed.set);
+        let available = |pod: &Pod| self.is_available(pod) && !pods::is_deleting(pod);
+        let mut unavailable = ordinals.len() - replicas.values().filter(|pod| available(pod)).count();
+
         let mut victims = Vec::new();
-        for (index, (_, pod)) in slots.iter().enumerate().rev() {
-            let Some(existing) = pod else { continue };
-            let below_partition = i32::try_from(index).is_ok_and(|index| index < partition);
+        for (ordinal, existing) in replicas.iter().rev() {
+            let below_partition = ordinal - ordinals.start < partition;
             if below_partition
                 || pods::is_deleting(existing)
                 || identity::revision(existing) == self.observed.update.name
@@ -223,7 +234,7 @@ impl Planner<'_> {
             }
 
             // Deleting a Pod that is already unavailable uses no budget.
-            let cost = usize::from(available(pod));
+            let cost = usize::from(available(existing));
             if unavailable + cost > budget {
                 continue;
             }

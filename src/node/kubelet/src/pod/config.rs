@@ -1,6 +1,6 @@
 //! Translates a Pod into CRI sandbox and container configurations.
 
-use std::path::Path;
+use std::{collections::HashMap, path::Path};
 
 use cri::{labels, v1};
 use k8s_openapi::api::core::v1::{AppArmorProfile, Capabilities, Container, Pod, SeccompProfile, SecurityContext};
@@ -133,8 +133,8 @@ pub fn supports_oom_group() -> bool {
 pub fn container_config(parts: ContainerInputs<'_>) -> v1::ContainerConfig {
     let pod = parts.pod;
     let container = parts.container;
-    let lookup =
-        |name: &str| parts.environment.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
+    let variables: HashMap<_, _> = parts.environment.iter().map(|(name, value)| (&**name, &**value)).collect();
+    let lookup = |name: &str| variables.get(name).copied();
     let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
         list.iter().flatten().map(|text| expand(text, lookup)).collect()
     };

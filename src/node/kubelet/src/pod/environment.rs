@@ -6,7 +6,7 @@ use std::{cell::RefCell, collections::HashMap};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use kubelet_base::{
-    expansion::expand,
+    expansion::{expand, expanded_len},
     fields::{self, FieldError, NodeInfo},
     objects::{ObjectError, PodObjects},
     pod::PodExt,
@@ -15,6 +15,9 @@ use kubelet_volumes::PodVolumes;
 use runtime_ipc::service_env::ServiceEnv;
 
 use super::env_file::{self, FileKeyError};
+
+/// Maximum total size of the variables, commands and arguments of a Pod's containers. Each has an equal share.
+const POD_BYTES_MAX: usize = 8 << 20;
 
 /// The inputs, besides the Pod, from which the environment is resolved.
 pub struct EnvSources<'a> {
@@ -45,6 +48,9 @@ pub enum EnvironmentError {
     /// The `valueFrom` source is not supported.
     #[error("environment variable {0} has a source that is not supported")]
     UnsupportedSource(String),
+    /// The container exceeds its share of [`POD_BYTES_MAX`].
+    #[error("environment variables, command and arguments exceed {0} bytes; mount large values as files")]
+    TooLarge(usize),
 }
 
 /// Returns the container's own variables in definition order. Of the Service variables, which are passed to the runtime
@@ -54,10 +60,12 @@ pub fn environment(
     container: &Container,
     sources: &EnvSources<'_>,
 ) -> Result<Vec<(String, String)>, EnvironmentError> {
-    let mut result = OrderedEnv::default();
+    let containers =
+        pod.spec.as_ref().map_or(0, |spec| spec.containers.len() + spec.init_containers.iter().flatten().count());
+    let mut result = OrderedEnv { max_bytes: POD_BYTES_MAX / containers.max(1), ..OrderedEnv::default() };
     for name in referenced_names(container) {
         if let Some(value) = sources.services.get(&name) {
-            result.set(name, value.to_owned());
+            result.set(name, value.to_owned())?;
         }
     }
 
@@ -67,7 +75,7 @@ pub fn environment(
             && let Some(map) = sources.objects.config_map(&reference.name, reference.optional.unwrap_or(false))?
         {
             for (key, value) in map.data.iter().flatten() {
-                result.set(format!("{prefix}{key}"), value.clone());
+                result.set(format!("{prefix}{key}"), value.clone())?;
             }
         }
 
@@ -75,7 +83,7 @@ pub fn environment(
             && let Some(secret) = sources.objects.secret(&reference.name, reference.optional.unwrap_or(false))?
         {
             for (key, value) in secret.data.iter().flatten() {
-                result.set(format!("{prefix}{key}"), String::from_utf8_lossy(&value.0).into_owned());
+                result.set(format!("{prefix}{key}"), String::from_utf8_lossy(&value.0).into_owned())?;
             }
         }
     }
@@ -83,23 +91,32 @@ pub fn environment(
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
             (Some(value), _) if !value.is_empty() => {
-                Some(expand(value, |name| result.get(name).or_else(|| sources.services.get(name))))
+                let lookup = |name: &str| result.get(name).or_else(|| sources.services.get(name));
+                result.check_room(expanded_len(value, lookup))?;
+                Some(expand(value, lookup))
             }
             (_, Some(source)) => value_from(pod, container, &variable.name, source, sources)?,
             (_, None) => Some(String::new()),
         };
         if let Some(value) = value {
-            result.set(variable.name.clone(), value);
+            result.set(variable.name.clone(), value)?;
         }
     }
+
+    result.check_room(templates(container).map(|template| expanded_len(template, |name| result.get(name))).sum())?;
     Ok(result.variables)
 }
 
-fn referenced_names(container: &Container) -> Vec<String> {
+/// Returns the fields other than `env` in which references are expanded.
+fn templates(container: &Container) -> impl Iterator<Item = &String> {
     let sub_paths = container.volume_mounts.iter().flatten().filter_map(|mount| mount.sub_path_expr.as_ref());
+    container.command.iter().chain(&container.args).flatten().chain(sub_paths)
+}
+
+fn referenced_names(container: &Container) -> Vec<String> {
     let names = RefCell::new(Vec::new());
-    for template in container.command.iter().chain(&container.args).flatten().chain(sub_paths) {
-        expand(template, |name| {
+    for template in templates(container) {
+        expanded_len(template, |name| {
             names.borrow_mut().push(name.to_owned());
             None
         });
@@ -112,10 +129,20 @@ fn referenced_names(container: &Container) -> Vec<String> {
 struct OrderedEnv {
     variables: Vec<(String, String)>,
     indices: HashMap<String, usize>,
+    /// The size of all that has been set, including values that have since been replaced.
+    bytes: usize,
+    max_bytes: usize,
 }
 
 impl OrderedEnv {
-    fn set(&mut self, name: String, value: String) {
+    fn check_room(&self, bytes: usize) -> Result<(), EnvironmentError> {
+        if self.bytes + bytes > self.max_bytes { Err(EnvironmentError::TooLarge(self.max_bytes)) } else { Ok(()) }
+    }
+
+    fn set(&mut self, name: String, value: String) -> Result<(), EnvironmentError> {
+        self.check_room(name.len() + value.len())?;
+        self.bytes += name.len() + value.len();
+
         match self.indices.get(&name) {
             Some(index) => self.variables[*index].1 = value,
             None => {
@@ -123,6 +150,7 @@ impl OrderedEnv {
                 self.variables.push((name, value));
             }
         }
+        Ok(())
     }
 
     fn get(&self, name: &str) -> Option<&str> {
